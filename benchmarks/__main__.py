@@ -26,48 +26,50 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from benchmarks import durable, mesh, peers, report, routes, spool
-from benchmarks.measure import Host, Sample, expect, run_client
-from benchmarks.rounds import Bench, Case, chosen, play
-from benchmarks.vhosts import lead_at_home, new_vhost
-from meshq.adapters.amqp.publisher import SETTLING
-from meshq.core.acl.definitions import objects
+from benchmarks.measure import Host, Sample, expect_line, run_client
+from benchmarks.rounds import BenchEnvironment, Case, run_rounds, select_cases
+from benchmarks.vhosts import new_vhost, set_client_local_leaders
+from meshq.adapters.amqp.publisher import STABILIZATION_SECONDS
+from meshq.core.acl.definitions import topology_definitions
 from meshq.core.protocol import topology
 from tests.support.servers import rabbitmq, redis
-from tests.support.servers.nginx import nginx
-from tests.support.servers.processes import LOOPBACK, NoServer, free_port
+from tests.support.servers.nginx import running_nginx
+from tests.support.servers.processes import LOOPBACK, ServerUnavailableError, free_port
 
-RESULTS = Path(__file__).parent / "results"
+RESULTS_DIR = Path(__file__).parent / "results"
 CONCURRENCIES = (1, 32)
-SPOOL = "spool"
-TURNS = 3
+SPOOL_GROUP = "spool"
+GATEWAY_REPETITIONS = 3
 """The gateway and its floor take short turns within a round, of which the middle rate counts: they differ by less than a machine
 drifts in some seconds."""
 
 
 def main() -> int:
-    arguments = _arguments()
+    arguments = _parse_arguments()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that what it started is ended, and its folders removed
-    spooled = _spool(arguments)
+    spool_samples = _measure_spool(arguments)
     samples = _measure(arguments)
-    if not samples and not spooled:
+    if not samples and not spool_samples:
         print(f"no case has {arguments.only!r} in its name", file=sys.stderr)
         return 2
-    RESULTS.mkdir(exist_ok=True)
-    file = RESULTS / f"bench-{time.strftime('%Y%m%d-%H%M%S')}.json"
-    rows = [sample.as_json() for sample in samples] + [{"group": SPOOL, **asdict(sample)} for sample in spooled]
+    RESULTS_DIR.mkdir(exist_ok=True)
+    file = RESULTS_DIR / f"bench-{time.strftime('%Y%m%d-%H%M%S')}.json"
+    rows = [sample.as_json() for sample in samples] + [
+        {"group": SPOOL_GROUP, **asdict(sample)} for sample in spool_samples
+    ]
     file.write_text(json.dumps(rows, indent=1))
-    print(report.tables(samples))
+    print(report.format_tables(samples))
     if any(sample.group == "gateway" for sample in samples):
-        print(f"\n{routes.line()}")
-    if spooled:
+        print(f"\n{routes.format_result()}")
+    if spool_samples:
         print(
-            f"\n### The spool beside raw append and fsync (goal {report.SPOOL_GOAL} of raw)\n\n{spool.table(spooled)}"
+            f"\n### The spool beside raw append and fsync (goal {report.SPOOL_GOAL} of raw)\n\n{spool.format_table(spool_samples)}"
         )
     print(f"\nwritten to {file.relative_to(Path.cwd()) if file.is_relative_to(Path.cwd()) else file}")
     return 0
 
 
-def _arguments() -> argparse.Namespace:
+def _parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -80,51 +82,51 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--spool-folder", type=Path, help="on the disk to spool to; default: where temporary files go")
     parser.add_argument("--seed", type=int, default=7)
     arguments = parser.parse_args()
-    if arguments.count < 1 or arguments.count % durable.BATCH:
-        parser.error(f"--count {arguments.count} is not a multiple of {durable.BATCH}")
+    if arguments.count < 1 or arguments.count % durable.BATCH_SIZE:
+        parser.error(f"--count {arguments.count} is not a multiple of {durable.BATCH_SIZE}")
     return arguments
 
 
-def _spool(arguments: argparse.Namespace) -> list[spool.Sample]:
+def _measure_spool(arguments: argparse.Namespace) -> list[spool.Sample]:
     """Before there are servers that write to the same disk."""
-    if not chosen([Case(SPOOL, report.OURS, lambda bench: iter(()))], arguments.only):
+    if not select_cases([Case(SPOOL_GROUP, report.MESH_CASE, lambda bench: iter(()))], arguments.only):
         return []
-    return spool.rounds(arguments.rounds, min(arguments.seconds, 1.0), arguments.spool_folder, arguments.seed)
+    return spool.run_rounds(arguments.rounds, min(arguments.seconds, 1.0), arguments.spool_folder, arguments.seed)
 
 
 def _measure(arguments: argparse.Namespace) -> list[Sample]:
-    beside = [] if arguments.no_peers or arguments.peers is None else _peers()
-    cases = chosen([*CALLS, *durable.CASES, *beside], arguments.only)
+    peer_cases = [] if arguments.no_peers or arguments.peers is None else _build_peer_cases()
+    cases = select_cases([*CALL_CASES, *durable.CASES, *peer_cases], arguments.only)
     if not cases:
         return []
-    with _bench(arguments, cases) as bench:
-        return play(cases, bench, arguments.rounds, arguments.seed)
+    with _start_environment(arguments, cases) as bench:
+        return run_rounds(cases, bench, arguments.rounds, arguments.seed)
 
 
 @contextmanager
-def _bench(arguments: argparse.Namespace, cases: Sequence[Case]) -> Iterator[Bench]:
-    script, redis_program = rabbitmq.installed(), redis.installed()
-    if script is None or redis_program is None:
-        raise NoServer(
+def _start_environment(arguments: argparse.Namespace, cases: Sequence[Case]) -> Iterator[BenchEnvironment]:
+    script, redis_binary = rabbitmq.find_installed(), redis.find_installed()
+    if script is None or redis_binary is None:
+        raise ServerUnavailableError(
             "the benchmarks need an installed RabbitMQ and Redis, to start nodes of their own: `make test` installs them"
         )
     with ExitStack() as stack:
         cluster = stack.enter_context(rabbitmq.local_cluster(script))
-        registry = stack.enter_context(redis.local_redis(redis_program))
+        registry = stack.enter_context(redis.local_redis(redis_binary))
         url, harness = "", None
         if any(case in durable.CASES for case in cases):
             vhost, url = stack.enter_context(new_vhost(cluster))
-            durable.declare(cluster, vhost)
-        if any(case.name in peers.NAMES for case in cases):
-            lead_at_home(cluster, peers.VHOST)
-            harness = stack.enter_context(peers.prepared(arguments.peers, cluster))
-        yield Bench(cluster, registry, url, harness, arguments.seconds, arguments.count)
+            durable.declare_queues(cluster, vhost)
+        if any(case.name in peers.PEER_NAMES for case in cases):
+            set_client_local_leaders(cluster, peers.VHOST)
+            harness = stack.enter_context(peers.prepare_harness(arguments.peers, cluster))
+        yield BenchEnvironment(cluster, registry, url, harness, arguments.seconds, arguments.count)
 
 
-def _calls_floor(bench: Bench) -> Iterator[Sample]:
+def _measure_call_baseline(bench: BenchEnvironment) -> Iterator[Sample]:
     with (
         new_vhost(bench.cluster) as (_, url),
-        Host.process("benchmarks.baseline", "serve", url, says="ready") as server,
+        Host.start_process("benchmarks.baseline", "serve", url, ready_line="ready") as server,
     ):
         for concurrency in CONCURRENCIES:
             yield run_client(
@@ -132,79 +134,91 @@ def _calls_floor(bench: Bench) -> Iterator[Sample]:
             )
 
 
-def _pairs(
-    stack: ExitStack, bench: Bench, *makes: Callable[[str, str], AbstractContextManager[mesh.Pair]]
-) -> list[mesh.Pair]:
+def _start_pairs(
+    stack: ExitStack,
+    bench: BenchEnvironment,
+    *factories: Callable[[str, str], AbstractContextManager[mesh.SidecarPair]],
+) -> list[mesh.SidecarPair]:
     """Each in a virtual host and a registry of its own."""
     pairs = []
-    for make in makes:
+    for factory in factories:
         vhost, url = stack.enter_context(new_vhost(bench.cluster))
         # As broker-config/ has it: the first sidecar of a mesh without it declares all the delay levels before it is ready.
-        bench.cluster.management.import_definitions(vhost, objects(topology.shared(), vhost))
-        pairs.append(stack.enter_context(make(url, bench.registry.new_database())))
+        bench.cluster.management.import_definitions(vhost, topology_definitions(topology.shared_topology(), vhost))
+        pairs.append(stack.enter_context(factory(url, bench.registry.new_database())))
     # For its first seconds a connection has calls confirmed (publisher.SETTLING); what is measured is what follows.
-    threading.Event().wait(SETTLING)
+    threading.Event().wait(STABILIZATION_SECONDS)
     return pairs
 
 
-def _call(pair: mesh.Pair) -> list[str]:
+def _call_load_command(pair: mesh.SidecarPair) -> list[str]:
     return ["benchmarks.http_load", str(pair.port), f"/v1/call/{mesh.SERVICE}@1/echo"]
 
 
-def _calls(bench: Bench) -> Iterator[Sample]:
+def _measure_calls(bench: BenchEnvironment) -> Iterator[Sample]:
     with ExitStack() as stack:
-        (pair,) = _pairs(stack, bench, mesh.pair)
+        (pair,) = _start_pairs(stack, bench, mesh.start_pair)
         for concurrency in CONCURRENCIES:
-            sample = run_client("mesh", _call(pair), concurrency, bench.seconds, pair.pids)
-            sample.extra |= {"readyAfter": pair.ready_after}
+            sample = run_client("mesh", _call_load_command(pair), concurrency, bench.seconds, pair.pids)
+            sample.extra |= {"readyAfter": pair.startup_seconds}
             yield sample
 
 
-def _sdk_calls(bench: Bench) -> Iterator[Sample]:
+def _measure_sdk_calls(bench: BenchEnvironment) -> Iterator[Sample]:
     with ExitStack() as stack:
-        (pair,) = _pairs(stack, bench, mesh.sdk_pair)
+        (pair,) = _start_pairs(stack, bench, mesh.start_sdk_pair)
         for concurrency in CONCURRENCIES:
             command = ["benchmarks.sdk", "call", f"http://127.0.0.1:{pair.port}"]
-            yield run_client(report.SDK, command, concurrency, bench.seconds, pair.pids)
+            yield run_client(report.SDK_CASE, command, concurrency, bench.seconds, pair.pids)
 
 
-def _traced_calls(bench: Bench) -> Iterator[Sample]:
+def _measure_traced_calls(bench: BenchEnvironment) -> Iterator[Sample]:
     """The floor is the mesh without traces. All pairs are there at the same time, and get the load one after the other."""
     with ExitStack() as stack:
-        makes: dict[str, Callable[[str, str], AbstractContextManager[mesh.Pair]]] = {"floor": mesh.pair}
+        factories: dict[str, Callable[[str, str], AbstractContextManager[mesh.SidecarPair]]] = {
+            "floor": mesh.start_pair
+        }
         collectors = []
-        for case, share in report.TRACED.items():
+        for case, sample_ratio in report.TRACE_SAMPLE_RATIOS.items():
             port = free_port()
-            collectors.append(stack.enter_context(Host.process("benchmarks.sink", str(port), "1", says="ready")))
-            makes[case] = partial(mesh.pair, **_tracing(port, share))
-        pairs = list(zip(makes, _pairs(stack, bench, *makes.values()), strict=True))
+            collectors.append(
+                stack.enter_context(Host.start_process("benchmarks.sink", str(port), "1", ready_line="ready"))
+            )
+            factories[case] = partial(mesh.start_pair, **_tracing_settings(port, sample_ratio))
+        pairs = list(zip(factories, _start_pairs(stack, bench, *factories.values()), strict=True))
         for case, pair in random.sample(pairs, len(pairs)):
-            yield run_client(case, _call(pair), max(CONCURRENCIES), bench.seconds, pair.pids, "tracing")
+            yield run_client(case, _call_load_command(pair), max(CONCURRENCIES), bench.seconds, pair.pids, "tracing")
         for collector in collectors:
-            expect(collector, "measuring")  # spans came
+            expect_line(collector, "measuring")  # spans came
 
 
-def _gateway_calls(bench: Bench) -> Iterator[Sample]:
+def _measure_gateway_calls(bench: BenchEnvironment) -> Iterator[Sample]:
     """The floor is a sidecar that is called in the same way, beside the gateway."""
     with ExitStack() as stack:
-        (pair,) = _pairs(stack, bench, mesh.pair_with_gateway)
-        through = ["benchmarks.http_load", str(pair.gateway_port), "/echo"]
-        commands = {"floor": _call(pair), report.HTTP1: through, report.HTTP2: [*through, "--http2"]}
-        turns: dict[str, list[Sample]] = {case: [] for case in commands}
-        for _ in range(TURNS):
+        (pair,) = _start_pairs(stack, bench, mesh.start_pair_with_gateway)
+        gateway_command = ["benchmarks.http_load", str(pair.gateway_port), "/echo"]
+        commands = {
+            "floor": _call_load_command(pair),
+            report.HTTP1: gateway_command,
+            report.HTTP2: [*gateway_command, "--http2"],
+        }
+        samples_by_case: dict[str, list[Sample]] = {case: [] for case in commands}
+        for _ in range(GATEWAY_REPETITIONS):
             for case in random.sample(list(commands), len(commands)):
-                seconds = bench.seconds / TURNS
-                turns[case].append(run_client(case, commands[case], max(CONCURRENCIES), seconds, pair.pids, "gateway"))
-        for samples in turns.values():
-            yield sorted(samples, key=lambda sample: sample.rate)[TURNS // 2]
+                seconds = bench.seconds / GATEWAY_REPETITIONS
+                samples_by_case[case].append(
+                    run_client(case, commands[case], max(CONCURRENCIES), seconds, pair.pids, "gateway")
+                )
+        for samples in samples_by_case.values():
+            yield sorted(samples, key=lambda sample: sample.rate)[GATEWAY_REPETITIONS // 2]
 
 
-def _nginx_calls(bench: Bench) -> Iterator[Sample]:
+def _measure_nginx_calls(bench: BenchEnvironment) -> Iterator[Sample]:
     port = free_port()
     with (
         TemporaryDirectory() as folder,
-        Host.process("benchmarks.echo", str(port), says="ready") as app,
-        nginx(port, Path(folder)) as proxy,
+        Host.start_process("benchmarks.echo", str(port), ready_line="ready") as app,
+        running_nginx(port, Path(folder)) as proxy,
     ):
         pids = {"app": app.pid, "nginx": proxy.pid}
         for case, load in ((report.HTTP1, [str(proxy.port)]), (report.HTTP2, [str(proxy.http2_port), "--http2"])):
@@ -212,34 +226,34 @@ def _nginx_calls(bench: Bench) -> Iterator[Sample]:
             yield run_client(f"nginx, {case}", command, max(CONCURRENCIES), bench.seconds, pids, "gateway")
 
 
-def _tracing(port: int, share: str) -> dict[str, str]:
+def _tracing_settings(port: int, sample_ratio: str) -> dict[str, str]:
     return {
         "OTEL_EXPORTER_OTLP_ENDPOINT": f"http://{LOOPBACK}:{port}",
         "OTEL_TRACES_SAMPLER": "parentbased_traceidratio",
-        "OTEL_TRACES_SAMPLER_ARG": share,
+        "OTEL_TRACES_SAMPLER_ARG": sample_ratio,
         "no_proxy": LOOPBACK,
     }
 
 
-CALLS = (
-    Case("calls", "floor", _calls_floor),
-    Case("calls", report.OURS, _calls),
-    Case("calls", report.SDK, _sdk_calls),
-    Case("tracing", "floor", _traced_calls),
-    Case("gateway", "floor", _gateway_calls),
-    Case("gateway", "nginx", _nginx_calls),
+CALL_CASES = (
+    Case("calls", "floor", _measure_call_baseline),
+    Case("calls", report.MESH_CASE, _measure_calls),
+    Case("calls", report.SDK_CASE, _measure_sdk_calls),
+    Case("tracing", "floor", _measure_traced_calls),
+    Case("gateway", "floor", _measure_gateway_calls),
+    Case("gateway", "nginx", _measure_nginx_calls),
 )
 
 
-def _peers() -> list[Case]:
+def _build_peer_cases() -> list[Case]:
     return [
-        Case(group, peer, partial(_peer, group, peer))
+        Case(group, peer, partial(_measure_peer, group, peer))
         for group, workload in peers.WORKLOADS.items()
         for peer in workload.peers
     ]
 
 
-def _peer(group: str, peer: str, bench: Bench) -> Iterator[Sample]:
+def _measure_peer(group: str, peer: str, bench: BenchEnvironment) -> Iterator[Sample]:
     assert bench.harness is not None
     return bench.harness.run(group, peer, bench.seconds, bench.count)
 

@@ -11,10 +11,10 @@ import pika
 import uvloop
 from pika.adapters.asyncio_connection import AsyncioConnection
 
-from benchmarks.measure import BODY, closed_loop
+from benchmarks.measure import BODY, run_closed_loop
 
 QUEUE = "bench.floor"
-REPLIES = "amq.rabbitmq.reply-to"
+DIRECT_REPLY_TO = "amq.rabbitmq.reply-to"
 PREFETCH = 100
 
 
@@ -23,27 +23,31 @@ async def open_channel(url: str) -> Any:
     loop = asyncio.get_running_loop()
     opened: asyncio.Future[Any] = loop.create_future()
     AsyncioConnection(pika.URLParameters(url), on_open_callback=opened.set_result, custom_ioloop=loop)
-    return await completed((await opened).channel, "on_open_callback")
+    return await await_callback((await opened).channel, "on_open_callback")
 
 
-async def completed(operation: Callable[..., Any], name: str = "callback", *args: Any, **kwargs: Any) -> Any:
+async def await_callback(
+    operation: Callable[..., Any], callback_parameter: str = "callback", *args: Any, **kwargs: Any
+) -> Any:
     """What pika calls back with."""
-    done: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-    operation(*args, **kwargs, **{name: done.set_result})
-    return await done
+    result: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+    operation(*args, **kwargs, **{callback_parameter: result.set_result})
+    return await result
 
 
 async def serve(url: str) -> None:
     channel = await open_channel(url)
-    await completed(channel.queue_declare, queue=QUEUE, durable=True, arguments={"x-queue-type": "quorum"})
+    await await_callback(channel.queue_declare, queue=QUEUE, durable=True, arguments={"x-queue-type": "quorum"})
     channel.basic_qos(prefetch_count=PREFETCH)
 
     def on_request(channel: Any, method: Any, properties: Any, body: bytes) -> None:
-        answer = pika.BasicProperties(content_type="application/json", correlation_id=properties.correlation_id)
-        channel.basic_publish("", properties.reply_to, body, answer)
+        reply_properties = pika.BasicProperties(
+            content_type="application/json", correlation_id=properties.correlation_id
+        )
+        channel.basic_publish("", properties.reply_to, body, reply_properties)
         channel.basic_ack(method.delivery_tag)
 
-    await completed(channel.basic_consume, queue=QUEUE, on_message_callback=on_request)
+    await await_callback(channel.basic_consume, queue=QUEUE, on_message_callback=on_request)
     print("ready", flush=True)
     await asyncio.Event().wait()
 
@@ -57,18 +61,18 @@ async def call(url: str, concurrency: int, seconds: float) -> None:
     def on_reply(channel: Any, method: Any, properties: Any, body: bytes) -> None:
         pending.pop(properties.correlation_id).set_result(None)
 
-    await completed(channel.basic_consume, queue=REPLIES, on_message_callback=on_reply, auto_ack=True)
+    await await_callback(channel.basic_consume, queue=DIRECT_REPLY_TO, on_message_callback=on_reply, auto_ack=True)
 
-    async def one() -> None:
-        ident = str(next(ids))
-        answered = pending[ident] = loop.create_future()
+    async def call_once() -> None:
+        correlation_id = str(next(ids))
+        reply = pending[correlation_id] = loop.create_future()
         properties = pika.BasicProperties(
-            delivery_mode=2, content_type="application/json", correlation_id=ident, reply_to=REPLIES
+            delivery_mode=2, content_type="application/json", correlation_id=correlation_id, reply_to=DIRECT_REPLY_TO
         )
         channel.basic_publish("", QUEUE, BODY, properties)
-        await answered
+        await reply
 
-    await closed_loop(one, concurrency, seconds)
+    await run_closed_loop(call_once, concurrency, seconds)
 
 
 def main() -> None:

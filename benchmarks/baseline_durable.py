@@ -17,130 +17,130 @@ from typing import Any
 import pika
 import uvloop
 
-from benchmarks.baseline import completed, open_channel
-from benchmarks.measure import BODY, Tally, closed_loop
+from benchmarks.baseline import await_callback, open_channel
+from benchmarks.measure import BODY, DrainMeter, run_closed_loop
 
 PREFETCH = 500
 FILL_WINDOW = 1000
-DEADLINE = 300.0
+DRAIN_TIMEOUT_SECONDS = 300.0
 """Seconds for a drain."""
 PERSISTENT = pika.BasicProperties(delivery_mode=2, content_type="application/json")
 
 
-class Confirmed:
+class ConfirmingPublisher:
     """Publishes to one queue with confirms. Whatever is not a confirm ends the process: there is no figure then."""
 
     def __init__(self, channel: Any, queue: str) -> None:
         self._channel = channel
         self._queue = queue
         self._tag = 0
-        self._open: dict[int, Callable[[], None]] = {}
+        self._unconfirmed: dict[int, Callable[[], None]] = {}
         """By delivery tag."""
-        self._oldest = 1
+        self._oldest_unconfirmed = 1
         """No delivery tag below this one is open."""
 
-    async def open(self) -> "Confirmed":
-        self._channel.add_on_return_callback(partial(_ended, "came back"))
-        self._channel.add_on_close_callback(lambda channel, why: _ended("met a closed channel", why))
-        await completed(self._channel.confirm_delivery, "callback", self._on_fate)
+    async def open(self) -> "ConfirmingPublisher":
+        self._channel.add_on_return_callback(partial(_abort, "came back"))
+        self._channel.add_on_close_callback(lambda channel, reason: _abort("met a closed channel", reason))
+        await await_callback(self._channel.confirm_delivery, "callback", self._on_confirm)
         return self
 
-    def publish(self, told: Callable[[], None]) -> None:
+    def publish(self, on_confirmed: Callable[[], None]) -> None:
         self._tag += 1
-        self._open[self._tag] = told
+        self._unconfirmed[self._tag] = on_confirmed
         self._channel.basic_publish("", self._queue, BODY, PERSISTENT, mandatory=True)
 
-    def _on_fate(self, frame: Any) -> None:
+    def _on_confirm(self, frame: Any) -> None:
         if not isinstance(frame.method, pika.spec.Basic.Ack):
-            _ended("was refused", frame.method)
+            _abort("was refused", frame.method)
         tag = frame.method.delivery_tag
         if not frame.method.multiple:
-            self._open.pop(tag)()
+            self._unconfirmed.pop(tag)()
             return
-        for each in range(self._oldest, tag + 1):
-            if told := self._open.pop(each, None):
-                told()
-        self._oldest = tag + 1
+        for confirmed_tag in range(self._oldest_unconfirmed, tag + 1):
+            if on_confirmed := self._unconfirmed.pop(confirmed_tag, None):
+                on_confirmed()
+        self._oldest_unconfirmed = tag + 1
 
 
-def _ended(what: str, *why: Any) -> None:
-    raise SystemExit(f"a message {what}: {why}")
+def _abort(event: str, *reason: Any) -> None:
+    raise SystemExit(f"a message {event}: {reason}")
 
 
 async def publish(url: str, queue: str, concurrency: int, seconds: float, batch: int) -> None:
-    out = await Confirmed(await open_channel(url), queue).open()
+    publisher = await ConfirmingPublisher(await open_channel(url), queue).open()
     loop = asyncio.get_running_loop()
 
-    async def one() -> None:
+    async def publish_one() -> None:
         confirmed: asyncio.Future[None] = loop.create_future()
-        out.publish(partial(confirmed.set_result, None))
+        publisher.publish(partial(confirmed.set_result, None))
         await confirmed
 
-    async def many() -> None:
+    async def publish_batch() -> None:
         confirmed: asyncio.Future[None] = loop.create_future()
-        left = batch
+        remaining = batch
 
-        def told() -> None:
-            nonlocal left
-            left -= 1
-            if not left:
+        def on_confirmed() -> None:
+            nonlocal remaining
+            remaining -= 1
+            if not remaining:
                 confirmed.set_result(None)
 
         for _ in range(batch):
-            out.publish(told)
+            publisher.publish(on_confirmed)
         await confirmed
 
-    await closed_loop(many if batch else one, concurrency, seconds, batch or 1)
+    await run_closed_loop(publish_batch if batch else publish_one, concurrency, seconds, batch or 1)
 
 
 async def fill(url: str, queue: str, count: int) -> None:
-    out = await Confirmed(await open_channel(url), queue).open()
+    publisher = await ConfirmingPublisher(await open_channel(url), queue).open()
     all_confirmed = asyncio.Event()
-    left, unconfirmed = count, count
+    remaining, unconfirmed = count, count
 
-    def told() -> None:
+    def on_confirmed() -> None:
         nonlocal unconfirmed
         unconfirmed -= 1
         if not unconfirmed:
             all_confirmed.set()
-        more()
+        publish_next()
 
-    def more() -> None:
-        nonlocal left
-        if left:
-            left -= 1
-            out.publish(told)
+    def publish_next() -> None:
+        nonlocal remaining
+        if remaining:
+            remaining -= 1
+            publisher.publish(on_confirmed)
 
     for _ in range(FILL_WINDOW):
-        more()
-    async with asyncio.timeout(DEADLINE):
+        publish_next()
+    async with asyncio.timeout(DRAIN_TIMEOUT_SECONDS):
         await all_confirmed.wait()
 
 
 async def drain(url: str, queue: str, count: int, ack_every: int, results: str) -> None:
     channel = await open_channel(url)
     channel.basic_qos(prefetch_count=PREFETCH)
-    out = await Confirmed(await open_channel(url), results).open() if results else None
-    tally = Tally(count)
-    seen = 0
+    publisher = await ConfirmingPublisher(await open_channel(url), results).open() if results else None
+    meter = DrainMeter(count)
+    received = 0
 
     def on_message(channel: Any, method: Any, properties: Any, body: bytes) -> None:
-        nonlocal seen
-        if out is not None:
-            out.publish(partial(finish, method.delivery_tag))
+        nonlocal received
+        if publisher is not None:
+            publisher.publish(partial(finish, method.delivery_tag))
             return
-        seen += 1
-        if seen % ack_every == 0 or seen == count:
+        received += 1
+        if received % ack_every == 0 or received == count:
             channel.basic_ack(method.delivery_tag, multiple=ack_every > 1)
-        tally.add()
+        meter.add()
 
     def finish(tag: int) -> None:
         channel.basic_ack(tag)
-        tally.add()
+        meter.add()
 
-    await completed(channel.basic_consume, queue=queue, on_message_callback=on_message)
-    async with asyncio.timeout(DEADLINE):
-        await tally.full.wait()
+    await await_callback(channel.basic_consume, queue=queue, on_message_callback=on_message)
+    async with asyncio.timeout(DRAIN_TIMEOUT_SECONDS):
+        await meter.finished.wait()
     await _close(channel)
 
 
@@ -149,7 +149,7 @@ async def _close(channel: Any) -> None:
     closed = asyncio.Event()
     channel.connection.add_on_close_callback(lambda *_: closed.set())
     channel.connection.close()
-    async with asyncio.timeout(DEADLINE):
+    async with asyncio.timeout(DRAIN_TIMEOUT_SECONDS):
         await closed.wait()
 
 

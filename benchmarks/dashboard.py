@@ -12,14 +12,14 @@ from shutil import copytree, ignore_patterns
 from typing import TYPE_CHECKING
 
 from benchmarks.measure import Host
-from scripts.docs.screenshots import SHOP, WIDE
+from scripts.docs.screenshots import SHOP_DIR, VIEWPORT
 from tests.support.browser import browser_page
-from tests.support.processes.dev_mesh import running
+from tests.support.processes.dev_mesh import running_dev
 
 if TYPE_CHECKING:
     from playwright.sync_api import Page
 
-USUAL, BUSY = "RATE: 8", "RATE: 50"
+DEFAULT_RATE, BUSY_RATE = "RATE: 8", "RATE: 50"
 """Calls a second, in the shop's mesh.yaml."""
 
 
@@ -27,23 +27,23 @@ def main(arguments: Sequence[str]) -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--minutes", type=int, default=30)
     parser.add_argument("--page", default="", help="another page than the first: queues, services, topic/orders.v1")
-    given = parser.parse_args(arguments)
+    options = parser.parse_args(arguments)
     with tempfile.TemporaryDirectory() as folder:
         shop = Path(folder) / "shop"
-        copytree(SHOP, shop, ignore=ignore_patterns(".meshq"))
+        copytree(SHOP_DIR, shop, ignore=ignore_patterns(".meshq"))
         text = (shop / "mesh.yaml").read_text()
-        assert USUAL in text
-        (shop / "mesh.yaml").write_text(text.replace(USUAL, BUSY))
-        with running(shop, "--control-port", "0") as dev, browser_page(viewport=WIDE) as page:
+        assert DEFAULT_RATE in text
+        (shop / "mesh.yaml").write_text(text.replace(DEFAULT_RATE, BUSY_RATE))
+        with running_dev(shop, "--control-port", "0") as dev, browser_page(viewport=VIEWPORT) as page:
             dev.wait_for("all 6 apps are ready")
-            page.goto(f"{dev.control}/#/{given.page}")
-            for minute in range(given.minutes + 1):
+            page.goto(f"{dev.control_url}/#/{options.page}")
+            for minute in range(options.minutes + 1):
                 page.wait_for_selector('#link:text-is("Live")')
-                print(f"{minute:3} min  {_memory(page)}", flush=True)
-                page.wait_for_timeout(60_000 if minute < given.minutes else 0)
+                print(f"{minute:3} min  {_format_memory_usage(page)}", flush=True)
+                page.wait_for_timeout(60_000 if minute < options.minutes else 0)
 
 
-def _memory(page: "Page") -> str:
+def _format_memory_usage(page: "Page") -> str:
     """What is left after a collection of garbage, and what the processes that draw pages take."""
     session = page.context.new_cdp_session(page)
     session.send("HeapProfiler.collectGarbage")
@@ -54,8 +54,8 @@ def _memory(page: "Page") -> str:
     session = page.context.browser.new_browser_cdp_session()
     processes = session.send("SystemInfo.getProcessInfo")["processInfo"]
     session.detach()
-    drawing = sum(Host.rss_mb(process["id"]) for process in processes if process["type"] == "renderer")
-    return f"{heap:6.1f} MB in JavaScript  {nodes:6,} nodes  {drawing:5.0f} MB in all"
+    renderer_mb = sum(Host.rss_mb(process["id"]) for process in processes if process["type"] == "renderer")
+    return f"{heap:6.1f} MB in JavaScript  {nodes:6,} nodes  {renderer_mb:5.0f} MB in all"
 
 
 if __name__ == "__main__":

@@ -30,17 +30,17 @@ import uvloop
 from meshq.adapters.clock import SystemClock
 from meshq.core.registry.instances import Snapshot
 from meshq.dns.resolv import Zone
-from meshq.dns.responder import HEADER
+from meshq.dns.responder import HEADER_BYTES
 from meshq.dns.server import DnsServer
-from tests.support.dns_servers import LOOPBACK, instance, picture
+from tests.support.dns_servers import LOOPBACK, make_instance, make_snapshot
 
-RESULTS = Path(__file__).parent / "results"
-GOAL = 0.5
-SERVICES = 300
-INSTANCES = 3
-UNDER_WAY = 32
-WARM_UP = 0.3
-KINDS = {"a": 1, "txt": 16, "absent": 1, "cookie": 1, "new": 1}
+RESULTS_DIR = Path(__file__).parent / "results"
+GOAL_RATIO = 0.5
+SERVICE_COUNT = 300
+INSTANCES_PER_SERVICE = 3
+CONCURRENCY = 32
+WARM_UP_SECONDS = 0.3
+QUERY_TYPES = {"a": 1, "txt": 16, "absent": 1, "cookie": 1, "new": 1}
 
 
 @dataclass
@@ -77,30 +77,32 @@ async def serve(size: int) -> None:
         transport, _ = await loop.create_datagram_endpoint(lambda: Echo(size), local_addr=(LOOPBACK, 0))
         port = transport.get_extra_info("sockname")[1]
     else:
-        seen = _mesh()
-        port = await DnsServer(Zone("mesh", 3600, v6=False), lambda: seen, [], SystemClock()).listen(LOOPBACK, 0)
+        snapshot = _build_snapshot()
+        port = await DnsServer(Zone("mesh", 3600, has_ipv6=False), lambda: snapshot, [], SystemClock()).listen(
+            LOOPBACK, 0
+        )
     print(port, flush=True)
     while await loop.run_in_executor(None, sys.stdin.readline):
         print(time.process_time(), flush=True)
 
 
-def _mesh() -> Snapshot:
-    return picture(
+def _build_snapshot() -> Snapshot:
+    return make_snapshot(
         *(
-            instance(f"service-{s}", f"service-{s}-{n}", http=f"10.{s // 250}.{s % 250}.{n}:80")
-            for s in range(SERVICES)
-            for n in range(INSTANCES)
+            make_instance(f"service-{s}", f"service-{s}-{n}", http=f"10.{s // 250}.{s % 250}.{n}:80")
+            for s in range(SERVICE_COUNT)
+            for n in range(INSTANCES_PER_SERVICE)
         )
     )
 
 
-class Server:
+class ServerProcess:
     def __init__(self, process: "subprocess.Popen[str]") -> None:
         self._process = process
         assert process.stdout is not None
         self.port = int(process.stdout.readline())
 
-    def cpu(self) -> float:
+    def cpu_seconds(self) -> float:
         """Seconds so far."""
         assert self._process.stdin is not None
         assert self._process.stdout is not None
@@ -110,11 +112,11 @@ class Server:
 
 
 @contextmanager
-def server(size: int) -> Iterator[Server]:
+def start_server(size: int) -> Iterator[ServerProcess]:
     command = [sys.executable, "-m", "benchmarks.dns", "--serve", str(size)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         try:
-            yield Server(process)
+            yield ServerProcess(process)
         finally:
             process.kill()
 
@@ -122,18 +124,18 @@ def server(size: int) -> Iterator[Server]:
 # --- the client ---------------------------------------------------------------------------------------------------------------------
 
 
-def questions(case: str) -> Iterator[bytes]:
+def generate_queries(case: str) -> Iterator[bytes]:
     """Without an end."""
-    asked = [_question(case, number) for number in range(SERVICES)]
+    queries = [_build_query(case, number) for number in range(SERVICE_COUNT)]
     if case not in ("cookie", "new"):
-        return itertools.cycle(asked)
-    alter = _with_cookie if case == "cookie" else _spelled
-    return (alter(packet, number) for number, packet in enumerate(itertools.cycle(asked)))
+        return itertools.cycle(queries)
+    alter = _with_cookie if case == "cookie" else _vary_case
+    return (alter(packet, number) for number, packet in enumerate(itertools.cycle(queries)))
 
 
-def _question(case: str, number: int) -> bytes:
+def _build_query(case: str, number: int) -> bytes:
     service = f"nobody-{number}" if case == "absent" else f"service-{number}"
-    return dns.message.make_query(f"{service}.mesh", KINDS[case], payload=1232, id=number).to_wire()
+    return dns.message.make_query(f"{service}.mesh", QUERY_TYPES[case], payload=1232, id=number).to_wire()
 
 
 def _with_cookie(packet: bytes, number: int) -> bytes:
@@ -141,78 +143,82 @@ def _with_cookie(packet: bytes, number: int) -> bytes:
     return packet[:-2] + b"\0\x0c\0\x0a\0\x08" + number.to_bytes(8, "big")
 
 
-def _spelled(packet: bytes, number: int) -> bytes:
+def _vary_case(packet: bytes, number: int) -> bytes:
     """Letters in capitals where the round through the services has a one; 38,400 in all, then it begins again."""
     changed = bytearray(packet)
     for bit in range(len("service")):
-        changed[HEADER + 1 + bit] ^= 0x20 * (number // SERVICES >> bit & 1)
+        changed[HEADER_BYTES + 1 + bit] ^= 0x20 * (number // SERVICE_COUNT >> bit & 1)
     return bytes(changed)
 
 
-def drive(port: int, asked: Iterator[bytes], seconds: float) -> tuple[int, float, int]:
+def send_queries(port: int, queries: Iterator[bytes], seconds: float) -> tuple[int, float, int]:
     """Answers, seconds, bytes of all answers. A datagram that is lost is asked again after a second without any."""
-    answers = size = 0
+    responses = size = 0
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
         client.connect((LOOPBACK, port))
-        for _ in range(UNDER_WAY):
-            client.send(next(asked))
-        begun = time.perf_counter()
-        end = begun + seconds
+        for _ in range(CONCURRENCY):
+            client.send(next(queries))
+        started_at = time.perf_counter()
+        end = started_at + seconds
         while (now := time.perf_counter()) < end:
             if not select.select([client], [], [], 1.0)[0]:
-                client.send(next(asked))
-            for _ in range(UNDER_WAY):
+                client.send(next(queries))
+            for _ in range(CONCURRENCY):
                 try:
                     size += len(client.recv(65_535, socket.MSG_DONTWAIT))
                 except BlockingIOError:
                     break
-                answers += 1
-                client.send(next(asked))
-    return answers, now - begun, size
+                responses += 1
+                client.send(next(queries))
+    return responses, now - started_at, size
 
 
-def measure(case: str, asked: str, size: int, seconds: float) -> Sample:
-    with server(size) as found:
-        packets = questions(asked)
-        drive(found.port, packets, WARM_UP)
-        before = found.cpu()
-        answers, took, total = drive(found.port, packets, seconds)
-        cpu = found.cpu() - before
-    return Sample(case, answers / took, cpu * 1e6 / answers, round(total / answers))
+def measure(case: str, query_case: str, size: int, seconds: float) -> Sample:
+    with start_server(size) as server:
+        packets = generate_queries(query_case)
+        send_queries(server.port, packets, WARM_UP_SECONDS)
+        before = server.cpu_seconds()
+        responses, elapsed, total = send_queries(server.port, packets, seconds)
+        cpu = server.cpu_seconds() - before
+    return Sample(case, responses / elapsed, cpu * 1e6 / responses, round(total / responses))
 
 
 # --- the run ------------------------------------------------------------------------------------------------------------------------
 
 
-def rounds(number: int, seconds: float, seed: int) -> list[Sample]:
+def run_rounds(round_count: int, seconds: float, seed: int) -> list[Sample]:
     """Each case next to the echo of its sizes, which of the two comes first by chance."""
     samples: list[Sample] = []
-    sizes = {case: measure(case, case, 0, 0.1).size for case in KINDS}
-    for count in range(number):
-        shuffle = random.Random(seed + count)
-        for case in shuffle.sample(tuple(KINDS), len(KINDS)):
-            for size in shuffle.sample((0, sizes[case]), 2):
+    sizes = {case: measure(case, case, 0, 0.1).size for case in QUERY_TYPES}
+    for round_index in range(round_count):
+        rng = random.Random(seed + round_index)
+        for case in rng.sample(tuple(QUERY_TYPES), len(QUERY_TYPES)):
+            for size in rng.sample((0, sizes[case]), 2):
                 sample = measure(f"echo of {case}" if size else case, case, size, seconds)
-                sample.round = count
+                sample.round = round_index
                 samples.append(sample)
-                print(f"round {count + 1}/{number}  {sample.case}: {sample.rate:,.0f}/s", file=sys.stderr, flush=True)
+                print(
+                    f"round {round_index + 1}/{round_count}  {sample.case}: {sample.rate:,.0f}/s",
+                    file=sys.stderr,
+                    flush=True,
+                )
     return samples
 
 
-def table(samples: Sequence[Sample]) -> str:
-    by_place = {(s.case, s.round): s for s in samples}
+def format_table(samples: Sequence[Sample]) -> str:
+    by_case_and_round = {(s.case, s.round): s for s in samples}
     rows = [
         "| asked | answers /s | × echo (range) | echo /s | bytes | CPU us an answer: ours, echo |",
         "|---|---|---|---|---|---|",
     ]
-    for case in KINDS:
-        ours = [s for s in samples if s.case == case]
-        echoes = [by_place[f"echo of {case}", s.round] for s in ours]
-        ratios = [s.rate / echo.rate for s, echo in zip(ours, echoes, strict=True)]
+    for case in QUERY_TYPES:
+        dns_samples = [s for s in samples if s.case == case]
+        echoes = [by_case_and_round[f"echo of {case}", s.round] for s in dns_samples]
+        ratios = [s.rate / echo.rate for s, echo in zip(dns_samples, echoes, strict=True)]
         rows.append(
-            f"| {case} | {median(s.rate for s in ours):,.0f} | {median(ratios):.2f} ({min(ratios):.2f}-{max(ratios):.2f}) "
-            f"| {median(s.rate for s in echoes):,.0f} | {ours[0].size} "
-            f"| {median(s.cpu_us for s in ours):.1f}, {median(s.cpu_us for s in echoes):.1f} |"
+            f"| {case} | {median(s.rate for s in dns_samples):,.0f} | {median(ratios):.2f} ({min(ratios):.2f}-{max(ratios):.2f}) "
+            f"| {median(s.rate for s in echoes):,.0f} | {dns_samples[0].size} "
+            f"| {median(s.cpu_us for s in dns_samples):.1f}, {median(s.cpu_us for s in echoes):.1f} |"
         )
     return "\n".join(rows)
 
@@ -227,11 +233,11 @@ def main() -> None:
     if arguments.serve is not None:
         uvloop.run(serve(arguments.serve))
         return
-    samples = rounds(arguments.rounds, arguments.seconds, arguments.seed)
-    RESULTS.mkdir(exist_ok=True)
-    file = RESULTS / f"dns-{time.strftime('%Y%m%d-%H%M%S')}.json"
+    samples = run_rounds(arguments.rounds, arguments.seconds, arguments.seed)
+    RESULTS_DIR.mkdir(exist_ok=True)
+    file = RESULTS_DIR / f"dns-{time.strftime('%Y%m%d-%H%M%S')}.json"
     file.write_text(json.dumps([asdict(sample) for sample in samples], indent=1))
-    print(f"### Mesh DNS beside a bare UDP echo of the same sizes (goal {GOAL} of it)\n\n{table(samples)}")
+    print(f"### Mesh DNS beside a bare UDP echo of the same sizes (goal {GOAL_RATIO} of it)\n\n{format_table(samples)}")
     print(f"\nwritten to {file.relative_to(Path.cwd()) if file.is_relative_to(Path.cwd()) else file}")
 
 

@@ -15,113 +15,117 @@ from sys import executable
 import pika
 
 from benchmarks import mesh, report
-from benchmarks.measure import Host, Sample, client, measured, run_client, wait_until
-from benchmarks.rounds import Bench, Case
-from meshq.core.acl.definitions import objects
-from meshq.core.names import topic
+from benchmarks.measure import Host, Sample, collect_sample, run_client, start_client, wait_until
+from benchmarks.rounds import BenchEnvironment, Case
+from meshq.core.acl.definitions import topology_definitions
+from meshq.core.names import topic_name
 from meshq.core.protocol import topology
 from tests.support.servers.processes import free_port
 from tests.support.servers.rabbitmq import Cluster
 
 EVENT = "bench.happened"
-TOPIC = topic(mesh.SERVICE, 1)
-WORK = topology.work_queue(TOPIC)
-SUBSCRIBED = topology.subscription_queue(mesh.SERVICE, "bench", topic(EVENT, 1))
-RESULTS = topology.results_queue(mesh.CALLER)
-OTHERS = "bench"
+TOPIC = topic_name(mesh.SERVICE, 1)
+WORK_QUEUE = topology.work_queue(TOPIC)
+SUBSCRIPTION_QUEUE = topology.subscription_queue(mesh.SERVICE, "bench", topic_name(EVENT, 1))
+RESULTS_QUEUE = topology.results_queue(mesh.CALLER)
+EXTERNAL_QUEUE = "bench"
 """A queue that the mesh has not made."""
-QUEUES = (WORK, SUBSCRIBED, RESULTS, OTHERS)
+QUEUES = (WORK_QUEUE, SUBSCRIPTION_QUEUE, RESULTS_QUEUE, EXTERNAL_QUEUE)
 
 CALL_PATH = f"/v1/call/{mesh.SERVICE}@1/work"
 EVENT_PATH = f"/v1/publish/{EVENT}"
-AT_ONCE = 32
-BATCH = 100
-POSTERS = (1, 4)
+CONCURRENCY = 32
+BATCH_SIZE = 100
+PUBLISHER_COUNTS = (1, 4)
 """Who publish batches, each one at a time: it posts, or publishes on plain pika, the next when all of one is confirmed."""
 ACK_EVERY = 50
 SDK_CONCURRENCY = "400"
 """Handlers at once: what one event loop has room for, as its app would say."""
-FEWER_ACKS = f"floor, {ACK_EVERY} to an ack"
-FULL_WINDOW = "floor, its window kept full"
-FLOOR = "benchmarks.baseline_durable"
+BATCHED_ACKS_CASE = f"floor, {ACK_EVERY} to an ack"
+FULL_WINDOW_CASE = "floor, its window kept full"
+BASELINE_MODULE = "benchmarks.baseline_durable"
 
 
-def declare(cluster: Cluster, vhost: str) -> None:
+def declare_queues(cluster: Cluster, vhost: str) -> None:
     """Every queue, with three members each."""
-    declared = topology.shared() + topology.service(TOPIC) + topology.results(mesh.CALLER)
-    declared += topology.subscription(SUBSCRIBED, topology.event_bindings(SUBSCRIBED, topic(EVENT, 1)))
-    declared += topology.Topology(queues=(topology.Queue(OTHERS, (("x-queue-type", "quorum"),)),))
-    cluster.management.import_definitions(vhost, objects(declared, vhost))
-    wait_until(partial(_whole, cluster, vhost), "queues with all members, led by the first node")
+    declared = topology.shared_topology() + topology.service_topology(TOPIC) + topology.results_topology(mesh.CALLER)
+    declared += topology.subscription_topology(
+        SUBSCRIPTION_QUEUE, topology.event_bindings(SUBSCRIPTION_QUEUE, topic_name(EVENT, 1))
+    )
+    declared += topology.Topology(queues=(topology.Queue(EXTERNAL_QUEUE, (("x-queue-type", "quorum"),)),))
+    cluster.management.import_definitions(vhost, topology_definitions(declared, vhost))
+    wait_until(partial(_are_queues_ready, cluster, vhost), "queues with all members, led by the first node")
 
 
-def _whole(cluster: Cluster, vhost: str) -> bool:
+def _are_queues_ready(cluster: Cluster, vhost: str) -> bool:
     """RabbitMQ 3.10 can start a queue with a member short, which would then have less to do. Everybody connects to the first
     node, so that one is to lead them."""
     queues = {queue["name"]: queue for queue in cluster.management.queues(vhost)}
-    found = [queues.get(name, {}) for name in QUEUES]
-    online = all(len(queue.get("online", ())) == len(cluster.nodes) for queue in found)
-    return online and all(queue["leader"] == cluster.nodes[0].name for queue in found)
+    benchmark_queues = [queues.get(name, {}) for name in QUEUES]
+    online = all(len(queue.get("online", ())) == len(cluster.nodes) for queue in benchmark_queues)
+    return online and all(queue["leader"] == cluster.nodes[0].name for queue in benchmark_queues)
 
 
 # --- accepting --------------------------------------------------------------------------------------------------------------
 
 
-def _durable_floor(bench: Bench) -> Iterator[Sample]:
-    with _purged(bench):
-        yield run_client("floor", [FLOOR, "publish", bench.url, WORK], AT_ONCE, bench.seconds, {}, "durable")
+def _measure_durable_baseline(bench: BenchEnvironment) -> Iterator[Sample]:
+    with _purge_afterwards(bench):
+        yield run_client(
+            "floor", [BASELINE_MODULE, "publish", bench.url, WORK_QUEUE], CONCURRENCY, bench.seconds, {}, "durable"
+        )
 
 
-def _durable(bench: Bench) -> Iterator[Sample]:
-    with _purged(bench), _sender(_settings(bench)) as sidecar:
+def _measure_durable_calls(bench: BenchEnvironment) -> Iterator[Sample]:
+    with _purge_afterwards(bench), _start_sender(_build_settings(bench)) as sidecar:
         command = ["benchmarks.http_load", str(sidecar.port), CALL_PATH, "--durable"]
-        yield run_client("mesh", command, AT_ONCE, bench.seconds, {"sidecar": sidecar.pid}, "durable")
+        yield run_client("mesh", command, CONCURRENCY, bench.seconds, {"sidecar": sidecar.pid}, "durable")
 
 
-def _batch_floor(bench: Bench) -> Iterator[Sample]:
-    for posters in POSTERS:
-        with _purged(bench):
-            command = [FLOOR, "publish", bench.url, SUBSCRIBED, "--batch", str(BATCH)]
-            sample = run_client("floor", command, posters, bench.seconds, {}, "batch")
-            sample.concurrency = posters * BATCH
+def _measure_batch_baseline(bench: BenchEnvironment) -> Iterator[Sample]:
+    for publishers in PUBLISHER_COUNTS:
+        with _purge_afterwards(bench):
+            command = [BASELINE_MODULE, "publish", bench.url, SUBSCRIPTION_QUEUE, "--batch", str(BATCH_SIZE)]
+            sample = run_client("floor", command, publishers, bench.seconds, {}, "batch")
+            sample.concurrency = publishers * BATCH_SIZE
             yield sample
 
 
-def _full_window(bench: Bench) -> Iterator[Sample]:
+def _measure_full_window(bench: BenchEnvironment) -> Iterator[Sample]:
     """No goal of ours, but what pika can do: nobody waits for a whole batch."""
-    for posters in POSTERS:
-        with _purged(bench):
-            command = [FLOOR, "publish", bench.url, SUBSCRIBED]
-            yield run_client(FULL_WINDOW, command, posters * BATCH, bench.seconds, {}, "batch")
+    for publishers in PUBLISHER_COUNTS:
+        with _purge_afterwards(bench):
+            command = [BASELINE_MODULE, "publish", bench.url, SUBSCRIPTION_QUEUE]
+            yield run_client(FULL_WINDOW_CASE, command, publishers * BATCH_SIZE, bench.seconds, {}, "batch")
 
 
-def _batches(bench: Bench) -> Iterator[Sample]:
-    for posters in POSTERS:
-        with _purged(bench), _sender(_settings(bench)) as sidecar:
-            command = ["benchmarks.http_load", str(sidecar.port), EVENT_PATH, "--batch", str(BATCH)]
-            sample = run_client("mesh", command, posters, bench.seconds, {"sidecar": sidecar.pid}, "batch")
-            sample.concurrency = posters * BATCH
+def _measure_batches(bench: BenchEnvironment) -> Iterator[Sample]:
+    for publishers in PUBLISHER_COUNTS:
+        with _purge_afterwards(bench), _start_sender(_build_settings(bench)) as sidecar:
+            command = ["benchmarks.http_load", str(sidecar.port), EVENT_PATH, "--batch", str(BATCH_SIZE)]
+            sample = run_client("mesh", command, publishers, bench.seconds, {"sidecar": sidecar.pid}, "batch")
+            sample.concurrency = publishers * BATCH_SIZE
             yield sample
 
 
-def _sdk_batches(bench: Bench) -> Iterator[Sample]:
-    for posters in POSTERS:
-        with _purged(bench), _sender(_settings(bench)) as sidecar:
-            command = ["benchmarks.sdk", "publish", sidecar.url, "--batch", str(BATCH)]
-            sample = run_client(report.SDK, command, posters, bench.seconds, {"sidecar": sidecar.pid}, "batch")
-            sample.concurrency = posters * BATCH
+def _measure_sdk_batches(bench: BenchEnvironment) -> Iterator[Sample]:
+    for publishers in PUBLISHER_COUNTS:
+        with _purge_afterwards(bench), _start_sender(_build_settings(bench)) as sidecar:
+            command = ["benchmarks.sdk", "publish", sidecar.url, "--batch", str(BATCH_SIZE)]
+            sample = run_client(report.SDK_CASE, command, publishers, bench.seconds, {"sidecar": sidecar.pid}, "batch")
+            sample.concurrency = publishers * BATCH_SIZE
             yield sample
 
 
-def _settings(bench: Bench) -> dict[str, str]:
+def _build_settings(bench: BenchEnvironment) -> dict[str, str]:
     """With an empty registry and store."""
     return mesh.mesh_settings(bench.url, bench.registry.new_database())
 
 
 @contextmanager
-def _sender(settings: Mapping[str, str]) -> Iterator[mesh.Sidecar]:
+def _start_sender(settings: Mapping[str, str]) -> Iterator[mesh.SidecarProcess]:
     """A ready sidecar of an app that only sends; nobody consumes what it sends."""
-    with mesh.sidecar({**settings, "MESHQ_SERVICE": mesh.CALLER}) as sidecar:
+    with mesh.start_sidecar({**settings, "MESHQ_SERVICE": mesh.CALLER}) as sidecar:
         sidecar.wait_ready()
         yield sidecar
 
@@ -129,66 +133,80 @@ def _sender(settings: Mapping[str, str]) -> Iterator[mesh.Sidecar]:
 # --- draining ---------------------------------------------------------------------------------------------------------------
 
 
-def _drain_floor(group: str, case: str, queue: str, more: Sequence[str], bench: Bench) -> Iterator[Sample]:
-    with _purged(bench):
+def _measure_drain_baseline(
+    group: str, case: str, queue: str, extra_args: Sequence[str], bench: BenchEnvironment
+) -> Iterator[Sample]:
+    with _purge_afterwards(bench):
         count = ["--count", str(bench.count)]
-        _finish([FLOOR, "fill", bench.url, queue, *count])
-        with client(FLOOR, "drain", bench.url, queue, *count, *more) as process:
-            sample = measured(process, case, 1, {}, group)
+        _run_to_completion([BASELINE_MODULE, "fill", bench.url, queue, *count])
+        with start_client(BASELINE_MODULE, "drain", bench.url, queue, *count, *extra_args) as process:
+            sample = collect_sample(process, case, 1, {}, group)
         _check_empty(bench, queue)
     yield sample
 
 
-def _fill(common: Mapping[str, str], load: Sequence[str], bench: Bench) -> None:
+def _fill_queue(common: Mapping[str, str], load: Sequence[str], bench: BenchEnvironment) -> None:
     """Messages that a sidecar took from HTTP. It is gone then: results stay in its queue."""
-    with _sender(common) as sender:
-        _finish(["benchmarks.http_load", str(sender.port), *load, "--durable", "--count", str(bench.count)])
+    with _start_sender(common) as sender:
+        _run_to_completion(["benchmarks.http_load", str(sender.port), *load, "--durable", "--count", str(bench.count)])
 
 
-def _sdk_drain(bench: Bench) -> Iterator[Sample]:
-    common = _settings(bench)
-    with _purged(bench):
-        _fill(common, (EVENT_PATH, "--batch", str(BATCH)), bench)
+def _measure_sdk_drain(bench: BenchEnvironment) -> Iterator[Sample]:
+    common = _build_settings(bench)
+    with _purge_afterwards(bench):
+        _fill_queue(common, (EVENT_PATH, "--batch", str(BATCH_SIZE)), bench)
         receiver = {**common, "MESHQ_SERVICE": mesh.SERVICE, "MESHQ_APP_CONCURRENCY": SDK_CONCURRENCY}
-        with mesh.sidecar(receiver) as sidecar:
+        with mesh.start_sidecar(receiver) as sidecar:
             sidecar.wait_ready()
             count = str(bench.count)
-            with Host.process("benchmarks.sdk", "serve", sidecar.url, "--count", count, says="ready") as app:
-                sample = measured(app, report.SDK, 1, {"sidecar": sidecar.pid}, "drain", role="app")
-                _check_empty(bench, SUBSCRIBED)
+            with Host.start_process(
+                "benchmarks.sdk", "serve", sidecar.url, "--count", count, ready_line="ready"
+            ) as app:
+                sample = collect_sample(app, report.SDK_CASE, 1, {"sidecar": sidecar.pid}, "drain", role="app")
+                _check_empty(bench, SUBSCRIPTION_QUEUE)
     yield sample
 
 
-def _drain(group: str, queue: str, load: Sequence[str], bench: Bench) -> Iterator[Sample]:
+def _measure_drain(group: str, queue: str, load: Sequence[str], bench: BenchEnvironment) -> Iterator[Sample]:
     """Through another sidecar into the app."""
-    common = _settings(bench)
-    with _purged(bench):
-        _fill(common, load, bench)
-        sample = _received("mesh", group, queue, {**common, "MESHQ_SUBSCRIBE": f"bench:{EVENT}@1=/on/event"}, bench)
+    common = _build_settings(bench)
+    with _purge_afterwards(bench):
+        _fill_queue(common, load, bench)
+        sample = _measure_consumption(
+            "mesh", group, queue, {**common, "MESHQ_SUBSCRIBE": f"bench:{EVENT}@1=/on/event"}, bench
+        )
     yield sample
 
 
-def _drain_others(bench: Bench) -> Iterator[Sample]:
+def _measure_external_drain(bench: BenchEnvironment) -> Iterator[Sample]:
     """Messages of plain pika, from a queue that the sidecar only takes from."""
-    taken = json.dumps([{"from": {"queue": OTHERS}, "path": "/on/event"}])
-    with _purged(bench):
-        _finish([FLOOR, "fill", bench.url, OTHERS, "--count", str(bench.count)])
-        sample = _received(report.EXISTING, "drain", OTHERS, {**_settings(bench), "MESHQ_SUBSCRIBE": taken}, bench)
+    subscriptions = json.dumps([{"from": {"queue": EXTERNAL_QUEUE}, "path": "/on/event"}])
+    with _purge_afterwards(bench):
+        _run_to_completion([BASELINE_MODULE, "fill", bench.url, EXTERNAL_QUEUE, "--count", str(bench.count)])
+        sample = _measure_consumption(
+            report.EXTERNAL_QUEUE_CASE,
+            "drain",
+            EXTERNAL_QUEUE,
+            {**_build_settings(bench), "MESHQ_SUBSCRIBE": subscriptions},
+            bench,
+        )
     yield sample
 
 
-def _received(case: str, group: str, queue: str, settings: Mapping[str, str], bench: Bench) -> Sample:
+def _measure_consumption(
+    case: str, group: str, queue: str, settings: Mapping[str, str], bench: BenchEnvironment
+) -> Sample:
     port = free_port()
     with (
-        Host.process("benchmarks.sink", str(port), str(bench.count), says="ready") as app,
-        mesh.sidecar({**settings, **mesh.app_settings(port)}) as sidecar,
+        Host.start_process("benchmarks.sink", str(port), str(bench.count), ready_line="ready") as app,
+        mesh.start_sidecar({**settings, **mesh.app_settings(port)}) as sidecar,
     ):
-        sample = measured(app, case, 1, {"sidecar": sidecar.pid}, group, role="app")
+        sample = collect_sample(app, case, 1, {"sidecar": sidecar.pid}, group, role="app")
     _check_empty(bench, queue)
     return sample
 
 
-def _finish(command: Sequence[str]) -> None:
+def _run_to_completion(command: Sequence[str]) -> None:
     run([executable, "-m", *command], check=True, timeout=300)
 
 
@@ -196,19 +214,19 @@ def _finish(command: Sequence[str]) -> None:
 
 
 @contextmanager
-def _purged(bench: Bench) -> Iterator[None]:
+def _purge_afterwards(bench: BenchEnvironment) -> Iterator[None]:
     """Empty afterwards."""
     try:
         yield
     finally:
-        with _channel(bench) as channel:
+        with _open_channel(bench) as channel:
             for queue in QUEUES:
                 channel.queue_purge(queue)
 
 
-def _check_empty(bench: Bench, queue: str) -> None:
+def _check_empty(bench: BenchEnvironment, queue: str) -> None:
     """All was acknowledged: what a consumer that is gone had not settled would be waiting again."""
-    with _channel(bench) as channel:
+    with _open_channel(bench) as channel:
         wait_until(
             lambda: channel.queue_declare(queue, passive=True).method.message_count == 0,
             f"{queue} empty after the drain",
@@ -216,7 +234,7 @@ def _check_empty(bench: Bench, queue: str) -> None:
 
 
 @contextmanager
-def _channel(bench: Bench) -> Iterator["pika.adapters.blocking_connection.BlockingChannel"]:
+def _open_channel(bench: BenchEnvironment) -> Iterator["pika.adapters.blocking_connection.BlockingChannel"]:
     connection = pika.BlockingConnection(pika.URLParameters(bench.url))
     try:
         yield connection.channel()
@@ -225,17 +243,33 @@ def _channel(bench: Bench) -> Iterator["pika.adapters.blocking_connection.Blocki
 
 
 CASES = (
-    Case("durable", "floor", _durable_floor),
-    Case("durable", "mesh", _durable),
-    Case("batch", "floor", _batch_floor),
-    Case("batch", FULL_WINDOW, _full_window),
-    Case("batch", "mesh", _batches),
-    Case("drain", "floor", partial(_drain_floor, "drain", "floor", SUBSCRIBED, ())),
-    Case("drain", FEWER_ACKS, partial(_drain_floor, "drain", FEWER_ACKS, SUBSCRIBED, ("--ack-every", str(ACK_EVERY)))),
-    Case("batch", report.SDK, _sdk_batches),
-    Case("drain", report.SDK, _sdk_drain),
-    Case("drain", "mesh", partial(_drain, "drain", SUBSCRIBED, (EVENT_PATH, "--batch", str(BATCH)))),
-    Case("drain", report.EXISTING, _drain_others),
-    Case("results", "floor", partial(_drain_floor, "results", "floor", WORK, ("--results", RESULTS))),
-    Case("results", "mesh", partial(_drain, "results", WORK, (CALL_PATH, "--concurrency", str(AT_ONCE)))),
+    Case("durable", "floor", _measure_durable_baseline),
+    Case("durable", "mesh", _measure_durable_calls),
+    Case("batch", "floor", _measure_batch_baseline),
+    Case("batch", FULL_WINDOW_CASE, _measure_full_window),
+    Case("batch", "mesh", _measure_batches),
+    Case("drain", "floor", partial(_measure_drain_baseline, "drain", "floor", SUBSCRIPTION_QUEUE, ())),
+    Case(
+        "drain",
+        BATCHED_ACKS_CASE,
+        partial(
+            _measure_drain_baseline, "drain", BATCHED_ACKS_CASE, SUBSCRIPTION_QUEUE, ("--ack-every", str(ACK_EVERY))
+        ),
+    ),
+    Case("batch", report.SDK_CASE, _measure_sdk_batches),
+    Case("drain", report.SDK_CASE, _measure_sdk_drain),
+    Case(
+        "drain", "mesh", partial(_measure_drain, "drain", SUBSCRIPTION_QUEUE, (EVENT_PATH, "--batch", str(BATCH_SIZE)))
+    ),
+    Case("drain", report.EXTERNAL_QUEUE_CASE, _measure_external_drain),
+    Case(
+        "results",
+        "floor",
+        partial(_measure_drain_baseline, "results", "floor", WORK_QUEUE, ("--results", RESULTS_QUEUE)),
+    ),
+    Case(
+        "results",
+        "mesh",
+        partial(_measure_drain, "results", WORK_QUEUE, (CALL_PATH, "--concurrency", str(CONCURRENCY))),
+    ),
 )

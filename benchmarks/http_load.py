@@ -12,28 +12,28 @@ import httptools
 import uvloop
 from hpack import Encoder
 
-from benchmarks.measure import BODY, closed_loop
-from meshq.adapters.http.connection import HTTP2
+from benchmarks.measure import BODY, run_closed_loop
+from meshq.adapters.http.connection import HTTP2_PREFACE
 
 DATA, HEADERS, SETTINGS, WINDOW_UPDATE = 0, 1, 4, 8
-END, END_HEADERS = 1, 4
-OK = b"\x88"
+END_STREAM, END_HEADERS = 1, 4
+HPACK_STATUS_200 = b"\x88"
 """`:status: 200` in a compressed header, at its beginning."""
 
 
-class Caller(asyncio.Protocol):
+class Http1Caller(asyncio.Protocol):
     """One connection with one call at a time."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         self._parser = httptools.HttpResponseParser(self)
         self._body = b""
-        self._answered: asyncio.Future[tuple[int, bytes]]
+        self._response: asyncio.Future[tuple[int, bytes]]
 
     def call(self, request: bytes) -> "asyncio.Future[tuple[int, bytes]]":
-        self._answered = asyncio.get_running_loop().create_future()
+        self._response = asyncio.get_running_loop().create_future()
         self._transport.write(request)
-        return self._answered
+        return self._response
 
     def data_received(self, data: bytes) -> None:
         self._parser.feed_data(data)
@@ -43,33 +43,37 @@ class Caller(asyncio.Protocol):
 
     def on_message_complete(self) -> None:
         body, self._body = self._body, b""
-        self._answered.set_result((self._parser.get_status_code(), body))
+        self._response.set_result((self._parser.get_status_code(), body))
 
     def connection_lost(self, error: Exception | None) -> None:
-        if not self._answered.done():
-            self._answered.set_exception(error or ConnectionError("closed"))
+        if not self._response.done():
+            self._response.set_exception(error or ConnectionError("closed"))
 
 
-class Http2Caller(Caller):
+class Http2Caller(Http1Caller):
     """The same in HTTP/2. What it sends is as short as a browser's second request: the server knows the fields already."""
 
     def __init__(self, path: str, port: int) -> None:
         encoder = Encoder()
-        fields = [(":method", "POST"), (":scheme", "http"), (":authority", f"localhost:{port}"), (":path", path)]
-        fields += [("content-type", "application/json"), ("content-length", str(len(BODY)))]
-        self._first, self._later = encoder.encode(fields), encoder.encode(fields)
+        headers = [(":method", "POST"), (":scheme", "http"), (":authority", f"localhost:{port}"), (":path", path)]
+        headers += [("content-type", "application/json"), ("content-length", str(len(BODY)))]
+        self._first_header_block, self._indexed_header_block = encoder.encode(headers), encoder.encode(headers)
         self._stream = 1
         self._data = b""
         self._status = 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        self._transport.write(HTTP2 + _frame(SETTINGS) + _frame(WINDOW_UPDATE, (2**30).to_bytes(4, "big")))
+        self._transport.write(
+            HTTP2_PREFACE + _encode_frame(SETTINGS) + _encode_frame(WINDOW_UPDATE, (2**30).to_bytes(4, "big"))
+        )
 
     def call(self, request: bytes) -> "asyncio.Future[tuple[int, bytes]]":
         """`request` is the body."""
-        header = self._first if self._stream == 1 else self._later
-        frames = _frame(HEADERS, header, self._stream, END_HEADERS) + _frame(DATA, request, self._stream, END)
+        header = self._first_header_block if self._stream == 1 else self._indexed_header_block
+        frames = _encode_frame(HEADERS, header, self._stream, END_HEADERS) + _encode_frame(
+            DATA, request, self._stream, END_STREAM
+        )
         self._stream += 2
         return super().call(frames)
 
@@ -79,80 +83,80 @@ class Http2Caller(Caller):
             kind, flags, payload = self._data[3], self._data[4], self._data[9:end]
             self._data = self._data[end:]
             if kind == HEADERS:
-                self._status = 200 if OK in payload[:3] else 0
+                self._status = 200 if HPACK_STATUS_200 in payload[:3] else 0
             elif kind == DATA:
                 self._body += payload
-                if flags & END:
+                if flags & END_STREAM:
                     body, self._body = self._body, b""
-                    self._answered.set_result((self._status, body))
+                    self._response.set_result((self._status, body))
             elif kind == SETTINGS and not flags:
-                self._transport.write(_frame(SETTINGS, flags=1))
+                self._transport.write(_encode_frame(SETTINGS, flags=1))
 
 
-def _frame(kind: int, payload: bytes = b"", stream: int = 0, flags: int = 0) -> bytes:
+def _encode_frame(kind: int, payload: bytes = b"", stream: int = 0, flags: int = 0) -> bytes:
     return len(payload).to_bytes(3, "big") + bytes((kind, flags)) + stream.to_bytes(4, "big") + payload
 
 
-def _echoed(status: int, body: bytes) -> bool:
+def _is_echoed(status: int, body: bytes) -> bool:
     return status == 200 and body == BODY
 
 
-def _accepted(status: int, body: bytes) -> bool:
+def _is_accepted(status: int, body: bytes) -> bool:
     """Every one of them, and each has a queue."""
     return status == 202 and b'"refused"' not in body and b'"subscribers": 0' not in body
 
 
-def batch(size: int) -> bytes:
+def build_batch(size: int) -> bytes:
     """So many CloudEvents, each with BODY for its data."""
     data = json.loads(BODY)
     common = {"specversion": "1.0", "source": "/bench", "type": "bench.happened", "datacontenttype": "application/json"}
     return json.dumps([{**common, "id": str(number), "data": data} for number in range(size)]).encode()
 
 
-def _request(port: int, path: str, fields: list[str], content_type: str, body: bytes) -> bytes:
+def _encode_request(port: int, path: str, headers: list[str], content_type: str, body: bytes) -> bytes:
     length = f"Content-Length: {len(body)}"
-    lines = [f"POST {path} HTTP/1.1", f"Host: localhost:{port}", f"Content-Type: {content_type}", length, *fields]
+    lines = [f"POST {path} HTTP/1.1", f"Host: localhost:{port}", f"Content-Type: {content_type}", length, *headers]
     return "\r\n".join([*lines, "", ""]).encode() + body
 
 
-async def repeated(call: Callable[[], Awaitable[None]], concurrency: int, times: int) -> None:
-    left = times
+async def repeat_calls(call: Callable[[], Awaitable[None]], concurrency: int, times: int) -> None:
+    remaining = times
 
     async def caller() -> None:
-        nonlocal left
-        while left > 0:
-            left -= 1
+        nonlocal remaining
+        while remaining > 0:
+            remaining -= 1
             await call()
 
     await asyncio.gather(*(caller() for _ in range(concurrency)))
 
 
-async def load(arguments: argparse.Namespace) -> None:
+async def generate_load(arguments: argparse.Namespace) -> None:
     loop = asyncio.get_running_loop()
     port, concurrency, size = arguments.port, arguments.concurrency, arguments.batch
-    make = partial(Http2Caller, arguments.path, port) if arguments.http2 else Caller
-    free = [(await loop.create_connection(make, "127.0.0.1", port))[1] for _ in range(concurrency)]
+    protocol_factory = partial(Http2Caller, arguments.path, port) if arguments.http2 else Http1Caller
+    idle_callers = [(await loop.create_connection(protocol_factory, "127.0.0.1", port))[1] for _ in range(concurrency)]
     if arguments.http2:
         request = BODY
     elif size:
-        request = _request(port, arguments.path, [], "application/cloudevents-batch+json", batch(size))
+        request = _encode_request(port, arguments.path, [], "application/cloudevents-batch+json", build_batch(size))
     else:
-        fields = ["Prefer: respond-async"] if arguments.durable else []
-        request = _request(port, arguments.path, fields, "application/json", BODY)
-    right = _accepted if size or arguments.durable else _echoed
+        headers = ["Prefer: respond-async"] if arguments.durable else []
+        request = _encode_request(port, arguments.path, headers, "application/json", BODY)
+    is_expected = _is_accepted if size or arguments.durable else _is_echoed
 
-    async def one() -> None:
-        caller = free.pop()
+    async def call_once() -> None:
+        caller = idle_callers.pop()
         status, body = await caller.call(request)
-        free.append(caller)
-        if not right(status, body):
+        idle_callers.append(caller)
+        if not is_expected(status, body):
             raise RuntimeError(f"not the answer: {status} {body[:300]!r}")
 
     messages = size or 1
     if arguments.count:
-        await repeated(one, concurrency, -(-arguments.count // messages))
+        await repeat_calls(call_once, concurrency, -(-arguments.count // messages))
     else:
-        await closed_loop(one, concurrency, arguments.seconds, messages)
+        await run_closed_loop(call_once, concurrency, arguments.seconds, messages)
 
 
 def main() -> None:
@@ -167,7 +171,7 @@ def main() -> None:
     parser.add_argument("--http2", action="store_true", help="only for waited calls")
     parser.add_argument("--batch", type=int, default=0, help="so many events in each POST")
     parser.add_argument("--count", type=int, default=0, help="end after so many messages, a whole number of batches")
-    uvloop.run(load(parser.parse_args()))
+    uvloop.run(generate_load(parser.parse_args()))
 
 
 if __name__ == "__main__":

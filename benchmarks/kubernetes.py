@@ -15,10 +15,10 @@ from pathlib import Path
 
 from tests.support.documents import code_blocks
 from tests.support.processes.pods import ROOT, environment
-from tests.support.servers.find import own_rabbitmq, own_redis
-from tests.support.servers.kubernetes import cluster, program
+from tests.support.servers.find import dedicated_rabbitmq, dedicated_redis
+from tests.support.servers.kubernetes import require_executable, running_cluster
 
-DOCUMENTS = 1000
+DEPLOYMENT_COUNT = 1000
 DEPLOYMENT = """\
 apiVersion: apps/v1
 kind: Deployment
@@ -38,18 +38,23 @@ spec:
 """
 
 
-def commands() -> list[str]:
+def read_documented_commands() -> list[str]:
     """Those of the page, and one before and after them."""
     texts = (block.text for block in code_blocks(ROOT / "docs" / "deploying.md"))
-    (found,) = (text for text in texts if text.startswith("meshq policy apply rights.yaml"))
-    return ["meshq check --pre", *re.sub(" +#.*", "", found).splitlines(), "meshq inject many.yaml"]
+    (script,) = (text for text in texts if text.startswith("meshq policy apply rights.yaml"))
+    return ["meshq check --pre", *re.sub(" +#.*", "", script).splitlines(), "meshq inject many.yaml"]
 
 
 def main() -> None:
-    with cluster() as kube, own_rabbitmq(1) as rabbitmq, own_redis() as redis, tempfile.TemporaryDirectory() as folder:
+    with (
+        running_cluster() as kube,
+        dedicated_rabbitmq(1) as rabbitmq,
+        dedicated_redis() as redis,
+        tempfile.TemporaryDirectory() as folder,
+    ):
         host, port = rabbitmq.management.addresses[0]
         services = {"shop": {"calls": ["orders"]}, "orders": {"calls": ["billing"]}, "billing": {}}
-        rights = {
+        access_policy = {
             "namespace": "shop",
             "broker": "amqp://rabbitmq.infra",
             "registry": "redis://redis.infra",
@@ -57,16 +62,20 @@ def main() -> None:
         }
         files = {
             "values.yaml": "secret: meshq-control\n",
-            "rights.yaml": json.dumps(rights),
-            "many.yaml": "---\n".join(map(DEPLOYMENT.format, range(DOCUMENTS))),
+            "rights.yaml": json.dumps(access_policy),
+            "many.yaml": "---\n".join(map(DEPLOYMENT.format, range(DEPLOYMENT_COUNT))),
         }
         for name, text in files.items():
             Path(folder, name).write_text(text)
         kube.kubectl("create", "namespace", "shop")
-        programs = (str(Path(sys.executable).parent), str(Path(program("kubectl")).parent), os.environ["PATH"])
-        given = environment(
+        search_path = (
+            str(Path(sys.executable).parent),
+            str(Path(require_executable("kubectl")).parent),
+            os.environ["PATH"],
+        )
+        env = environment(
             {
-                "PATH": os.pathsep.join(programs),
+                "PATH": os.pathsep.join(search_path),
                 "KUBECONFIG": str(kube.kubeconfig),
                 "MESHQ_BROKER_URL": rabbitmq.url("default"),
                 "MESHQ_MANAGEMENT_URL": f"http://{host}:{port}",
@@ -74,14 +83,14 @@ def main() -> None:
                 "MESHQ_CONTROL_SECRET": "0123456789abcdef",
             }
         )
-        for command in commands():
-            begun = time.perf_counter()
-            done = subprocess.run(
-                ["bash", "-o", "pipefail", "-c", command], cwd=folder, env=given, capture_output=True, check=False
+        for command in read_documented_commands():
+            started_at = time.perf_counter()
+            result = subprocess.run(
+                ["bash", "-o", "pipefail", "-c", command], cwd=folder, env=env, capture_output=True, check=False
             )
-            print(f"{time.perf_counter() - begun:5.1f} s  {command}", flush=True)
-            if done.returncode and "check" not in command:  # which may find fault with these servers
-                sys.exit(done.stderr.decode())
+            print(f"{time.perf_counter() - started_at:5.1f} s  {command}", flush=True)
+            if result.returncode and "check" not in command:  # which may find fault with these servers
+                sys.exit(result.stderr.decode())
 
 
 if __name__ == "__main__":

@@ -19,8 +19,8 @@ from tests.support.servers.processes import wait_for
 
 BODY = json.dumps({"id": 12345, "kind": "order.created", "amount": 129.95, "note": "x" * 189}).encode()
 """256 bytes of JSON."""
-WARM_UP = 1.0
-_TICKS = os.sysconf("SC_CLK_TCK")
+WARM_UP_SECONDS = 1.0
+_TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 
 
 @dataclass
@@ -50,10 +50,10 @@ class Sample:
 
     def __str__(self) -> str:
         cpu = " ".join(f"{name} {ms:.3f}" for name, ms in self.cpu_ms.items())
-        waited = (
+        latency = (
             "" if self.p50_ms is None or self.p99_ms is None else f" p50 {self.p50_ms:.1f} p99 {self.p99_ms:.1f} ms"
         )
-        return f"{self.group}/{self.case} at {self.concurrency}: {self.rate:.0f}/s{waited}, cpu ms {cpu}"
+        return f"{self.group}/{self.case} at {self.concurrency}: {self.rate:.0f}/s{latency}, cpu ms {cpu}"
 
 
 class Host:
@@ -61,19 +61,19 @@ class Host:
 
     @staticmethod
     @contextmanager
-    def process(
-        *module: str, says: str = "", env: Mapping[str, str] | None = None
+    def start_process(
+        *module: str, ready_line: str = "", env: Mapping[str, str] | None = None
     ) -> Iterator["subprocess.Popen[str]"]:
-        """`python -m <module>`, once it has printed `says`."""
+        """`python -m <module>`, once it has printed `ready_line`."""
         process = subprocess.Popen(
             [sys.executable, "-m", *module], stdout=subprocess.PIPE, text=True, env={**os.environ, **(env or {})}
         )
         try:
-            if says:
+            if ready_line:
                 assert process.stdout is not None
                 line = process.stdout.readline().strip()
-                if line != says:
-                    raise RuntimeError(f"{' '.join(module)} said {line!r}, not {says!r}")
+                if line != ready_line:
+                    raise RuntimeError(f"{' '.join(module)} said {line!r}, not {ready_line!r}")
             yield process
         finally:
             process.terminate()
@@ -85,7 +85,7 @@ class Host:
     def cpu_seconds(pid: int) -> float:
         with open(f"/proc/{pid}/stat") as stat:
             fields = stat.read().rsplit(")", 1)[1].split()
-        return (int(fields[11]) + int(fields[12])) / _TICKS
+        return (int(fields[11]) + int(fields[12])) / _TICKS_PER_SECOND
 
     @staticmethod
     def rss_mb(pid: int) -> float:
@@ -94,26 +94,30 @@ class Host:
         return int(line.split()[1]) / 1024
 
     @staticmethod
-    def times() -> tuple[int, int]:
+    def cpu_ticks() -> tuple[int, int]:
         """(all, stolen) in ticks."""
         with open("/proc/stat") as stat:
             fields = [int(x) for x in stat.readline().split()[1:9]]
         return sum(fields), fields[7]
 
     @staticmethod
-    def beams() -> list[int]:
+    def broker_pids() -> list[int]:
         """The broker's processes: those of Erlang that this process started."""
-        found = []
+        pids = []
         for entry in os.listdir("/proc"):
             try:
-                if entry.isdigit() and "beam.smp" in os.readlink(f"/proc/{entry}/exe") and Host._is_ours(int(entry)):
-                    found.append(int(entry))
+                if (
+                    entry.isdigit()
+                    and "beam.smp" in os.readlink(f"/proc/{entry}/exe")
+                    and Host._is_descendant(int(entry))
+                ):
+                    pids.append(int(entry))
             except OSError:
                 continue
-        return found
+        return pids
 
     @staticmethod
-    def _is_ours(pid: int) -> bool:
+    def _is_descendant(pid: int) -> bool:
         while pid > 1:
             if pid == os.getpid():
                 return True
@@ -126,12 +130,12 @@ def run_client(
     case: str, command: Sequence[str], concurrency: int, seconds: float, pids: Mapping[str, int], group: str = "calls"
 ) -> Sample:
     """Run a closed-loop client process; CPU of `pids` and of the broker over its measured time."""
-    with client(*command, "--concurrency", str(concurrency), "--seconds", str(seconds)) as process:
-        return measured(process, case, concurrency, pids, group)
+    with start_client(*command, "--concurrency", str(concurrency), "--seconds", str(seconds)) as process:
+        return collect_sample(process, case, concurrency, pids, group)
 
 
 @contextmanager
-def client(*module: str) -> Iterator["subprocess.Popen[str]"]:
+def start_client(*module: str) -> Iterator["subprocess.Popen[str]"]:
     """`python -m <module>`, which ends by itself unless the body raises."""
     process = subprocess.Popen([sys.executable, "-m", *module], stdout=subprocess.PIPE, text=True)
     assert process.stdout is not None
@@ -145,7 +149,7 @@ def client(*module: str) -> Iterator["subprocess.Popen[str]"]:
         process.stdout.close()
 
 
-def measured(
+def collect_sample(
     process: "subprocess.Popen[str]",
     case: str,
     concurrency: int,
@@ -155,21 +159,21 @@ def measured(
 ) -> Sample:
     """What a client process (`role` is its name among the CPU figures) says, and the CPU of `pids` and of the broker meanwhile."""
     assert process.stdout is not None
-    expect(process, "measuring")
+    expect_line(process, "measuring")
     before = {name: Host.cpu_seconds(pid) for name, pid in pids.items()}
-    broker_before = {pid: Host.cpu_seconds(pid) for pid in Host.beams()}
-    host_before = Host.times()
+    broker_before = {pid: Host.cpu_seconds(pid) for pid in Host.broker_pids()}
+    host_before = Host.cpu_ticks()
     line = process.stdout.readline()
     if not line:
         raise RuntimeError(f"{group}/{case}: the client ended without figures")
     result = json.loads(line)
     after = {name: Host.cpu_seconds(pid) for name, pid in pids.items()}
     # A node starts short-lived helpers of its own; one that ended meanwhile used nothing worth counting.
-    broker_used = sum(Host.cpu_seconds(pid) - broker_before[pid] for pid in Host.beams() if pid in broker_before)
-    total, stolen = (b - a for a, b in zip(host_before, Host.times(), strict=True))
+    broker_cpu = sum(Host.cpu_seconds(pid) - broker_before[pid] for pid in Host.broker_pids() if pid in broker_before)
+    total, stolen = (b - a for a, b in zip(host_before, Host.cpu_ticks(), strict=True))
     calls = result["calls"]
     cpu = {name: (after[name] - before[name]) * 1000 / calls for name in pids}
-    cpu |= {role: result["cpu"] * 1000 / calls, "broker": broker_used * 1000 / calls}
+    cpu |= {role: result["cpu"] * 1000 / calls, "broker": broker_cpu * 1000 / calls}
     return Sample(
         case,
         concurrency,
@@ -183,63 +187,65 @@ def measured(
     )
 
 
-def expect(process: "subprocess.Popen[str]", word: str) -> None:
+def expect_line(process: "subprocess.Popen[str]", expected: str) -> None:
     """Raises RuntimeError when the next line it prints is another."""
     assert process.stdout is not None
     line = process.stdout.readline().strip()
-    if line != word:
-        raise RuntimeError(f"the client said {line!r}, not {word!r}")
+    if line != expected:
+        raise RuntimeError(f"the client said {line!r}, not {expected!r}")
 
 
-class Tally:
+class DrainMeter:
     """The figures of a client that drains: from the first message to the `count`-th."""
 
     def __init__(self, count: int) -> None:
         self._count = count
-        self._seen = 0
-        self.full = asyncio.Event()
+        self._received = 0
+        self.finished = asyncio.Event()
 
     def add(self, messages: int = 1) -> None:
-        if not self._seen:
-            self._begun, self._cpu = time.perf_counter(), time.process_time()
+        if not self._received:
+            self._started_at, self._cpu = time.perf_counter(), time.process_time()
             print("measuring", flush=True)
-        self._seen += messages
-        if self._seen >= self._count and not self.full.is_set():
-            took, cpu = time.perf_counter() - self._begun, time.process_time() - self._cpu
-            print(json.dumps(_figures(self._seen, took, cpu, None, None)), flush=True)
-            self.full.set()
+        self._received += messages
+        if self._received >= self._count and not self.finished.is_set():
+            elapsed, cpu = time.perf_counter() - self._started_at, time.process_time() - self._cpu
+            print(json.dumps(_build_result(self._received, elapsed, cpu, None, None)), flush=True)
+            self.finished.set()
 
 
-def _figures(calls: int, seconds: float, cpu: float, p50_ms: float | None, p99_ms: float | None) -> dict[str, Any]:
+def _build_result(calls: int, seconds: float, cpu: float, p50_ms: float | None, p99_ms: float | None) -> dict[str, Any]:
     return {"calls": calls, "seconds": seconds, "cpu": cpu, "p50_ms": p50_ms, "p99_ms": p99_ms}
 
 
-async def closed_loop(call: Callable[[], Awaitable[None]], concurrency: int, seconds: float, messages: int = 1) -> None:
+async def run_closed_loop(
+    call: Callable[[], Awaitable[None]], concurrency: int, seconds: float, messages: int = 1
+) -> None:
     """`concurrency` callers, each with one call at a time; prints `measuring` after warming up, then the figures. `messages` is
     how many there are in a call."""
     clock = time.perf_counter
 
-    async def caller(end: float, took: list[float]) -> None:
-        while (begun := clock()) < end:
+    async def caller(deadline: float, latencies: list[float]) -> None:
+        while (started_at := clock()) < deadline:
             await call()
-            took.append(clock() - begun)
+            latencies.append(clock() - started_at)
 
-    async def all_until(end: float) -> list[float]:
-        took: list[float] = []
-        await asyncio.gather(*(caller(end, took) for _ in range(concurrency)))
-        return took
+    async def run_until(deadline: float) -> list[float]:
+        latencies: list[float] = []
+        await asyncio.gather(*(caller(deadline, latencies) for _ in range(concurrency)))
+        return latencies
 
-    await all_until(clock() + WARM_UP)
+    await run_until(clock() + WARM_UP_SECONDS)
     print("measuring", flush=True)
-    cpu, begun = time.process_time(), clock()
-    took = sorted(await all_until(begun + seconds))
-    ended, used = clock() - begun, time.process_time() - cpu
-    p50_ms, p99_ms = (took[int(len(took) * part)] * 1000 for part in (0.5, 0.99))
-    print(json.dumps(_figures(len(took) * messages, ended, used, p50_ms, p99_ms)), flush=True)
+    cpu, started_at = time.process_time(), clock()
+    latencies = sorted(await run_until(started_at + seconds))
+    elapsed, cpu_used = clock() - started_at, time.process_time() - cpu
+    p50_ms, p99_ms = (latencies[int(len(latencies) * quantile)] * 1000 for quantile in (0.5, 0.99))
+    print(json.dumps(_build_result(len(latencies) * messages, elapsed, cpu_used, p50_ms, p99_ms)), flush=True)
 
 
-def wait_until(predicate: Callable[[], bool], what: str) -> float:
+def wait_until(predicate: Callable[[], bool], description: str) -> float:
     """Seconds until it held."""
-    begun = time.perf_counter()
-    wait_for(predicate, 30, what, poll=0.01)
-    return time.perf_counter() - begun
+    started_at = time.perf_counter()
+    wait_for(predicate, 30, description, poll=0.01)
+    return time.perf_counter() - started_at

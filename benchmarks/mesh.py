@@ -20,60 +20,60 @@ CALLER = "caller"
 
 
 @dataclass(frozen=True)
-class Pair:
+class SidecarPair:
     port: int
     """Of the calling side's sidecar."""
     pids: Mapping[str, int]
-    ready_after: Mapping[str, float]
+    startup_seconds: Mapping[str, float]
     """Seconds from the start of each process to its /readyz saying so."""
     gateway_port: int = 0
     """It takes HTTP/1.1 and HTTP/2. 0: there is no gateway."""
 
 
 @contextmanager
-def pair(broker_url: str, registry_url: str, **settings: str) -> Iterator[Pair]:
+def start_pair(broker_url: str, registry_url: str, **settings: str) -> Iterator[SidecarPair]:
     """`settings`: more variables of both sidecars."""
     app_port = free_port()
     common = mesh_settings(broker_url, registry_url) | settings
     with ExitStack() as stack:
-        app = stack.enter_context(Host.process("benchmarks.echo", str(app_port), says="ready"))
-        callee = stack.enter_context(sidecar(common | app_settings(app_port)))
-        callee_after = callee.wait_ready()
-        caller = stack.enter_context(sidecar({**common, "MESHQ_SERVICE": CALLER}))
-        caller_after = caller.wait_ready()
+        app = stack.enter_context(Host.start_process("benchmarks.echo", str(app_port), ready_line="ready"))
+        callee = stack.enter_context(start_sidecar(common | app_settings(app_port)))
+        callee_startup = callee.wait_ready()
+        caller = stack.enter_context(start_sidecar({**common, "MESHQ_SERVICE": CALLER}))
+        caller_startup = caller.wait_ready()
         pids = {"app": app.pid, "sidecar A": caller.pid, "sidecar B": callee.pid}
-        yield Pair(caller.port, pids, {"sidecar A": caller_after, "sidecar B": callee_after})
+        yield SidecarPair(caller.port, pids, {"sidecar A": caller_startup, "sidecar B": callee_startup})
 
 
 @contextmanager
-def sdk_pair(broker_url: str, registry_url: str) -> Iterator[Pair]:
+def start_sdk_pair(broker_url: str, registry_url: str) -> Iterator[SidecarPair]:
     """The same with an app on the SDK behind it, over the link."""
     common = mesh_settings(broker_url, registry_url)
     with ExitStack() as stack:
-        callee = stack.enter_context(sidecar({**common, "MESHQ_SERVICE": SERVICE, "MESHQ_APP_CONCURRENCY": "64"}))
-        app = stack.enter_context(Host.process("benchmarks.sdk", "serve", callee.url, says="ready"))
-        callee_after = callee.wait_ready()
-        caller = stack.enter_context(sidecar({**common, "MESHQ_SERVICE": CALLER}))
-        caller_after = caller.wait_ready()
-        wait_until(callee.serves, "the app's link")
+        callee = stack.enter_context(start_sidecar({**common, "MESHQ_SERVICE": SERVICE, "MESHQ_APP_CONCURRENCY": "64"}))
+        app = stack.enter_context(Host.start_process("benchmarks.sdk", "serve", callee.url, ready_line="ready"))
+        callee_startup = callee.wait_ready()
+        caller = stack.enter_context(start_sidecar({**common, "MESHQ_SERVICE": CALLER}))
+        caller_startup = caller.wait_ready()
+        wait_until(callee.is_consuming, "the app's link")
         pids = {"app": app.pid, "sidecar A": caller.pid, "sidecar B": callee.pid}
-        yield Pair(caller.port, pids, {"sidecar A": caller_after, "sidecar B": callee_after})
+        yield SidecarPair(caller.port, pids, {"sidecar A": caller_startup, "sidecar B": callee_startup})
 
 
 @contextmanager
-def pair_with_gateway(broker_url: str, registry_url: str) -> Iterator[Pair]:
+def start_pair_with_gateway(broker_url: str, registry_url: str) -> Iterator[SidecarPair]:
     """The gateway calls the same service as sidecar A."""
     with ExitStack() as stack:
-        beside = stack.enter_context(pair(broker_url, registry_url))
+        sidecars = stack.enter_context(start_pair(broker_url, registry_url))
         port, file = free_port(), Path(stack.enter_context(TemporaryDirectory())) / "gateway.yaml"
         file.write_text(f"""
 listeners: [{{port: {port}, http2: true}}]
 routes: [{{rules: [{{backendRefs: [{SERVICE}@1]}}]}}]
 """)
         command = ("meshq", "gateway", "--config", str(file), "--listen", "127.0.0.1")
-        gateway = stack.enter_context(sidecar(mesh_settings(broker_url, registry_url), *command))
+        gateway = stack.enter_context(start_sidecar(mesh_settings(broker_url, registry_url), *command))
         gateway.wait_ready()
-        yield replace(beside, pids={**beside.pids, "gateway": gateway.pid}, gateway_port=port)
+        yield replace(sidecars, pids={**sidecars.pids, "gateway": gateway.pid}, gateway_port=port)
 
 
 def mesh_settings(broker_url: str, registry_url: str) -> dict[str, str]:
@@ -85,7 +85,7 @@ def app_settings(app_port: int) -> dict[str, str]:
 
 
 @dataclass(frozen=True)
-class Sidecar:
+class SidecarProcess:
     """A sidecar's process, begun and perhaps not ready yet."""
 
     process: "subprocess.Popen[bytes]"
@@ -100,18 +100,18 @@ class Sidecar:
     def url(self) -> str:
         return f"http://127.0.0.1:{self.port}"
 
-    def serves(self) -> bool:
+    def is_consuming(self) -> bool:
         """Whether it takes messages."""
-        with urllib.request.urlopen(f"{self.url}/v1/self", timeout=1) as answer:
-            return bool(json.load(answer)["consuming"])
+        with urllib.request.urlopen(f"{self.url}/v1/self", timeout=1) as response:
+            return bool(json.load(response)["consuming"])
 
     def wait_ready(self) -> float:
         """Seconds that it took."""
-        return wait_until(lambda: _ready(self.process, self.admin_port), "a ready sidecar")
+        return wait_until(lambda: _is_ready(self.process, self.admin_port), "a ready sidecar")
 
 
 @contextmanager
-def sidecar(settings: Mapping[str, str], *module: str) -> Iterator[Sidecar]:
+def start_sidecar(settings: Mapping[str, str], *module: str) -> Iterator[SidecarProcess]:
     """`module`: another program with the settings of a sidecar, and its arguments."""
     port, admin = free_port(), free_port()
     env = {
@@ -124,7 +124,7 @@ def sidecar(settings: Mapping[str, str], *module: str) -> Iterator[Sidecar]:
     }
     process = subprocess.Popen([sys.executable, "-m", *(module or ("meshq_sidecar",))], env=env)
     try:
-        yield Sidecar(process, port, admin)
+        yield SidecarProcess(process, port, admin)
     finally:
         process.terminate()
         try:
@@ -134,11 +134,11 @@ def sidecar(settings: Mapping[str, str], *module: str) -> Iterator[Sidecar]:
             process.wait(10)
 
 
-def _ready(process: "subprocess.Popen[bytes]", admin_port: int) -> bool:
+def _is_ready(process: "subprocess.Popen[bytes]", admin_port: int) -> bool:
     if process.poll() is not None:
         raise RuntimeError(f"the sidecar ended with {process.returncode}")
     try:
-        with urllib.request.urlopen(f"http://127.0.0.1:{admin_port}/readyz", timeout=1) as answer:
-            return bool(answer.status == 200)
+        with urllib.request.urlopen(f"http://127.0.0.1:{admin_port}/readyz", timeout=1) as response:
+            return bool(response.status == 200)
     except (URLError, OSError):
         return False

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from benchmarks.measure import Sample
 from tests.support.servers.rabbitmq import Cluster
 
-QUEUES = "quorum"
+QUEUE_TYPE = "quorum"
 VHOST = "/"
 """The only one that the harness knows."""
 
@@ -37,10 +37,10 @@ WORKLOADS = {
     "batch": Workload("w2", ("aiopika_plain", "faststream_rabbit", "amqplib"), "bulk100", 100),
     "drain": Workload("w3", ("aiopika_plain", "nameko_rpc", "faststream_rabbit", "amqplib"), "drain", 1),
 }
-NAMES = frozenset(peer for workload in WORKLOADS.values() for peer in workload.peers)
+PEER_NAMES = frozenset(peer for workload in WORKLOADS.values() for peer in workload.peers)
 
 
-class Harness:
+class PeerHarness:
     def __init__(self, folder: Path, python: Path, cluster: Cluster) -> None:
         self._folder = folder
         self._env = {
@@ -54,21 +54,32 @@ class Harness:
         """`count` messages are drained, where that is what is done."""
         workload = WORKLOADS[group]
         self._rounds += 1
-        out = f"{peer}-{self._rounds}"
-        command = [self._env["BENCH_PY"], "run_peers.py", workload.name, "--rounds", "1", "--only", f"{peer}:{QUEUES}"]
-        command += ["--secs", str(seconds), "--n", str(count), "--out", out]
+        run_name = f"{peer}-{self._rounds}"
+        command = [
+            self._env["BENCH_PY"],
+            "run_peers.py",
+            workload.name,
+            "--rounds",
+            "1",
+            "--only",
+            f"{peer}:{QUEUE_TYPE}",
+        ]
+        command += ["--secs", str(seconds), "--n", str(count), "--out", run_name]
         command += ["--cases", workload.case] if workload.case else []
-        log = self._folder / "logs" / f"{out}.log"
+        log = self._folder / "logs" / f"{run_name}.log"
         log.parent.mkdir(exist_ok=True)
         with log.open("w") as output:
             subprocess.run(command, cwd=self._folder, env=self._env, stdout=output, stderr=output, check=False)
-        results = self._folder / "results" / f"{out}.jsonl"
+        results = self._folder / "results" / f"{run_name}.jsonl"
         for line in results.read_text().splitlines() if results.exists() else ():
             row = json.loads(line)
             # It asks the management API at a port of its own choosing and notes "? ..." when nobody is there.
-            short = [queue for queue in row.get("degraded", ()) if not queue.startswith("?")]
-            if "rate" not in row or short:
-                print(f"{peer}: no figure ({row.get('error') or f'members missing in {short}'})", file=sys.stderr)
+            degraded_queues = [queue for queue in row.get("degraded", ()) if not queue.startswith("?")]
+            if "rate" not in row or degraded_queues:
+                print(
+                    f"{peer}: no figure ({row.get('error') or f'members missing in {degraded_queues}'})",
+                    file=sys.stderr,
+                )
                 continue
             cpu = {**row["cpu_by_role"], "broker": row["broker_cpu_s_per_1k"]}
             yield Sample(
@@ -85,19 +96,19 @@ class Harness:
 
 
 @contextmanager
-def prepared(source: Path, cluster: Cluster) -> Iterator[Harness]:
+def prepare_harness(source: Path, cluster: Cluster) -> Iterator[PeerHarness]:
     """A scratch copy of the harness with what it needs installed."""
     folder = Path(tempfile.mkdtemp(prefix="meshq-peers-"))
     try:
         shutil.copytree(source, folder, dirs_exist_ok=True, copy_function=shutil.copyfile)
-        for each in (folder, *(p for p in folder.rglob("*") if p.is_dir())):
-            each.chmod(0o755)
+        for directory in (folder, *(p for p in folder.rglob("*") if p.is_dir())):
+            directory.chmod(0o755)
         print("installing the peers", file=sys.stderr)
         subprocess.run([sys.executable, "-m", "venv", folder / "venv"], check=True)
         python = folder / "venv" / "bin" / "python"
         requirements = folder / "requirements.txt"
         subprocess.run([python, "-m", "pip", "install", "--quiet", "-r", requirements], check=True)
         subprocess.run(["npm", "install", "--silent", "--no-audit", "--no-fund"], cwd=folder / "node", check=True)
-        yield Harness(folder, python, cluster)
+        yield PeerHarness(folder, python, cluster)
     finally:
         shutil.rmtree(folder, ignore_errors=True)

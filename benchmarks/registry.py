@@ -33,34 +33,34 @@ import uvloop
 
 from benchmarks import registry_report
 from benchmarks.measure import Host
-from benchmarks.registry_load import MESH, described
-from benchmarks.registry_report import Change, Phase, Result, percentile
+from benchmarks.registry_load import MESH, build_instance
+from benchmarks.registry_report import Phase, Result, StateChange, percentile
 from meshq.adapters.redis.registry import RedisRegistry
-from meshq.core.registry.instances import Load, State
-from meshq.interfaces import RegistryAway
+from meshq.core.registry.instances import InstanceLoad, InstanceState
+from meshq.interfaces import RegistryUnavailableError
 from tests.support.servers import redis as servers
-from tests.support.servers.processes import NoServer
+from tests.support.servers.processes import ServerUnavailableError
 
-RESULTS = Path(__file__).parent / "results"
-CONNECTIONS = 2
+RESULTS_DIR = Path(__file__).parent / "results"
+CONNECTIONS_PER_SIDECAR = 2
 """Of one sidecar: one for calls, one that waits for a change."""
-SPARE = 500
-SETTLE = 6.0
+SPARE_CONNECTIONS = 500
+SETTLE_SECONDS = 6.0
 """Seconds before a phase is measured: longer than between two renewals."""
 
 
-class Simulation:
+class SimulatorProcess:
     """One process of simulated sidecars."""
 
     def __init__(self, process: "subprocess.Popen[str]") -> None:
         self._process = process
 
-    def order(self, what: str) -> None:
+    def send_command(self, command: str) -> None:
         assert self._process.stdin is not None
-        self._process.stdin.write(what + "\n")
+        self._process.stdin.write(command + "\n")
         self._process.stdin.flush()
 
-    def answer(self) -> str:
+    def read_response(self) -> str:
         assert self._process.stdout is not None
         line = self._process.stdout.readline().strip()
         if not line:
@@ -68,28 +68,28 @@ class Simulation:
         return line
 
 
-def order_all(simulations: Sequence[Simulation], what: str) -> list[str]:
+def send_to_all(simulations: Sequence[SimulatorProcess], command: str) -> list[str]:
     """Returns when all of them answered."""
     for simulation in simulations:
-        simulation.order(what)
-    return [simulation.answer() for simulation in simulations]
+        simulation.send_command(command)
+    return [simulation.read_response() for simulation in simulations]
 
 
 @contextmanager
-def simulating(url: str, first: int, count: int, services: int, library: bool) -> Iterator[Simulation]:
-    words = ["--first", str(first), "--count", str(count), "--services", str(services), *["--library"] * library]
+def start_simulator(url: str, first: int, count: int, services: int, use_redis_py: bool) -> Iterator[SimulatorProcess]:
+    options = ["--first", str(first), "--count", str(count), "--services", str(services), *["--library"] * use_redis_py]
     process = subprocess.Popen(
-        [sys.executable, "-m", "benchmarks.registry_load", url, *words],
+        [sys.executable, "-m", "benchmarks.registry_load", url, *options],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
     )
-    simulation = Simulation(process)
+    simulation = SimulatorProcess(process)
     try:
-        if simulation.answer() != "ready":
+        if simulation.read_response() != "ready":
             raise RuntimeError("a simulating process did not start")
         yield simulation
-        simulation.order("stop")
+        simulation.send_command("stop")
         process.wait(60)
     finally:
         process.kill()
@@ -100,127 +100,143 @@ def simulating(url: str, first: int, count: int, services: int, library: bool) -
 
 
 def measure(arguments: argparse.Namespace) -> Result:
-    program = servers.installed()
-    if program is None:
-        raise NoServer("the benchmark needs an installed Redis, to start one of its own: `make test` installs it")
+    redis_binary = servers.find_installed()
+    if redis_binary is None:
+        raise ServerUnavailableError(
+            "the benchmark needs an installed Redis, to start one of its own: `make test` installs it"
+        )
     with ExitStack() as stack:
-        server = stack.enter_context(servers.local_redis(program))
+        server = stack.enter_context(servers.local_redis(redis_binary))
         client = stack.enter_context(redis.Redis.from_url(server.url, socket_timeout=60))
-        _prepare(client, arguments.instances)
-        empty = client.info("memory")
+        _configure_redis(client, arguments.instances)
+        memory_before = client.info("memory")
         shares = [range(arguments.instances)[n :: arguments.processes] for n in range(arguments.processes)]
-        firsts = [sum(len(share) for share in shares[:n]) for n in range(len(shares))]
+        offsets = [sum(len(share) for share in shares[:n]) for n in range(len(shares))]
         simulations = [
-            stack.enter_context(simulating(server.url, first, len(share), arguments.services, arguments.library))
-            for first, share in zip(firsts, shares, strict=True)
+            stack.enter_context(start_simulator(server.url, first, len(share), arguments.services, arguments.library))
+            for first, share in zip(offsets, shares, strict=True)
         ]
-        began = time.monotonic()
-        order_all(simulations, "register")
-        registered = time.monotonic() - began
-        say(f"{arguments.instances} instances registered in {registered:.1f} s")
+        started_at = time.monotonic()
+        send_to_all(simulations, "register")
+        registration_seconds = time.monotonic() - started_at
+        print_progress(f"{arguments.instances} instances registered in {registration_seconds:.1f} s")
 
-        def phase(name: str, during: Callable[[], list[Change]] = list) -> Phase:
-            found = _phase(name, client, simulations, arguments.seconds, during)
-            say(str(found))
-            return found
+        def run_phase(name: str, during: Callable[[], list[StateChange]] = list) -> Phase:
+            result = _measure_phase(name, client, simulations, arguments.seconds, during)
+            print_progress(str(result))
+            return result
 
-        phases = [phase("renewing")]
-        kept = client.info("memory")
-        order_all(simulations, "watch")
-        phases.append(phase("watching"))
+        phases = [run_phase("renewing")]
+        memory_registered = client.info("memory")
+        send_to_all(simulations, "watch")
+        phases.append(run_phase("watching"))
         phases.append(
-            phase(
+            run_phase(
                 "changes",
-                lambda: uvloop.run(_changes(server.url, arguments.services, arguments.changes, arguments.every)),
+                lambda: uvloop.run(_make_changes(server.url, arguments.services, arguments.changes, arguments.every)),
             )
         )
-        full = client.info("memory")
+        memory_watching = client.info("memory")
         return Result(
             arguments.instances,
             arguments.services,
             arguments.processes,
-            registered,
-            (kept["used_memory_dataset"] - empty["used_memory_dataset"]) / arguments.instances,
-            full["used_memory"] / 2**20,
-            full["used_memory_rss"] / 2**20,
-            full["mem_clients_normal"] / 2**20,
+            registration_seconds,
+            (memory_registered["used_memory_dataset"] - memory_before["used_memory_dataset"]) / arguments.instances,
+            memory_watching["used_memory"] / 2**20,
+            memory_watching["used_memory_rss"] / 2**20,
+            memory_watching["mem_clients_normal"] / 2**20,
             client.info("clients")["connected_clients"],
             phases,
         )
 
 
-def _prepare(client: "redis.Redis[bytes]", instances: int) -> None:
+def _configure_redis(client: "redis.Redis[bytes]", instances: int) -> None:
     client.config_set("appendonly", "yes")
-    limit = max(10_000, CONNECTIONS * instances + SPARE)
+    limit = max(10_000, CONNECTIONS_PER_SIDECAR * instances + SPARE_CONNECTIONS)
     client.config_set("maxclients", limit)
 
 
-def _phase(
+def _measure_phase(
     name: str,
     client: "redis.Redis[bytes]",
-    simulations: Sequence[Simulation],
+    simulations: Sequence[SimulatorProcess],
     seconds: float,
-    during: Callable[[], list[Change]],
+    during: Callable[[], list[StateChange]],
 ) -> Phase:
-    time.sleep(SETTLE)
-    order_all(simulations, "figures")
-    before, host_before, began = client.info(), Host.times(), time.monotonic()
+    time.sleep(SETTLE_SECONDS)
+    send_to_all(simulations, "figures")
+    before, host_before, started_at = client.info(), Host.cpu_ticks(), time.monotonic()
     changes = during()
-    time.sleep(max(0.0, seconds - (time.monotonic() - began)))
-    took, after, host_after = time.monotonic() - began, client.info(), Host.times()
-    figures: list[dict[str, Any]] = [json.loads(line) for line in order_all(simulations, "figures")]
+    time.sleep(max(0.0, seconds - (time.monotonic() - started_at)))
+    elapsed, after, host_after = time.monotonic() - started_at, client.info(), Host.cpu_ticks()
+    all_stats: list[dict[str, Any]] = [json.loads(line) for line in send_to_all(simulations, "figures")]
     total, stolen = (b - a for a, b in zip(host_before, host_after, strict=True))
-    renewals = sorted(ms for each in figures for ms in each["renewMs"])
-    late = sorted(ms for each in figures for ms in each["lateMs"])
-    seen = [(revision, at) for each in figures for revision, at in each["seen"]]
+    heartbeat_latencies = sorted(ms for stats in all_stats for ms in stats["renewMs"])
+    loop_lags = sorted(ms for stats in all_stats for ms in stats["lateMs"])
+    observations = [(revision, at) for stats in all_stats for revision, at in stats["seen"]]
     return Phase(
         name,
-        took,
-        sum(after[key] - before[key] for key in ("used_cpu_user", "used_cpu_sys")) / took,
-        sum(each["cpu"] for each in figures) / took,
-        (after["total_commands_processed"] - before["total_commands_processed"]) / took,
-        (after["total_net_output_bytes"] - before["total_net_output_bytes"]) / took / 1e6,
-        len(renewals) / took,
-        percentile(renewals, 50),
-        percentile(renewals, 99),
-        percentile(late, 50),
-        percentile(late, 99),
-        sum(each["snapshots"] for each in figures) / took,
-        dict(sum((Counter(each["away"]) for each in figures), Counter[str]())),
+        elapsed,
+        sum(after[key] - before[key] for key in ("used_cpu_user", "used_cpu_sys")) / elapsed,
+        sum(stats["cpu"] for stats in all_stats) / elapsed,
+        (after["total_commands_processed"] - before["total_commands_processed"]) / elapsed,
+        (after["total_net_output_bytes"] - before["total_net_output_bytes"]) / elapsed / 1e6,
+        len(heartbeat_latencies) / elapsed,
+        percentile(heartbeat_latencies, 50),
+        percentile(heartbeat_latencies, 99),
+        percentile(loop_lags, 50),
+        percentile(loop_lags, 99),
+        sum(stats["snapshots"] for stats in all_stats) / elapsed,
+        dict(sum((Counter(stats["away"]) for stats in all_stats), Counter[str]())),
         100 * stolen / (total or 1),
-        [_propagation(change, following, seen) for change, following in pairwise([*changes, None]) if change],
+        [
+            _propagation_delays(change, following, observations)
+            for change, following in pairwise([*changes, None])
+            if change
+        ],
     )
 
 
-def _propagation(change: Change, following: Change | None, seen: Sequence[tuple[int, float]]) -> list[float]:
+def _propagation_delays(
+    change: StateChange, following: StateChange | None, observations: Sequence[tuple[int, float]]
+) -> list[float]:
     """Milliseconds until each watcher had a picture with this change, sorted; of those that had one before the next change."""
     return sorted(
-        (at - change.began) * 1000
-        for revision, at in seen
+        (at - change.started_at) * 1000
+        for revision, at in observations
         if revision >= change.revision and (following is None or revision < following.revision)
     )
 
 
-async def _changes(url: str, services: int, count: int, every: float) -> list[Change]:
+async def _make_changes(url: str, services: int, count: int, interval: float) -> list[StateChange]:
     """The state of one more instance changes. One that Redis does not answer in time is left out, and tried again as the next."""
     registry = RedisRegistry(url, MESH)
-    one = described(1000 * services, services)
-    changes: list[Change] = []
+    instance = build_instance(1000 * services, services)
+    changes: list[StateChange] = []
     try:
         generation: int | None = None
         for number in range(count):
-            await asyncio.sleep(every)
-            with contextlib.suppress(RegistryAway):
-                if generation is None or await registry.renew(one.service, one.id, generation, Load()) is None:
-                    generation = await registry.register(one)
-                    await asyncio.sleep(every)
-                before = await registry.changed(-1, 0)
-                began = time.monotonic()
-                await registry.set_state(one.service, one.id, generation, (State.UNHEALTHY, State.READY)[number % 2])
-                revision = await registry.changed(before, 0)
+            await asyncio.sleep(interval)
+            with contextlib.suppress(RegistryUnavailableError):
+                if (
+                    generation is None
+                    or await registry.heartbeat(instance.service, instance.id, generation, InstanceLoad()) is None
+                ):
+                    generation = await registry.register(instance)
+                    await asyncio.sleep(interval)
+                before = await registry.wait_for_change(-1, 0)
+                started_at = time.monotonic()
+                await registry.set_state(
+                    instance.service,
+                    instance.id,
+                    generation,
+                    (InstanceState.UNHEALTHY, InstanceState.READY)[number % 2],
+                )
+                revision = await registry.wait_for_change(before, 0)
                 if revision != before:
-                    changes.append(Change(began, revision))
-        await asyncio.sleep(every)
+                    changes.append(StateChange(started_at, revision))
+        await asyncio.sleep(interval)
         return changes
     finally:
         await registry.close()
@@ -230,17 +246,17 @@ async def _changes(url: str, services: int, count: int, every: float) -> list[Ch
 
 
 def main() -> None:
-    arguments = _arguments()
-    _allow_connections(arguments.instances)
+    arguments = _parse_arguments()
+    _raise_open_file_limit(arguments.instances)
     result = measure(arguments)
-    RESULTS.mkdir(exist_ok=True)
-    file = RESULTS / f"registry-{time.strftime('%Y%m%d-%H%M%S')}.json"
+    RESULTS_DIR.mkdir(exist_ok=True)
+    file = RESULTS_DIR / f"registry-{time.strftime('%Y%m%d-%H%M%S')}.json"
     file.write_text(json.dumps(asdict(result), indent=1))
-    print(registry_report.table(result))
+    print(registry_report.format_table(result))
     print(f"\nwritten to {file.relative_to(Path.cwd()) if file.is_relative_to(Path.cwd()) else file}")
 
 
-def _arguments() -> argparse.Namespace:
+def _parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks.registry", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -257,18 +273,18 @@ def _arguments() -> argparse.Namespace:
     return arguments
 
 
-def _allow_connections(instances: int) -> None:
+def _raise_open_file_limit(instances: int) -> None:
     """For Redis, which this process starts."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    needed = CONNECTIONS * instances + 2 * SPARE
+    needed = CONNECTIONS_PER_SIDECAR * instances + 2 * SPARE_CONNECTIONS
     if soft < needed:
         if hard not in (resource.RLIM_INFINITY,) and hard < needed:
             raise SystemExit(f"{needed} open files are needed and {hard} are allowed: raise the limit (ulimit -n)")
         resource.setrlimit(resource.RLIMIT_NOFILE, (needed, hard))
 
 
-def say(what: str) -> None:
-    print(what, file=sys.stderr, flush=True)
+def print_progress(message: str) -> None:
+    print(message, file=sys.stderr, flush=True)
 
 
 if __name__ == "__main__":

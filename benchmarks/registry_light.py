@@ -17,91 +17,93 @@ from urllib.parse import urlsplit
 
 from redis.exceptions import ResponseError
 
-from meshq.adapters.redis import snapshot as picture
-from meshq.adapters.redis.change_log import MeshMoment
+from meshq.adapters.redis import snapshot
+from meshq.adapters.redis.change_log import MeshState
 from meshq.adapters.redis.connection import RedisCommand
 from meshq.adapters.redis.registry import RedisRegistry
-from meshq.adapters.redis.snapshot import ServicePart, ServiceReader
+from meshq.adapters.redis.snapshot import ServiceDecoder, ServiceSnapshot
 from meshq.core.registry.instances import Snapshot
 
-DECODED_FOR = 30.0
+DECODE_CACHE_TTL_SECONDS = 30.0
 """Seconds for which what was decoded is used for every reader. Loads and renewals are as old as that; what a picture is measured by,
 its revision, is not decoded here."""
-REMEMBERED = 10_000
+MAX_DECODE_CACHE_ENTRIES = 10_000
 
 
 # --- a connection -----------------------------------------------------------------------------------------------------------
 
 
-class Incomplete(Exception):
+class IncompleteReplyError(Exception):
     """The rest is still on its way."""
 
 
-def read_reply(data: bytes, at: int) -> tuple[Any, int]:
-    """The reply (RESP 2) at this place, and where the next one begins. An error is returned as its exception. Raises Incomplete."""
-    end = data.find(b"\r\n", at)
+def parse_reply(data: bytes, offset: int) -> tuple[Any, int]:
+    """The reply (RESP 2) at this place, and where the next one begins. An error is returned as its exception. Raises IncompleteReplyError."""
+    end = data.find(b"\r\n", offset)
     if end < 0:
-        raise Incomplete
-    kind, rest, after = data[at], data[at + 1 : end], end + 2
+        raise IncompleteReplyError
+    kind, payload, next_offset = data[offset], data[offset + 1 : end], end + 2
     if kind == ord("$"):
-        length = int(rest)
+        length = int(payload)
         if length < 0:
-            return None, after
-        if len(data) < after + length + 2:
-            raise Incomplete
-        return data[after : after + length], after + length + 2
+            return None, next_offset
+        if len(data) < next_offset + length + 2:
+            raise IncompleteReplyError
+        return data[next_offset : next_offset + length], next_offset + length + 2
     if kind == ord(":"):
-        return int(rest), after
+        return int(payload), next_offset
     if kind == ord("*"):
-        if int(rest) < 0:
-            return None, after
+        if int(payload) < 0:
+            return None, next_offset
         items = []
-        for _ in range(int(rest)):
-            item, after = read_reply(data, after)
+        for _ in range(int(payload)):
+            item, next_offset = parse_reply(data, next_offset)
             items.append(item)
-        return items, after
+        return items, next_offset
     if kind == ord("-"):
-        return ResponseError(rest.decode()), after
-    return rest, after
+        return ResponseError(payload.decode()), next_offset
+    return payload, next_offset
 
 
-def encode(words: Sequence[Any]) -> bytes:
-    return b"*%d\r\n" % len(words) + b"".join(
+def encode_command(args: Sequence[Any]) -> bytes:
+    return b"*%d\r\n" % len(args) + b"".join(
         [
-            _text(word) if isinstance(word, str) else _bulk(word if isinstance(word, bytes) else str(word).encode())
-            for word in words
+            _encode_text(arg)
+            if isinstance(arg, str)
+            else _encode_bulk_string(arg if isinstance(arg, bytes) else str(arg).encode())
+            for arg in args
         ]
     )
 
 
 @lru_cache(maxsize=50_000)
-def _text(word: str) -> bytes:
+def _encode_text(arg: str) -> bytes:
     """Keys, digests and names come again and again."""
-    return _bulk(word.encode())
+    return _encode_bulk_string(arg.encode())
 
 
-def _bulk(word: bytes) -> bytes:
-    return b"$%d\r\n%b\r\n" % (len(word), word)
+def _encode_bulk_string(arg: bytes) -> bytes:
+    return b"$%d\r\n%b\r\n" % (len(arg), arg)
 
 
-class Connection(asyncio.Protocol):
+class RespConnection(asyncio.Protocol):
     """Everything is sent at once and answered in turn."""
 
     def __init__(self) -> None:
-        self.open = True
+        self.is_open = True
         self._received = b""
-        self._waiting: deque[tuple[int, list[Any], asyncio.Future[list[Any]]]] = deque()
+        self._pending: deque[tuple[int, list[Any], asyncio.Future[list[Any]]]] = deque()
         """How many answers, those that came, and who waits for them."""
 
     @property
-    def idle(self) -> bool:
-        return not self._waiting
+    def is_idle(self) -> bool:
+        return not self._pending
 
-    def ask(self, commands: Sequence[RedisCommand]) -> asyncio.Future[list[Any]]:
-        answered: asyncio.Future[list[Any]] = asyncio.get_running_loop().create_future()
-        self._waiting.append((len(commands), [], answered))
-        self._transport.write(b"".join(encode(command.words) for command in commands))
-        return answered
+    def execute(self, commands: Sequence[RedisCommand]) -> asyncio.Future[list[Any]]:
+        future: asyncio.Future[list[Any]] = asyncio.get_running_loop().create_future()
+        self._pending.append((len(commands), [], future))
+        self._transport.write(b"".join(encode_command(command.args) for command in commands))
+        return future
 
     def close(self) -> None:
         self._transport.close()
@@ -111,26 +113,26 @@ class Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._received += data
-        at = 0
+        offset = 0
         try:
-            while self._waiting:
-                count, answers, answered = self._waiting[0]
-                while len(answers) < count:
-                    answer, at = read_reply(self._received, at)
-                    answers.append(answer)
-                self._waiting.popleft()
-                if not answered.done():
-                    answered.set_result(answers)
-        except Incomplete:
+            while self._pending:
+                count, replies, future = self._pending[0]
+                while len(replies) < count:
+                    reply, offset = parse_reply(self._received, offset)
+                    replies.append(reply)
+                self._pending.popleft()
+                if not future.done():
+                    future.set_result(replies)
+        except IncompleteReplyError:
             pass
-        self._received = self._received[at:]
+        self._received = self._received[offset:]
 
     def connection_lost(self, error: Exception | None) -> None:
-        self.open = False
-        waiting, self._waiting = self._waiting, deque()
-        for _, _, answered in waiting:
-            if not answered.done():
-                answered.set_exception(ConnectionError("closed"))
+        self.is_open = False
+        pending, self._pending = self._pending, deque()
+        for _, _, future in pending:
+            if not future.done():
+                future.set_exception(ConnectionError("closed"))
 
 
 class LightLink:
@@ -139,96 +141,110 @@ class LightLink:
     def __init__(self, url: str) -> None:
         parts = urlsplit(url)
         self._address = parts.hostname, parts.port
-        self._connection: Connection | None = None
+        self._connection: RespConnection | None = None
         self._opening = asyncio.Lock()
 
-    async def ask(self, commands: Sequence[RedisCommand]) -> list[Any]:
+    async def execute(self, commands: Sequence[RedisCommand]) -> list[Any]:
         async with self._opening:
-            if self._connection is None or not self._connection.open:
-                _, self._connection = await asyncio.get_running_loop().create_connection(Connection, *self._address)
-        return await self._connection.ask(commands)
+            if self._connection is None or not self._connection.is_open:
+                _, self._connection = await asyncio.get_running_loop().create_connection(RespConnection, *self._address)
+        return await self._connection.execute(commands)
 
-    async def tell_all(self, words: Sequence[Any]) -> None:
-        await self.ask([RedisCommand("", words)])
+    async def execute_on_masters(self, args: Sequence[Any]) -> None:
+        await self.execute([RedisCommand("", args)])
 
-    async def check(self) -> None:
-        await self.ask([RedisCommand("", ("PING",))])
+    async def check_health(self) -> None:
+        await self.execute([RedisCommand("", ("PING",))])
 
-    async def rest(self) -> None:
+    async def close_idle(self) -> None:
         connection = self._connection
-        if connection is not None and connection.idle:
+        if connection is not None and connection.is_idle:
             self._connection = None
             connection.close()
 
     async def close(self) -> None:
-        await self.rest()
+        await self.close_idle()
 
 
 # --- a decoder in common ----------------------------------------------------------------------------------------------------
 
 
-class SharedParts(ServiceReader):
+class CachingServiceReader(ServiceDecoder):
     """Decodes for every reader of this process what it decodes for one."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._decoded: dict[tuple[str, int, tuple[str, ...] | None], tuple[float, ServicePart | None, ServicePart]] = {}
+        self._decoded: dict[
+            tuple[str, int, tuple[str, ...] | None], tuple[float, ServiceSnapshot | None, ServiceSnapshot]
+        ] = {}
         """Service, what was known of it before, the instances that were read -> when, what was known, what it is."""
 
-    def read(self, name: str, packed: bytes, old: ServicePart | None, only: Sequence[str] | None) -> ServicePart:
-        now, mark = time.monotonic(), (name, 0 if only is None else id(old), only and tuple(only))
-        known = self._decoded.get(mark)
-        if known is not None and now < known[0] + DECODED_FOR:
-            return known[2]
-        if len(self._decoded) >= REMEMBERED:
+    def decode(
+        self, name: str, packed: bytes, old: ServiceSnapshot | None, instance_ids: Sequence[str] | None
+    ) -> ServiceSnapshot:
+        now, cache_key = (
+            time.monotonic(),
+            (name, 0 if instance_ids is None else id(old), instance_ids and tuple(instance_ids)),
+        )
+        cached = self._decoded.get(cache_key)
+        if cached is not None and now < cached[0] + DECODE_CACHE_TTL_SECONDS:
+            return cached[2]
+        if len(self._decoded) >= MAX_DECODE_CACHE_ENTRIES:
             self._decoded.clear()
-        part = super().read(name, packed, old, only)
-        self._decoded[mark] = now, old, part
+        part = super().decode(name, packed, old, instance_ids)
+        self._decoded[cache_key] = now, old, part
         return part
 
 
-def shared_join(join: Callable[..., Snapshot]) -> Callable[..., Snapshot]:
+def cache_last_snapshot(join: Callable[..., Snapshot]) -> Callable[..., Snapshot]:
     """Puts a picture together once for all of a process."""
-    last: dict[str, Snapshot] = {}
+    cache: dict[str, Snapshot] = {}
 
-    def joined(seen: MeshMoment, parts: Mapping[str, ServicePart]) -> Snapshot:
-        if seen.change not in last:
-            last.clear()
-            last[seen.change] = join(seen, parts)
-        return last[seen.change]
+    def cached_join(position: MeshState, parts: Mapping[str, ServiceSnapshot]) -> Snapshot:
+        if position.change_id not in cache:
+            cache.clear()
+            cache[position.change_id] = join(position, parts)
+        return cache[position.change_id]
 
-    return joined
+    return cached_join
 
 
-class Sharing:
+class RegistryFactory:
     """Of the registries of one process. `light`: over connections of this file."""
 
     def __init__(self, url: str, mesh: str, light: bool) -> None:
         self._url = url
         self._mesh = mesh
         self._light = light
-        self._parts = SharedParts()
-        picture._joined = shared_join(picture._joined)
-        self._first = self.registry()
+        self._reader = CachingServiceReader()
+        snapshot._build_snapshot = cache_last_snapshot(snapshot._build_snapshot)
+        self._template = self.create_registry()
 
-    def registry(self) -> RedisRegistry:
+    def create_registry(self) -> RedisRegistry:
         registry = RedisRegistry(self._url, self._mesh)
         if self._light:
-            registry._calls.link, registry._waiting.link = LightLink(self._url), LightLink(self._url)
-        registry._pictures._reader = self._parts
+            registry._scripts.connection, registry._blocking_scripts.connection = (
+                LightLink(self._url),
+                LightLink(self._url),
+            )
+        registry._snapshot_reader._decoder = self._reader
         return registry
 
-    async def take_picture(self) -> None:
+    async def load_snapshot(self) -> None:
         """One for all of them, so that not each needs its first one now."""
-        self._picture: Snapshot = await self._first.snapshot()
+        self._snapshot: Snapshot = await self._template.snapshot()
 
-    def give_picture(self, registry: RedisRegistry) -> int:
+    def seed_snapshot(self, registry: RedisRegistry) -> int:
         """As if it had taken one some time ago, all at different times. Returns the revision."""
-        ours, theirs = self._first._pictures, registry._pictures
-        theirs._seen, theirs._parts, theirs.instances = ours._seen, ours._parts, ours.instances
-        lasts = ours.instances * ours.instances / picture.READINGS
-        theirs._whole_at = asyncio.get_running_loop().time() - random.uniform(0, lasts)
-        return self._picture.revision
+        source, target = self._template._snapshot_reader, registry._snapshot_reader
+        target._last_state, target._services, target.instance_count = (
+            source._last_state,
+            source._services,
+            source.instance_count,
+        )
+        full_read_interval = source.instance_count * source.instance_count / snapshot.MAX_INSTANCE_READS_PER_SECOND
+        target._full_read_at = asyncio.get_running_loop().time() - random.uniform(0, full_read_interval)
+        return self._snapshot.revision
 
     async def close(self) -> None:
-        await self._first.close()
+        await self._template.close()

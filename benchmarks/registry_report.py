@@ -5,9 +5,9 @@ from dataclasses import dataclass, field
 from statistics import median
 from typing import NamedTuple
 
-CORES = 1.0
-RENEW_P99_MS = 20.0
-PROPAGATION_MS = 2000.0
+REDIS_CORES_BUDGET = 1.0
+HEARTBEAT_P99_BUDGET_MS = 20.0
+PROPAGATION_BUDGET_MS = 2000.0
 """The budget: docs/architecture.md, and 2 s for 5,000 watchers."""
 TITLE = (
     "### The registry with {instances:,} instances of {services} services, each watching "
@@ -20,8 +20,8 @@ HEADER = (
 )
 
 
-class Change(NamedTuple):
-    began: float
+class StateChange(NamedTuple):
+    started_at: float
     """When it was begun to be told, by the monotonic clock of this machine."""
     revision: int
     """Of the picture with it."""
@@ -82,12 +82,12 @@ class Result:
     phases: list[Phase]
 
 
-def table(result: Result) -> str:
-    parts = [TITLE.format(**vars(result)), _phases(result.phases)]
-    parts += [f"{phase.name}: {count} times: {fault}" for phase in result.phases for fault, count in phase.away.items()]
+def format_table(result: Result) -> str:
+    parts = [TITLE.format(**vars(result)), _format_phases(result.phases)]
+    parts += [f"{phase.name}: {count} times: {error}" for phase in result.phases for error, count in phase.away.items()]
     changes = [times for phase in result.phases for times in phase.propagation_ms]
     if changes:
-        parts.append(_propagation(changes, result.instances))
+        parts.append(_format_propagation(changes, result.instances))
     parts.append(
         f"Redis: {result.bytes_an_instance:,.0f} bytes an instance; in all {result.memory_mb:.0f} MB (resident {result.rss_mb:.0f}), "
         f"of which {result.clients_mb:.0f} MB for {result.connections:,} connections. "
@@ -100,10 +100,10 @@ def table(result: Result) -> str:
     return "\n\n".join(parts)
 
 
-def _phases(phases: Sequence[Phase]) -> str:
+def _format_phases(phases: Sequence[Phase]) -> str:
     rows = [
-        f"| {phase.name} | {_held(phase.redis_cores, CORES, '.2f')} | {phase.renewals:,.0f} | {phase.renew_p50_ms:.1f} "
-        f"| {_held(phase.renew_p99_ms, RENEW_P99_MS, '.1f')} | {phase.load_cores:.2f} "
+        f"| {phase.name} | {_format_with_budget(phase.redis_cores, REDIS_CORES_BUDGET, '.2f')} | {phase.renewals:,.0f} | {phase.renew_p50_ms:.1f} "
+        f"| {_format_with_budget(phase.renew_p99_ms, HEARTBEAT_P99_BUDGET_MS, '.1f')} | {phase.load_cores:.2f} "
         f"| {phase.late_p50_ms:.1f}, {phase.late_p99_ms:.1f} | {phase.snapshots:,.0f} | {phase.commands:,.0f} | {phase.sent_mb:.1f} | {sum(phase.away.values())} "
         f"| {phase.steal_percent:.1f} |"
         for phase in phases
@@ -111,27 +111,27 @@ def _phases(phases: Sequence[Phase]) -> str:
     return "\n".join([HEADER, *rows])
 
 
-def _propagation(changes: Sequence[Sequence[float]], watchers: int) -> str:
+def _format_propagation(changes: Sequence[Sequence[float]], watchers: int) -> str:
     """Each figure is the median over the changes, and the worst of them."""
     rows = [
         f"| of {len(changes)} changes | until p50 of the watchers have the picture, ms | p99 | all (budget) | watchers that missed it |",
         "|---|---|---|---|---|",
     ]
-    figures = [(percentile(times, 50), percentile(times, 99), times[-1]) for times in changes if times]
+    percentiles = [(percentile(times, 50), percentile(times, 99), times[-1]) for times in changes if times]
     missed = sum(max(0, watchers - len(times)) for times in changes)
-    if not figures:
+    if not percentiles:
         return "No watcher saw any change."
-    p50, p99, most = zip(*figures, strict=True)
+    p50, p99, maxima = zip(*percentiles, strict=True)
     rows.append(
         f"| median (worst) | {median(p50):.0f} ({max(p50):.0f}) | {median(p99):.0f} ({max(p99):.0f}) "
-        f"| {median(most):.0f} ({_held(max(most), PROPAGATION_MS, '.0f')}) | {missed} |"
+        f"| {median(maxima):.0f} ({_format_with_budget(max(maxima), PROPAGATION_BUDGET_MS, '.0f')}) | {missed} |"
     )
     return "\n".join(rows)
 
 
-def _held(value: float, budget: float, form: str) -> str:
+def _format_with_budget(value: float, budget: float, format_spec: str) -> str:
     """The figure, and whether it is within its budget."""
-    return f"{value:{form}} ({'≤' if value <= budget else '**over**'} {budget:g})"
+    return f"{value:{format_spec}} ({'≤' if value <= budget else '**over**'} {budget:g})"
 
 
 def percentile(ordered: Sequence[float], percent: float) -> float:

@@ -24,10 +24,10 @@ TITLES = {
 GOALS = {"calls": 1.2, "durable": 0.9, "batch": 1.1, "drain": 0.4}
 """Of the mesh's rate to the floor's; for waited calls at 32 at once."""
 SPOOL_GOAL = 0.5
-OURS, SDK, EXISTING = "mesh", "mesh, SDK", "mesh, existing queue"
+MESH_CASE, SDK_CASE, EXTERNAL_QUEUE_CASE = "mesh", "mesh, SDK", "mesh, existing queue"
 SDK_GOALS = {"calls": 1.2, "batch": 1.2, "drain": 0.6}
-SOME = "1 %"
-TRACED = {SOME: "0.01", "all": "1"}
+SAMPLED_CASE = "1 %"
+TRACE_SAMPLE_RATIOS = {SAMPLED_CASE: "0.01", "all": "1"}
 """Case -> the share of calls that is traced."""
 TRACED_GOALS = {"tracing": 0.95}
 """With SOME."""
@@ -36,82 +36,97 @@ HTTP1, HTTP2 = "HTTP/1.1", "HTTP/2"
 GATEWAY_GOALS = {"gateway": 0.9}
 
 
-def tables(samples: list[Sample]) -> str:
-    parts = [f"### {title}\n\n{table(group)}" for name, title in TITLES.items() if (group := _group(samples, name))]
-    parts += filter(None, (_cpu_of_traces(samples), _batch_beside_ones(samples), _existing_beside_own(samples)))
-    ready = [after for s in samples for after in s.extra.get("readyAfter", {}).values()]
-    if ready:
-        parts.append(f"sidecars ready after {median(ready):.2f} s (most {max(ready):.2f}), {len(ready)} starts")
+def format_tables(samples: list[Sample]) -> str:
+    parts = [
+        f"### {title}\n\n{format_table(group)}"
+        for name, title in TITLES.items()
+        if (group := _select_group(samples, name))
+    ]
+    parts += filter(
+        None, (_format_tracing_cpu(samples), _format_batch_vs_single(samples), _format_external_vs_mesh_queue(samples))
+    )
+    startup_times = [seconds for s in samples for seconds in s.extra.get("readyAfter", {}).values()]
+    if startup_times:
+        parts.append(
+            f"sidecars ready after {median(startup_times):.2f} s (most {max(startup_times):.2f}), {len(startup_times)} starts"
+        )
     if samples:
         steal = [s.steal_percent for s in samples]
         parts.append(f"steal: median {median(steal):.1f} %, most {max(steal):.1f} %")
     return "\n\n".join(parts)
 
 
-def _group(samples: list[Sample], name: str) -> list[Sample]:
+def _select_group(samples: list[Sample], name: str) -> list[Sample]:
     return [sample for sample in samples if sample.group == name]
 
 
-def table(samples: list[Sample]) -> str:
+def format_table(samples: list[Sample]) -> str:
     """Of one group."""
-    floors = {(s.round, s.concurrency): s for s in samples if s.case == "floor"}
+    baselines = {(s.round, s.concurrency): s for s in samples if s.case == "floor"}
     keys = sorted({(s.concurrency, s.case != "floor", s.case) for s in samples}, reverse=True)
     rows = [HEADER]
     for concurrency, _, case in keys:
         group = [s for s in samples if (s.case, s.concurrency) == (case, concurrency)]
-        rows.append(_row(case, concurrency, group, [floors[s.round, concurrency] for s in group]))
+        rows.append(_format_row(case, concurrency, group, [baselines[s.round, concurrency] for s in group]))
     return "\n".join(rows)
 
 
-def _row(case: str, concurrency: int, group: list[Sample], floors: list[Sample]) -> str:
+def _format_row(case: str, concurrency: int, group: list[Sample], baselines: list[Sample]) -> str:
     name = group[0].group
-    rates = [s.rate / f.rate for s, f in zip(group, floors, strict=True)]
-    tails = [s.p99_ms / f.p99_ms for s, f in zip(group, floors, strict=True) if s.p99_ms and f.p99_ms]
-    goals = {OURS: GOALS, SDK: SDK_GOALS, SOME: TRACED_GOALS, HTTP1: GATEWAY_GOALS}.get(case, {})
+    rates = [s.rate / baseline.rate for s, baseline in zip(group, baselines, strict=True)]
+    p99_ratios = [
+        s.p99_ms / baseline.p99_ms for s, baseline in zip(group, baselines, strict=True) if s.p99_ms and baseline.p99_ms
+    ]
+    goals = {MESH_CASE: GOALS, SDK_CASE: SDK_GOALS, SAMPLED_CASE: TRACED_GOALS, HTTP1: GATEWAY_GOALS}.get(case, {})
     goal = f"{goals[name]:g}" if name in goals and (name, concurrency) != ("calls", 1) else ""
     cpu = ", ".join(f"{name} {median(s.cpu_ms[name] for s in group):.3f}" for name in group[0].cpu_ms)
     rss = ", ".join(f"{name} {max(s.rss_mb[name] for s in group):.0f}" for name in group[0].rss_mb)
     return (
         f"| {case} | {concurrency} | {median(s.rate for s in group):,.0f} "
-        f"| {_spread(rates)} | {goal} "
-        f"| {_ms(s.p50_ms for s in group)} | {_ms(s.p99_ms for s in group)} "
-        f"| {f'{median(tails):.2f}' if tails else ''} | {cpu} | {rss} |"
+        f"| {_format_spread(rates)} | {goal} "
+        f"| {_format_median_ms(s.p50_ms for s in group)} | {_format_median_ms(s.p99_ms for s in group)} "
+        f"| {f'{median(p99_ratios):.2f}' if p99_ratios else ''} | {cpu} | {rss} |"
     )
 
 
-def _ms(values: Iterable[float | None]) -> str:
+def _format_median_ms(values: Iterable[float | None]) -> str:
     known = [value for value in values if value is not None]
     return f"{median(known):.1f}" if known else ""
 
 
-def _spread(ratios: list[float]) -> str:
+def _format_spread(ratios: list[float]) -> str:
     return f"{median(ratios):.2f} ({min(ratios):.2f}-{max(ratios):.2f})"
 
 
-def _cpu_of_traces(samples: list[Sample]) -> str:
+def _format_tracing_cpu(samples: list[Sample]) -> str:
     """CPU time of both sidecars for a call with traces, beside that without them."""
-    used = {
+    cpu_ms = {
         (s.case, s.round): sum(ms for name, ms in s.cpu_ms.items() if name.startswith("sidecar"))
-        for s in _group(samples, "tracing")
+        for s in _select_group(samples, "tracing")
     }
-    ratios = {case: [ms / used["floor", n] for (found, n), ms in used.items() if found == case] for case in TRACED}
-    notes = ", ".join(f"{_spread(found)} with {case} of the calls traced" for case, found in ratios.items() if found)
+    ratios = {
+        case: [ms / cpu_ms["floor", n] for (entry, n), ms in cpu_ms.items() if entry == case]
+        for case in TRACE_SAMPLE_RATIOS
+    }
+    notes = ", ".join(
+        f"{_format_spread(entry)} with {case} of the calls traced" for case, entry in ratios.items() if entry
+    )
     return f"CPU of both sidecars × the floor: {notes}" if notes else ""
 
 
-def _batch_beside_ones(samples: list[Sample]) -> str:
+def _format_batch_vs_single(samples: list[Sample]) -> str:
     """Batches beside the floor that publishes with the window of single messages, where both were measured."""
-    floors = {s.round: s.rate for s in _group(samples, "durable") if s.case == "floor"}
-    ours = [s for s in _group(samples, "batch") if s.case == OURS and s.round in floors]
+    baselines = {s.round: s.rate for s in _select_group(samples, "durable") if s.case == "floor"}
+    mesh_samples = [s for s in _select_group(samples, "batch") if s.case == MESH_CASE and s.round in baselines]
     notes = []
-    for concurrency in sorted({s.concurrency for s in ours}):
-        ratios = [s.rate / floors[s.round] for s in ours if s.concurrency == concurrency]
-        notes.append(f"{_spread(ratios)} with {concurrency} messages at once")
+    for concurrency in sorted({s.concurrency for s in mesh_samples}):
+        ratios = [s.rate / baselines[s.round] for s in mesh_samples if s.concurrency == concurrency]
+        notes.append(f"{_format_spread(ratios)} with {concurrency} messages at once")
     return f"batches × the floor of single messages, window 32: {', '.join(notes)}" if notes else ""
 
 
-def _existing_beside_own(samples: list[Sample]) -> str:
+def _format_external_vs_mesh_queue(samples: list[Sample]) -> str:
     """Draining a queue of others beside draining one of the mesh, in the same round."""
-    own = {s.round: s.rate for s in _group(samples, "drain") if s.case == OURS}
-    ratios = [s.rate / own[s.round] for s in samples if s.case == EXISTING and s.round in own]
-    return f"an existing queue × one of the mesh: {_spread(ratios)} (goal 1)" if ratios else ""
+    mesh_rates = {s.round: s.rate for s in _select_group(samples, "drain") if s.case == MESH_CASE}
+    ratios = [s.rate / mesh_rates[s.round] for s in samples if s.case == EXTERNAL_QUEUE_CASE and s.round in mesh_rates]
+    return f"an existing queue × one of the mesh: {_format_spread(ratios)} (goal 1)" if ratios else ""

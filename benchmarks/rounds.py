@@ -7,20 +7,20 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from benchmarks.measure import Sample
-from benchmarks.peers import Harness
+from benchmarks.peers import PeerHarness
 from tests.support.servers.rabbitmq import Cluster
 from tests.support.servers.redis import RedisServer
 
 
 @dataclass(frozen=True)
-class Bench:
+class BenchEnvironment:
     """What the cases run on."""
 
     cluster: Cluster
     registry: RedisServer
     url: str
     """Of the virtual host of durable.py; "" where none of its cases runs."""
-    harness: Harness | None
+    harness: PeerHarness | None
     seconds: float
     """Measured by a closed loop."""
     count: int
@@ -30,21 +30,21 @@ class Bench:
 class Case(NamedTuple):
     group: str
     name: str
-    run: Callable[[Bench], Iterator[Sample]]
+    run: Callable[[BenchEnvironment], Iterator[Sample]]
 
     def __str__(self) -> str:
         return f"{self.group}/{self.name}"
 
 
-def chosen(cases: Sequence[Case], only: str) -> list[Case]:
+def select_cases(cases: Sequence[Case], only: str) -> list[Case]:
     """Those that one of the words in `only`, separated by commas, is a part of (all without a word), and their floors."""
-    words = [word.strip() for word in only.split(",")]
-    found = [case for case in cases if any(word in str(case) for word in words)]
-    groups = {case.group for case in found}
-    return [case for case in cases if case in found or (case.group in groups and case.name == "floor")]
+    patterns = [pattern.strip() for pattern in only.split(",")]
+    matches = [case for case in cases if any(pattern in str(case) for pattern in patterns)]
+    groups = {case.group for case in matches}
+    return [case for case in cases if case in matches or (case.group in groups and case.name == "floor")]
 
 
-def play(cases: Sequence[Case], bench: Bench, rounds: int, seed: int) -> list[Sample]:
+def run_rounds(cases: Sequence[Case], bench: BenchEnvironment, rounds: int, seed: int) -> list[Sample]:
     samples: list[Sample] = []
     for number in range(rounds):
         order = list(cases)

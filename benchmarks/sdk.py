@@ -14,39 +14,39 @@ from typing import Any
 
 import uvloop
 
-from benchmarks.measure import BODY, Tally, closed_loop
+from benchmarks.measure import BODY, DrainMeter, run_closed_loop
 from meshq import Mesh, Service
 
 VALUE = json.loads(BODY)
 ADDRESS, OPERATION = "echo@1", "POST /echo"
 EVENT = "bench.happened"
-DEADLINE = 300.0
+DRAIN_TIMEOUT_SECONDS = 300.0
 """Seconds for all of a drain."""
 
 
-def app(url: str, tally: Tally | None) -> Service:
+def build_app(url: str, meter: DrainMeter | None) -> Service:
     service = Service("echo", version="1.0.0", mesh=Mesh(url))
 
     @service.post("/echo")
     async def echo(body: dict[str, Any]) -> dict[str, Any]:
         return body
 
-    if tally is not None:
+    if meter is not None:
 
         @service.on(EVENT, name="bench")
-        async def happened(event: dict[str, Any]) -> None:
-            tally.add()
+        async def on_event(event: dict[str, Any]) -> None:
+            meter.add()
 
     return service
 
 
 async def serve(url: str, count: int) -> None:
-    tally = Tally(count) if count else None
+    meter = DrainMeter(count) if count else None
     print("ready", flush=True)
-    async with app(url, tally).serving():
-        if tally is not None:
-            async with asyncio.timeout(DEADLINE):
-                await tally.full.wait()
+    async with build_app(url, meter).serving():
+        if meter is not None:
+            async with asyncio.timeout(DRAIN_TIMEOUT_SECONDS):
+                await meter.finished.wait()
         # The sidecar has the last of them still to settle: whoever started this app ends it.
         await asyncio.Event().wait()
 
@@ -54,23 +54,23 @@ async def serve(url: str, count: int) -> None:
 async def call(url: str, concurrency: int, seconds: float) -> None:
     async with Mesh(url) as mesh:
 
-        async def one() -> None:
+        async def call_once() -> None:
             if await mesh.call(ADDRESS, OPERATION, VALUE, returns=dict) != VALUE:
                 raise RuntimeError("not the answer")
 
-        await closed_loop(one, concurrency, seconds)
+        await run_closed_loop(call_once, concurrency, seconds)
 
 
 async def publish(url: str, concurrency: int, seconds: float, batch: int) -> None:
     events = [VALUE] * batch
     async with Mesh(url) as mesh:
 
-        async def many() -> None:
-            fates = await mesh.publish_many(EVENT, events)
-            if any(fate.subscribers is False for fate in fates):
+        async def publish_batch() -> None:
+            receipts = await mesh.publish_many(EVENT, events)
+            if any(receipt.subscribers is False for receipt in receipts):
                 raise RuntimeError("nobody subscribes")
 
-        await closed_loop(many, concurrency, seconds, batch)
+        await run_closed_loop(publish_batch, concurrency, seconds, batch)
 
 
 def main() -> None:

@@ -22,28 +22,28 @@ from typing import Any, NamedTuple
 
 import uvloop
 
-from meshq.adapters.amqp.management import RabbitStats
+from meshq.adapters.amqp.management import ManagementQueueStats
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.redis.registry import RedisRegistry
 from meshq.core.names import parse_version
-from meshq.core.registry.instances import Instance, Load, State
-from meshq.core.registry.load_reports import Report, Work
-from meshq.core.scaling import recommender as decide
-from meshq.core.scaling.history import REMEMBERED, START, ScalingHistory
-from meshq.core.scaling.model import EVERY, Sample, ScalingPolicy
+from meshq.core.registry.instances import Instance, InstanceLoad, InstanceState
+from meshq.core.registry.load_reports import InboundStats, LoadReport
+from meshq.core.scaling import recommender
+from meshq.core.scaling.history import ARRIVAL_HISTORY_SECONDS, EMPTY_HISTORY, ScalingHistory
+from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS, Sample, ScalingPolicy
 from meshq.scaling.sampler import Sampler
-from tests.support.fakes.http_node import Told, telling
-from tests.support.servers.find import own_redis
+from tests.support.fakes.http_node import ScriptedResponse, scripted_http_server
+from tests.support.servers.find import dedicated_redis
 from tests.support.servers.processes import LOOPBACK
 
-GOAL = 1.0
+GOAL_SECONDS = 1.0
 """Seconds."""
-INSTANCES = 3
-QUEUES = ("call", "work", "dead")
+INSTANCES_PER_SERVICE = 3
+QUEUE_KINDS = ("call", "work", "dead")
 RATE = 40.0
 """Messages a second of each topic."""
 SERVICE_SECONDS = 0.05
-AT_ONCE = 20
+MAX_CONCURRENT_HEARTBEATS = 20
 """Renewals under way."""
 
 
@@ -62,96 +62,109 @@ class JumpingClock(SystemClock):
 
 
 @dataclass
-class Mesh:
+class SimulatedMesh:
     registry: RedisRegistry
     generations: dict[tuple[str, str], int]
 
-    async def renew(self, done: float) -> None:
+    async def send_heartbeats(self, handled: float) -> None:
         """Everybody reports that all of them have handled so many messages of each topic."""
-        each = round(done / INSTANCES)
-        work = Work(each * SERVICE_SECONDS, each * SERVICE_SECONDS**2, each, 0)
-        free = asyncio.Semaphore(AT_ONCE)
+        per_instance = round(handled / INSTANCES_PER_SERVICE)
+        work = InboundStats(per_instance * SERVICE_SECONDS, per_instance * SERVICE_SECONDS**2, per_instance, 0)
+        semaphore = asyncio.Semaphore(MAX_CONCURRENT_HEARTBEATS)
 
-        async def one(service: str, ident: str, generation: int) -> None:
-            async with free:
-                await self.registry.renew(
-                    service, ident, generation, Load(1, 16), Report({f"{service}.v1": work}, slots=16)
+        async def send_heartbeat(service: str, instance_id: str, generation: int) -> None:
+            async with semaphore:
+                await self.registry.heartbeat(
+                    service, instance_id, generation, InstanceLoad(1, 16), LoadReport({f"{service}.v1": work}, slots=16)
                 )
 
         async with asyncio.TaskGroup() as group:
-            for (service, ident), generation in self.generations.items():
-                group.create_task(one(service, ident, generation))
+            for (service, instance_id), generation in self.generations.items():
+                group.create_task(send_heartbeat(service, instance_id, generation))
 
 
-async def registered(registry: RedisRegistry, services: Iterable[str], instances: int = INSTANCES) -> Mesh:
+async def register_mesh(
+    registry: RedisRegistry, services: Iterable[str], instances: int = INSTANCES_PER_SERVICE
+) -> SimulatedMesh:
     version = parse_version("1.2.3")
-    found = {
-        (service, ident): await registry.register(
-            Instance(service, ident, version, (1,), State.READY, f"10.0.0.1:{number}", ttl_ms=600_000)
+    generations = {
+        (service, instance_id): await registry.register(
+            Instance(service, instance_id, version, (1,), InstanceState.READY, f"10.0.0.1:{number}", ttl_ms=600_000)
         )
         for service in services
         for number in range(instances)
-        for ident in [f"{service}-7d9f-{number:06}"]
+        for instance_id in [f"{service}-7d9f-{number:06}"]
     }
-    return Mesh(registry, found)
+    return SimulatedMesh(registry, generations)
 
 
-def listed(services: Iterable[str], done: float) -> bytes:
+def build_queue_listing(services: Iterable[str], handled: float) -> bytes:
     """As the management API lists the queues."""
     rate = {"rate": RATE}
-    stats = {"publish": done, "ack": done, "publish_details": rate, "deliver_get_details": rate}
+    stats = {"publish": handled, "ack": handled, "publish_details": rate, "deliver_get_details": rate}
     return json.dumps(
         [
             {
                 "name": f"meshq.{service}.v1.{kind}", "state": "running", "leader": "rabbit@a",
                 "arguments": {"x-single-active-consumer": False}, "messages_ready": 3, "messages_unacknowledged": 2,
-                "consumers": INSTANCES, "message_stats": stats,
+                "consumers": INSTANCES_PER_SERVICE, "message_stats": stats,
             }
             for service in services
-            for kind in QUEUES
+            for kind in QUEUE_KINDS
         ]
     ).encode()  # fmt: skip
 
 
-def a_quarter_of_an_hour(until: float) -> tuple[ScalingHistory, float]:
+def build_full_history(until: float) -> tuple[ScalingHistory, float]:
     """Of one topic, and what was done in it."""
-    memory, done = START, 0.0
-    for number in range(round(REMEMBERED / EVERY), 0, -1):
-        done += RATE * EVERY * (1.2 if number % 7 == 0 else 1.0)
-        at = until - number * EVERY
-        busy = done * SERVICE_SECONDS
+    history, handled = EMPTY_HISTORY, 0.0
+    for number in range(round(ARRIVAL_HISTORY_SECONDS / SAMPLE_INTERVAL_SECONDS), 0, -1):
+        handled += RATE * SAMPLE_INTERVAL_SECONDS * (1.2 if number % 7 == 0 else 1.0)
+        at = until - number * SAMPLE_INTERVAL_SECONDS
+        busy = handled * SERVICE_SECONDS
         sample = Sample(
-            at, at, 6, 4, 2 * done, at, INSTANCES, INSTANCES, 16.0, busy, busy * SERVICE_SECONDS, round(done)
+            at,
+            at,
+            6,
+            4,
+            2 * handled,
+            at,
+            INSTANCES_PER_SERVICE,
+            INSTANCES_PER_SERVICE,
+            16.0,
+            busy,
+            busy * SERVICE_SECONDS,
+            round(handled),
         )
-        memory, _ = decide.advance(memory, sample, ScalingPolicy())
-    return memory, done
+        history, _ = recommender.recommend(history, sample, ScalingPolicy())
+    return history, handled
 
 
-def remember(sampler: Sampler, memory: ScalingHistory) -> None:
+def seed_history(sampler: Sampler, history: ScalingHistory) -> None:
     for row in sampler._table._rows.values():
         for followed in row.followed.values():
-            followed.memory = replace(memory)
+            followed.history = replace(history)
 
 
 class TimedSampler(Sampler):
-    deciding = 0.0
+    decide_seconds = 0.0
     """Seconds of the last look, which nothing else of this process runs in."""
 
     def _decide(self, *seen: Any) -> None:
-        begun = time.perf_counter()
+        started_at = time.perf_counter()
         super()._decide(*seen)
-        self.deciding = time.perf_counter() - begun
+        self.decide_seconds = time.perf_counter() - started_at
 
 
-class Look(NamedTuple):
+class EvaluationTiming(NamedTuple):
     seconds: float
-    deciding: float
+    decide_seconds: float
     """Of them."""
 
 
 @contextmanager
-def profiled(really: bool) -> Iterator[None]:
-    if not really:
+def profiled(enabled: bool) -> Iterator[None]:
+    if not enabled:
         yield
         return
     with cProfile.Profile() as profile:
@@ -159,33 +172,33 @@ def profiled(really: bool) -> Iterator[None]:
     pstats.Stats(profile).sort_stats("cumulative").print_stats(40)
 
 
-async def measured(url: str, topics: int, looks: int, profile: bool) -> list[Look]:
+async def run_benchmark(url: str, topics: int, evaluations: int, profile: bool) -> list[EvaluationTiming]:
     services = [f"service-{number}" for number in range(topics)]
-    clock, told = JumpingClock(), [b"[]"]
+    clock, listing = JumpingClock(), [b"[]"]
     registry = RedisRegistry(url, "bench")
     try:
-        mesh = await registered(registry, services)
-        with telling(lambda _: Told(told[0])) as (port, _):
-            stats = RabbitStats("amqp://guest:guest@localhost/", f"http://{LOOPBACK}:{port}", clock)
+        mesh = await register_mesh(registry, services)
+        with scripted_http_server(lambda _: ScriptedResponse(listing[0])) as (port, _):
+            stats = ManagementQueueStats("amqp://guest:guest@localhost/", f"http://{LOOPBACK}:{port}", clock)
             sampler = TimedSampler(stats.queues, registry, clock)
-            memory, done = a_quarter_of_an_hour(clock.monotonic())
-            took = []
-            for look in range(1 + looks):
-                done += RATE * EVERY
-                told[0] = listed(services, done)
-                await mesh.renew(done)
-                clock.skip(EVERY)
-                with profiled(profile and look == looks):
-                    await sampler.look()
-                assert len(sampler.all()) == topics
-                assert not sampler.fault, sampler.fault
-                assert sampler.pass_seconds is not None
-                if look == 0:
-                    remember(sampler, memory)
+            history, handled = build_full_history(clock.monotonic())
+            timings = []
+            for index in range(1 + evaluations):
+                handled += RATE * SAMPLE_INTERVAL_SECONDS
+                listing[0] = build_queue_listing(services, handled)
+                await mesh.send_heartbeats(handled)
+                clock.skip(SAMPLE_INTERVAL_SECONDS)
+                with profiled(profile and index == evaluations):
+                    await sampler.evaluate()
+                assert len(sampler.list_signals()) == topics
+                assert not sampler.error, sampler.error
+                assert sampler.evaluation_seconds is not None
+                if index == 0:
+                    seed_history(sampler, history)
                 else:
-                    took.append(Look(sampler.pass_seconds, sampler.deciding))
-            assert all(signal.decision.desired for signal in sampler.all())
-            return took
+                    timings.append(EvaluationTiming(sampler.evaluation_seconds, sampler.decide_seconds))
+            assert all(signal.decision.desired for signal in sampler.list_signals())
+            return timings
     finally:
         await registry.close()
 
@@ -195,15 +208,15 @@ def main(arguments: Sequence[str]) -> int:
     parser.add_argument("--topics", type=int, default=1000)
     parser.add_argument("--looks", type=int, default=9)
     parser.add_argument("--profile", action="store_true")
-    given = parser.parse_args(arguments)
-    with own_redis() as redis:
-        took = uvloop.run(measured(redis.new_database(), given.topics, given.looks, given.profile))
-    seconds = [look.seconds for look in took]
+    options = parser.parse_args(arguments)
+    with dedicated_redis() as redis:
+        timings = uvloop.run(run_benchmark(redis.new_database(), options.topics, options.looks, options.profile))
+    seconds = [timing.seconds for timing in timings]
     print(
-        f"{given.topics} topics: {median(seconds):.2f} s a look (median of {len(took)}; {min(seconds):.2f} to {max(seconds):.2f}), "
-        f"{median(look.deciding for look in took):.2f} s of it deciding; to reach: {GOAL:g} s"
+        f"{options.topics} topics: {median(seconds):.2f} s a look (median of {len(timings)}; {min(seconds):.2f} to {max(seconds):.2f}), "
+        f"{median(timing.decide_seconds for timing in timings):.2f} s of it deciding; to reach: {GOAL_SECONDS:g} s"
     )
-    return 0 if median(seconds) < GOAL else 1
+    return 0 if median(seconds) < GOAL_SECONDS else 1
 
 
 if __name__ == "__main__":

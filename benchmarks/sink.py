@@ -8,16 +8,16 @@ from typing import cast
 import httptools
 import uvloop
 
-from benchmarks.measure import Tally
+from benchmarks.measure import DrainMeter
 
-DEADLINE = 300.0
+DRAIN_TIMEOUT_SECONDS = 300.0
 """Seconds for all of it."""
-OK = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"
+OK_RESPONSE = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"
 
 
 class Sink(asyncio.Protocol):
-    def __init__(self, tally: Tally) -> None:
-        self._tally = tally
+    def __init__(self, meter: DrainMeter) -> None:
+        self._meter = meter
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -27,16 +27,16 @@ class Sink(asyncio.Protocol):
         self._parser.feed_data(data)
 
     def on_message_complete(self) -> None:
-        self._transport.write(OK)
-        self._tally.add()
+        self._transport.write(OK_RESPONSE)
+        self._meter.add()
 
 
 async def serve(port: int, count: int) -> None:
-    tally = Tally(count)
-    await asyncio.get_running_loop().create_server(lambda: Sink(tally), "127.0.0.1", port)
+    meter = DrainMeter(count)
+    await asyncio.get_running_loop().create_server(lambda: Sink(meter), "127.0.0.1", port)
     print("ready", flush=True)
-    async with asyncio.timeout(DEADLINE):
-        await tally.full.wait()
+    async with asyncio.timeout(DRAIN_TIMEOUT_SECONDS):
+        await meter.finished.wait()
     # The sidecar has the last of them still to settle: whoever started this app ends it.
     await asyncio.Event().wait()
 

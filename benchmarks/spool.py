@@ -1,8 +1,8 @@
 """The spool beside what it is made of: `python -m benchmarks.spool`.
 
-`spool` is closed loops over meshq.adapters.spool.disk: so many appends are under way, each that is acknowledged makes room for the
-next. `raw` writes records of the same size with one write each and calls fsync after as many of them as the spool put into
-one sync the last time, in a loop, in one thread: what a careful user of files writes, and no more. `joined` does the same with one write for the whole group, which
+`measure_spool` is closed loops over meshq.adapters.spool.disk: so many appends are under way, each that is acknowledged makes room for the
+next. `measure_raw_writes` writes records of the same size with one write each and calls fsync after as many of them as the spool put into
+one sync the last time, in a loop, in one thread: what a careful user of files writes, and no more. `measure_joined_writes` does the same with one write for the whole group, which
 nobody can do to whom records come one at a time.
 
 Rates mean something only beside the raw one of their own round: rounds are shuffled, medians are of ratios.
@@ -25,15 +25,17 @@ from typing import Any
 import uvloop
 
 from benchmarks.measure import BODY
-from meshq.adapters.spool.disk import DiskSpool, pack
-from meshq.core.protocol.topology import CALLS
-from meshq.interfaces import Publication, Spooled
+from meshq.adapters.spool.disk import DiskSpool, pack_publication
+from meshq.core.protocol.topology import CALLS_EXCHANGE
+from meshq.interfaces import Publication, SpoolOutcome
 
-RESULTS = Path(__file__).parent / "results"
-AT_ONCE = (1, 8, 32, 100, 256)
-WARM_UP = 0.2
-LIMIT = 8 * 2**30
-PUBLICATION = Publication(CALLS, "orders.v1.work", BODY, "0123456789abcdef0123456789abcdef", "call", "shop.results")
+RESULTS_DIR = Path(__file__).parent / "results"
+CONCURRENCIES = (1, 8, 32, 100, 256)
+WARM_UP_SECONDS = 0.2
+SPOOL_LIMIT_BYTES = 8 * 2**30
+PUBLICATION = Publication(
+    CALLS_EXCHANGE, "orders.v1.work", BODY, "0123456789abcdef0123456789abcdef", "call", "shop.results"
+)
 
 
 @dataclass
@@ -49,121 +51,125 @@ class Sample:
     round: int = 0
 
 
-def spool(directory: Path, at_once: int, seconds: float) -> Sample:
-    return uvloop.run(_spool(directory, at_once, seconds))
+def measure_spool(directory: Path, concurrency: int, seconds: float) -> Sample:
+    return uvloop.run(_measure_spool(directory, concurrency, seconds))
 
 
-async def _spool(directory: Path, at_once: int, seconds: float) -> Sample:
-    found = DiskSpool(directory, LIMIT)
+async def _measure_spool(directory: Path, concurrency: int, seconds: float) -> Sample:
+    disk_spool = DiskSpool(directory, SPOOL_LIMIT_BYTES)
     loop = asyncio.get_running_loop()
-    written, groups, running, going = 0, 0, 0, True
-    over = asyncio.Event()
+    written, groups, in_flight, keep_running = 0, 0, 0, True
+    finished = asyncio.Event()
 
-    def done(fate: Spooled) -> None:
-        nonlocal written, running
-        assert fate is Spooled.WRITTEN, fate
+    def on_done(result: SpoolOutcome) -> None:
+        nonlocal written, in_flight
+        assert result is SpoolOutcome.WRITTEN, result
         written += 1
-        if going:
-            found.append(PUBLICATION, done)
+        if keep_running:
+            disk_spool.append(PUBLICATION, on_done)
         else:
-            running -= 1
-            if not running:
-                over.set()
+            in_flight -= 1
+            if not in_flight:
+                finished.set()
 
     def stop() -> None:
-        nonlocal going
-        going = False
+        nonlocal keep_running
+        keep_running = False
 
-    told = found._on_written
+    on_written = disk_spool._on_written
 
-    def counted(*outcome: Any) -> None:
+    def count_sync(*outcome: Any) -> None:
         nonlocal groups
         groups += 1
-        told(*outcome)
+        on_written(*outcome)
 
-    found._on_written = counted  # type: ignore[method-assign]
+    disk_spool._on_written = count_sync  # type: ignore[method-assign]
     try:
-        for measured in (WARM_UP, seconds):
-            over.clear()
-            running, written, groups, going = at_once, 0, 0, True
-            loop.call_later(measured, stop)
-            begun, cpu = time.perf_counter(), time.process_time()
-            for _ in range(at_once):
-                found.append(PUBLICATION, done)
-            await over.wait()
-            took, used = time.perf_counter() - begun, time.process_time() - cpu
+        for duration in (WARM_UP_SECONDS, seconds):
+            finished.clear()
+            in_flight, written, groups, keep_running = concurrency, 0, 0, True
+            loop.call_later(duration, stop)
+            started_at, cpu = time.perf_counter(), time.process_time()
+            for _ in range(concurrency):
+                disk_spool.append(PUBLICATION, on_done)
+            await finished.wait()
+            elapsed, cpu_used = time.perf_counter() - started_at, time.process_time() - cpu
     finally:
-        await found.close()
-    return Sample("spool", at_once, written / took, written / groups, used * 1e6 / written)
+        await disk_spool.close()
+    return Sample("spool", concurrency, written / elapsed, written / groups, cpu_used * 1e6 / written)
 
 
-def raw(directory: Path, group: int, seconds: float) -> Sample:
-    return _raw("raw", directory, group, seconds, lambda fd, records: [os.write(fd, record) for record in records])
+def measure_raw_writes(directory: Path, group: int, seconds: float) -> Sample:
+    return _measure_writes(
+        "raw", directory, group, seconds, lambda fd, records: [os.write(fd, record) for record in records]
+    )
 
 
-def joined(directory: Path, group: int, seconds: float) -> Sample:
-    return _raw("joined", directory, group, seconds, lambda fd, records: os.write(fd, b"".join(records)))
+def measure_joined_writes(directory: Path, group: int, seconds: float) -> Sample:
+    return _measure_writes("joined", directory, group, seconds, lambda fd, records: os.write(fd, b"".join(records)))
 
 
-def _raw(case: str, directory: Path, group: int, seconds: float, write: Callable[[int, list[bytes]], object]) -> Sample:
-    records = [pack(PUBLICATION)] * group
+def _measure_writes(
+    case: str, directory: Path, group: int, seconds: float, write: Callable[[int, list[bytes]], object]
+) -> Sample:
+    records = [pack_publication(PUBLICATION)] * group
     fd = os.open(directory / "raw", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
     try:
-        for measured in (WARM_UP, seconds):
+        for duration in (WARM_UP_SECONDS, seconds):
             written = 0
-            begun, cpu = time.perf_counter(), time.process_time()
-            end = begun + measured
+            started_at, cpu = time.perf_counter(), time.process_time()
+            end = started_at + duration
             while (now := time.perf_counter()) < end:
                 write(fd, records)
                 os.fsync(fd)
                 written += group
-            took, used = now - begun, time.process_time() - cpu
+            elapsed, cpu_used = now - started_at, time.process_time() - cpu
     finally:
         os.close(fd)
-    return Sample(case, 0, written / took, group, used * 1e6 / written)
+    return Sample(case, 0, written / elapsed, group, cpu_used * 1e6 / written)
 
 
-def rounds(number: int, seconds: float, folder: Path | None, seed: int = 7) -> list[Sample]:
+def run_rounds(round_count: int, seconds: float, folder: Path | None, seed: int = 7) -> list[Sample]:
     """Every case at every concurrency, in each round in another order; what is compared runs one right after the other. `folder`
     says which disk."""
     samples: list[Sample] = []
-    groups = {at_once: at_once for at_once in AT_ONCE}
-    for count in range(number):
-        shuffle = random.Random(seed + count)
+    groups = {concurrency: concurrency for concurrency in CONCURRENCIES}
+    for round_index in range(round_count):
+        rng = random.Random(seed + round_index)
         pairs = [
-            (case, at_once)
-            for at_once in shuffle.sample(AT_ONCE, len(AT_ONCE))
-            for case in shuffle.sample((spool, raw, joined), 3)
+            (case, concurrency)
+            for concurrency in rng.sample(CONCURRENCIES, len(CONCURRENCIES))
+            for case in rng.sample((measure_spool, measure_raw_writes, measure_joined_writes), 3)
         ]
-        for case, at_once in pairs:
+        for case, concurrency in pairs:
             with tempfile.TemporaryDirectory(dir=folder) as directory:
-                sample = case(Path(directory), at_once if case is spool else groups[at_once], seconds)
-            if case is spool:
-                groups[at_once] = round(sample.group)
-            sample.at_once, sample.round = at_once, count
+                sample = case(Path(directory), concurrency if case is measure_spool else groups[concurrency], seconds)
+            if case is measure_spool:
+                groups[concurrency] = round(sample.group)
+            sample.at_once, sample.round = concurrency, round_index
             samples.append(sample)
             print(
-                f"round {count + 1}/{number}  {sample.case} at {at_once}: {sample.rate:,.0f}/s",
+                f"round {round_index + 1}/{round_count}  {sample.case} at {concurrency}: {sample.rate:,.0f}/s",
                 file=sys.stderr, flush=True,
             )  # fmt: skip
     return samples
 
 
-def table(samples: list[Sample]) -> str:
-    floors = {(s.case, s.round, s.at_once): s.rate for s in samples}
+def format_table(samples: list[Sample]) -> str:
+    baseline_rates = {(s.case, s.round, s.at_once): s.rate for s in samples}
     rows = [
         "| at once | spool /s | × raw (range) | × joined | records a sync | raw /s | joined /s | CPU us: spool, raw |",
         "|---|---|---|---|---|---|---|---|",
     ]
-    for at_once in AT_ONCE:
-        ours = [s for s in samples if (s.case, s.at_once) == ("spool", at_once)]
-        ratios = [s.rate / floors["raw", s.round, at_once] for s in ours]
-        joins = [s.rate / floors["joined", s.round, at_once] for s in ours]
-        rates = {case: median(s.rate for s in samples if (s.case, s.at_once) == (case, at_once)) for case in CASES}
-        cpu = {case: median(s.cpu_us for s in samples if (s.case, s.at_once) == (case, at_once)) for case in CASES}
+    for concurrency in CONCURRENCIES:
+        spool_samples = [s for s in samples if (s.case, s.at_once) == ("spool", concurrency)]
+        ratios = [s.rate / baseline_rates["raw", s.round, concurrency] for s in spool_samples]
+        joined_ratios = [s.rate / baseline_rates["joined", s.round, concurrency] for s in spool_samples]
+        rates = {case: median(s.rate for s in samples if (s.case, s.at_once) == (case, concurrency)) for case in CASES}
+        cpu = {case: median(s.cpu_us for s in samples if (s.case, s.at_once) == (case, concurrency)) for case in CASES}
         rows.append(
-            f"| {at_once} | {rates['spool']:,.0f} | {median(ratios):.2f} ({min(ratios):.2f}-{max(ratios):.2f}) "
-            f"| {median(joins):.2f} | {median(s.group for s in ours):.0f} | {rates['raw']:,.0f} | {rates['joined']:,.0f} "
+            f"| {concurrency} | {rates['spool']:,.0f} | {median(ratios):.2f} ({min(ratios):.2f}-{max(ratios):.2f}) "
+            f"| {median(joined_ratios):.2f} | {median(s.group for s in spool_samples):.0f} | {rates['raw']:,.0f} | {rates['joined']:,.0f} "
             f"| {cpu['spool']:.1f}, {cpu['raw']:.1f} |"
         )
     return "\n".join(rows)
@@ -179,11 +185,11 @@ def main() -> None:
     parser.add_argument("--folder", type=Path, help="on the disk to measure; default: where temporary files go")
     parser.add_argument("--seed", type=int, default=7)
     arguments = parser.parse_args()
-    samples = rounds(arguments.rounds, arguments.seconds, arguments.folder, arguments.seed)
-    RESULTS.mkdir(exist_ok=True)
-    file = RESULTS / f"spool-{time.strftime('%Y%m%d-%H%M%S')}.json"
+    samples = run_rounds(arguments.rounds, arguments.seconds, arguments.folder, arguments.seed)
+    RESULTS_DIR.mkdir(exist_ok=True)
+    file = RESULTS_DIR / f"spool-{time.strftime('%Y%m%d-%H%M%S')}.json"
     file.write_text(json.dumps([asdict(sample) for sample in samples], indent=1))
-    print(table(samples))
+    print(format_table(samples))
     print(f"\nwritten to {file.relative_to(Path.cwd()) if file.is_relative_to(Path.cwd()) else file}")
 
 

@@ -18,7 +18,7 @@ from statistics import quantiles
 import trustme
 import uvloop
 
-from meshq.kube.pod import SidecarChoice
+from meshq.kube.pod import SidecarDefaults
 from meshq.kube.webhook import CertificateFiles, Webhook
 
 CONTAINER = {
@@ -33,52 +33,52 @@ POD = {"apiVersion": "v1", "kind": "Pod", "metadata": METADATA, "spec": {"contai
 REVIEW = json.dumps({"apiVersion": "admission.k8s.io/v1", "request": {"uid": "1", "object": POD}})
 
 
-async def serve(files: CertificateFiles, started: "Future[int]", over: "Future[None]") -> None:
-    webhook = Webhook(files, SidecarChoice())
+async def serve(files: CertificateFiles, started: "Future[int]", stop: "Future[None]") -> None:
+    webhook = Webhook(files, SidecarDefaults())
     started.set_result(await webhook.start("127.0.0.1", 0))
-    await asyncio.wrap_future(over)
+    await asyncio.wrap_future(stop)
     await webhook.close()
 
 
-def ask(connection: HTTPSConnection) -> float:
+def time_admission_review(connection: HTTPSConnection) -> float:
     """Milliseconds."""
-    begun = time.perf_counter()
+    started_at = time.perf_counter()
     connection.request("POST", "/inject", REVIEW)
     response = json.loads(connection.getresponse().read())["response"]
-    took = time.perf_counter() - begun
+    elapsed = time.perf_counter() - started_at
     assert "patch" in response
-    return took * 1000
+    return elapsed * 1000
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--pods", type=int, default=5000)
     parser.add_argument("--new", action="store_true", help="a new connection for each pod")
-    given = parser.parse_args()
-    started, over = Future[int](), Future[None]()
+    options = parser.parse_args()
+    started, stop = Future[int](), Future[None]()
     with tempfile.TemporaryDirectory() as folder:
         cert, key, authority = Path(folder, "cert"), Path(folder, "key"), trustme.CA()
         issued = authority.issue_cert("127.0.0.1")
         issued.cert_chain_pems[0].write_to_path(str(cert))
         issued.private_key_pem.write_to_path(str(key))
-        thread = threading.Thread(target=uvloop.run, args=(serve(CertificateFiles(cert, key), started, over),))
+        thread = threading.Thread(target=uvloop.run, args=(serve(CertificateFiles(cert, key), started, stop),))
         thread.start()
         try:
             context = ssl.create_default_context()
             authority.configure_trust(context)
             times: list[float] = []
             connection = HTTPSConnection("127.0.0.1", started.result(), context=context)
-            for _ in range(given.pods):
-                times.append(ask(connection))
-                if given.new:
+            for _ in range(options.pods):
+                times.append(time_admission_review(connection))
+                if options.new:
                     connection.close()
             connection.close()
         finally:
-            over.set_result(None)
+            stop.set_result(None)
             thread.join()
-    cuts = quantiles(times, n=100)
+    percentiles = quantiles(times, n=100)
     print(
-        f"{len(times)} pods: half within {cuts[49]:.2f} ms, 99 % within {cuts[98]:.2f} ms, all within {max(times):.2f} ms"
+        f"{len(times)} pods: half within {percentiles[49]:.2f} ms, 99 % within {percentiles[98]:.2f} ms, all within {max(times):.2f} ms"
     )
 
 

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from meshq.sdk.views import ServiceView as ServiceView
     from meshq.sdk.views import VersionView as VersionView
 
-_WHERE = {
+_EXPORT_MODULES = {
     "AppError": "meshq.sdk.errors",
     "CallError": "meshq.sdk.errors",
     "Code": "meshq.core.errors",
@@ -50,16 +50,16 @@ _WHERE = {
     "run": "meshq.sdk.server",
 }
 
-__all__ = ["__version__", *_WHERE]  # noqa: PLE0604 - names too
+__all__ = ["__version__", *_EXPORT_MODULES]  # noqa: PLE0604 - names too
 
 
 if not TYPE_CHECKING:  # type checkers report any other name as a mistake
 
     def __getattr__(name: str) -> Any:
-        if name not in _WHERE:
+        if name not in _EXPORT_MODULES:
             raise AttributeError(f"module 'meshq' has no attribute {name!r}")
-        found = globals()[name] = getattr(import_module(_WHERE[name]), name)
-        return found
+        value = globals()[name] = getattr(import_module(_EXPORT_MODULES[name]), name)
+        return value
 
 
 def __dir__() -> list[str]:

@@ -6,12 +6,12 @@ from contextlib import contextmanager
 
 
 @contextmanager
-def needing(extra: str, program: str) -> Iterator[None]:
-    """End `program` with a sentence instead of a traceback if a package of `extra` is not installed."""
+def require_extra(extra: str, command: str) -> Iterator[None]:
+    """End `command` with a sentence instead of a traceback if a package of `extra` is not installed."""
     try:
         yield
-    except ModuleNotFoundError as missing:
-        package = str(missing.name).partition(".")[0]
+    except ModuleNotFoundError as error:
+        package = str(error.name).partition(".")[0]
         if package in ("meshq", "meshq_sidecar"):
             raise
-        sys.exit(f"{program}: {package} is not installed: pip install 'meshq[{extra}]'")
+        sys.exit(f"{command}: {package} is not installed: pip install 'meshq[{extra}]'")

@@ -7,11 +7,13 @@ from datetime import UTC, datetime
 from typing import Any
 
 
-def configure(level: str, form: str) -> None:
-    """`form` is `json`, `text` or "", which means text on a terminal and JSON elsewhere."""
+def configure_logging(level: str, log_format: str) -> None:
+    """`log_format` is `json`, `text` or "", which means text on a terminal and JSON elsewhere."""
     handler = logging.StreamHandler(sys.stderr)
-    as_text = form == "text" or (not form and sys.stderr.isatty())
-    handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)-7s %(message)s") if as_text else JsonLines())
+    as_text = log_format == "text" or (not log_format and sys.stderr.isatty())
+    handler.setFormatter(
+        logging.Formatter("%(asctime)s %(levelname)-7s %(message)s") if as_text else JsonLinesFormatter()
+    )
     logging.basicConfig(level=level.upper(), handlers=[handler], force=True)
     # pika logs every event of a connection as ERROR. Our adapter explains each once.
     logging.getLogger("pika").setLevel(logging.CRITICAL)
@@ -19,7 +21,7 @@ def configure(level: str, form: str) -> None:
         logging.getLogger(name).setLevel(logging.WARNING)
 
 
-class JsonLines(logging.Formatter):
+class JsonLinesFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         line: dict[str, Any] = {
             "time": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds"),

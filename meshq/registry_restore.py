@@ -4,44 +4,44 @@ the right to write does this. Newer data are never overwritten."""
 import logging
 from collections.abc import Mapping
 
-from meshq.core.registry.recovery import Lost
-from meshq.interfaces import NotAllowed, Registry, RegistryAway
+from meshq.core.registry.recovery import LostServiceData
+from meshq.interfaces import Registry, RegistryPermissionError, RegistryUnavailableError
 
 logger = logging.getLogger(__name__)
 
-ASK = "`meshq control` restores it if it has a copy; otherwise use `meshq route set`"
+NO_PERMISSION_HINT = "`meshq control` restores it if it has a copy; otherwise use `meshq route set`"
 """The advice in the log if this process may not write to the registry."""
 
 
-class Restoring:
+class RegistryRestorer:
     def __init__(self, registry: Registry) -> None:
         self._registry = registry
-        self._faults: dict[str, str] = {}
+        self._errors: dict[str, str] = {}
         """Service -> why its data could not be written back."""
 
-    async def put_back(self, lost: Mapping[str, Lost]) -> None:
+    async def restore(self, lost: Mapping[str, LostServiceData]) -> None:
         """Write back the lost data of each service. After a failure the next picture still lacks them, so the write is
         retried."""
-        self._faults = {service: fault for service, fault in self._faults.items() if service in lost}
-        for service, what in lost.items():
-            said = _named(service, what)
+        self._errors = {service: reason for service, reason in self._errors.items() if service in lost}
+        for service, lost_data in lost.items():
+            description = _describe_lost_data(service, lost_data)
             try:
-                if what.current is not None:
-                    await self._registry.keep_current(service, what.current)
-                if what.majors or what.policy_ms:
-                    await self._registry.put_back(service, what)
-            except RegistryAway as away:
-                fault = ASK if isinstance(away, NotAllowed) else str(away)
-                if self._faults.get(service) != fault:
-                    logger.warning("the registry lost %s, which this process still applies: %s", said, fault)
-                self._faults[service] = fault
-                if not isinstance(away, NotAllowed):
+                if lost_data.current is not None:
+                    await self._registry.put_current_version(service, lost_data.current)
+                if lost_data.majors or lost_data.policy_updated_ms:
+                    await self._registry.restore(service, lost_data)
+            except RegistryUnavailableError as error:
+                reason = NO_PERMISSION_HINT if isinstance(error, RegistryPermissionError) else str(error)
+                if self._errors.get(service) != reason:
+                    logger.warning("the registry lost %s, which this process still applies: %s", description, reason)
+                self._errors[service] = reason
+                if not isinstance(error, RegistryPermissionError):
                     return
             else:
-                logger.warning("the registry lost %s, which was put back", said)
+                logger.warning("the registry lost %s, which was put back", description)
 
 
-def _named(service: str, lost: Lost) -> str:
-    parts = ["the route policy"] if lost.policy_ms else []
+def _describe_lost_data(service: str, lost: LostServiceData) -> str:
+    parts = ["the route policy"] if lost.policy_updated_ms else []
     parts += ["the current major"] if lost.current is not None else []
     return f"{' and '.join([*parts, *(f'v{major}' for major in lost.majors)])} of {service}"

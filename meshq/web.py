@@ -15,17 +15,17 @@ from starlette.exceptions import HTTPException
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from meshq import __version__
-from meshq.core.errors import Code, Problem, Refused, refuse
-from meshq.core.http import HttpResponse, method_not_allowed, no_such_path, problem
+from meshq.core.errors import Code, Problem, ProblemError, problem_error
+from meshq.core.http import HttpResponse, method_not_allowed_response, not_found_response, problem_response
 
 MAX_REPORTED_ERRORS = 20
-_FRAMING = frozenset({b"connection", b"keep-alive", b"transfer-encoding", b"content-length"})
+_FRAMING_HEADERS = frozenset({b"connection", b"keep-alive", b"transfer-encoding", b"content-length"})
 
 
 def create_app(title: str, **options: Any) -> FastAPI:
     """Create an application whose errors are problem+json, and whose GET routes also serve HEAD.
 
-    An endpoint reports an error by raising `Refused`. Invalid parameters and bodies get status 400.
+    An endpoint reports an error by raising `ProblemError`. Invalid parameters and bodies get status 400.
 
     Args:
         title: The name of the API in its OpenAPI document.
@@ -41,11 +41,11 @@ def create_app(title: str, **options: Any) -> FastAPI:
         "telemetry": {"tracing": False, "metrics": False, "logs": False, "auto_configure": False},
     }
     app = FastAPI(title=title, **defaults | options)
-    app.add_middleware(_HeadAsGet)
-    app.exception_handler(Refused)(_refused)
-    app.exception_handler(HTTPException)(http_error)
-    app.exception_handler(RequestValidationError)(_validation_error)
-    app.exception_handler(Exception)(_internal_error)
+    app.add_middleware(_HeadAsGetMiddleware)
+    app.exception_handler(ProblemError)(_handle_problem_error)
+    app.exception_handler(HTTPException)(handle_http_error)
+    app.exception_handler(RequestValidationError)(_handle_validation_error)
+    app.exception_handler(Exception)(_handle_internal_error)
     return app
 
 
@@ -53,16 +53,19 @@ async def allow_anonymous() -> None:
     """The dependency of a router whose endpoints need no credentials."""
 
 
-def permission_of(route: Any) -> Any:
+def get_auth_dependency(route: Any) -> Any:
     """Return the route's authorisation dependency, which is a security scheme or `allow_anonymous`, or else None."""
-    declared = (each.dependency for each in getattr(route, "dependencies", ()))
-    return next((each for each in declared if each is allow_anonymous or isinstance(each, SecurityBase)), None)
+    declared = (candidate.dependency for candidate in getattr(route, "dependencies", ()))
+    return next(
+        (candidate for candidate in declared if candidate is allow_anonymous or isinstance(candidate, SecurityBase)),
+        None,
+    )
 
 
 async def deny_by_default(request: Request) -> None:
     """An application's dependency: rejects requests to endpoints whose router has no authorisation dependency."""
-    if permission_of(request.scope["route"]) is None:
-        raise refuse(Code.DENIED, "this endpoint has no authorisation rule")
+    if get_auth_dependency(request.scope["route"]) is None:
+        raise problem_error(Code.DENIED, "this endpoint has no authorisation rule")
 
 
 def to_response(response: HttpResponse, *, is_head: bool = False) -> Response:
@@ -78,13 +81,13 @@ def to_response(response: HttpResponse, *, is_head: bool = False) -> Response:
     end_to_end = [
         (name, value.strip(b" \t"))
         for name, value in headers
-        if name.lower() not in _FRAMING or (keeps_length and name.lower() == b"content-length")
+        if name.lower() not in _FRAMING_HEADERS or (keeps_length and name.lower() == b"content-length")
     ]
     converted.raw_headers = end_to_end if keeps_length else end_to_end + converted.raw_headers
     return converted
 
 
-class _HeadAsGet:
+class _HeadAsGetMiddleware:
     """Routes HEAD like GET (RFC 9110 section 9.3.2), which FastAPI does not. The server omits the body."""
 
     def __init__(self, app: ASGIApp) -> None:
@@ -94,26 +97,26 @@ class _HeadAsGet:
         await self._app({**scope, "method": "GET"} if scope.get("method") == "HEAD" else scope, receive, send)
 
 
-async def _refused(_: Request, error: Refused) -> Response:
+async def _handle_problem_error(_: Request, error: ProblemError) -> Response:
     return to_response(error.problem.as_response())
 
 
-async def http_error(request: Request, error: HTTPException) -> Response:
+async def handle_http_error(request: Request, error: HTTPException) -> Response:
     """The handler of Starlette's own errors, such as 404 and 405."""
     routes = list(iter_route_contexts(request.app.routes))
     if error.status_code == 404:
         paths = dict.fromkeys(route.path_format for route in routes if getattr(route, "include_in_schema", False))
-        return to_response(no_such_path(f"no such path; this API has {', '.join(map(str, paths))}"))
+        return to_response(not_found_response(f"no such path; this API has {', '.join(map(str, paths))}"))
     if error.status_code == 405:
         # Starlette reports only the methods of the first route with this path.
         path = request.scope["path"]
         methods = {method for route in routes if route.path_regex.match(path) for method in route.methods or ["GET"]}
         allow = ", ".join(sorted(methods | {"HEAD"} if "GET" in methods else methods))
-        return to_response(method_not_allowed(allow.encode(), f"this path supports {allow}"))
-    return to_response(problem(error.status_code, HTTPStatus(error.status_code).phrase, error.detail))
+        return to_response(method_not_allowed_response(allow.encode(), f"this path supports {allow}"))
+    return to_response(problem_response(error.status_code, HTTPStatus(error.status_code).phrase, error.detail))
 
 
-async def _validation_error(_: Request, error: RequestValidationError) -> Response:
+async def _handle_validation_error(_: Request, error: RequestValidationError) -> Response:
     return to_response(Problem(Code.BAD_REQUEST, describe_errors(error.errors())).as_response())
 
 
@@ -122,11 +125,13 @@ def describe_errors(errors: Sequence[Any]) -> str:
     described = []
     for error in errors[:MAX_REPORTED_ERRORS]:
         source, *location = error["loc"]
-        where = ".".join(str(part)[:40] for part in location) or source
-        described.append(f"{where}: {error['msg'].removeprefix('Value error, ')}")
+        field_path = ".".join(str(part)[:40] for part in location) or source
+        described.append(f"{field_path}: {error['msg'].removeprefix('Value error, ')}")
     return "; ".join(described).encode(errors="replace").decode()  # a JSON escape can produce a lone surrogate
 
 
-async def _internal_error(_: Request, __: Exception) -> Response:
+async def _handle_internal_error(_: Request, __: Exception) -> Response:
     """Starlette raises the exception again after this response, and the server logs it."""
-    return to_response(problem(500, "Internal error", "this is a bug in meshq; its log has the details", "internal"))
+    return to_response(
+        problem_response(500, "Internal error", "this is a bug in meshq; its log has the details", "internal")
+    )

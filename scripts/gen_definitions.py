@@ -7,22 +7,22 @@ The file is for the mesh `default`, which is a virtual host of that name. For an
 import json
 from pathlib import Path
 
-from meshq.core.acl.definitions import objects
-from meshq.core.protocol.topology import shared
+from meshq.core.acl.definitions import topology_definitions
+from meshq.core.protocol.topology import shared_topology
 
 BROKER_CONFIG = Path(__file__).parents[1] / "broker-config"
-FILE = BROKER_CONFIG / "definitions.json"
+DEFINITIONS_FILE = BROKER_CONFIG / "definitions.json"
 VHOST = "default"
 
 
-def text() -> str:
+def render_definitions() -> str:
     """What the file holds, a line for each thing, so that a change reads as one in a diff."""
     sections = []
-    for name, items in objects(shared(), VHOST).items():
+    for name, items in topology_definitions(shared_topology(), VHOST).items():
         lines = ",\n".join(f"    {json.dumps(item)}" for item in items)
         sections.append(f'  "{name}": [\n{lines}\n  ]')
     return "{\n" + ",\n".join(sections) + "\n}\n"
 
 
 if __name__ == "__main__":
-    FILE.write_text(text())
+    DEFINITIONS_FILE.write_text(render_definitions())

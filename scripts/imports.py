@@ -13,7 +13,7 @@ SOURCES = (ROOT / "meshq", ROOT / "sidecar" / "meshq_sidecar")
 class Import(NamedTuple):
     importer: str
     imported: str
-    place: str
+    location: str
     """File and line, for the message."""
 
 
@@ -25,24 +25,24 @@ def module_name(file: Path) -> str:
 FILES = {module_name(file): file for source in SOURCES for file in sorted(source.rglob("*.py"))}
 
 
-def imports_of(module: str, text: str, place: str) -> Iterator[Import]:
+def parse_imports(module: str, text: str, location: str) -> Iterator[Import]:
     """Every import, inside functions too. `from package import name` counts as the module `package.name` where it is one."""
     for node in ast.walk(ast.parse(text)):
         if isinstance(node, ast.Import):
             names = [alias.name for alias in node.names]
         elif isinstance(node, ast.ImportFrom):
-            assert node.level == 0, f"{place}:{node.lineno}: imports are written in full here"
+            assert node.level == 0, f"{location}:{node.lineno}: imports are written in full here"
             source = str(node.module)
             names = [f"{source}.{a.name}" if f"{source}.{a.name}" in FILES else source for a in node.names]
         else:
             continue
-        yield from (Import(module, name, f"{place}:{node.lineno}") for name in dict.fromkeys(names))
+        yield from (Import(module, name, f"{location}:{node.lineno}") for name in dict.fromkeys(names))
 
 
 @cache
-def imports() -> list[Import]:
+def find_all_imports() -> list[Import]:
     return [
-        found
+        entry
         for module, file in FILES.items()
-        for found in imports_of(module, file.read_text(), str(file.relative_to(ROOT)))
+        for entry in parse_imports(module, file.read_text(), str(file.relative_to(ROOT)))
     ]

@@ -5,16 +5,16 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping
 from functools import cache
 
-from scripts.docs.reference import table
-from scripts.imports import FILES, ROOT, imports
+from scripts.docs.reference import format_table
+from scripts.imports import FILES, ROOT, find_all_imports
 
-PAGE = ROOT / "docs" / "architecture.md"
-BEGIN, END = "<!-- `make figures` writes from here -->", "<!-- to here -->"
-LONG = 60
+ARCHITECTURE_PAGE = ROOT / "docs" / "architecture.md"
+BEGIN_MARKER, END_MARKER = "<!-- `make figures` writes from here -->", "<!-- to here -->"
+MAX_FUNCTION_LINES = 60
 """Lines of a function above which it is named."""
 
 
-def folders() -> dict[str, tuple[int, int]]:
+def count_lines_by_folder() -> dict[str, tuple[int, int]]:
     """Folder -> its files and their lines."""
     files, lines = Counter[str](), Counter[str]()
     for file in FILES.values():
@@ -25,44 +25,44 @@ def folders() -> dict[str, tuple[int, int]]:
     return {folder: (files[folder], lines[folder]) for folder in sorted(files)}
 
 
-def circles() -> list[list[str]]:
+def find_import_cycles() -> list[list[str]]:
     """Modules that import each other, directly or not; imports inside functions and those for types count too."""
     imported = defaultdict(set)
-    for each in imports():
-        if each.imported in FILES and each.imported != each.importer:
-            imported[each.importer].add(each.imported)
-    reached = {module: _reached(module, imported) for module in FILES}
-    found = {frozenset({module} | {m for m in reached[module] if module in reached[m]}) for module in FILES}
-    return sorted(sorted(circle) for circle in found if len(circle) > 1)
+    for entry in find_all_imports():
+        if entry.imported in FILES and entry.imported != entry.importer:
+            imported[entry.importer].add(entry.imported)
+    reachable = {module: _find_reachable(module, imported) for module in FILES}
+    cycles = {frozenset({module} | {m for m in reachable[module] if module in reachable[m]}) for module in FILES}
+    return sorted(sorted(cycle) for cycle in cycles if len(cycle) > 1)
 
 
-def _reached(module: str, imported: Mapping[str, set[str]]) -> set[str]:
-    found: set[str] = set()
-    ahead = [module]
-    while ahead:
-        new = imported.get(ahead.pop(), set()) - found
-        found |= new
-        ahead += new
-    return found
+def _find_reachable(module: str, imported: Mapping[str, set[str]]) -> set[str]:
+    reachable: set[str] = set()
+    pending = [module]
+    while pending:
+        new = imported.get(pending.pop(), set()) - reachable
+        reachable |= new
+        pending += new
+    return reachable
 
 
-def long_functions() -> list[str]:
-    found = []
+def find_long_functions() -> list[str]:
+    descriptions = []
     for file, node in _definitions():
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             length = (node.end_lineno or node.lineno) - node.lineno + 1
-            if length > LONG:
-                found.append(f"{file}:{node.lineno} {node.name}, {length} lines")
-    return found
+            if length > MAX_FUNCTION_LINES:
+                descriptions.append(f"{file}:{node.lineno} {node.name}, {length} lines")
+    return descriptions
 
 
-def classes_defined_twice() -> dict[str, list[str]]:
+def find_duplicate_class_names() -> dict[str, list[str]]:
     """Name -> the files that define a class of that name; names with an underscore are a file's own."""
-    found = defaultdict(list)
+    files_by_name = defaultdict(list)
     for file, node in _definitions():
         if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
-            found[node.name].append(file)
-    return {name: places for name, places in sorted(found.items()) if len(places) > 1}
+            files_by_name[node.name].append(file)
+    return {name: files for name, files in sorted(files_by_name.items()) if len(files) > 1}
 
 
 @cache
@@ -76,21 +76,23 @@ def _definitions() -> list[tuple[str, ast.AST]]:
 
 
 def main() -> None:
-    found = {
-        "import circles": [" ".join(circle) for circle in circles()],
-        f"functions over {LONG} lines": long_functions(),
-        "class names defined twice": [f"{name}: {' '.join(at)}" for name, at in classes_defined_twice().items()],
+    findings = {
+        "import circles": [" ".join(cycle) for cycle in find_import_cycles()],
+        f"functions over {MAX_FUNCTION_LINES} lines": find_long_functions(),
+        "class names defined twice": [
+            f"{name}: {' '.join(paths)}" for name, paths in find_duplicate_class_names().items()
+        ],
     }
-    for what, each in found.items():
-        print(f"{what}: {len(each)}", *(f"  {line}" for line in each), "", sep="\n")
-    sums = table(["figure", "now"], [[what, str(len(each))] for what, each in found.items()])
-    sizes = folders()
+    for title, items in findings.items():
+        print(f"{title}: {len(items)}", *(f"  {line}" for line in items), "", sep="\n")
+    summary = format_table(["figure", "now"], [[title, str(len(items))] for title, items in findings.items()])
+    sizes = count_lines_by_folder()
     sizes["all"] = sum(files for files, _ in sizes.values()), sum(lines for _, lines in sizes.values())
     rows = [[folder, str(files), f"{lines:,}"] for folder, (files, lines) in sizes.items()]
-    shown = f"{sums}\n\n{table(['folder', 'files', 'lines'], rows)}"
-    print(shown)
-    before, _, rest = PAGE.read_text().partition(BEGIN)
-    PAGE.write_text(f"{before}{BEGIN}\n\n{shown}\n\n{END}{rest.partition(END)[2]}")
+    report = f"{summary}\n\n{format_table(['folder', 'files', 'lines'], rows)}"
+    print(report)
+    before, _, rest = ARCHITECTURE_PAGE.read_text().partition(BEGIN_MARKER)
+    ARCHITECTURE_PAGE.write_text(f"{before}{BEGIN_MARKER}\n\n{report}\n\n{END_MARKER}{rest.partition(END_MARKER)[2]}")
 
 
 if __name__ == "__main__":

@@ -28,12 +28,12 @@ from tests.support.harness import Harness
 from tests.support.servers import find, kubernetes, redis_sets, requirements
 from tests.support.servers.docker import (
     RABBITMQ_IMAGE,
-    SMALL_PLAN,
-    docker_available,
+    SMALL_PLAN_CONFIG,
+    is_docker_available,
     rabbitmq_container,
     redis_container,
 )
-from tests.support.servers.processes import NoServer
+from tests.support.servers.processes import ServerUnavailableError
 from tests.support.servers.processes import free_port as find_free_port
 from tests.support.servers.rabbitmq import BROKER_CONFIG, Cluster
 from tests.support.servers.redis import RedisDatabases, RedisServer
@@ -58,20 +58,20 @@ if settings.default is not None and settings.default.derandomize:
 # CliRunner builds the whole command tree for each invocation, which takes longer than most commands.
 typer.testing._get_command = functools.cache(typer.testing._get_command)
 
-NODES = 3 if find.LONG else 1
+SHARED_BROKER_NODES = 3 if find.IS_LONG_RUN else 1
 """Of the RabbitMQ that tests share. Those that break nodes have three of their own."""
 
-NO_DOCKER = "no Docker engine answers"
+NO_DOCKER_MESSAGE = "no Docker engine answers"
 
 
-def _without_docker() -> bool:
+def _should_skip_docker() -> bool:
     """Whether tests in containers are left out: never in CI, where they fail instead."""
-    return find.LONG and not os.environ.get("CI") and not docker_available()
+    return find.IS_LONG_RUN and not os.environ.get("CI") and not is_docker_available()
 
 
-def _without_kubernetes() -> list[str]:
+def _missing_kubernetes_tools() -> list[str]:
     """The programs for want of which tests with a Kubernetes API server are left out: never in CI, where they fail instead."""
-    return [] if os.environ.get("CI") else kubernetes.missing()
+    return [] if os.environ.get("CI") else kubernetes.list_missing_executables()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -83,8 +83,8 @@ def _close_and_then_warn(loop: uvloop.Loop) -> None:
     closing, and `close` would wait for ever."""
     with warnings.catch_warnings(record=True, action="always") as left_open:
         super(uvloop.Loop, loop).close()
-    for each in left_open:
-        warnings.warn(each.message, stacklevel=2)
+    for warning in left_open:
+        warnings.warn(warning.message, stacklevel=2)
 
 
 def pytest_configure() -> None:
@@ -96,14 +96,16 @@ def pytest_configure() -> None:
 
 
 def pytest_report_header() -> list[str]:
-    said = [f"containers: {NO_DOCKER}, so the tests marked `docker` are left out"] if _without_docker() else []
-    if find.LONG and (absent := _without_kubernetes()):
-        said.append(
-            f"no {', '.join(absent)}, so the tests marked `kubernetes` are left out: `make need-kubernetes` brings them"
+    lines = (
+        [f"containers: {NO_DOCKER_MESSAGE}, so the tests marked `docker` are left out"] if _should_skip_docker() else []
+    )
+    if find.IS_LONG_RUN and (missing := _missing_kubernetes_tools()):
+        lines.append(
+            f"no {', '.join(missing)}, so the tests marked `kubernetes` are left out: `make need-kubernetes` brings them"
         )
-    if find.LONG and (absent := programs.missing()):
-        said.append(f"not here, so apps and clients of theirs are left out: {', '.join(absent)}")
-    return said
+    if find.IS_LONG_RUN and (missing := programs.list_missing_tools()):
+        lines.append(f"not here, so apps and clients of theirs are left out: {', '.join(missing)}")
+    return lines
 
 
 @pytest.hookimpl(wrapper=True)
@@ -111,7 +113,7 @@ def pytest_collection(session: pytest.Session) -> Generator[None, object, object
     """The 10,000 tests and their modules stay to the end. The garbage collector would look at them again and again."""
     gc.disable()
     try:
-        _compile_own_share(session.config)
+        _precompile_worker_share(session.config)
         return (yield)
     finally:
         gc.collect()
@@ -120,7 +122,7 @@ def pytest_collection(session: pytest.Session) -> Generator[None, object, object
         gc.enable()
 
 
-def _compile_own_share(config: pytest.Config) -> None:
+def _precompile_worker_share(config: pytest.Config) -> None:
     """Each process of -n collects all files in the same order. In a fresh clone all of them would rewrite the asserts
     of the same file at the same time, so each begins with a share of its own, and finds the others in the cache."""
     if not (worker := getattr(config, "workerinput", None)) or not config.getoption("one_rabbitmq"):
@@ -132,33 +134,33 @@ def _compile_own_share(config: pytest.Config) -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    left_out = set() if find.LONG else set(EXTENDED_MARKS)
-    if _without_docker():
-        left_out.add("docker")
-    if _without_kubernetes():
-        left_out.add("kubernetes")
-    found = [item for item in items if left_out.intersection(mark.name for mark in item.iter_markers())]
-    if found:
-        config.hook.pytest_deselected(items=found)
-        gone = set(found)
-        items[:] = [item for item in items if item not in gone]
-    if hasattr(config, "workerinput") and not find.LONG:  # a process of -n
-        _mix_waiting_and_computing(items)
+    excluded_marks = set() if find.IS_LONG_RUN else set(EXTENDED_MARKS)
+    if _should_skip_docker():
+        excluded_marks.add("docker")
+    if _missing_kubernetes_tools():
+        excluded_marks.add("kubernetes")
+    deselected = [item for item in items if excluded_marks.intersection(mark.name for mark in item.iter_markers())]
+    if deselected:
+        config.hook.pytest_deselected(items=deselected)
+        deselected_set = set(deselected)
+        items[:] = [item for item in items if item not in deselected_set]
+    if hasattr(config, "workerinput") and not find.IS_LONG_RUN:  # a process of -n
+        _interleave_test_suites(items)
 
 
-def _mix_waiting_and_computing(items: list[pytest.Item]) -> None:
+def _interleave_test_suites(items: list[pytest.Item]) -> None:
     """Contract tests mostly wait for servers, and others compute. Side by side they keep the processors busy."""
-    place: dict[Path, float] = {}
-    for folder, in_it in groupby(
+    position: dict[Path, float] = {}
+    for folder, folder_files in groupby(
         dict.fromkeys(item.path for item in items), lambda file: file.relative_to(ROOT).parts[1]
     ):
-        files = list(in_it)
+        files = list(folder_files)
         share = 1.0 if folder == "unit" else 0.4  # short files come last, so that all processes end together
-        place |= {file: share * number / len(files) for number, file in enumerate(files)}
-    items.sort(key=lambda item: place[item.path])
+        position |= {file: share * number / len(files) for number, file in enumerate(files)}
+    items.sort(key=lambda item: position[item.path])
 
 
-class _ByFile(LoadFileScheduling):
+class _FileScheduler(LoadFileScheduling):
     """One process of -n runs all files about Kubernetes, so that one API server is started."""
 
     def _split_scope(self, nodeid: str) -> str:
@@ -168,13 +170,13 @@ class _ByFile(LoadFileScheduling):
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> LoadFileScheduling | None:
-    return _ByFile(config, log) if config.getoption("dist") == "loadfile" else None
+    return _FileScheduler(config, log) if config.getoption("dist") == "loadfile" else None
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
     random.seed(0)  # for meshq's jitter and weighted choices
-    if item.get_closest_marker("docker") and not docker_available():
-        raise NoServer(f"{NO_DOCKER}: start one, so that the tests marked `docker` can run")
+    if item.get_closest_marker("docker") and not is_docker_available():
+        raise ServerUnavailableError(f"{NO_DOCKER_MESSAGE}: start one, so that the tests marked `docker` can run")
     if item.get_closest_marker("needs_linux"):
         requirements.require_linux()
     if item.get_closest_marker("needs_root"):
@@ -188,9 +190,9 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 def pytest_runtest_makereport(
     item: pytest.Item, call: pytest.CallInfo[None]
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Report a test as skipped if it, or one of its fixtures, raised MissingRequirement."""
+    """Report a test as skipped if it, or one of its fixtures, raised MissingRequirementError."""
     report = yield
-    if call.excinfo and call.excinfo.errisinstance(requirements.MissingRequirement) and requirements.may_skip():
+    if call.excinfo and call.excinfo.errisinstance(requirements.MissingRequirementError) and requirements.can_skip():
         report.outcome = "skipped"
         report.longrepr = (str(item.path), (item.location[1] or 0) + 1, f"Skipped: {call.excinfo.value}")
     return report
@@ -234,24 +236,24 @@ def pytest_xdist_setupnodes(config: pytest.Config) -> None:
         return
     stack = ExitStack()
     config.add_cleanup(stack.close)
-    with suppress(NoServer):  # a test that needs it says what to do
-        cluster = stack.enter_context(find.any_rabbitmq(NODES))
+    with suppress(ServerUnavailableError):  # a test that needs it says what to do
+        cluster = stack.enter_context(find.any_rabbitmq(SHARED_BROKER_NODES))
         environment = stack.enter_context(pytest.MonkeyPatch.context())
-        for name, value in find.variables(cluster).items():
+        for name, value in find.cluster_environment(cluster).items():
             environment.setenv(name, value)
 
 
 @pytest.fixture(scope="session")
 def rabbitmq() -> Iterator[Cluster]:
     """The RabbitMQ of all tests. Those that break nodes take `fault_cluster`."""
-    with find.any_rabbitmq(NODES) as cluster:
+    with find.any_rabbitmq(SHARED_BROKER_NODES) as cluster:
         yield cluster
 
 
 @pytest.fixture(scope="module")
 def own_cluster() -> Iterator[Cluster]:
     """Three nodes of one file, for `fault_cluster`."""
-    with find.own_rabbitmq() as cluster:
+    with find.dedicated_rabbitmq() as cluster:
         yield cluster
 
 
@@ -265,8 +267,8 @@ def fault_cluster(own_cluster: Cluster) -> Iterator[Cluster]:
 @pytest.fixture
 def vhost(request: pytest.FixtureRequest) -> Iterator[str]:
     """The name of a new, empty virtual host of this test alone, on its `fault_cluster` if it has one."""
-    breaks = "fault_cluster" in request.fixturenames
-    cluster: Cluster = request.getfixturevalue("fault_cluster" if breaks else "rabbitmq")
+    injects_faults = "fault_cluster" in request.fixturenames
+    cluster: Cluster = request.getfixturevalue("fault_cluster" if injects_faults else "rabbitmq")
     name = cluster.new_vhost()
     yield name
     cluster.delete_vhost(name)
@@ -280,14 +282,14 @@ def broker_url(rabbitmq: Cluster, vhost: str) -> str:
 
 @pytest.fixture(scope="session")
 def _session_redis() -> Iterator[RedisServer]:
-    with find.own_redis() as server:
+    with find.dedicated_redis() as server:
         yield server
 
 
 @pytest.fixture(scope="module")
 def redis_server(request: pytest.FixtureRequest) -> Iterator[RedisDatabases]:
     """A Redis that no other worker uses while this file runs. Tests that break it take `fault_redis`."""
-    if os.environ.get(find.REDIS_URL):
+    if os.environ.get(find.REDIS_URL_VARIABLE):
         with find.any_redis() as server:
             yield server
     else:
@@ -299,13 +301,13 @@ def redis_url(redis_server: RedisDatabases) -> Iterator[str]:
     """An empty Redis database of this test alone."""
     url = redis_server.new_database()
     yield url
-    redis_server.empty(url)
+    redis_server.release_database(url)
 
 
 @pytest.fixture
 def fault_redis() -> Iterator[RedisServer]:
     """A Redis of this test alone, to kill, stop and start."""
-    with find.own_redis() as server:
+    with find.dedicated_redis() as server:
         yield server
 
 
@@ -317,23 +319,23 @@ def redis_cluster() -> Iterator[redis_sets.RedisCluster]:
 
 
 @pytest.fixture(scope="session")
-def redis_sentinel() -> Iterator[redis_sets.Sentinel]:
+def redis_sentinel() -> Iterator[redis_sets.SentinelDeployment]:
     """A Redis master, a replica and three Sentinels. Tests that break them take `fault_sentinel`."""
     with redis_sets.redis_sentinel() as sentinel:
         yield sentinel
 
 
 @pytest.fixture
-def fault_sentinel() -> Iterator[redis_sets.Sentinel]:
+def fault_sentinel() -> Iterator[redis_sets.SentinelDeployment]:
     """The same, of this test alone."""
     with redis_sets.redis_sentinel() as sentinel:
         yield sentinel
 
 
 @pytest.fixture(scope="session")
-def kube() -> Iterator[kubernetes.Cluster]:
+def kube() -> Iterator[kubernetes.KubernetesCluster]:
     """A Kubernetes API server, for tests marked `kubernetes`."""
-    with kubernetes.cluster() as cluster:
+    with kubernetes.running_cluster() as cluster:
         yield cluster
 
 
@@ -349,7 +351,7 @@ def free_port() -> int:
 @pytest.fixture(scope="session")
 def rabbitmq4() -> Iterator[Cluster]:
     """RabbitMQ 4, one node in a container, with the limits of a small managed one; for tests marked `docker`."""
-    with rabbitmq_container(RABBITMQ_IMAGE, SMALL_PLAN) as cluster:
+    with rabbitmq_container(RABBITMQ_IMAGE, SMALL_PLAN_CONFIG) as cluster:
         yield cluster
 
 

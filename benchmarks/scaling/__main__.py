@@ -10,14 +10,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from benchmarks.scaling import report, search
-from benchmarks.scaling import report_files as folder
-from benchmarks.scaling import trace_generators as kinds
-from benchmarks.scaling.comparison import Pair, losses, verdict
-from benchmarks.scaling.rule_catalog import BEST, OURS, choice
-from meshq.scaling.simulate.traces import read
+from benchmarks.scaling import report, report_files, search, trace_generators
+from benchmarks.scaling.comparison import RunComparison, evaluate_criteria, list_losses
+from benchmarks.scaling.rule_catalog import BEST_PARAMETERS, MESHQ_RULE, configure_rule
+from meshq.scaling.simulate.traces import read_trace
 
-OTHERS = ("keda-depth", "aws", "hpa")
+OTHER_RULES = ("keda-depth", "aws", "hpa")
 """Beside the baseline, in one column."""
 
 
@@ -29,31 +27,39 @@ def main(arguments: Sequence[str]) -> int:
     parser.add_argument("--out", type=Path, help="a folder for the whole report, with pictures")
     parser.add_argument("--search", action="store_true", help="search the other rules' values again")
     parser.add_argument("--write", action="store_true", help="keep what --search finds")
-    given = parser.parse_args(arguments)
-    return _search(given.write) if given.search else _compare(given)
+    options = parser.parse_args(arguments)
+    return _search(options.write) if options.search else _compare(options)
 
 
-def _compare(given: argparse.Namespace) -> int:
-    if given.files:
-        about, traces = "Your own traces.", [read(file) for file in given.files]
-    elif given.training:
-        about, traces = f"Training traces: {kinds.RULE}.", kinds.training()
+def _compare(options: argparse.Namespace) -> int:
+    if options.files:
+        description, traces = "Your own traces.", [read_trace(file) for file in options.files]
+    elif options.training:
+        description, traces = (
+            f"Training traces: {trace_generators.SPLIT_DESCRIPTION}.",
+            trace_generators.training_traces(),
+        )
     else:
-        about, traces = f"Held-out traces: {kinds.RULE}.", kinds.held_out()
-    study = report.Study(traces, [choice(name) for name in (OURS, *BEST)], given.seed, about)
-    found = report.outcomes(study, _say)
-    body = report.body_of(study, found)
-    if given.out is not None:
-        folder.write(given.out, study, found, body)
-    print("\n".join(table(body)))
+        description, traces = (
+            f"Held-out traces: {trace_generators.SPLIT_DESCRIPTION}.",
+            trace_generators.held_out_traces(),
+        )
+    study = report.Study(
+        traces, [configure_rule(name) for name in (MESHQ_RULE, *BEST_PARAMETERS)], options.seed, description
+    )
+    outcomes = report.run_study(study, _print_progress)
+    body = report.build_report(study, outcomes)
+    if options.out is not None:
+        report_files.write_report(options.out, study, outcomes, body)
+    print("\n".join(format_table(body)))
     return 0
 
 
-def table(body: dict[str, Any]) -> list[str]:
+def format_table(body: dict[str, Any]) -> list[str]:
     """The lines of docs/benchmarks.md, and whether meshq's rule is as good as it has to be."""
-    baseline = search.baseline().name
-    pairs = [Pair(row["trace"], row["runs"][OURS], row["runs"][baseline]) for row in body["traces"]]
-    rows = [_row(row, pair) for row, pair in zip(body["traces"], pairs, strict=True)]
+    baseline = search.load_baseline().name
+    pairs = [RunComparison(row["trace"], row["runs"][MESHQ_RULE], row["runs"][baseline]) for row in body["traces"]]
+    rows = [_format_row(row, pair) for row, pair in zip(body["traces"], pairs, strict=True)]
     headings = (
         "trace",
         "target wait",
@@ -65,45 +71,50 @@ def table(body: dict[str, Any]) -> list[str]:
         "messages killed",
         "meshq loses on",
     )
-    points = [(each["target"], each["found"], "yes" if each["met"] else "**no**") for each in verdict(pairs)]
-    return [*_lines(headings, rows), "", *_lines(("to reach", "found", "met"), points)]
+    criteria = [
+        (criterion["target"], criterion["found"], "yes" if criterion["met"] else "**no**")
+        for criterion in evaluate_criteria(pairs)
+    ]
+    return [*_format_markdown_rows(headings, rows), "", *_format_markdown_rows(("to reach", "found", "met"), criteria)]
 
 
-def _row(row: dict[str, Any], pair: Pair) -> tuple[str, ...]:
-    lost = ", ".join(losses(pair))
+def _format_row(row: dict[str, Any], pair: RunComparison) -> tuple[str, ...]:
+    lost = ", ".join(list_losses(pair))
     return (
         f"**{pair.trace}**" if lost else pair.trace,
         f"{row['wait']:g} s",
-        f"{pair.ours['missed']:.2f}",
+        f"{pair.meshq['missed']:.2f}",
         f"{pair.baseline['missed']:.2f}",
-        " / ".join(f"{row['runs'][name]['missed']:.1f}" for name in OTHERS),
-        f"{pair.pods:.2f}",
-        f"{pair.ours['reversals']:.1f} / {pair.baseline['reversals']:.1f}",
-        f"{pair.ours['killed']} / {pair.baseline['killed']}",
+        " / ".join(f"{row['runs'][name]['missed']:.1f}" for name in OTHER_RULES),
+        f"{pair.pod_seconds_ratio:.2f}",
+        f"{pair.meshq['reversals']:.1f} / {pair.baseline['reversals']:.1f}",
+        f"{pair.meshq['killed']} / {pair.baseline['killed']}",
         lost,
     )
 
 
-def _lines(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
-    return [f"| {' | '.join(each)} |" for each in (headings, ["---"] * len(headings), *rows)]
+def _format_markdown_rows(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
+    return [f"| {' | '.join(cells)} |" for cells in (headings, ["---"] * len(headings), *rows)]
 
 
 def _search(write: bool) -> int:
-    body = search.as_body(search.search(kinds.training(), search.all_choices(), _say))
-    print(search.text_of(body))
-    if body == search.kept():
-        _say("this is what is kept")
+    body = search.as_body(search.search(trace_generators.training_traces(), search.all_choices(), _print_progress))
+    print(search.format_results(body))
+    if body == search.load_saved_results():
+        _print_progress("this is what is kept")
         return 0
     if write:
-        search.FILE.write_text(search.text_of(body), "utf-8")
-        _say(f"written to {search.FILE}: copy its `best` to BEST in benchmarks/scaling/rule_catalog.py")
+        search.BASELINE_FILE.write_text(search.format_results(body), "utf-8")
+        _print_progress(
+            f"written to {search.BASELINE_FILE}: copy its `best` to BEST in benchmarks/scaling/rule_catalog.py"
+        )
         return 0
-    _say("this differs from what is kept: --write keeps it")
+    _print_progress("this differs from what is kept: --write keeps it")
     return 1
 
 
-def _say(sentence: str) -> None:
-    print(sentence, file=sys.stderr)
+def _print_progress(message: str) -> None:
+    print(message, file=sys.stderr)
 
 
 if __name__ == "__main__":

@@ -4,122 +4,139 @@ from collections.abc import Callable, Sequence
 from statistics import median
 from typing import Any, NamedTuple
 
-SHARE = 80.0
+MIN_TRACES_MET_PERCENT = 80.0
 """Percent of the traces on which no more messages miss the target than with the baseline."""
-FACTOR = 1.2
+TOLERANCE_FACTOR = 1.2
 MISSED_SLACK = 0.5
 """Percentage points."""
 REVERSALS_SLACK = 4.0
 """An hour."""
-PODS_FACTOR = 1.15
+MAX_POD_SECONDS_RATIO = 1.15
 
 
-class Pair(NamedTuple):
+class RunComparison(NamedTuple):
     """The figures of both on one trace, as they stand in a report."""
 
     trace: str
-    ours: dict[str, Any]
+    meshq: dict[str, Any]
     baseline: dict[str, Any]
 
     @property
-    def pods(self) -> float:
+    def pod_seconds_ratio(self) -> float:
         """Our pod-seconds in parts of the baseline's."""
-        theirs: float = self.baseline["podSeconds"]
-        mine: float = self.ours["podSeconds"]
-        return mine / theirs if theirs else (1.0 if not mine else float("inf"))
+        baseline_seconds: float = self.baseline["podSeconds"]
+        meshq_seconds: float = self.meshq["podSeconds"]
+        return meshq_seconds / baseline_seconds if baseline_seconds else (1.0 if not meshq_seconds else float("inf"))
 
 
-def _misses_more(pair: Pair) -> bool:
-    return bool(pair.ours["missed"] > pair.baseline["missed"])
+def _has_more_misses(pair: RunComparison) -> bool:
+    return bool(pair.meshq["missed"] > pair.baseline["missed"])
 
 
-def _misses_far_more(pair: Pair) -> bool:
-    return bool(pair.ours["missed"] > FACTOR * pair.baseline["missed"] + MISSED_SLACK)
+def _has_far_more_misses(pair: RunComparison) -> bool:
+    return bool(pair.meshq["missed"] > TOLERANCE_FACTOR * pair.baseline["missed"] + MISSED_SLACK)
 
 
-def _takes_more(pair: Pair) -> bool:
-    return pair.pods > PODS_FACTOR
+def _uses_more_pods(pair: RunComparison) -> bool:
+    return pair.pod_seconds_ratio > MAX_POD_SECONDS_RATIO
 
 
-def _kills(pair: Pair) -> bool:
-    return bool(pair.ours["killed"])
+def _has_killed_work(pair: RunComparison) -> bool:
+    return bool(pair.meshq["killed"])
 
 
-def _turns_more(pair: Pair) -> bool:
-    return bool(pair.ours["reversals"] > FACTOR * pair.baseline["reversals"] + REVERSALS_SLACK)
+def _has_more_reversals(pair: RunComparison) -> bool:
+    return bool(pair.meshq["reversals"] > TOLERANCE_FACTOR * pair.baseline["reversals"] + REVERSALS_SLACK)
 
 
-_LOSSES: dict[str, Callable[[Pair], bool]] = {
-    "misses": _misses_more,
-    "misses far": _misses_far_more,
-    "pods": _takes_more,
-    "kills": _kills,
-    "reversals": _turns_more,
+_LOSS_CRITERIA: dict[str, Callable[[RunComparison], bool]] = {
+    "misses": _has_more_misses,
+    "misses far": _has_far_more_misses,
+    "pods": _uses_more_pods,
+    "kills": _has_killed_work,
+    "reversals": _has_more_reversals,
 }
 
 
-def losses(pair: Pair) -> list[str]:
-    """In words of a table; `misses far` says more than `misses`."""
-    found = [word for word, loses in _LOSSES.items() if loses(pair)]
-    return [word for word in found if word != "misses" or "misses far" not in found]
+def list_losses(pair: RunComparison) -> list[str]:
+    """In words of a table; `misses far` says more than `selector_misses`."""
+    labels = [label for label, loses in _LOSS_CRITERIA.items() if loses(pair)]
+    return [label for label in labels if label != "misses" or "misses far" not in labels]
 
 
-def verdict(pairs: Sequence[Pair]) -> list[dict[str, Any]]:
+def evaluate_criteria(pairs: Sequence[RunComparison]) -> list[dict[str, Any]]:
     """Point by point: what is wanted, what was found, and whether that is met. Of no traces there is none."""
-    return [_share(pairs), _misses(pairs), _pods(pairs), _killed(pairs), _reversals(pairs)] if pairs else []
-
-
-def _share(pairs: Sequence[Pair]) -> dict[str, Any]:
-    well = sum(not _misses_more(pair) for pair in pairs)
-    share = 100 * well / len(pairs)
-    return _point(
-        f"misses not above the baseline's on {SHARE:g} % of the traces",
-        f"{well} of {len(pairs)}, {share:.1f} %",
-        share >= SHARE,
+    return (
+        [
+            _check_share(pairs),
+            _check_misses(pairs),
+            _check_pod_seconds(pairs),
+            _check_killed(pairs),
+            _check_reversals(pairs),
+        ]
+        if pairs
+        else []
     )
 
 
-def _misses(pairs: Sequence[Pair]) -> dict[str, Any]:
-    worst = max(pairs, key=lambda pair: pair.ours["missed"] - FACTOR * pair.baseline["missed"])
-    return _every(
+def _check_share(pairs: Sequence[RunComparison]) -> dict[str, Any]:
+    met_count = sum(not _has_more_misses(pair) for pair in pairs)
+    share = 100 * met_count / len(pairs)
+    return _build_criterion(
+        f"misses not above the baseline's on {MIN_TRACES_MET_PERCENT:g} % of the traces",
+        f"{met_count} of {len(pairs)}, {share:.1f} %",
+        share >= MIN_TRACES_MET_PERCENT,
+    )
+
+
+def _check_misses(pairs: Sequence[RunComparison]) -> dict[str, Any]:
+    worst = max(pairs, key=lambda pair: pair.meshq["missed"] - TOLERANCE_FACTOR * pair.baseline["missed"])
+    return _check_every_trace(
         pairs,
-        _misses_far_more,
-        f"misses never over {FACTOR:g} times the baseline's and {MISSED_SLACK:g} points",
-        f"worst {worst.trace}: {worst.ours['missed']:.2f} % against {worst.baseline['missed']:.2f} %",
+        _has_far_more_misses,
+        f"misses never over {TOLERANCE_FACTOR:g} times the baseline's and {MISSED_SLACK:g} points",
+        f"worst {worst.trace}: {worst.meshq['missed']:.2f} % against {worst.baseline['missed']:.2f} %",
     )
 
 
-def _pods(pairs: Sequence[Pair]) -> dict[str, Any]:
-    worst = max(pairs, key=lambda pair: pair.pods)
-    return _every(
+def _check_pod_seconds(pairs: Sequence[RunComparison]) -> dict[str, Any]:
+    worst = max(pairs, key=lambda pair: pair.pod_seconds_ratio)
+    return _check_every_trace(
         pairs,
-        _takes_more,
-        f"pod-seconds at most {PODS_FACTOR:g} times the baseline's",
-        f"median {median(pair.pods for pair in pairs):.2f} times, worst {worst.trace}: {worst.pods:.2f} times",
+        _uses_more_pods,
+        f"pod-seconds at most {MAX_POD_SECONDS_RATIO:g} times the baseline's",
+        f"median {median(pair.pod_seconds_ratio for pair in pairs):.2f} times, worst {worst.trace}: {worst.pod_seconds_ratio:.2f} times",
     )
 
 
-def _killed(pairs: Sequence[Pair]) -> dict[str, Any]:
-    ours, theirs = (
-        sum(side["killed"] for side in sides) for sides in zip(*((p.ours, p.baseline) for p in pairs), strict=True)
+def _check_killed(pairs: Sequence[RunComparison]) -> dict[str, Any]:
+    meshq_killed, baseline_killed = (
+        sum(side["killed"] for side in sides) for sides in zip(*((p.meshq, p.baseline) for p in pairs), strict=True)
     )
-    return _every(pairs, _kills, "no work in flight killed", f"{ours} messages, by the baseline {theirs}")
-
-
-def _reversals(pairs: Sequence[Pair]) -> dict[str, Any]:
-    worst = max(pairs, key=lambda pair: pair.ours["reversals"] - FACTOR * pair.baseline["reversals"])
-    return _every(
+    return _check_every_trace(
         pairs,
-        _turns_more,
-        f"reversals at most {FACTOR:g} times the baseline's and {REVERSALS_SLACK:g} an hour",
-        f"worst {worst.trace}: {worst.ours['reversals']:.1f} an hour against {worst.baseline['reversals']:.1f}",
+        _has_killed_work,
+        "no work in flight killed",
+        f"{meshq_killed} messages, by the baseline {baseline_killed}",
     )
 
 
-def _every(pairs: Sequence[Pair], loses: Callable[[Pair], bool], target: str, found: str) -> dict[str, Any]:
-    beyond = sum(map(loses, pairs))
-    return _point(target, f"{found}; beyond on {beyond} of {len(pairs)}", not beyond)
+def _check_reversals(pairs: Sequence[RunComparison]) -> dict[str, Any]:
+    worst = max(pairs, key=lambda pair: pair.meshq["reversals"] - TOLERANCE_FACTOR * pair.baseline["reversals"])
+    return _check_every_trace(
+        pairs,
+        _has_more_reversals,
+        f"reversals at most {TOLERANCE_FACTOR:g} times the baseline's and {REVERSALS_SLACK:g} an hour",
+        f"worst {worst.trace}: {worst.meshq['reversals']:.1f} an hour against {worst.baseline['reversals']:.1f}",
+    )
 
 
-def _point(target: str, found: str, met: bool) -> dict[str, Any]:
-    return {"target": target, "found": found, "met": met}
+def _check_every_trace(
+    pairs: Sequence[RunComparison], loses: Callable[[RunComparison], bool], target: str, observed: str
+) -> dict[str, Any]:
+    violations = sum(map(loses, pairs))
+    return _build_criterion(target, f"{observed}; beyond on {violations} of {len(pairs)}", not violations)
+
+
+def _build_criterion(target: str, observed: str, met: bool) -> dict[str, Any]:
+    return {"target": target, "found": observed, "met": met}

@@ -6,44 +6,48 @@ from functools import partial
 from random import Random
 from typing import NamedTuple
 
-from benchmarks.scaling.observations import Controller, Make, QueueCounts, SimulatedLook
-from meshq.scaling.simulate.cluster import DRAINING, GONE, READY, Message, SimulatedCluster, SimulatedPod
-from meshq.scaling.simulate.simulation import NOT_COUNTED, NOT_REPORTED, SimulatedRun
-from meshq.scaling.simulate.traces import Span, Trace
+from benchmarks.scaling.observations import Observation, QueueCounts, RuleFactory, ScalingRule
+from meshq.scaling.simulate.cluster import DRAINING, READY, TERMINATED, Message, SimulatedCluster, SimulatedPod
+from meshq.scaling.simulate.simulation import NO_COUNTS, NO_REPORTS, SimulatedRun
+from meshq.scaling.simulate.traces import TimeRange, Trace
 
 RETRY_DELAYS = (1.0, 5.0, 30.0, 120.0)
 """After a message's first, second... failure; after the last it is dead."""
-SURGE = 0.25
+MAX_SURGE_RATIO = 0.25
 """The share of the replicas that a rollout may start beyond those that are ordered, and that may be missing meanwhile: Kubernetes' usual."""
 
 
-class Slow(NamedTuple):
+class Slowdown(NamedTuple):
     """Work that begins in the span takes `factor` times as long."""
 
-    span: Span
+    span: TimeRange
     factor: float
 
 
-class Failing(NamedTuple):
+class FailurePeriod(NamedTuple):
     """This share of the work that ends in the span fails, and is tried again after a delay."""
 
-    span: Span
+    span: TimeRange
     share: float
 
 
 @dataclass(frozen=True, slots=True)
-class BadDay(Trace):
+class DisruptedTrace(Trace):
     rollouts: tuple[float, ...] = ()
     """When the Deployment begins to replace all its replicas, as for a new version."""
-    slow: tuple[Slow, ...] = ()
-    failing: tuple[Failing, ...] = ()
+    slow: tuple[Slowdown, ...] = ()
+    failing: tuple[FailurePeriod, ...] = ()
 
 
-def with_troubles(trace: Trace) -> BadDay:
-    return trace if isinstance(trace, BadDay) else BadDay(**{f.name: getattr(trace, f.name) for f in fields(trace)})
+def as_disrupted_trace(trace: Trace) -> DisruptedTrace:
+    return (
+        trace
+        if isinstance(trace, DisruptedTrace)
+        else DisruptedTrace(**{f.name: getattr(trace, f.name) for f in fields(trace)})
+    )
 
 
-class TroubledCluster(SimulatedCluster):
+class DisruptedCluster(SimulatedCluster):
     def __init__(self, trace: Trace, seed: int, *, spares_busy: bool = True, drains: bool = True) -> None:
         """`spares_busy`: the least busy replicas are ended first; else the newest, as Kubernetes does. `drains`: replicas finish their
         messages however long that takes; else they have their grace for it."""
@@ -53,9 +57,9 @@ class TroubledCluster(SimulatedCluster):
         """Messages that were worked on when a replica's grace was over."""
         self.failed = 0
         self._retried = 0
-        self._day = with_troubles(trace)
-        self._failures = Random(f"failures:{trace.name}:{seed}")
-        self._rolled_at = -math.inf
+        self._disruptions = as_disrupted_trace(trace)
+        self._failure_random = Random(f"failures:{trace.name}:{seed}")
+        self._rollout_started_at = -math.inf
         """When the last rollout began: replicas ordered before are replaced."""
         self._terminated: set[SimulatedPod] = set()
         super().__init__(trace, seed)
@@ -63,85 +67,85 @@ class TroubledCluster(SimulatedCluster):
     @property
     def published(self) -> int:
         """All messages that entered the queue, with retries."""
-        return self._next + self._retried
+        return self._next_arrival + self._retried
 
-    def scale(self, wanted: int, now: float) -> None:
-        if self._outdated:  # `replace` does it
-            self.ordered = wanted
+    def scale(self, desired: int, now: float) -> None:
+        if self._outdated:  # `advance_rollout` does it
+            self.desired = desired
         else:
-            super().scale(wanted, now)
+            super().scale(desired, now)
 
-    def replace(self, now: float) -> None:
+    def advance_rollout(self, now: float) -> None:
         """To be called every second. A rollout orders new replicas as far as the surge allows, and ends an old one for each that is ready."""
-        if now in self._day.rollouts:
-            self._rolled_at = now
-        old, ordered = self._outdated, self.ordered
+        if now in self._disruptions.rollouts:
+            self._rollout_started_at = now
+        old, ordered = self._outdated, self.desired
         if not old:
             return
-        usual, self.spares_busy, self.drains = (self.spares_busy, self.drains), False, False
+        saved_flags, self.spares_busy, self.drains = (self.spares_busy, self.drains), False, False
         new = len(self.pods) - len(old)
-        self._order(min(ordered - new, ordered + math.ceil(SURGE * ordered) - len(self.pods)), now)
-        least = ordered - math.floor(SURGE * ordered)
+        self._create_pods(min(ordered - new, ordered + math.ceil(MAX_SURGE_RATIO * ordered) - len(self.pods)), now)
+        min_available = ordered - math.floor(MAX_SURGE_RATIO * ordered)
         for pod in sorted(old, key=lambda pod: pod.state == READY):
-            if pod.state != READY or self.ready > least:
-                self._end(pod, now)
+            if pod.state != READY or self.ready > min_available:
+                self._terminate(pod, now)
         if not self._outdated:
             self.scale(ordered, now)
-        self.spares_busy, self.drains = usual
+        self.spares_busy, self.drains = saved_flags
 
     @property
     def _outdated(self) -> list[SimulatedPod]:
-        return [pod for pod in self.pods if pod.ordered_at < self._rolled_at]
+        return [pod for pod in self.pods if pod.created_at < self._rollout_started_at]
 
-    def _rank(self, pod: SimulatedPod) -> tuple[float, ...]:
-        ready, reported, *age = super()._rank(pod)
+    def _deletion_rank(self, pod: SimulatedPod) -> tuple[float, ...]:
+        ready, reported, *age = super()._deletion_rank(pod)
         return ready, reported if self.spares_busy else 0, *age
 
-    def _takes(self, message: Message, now: float) -> float:
-        return math.prod((message[1], *(factor for span, factor in self._day.slow if span.holds(now))))
+    def _get_service_seconds(self, message: Message, now: float) -> float:
+        return math.prod((message[1], *(factor for span, factor in self._disruptions.slow if span.contains(now))))
 
-    def _finish(self, pod: SimulatedPod, message: Message, began: float, now: float) -> None:
-        if pod.state != GONE:
-            self._fail(message, now)
-            super()._finish(pod, message, began, now)
+    def _finish_message(self, pod: SimulatedPod, message: Message, started_at: float, now: float) -> None:
+        if pod.state != TERMINATED:
+            self._maybe_fail(message, now)
+            super()._finish_message(pod, message, started_at, now)
             if pod in self._terminated and not pod.in_flight:
-                self._gone(pod, now)
+                self._remove_pod(pod, now)
 
-    def _fail(self, message: Message, now: float) -> None:
-        for span, part in self._day.failing:
-            if span.holds(now) and self._failures.random() < part:
+    def _maybe_fail(self, message: Message, now: float) -> None:
+        for span, failure_ratio in self._disruptions.failing:
+            if span.contains(now) and self._failure_random.random() < failure_ratio:
                 self.failed += 1
                 _, work, failures = (*message, 0)[:3]
                 if failures < len(RETRY_DELAYS):
-                    back = now + RETRY_DELAYS[int(failures)]
-                    self._plan(back, self._retry, None, (back, work, failures + 1), now)
+                    retry_at = now + RETRY_DELAYS[int(failures)]
+                    self._schedule(retry_at, self._retry, None, (retry_at, work, failures + 1), now)
 
     def _retry(self, _: None, message: Message, failed_at: float, now: float) -> None:
         self._retried += 1
         self.queue.append(message)
-        self._hand_out(now)
+        self._dispatch(now)
 
-    def _end(self, pod: SimulatedPod, now: float) -> None:
-        super()._end(pod, now)
+    def _terminate(self, pod: SimulatedPod, now: float) -> None:
+        super()._terminate(pod, now)
         if pod.state == DRAINING and not self.drains:
             if pod.in_flight:
                 self._terminated.add(pod)
-                self._plan(now + self._trace.grace, self._kill, pod, None, now)
+                self._schedule(now + self._trace.grace, self._kill, pod, None, now)
             else:
-                self._gone(pod, now)
+                self._remove_pod(pod, now)
 
     def _kill(self, pod: SimulatedPod, _: None, terminated_at: float, now: float) -> None:
         """Its messages go back to where they stood in the queue."""
         if pod.state == DRAINING:
-            lost = sorted(event[4] for event in self._events if event[2] == self._finish and event[3] is pod)
+            lost = sorted(event[4] for event in self._events if event[2] == self._finish_message and event[3] is pod)
             self.killed += len(lost)
             self.in_flight -= len(lost)
             self.queue.extendleft(reversed(lost))
-            self._gone(pod, now)
-            self._hand_out(now)
+            self._remove_pod(pod, now)
+            self._dispatch(now)
 
 
-class Point(NamedTuple):
+class PlotPoint(NamedTuple):
     """For the plots."""
 
     at: float
@@ -150,8 +154,8 @@ class Point(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
-    """See meshq.scaling.simulate.simulation._figures."""
+class RunOutcome:
+    """See meshq.scaling.simulate.simulation._summarize_run."""
 
     trace: str
     controller: str
@@ -166,65 +170,65 @@ class Outcome:
     moved: int
     cold_starts: int
     killed: int
-    points: tuple[Point, ...]
+    points: tuple[PlotPoint, ...]
 
 
-class TroubledRun(SimulatedRun):
-    """A rule may say that it `drains` or `spares_busy` (see TroubledCluster); meshq's does both."""
+class DisruptedRun(SimulatedRun):
+    """A rule may say that it `drains` or `spares_busy` (see DisruptedCluster); meshq's does both."""
 
-    def __init__(self, trace: Trace, make: Make, seed: int) -> None:
+    def __init__(self, trace: Trace, rule_factory: RuleFactory, seed: int) -> None:
         super().__init__(trace, seed)
-        self._rule: Controller = make(trace, self._random)
-        self._points: list[Point] = []
+        self._rule: ScalingRule = rule_factory(trace, self._random)
+        self._points: list[PlotPoint] = []
         self._published, self._rate, self._reads_zero = 0, 0.0, False
         spares_busy, drains = (getattr(self._rule, name, True) for name in ("spares_busy", "drains"))
-        self._cluster = self._troubled = TroubledCluster(trace, seed, spares_busy=spares_busy, drains=drains)
+        self._cluster = self._disrupted_cluster = DisruptedCluster(trace, seed, spares_busy=spares_busy, drains=drains)
 
-    def outcome(self, name: str) -> Outcome:
-        found = super().figures().values()
-        cluster = self._troubled
-        return Outcome(
-            self._trace.name, name, len(cluster.waits), *found, killed=cluster.killed, points=tuple(self._points[::5])
+    def outcome(self, name: str) -> RunOutcome:
+        metrics = super().run().values()
+        cluster = self._disrupted_cluster
+        return RunOutcome(
+            self._trace.name, name, len(cluster.waits), *metrics, killed=cluster.killed, points=tuple(self._points[::5])
         )
 
-    def _count(self, second: int) -> None:
-        counted_at, published = self._counts["counted_at"], self._troubled.published
-        super()._count(second)
-        self._reads_zero = any(missing and span.holds(second) for span, missing in self._trace.outages)
+    def _update_counts(self, second: int) -> None:
+        counted_at, published = self._counts["counted_at"], self._disrupted_cluster.published
+        super()._update_counts(second)
+        self._reads_zero = any(missing and span.contains(second) for span, missing in self._trace.outages)
         self._rate = 0.0 if counted_at is None else (published - self._published) / (second - counted_at)
         self._published = published
 
-    def _report(self, second: int) -> None:
-        super()._report(second)
-        if self._reports is not NOT_REPORTED:
-            self._reports["failed"] = self._troubled.failed
+    def _update_reports(self, second: int) -> None:
+        super()._update_reports(second)
+        if self._reports is not NO_REPORTS:
+            self._reports["failed"] = self._disrupted_cluster.failed
 
     def _decide(self, second: int) -> None:
-        cluster, rule = self._troubled, self._rule
-        cluster.replace(second)
-        if not cluster.ordered and cluster.queue:
-            self._scale(rule.wake(second), second)
-        if rule.every == 1 or second % rule.every == self._asks_at:
-            self._scale(rule.step(self._seen(second)), second)
-        self._points.append(Point(second, len(cluster.pods), len(cluster.queue)))
+        cluster, rule = self._disrupted_cluster, self._rule
+        cluster.advance_rollout(second)
+        if not cluster.desired and cluster.queue:
+            self._scale(rule.activate(second), second)
+        if rule.poll_interval == 1 or second % rule.poll_interval == self._decision_phase:
+            self._scale(rule.step(self._observe(second)), second)
+        self._points.append(PlotPoint(second, len(cluster.pods), len(cluster.queue)))
 
-    def _seen(self, second: int) -> SimulatedLook:
+    def _observe(self, second: int) -> Observation:
         cluster = self._cluster
         counts = None
-        if self._counts is not NOT_COUNTED:
+        if self._counts is not NO_COUNTS:
             counts = QueueCounts(*self._counts.values(), self._published, self._rate)
-        return SimulatedLook(
+        return Observation(
             now=float(second),
-            replicas=cluster.ordered,
-            there=len(cluster.pods),
+            replicas=cluster.desired,
+            live_replicas=len(cluster.pods),
             ready=cluster.ready,
             in_flight=cluster.in_flight,
             counts=counts,
             reads_zero=self._reads_zero,
-            sample=partial(self._sample, second),
+            sample=partial(self._build_sample, second),
         )
 
 
-def run(trace: Trace, make: Make, seed: int = 0, name: str = "") -> Outcome:
+def run(trace: Trace, rule_factory: RuleFactory, seed: int = 0, name: str = "") -> RunOutcome:
     """`name` is the rule's name in the outcome."""
-    return TroubledRun(trace, make, seed).outcome(name)
+    return DisruptedRun(trace, rule_factory, seed).outcome(name)

@@ -22,11 +22,11 @@ class QueueCounts(NamedTuple):
     """Messages a second that were published between the last two collections."""
 
 
-class SimulatedLook(NamedTuple):
+class Observation(NamedTuple):
     now: float
     replicas: int
     """The ordered number, as in the Deployment's scale."""
-    there: int
+    live_replicas: int
     """The live number, without those that are ending. In a rollout it may be higher than the ordered one."""
     ready: int
     in_flight: int
@@ -39,18 +39,18 @@ class SimulatedLook(NamedTuple):
     """The figures that meshq would have."""
 
 
-class Controller(Protocol):
+class ScalingRule(Protocol):
     @property
-    def every(self) -> int:
+    def poll_interval(self) -> int:
         """Whole seconds between two questions."""
 
-    def step(self, seen: SimulatedLook) -> int | None:
+    def step(self, observation: Observation) -> int | None:
         """The wanted number of replicas; None changes nothing."""
 
-    def wake(self, now: float) -> int | None:
+    def activate(self, now: float) -> int | None:
         """As `step`, within a second of the first message to a service without replicas. None: the rule is not told of
         that message."""
 
 
-Make = Callable[[Trace, Random], Controller]
+RuleFactory = Callable[[Trace, Random], ScalingRule]
 """Makes a rule for a trace. The random numbers are for chance, like the time of a poll within its period."""

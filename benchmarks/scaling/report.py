@@ -8,12 +8,12 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
 
-from benchmarks.scaling.disruptions import Outcome, run
-from benchmarks.scaling.rule_catalog import ControllerChoice
-from meshq.scaling.simulate.simulation import about
+from benchmarks.scaling.disruptions import RunOutcome, run
+from benchmarks.scaling.rule_catalog import RuleConfig
+from meshq.scaling.simulate.simulation import trace_as_json
 from meshq.scaling.simulate.traces import Trace
 
-WORTH_PROCESSES = 4
+MIN_PARALLEL_TASKS = 4
 """Fewer tasks are done before a process has started."""
 
 Task = TypeVar("Task")
@@ -23,80 +23,85 @@ Result = TypeVar("Result")
 @dataclass(frozen=True, slots=True)
 class Study:
     traces: Sequence[Trace]
-    choices: Sequence[ControllerChoice]
+    choices: Sequence[RuleConfig]
     seed: int
-    about: str
+    description: str
     """Which traces these are, in words."""
 
 
-Outcomes = Sequence[Sequence[Outcome]]
+Outcomes = Sequence[Sequence[RunOutcome]]
 """Of each trace, in the order of the study's choices."""
 
 
-def outcomes(study: Study, progress: Callable[[str], None] = lambda _: None) -> Outcomes:
+def run_study(study: Study, progress: Callable[[str], None] = lambda _: None) -> Outcomes:
     """`progress` is told of each trace that is done."""
-    found = []
-    work = partial(_runs, tuple(study.choices), study.seed)
-    for trace, of_trace in zip(study.traces, spread(work, study.traces), strict=True):
-        found.append(of_trace)
-        progress(f"{trace.name}: {len(of_trace)} runs")
-    return found
+    outcomes = []
+    work = partial(_run_rules, tuple(study.choices), study.seed)
+    for trace, trace_outcomes in zip(study.traces, parallel_map(work, study.traces), strict=True):
+        outcomes.append(trace_outcomes)
+        progress(f"{trace.name}: {len(trace_outcomes)} runs")
+    return outcomes
 
 
-def spread(work: Callable[[Task], Result], tasks: Sequence[Task]) -> Iterator[Result]:
+def parallel_map(work: Callable[[Task], Result], tasks: Sequence[Task]) -> Iterator[Result]:
     """The results in the order of the tasks, from several processes. `work` is a function of a module, and tasks and results can be
     pickled."""
     workers = min(os.cpu_count() or 1, len(tasks))
-    if workers == 1 or len(tasks) < WORTH_PROCESSES:
+    if workers == 1 or len(tasks) < MIN_PARALLEL_TASKS:
         yield from map(work, tasks)
         return
     with ProcessPoolExecutor(workers, multiprocessing.get_context("spawn")) as pool:
         yield from pool.map(work, tasks)
 
 
-def _runs(choices: Sequence[ControllerChoice], seed: int, trace: Trace) -> list[Outcome]:
-    return [run(trace, each.made, seed, each.name) for each in choices]
+def _run_rules(choices: Sequence[RuleConfig], seed: int, trace: Trace) -> list[RunOutcome]:
+    return [run(trace, choice.build, seed, choice.name) for choice in choices]
 
 
-def body_of(study: Study, found: Outcomes) -> dict[str, Any]:
+def build_report(study: Study, outcomes: Outcomes) -> dict[str, Any]:
     return {
-        "about": study.about,
+        "about": study.description,
         "seed": study.seed,
-        "controllers": [{"controller": each.name, "values": dict(each.values)} for each in study.choices],
-        "traces": [_trace(trace, of_trace) for trace, of_trace in zip(study.traces, found, strict=True)],
+        "controllers": [{"controller": choice.name, "values": dict(choice.values)} for choice in study.choices],
+        "traces": [
+            _trace_as_json(trace, trace_outcomes) for trace, trace_outcomes in zip(study.traces, outcomes, strict=True)
+        ],
     }
 
 
-def _trace(trace: Trace, of_trace: Sequence[Outcome]) -> dict[str, Any]:
-    return {**about(trace), "runs": {each.controller: figures(each) for each in of_trace}}
-
-
-def figures(of: Outcome) -> dict[str, float | None]:
+def _trace_as_json(trace: Trace, trace_outcomes: Sequence[RunOutcome]) -> dict[str, Any]:
     return {
-        "missed": round(of.missed, 2),
-        "p50": round(of.p50, 2),
-        "p99": round(of.p99, 2),
-        "podSeconds": round(of.pod_seconds),
-        "overBound": None if of.over_bound is None else round(of.over_bound, 2),
-        "reversals": round(of.reversals, 1),
-        "moved": of.moved,
-        "killed": of.killed,
-        "coldStarts": of.cold_starts,
+        **trace_as_json(trace),
+        "runs": {outcome.controller: outcome_as_json(outcome) for outcome in trace_outcomes},
+    }
+
+
+def outcome_as_json(outcome: RunOutcome) -> dict[str, float | None]:
+    return {
+        "missed": round(outcome.missed, 2),
+        "p50": round(outcome.p50, 2),
+        "p99": round(outcome.p99, 2),
+        "podSeconds": round(outcome.pod_seconds),
+        "overBound": None if outcome.over_bound is None else round(outcome.over_bound, 2),
+        "reversals": round(outcome.reversals, 1),
+        "moved": outcome.moved,
+        "killed": outcome.killed,
+        "coldStarts": outcome.cold_starts,
     }
 
 
 # --- for people ---------------------------------------------------------------------------------------------------------------
 
 HEADINGS = ("trace", "target", "rule", "late %", "p50 wait", "p99 wait", "pod-hours", "reversals/h", "killed")
-WORDS = 3
+TEXT_COLUMNS = 3
 """So many columns are words; the others are figures."""
-MEANING = (
+LEGEND = (
     "A message is late if it waited longer than the target. A reversal is a change in the other direction within ten minutes. "
     "Killed are messages whose replica was ended before they were done."
 )
 
 
-def rows(body: dict[str, Any]) -> list[tuple[str, ...]]:
+def format_rows(body: dict[str, Any]) -> list[tuple[str, ...]]:
     """A line for each rule on each trace, as in HEADINGS."""
     return [
         (
@@ -115,21 +120,21 @@ def rows(body: dict[str, Any]) -> list[tuple[str, ...]]:
     ]
 
 
-def about_lines(body: dict[str, Any]) -> list[str]:
+def format_description(body: dict[str, Any]) -> list[str]:
     """Which traces and rules these are."""
-    tuned = [shown(each) for each in body["controllers"] if each["values"]]
+    tuned = [format_choice(choice) for choice in body["controllers"] if choice["values"]]
     lines = [f"{body['about']} Seed {body['seed']}."]
     if tuned:
         lines.append(f"Other rules have the values that did best on many kinds of load: {'; '.join(tuned)}.")
     return lines
 
 
-def shown(choice: dict[str, Any]) -> str:
+def format_choice(choice: dict[str, Any]) -> str:
     """`aws (backlog 1, calm 1800, period 15)`"""
     return f"{choice['controller']} ({', '.join(f'{key} {value:g}' for key, value in choice['values'].items())})"
 
 
 def as_markdown(body: dict[str, Any]) -> str:
-    alignment = ["---"] * WORDS + ["---:"] * (len(HEADINGS) - WORDS)
-    table = [f"| {' | '.join(each)} |" for each in (HEADINGS, alignment, *rows(body))]
-    return "\n".join(["# Scaling, simulated", "", *about_lines(body), "", *table, "", MEANING]) + "\n"
+    alignment = ["---"] * TEXT_COLUMNS + ["---:"] * (len(HEADINGS) - TEXT_COLUMNS)
+    table = [f"| {' | '.join(cells)} |" for cells in (HEADINGS, alignment, *format_rows(body))]
+    return "\n".join(["# Scaling, simulated", "", *format_description(body), "", *table, "", LEGEND]) + "\n"

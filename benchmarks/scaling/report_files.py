@@ -16,28 +16,28 @@ body {{ font: 15px/1.5 system-ui, sans-serif; max-width: 75rem; margin: 2rem aut
 .wide {{ overflow-x: auto; }}
 table {{ border-collapse: collapse; font-size: 0.85rem; font-variant-numeric: tabular-nums; }}
 th, td {{ border: 1px solid var(--lines); padding: 0.25rem 0.6rem; text-align: right; white-space: nowrap; }}
-:is(th, td):nth-child(-n+{report.WORDS}) {{ text-align: left; }}
+:is(th, td):nth-child(-n+{report.TEXT_COLUMNS}) {{ text-align: left; }}
 figure {{ margin: 2rem 0; }}
 img {{ max-width: 100%; height: auto; background: #fff; border-radius: 6px; }}
 """
 
 
-def write(folder: Path, study: Study, found: Outcomes, body: dict[str, Any]) -> None:
+def write_report(folder: Path, study: Study, all_outcomes: Outcomes, body: dict[str, Any]) -> None:
     """What is there under these names is overwritten. Raises OSError."""
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "report.json").write_text(json.dumps(body, indent=2, sort_keys=True) + "\n", "utf-8")
     (folder / "report.md").write_text(report.as_markdown(body), "utf-8")
-    pictures = {}
-    for trace, outcomes in zip(study.traces, found, strict=True):
-        pictures[trace.name] = plots.png(trace, outcomes)
-        (folder / f"{trace.name}.png").write_bytes(pictures[trace.name])
-    (folder / "index.html").write_text(html(body, pictures), "utf-8")
+    images = {}
+    for trace, outcomes in zip(study.traces, all_outcomes, strict=True):
+        images[trace.name] = plots.render_png(trace, outcomes)
+        (folder / f"{trace.name}.png").write_bytes(images[trace.name])
+    (folder / "index.html").write_text(render_html(body, images), "utf-8")
 
 
-def html(body: dict[str, Any], pictures: Mapping[str, bytes]) -> str:
-    """One page that needs nothing else: no file, no script, nothing from a network. `pictures`: PNGs by the names of traces."""
-    about = "".join(f"<p>{escape(line)}</p>\n" for line in (*report.about_lines(body), report.MEANING))
-    rows = "".join(_row(row, "td") for row in report.rows(body))
+def render_html(body: dict[str, Any], images: Mapping[str, bytes]) -> str:
+    """One page that needs nothing else: no file, no script, nothing from a network. `images`: PNGs by the names of traces."""
+    about = "".join(f"<p>{escape(line)}</p>\n" for line in (*report.format_description(body), report.LEGEND))
+    rows = "".join(_render_row(row, "td") for row in report.format_rows(body))
     return f"""<!doctype html>
 <html lang="en">
 <head>
@@ -49,18 +49,18 @@ def html(body: dict[str, Any], pictures: Mapping[str, bytes]) -> str:
 <body>
 <h1>Scaling, simulated</h1>
 {about}<div class="wide"><table>
-{_row(report.HEADINGS, "th")}{rows}</table></div>
-{"".join(_figure(name, picture) for name, picture in pictures.items())}</body>
+{_render_row(report.HEADINGS, "th")}{rows}</table></div>
+{"".join(_render_image(name, image) for name, image in images.items())}</body>
 </html>
 """
 
 
-def _row(cells: Sequence[str], tag: str) -> str:
+def _render_row(cells: Sequence[str], tag: str) -> str:
     return f"<tr>{''.join(f'<{tag}>{escape(cell)}</{tag}>' for cell in cells)}</tr>\n"
 
 
-def _figure(name: str, picture: bytes) -> str:
-    source = base64.b64encode(picture).decode()
+def _render_image(name: str, image: bytes) -> str:
+    source = base64.b64encode(image).decode()
     return (
         f"<figure><figcaption>{escape(name)}</figcaption>"
         f'<img alt="Arrivals, messages waiting and replicas of {escape(name)}" src="data:image/png;base64,{source}"></figure>\n'

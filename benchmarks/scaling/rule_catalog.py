@@ -5,13 +5,13 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any
 
-from benchmarks.scaling.observations import Controller
-from benchmarks.scaling.rules import Aws, Keda, Ours, OursThroughHpa, UsageHpa
+from benchmarks.scaling.observations import ScalingRule
+from benchmarks.scaling.rules import AwsBacklogRule, KedaRule, MeshqHpaRule, MeshqRule, UtilisationHpaRule
 from meshq.scaling.simulate.traces import Trace
 
-OURS = "meshq"
-OURS_THROUGH_HPA = "meshq-hpa"
-BEST: dict[str, dict[str, float]] = {
+MESHQ_RULE = "meshq"
+MESHQ_HPA_RULE = "meshq-hpa"
+BEST_PARAMETERS: dict[str, dict[str, float]] = {
     "keda-depth": {"depth": 0.5, "window": 600},
     "keda-rate": {"depth": 0.5, "load": 1.2, "window": 600},
     "aws": {"backlog": 1.0, "calm": 1800, "period": 15},
@@ -19,35 +19,35 @@ BEST: dict[str, dict[str, float]] = {
 }
 """The rules that meshq is compared with, each with the values that did best on many kinds of load: `make bench-scaling` searches them."""
 
-_KINDS: dict[str, Callable[..., Controller]] = {
-    "keda-depth": Keda,
-    "keda-rate": Keda,
-    "aws": Aws,
-    "hpa": UsageHpa,
-    OURS: Ours,
-    OURS_THROUGH_HPA: OursThroughHpa,
+_RULE_CLASSES: dict[str, Callable[..., ScalingRule]] = {
+    "keda-depth": KedaRule,
+    "keda-rate": KedaRule,
+    "aws": AwsBacklogRule,
+    "hpa": UtilisationHpaRule,
+    MESHQ_RULE: MeshqRule,
+    MESHQ_HPA_RULE: MeshqHpaRule,
 }
 
-Values = tuple[tuple[str, float], ...]
+RuleParameters = tuple[tuple[str, float], ...]
 
 
 @dataclass(frozen=True, slots=True)
-class ControllerChoice:
-    """A rule and its values, by the names of its constructor's arguments. `made` is a seen.Make."""
+class RuleConfig:
+    """A rule and its values, by the names of its constructor's arguments. `build` is a seen.Make."""
 
     name: str
-    values: Values = ()
+    values: RuleParameters = ()
 
-    def made(self, trace: Trace, random: Random) -> Controller:
+    def build(self, trace: Trace, random: Random) -> ScalingRule:
         values: dict[str, Any] = dict(self.values)
-        return _KINDS[self.name](trace, random, **values)
+        return _RULE_CLASSES[self.name](trace, random, **values)
 
     @property
-    def text(self) -> str:
+    def label(self) -> str:
         """`keda-rate depth=0.5 load=0.7 window=120`"""
         return " ".join((self.name, *(f"{key}={value:g}" for key, value in self.values)))
 
 
-def choice(name: str, values: Mapping[str, float] | None = None) -> ControllerChoice:
+def configure_rule(name: str, values: Mapping[str, float] | None = None) -> RuleConfig:
     """With its best values, unless others are given."""
-    return ControllerChoice(name, tuple(sorted((BEST.get(name, {}) if values is None else values).items())))
+    return RuleConfig(name, tuple(sorted((BEST_PARAMETERS.get(name, {}) if values is None else values).items())))

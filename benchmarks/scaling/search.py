@@ -1,8 +1,8 @@
 """The baselines' values, searched on a grid, on the training traces alone; and the one baseline that all figures are against.
 
-What a rule costs on a trace, in points: the percent of messages that miss the target or whose work is killed, and PODS_POINTS for each
+What a rule costs on a trace, in points: the percent of messages that miss the target or whose work is killed, and POD_COST_WEIGHT for each
 doubling of pod-seconds beyond those of replicas that are always busy. Doublings, because twice the replicas are twice the bill on a
-small trace and on a large one; PODS_POINTS of 10, because somebody who misses the target with one message in ten doubles the replicas,
+small trace and on a large one; POD_COST_WEIGHT of 10, because somebody who misses the target with one message in ten doubles the replicas,
 and somebody who misses it with one in a hundred adds a few. A rule's score is the mean over the training traces, so that no kind of load
 decides by its size. The rules with the best score under half and twice the weight are kept beside it, to show how much hangs on it.
 """
@@ -17,17 +17,17 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.scaling.disruptions import run
-from benchmarks.scaling.report import spread
-from benchmarks.scaling.rule_catalog import ControllerChoice, choice
-from benchmarks.scaling.trace_generators import RULE
+from benchmarks.scaling.report import parallel_map
+from benchmarks.scaling.rule_catalog import RuleConfig, configure_rule
+from benchmarks.scaling.trace_generators import SPLIT_DESCRIPTION
 from meshq.scaling.simulate.traces import Trace
 
-PODS_POINTS = 10.0
-OTHER_POINTS = (5.0, 20.0)
+POD_COST_WEIGHT = 10.0
+ALTERNATIVE_WEIGHTS = (5.0, 20.0)
 SEED = 0
-KEPT = 8
+TOP_ROWS_PER_RULE = 8
 """Of each rule, so many of the best stand in the file."""
-FILE = Path(__file__).with_name("baseline.json")
+BASELINE_FILE = Path(__file__).with_name("baseline.json")
 
 _WINDOWS = (0, 300, 600, 900)
 GRID: dict[str, dict[str, tuple[float, ...]]] = {
@@ -44,102 +44,107 @@ GRID: dict[str, dict[str, tuple[float, ...]]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
+class SearchResult:
     """A rule with values, over the training traces."""
 
-    choice: ControllerChoice
+    choice: RuleConfig
     missed: float
     """Percent of messages that waited too long or whose work was killed, the mean."""
     doublings: float
     """Of pod-seconds beyond the bound by work, the mean."""
 
-    def score(self, points: float = PODS_POINTS) -> float:
-        return self.missed + points * self.doublings
+    def score(self, weight: float = POD_COST_WEIGHT) -> float:
+        return self.missed + weight * self.doublings
 
 
-def all_choices() -> list[ControllerChoice]:
+def all_choices() -> list[RuleConfig]:
     return [
-        choice(name, dict(zip(values, each, strict=True)))
+        configure_rule(name, dict(zip(values, combination, strict=True)))
         for name, values in GRID.items()
-        for each in product(*values.values())
+        for combination in product(*values.values())
     ]
 
 
 def search(
-    traces: Sequence[Trace], choices: Sequence[ControllerChoice], progress: Callable[[str], None] = lambda _: None
-) -> list[Row]:
+    traces: Sequence[Trace], choices: Sequence[RuleConfig], progress: Callable[[str], None] = lambda _: None
+) -> list[SearchResult]:
     """The best first. `progress` is told of each trace that is done."""
     totals = [(0.0, 0.0)] * len(choices)
-    for trace, found in zip(traces, spread(partial(_costs, tuple(choices)), traces), strict=True):
-        totals = [(a + missed, b + doubled) for (a, b), (missed, doubled) in zip(totals, found, strict=True)]
+    for trace, costs in zip(traces, parallel_map(partial(_compute_costs, tuple(choices)), traces), strict=True):
+        totals = [(a + missed, b + doubled) for (a, b), (missed, doubled) in zip(totals, costs, strict=True)]
         progress(f"{trace.name}: {len(choices)} runs")
     rows = [
-        Row(each, missed / len(traces), doubled / len(traces))
-        for each, (missed, doubled) in zip(choices, totals, strict=True)
+        SearchResult(config, missed / len(traces), doubled / len(traces))
+        for config, (missed, doubled) in zip(choices, totals, strict=True)
     ]
-    return sorted(rows, key=lambda row: (round(row.score(), 6), row.choice.text))
+    return sorted(rows, key=lambda row: (round(row.score(), 6), row.choice.label))
 
 
-def _costs(choices: Sequence[ControllerChoice], trace: Trace) -> list[tuple[float, float]]:
+def _compute_costs(choices: Sequence[RuleConfig], trace: Trace) -> list[tuple[float, float]]:
     """Of each choice: percent missed, and doublings."""
-    outcomes = [run(trace, each.made, SEED) for each in choices]
+    outcomes = [run(trace, item.build, SEED) for item in choices]
     return [
-        (each.missed + 100 * each.killed / max(each.messages, 1), math.log2(max(each.over_bound or 1.0, 1.0)))
-        for each in outcomes
+        (item.missed + 100 * item.killed / max(item.messages, 1), math.log2(max(item.over_bound or 1.0, 1.0)))
+        for item in outcomes
     ]
 
 
 # --- the file -----------------------------------------------------------------------------------------------------------------
 
 
-def as_body(rows: Sequence[Row]) -> dict[str, Any]:
+def as_body(rows: Sequence[SearchResult]) -> dict[str, Any]:
     """Of rows as `search` gives them."""
-    best = [row for name in GRID for row in [each for each in rows if each.choice.name == name][:KEPT]]
+    best = [
+        row
+        for name in GRID
+        for row in [candidate for candidate in rows if candidate.choice.name == name][:TOP_ROWS_PER_RULE]
+    ]
     return {
-        "baseline": _choice(rows[0].choice),
-        "best": {name: dict(_best(rows, name).choice.values) for name in GRID},
+        "baseline": _choice_as_json(rows[0].choice),
+        "best": {name: dict(_find_best(rows, name).choice.values) for name in GRID},
         "score": {
             "sentence": "mean over the training traces of percent missed or killed + points x doublings of pod-seconds beyond work",
-            "points": PODS_POINTS,
+            "points": POD_COST_WEIGHT,
             "bestWithOtherPoints": {
-                f"{points:g}": _choice(min(rows, key=lambda row: row.score(points)).choice) for points in OTHER_POINTS
+                f"{weight:g}": _choice_as_json(min(rows, key=lambda row: row.score(weight)).choice)
+                for weight in ALTERNATIVE_WEIGHTS
             },
         },
-        "split": RULE,
-        "grid": {name: {key: list(values) for key, values in of_rule.items()} for name, of_rule in GRID.items()},
+        "split": SPLIT_DESCRIPTION,
+        "grid": {name: {key: list(values) for key, values in rule_grid.items()} for name, rule_grid in GRID.items()},
         "rows": [
             {
-                **_choice(row.choice),
+                **_choice_as_json(row.choice),
                 "score": round(row.score(), 3),
                 "missed": round(row.missed, 3),
                 "doublings": round(row.doublings, 3),
             }
-            for row in sorted(best, key=lambda row: (round(row.score(), 6), row.choice.text))
+            for row in sorted(best, key=lambda row: (round(row.score(), 6), row.choice.label))
         ],
     }
 
 
-def _best(rows: Sequence[Row], name: str) -> Row:
+def _find_best(rows: Sequence[SearchResult], name: str) -> SearchResult:
     return next(row for row in rows if row.choice.name == name)
 
 
-def _choice(of: ControllerChoice) -> dict[str, Any]:
-    return {"controller": of.name, "values": dict(of.values)}
+def _choice_as_json(config: RuleConfig) -> dict[str, Any]:
+    return {"controller": config.name, "values": dict(config.values)}
 
 
-def text_of(body: dict[str, Any]) -> str:
+def format_results(body: dict[str, Any]) -> str:
     """One row a line, for people who compare two of them."""
     rows = ",\n".join(f"    {json.dumps(row)}" for row in body["rows"])
     head = json.dumps({key: value for key, value in body.items() if key != "rows"}, indent=2)
     return f'{head[:-2]},\n  "rows": [\n{rows}\n  ]\n}}\n'
 
 
-def kept() -> dict[str, Any]:
+def load_saved_results() -> dict[str, Any]:
     """What was found, as it is kept beside this file."""
-    found: dict[str, Any] = json.loads(FILE.read_text("utf-8"))
-    return found
+    body: dict[str, Any] = json.loads(BASELINE_FILE.read_text("utf-8"))
+    return body
 
 
-def baseline() -> ControllerChoice:
-    body = kept()["baseline"]
-    return choice(body["controller"], body["values"])
+def load_baseline() -> RuleConfig:
+    body = load_saved_results()["baseline"]
+    return configure_rule(body["controller"], body["values"])

@@ -8,7 +8,7 @@ from meshq import Context, Problem, Service
 
 seats = Service("seats", version="1.0.0")
 left = {"hamlet": 3, "macbeth": 120}
-given_back: deque[str] = deque(maxlen=1000)  # the latest messages, by their ids: one may come twice
+released_message_ids: deque[str] = deque(maxlen=1000)  # the latest messages, by their ids: one may come twice
 
 
 class Booking(BaseModel):
@@ -33,8 +33,8 @@ async def take(booking: Booking) -> SeatsLeft:
 
 @seats.post("/give-back")
 async def give_back(booking: Booking, ctx: Context) -> None:
-    if ctx.message_id not in given_back:
-        given_back.append(ctx.message_id)
+    if ctx.message_id not in released_message_ids:
+        released_message_ids.append(ctx.message_id)
         left[booking.show] += booking.count
     # If this fails, the whole message is tried again.
     await seats.mesh.publish("seats.freed", SeatsLeft(show=booking.show, left=left[booking.show]))

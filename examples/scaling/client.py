@@ -7,7 +7,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 MESSAGES = int(os.environ["MESSAGES"])
-EVERY = float(os.environ["EVERY"])
+BURST_INTERVAL_SECONDS = float(os.environ["EVERY"])
 """Seconds from one burst to the next."""
 
 
@@ -30,13 +30,13 @@ def send(number: int) -> None:
 
 def main() -> None:
     while True:
-        begun = time.monotonic()
+        started_at = time.monotonic()
         with ThreadPoolExecutor(SENDERS) as senders:
             for _ in senders.map(send, range(MESSAGES)):
                 pass
-        took = time.monotonic() - begun
-        print(f"{MESSAGES} messages sent in {took:.1f} s", flush=True)
-        time.sleep(max(0.0, EVERY - took))
+        elapsed = time.monotonic() - started_at
+        print(f"{MESSAGES} messages sent in {elapsed:.1f} s", flush=True)
+        time.sleep(max(0.0, BURST_INTERVAL_SECONDS - elapsed))
 
 
 if __name__ == "__main__":

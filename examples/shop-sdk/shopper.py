@@ -25,11 +25,11 @@ try:
         for service, request, body, expected in itertools.cycle(CALLS):
             try:
                 reply = mesh.call(service, request, body, returns=Reply, timeout=30)
-                status, said = reply.status, reply.body
+                status, detail = reply.status, reply.body
             except CallError as error:
-                status, said = error.status, error.detail
-            wrong = "" if status == expected else f"   EXPECTED {expected}"
-            print(f"{service:10}  {request:20}  {status}  {said!s:.70}{wrong}", flush=True)
+                status, detail = error.status, error.detail
+            mismatch = "" if status == expected else f"   EXPECTED {expected}"
+            print(f"{service:10}  {request:20}  {status}  {detail!s:.70}{mismatch}", flush=True)
             as_expected.append(status == expected)
             time.sleep(0.25)
 except KeyboardInterrupt:

@@ -10,7 +10,7 @@ UNIT_CENTS = {"tea": 450, "teapot": 3900, "samovar": 64000}
 
 storefront = Service("storefront", version="1.0.0")
 ordered = Counter(dict.fromkeys(UNIT_CENTS, 0))
-counted: deque[str] = deque(maxlen=1000)  # the latest orders, by their ids: an event may come twice
+seen_order_ids: deque[str] = deque(maxlen=1000)  # the latest orders, by their ids: an event may come twice
 
 
 @storefront.get("/")
@@ -41,8 +41,8 @@ async def buy(purchase: Purchase, ctx: Context) -> Sale:
 
 @storefront.on("orders.placed", mode="broadcast")  # an event of orders, for every replica and not for one of them
 async def count(order: Order) -> None:
-    if order.id not in counted:
-        counted.append(order.id)
+    if order.id not in seen_order_ids:
+        seen_order_ids.append(order.id)
         ordered[order.item] += order.quantity
 
 

@@ -18,9 +18,9 @@ from typing import Any
 from serve import Problem, Reply, Request, serve, text, whole
 
 VERSION = "1.4.2"
-KEPT = 10_000
+MAX_ORDERS = 10_000
 MESHQ_URL = os.environ.get("MESHQ_URL")  # the sidecar; without a mesh there is nobody to tell
-PUBLISH_SECONDS = 5
+PUBLISH_TIMEOUT_SECONDS = 5
 
 orders: dict[str, dict[str, Any]] = {}  # oldest first
 lock = threading.Lock()
@@ -39,22 +39,22 @@ def handle(request: Request) -> Reply:
     raise Problem(404, "no such page")
 
 
-def place(wish: dict[str, Any]) -> Reply:
-    quantity = whole(wish, "quantity", 1, 100)
+def place(payload: dict[str, Any]) -> Reply:
+    quantity = whole(payload, "quantity", 1, 100)
     # The leading digit says which version holds it; the rest is random, so that a restart repeats no id.
     order_id = f"1-{secrets.token_hex(8)}"
     order = {
         "id": order_id,
         "state": "placed",
-        "customer": text(wish, "customer"),
-        "item": text(wish, "item"),
+        "customer": text(payload, "customer"),
+        "item": text(payload, "item"),
         "quantity": quantity,
-        "total_cents": quantity * whole(wish, "unit_cents", 1, 1_000_000),
-        "charge": text(wish, "charge"),
+        "total_cents": quantity * whole(payload, "unit_cents", 1, 1_000_000),
+        "charge": text(payload, "charge"),
     }
     with lock:
         orders[order_id] = order
-        if len(orders) > KEPT:
+        if len(orders) > MAX_ORDERS:
             del orders[next(iter(orders))]
     publish("orders.placed", order)
     return Reply(201, order, {"Location": f"/orders/{order_id}"})
@@ -67,7 +67,7 @@ def publish(event: str, order: dict[str, Any]) -> None:
     headers = {"Content-Type": "application/json", "Ce-Id": order["id"]}
     request = urllib.request.Request(f"{MESHQ_URL}/v1/publish/{event}", json.dumps(order).encode(), headers)
     try:
-        urllib.request.urlopen(request, timeout=PUBLISH_SECONDS).close()
+        urllib.request.urlopen(request, timeout=PUBLISH_TIMEOUT_SECONDS).close()
     except OSError as error:
         print(f"{event} of {order['id']} was not published: {error}", flush=True)
 

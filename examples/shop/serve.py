@@ -15,9 +15,9 @@ from types import MappingProxyType
 from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, urlsplit
 
-STOP = {signal.SIGTERM, signal.SIGINT}
+STOP_SIGNALS = {signal.SIGTERM, signal.SIGINT}
 DRAIN_SECONDS = 10
-MAX_BODY = 64 * 1024
+MAX_BODY_BYTES = 64 * 1024
 
 
 class Problem(Exception):
@@ -58,21 +58,21 @@ def text(document: dict[str, Any], name: str) -> str:
     return value
 
 
-def whole(document: dict[str, Any], name: str, least: int, most: int) -> int:
+def whole(document: dict[str, Any], name: str, minimum: int, maximum: int) -> int:
     value = document.get(name)
-    if not isinstance(value, int) or isinstance(value, bool) or not least <= value <= most:
-        raise Problem(400, f"{name} must be a whole number from {least} to {most}")
+    if not isinstance(value, int) or isinstance(value, bool) or not minimum <= value <= maximum:
+        raise Problem(400, f"{name} must be a whole number from {minimum} to {maximum}")
     return value
 
 
 def serve(name: str, version: str, default_port: int, handle: Callable[[Request], Reply]) -> None:
     """Serves on 127.0.0.1:$PORT until SIGTERM or SIGINT, then finishes the requests at hand and returns."""
     # Blocked before any thread starts, so that only the sigwait below takes them.
-    signal.pthread_sigmask(signal.SIG_BLOCK, STOP)
+    signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
     server = _Server(name, version, int(os.environ.get("PORT") or default_port), handle)
     threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
     print(f"{name} {version} on http://127.0.0.1:{server.server_port}", flush=True)
-    signal.sigwait(STOP)
+    signal.sigwait(STOP_SIGNALS)
     server.shutdown()
     server.server_close()
     with server.quiet:
@@ -104,7 +104,7 @@ class _Handler(BaseHTTPRequestHandler):
         with self.server.quiet:
             self.server.busy += 1
         try:
-            self._answer(self._reply())
+            self._write_reply(self._build_reply())
             self.wfile.flush()
         finally:
             with self.server.quiet:
@@ -113,7 +113,7 @@ class _Handler(BaseHTTPRequestHandler):
 
     do_HEAD = do_POST = do_PUT = do_DELETE = do_GET
 
-    def _reply(self) -> Reply:
+    def _build_reply(self) -> Reply:
         try:
             return self._route()
         except Problem as problem:
@@ -124,9 +124,9 @@ class _Handler(BaseHTTPRequestHandler):
 
     def _route(self) -> Reply:
         length = self.headers.get("Content-Length", "0")
-        if "Transfer-Encoding" in self.headers or not length.isdecimal() or int(length) > MAX_BODY:
+        if "Transfer-Encoding" in self.headers or not length.isdecimal() or int(length) > MAX_BODY_BYTES:
             self.close_connection = True  # the body stays unread, so nothing after it can be understood
-            raise Problem(413, f"the body must have a Content-Length of at most {MAX_BODY}")
+            raise Problem(413, f"the body must have a Content-Length of at most {MAX_BODY_BYTES}")
         body = self.rfile.read(int(length))
         url = urlsplit(self.path)
         path = tuple(part for part in url.path.split("/") if part)
@@ -135,7 +135,7 @@ class _Handler(BaseHTTPRequestHandler):
         method = "GET" if self.command == "HEAD" else self.command
         return self.server.handle(Request(method, path, dict(parse_qsl(url.query)), self.headers, body))
 
-    def _answer(self, reply: Reply) -> None:
+    def _write_reply(self, reply: Reply) -> None:
         body = json.dumps(reply.body).encode() + b"\n"
         self.send_response(reply.status)
         self.send_header("Content-Type", "application/json")

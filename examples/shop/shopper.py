@@ -29,9 +29,9 @@ ORDERS_V2_URL = f"{MESHQ_URL}/v1/call/orders@2" if MESHQ_URL else "http://localh
 
 RATE = float(os.environ.get("RATE", "8"))
 TIMEOUT_SECONDS = 35  # longer than a call may wait in a queue
-OPENING_SECONDS = 60  # how long the shop may take to open
-AT_ONCE = 16  # calls under way; beyond it the shopper waits, and calls less often
-STOP = {signal.SIGTERM, signal.SIGINT}
+STARTUP_TIMEOUT_SECONDS = 60  # how long the shop may take to open
+MAX_CONCURRENCY = 16  # calls under way; beyond it the shopper waits, and calls less often
+STOP_SIGNALS = {signal.SIGTERM, signal.SIGINT}
 
 
 class Call(NamedTuple):
@@ -43,16 +43,16 @@ class Call(NamedTuple):
     body: dict[str, Any] | None = None
 
 
-LINE = {"customer": "ada", "item": "tea", "quantity": 2}
+ORDER_LINE = {"customer": "ada", "item": "tea", "quantity": 2}
 CALLS = [
     Call("storefront", "GET", STORE_URL, "/", 200),
-    Call("storefront", "POST", STORE_URL, "/buy", 201, LINE),
+    Call("storefront", "POST", STORE_URL, "/buy", 201, ORDER_LINE),
     Call("orders v1", "GET", ORDERS_V1_URL, "/orders?limit=3", 200),
-    Call("orders v2", "POST", ORDERS_V2_URL, "/orders", 201, {**LINE, "unit_cents": 450, "charge": "cash"}),
+    Call("orders v2", "POST", ORDERS_V2_URL, "/orders", 201, {**ORDER_LINE, "unit_cents": 450, "charge": "cash"}),
     Call("orders v1", "GET", ORDERS_V1_URL, "/orders/1-none", 404),
-    Call("storefront", "POST", STORE_URL, "/buy", 402, {**LINE, "item": "samovar"}),
+    Call("storefront", "POST", STORE_URL, "/buy", 402, {**ORDER_LINE, "item": "samovar"}),
     Call("orders v2", "GET", ORDERS_V2_URL, "/orders?limit=3", 200),
-    Call("storefront", "POST", STORE_URL, "/buy", 400, {**LINE, "quantity": 0}),
+    Call("storefront", "POST", STORE_URL, "/buy", 400, {**ORDER_LINE, "quantity": 0}),
 ]
 
 
@@ -60,15 +60,15 @@ class Result(NamedTuple):
     call: Call
     status: int | None  # None: no answer
     milliseconds: float
-    said: str  # who served it, or why there was no answer
+    detail: str  # who served it, or why there was no answer
 
     def __str__(self) -> str:
-        call, wrong = self.call, "" if self.status == self.call.expected else f"   EXPECTED {self.call.expected}"
-        what = f"{call.method:4}  {call.app:10}  {call.path:16}"
-        return f"{time.strftime('%X')}  {what}  {self.status or '---'}  {self.milliseconds:6.1f} ms  {self.said}{wrong}"
+        call, mismatch = self.call, "" if self.status == self.call.expected else f"   EXPECTED {self.call.expected}"
+        request_line = f"{call.method:4}  {call.app:10}  {call.path:16}"
+        return f"{time.strftime('%X')}  {request_line}  {self.status or '---'}  {self.milliseconds:6.1f} ms  {self.detail}{mismatch}"
 
 
-def make(call: Call) -> Result:
+def send_call(call: Call) -> Result:
     # The key makes a POST safe to repeat, so a call survives an app that dies in the middle of it.
     headers = {"Content-Type": "application/json", "Idempotency-Key": str(uuid.uuid4())} if call.body else {}
     body = json.dumps(call.body).encode() if call.body else None
@@ -76,24 +76,28 @@ def make(call: Call) -> Result:
     start = time.perf_counter()
     try:
         try:
-            answer: Any = urllib.request.urlopen(request, timeout=TIMEOUT_SECONDS)
-        except urllib.error.HTTPError as refusal:
-            answer = refusal
-        with answer:
-            answer.read()
+            response: Any = urllib.request.urlopen(request, timeout=TIMEOUT_SECONDS)
+        except urllib.error.HTTPError as http_error:
+            response = http_error
+        with response:
+            response.read()
     except (OSError, http.client.HTTPException) as error:
         return Result(call, None, (time.perf_counter() - start) * 1000, str(error))
     # As the mesh says it (service/version/instance), else what the app calls itself.
-    by = answer.headers.get("Meshq-Served-By") or answer.headers.get("Meshq-Error") or answer.headers.get("Server", "")
-    return Result(call, answer.status, (time.perf_counter() - start) * 1000, by)
+    served_by = (
+        response.headers.get("Meshq-Served-By")
+        or response.headers.get("Meshq-Error")
+        or response.headers.get("Server", "")
+    )
+    return Result(call, response.status, (time.perf_counter() - start) * 1000, served_by)
 
 
-def shop_is_open(stop: threading.Event) -> bool:
+def wait_for_shop(stop: threading.Event) -> bool:
     """Tries each kind of call until it is answered as expected; these calls do not count."""
-    end = time.monotonic() + OPENING_SECONDS
+    deadline = time.monotonic() + STARTUP_TIMEOUT_SECONDS
     for call in CALLS:
-        while (result := make(call)).status != call.expected:
-            if time.monotonic() > end or stop.wait(0.25):
+        while (result := send_call(call)).status != call.expected:
+            if time.monotonic() > deadline or stop.wait(0.25):
                 print(f"the shop did not open: {result}", flush=True)
                 return False
     return True
@@ -101,56 +105,58 @@ def shop_is_open(stop: threading.Event) -> bool:
 
 class Tally:
     def __init__(self) -> None:
-        self.calls = self.answered = self.as_expected = 0
+        self.calls = self.responses = self.as_expected = 0
         self.latencies: deque[float] = deque(maxlen=100_000)  # of the latest calls
 
     def add(self, result: Result) -> None:
         self.calls += 1
-        self.answered += result.status is not None
+        self.responses += result.status is not None
         self.as_expected += result.status == result.call.expected
         self.latencies.append(result.milliseconds)
 
     def __str__(self) -> str:
         ranked = sorted(self.latencies) or [0.0]
-        p50, p99 = (ranked[int(share * (len(ranked) - 1))] for share in (0.50, 0.99))
-        wrong, silent = self.answered - self.as_expected, self.calls - self.answered
+        p50, p99 = (ranked[int(quantile * (len(ranked) - 1))] for quantile in (0.50, 0.99))
+        unexpected, failed = self.responses - self.as_expected, self.calls - self.responses
         return (
-            f"{self.calls} calls, {self.answered} answered, {silent} not answered, {wrong} not as expected; "
+            f"{self.calls} calls, {self.responses} answered, {failed} not answered, {unexpected} not as expected; "
             f"p50 {p50:.1f} ms, p99 {p99:.1f} ms"
         )
 
 
 def shop(stop: threading.Event, tally: Tally) -> None:
     """Calls at a steady rate until told to stop, then waits for the calls under way."""
-    slots, one_at_a_time = threading.Semaphore(AT_ONCE), threading.Lock()
+    slots, lock = threading.Semaphore(MAX_CONCURRENCY), threading.Lock()
 
-    def done(future: Future[Result]) -> None:
-        with one_at_a_time:
+    def on_done(future: Future[Result]) -> None:
+        with lock:
             tally.add(future.result())
             print(future.result(), flush=True)
         slots.release()
 
-    due = time.monotonic()
-    with ThreadPoolExecutor(AT_ONCE) as pool:
+    next_call_at = time.monotonic()
+    with ThreadPoolExecutor(MAX_CONCURRENCY) as pool:
         for call in itertools.cycle(CALLS):
             slots.acquire()
-            due = max(due + 1 / RATE, time.monotonic())
-            if stop.wait(due - time.monotonic()):
+            next_call_at = max(next_call_at + 1 / RATE, time.monotonic())
+            if stop.wait(next_call_at - time.monotonic()):
                 return
-            pool.submit(make, call).add_done_callback(done)
+            pool.submit(send_call, call).add_done_callback(on_done)
 
 
 def wait_for_signal(stop: threading.Event) -> None:
-    signal.sigwait(STOP)
+    signal.sigwait(STOP_SIGNALS)
     stop.set()
 
 
 def main() -> int:
-    signal.pthread_sigmask(signal.SIG_BLOCK, STOP)  # before any thread starts, so that only the sigwait takes them
+    signal.pthread_sigmask(
+        signal.SIG_BLOCK, STOP_SIGNALS
+    )  # before any thread starts, so that only the sigwait takes them
     stop, tally = threading.Event(), Tally()
     threading.Thread(target=wait_for_signal, args=(stop,), daemon=True).start()
     print(f"shopping at {STORE_URL}, {RATE:g} calls a second", flush=True)
-    if shop_is_open(stop):
+    if wait_for_shop(stop):
         shop(stop, tally)
     print(tally, flush=True)
     return 0 if tally.calls > 0 and tally.as_expected == tally.calls else 1

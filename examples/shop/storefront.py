@@ -25,10 +25,10 @@ ORDERS_URL = os.environ.get("ORDERS_URL", "http://localhost:8082")
 TIMEOUT_SECONDS = 25
 
 UNIT_CENTS = {"tea": 450, "teapot": 3900, "samovar": 64000}
-KEPT = 10_000
+MAX_ENTRIES = 10_000
 
 ordered = dict.fromkeys(UNIT_CENTS, 0)
-counted: dict[str, None] = {}  # ids of orders, oldest first: an event may come twice
+seen_order_ids: dict[str, None] = {}  # ids of orders, oldest first: an event may come twice
 lock = threading.Lock()
 
 
@@ -47,8 +47,8 @@ def handle(request: Request) -> Reply:
 
 
 def buy(request: Request) -> Reply:
-    wish = request.json()
-    customer, item, quantity = text(wish, "customer"), text(wish, "item"), whole(wish, "quantity", 1, 100)
+    payload = request.json()
+    customer, item, quantity = text(payload, "customer"), text(payload, "item"), whole(payload, "quantity", 1, 100)
     if item not in UNIT_CENTS:
         raise Problem(404, f"{item} is not for sale")
     # One key for the purchase and for both calls it makes: if any of them has to be repeated, it still happens once.
@@ -66,27 +66,27 @@ def buy(request: Request) -> Reply:
 def count(order: dict[str, Any]) -> Reply:
     order_id, item = text(order, "id"), text(order, "item")
     with lock:
-        if order_id not in counted and (item in ordered or len(ordered) < KEPT):
+        if order_id not in seen_order_ids and (item in ordered or len(ordered) < MAX_ENTRIES):
             ordered[item] = ordered.get(item, 0) + whole(order, "quantity", 1, 100)
-            counted[order_id] = None
-        if len(counted) > KEPT:
-            del counted[next(iter(counted))]
+            seen_order_ids[order_id] = None
+        if len(seen_order_ids) > MAX_ENTRIES:
+            del seen_order_ids[next(iter(seen_order_ids))]
     return Reply(200, {"counted": order_id})
 
 
 def post(url: str, headers: dict[str, str], document: dict[str, Any]) -> dict[str, Any]:
     """The JSON answer to a JSON request. A refusal of the purchase (402) is passed on, any other failure is a 502."""
-    content = {"Content-Type": "application/json", **headers}
-    request = urllib.request.Request(url, json.dumps(document).encode(), content, method="POST")
+    request_headers = {"Content-Type": "application/json", **headers}
+    request = urllib.request.Request(url, json.dumps(document).encode(), request_headers, method="POST")
     try:
         with urllib.request.urlopen(request, timeout=TIMEOUT_SECONDS) as response:
-            answer: dict[str, Any] = json.load(response)
-            return answer
-    except urllib.error.HTTPError as refusal:
-        with refusal:
-            if refusal.code == 402:
-                raise Problem(402, json.load(refusal)["error"]) from None
-            raise Problem(502, f"{url} answered {refusal.code}") from None
+            result: dict[str, Any] = json.load(response)
+            return result
+    except urllib.error.HTTPError as http_error:
+        with http_error:
+            if http_error.code == 402:
+                raise Problem(402, json.load(http_error)["error"]) from None
+            raise Problem(502, f"{url} answered {http_error.code}") from None
     except (OSError, http.client.HTTPException) as error:
         raise Problem(502, f"{url} gave no answer: {error}") from None
 

@@ -4,16 +4,18 @@ import logging
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from meshq.adapters.tls import SYSTEM, Files, Renewed
-from meshq.interfaces import Broker, Clock, Registry, Spans, Spool, Store
+from meshq.adapters.tls import SYSTEM_TLS_FILES, ClientTlsFiles, ReloadingTlsContext
+from meshq.interfaces import Broker, Clock, Registry, Spool, Store, Tracer
 
 logger = logging.getLogger(__name__)
 
-Password = Callable[[], str]
+PasswordProvider = Callable[[], str]
 """Returns the password for the next connection. Without such a function, the password in the URL is used."""
 
 
-def broker(url: str, name: str, service: str, clock: Clock, tls: Files, password: Password | None = None) -> Broker:
+def create_broker(
+    url: str, name: str, service: str, clock: Clock, tls: ClientTlsFiles, password: PasswordProvider | None = None
+) -> Broker:
     """`name` appears in the broker's own tools. The embedded broker knows its clients by `service`. Raises ValueError
     for an invalid URL, OSError for an unreadable certificate."""
     if url == "embedded:":
@@ -22,11 +24,13 @@ def broker(url: str, name: str, service: str, clock: Clock, tls: Files, password
         return EmbeddedHub(None, clock).connect(service)
     from meshq.adapters.amqp.broker import AmqpBroker
 
-    secure = Renewed(tls) if url.startswith("amqps:") else None
-    return AmqpBroker(url, name=name, clock=clock, tls=secure, password=password)
+    tls_context = ReloadingTlsContext(tls) if url.startswith("amqps:") else None
+    return AmqpBroker(url, name=name, clock=clock, tls=tls_context, password=password)
 
 
-def registry(url: str, mesh: str, clock: Clock, tls: Files = SYSTEM, password: Password | None = None) -> Registry:
+def create_registry(
+    url: str, mesh: str, clock: Clock, tls: ClientTlsFiles = SYSTEM_TLS_FILES, password: PasswordProvider | None = None
+) -> Registry:
     """Raises ValueError for an unsupported URL, OSError for an unreadable certificate."""
     if url == "embedded:":
         from meshq.adapters.embedded.registry import EmbeddedRegistry
@@ -34,22 +38,24 @@ def registry(url: str, mesh: str, clock: Clock, tls: Files = SYSTEM, password: P
         return EmbeddedRegistry(clock)
     from meshq.adapters.redis.registry import RedisRegistry
 
-    return RedisRegistry(url, mesh, tls=_renewed(url, tls), password=password)
+    return RedisRegistry(url, mesh, tls=_create_redis_tls(url, tls), password=password)
 
 
-def store(url: str, mesh: str, clock: Clock, tls: Files = SYSTEM, password: Password | None = None) -> Store:
-    """The store is on the registry's server, with a connection of its own. Raises the same errors as `registry`."""
+def create_store(
+    url: str, mesh: str, clock: Clock, tls: ClientTlsFiles = SYSTEM_TLS_FILES, password: PasswordProvider | None = None
+) -> Store:
+    """The store is on the registry's server, with a connection of its own. Raises the same errors as `create_registry`."""
     if url == "embedded:":
         from meshq.adapters.embedded.store import EmbeddedStore
 
         return EmbeddedStore(clock)
     from meshq.adapters.redis.store import RedisStore
 
-    return RedisStore(url, mesh, tls=_renewed(url, tls), password=password)
+    return RedisStore(url, mesh, tls=_create_redis_tls(url, tls), password=password)
 
 
-def spool(directory: Path | None, limit: int) -> Spool | None:
-    """Raises meshq.adapters.lock.Unusable."""
+def create_spool(directory: Path | None, limit: int) -> Spool | None:
+    """Raises meshq.adapters.lock.StorageUnavailableError."""
     if directory is None:
         return None
     from meshq.adapters.spool.disk import DiskSpool
@@ -57,21 +63,23 @@ def spool(directory: Path | None, limit: int) -> Spool | None:
     return DiskSpool(directory, limit)
 
 
-def spans(environment: Mapping[str, str], who: Mapping[str, str], clock: Clock, broker: str = "") -> Spans | None:
-    """The tracer, or None unless OpenTelemetry's environment variables name a collector. `who` holds resource
+def create_tracer(
+    environment: Mapping[str, str], resource_attributes: Mapping[str, str], clock: Clock, broker: str = ""
+) -> Tracer | None:
+    """The tracer, or None unless OpenTelemetry's environment variables name a collector. `resource_attributes` holds resource
     attributes. They override OTEL_SERVICE_NAME, which may be meant for the app: a sidecar reports under its service's
     name. `broker` is the value of `messaging.system`. The SDK reads the other variables itself."""
-    if not any(environment.get(f"OTEL_EXPORTER_OTLP_{which}ENDPOINT") for which in ("", "TRACES_")):
+    if not any(environment.get(f"OTEL_EXPORTER_OTLP_{infix}ENDPOINT") for infix in ("", "TRACES_")):
         return None
-    off = environment.get("OTEL_SDK_DISABLED", "").strip().lower() == "true"
+    disabled = environment.get("OTEL_SDK_DISABLED", "").strip().lower() == "true"
     exporters = {name.strip() for name in (environment.get("OTEL_TRACES_EXPORTER") or "otlp").lower().split(",")}
-    if off or "none" in exporters:
+    if disabled or "none" in exporters:
         return None
     if unsupported := exporters - {"otlp"}:
         logger.warning("OTEL_TRACES_EXPORTER: meshq ignores %s; it supports only otlp", ", ".join(sorted(unsupported)))
     if "otlp" not in exporters:
         return None
-    protocols = (environment.get(f"OTEL_EXPORTER_OTLP_{which}PROTOCOL") for which in ("TRACES_", ""))
+    protocols = (environment.get(f"OTEL_EXPORTER_OTLP_{infix}PROTOCOL") for infix in ("TRACES_", ""))
     if (protocol := next(filter(None, protocols), "http/protobuf")) != "http/protobuf":
         logger.warning(
             "meshq ignores the OTLP protocol %s and exports spans as http/protobuf: "
@@ -79,12 +87,12 @@ def spans(environment: Mapping[str, str], who: Mapping[str, str], clock: Clock, 
             protocol,
         )
     try:
-        from meshq.adapters.tracing import OtelSpans
-    except ModuleNotFoundError as missing:
-        logger.warning("no traces are sent, because %s is not installed: pip install 'meshq[tracing]'", missing.name)
+        from meshq.adapters.tracing import OtelTracer
+    except ModuleNotFoundError as error:
+        logger.warning("no traces are sent, because %s is not installed: pip install 'meshq[tracing]'", error.name)
         return None
-    return OtelSpans(who, clock, broker)
+    return OtelTracer(resource_attributes, clock, broker)
 
 
-def _renewed(url: str, tls: Files) -> Renewed | None:
-    return Renewed(tls) if url.startswith("rediss") else None
+def _create_redis_tls(url: str, tls: ClientTlsFiles) -> ReloadingTlsContext | None:
+    return ReloadingTlsContext(tls) if url.startswith("rediss") else None

@@ -11,17 +11,17 @@ from typing import Any, Protocol, cast
 import grpc
 
 from meshq.adapters.keda_proto import externalscaler_pb2 as pb
-from meshq.adapters.tls import Served
-from meshq.core.errors import Code, Refused
-from meshq.core.names import show_server
+from meshq.adapters.tls import ServerTlsConfig
+from meshq.core.errors import Code, ProblemError
+from meshq.core.names import format_host_port
 
-SERVICE = "externalscaler.ExternalScaler"
-METRIC = "desired_replicas"
+GRPC_SERVICE_NAME = "externalscaler.ExternalScaler"
+METRIC_NAME = "desired_replicas"
 """The only metric. Its target is 1 for each replica."""
-MOST_STREAMS = 10_000
-GRACE = 2.0
+MAX_STREAMS = 10_000
+SHUTDOWN_GRACE_SECONDS = 2.0
 """Seconds that running calls get to finish when the server stops."""
-OPTIONS = (
+GRPC_SERVER_OPTIONS = (
     ("grpc.so_reuseport", 0),  # otherwise a second server on the same port would silently take half of the calls
     ("grpc.max_receive_message_length", 64 * 1024),
     ("grpc.keepalive_time_ms", 30_000),
@@ -29,7 +29,10 @@ OPTIONS = (
     ("grpc.keepalive_permit_without_calls", 1),
 )
 
-_STATUS = {Code.BAD_REQUEST: grpc.StatusCode.INVALID_ARGUMENT, Code.UNAVAILABLE: grpc.StatusCode.UNAVAILABLE}
+_GRPC_STATUS_BY_CODE = {
+    Code.BAD_REQUEST: grpc.StatusCode.INVALID_ARGUMENT,
+    Code.UNAVAILABLE: grpc.StatusCode.UNAVAILABLE,
+}
 
 
 class ExternalScaler(Protocol):
@@ -37,9 +40,9 @@ class ExternalScaler(Protocol):
     _STATUS."""
 
     def close(self) -> None: ...
-    def check(self, metadata: Mapping[str, str]) -> None: ...
-    def desired(self, metadata: Mapping[str, str]) -> int: ...
-    def activity(self, metadata: Mapping[str, str]) -> AsyncIterator[bool]: ...
+    def validate_metadata(self, metadata: Mapping[str, str]) -> None: ...
+    def get_desired_replicas(self, metadata: Mapping[str, str]) -> int: ...
+    def watch_activity(self, metadata: Mapping[str, str]) -> AsyncIterator[bool]: ...
 
 
 class KedaServer:
@@ -47,17 +50,23 @@ class KedaServer:
 
     def __init__(self, scaler: ExternalScaler) -> None:
         self._scaler = scaler
-        self._streams = 0
+        self._open_streams = 0
         self._closing = asyncio.Event()
         self._server: Any = None
 
-    async def start(self, host: str, port: int, tls: Served | None = None) -> int:
+    async def start(self, host: str, port: int, tls: ServerTlsConfig | None = None) -> int:
         """Returns the port; port 0 takes a free one. Raises OSError if the port is in use."""
-        server = grpc.aio.server(options=OPTIONS)
-        server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(SERVICE, self._methods()),))
-        where = show_server(host, port)
+        server = grpc.aio.server(options=GRPC_SERVER_OPTIONS)
+        server.add_generic_rpc_handlers(
+            (grpc.method_handlers_generic_handler(GRPC_SERVICE_NAME, self._build_method_handlers()),)
+        )
+        address = format_host_port(host, port)
         try:
-            bound = server.add_insecure_port(where) if tls is None else server.add_secure_port(where, _credentials(tls))
+            bound_port = (
+                server.add_insecure_port(address)
+                if tls is None
+                else server.add_secure_port(address, _build_credentials(tls))
+            )
         except RuntimeError as error:
             await server.stop(None)
             raise OSError(
@@ -65,85 +74,87 @@ class KedaServer:
             ) from error
         await server.start()
         self._server = server
-        return int(bound)
+        return int(bound_port)
 
     async def close(self) -> None:
         self._closing.set()
         self._scaler.close()
         if self._server is not None:
-            await self._server.stop(GRACE)
+            await self._server.stop(SHUTDOWN_GRACE_SECONDS)
 
-    def _methods(self) -> dict[str, Any]:
+    def _build_method_handlers(self) -> dict[str, Any]:
         ref, specs, active = pb.ScaledObjectRef, pb.GetMetricSpecResponse, pb.IsActiveResponse
         return {
-            "IsActive": _once(self._is_active, ref, active),
-            "StreamIsActive": self._stream(self._activity, ref, active),
-            "GetMetricSpec": _once(self._specs, ref, specs),
-            "GetMetrics": _once(self._metrics, pb.GetMetricsRequest, pb.GetMetricsResponse),
-            "StreamMetricSpec": self._stream(self._lasting_specs, ref, specs),
+            "IsActive": _wrap_unary(self._is_active, ref, active),
+            "StreamIsActive": self._wrap_streaming(self._stream_is_active, ref, active),
+            "GetMetricSpec": _wrap_unary(self._get_metric_spec, ref, specs),
+            "GetMetrics": _wrap_unary(self._get_metrics, pb.GetMetricsRequest, pb.GetMetricsResponse),
+            "StreamMetricSpec": self._wrap_streaming(self._stream_metric_spec, ref, specs),
         }
 
-    def _stream(self, answers: Callable[[Any], AsyncIterator[Any]], request: Any, response: Any) -> Any:
-        async def call(asked: Any, context: Any) -> AsyncIterator[Any]:
-            if self._streams >= MOST_STREAMS:
+    def _wrap_streaming(
+        self, handler: Callable[[Any], AsyncIterator[Any]], request_type: Any, response_type: Any
+    ) -> Any:
+        async def call(request: Any, context: Any) -> AsyncIterator[Any]:
+            if self._open_streams >= MAX_STREAMS:
                 await context.abort(
-                    grpc.StatusCode.RESOURCE_EXHAUSTED, f"all {MOST_STREAMS} streams of this server are in use"
+                    grpc.StatusCode.RESOURCE_EXHAUSTED, f"all {MAX_STREAMS} streams of this server are in use"
                 )
-            self._streams += 1
+            self._open_streams += 1
             try:
-                async with aclosing(cast(Any, answers(asked))) as found:
-                    async for each in found:
-                        yield each
-            except Refused as refused:
-                await _abort(context, refused)
+                async with aclosing(cast(Any, handler(request))) as responses:
+                    async for response in responses:
+                        yield response
+            except ProblemError as error:
+                await _abort(context, error)
             finally:
-                self._streams -= 1
+                self._open_streams -= 1
 
-        return grpc.unary_stream_rpc_method_handler(call, request.FromString, response.SerializeToString)
+        return grpc.unary_stream_rpc_method_handler(call, request_type.FromString, response_type.SerializeToString)
 
-    def _is_active(self, asked: pb.ScaledObjectRef) -> pb.IsActiveResponse:
-        return pb.IsActiveResponse(result=self._scaler.desired(asked.scalerMetadata) > 0)
+    def _is_active(self, request: pb.ScaledObjectRef) -> pb.IsActiveResponse:
+        return pb.IsActiveResponse(result=self._scaler.get_desired_replicas(request.scalerMetadata) > 0)
 
-    def _metrics(self, asked: pb.GetMetricsRequest) -> pb.GetMetricsResponse:
+    def _get_metrics(self, request: pb.GetMetricsRequest) -> pb.GetMetricsResponse:
         """There is one metric. KEDA expects it under the name that its HPA asks for."""
-        replicas = self._scaler.desired(asked.scaledObjectRef.scalerMetadata)
+        replicas = self._scaler.get_desired_replicas(request.scaledObjectRef.scalerMetadata)
         value = pb.MetricValue(
-            metricName=asked.metricName or METRIC, metricValue=replicas, metricValueFloat=float(replicas)
+            metricName=request.metricName or METRIC_NAME, metricValue=replicas, metricValueFloat=float(replicas)
         )
         return pb.GetMetricsResponse(metricValues=[value])
 
-    async def _activity(self, asked: pb.ScaledObjectRef) -> AsyncIterator[pb.IsActiveResponse]:
-        async with aclosing(cast(Any, self._scaler.activity(asked.scalerMetadata))) as activity:
+    async def _stream_is_active(self, request: pb.ScaledObjectRef) -> AsyncIterator[pb.IsActiveResponse]:
+        async with aclosing(cast(Any, self._scaler.watch_activity(request.scalerMetadata))) as activity:
             async for active in activity:
                 yield pb.IsActiveResponse(result=active)
 
-    async def _lasting_specs(self, asked: pb.ScaledObjectRef) -> AsyncIterator[pb.GetMetricSpecResponse]:
+    async def _stream_metric_spec(self, request: pb.ScaledObjectRef) -> AsyncIterator[pb.GetMetricSpecResponse]:
         """The specification never changes."""
-        yield self._specs(asked)
+        yield self._get_metric_spec(request)
         await self._closing.wait()
 
-    def _specs(self, asked: pb.ScaledObjectRef) -> pb.GetMetricSpecResponse:
-        self._scaler.check(asked.scalerMetadata)
-        spec = pb.MetricSpec(metricName=METRIC, targetSize=1, targetSizeFloat=1.0)
+    def _get_metric_spec(self, request: pb.ScaledObjectRef) -> pb.GetMetricSpecResponse:
+        self._scaler.validate_metadata(request.scalerMetadata)
+        spec = pb.MetricSpec(metricName=METRIC_NAME, targetSize=1, targetSizeFloat=1.0)
         return pb.GetMetricSpecResponse(metricSpecs=[spec])
 
 
-def _once(answer: Callable[[Any], Any], request: Any, response: Any) -> Any:
-    async def call(asked: Any, context: Any) -> Any:
+def _wrap_unary(handler: Callable[[Any], Any], request_type: Any, response_type: Any) -> Any:
+    async def call(request: Any, context: Any) -> Any:
         try:
-            return answer(asked)
-        except Refused as refused:
-            await _abort(context, refused)
+            return handler(request)
+        except ProblemError as error:
+            await _abort(context, error)
 
-    return grpc.unary_unary_rpc_method_handler(call, request.FromString, response.SerializeToString)
+    return grpc.unary_unary_rpc_method_handler(call, request_type.FromString, response_type.SerializeToString)
 
 
-async def _abort(context: Any, refused: Refused) -> None:
+async def _abort(context: Any, error: ProblemError) -> None:
     """Never returns."""
-    await context.abort(_STATUS[refused.problem.code], refused.problem.detail)
+    await context.abort(_GRPC_STATUS_BY_CODE[error.problem.code], error.problem.detail)
 
 
-def _credentials(tls: Served) -> Any:
+def _build_credentials(tls: ServerTlsConfig) -> Any:
     return grpc.ssl_server_credentials(
         [(tls.key, tls.cert)], root_certificates=tls.client_ca, require_client_auth=tls.client_ca is not None
     )

@@ -19,10 +19,10 @@ from urllib.parse import quote
 
 import httpx2
 
-from meshq.core.scaling.deployment import ClusterFault, Pod, Scale
+from meshq.core.scaling.deployment import DeploymentScale, KubernetesApiError, Pod
 
-FOLDER = Path("/var/run/secrets/kubernetes.io/serviceaccount")
-HOST, PORT = "KUBERNETES_SERVICE_HOST", "KUBERNETES_SERVICE_PORT"
+SERVICE_ACCOUNT_DIR = Path("/var/run/secrets/kubernetes.io/serviceaccount")
+HOST_ENV_VAR, PORT_ENV_VAR = "KUBERNETES_SERVICE_HOST", "KUBERNETES_SERVICE_PORT"
 
 
 class ServiceAccount(NamedTuple):
@@ -34,41 +34,45 @@ class ServiceAccount(NamedTuple):
     """The CA certificate of the API server."""
 
 
-def in_cluster(environment: Mapping[str, str], folder: Path = FOLDER) -> ServiceAccount:
-    """The account of this process's pod. Raises ClusterFault outside of a pod."""
-    host, port = environment.get(HOST), environment.get(PORT)
+def load_service_account(environment: Mapping[str, str], folder: Path = SERVICE_ACCOUNT_DIR) -> ServiceAccount:
+    """The account of this process's pod. Raises KubernetesApiError outside of a pod."""
+    host, port = environment.get(HOST_ENV_VAR), environment.get(PORT_ENV_VAR)
     if not host or not port:
-        raise ClusterFault(f"this process does not run in a Kubernetes pod: {HOST} and {PORT} are not set")
-    access = ServiceAccount(
+        raise KubernetesApiError(
+            f"this process does not run in a Kubernetes pod: {HOST_ENV_VAR} and {PORT_ENV_VAR} are not set"
+        )
+    account = ServiceAccount(
         f"https://{f'[{host}]' if ':' in host else host}:{port}", folder / "token", folder / "ca.crt"
     )
-    for file in (access.token, access.ca):
+    for file in (account.token, account.ca):
         if not file.is_file():
-            raise ClusterFault(f"{file} does not exist: give the pod a serviceAccountName and let it mount the token")
-    return access
+            raise KubernetesApiError(
+                f"{file} does not exist: give the pod a serviceAccountName and let it mount the token"
+            )
+    return account
 
 
-SECONDS = 5.0
+REQUEST_TIMEOUT_SECONDS = 5.0
 """The timeout of one request."""
-COST = "controller.kubernetes.io/pod-deletion-cost"
-EXTERNAL_METRICS = "v1beta1.external.metrics.k8s.io"
-SCALERS = {"HorizontalPodAutoscaler": "autoscaling/v2", "ScaledObject": "keda.sh/v1alpha1"}
+DELETION_COST_ANNOTATION = "controller.kubernetes.io/pod-deletion-cost"
+EXTERNAL_METRICS_API_SERVICE = "v1beta1.external.metrics.k8s.io"
+AUTOSCALER_APIS = {"HorizontalPodAutoscaler": "autoscaling/v2", "ScaledObject": "keda.sh/v1alpha1"}
 """Kind -> its API. A cluster without KEDA does not know the second."""
-_SCALE = "/apis/apps/v1/namespaces/{}/deployments/{}/scale"
-_SECRET = "/api/v1/namespaces/{}/secrets/{}"
+_SCALE_PATH = "/apis/apps/v1/namespaces/{}/deployments/{}/scale"
+_SECRET_PATH = "/api/v1/namespaces/{}/secrets/{}"
 JSON = "application/json"
-MERGE = "application/merge-patch+json"
-APPLY = "application/apply-patch+yaml"
-LIST_SECONDS = 30.0
+MERGE_PATCH = "application/merge-patch+json"
+APPLY_PATCH = "application/apply-patch+yaml"
+LIST_TIMEOUT_SECONDS = 30.0
 """The timeout for listing all objects of a kind."""
-WATCH_SECONDS = 300
+WATCH_TIMEOUT_SECONDS = 300
 """How long one watch lasts."""
-SILENCE = 90.0
+WATCH_READ_TIMEOUT_SECONDS = 90.0
 """Seconds of silence after which a watch's connection counts as dead. Kubernetes sends a bookmark about once a
 minute."""
-MAX_EVENT = 1000
+MAX_EVENT_MESSAGE_CHARS = 1000
 """Most characters in an Event's message. Kubernetes accepts 1024."""
-STRATEGIC = "application/strategic-merge-patch+json"
+STRATEGIC_MERGE_PATCH = "application/strategic-merge-patch+json"
 """A patch that merges list items by name."""
 
 
@@ -77,12 +81,12 @@ class Secret(NamedTuple):
     version: str
 
 
-class Kubernetes:
-    """Use it within a running event loop. Every method may raise ClusterFault, whose message says what to do."""
+class KubernetesClient:
+    """Use it within a running event loop. Every method may raise KubernetesApiError, whose message says what to do."""
 
     def __init__(self, account: ServiceAccount) -> None:
         self._account = account
-        with self._errors("the service account"):
+        with self._translate_errors("the service account"):
             tls = ssl.create_default_context(cafile=account.ca)
         # The CA certificates of many clusters lack extensions that Python 3.13 and later require. The chain and the
         # host name are still verified.
@@ -92,94 +96,102 @@ class Kubernetes:
             verify=tls,
             auth=self._authenticate,
             headers={"Accept": "application/json", "User-Agent": "meshq"},
-            timeout=httpx2.Timeout(SECONDS, read=SILENCE),
+            timeout=httpx2.Timeout(REQUEST_TIMEOUT_SECONDS, read=WATCH_READ_TIMEOUT_SECONDS),
             trust_env=False,  # the API server is not reachable through the proxies that the environment names
         )
 
     async def close(self) -> None:
         await self._client.aclose()
 
-    async def scale(self, namespace: str, deployment: str) -> Scale:
-        with self._errors(f"Deployment {namespace}/{deployment}"):
-            found = await self._request("GET", _SCALE.format(namespace, deployment))
-            replicas = int(found.get("spec", {}).get("replicas", 0))  # the answer leaves out a count of 0
-            return Scale(replicas, found.get("status", {}).get("selector", ""), found["metadata"]["resourceVersion"])
+    async def get_scale(self, namespace: str, deployment: str) -> DeploymentScale:
+        with self._translate_errors(f"Deployment {namespace}/{deployment}"):
+            resource = await self._request("GET", _SCALE_PATH.format(namespace, deployment))
+            replicas = int(resource.get("spec", {}).get("replicas", 0))  # the answer leaves out a count of 0
+            return DeploymentScale(
+                replicas, resource.get("status", {}).get("selector", ""), resource["metadata"]["resourceVersion"]
+            )
 
-    async def set_replicas(self, namespace: str, deployment: str, replicas: int, version: str) -> None:
-        """Raises ClusterFault also if another client has changed the Deployment since `version`."""
-        change = {"metadata": {"resourceVersion": version}, "spec": {"replicas": replicas}}
-        with self._errors(f"Deployment {namespace}/{deployment}"):
-            await self._request("PATCH", _SCALE.format(namespace, deployment), change, MERGE)
+    async def set_replicas(self, namespace: str, deployment: str, replicas: int, resource_version: str) -> None:
+        """Raises KubernetesApiError also if another client has changed the Deployment since `version`."""
+        patch = {"metadata": {"resourceVersion": resource_version}, "spec": {"replicas": replicas}}
+        with self._translate_errors(f"Deployment {namespace}/{deployment}"):
+            await self._request("PATCH", _SCALE_PATH.format(namespace, deployment), patch, MERGE_PATCH)
 
-    async def pods(self, namespace: str, selector: str) -> Sequence[Pod]:
+    async def list_pods(self, namespace: str, selector: str) -> Sequence[Pod]:
         """The matching pods, except finished ones."""
-        with self._errors(f"the pods {selector} of {namespace}"):
-            found = await self._request("GET", f"/api/v1/namespaces/{namespace}/pods?labelSelector={quote(selector)}")
-            pods = found["items"] or ()
-            return [_pod(each) for each in pods if each["status"].get("phase") not in ("Succeeded", "Failed")]
+        with self._translate_errors(f"the pods {selector} of {namespace}"):
+            resource = await self._request(
+                "GET", f"/api/v1/namespaces/{namespace}/pods?labelSelector={quote(selector)}"
+            )
+            pods = resource["items"] or ()
+            return [_parse_pod(item) for item in pods if item["status"].get("phase") not in ("Succeeded", "Failed")]
 
     async def set_deletion_cost(self, namespace: str, pod: str, cost: int) -> None:
-        change = {"metadata": {"annotations": {COST: str(cost)}}}
-        with self._errors(f"Pod {namespace}/{pod}"):
-            await self._request("PATCH", f"/api/v1/namespaces/{namespace}/pods/{pod}", change, MERGE)
+        patch = {"metadata": {"annotations": {DELETION_COST_ANNOTATION: str(cost)}}}
+        with self._translate_errors(f"Pod {namespace}/{pod}"):
+            await self._request("PATCH", f"/api/v1/namespaces/{namespace}/pods/{pod}", patch, MERGE_PATCH)
 
-    async def scalers(self, namespace: str, deployment: str) -> Sequence[str]:
+    async def list_autoscalers(self, namespace: str, deployment: str) -> Sequence[str]:
         """Other programs that scale the Deployment: `HorizontalPodAutoscaler orders`, `ScaledObject orders`."""
         names = []
-        for kind, api in SCALERS.items():
-            with self._errors(f"the {kind}s of {namespace}", ignore={404}):
-                found = await self._request("GET", f"/apis/{api}/namespaces/{namespace}/{kind.lower()}s")
-                for each in found["items"] or ():
-                    target = each["spec"]["scaleTargetRef"]
+        for kind, api in AUTOSCALER_APIS.items():
+            with self._translate_errors(f"the {kind}s of {namespace}", ignore={404}):
+                resource = await self._request("GET", f"/apis/{api}/namespaces/{namespace}/{kind.lower()}s")
+                for item in resource["items"] or ():
+                    target = item["spec"]["scaleTargetRef"]
                     if target.get("kind", "Deployment") == "Deployment" and target.get("name") == deployment:
-                        names.append(f"{kind} {each['metadata']['name']}")
+                        names.append(f"{kind} {item['metadata']['name']}")
         return names
 
-    async def external_metrics(self) -> str | None:
+    async def get_external_metrics_server(self) -> str | None:
         """`namespace/service` of the server of the external metrics API; None if there is none."""
-        with self._errors(f"APIService {EXTERNAL_METRICS}", ignore={404}):
-            found = await self._request("GET", f"/apis/apiregistration.k8s.io/v1/apiservices/{EXTERNAL_METRICS}")
-            service = found["spec"].get("service")
+        with self._translate_errors(f"APIService {EXTERNAL_METRICS_API_SERVICE}", ignore={404}):
+            resource = await self._request(
+                "GET", f"/apis/apiregistration.k8s.io/v1/apiservices/{EXTERNAL_METRICS_API_SERVICE}"
+            )
+            service = resource["spec"].get("service")
             return f"{service['namespace']}/{service['name']}" if service else "the Kubernetes API itself"
         return None
 
-    async def secret(self, namespace: str, name: str) -> Secret:
-        with self._errors(f"Secret {namespace}/{name}"):
-            found = await self._request("GET", _SECRET.format(namespace, name))
-            values = {key: b64decode(value) for key, value in found.get("data", {}).items()}
-            return Secret(values, found["metadata"]["resourceVersion"])
+    async def get_secret(self, namespace: str, name: str) -> Secret:
+        with self._translate_errors(f"Secret {namespace}/{name}"):
+            resource = await self._request("GET", _SECRET_PATH.format(namespace, name))
+            values = {key: b64decode(value) for key, value in resource.get("data", {}).items()}
+            return Secret(values, resource["metadata"]["resourceVersion"])
 
     async def set_secret(self, namespace: str, name: str, new: Secret) -> None:
-        """Raises ClusterFault also if another client has changed the Secret since `new.version`."""
+        """Raises KubernetesApiError also if another client has changed the Secret since `new.version`."""
         data = {key: b64encode(value).decode() for key, value in new.values.items()}
-        change = {"metadata": {"resourceVersion": new.version}, "data": data}
-        with self._errors(f"Secret {namespace}/{name}"):
-            await self._request("PATCH", _SECRET.format(namespace, name), change, MERGE)
+        patch = {"metadata": {"resourceVersion": new.version}, "data": data}
+        with self._translate_errors(f"Secret {namespace}/{name}"):
+            await self._request("PATCH", _SECRET_PATH.format(namespace, name), patch, MERGE_PATCH)
 
-    async def trust(self, name: str, authorities: bytes) -> None:
+    async def set_webhook_ca_bundle(self, name: str, authorities: bytes) -> None:
         """Set `authorities` (PEM) as the CA bundle of every webhook in a MutatingWebhookConfiguration."""
         path = f"/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations/{name}"
         bundle = b64encode(authorities).decode()
-        with self._errors(f"MutatingWebhookConfiguration {name}"):
+        with self._translate_errors(f"MutatingWebhookConfiguration {name}"):
             webhooks = (await self._request("GET", path)).get("webhooks", ())
-            others = [each["name"] for each in webhooks if each["clientConfig"].get("caBundle") != bundle]
-            if others:
-                change = {"webhooks": [{"name": each, "clientConfig": {"caBundle": bundle}} for each in others]}
-                await self._request("PATCH", path, change, STRATEGIC)
+            outdated = [item["name"] for item in webhooks if item["clientConfig"].get("caBundle") != bundle]
+            if outdated:
+                patch = {"webhooks": [{"name": item, "clientConfig": {"caBundle": bundle}} for item in outdated]}
+                await self._request("PATCH", path, patch, STRATEGIC_MERGE_PATCH)
 
     # --- meshq.gateway.kube.controller.KubernetesApi ----------------------------------------------------------------------
 
-    async def objects(self, path: str) -> tuple[Sequence[Any], str]:
-        with self._errors(path, ignore={404}):
-            found = await self._request("GET", path, timeout=LIST_SECONDS)
-            return [_lean(each) for each in found["items"] or ()], found["metadata"]["resourceVersion"]
+    async def list_objects(self, path: str) -> tuple[Sequence[Any], str]:
+        with self._translate_errors(path, ignore={404}):
+            resource = await self._request("GET", path, timeout=LIST_TIMEOUT_SECONDS)
+            return [_strip_unused_fields(item) for item in resource["items"] or ()], resource["metadata"][
+                "resourceVersion"
+            ]
         return [], ""
 
-    async def changes(self, path: str, version: str) -> AsyncIterator[tuple[str, Any]]:
+    async def watch(self, path: str, version: str) -> AsyncIterator[tuple[str, Any]]:
         url = httpx2.URL(path).copy_merge_params(
-            {"watch": 1, "allowWatchBookmarks": 1, "resourceVersion": version, "timeoutSeconds": WATCH_SECONDS}
+            {"watch": 1, "allowWatchBookmarks": 1, "resourceVersion": version, "timeoutSeconds": WATCH_TIMEOUT_SECONDS}
         )
-        with self._errors(path):
+        with self._translate_errors(path):
             async with self._client.stream("GET", url) as response:
                 if not response.is_success:
                     await response.aread()
@@ -191,45 +203,52 @@ class Kubernetes:
                         *lines, partial_line = (partial_line + chunk).split(b"\n")
                         for event in map(json.loads, lines):
                             if event["type"] == "ERROR":  # for instance 410 Gone: the version is too old
-                                raise ClusterFault(f"the Kubernetes API ended the watch: {event['object']['message']}")
+                                raise KubernetesApiError(
+                                    f"the Kubernetes API ended the watch: {event['object']['message']}"
+                                )
                             if event["type"] != "BOOKMARK":
-                                yield event["type"], _lean(event["object"])
+                                yield event["type"], _strip_unused_fields(event["object"])
 
-    async def apply(self, path: str, wanted: Mapping[str, Any]) -> None:
-        with self._errors(path):
-            await self._request("PATCH", f"{path}?fieldManager=meshq-gateway&force=true", wanted, APPLY)
+    async def apply(self, path: str, manifest: Mapping[str, Any]) -> None:
+        with self._translate_errors(path):
+            await self._request("PATCH", f"{path}?fieldManager=meshq-gateway&force=true", manifest, APPLY_PATCH)
 
     async def delete(self, path: str) -> None:
-        with self._errors(path, ignore={404}):
+        with self._translate_errors(path, ignore={404}):
             await self._request("DELETE", path)
 
     async def set_status(self, path: str, version: str, status: Mapping[str, Any]) -> None:
-        change = {"metadata": {"resourceVersion": version}, "status": status}
-        with self._errors(path, ignore={404, 409}):
-            await self._request("PATCH", f"{path}/status", change, MERGE)
+        patch = {"metadata": {"resourceVersion": version}, "status": status}
+        with self._translate_errors(path, ignore={404, 409}):
+            await self._request("PATCH", f"{path}/status", patch, MERGE_PATCH)
 
-    async def warn(self, ingress: Mapping[str, Any], message: str) -> None:
+    async def create_warning_event(self, ingress: Mapping[str, Any], message: str) -> None:
         metadata = ingress["metadata"]
         now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
         digest = sha256(f"{metadata['uid']} {message}".encode()).hexdigest()[:16]
-        about = {key: metadata[key] for key in ("namespace", "name", "uid")}
+        object_ref = {key: metadata[key] for key in ("namespace", "name", "uid")}
         event = {
             "metadata": {"namespace": metadata["namespace"], "name": f"{metadata['name'][:200].rstrip('-.')}.{digest}"},
-            "involvedObject": {"apiVersion": "networking.k8s.io/v1", "kind": "Ingress", **about},
+            "involvedObject": {"apiVersion": "networking.k8s.io/v1", "kind": "Ingress", **object_ref},
             "type": "Warning",
             "reason": "NotApplied",
-            "message": message[:MAX_EVENT],
+            "message": message[:MAX_EVENT_MESSAGE_CHARS],
             "source": {"component": "meshq gateway"},
             "firstTimestamp": now,
             "lastTimestamp": now,
             "count": 1,
         }
         path = f"/api/v1/namespaces/{metadata['namespace']}/events"
-        with self._errors(path, ignore={409}):
+        with self._translate_errors(path, ignore={409}):
             await self._request("POST", path, event)
 
     async def _request(
-        self, method: str, path: str, body: object = None, media_type: str = JSON, timeout: float = SECONDS
+        self,
+        method: str,
+        path: str,
+        body: object = None,
+        media_type: str = JSON,
+        timeout: float = REQUEST_TIMEOUT_SECONDS,
     ) -> Any:
         """Return the decoded response. `timeout` is in seconds, and unlike the client's covers the whole exchange."""
         async with asyncio.timeout(timeout):
@@ -242,8 +261,8 @@ class Kubernetes:
         return request
 
     @contextmanager
-    def _errors(self, subject: str, ignore: Container[int] = ()) -> Iterator[None]:
-        """Convert errors to ClusterFault.
+    def _translate_errors(self, subject: str, ignore: Container[int] = ()) -> Iterator[None]:
+        """Convert errors to KubernetesApiError.
 
         Args:
             subject: The object's name in messages, such as `Deployment shop/orders`.
@@ -254,38 +273,43 @@ class Kubernetes:
             yield
         except httpx2.HTTPStatusError as error:
             if error.response.status_code not in ignore:
-                raise ClusterFault(_describe_rejection(error.response, subject)) from error
+                raise KubernetesApiError(_describe_rejection(error.response, subject)) from error
         except (httpx2.TimeoutException, TimeoutError) as error:
-            raise ClusterFault(f"{api} did not respond in time") from error
+            raise KubernetesApiError(f"{api} did not respond in time") from error
         except httpx2.ConnectError as error:  # includes an untrusted certificate
-            raise ClusterFault(f"{api} cannot be reached: {error}") from error
+            raise KubernetesApiError(f"{api} cannot be reached: {error}") from error
         except (httpx2.HTTPError, httpx2.InvalidURL, OSError) as error:
-            raise ClusterFault(f"{api} cannot be used: {str(error) or type(error).__name__}") from error
+            raise KubernetesApiError(f"{api} cannot be used: {str(error) or type(error).__name__}") from error
         except (ValueError, LookupError, TypeError, AttributeError) as error:
-            raise ClusterFault(f"{api} returned an invalid response for {subject}: {error}") from error
+            raise KubernetesApiError(f"{api} returned an invalid response for {subject}: {error}") from error
 
 
-def _lean(found: Any) -> Any:
+def _strip_unused_fields(resource: Any) -> Any:
     """Drop `apiVersion` and `kind`, which list items lack anyway, and `managedFields`, often most of an object."""
-    metadata = {key: value for key, value in found["metadata"].items() if key != "managedFields"}
-    return {**{key: value for key, value in found.items() if key not in ("apiVersion", "kind")}, "metadata": metadata}
+    metadata = {key: value for key, value in resource["metadata"].items() if key != "managedFields"}
+    return {
+        **{key: value for key, value in resource.items() if key not in ("apiVersion", "kind")},
+        "metadata": metadata,
+    }
 
 
-def _pod(found: Any) -> Pod:
-    metadata, status = found["metadata"], found["status"]
+def _parse_pod(resource: Any) -> Pod:
+    metadata, status = resource["metadata"], resource["status"]
     conditions = status.get("conditions", ())
     return Pod(
         name=metadata["name"],
         address=status.get("podIP", ""),
-        ready=any(each["type"] == "Ready" and each["status"] == "True" for each in conditions),
-        going="deletionTimestamp" in metadata,
-        cost=_cost(metadata.get("annotations", {}).get(COST)),
+        ready=any(item["type"] == "Ready" and item["status"] == "True" for item in conditions),
+        terminating="deletionTimestamp" in metadata,
+        deletion_cost=_parse_deletion_cost(metadata.get("annotations", {}).get(DELETION_COST_ANNOTATION)),
         pending=status.get("phase") == "Pending",
-        unplaced=any(each["type"] == "PodScheduled" and each.get("reason") == "Unschedulable" for each in conditions),
+        unschedulable=any(
+            item["type"] == "PodScheduled" and item.get("reason") == "Unschedulable" for item in conditions
+        ),
     )
 
 
-def _cost(text: str | None) -> int | None:
+def _parse_deletion_cost(text: str | None) -> int | None:
     try:
         return None if text is None else int(text)
     except ValueError:

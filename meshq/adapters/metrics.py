@@ -16,7 +16,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 from prometheus_client.utils import floatToGoString
 
-SECONDS = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60)
+LATENCY_BUCKETS_SECONDS = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60)
 CONTENT_TYPE = CONTENT_TYPE_PLAIN_0_0_4
 
 EVENTS = {
@@ -64,50 +64,52 @@ EVENTS = {
     "broker_lost": ("broker_reconnects", "Times that publishing to the broker broke off"),
 }
 """Event -> the name of its counter, without prefix and `_total`, and its help text."""
-WITH_REASON = frozenset({"given_back", "dead_lettered", "mirror_failed"})
+EVENTS_WITH_REASON = frozenset({"given_back", "dead_lettered", "mirror_failed"})
 
 
-MOST_ROWS = 2000
+MAX_LABEL_SETS = 2000
 """Most label sets of one metric. Publishers choose event names and apps choose statuses, so nothing else bounds
 them."""
-OTHER = "other"
-"""The value of every label once MOST_ROWS is reached."""
+OVERFLOW_LABEL_VALUE = "other"
+"""The value of every label once MAX_LABEL_SETS is reached."""
 
 
-class _Requests:
+class _RequestMetrics:
     """`<name>_requests_total{<labels>}` and `<name>_request_seconds{<first label>}`."""
 
-    def __init__(self, name: str, labels: tuple[str, ...], counted: str, timed: str) -> None:
+    def __init__(self, name: str, labels: tuple[str, ...], counter_help: str, histogram_help: str) -> None:
         self._name = f"meshq_{name}"
         self._labels = labels
-        self._counted = counted
-        self._timed = timed
+        self._counter_help = counter_help
+        self._histogram_help = histogram_help
         self._counts: dict[tuple[str, ...], int] = {}
-        self._times: dict[str, tuple[list[int], list[float]]] = {}
+        self._histograms: dict[str, tuple[list[int], list[float]]] = {}
         """First label -> (observations by bucket, [sum of seconds])."""
 
     def observe(self, labels: tuple[str, ...], seconds: float) -> None:
-        if len(self._counts) >= MOST_ROWS and labels not in self._counts:
-            labels = (OTHER,) * len(labels)
+        if len(self._counts) >= MAX_LABEL_SETS and labels not in self._counts:
+            labels = (OVERFLOW_LABEL_VALUE,) * len(labels)
         self._counts[labels] = self._counts.get(labels, 0) + 1
-        times = self._times.get(labels[0])
-        if times is None:
-            times = self._times[labels[0]] = ([0] * (len(SECONDS) + 1), [0.0])
-        times[0][bisect_left(SECONDS, seconds)] += 1
-        times[1][0] += seconds
+        histogram = self._histograms.get(labels[0])
+        if histogram is None:
+            histogram = self._histograms[labels[0]] = ([0] * (len(LATENCY_BUCKETS_SECONDS) + 1), [0.0])
+        histogram[0][bisect_left(LATENCY_BUCKETS_SECONDS, seconds)] += 1
+        histogram[1][0] += seconds
 
     def collect(self) -> Iterator[Metric]:
-        counter = CounterMetricFamily(f"{self._name}_requests", self._counted, labels=self._labels)
+        counter = CounterMetricFamily(f"{self._name}_requests", self._counter_help, labels=self._labels)
         for labels, count in self._counts.items():
             counter.add_metric(labels, count)
-        histogram = HistogramMetricFamily(f"{self._name}_request_seconds", self._timed, labels=self._labels[:1])
-        for subject, (buckets, total) in self._times.items():
-            histogram.add_metric([subject], _cumulative(SECONDS, buckets), total[0])
+        histogram = HistogramMetricFamily(
+            f"{self._name}_request_seconds", self._histogram_help, labels=self._labels[:1]
+        )
+        for subject, (buckets, total) in self._histograms.items():
+            histogram.add_metric([subject], _to_cumulative_buckets(LATENCY_BUCKETS_SECONDS, buckets), total[0])
         yield counter
         yield histogram
 
 
-def _cumulative(bounds: Sequence[float], buckets: list[int]) -> list[tuple[str, float]]:
+def _to_cumulative_buckets(bounds: Sequence[float], buckets: list[int]) -> list[tuple[str, float]]:
     return list(zip((*map(floatToGoString, bounds), "+Inf"), map(float, accumulate(buckets)), strict=True))
 
 
@@ -119,89 +121,89 @@ def _build_info(**labels: str) -> Metric:
 
 class PrometheusMetrics:
     def __init__(self) -> None:
-        self._calls = _Requests(
+        self._outbound = _RequestMetrics(
             "outbound",
             ("service", "route", "code"),
             "Calls of this app that were answered",
             "From the app's request to its answer",
         )
-        self._handled = _Requests(
+        self._inbound = _RequestMetrics(
             "inbound", ("topic", "code"), "Messages this app handled", "Time that the app took for a message"
         )
-        self._events = dict.fromkeys(EVENTS.keys() - WITH_REASON, 0)
+        self._events = dict.fromkeys(EVENTS.keys() - EVENTS_WITH_REASON, 0)
         """`<event>` or `<event>:<reason>` -> its count."""
-        self._computed: list[Callable[[], Metric]] = []
+        self._collectors: list[Callable[[], Metric]] = []
         """Each function makes one metric at each scrape."""
 
     def count(self, event: str) -> None:
         self._events[event] = self._events.get(event, 0) + 1
 
-    def call_answered(self, service: str, route: str, code: str, seconds: float) -> None:
-        self._calls.observe((service, route, code), seconds)
+    def record_call(self, service: str, route: str, code: str, seconds: float) -> None:
+        self._outbound.observe((service, route, code), seconds)
 
-    def handled(self, topic: str, code: str, seconds: float) -> None:
-        self._handled.observe((topic, code), seconds)
+    def record_handled(self, topic: str, code: str, seconds: float) -> None:
+        self._inbound.observe((topic, code), seconds)
 
-    def gauge(self, name: str, help: str, value: Callable[[], float]) -> None:
+    def register_gauge(self, name: str, help: str, value: Callable[[], float]) -> None:
         """A gauge that is computed at each scrape."""
-        self._computed.append(lambda: GaugeMetricFamily(f"meshq_{name}", help, value=float(value())))
+        self._collectors.append(lambda: GaugeMetricFamily(f"meshq_{name}", help, value=float(value())))
 
-    def counts(self, name: str, help: str, label: str, value: Callable[[], Mapping[str, int]]) -> None:
+    def register_counters(self, name: str, help: str, label: str, value: Callable[[], Mapping[str, int]]) -> None:
         """Counters kept elsewhere and read at each scrape: `meshq_<name>_total{<label>}`. Labels never come from
         callers."""
 
         def compute() -> Metric:
             counter = CounterMetricFamily(f"meshq_{name}", help, labels=[label])
-            for each, count in value().items():
-                counter.add_metric([each], count)
+            for label_value, count in value().items():
+                counter.add_metric([label_value], count)
             return counter
 
-        self._computed.append(compute)
+        self._collectors.append(compute)
 
-    def info(self, **labels: str) -> None:
-        self._computed.append(lambda: _build_info(**labels))
+    def register_build_info(self, **labels: str) -> None:
+        self._collectors.append(lambda: _build_info(**labels))
 
     def collect(self) -> Iterator[Metric]:
-        yield from self._calls.collect()
-        yield from self._handled.collect()
+        yield from self._outbound.collect()
+        yield from self._inbound.collect()
         families = {
-            event: CounterMetricFamily(f"meshq_{name}", help, labels=["reason"] if event in WITH_REASON else [])
+            event: CounterMetricFamily(f"meshq_{name}", help, labels=["reason"] if event in EVENTS_WITH_REASON else [])
             for event, (name, help) in EVENTS.items()
         }
-        for counted, count in self._events.items():
-            event, _, reason = counted.partition(":")
+        for event_key, count in self._events.items():
+            event, _, reason = event_key.partition(":")
             families[event].add_metric([reason] if reason else [], count)
         yield from families.values()
-        yield from (compute() for compute in self._computed)
+        yield from (compute() for compute in self._collectors)
 
     def render(self) -> bytes:
         """The text exposition format 0.0.4."""
         return generate_latest(self)
 
 
-PASS_SECONDS = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10)
+EVALUATION_BUCKETS_SECONDS = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10)
 
-Rows = Callable[[], Iterable[tuple[tuple[str, ...], Mapping[str, float]]]]
+GaugeRowSource = Callable[[], Iterable[tuple[tuple[str, ...], Mapping[str, float]]]]
 """Yields, for each topic, its labels and a map of gauge name -> value."""
 
 
 @dataclass(eq=False)
 class SignalMetrics:
-    """`gauges` maps names without their prefix to help texts. `leading` returns None if no replica scales, because then
+    """`gauges` maps names without their prefix to help texts. `is_leader` returns None if no replica scales, because then
     there is no leader."""
 
     gauges: Mapping[str, str]
     labels: tuple[str, ...]
-    rows: Rows
-    leading: Callable[[], bool | None]
+    rows: GaugeRowSource
+    is_leader: Callable[[], bool | None]
     version: str
 
     def __post_init__(self) -> None:
-        self._buckets = [0] * (len(PASS_SECONDS) + 1)
+        self._buckets = [0] * (len(EVALUATION_BUCKETS_SECONDS) + 1)
         self._total = 0.0
 
-    def pass_took(self, seconds: float) -> None:
-        self._buckets[bisect_left(PASS_SECONDS, seconds)] += 1
+    def record_evaluation(self, seconds: float) -> None:
+        self._buckets[bisect_left(EVALUATION_BUCKETS_SECONDS, seconds)] += 1
         self._total += seconds
 
     def collect(self) -> Iterator[Metric]:
@@ -213,13 +215,13 @@ class SignalMetrics:
             for name, value in values.items():
                 families[name].add_metric(labels, value)
         yield from families.values()
-        leading = self.leading()
-        if leading is not None:
+        is_leader = self.is_leader()
+        if is_leader is not None:
             help = "1 if this replica acts for all replicas"
-            yield GaugeMetricFamily("meshq_signals_leader", help, value=float(leading))
-        passes = HistogramMetricFamily("meshq_signals_pass_seconds", "Time to look at every topic")
-        passes.add_metric([], _cumulative(PASS_SECONDS, self._buckets), self._total)
-        yield passes
+            yield GaugeMetricFamily("meshq_signals_leader", help, value=float(is_leader))
+        durations = HistogramMetricFamily("meshq_signals_pass_seconds", "Time to look at every topic")
+        durations.add_metric([], _to_cumulative_buckets(EVALUATION_BUCKETS_SECONDS, self._buckets), self._total)
+        yield durations
         yield _build_info(version=self.version)
 
     def render(self) -> bytes:

@@ -13,18 +13,18 @@ from contextlib import suppress
 from pathlib import Path
 
 from meshq.core.registry.instances import Snapshot
-from meshq.core.registry.snapshot_codec import KeptPicture, decode_picture, encode_picture
+from meshq.core.registry.snapshot_codec import CachedSnapshot, decode_snapshot, encode_snapshot
 
 logger = logging.getLogger(__name__)
 
-MAX_BYTES = 32 * 2**20
+MAX_SNAPSHOT_BYTES = 32 * 2**20
 """Enough for about 100,000 instances."""
 
 _WRITE_LOCK = threading.Lock()
 """The temporary file is named after the process, and `meshq dev` runs several sidecars in one process."""
 
 
-def cache_folder(environment: Mapping[str, str]) -> Path | None:
+def get_cache_dir(environment: Mapping[str, str]) -> Path | None:
     """This user's folder for caches (XDG base directory specification); None if no home is set."""
     base = environment.get("XDG_CACHE_HOME", "")
     if os.path.isabs(base):
@@ -33,7 +33,7 @@ def cache_folder(environment: Mapping[str, str]) -> Path | None:
     return Path(home) / ".cache" / "meshq" if os.path.isabs(home) else None
 
 
-class PictureFile:
+class SnapshotCache:
     """The file of one mesh at one registry. Several sidecars may share it; the last one to write wins. `private`
     requires that only this user can write to the folder, which a pod's volume may not satisfy. `load` and `save` may be
     called from one thread at a time, and never raise."""
@@ -43,70 +43,70 @@ class PictureFile:
         name = hashlib.sha256(f"{registry_url}\n{mesh}".encode()).hexdigest()[:32]
         self._path = folder / f"picture-{name}"
         self._private = private
-        self._fault = ""
+        self._last_error = ""
         """The last write error, so that it is logged only once."""
 
-    def load(self) -> KeptPicture | None:
+    def load(self) -> CachedSnapshot | None:
         """None if there is no usable file."""
         try:
-            return decode_picture(self._read())
+            return decode_snapshot(self._read())
         except FileNotFoundError:
             return None
         except (OSError, ValueError) as error:
             logger.warning("the saved picture of the mesh in %s is not used: %s", self._path, error)
             return None
 
-    def save(self, picture: Snapshot, saved_ms: int) -> None:
+    def save(self, snapshot: Snapshot, saved_ms: int) -> None:
         try:
             with _WRITE_LOCK:
-                self._write(encode_picture(picture, saved_ms))
+                self._write(encode_snapshot(snapshot, saved_ms))
         except (OSError, ValueError) as error:
-            before, self._fault = self._fault, getattr(error, "strerror", None) or str(error)
-            if self._fault != before:
+            previous_error, self._last_error = self._last_error, getattr(error, "strerror", None) or str(error)
+            if self._last_error != previous_error:
                 logger.warning(
                     "the picture of the mesh cannot be kept in %s (%s), so a start without the registry begins with none; "
                     "set MESHQ_SPOOL_DIR to a directory that can be written",
                     self._path,
-                    self._fault,
+                    self._last_error,
                 )
         else:
-            self._fault = ""
+            self._last_error = ""
 
     def _read(self) -> bytes:
         """Raises OSError, ValueError."""
         self._check_folder()
         descriptor = os.open(self._path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
         with os.fdopen(descriptor, "rb") as file:
-            found = os.fstat(descriptor)
-            _check_ours(found, "it")
-            if not stat.S_ISREG(found.st_mode) or found.st_size > MAX_BYTES:
+            file_stat = os.fstat(descriptor)
+            _check_ownership(file_stat, "it")
+            if not stat.S_ISREG(file_stat.st_mode) or file_stat.st_size > MAX_SNAPSHOT_BYTES:
                 raise ValueError("it is not a regular file, or it is far too large")
-            return file.read(MAX_BYTES)
+            return file.read(MAX_SNAPSHOT_BYTES)
 
     def _write(self, data: bytes) -> None:
         """Write the whole file or nothing. Raises OSError, ValueError."""
-        if len(data) > MAX_BYTES:
-            raise ValueError(f"it has {len(data)} bytes, more than the limit of {MAX_BYTES}")
+        if len(data) > MAX_SNAPSHOT_BYTES:
+            raise ValueError(f"it has {len(data)} bytes, more than the limit of {MAX_SNAPSHOT_BYTES}")
         self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._check_folder()
-        new = self._path.with_name(f"{self._path.name}.{os.getpid()}.new")
-        new.unlink(missing_ok=True)
-        descriptor = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+        temp_path = self._path.with_name(f"{self._path.name}.{os.getpid()}.new")
+        temp_path.unlink(missing_ok=True)
+        descriptor = os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
         try:
             with os.fdopen(descriptor, "wb") as file:
                 file.write(data)
-            new.replace(self._path)
+            temp_path.replace(self._path)
         except BaseException:
             with suppress(OSError):
-                new.unlink()
+                temp_path.unlink()
             raise
 
     def _check_folder(self) -> None:
         if self._private:
-            _check_ours(os.stat(self._path.parent), "its directory")
+            _check_ownership(os.stat(self._path.parent), "its directory")
 
 
-def _check_ours(found: os.stat_result, what: str) -> None:
+def _check_ownership(file_stat: os.stat_result, subject: str) -> None:
     """Raises ValueError."""
-    if found.st_uid != os.geteuid() or found.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
-        raise ValueError(f"{what} belongs to another user, or others may write to it")
+    if file_stat.st_uid != os.geteuid() or file_stat.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
+        raise ValueError(f"{subject} belongs to another user, or others may write to it")

@@ -10,68 +10,68 @@ from typing import NamedTuple
 
 logger = logging.getLogger(__name__)
 
-Files = tuple[Path | None, Path | None, Path | None]
+ClientTlsFiles = tuple[Path | None, Path | None, Path | None]
 """MESHQ_TLS_CA, MESHQ_TLS_CERT, MESHQ_TLS_KEY."""
-SYSTEM: Files = (None, None, None)
+SYSTEM_TLS_FILES: ClientTlsFiles = (None, None, None)
 """Trust the system's CAs and present no client certificate."""
 
 
-def context(ca: Path | None, cert: Path | None, key: Path | None) -> ssl.SSLContext:
+def create_client_context(ca: Path | None, cert: Path | None, key: Path | None) -> ssl.SSLContext:
     """A client context. `ca` verifies the server's certificate (default: the system's CAs); `cert` and `key` are the
     client's. Raises OSError if a file cannot be read, ssl.SSLError if a file holds no certificate or the key does not
     match."""
-    made = ssl.create_default_context(cafile=None if ca is None else str(ca))
-    made.minimum_version = ssl.TLSVersion.TLSv1_2
+    ssl_context = ssl.create_default_context(cafile=None if ca is None else str(ca))
+    ssl_context.minimum_version = ssl.TLSVersion.TLSv1_2
     if cert is not None:
-        made.load_cert_chain(str(cert), None if key is None else str(key))
-    return made
+        ssl_context.load_cert_chain(str(cert), None if key is None else str(key))
+    return ssl_context
 
 
-def shown_until(address: tuple[str, int], trusting: ssl.SSLContext, seconds: float) -> datetime:
+def fetch_certificate_expiry(address: tuple[str, int], ssl_context: ssl.SSLContext, timeout: float) -> datetime:
     """The expiry time of the certificate that the server at `address` presents. Raises ssl.SSLError if the certificate
     is not valid for this host or the server does not speak TLS, and OSError if the server cannot be reached."""
     with (
-        socket.create_connection(address, seconds) as plain,
-        trusting.wrap_socket(plain, server_hostname=address[0]) as secure,
+        socket.create_connection(address, timeout) as tcp_socket,
+        ssl_context.wrap_socket(tcp_socket, server_hostname=address[0]) as tls_socket,
     ):
-        found = secure.getpeercert() or {}
-    return datetime.fromtimestamp(ssl.cert_time_to_seconds(str(found["notAfter"])), UTC)
+        certificate = tls_socket.getpeercert() or {}
+    return datetime.fromtimestamp(ssl.cert_time_to_seconds(str(certificate["notAfter"])), UTC)
 
 
-class Renewed:
+class ReloadingTlsContext:
     """A callable that returns a context for the current files. The constructor raises the same errors as `context`. If
     the files later fail to load, as in the middle of a renewal, the old context stays in use."""
 
-    def __init__(self, files: Files) -> None:
+    def __init__(self, files: ClientTlsFiles) -> None:
         self._files = files
-        self._stamps = self._look()
-        self._context = context(*files)
+        self._fingerprints = self._read_fingerprints()
+        self._context = create_client_context(*files)
 
     def __call__(self) -> ssl.SSLContext:
-        stamps = self._look()
-        if stamps != self._stamps:
+        fingerprints = self._read_fingerprints()
+        if fingerprints != self._fingerprints:
             try:
-                self._context = context(*self._files)
-                self._stamps = stamps
+                self._context = create_client_context(*self._files)
+                self._fingerprints = fingerprints
             except OSError as error:
                 logger.warning("the renewed TLS files are not used: %s", error)
         return self._context
 
-    def _look(self) -> list[tuple[int, int, int] | None]:
-        return [None if file is None else stamp(file) for file in self._files]
+    def _read_fingerprints(self) -> list[tuple[int, int, int] | None]:
+        return [None if file is None else get_file_fingerprint(file) for file in self._files]
 
 
-def stamp(file: Path) -> tuple[int, int, int] | None:
+def get_file_fingerprint(file: Path) -> tuple[int, int, int] | None:
     """A value that changes with the file's content, also when a symlink is repointed. None if the file does not
     exist."""
     try:
-        found = file.stat()
+        file_stat = file.stat()
     except OSError:
         return None
-    return found.st_ino, found.st_size, found.st_mtime_ns
+    return file_stat.st_ino, file_stat.st_size, file_stat.st_mtime_ns
 
 
-class ServerFiles(NamedTuple):
+class ServerTlsFiles(NamedTuple):
     """PEM files."""
 
     cert: Path
@@ -81,8 +81,8 @@ class ServerFiles(NamedTuple):
     """The CA that must have issued the clients' certificates. None: clients need no certificate."""
 
 
-class Served(NamedTuple):
-    """The validated contents of ServerFiles."""
+class ServerTlsConfig(NamedTuple):
+    """The validated contents of ServerTlsFiles."""
 
     context: ssl.SSLContext
     cert: bytes
@@ -90,31 +90,31 @@ class Served(NamedTuple):
     client_ca: bytes | None
 
 
-def server_context() -> ssl.SSLContext:
+def create_server_context() -> ssl.SSLContext:
     """A context for HTTPS, without a certificate yet."""
-    made = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    made.minimum_version = ssl.TLSVersion.TLSv1_2
-    made.set_alpn_protocols(["http/1.1"])
-    return made
+    ssl_context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    ssl_context.minimum_version = ssl.TLSVersion.TLSv1_2
+    ssl_context.set_alpn_protocols(["http/1.1"])
+    return ssl_context
 
 
-def load_server_files(files: ServerFiles) -> Served:
+def load_server_files(files: ServerTlsFiles) -> ServerTlsConfig:
     """Raises OSError, which names the bad file and the fault."""
     cert, key = _read(files.cert), _read(files.key)
     client_ca = None if files.client_ca is None else _read(files.client_ca)
-    made = server_context()
+    ssl_context = create_server_context()
     try:
         # With "" an encrypted key is an error. Without it OpenSSL would ask for a password at the terminal.
-        made.load_cert_chain(files.cert, files.key, "")
+        ssl_context.load_cert_chain(files.cert, files.key, "")
     except ssl.SSLError as error:
         raise OSError(f"{files.cert} and {files.key} are not a PEM certificate and its key: {error}") from error
     if files.client_ca is not None:
         try:
-            made.load_verify_locations(files.client_ca)
+            ssl_context.load_verify_locations(files.client_ca)
         except ssl.SSLError as error:
             raise OSError(f"{files.client_ca} holds no certificates in PEM: {error}") from error
-        made.verify_mode = ssl.CERT_REQUIRED
-    return Served(made, cert, key, client_ca)
+        ssl_context.verify_mode = ssl.CERT_REQUIRED
+    return ServerTlsConfig(ssl_context, cert, key, client_ca)
 
 
 def _read(file: Path) -> bytes:

@@ -30,26 +30,33 @@ from opentelemetry.trace import NonRecordingSpan, SpanContext, SpanKind, Status,
 from opentelemetry.trace.propagation import set_span_in_context
 
 from meshq import __version__
-from meshq.core.delivery.decisions import Again, Bury
-from meshq.core.diagnostics.journal import sent_ms
-from meshq.core.http import TRACE_CONTEXT, Failed, Headers, HttpResponse, header, valid_traceparent
+from meshq.core.delivery.decisions import RetryAfterDelay, SendToDeadLetters
+from meshq.core.diagnostics.journal import get_sent_ms
+from meshq.core.http import (
+    TRACE_CONTEXT_HEADERS,
+    Headers,
+    HttpResponse,
+    RequestFailure,
+    get_header,
+    is_valid_traceparent,
+)
 from meshq.core.protocol.call import Call
 from meshq.core.protocol.message import Request
 from meshq.interfaces import Clock
 
-LAST_SPANS = 2.0
+FLUSH_TIMEOUT_SECONDS = 2.0
 """Most seconds that `close` waits for the last spans to be exported."""
-SLACK = 0.002
+CLOCK_SLACK_SECONDS = 0.002
 """Seconds by which a reading of mesh time may lag through rounding to whole milliseconds. Within this slack the largest
 offset is the most accurate."""
-_FIELD = b"traceparent"
+_TRACEPARENT_HEADER = b"traceparent"
 
 Attributes = dict[str, str | int]
 Parent = bytes | int
 """A valid `traceparent`, or the id of the trace to start."""
 
 
-class _Ids(RandomIdGenerator):
+class _PresetIdGenerator(RandomIdGenerator):
     """Gives the SDK a trace id that was chosen beforehand, because the sampling decision was made on that id."""
 
     trace_id = 0
@@ -58,37 +65,41 @@ class _Ids(RandomIdGenerator):
         return self.trace_id
 
 
-class OtelSpans:
+class OtelTracer:
     """`system` is the broker's name for the attribute `messaging.system`, or "" if unknown."""
 
     def __init__(self, resource: Mapping[str, str], clock: Clock, system: str) -> None:
-        self._ids = _Ids()
+        self._id_generator = _PresetIdGenerator()
         self._provider = TracerProvider(
-            resource=Resource.create(resource), id_generator=self._ids, shutdown_on_exit=False
+            resource=Resource.create(resource), id_generator=self._id_generator, shutdown_on_exit=False
         )
         self._provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter()))
         self._tracer = self._provider.get_tracer("meshq", __version__)
         self._sampler = self._provider.sampler
-        self._heeds_parents = isinstance(self._sampler, ParentBased)
+        self._is_parent_based = isinstance(self._sampler, ParentBased)
         self._clock = clock
         self._system = system
         self._offset = 0.0
         """Seconds from the monotonic clock to mesh time."""
-        self._sent: dict[str, Span] = {}
+        self._send_spans: dict[str, Span] = {}
         """Message id -> its open span at the sender."""
-        self._tried: dict[Hashable, Span] = {}
+        self._attempt_spans: dict[Hashable, Span] = {}
 
     async def close(self) -> None:
-        ending = threading.Thread(target=self._provider.shutdown, daemon=True)
-        ending.start()
-        await asyncio.to_thread(ending.join, LAST_SPANS)
+        shutdown_thread = threading.Thread(target=self._provider.shutdown, daemon=True)
+        shutdown_thread.start()
+        await asyncio.to_thread(shutdown_thread.join, FLUSH_TIMEOUT_SECONDS)
 
     # --- sending --------------------------------------------------------------------------------------------------------
 
-    def call(self, call: Call, ident: str) -> Call:
-        parent = _parent(call.headers, ident)
+    def start_call(self, call: Call, message_id: str) -> Call:
+        parent = _get_parent(call.headers, message_id)
         if not self._is_sampled(parent):
-            return call if isinstance(parent, bytes) else call._replace(headers=self._unsampled(call.headers, parent))
+            return (
+                call
+                if isinstance(parent, bytes)
+                else call._replace(headers=self._build_unsampled_headers(call.headers, parent))
+            )
         operation, service = "call" if call.durable is None else "send", call.address.service
         kind = SpanKind.CLIENT if call.durable is None else SpanKind.PRODUCER
         attributes: Attributes = {
@@ -97,40 +108,42 @@ class OtelSpans:
             "http.request.method": call.method,
             "url.path": call.target.partition(b"?")[0].decode("latin-1"),
         }
-        headers = self._send(call.headers, parent, ident, f"{operation} {service}", kind, attributes)
+        headers = self._start_send_span(call.headers, parent, message_id, f"{operation} {service}", kind, attributes)
         return call._replace(headers=headers)
 
-    def publish(self, headers: Headers, ident: str, event_topic: str) -> Headers:
-        parent = _parent(headers, ident)
+    def start_publish(self, headers: Headers, message_id: str, event_topic: str) -> Headers:
+        parent = _get_parent(headers, message_id)
         if not self._is_sampled(parent):
-            return self._unsampled(headers, parent)
+            return self._build_unsampled_headers(headers, parent)
         attributes: Attributes = {"messaging.operation.name": "publish"}
-        return self._send(headers, parent, ident, f"publish {event_topic}", SpanKind.PRODUCER, attributes)
+        return self._start_send_span(
+            headers, parent, message_id, f"publish {event_topic}", SpanKind.PRODUCER, attributes
+        )
 
-    def _send(
-        self, headers: Headers, parent: Parent, ident: str, name: str, kind: SpanKind, attributes: Attributes
+    def _start_send_span(
+        self, headers: Headers, parent: Parent, message_id: str, name: str, kind: SpanKind, attributes: Attributes
     ) -> Headers:
-        attributes |= {"messaging.message.id": ident, "messaging.operation.type": "send"}
-        span = self._begin(parent, name, kind, attributes)
+        attributes |= {"messaging.message.id": message_id, "messaging.operation.type": "send"}
+        span = self._start_span(parent, name, kind, attributes)
         if span is None:
-            return self._unsampled(headers, parent)
-        self._sent[ident] = span
-        return _with(headers, parent, span)
+            return self._build_unsampled_headers(headers, parent)
+        self._send_spans[message_id] = span
+        return _inject_span(headers, parent, span)
 
     def _is_sampled(self, parent: Parent) -> bool:
         """The sampling decision, as far as it is known without a span."""
         if isinstance(parent, bytes):
-            return not self._heeds_parents or parent[53:55] != b"00"
+            return not self._is_parent_based or parent[53:55] != b"00"
         return bool(self._sampler.should_sample(None, parent, "").decision.is_sampled())
 
-    def _unsampled(self, headers: Headers, parent: Parent) -> Headers:
+    def _build_unsampled_headers(self, headers: Headers, parent: Parent) -> Headers:
         """The headers of a message without a span. A new trace carries the decision not to sample it."""
         if isinstance(parent, bytes):
             return headers
-        return _replace_parent(headers, parent, _traceparent(parent, self._ids.generate_span_id(), 0))
+        return _replace_parent(headers, parent, _format_traceparent(parent, self._id_generator.generate_span_id(), 0))
 
-    def sent(self, ident: str, topic: str, code: str) -> None:
-        span = self._sent.pop(ident, None)
+    def end_send(self, message_id: str, topic: str, code: str) -> None:
+        span = self._send_spans.pop(message_id, None)
         if span is None:
             return
         if topic:
@@ -138,94 +151,99 @@ class OtelSpans:
         if code.isdigit():
             span.set_attribute("http.response.status_code", int(code))
         if code >= "4" and code != "no-subscriber":
-            _fail(span, code)
-        span.end(self._ns(self._clock.monotonic()))
+            _set_error(span, code)
+        span.end(self._to_mesh_ns(self._clock.monotonic()))
 
     # --- receiving ------------------------------------------------------------------------------------------------------
 
-    def start(self, which: Hashable, request: Request, topic: str, fetched: float) -> Request:
-        parent = _parent(request.headers, request.id)
+    def start_attempt(self, attempt_key: Hashable, request: Request, topic: str, fetched_at: float) -> Request:
+        parent = _get_parent(request.headers, request.id)
         if not self._is_sampled(parent):
             if isinstance(parent, bytes):
                 return request
-            return request._replace(headers=self._unsampled(request.headers, parent))
+            return request._replace(headers=self._build_unsampled_headers(request.headers, parent))
         kind = SpanKind.CONSUMER if request.durable else SpanKind.SERVER
-        now = self._ns(self._clock.monotonic())
-        span = self._begin(parent, f"handle {topic}", kind, _of(request, topic), now)
+        now = self._to_mesh_ns(self._clock.monotonic())
+        span = self._start_span(parent, f"handle {topic}", kind, _build_attributes(request, topic), now)
         if span is None:
             return request
-        self._wait(parent, request, topic, self._ns(fetched), now)
-        self._tried[which] = span
-        return request._replace(headers=_with(request.headers, parent, span))
+        self._record_wait_span(parent, request, topic, self._to_mesh_ns(fetched_at), now)
+        self._attempt_spans[attempt_key] = span
+        return request._replace(headers=_inject_span(request.headers, parent, span))
 
-    def tried(
-        self, which: Hashable, request: Request, topic: str, outcome: HttpResponse | Failed, then: object
+    def end_attempt(
+        self,
+        attempt_key: Hashable,
+        request: Request,
+        topic: str,
+        outcome: HttpResponse | RequestFailure,
+        decision: object,
     ) -> None:
-        span = self._tried.pop(which, None)
+        span = self._attempt_spans.pop(attempt_key, None)
         if span is None:
             return
-        now = self._ns(self._clock.monotonic())
+        now = self._to_mesh_ns(self._clock.monotonic())
         if isinstance(outcome, HttpResponse):
             span.set_attribute("http.response.status_code", outcome.status)
-            if outcome.status >= 500 or isinstance(then, Again | Bury):
-                _fail(span, str(outcome.status))
+            if outcome.status >= 500 or isinstance(decision, RetryAfterDelay | SendToDeadLetters):
+                _set_error(span, str(outcome.status))
         else:
-            _fail(span, outcome.failure.value, outcome.detail)
+            _set_error(span, outcome.kind.value, outcome.detail)
         span.end(now)
-        if isinstance(then, Again):
-            parent, attributes = _parent(request.headers, request.id), _of(request, topic)
-            held = self._begin(parent, f"retry {topic}", SpanKind.INTERNAL, attributes, now)
-            if held is not None:
-                held.end(now + then.delay * 10**9)
+        if isinstance(decision, RetryAfterDelay):
+            parent, attributes = _get_parent(request.headers, request.id), _build_attributes(request, topic)
+            retry_span = self._start_span(parent, f"retry {topic}", SpanKind.INTERNAL, attributes, now)
+            if retry_span is not None:
+                retry_span.end(now + decision.delay * 10**9)
 
-    def _wait(self, parent: Parent, request: Request, topic: str, fetched: int, now: int) -> None:
+    def _record_wait_span(self, parent: Parent, request: Request, topic: str, fetched_ns: int, now: int) -> None:
         """The time of a requeue is unknown, so the wait of a retried or replayed message starts at its fetch."""
-        since = sent_ms(request) if request.attempt == 1 and not request.replays else None
-        fetched = min(fetched, now)  # the offset to mesh time may have grown between their conversions
-        began = fetched if since is None else min(since * 10**6, fetched)
-        span = self._begin(parent, f"wait {topic}", SpanKind.INTERNAL, _of(request, topic), began)
+        sent_at_ms = get_sent_ms(request) if request.attempt == 1 and not request.replays else None
+        fetched_ns = min(fetched_ns, now)  # the offset to mesh time may have grown between their conversions
+        start_ns = fetched_ns if sent_at_ms is None else min(sent_at_ms * 10**6, fetched_ns)
+        span = self._start_span(parent, f"wait {topic}", SpanKind.INTERNAL, _build_attributes(request, topic), start_ns)
         if span is not None:
-            span.add_event("fetched", timestamp=fetched)
+            span.add_event("fetched", timestamp=fetched_ns)
             span.end(now)
 
-    def happened(self, headers: Headers, what: str, topic: str, ident: str, failed: str = "") -> None:
-        attributes: Attributes = {"messaging.message.id": ident, "messaging.destination.name": topic}
-        span = self._begin(_parent(headers, ident), f"{what} {topic}", SpanKind.INTERNAL, attributes)
+    def record_event(self, headers: Headers, event: str, topic: str, message_id: str, error: str = "") -> None:
+        attributes: Attributes = {"messaging.message.id": message_id, "messaging.destination.name": topic}
+        span = self._start_span(_get_parent(headers, message_id), f"{event} {topic}", SpanKind.INTERNAL, attributes)
         if span is not None:
-            if failed:
-                _fail(span, what, failed)
-            span.end(self._ns(self._clock.monotonic()))
+            if error:
+                _set_error(span, event, error)
+            span.end(self._to_mesh_ns(self._clock.monotonic()))
 
     # --- spans ----------------------------------------------------------------------------------------------------------
 
-    def _begin(
-        self, parent: Parent, name: str, kind: SpanKind, attributes: Attributes, at: int | None = None
+    def _start_span(
+        self, parent: Parent, name: str, kind: SpanKind, attributes: Attributes, at_ns: int | None = None
     ) -> Span | None:
         """None if the span is not sampled."""
         context = None
         if isinstance(parent, int):
-            self._ids.trace_id = parent
+            self._id_generator.trace_id = parent
         else:
             flags = int(parent[53:55], 16)
-            if self._heeds_parents and not flags & TraceFlags.SAMPLED:
+            if self._is_parent_based and not flags & TraceFlags.SAMPLED:
                 return None
-            above = SpanContext(int(parent[3:35], 16), int(parent[36:52], 16), True, TraceFlags(flags))
-            context = set_span_in_context(NonRecordingSpan(above))
-        began = self._ns(self._clock.monotonic()) if at is None else at
+            parent_context = SpanContext(int(parent[3:35], 16), int(parent[36:52], 16), True, TraceFlags(flags))
+            context = set_span_in_context(NonRecordingSpan(parent_context))
+        start_ns = self._to_mesh_ns(self._clock.monotonic()) if at_ns is None else at_ns
         if self._system:
             attributes["messaging.system"] = self._system
-        span = self._tracer.start_span(name, context, kind, attributes, start_time=began)
+        span = self._tracer.start_span(name, context, kind, attributes, start_time=start_ns)
         return span if isinstance(span, Span) and span.get_span_context().trace_flags.sampled else None
 
-    def _ns(self, at: float) -> int:
+    def _to_mesh_ns(self, monotonic_time: float) -> int:
         """Convert monotonic seconds to mesh time in nanoseconds, so that spans from several machines line up."""
         offset = self._clock.mesh_ms() / 1000 - self._clock.monotonic()
-        if offset > self._offset or offset < self._offset - SLACK:
+        if offset > self._offset or offset < self._offset - CLOCK_SLACK_SECONDS:
             self._offset = offset
-        return int((at + self._offset) * 1e9)
+        return int((monotonic_time + self._offset) * 1e9)
 
 
-def _of(request: Request, topic: str) -> Attributes:
+def _build_attributes(request: Request, topic: str) -> Attributes:
     attributes: Attributes = {
         "messaging.message.id": request.id,
         "messaging.destination.name": topic,
@@ -239,29 +257,29 @@ def _of(request: Request, topic: str) -> Attributes:
     return attributes
 
 
-def _fail(span: Span, kind: str, detail: str = "") -> None:
+def _set_error(span: Span, kind: str, detail: str = "") -> None:
     span.set_attribute("error.type", kind)
     span.set_status(Status(StatusCode.ERROR, detail or None))
 
 
-def _parent(headers: Headers, message_id: str) -> Parent:
-    value = header(headers, _FIELD)
-    if value is not None and valid_traceparent(value):
+def _get_parent(headers: Headers, message_id: str) -> Parent:
+    value = get_header(headers, _TRACEPARENT_HEADER)
+    if value is not None and is_valid_traceparent(value):
         return value
     return int.from_bytes(blake2s(message_id.encode(), digest_size=16).digest())
 
 
-def _with(headers: Headers, parent: Parent, span: Span) -> Headers:
+def _inject_span(headers: Headers, parent: Parent, span: Span) -> Headers:
     """The headers with a `traceparent` that names `span` as the parent."""
     context = span.get_span_context()
-    return _replace_parent(headers, parent, _traceparent(context.trace_id, context.span_id, context.trace_flags))
+    return _replace_parent(headers, parent, _format_traceparent(context.trace_id, context.span_id, context.trace_flags))
 
 
 def _replace_parent(headers: Headers, parent: Parent, traceparent: bytes) -> Headers:
     """A new trace also drops `tracestate` (W3C Trace Context, section 4.2)."""
-    dropped = (_FIELD,) if isinstance(parent, bytes) else TRACE_CONTEXT
-    return [*(field for field in headers if field[0].lower() not in dropped), (_FIELD, traceparent)]
+    dropped = (_TRACEPARENT_HEADER,) if isinstance(parent, bytes) else TRACE_CONTEXT_HEADERS
+    return [*(pair for pair in headers if pair[0].lower() not in dropped), (_TRACEPARENT_HEADER, traceparent)]
 
 
-def _traceparent(trace_id: int, span_id: int, flags: int) -> bytes:
+def _format_traceparent(trace_id: int, span_id: int, flags: int) -> bytes:
     return b"00-%032x-%016x-%02x" % (trace_id, span_id, flags)

@@ -10,85 +10,93 @@ from typing import Any
 from urllib.parse import quote
 
 from meshq.adapters.amqp import url as amqp_url
-from meshq.adapters.amqp.administration import Administration
-from meshq.adapters.amqp.management import RabbitStats
+from meshq.adapters.amqp.administration import BrokerAdmin
+from meshq.adapters.amqp.management import ManagementQueueStats
 from meshq.adapters.amqp.probe import ListQueues, probe_broker
-from meshq.adapters.amqp.prometheus import RabbitPrometheus
+from meshq.adapters.amqp.prometheus import PrometheusQueueStats
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.redis import url as redis_url
-from meshq.adapters.redis.administration import RedisAdministration
+from meshq.adapters.redis.administration import RedisUserAdmin
 from meshq.adapters.redis.probe import probe_redis
-from meshq.adapters.tls import Renewed, context, shown_until
-from meshq.cli.exit_codes import BAD_SETTINGS, leave, leaving_on_bad_settings
-from meshq.control.checks import BrokerFacts, ShownCertificate, Size, of_broker, of_certificates, of_redis
+from meshq.adapters.tls import ReloadingTlsContext, create_client_context, fetch_certificate_expiry
+from meshq.cli.exit_codes import EXIT_INVALID_SETTINGS, exit_on_invalid_settings, exit_with_error
+from meshq.control.checks import BrokerInfo, MeshSize, ServerCertificate, check_broker, check_certificates, check_redis
 from meshq.core.acl.definitions import as_object
-from meshq.core.diagnostics.findings import Finding, Health
+from meshq.core.diagnostics.findings import CheckStatus, Finding
 from meshq.formats.access_policy import AccessPolicy
-from meshq.kube.access_policy import Passwords, on_broker, on_redis, redis_user
-from meshq.settings.servers import read, tls_files
+from meshq.kube.access_policy import PasswordDeriver, build_broker_definitions, build_redis_acls, redis_user
+from meshq.settings.servers import load_server_settings, tls_files
 
-SECONDS = 2.0
+CERTIFICATE_TIMEOUT_SECONDS = 2.0
 """Timeout for fetching a server's certificate."""
 
 
-class AdministeredServers:
+class ServerAdmin:
     """The servers that the environment names. Exits with 64 if a setting is wrong. Methods raise OSError."""
 
     def __init__(self) -> None:
         try:
-            with leaving_on_bad_settings():
-                settings = read(os.environ, [])
-            self._broker_url = amqp_url.parse(settings.broker_url)
+            with exit_on_invalid_settings():
+                settings = load_server_settings(os.environ, [])
+            self._broker_url = amqp_url.parse_amqp_url(settings.broker_url)
             clock, management_url = SystemClock(), os.environ.get("MESHQ_MANAGEMENT_URL", "")
-            self.broker = Administration(settings.broker_url, management_url, clock)
-            self._statistics: dict[str, ListQueues] = {}
+            self.broker = BrokerAdmin(settings.broker_url, management_url, clock)
+            self._stats_sources: dict[str, ListQueues] = {}
             if urls := os.environ.get("MESHQ_PROMETHEUS_URLS"):
-                self._statistics["the Prometheus endpoints"] = RabbitPrometheus(settings.broker_url, urls, clock).queues
-            self._statistics["the management API"] = RabbitStats(settings.broker_url, management_url, clock).queues
+                self._stats_sources["the Prometheus endpoints"] = PrometheusQueueStats(
+                    settings.broker_url, urls, clock
+                ).queues
+            self._stats_sources["the management API"] = ManagementQueueStats(
+                settings.broker_url, management_url, clock
+            ).queues
             self._mesh = settings.mesh
-            self._redis_tls = Renewed(tls_files(os.environ)) if settings.registry_url.startswith("rediss") else None
-            self.redis = RedisAdministration(settings.registry_url, self._redis_tls)
-            self._redis_url = redis_url.parse(settings.registry_url)
+            self._redis_tls = (
+                ReloadingTlsContext(tls_files(os.environ)) if settings.registry_url.startswith("rediss") else None
+            )
+            self.redis = RedisUserAdmin(settings.registry_url, self._redis_tls)
+            self._redis_url = redis_url.parse_redis_url(settings.registry_url)
         except (ValueError, OSError) as error:
-            leave(BAD_SETTINGS, str(error))
+            exit_with_error(EXIT_INVALID_SETTINGS, str(error))
 
-    def check_broker(self, size: Size) -> Iterator[Finding]:
+    def check_broker(self, size: MeshSize) -> Iterator[Finding]:
         url = self._broker_url
-        yield from _certificates(url.hosts if url.tls else ())
+        yield from _check_certificates(url.hosts if url.tls else ())
         try:
-            facts = self._broker_facts()
+            facts = self._fetch_broker_facts()
         except OSError as error:
-            yield Finding(Health.BAD, "cannot read the broker's configuration", str(error))
+            yield Finding(CheckStatus.BAD, "cannot read the broker's configuration", str(error))
         else:
-            yield from of_broker(facts, url.vhost, size)
+            yield from check_broker(facts, url.vhost, size)
             has_alarm = any(node.get("mem_alarm") or node.get("disk_free_alarm") for node in facts.nodes)
             if has_alarm or url.vhost not in {vhost["name"] for vhost in facts.vhosts}:
                 return  # reported above, and the probe could only fail
-        yield from _run_probe(probe_broker(url, context(*tls_files(os.environ)) if url.tls else None, self._statistics))
-
-    def _broker_facts(self) -> BrokerFacts:
-        broker, vhost = self.broker, self._broker_url.vhost
-        vhosts = broker.said("vhosts?columns=name")
-        exists = vhost in {each["name"] for each in vhosts}
-        operators = [{**each, "operator": True} for each in broker.said("operator-policies")]
-        return BrokerFacts(
-            as_object(broker.said("overview?columns=rabbitmq_version,rates_mode,disable_stats")),
-            broker.said("nodes?columns=name,running,mem_alarm,disk_free_alarm,partitions"),
-            vhosts,
-            [*broker.said("policies"), *operators],
-            broker.said("vhost-limits"),
-            broker.said(f"queues/{quote(vhost, safe='')}?columns=name,members,online") if exists else [],
+        yield from _run_probe(
+            probe_broker(url, create_client_context(*tls_files(os.environ)) if url.tls else None, self._stats_sources)
         )
 
-    def check_redis(self, size: Size) -> Iterator[Finding]:
-        yield from _certificates(self._redis_url.hosts if self._redis_url.tls else ())
-        probed = _run_probe(probe_redis(self._redis_url, self._redis_tls, self._mesh))
+    def _fetch_broker_facts(self) -> BrokerInfo:
+        broker, vhost = self.broker, self._broker_url.vhost
+        vhosts = broker.get_json("vhosts?columns=name")
+        vhost_exists = vhost in {item["name"] for item in vhosts}
+        operator_policies = [{**item, "operator": True} for item in broker.get_json("operator-policies")]
+        return BrokerInfo(
+            as_object(broker.get_json("overview?columns=rabbitmq_version,rates_mode,disable_stats")),
+            broker.get_json("nodes?columns=name,running,mem_alarm,disk_free_alarm,partitions"),
+            vhosts,
+            [*broker.get_json("policies"), *operator_policies],
+            broker.get_json("vhost-limits"),
+            broker.get_json(f"queues/{quote(vhost, safe='')}?columns=name,members,online") if vhost_exists else [],
+        )
+
+    def check_redis(self, size: MeshSize) -> Iterator[Finding]:
+        yield from _check_certificates(self._redis_url.hosts if self._redis_url.tls else ())
+        probe_findings = _run_probe(probe_redis(self._redis_url, self._redis_tls, self._mesh))
         try:
-            info, is_open = asyncio.run(self.redis.info())
-            yield from of_redis(info, is_open, size, datetime.now(UTC))
+            info, is_open = asyncio.run(self.redis.get_info())
+            yield from check_redis(info, is_open, size, datetime.now(UTC))
         except OSError as error:
-            yield Finding(Health.BAD, "cannot read the server's configuration", str(error))
-        yield from probed
+            yield Finding(CheckStatus.BAD, "cannot read the server's configuration", str(error))
+        yield from probe_findings
 
 
 def _run_probe(probe: Coroutine[None, None, list[Finding]]) -> list[Finding]:
@@ -100,57 +108,69 @@ def _run_probe(probe: Coroutine[None, None, list[Finding]]) -> list[Finding]:
         signal.signal(signal.SIGTERM, previous)
 
 
-def _certificates(hosts: Iterable[tuple[str, int]]) -> Iterator[Finding]:
+def _check_certificates(hosts: Iterable[tuple[str, int]]) -> Iterator[Finding]:
     """Checks the certificates of the hosts that answer. Other findings report the hosts that do not."""
-    trusting = context(*tls_files(os.environ))
-    shown = []
+    ssl_context = create_client_context(*tls_files(os.environ))
+    certificates = []
     for host, port in hosts:
-        where = f"{host}:{port}"
+        address = f"{host}:{port}"
         try:
-            shown.append(ShownCertificate(where, shown_until((host, port), trusting, SECONDS)))
+            certificates.append(
+                ServerCertificate(
+                    address, fetch_certificate_expiry((host, port), ssl_context, CERTIFICATE_TIMEOUT_SECONDS)
+                )
+            )
         except ssl.SSLError as error:
-            shown.append(
-                ShownCertificate(where, None, getattr(error, "verify_message", None) or error.reason or str(error))
+            certificates.append(
+                ServerCertificate(address, None, getattr(error, "verify_message", None) or error.reason or str(error))
             )
         except OSError:
             continue
-    yield from of_certificates(shown, datetime.now(UTC))
+    yield from check_certificates(certificates, datetime.now(UTC))
 
 
 class AccessChanges:
     """The changes that give the servers the users and rights of `access`. Raises OSError, and so does `apply`."""
 
-    def __init__(self, servers: AdministeredServers, access: AccessPolicy, passwords: Passwords) -> None:
+    def __init__(self, servers: ServerAdmin, access: AccessPolicy, passwords: PasswordDeriver) -> None:
         self._broker, self._redis = servers.broker, servers.redis
-        self._users = on_redis(access, passwords, cluster=self._redis.is_cluster)
-        self._on_broker = self._broker.differences(on_broker(access, passwords))
-        self._on_redis = asyncio.run(self._redis.differences(self._users, redis_user(access, "")))
+        self._users = build_redis_acls(access, passwords, cluster=self._redis.is_cluster)
+        self._broker_changes = self._broker.diff(build_broker_definitions(access, passwords))
+        self._redis_changes = asyncio.run(self._redis.diff_users(self._users, redis_user(access, "")))
 
-    def rows(self) -> list[dict[str, str]]:
-        at_broker = [
-            (each.change, "broker", each.kind.replace("_", " ").rstrip("s"), _name(each.item))
-            for each in self._on_broker
+    def to_rows(self) -> list[dict[str, str]]:
+        broker_rows = [
+            (
+                difference.change,
+                "broker",
+                difference.kind.replace("_", " ").rstrip("s"),
+                _format_item_name(difference.item),
+            )
+            for difference in self._broker_changes
         ]
-        at_redis = [(change, at, "user", user) for change, at, user in self._on_redis]
+        redis_rows = [(change, server, "user", user) for change, server, user in self._redis_changes]
         return [
-            {"change": change, "at": at, "what": what, "name": name} for change, at, what, name in at_broker + at_redis
+            {"change": change, "at": server, "what": kind, "name": name}
+            for change, server, kind, name in broker_rows + redis_rows
         ]
 
     def apply(self, prune: bool) -> bool:
         """Returns whether all changes survive a restart."""
-        if wanted := [each for each in self._on_broker if each.change != "remove"]:
-            self._broker.bring(wanted)
-        keeps = True
-        if wanted_users := {each.user for each in self._on_redis if each.change != "remove"}:
-            keeps = asyncio.run(self._redis.put({user: self._users[user] for user in wanted_users}))
+        if upserts := [difference for difference in self._broker_changes if difference.change != "remove"]:
+            self._broker.apply(upserts)
+        is_persistent = True
+        if users_to_put := {difference.user for difference in self._redis_changes if difference.change != "remove"}:
+            is_persistent = asyncio.run(self._redis.put_users({user: self._users[user] for user in users_to_put}))
         if prune:
-            self._broker.remove(each for each in self._on_broker if each.change == "remove")
-            if gone := {each.user for each in self._on_redis if each.change == "remove"}:
-                keeps = asyncio.run(self._redis.remove(sorted(gone))) and keeps
-        return keeps
+            self._broker.remove(difference for difference in self._broker_changes if difference.change == "remove")
+            if users_to_remove := {
+                difference.user for difference in self._redis_changes if difference.change == "remove"
+            }:
+                is_persistent = asyncio.run(self._redis.remove_users(sorted(users_to_remove))) and is_persistent
+        return is_persistent
 
 
-def _name(item: dict[str, Any]) -> str:
+def _format_item_name(item: dict[str, Any]) -> str:
     if "source" in item:
         return f"{item['source']} -> {item['destination']}"
     return " ".join(filter(None, (item.get("name") or item.get("user"), item.get("exchange"))))

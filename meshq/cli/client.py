@@ -9,38 +9,38 @@ from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING, Any, Protocol
 from urllib.parse import quote, urlsplit
 
-from meshq.core.http import Headers, HttpRequest, HttpResponse, header
+from meshq.core.http import Headers, HttpRequest, HttpResponse, get_header
 
 if TYPE_CHECKING:
     import http.client
 
-SECONDS = 10.0
+REQUEST_TIMEOUT_SECONDS = 10.0
 """Timeout of a request about the mesh."""
-PUBLISH_SECONDS = 45.0
+PUBLISH_TIMEOUT_SECONDS = 45.0
 """Timeout of publishing an event: a broker that is electing a leader gets half a minute to confirm."""
 
 
-SILENT_SECONDS = 45.0
+STREAM_READ_TIMEOUT_SECONDS = 45.0
 """Read timeout of an event stream. An idle control API sends a keep-alive about every 15 s."""
 
 
-class MeshAway(Exception):
+class MeshUnreachableError(Exception):
     """The mesh cannot be reached; the message says what to do."""
 
 
-class RequestFailed(Exception):
+class ApiError(Exception):
     """The mesh was reached but could not answer; the message says why. `body` is the JSON of the answer."""
 
-    def __init__(self, said: str, status: int = 0, body: Any = None) -> None:
-        super().__init__(said)
+    def __init__(self, message: str, status: int = 0, body: Any = None) -> None:
+        super().__init__(message)
         self.status = status
         self.body = body
 
 
-class Reach(Protocol):
-    """A connection to a mesh. Every method may raise MeshAway and RequestFailed."""
+class MeshClient(Protocol):
+    """A connection to a mesh. Every method may raise MeshUnreachableError and ApiError."""
 
-    def ask(self, request: HttpRequest, timeout: float) -> HttpResponse:
+    def request(self, request: HttpRequest, timeout: float) -> HttpResponse:
         """Ask the control API."""
 
     def call(self, request: HttpRequest, address: str, timeout: float) -> HttpResponse:
@@ -49,55 +49,55 @@ class Reach(Protocol):
     def publish(self, request: HttpRequest) -> HttpResponse:
         """One event or a batch; `request.target` is /v1/publish/<event>."""
 
-    def wait(self, seconds: float) -> None: ...
+    def sleep(self, seconds: float) -> None: ...
     def close(self) -> None: ...
 
 
-def checked(response: HttpResponse, what: str) -> HttpResponse:
-    """Returns `response` if it is a success, else raises MeshAway or RequestFailed. `what` names the control API in the
+def check_response(response: HttpResponse, api_name: str) -> HttpResponse:
+    """Returns `response` if it is a success, else raises MeshUnreachableError or ApiError. `api_name` names the control API in the
     message."""
     if response.status == 204:
         return response
     try:
         body = json.loads(response.body)
     except ValueError:
-        raise MeshAway(f"{what} answers, but is not a control API of meshq") from None
+        raise MeshUnreachableError(f"{api_name} answers, but is not a control API of meshq") from None
     if 200 <= response.status < 300:
         return response
-    said = str(body.get("detail", response.status)) if isinstance(body, dict) else str(response.status)
+    message = str(body.get("detail", response.status)) if isinstance(body, dict) else str(response.status)
     if response.status == 503:
-        raise MeshAway(f"{what}: {said}" if what else said)
-    raise RequestFailed(said, response.status, body)
+        raise MeshUnreachableError(f"{api_name}: {message}" if api_name else message)
+    raise ApiError(message, response.status, body)
 
 
-class ControlApi:
-    """Reaches a mesh through the control API at `url`. `what` names this API in messages. `token` is the operators'
+class ControlApiClient:
+    """Reaches a mesh through the control API at `url`. `api_name` names this API in messages. `token` is the operators'
     token, or ""."""
 
-    def __init__(self, url: str, what: str, token: str = "") -> None:
+    def __init__(self, url: str, api_name: str, token: str = "") -> None:
         self.url = urlsplit(url)
-        self._what = what
+        self._api_name = api_name
         self.token = token
 
-    def ask(self, request: HttpRequest, timeout: float) -> HttpResponse:
+    def request(self, request: HttpRequest, timeout: float) -> HttpResponse:
         # Neither a web page nor a fetched URL can send this header, so it shows that the request is intended.
-        response = self._ask(request._replace(headers=[*request.headers, (b"Meshq-Api", b"1")]), timeout)
+        response = self._send(request._replace(headers=[*request.headers, (b"Meshq-Api", b"1")]), timeout)
         try:
-            return checked(response, self._what)
-        except RequestFailed as failed:
-            if failed.status == 403 and not self.token and os.environ.get("MESHQ_API_TOKEN"):
-                said = f"{failed}; MESHQ_API_TOKEN is sent only to the URL that --control or MESHQ_CONTROL_URL gives"
-                raise RequestFailed(said, failed.status, failed.body) from failed
+            return check_response(response, self._api_name)
+        except ApiError as error:
+            if error.status == 403 and not self.token and os.environ.get("MESHQ_API_TOKEN"):
+                message = f"{error}; MESHQ_API_TOKEN is sent only to the URL that --control or MESHQ_CONTROL_URL gives"
+                raise ApiError(message, error.status, error.body) from error
             raise
 
     def call(self, request: HttpRequest, address: str, timeout: float) -> HttpResponse:
         target = f"/v1/call/{quote(address, safe='@,=~^')}".encode() + request.target
-        return self._ask(request._replace(target=target), timeout + SECONDS)
+        return self._send(request._replace(target=target), timeout + REQUEST_TIMEOUT_SECONDS)
 
     def publish(self, request: HttpRequest) -> HttpResponse:
-        return self._ask(request, PUBLISH_SECONDS)
+        return self._send(request, PUBLISH_TIMEOUT_SECONDS)
 
-    def wait(self, seconds: float) -> None:
+    def sleep(self, seconds: float) -> None:
         time.sleep(seconds)
 
     def close(self) -> None:
@@ -105,39 +105,39 @@ class ControlApi:
 
     def with_token(self, headers: Headers) -> Headers:
         """Adds the operators' token, unless `headers` has a token already."""
-        if not self.token or header(headers, b"meshq-token") is not None:
+        if not self.token or get_header(headers, b"meshq-token") is not None:
             return headers
         return [*headers, (b"Meshq-Token", self.token.encode())]
 
-    def events(self, path: str) -> Iterator[tuple[str, Any]]:
-        """Yields the kind and the JSON of each server-sent event until the stream ends. Raises MeshAway,
-        RequestFailed."""
-        asked = HttpRequest(b"GET", path.encode(), [(b"Accept", b"text/event-stream")], None)
-        with self._answered(asked, SILENT_SECONDS) as answer:
-            if answer.status != 200:
-                checked(HttpResponse(answer.status, [], answer.read()), self._what)
+    def stream_events(self, path: str) -> Iterator[tuple[str, Any]]:
+        """Yields the kind and the JSON of each server-sent event until the stream ends. Raises MeshUnreachableError,
+        ApiError."""
+        request = HttpRequest(b"GET", path.encode(), [(b"Accept", b"text/event-stream")], None)
+        with self._open_response(request, STREAM_READ_TIMEOUT_SECONDS) as response:
+            if response.status != 200:
+                check_response(HttpResponse(response.status, [], response.read()), self._api_name)
             kind = ""
-            while line := answer.readline():
+            while line := response.readline():
                 field, _, value = line.decode().rstrip().partition(": ")
                 if field == "event":
                     kind = value
                 elif field == "data":
                     yield kind, json.loads(value)
 
-    def _ask(self, request: HttpRequest, timeout: float) -> HttpResponse:
-        with self._answered(request, timeout) as answer:
-            headers = [(n.encode("latin-1"), v.encode("latin-1")) for n, v in answer.getheaders()]
-            return HttpResponse(answer.status, headers, answer.read())
+    def _send(self, request: HttpRequest, timeout: float) -> HttpResponse:
+        with self._open_response(request, timeout) as response:
+            headers = [(n.encode("latin-1"), v.encode("latin-1")) for n, v in response.getheaders()]
+            return HttpResponse(response.status, headers, response.read())
 
     @contextmanager
-    def _answered(self, request: HttpRequest, timeout: float) -> "Iterator[http.client.HTTPResponse]":
+    def _open_response(self, request: HttpRequest, timeout: float) -> "Iterator[http.client.HTTPResponse]":
         """Yields the response with its body unread. `timeout` applies to each socket operation."""
         import http.client
 
         url = self.url
-        kind = http.client.HTTPSConnection if url.scheme == "https" else http.client.HTTPConnection
+        connection_class = http.client.HTTPSConnection if url.scheme == "https" else http.client.HTTPConnection
         try:
-            with closing(kind(url.hostname or "", url.port, timeout=timeout)) as connection:
+            with closing(connection_class(url.hostname or "", url.port, timeout=timeout)) as connection:
                 target = url.path.rstrip("/").encode() + request.target
                 connection.putrequest(request.method.decode(), target.decode("latin-1"), skip_accept_encoding=True)
                 for name, value in self.with_token(request.headers):
@@ -147,5 +147,5 @@ class ControlApi:
                 connection.endheaders(request.body)
                 yield connection.getresponse()
         except (OSError, http.client.HTTPException, ValueError) as error:
-            said = "it does not answer" if isinstance(error, TimeoutError) else str(error)
-            raise MeshAway(f"{self._what} cannot be reached ({said}): is it running?") from error
+            message = "it does not answer" if isinstance(error, TimeoutError) else str(error)
+            raise MeshUnreachableError(f"{self._api_name} cannot be reached ({message}): is it running?") from error

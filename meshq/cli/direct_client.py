@@ -8,15 +8,15 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from meshq.adapters.clock import SystemClock
-from meshq.cli.client import MeshAway, checked
+from meshq.cli.client import MeshUnreachableError, check_response
 from meshq.control import DOMAIN
-from meshq.control.app import mesh_at
-from meshq.control.authorization import Access
-from meshq.control.errors import Unreachable
+from meshq.control.app import build_mesh_from_urls
+from meshq.control.authorization import ApiAccessRules
+from meshq.control.errors import UnavailableError
 from meshq.control.mesh import ControlledMesh
-from meshq.core.errors import Refused
+from meshq.core.errors import ProblemError
 from meshq.core.http import HttpRequest, HttpResponse
-from meshq.core.protocol.call import address_of
+from meshq.core.protocol.call import parse_call_address
 
 if TYPE_CHECKING:
     from meshq.control.api.application import ControlApplication
@@ -24,13 +24,13 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class Direct:
-    """Implements cli.reach.Reach. Raises BadSettings."""
+class DirectClient:
+    """Implements cli.reach.Reach. Raises InvalidSettingsError."""
 
     def __init__(self, broker: str, registry: str, environment: Mapping[str, str]) -> None:
         logging.disable()  # the answer says what went wrong
         self._runner = asyncio.Runner()
-        self._one = threading.Lock()
+        self._lock = threading.Lock()
         """`meshq top` sends requests from several threads, and one of them may still be running at `close`."""
         self._closed = False
         try:
@@ -41,7 +41,9 @@ class Direct:
             raise
 
     async def _open(self, broker: str, registry: str, environment: Mapping[str, str]) -> ControlledMesh:
-        mesh = mesh_at(broker, registry, environment.get("MESHQ_MESH") or "default", environment, SystemClock())
+        mesh = build_mesh_from_urls(
+            broker, registry, environment.get("MESHQ_MESH") or "default", environment, SystemClock()
+        )
         await mesh.open()
         return mesh
 
@@ -50,33 +52,33 @@ class Direct:
         """Imported on first use, because FastAPI is slow to load and `call` and `publish` do not need it."""
         from meshq.control.api.application import ControlApplication
 
-        return ControlApplication(self._mesh, Access(DOMAIN))
+        return ControlApplication(self._mesh, ApiAccessRules(DOMAIN))
 
-    def ask(self, request: HttpRequest, timeout: float) -> HttpResponse:
+    def request(self, request: HttpRequest, timeout: float) -> HttpResponse:
         try:
-            with self._one:
+            with self._lock:
                 if self._closed:
-                    raise MeshAway("this connection to the mesh is closed")
-                return checked(self._runner.run(asyncio.wait_for(self._api.respond(request), timeout)), "")
+                    raise MeshUnreachableError("this connection to the mesh is closed")
+                return check_response(self._runner.run(asyncio.wait_for(self._api.respond(request), timeout)), "")
         except TimeoutError as error:
-            raise MeshAway(f"broker and registry did not answer within {timeout:g} s: try again") from error
+            raise MeshUnreachableError(f"broker and registry did not answer within {timeout:g} s: try again") from error
 
     def call(self, request: HttpRequest, address: str, timeout: float) -> HttpResponse:
         try:
-            return self._run(self._mesh.call(request, address_of(address), request.target))
-        except Refused as refused:
-            return refused.problem.as_response()
+            return self._run(self._mesh.call(request, parse_call_address(address), request.target))
+        except ProblemError as error:
+            return error.problem.as_response()
 
     def publish(self, request: HttpRequest) -> HttpResponse:
         return self._run(self._mesh.publish(request))
 
-    def wait(self, seconds: float) -> None:
-        with self._one:
+    def sleep(self, seconds: float) -> None:
+        with self._lock:
             if not self._closed:
                 self._runner.run(asyncio.sleep(seconds))  # the loop keeps the connections alive
 
     def close(self) -> None:
-        with self._one:
+        with self._lock:
             self._closed = True
             if "_api" in vars(self):
                 self._runner.run(self._api.overview.close())
@@ -84,8 +86,8 @@ class Direct:
         self._runner.close()
         logging.disable(logging.NOTSET)
 
-    def _run(self, work: Coroutine[Any, Any, T]) -> T:
+    def _run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         try:
-            return self._runner.run(work)
-        except Unreachable as fault:
-            raise MeshAway(str(fault)) from fault
+            return self._runner.run(coroutine)
+        except UnavailableError as error:
+            raise MeshUnreachableError(str(error)) from error

@@ -6,24 +6,26 @@ from typing import NoReturn
 
 import typer
 
-FAILED = 1
-WRONG_USAGE = 2
-BAD_SETTINGS = 64
-UNREACHABLE = 69
+EXIT_FAILURE = 1
+EXIT_USAGE = 2
+EXIT_INVALID_SETTINGS = 64
+EXIT_UNREACHABLE = 69
 
 
-def leave(code: int, *sentences: str) -> NoReturn:
-    for sentence in sentences:
-        typer.echo(f"meshq: {sentence}", err=True)
+def exit_with_error(code: int, *messages: str) -> NoReturn:
+    for message in messages:
+        typer.echo(f"meshq: {message}", err=True)
     raise typer.Exit(code)
 
 
 @contextmanager
-def leaving_on_bad_settings(file: str = "") -> Iterator[None]:
-    """Turns BadSettings into exit code 64, with one line for each fault. Each line names `file`, if one is given."""
-    from meshq.settings import BadSettings
+def exit_on_invalid_settings(file: str = "") -> Iterator[None]:
+    """Turns InvalidSettingsError into exit code 64, with one line for each fault. Each line names `file`, if one is given."""
+    from meshq.settings import InvalidSettingsError
 
     try:
         yield
-    except BadSettings as bad:
-        leave(BAD_SETTINGS, *(f"{file}: {fault}" if file else str(fault) for fault in bad.faults))
+    except InvalidSettingsError as settings_error:
+        exit_with_error(
+            EXIT_INVALID_SETTINGS, *(f"{file}: {error}" if file else str(error) for error in settings_error.errors)
+        )

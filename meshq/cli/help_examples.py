@@ -57,26 +57,28 @@ EXAMPLES = {
 the first example of each of its commands."""
 
 
-class InOrder(TyperGroup):
+class OrderedCommandGroup(TyperGroup):
     """Lists commands in the order of EXAMPLES. Typer would put groups such as `dead` after all other commands."""
 
     def list_commands(self, ctx: Any) -> list[str]:
         return sorted(self.commands, key=[name.partition(" ")[0] for name in EXAMPLES].index)
 
 
-def show_in(app: typer.Typer, group: str = "") -> None:
+def add_examples(app: typer.Typer, group: str = "") -> None:
     """Appends the examples to the help of every command, including those in groups."""
     for command in app.registered_commands:
         assert command.callback is not None
         name = command.name or command.callback.__name__.replace("_", "-")
-        command.epilog = shown(group + name)
-    for below in app.registered_groups:
-        if below.typer_instance is not None:
-            below.epilog = shown(f"{below.name}")
-            show_in(below.typer_instance, f"{below.name} ")
+        command.epilog = format_examples(group + name)
+    for subgroup in app.registered_groups:
+        if subgroup.typer_instance is not None:
+            subgroup.epilog = format_examples(f"{subgroup.name}")
+            add_examples(subgroup.typer_instance, f"{subgroup.name} ")
 
 
-def shown(command: str) -> str:
-    found = EXAMPLES.get(command) or [few[0] for name, few in EXAMPLES.items() if name.startswith(f"{command} ")]
-    lines = "\n".join(f"  meshq {example}" for example in found)
+def format_examples(command: str) -> str:
+    examples = EXAMPLES.get(command) or [
+        command_examples[0] for name, command_examples in EXAMPLES.items() if name.startswith(f"{command} ")
+    ]
+    lines = "\n".join(f"  meshq {example}" for example in examples)
     return f"\b\nExamples:\n{lines}"  # \b: click leaves these lines as they are

@@ -13,18 +13,18 @@ from typing import Any
 from urllib.parse import quote
 
 from meshq.core.diagnostics.findings import Finding
-from meshq.kube import checks as checkup
-from meshq.kube.checks import ClusterFacts, Trial
-from meshq.kube.pod import INJECT, INJECTED, SERVICE
+from meshq.kube import checks
+from meshq.kube.checks import ClusterFacts, DryRunResult
+from meshq.kube.pod import INJECT_KEY, INJECTED_ANNOTATION, SERVICE_KEY
 
-SECONDS = 5
+REQUEST_TIMEOUT_SECONDS = 5
 """Timeout of one request."""
-AT_ONCE = 4
-NAMESPACE = "meshq"
+MAX_CONCURRENT_REQUESTS = 4
+DEFAULT_NAMESPACE = "meshq"
 """The default namespace of `meshq install`."""
-WEBHOOK = "/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations/meshq-webhook"
-REVIEWS = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
-INSTALLED = (
+WEBHOOK_PATH = "/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations/meshq-webhook"
+ACCESS_REVIEWS_PATH = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
+PRIVILEGED_RESOURCES = (
     "deployments.apps",
     "secrets",
     "poddisruptionbudgets.policy",
@@ -34,10 +34,10 @@ INSTALLED = (
     "mutatingwebhookconfigurations.admissionregistration.k8s.io",
 )
 """The resources of `meshq install` that not every user may create."""
-TRIED = {
+DRY_RUN_POD = {
     "apiVersion": "v1",
     "kind": "Pod",
-    "metadata": {"generateName": "meshq-check-", "labels": {INJECT: "enabled", "app": "meshq-check"}},
+    "metadata": {"generateName": "meshq-check-", "labels": {INJECT_KEY: "enabled", "app": "meshq-check"}},
     "spec": {
         "securityContext": {"runAsNonRoot": True, "runAsUser": 65532, "seccompProfile": {"type": "RuntimeDefault"}},
         "containers": [
@@ -52,103 +52,112 @@ TRIED = {
 """A pod that every namespace admits. It is created only in a dry run."""
 
 
-class KubernetesAway(OSError):
+class KubectlError(OSError):
     """kubectl failed; the message is its own."""
 
 
 def has_cluster() -> bool:
     """Whether kubectl is installed and has a current context."""
-    return shutil.which("kubectl") is not None and bool(_run("config", "current-context").stdout.strip())
+    return shutil.which("kubectl") is not None and bool(_run_kubectl("config", "current-context").stdout.strip())
 
 
-def before() -> Iterable[Finding]:
-    """Checks whether meshq can be installed. Raises KubernetesAway."""
-    with ThreadPoolExecutor(AT_ONCE) as together:
-        version = together.submit(_get, "/version")
-        dns = together.submit(_items, "/api/v1/namespaces/kube-system/services", "k8s-app=kube-dns")
-        allowed = dict(zip(INSTALLED, together.map(_may_create, INSTALLED), strict=True))
-        found = [checkup.of_version(version.result()), checkup.of_rights(allowed)]
-        with suppress(KubernetesAway):  # not every user may read kube-system
-            found.append(checkup.of_dns(dns.result()))
-        return found
+def run_pre_install_checks() -> Iterable[Finding]:
+    """Checks whether meshq can be installed. Raises KubectlError."""
+    with ThreadPoolExecutor(MAX_CONCURRENT_REQUESTS) as executor:
+        version = executor.submit(_get, "/version")
+        dns = executor.submit(_list_items, "/api/v1/namespaces/kube-system/services", "k8s-app=kube-dns")
+        allowed = dict(zip(PRIVILEGED_RESOURCES, executor.map(_can_create, PRIVILEGED_RESOURCES), strict=True))
+        findings = [checks.check_version(version.result()), checks.check_rbac(allowed)]
+        with suppress(KubectlError):  # not every user may read kube-system
+            findings.append(checks.check_dns(dns.result()))
+        return findings
 
 
-def after() -> Iterable[Finding]:
-    """Checks whether the installed meshq works. Raises KubernetesAway."""
-    with ThreadPoolExecutor(AT_ONCE) as together:
-        ask: Callable[..., Future[Any]] = together.submit
-        version, webhook = ask(_get, "/version"), ask(_get, WEBHOOK, missing=True)
-        namespaces = ask(_items, "/api/v1/namespaces", f"{INJECT}=enabled")
-        programs = ask(_items, "/api/v1/pods", "app.kubernetes.io/part-of=meshq")
-        members = ask(_items, "/api/v1/pods", SERVICE)
-        asking = ask(_items, "/api/v1/pods", f"{INJECT}=enabled,!{SERVICE}")
-        trial = ask(_try) if webhook.result() else None
-        left_out = checkup.left_out(webhook.result())
-        marked = [name for each in namespaces.result() if (name := each["metadata"]["name"]) not in left_out]
-        silent = [ask(_items, f"/api/v1/namespaces/{each}/pods", f"!{INJECT},!{SERVICE}") for each in marked]
+def run_post_install_checks() -> Iterable[Finding]:
+    """Checks whether the installed meshq works. Raises KubectlError."""
+    with ThreadPoolExecutor(MAX_CONCURRENT_REQUESTS) as executor:
+        submit: Callable[..., Future[Any]] = executor.submit
+        version, webhook = submit(_get, "/version"), submit(_get, WEBHOOK_PATH, missing_ok=True)
+        namespaces = submit(_list_items, "/api/v1/namespaces", f"{INJECT_KEY}=enabled")
+        component_pods = submit(_list_items, "/api/v1/pods", "app.kubernetes.io/part-of=meshq")
+        injected_pods = submit(_list_items, "/api/v1/pods", SERVICE_KEY)
+        opted_in_pods = submit(_list_items, "/api/v1/pods", f"{INJECT_KEY}=enabled,!{SERVICE_KEY}")
+        dry_run = submit(_dry_run_injection) if webhook.result() else None
+        excluded_namespaces = checks.get_excluded_namespaces(webhook.result())
+        enabled_namespaces = [
+            name
+            for namespace in namespaces.result()
+            if (name := namespace["metadata"]["name"]) not in excluded_namespaces
+        ]
+        unlabeled_pods = [
+            submit(_list_items, f"/api/v1/namespaces/{namespace}/pods", f"!{INJECT_KEY},!{SERVICE_KEY}")
+            for namespace in enabled_namespaces
+        ]
         facts = ClusterFacts(
             version.result(),
-            marked,
+            enabled_namespaces,
             webhook.result(),
-            trial.result() if trial else None,
-            _trusted_until(webhook.result()),
-            programs.result(),
-            members.result(),
-            [pod for found in (asking, *silent) for pod in found.result()],
+            dry_run.result() if dry_run else None,
+            _get_ca_bundle_expiry(webhook.result()),
+            component_pods.result(),
+            injected_pods.result(),
+            [pod for future in (opted_in_pods, *unlabeled_pods) for pod in future.result()],
         )
-    return checkup.of_cluster(facts, datetime.now(UTC))
+    return checks.check_cluster(facts, datetime.now(UTC))
 
 
-def _may_create(resource: str) -> bool:
+def _can_create(resource: str) -> bool:
     name, _, group = resource.partition(".")
-    wanted = {"verb": "create", "resource": name, "group": group, "namespace": NAMESPACE}
-    return bool(_create(REVIEWS, {"spec": {"resourceAttributes": wanted}})["status"].get("allowed"))
+    attributes = {"verb": "create", "resource": name, "group": group, "namespace": DEFAULT_NAMESPACE}
+    return bool(_create(ACCESS_REVIEWS_PATH, {"spec": {"resourceAttributes": attributes}})["status"].get("allowed"))
 
 
-def _try() -> Trial:
+def _dry_run_injection() -> DryRunResult:
     """Whether the webhook gives a pod a sidecar."""
     try:
-        made = _create("/api/v1/namespaces/default/pods?dryRun=All", TRIED)
-    except KubernetesAway as error:
-        return Trial("", str(error))
-    return Trial((made["metadata"].get("annotations") or {}).get(INJECTED, ""), "")
+        pod = _create("/api/v1/namespaces/default/pods?dryRun=All", DRY_RUN_POD)
+    except KubectlError as error:
+        return DryRunResult("", str(error))
+    return DryRunResult((pod["metadata"].get("annotations") or {}).get(INJECTED_ANNOTATION, ""), "")
 
 
-def _trusted_until(webhook: Mapping[str, Any] | None) -> datetime | None:
+def _get_ca_bundle_expiry(webhook: Mapping[str, Any] | None) -> datetime | None:
     """When the webhook's `caBundle` expires; None if there is none."""
     bundle = webhook["webhooks"][0]["clientConfig"].get("caBundle") if webhook else None
     if not bundle:
         return None
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.load_verify_locations(cadata=b64decode(bundle).decode("ascii"))
-    ends = [ssl.cert_time_to_seconds(str(each["notAfter"])) for each in context.get_ca_certs()]
-    return datetime.fromtimestamp(max(ends), UTC) if ends else None
+    expiry_times = [ssl.cert_time_to_seconds(str(certificate["notAfter"])) for certificate in context.get_ca_certs()]
+    return datetime.fromtimestamp(max(expiry_times), UTC) if expiry_times else None
 
 
-def _items(path: str, selector: str) -> list[Mapping[str, Any]]:
-    found: list[Mapping[str, Any]] = _get(f"{path}?labelSelector={quote(selector)}")["items"]
-    return found
+def _list_items(path: str, selector: str) -> list[Mapping[str, Any]]:
+    items: list[Mapping[str, Any]] = _get(f"{path}?labelSelector={quote(selector)}")["items"]
+    return items
 
 
-def _get(path: str, *, missing: bool = False) -> Any:
+def _get(path: str, *, missing_ok: bool = False) -> Any:
     """With `missing`, returns None for an object that does not exist."""
-    done = _run("get", "--raw", path)
-    if missing and "(NotFound)" in done.stderr:
+    process = _run_kubectl("get", "--raw", path)
+    if missing_ok and "(NotFound)" in process.stderr:
         return None
-    return _answer(done)
+    return _parse_output(process)
 
 
 def _create(path: str, body: Mapping[str, Any]) -> Any:
-    return _answer(_run("create", "--raw", path, "-f", "-", given=json.dumps(body)))
+    return _parse_output(_run_kubectl("create", "--raw", path, "-f", "-", stdin=json.dumps(body)))
 
 
-def _answer(done: "subprocess.CompletedProcess[str]") -> Any:
-    if done.returncode:
-        said = done.stderr.strip().removeprefix("Error from server ").splitlines()
-        raise KubernetesAway(said[-1] if said else f"kubectl ended with {done.returncode} and no message")
-    return json.loads(done.stdout)
+def _parse_output(process: "subprocess.CompletedProcess[str]") -> Any:
+    if process.returncode:
+        error_lines = process.stderr.strip().removeprefix("Error from server ").splitlines()
+        raise KubectlError(
+            error_lines[-1] if error_lines else f"kubectl ended with {process.returncode} and no message"
+        )
+    return json.loads(process.stdout)
 
 
-def _run(*words: str, given: str = "") -> "subprocess.CompletedProcess[str]":
-    command = ["kubectl", f"--request-timeout={SECONDS}s", *words]
-    return subprocess.run(command, check=False, input=given, capture_output=True, text=True)
+def _run_kubectl(*args: str, stdin: str = "") -> "subprocess.CompletedProcess[str]":
+    command = ["kubectl", f"--request-timeout={REQUEST_TIMEOUT_SECONDS}s", *args]
+    return subprocess.run(command, check=False, input=stdin, capture_output=True, text=True)

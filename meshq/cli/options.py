@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from meshq.core.http import Headers, are_names, controls, header
+from meshq.core.http import Headers, are_valid_header_names, get_header, has_control_chars
 from meshq.core.units import parse_duration_ms
 
 if TYPE_CHECKING:
-    from meshq.formats.yaml_file import Document
+    from meshq.formats.yaml_file import YamlDocument
 
 Data = Annotated[
     str | None,
@@ -26,7 +26,7 @@ Data = Annotated[
         "says otherwise.",
     ),
 ]
-Fields = Annotated[
+HeaderOptions = Annotated[
     list[str] | None,
     typer.Option(
         "-H", "--header", metavar="HEADER", help="'Name: value', such as 'Meshq-Key: order-17'; may be repeated."
@@ -34,7 +34,7 @@ Fields = Annotated[
 ]
 
 
-def checked(parse: Callable[[str], object]) -> Callable[[str | None], str | None]:
+def make_validator(parse: Callable[[str], object]) -> Callable[[str | None], str | None]:
     """A callback for an option or argument. A ValueError of `parse` is shown with the option's name."""
 
     def check(text: str | None) -> str | None:
@@ -55,7 +55,7 @@ def reject_ignored(reason: str, options: Mapping[str, object]) -> None:
             raise typer.BadParameter(f"has no effect {reason}", param_hint=name)
 
 
-def some_time(text: str) -> None:
+def check_positive_duration(text: str) -> None:
     """Raises ValueError unless `text` is a duration above 0."""
     if not parse_duration_ms(text):
         raise ValueError("give a time above 0")
@@ -64,7 +64,7 @@ def some_time(text: str) -> None:
 def duration_option(
     *names: str, help: str, metavar: str = "D", check: Callable[[str], object] = parse_duration_ms
 ) -> Any:
-    return typer.Option(*names, metavar=metavar, help=help, callback=checked(check))
+    return typer.Option(*names, metavar=metavar, help=help, callback=make_validator(check))
 
 
 def port_option(help: str = "The port to listen on; 0 for a free one.") -> Any:
@@ -72,7 +72,7 @@ def port_option(help: str = "The port to listen on; 0 for a free one.") -> Any:
 
 
 def listen_option(help: str) -> Any:
-    return typer.Option(metavar="ADDRESS", help=help, callback=checked(_check_address))
+    return typer.Option(metavar="ADDRESS", help=help, callback=make_validator(_check_address))
 
 
 def _check_address(text: str) -> None:
@@ -83,13 +83,15 @@ def _check_address(text: str) -> None:
         raise ValueError(f"{text!r} is not an address such as 127.0.0.1, 0.0.0.0 or ::") from None
 
 
-def headers_and_body(fields: list[str] | None, data: str | None, content_type: bytes) -> tuple[Headers, bytes | None]:
+def parse_headers_and_body(
+    raw_headers: list[str] | None, data: str | None, content_type: bytes
+) -> tuple[Headers, bytes | None]:
     """From -H and -d. Unless -H says otherwise, a body is application/json if it is JSON, else of `content_type`."""
-    headers = [_header(text) for text in fields or ()]
+    headers = [_parse_header(text) for text in raw_headers or ()]
     if data is None:
         return headers, None
     body = read_file(data[1:], "-d") if data.startswith("@") else data.encode()
-    if header(headers, b"content-type") is None:
+    if get_header(headers, b"content-type") is None:
         with suppress(ValueError):
             json.loads(body)
             content_type = b"application/json"
@@ -97,27 +99,27 @@ def headers_and_body(fields: list[str] | None, data: str | None, content_type: b
     return headers, body
 
 
-def _header(text: str) -> tuple[bytes, bytes]:
+def _parse_header(text: str) -> tuple[bytes, bytes]:
     name, colon, value = text.partition(":")
-    if not colon or not are_names([name.strip().encode()]) or controls(value.strip().encode()):
+    if not colon or not are_valid_header_names([name.strip().encode()]) or has_control_chars(value.strip().encode()):
         raise typer.BadParameter(f"{text!r} is not a header such as 'Accept: text/plain'", param_hint="-H")
     return name.strip().encode(), value.strip().encode()
 
 
-def read_file(file: str, hint: str) -> bytes:
-    """`-` is standard input. `hint` names the option or argument."""
+def read_file(file: str, param_hint: str) -> bytes:
+    """`-` is standard input. `param_hint` names the option or argument."""
     try:
         return sys.stdin.buffer.read() if file == "-" else Path(file).read_bytes()
     except OSError as error:
-        raise typer.BadParameter(f"{file} cannot be read: {error.strerror}", param_hint=hint) from error
+        raise typer.BadParameter(f"{file} cannot be read: {error.strerror}", param_hint=param_hint) from error
 
 
-def read_document(file: str, hint: str, example: str) -> "Document":
+def read_document(file: str, param_hint: str, example: str) -> "YamlDocument":
     """Reads a JSON or YAML map with `read_file`, keeping the line numbers for validation errors."""
-    from meshq.formats.yaml_file import Document
-    from meshq.settings import BadSettings
+    from meshq.formats.yaml_file import YamlDocument
+    from meshq.settings import InvalidSettingsError
 
     try:
-        return Document(read_file(file, hint).decode(), example)
-    except (BadSettings, UnicodeDecodeError) as error:
-        raise typer.BadParameter(f"{file}: {error}", param_hint=hint) from error
+        return YamlDocument(read_file(file, param_hint).decode(), example)
+    except (InvalidSettingsError, UnicodeDecodeError) as error:
+        raise typer.BadParameter(f"{file}: {error}", param_hint=param_hint) from error

@@ -13,26 +13,25 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from meshq.cli import client as reach
-from meshq.cli import tables
-from meshq.cli.connect import json_of, reached, request
+from meshq.cli import client, tables
+from meshq.cli.connect import build_request, open_client, parse_json_body
 from meshq.cli.tables import Cell, Table
-from meshq.core.http import header
+from meshq.core.http import get_header
 
 if TYPE_CHECKING:
     from rich.console import Console
     from rich.text import Text
 
-EVERY_SECONDS = 1.0
+POLL_INTERVAL_SECONDS = 1.0
 """The polling interval for the broker's statistics."""
-AGAIN_AFTER = 2.0
+REFRESH_INTERVAL_SECONDS = 2.0
 """Seconds after which an unchanged registry is shown again, because its loads and times change without a revision."""
-LEAST_SECONDS = 0.1
+MIN_POLL_INTERVAL_SECONDS = 0.1
 """The shortest interval between two requests for the registry's state, however fast it changes."""
-GAP = "  "
+COLUMN_GAP = "  "
 
-AsTable = Callable[[Any], Table]
-Progress = Callable[[float, str], None]
+TableBuilder = Callable[[Any], Table]
+ProgressCallback = Callable[[float, str], None]
 
 
 class Format(StrEnum):
@@ -45,7 +44,7 @@ def format_option(help: str) -> Any:
     return typer.Option("-o", "--output", help=help)
 
 
-AsFormat = Annotated[Format, format_option("The format.")]
+FormatOption = Annotated[Format, format_option("The format.")]
 Watch = Annotated[bool, typer.Option("--watch", "-w", help="Show the table again at each change, until Ctrl-C.")]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Show what would happen, and change nothing.")]
 ControlUrl = Annotated[
@@ -57,104 +56,106 @@ ControlUrl = Annotated[
 ]
 
 
-def services(output: AsFormat = Format.TABLE, watch: Watch = False, control: ControlUrl = None) -> None:
+def services(output: FormatOption = Format.TABLE, watch: Watch = False, control: ControlUrl = None) -> None:
     """Show which services and versions are there."""
-    show_view(control, "/v1/services", {}, tables.services, output, watch)
+    show_view(control, "/v1/services", {}, tables.services_table, output, watch)
 
 
 def instances(
     service: Annotated[str | None, typer.Argument(metavar="SERVICE", help="Only this service.")] = None,
-    output: AsFormat = Format.TABLE,
+    output: FormatOption = Format.TABLE,
     watch: Watch = False,
     control: ControlUrl = None,
 ) -> None:
     """Show every instance and its state."""
-    show_view(control, "/v1/instances", {"service": service}, tables.instances, output, watch)
+    show_view(control, "/v1/instances", {"service": service}, tables.instances_table, output, watch)
 
 
 def queues(
     service: Annotated[str | None, typer.Argument(metavar="SERVICE", help="Only this service.")] = None,
-    everything: Annotated[bool, typer.Option("--all", help="Also show delay and reply queues.")] = False,
-    output: AsFormat = Format.TABLE,
+    include_all: Annotated[bool, typer.Option("--all", help="Also show delay and reply queues.")] = False,
+    output: FormatOption = Format.TABLE,
     watch: Watch = False,
     control: ControlUrl = None,
 ) -> None:
     """Show the waiting messages of each topic and queue."""
-    show_view(control, "/v1/queues", {"service": service, "all": everything}, tables.queues, output, watch)
+    show_view(control, "/v1/queues", {"service": service, "all": include_all}, tables.queues_table, output, watch)
 
 
 def show_view(
     control: str | None,
     path: str,
     query: dict[str, Any],
-    as_table: AsTable,
+    as_table: TableBuilder,
     output: Format,
     watch: bool,
-    pick: Callable[[Any], Any] = lambda body: body,
+    select: Callable[[Any], Any] = lambda body: body,
 ) -> None:
-    """`pick` chooses the part of the body to show."""
-    with reached(control) as way:
-        show(map(pick, _views(way, path, query)), as_table, output, watch)
+    """`select` chooses the part of the body to show."""
+    with open_client(control) as mesh_client:
+        show(map(select, _watch_view(mesh_client, path, query)), as_table, output, watch)
 
 
-def _views(way: reach.Reach, path: str, query: dict[str, Any]) -> Iterator[Any]:
+def _watch_view(mesh_client: client.MeshClient, path: str, query: dict[str, Any]) -> Iterator[Any]:
     """A view of the control API, again and again. For a view of the registry, each request but the first waits for a
     change, at most for AGAIN_AFTER."""
-    known: dict[str, str] = {}
-    said = None
+    blocking_params: dict[str, str] = {}
+    last_warning = None
     while True:
-        response = way.ask(request("GET", path, **query, **known), reach.SECONDS)
-        if (index := header(response.headers, b"meshq-index")) is not None:
-            known = {"index": index.decode(), "wait": f"{AGAIN_AFTER:g}s"}
-        if (missing := header(response.headers, b"meshq-incomplete")) is not None and missing != said:
-            typer.echo(f"meshq: {missing.decode()}", err=True)
-            said = missing
-        yield json_of(response)
-        way.wait(LEAST_SECONDS if known else EVERY_SECONDS)
+        response = mesh_client.request(
+            build_request("GET", path, **query, **blocking_params), client.REQUEST_TIMEOUT_SECONDS
+        )
+        if (index := get_header(response.headers, b"meshq-index")) is not None:
+            blocking_params = {"index": index.decode(), "wait": f"{REFRESH_INTERVAL_SECONDS:g}s"}
+        if (warning := get_header(response.headers, b"meshq-incomplete")) is not None and warning != last_warning:
+            typer.echo(f"meshq: {warning.decode()}", err=True)
+            last_warning = warning
+        yield parse_json_body(response)
+        mesh_client.sleep(MIN_POLL_INTERVAL_SECONDS if blocking_params else POLL_INTERVAL_SECONDS)
 
 
-def polled(way: reach.Reach, fetch: Callable[[], Any], seconds: float) -> Iterator[Any]:
+def poll(mesh_client: client.MeshClient, fetch: Callable[[], Any], interval: float) -> Iterator[Any]:
     while True:
         yield fetch()
-        way.wait(seconds)
+        mesh_client.sleep(interval)
 
 
-def show(bodies: Iterator[Any], as_table: AsTable, output: Format, watch: bool) -> None:
+def show(bodies: Iterator[Any], as_table: TableBuilder, output: Format, watch: bool) -> None:
     """Shows the first body, or with `watch` each one until Ctrl-C. On a terminal the table is redrawn in place;
     elsewhere it is appended."""
     if not watch:
-        write(next(bodies), as_table, output)
+        write_output(next(bodies), as_table, output)
         return
     with suppress(KeyboardInterrupt):
         if output is not Format.TABLE:
             for body in bodies:
-                write_next(body, output)
+                write_stream_document(body, output)
         elif sys.stdout.isatty():
             from rich.live import Live
             from rich.text import Text
 
-            with Live(console=_console(), auto_refresh=False) as live:
+            with Live(console=_create_console(), auto_refresh=False) as live:
                 for table in map(as_table, bodies):
-                    live.update(as_text(table) if table.rows else Text(table.empty), refresh=True)
+                    live.update(render_table(table) if table.rows else Text(table.empty_message), refresh=True)
         else:
             for body in bodies:
-                write(body, as_table, output)
+                write_output(body, as_table, output)
                 print(flush=True)
 
 
-def write(body: Any, as_table: AsTable, output: Format) -> None:
+def write_output(body: Any, as_table: TableBuilder, output: Format) -> None:
     if output is not Format.TABLE:
         write_document(body, output)
     elif (table := as_table(body)).rows:
-        _console().print(as_text(table))
+        _create_console().print(render_table(table))
     else:
-        print(table.empty, file=sys.stderr)
+        print(table.empty_message, file=sys.stderr)
 
 
-def tell(body: Any, sentence: str, output: Format) -> None:
-    """Like `write`, but prints `sentence` instead of a table."""
+def write_summary(body: Any, summary: str, output: Format) -> None:
+    """Like `write`, but prints `summary` instead of a table."""
     if output is Format.TABLE:
-        typer.echo(sentence)
+        typer.echo(summary)
     else:
         write_document(body, output)
 
@@ -163,7 +164,7 @@ def write_document(body: Any, output: Format) -> None:
     sys.stdout.write(as_yaml(body) if output is Format.YAML else f"{json.dumps(body, indent=2, ensure_ascii=False)}\n")
 
 
-def write_next(body: Any, output: Format) -> None:
+def write_stream_document(body: Any, output: Format) -> None:
     """Writes one document of a stream. JSON takes one line."""
     sys.stdout.write(f"---\n{as_yaml(body)}" if output is Format.YAML else f"{json.dumps(body, ensure_ascii=False)}\n")
     sys.stdout.flush()
@@ -174,57 +175,64 @@ def as_yaml(body: Any) -> str:
 
     writer = YAML()
     writer.default_flow_style = False
-    written = io.StringIO()
-    writer.dump(body, written)
-    return written.getvalue()
+    buffer = io.StringIO()
+    writer.dump(body, buffer)
+    return buffer.getvalue()
 
 
 @contextmanager
-def progress(what: str, total: float) -> Iterator[Progress]:
+def progress_bar(description: str, total: float) -> Iterator[ProgressCallback]:
     """Shows a progress bar on standard error, if that is a terminal. Yields a function that takes how much of `total`
     is done, and a short note."""
     if not sys.stderr.isatty():
-        yield lambda done, words: None
+        yield lambda completed, note: None
         return
     from rich import progress as bars
     from rich.console import Console
 
-    text = bars.TextColumn("{task.description}"), bars.TextColumn("{task.percentage:>3.0f} % {task.fields[words]}")
-    with bars.Progress(text[0], bars.BarColumn(), text[1], console=Console(stderr=True), transient=True) as bar:
-        task = bar.add_task(what, total=total, words="")
-        yield lambda done, words: bar.update(task, completed=done, words=words)
+    text_columns = (
+        bars.TextColumn("{task.description}"),
+        bars.TextColumn("{task.percentage:>3.0f} % {task.fields[words]}"),
+    )
+    with bars.Progress(
+        text_columns[0], bars.BarColumn(), text_columns[1], console=Console(stderr=True), transient=True
+    ) as bar:
+        task = bar.add_task(description, total=total, words="")
+        yield lambda completed, note: bar.update(task, completed=completed, words=note)
 
 
-def show_line(cells: Sequence[Cell]) -> None:
+def print_row(cells: Sequence[Cell]) -> None:
     """Prints one row of a streaming table."""
     from rich.text import Text
 
-    _console().print(Text(GAP).join(Text(cell.text, cell.style) for cell in cells if cell.text))
+    _create_console().print(Text(COLUMN_GAP).join(Text(cell.text, cell.style) for cell in cells if cell.text))
 
 
-def as_text(table: Table, gap: str = GAP) -> "Text":
+def render_table(table: Table, gap: str = COLUMN_GAP) -> "Text":
     from rich.text import Text
 
     widths = [
         max(len(heading), *(len(row[column].text) for row in table.rows), 0)
         for column, heading in enumerate(table.headings)
     ]
-    lines = [Text(gap.join(_fit(h, widths, i, table) for i, h in enumerate(table.headings)).rstrip(), style="bold")]
+    lines = [
+        Text(gap.join(_pad_cell(h, widths, i, table) for i, h in enumerate(table.headings)).rstrip(), style="bold")
+    ]
     for row in table.rows:
         line = Text()
         for column, cell in enumerate(row):
             line.append(gap if column else "")
-            line.append(_fit(cell.text, widths, column, table), style=cell.style)
+            line.append(_pad_cell(cell.text, widths, column, table), style=cell.style)
         line.rstrip()
         lines.append(line)
     return Text("\n").join(lines)
 
 
-def _fit(text: str, widths: list[int], column: int, table: Table) -> str:
-    return text.rjust(widths[column]) if column in table.right else text.ljust(widths[column])
+def _pad_cell(text: str, widths: list[int], column: int, table: Table) -> str:
+    return text.rjust(widths[column]) if column in table.right_aligned else text.ljust(widths[column])
 
 
-def _console() -> "Console":
+def _create_console() -> "Console":
     """Never wraps rows, so that a pipe gets whole lines. A terminal wraps them itself."""
     from rich.console import Console
 

@@ -25,9 +25,9 @@ class Cell(NamedTuple):
 class Table(NamedTuple):
     headings: tuple[str, ...]
     rows: Sequence[tuple[Cell, ...]]
-    empty: str
+    empty_message: str
     """Shown instead of a table without rows."""
-    right: frozenset[int] = frozenset()
+    right_aligned: frozenset[int] = frozenset()
     """The columns that are aligned to the right."""
 
 
@@ -35,21 +35,23 @@ Columns = Mapping[str, str | Callable[[Any], object]]
 """Heading -> a key of the row, or a function of the row. A `>` before the heading aligns the column to the right."""
 
 
-def table(body: Iterable[Any], empty: str, columns: Columns) -> Table:
+def build_table(body: Iterable[Any], empty_message: str, columns: Columns) -> Table:
     """The column NOTE is left out if no row has a note."""
-    rows = [tuple(_cell(row, column) for column in columns.values()) for row in body]
+    rows = [tuple(_build_cell(row, column) for column in columns.values()) for row in body]
     count = len(columns) - ("NOTE" in columns and not any(row[-1].text for row in rows))
     headings = tuple(columns)[:count]
-    right = frozenset(number for number, heading in enumerate(headings) if heading.startswith(">"))
-    return Table(tuple(each.lstrip(">") for each in headings), [row[:count] for row in rows], empty, right)
+    right_aligned = frozenset(number for number, heading in enumerate(headings) if heading.startswith(">"))
+    return Table(
+        tuple(heading.lstrip(">") for heading in headings), [row[:count] for row in rows], empty_message, right_aligned
+    )
 
 
-def _cell(row: Any, column: str | Callable[[Any], object]) -> Cell:
+def _build_cell(row: Any, column: str | Callable[[Any], object]) -> Cell:
     value = row[column] if isinstance(column, str) else column(row)
-    return value if isinstance(value, Cell) else Cell(shown(value))
+    return value if isinstance(value, Cell) else Cell(format_value(value))
 
 
-def services(body: list[dict[str, Any]]) -> Table:
+def services_table(body: list[dict[str, Any]]) -> Table:
     versions = [{**version, "service": service} for service in body for version in service["versions"]]
     columns: Columns = {
         "SERVICE": lambda row: row["service"]["name"],
@@ -57,203 +59,208 @@ def services(body: list[dict[str, Any]]) -> Table:
         "TOPIC": "topic",
         ">INSTANCES": "instances",
         ">READY": lambda row: Cell(str(row["ready"]), "red" if row["instances"] and not row["ready"] else ""),
-        "STATES": lambda row: _states(row["states"]),
+        "STATES": lambda row: _states_cell(row["states"]),
         "NOTE": lambda row: (
             "current" if row["topic"] == f"{row['service']['name']}.v{row['service'].get('current')}" else ""
         ),
     }
-    return table(versions, "no services: none has registered yet", columns)
+    return build_table(versions, "no services: none has registered yet", columns)
 
 
-def instances(body: list[dict[str, Any]], now: datetime | None = None) -> Table:
-    at = now or datetime.now(UTC)
+def instances_table(body: list[dict[str, Any]], now: datetime | None = None) -> Table:
+    current_time = now or datetime.now(UTC)
     columns: Columns = {
         "SERVICE": "service",
         "VERSION": "version",
         "INSTANCE": "id",
         "STATE": lambda row: Cell(row["state"], STATE_STYLES.get(row["state"], "")),
-        ">LAST SEEN": lambda row: ago(row["lastSeen"], at),
+        ">LAST SEEN": lambda row: format_time_ago(row["lastSeen"], current_time),
         ">IN FLIGHT": lambda row: f"{row['inFlight']}/{row['capacity']}" if row["capacity"] else None,
         "ADDRESS": lambda row: row["address"] or None,
-        "NOTE": lambda row: note(row, at),
+        "NOTE": lambda row: format_instance_note(row, current_time),
     }
-    return table(body, "no instances", columns)
+    return build_table(body, "no instances", columns)
 
 
-def policies(body: list[dict[str, Any]]) -> Table:
+def policies_table(body: list[dict[str, Any]]) -> Table:
     columns: Columns = {
         "SERVICE": "service",
         "WEIGHTS": lambda row: ", ".join(f"v{v} {weight}" for v, weight in row.get("weights", {}).items()) or None,
-        "ELSE": lambda row: ", ".join(_short(*part) for part in row.items() if part[0] not in _OF_POLICY),
+        "ELSE": lambda row: ", ".join(
+            _format_policy_option(*part) for part in row.items() if part[0] not in _POLICY_COLUMN_KEYS
+        ),
     }
-    return table(body, "no route policies: calls without a version go to the current major version", columns)
+    return build_table(body, "no route policies: calls without a version go to the current major version", columns)
 
 
-def reasons(body: dict[str, Any]) -> Table:
+def retire_blockers_table(body: dict[str, Any]) -> Table:
     columns: Columns = {
         "USED BY": "kind",
-        "HOW": lambda row: clean(row["detail"]),
+        "HOW": lambda row: sanitize_line(row["detail"]),
         "PASSED OVER WITH": lambda row: "--force" if row["forcible"] else "",
     }
-    return table(body["reasons"], "nothing uses it", columns)
+    return build_table(body["reasons"], "nothing uses it", columns)
 
 
-def subscriptions(body: list[dict[str, Any]]) -> Table:
+def subscriptions_table(body: list[dict[str, Any]]) -> Table:
     columns: Columns = {
         "EVENT": "event",
         "SERVICE": "service",
         "NAME": "name",
         "MODE": "mode",
-        "VERSIONS": _event_shares,
-        "PATH": lambda row: clean(row["path"] or UNKNOWN),
+        "VERSIONS": _format_event_shares,
+        "PATH": lambda row: sanitize_line(row["path"] or UNKNOWN),
         ">READY": "ready",
-        ">CONSUMERS": lambda row: Cell(shown(row["consumers"]), "" if row["consumers"] else "red"),
-        "NOTE": _unheard,
+        ">CONSUMERS": lambda row: Cell(format_value(row["consumers"]), "" if row["consumers"] else "red"),
+        "NOTE": _subscription_note_cell,
     }
-    return table(body, "no subscriptions: no service gets events", columns)
+    return build_table(body, "no subscriptions: no service gets events", columns)
 
 
-def _event_shares(row: dict[str, Any]) -> str:
+def _format_event_shares(row: dict[str, Any]) -> str:
     """`v1 90%, v2 10%`, without percentages if every version gets all events."""
-    is_split = any(each["share"] < 1 for each in row["versions"])
-    shares = (f"v{each['major']} {each['share']:.0%}" if is_split else f"v{each['major']}" for each in row["versions"])
+    is_split = any(version["share"] < 1 for version in row["versions"])
+    shares = (
+        f"v{version['major']} {version['share']:.0%}" if is_split else f"v{version['major']}"
+        for version in row["versions"]
+    )
     return ", ".join(shares) or UNKNOWN
 
 
-def _unheard(row: dict[str, Any]) -> Cell:
+def _subscription_note_cell(row: dict[str, Any]) -> Cell:
     if row["state"] == "abandoned":
         return Cell(f"no service consumes it: meshq subscriptions remove {row['service']} {row['name']}", "red")
     return Cell("" if row["state"] == "active" else "waits until an instance is ready", "yellow")
 
 
-def queues(body: list[dict[str, Any]]) -> Table:
-    at_work = {queue["topic"] for queue in body if queue["consumers"] and queue["kind"] in ("call", "work")}
+def queues_table(body: list[dict[str, Any]]) -> Table:
+    consumed_topics = {queue["topic"] for queue in body if queue["consumers"] and queue["kind"] in ("call", "work")}
     columns: Columns = {
         "TOPIC": "topic",
         "QUEUE": "queue",
         "KIND": "kind",
         ">READY": "ready",
         ">IN FLIGHT": "inFlight",
-        ">CONSUMERS": lambda row: Cell(shown(row["consumers"]), "red" if _abandoned(row) else ""),
-        ">OLDEST": lambda row: duration(row["oldestAgeSeconds"]),
-        ">IN/S": lambda row: rate(row["inRate"]),
-        ">OUT/S": lambda row: rate(row["outRate"]),
-        ">DEAD": lambda row: Cell(shown(row["dead"]), "red" if row["dead"] else ""),
-        "NOTE": lambda row: Cell(_of_queue(row, at_work), "red"),
+        ">CONSUMERS": lambda row: Cell(format_value(row["consumers"]), "red" if _has_unconsumed_backlog(row) else ""),
+        ">OLDEST": lambda row: format_duration(row["oldestAgeSeconds"]),
+        ">IN/S": lambda row: format_rate(row["inRate"]),
+        ">OUT/S": lambda row: format_rate(row["outRate"]),
+        ">DEAD": lambda row: Cell(format_value(row["dead"]), "red" if row["dead"] else ""),
+        "NOTE": lambda row: Cell(_format_queue_note(row, consumed_topics), "red"),
     }
-    return table(body, "no queues: no service has declared one yet", columns)
+    return build_table(body, "no queues: no service has declared one yet", columns)
 
 
-def _of_queue(queue: dict[str, Any], at_work: Collection[str]) -> str:
-    """The note of a queue. `at_work`: the topics that have consumers."""
+def _format_queue_note(queue: dict[str, Any], consumed_topics: Collection[str]) -> str:
+    """The note of a queue. `consumed_topics`: the topics that have consumers."""
     if failures := queue.get("failures"):
-        return f"wait for another attempt: the last one failed with {clean(', '.join(failures))}"
-    left = queue["kind"] == "event" and queue["consumers"] == 0 and queue["topic"] in at_work
-    return "no service consumes it: see meshq subscriptions" if left else ""
+        return f"wait for another attempt: the last one failed with {sanitize_line(', '.join(failures))}"
+    is_orphaned = queue["kind"] == "event" and queue["consumers"] == 0 and queue["topic"] in consumed_topics
+    return "no service consumes it: see meshq subscriptions" if is_orphaned else ""
 
 
-def accepted(body: dict[str, Any]) -> Table:
-    return table([body], "", {"ID": "id", "STATUS": "status", "TOPIC": "topic"})
+def accepted_call_table(body: dict[str, Any]) -> Table:
+    return build_table([body], "", {"ID": "id", "STATUS": "status", "TOPIC": "topic"})
 
 
-def published(body: dict[str, Any] | list[dict[str, Any]]) -> Table:
+def published_events_table(body: dict[str, Any] | list[dict[str, Any]]) -> Table:
     columns: Columns = {
         "ID": "id",
         "STATUS": lambda row: Cell(row["status"], "red" if row["status"] == "refused" else ""),
         "TOPIC": "topic",
         "DETAIL": lambda row: "nobody subscribes to it" if row.get("subscribers") == 0 else row.get("detail", ""),
     }
-    return table(body if isinstance(body, list) else [body], "no events: the batch is empty", columns)
+    return build_table(body if isinstance(body, list) else [body], "no events: the batch is empty", columns)
 
 
-_OF_POLICY = ("service", "weights")
+_POLICY_COLUMN_KEYS = ("service", "weights")
 
 
-def _short(name: str, value: Any) -> str:
+def _format_policy_option(name: str, value: Any) -> str:
     """One key of a policy, short enough for a cell."""
     if isinstance(value, dict):
-        return f"{name} {'/'.join(shown(part) for part in value)}"
-    return f"{name} {'/'.join(map(shown, value)) if isinstance(value, list) else value}"
+        return f"{name} {'/'.join(format_value(part) for part in value)}"
+    return f"{name} {'/'.join(map(format_value, value)) if isinstance(value, list) else value}"
 
 
-def paused_for(pause: dict[str, Any], now: datetime | None = None) -> str:
+def format_pause_duration(pause: dict[str, Any], now: datetime | None = None) -> str:
     """`for 4m10s`, `until it is resumed`"""
     if pause["until"] is None:
         return "until it is resumed" if pause["by"] == "operator" else "until it resumes"
-    left = (datetime.fromisoformat(pause["until"]) - (now or datetime.now(UTC))).total_seconds()
-    return f"for {duration(max(0.0, left))}"
+    remaining = (datetime.fromisoformat(pause["until"]) - (now or datetime.now(UTC))).total_seconds()
+    return f"for {format_duration(max(0.0, remaining))}"
 
 
-def note(instance: dict[str, Any], now: datetime) -> str:
+def format_instance_note(instance: dict[str, Any], now: datetime) -> str:
     """Why the instance takes no messages, or the fault in its metadata."""
     if pause := instance.get("pause"):
-        return _paused(pause, now)
-    if fault := instance.get("fault"):
-        lasting = f" for {_age(fault['since'], now)}" if fault["since"] else ""
-        return f"{instance['state']}{lasting}: {clean(fault['reason'])}"
-    return clean((instance.get("metadata") or {}).get("fault", ""))
+        return _format_pause(pause, now)
+    if error := instance.get("fault"):
+        duration_text = f" for {_format_age(error['since'], now)}" if error["since"] else ""
+        return f"{instance['state']}{duration_text}: {sanitize_line(error['reason'])}"
+    return sanitize_line((instance.get("metadata") or {}).get("fault", ""))
 
 
-def _paused(pause: dict[str, Any], now: datetime) -> str:
-    whose = "by an operator" if pause["by"] == "operator" else "by itself"
-    reason = f": {clean(pause['reason'])}" if pause["reason"] else ""
-    return f"paused {whose} {paused_for(pause, now)}{reason}"
+def _format_pause(pause: dict[str, Any], now: datetime) -> str:
+    paused_by = "by an operator" if pause["by"] == "operator" else "by itself"
+    reason = f": {sanitize_line(pause['reason'])}" if pause["reason"] else ""
+    return f"paused {paused_by} {format_pause_duration(pause, now)}{reason}"
 
 
-def clean(text: str) -> str:
+def sanitize_line(text: str) -> str:
     """Replaces control characters, which a terminal would obey."""
     return "".join(character if character.isprintable() else "?" for character in text)
 
 
-_CONTROL_IN_TEXT = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
+_CONTROL_CHARS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
 
 
-def clean_text(text: str) -> str:
-    """Like `clean`, but keeps newlines and tabs."""
-    return _CONTROL_IN_TEXT.sub("?", text)
+def sanitize_text(text: str) -> str:
+    """Like `sanitize_line`, but keeps newlines and tabs."""
+    return _CONTROL_CHARS.sub("?", text)
 
 
-def clock_time(stamp: str | None) -> str:
+def format_local_time(timestamp: str | None) -> str:
     """Local time, with the date unless it is today."""
-    if stamp is None:
+    if timestamp is None:
         return UNKNOWN
-    at = datetime.fromisoformat(stamp).astimezone()
-    day = "" if at.date() == datetime.now(at.tzinfo).date() else f"{at:%Y-%m-%d} "
-    return f"{day}{at:%H:%M:%S}.{at.microsecond // 1000:03}"
+    local_time = datetime.fromisoformat(timestamp).astimezone()
+    day = "" if local_time.date() == datetime.now(local_time.tzinfo).date() else f"{local_time:%Y-%m-%d} "
+    return f"{day}{local_time:%H:%M:%S}.{local_time.microsecond // 1000:03}"
 
 
-def took(seconds: float) -> str:
-    return f"{seconds * 1000:.1f}ms" if seconds < 1 else duration(seconds)
+def format_latency(seconds: float) -> str:
+    return f"{seconds * 1000:.1f}ms" if seconds < 1 else format_duration(seconds)
 
 
-def _abandoned(queue: dict[str, Any]) -> bool:
+def _has_unconsumed_backlog(queue: dict[str, Any]) -> bool:
     """Whether the queue has messages but no consumer. That is normal for dead letters and delays."""
     return queue["consumers"] == 0 and bool(queue["ready"]) and queue["kind"] not in ("dead", "lost", "delay")
 
 
-def _states(states: dict[str, int]) -> Cell:
+def _states_cell(states: dict[str, int]) -> Cell:
     text = ", ".join(f"{count} {state}" for state, count in states.items()) or UNKNOWN
     style = STATE_STYLES.get(next(iter(states)), "") if len(states) == 1 else ""
     return Cell(text, style)
 
 
-def shown(value: Any) -> str:
+def format_value(value: Any) -> str:
     return UNKNOWN if value is None else str(value)
 
 
-def rate(value: float | None) -> str:
+def format_rate(value: float | None) -> str:
     return UNKNOWN if value is None else f"{value:.1f}"
 
 
-def ago(stamp: str | None, now: datetime) -> str:
-    return UNKNOWN if stamp is None else f"{_age(stamp, now)} ago"
+def format_time_ago(timestamp: str | None, now: datetime) -> str:
+    return UNKNOWN if timestamp is None else f"{_format_age(timestamp, now)} ago"
 
 
-def _age(stamp: str, now: datetime) -> str:
-    return duration(max(0.0, (now - datetime.fromisoformat(stamp)).total_seconds()))
+def _format_age(timestamp: str, now: datetime) -> str:
+    return format_duration(max(0.0, (now - datetime.fromisoformat(timestamp)).total_seconds()))
 
 
-def duration(seconds: float | None) -> str:
+def format_duration(seconds: float | None) -> str:
     """At most two units: 1.3s, 42s, 5m10s, 3h05m."""
     if seconds is None:
         return UNKNOWN
@@ -261,7 +268,7 @@ def duration(seconds: float | None) -> str:
         return f"{seconds:.1f}s"
     if seconds < 60:
         return f"{seconds:.0f}s"
-    minutes, rest = divmod(round(seconds), 60)
+    minutes, remainder = divmod(round(seconds), 60)
     if minutes < 60:
-        return f"{minutes}m{rest:02}s"
+        return f"{minutes}m{remainder:02}s"
     return f"{minutes // 60}h{minutes % 60:02}m"

@@ -1,9 +1,9 @@
 """The control API on port 3590, which serves the command line and the dashboard."""
 
-from meshq.core.names import OPERATOR
+from meshq.core.names import OPERATOR_NAME
 
-SERVICE = OPERATOR
+SERVICE = OPERATOR_NAME
 DOMAIN = "mesh"
 PORT = 3590
-USUAL = f"http://127.0.0.1:{PORT}"
+DEFAULT_URL = f"http://127.0.0.1:{PORT}"
 """The URL of a control API with the default port."""

@@ -8,103 +8,115 @@ from dataclasses import dataclass
 from typing import Any
 
 from meshq import __version__, logs
-from meshq.adapters import factory as choose
+from meshq.adapters import factory
 from meshq.adapters.clock import SystemClock
-from meshq.adapters.http.probe import ask
+from meshq.adapters.http.probe import send_request
 from meshq.adapters.metrics import PrometheusMetrics
 from meshq.control import DOMAIN, SERVICE
-from meshq.control.authorization import Access
+from meshq.control.authorization import ApiAccessRules
 from meshq.control.mesh import ControlledMesh, ListQueues
-from meshq.control.tokens import Tokens, parse_secrets
-from meshq.core.http import Failed, HttpRequest, HttpResponse
-from meshq.core.names import show_server
-from meshq.core.scaling.model import EVERY
+from meshq.control.tokens import RegistrationTokens, parse_secrets
+from meshq.core.http import HttpRequest, HttpResponse, RequestFailure
+from meshq.core.names import format_host_port
+from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS
 from meshq.interfaces import Broker, Clock, Registry
-from meshq.scaling.on_demand import OnDemand
+from meshq.scaling.on_demand import OnDemandSampler
 from meshq.scaling.sampler import Sampler
-from meshq.settings import BadSettings, SettingFault, noting, servers
+from meshq.settings import InvalidSettingsError, SettingError, collect_errors, servers
 from meshq.settings.servers import ServerSettings, tls_files
-from meshq.tasks import told_to_stop
+from meshq.tasks import create_shutdown_event
 
 logger = logging.getLogger(__name__)
 
-HOST = "127.0.0.1"
+DEFAULT_HOST = "127.0.0.1"
 
 
-def mesh_at(
+def build_mesh_from_urls(
     broker_url: str, registry_url: str, name: str, environment: Mapping[str, str], clock: Clock
 ) -> ControlledMesh:
     """A mesh on real servers; a URL is "" if that server is not configured. `environment` may name the management API
-    and TLS files. Raises BadSettings with every fault."""
+    and TLS files. Raises InvalidSettingsError with every fault."""
     tls = tls_files(environment)
-    faults: list[SettingFault] = []
+    errors: list[SettingError] = []
     broker: Broker | None = None
     registry: Registry | None = None
     list_queues: ListQueues | None = None
     if broker_url:
-        with noting(faults, "MESHQ_BROKER_URL"):
-            broker = choose.broker(broker_url, "meshq control", SERVICE, clock, tls)
+        with collect_errors(errors, "MESHQ_BROKER_URL"):
+            broker = factory.create_broker(broker_url, "meshq control", SERVICE, clock, tls)
     if broker is not None:
-        with noting(faults, "MESHQ_MANAGEMENT_URL"):
-            list_queues = management(broker_url, environment.get("MESHQ_MANAGEMENT_URL", ""), clock)
+        with collect_errors(errors, "MESHQ_MANAGEMENT_URL"):
+            list_queues = build_queue_lister(broker_url, environment.get("MESHQ_MANAGEMENT_URL", ""), clock)
     if registry_url:
-        with noting(faults, "MESHQ_REGISTRY_URL"):
-            registry = choose.registry(registry_url, name, clock, tls)
-    if faults:
-        raise BadSettings(faults)
-    return mesh_on(broker, registry, list_queues, clock)
+        with collect_errors(errors, "MESHQ_REGISTRY_URL"):
+            registry = factory.create_registry(registry_url, name, clock, tls)
+    if errors:
+        raise InvalidSettingsError(errors)
+    return build_mesh(broker, registry, list_queues, clock)
 
 
-def mesh_on(
-    broker: Broker | None, registry: Registry | None, list_queues: ListQueues | None, clock: Clock, every: float = EVERY
+def build_mesh(
+    broker: Broker | None,
+    registry: Registry | None,
+    list_queues: ListQueues | None,
+    clock: Clock,
+    sample_interval: float = SAMPLE_INTERVAL_SECONDS,
 ) -> ControlledMesh:
     """`every`: seconds between two updates of the queue statistics."""
-    scale = None
+    scaler = None
     if list_queues is not None and registry is not None:
-        scale = OnDemand(Sampler(list_queues, registry, clock, every=every, speaks=False), clock)
-    return ControlledMesh(broker, registry, clock, PrometheusMetrics(), list_queues, scale, ask_host)
+        scaler = OnDemandSampler(
+            Sampler(list_queues, registry, clock, interval=sample_interval, publishes_decisions=False), clock
+        )
+    return ControlledMesh(broker, registry, clock, PrometheusMetrics(), list_queues, scaler, send_admin_request)
 
 
-async def ask_host(host: str, port: int, request: HttpRequest, timeout: float) -> HttpResponse | Failed:
-    return await ask(port, request, timeout, host=host)
+async def send_admin_request(
+    host: str, port: int, request: HttpRequest, timeout: float
+) -> HttpResponse | RequestFailure:
+    return await send_request(port, request, timeout, host=host)
 
 
-def management(broker_url: str, management_url: str, clock: Clock) -> ListQueues:
-    from meshq.adapters.amqp.management import RabbitStats
+def build_queue_lister(broker_url: str, management_url: str, clock: Clock) -> ListQueues:
+    from meshq.adapters.amqp.management import ManagementQueueStats
 
-    return RabbitStats(broker_url, management_url, clock).queues
+    return ManagementQueueStats(broker_url, management_url, clock).queues
 
 
-class Control:
-    """The server of the control API for `mesh`. `about` returns further fields for `/v1/status`."""
+class ControlServer:
+    """The server of the control API for `mesh`. `get_extra_status` returns further fields for `/v1/status`."""
 
     def __init__(
         self,
         mesh: ControlledMesh,
-        about: Callable[[], dict[str, Any]],
+        get_extra_status: Callable[[], dict[str, Any]],
         *,
-        tokens: Tokens | None = None,
-        access: Access | None = None,
-        look_every: float = EVERY,
+        tokens: RegistrationTokens | None = None,
+        access: ApiAccessRules | None = None,
+        overview_interval: float = SAMPLE_INTERVAL_SECONDS,
     ) -> None:
-        """`look_every`: seconds between two updates of the overview."""
+        """`overview_interval`: seconds between two updates of the overview."""
         # Imported here, because commands that connect directly use this module and need no server.
         from meshq.adapters.http.asgi import AsgiServer
         from meshq.control.api.application import ControlApplication
 
         self._mesh = mesh
         self._api = ControlApplication(
-            mesh, access or Access(DOMAIN), tokens, lambda: {"meshq": __version__, **about()}, look_every
+            mesh,
+            access or ApiAccessRules(DOMAIN),
+            tokens,
+            lambda: {"meshq": __version__, **get_extra_status()},
+            overview_interval,
         )
         self._server = AsgiServer()
 
-    async def start(self, port: int, host: str = HOST) -> int:
+    async def start(self, port: int, host: str = DEFAULT_HOST) -> int:
         """Returns the port; 0 asks for a free one. Raises OSError if the port is taken."""
         port = await self._server.listen(host, port, self._api)
-        self._mesh.trace_to(choose.spans(os.environ, {"service.name": SERVICE}, self._mesh.clock))
+        self._mesh.set_tracer(factory.create_tracer(os.environ, {"service.name": SERVICE}, self._mesh.clock))
         await self._mesh.open()
-        self._mesh.pictures.look_after()
-        self._api.overview.look_after()
+        self._mesh.registry_cache.start_polling()
+        self._api.overview.start_polling()
         return port
 
     async def close(self) -> None:
@@ -123,35 +135,41 @@ class ControlSettings:
     """The read-only token; with "" everybody may read."""
 
 
-def read_settings(environment: Mapping[str, str]) -> ControlSettings:
-    """Raises BadSettings with every fault in the settings themselves."""
-    faults: list[SettingFault] = []
+def load_settings(environment: Mapping[str, str]) -> ControlSettings:
+    """Raises InvalidSettingsError with every fault in the settings themselves."""
+    errors: list[SettingError] = []
     secrets: tuple[str, ...] = ()
-    with noting(faults, "MESHQ_CONTROL_SECRET"):
+    with collect_errors(errors, "MESHQ_CONTROL_SECRET"):
         secrets = parse_secrets(environment.get("MESHQ_CONTROL_SECRET", ""))
-    return ControlSettings(servers.read(environment, faults), secrets, environment.get("MESHQ_API_READ_TOKEN", ""))
+    return ControlSettings(
+        servers.load_server_settings(environment, errors), secrets, environment.get("MESHQ_API_READ_TOKEN", "")
+    )
 
 
-async def run(given: ControlSettings, listen: str, port: int, hosts: Sequence[str]) -> None:
-    """Serve on `listen` and `port` until SIGTERM. `hosts` are further names of this machine. Raises BadSettings."""
-    settings = given.server
-    logs.configure(settings.log_level, settings.log_format)
+async def run(control_settings: ControlSettings, listen: str, port: int, hosts: Sequence[str]) -> None:
+    """Serve on `listen` and `port` until SIGTERM. `hosts` are further names of this machine. Raises InvalidSettingsError."""
+    settings = control_settings.server
+    logs.configure_logging(settings.log_level, settings.log_format)
     servers.warn_about_unused(os.environ, "meshq control")
-    stop = told_to_stop()
-    beyond = listen != "localhost" and not ipaddress.ip_address(listen).is_loopback
-    names = frozenset(host.lower() for host in hosts)
-    access = Access(settings.domain, beyond, names, settings.api_token, given.read_token)
-    mesh = mesh_at(settings.broker_url, settings.registry_url, settings.mesh, os.environ, SystemClock())
-    await mesh.declare_shared()  # takes effect once the broker is connected
-    tokens = Tokens(settings.mesh, given.secrets)
-    control = Control(mesh, lambda: {"mesh": settings.mesh}, tokens=tokens, access=access)
+    stop = create_shutdown_event()
+    beyond_loopback = listen != "localhost" and not ipaddress.ip_address(listen).is_loopback
+    allowed_hosts = frozenset(host.lower() for host in hosts)
+    access = ApiAccessRules(
+        settings.domain, beyond_loopback, allowed_hosts, settings.api_token, control_settings.read_token
+    )
+    mesh = build_mesh_from_urls(settings.broker_url, settings.registry_url, settings.mesh, os.environ, SystemClock())
+    await mesh.declare_shared_topology()  # takes effect once the broker is connected
+    tokens = RegistrationTokens(settings.mesh, control_settings.secrets)
+    control = ControlServer(mesh, lambda: {"mesh": settings.mesh}, tokens=tokens, access=access)
     try:
-        bound = await control.start(port, listen)
+        bound_port = await control.start(port, listen)
     except OSError as error:
         await control.close()
-        raise BadSettings([SettingFault("--port", f"{listen} port {port}: {error.strerror or error}")]) from error
-    logger.info("control API of mesh %s on http://%s", settings.mesh, show_server(listen, bound))
-    if beyond and not settings.api_token:
+        raise InvalidSettingsError(
+            [SettingError("--port", f"{listen} port {port}: {error.strerror or error}")]
+        ) from error
+    logger.info("control API of mesh %s on http://%s", settings.mesh, format_host_port(listen, bound_port))
+    if beyond_loopback and not settings.api_token:
         logger.warning(
             "the control API listens on other addresses than loopback and has no MESHQ_API_TOKEN, so it refuses every change"
         )

@@ -13,15 +13,15 @@ are refused to everybody. Registrations always need the token of their service.
 import hmac
 from dataclasses import dataclass
 
-from meshq.control.tokens import Tokens
-from meshq.core.errors import Code, refuse
-from meshq.core.hosts import Whose, is_address, is_cross_site, is_foreign, read_host
-from meshq.core.http import HttpRequest, header
+from meshq.control.tokens import RegistrationTokens
+from meshq.core.errors import Code, problem_error
+from meshq.core.hosts import HostKind, classify_host, is_cross_site, is_foreign_origin, is_ip_address
+from meshq.core.http import HttpRequest, get_header
 from meshq.core.names import bare_host
 
 
 @dataclass(frozen=True, slots=True)
-class Access:
+class ApiAccessRules:
     domain: str
     beyond_loopback: bool = False
     """Whether other machines can reach the API."""
@@ -33,17 +33,17 @@ class Access:
 
     def check_reader(self, request: HttpRequest) -> None:
         """Raise Refused unless the request may read the state of the mesh."""
-        if self.read_token and not _shows(request, self.read_token, self.operator_token):
-            raise refuse(Code.DENIED, "send a token in Meshq-Token: MESHQ_API_READ_TOKEN, or the operators'")
+        if self.read_token and not _has_token(request, self.read_token, self.operator_token):
+            raise problem_error(Code.DENIED, "send a token in Meshq-Token: MESHQ_API_READ_TOKEN, or the operators'")
 
     def check_operator(self, request: HttpRequest) -> None:
         """Raise Refused unless the request may send and read messages."""
         _check_same_site(request)
         if self.operator_token:
-            if not _shows(request, self.operator_token):
-                raise refuse(Code.DENIED, "send the operators' token (MESHQ_API_TOKEN) in Meshq-Token")
+            if not _has_token(request, self.operator_token):
+                raise problem_error(Code.DENIED, "send the operators' token (MESHQ_API_TOKEN) in Meshq-Token")
         elif self.beyond_loopback:
-            raise refuse(
+            raise problem_error(
                 Code.DENIED,
                 "this control API listens on more than loopback and has no MESHQ_API_TOKEN, so it refuses every "
                 "change: set a token, and send it in Meshq-Token",
@@ -52,22 +52,22 @@ class Access:
     def check_change(self, request: HttpRequest) -> None:
         """Raise Refused unless the request may change the mesh."""
         self.check_operator(request)
-        if not self.operator_token and not _is_meant(request):
-            raise refuse(Code.DENIED, "a request that changes something needs the header Meshq-Api: 1")
+        if not self.operator_token and not _is_csrf_safe(request):
+            raise problem_error(Code.DENIED, "a request that changes something needs the header Meshq-Api: 1")
 
-    def check_registration(self, request: HttpRequest, tokens: Tokens, service: str) -> None:
+    def check_registration(self, request: HttpRequest, tokens: RegistrationTokens, service: str) -> None:
         """Raise Refused unless the request may register or deregister an instance of `service`."""
         _check_same_site(request)
         if not tokens.secrets:
-            raise refuse(
+            raise problem_error(
                 Code.DENIED, "this control API accepts no registrations, because MESHQ_CONTROL_SECRET is not set"
             )
-        given = header(request.headers, b"meshq-token")
-        if given is None:
-            scheme, _, rest = (header(request.headers, b"authorization") or b"").partition(b" ")
-            given = rest.strip() if scheme.lower() == b"bearer" else b""
-        if not tokens.is_good(service, given):
-            raise refuse(
+        token = get_header(request.headers, b"meshq-token")
+        if token is None:
+            scheme, _, credentials = (get_header(request.headers, b"authorization") or b"").partition(b" ")
+            token = credentials.strip() if scheme.lower() == b"bearer" else b""
+        if not tokens.is_valid(service, token):
+            raise problem_error(
                 Code.DENIED,
                 f"registering an instance of {service} needs its token in Meshq-Token or Authorization: Bearer; "
                 f"`meshq control token {service}` makes it",
@@ -75,47 +75,47 @@ class Access:
 
     def is_operator(self, request: HttpRequest) -> bool:
         """True for every request if no operators' token is set."""
-        return not self.operator_token or _shows(request, self.operator_token)
+        return not self.operator_token or _has_token(request, self.operator_token)
 
     def check_host(self, request: HttpRequest) -> None:
         """As on a sidecar's port: the Host must name this machine, and pages of other origins are refused."""
-        host = (header(request.headers, b"host") or b"localhost").decode("latin-1")
-        if not request.target.startswith(b"/") or not self._is_here(host):
+        host = (get_header(request.headers, b"host") or b"localhost").decode("latin-1")
+        if not request.target.startswith(b"/") or not self._is_allowed_host(host):
             names = ", ".join(["localhost", *sorted(self.hosts)])
-            raise refuse(
+            raise problem_error(
                 Code.MISDIRECTED,
                 f"the control API is not called {host[:100]!r}: use {names}, or add the name with --allow-host",
             )
-        origin = header(request.headers, b"origin")
-        if origin is not None and self._is_foreign(origin.decode("latin-1"), host):
-            raise refuse(Code.DENIED, f"pages of {origin[:100].decode('latin-1')!r} may not use the control API")
+        origin = get_header(request.headers, b"origin")
+        if origin is not None and self._is_foreign_origin(origin.decode("latin-1"), host):
+            raise problem_error(Code.DENIED, f"pages of {origin[:100].decode('latin-1')!r} may not use the control API")
 
-    def _is_here(self, host: str) -> bool:
+    def _is_allowed_host(self, host: str) -> bool:
         name = bare_host(host)
-        if name is not None and (name in self.hosts or (self.beyond_loopback and is_address(name))):
+        if name is not None and (name in self.hosts or (self.beyond_loopback and is_ip_address(name))):
             return True  # DNS rebinding puts the attacker's name in Host, never an address
-        return read_host(host, self.domain) is Whose.LOCAL
+        return classify_host(host, self.domain) is HostKind.LOCAL
 
-    def _is_foreign(self, origin: str, asked: str) -> bool:
-        """`asked` is the Host, already known to name this machine, so a page from that origin is the dashboard."""
+    def _is_foreign_origin(self, origin: str, request_host: str) -> bool:
+        """`request_host` is the Host, already known to name this machine, so a page from that origin is the dashboard."""
         scheme, _, host = origin.partition("://")
-        own = scheme in ("http", "https") and (host == asked.lower() or bare_host(host) in self.hosts)
-        return not own and is_foreign(origin, self.domain)
+        is_same_origin = scheme in ("http", "https") and (host == request_host.lower() or bare_host(host) in self.hosts)
+        return not is_same_origin and is_foreign_origin(origin, self.domain)
 
 
 def _check_same_site(request: HttpRequest) -> None:
     if is_cross_site(request.headers):
-        raise refuse(Code.DENIED, "a page of another website may only read from the control API")
+        raise problem_error(Code.DENIED, "a page of another website may only read from the control API")
 
 
-def _shows(request: HttpRequest, *tokens: str) -> bool:
-    given = header(request.headers, b"meshq-token") or b""
-    return any(hmac.compare_digest(given, token.encode()) for token in tokens if token)
+def _has_token(request: HttpRequest, *tokens: str) -> bool:
+    presented = get_header(request.headers, b"meshq-token") or b""
+    return any(hmac.compare_digest(presented, token.encode()) for token in tokens if token)
 
 
-def _is_meant(request: HttpRequest) -> bool:
+def _is_csrf_safe(request: HttpRequest) -> bool:
     """Whether the request is one that no web page can forge. A PUT of JSON or YAML needs a CORS preflight, which is
     refused."""
-    kind = (header(request.headers, b"content-type") or b"").partition(b";")[0].strip().lower()
-    is_put = request.method == b"PUT" and kind.endswith((b"json", b"yaml"))
-    return is_put or header(request.headers, b"meshq-api") == b"1"
+    content_type = (get_header(request.headers, b"content-type") or b"").partition(b";")[0].strip().lower()
+    is_put = request.method == b"PUT" and content_type.endswith((b"json", b"yaml"))
+    return is_put or get_header(request.headers, b"meshq-api") == b"1"

@@ -5,79 +5,81 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any
 
-from meshq.core.errors import Code, refuse
-from meshq.core.http import HttpRequest, header
-from meshq.core.registry.instance_updates import is_text
+from meshq.core.errors import Code, problem_error
+from meshq.core.http import HttpRequest, get_header
+from meshq.core.registry.instance_updates import is_valid_unicode
 
-MAX_BODY = 64 * 1024
-MAX_DEPTH = 20
+MAX_BODY_BYTES = 64 * 1024
+MAX_YAML_DEPTH = 20
 
 
 def parse_json(request: HttpRequest) -> Any:
     """Parse the body as JSON, whatever its content type. An empty body is an empty object. Raises Refused."""
-    document = _json(_checked(request).strip() or b"{}")
+    document = _load_json(_get_limited_body(request).strip() or b"{}")
     if document is None:  # FastAPI would treat it as an omitted body, and apply the defaults
-        raise refuse(Code.BAD_REQUEST, "body: give a map, not null")
+        raise problem_error(Code.BAD_REQUEST, "body: give a map, not null")
     return document
 
 
 def parse_json_or_yaml(request: HttpRequest) -> Any:
     """The content type decides between JSON and YAML. If it names neither, both are tried. Raises Refused."""
-    body = _checked(request)
-    kind = (header(request.headers, b"content-type") or b"").lower()
-    if b"json" in kind:
-        return _json(body)
-    if b"yaml" not in kind:
+    body = _get_limited_body(request)
+    content_type = (get_header(request.headers, b"content-type") or b"").lower()
+    if b"json" in content_type:
+        return _load_json(body)
+    if b"yaml" not in content_type:
         with suppress(ValueError, RecursionError):
-            return _with_texts(json.loads(body))
-    return _yaml(body)
+            return _check_unicode(json.loads(body))
+    return _load_yaml(body)
 
 
-def _checked(request: HttpRequest) -> bytes:
+def _get_limited_body(request: HttpRequest) -> bytes:
     body = request.body or b""
-    if len(body) > MAX_BODY:
-        raise refuse(Code.TOO_LARGE, f"the body is over {MAX_BODY:,} bytes")
+    if len(body) > MAX_BODY_BYTES:
+        raise problem_error(Code.TOO_LARGE, f"the body is over {MAX_BODY_BYTES:,} bytes")
     return body
 
 
-def _json(body: bytes) -> Any:
+def _load_json(body: bytes) -> Any:
     try:
-        found = json.loads(body)
+        document = json.loads(body)
     except (ValueError, RecursionError) as error:
-        raise refuse(Code.BAD_REQUEST, f"the body is not JSON: {error}") from error
-    return _with_texts(found)
+        raise problem_error(Code.BAD_REQUEST, f"the body is not JSON: {error}") from error
+    return _check_unicode(document)
 
 
-def _yaml(body: bytes) -> Any:
+def _load_yaml(body: bytes) -> Any:
     from ruamel.yaml import YAML
     from ruamel.yaml.error import YAMLError
 
     try:
         text = body.decode()
-        _check_shape(YAML(typ="safe", pure=True).parse(text))
-        return _with_texts(YAML(typ="safe", pure=True).load(text))
+        _check_yaml_structure(YAML(typ="safe", pure=True).parse(text))
+        return _check_unicode(YAML(typ="safe", pure=True).load(text))
     except (YAMLError, ValueError, RecursionError) as error:  # ValueError: not UTF-8, or an impossible date
         mark = getattr(error, "problem_mark", None)
-        where = f" in line {mark.line + 1}" if mark is not None else ""
-        said = getattr(error, "problem", None) or str(error).partition("\n")[0]
-        raise refuse(Code.BAD_REQUEST, f"the body is neither JSON nor YAML{where}: {said}") from error
+        location = f" in line {mark.line + 1}" if mark is not None else ""
+        reason = getattr(error, "problem", None) or str(error).partition("\n")[0]
+        raise problem_error(Code.BAD_REQUEST, f"the body is neither JSON nor YAML{location}: {reason}") from error
 
 
-def _with_texts(found: Any) -> Any:
+def _check_unicode(document: Any) -> Any:
     """Refuses strings with a lone surrogate, which an escape can produce but UTF-8 cannot encode."""
-    left = [found]
-    while left:
-        each = left.pop()
-        if isinstance(each, dict):
-            left += [*each.keys(), *each.values()]
-        elif isinstance(each, list | tuple | set):
-            left += each
-        elif isinstance(each, str) and not is_text(each):
-            raise refuse(Code.BAD_REQUEST, f"{each[:40]!r} is not valid Unicode: it has half of a surrogate pair")
-    return found
+    pending = [document]
+    while pending:
+        node = pending.pop()
+        if isinstance(node, dict):
+            pending += [*node.keys(), *node.values()]
+        elif isinstance(node, list | tuple | set):
+            pending += node
+        elif isinstance(node, str) and not is_valid_unicode(node):
+            raise problem_error(
+                Code.BAD_REQUEST, f"{node[:40]!r} is not valid Unicode: it has half of a surrogate pair"
+            )
+    return document
 
 
-def _check_shape(events: Iterable[object]) -> None:
+def _check_yaml_structure(events: Iterable[object]) -> None:
     """Checks the YAML before its values are built: aliases can expand a short text without bound, and deep nesting
     slows the parser down."""
     from ruamel.yaml.events import AliasEvent, CollectionEndEvent, CollectionStartEvent
@@ -86,6 +88,6 @@ def _check_shape(events: Iterable[object]) -> None:
     for event in events:
         depth += isinstance(event, CollectionStartEvent) - isinstance(event, CollectionEndEvent)
         if isinstance(event, AliasEvent):
-            raise refuse(Code.BAD_REQUEST, "the YAML has an alias (*name): write out its value")
-        if depth > MAX_DEPTH:
-            raise refuse(Code.BAD_REQUEST, f"the YAML is nested more than {MAX_DEPTH} deep")
+            raise problem_error(Code.BAD_REQUEST, "the YAML has an alias (*name): write out its value")
+        if depth > MAX_YAML_DEPTH:
+            raise problem_error(Code.BAD_REQUEST, f"the YAML is nested more than {MAX_YAML_DEPTH} deep")

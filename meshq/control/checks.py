@@ -8,63 +8,63 @@ from typing import Any, NamedTuple
 
 from meshq.control.overview import problems
 from meshq.control.overview.state import Overview
-from meshq.core.acl.definitions import as_object, counts_messages
+from meshq.core.acl.definitions import as_object, has_message_stats
 from meshq.core.diagnostics.findings import (
     BROKER_CHANNELS,
     BROKER_CONNECTIONS,
+    CheckStatus,
     Finding,
-    Health,
-    good,
-    lasting,
-    some,
-    unless,
+    abbreviate_list,
+    check_expiry,
+    check_that,
+    good_finding,
 )
 from meshq.core.protocol import topology
-from meshq.core.units import counted
+from meshq.core.units import pluralize
 
-LOSING = {"expires": "deletes queues", "message-ttl": "deletes messages"}
+DESTRUCTIVE_POLICY_KEYS = {"expires": "deletes queues", "message-ttl": "deletes messages"}
 """Settings of a policy that lose queues or messages."""
-LIMITS = ("max-length", "max-length-bytes")
-REDIS_CONNECTIONS = 5
+LENGTH_LIMIT_KEYS = ("max-length", "max-length-bytes")
+REDIS_CONNECTIONS_PER_SIDECAR = 5
 """Per sidecar."""
-CLOCKS_APART = 30
+MAX_CLOCK_SKEW_SECONDS = 30
 """The most seconds that the clock of Redis may differ from this machine's."""
 
 
-class Size(NamedTuple):
+class MeshSize(NamedTuple):
     services: int
     pods: int
 
     @property
-    def told(self) -> str:
-        return f"{counted(self.services, 'service')} in {counted(self.pods, 'instance')}"
+    def description(self) -> str:
+        return f"{pluralize(self.services, 'service')} in {pluralize(self.pods, 'instance')}"
 
     @property
     def queues(self) -> int:
-        one = topology.service("x.v1") + topology.results("x")
-        return len(topology.shared().queues) + self.services * len(one.queues) + self.pods
+        service_topology = topology.service_topology("x.v1") + topology.results_topology("x")
+        return len(topology.shared_topology().queues) + self.services * len(service_topology.queues) + self.pods
 
 
-class ShownCertificate(NamedTuple):
+class ServerCertificate(NamedTuple):
     """The certificate that a server presents."""
 
-    where: str
-    until: datetime | None
+    server: str
+    expires_at: datetime | None
     """None if the certificate is not valid for this server."""
-    why: str = ""
+    error: str = ""
 
 
-def of_certificates(shown: Iterable[ShownCertificate], now: datetime) -> Iterator[Finding]:
-    for where, until, why in shown:
-        if until is None:
-            hint = f"{why}: renew it for the name in the URL, or name its authority in MESHQ_TLS_CA"
-            yield Finding(Health.BAD, f"the certificate of {where} is not good", hint)
+def check_certificates(certificates: Iterable[ServerCertificate], now: datetime) -> Iterator[Finding]:
+    for server, expires_at, error in certificates:
+        if expires_at is None:
+            hint = f"{error}: renew it for the name in the URL, or name its authority in MESHQ_TLS_CA"
+            yield Finding(CheckStatus.BAD, f"the certificate of {server} is not good", hint)
         else:
-            what = f"the certificate of {where}"
-            yield lasting(f"{what} is", what, until, now, "renew it: from then on nobody can connect")
+            subject = f"the certificate of {server}"
+            yield check_expiry(f"{subject} is", subject, expires_at, now, "renew it: from then on nobody can connect")
 
 
-class BrokerFacts(NamedTuple):
+class BrokerInfo(NamedTuple):
     overview: Mapping[str, Any]
     nodes: list[dict[str, Any]]
     vhosts: list[dict[str, Any]]
@@ -74,74 +74,86 @@ class BrokerFacts(NamedTuple):
     queues: list[dict[str, Any]]
 
 
-def of_broker(facts: BrokerFacts, vhost: str, size: Size) -> Iterator[Finding]:
-    yield good(f"RabbitMQ {facts.overview.get('rabbitmq_version', 'of an unknown version')}")
-    if not counts_messages(facts.overview):
+def check_broker(info: BrokerInfo, vhost: str, size: MeshSize) -> Iterator[Finding]:
+    yield good_finding(f"RabbitMQ {info.overview.get('rabbitmq_version', 'of an unknown version')}")
+    if not has_message_stats(info.overview):
         hint = "rates are missing or estimated: set management.rates_mode = basic and enable the metrics collector"
-        yield Finding(Health.WARNING, "the management API reports no message rates", hint)
-    yield from _nodes(facts.nodes)
-    if vhost not in {each["name"] for each in facts.vhosts}:
+        yield Finding(CheckStatus.WARNING, "the management API reports no message rates", hint)
+    yield from _check_nodes(info.nodes)
+    if vhost not in {entry["name"] for entry in info.vhosts}:
         hint = "`meshq policy apply` makes it, or `rabbitmqctl add_vhost`"
-        yield Finding(Health.BAD, f"there is no virtual host {vhost}", hint)
+        yield Finding(CheckStatus.BAD, f"there is no virtual host {vhost}", hint)
         return
-    yield good(f"the virtual host {vhost} is there")
-    yield from list(_policies(facts.policies, vhost)) or [good("no policy limits the queues of the mesh")]
-    yield from _limits(facts.limits, vhost, size)
-    lost = [
+    yield good_finding(f"the virtual host {vhost} is there")
+    yield from list(_check_policies(info.policies, vhost)) or [good_finding("no policy limits the queues of the mesh")]
+    yield from _check_vhost_limits(info.limits, vhost, size)
+    without_quorum = [
         queue["name"]
-        for queue in facts.queues
+        for queue in info.queues
         if queue.get("members") and "online" in queue and 2 * len(queue["online"] or ()) <= len(queue["members"])
     ]
-    hint = f"start the nodes that are down; it concerns {some(lost)}"
-    yield unless(
-        lost,
+    hint = f"start the nodes that are down; it concerns {abbreviate_list(without_quorum)}"
+    yield check_that(
+        without_quorum,
         "every queue has a majority",
-        Finding(Health.BAD, f"{counted(len(lost), 'queue')} without a majority", hint),
+        Finding(CheckStatus.BAD, f"{pluralize(len(without_quorum), 'queue')} without a majority", hint),
     )
 
 
-def _nodes(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
+def _check_nodes(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
     down = [node["name"] for node in nodes if not node.get("running")]
-    yield unless(
+    yield check_that(
         down,
         f"{len(nodes)} of {len(nodes)} nodes run",
-        Finding(Health.BAD, f"{len(nodes) - len(down)} of {len(nodes)} nodes run", f"start {some(down)}"),
+        Finding(
+            CheckStatus.BAD, f"{len(nodes) - len(down)} of {len(nodes)} nodes run", f"start {abbreviate_list(down)}"
+        ),
     )
     if len(nodes) < 3:
         yield Finding(
-            Health.WARNING, "there are fewer than three nodes", "the mesh stops when one node fails: add nodes"
+            CheckStatus.WARNING, "there are fewer than three nodes", "the mesh stops when one node fails: add nodes"
         )
-    for alarm, what in (("mem_alarm", "memory"), ("disk_free_alarm", "disk")):
+    for alarm, resource in (("mem_alarm", "memory"), ("disk_free_alarm", "disk")):
         if not any(alarm in node for node in nodes):  # statistics are disabled
             continue
-        full = [node["name"] for node in nodes if node.get(alarm)]
-        hint = f"the broker takes no message until {some(full)} has more of it"
-        yield unless(full, f"there is enough {what}", Finding(Health.BAD, f"{what} runs out", hint))
-    apart = [node["name"] for node in nodes if node.get("partitions")]
-    if apart:
-        yield Finding(Health.BAD, "the cluster is partitioned", f"restart the smaller part; it concerns {some(apart)}")
+        alarmed = [node["name"] for node in nodes if node.get(alarm)]
+        hint = f"the broker takes no message until {abbreviate_list(alarmed)} has more of it"
+        yield check_that(alarmed, f"there is enough {resource}", Finding(CheckStatus.BAD, f"{resource} runs out", hint))
+    partitioned = [node["name"] for node in nodes if node.get("partitions")]
+    if partitioned:
+        yield Finding(
+            CheckStatus.BAD,
+            "the cluster is partitioned",
+            f"restart the smaller part; it concerns {abbreviate_list(partitioned)}",
+        )
 
 
-def _policies(policies: list[dict[str, Any]], vhost: str) -> Iterator[Finding]:
+def _check_policies(policies: list[dict[str, Any]], vhost: str) -> Iterator[Finding]:
     """RabbitMQ applies one user policy and one operator policy: the matching one with the highest priority."""
     hint = 'give the mesh a policy of its own with a higher priority: docs/deploying.md, "Limits of the servers"'
-    for operators in (False, True):
-        fitting = [
+    for is_operator_policy in (False, True):
+        matching = [
             policy
             for policy in policies
             if policy.get("vhost") == vhost
-            and bool(policy.get("operator")) is operators
+            and bool(policy.get("operator")) is is_operator_policy
             and policy.get("apply-to") in ("all", "queues", "quorum_queues")
             and _matches_work_queues(policy.get("pattern", ""))
         ]
-        if not fitting:
+        if not matching:
             continue
-        policy = max(fitting, key=lambda each: each.get("priority", 0))
+        policy = max(matching, key=lambda candidate: candidate.get("priority", 0))
         for name in as_object(policy.get("definition")):
-            if name in LOSING:
-                yield Finding(Health.BAD, f"the policy {policy['name']} {LOSING[name]} of the mesh ({name})", hint)
-            elif name in LIMITS:
-                yield Finding(Health.WARNING, f"the policy {policy['name']} limits queues of the mesh ({name})", hint)
+            if name in DESTRUCTIVE_POLICY_KEYS:
+                yield Finding(
+                    CheckStatus.BAD,
+                    f"the policy {policy['name']} {DESTRUCTIVE_POLICY_KEYS[name]} of the mesh ({name})",
+                    hint,
+                )
+            elif name in LENGTH_LIMIT_KEYS:
+                yield Finding(
+                    CheckStatus.WARNING, f"the policy {policy['name']} limits queues of the mesh ({name})", hint
+                )
 
 
 def _matches_work_queues(pattern: str) -> bool:
@@ -151,67 +163,77 @@ def _matches_work_queues(pattern: str) -> bool:
         return False
 
 
-def _limits(limits: list[dict[str, Any]], vhost: str, size: Size) -> Iterator[Finding]:
-    (given,) = [as_object(each.get("value")) for each in limits if each.get("vhost") == vhost] or [{}]
-    needs = {"max-queues": size.queues, "max-connections": BROKER_CONNECTIONS * size.pods}
-    for name, need in needs.items():
-        most, what = given.get(name, -1), name.removeprefix("max-")
-        text = f"the mesh needs about {need} {what} for {size.told}"
-        hint = f"raise it: rabbitmqctl set_vhost_limits -p {vhost} '{{\"{name}\": {2 * need}}}'"
-        yield unless(0 <= most < need, text, Finding(Health.BAD, f"{text}, and {vhost} may have {most}", hint))
+def _check_vhost_limits(limits: list[dict[str, Any]], vhost: str, size: MeshSize) -> Iterator[Finding]:
+    (vhost_limits,) = [as_object(entry.get("value")) for entry in limits if entry.get("vhost") == vhost] or [{}]
+    requirements = {"max-queues": size.queues, "max-connections": BROKER_CONNECTIONS * size.pods}
+    for name, required in requirements.items():
+        limit, resource = vhost_limits.get(name, -1), name.removeprefix("max-")
+        text = f"the mesh needs about {required} {resource} for {size.description}"
+        hint = f"raise it: rabbitmqctl set_vhost_limits -p {vhost} '{{\"{name}\": {2 * required}}}'"
+        yield check_that(
+            0 <= limit < required, text, Finding(CheckStatus.BAD, f"{text}, and {vhost} may have {limit}", hint)
+        )
     # A virtual host cannot limit channels.
-    yield good(f"the mesh needs about {BROKER_CHANNELS * size.pods} channels for {size.told}")
+    yield good_finding(f"the mesh needs about {BROKER_CHANNELS * size.pods} channels for {size.description}")
 
 
-def of_redis(info: Mapping[str, Any], is_open: bool, size: Size, now: datetime) -> Iterator[Finding]:
-    """`info`: the INFO of a master. `is_open`: Redis needs no password. `now`: by this machine's clock."""
+def check_redis(info: Mapping[str, Any], is_passwordless: bool, size: MeshSize, now: datetime) -> Iterator[Finding]:
+    """`info`: the INFO of a master. `is_passwordless`: Redis needs no password. `now`: by this machine's clock."""
     # Valkey also reports a redis_version, which is always 7.2.4.
-    yield good(f"Valkey {info['valkey_version']}" if "valkey_version" in info else f"Redis {info.get('redis_version')}")
-    policy, most = str(info.get("maxmemory_policy", "noeviction")), int(info.get("maxmemory", 0))
-    hint = "set maxmemory-policy noeviction: the mesh forgets a deleted instance"
-    yield unless(
-        most and policy != "noeviction",
-        "it keeps every key",
-        Finding(Health.BAD, f"it deletes keys when it is full ({policy})", hint),
+    yield good_finding(
+        f"Valkey {info['valkey_version']}" if "valkey_version" in info else f"Redis {info.get('redis_version')}"
     )
-    yield unless(
+    policy, max_memory = str(info.get("maxmemory_policy", "noeviction")), int(info.get("maxmemory", 0))
+    hint = "set maxmemory-policy noeviction: the mesh forgets a deleted instance"
+    yield check_that(
+        max_memory and policy != "noeviction",
+        "it keeps every key",
+        Finding(CheckStatus.BAD, f"it deletes keys when it is full ({policy})", hint),
+    )
+    yield check_that(
         not info.get("aof_enabled"),
         "it saves every change",
-        Finding(Health.WARNING, "it forgets the latest changes when it restarts", "set appendonly yes"),
+        Finding(CheckStatus.WARNING, "it forgets the latest changes when it restarts", "set appendonly yes"),
     )
     hint = "give the default user a password: ACL SETUSER default resetpass >PASSWORD"
-    yield unless(
-        is_open, "it asks for a password", Finding(Health.WARNING, "it accepts clients without a password", hint)
+    yield check_that(
+        is_passwordless,
+        "it asks for a password",
+        Finding(CheckStatus.WARNING, "it accepts clients without a password", hint),
     )
-    need, clients = REDIS_CONNECTIONS * size.pods, int(info.get("maxclients", 10_000))
-    text = f"{size.pods} pods need up to {need} connections"
-    yield unless(
-        clients < need, text, Finding(Health.BAD, f"{text}, and it takes {clients}", f"set maxclients {2 * need}")
+    required, max_clients = REDIS_CONNECTIONS_PER_SIDECAR * size.pods, int(info.get("maxclients", 10_000))
+    text = f"{size.pods} pods need up to {required} connections"
+    yield check_that(
+        max_clients < required,
+        text,
+        Finding(CheckStatus.BAD, f"{text}, and it takes {max_clients}", f"set maxclients {2 * required}"),
     )
-    apart = int(info.get("server_time_usec", now.timestamp() * 1e6)) / 1e6 - now.timestamp()
-    way = "ahead of" if apart > 0 else "behind"
+    skew = int(info.get("server_time_usec", now.timestamp() * 1e6)) / 1e6 - now.timestamp()
+    direction = "ahead of" if skew > 0 else "behind"
     hint = "set both by NTP: all times that the mesh shows are those of Redis"
-    yield unless(
-        abs(apart) > CLOCKS_APART,
+    yield check_that(
+        abs(skew) > MAX_CLOCK_SKEW_SECONDS,
         "its clock is right",
-        Finding(Health.WARNING, f"its clock is {abs(apart):.0f} s {way} this machine's", hint),
+        Finding(CheckStatus.WARNING, f"its clock is {abs(skew):.0f} s {direction} this machine's", hint),
     )
 
 
-def of_mesh(overview: Overview) -> Iterator[Finding]:
+def check_mesh(overview: Overview) -> Iterator[Finding]:
     """The problems that the dashboard shows, as findings."""
-    found = sorted(problems.find(overview), key=lambda each: each.severity)
-    for each in found:
-        health = Health.BAD if each.severity == problems.BAD else Health.WARNING
-        yield Finding(health, each.what.removesuffix("."), f"{each.detail} {each.todo}".strip())
-    if unseen := _unseen(overview):
+    mesh_problems = sorted(problems.find_problems(overview), key=lambda problem: problem.severity)
+    for problem in mesh_problems:
+        status = CheckStatus.BAD if problem.severity == problems.CRITICAL else CheckStatus.WARNING
+        yield Finding(status, problem.what.removesuffix("."), f"{problem.detail} {problem.todo}".strip())
+    if without_rate := _find_versions_without_rate(overview):
         hint = "a control API knows it half a minute after their start: ask again then, or name one with --control"
-        yield Finding(Health.WARNING, f"it is not known yet how many messages of {some(unseen)} fail", hint)
-    elif not found:
-        yield good(f"nothing is wrong with {size_of(overview).told}")
+        yield Finding(
+            CheckStatus.WARNING, f"it is not known yet how many messages of {abbreviate_list(without_rate)} fail", hint
+        )
+    elif not mesh_problems:
+        yield good_finding(f"nothing is wrong with {get_mesh_size(overview).description}")
 
 
-def _unseen(overview: Overview) -> list[str]:
+def _find_versions_without_rate(overview: Overview) -> list[str]:
     """The versions that have no rate yet, because a rate takes two reports."""
     return [
         f"{name} {version['version']}"
@@ -221,6 +243,6 @@ def _unseen(overview: Overview) -> list[str]:
     ]
 
 
-def size_of(overview: Overview) -> Size:
+def get_mesh_size(overview: Overview) -> MeshSize:
     services = overview["services"].values()
-    return Size(len(services), sum(version["instances"] for each in services for version in each["versions"]))
+    return MeshSize(len(services), sum(version["instances"] for service in services for version in service["versions"]))

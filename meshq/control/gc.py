@@ -11,79 +11,93 @@ So subscriptions stay unless the request says `?force=true`.
 from collections.abc import Sequence
 from typing import Any
 
-from meshq.control.errors import InTheWay
-from meshq.control.retire import OWN, Retiring
+from meshq.control.errors import ConflictError
+from meshq.control.retire import VERSION_QUEUE_KINDS, VersionRetirer
 from meshq.core.names import parse_topic
-from meshq.core.protocol.topology import QueueName, parse_subscription_queue, read_name, results_service
+from meshq.core.protocol.topology import QueueName, parse_queue_name, parse_results_service, parse_subscription_queue
 from meshq.core.registry.instances import Snapshot
-from meshq.core.units import counted
+from meshq.core.units import pluralize
 from meshq.interfaces import QueueStats
 
 
-def is_gone(queue: str, name: QueueName, picture: Snapshot) -> bool:
-    if (owner := results_service(queue)) is not None:
-        return owner not in picture.services
+def is_orphaned(queue: str, name: QueueName, snapshot: Snapshot) -> bool:
+    if (owner := parse_results_service(queue)) is not None:
+        return owner not in snapshot.services
     if (parsed := parse_subscription_queue(queue)) is not None:
-        record = picture.services.get(parsed.service)
+        record = snapshot.services.get(parsed.service)
         return record is None or (parsed.major is not None and parsed.major not in record.majors)
-    if name.topic is None or name.kind not in OWN:
+    if name.topic is None or name.kind not in VERSION_QUEUE_KINDS:
         return False
     service, major = parse_topic(name.topic)
-    known = picture.services.get(service)
+    service_record = snapshot.services.get(service)
     # An app that only calls out serves no major, but there is a queue for its dead letters.
-    return known is None or (major not in known.majors and all(i.version.major != major for i in known.instances))
+    return service_record is None or (
+        major not in service_record.majors and all(i.version.major != major for i in service_record.instances)
+    )
 
 
-def find_gone(listed: Sequence[QueueStats], picture: Snapshot) -> list[QueueStats]:
-    """Raises InTheWay if the registry does not know all services."""
-    named = [(each, name) for each in listed if (name := read_name(each.queue)) is not None]
-    gone = [(each, name) for each, name in named if is_gone(each.queue, name, picture)]
+def select_orphans(all_queues: Sequence[QueueStats], snapshot: Snapshot) -> list[QueueStats]:
+    """Raises ConflictError if the registry does not know all services."""
+    named = [(stats, name) for stats in all_queues if (name := parse_queue_name(stats.queue)) is not None]
+    orphans = [(stats, name) for stats, name in named if is_orphaned(stats.queue, name, snapshot)]
     # These consumers prove nothing: operators read dead letters, and an app that only calls out may have just ended.
-    used = next((each.queue for each, name in gone if each.consumers and name.kind not in ("dead", "results")), "")
-    if used or (gone and not picture.services):
-        what = f"does not know the service that consumes {used}" if used else "knows no service at all"
-        raise InTheWay(
-            f"nothing is deleted, because the registry {what}: look whether MESHQ_REGISTRY_URL and MESHQ_MESH are those of "
+    consumed_queue = next(
+        (stats.queue for stats, name in orphans if stats.consumers and name.kind not in ("dead", "results")), ""
+    )
+    if consumed_queue or (orphans and not snapshot.services):
+        reason = (
+            f"does not know the service that consumes {consumed_queue}" if consumed_queue else "knows no service at all"
+        )
+        raise ConflictError(
+            f"nothing is deleted, because the registry {reason}: look whether MESHQ_REGISTRY_URL and MESHQ_MESH are those of "
             "this broker's mesh"
         )
     # The registry forgets an app that only calls out when it stops. Results of its calls may still come.
-    served = {parse_topic(name.topic)[0] for _, name in named if name.kind == "call" and name.topic is not None}
-    return [each for each, name in gone if name.kind != "results" or results_service(each.queue) in served]
+    served_services = {
+        parse_topic(name.topic)[0] for _, name in named if name.kind == "call" and name.topic is not None
+    }
+    return [
+        stats
+        for stats, name in orphans
+        if name.kind != "results" or parse_results_service(stats.queue) in served_services
+    ]
 
 
-async def find(retiring: Retiring, *, force: bool) -> list[dict[str, Any]]:
+async def find_orphans(retirer: VersionRetirer, *, force: bool) -> list[dict[str, Any]]:
     """Return a row for each orphaned queue. Its `outcome` is the result that `delete` would have."""
-    listed = await retiring.every_queue()
-    gone = find_gone(listed, await retiring.pictures.complete())  # read after the list, to include new services
-    return [_row(each, force) for each in sorted(gone, key=lambda each: each.queue)]
+    all_queues = await retirer.require_queue_list()
+    orphans = select_orphans(
+        all_queues, await retirer.registry_cache.fetch_complete()
+    )  # read after the list, to include new services
+    return [_orphan_row(stats, force) for stats in sorted(orphans, key=lambda stats: stats.queue)]
 
 
-async def delete(retiring: Retiring, queues: Sequence[str], *, force: bool) -> list[dict[str, Any]]:
+async def delete_orphans(retirer: VersionRetirer, queues: Sequence[str], *, force: bool) -> list[dict[str, Any]]:
     """Delete those of `queues` that are orphaned, empty and unused, and return the rows of the orphaned ones."""
-    rows = {row["queue"]: row for row in await find(retiring, force=force) if row["queue"] in queues}
-    left = await retiring.delete([queue for queue, row in rows.items() if not row["detail"]])
-    for queue, reason in left.items():
+    rows = {row["queue"]: row for row in await find_orphans(retirer, force=force) if row["queue"] in queues}
+    undeleted = await retirer.delete_queues([queue for queue, row in rows.items() if not row["detail"]])
+    for queue, reason in undeleted.items():
         rows[queue].update(outcome="kept", detail=reason)
     return list(rows.values())
 
 
-def _row(figures: QueueStats, force: bool) -> dict[str, Any]:
-    name = read_name(figures.queue)
+def _orphan_row(stats: QueueStats, force: bool) -> dict[str, Any]:
+    name = parse_queue_name(stats.queue)
     assert name is not None
     detail = ""
-    if figures.ready is None:
+    if stats.ready is None:
         detail = "it may have messages"
-    elif there := figures.ready + (figures.in_flight or 0):
-        detail = f"it has {counted(there, 'message')}"
-    elif figures.consumers:
-        detail = f"it has {counted(figures.consumers, 'consumer')}"
+    elif message_count := stats.ready + (stats.in_flight or 0):
+        detail = f"it has {pluralize(message_count, 'message')}"
+    elif stats.consumers:
+        detail = f"it has {pluralize(stats.consumers, 'consumer')}"
     elif name.kind == "event" and not force:
         detail = "it is a subscription, and its service may only sleep: --force deletes it"
     return {
-        "queue": figures.queue,
+        "queue": stats.queue,
         "topic": name.topic,
         "kind": name.kind,
-        "ready": figures.ready,
+        "ready": stats.ready,
         "outcome": "kept" if detail else "deleted",
         "detail": detail,
     }

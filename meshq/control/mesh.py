@@ -13,44 +13,44 @@ from math import inf
 from typing import Any
 
 from meshq.control import SERVICE, queues, trace
-from meshq.control.dead_letters.manager import DeadLetters
-from meshq.control.errors import InTheWay, Unreachable, not_ready
-from meshq.control.registry_cache import CurrentPicture, SharedQuestion, asking
-from meshq.control.retire import Retiring
-from meshq.control.sidecar_client import AskHost
-from meshq.control.subscriptions import SubscriptionList, subscription_queues
-from meshq.control.tap import Taps
+from meshq.control.dead_letters.manager import DeadLetterManager
+from meshq.control.errors import ConflictError, UnavailableError, broker_not_ready_error
+from meshq.control.registry_cache import RegistryCache, SingleFlight, translate_registry_errors
+from meshq.control.retire import VersionRetirer
+from meshq.control.sidecar_client import AdminRequestSender
+from meshq.control.subscriptions import SubscriptionAdmin, subscription_queues
+from meshq.control.tap import TapCollector
 from meshq.core import names
 from meshq.core.diagnostics.journal import Journal
-from meshq.core.http import HttpRequest, HttpResponse, carry, header
+from meshq.core.http import HttpRequest, HttpResponse, get_header, split_headers
 from meshq.core.names import EventAddress
 from meshq.core.protocol import topology
-from meshq.core.protocol.call import read_call
+from meshq.core.protocol.call import parse_call
 from meshq.core.protocol.message import Request, decode
-from meshq.core.registry.instances import EMPTY
-from meshq.core.registry.load_reports import Reported
+from meshq.core.registry.instances import EMPTY_SNAPSHOT
+from meshq.core.registry.load_reports import InstanceReport
 from meshq.core.selectors import Address
-from meshq.interfaces import Broker, Clock, Metrics, Publication, QueueStats, Registry, Spans
-from meshq.messaging.activator import Waking
+from meshq.interfaces import Broker, Clock, Metrics, Publication, QueueStats, Registry, Tracer
+from meshq.messaging.activator import Activator
 from meshq.messaging.caller import Caller
-from meshq.messaging.durable_publisher import Handover, Told
-from meshq.messaging.events import Publishing
+from meshq.messaging.durable_publisher import DurablePublisher, OutcomeCallback
+from meshq.messaging.events import EventPublisher
 from meshq.messaging.sender import Sender
-from meshq.scaling.on_demand import OnDemand
-from meshq.tasks import Tasks, nothing, settle
+from meshq.scaling.on_demand import OnDemandSampler
+from meshq.tasks import BackgroundTasks, noop, resolve_future
 
 logger = logging.getLogger(__name__)
 
-REPORTS_KEPT = 10.0
+REPORT_CACHE_SECONDS = 10.0
 """Seconds that reports are cached. Instances report every 5 s."""
-NO_BROKER = "no broker is configured: set MESHQ_BROKER_URL"
+NO_BROKER_MESSAGE = "no broker is configured: set MESHQ_BROKER_URL"
 
 ListQueues = Callable[[], Awaitable[list[QueueStats]]]
 """Every queue of the broker with its figures. Raises OSError if no server answers."""
 
 
 class ControlledMesh:
-    """Opens and closes `broker` and `registry`. Methods that need a missing server raise Unreachable. `scale` makes the
+    """Opens and closes `broker` and `registry`. Methods that need a missing server raise Unreachable. `scaler` makes the
     scaling decisions; it is None without a registry or queue statistics. `ask` reaches the sidecars' admin ports."""
 
     def __init__(
@@ -60,56 +60,63 @@ class ControlledMesh:
         clock: Clock,
         metrics: Metrics,
         list_queues: ListQueues | None,
-        scale: OnDemand | None,
-        ask: AskHost,
+        scaler: OnDemandSampler | None,
+        send_request: AdminRequestSender,
     ) -> None:
-        self.scale = scale
+        self.scaler = scaler
         self.clock = clock
         self._broker = broker
         self._list_queues = list_queues
-        self.pictures = CurrentPicture(registry)
-        self.retiring = Retiring(self.pictures, self._open_broker, self._listed_if_told, clock)
-        self.subscriptions = SubscriptionList(self.pictures, self._open_broker, self._listed_if_told)
-        self._listing_fault = ""
-        self._reports: Sequence[Reported] = ()
-        self._reported_at = -inf
-        self._reporting = SharedQuestion(self._read_reports)
-        self._tasks = Tasks()
+        self.registry_cache = RegistryCache(registry)
+        self.retirer = VersionRetirer(self.registry_cache, self._require_broker, self._try_list_queues, clock)
+        self.subscriptions = SubscriptionAdmin(self.registry_cache, self._require_broker, self._try_list_queues)
+        self._listing_error = ""
+        self._reports: Sequence[InstanceReport] = ()
+        self._reports_read_at = -inf
+        self._reports_request = SingleFlight(self._read_reports)
+        self._tasks = BackgroundTasks()
         self._sender: Sender | None = None
         self._caller: Caller | None = None
-        self._publishing: Publishing | None = None
+        self._event_publisher: EventPublisher | None = None
         self._shared_declared = False
-        self._dead: DeadLetters | None = None
+        self._dead_letters: DeadLetterManager | None = None
         journal = Journal()
-        self.traces = trace.Traces(
-            ask, self.pictures.now, lambda: self.dead, lambda: self.queues(everything=False), journal, clock
+        self.traces = trace.TraceCollector(
+            send_request,
+            self.registry_cache.fetch,
+            lambda: self.dead_letters,
+            lambda: self.get_queue_rows(include_all=False),
+            journal,
+            clock,
         )
-        self.taps = Taps(ask, self.pictures, clock)
+        self.taps = TapCollector(send_request, self.registry_cache, clock)
         if broker is not None:
-            instance = names.instance_id(socket.gethostname(), secrets.token_hex(3))
-            wake = nothing if registry is None else Waking(registry, clock, self._tasks).wake
-            sender = Sender(SERVICE, instance, broker, self.pictures, clock, metrics, journal=journal)
-            handover = Handover(broker, clock, sender.denials)
+            instance = names.make_instance_id(socket.gethostname(), secrets.token_hex(3))
+            activate = noop if registry is None else Activator(registry, clock, self._tasks).activate
+            sender = Sender(SERVICE, instance, broker, self.registry_cache, clock, metrics, journal=journal)
+            durable_publisher = DurablePublisher(broker, clock, sender.denials)
             # The control API has no store, so its callers learn whether a call was accepted, but not its answer.
             self._sender = sender
-            self._caller = Caller(sender, handover, self._tasks, wake=wake)
-            self._publishing = Publishing(sender, handover, wake)
+            self._caller = Caller(sender, durable_publisher, self._tasks, activate=activate)
+            self._event_publisher = EventPublisher(sender, durable_publisher, activate)
 
-            def replay(publication: Publication, told: Told) -> None:
-                if publication.plain is None:  # a returned native message leaves the mesh, and is no record
-                    journal.fact(publication.message_id, clock.monotonic(), "replayed", "", "")
-                    if sender.spans is not None:
+            def replay(publication: Publication, on_done: OutcomeCallback) -> None:
+                if publication.native_properties is None:  # a returned native message leaves the mesh, and is no record
+                    journal.record_event(publication.message_id, clock.monotonic(), "replayed", "", "")
+                    if sender.tracer is not None:
                         for record in decode(publication.body):
                             if isinstance(record, Request):
-                                sender.spans.happened(record.headers, "replay", "", record.id)
-                handover.publish(publication, told)
+                                sender.tracer.record_event(record.headers, "replay", "", record.id)
+                durable_publisher.publish(publication, on_done)
 
-            self._dead = DeadLetters(broker, clock, replay, self.pictures.now, self._listed)
+            self._dead_letters = DeadLetterManager(
+                broker, clock, replay, self.registry_cache.fetch, self._list_queues_or_empty
+            )
 
-    def trace_to(self, spans: Spans | None) -> None:
-        """Records spans for messages sent from here. `close` closes `spans`."""
+    def set_tracer(self, tracer: Tracer | None) -> None:
+        """Records spans for messages sent from here. `close` closes `tracer`."""
         if self._sender is not None:
-            self._sender.spans = spans
+            self._sender.tracer = tracer
 
     async def open(self) -> None:
         if self._broker is not None:
@@ -117,146 +124,148 @@ class ControlledMesh:
 
     async def close(self) -> None:
         await self._tasks.close()
-        if self.scale is not None:
-            await self.scale.close()
+        if self.scaler is not None:
+            await self.scaler.close()
         if self._broker is not None:
             await self._broker.close()
-        if self._sender is not None and self._sender.spans is not None:
-            await self._sender.spans.close()
-        await self.pictures.close()
+        if self._sender is not None and self._sender.tracer is not None:
+            await self._sender.tracer.close()
+        await self.registry_cache.close()
 
-    async def reports(self, age: float = 0.0) -> Sequence[Reported]:
-        """The reports of all instances, read at most `age` seconds ago. Raises Unreachable."""
-        with asking():
-            await self._reporting.ask(lambda: self.clock.monotonic() - self._reported_at >= age)
+    async def get_reports(self, max_age_seconds: float = 0.0) -> Sequence[InstanceReport]:
+        """The reports of all instances, read at most `max_age_seconds` seconds ago. Raises UnavailableError."""
+        with translate_registry_errors():
+            await self._reports_request.run(lambda: self.clock.monotonic() - self._reports_read_at >= max_age_seconds)
         return self._reports
 
     async def _read_reports(self) -> None:
-        self._reports = await self.pictures.registry.reports()
-        self._reported_at = self.clock.monotonic()
+        self._reports = await self.registry_cache.registry.get_reports()
+        self._reports_read_at = self.clock.monotonic()
 
-    async def queues(self, everything: bool) -> list[dict[str, Any]]:
-        """The rows of meshq.control.queues.rows. Raises Unreachable."""
-        broker = self._open_broker()
-        picture = EMPTY
-        wanted: list[str] = []
-        retrying: Mapping[str, queues.Retrying] = {}
-        listed = await self._listed()
+    async def get_queue_rows(self, include_all: bool) -> list[dict[str, Any]]:
+        """The rows of meshq.control.queues.build_rows. Raises UnavailableError."""
+        broker = self._require_broker()
+        snapshot = EMPTY_SNAPSHOT
+        expected: list[str] = []
+        retrying: Mapping[str, queues.PendingRetries] = {}
+        listed = await self._list_queues_or_empty()
         try:
-            picture = await self.pictures.now()
-            wanted = queues.expected(picture)
-            if self._listing_fault:
-                wanted += subscription_queues(picture)
-            retrying = queues.retrying(await self.reports(REPORTS_KEPT))
-        except Unreachable as fault:
-            logger.warning("%s; only the queues that the broker lists are shown", fault)
-        there = {figures.queue for figures in listed}
-        asked = await broker.stats([queue for queue in wanted if queue not in there])
-        return queues.rows([*listed, *asked], everything, retrying, picture)
+            snapshot = await self.registry_cache.fetch()
+            expected = queues.expected_queues(snapshot)
+            if self._listing_error:
+                expected += subscription_queues(snapshot)
+            retrying = queues.count_pending_retries(await self.get_reports(REPORT_CACHE_SECONDS))
+        except UnavailableError as error:
+            logger.warning("%s; only the queues that the broker lists are shown", error)
+        listed_names = {stats.queue for stats in listed}
+        queried = await broker.stats([queue for queue in expected if queue not in listed_names])
+        return queues.build_rows([*listed, *queried], include_all, retrying, snapshot)
 
     @property
-    def unlisted(self) -> str:
+    def listing_warning(self) -> str:
         """Why the broker's queues could not be listed the last time, and what to do; "" if they could."""
-        return self._listing_fault and (
-            f"{self._listing_fault}, or enable the plugin there (rabbitmq-plugins enable rabbitmq_management). Without it only queues that "
+        return self._listing_error and (
+            f"{self._listing_error}, or enable the plugin there (rabbitmq-plugins enable rabbitmq_management). Without it only queues that "
             "the registry names are shown, with their waiting messages"
         )
 
     @property
-    def dead(self) -> DeadLetters:
-        if self._dead is None:
-            raise Unreachable(NO_BROKER)
-        return self._dead
+    def dead_letters(self) -> DeadLetterManager:
+        if self._dead_letters is None:
+            raise UnavailableError(NO_BROKER_MESSAGE)
+        return self._dead_letters
 
     async def call(self, request: HttpRequest, address: Address, target: bytes, prefix: bytes = b"") -> HttpResponse:
         """One call, as through a sidecar. The answer to a durable call (`Prefer: respond-async`) is not kept here."""
-        await self.pictures.now()
-        self._open_broker()
+        await self.registry_cache.fetch()
+        self._require_broker()
         assert self._caller is not None
-        call = read_call(request, address, target, prefix)
+        call = parse_call(request, address, target, prefix)
         if call.durable is not None and call.durable.delay:
-            await self.declare_shared()
-        answer: asyncio.Future[HttpResponse] = asyncio.get_running_loop().create_future()
-        give_up = self._caller.call(call, partial(settle, answer))
+            await self.declare_shared_topology()
+        response: asyncio.Future[HttpResponse] = asyncio.get_running_loop().create_future()
+        abandon = self._caller.call(call, partial(resolve_future, response))
         try:
-            return _without_location(await answer) if call.durable is not None else await answer
+            return _without_location(await response) if call.durable is not None else await response
         except asyncio.CancelledError:
-            give_up()
+            abandon()
             raise
 
     async def publish(self, request: HttpRequest) -> HttpResponse:
-        """One event or a batch, as through a sidecar; `request.target` is /v1/publish/<event>. Raises Unreachable."""
-        self._open_broker()
-        await self.declare_shared()
-        assert self._publishing is not None
-        answer: asyncio.Future[HttpResponse] = asyncio.get_running_loop().create_future()
-        self._publishing.publish(request, carry(request.headers), request.target, partial(settle, answer))
-        return await answer
+        """One event or a batch, as through a sidecar; `request.target` is /v1/publish/<event>. Raises UnavailableError."""
+        self._require_broker()
+        await self.declare_shared_topology()
+        assert self._event_publisher is not None
+        response: asyncio.Future[HttpResponse] = asyncio.get_running_loop().create_future()
+        self._event_publisher.publish(
+            request, split_headers(request.headers), request.target, partial(resolve_future, response)
+        )
+        return await response
 
-    async def log(self, event: EventAddress) -> tuple[str, bool]:
+    async def create_event_log(self, event: EventAddress) -> tuple[str, bool]:
         """Have the broker keep every such event from now on. Returns the queue, and whether it is new."""
-        broker = self._open_broker()
-        await self.declare_shared()
+        broker = self._require_broker()
+        await self.declare_shared_topology()
         queue = topology.log_queue(event.topic)
-        there = await broker.stats([queue])
-        await broker.declare(topology.log(event.topic))
-        if queue in broker.state.fault:
-            raise InTheWay(broker.state.fault)
-        return queue, not there
+        existing = await broker.stats([queue])
+        await broker.declare(topology.log_topology(event.topic))
+        if queue in broker.state.error:
+            raise ConflictError(broker.state.error)
+        return queue, not existing
 
-    async def declare_shared(self) -> None:
+    async def declare_shared_topology(self) -> None:
         """Declares the topology that all services share. Sidecars do that too, but perhaps none has run yet, or their
         users lack the permission."""
         if self._broker is not None and not self._shared_declared:
-            await self._broker.declare(topology.shared())
+            await self._broker.declare(topology.shared_topology())
             self._shared_declared = True
 
-    def status(self) -> dict[str, Any]:
+    def get_status(self) -> dict[str, Any]:
         """The state of the broker and the registry as of the last request to each."""
         state = None if self._broker is None else self._broker.state
         return {
             "broker": {
-                "publishing": state is not None and state.publishing,
-                "consuming": state is not None and state.consuming,
-                "fault": "not known" if state is None else state.fault,
+                "publishing": state is not None and state.can_publish,
+                "consuming": state is not None and state.can_consume,
+                "fault": "not known" if state is None else state.error,
             },
             "registry": {
-                "services": len(self.pictures.picture.services),
-                "instances": self.pictures.picture.instance_count,
-                "stale": self.pictures.picture.stale,
+                "services": len(self.registry_cache.snapshot.services),
+                "instances": self.registry_cache.snapshot.instance_count,
+                "stale": self.registry_cache.snapshot.stale,
             },
-            "queueFigures": self._listing_fault or "ok",
+            "queueFigures": self._listing_error or "ok",
         }
 
-    def _open_broker(self) -> Broker:
+    def _require_broker(self) -> Broker:
         if self._broker is None:
-            raise Unreachable(NO_BROKER)
-        if not self._broker.state.publishing:
-            raise not_ready(self._broker.state)
+            raise UnavailableError(NO_BROKER_MESSAGE)
+        if not self._broker.state.can_publish:
+            raise broker_not_ready_error(self._broker.state)
         return self._broker
 
-    async def _listed(self) -> list[QueueStats]:
+    async def _list_queues_or_empty(self) -> list[QueueStats]:
         """Every queue; empty if the broker does not list them."""
-        return await self._listed_if_told() or []
+        return await self._try_list_queues() or []
 
-    async def _listed_if_told(self) -> list[QueueStats] | None:
+    async def _try_list_queues(self) -> list[QueueStats] | None:
         """Every queue; None if the broker does not list them. The reason is logged once."""
         if self._list_queues is None:
             return None
         try:
-            found = await self._list_queues()
+            all_queues = await self._list_queues()
         except OSError as error:
-            fault = str(error)
-            if fault != self._listing_fault:
-                logger.warning("%s; only figures of the broker itself are shown", fault)
-            self._listing_fault = fault
+            message = str(error)
+            if message != self._listing_error:
+                logger.warning("%s; only figures of the broker itself are shown", message)
+            self._listing_error = message
             return None
-        self._listing_fault = ""
-        return found
+        self._listing_error = ""
+        return all_queues
 
 
 def _without_location(response: HttpResponse) -> HttpResponse:
     """The control API keeps no answers, so there is no URL for them."""
-    if response.status != 202 or header(response.headers, b"meshq-served-by") is not None:
+    if response.status != 202 or get_header(response.headers, b"meshq-served-by") is not None:
         return response
-    return response._replace(headers=[field for field in response.headers if field[0] != b"Location"])
+    return response._replace(headers=[pair for pair in response.headers if pair[0] != b"Location"])

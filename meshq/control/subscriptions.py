@@ -9,19 +9,19 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from meshq.control.errors import InTheWay, NotThere
-from meshq.control.registry_cache import CurrentPicture, asking
+from meshq.control.errors import ConflictError, NotFoundError
+from meshq.control.registry_cache import RegistryCache, translate_registry_errors
 from meshq.core import names
 from meshq.core.protocol.topology import (
     PARTITIONS,
-    is_broadcast,
+    is_broadcast_queue,
+    parse_subscription_name,
     parse_subscription_queue,
     partition_queue,
-    subscription_of,
 )
-from meshq.core.registry.instances import Snapshot, State
-from meshq.core.subscriptions.records import Known
-from meshq.core.subscriptions.routing import consumers_of
+from meshq.core.registry.instances import InstanceState, Snapshot
+from meshq.core.subscriptions.records import SubscriptionRecord
+from meshq.core.subscriptions.routing import get_queue_consumers
 from meshq.interfaces import Broker, QueueStats
 
 ACTIVE, WAITING, ABANDONED = "active", "waiting", "abandoned"
@@ -38,106 +38,126 @@ class SubscriptionState(NamedTuple):
 
     service: str
     name: str
-    records: Sequence[Known]
+    records: Sequence[SubscriptionRecord]
     shares: Mapping[int, float]
     queues: Sequence[QueueStats]
     state: str
 
     @property
     def ready(self) -> int | None:
-        counts = [each.ready for each in self.queues if each.ready is not None]
+        counts = [stats.ready for stats in self.queues if stats.ready is not None]
         return sum(counts) if len(counts) == len(self.queues) > 0 else None
 
     @property
     def consumers(self) -> int | None:
-        return _consumers(self.queues)
+        return _count_consumers(self.queues)
 
     @property
     def is_used(self) -> bool:
         """Whether an instance consumes the subscription, or still reports it."""
-        return self.state == ACTIVE or (self.state == WAITING and not all(each.unwanted for each in self.records))
+        return self.state == ACTIVE or (
+            self.state == WAITING and not all(record.is_orphaned for record in self.records)
+        )
 
 
 @dataclass(frozen=True, slots=True)
-class SubscriptionList:
+class SubscriptionAdmin:
     """`listed` returns every queue of the broker, or None if the broker does not list them."""
 
-    pictures: CurrentPicture
-    broker: Callable[[], Broker]
-    listed: Callable[[], Awaitable[Sequence[QueueStats] | None]]
+    registry_cache: RegistryCache
+    get_broker: Callable[[], Broker]
+    list_queues: Callable[[], Awaitable[Sequence[QueueStats] | None]]
 
-    async def rows(self, service: str | None) -> list[dict[str, Any]]:
+    async def list_rows(self, service: str | None) -> list[dict[str, Any]]:
         """The JSON of `meshq subscriptions`, sorted by event. A `service` of None means all services."""
-        found = [_row(each) for each in await self._find(service)]
-        return sorted(found, key=lambda row: (row["event"] is None, row["event"] or "", row["service"], row["name"]))
+        rows = [_subscription_row(subscription) for subscription in await self._load_states(service)]
+        return sorted(rows, key=lambda row: (row["event"] is None, row["event"] or "", row["service"], row["name"]))
 
-    async def look(self, service: str, name: str) -> dict[str, Any]:
-        """A dry run of `remove`. `dropped` is None if the broker does not report it. Raises NotThere, InTheWay."""
-        figures = {queue.queue: queue.ready for each in await self._unused(service, name) for queue in each.queues}
-        known = [ready for ready in figures.values() if ready is not None]
-        dropped = sum(known) if len(known) == len(figures) else None
-        return {"service": service, "name": name, "queues": sorted(figures), "dropped": dropped}
+    async def preview_removal(self, service: str, name: str) -> dict[str, Any]:
+        """A dry run of `remove`. `dropped` is None if the broker does not report it. Raises NotFoundError, ConflictError."""
+        ready_by_queue = {
+            queue.queue: queue.ready
+            for subscription in await self._find_unused(service, name)
+            for queue in subscription.queues
+        }
+        known_counts = [ready for ready in ready_by_queue.values() if ready is not None]
+        dropped = sum(known_counts) if len(known_counts) == len(ready_by_queue) else None
+        return {"service": service, "name": name, "queues": sorted(ready_by_queue), "dropped": dropped}
 
     async def remove(self, service: str, name: str) -> dict[str, Any]:
-        """Removes the subscriptions of this name that no instance uses. Raises NotThere, InTheWay."""
-        free = await self._unused(service, name)
-        gone = sorted({queue.queue for each in free for queue in each.queues})
-        broker = self.broker()
-        dropped = sum([await broker.delete(queue) or 0 for queue in gone])
-        if consumed := await broker.stats(gone):
-            raise InTheWay(f"{consumed[0].queue} has a consumer again: try again when it has none")
-        for known in (known for each in free for known in each.records):
-            await self.pictures.registry.unsubscribed(service, known)
-        return {"service": service, "name": name, "queues": gone, "dropped": dropped}
+        """Removes the subscriptions of this name that no instance uses. Raises NotFoundError, ConflictError."""
+        unused = await self._find_unused(service, name)
+        queue_names = sorted({queue.queue for subscription in unused for queue in subscription.queues})
+        broker = self.get_broker()
+        dropped = sum([await broker.delete_queue(queue) or 0 for queue in queue_names])
+        if consumed := await broker.stats(queue_names):
+            raise ConflictError(f"{consumed[0].queue} has a consumer again: try again when it has none")
+        for record in (record for subscription in unused for record in subscription.records):
+            await self.registry_cache.registry.remove_subscription(service, record)
+        return {"service": service, "name": name, "queues": queue_names, "dropped": dropped}
 
-    async def _unused(self, service: str, name: str) -> list[SubscriptionState]:
-        there = await self._find(service)
-        found = [each for each in there if each.name == name]
-        if not found:
-            others = ", ".join(sorted({each.name for each in there})) or "none"
-            raise NotThere(f"{service} has no subscription {name!r}; it has: {others}")
-        free = [each for each in found if not each.is_used]
-        if not free:
-            raise InTheWay(
+    async def _find_unused(self, service: str, name: str) -> list[SubscriptionState]:
+        subscriptions = await self._load_states(service)
+        matches = [subscription for subscription in subscriptions if subscription.name == name]
+        if not matches:
+            known_names = ", ".join(sorted({subscription.name for subscription in subscriptions})) or "none"
+            raise NotFoundError(f"{service} has no subscription {name!r}; it has: {known_names}")
+        unused = [subscription for subscription in matches if not subscription.is_used]
+        if not unused:
+            raise ConflictError(
                 f"instances of {service} have {name}: remove it from their settings (MESHQ_SUBSCRIBE), or have the app delete it "
                 f"(DELETE /v1/subscriptions/{name} at its sidecar)"
             )
-        return free
+        return unused
 
-    async def _find(self, service: str | None) -> list[SubscriptionState]:
-        picture = await self.pictures.now()
-        listed = {each.queue: each for each in await self.listed() or () if subscription_of(each.queue) is not None}
+    async def _load_states(self, service: str | None) -> list[SubscriptionState]:
+        snapshot = await self.registry_cache.fetch()
+        listed = {
+            item.queue: item
+            for item in await self.list_queues() or ()
+            if parse_subscription_name(item.queue) is not None
+        }
         services = (
-            sorted({*picture.services, *(_key(queue).service for queue in listed)}) if service is None else [service]
+            sorted({*snapshot.services, *(_subscription_key(queue).service for queue in listed)})
+            if service is None
+            else [service]
         )
-        with asking():
-            records = dict(zip(services, await self.pictures.registry.subscriptions_of(services), strict=True))
-        declared: defaultdict[_Key, list[Known]] = defaultdict(list)
-        there = {queue for queue in [*listed, *subscription_queues(picture)] if _key(queue).service in records}
-        for owner, of_service in records.items():
-            for known in sorted(of_service, key=lambda each: each.major):
-                queues = known.declaration.queues(owner)
-                declared[_key(queues[0]) if queues else _Key(owner, known.subscription.name)].append(known)
-                there.update(queues)
+        with translate_registry_errors():
+            records = dict(zip(services, await self.registry_cache.registry.list_subscriptions(services), strict=True))
+        declared: defaultdict[_SubscriptionKey, list[SubscriptionRecord]] = defaultdict(list)
+        queue_names = {
+            queue for queue in [*listed, *subscription_queues(snapshot)] if _subscription_key(queue).service in records
+        }
+        for owner, service_records in records.items():
+            for record in sorted(service_records, key=lambda item: item.major):
+                queues = record.declaration.queues(owner)
+                declared[
+                    _subscription_key(queues[0]) if queues else _SubscriptionKey(owner, record.subscription.name)
+                ].append(record)
+                queue_names.update(queues)
         # The listing is a few seconds old, so a queue without consumers is checked again.
-        sure = {queue for queue in there & listed.keys() if listed[queue].consumers or is_broadcast(queue)}
-        exact = await self.broker().stats(sorted(there - sure))
-        stats: defaultdict[_Key, list[QueueStats]] = defaultdict(list)
-        for each in [*(listed[queue] for queue in sure), *exact]:
-            stats[_key(each.queue)].append(each)
-        return [_describe(key, declared[key], stats[key], picture) for key in sorted({*declared, *stats})]
+        trusted = {
+            queue for queue in queue_names & listed.keys() if listed[queue].consumers or is_broadcast_queue(queue)
+        }
+        live_stats = await self.get_broker().stats(sorted(queue_names - trusted))
+        stats: defaultdict[_SubscriptionKey, list[QueueStats]] = defaultdict(list)
+        for item in [*(listed[queue] for queue in trusted), *live_stats]:
+            stats[_subscription_key(item.queue)].append(item)
+        return [_build_state(key, declared[key], stats[key], snapshot) for key in sorted({*declared, *stats})]
 
 
-def subscription_queues(picture: Snapshot) -> list[str]:
+def subscription_queues(snapshot: Snapshot) -> list[str]:
     """The durable queues of the snapshot's subscriptions, for a broker that does not list its queues."""
     queues: list[str] = []
-    for name, service in picture.services.items():
-        for each in service.subscriptions:
-            queues += each.queues(name) + each.version_queues(name, service.majors if len(service.majors) > 1 else ())
+    for name, service in snapshot.services.items():
+        for subscription in service.subscriptions:
+            queues += subscription.queues(name) + subscription.version_queues(
+                name, service.majors if len(service.majors) > 1 else ()
+            )
     return list(dict.fromkeys(queues))
 
 
-class _Key(NamedTuple):
+class _SubscriptionKey(NamedTuple):
     """Groups the queues of one subscription. `base` is "" for a broadcast."""
 
     service: str
@@ -146,62 +166,68 @@ class _Key(NamedTuple):
     is_partitioned: bool = False
 
 
-def _key(queue: str) -> _Key:
+def _subscription_key(queue: str) -> _SubscriptionKey:
     if (parsed := parse_subscription_queue(queue)) is not None:
-        return _Key(parsed.service, parsed.name, parsed.base, parsed.partition is not None)
-    return _Key(*subscription_of(queue) or ("", ""))
+        return _SubscriptionKey(parsed.service, parsed.name, parsed.base, parsed.partition is not None)
+    return _SubscriptionKey(*parse_subscription_name(queue) or ("", ""))
 
 
-def _describe(key: _Key, records: Sequence[Known], stats: Sequence[QueueStats], picture: Snapshot) -> SubscriptionState:
-    shares = _shares(key, picture) if key.base else dict.fromkeys((each.major for each in records), 1.0)
-    state = _state(key.service, shares, records, _consumers(stats), picture)
+def _build_state(
+    key: _SubscriptionKey, records: Sequence[SubscriptionRecord], stats: Sequence[QueueStats], snapshot: Snapshot
+) -> SubscriptionState:
+    shares = _compute_shares(key, snapshot) if key.base else dict.fromkeys((record.major for record in records), 1.0)
+    state = _classify_state(key.service, shares, records, _count_consumers(stats), snapshot)
     return SubscriptionState(key.service, key.name, records, shares, stats, state)
 
 
-def _shares(key: _Key, picture: Snapshot) -> dict[int, float]:
+def _compute_shares(key: _SubscriptionKey, snapshot: Snapshot) -> dict[int, float]:
     queues = [partition_queue(key.base, p) for p in range(PARTITIONS)] if key.is_partitioned else [key.base]
     weights = Counter[int]()
     for queue in queues:
-        weights.update(consumers_of(queue, picture))
+        weights.update(get_queue_consumers(queue, snapshot))
     return {major: weight / weights.total() for major, weight in sorted(weights.items())}
 
 
-def _state(
-    owner: str, majors: Collection[int], records: Sequence[Known], consumers: int | None, picture: Snapshot
+def _classify_state(
+    owner: str,
+    majors: Collection[int],
+    records: Sequence[SubscriptionRecord],
+    consumers: int | None,
+    snapshot: Snapshot,
 ) -> str:
     if consumers:
         return ACTIVE
-    service = picture.services.get(owner)
+    service = snapshot.services.get(owner)
     if consumers is None or service is None:  # unknown is not the same as none
         return WAITING
-    states = {each.state for each in service.instances if each.version.major in majors} - {State.DOWN}
+    states = {item.state for item in service.instances if item.version.major in majors} - {InstanceState.DOWN}
     # An instance that is not ready consumes nothing, but may have the subscription.
-    if states == {State.READY} or (State.READY in states and all(each.unwanted for each in records)):
+    if states == {InstanceState.READY} or (InstanceState.READY in states and all(item.is_orphaned for item in records)):
         return ABANDONED
     return WAITING
 
 
-def _consumers(figures: Sequence[QueueStats]) -> int | None:
+def _count_consumers(queues: Sequence[QueueStats]) -> int | None:
     """An instance consumes every queue of an ordered subscription, but only its own queue of a broadcast."""
-    counts = [each.consumers for each in figures if each.consumers is not None]
-    if not counts or len(counts) < len(figures):
+    counts = [stats.consumers for stats in queues if stats.consumers is not None]
+    if not counts or len(counts) < len(queues):
         return None
-    return sum(counts) if all(is_broadcast(each.queue) for each in figures) else max(counts)
+    return sum(counts) if all(is_broadcast_queue(stats.queue) for stats in queues) else max(counts)
 
 
-def _row(found: SubscriptionState) -> dict[str, Any]:
-    majors = sorted({*found.shares, *(each.major for each in found.records)})
-    main = max(majors, key=lambda major: (found.shares.get(major, 0.0), major), default=None)
-    about = next((each.subscription for each in found.records if each.major == main), None)
+def _subscription_row(subscription: SubscriptionState) -> dict[str, Any]:
+    majors = sorted({*subscription.shares, *(record.major for record in subscription.records)})
+    primary_major = max(majors, key=lambda major: (subscription.shares.get(major, 0.0), major), default=None)
+    definition = next((record.subscription for record in subscription.records if record.major == primary_major), None)
     return {
-        "service": found.service,
-        "topic": None if main is None else names.topic(found.service, main),
-        "versions": [{"major": major, "share": round(found.shares.get(major, 0.0), 4)} for major in majors],
-        "name": found.name,
-        "event": None if about is None else str(about.events),
-        "mode": None if about is None else about.mode.value,
-        "path": None if about is None else about.path,
-        "ready": found.ready,
-        "consumers": found.consumers,
-        "state": found.state,
+        "service": subscription.service,
+        "topic": None if primary_major is None else names.topic_name(subscription.service, primary_major),
+        "versions": [{"major": major, "share": round(subscription.shares.get(major, 0.0), 4)} for major in majors],
+        "name": subscription.name,
+        "event": None if definition is None else str(definition.events),
+        "mode": None if definition is None else definition.mode.value,
+        "path": None if definition is None else definition.path,
+        "ready": subscription.ready,
+        "consumers": subscription.consumers,
+        "state": subscription.state,
     }

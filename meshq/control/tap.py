@@ -13,113 +13,126 @@ from types import NoneType
 from typing import Any
 from urllib.parse import urlencode
 
-from meshq.control.registry_cache import CurrentPicture
-from meshq.control.sidecar_client import AskHost, ask_all, has_fields, name_of, reachable
-from meshq.core.diagnostics.tap import MOST, permit, read_wanted
-from meshq.core.errors import Code, refuse, refusing
+from meshq.control.registry_cache import RegistryCache
+from meshq.control.sidecar_client import (
+    AdminRequestSender,
+    format_instance_name,
+    get_queryable_instances,
+    has_fields,
+    query_sidecars,
+)
+from meshq.core.diagnostics.tap import MAX_MESSAGES_PER_POLL, make_permit, parse_tap_filter
+from meshq.core.errors import Code, as_problem_error, problem_error
 from meshq.core.http import Headers
-from meshq.core.protocol.message import is_id
+from meshq.core.protocol.message import is_valid_id
 from meshq.core.registry.instances import Instance
-from meshq.core.registry.views import timestamp
-from meshq.interfaces import Announced, Clock
+from meshq.core.registry.views import format_unix_ms
+from meshq.interfaces import BroadcastChannel, Clock
 
-MOST_ASKED = 100
+MAX_TAPPED_INSTANCES = 100
 """The most instances that are asked. In a larger mesh they are a sample."""
-PERMIT_MS = 120_000
+PERMIT_TTL_MS = 120_000
 
-_MAYBE = (str, NoneType)
-_FIELDS: dict[str, tuple[type, ...]] = {
+_OPTIONAL_STR = (str, NoneType)
+_MESSAGE_FIELDS: dict[str, tuple[type, ...]] = {
     "id": (str,),
     "at": (int,),
-    "from": _MAYBE,
-    "to": _MAYBE,
-    "event": _MAYBE,
-    "request": _MAYBE,
+    "from": _OPTIONAL_STR,
+    "to": _OPTIONAL_STR,
+    "event": _OPTIONAL_STR,
+    "request": _OPTIONAL_STR,
     "code": (int, str, NoneType),
     "seconds": (int, float),
     "attempt": (int, NoneType),
-    "then": _MAYBE,
+    "then": _OPTIONAL_STR,
     "waitedSeconds": (int, float, NoneType),
     "payload": (dict, NoneType),
 }
 
 
-class Taps:
+class TapCollector:
     """Each service gets its own token, because a shared one would let it read other services' messages."""
 
-    def __init__(self, ask: AskHost, pictures: CurrentPicture, clock: Clock) -> None:
-        self._ask = ask
-        self._pictures = pictures
+    def __init__(self, send_request: AdminRequestSender, registry_cache: RegistryCache, clock: Clock) -> None:
+        self._send_request = send_request
+        self._registry_cache = registry_cache
         self._clock = clock
         self._secret = secrets.token_bytes(32)
-        self._permitted: dict[str, int] = {}
+        self._permit_expiry_ms: dict[str, int] = {}
         """Service -> until when its sidecars accept the token, mesh time."""
 
-    async def next(self, query: Mapping[str, str]) -> dict[str, Any]:
-        """Raises Refused, Unreachable, RegistryAway."""
-        if not is_id(query["tap"]):
-            raise refuse(Code.BAD_REQUEST, "tap: give this tap a name of your own, of letters and digits")
-        with refusing(Code.BAD_REQUEST):
-            wanted = read_wanted(query)
-        there = reachable(await self._pictures.now())
+    async def poll(self, query: Mapping[str, str]) -> dict[str, Any]:
+        """Raises Refused, Unreachable, RegistryUnavailableError."""
+        if not is_valid_id(query["tap"]):
+            raise problem_error(Code.BAD_REQUEST, "tap: give this tap a name of your own, of letters and digits")
+        with as_problem_error(Code.BAD_REQUEST):
+            tap_filter = parse_tap_filter(query)
+        instances = get_queryable_instances(await self._registry_cache.fetch())
         # The tapped service's instances come first; the id keeps the sample of the others stable.
-        there.sort(key=lambda instance: (instance.service != wanted.name, instance.id))
-        asked = there[:MOST_ASKED]
-        await self._permit({instance.service for instance in asked})
-        answers = await ask_all(self._ask, asked, f"/tap?{urlencode(query)}", self._token_field)
-        messages, left_out, silent = [], 0, []
-        for instance in asked:
-            found = answers.get(name_of(instance), {})
-            if _is_answer(found):
-                messages += _told_by(instance, found["messages"])
-                left_out += found["leftOut"]
+        instances.sort(key=lambda instance: (instance.service != tap_filter.name, instance.id))
+        queried = instances[:MAX_TAPPED_INSTANCES]
+        await self._renew_permits({instance.service for instance in queried})
+        responses = await query_sidecars(self._send_request, queried, f"/tap?{urlencode(query)}", self._token_header)
+        messages, omitted, unresponsive = [], 0, []
+        for instance in queried:
+            response = responses.get(format_instance_name(instance), {})
+            if _is_valid_response(response):
+                messages += _extract_messages(instance, response["messages"])
+                omitted += response["leftOut"]
             else:
-                silent.append(name_of(instance))
+                unresponsive.append(format_instance_name(instance))
         messages.sort(key=lambda message: message["at"] + 1000 * message["seconds"])
         return {
-            "messages": [{**message, "at": timestamp(message["at"])} for message in messages],
-            "leftOut": left_out,
-            "instances": len(asked) - len(silent),
-            "silent": sorted(silent),
-            "notAsked": len(there) - len(asked),
+            "messages": [{**message, "at": format_unix_ms(message["at"])} for message in messages],
+            "leftOut": omitted,
+            "instances": len(queried) - len(unresponsive),
+            "silent": sorted(unresponsive),
+            "notAsked": len(instances) - len(queried),
         }
 
-    async def _permit(self, services: Iterable[str]) -> None:
+    async def _renew_permits(self, services: Iterable[str]) -> None:
         now = self._clock.mesh_ms()
-        due = sorted(name for name in services if self._permitted.get(name, 0) < now + PERMIT_MS // 2)
+        due = sorted(name for name in services if self._permit_expiry_ms.get(name, 0) < now + PERMIT_TTL_MS // 2)
         if due:
-            until = now + PERMIT_MS
-            permits = [permit(name, self._token(name), until) for name in due]
-            await self._pictures.registry.announce(Announced.PERMITS, permits)
-            self._permitted |= dict.fromkeys(due, until)
+            expires_at_ms = now + PERMIT_TTL_MS
+            permits = [make_permit(name, self._derive_token(name), expires_at_ms) for name in due]
+            await self._registry_cache.registry.broadcast(BroadcastChannel.TAP_PERMITS, permits)
+            self._permit_expiry_ms |= dict.fromkeys(due, expires_at_ms)
 
-    def _token(self, service: str) -> str:
+    def _derive_token(self, service: str) -> str:
         return hmac.new(self._secret, service.encode(), "sha256").hexdigest()
 
-    def _token_field(self, instance: Instance) -> Headers:
-        return [(b"Meshq-Token", self._token(instance.service).encode())]
+    def _token_header(self, instance: Instance) -> Headers:
+        return [(b"Meshq-Token", self._derive_token(instance.service).encode())]
 
 
-def _is_answer(found: Any) -> bool:
-    return has_fields(found, {"messages": (list,), "leftOut": (int,)}) and len(found["messages"]) <= MOST
-
-
-def _is_payload(found: Any) -> bool:
-    return found is None or (
-        has_fields(found, {"query": _MAYBE, "request": (dict,), "answer": (dict, NoneType)})
-        and all(part is None or _is_part(part) for part in (found["request"], found["answer"]))
+def _is_valid_response(response: Any) -> bool:
+    return (
+        has_fields(response, {"messages": (list,), "leftOut": (int,)})
+        and len(response["messages"]) <= MAX_MESSAGES_PER_POLL
     )
 
 
-def _is_part(found: Mapping[str, Any]) -> bool:
-    return has_fields(found, {"headers": (list,), "body": _MAYBE, "size": (int,)}) and all(
-        isinstance(field, list) and [type(text) for text in field] == [str, str] for field in found["headers"]
+def _is_valid_payload(payload: Any) -> bool:
+    return payload is None or (
+        has_fields(payload, {"query": _OPTIONAL_STR, "request": (dict,), "answer": (dict, NoneType)})
+        and all(part is None or _is_valid_payload_part(part) for part in (payload["request"], payload["answer"]))
     )
 
 
-def _told_by(instance: Instance, messages: Sequence[Any]) -> list[dict[str, Any]]:
+def _is_valid_payload_part(part: Mapping[str, Any]) -> bool:
+    return has_fields(part, {"headers": (list,), "body": _OPTIONAL_STR, "size": (int,)}) and all(
+        isinstance(header, list) and [type(text) for text in header] == [str, str] for header in part["headers"]
+    )
+
+
+def _extract_messages(instance: Instance, messages: Sequence[Any]) -> list[dict[str, Any]]:
     return [
-        {**{name: each[name] for name in _FIELDS}, "from": each["from"] or instance.service, "by": name_of(instance)}
-        for each in messages
-        if has_fields(each, _FIELDS) and _is_payload(each["payload"])
+        {
+            **{name: message[name] for name in _MESSAGE_FIELDS},
+            "from": message["from"] or instance.service,
+            "by": format_instance_name(instance),
+        }
+        for message in messages
+        if has_fields(message, _MESSAGE_FIELDS) and _is_valid_payload(message["payload"])
     ]

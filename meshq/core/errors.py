@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import NamedTuple
 
-from meshq.core.http import HttpResponse, problem
+from meshq.core.http import HttpResponse, problem_response
 
 
 class CodeInfo(NamedTuple):
@@ -40,7 +40,7 @@ class Code(StrEnum):
     DISK_FULL = "disk-full"
 
 
-TABLE: dict[Code, CodeInfo] = {
+CODE_INFO: dict[Code, CodeInfo] = {
     Code.BAD_ADDRESS: CodeInfo(400, "The address is malformed", False),
     Code.BAD_HEADER: CodeInfo(400, "A header is malformed", False),
     Code.BAD_REQUEST: CodeInfo(400, "The request is malformed", False),
@@ -59,7 +59,7 @@ TABLE: dict[Code, CodeInfo] = {
     Code.DISK_FULL: CodeInfo(507, "The spool cannot write", True),
 }
 
-RETRY_AFTER = frozenset({Code.OVERLOADED, Code.NO_INSTANCE, Code.UNAVAILABLE})
+RETRY_AFTER_CODES = frozenset({Code.OVERLOADED, Code.NO_INSTANCE, Code.UNAVAILABLE})
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,19 +71,19 @@ class Problem:
     retryable: bool | None = None
     """None: the code's default in TABLE."""
     retry_after: int = 1
-    """Seconds; sent only with the codes in RETRY_AFTER."""
+    """Seconds; sent only with the codes in RETRY_AFTER_CODES."""
 
     def as_response(self) -> HttpResponse:
         """The `application/problem+json` answer (RFC 9457)."""
-        info = TABLE[self.code]
+        info = CODE_INFO[self.code]
         retryable = info.retryable if self.retryable is None else self.retryable
-        response = problem(info.status, info.title, self.detail, self.code.value, retryable=retryable)
-        if self.code in RETRY_AFTER:
+        response = problem_response(info.status, info.title, self.detail, self.code.value, retryable=retryable)
+        if self.code in RETRY_AFTER_CODES:
             response.headers.append((b"Retry-After", b"%d" % self.retry_after))
         return response
 
 
-class Refused(Exception):
+class ProblemError(Exception):
     """The caller gets `problem` as the answer."""
 
     def __init__(self, problem: Problem) -> None:
@@ -91,14 +91,14 @@ class Refused(Exception):
         self.problem = problem
 
 
-def refuse(code: Code, detail: str) -> Refused:
-    return Refused(Problem(code, detail))
+def problem_error(code: Code, detail: str) -> ProblemError:
+    return ProblemError(Problem(code, detail))
 
 
 @contextmanager
-def refusing(code: Code, about: str = "") -> Iterator[None]:
-    """Turns a ValueError into Refused. The detail is the error's text, after `about` and a colon."""
+def as_problem_error(code: Code, prefix: str = "") -> Iterator[None]:
+    """Turns a ValueError into Refused. The detail is the error's text, after `prefix` and a colon."""
     try:
         yield
     except ValueError as error:
-        raise refuse(code, f"{about}: {error}" if about else str(error)) from error
+        raise problem_error(code, f"{prefix}: {error}" if prefix else str(error)) from error

@@ -5,16 +5,16 @@ from collections.abc import Iterator
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 
-_SECRETS = frozenset(
+_CLOUD_METADATA_ADDRESSES = frozenset(
     map(ip_address, ("100.100.100.200", "168.63.129.16", "192.0.0.192", "fd00:ec2::254", "fd20:ce::254"))
 )
 """Alibaba Cloud, Azure, Oracle Cloud; AWS and Google Cloud over IPv6. The usual one, 169.254.169.254, is link-local."""
-_HOLDING_V4 = tuple(map(ip_network, ("::/96", "64:ff9b::/96", "64:ff9b:1::/48")))
+_IPV4_EMBEDDING_NETWORKS = tuple(map(ip_network, ("::/96", "64:ff9b::/96", "64:ff9b:1::/48")))
 """Networks whose last 32 bits are an IPv4 address: the old compatible form (RFC 4291) and NAT64 (RFC 6052, RFC
 8215)."""
 
 
-def read_address(text: str) -> IPv4Address | IPv6Address:
+def parse_ip_address(text: str) -> IPv4Address | IPv6Address:
     """Parse an address. Dual-stack sockets write ::ffff:192.0.2.7 for 192.0.2.7, and some load balancers append the
     client's port: 192.0.2.7:49152 or [2001:db8::7]:49152. Raises ValueError."""
     if text.startswith("["):
@@ -26,10 +26,10 @@ def read_address(text: str) -> IPv4Address | IPv6Address:
 
 
 @lru_cache(maxsize=4096)
-def client_of(text: str) -> str:
+def get_client_id(text: str) -> str:
     """The identity of the client at this address. An IPv6 client owns a whole /64."""
     try:
-        address = read_address(text)
+        address = parse_ip_address(text)
     except ValueError:
         return text
     return str(address if address.version == 4 else int(address) >> 64)
@@ -37,8 +37,8 @@ def client_of(text: str) -> str:
 
 def is_forbidden(address: str) -> bool:
     """`address` is an IP literal. An IPv4 address embedded in an IPv6 address is checked too."""
-    found = ip_address(address.partition("%")[0])
-    return _is_forbidden(found) or any(map(_is_forbidden, _inside(found)))
+    parsed = ip_address(address.partition("%")[0])
+    return _is_forbidden(parsed) or any(map(_is_forbidden, _embedded_ipv4_addresses(parsed)))
 
 
 def _is_forbidden(address: IPv4Address | IPv6Address) -> bool:
@@ -48,13 +48,13 @@ def _is_forbidden(address: IPv4Address | IPv6Address) -> bool:
         or address.is_unspecified
         or address.is_multicast
         or (address.version == 4 and address.is_reserved)
-        or address in _SECRETS
+        or address in _CLOUD_METADATA_ADDRESSES
     )
 
 
-def _inside(address: IPv4Address | IPv6Address) -> Iterator[IPv4Address]:
+def _embedded_ipv4_addresses(address: IPv4Address | IPv6Address) -> Iterator[IPv4Address]:
     if isinstance(address, IPv4Address):
         return
     yield from filter(None, (address.ipv4_mapped, address.sixtofour, *(address.teredo or ())))
-    if any(address in network for network in _HOLDING_V4):
+    if any(address in network for network in _IPV4_EMBEDDING_NETWORKS):
         yield IPv4Address(int(address) & 0xFFFFFFFF)

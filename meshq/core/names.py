@@ -1,19 +1,19 @@
 """Names of services, versions, topics, instances, addresses, hosts and events (`payments.settled@1`, with the topic
 `payments.settled.v1`).
 
-Each parser takes text from outside and returns a value, or raises BadName, whose message says which rule was broken."""
+Each parser takes text from outside and returns a value, or raises InvalidNameError, whose message says which rule was broken."""
 
 import re
 from typing import NamedTuple
 
-RESERVED = frozenset(["reply", "log", "delay", "dead", "return", "lost", "calls", "events", "replies"])
+RESERVED_NAMES = frozenset(["reply", "log", "delay", "dead", "return", "lost", "calls", "events", "replies"])
 """Words that would be ambiguous in names of queues and exchanges."""
 
-OPERATOR = "meshq-control"
+OPERATOR_NAME = "meshq-control"
 """The name under which the control API and the command line appear at the broker and to the apps that they call."""
 
-MAX_EVENT = 120
-MAX_INSTANCE = 63
+MAX_EVENT_NAME_LENGTH = 120
+MAX_INSTANCE_ID_LENGTH = 63
 MAX_MAJOR = 2**31 - 1
 
 SERVICE_PATTERN = r"[a-z]([a-z0-9-]{0,38}[a-z0-9])?"
@@ -35,89 +35,91 @@ SEMVER_PATTERN = (
 _SEMVER = re.compile(SEMVER_PATTERN, re.ASCII)
 
 
-class BadName(ValueError):
+class InvalidNameError(ValueError):
     """The message says which rule the name breaks."""
 
 
 class Version(NamedTuple):
-    """A SemVer version. Sort by `key()`, not as a tuple."""
+    """A SemVer version. Sort by `sort_key()`, not as a tuple."""
 
     major: int
     minor: int
     patch: int
-    pre: tuple[str, ...] = ()
+    prerelease: tuple[str, ...] = ()
     build: str = ""
 
-    def key(self) -> tuple[int, int, int, bool, tuple[tuple[bool, int, str], ...]]:
+    def sort_key(self) -> tuple[int, int, int, bool, tuple[tuple[bool, int, str], ...]]:
         """The precedence by SemVer 2.0, section 11."""
-        fields = tuple((False, int(f), "") if f.isdecimal() else (True, 0, f) for f in self.pre)
-        return (self.major, self.minor, self.patch, not self.pre, fields)
+        identifiers = tuple((False, int(part), "") if part.isdecimal() else (True, 0, part) for part in self.prerelease)
+        return (self.major, self.minor, self.patch, not self.prerelease, identifiers)
 
     def __str__(self) -> str:
-        pre = "-" + ".".join(self.pre) if self.pre else ""
-        return f"{self.major}.{self.minor}.{self.patch}{pre}{'+' + self.build if self.build else ''}"
+        prerelease = "-" + ".".join(self.prerelease) if self.prerelease else ""
+        return f"{self.major}.{self.minor}.{self.patch}{prerelease}{'+' + self.build if self.build else ''}"
 
 
 def parse_version(text: str) -> Version:
     match = _SEMVER.fullmatch(text) if len(text) <= 128 else None
     if match is None:
-        raise BadName(f"{text[:128]!r} is not a SemVer version such as 2.3.1")
-    major, minor, patch, pre, build = match.groups()
+        raise InvalidNameError(f"{text[:128]!r} is not a SemVer version such as 2.3.1")
+    major, minor, patch, prerelease, build = match.groups()
     if max(len(major), len(minor), len(patch)) > 10 or int(major) > MAX_MAJOR:
-        raise BadName(f"{text!r}: a part of the version is too large")
-    return Version(int(major), int(minor), int(patch), tuple(pre.split(".")) if pre else (), build or "")
+        raise InvalidNameError(f"{text!r}: a part of the version is too large")
+    return Version(int(major), int(minor), int(patch), tuple(prerelease.split(".")) if prerelease else (), build or "")
 
 
 def parse_major(text: str) -> int:
     if _MAJOR.fullmatch(text) is None or int(text) > MAX_MAJOR:
-        raise BadName(f"{text[:40]!r} is not a major version such as 2")
+        raise InvalidNameError(f"{text[:40]!r} is not a major version such as 2")
     return int(text)
 
 
-def check_service(text: str) -> str:
+def validate_service_name(text: str) -> str:
     if _SERVICE.fullmatch(text) is None:
-        raise BadName(
+        raise InvalidNameError(
             f"{text[:80]!r} is not a service name: up to 40 lower-case letters, digits and hyphens, first a letter, last no hyphen"
         )
-    if text in RESERVED:
-        raise BadName(f"{text!r} is a reserved word and cannot name a service")
+    if text in RESERVED_NAMES:
+        raise InvalidNameError(f"{text!r} is a reserved word and cannot name a service")
     return text
 
 
-def check_event(text: str) -> str:
-    if len(text) > MAX_EVENT or _EVENT.fullmatch(text) is None:
-        raise BadName(f"{text[:130]!r} is not an event name: dotted lower-case labels, at most {MAX_EVENT} characters")
-    return text
-
-
-def check_instance(text: str) -> str:
-    """Check an instance id from outside. `clean_instance` makes one."""
-    if not text or text != clean_instance(text):
-        raise BadName(
-            f"{text[:80]!r} is not an instance id: up to {MAX_INSTANCE} of a-z, 0-9 and hyphens, and not like v1"
+def validate_event_name(text: str) -> str:
+    if len(text) > MAX_EVENT_NAME_LENGTH or _EVENT.fullmatch(text) is None:
+        raise InvalidNameError(
+            f"{text[:130]!r} is not an event name: dotted lower-case labels, at most {MAX_EVENT_NAME_LENGTH} characters"
         )
     return text
 
 
-def clean_instance(text: str) -> str:
+def validate_instance_id(text: str) -> str:
+    """Check an instance id from outside. `sanitize_instance_id` makes one."""
+    if not text or text != sanitize_instance_id(text):
+        raise InvalidNameError(
+            f"{text[:80]!r} is not an instance id: up to {MAX_INSTANCE_ID_LENGTH} of a-z, 0-9 and hyphens, and not like v1"
+        )
+    return text
+
+
+def sanitize_instance_id(text: str) -> str:
     """Turn any text into an instance id."""
-    cleaned = re.sub(r"[^a-z0-9-]", "-", text.lower(), flags=re.ASCII)[:MAX_INSTANCE]
-    return f"i-{cleaned}"[:MAX_INSTANCE] if not cleaned or _VERSION_LIKE.fullmatch(cleaned) else cleaned
+    cleaned = re.sub(r"[^a-z0-9-]", "-", text.lower(), flags=re.ASCII)[:MAX_INSTANCE_ID_LENGTH]
+    return f"i-{cleaned}"[:MAX_INSTANCE_ID_LENGTH] if not cleaned or _VERSION_LIKE.fullmatch(cleaned) else cleaned
 
 
-def instance_id(host: str, random_base32: str) -> str:
+def make_instance_id(host: str, random_base32: str) -> str:
     """`<pod or host name>-<6 random base32 characters>`, with the host part cut if necessary."""
     suffix = "-" + random_base32[:6].lower()
-    return clean_instance(host)[: MAX_INSTANCE - len(suffix)] + suffix
+    return sanitize_instance_id(host)[: MAX_INSTANCE_ID_LENGTH - len(suffix)] + suffix
 
 
-def workload_of(pod: str) -> str:
+def infer_workload(pod: str) -> str:
     """The Deployment of a pod, by the pod's name: `orders` for `orders-7d9f8c6b5d-kxm2q`; "" for other names."""
     match = _POD.fullmatch(pod)
     return "" if match is None else match[1]
 
 
-def topic(service: str, major: int) -> str:
+def topic_name(service: str, major: int) -> str:
     """The topic of a major version of a service or an event."""
     return f"{service}.v{major}"
 
@@ -126,8 +128,8 @@ def parse_topic(text: str) -> tuple[str, int]:
     """`orders.v2` -> ("orders", 2); an event's topic likewise."""
     name, dot, major = text.rpartition(".v")
     if not dot:
-        raise BadName(f"{text[:130]!r} is not a topic such as orders.v2")
-    return check_event(name), parse_major(major)  # every service name is also a valid event name
+        raise InvalidNameError(f"{text[:130]!r} is not a topic such as orders.v2")
+    return validate_event_name(name), parse_major(major)  # every service name is also a valid event name
 
 
 class HostName(NamedTuple):
@@ -146,17 +148,17 @@ def bare_host(host: str) -> str | None:
 
 
 def parse_host(host: str, domain: str) -> HostName | None:
-    """`v2.orders.mesh`, `v2.orders.localhost:3600` -> HostName; None for hosts outside the mesh. Raises BadName for
+    """`v2.orders.mesh`, `v2.orders.localhost:3600` -> HostName; None for hosts outside the mesh. Raises InvalidNameError for
     a name in the mesh's domain that no service can have; under `localhost` such a name is just not ours."""
     name = bare_host(host)
     if name is None:
         return None
-    for suffix, ours in ((f".{domain}", True), (".localhost", False)):
+    for suffix, is_mesh_domain in ((f".{domain}", True), (".localhost", False)):
         if name.endswith(suffix):
             try:
                 return _parse_labels(name.removesuffix(suffix), host)
-            except BadName:
-                if ours:
+            except InvalidNameError:
+                if is_mesh_domain:
                     raise
                 return None
     return None
@@ -165,13 +167,13 @@ def parse_host(host: str, domain: str) -> HostName | None:
 def _parse_labels(name: str, host: str) -> HostName:
     first, dot, rest = name.partition(".")
     if not dot:
-        return HostName(check_service(name))
+        return HostName(validate_service_name(name))
     if "." in rest:
-        raise BadName(f"{host[:100]!r} has too many labels for a mesh host name")
-    service = check_service(rest)
+        raise InvalidNameError(f"{host[:100]!r} has too many labels for a mesh host name")
+    service = validate_service_name(rest)
     if _VERSION_LIKE.fullmatch(first):
         return HostName(service, major=parse_major(first[1:]))
-    return HostName(service, instance=check_instance(first))
+    return HostName(service, instance=validate_instance_id(first))
 
 
 class EventAddress(NamedTuple):
@@ -183,19 +185,19 @@ class EventAddress(NamedTuple):
     @property
     def topic(self) -> str:
         """`payments.settled.v1`"""
-        return topic(self.name, self.major)
+        return topic_name(self.name, self.major)
 
     def __str__(self) -> str:
         return f"{self.name}@{self.major}"
 
 
 def parse_event(text: str) -> EventAddress:
-    """`<event>[@<major>]`, by default @1. Raises BadName."""
+    """`<event>[@<major>]`, by default @1. Raises InvalidNameError."""
     name, at, major = text.partition("@")
-    return EventAddress(check_event(name), parse_major(major) if at else 1)
+    return EventAddress(validate_event_name(name), parse_major(major) if at else 1)
 
 
-def parse_server(text: str, default_port: int) -> tuple[str, int]:
+def parse_host_port(text: str, default_port: int) -> tuple[str, int]:
     """`rabbit-0`, `rabbit-0:5672`, `[::1]:5672` -> host and port. Raises ValueError, which omits the text: it may be
     part of a password that contains a /."""
     if text.startswith("["):
@@ -208,6 +210,6 @@ def parse_server(text: str, default_port: int) -> tuple[str, int]:
     return name, int(port) if port else default_port
 
 
-def show_server(host: str, port: int) -> str:
+def format_host_port(host: str, port: int) -> str:
     """`10.1.2.3:80`, `[fd00::1]:80`"""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

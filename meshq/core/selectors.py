@@ -1,4 +1,4 @@
-"""Selectors accept versions of a service: `2`, `^2.1`, `~2.1.3`, `>=2.1,<3`, `2.3.1`, `latest`.
+"""Selectors accept versions of a service: `2`, `^2.1`, `~2.1.3`, `>=2.1,<3`, `2.3.1`, `is_latest`.
 
 A number or pair is a prefix (`2` is every 2.x.y, `2.1` every 2.1.y); a full version is just that version; comparators
 with commas between them must all hold. A pre-release is accepted only if the selector names one of the same
@@ -9,53 +9,53 @@ from collections.abc import Iterable
 from functools import lru_cache
 from typing import NamedTuple
 
-from meshq.core.names import MAX_MAJOR, BadName, Version, check_service, parse_version
+from meshq.core.names import MAX_MAJOR, InvalidNameError, Version, parse_version, validate_service_name
 
-MAX_SELECTOR = 100
+MAX_SELECTOR_LENGTH = 100
 MAX_COMPARATORS = 8
 
 _PARTIAL = re.compile(r"(0|[1-9]\d{0,9})(?:\.(0|[1-9]\d{0,9}))?", re.ASCII)
 _COMPARATOR = re.compile(r"(\^|~|>=|<=|>|<|=)?(.+)", re.ASCII | re.DOTALL)
 
-_Key = tuple[int, int, int, bool, tuple[tuple[bool, int, str], ...]]
+_SortKey = tuple[int, int, int, bool, tuple[tuple[bool, int, str], ...]]
 
 
-class Bound(NamedTuple):
-    """One side of a range: the versions above `version` if `low`, else those below."""
+class VersionBound(NamedTuple):
+    """One side of a range: the versions above `version` if `is_lower`, else those below."""
 
     version: Version
-    low: bool
+    is_lower: bool
     inclusive: bool
 
-    def admits(self, key: _Key) -> bool:
-        edge = self.version.key()
+    def matches(self, key: _SortKey) -> bool:
+        edge = self.version.sort_key()
         if key == edge:
             return self.inclusive
-        return key > edge if self.low else key < edge
+        return key > edge if self.is_lower else key < edge
 
 
 class Selector(NamedTuple):
     """The part after the @ of an address. Messages carry its `text`."""
 
     text: str
-    bounds: tuple[Bound, ...] = ()
+    bounds: tuple[VersionBound, ...] = ()
     major: int | None = None
     """Set for a bare major, which the topic alone decides."""
 
     @property
-    def latest(self) -> bool:
+    def is_latest(self) -> bool:
         return self.text == "latest"
 
-    def admits(self, version: Version) -> bool:
+    def matches(self, version: Version) -> bool:
         """Whether an instance of this version may take the message."""
-        if self.latest:
+        if self.is_latest:
             return True
         if self.major is not None:
             return version.major == self.major
-        key = version.key()
-        if not all(bound.admits(key) for bound in self.bounds):
+        key = version.sort_key()
+        if not all(bound.matches(key) for bound in self.bounds):
             return False
-        return not version.pre or any(b.version.pre and b.version[:3] == version[:3] for b in self.bounds)
+        return not version.prerelease or any(b.version.prerelease and b.version[:3] == version[:3] for b in self.bounds)
 
 
 class Address(NamedTuple):
@@ -68,9 +68,9 @@ class Address(NamedTuple):
 
 @lru_cache(maxsize=4096)  # an app calls the same few addresses again and again
 def parse_address(text: str) -> Address:
-    """`orders`, `orders@2`, `orders@^2.1` -> Address. Raises BadName."""
+    """`orders`, `orders@2`, `orders@^2.1` -> Address. Raises InvalidNameError."""
     service, at, selector = text.partition("@")
-    check_service(service)
+    validate_service_name(service)
     return Address(service, parse_selector(selector) if at else None)
 
 
@@ -81,44 +81,50 @@ def major_selector(major: int) -> Selector:
 def parse_selector(text: str) -> Selector:
     if text == "latest":
         return Selector(text)
-    if not text or len(text) > MAX_SELECTOR:
-        raise BadName(f"{text[:MAX_SELECTOR]!r} is not a version selector such as 2, ^2.1, >=2.1,<3 or latest")
+    if not text or len(text) > MAX_SELECTOR_LENGTH:
+        raise InvalidNameError(
+            f"{text[:MAX_SELECTOR_LENGTH]!r} is not a version selector such as 2, ^2.1, >=2.1,<3 or latest"
+        )
     parts = text.split(",")
     if len(parts) > MAX_COMPARATORS:
-        raise BadName(f"{text!r} has more than {MAX_COMPARATORS} comparators")
-    bounds: list[Bound] = []
+        raise InvalidNameError(f"{text!r} has more than {MAX_COMPARATORS} comparators")
+    bounds: list[VersionBound] = []
     for part in parts:
-        bounds += _comparator(part.strip(" "), text)
+        bounds += _parse_comparator(part.strip(" "), text)
     partial = _PARTIAL.fullmatch(text)
     if partial and partial[2] is None:
         return major_selector(int(partial[1]))
     return Selector(text, tuple(bounds))
 
 
-def _comparator(part: str, whole: str) -> Iterable[Bound]:
+def _parse_comparator(part: str, selector_text: str) -> Iterable[VersionBound]:
     match = _COMPARATOR.fullmatch(part)
     if match is None:
-        raise BadName(f"{whole!r} has an empty comparator")
+        raise InvalidNameError(f"{selector_text!r} has an empty comparator")
     operator, operand = match[1] or "", match[2].strip(" ")
-    floor, above = _operand(operand, whole)
+    floor, ceiling = _parse_operand(operand, selector_text)
     match operator:
         case "" | "=":
-            return (_from(floor), _to(above)) if above else (_from(floor), Bound(floor, low=False, inclusive=True))
+            return (
+                (_lower_bound(floor), _upper_bound(ceiling))
+                if ceiling
+                else (_lower_bound(floor), VersionBound(floor, is_lower=False, inclusive=True))
+            )
         case "^":
-            return _from(floor), _to(_caret_end(floor, operand))
+            return _lower_bound(floor), _upper_bound(_caret_end(floor, operand))
         case "~":
-            return _from(floor), _to(above or Version(floor.major, floor.minor + 1, 0))
+            return _lower_bound(floor), _upper_bound(ceiling or Version(floor.major, floor.minor + 1, 0))
         case ">=":
-            return (_from(floor),)
+            return (_lower_bound(floor),)
         case "<":
-            return (_to(floor) if above else Bound(floor, low=False, inclusive=False),)
+            return (_upper_bound(floor) if ceiling else VersionBound(floor, is_lower=False, inclusive=False),)
         case ">":
-            return (_from(above) if above else Bound(floor, low=True, inclusive=False),)
+            return (_lower_bound(ceiling) if ceiling else VersionBound(floor, is_lower=True, inclusive=False),)
         case _:  # <=
-            return (_to(above) if above else Bound(floor, low=False, inclusive=True),)
+            return (_upper_bound(ceiling) if ceiling else VersionBound(floor, is_lower=False, inclusive=True),)
 
 
-def _operand(text: str, whole: str) -> tuple[Version, Version | None]:
+def _parse_operand(text: str, selector_text: str) -> tuple[Version, Version | None]:
     """The lowest version of `text`, and for a partial one (`2`, `2.1`) the first version above."""
     partial = _PARTIAL.fullmatch(text)
     try:
@@ -126,9 +132,11 @@ def _operand(text: str, whole: str) -> tuple[Version, Version | None]:
             return parse_version(text), None
         major, minor = int(partial[1]), partial[2]
         if major > MAX_MAJOR:
-            raise BadName("too large")
-    except BadName:
-        raise BadName(f"{whole!r} is not a version selector such as 2, ^2.1, >=2.1,<3 or latest") from None
+            raise InvalidNameError("too large")
+    except InvalidNameError:
+        raise InvalidNameError(
+            f"{selector_text!r} is not a version selector such as 2, ^2.1, >=2.1,<3 or latest"
+        ) from None
     if minor is None:
         return Version(major, 0, 0), Version(major + 1, 0, 0)
     return Version(major, int(minor), 0), Version(major, int(minor) + 1, 0)
@@ -143,10 +151,12 @@ def _caret_end(floor: Version, operand: str) -> Version:
     return Version(0, 0, floor.patch + 1)
 
 
-def _from(version: Version) -> Bound:
-    return Bound(version, low=True, inclusive=True)
+def _lower_bound(version: Version) -> VersionBound:
+    return VersionBound(version, is_lower=True, inclusive=True)
 
 
-def _to(version: Version) -> Bound:
+def _upper_bound(version: Version) -> VersionBound:
     """Below `version` and below its pre-releases: 3.0.0-rc.1 is not compatible with ^2."""
-    return Bound(version._replace(pre=("0",)), low=False, inclusive=False)  # -0 is the lowest pre-release there is
+    return VersionBound(
+        version._replace(prerelease=("0",)), is_lower=False, inclusive=False
+    )  # -0 is the lowest pre-release there is

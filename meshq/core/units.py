@@ -23,7 +23,7 @@ def parse_duration_ms(text: str) -> int:
     return milliseconds
 
 
-def show_duration_ms(milliseconds: int) -> str:
+def format_duration_ms(milliseconds: int) -> str:
     """In the largest unit that gives a whole number: 120000 -> `2m`, 1500 -> `1500ms`."""
     if not milliseconds:
         return "0s"
@@ -56,18 +56,18 @@ def parse_timestamp(text: str) -> datetime:
     raise ValueError(f"{text[:40]!r} is not a time such as 2026-11-01T00:00:00Z (RFC 3339)")
 
 
-def show_timestamp(time: datetime) -> str:
+def format_timestamp(time: datetime) -> str:
     """The shortest exact form. Raises ValueError for a time without a zone."""
     if time.tzinfo is None:
         raise ValueError(f"{time} names no time zone: write it as 2026-11-01T00:00:00Z")
     return time.astimezone(UTC).isoformat().replace("+00:00", "Z")
 
 
-def counted(number: int | None, what: str) -> str:
+def pluralize(number: int | None, noun: str) -> str:
     """`1 event`, `1,200 events`"""
-    return f"{'an unknown number of' if number is None else f'{number:,}'} {what}{'' if number == 1 else 's'}"
+    return f"{'an unknown number of' if number is None else f'{number:,}'} {noun}{'' if number == 1 else 's'}"
 
 
-def rounded(value: float | None, digits: int = 3) -> float | None:
+def round_finite(value: float | None, digits: int = 3) -> float | None:
     """Round for JSON, which has no infinity: a value that is not finite becomes None."""
     return None if value is None or not math.isfinite(value) else round(value, digits)

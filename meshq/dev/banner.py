@@ -4,80 +4,86 @@ import re
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
-from meshq.control import USUAL
-from meshq.dev.plan import STEP, Plan, PlannedReplica
+from meshq.control import DEFAULT_URL
+from meshq.dev.plan import PORT_STEP, Plan, PlannedReplica
 
 Row = tuple[str, ...]
 
 HEADINGS: Row = ("APP", "VERSION", "SIDECAR", "PORT", "LISTENS FOR IT")
 
 
-def lines(plan: Plan, file: Path, control: str, bold: Callable[[str], str]) -> Iterable[str]:
-    shown = file.relative_to(Path.cwd()) if file.is_relative_to(Path.cwd()) else file
-    yield bold(f"mesh {plan.mesh}") + f": {summary(plan)}, from {shown}"
-    yield f"broker {_server(plan.broker)}, registry {_server(plan.registry)}, control API {control}"
+def format_banner(plan: Plan, file: Path, control_url: str, bold: Callable[[str], str]) -> Iterable[str]:
+    display_path = file.relative_to(Path.cwd()) if file.is_relative_to(Path.cwd()) else file
+    yield bold(f"mesh {plan.mesh}") + f": {format_summary(plan)}, from {display_path}"
+    yield f"broker {_format_server_url(plan.broker)}, registry {_format_server_url(plan.registry)}, control API {control_url}"
     yield ""
-    yield from table(plan)
+    yield from format_table(plan)
     yield ""
-    where = "" if control == USUAL else f" --control {control}"
-    serving = next((unit for unit in plan.units if unit.port is not None), None)
-    through = next((unit.sidecar_port for unit in plan.units if unit.at_start), None)
+    control_option = "" if control_url == DEFAULT_URL else f" --control {control_url}"
+    serving = next((spec for spec in plan.replicas if spec.port is not None), None)
+    sidecar_port = next((spec.sidecar_port for spec in plan.replicas if spec.is_initial), None)
     if serving is not None:
-        yield f"call one:  {_how_to_call(serving.app.service, through, where)}"
-    if variables := sorted({variable for unit in plan.units for variable in unit.urls}):
+        yield f"call one:  {_format_call_example(serving.app.service, sidecar_port, control_option)}"
+    if variables := sorted({variable for spec in plan.replicas for variable in spec.urls}):
         yield f"from apps: ${', $'.join(variables)}"
-    yield f"look:      {control}    or  meshq services{where}    or  meshq queues{where}"
+    yield f"look:      {control_url}    or  meshq services{control_option}    or  meshq queues{control_option}"
     yield ""
 
 
-def summary(plan: Plan) -> str:
-    apps, most = len(plan.by_app), len(plan.units)
-    least = sum(unit.at_start for unit in plan.units)
+def format_summary(plan: Plan) -> str:
+    apps, max_replicas = len(plan.replicas_by_app), len(plan.replicas)
+    initial_replicas = sum(spec.is_initial for spec in plan.replicas)
     text = "1 app" if apps == 1 else f"{apps} apps"
-    if least < most:
-        return f"{text} in {least} to {most} replicas"
-    return text if apps == most else f"{text} in {most} replicas"
+    if initial_replicas < max_replicas:
+        return f"{text} in {initial_replicas} to {max_replicas} replicas"
+    return text if apps == max_replicas else f"{text} in {max_replicas} replicas"
 
 
-def table(plan: Plan) -> Iterable[str]:
+def format_table(plan: Plan) -> Iterable[str]:
     rows = [HEADINGS]
-    for places in plan.by_app:
-        rows += [_row(unit) for unit in places] if places[0].app.scale is None else [_scaled_row(places)]
+    for specs in plan.replicas_by_app:
+        rows += [_format_row(spec) for spec in specs] if specs[0].app.scale is None else [_format_scaled_row(specs)]
     widths = [max(len(row[column]) for row in rows) for column in range(len(HEADINGS))]
     for row in rows:
         yield "  " + "  ".join(f"{cell:{width}}" for cell, width in zip(row, widths, strict=True)).rstrip()
 
 
-def _how_to_call(service: str, through: int | None, where: str) -> str:
-    """`through`: the port of a sidecar that runs from the start, if there is one."""
-    if through is None:
-        return f"meshq call {service} /{where}"
-    return f"curl http://localhost:{through}/v1/call/{service}/    or  curl http://{service}.localhost:{through}/"
+def _format_call_example(service: str, sidecar_port: int | None, control_option: str) -> str:
+    """`sidecar_port`: the port of a sidecar that runs from the start, if there is one."""
+    if sidecar_port is None:
+        return f"meshq call {service} /{control_option}"
+    return f"curl http://localhost:{sidecar_port}/v1/call/{service}/    or  curl http://{service}.localhost:{sidecar_port}/"
 
 
-def _row(unit: PlannedReplica) -> Row:
-    port = "only calls" if unit.port is None else str(unit.port)
-    return unit.label, str(unit.app.version), str(unit.sidecar_port), port, _intercepted(unit)
+def _format_row(spec: PlannedReplica) -> Row:
+    port = "only calls" if spec.port is None else str(spec.port)
+    return spec.label, str(spec.app.version), str(spec.sidecar_port), port, _format_intercepts(spec)
 
 
-def _scaled_row(places: Sequence[PlannedReplica]) -> Row:
-    first = places[0]
-    name = f"{first.name}, {first.app.at_start}..{len(places)} replicas"
-    ports = _span([unit.port for unit in places if unit.port is not None])
-    return name, str(first.app.version), _span([unit.sidecar_port for unit in places]), ports, _intercepted(first)
+def _format_scaled_row(specs: Sequence[PlannedReplica]) -> Row:
+    first = specs[0]
+    name = f"{first.name}, {first.app.initial_replicas}..{len(specs)} replicas"
+    ports = _format_port_range([spec.port for spec in specs if spec.port is not None])
+    return (
+        name,
+        str(first.app.version),
+        _format_port_range([spec.sidecar_port for spec in specs]),
+        ports,
+        _format_intercepts(first),
+    )
 
 
-def _intercepted(unit: PlannedReplica) -> str:
-    return ", ".join(f"{port} for {address}" for port, address in unit.shared_ports.items())
+def _format_intercepts(spec: PlannedReplica) -> str:
+    return ", ".join(f"{port} for {address}" for port, address in spec.shared_ports.items())
 
 
-def _span(ports: Sequence[int]) -> str:
+def _format_port_range(ports: Sequence[int]) -> str:
     """`3600..3640` for ports a step apart."""
     if len(ports) == 1:
         return str(ports[0])
-    even = ports == list(range(ports[0], ports[-1] + 1, STEP))
-    return f"{ports[0]}..{ports[-1]}" if even else "one each"
+    evenly_spaced = ports == list(range(ports[0], ports[-1] + 1, PORT_STEP))
+    return f"{ports[0]}..{ports[-1]}" if evenly_spaced else "one each"
 
 
-def _server(url: str) -> str:
+def _format_server_url(url: str) -> str:
     return "embedded" if url == "embedded:" else re.sub(r"(?<=:)[^:@/]*(?=@)", "***", url)

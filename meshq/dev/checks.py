@@ -11,106 +11,108 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from meshq.core.diagnostics.findings import some
-from meshq.dev.meshfile import place
+from meshq.core.diagnostics.findings import abbreviate_list
+from meshq.dev.meshfile import format_location
 from meshq.dev.plan import Plan, PlannedReplica
-from meshq.settings import SettingFault
+from meshq.settings import SettingError
 
 SHELL = "/bin/sh"
 _ASSIGNMENT = re.compile(r"[A-Za-z_][A-Za-z0-9_]*=")
-SHOWN = 6
+MAX_LISTED_PORTS = 6
 """The most ports that one message lists."""
 
 
 class _Port(NamedTuple):
     host: str
     number: int
-    whose: str
+    owner: str
     setting: str
 
 
-def free_port(preferred: int, taken: frozenset[int]) -> int:
+def find_free_port(preferred: int, taken: frozenset[int]) -> int:
     if preferred not in taken and preferred <= 65535 and _can_listen("127.0.0.1", preferred):
         return preferred
     while True:
-        with socket.create_server(("127.0.0.1", 0)) as trial:
-            port: int = trial.getsockname()[1]
+        with socket.create_server(("127.0.0.1", 0)) as probe_socket:
+            port: int = probe_socket.getsockname()[1]
         if port not in taken:
             return port
 
 
-def missing(plan: Plan) -> list[SettingFault]:
-    faults: list[SettingFault] = []
-    for index, (unit, *_) in enumerate(plan.by_app):
-        if not unit.directory.is_dir():
-            faults.append(SettingFault(place(unit.app, index, "directory"), f"{unit.directory} is not a directory"))
-        elif (program := first_word(unit.app.command)) and not _findable(program, unit):
-            fault = f"{program!r} was not found: is it installed, and in PATH?"
-            faults.append(SettingFault(place(unit.app, index, "command"), fault))
-    return faults
+def check_directories_and_commands(plan: Plan) -> list[SettingError]:
+    errors: list[SettingError] = []
+    for index, (spec, *_) in enumerate(plan.replicas_by_app):
+        if not spec.directory.is_dir():
+            errors.append(
+                SettingError(format_location(spec.app, index, "directory"), f"{spec.directory} is not a directory")
+            )
+        elif (executable := parse_executable(spec.app.command)) and not _is_on_path(executable, spec):
+            message = f"{executable!r} was not found: is it installed, and in PATH?"
+            errors.append(SettingError(format_location(spec.app, index, "command"), message))
+    return errors
 
 
-def taken_ports(units: Iterable[PlannedReplica], control_port: int = 0) -> list[str]:
+def check_ports(specs: Iterable[PlannedReplica], control_port: int = 0) -> list[str]:
     """One message for each process that holds a port of these replicas or of the control API."""
-    by_holder: dict[str, list[_Port]] = {}
-    for port in _ports(units, control_port):
+    ports_by_process: dict[str, list[_Port]] = {}
+    for port in _required_ports(specs, control_port):
         if not _can_listen(port.host, port.number):
-            by_holder.setdefault(_holder(port.number), []).append(port)
-    return [_taken(holder, ports) for holder, ports in by_holder.items()]
+            ports_by_process.setdefault(_describe_port_owner(port.number), []).append(port)
+    return [_format_port_conflict(process, ports) for process, ports in ports_by_process.items()]
 
 
-def _taken(holder: str, ports: list[_Port]) -> str:
-    shown = some((f"{port.number} ({port.whose})" for port in ports), SHOWN)
-    what = f"ports {shown} are taken" if len(ports) > 1 else f"port {shown} is taken"
-    ways = ", ".join(dict.fromkeys(port.setting for port in ports))
-    return f"{what} by {holder or 'another process'}: stop that process, or change {ways}"
+def _format_port_conflict(process: str, ports: list[_Port]) -> str:
+    port_list = abbreviate_list((f"{port.number} ({port.owner})" for port in ports), MAX_LISTED_PORTS)
+    summary = f"ports {port_list} are taken" if len(ports) > 1 else f"port {port_list} is taken"
+    settings = ", ".join(dict.fromkeys(port.setting for port in ports))
+    return f"{summary} by {process or 'another process'}: stop that process, or change {settings}"
 
 
-def command_line(command: str) -> str:
+def build_command_line(command: str) -> str:
     """Prefixes a plain command with `exec`, so that it receives the signals and its exit code is seen."""
-    program = first_word(command)
-    plain = program and not re.search(r"[;&|<>()\n`]", command) and command.lstrip().startswith(program)
-    return f"exec {command.lstrip()}" if plain and shutil.which(program) else command
+    executable = parse_executable(command)
+    is_simple = executable and not re.search(r"[;&|<>()\n`]", command) and command.lstrip().startswith(executable)
+    return f"exec {command.lstrip()}" if is_simple and shutil.which(executable) else command
 
 
-def first_word(command: str) -> str:
+def parse_executable(command: str) -> str:
     """The program that a command starts; "" if only the shell can tell."""
     try:
-        words = shlex.split(command)
+        tokens = shlex.split(command)
     except ValueError:
         return ""
-    while words and (_ASSIGNMENT.match(words[0]) or words[0] == "exec"):
-        words.pop(0)
-    return words[0] if words and not re.search(r"[$`()&;|<>{}*?\[\]]", words[0]) else ""
+    while tokens and (_ASSIGNMENT.match(tokens[0]) or tokens[0] == "exec"):
+        tokens.pop(0)
+    return tokens[0] if tokens and not re.search(r"[$`()&;|<>{}*?\[\]]", tokens[0]) else ""
 
 
-def _findable(program: str, unit: PlannedReplica) -> bool:
-    asked = subprocess.run(
-        [SHELL, "-c", 'command -v -- "$1"', SHELL, program],
-        cwd=unit.directory,
-        env=dict(unit.environment),
+def _is_on_path(executable: str, spec: PlannedReplica) -> bool:
+    result = subprocess.run(
+        [SHELL, "-c", 'command -v -- "$1"', SHELL, executable],
+        cwd=spec.directory,
+        env=dict(spec.environment),
         stdin=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
         check=False,
     )
-    return asked.returncode == 0
+    return result.returncode == 0
 
 
-def _ports(units: Iterable[PlannedReplica], control_port: int) -> Iterator[_Port]:
+def _required_ports(specs: Iterable[PlannedReplica], control_port: int) -> Iterator[_Port]:
     if control_port:
         yield _Port("127.0.0.1", control_port, "the control API", "--control-port")
-    for unit in units:
-        service = unit.app.service
-        yield _Port("127.0.0.1", unit.sidecar_port, f"the sidecar of {unit.label}", f"sidecarPort of {service}")
-        yield _Port("0.0.0.0", unit.admin_port, f"its admin port, {unit.label}", f"sidecarPort of {service}")
-        yield _Port("127.0.0.1", unit.dns_port, f"its mesh DNS, {unit.label}", f"sidecarPort of {service}")
-        for port in unit.intercept:
-            yield _Port("127.0.0.1", port, f"intercepted for {unit.label}", f"intercept of {service}")
-        for port in unit.settings.host_ports:
-            yield _Port("127.0.0.1", port, f"a host port of {unit.label}", f"sidecar.hostPorts of {service}")
-        if unit.port is not None:
-            yield _Port("127.0.0.1", unit.port, f"the app {unit.label}", f"port of {service}")
+    for spec in specs:
+        service = spec.app.service
+        yield _Port("127.0.0.1", spec.sidecar_port, f"the sidecar of {spec.label}", f"sidecarPort of {service}")
+        yield _Port("0.0.0.0", spec.admin_port, f"its admin port, {spec.label}", f"sidecarPort of {service}")
+        yield _Port("127.0.0.1", spec.dns_port, f"its mesh DNS, {spec.label}", f"sidecarPort of {service}")
+        for port in spec.intercept:
+            yield _Port("127.0.0.1", port, f"intercepted for {spec.label}", f"intercept of {service}")
+        for port in spec.settings.host_ports:
+            yield _Port("127.0.0.1", port, f"a host port of {spec.label}", f"sidecar.hostPorts of {service}")
+        if spec.port is not None:
+            yield _Port("127.0.0.1", spec.port, f"the app {spec.label}", f"port of {service}")
 
 
 def _can_listen(host: str, port: int) -> bool:
@@ -121,32 +123,32 @@ def _can_listen(host: str, port: int) -> bool:
     return True
 
 
-def _holder(port: int) -> str:
+def _describe_port_owner(port: int) -> str:
     """`python3 (process 4711)`; "" if /proc does not tell."""
-    sockets = {socket for socket, listens_on in _listeners().items() if listens_on == port}
-    for process in _processes() if sockets else ():
-        if sockets & _open_sockets(process):
+    sockets = {socket for socket, listening_port in _read_listening_sockets().items() if listening_port == port}
+    for process in _list_processes() if sockets else ():
+        if sockets & _read_open_sockets(process):
             with suppress(OSError):
                 return f"{(process / 'comm').read_text().strip()} (process {process.name})"
     return ""
 
 
-def listens_on(session: int) -> list[int] | None:
+def get_listening_ports(session: int) -> list[int] | None:
     """The ports on which the processes of this session listen; None on a machine without /proc."""
     if not Path("/proc/net/tcp").exists():
         return None
-    listeners = _listeners()
-    found = {
+    listeners = _read_listening_sockets()
+    ports = {
         port
-        for process in _processes()
-        if _session(process) == session
-        for port in map(listeners.get, _open_sockets(process))
+        for process in _list_processes()
+        if _read_session_id(process) == session
+        for port in map(listeners.get, _read_open_sockets(process))
         if port
     }
-    return sorted(found)
+    return sorted(ports)
 
 
-def _listeners() -> dict[str, int]:
+def _read_listening_sockets() -> dict[str, int]:
     """Socket -> its port, for all listening sockets of this machine."""
     rows: list[list[str]] = []
     for table in ("/proc/net/tcp", "/proc/net/tcp6"):
@@ -155,21 +157,21 @@ def _listeners() -> dict[str, int]:
     return {f"socket:[{row[9]}]": int(row[1].rpartition(":")[2], 16) for row in rows if row[3] == "0A"}
 
 
-def _processes() -> Iterator[Path]:
+def _list_processes() -> Iterator[Path]:
     return (process for process in Path("/proc").iterdir() if process.name.isdigit())
 
 
-def _open_sockets(process: Path) -> set[str]:
+def _read_open_sockets(process: Path) -> set[str]:
     """Only the descriptors that this user may read."""
-    found = set()
+    sockets = set()
     with suppress(OSError):
         for descriptor in (process / "fd").iterdir():
             with suppress(OSError):  # the descriptor is closed already
-                found.add(os.readlink(descriptor))
-    return found
+                sockets.add(os.readlink(descriptor))
+    return sockets
 
 
-def _session(process: Path) -> int | None:
+def _read_session_id(process: Path) -> int | None:
     try:
         return int((process / "stat").read_text().rpartition(")")[2].split()[3])
     except OSError:

@@ -21,25 +21,24 @@ from pydantic.json_schema import SkipJsonSchema
 
 from meshq.control import SERVICE as CONTROL_SERVICE
 from meshq.core import names
-from meshq.core.names import BadName, Version
+from meshq.core.names import InvalidNameError, Version
 from meshq.core.scaling.model import ScalingPolicy
 from meshq.core.subscriptions.model import Subscription
-from meshq.core.subscriptions.parser import parse as parse_subscription
-from meshq.core.subscriptions.parser import parse_short, twice
-from meshq.core.validation import BadMap
-from meshq.dev.process import Restart
+from meshq.core.subscriptions.parser import find_duplicates, parse_short_form, parse_subscription
+from meshq.core.validation import MappingValidationError
+from meshq.dev.process import RestartPolicy
 from meshq.formats import yaml_file
 from meshq.formats.model import StrictModel, did_you_mean
 from meshq.formats.scaling_policy import ScalingTargets
 from meshq.formats.types import MeshName, Port, ServiceAddress, ServiceName, Text, as_text, integer, matching
-from meshq.formats.yaml_file import Document
-from meshq.settings import BadSettings, SettingFault
-from meshq.settings.loader import BROKER_SCHEMES, REGISTRY_SCHEMES, RULES, camel_case, read_values
+from meshq.formats.yaml_file import YamlDocument
+from meshq.settings import InvalidSettingsError, SettingError
+from meshq.settings.loader import BROKER_SCHEMES, REGISTRY_SCHEMES, RULES, camel_case, parse_values
 
 MAX_REPLICAS = 50
 """For one app."""
 
-LEAST = """\
+MINIMAL_EXAMPLE = """\
 apps:
   - service: orders
     version: 1.0.0
@@ -60,21 +59,21 @@ SHARED_KEYS = {"mesh": "mesh", "broker_url": "broker", "registry_url": "registry
 """Field of Settings -> the top-level key that sets it for all sidecars."""
 
 
-def _service(text: str) -> str:
+def _validate_service(text: str) -> str:
     if text == CONTROL_SERVICE:
         raise ValueError(f"{text!r} is the name of the control API: choose another one")
     return text
 
 
-def _version(value: Any) -> Version:
+def _parse_version(value: Any) -> Version:
     try:
         return names.parse_version(as_text(value))
-    except BadName as error:
+    except InvalidNameError as error:
         hint = f'; YAML reads {value} as a number: write it in full, as "{value}.0"' if isinstance(value, float) else ""
         raise ValueError(f"{error}{hint}") from error
 
 
-def _variable(value: Any) -> str:
+def _parse_env_value(value: Any) -> str:
     """The value of an environment variable. YAML's true and 5 become the text that one would type in a shell."""
     if isinstance(value, bool):
         return str(value).lower()
@@ -85,22 +84,22 @@ def _variable(value: Any) -> str:
     return str(value)
 
 
-def _variable_name(name: str) -> str:
+def _validate_env_name(name: str) -> str:
     if not re.fullmatch(r"[A-Za-z_][A-Za-z0-9_]*", name, re.ASCII):
         raise ValueError(f"{name!r} is not the name of an environment variable")
     return name
 
 
-NOT_HERE = (
+POD_ONLY_MESSAGE = (
     "works only in pods: here all apps share one localhost, so name a port in intercept, or use the URL in $ORDERS_URL"
 )
 
 
-def _not_here(_: Any) -> Any:
-    raise ValueError(NOT_HERE)
+def _reject_pod_only(_: Any) -> Any:
+    raise ValueError(POD_ONLY_MESSAGE)
 
 
-def _url(schemes: tuple[str, ...], example: str) -> AfterValidator:
+def _url_validator(schemes: tuple[str, ...], example: str) -> AfterValidator:
     def check(text: str) -> str:
         if text.removesuffix(":") == "embedded":
             return "embedded:"
@@ -110,22 +109,22 @@ def _url(schemes: tuple[str, ...], example: str) -> AfterValidator:
         if schemes is BROKER_SCHEMES:
             from meshq.adapters.amqp import url as amqp_url
 
-            amqp_url.parse(text)
+            amqp_url.parse_amqp_url(text)
         else:
             from meshq.adapters.redis import url as redis_url
 
-            redis_url.parse(text)
+            redis_url.parse_redis_url(text)
         return text
 
     return AfterValidator(check)
 
 
-BrokerUrl = Annotated[str, _url(BROKER_SCHEMES, "amqp://user:password@host/vhost")]
-RegistryUrl = Annotated[str, _url(REGISTRY_SCHEMES, "redis://host:6379/0")]
-Variable = Annotated[str, BeforeValidator(_variable), WithJsonSchema({"type": ["string", "number", "boolean"]})]
+BrokerUrl = Annotated[str, _url_validator(BROKER_SCHEMES, "amqp://user:password@host/vhost")]
+RegistryUrl = Annotated[str, _url_validator(REGISTRY_SCHEMES, "redis://host:6379/0")]
+EnvValue = Annotated[str, BeforeValidator(_parse_env_value), WithJsonSchema({"type": ["string", "number", "boolean"]})]
 _PARSED_SEPARATELY = WithJsonSchema({})
 """For values that the sidecar's own parsers read. scripts/docs/schemas.py adds their schemas."""
-NotHere = SkipJsonSchema[Annotated[Any, BeforeValidator(_not_here)]]
+PodOnly = SkipJsonSchema[Annotated[Any, BeforeValidator(_reject_pod_only)]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,9 +146,11 @@ class AppScaling(ScalingTargets):
 class App(StrictModel):
     """One entry of `apps`."""
 
-    service: Annotated[ServiceName, AfterValidator(_service)]
+    service: Annotated[ServiceName, AfterValidator(_validate_service)]
     """The name of the service: a DNS label such as `orders`. Two versions of a service are two apps with one name."""
-    version: Annotated[Version, BeforeValidator(_version), WithJsonSchema({"type": "string", "examples": ["1.0.0"]})]
+    version: Annotated[
+        Version, BeforeValidator(_parse_version), WithJsonSchema({"type": "string", "examples": ["1.0.0"]})
+    ]
     """The app's version, by SemVer and in full: `1.0.0`."""
     command: Annotated[Text, Field(min_length=1)]
     """The command that starts the app, as one types it in a shell."""
@@ -167,17 +168,17 @@ class App(StrictModel):
     subscribe: Annotated[tuple[Subscription, ...], _PARSED_SEPARATELY] = ()
     """Events that are posted to the app: `{event: orders.placed, path: /on/placed}`, with `name`, `mode`, `filter` and `from` as at
     `/v1/subscriptions`. With a RabbitMQ as `broker` also `{from: {queue: invoices}, path: /invoices}`."""
-    env: dict[Annotated[str, AfterValidator(_variable_name)], Variable] = Field(default_factory=dict)
+    env: dict[Annotated[str, AfterValidator(_validate_env_name)], EnvValue] = Field(default_factory=dict)
     """Environment variables of the app, besides those that `meshq dev` was started with. They do not reach the
     sidecar."""
     sidecar: Annotated[SkipValidation[SidecarBlock], _PARSED_SEPARATELY] = SidecarBlock()
     """The settings of this app's sidecar: `{appTimeout: 10m, appConcurrency: 1}`."""
-    restart: Restart = Restart.ON_FAILURE
+    restart: RestartPolicy = RestartPolicy.ON_FAILURE
     """When to restart a command that has ended. Replicas of an app with `scale` are always restarted."""
     scale: Annotated[ScalingPolicy | None, ValidateAs(AppScaling, AppScaling.to_policy)] = None
     """The scaling policy, in place of `replicas`: `{min: 0, max: 5, wait: 10s}`."""
-    host_ports: NotHere = None
-    dns_capture: NotHere = None
+    host_ports: PodOnly = None
+    dns_capture: PodOnly = None
     proxy: bool = False
     """Whether the app gets `HTTP_PROXY`, so that it reaches `http://orders.mesh/` through its sidecar."""
     sidecar_port: Annotated[int, integer(1, 65533)] | None = None
@@ -185,16 +186,16 @@ class App(StrictModel):
     """
 
     @property
-    def serves(self) -> bool:
+    def is_server(self) -> bool:
         return self.port != 0
 
     @property
-    def at_start(self) -> int:
+    def initial_replicas(self) -> int:
         """Replicas that run from the start."""
         return self.replicas if self.scale is None else self.scale.min
 
     @property
-    def at_most(self) -> int:
+    def max_replicas(self) -> int:
         """The most replicas that may ever run. Each has its ports from the start."""
         return self.replicas if self.scale is None else self.scale.max
 
@@ -213,85 +214,89 @@ class MeshFile(StrictModel):
     """The apps, in the order in which their sidecars get their ports."""
 
     def with_servers(self, broker: str | None, registry: str | None) -> "MeshFile":
-        """Overrides the servers with those from the command line, if given. Raises BadSettings."""
+        """Overrides the servers with those from the command line, if given. Raises InvalidSettingsError."""
         broker, registry = self.broker if broker is None else broker, self.registry if registry is None else registry
         try:
             return MeshFile(mesh=self.mesh, broker=broker, registry=registry, apps=self.apps)
         except ValidationError as error:
-            said = {f"--{each['loc'][0]}": each["msg"] for each in error.errors()}
-            raise BadSettings([SettingFault(option, message) for option, message in said.items()]) from error
+            messages = {f"--{detail['loc'][0]}": detail["msg"] for detail in error.errors()}
+            raise InvalidSettingsError(
+                [SettingError(option, message) for option, message in messages.items()]
+            ) from error
 
 
-def read(path: Path) -> MeshFile:
-    return parse(yaml_file.read(path, LEAST))
+def read_mesh_file(path: Path) -> MeshFile:
+    return parse_mesh_file(yaml_file.read_config_file(path, MINIMAL_EXAMPLE))
 
 
-def parse(text: str) -> MeshFile:
-    """Raises BadSettings with every fault."""
-    document = Document(text, "mesh:, broker: and apps:")
-    faults: list[SettingFault] = []
+def parse_mesh_file(text: str) -> MeshFile:
+    """Raises InvalidSettingsError with every fault."""
+    document = YamlDocument(text, "mesh:, broker: and apps:")
+    errors: list[SettingError] = []
     try:
-        mesh = document.validate(MeshFile, document.at())
-    except BadSettings as invalid:
-        faults = invalid.faults
-    apps = tuple(_apps(document, faults))
-    if faults:
-        raise BadSettings(sorted(faults, key=lambda fault: fault.line or 0))
+        mesh = document.validate(MeshFile, document.get())
+    except InvalidSettingsError as error:
+        errors = error.errors
+    apps = tuple(_parse_apps(document, errors))
+    if errors:
+        raise InvalidSettingsError(sorted(errors, key=lambda error: error.line or 0))
     return mesh.model_copy(update={"apps": apps})
 
 
-def place(app: App, index: int, key: str) -> str:
+def format_location(app: App, index: int, key: str) -> str:
     """The location of a fault found after parsing. `index` is the app's position in the file."""
     return f"apps[{index}] ({app.service}).{key}"
 
 
-def _apps(document: Document, faults: list[SettingFault]) -> Iterator[App]:
-    entries = document.at("apps")
+def _parse_apps(document: YamlDocument, errors: list[SettingError]) -> Iterator[App]:
+    entries = document.get("apps")
     for index, entry in enumerate(entries if isinstance(entries, list) else ()):
         if not isinstance(entry, dict):
-            faults.append(document.fault(("apps", index), "is not a map with service, version and command"))
+            errors.append(document.error_at(("apps", index), "is not a map with service, version and command"))
             continue
         written_keys = {key for key, value in entry.items() if value is not None}
-        entry["subscribe"] = _subscriptions(entry.get("subscribe"), document, index, faults)
-        entry["sidecar"] = _sidecar(entry.get("sidecar"), document, index, faults)
+        entry["subscribe"] = _parse_subscriptions(entry.get("subscribe"), document, index, errors)
+        entry["sidecar"] = _parse_sidecar_block(entry.get("sidecar"), document, index, errors)
         try:
             app = document.validate(App, entry, ("apps", index), strict=False)
-        except BadSettings as invalid:
-            faults += invalid.faults
+        except InvalidSettingsError as error:
+            errors += error.errors
         else:
-            yield _merge_sidecar(app, index, written_keys, faults)
+            yield _merge_sidecar(app, index, written_keys, errors)
 
 
-def _sidecar(block: Any, document: Document, app: int, faults: list[SettingFault]) -> SidecarBlock:
+def _parse_sidecar_block(
+    block: Any, document: YamlDocument, app_index: int, errors: list[SettingError]
+) -> SidecarBlock:
     """Parsed like the sidecar's own settings file."""
-    base = ("apps", app, "sidecar")
+    base = ("apps", app_index, "sidecar")
     if block is not None and not isinstance(block, dict):
-        faults.append(document.fault(base, "give a map such as {appTimeout: 10m, appConcurrency: 1}"))
+        errors.append(document.error_at(base, "give a map such as {appTimeout: 10m, appConcurrency: 1}"))
         return SidecarBlock()
     names_by_key = {camel_case(name): name for name in RULES}
     values: dict[str, Any] = {}
     lines = {}
     for key, value in (block or {}).items():
-        name, errors = names_by_key.get(key), list[SettingFault]()
+        name, key_errors = names_by_key.get(key), list[SettingError]()
         if name is None:
             hint = did_you_mean(str(key).removeprefix("MESHQ_"), list(names_by_key))
-            errors.append(SettingFault("", f"no such setting{hint}"))
+            key_errors.append(SettingError("", f"no such setting{hint}"))
         elif name in SHARED_KEYS:
             shared_key = SHARED_KEYS[name]
-            shared = document.at(shared_key) or MeshFile.model_fields[shared_key].default
+            shared = document.get(shared_key) or MeshFile.model_fields[shared_key].default
             if str(value).removesuffix(":") != str(shared).removesuffix(":"):  # `embedded` has two spellings
                 message = f"differs from `{shared_key}:` at the top of the file, which all apps share: set it there"
-                errors.append(SettingFault("", message))
+                key_errors.append(SettingError("", message))
         else:
-            values |= read_values({name: value}, errors)
-            lines[name] = document.line((*base, key))
+            values |= parse_values({name: value}, key_errors)
+            lines[name] = document.find_line((*base, key))
             if name in ("port", "admin_port", "dns_port") and values.get(name) == 0:
-                errors.append(SettingFault("", "`meshq dev` must know the port in advance: give one above 0"))
-        faults += [document.fault((*base, key), error.message) for error in errors]
+                key_errors.append(SettingError("", "`meshq dev` must know the port in advance: give one above 0"))
+        errors += [document.error_at((*base, key), error.message) for error in key_errors]
     return SidecarBlock(values, lines)
 
 
-def _merge_sidecar(app: App, index: int, written_keys: set[str], faults: list[SettingFault]) -> App:
+def _merge_sidecar(app: App, index: int, written_keys: set[str], errors: list[SettingError]) -> App:
     """Copies the settings in `sidecar:` that are also keys of the app to those keys."""
     fields = {info.alias: name for name, info in App.model_fields.items()}
     update = {}
@@ -301,28 +306,30 @@ def _merge_sidecar(app: App, index: int, written_keys: set[str], faults: list[Se
             message = f"conflicts with the app's `{key}:`, which sets the same thing: remove it from `sidecar:`"
         elif key is not None:
             update[fields[key]] = value
-        elif name == "instance" and app.at_most > 1:
+        elif name == "instance" and app.max_replicas > 1:
             message = "each replica needs its own instance id: remove it, or run one replica"
         if message:
-            at = place(app, index, f"sidecar.{camel_case(name)}")
-            faults.append(SettingFault(at, message, app.sidecar.lines[name]))
+            location = format_location(app, index, f"sidecar.{camel_case(name)}")
+            errors.append(SettingError(location, message, app.sidecar.lines[name]))
     return app.model_copy(update=update)
 
 
-def _subscriptions(listed: Any, document: Document, app: int, faults: list[SettingFault]) -> tuple[Subscription, ...]:
+def _parse_subscriptions(
+    entries: Any, document: YamlDocument, app_index: int, errors: list[SettingError]
+) -> tuple[Subscription, ...]:
     """Parsed like the subscriptions in the settings and the API."""
-    base = ("apps", app, "subscribe")
-    if listed is None:
+    base = ("apps", app_index, "subscribe")
+    if entries is None:
         return ()
-    if not isinstance(listed, list):
-        faults.append(document.fault(base, "give a list"))
+    if not isinstance(entries, list):
+        errors.append(document.error_at(base, "give a list"))
         return ()
-    found = []
-    for index, entry in enumerate(listed):
+    subscriptions = []
+    for index, entry in enumerate(entries):
         try:
-            found.append(parse_short(entry) if isinstance(entry, str) else parse_subscription(entry))
-        except BadMap as bad:
-            for key, message in bad.faults:
-                faults.append(document.fault((*base, index, key) if key else (*base, index), message))
-    faults += [document.fault(base, message) for message in twice(found)]
-    return tuple(found)
+            subscriptions.append(parse_short_form(entry) if isinstance(entry, str) else parse_subscription(entry))
+        except MappingValidationError as error:
+            for key, message in error.errors:
+                errors.append(document.error_at((*base, index, key) if key else (*base, index), message))
+    errors += [document.error_at(base, message) for message in find_duplicates(subscriptions)]
+    return tuple(subscriptions)

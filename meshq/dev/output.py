@@ -18,60 +18,60 @@ from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from typing import TextIO
 
-from meshq.logs import JsonLines
+from meshq.logs import JsonLinesFormatter
 from meshq.settings import Settings
 from meshq_sidecar.api import access_log
 
-WAITING = 10_000
+MAX_QUEUED_LINES = 10_000
 """Lines that may wait to be written."""
-TAIL = 12
+TAIL_LINES = 12
 """Lines kept per app, to show if it fails."""
-MAX_LINE = 64 * 1024
+MAX_LINE_BYTES = 64 * 1024
 """Bytes after which a line is split."""
 FLUSH_SECONDS = 2.0
-RUNNER = "meshq"
+RUNNER_LABEL = "meshq"
 
 _COLOURS = ("36", "33", "35", "32", "34", "96", "93", "95", "92", "94")
 _DIM, _RED, _BOLD, _RESET = "\033[2m", "\033[31m", "\033[1m", "\033[0m"
 
-speaker: contextvars.ContextVar[str] = contextvars.ContextVar("speaker", default=RUNNER)
+current_label: contextvars.ContextVar[str] = contextvars.ContextVar("speaker", default=RUNNER_LABEL)
 """The label for log lines of the current task, needed because all sidecars share this process."""
 
 
-class Output:
+class TerminalOutput:
     """`on_closed` is called, in another thread, when the terminal is gone."""
 
     def __init__(self, stream: TextIO, labels: Iterable[str], colour: bool, on_closed: Callable[[], object]) -> None:
         self._stream = stream
         self._colour = colour
         self._on_closed = on_closed
-        names = [*labels, RUNNER]
+        names = [*labels, RUNNER_LABEL]
         self._width = max(map(len, names))
         self._colours = {label: _COLOURS[i % len(_COLOURS)] for i, label in enumerate(names[:-1])}
-        self._app_bar, self._mesh_bar = ("│", "┆") if _can_draw(stream) else ("|", ":")
-        self._tails: defaultdict[str, deque[str]] = defaultdict(lambda: deque(maxlen=TAIL))
-        self._lines: queue.Queue[str | None] = queue.Queue(WAITING)
-        self._left_out = 0
-        self._writer = threading.Thread(target=self._write, name="terminal", daemon=True)
+        self._app_bar, self._mesh_bar = ("│", "┆") if _can_encode_box_chars(stream) else ("|", ":")
+        self._tails: defaultdict[str, deque[str]] = defaultdict(lambda: deque(maxlen=TAIL_LINES))
+        self._lines: queue.Queue[str | None] = queue.Queue(MAX_QUEUED_LINES)
+        self._dropped_lines = 0
+        self._writer = threading.Thread(target=self._write_loop, name="terminal", daemon=True)
         self._writer.start()
 
-    def app(self, label: str, line: str) -> None:
+    def write_app_line(self, label: str, line: str) -> None:
         self._tails[label].append(line)
-        self.plain(f"{self._prefix(label, self._app_bar)} {line}")
+        self.write_line(f"{self._prefix(label, self._app_bar)} {line}")
 
-    def said(self, label: str, line: str, wrong: bool = False) -> None:
+    def write_mesh_line(self, label: str, line: str, is_error: bool = False) -> None:
         """Writes a sidecar's or the runner's line about `label`; RUNNER stands for the whole mesh."""
-        start, end = ((_RED if wrong else _DIM), _RESET) if self._colour else ("", "")
-        self.plain(f"{self._prefix(label, self._mesh_bar)} {start}{line}{end}")
+        start, end = ((_RED if is_error else _DIM), _RESET) if self._colour else ("", "")
+        self.write_line(f"{self._prefix(label, self._mesh_bar)} {start}{line}{end}")
 
-    def plain(self, line: str) -> None:
+    def write_line(self, line: str) -> None:
         try:
-            if self._left_out:
-                self._lines.put_nowait(f"({self._left_out} lines left out: the terminal was too slow)")
-                self._left_out = 0
+            if self._dropped_lines:
+                self._lines.put_nowait(f"({self._dropped_lines} lines left out: the terminal was too slow)")
+                self._dropped_lines = 0
             self._lines.put_nowait(line)
         except queue.Full:
-            self._left_out += 1
+            self._dropped_lines += 1
 
     def bold(self, text: str) -> str:
         return f"{_BOLD}{text}{_RESET}" if self._colour else text
@@ -90,7 +90,7 @@ class Output:
         colour = self._colours.get(label, "1")
         return f"\033[{colour}m{text}{_RESET}" if self._colour else text
 
-    def _write(self) -> None:
+    def _write_loop(self) -> None:
         try:
             while (line := self._lines.get()) is not None:
                 self._stream.write(line + "\n")
@@ -102,7 +102,7 @@ class Output:
                 pass
 
 
-class ToOutput(logging.Handler):
+class TerminalLogHandler(logging.Handler):
     """Logs of the sidecars in this process, under the name of their app.
 
     Args:
@@ -111,37 +111,39 @@ class ToOutput(logging.Handler):
         level: The log level of the runner itself.
     """
 
-    def __init__(self, output: Output, sidecars: Mapping[str, Settings], level: str) -> None:
+    def __init__(self, output: TerminalOutput, sidecars: Mapping[str, Settings], level: str) -> None:
         super().__init__()
         self._output = output
-        names = {label: settings.log_level for label, settings in sidecars.items()} | {RUNNER: level}
+        names = {label: settings.log_level for label, settings in sidecars.items()} | {RUNNER_LABEL: level}
         self.levels = {label: logging.getLevelNamesMapping()[name.upper()] for label, name in names.items()}
-        self._json = {label for label, settings in sidecars.items() if settings.log_format == "json"}
+        self._json_labels = {label for label, settings in sidecars.items() if settings.log_format == "json"}
 
     def emit(self, record: logging.LogRecord) -> None:
-        label = speaker.get()
-        if record.levelno < self.levels.get(label, self.levels[RUNNER]) and record.name != access_log.logger.name:
+        label = current_label.get()
+        if record.levelno < self.levels.get(label, self.levels[RUNNER_LABEL]) and record.name != access_log.logger.name:
             return
-        if label in self._json:
-            self._output.said(label, JsonLines().format(record), record.levelno >= logging.WARNING)
+        if label in self._json_labels:
+            self._output.write_mesh_line(label, JsonLinesFormatter().format(record), record.levelno >= logging.WARNING)
             return
-        said = record.getMessage()
-        if is_wrong := record.levelno >= logging.WARNING:
-            said = f"{record.levelname.lower()}: {said}"
-        self._output.said(label, said, is_wrong)
+        message = record.getMessage()
+        if is_error := record.levelno >= logging.WARNING:
+            message = f"{record.levelname.lower()}: {message}"
+        self._output.write_mesh_line(label, message, is_error)
         if record.exc_info:
             for line in logging.Formatter().formatException(record.exc_info).splitlines():
-                self._output.said(label, line, True)
+                self._output.write_mesh_line(label, line, True)
 
 
 @contextlib.asynccontextmanager
-async def terminal(sidecars: Mapping[str, Settings], on_closed: Callable[[], object]) -> AsyncIterator[Output]:
+async def open_terminal(
+    sidecars: Mapping[str, Settings], on_closed: Callable[[], object]
+) -> AsyncIterator[TerminalOutput]:
     """The Output on standard output. It gets the log of this process too, until the block ends."""
     colour = sys.stdout.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
-    output = Output(sys.stdout, sidecars, colour, on_closed)
+    output = TerminalOutput(sys.stdout, sidecars, colour, on_closed)
     root = logging.getLogger()
-    before = root.handlers[:], root.level
-    handler = ToOutput(output, sidecars, os.environ.get("MESHQ_LOG_LEVEL") or "warning")
+    saved = root.handlers[:], root.level
+    handler = TerminalLogHandler(output, sidecars, os.environ.get("MESHQ_LOG_LEVEL") or "warning")
     root.handlers = [handler]
     root.setLevel(min(handler.levels.values()))
     logging.getLogger("pika").setLevel(logging.CRITICAL)
@@ -149,30 +151,30 @@ async def terminal(sidecars: Mapping[str, Settings], on_closed: Callable[[], obj
     try:
         yield output
     finally:
-        root.handlers, root.level = before
+        root.handlers, root.level = saved
         await asyncio.to_thread(output.close)
 
 
 async def read_lines(reader: asyncio.StreamReader, on_line: Callable[[str], None]) -> None:
     """Calls `on_line` for each line until the end. A line that is too long is split."""
     rest = b""
-    while piece := await reader.read(MAX_LINE):
-        *whole, rest = (rest + piece).split(b"\n")
-        for line in whole:
-            on_line(_readable(line))
-        if len(rest) >= MAX_LINE:
-            on_line(_readable(rest))
+    while chunk := await reader.read(MAX_LINE_BYTES):
+        *lines, rest = (rest + chunk).split(b"\n")
+        for line in lines:
+            on_line(_decode_line(line))
+        if len(rest) >= MAX_LINE_BYTES:
+            on_line(_decode_line(rest))
             rest = b""
     if rest:
-        on_line(_readable(rest))
+        on_line(_decode_line(rest))
 
 
-def _readable(line: bytes) -> str:
+def _decode_line(line: bytes) -> str:
     """Shows the last state of a line that overwrote itself, like a progress bar."""
     return line.decode("utf-8", "replace").rstrip("\r").rpartition("\r")[2]
 
 
-def _can_draw(stream: TextIO) -> bool:
+def _can_encode_box_chars(stream: TextIO) -> bool:
     try:
         "│┆".encode(stream.encoding or "ascii")
     except (UnicodeEncodeError, LookupError):

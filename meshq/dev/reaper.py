@@ -16,8 +16,8 @@ GRACE_SECONDS = 1.0
 
 
 def main() -> None:
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.SIG_IGN)
+    for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(signum, signal.SIG_IGN)
     groups: set[int] = set()
     for line in sys.stdin:
         group = int(line[1:])
@@ -33,9 +33,9 @@ def main() -> None:
         signal_group(group, signal.SIGKILL)
 
 
-def signal_group(group: int, number: signal.Signals) -> None:
+def signal_group(group: int, signum: signal.Signals) -> None:
     with contextlib.suppress(ProcessLookupError, PermissionError):
-        os.killpg(group, number)
+        os.killpg(group, signum)
 
 
 if __name__ == "__main__":

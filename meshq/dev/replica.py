@@ -9,23 +9,23 @@ from typing import Any
 
 from meshq.adapters.http.probe import probe
 from meshq.dev import checks
-from meshq.dev.output import Output, speaker
+from meshq.dev.output import TerminalOutput, current_label
 from meshq.dev.plan import PlannedReplica
-from meshq.dev.process import Guard, KeptRunning, Restart
+from meshq.dev.process import ProcessReaper, RestartPolicy, SupervisedProcess
 from meshq.interfaces import Clock
-from meshq.tasks import Tasks, in_time
+from meshq.tasks import BackgroundTasks, run_with_timeout
 from meshq_sidecar.app import Sidecar
 
-PROBE_SECONDS = 2.0
-WATCH_EVERY = 0.1
+PROBE_TIMEOUT_SECONDS = 2.0
+POLL_INTERVAL_SECONDS = 0.1
 """Seconds between looks at a replica that is not ready yet."""
-SETTLED_SECONDS = 1.0
+MIN_UPTIME_SECONDS = 1.0
 """An app without a port is ready after so many seconds."""
-MOST_STARTS = 5
+MAX_START_ATTEMPTS = 5
 """The runner gives up on an app that exits this often without becoming ready."""
-LAST_ANSWERS = 5.0
+SIDECAR_DRAIN_TIMEOUT_SECONDS = 5.0
 """Seconds that a sidecar may drain after its app has ended. It may be waiting for another app that has ended too."""
-LOOK_EVERY = 5.0
+PORT_CHECK_INTERVAL_SECONDS = 5.0
 """Seconds between two looks at the ports of an app that is not ready."""
 SUBSCRIBE_SECONDS = 0.2
 """An app that keeps running has subscribed when it has been ready this long without changing its subscriptions."""
@@ -39,52 +39,52 @@ MAX_SUBSCRIBE_SECONDS = 15.0
 class Replica:
     """Use `start_sidecar` and `start_app`; to end it `drain`, `terminate` or `kill`, and in any case `close`."""
 
-    unit: PlannedReplica
+    spec: PlannedReplica
     sidecar: Sidecar
-    guard: Guard
-    output: Output
+    reaper: ProcessReaper
+    output: TerminalOutput
     clock: Clock
-    ready_within: float
-    on_hopeless: "Callable[[Replica], None]"
-    """Called if the replica is not ready after `ready_within` seconds, or its app has been given up."""
+    ready_timeout: float
+    on_startup_failed: "Callable[[Replica], None]"
+    """Called if the replica is not ready after `ready_timeout` seconds, or its app has been given up."""
 
     def __post_init__(self) -> None:
-        unit = self.unit
-        self.label = unit.label
-        self.app = KeptRunning(
-            [checks.SHELL, "-c", checks.command_line(unit.app.command)],
-            unit.directory,
-            unit.environment,
-            partial(self.output.app, unit.label),
-            partial(self.output.said, unit.label),
-            self.guard,
+        spec = self.spec
+        self.label = spec.label
+        self.app = SupervisedProcess(
+            [checks.SHELL, "-c", checks.build_command_line(spec.app.command)],
+            spec.directory,
+            spec.environment,
+            partial(self.output.write_app_line, spec.label),
+            partial(self.output.write_mesh_line, spec.label),
+            self.reaper,
             self.clock,
-            unit.app.restart if unit.app.scale is None else Restart.ALWAYS,
+            spec.app.restart if spec.app.scale is None else RestartPolicy.ALWAYS,
         )
         self.ready = False
-        self.why_not = "it was not started"
-        self.blames_app = True
+        self.not_ready_reason = "it was not started"
+        self.app_is_cause = True
         """Whether the app, rather than the broker or the registry, keeps the replica from being ready."""
-        self._elsewhere = ""
+        self._port_hint = ""
         """A hint for the user if the app does not listen on its port."""
-        self.hopeless = False
-        self.leaving = False
+        self.startup_failed = False
+        self.terminating = False
         """Whether it is no longer needed. It ends when its app has nothing to do."""
-        self._tasks = Tasks()
-        self._step = asyncio.Lock()
+        self._tasks = BackgroundTasks()
+        self._lifecycle_lock = asyncio.Lock()
         """Serialises the sidecar's start, drain and close."""
-        self._takes = False
+        self._is_consuming = False
         """Whether its sidecar runs and is not drained."""
         self._closed = False
 
     async def start_sidecar(self) -> None:
-        """Raises meshq_sidecar.api.listeners.PortTaken, OSError."""
-        async with self._step:
+        """Raises meshq_sidecar.api.listeners.PortUnavailableError, OSError."""
+        async with self._lifecycle_lock:
             await asyncio.gather(self._start_sidecar())  # as a task, so that it gets its own context
-            self._takes = True
+            self._is_consuming = True
 
     async def _start_sidecar(self) -> None:
-        speaker.set(self.label)  # the sidecar's tasks inherit it, and so log under the name of its app
+        current_label.set(self.label)  # the sidecar's tasks inherit it, and so log under the name of its app
         await self.sidecar.start()
 
     def start_app(self) -> None:
@@ -93,36 +93,36 @@ class Replica:
 
     async def wait_until_subscribed(self) -> None:
         """Wait until the app is ready and has had time to create its subscriptions, or the replica is being removed."""
-        while not (self.ready or self.leaving):  # noqa: ASYNC110 - readiness is itself polled
-            await asyncio.sleep(WATCH_EVERY)
-        needed = SUBSCRIBE_SECONDS if self.unit.at_start else SUBSCRIBE_SECONDS_BEFORE_STOP
+        while not (self.ready or self.terminating):  # noqa: ASYNC110 - readiness is itself polled
+            await asyncio.sleep(POLL_INTERVAL_SECONDS)
+        quiet_seconds = SUBSCRIBE_SECONDS if self.spec.is_initial else SUBSCRIBE_SECONDS_BEFORE_STOP
         ready_since = now = self.clock.monotonic()
         deadline = now + MAX_SUBSCRIBE_SECONDS
-        while min(now - ready_since, self.sidecar.subscriptions_unchanged_for) < needed and now < deadline:
-            await asyncio.sleep(WATCH_EVERY)
+        while min(now - ready_since, self.sidecar.seconds_since_subscription_change) < quiet_seconds and now < deadline:
+            await asyncio.sleep(POLL_INTERVAL_SECONDS)
             now = self.clock.monotonic()
-            if not self.unit.at_start and self._why_not_ready():
+            if not self.spec.is_initial and self._get_not_ready_reason():
                 ready_since = now
 
     async def drain(self) -> None:
         """Take no new messages, and wait until the app has finished the others. Idempotent."""
-        async with self._step:
-            if self._takes:
-                await self.sidecar.finish()
-            self._takes = False
+        async with self._lifecycle_lock:
+            if self._is_consuming:
+                await self.sidecar.drain_inbound()
+            self._is_consuming = False
 
     async def terminate(self) -> None:
         """End the app, then its sidecar, which the app may need until then. The caller limits the time."""
         await self.app.terminate()
-        async with self._step:
+        async with self._lifecycle_lock:
             if not self._closed:
-                await in_time(self.sidecar.drain(), LAST_ANSWERS)
+                await run_with_timeout(self.sidecar.drain(), SIDECAR_DRAIN_TIMEOUT_SECONDS)
 
     async def kill(self) -> None:
         await self.app.kill()
 
     async def close(self) -> None:
-        async with self._step:
+        async with self._lifecycle_lock:
             if self._closed:
                 return
             await self._tasks.close()
@@ -130,75 +130,81 @@ class Replica:
             await self.sidecar.stop()
             self._closed = True
 
-    def about(self) -> dict[str, Any]:
+    def as_json(self) -> dict[str, Any]:
         return {
             "name": self.label,
-            "service": self.unit.app.service,
-            "version": str(self.unit.app.version),
+            "service": self.spec.app.service,
+            "version": str(self.spec.app.version),
             "pid": self.app.pid,
             "ready": self.ready,
-            "leaving": self.leaving,
-            "restarts": max(0, self.app.starts - 1),
-            "port": self.unit.port,
-            "sidecarPort": self.unit.sidecar_port,
+            "leaving": self.terminating,
+            "restarts": max(0, self.app.start_count - 1),
+            "port": self.spec.port,
+            "sidecarPort": self.spec.sidecar_port,
         }
 
     async def _watch(self) -> None:
-        await self._become_ready()
-        port, health = self.unit.port, self.unit.app.health
+        await self._wait_until_ready()
+        port, health = self.spec.port, self.spec.app.health
         while port is not None:
             self.app.started.clear()
             await self.app.started.wait()
-            begun = self.clock.monotonic()
-            await self._until_answers(port, health)
-            self.output.said(self.label, f"ready again after {self.clock.monotonic() - begun:.1f} s")
+            started_at = self.clock.monotonic()
+            await self._wait_until_healthy(port, health)
+            self.output.write_mesh_line(self.label, f"ready again after {self.clock.monotonic() - started_at:.1f} s")
 
-    async def _become_ready(self) -> None:
-        begun = self.clock.monotonic()
-        look_at = LOOK_EVERY
+    async def _wait_until_ready(self) -> None:
+        started_at = self.clock.monotonic()
+        next_port_check = PORT_CHECK_INTERVAL_SECONDS
         while True:
-            self.look()
-            took = self.clock.monotonic() - begun
-            if not self.why_not:
+            self.refresh_readiness()
+            elapsed = self.clock.monotonic() - started_at
+            if not self.not_ready_reason:
                 break
-            if took >= look_at:
-                look_at += LOOK_EVERY
-                before, self._elsewhere = self._elsewhere, await self._where_it_listens()
-                if self._elsewhere and self._elsewhere != before:
-                    self.output.said(self.label, f"not ready after {took:.0f} s: {self._elsewhere}", wrong=True)
-            given_up = self.app.done or (self.app.starts >= MOST_STARTS and self.app.pid is None)
-            if not self.hopeless and (given_up or took >= self.ready_within):
-                self.hopeless = True
-                self.on_hopeless(self)
-            await asyncio.sleep(WATCH_EVERY)
+            if elapsed >= next_port_check:
+                next_port_check += PORT_CHECK_INTERVAL_SECONDS
+                previous_hint, self._port_hint = self._port_hint, await self._get_port_hint()
+                if self._port_hint and self._port_hint != previous_hint:
+                    self.output.write_mesh_line(
+                        self.label, f"not ready after {elapsed:.0f} s: {self._port_hint}", is_error=True
+                    )
+            attempts_exhausted = self.app.finished or (
+                self.app.start_count >= MAX_START_ATTEMPTS and self.app.pid is None
+            )
+            if not self.startup_failed and (attempts_exhausted or elapsed >= self.ready_timeout):
+                self.startup_failed = True
+                self.on_startup_failed(self)
+            await asyncio.sleep(POLL_INTERVAL_SECONDS)
         self.ready = True
-        self.output.said(self.label, f"ready after {took:.1f} s")
+        self.output.write_mesh_line(self.label, f"ready after {elapsed:.1f} s")
 
-    def look(self) -> None:
-        self.why_not = self._why_not_ready()
+    def refresh_readiness(self) -> None:
+        self.not_ready_reason = self._get_not_ready_reason()
 
-    def _why_not_ready(self) -> str:
-        if self.app.exit_code == 0 and (self.app.done or self.unit.port is None):
+    def _get_not_ready_reason(self) -> str:
+        if self.app.exit_code == 0 and (self.app.finished or self.spec.port is None):
             return ""  # it has done its work
         if self.app.pid is None and self.app.exit_code is not None:
-            return f"it exits with code {self.app.exit_code} (started {self.app.starts} times)"
-        if self.unit.port is None and self.app.uptime < SETTLED_SECONDS:
+            return f"it exits with code {self.app.exit_code} (started {self.app.start_count} times)"
+        if self.spec.port is None and self.app.uptime < MIN_UPTIME_SECONDS:
             return "it was only just started"
-        return self._fault()
+        return self._get_sidecar_error()
 
-    def _fault(self) -> str:
+    def _get_sidecar_error(self) -> str:
         """The sidecar's own fault, or else the fault that it sees in the app."""
-        faults = self.sidecar.faults
-        own = faults.pop("app", "")
-        self.blames_app = not faults
-        return next((f"{name}: {fault}" for name, fault in faults.items()), own and (self._elsewhere or own))
+        errors = self.sidecar.failed_checks
+        app_error = errors.pop("app", "")
+        self.app_is_cause = not errors
+        return next(
+            (f"{name}: {error}" for name, error in errors.items()), app_error and (self._port_hint or app_error)
+        )
 
-    async def _where_it_listens(self) -> str:
+    async def _get_port_hint(self) -> str:
         """A hint if the app does not listen on its port; "" if there is nothing to say."""
-        port, pid = self.unit.port, self.app.pid
-        if port is None or pid is None or not self.blames_app:
+        port, pid = self.spec.port, self.app.pid
+        if port is None or pid is None or not self.app_is_cause:
             return ""
-        ports = await asyncio.to_thread(checks.listens_on, pid)
+        ports = await asyncio.to_thread(checks.get_listening_ports, pid)
         if ports is None:
             return f"port {port} accepts no connection: let the app read its port from $PORT, or name its port in the file (port: 8080)"
         if port in ports:
@@ -210,33 +216,33 @@ class Replica:
             "in the file"
         )
 
-    async def _until_answers(self, port: int, health: str) -> None:
+    async def _wait_until_healthy(self, port: int, health: str) -> None:
         """Wait until the app answers at its port, or until its sidecar saw its link end and come back."""
-        was_away, settings = False, self.unit.settings
-        while not (await probe(port, health, PROBE_SECONDS, settings.app_host, settings.app_token)).healthy:
-            is_away = bool(self.sidecar.faults)
-            if was_away and not is_away:
+        was_unavailable, settings = False, self.spec.settings
+        while not (await probe(port, health, PROBE_TIMEOUT_SECONDS, settings.app_host, settings.app_token)).healthy:
+            is_unavailable = bool(self.sidecar.failed_checks)
+            if was_unavailable and not is_unavailable:
                 return
-            was_away = was_away or is_away
-            await asyncio.sleep(WATCH_EVERY)
+            was_unavailable = was_unavailable or is_unavailable
+            await asyncio.sleep(POLL_INTERVAL_SECONDS)
 
 
-class Replicas:
-    """The running replicas, in the order in which they were started. `make` raises meshq.settings.BadSettings,
+class ReplicaPool:
+    """The running replicas, in the order in which they were started. `factory` raises meshq.settings.InvalidSettingsError,
     ValueError, OSError."""
 
-    def __init__(self, make: Callable[[PlannedReplica], Replica]) -> None:
-        self._make = make
+    def __init__(self, factory: Callable[[PlannedReplica], Replica]) -> None:
+        self._factory = factory
         self.all: list[Replica] = []
 
-    def add(self, unit: PlannedReplica) -> Replica:
-        replica = self._make(unit)
+    def add(self, spec: PlannedReplica) -> Replica:
+        replica = self._factory(spec)
         self.all.append(replica)
         return replica
 
-    def of(self, index: int) -> list[Replica]:
+    def for_app(self, app_index: int) -> list[Replica]:
         """The replicas of the app with this index in the file."""
-        return [replica for replica in self.all if replica.unit.index == index]
+        return [replica for replica in self.all if replica.spec.app_index == app_index]
 
     async def remove(self, replica: Replica) -> None:
         """Its ports are free when this returns. Idempotent."""

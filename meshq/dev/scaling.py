@@ -5,15 +5,15 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from meshq.dev import checks
-from meshq.dev.output import RUNNER, Output
-from meshq.dev.plan import PlannedReplica, Scaled
-from meshq.dev.replica import Replica, Replicas
-from meshq.scaling.signals import Signals
-from meshq.settings import BadSettings
-from meshq.tasks import Tasks, in_time
-from meshq_sidecar.api.listeners import PortTaken
+from meshq.dev.output import RUNNER_LABEL, TerminalOutput
+from meshq.dev.plan import AutoscaledApp, PlannedReplica
+from meshq.dev.replica import Replica, ReplicaPool
+from meshq.scaling.signals import SignalSource
+from meshq.settings import InvalidSettingsError
+from meshq.tasks import BackgroundTasks, run_with_timeout
+from meshq_sidecar.api.listeners import PortUnavailableError
 
-END_SECONDS = 25.0
+TERMINATION_GRACE_SECONDS = 25.0
 """Seconds for an app to end after SIGTERM, when it has finished its messages."""
 STOP_WAIT_SECONDS = 5.0
 """Seconds that `release` waits for a replica to stop. An app that ignores SIGTERM must not delay the mesh longer."""
@@ -22,26 +22,28 @@ STOP_WAIT_SECONDS = 5.0
 class ReplicaScaler:
     """Call `start`, later `close`. After `close` no replica starts, and the caller must end those that were leaving."""
 
-    def __init__(self, apps: Sequence[Scaled], replicas: Replicas, signals: Signals, output: Output) -> None:
+    def __init__(
+        self, apps: Sequence[AutoscaledApp], replicas: ReplicaPool, signals: SignalSource, output: TerminalOutput
+    ) -> None:
         self._apps = {app.topic: app for app in apps}
         self._replicas = replicas
         self._signals = signals
         self._output = output
-        self._refused: dict[str, str] = {}
+        self._start_errors: dict[str, str] = {}
         """Label -> the last fault that was shown for a replica that could not be started."""
-        self._subscribing = {replica.unit.index for replica in replicas.all if replica.unit.starts_to_subscribe}
+        self._subscribing = {replica.spec.app_index for replica in replicas.all if replica.spec.starts_to_subscribe}
         """Indexes of the apps that keep one replica until `release`."""
-        self._tasks = Tasks()
+        self._tasks = BackgroundTasks()
         self._closed = False
 
     def start(self) -> None:
-        self._end = self._signals.on_change(self._on_change)
+        self._unsubscribe = self._signals.on_change(self._on_change)
         for app in self._apps.values():
-            self._look(app)
+            self._reconcile(app)
 
     async def close(self) -> None:
         if not self._closed:
-            self._end()
+            self._unsubscribe()
         self._closed = True
         await self._tasks.close()
 
@@ -53,105 +55,109 @@ class ReplicaScaler:
             activate: Called with the app's topic if the replica has received messages, which the signal may not show
                 yet.
         """
-        (app,) = (app for app in self._apps.values() if replica.unit in app.units)
-        self._subscribing.discard(replica.unit.index)
+        (app,) = (app for app in self._apps.values() if replica.spec in app.replicas)
+        self._subscribing.discard(replica.spec.app_index)
         if replica.sidecar.has_received_messages:
             activate(app.topic)
             return
-        signal = self._signals.of_topic(app.topic)
-        if self._closed or replica.leaving or (signal is not None and signal.decision.desired):
+        signal = self._signals.get_signal(app.topic)
+        if self._closed or replica.terminating or (signal is not None and signal.decision.desired):
             return
-        replica.leaving = True
-        stop = self._take_out(app, replica, "stopped: scaled to zero until a message arrives")
+        replica.terminating = True
+        stop = self._remove_replica(app, replica, "stopped: scaled to zero until a message arrives")
         await asyncio.wait([self._tasks.start(stop, f"end {replica.label}")], timeout=STOP_WAIT_SECONDS)
 
-    def about(self) -> list[dict[str, Any]]:
-        return [self._about(app) for app in self._apps.values()]
+    def as_json(self) -> list[dict[str, Any]]:
+        return [self._app_as_json(app) for app in self._apps.values()]
 
-    def _about(self, app: Scaled) -> dict[str, Any]:
-        signal = self._signals.of_topic(app.topic)
-        there = self._replicas.of(app.units[0].index)
+    def _app_as_json(self, app: AutoscaledApp) -> dict[str, Any]:
+        signal = self._signals.get_signal(app.topic)
+        replicas = self._replicas.for_app(app.replicas[0].app_index)
         return {
             "name": app.name,
             "topic": app.topic,
             "min": app.policy.min,
             "max": app.policy.max,
-            "replicas": sum(not replica.leaving for replica in there),
-            "leaving": sum(replica.leaving for replica in there),
+            "replicas": sum(not replica.terminating for replica in replicas),
+            "leaving": sum(replica.terminating for replica in replicas),
             "desired": None if signal is None else signal.decision.desired,
             "reason": "nothing is known yet" if signal is None else signal.decision.reason,
         }
 
     def _on_change(self, topic: str) -> None:
         if (app := self._apps.get(topic)) is not None:
-            self._look(app)
+            self._reconcile(app)
 
-    def _look(self, app: Scaled) -> None:
-        signal = self._signals.of_topic(app.topic)
+    def _reconcile(self, app: AutoscaledApp) -> None:
+        signal = self._signals.get_signal(app.topic)
         if self._closed or signal is None or signal.decision.desired is None:
             return
-        there = self._replicas.of(app.units[0].index)
-        staying = [replica for replica in there if not replica.leaving]
-        minimum = 1 if app.units[0].index in self._subscribing else app.policy.min
-        wanted = min(max(signal.decision.desired, minimum), app.policy.max)
-        if wanted > len(staying):
-            held = {replica.label for replica in there}
-            free = [unit for unit in app.units if unit.label not in held]
-            added = [self._add(unit) for unit in free[: wanted - len(staying)]]
-            self._say(app, len(staying), len(staying) + sum(added), signal.decision.reason)
-        elif wanted < len(staying):
-            for replica in victims(staying, len(staying) - wanted):
-                replica.leaving = True
-                stop = self._take_out(app, replica, "ended: it is not needed any more")
+        replicas = self._replicas.for_app(app.replicas[0].app_index)
+        active = [replica for replica in replicas if not replica.terminating]
+        minimum = 1 if app.replicas[0].app_index in self._subscribing else app.policy.min
+        desired = min(max(signal.decision.desired, minimum), app.policy.max)
+        if desired > len(active):
+            used_labels = {replica.label for replica in replicas}
+            free_specs = [spec for spec in app.replicas if spec.label not in used_labels]
+            added = [self._add_replica(spec) for spec in free_specs[: desired - len(active)]]
+            self._log_scaling(app, len(active), len(active) + sum(added), signal.decision.reason)
+        elif desired < len(active):
+            for replica in select_replicas_to_remove(active, len(active) - desired):
+                replica.terminating = True
+                stop = self._remove_replica(app, replica, "ended: it is not needed any more")
                 self._tasks.start(stop, f"end {replica.label}")
-            self._say(app, len(staying), wanted, signal.decision.reason)
+            self._log_scaling(app, len(active), desired, signal.decision.reason)
 
-    def _say(self, app: Scaled, before: int, after: int, reason: str) -> None:
+    def _log_scaling(self, app: AutoscaledApp, before: int, after: int, reason: str) -> None:
         if before != after:
-            self._output.said(RUNNER, f"{app.name}: {before} -> {after} replicas: {reason}")
+            self._output.write_mesh_line(RUNNER_LABEL, f"{app.name}: {before} -> {after} replicas: {reason}")
 
-    def _add(self, unit: PlannedReplica) -> bool:
+    def _add_replica(self, spec: PlannedReplica) -> bool:
         """Returns whether the replica is being started. If not, the next decision tries again."""
-        if taken := checks.taken_ports([unit]):
-            self._refuse(unit, "; ".join(taken))
+        if conflicts := checks.check_ports([spec]):
+            self._report_start_error(spec, "; ".join(conflicts))
             return False
         try:
-            replica = self._replicas.add(unit)
-        except (BadSettings, ValueError, OSError) as error:
-            self._refuse(unit, str(error))
+            replica = self._replicas.add(spec)
+        except (InvalidSettingsError, ValueError, OSError) as error:
+            self._report_start_error(spec, str(error))
             return False
-        self._tasks.start(self._bring_up(replica), f"start {unit.label}")
+        self._tasks.start(self._start_replica(replica), f"start {spec.label}")
         return True
 
-    async def _bring_up(self, replica: Replica) -> None:
+    async def _start_replica(self, replica: Replica) -> None:
         try:
             await replica.start_sidecar()
-        except (PortTaken, OSError) as error:
-            self._refuse(replica.unit, str(error))
+        except (PortUnavailableError, OSError) as error:
+            self._report_start_error(replica.spec, str(error))
             await self._replicas.remove(replica)
             return
-        self._refused.pop(replica.label, None)
-        if not replica.leaving:
+        self._start_errors.pop(replica.label, None)
+        if not replica.terminating:
             replica.start_app()
 
-    def _refuse(self, unit: PlannedReplica, fault: str) -> None:
-        if self._refused.get(unit.label) != fault:
-            self._output.said(unit.label, f"cannot be started: {fault}", wrong=True)
-        self._refused[unit.label] = fault
+    def _report_start_error(self, spec: PlannedReplica, reason: str) -> None:
+        if self._start_errors.get(spec.label) != reason:
+            self._output.write_mesh_line(spec.label, f"cannot be started: {reason}", is_error=True)
+        self._start_errors[spec.label] = reason
 
-    async def _take_out(self, app: Scaled, replica: Replica, message: str) -> None:
+    async def _remove_replica(self, app: AutoscaledApp, replica: Replica, message: str) -> None:
         await replica.drain()
-        if not await in_time(replica.terminate(), END_SECONDS):
-            self._output.said(replica.label, f"still runs {END_SECONDS:g} s after SIGTERM, and is killed", wrong=True)
+        if not await run_with_timeout(replica.terminate(), TERMINATION_GRACE_SECONDS):
+            self._output.write_mesh_line(
+                replica.label, f"still runs {TERMINATION_GRACE_SECONDS:g} s after SIGTERM, and is killed", is_error=True
+            )
             await replica.kill()
         await self._replicas.remove(replica)
-        self._output.said(replica.label, message)
-        self._look(app)  # its ports are free again
+        self._output.write_mesh_line(replica.label, message)
+        self._reconcile(app)  # its ports are free again
 
 
-def victims(staying: Sequence[Replica], count: int) -> list[Replica]:
-    """The replicas to end: the least busy first, then the youngest. The replica with the shared ports goes last. `staying`
+def select_replicas_to_remove(active: Sequence[Replica], count: int) -> list[Replica]:
+    """The replicas to end: the least busy first, then the youngest. The replica with the shared ports goes last. `active`
     has the oldest first.
     """
-    youngest_first = reversed(staying)
-    return sorted(youngest_first, key=lambda each: (bool(each.unit.shared_ports), each.sidecar.in_flight))[:count]
+    youngest_first = reversed(active)
+    return sorted(youngest_first, key=lambda replica: (bool(replica.spec.shared_ports), replica.sidecar.in_flight))[
+        :count
+    ]

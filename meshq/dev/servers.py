@@ -6,82 +6,89 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import NamedTuple
 
-from meshq.adapters import factory as choose
+from meshq.adapters import factory
 from meshq.adapters.embedded.broker import EmbeddedBroker, EmbeddedHub
 from meshq.adapters.embedded.registry import EmbeddedRegistry
 from meshq.adapters.embedded.store import EmbeddedStore
-from meshq.adapters.tls import Files
+from meshq.adapters.tls import ClientTlsFiles
 from meshq.control import SERVICE
-from meshq.control.app import management, mesh_on
+from meshq.control.app import build_mesh, build_queue_lister
 from meshq.control.mesh import ControlledMesh, ListQueues
-from meshq.core.scaling.model import EVERY
-from meshq.dev.output import speaker
+from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS
+from meshq.dev.output import current_label
 from meshq.dev.plan import Plan, PlannedReplica
 from meshq.interfaces import Broker, Clock, Delivery, QueueStats, Registry
-from meshq.settings import Settings, with_instance
+from meshq.settings import Settings, with_instance_defaults
 from meshq.settings.servers import tls_files
-from meshq_sidecar.app import Sidecar, spans_of
+from meshq_sidecar.app import Sidecar, create_tracer
 
-AT_ONCE = 1.0
+EMBEDDED_STATS_INTERVAL_SECONDS = 1.0
 """Seconds between two looks at the queues of this process, whose figures are always fresh."""
 
 
-class Servers(NamedTuple):
+class Backends(NamedTuple):
     mesh: ControlledMesh
     make_sidecar: Callable[[PlannedReplica], Sidecar]
-    """Raises meshq.adapters.lock.Unusable, ValueError, OSError."""
+    """Raises meshq.adapters.lock.StorageUnavailableError, ValueError, OSError."""
     registry: Registry
     """The runner's own connection."""
     list_queues: ListQueues
-    count_every: float
+    stats_interval: float
     """Seconds after which the queues have new figures."""
 
 
-def connect(plan: Plan, folder: Path, clock: Clock, stack: AsyncExitStack) -> Servers:
-    """Embedded servers have their files in `folder`, and end with `stack`. Raises meshq.adapters.lock.Unusable,
+def connect(plan: Plan, folder: Path, clock: Clock, stack: AsyncExitStack) -> Backends:
+    """Embedded servers have their files in `folder`, and end with `stack`. Raises meshq.adapters.lock.StorageUnavailableError,
     ValueError, OSError."""
     # The runner's own connections need the same certificates as the sidecars' if the environment names none.
-    candidates = (tls_files(os.environ), *(_tls_files(unit.settings) for unit in plan.units))
+    candidates = (tls_files(os.environ), *(_tls_files(spec.settings) for spec in plan.replicas))
     tls = next(filter(any, candidates), candidates[0])
-    hub = known = store = None
+    hub = embedded_registry = embedded_store = None
     if plan.broker == "embedded:":
         hub = EmbeddedHub(folder / "broker.db", clock)
         stack.push_async_callback(hub.close)
     if plan.registry == "embedded:":
-        known = EmbeddedRegistry(clock, folder / "registry.json")
-        store = EmbeddedStore(clock, folder / "store.db")
-        stack.push_async_callback(store.end)
+        embedded_registry = EmbeddedRegistry(clock, folder / "registry.json")
+        embedded_store = EmbeddedStore(clock, folder / "store.db")
+        stack.push_async_callback(embedded_store.shutdown)
 
-    def registry(files: Files = tls) -> Registry:
-        return known or choose.registry(plan.registry, plan.mesh, clock, files)
+    def make_registry(files: ClientTlsFiles = tls) -> Registry:
+        return embedded_registry or factory.create_registry(plan.registry, plan.mesh, clock, files)
 
-    def broker(name: str) -> Broker:
-        return hub.connect(SERVICE) if hub is not None else choose.broker(plan.broker, name, SERVICE, clock, tls)
+    def make_broker(name: str) -> Broker:
+        return (
+            hub.connect(SERVICE) if hub is not None else factory.create_broker(plan.broker, name, SERVICE, clock, tls)
+        )
 
-    def make_sidecar(unit: PlannedReplica) -> Sidecar:
-        settings = with_instance(unit.settings)
+    def make_sidecar(spec: PlannedReplica) -> Sidecar:
+        settings = with_instance_defaults(spec.settings)
         files = _tls_files(settings)
         if hub is not None:
-            own: Broker = _LabelledBroker(hub, settings.service, unit.label)
+            sidecar_broker: Broker = _LabelledBroker(hub, settings.service, spec.label)
         else:
             name = f"meshq {settings.service} {settings.instance}"
-            own = choose.broker(plan.broker, name, settings.service, clock, files)
-        kept = store or choose.store(plan.registry, plan.mesh, clock, files)
-        return Sidecar(settings, own, registry(files), kept, clock, spans=spans_of(settings, clock))
+            sidecar_broker = factory.create_broker(plan.broker, name, settings.service, clock, files)
+        store = embedded_store or factory.create_store(plan.registry, plan.mesh, clock, files)
+        return Sidecar(
+            settings, sidecar_broker, make_registry(files), store, clock, tracer=create_tracer(settings, clock)
+        )
 
     if hub is not None:
-        list_queues, every = _counted(hub), AT_ONCE
+        list_queues, stats_interval = _make_queue_lister(hub), EMBEDDED_STATS_INTERVAL_SECONDS
     else:
-        list_queues, every = management(plan.broker, os.environ.get("MESHQ_MANAGEMENT_URL", ""), clock), EVERY
-    mesh = mesh_on(broker("meshq control"), registry(), list_queues, clock, every)
-    return Servers(mesh, make_sidecar, registry(), list_queues, every)
+        list_queues, stats_interval = (
+            build_queue_lister(plan.broker, os.environ.get("MESHQ_MANAGEMENT_URL", ""), clock),
+            SAMPLE_INTERVAL_SECONDS,
+        )
+    mesh = build_mesh(make_broker("meshq control"), make_registry(), list_queues, clock, stats_interval)
+    return Backends(mesh, make_sidecar, make_registry(), list_queues, stats_interval)
 
 
-def _tls_files(settings: Settings) -> Files:
+def _tls_files(settings: Settings) -> ClientTlsFiles:
     return settings.tls_ca, settings.tls_cert, settings.tls_key
 
 
-def _counted(hub: EmbeddedHub) -> ListQueues:
+def _make_queue_lister(hub: EmbeddedHub) -> ListQueues:
     async def list_queues() -> list[QueueStats]:
         return hub.stats(hub.queue_names)
 
@@ -97,10 +104,10 @@ class _LabelledBroker(EmbeddedBroker):
 
     def _wrap_consumer(self, on_delivery: Callable[[Delivery], None]) -> Callable[[Delivery], None]:
         def deliver(delivery: Delivery) -> None:
-            token = speaker.set(self._label)
+            token = current_label.set(self._label)
             try:
                 on_delivery(delivery)
             finally:
-                speaker.reset(token)
+                current_label.reset(token)
 
         return deliver

@@ -8,14 +8,14 @@ import secrets
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-FOLDER = ".meshq"
-FILE = "dev.json"
-LOCK = "dev.lock"
-SECRET = "control.secret"
+STATE_DIR_NAME = ".meshq"
+RUN_INFO_FILE = "dev.json"
+LOCK_FILE = "dev.lock"
+SECRET_FILE = "control.secret"
 
 
 @dataclass(frozen=True, slots=True)
-class Running:
+class RunInfo:
     control: str
     """The URL of its control API."""
     pid: int
@@ -23,90 +23,90 @@ class Running:
     mesh: str = "default"
 
 
-class AlreadyRunning(Exception):
+class AlreadyRunningError(Exception):
     """Another `meshq dev` uses this folder; the message says which one and what to do."""
 
 
-class Folder:
-    """`.meshq/` beside the mesh.yaml, locked by this process until `release`. Raises AlreadyRunning, OSError."""
+class StateDirectory:
+    """`.meshq/` beside the mesh.yaml, locked by this process until `release`. Raises AlreadyRunningError, OSError."""
 
-    def __init__(self, beside: Path) -> None:
-        self.path = beside / FOLDER
+    def __init__(self, parent: Path) -> None:
+        self.path = parent / STATE_DIR_NAME
         self.path.mkdir(exist_ok=True)
         self.path.chmod(0o700)  # it holds message bodies and a secret
         (self.path / ".gitignore").write_text("*\n", "utf-8")
         # The lock ends with the process, however that ends. The file may remain.
-        self._lock = os.open(self.path / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        self._lock = os.open(self.path / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
             os.close(self._lock)
-            other = _read(self.path / FILE)
-            who = f" (process {other.pid}, {other.control})" if other is not None else ""
-            raise AlreadyRunning(
-                f"a `meshq dev` runs in {beside} already{who}: stop it first, or work on a copy of the folder"
+            other = _read_run_info(self.path / RUN_INFO_FILE)
+            owner = f" (process {other.pid}, {other.control})" if other is not None else ""
+            raise AlreadyRunningError(
+                f"a `meshq dev` runs in {parent} already{owner}: stop it first, or work on a copy of the folder"
             ) from error
-        self.left_behind = (self.path / FILE).exists()
+        self.had_unclean_exit = (self.path / RUN_INFO_FILE).exists()
         """Whether an earlier process was killed before it could tidy up."""
 
-    def announce(self, running: Running) -> None:
-        new = self.path / f"{FILE}.new"
-        new.write_text(json.dumps(asdict(running), indent=1) + "\n", "utf-8")
-        new.replace(self.path / FILE)
+    def write_run_info(self, run_info: RunInfo) -> None:
+        temporary = self.path / f"{RUN_INFO_FILE}.new"
+        temporary.write_text(json.dumps(asdict(run_info), indent=1) + "\n", "utf-8")
+        temporary.replace(self.path / RUN_INFO_FILE)
 
-    def secret(self) -> str:
+    def get_or_create_secret(self) -> str:
         """The secret that signs registration tokens, kept so that tokens outlast a run. Raises OSError."""
-        file = self.path / SECRET
-        if kept := read_secret(self.path):
-            return kept
-        made = secrets.token_hex(32)
+        file = self.path / SECRET_FILE
+        if existing := read_secret(self.path):
+            return existing
+        secret = secrets.token_hex(32)
         file.unlink(missing_ok=True)
-        with os.fdopen(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "w") as opened:
-            opened.write(made + "\n")
-        return made
+        with os.fdopen(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "w") as stream:
+            stream.write(secret + "\n")
+        return secret
 
     def release(self) -> None:
-        (self.path / FILE).unlink(missing_ok=True)
+        (self.path / RUN_INFO_FILE).unlink(missing_ok=True)
         os.close(self._lock)
 
 
 @dataclass(frozen=True, slots=True)
-class FoundMesh:
-    running: Running | None
+class DevMeshLookup:
+    run_info: RunInfo | None
     hint: str
     """A note about a killed dev mesh, for an error message; "" for none."""
     folder: Path | None = None
 
 
-def find(start: Path) -> FoundMesh:
+def find_dev_mesh(start: Path) -> DevMeshLookup:
     """The dev mesh of `start`, or of the nearest folder above that has one."""
     hint = ""
     for folder in (start, *start.parents):
-        file = folder / FOLDER / FILE
-        running = _read(file)
-        if running is None:
+        file = folder / STATE_DIR_NAME / RUN_INFO_FILE
+        run_info = _read_run_info(file)
+        if run_info is None:
             continue
-        if _alive(running.pid):
-            return FoundMesh(running, hint, file.parent)
-        hint = f"{file} belongs to a dev mesh that was killed (process {running.pid})"
-    return FoundMesh(None, hint)
+        if _is_alive(run_info.pid):
+            return DevMeshLookup(run_info, hint, file.parent)
+        hint = f"{file} belongs to a dev mesh that was killed (process {run_info.pid})"
+    return DevMeshLookup(None, hint)
 
 
 def read_secret(folder: Path) -> str:
     """Returns "" if there is no secret."""
     with contextlib.suppress(OSError, ValueError):
-        return (folder / SECRET).read_text("utf-8").strip()
+        return (folder / SECRET_FILE).read_text("utf-8").strip()
     return ""
 
 
-def _read(file: Path) -> Running | None:
+def _read_run_info(file: Path) -> RunInfo | None:
     with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
-        kept = json.loads(file.read_text("utf-8"))
-        return Running(str(kept["control"]), int(kept["pid"]), str(kept["file"]), str(kept.get("mesh", "default")))
+        data = json.loads(file.read_text("utf-8"))
+        return RunInfo(str(data["control"]), int(data["pid"]), str(data["file"]), str(data.get("mesh", "default")))
     return None
 
 
-def _alive(pid: int) -> bool:
+def _is_alive(pid: int) -> bool:
     try:
         os.kill(pid, 0)
     except OSError as error:

@@ -32,224 +32,231 @@ from dns.rdata import Rdata
 from dns.rdataclass import IN
 from dns.rdatatype import AAAA, ANY, HINFO, PTR, SOA, SRV, TXT, A, RdataType
 
-from meshq.core.ip import read_address
-from meshq.core.names import BadName, parse_host
-from meshq.core.registry.instances import Instance, Snapshot, State
+from meshq.core.ip import parse_ip_address
+from meshq.core.names import InvalidNameError, parse_host
+from meshq.core.registry.instances import Instance, InstanceState, Snapshot
 from meshq.dns.resolv import LOOPBACK, Zone
 
-TTL = 5
+TTL_SECONDS = 5
 """Seconds. The sidecar learns of every change within a second or two; a longer TTL would show instances that are gone.
 """
-NEGATIVE_TTL = 1
+NEGATIVE_TTL_SECONDS = 1
 """Seconds for which a resolver may remember that a name is missing: a new service is called soon after it registers."""
-MOST_RECORDS = 200
+MAX_RECORDS = 200
 """Per answer. This many TXT records take at most 50 KiB, within the 64 KiB of a TCP message."""
 LOOPBACK_V4, LOOPBACK_V6 = LOOPBACK
 
 
-def only(rcode: Rcode) -> Message:
-    answer = Message(id=0)
-    answer.set_rcode(rcode)
-    return answer
+def empty_response(rcode: Rcode) -> Message:
+    response = Message(id=0)
+    response.set_rcode(rcode)
+    return response
 
 
 class _Host(NamedTuple):
     name: str
     instances: list[Instance]
     """Without those that are down."""
-    single: bool
+    is_instance: bool
     """The name is that of one instance."""
 
 
-class Names:
+class MeshResolver:
     """The names in one picture. `answer` depends only on the question."""
 
-    def __init__(self, zone: Zone, picture: Snapshot) -> None:
-        self.picture = picture
+    def __init__(self, zone: Zone, snapshot: Snapshot) -> None:
+        self.snapshot = snapshot
         self.zone = zone
 
-    def answer(self, name: Name, kind: RdataType) -> Message | None:
+    def resolve(self, name: Name, rdtype: RdataType) -> Message | None:
         """The records and the rcode; None if the name is not the mesh's, so that the question is forwarded."""
-        labels = _labels(name)
+        labels = _split_labels(name)
         if labels[-1] == self.zone.domain:
-            if self.picture.revision < 0:
-                return only(Rcode.SERVFAIL)
-            return self._answered(name, kind, self._of_mesh(labels, kind), self.zone.domain)
+            if self.snapshot.revision < 0:
+                return empty_response(Rcode.SERVFAIL)
+            return self._build_response(name, rdtype, self._resolve_mesh_name(labels, rdtype), self.zone.domain)
         if labels[-1] == "localhost":  # RFC 6761 section 6.3
-            return self._answered(name, kind, self._loopback(kind), "localhost")
+            return self._build_response(name, rdtype, self._loopback_records(rdtype), "localhost")
         if labels[-1] == "arpa":
-            return self._reverse(name, kind)
+            return self._resolve_reverse(name, rdtype)
         host = ".".join(labels)
-        if self.zone.captured(host, self.picture) is not None:
-            return self._answered(name, kind, self._loopback(kind), host)
+        if self.zone.match_captured_service(host, self.snapshot) is not None:
+            return self._build_response(name, rdtype, self._loopback_records(rdtype), host)
         return None
 
-    def _of_mesh(self, labels: Sequence[str], kind: RdataType) -> list[Rdata] | None:
+    def _resolve_mesh_name(self, labels: Sequence[str], rdtype: RdataType) -> list[Rdata] | None:
         """None if there is no such name."""
         if len(labels) == 1:
-            return [self._authority(self.zone.domain)] if kind == SOA else []
+            return [self._soa_record(self.zone.domain)] if rdtype == SOA else []
         start = labels.index("_tcp") + 1 if "_tcp" in labels else 0
-        host = self._host(".".join(labels[start:]))
+        host = self._find_host(".".join(labels[start:]))
         if host is None:
             return None
         match labels[:start]:
             case ():
-                return self._as_host(host, kind)
+                return self._host_records(host, rdtype)
             case ("_tcp",):  # it exists only because names below it exist (RFC 8020)
                 return []
             case ("_http", "_tcp"):
-                return self._as_service(host, kind)
+                return self._service_records(host, rdtype)
             case (instance, "_http", "_tcp"):
-                return self._as_endpoint(instance, host, kind)
+                return self._endpoint_records(instance, host, rdtype)
         return None
 
-    def _host(self, text: str) -> _Host | None:
+    def _find_host(self, text: str) -> _Host | None:
         """None if there is no such host name."""
         try:
             name = parse_host(text, self.zone.domain)
-        except BadName:
+        except InvalidNameError:
             return None
-        service = None if name is None else self.picture.services.get(name.service)
+        service = None if name is None else self.snapshot.services.get(name.service)
         if name is None or service is None:
             return None
-        instances = _not_down(service.instances)
+        instances = _exclude_down(service.instances)
         if name.instance is not None:
-            named = [i for i in instances if i.id == name.instance]
-            return _Host(text, named, single=True) if named else None
+            matching = [i for i in instances if i.id == name.instance]
+            return _Host(text, matching, is_instance=True) if matching else None
         if name.major is not None:
             instances = [i for i in instances if name.major in i.majors]
             if not instances and name.major not in service.majors:
                 return None
-        return _Host(text, instances, single=False)
+        return _Host(text, instances, is_instance=False)
 
-    def _as_host(self, host: _Host, kind: RdataType) -> list[Rdata]:
-        if kind == TXT:
-            return [_text(instance) for instance in _listed(host.instances)]
-        if host.single:
-            ips = [ip for each in host.instances for ip in ips_of(each)]
-            return [_data(kind, ip) for ip in ips if kind == (AAAA if ":" in ip else A)]
-        return self._loopback(kind)
+    def _host_records(self, host: _Host, rdtype: RdataType) -> list[Rdata]:
+        if rdtype == TXT:
+            return [_txt_record(instance) for instance in _select_instances(host.instances)]
+        if host.is_instance:
+            ips = [ip for member in host.instances for ip in get_instance_ips(member)]
+            return [_build_rdata(rdtype, ip) for ip in ips if rdtype == (AAAA if ":" in ip else A)]
+        return self._loopback_records(rdtype)
 
-    def _as_service(self, host: _Host, kind: RdataType) -> list[Rdata]:
-        if kind == TXT:
-            return self._as_host(host, kind)
-        if host.single:
-            return self._at_endpoint(host.instances[0]) if kind == SRV else []
-        if kind == SRV:
-            return [_data(SRV, 0, 0, self.zone.port, dns.name.from_text(host.name))]
-        if kind == PTR:
-            served = [i for i in host.instances if http_port(i) is not None]
-            return [_data(PTR, dns.name.from_text(f"{i.id}._http._tcp.{host.name}")) for i in _listed(served)]
+    def _service_records(self, host: _Host, rdtype: RdataType) -> list[Rdata]:
+        if rdtype == TXT:
+            return self._host_records(host, rdtype)
+        if host.is_instance:
+            return self._instance_srv_records(host.instances[0]) if rdtype == SRV else []
+        if rdtype == SRV:
+            return [_build_rdata(SRV, 0, 0, self.zone.port, dns.name.from_text(host.name))]
+        if rdtype == PTR:
+            http_instances = [i for i in host.instances if get_http_port(i) is not None]
+            return [
+                _build_rdata(PTR, dns.name.from_text(f"{i.id}._http._tcp.{host.name}"))
+                for i in _select_instances(http_instances)
+            ]
         return []
 
-    def _as_endpoint(self, ident: str, host: _Host, kind: RdataType) -> list[Rdata] | None:
-        found = next((i for i in host.instances if i.id == ident and not host.single), None)
-        if found is None or http_port(found) is None:
+    def _endpoint_records(self, instance_id: str, host: _Host, rdtype: RdataType) -> list[Rdata] | None:
+        instance = next((i for i in host.instances if i.id == instance_id and not host.is_instance), None)
+        if instance is None or get_http_port(instance) is None:
             return None
-        if kind == SRV:
-            return self._at_endpoint(found)
-        return [_text(found)] if kind == TXT else []
+        if rdtype == SRV:
+            return self._instance_srv_records(instance)
+        return [_txt_record(instance)] if rdtype == TXT else []
 
-    def _at_endpoint(self, instance: Instance) -> list[Rdata]:
-        port = http_port(instance)
-        return [] if port is None else [_data(SRV, 0, 0, port, self._own_name(instance))]
+    def _instance_srv_records(self, instance: Instance) -> list[Rdata]:
+        port = get_http_port(instance)
+        return [] if port is None else [_build_rdata(SRV, 0, 0, port, self._instance_name(instance))]
 
-    def _own_name(self, instance: Instance) -> Name:
+    def _instance_name(self, instance: Instance) -> Name:
         return dns.name.from_text(f"{instance.id}.{instance.service}.{self.zone.domain}")
 
-    def _loopback(self, kind: RdataType) -> list[Rdata]:
-        if kind == A:
-            return [_data(A, LOOPBACK_V4)]
-        return [_data(AAAA, LOOPBACK_V6)] if kind == AAAA and self.zone.v6 else []
+    def _loopback_records(self, rdtype: RdataType) -> list[Rdata]:
+        if rdtype == A:
+            return [_build_rdata(A, LOOPBACK_V4)]
+        return [_build_rdata(AAAA, LOOPBACK_V6)] if rdtype == AAAA and self.zone.has_ipv6 else []
 
-    def _reverse(self, name: Name, kind: RdataType) -> Message | None:
+    def _resolve_reverse(self, name: Name, rdtype: RdataType) -> Message | None:
         try:
-            ip = dns.reversename.to_address(name) if kind == PTR else ""
+            ip = dns.reversename.to_address(name) if rdtype == PTR else ""
         except dns.exception.SyntaxError:
             return None
-        owners = [self._own_name(instance) for instance in self._owners.get(ip, ())]
-        if not owners and ip in LOOPBACK:
-            owners = [dns.name.from_text("localhost")]
-        return self._answered(name, kind, [_data(PTR, owner) for owner in owners], "arpa") if owners else None
+        hostnames = [self._instance_name(instance) for instance in self._instances_by_ip.get(ip, ())]
+        if not hostnames and ip in LOOPBACK:
+            hostnames = [dns.name.from_text("localhost")]
+        return (
+            self._build_response(name, rdtype, [_build_rdata(PTR, hostname) for hostname in hostnames], "arpa")
+            if hostnames
+            else None
+        )
 
     @cached_property
-    def _owners(self) -> dict[str, list[Instance]]:
+    def _instances_by_ip(self) -> dict[str, list[Instance]]:
         """Address -> the instances that have it."""
-        found: defaultdict[str, list[Instance]] = defaultdict(list)
-        for service in self.picture.services.values():
-            for instance in _not_down(service.instances):
-                for ip in ips_of(instance):
-                    if len(found[ip]) < MOST_RECORDS:
-                        found[ip].append(instance)
-        return found
+        instances_by_ip: defaultdict[str, list[Instance]] = defaultdict(list)
+        for service in self.snapshot.services.values():
+            for instance in _exclude_down(service.instances):
+                for ip in get_instance_ips(instance):
+                    if len(instances_by_ip[ip]) < MAX_RECORDS:
+                        instances_by_ip[ip].append(instance)
+        return instances_by_ip
 
-    def _answered(self, name: Name, kind: RdataType, records: Sequence[Rdata] | None, zone: str) -> Message:
+    def _build_response(self, name: Name, rdtype: RdataType, records: Sequence[Rdata] | None, zone: str) -> Message:
         """`records=None` means NXDOMAIN."""
-        answer = only(Rcode.NXDOMAIN if records is None else Rcode.NOERROR)
-        answer.flags |= dns.flags.AA
-        if records is not None and kind == ANY:  # RFC 8482 section 4.2
-            records = [_data(HINFO, b"RFC8482", b"")]
+        response = empty_response(Rcode.NXDOMAIN if records is None else Rcode.NOERROR)
+        response.flags |= dns.flags.AA
+        if records is not None and rdtype == ANY:  # RFC 8482 section 4.2
+            records = [_build_rdata(HINFO, b"RFC8482", b"")]
         if not records:
-            soa = self._authority(zone)
-            answer.authority.append(dns.rrset.from_rdata(dns.name.from_text(zone), NEGATIVE_TTL, soa))
-            return answer
-        answer.answer.append(dns.rrset.from_rdata_list(name, TTL, records))
+            soa = self._soa_record(zone)
+            response.authority.append(dns.rrset.from_rdata(dns.name.from_text(zone), NEGATIVE_TTL_SECONDS, soa))
+            return response
+        response.answer.append(dns.rrset.from_rdata_list(name, TTL_SECONDS, records))
         # Adding the addresses of the SRV targets saves the client a query.
         targets = [record.target for record in records if isinstance(record, dns.rdtypes.IN.SRV.SRV)]
-        for target, each in product(targets, (A, AAAA)):
-            if addresses := self._of_mesh(_labels(target), each):
-                answer.additional.append(dns.rrset.from_rdata_list(target, TTL, addresses))
-        return answer
+        for target, address_type in product(targets, (A, AAAA)):
+            if addresses := self._resolve_mesh_name(_split_labels(target), address_type):
+                response.additional.append(dns.rrset.from_rdata_list(target, TTL_SECONDS, addresses))
+        return response
 
-    def _authority(self, zone: str) -> Rdata:
+    def _soa_record(self, zone: str) -> Rdata:
         """The SOA record. The zone is never transferred, so its transfer timers only have to be valid."""
-        serial = max(self.picture.revision, 0) & 0xFFFFFFFF
+        serial = max(self.snapshot.revision, 0) & 0xFFFFFFFF
         names = dns.name.from_text(zone), dns.name.from_text(f"hostmaster.{zone}")
-        return _data(SOA, *names, serial, 3600, 600, 86_400, NEGATIVE_TTL)
+        return _build_rdata(SOA, *names, serial, 3600, 600, 86_400, NEGATIVE_TTL_SECONDS)
 
 
-def _labels(name: Name) -> tuple[str, ...]:
+def _split_labels(name: Name) -> tuple[str, ...]:
     """The labels in lower case. A dot inside a label is escaped with a backslash, so it matches no name in the mesh."""
     return tuple(name.canonicalize().to_text(omit_final_dot=True).split("."))
 
 
-def _data(kind: RdataType, *fields: Any) -> Rdata:
-    made: Rdata = dns.rdata.get_rdata_class(IN, kind)(IN, kind, *fields)
-    return made
+def _build_rdata(rdtype: RdataType, *fields: Any) -> Rdata:
+    rdata: Rdata = dns.rdata.get_rdata_class(IN, rdtype)(IN, rdtype, *fields)
+    return rdata
 
 
-def _not_down(instances: Iterable[Instance]) -> list[Instance]:
-    return [instance for instance in instances if instance.state is not State.DOWN]
+def _exclude_down(instances: Iterable[Instance]) -> list[Instance]:
+    return [instance for instance in instances if instance.state is not InstanceState.DOWN]
 
 
-def _listed(instances: Iterable[Instance]) -> list[Instance]:
+def _select_instances(instances: Iterable[Instance]) -> list[Instance]:
     """As many as fit into one answer, ready ones first."""
-    return sorted(instances, key=lambda i: (i.state is not State.READY, i.id))[:MOST_RECORDS]
+    return sorted(instances, key=lambda i: (i.state is not InstanceState.READY, i.id))[:MAX_RECORDS]
 
 
-def _text(instance: Instance) -> Rdata:
+def _txt_record(instance: Instance) -> Rdata:
     """Keys and values as in RFC 6763 section 6."""
-    said = (f"instance={instance.id}", f"version={instance.version}", f"state={instance.state.value}")
-    return _data(TXT, [each[:255] for each in said])
+    attributes = (f"instance={instance.id}", f"version={instance.version}", f"state={instance.state.value}")
+    return _build_rdata(TXT, [attribute[:255] for attribute in attributes])
 
 
-def ips_of(instance: Instance) -> list[str]:
+def get_instance_ips(instance: Instance) -> list[str]:
     """The IP addresses of an instance, each once: those of its endpoints, or else its sidecar's. Names are never looked
     up."""
-    for told in (instance.endpoints.values(), [instance.address]):
-        found = dict.fromkeys(ip for ip in (_ip(_host_port(each)[0]) for each in told) if ip)
-        if found:
-            return list(found)
+    for addresses in (instance.endpoints.values(), [instance.address]):
+        ips = dict.fromkeys(ip for ip in (_normalize_ip(_split_host_port(address)[0]) for address in addresses) if ip)
+        if ips:
+            return list(ips)
     return []
 
 
-def http_port(instance: Instance) -> int | None:
+def get_http_port(instance: Instance) -> int | None:
     """The app's own HTTP port; None if the instance did not register one."""
-    host, port = _host_port(instance.endpoints.get("http", ""))
-    return port if port and _ip(host) else None
+    host, port = _split_host_port(instance.endpoints.get("http", ""))
+    return port if port and _normalize_ip(host) else None
 
 
-def _host_port(endpoint: str) -> tuple[str, int | None]:
+def _split_host_port(endpoint: str) -> tuple[str, int | None]:
     """Reads `10.0.0.7:8080`, `[fd00::7]:8080`, a bare address or a URL."""
     if endpoint.count(":") > 1 and "[" not in endpoint and "//" not in endpoint:
         return endpoint, None
@@ -260,10 +267,10 @@ def _host_port(endpoint: str) -> tuple[str, int | None]:
         return "", None
 
 
-def _ip(host: str) -> str:
+def _normalize_ip(host: str) -> str:
     """The address in canonical form; "" unless it identifies one machine."""
     try:
-        ip = read_address(host)
+        ip = parse_ip_address(host)
     except ValueError:
         return ""
     return "" if ip.is_unspecified or ip.is_multicast or "%" in host else str(ip)

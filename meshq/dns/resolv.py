@@ -5,13 +5,13 @@ service names belong to the mesh.
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from meshq.core.hosts import is_address
-from meshq.core.ip import read_address
+from meshq.core.hosts import is_ip_address
+from meshq.core.ip import parse_ip_address
 from meshq.core.registry.instances import Snapshot
 
-MOST_SERVERS = 3
+MAX_NAMESERVERS = 3
 """glibc reads only this many nameservers (resolv.conf(5), MAXNS), so the app would never ask a later one."""
-CLUSTER_DOMAIN = "cluster.local"
+DEFAULT_CLUSTER_DOMAIN = "cluster.local"
 """The default of kubeadm and of the managed clusters."""
 DNS_PORT = 53
 LOOPBACK = ("127.0.0.1", "::1")
@@ -26,7 +26,7 @@ class ResolvConf(NamedTuple):
 class ClusterZone(NamedTuple):
     namespace: str | None
     """None if the search list does not tell. Then full names of any namespace belong to the cluster."""
-    domain: str = CLUSTER_DOMAIN
+    domain: str = DEFAULT_CLUSTER_DOMAIN
 
 
 class Zone(NamedTuple):
@@ -35,46 +35,46 @@ class Zone(NamedTuple):
     domain: str
     port: int
     """The port at which an app on this machine reaches the mesh by Host."""
-    v6: bool
+    has_ipv6: bool
     cluster: ClusterZone | None = None
     """The cluster whose service names are answered too (MESHQ_DNS_CAPTURE), if any."""
-    spared: frozenset[str] = frozenset()
+    excluded_services: frozenset[str] = frozenset()
     """Names of services that are never captured: those of the broker and the registry."""
 
-    def captured(self, name: str, picture: Snapshot) -> str | None:
+    def match_captured_service(self, name: str, snapshot: Snapshot) -> str | None:
         """The mesh service that this cluster host name (lower case) refers to; None if there is none or capture is off.
         Also None before the first picture, because the broker and the registry are looked up by such names.
         """
-        service = None if self.cluster is None else service_of(name, self.cluster)
-        if service is None or service in self.spared:
+        service = None if self.cluster is None else parse_cluster_name(name, self.cluster)
+        if service is None or service in self.excluded_services:
             return None
-        found = picture.services.get(service)
-        return service if found is not None and found.majors else None  # without majors it cannot be called
+        record = snapshot.services.get(service)
+        return service if record is not None and record.majors else None  # without majors it cannot be called
 
 
-def read_resolv_conf(text: str) -> ResolvConf:
+def parse_resolv_conf(text: str) -> ResolvConf:
     """As in resolv.conf(5): the last `search` or `domain` counts. Unreadable lines are skipped."""
     servers: list[str] = []
     search: tuple[str, ...] = ()
     for line in text.splitlines():
-        words = line.split()
-        if len(words) < 2 or words[0][0] in "#;":
+        tokens = line.split()
+        if len(tokens) < 2 or tokens[0][0] in "#;":
             continue
-        if words[0] == "nameserver" and is_address(words[1]):
-            servers.append(words[1])
-        elif words[0] in ("search", "domain"):
-            search = tuple(word.rstrip(".").lower() for word in words[1:] if word.strip("."))
-    return ResolvConf(tuple(servers[:MOST_SERVERS]), search)
+        if tokens[0] == "nameserver" and is_ip_address(tokens[1]):
+            servers.append(tokens[1])
+        elif tokens[0] in ("search", "domain"):
+            search = tuple(token.rstrip(".").lower() for token in tokens[1:] if token.strip("."))
+    return ResolvConf(tuple(servers[:MAX_NAMESERVERS]), search)
 
 
-def upstream(servers: Iterable[str], own_port: int) -> tuple[str, ...]:
+def filter_upstream_servers(servers: Iterable[str], own_port: int) -> tuple[str, ...]:
     """`servers` without this sidecar itself, which listens on loopback at `own_port`; resolv.conf always means port 53.
     0.0.0.0 and :: are this machine too. 127.0.0.53 is another server, because the sidecar listens on 127.0.0.1
     alone."""
-    return tuple(server for server in servers if own_port != DNS_PORT or not _is_ours(server))
+    return tuple(server for server in servers if own_port != DNS_PORT or not _is_local_address(server))
 
 
-def cluster_of(search: Iterable[str]) -> ClusterZone:
+def detect_cluster_zone(search: Iterable[str]) -> ClusterZone:
     """From a search list as the kubelet writes it: `shop.svc.cluster.local svc.cluster.local cluster.local`."""
     for domain in search:
         namespace, _, rest = domain.partition(".")
@@ -84,26 +84,26 @@ def cluster_of(search: Iterable[str]) -> ClusterZone:
     return ClusterZone(None)
 
 
-def service_of(name: str, cluster: ClusterZone) -> str | None:
+def parse_cluster_name(name: str, cluster: ClusterZone) -> str | None:
     """The service that `name` (lower case, no trailing dot) refers to in the cluster: `orders`, `orders.shop`,
     `orders.shop.svc` or `orders.shop.svc.cluster.local`. None for other names.
     """
     service, dot, rest = name.partition(".")
     if not rest:
         return None if dot else service or None
-    namespace, _, end = rest.partition(".")
-    if end not in ("", "svc", f"svc.{cluster.domain}"):
+    namespace, _, suffix = rest.partition(".")
+    if suffix not in ("", "svc", f"svc.{cluster.domain}"):
         return None
     if cluster.namespace is None:
-        return service if end else None  # orders.shop may be an Internet host
+        return service if suffix else None  # orders.shop may be an Internet host
     return service if namespace == cluster.namespace else None
 
 
-def full_name(service: str, cluster: ClusterZone) -> str | None:
+def cluster_fqdn(service: str, cluster: ClusterZone) -> str | None:
     """None if the namespace is unknown."""
     return None if cluster.namespace is None else f"{service}.{cluster.namespace}.svc.{cluster.domain}"
 
 
-def _is_ours(server: str) -> bool:
-    address = read_address(server)
+def _is_local_address(server: str) -> bool:
+    address = parse_ip_address(server)
     return str(address) in LOOPBACK or address.is_unspecified

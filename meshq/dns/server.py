@@ -15,58 +15,58 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 from meshq.core.registry.instances import Snapshot
-from meshq.dns.resolv import ResolvConf, Zone, read_resolv_conf
+from meshq.dns.resolv import ResolvConf, Zone, parse_resolv_conf
 from meshq.interfaces import Clock
-from meshq.tasks import Tasks
+from meshq.tasks import BackgroundTasks
 
 if TYPE_CHECKING:
     from meshq.dns.responder import Responder
 
 logger = logging.getLogger(__name__)
-MAX_QUERY = 4096
+MAX_QUERY_BYTES = 4096
 """The longest query in bytes. A longer one is cut off (UDP) or closes the connection (TCP)."""
-MAX_UNANSWERED = 32
+MAX_PENDING_QUERIES = 32
 """The most pending queries per TCP client. At this limit the server stops reading from the client."""
-IDLE = 10.0
+TCP_IDLE_TIMEOUT_SECONDS = 10.0
 """Seconds for a client over TCP to read its answers and to send the next query (RFC 7766 section 6.2.3)."""
 
 
-RESULTS = ("mesh", "nodata", "unknown", "early", "kept", "forwarded", "failed", "refused", "malformed", "dropped")
+RESULT_LABELS = ("mesh", "nodata", "unknown", "early", "kept", "forwarded", "failed", "refused", "malformed", "dropped")
 """The results of queries, for the metrics: `early` before the first picture; `kept` and `forwarded` from the resolvers;
 `failed` if none of them answered."""
-MAX_STREAMS = 64
+MAX_TCP_CONNECTIONS = 64
 """The most concurrent TCP clients. The server disconnects further ones."""
-OTHER_PORTS = 5
+MAX_BIND_RETRIES = 5
 """Retries with port 0, for when the TCP port that the system picked is taken for UDP."""
 RESOLV_CONF = Path("/etc/resolv.conf")
 
 
-def system_resolv_conf(path: Path = RESOLV_CONF) -> ResolvConf:
+def read_system_resolv_conf(path: Path = RESOLV_CONF) -> ResolvConf:
     """The machine's present resolvers; empty if the file cannot be read."""
     try:
-        return read_resolv_conf(path.read_text(errors="replace"))
+        return parse_resolv_conf(path.read_text(errors="replace"))
     except OSError as error:
         logger.warning("%s cannot be read: %s", path, error.strerror)
         return ResolvConf()
 
 
 class DnsServer:
-    """Implements meshq.interfaces.NameServer. `picture` returns the latest picture, which must be the same object until it
+    """Implements meshq.interfaces.NameServer. `get_snapshot` returns the latest picture, which must be the same object until it
     changes. `resolvers` are the (address, port) pairs to forward other names to.
     """
 
     def __init__(
-        self, zone: Zone, picture: Callable[[], Snapshot], resolvers: Sequence[tuple[str, int]], clock: Clock
+        self, zone: Zone, get_snapshot: Callable[[], Snapshot], resolvers: Sequence[tuple[str, int]], clock: Clock
     ) -> None:
         self._zone = zone
-        self._picture = picture
+        self._get_snapshot = get_snapshot
         self._resolvers = resolvers
         self._clock = clock
-        self.counts = dict.fromkeys(RESULTS, 0)
+        self.counts = dict.fromkeys(RESULT_LABELS, 0)
         self._responder: Responder | None = None
         self._listeners: list[asyncio.Server | asyncio.DatagramTransport] = []
-        self._streams: set[StreamWriter] = set()
-        self._tasks = Tasks()
+        self._tcp_writers: set[StreamWriter] = set()
+        self._tasks = BackgroundTasks()
 
     @property
     def responder(self) -> "Responder":
@@ -75,7 +75,7 @@ class DnsServer:
             from meshq.dns.responder import Responder
 
             forwarder = Forwarder(self._resolvers, self._clock)
-            self._responder = Responder(self._zone, self._picture, forwarder, self._clock, self.counts)
+            self._responder = Responder(self._zone, self._get_snapshot, forwarder, self._clock, self.counts)
         return self._responder
 
     async def lookup(self, host: str) -> str | None:
@@ -83,7 +83,7 @@ class DnsServer:
         return await self.responder.forwarder.lookup(host)
 
     async def listen(self, host: str, port: int) -> int:
-        for _ in range(0 if port else OTHER_PORTS):
+        for _ in range(0 if port else MAX_BIND_RETRIES):
             with suppress(OSError):  # the port that the system picked is taken for UDP
                 return await self._listen(host, port)
         return await self._listen(host, port)
@@ -91,19 +91,19 @@ class DnsServer:
     async def _listen(self, host: str, port: int) -> int:
         loop = asyncio.get_running_loop()
         listener = await asyncio.start_server(self._accept, host, port, backlog=128)
-        taken = int(listener.sockets[0].getsockname()[1])
+        bound_port = int(listener.sockets[0].getsockname()[1])
         # Some event loops would make a socket that silently shares its port with another one.
-        datagrams = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM)
+        udp_socket = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM)
         try:
-            datagrams.setblocking(False)
-            datagrams.bind((host, taken))
-            transport, _ = await loop.create_datagram_endpoint(lambda: _Datagrams(self), sock=datagrams)
+            udp_socket.setblocking(False)
+            udp_socket.bind((host, bound_port))
+            transport, _ = await loop.create_datagram_endpoint(lambda: _UdpProtocol(self), sock=udp_socket)
         except OSError:
-            datagrams.close()
+            udp_socket.close()
             listener.close()
             raise
         self._listeners += listener, transport
-        return taken
+        return bound_port
 
     async def close(self) -> None:
         for listener in self._listeners:
@@ -113,47 +113,47 @@ class DnsServer:
             await self._responder.forwarder.close()
 
     def _accept(self, reader: StreamReader, writer: StreamWriter) -> None:
-        if len(self._streams) < MAX_STREAMS:
-            self._streams.add(writer)
-            self._tasks.start(self._converse(reader, writer), "answer a DNS client over TCP")
+        if len(self._tcp_writers) < MAX_TCP_CONNECTIONS:
+            self._tcp_writers.add(writer)
+            self._tasks.start(self._serve_tcp_client(reader, writer), "answer a DNS client over TCP")
         else:
             writer.transport.abort()
 
-    async def _converse(self, reader: StreamReader, writer: StreamWriter) -> None:
+    async def _serve_tcp_client(self, reader: StreamReader, writer: StreamWriter) -> None:
         """Serves one TCP client. Messages are length-prefixed and answers may come out of order (RFC 7766)."""
-        room = asyncio.Semaphore(MAX_UNANSWERED)
+        query_slots = asyncio.Semaphore(MAX_PENDING_QUERIES)
 
-        def reply(answer: bytes) -> None:
-            room.release()
+        def reply(response: bytes) -> None:
+            query_slots.release()
             if not writer.is_closing():
-                writer.write(len(answer).to_bytes(2, "big") + answer)
+                writer.write(len(response).to_bytes(2, "big") + response)
 
         try:
             while True:
-                async with asyncio.timeout(IDLE):
+                async with asyncio.timeout(TCP_IDLE_TIMEOUT_SECONDS):
                     await writer.drain()
-                    await room.acquire()
+                    await query_slots.acquire()
                     size = int.from_bytes(await reader.readexactly(2), "big")
-                    if not 0 < size <= MAX_QUERY:
+                    if not 0 < size <= MAX_QUERY_BYTES:
                         return
                     query = await reader.readexactly(size)
-                if not self.responder.answer(query, reply, stream=True):
-                    room.release()
+                if not self.responder.handle_query(query, reply, tcp=True):
+                    query_slots.release()
         except EOFError:  # a client that has half-closed still gets its answers
             with suppress(TimeoutError):
-                async with asyncio.timeout(IDLE):
-                    for _ in range(MAX_UNANSWERED - 1):
-                        await room.acquire()
+                async with asyncio.timeout(TCP_IDLE_TIMEOUT_SECONDS):
+                    for _ in range(MAX_PENDING_QUERIES - 1):
+                        await query_slots.acquire()
             writer.close()
-        except OSError as gone:
-            logger.debug("a DNS client over TCP is disconnected: %s", str(gone) or "it was idle")
+        except OSError as error:
+            logger.debug("a DNS client over TCP is disconnected: %s", str(error) or "it was idle")
         finally:
-            self._streams.discard(writer)
+            self._tcp_writers.discard(writer)
             if not writer.is_closing():
                 writer.transport.abort()
 
 
-class _Datagrams(asyncio.DatagramProtocol):
+class _UdpProtocol(asyncio.DatagramProtocol):
     def __init__(self, server: DnsServer) -> None:
         self._server = server
 
@@ -161,8 +161,8 @@ class _Datagrams(asyncio.DatagramProtocol):
         self._transport = cast(asyncio.DatagramTransport, transport)
 
     def datagram_received(self, data: bytes, addr: Any) -> None:
-        self._server.responder.answer(data[:MAX_QUERY], partial(self._reply, addr))
+        self._server.responder.handle_query(data[:MAX_QUERY_BYTES], partial(self._reply, addr))
 
-    def _reply(self, addr: Any, answer: bytes) -> None:
+    def _reply(self, addr: Any, response: bytes) -> None:
         if not self._transport.is_closing():
-            self._transport.sendto(answer, addr)
+            self._transport.sendto(response, addr)

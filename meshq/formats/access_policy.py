@@ -7,15 +7,15 @@ from urllib.parse import unquote, urlsplit
 
 from pydantic import AfterValidator, BeforeValidator, Field, StrictBool, ValidationInfo, WithJsonSchema
 
-from meshq.core.acl.permissions import Rights, check_event_pattern, rights
-from meshq.core.names import OPERATOR
-from meshq.core.subscriptions.model import Existing
-from meshq.core.subscriptions.parser import parse_existing
+from meshq.core.acl.permissions import UserPermissions, build_permissions, check_event_pattern
+from meshq.core.names import OPERATOR_NAME
+from meshq.core.subscriptions.model import ExternalSource
+from meshq.core.subscriptions.parser import parse_external_source
 from meshq.formats.model import StrictModel
 from meshq.formats.types import MeshName, ServiceName, matching
-from meshq.formats.yaml_file import Document
+from meshq.formats.yaml_file import YamlDocument
 
-ALL = "*"
+WILDCARD = "*"
 
 
 def _source_schema(kind: str, **optional: dict[str, Any]) -> dict[str, Any]:
@@ -28,8 +28,8 @@ EXCHANGE_SCHEMA = _source_schema("exchange", key={"type": "string", "description
 STREAM_SCHEMA = _source_schema("stream", offset={"description": "`first`, `next`, an offset, or an RFC 3339 time."})
 
 
-def _names_or_all(value: Any) -> Any:
-    if value == ALL:
+def _parse_names_or_wildcard(value: Any) -> Any:
+    if value == WILDCARD:
         return None
     if not isinstance(value, list | None):
         raise ValueError('give a list such as [billing], or "*" for all')  # noqa: TRY004 - as pydantic requires
@@ -40,8 +40,8 @@ def _as_list(value: Any) -> Any:
     return [value] if isinstance(value, dict) else [] if value is None else value
 
 
-def _destination(value: Any) -> Existing:
-    destination = parse_existing(value)
+def _parse_destination(value: Any) -> ExternalSource:
+    destination = parse_external_source(value)
     if destination.stream:
         raise ValueError('give a queue or an exchange, as in {exchange: shop, key: "order.*"}')
     return destination
@@ -50,19 +50,19 @@ def _destination(value: Any) -> Existing:
 def _check_listed(service: str, info: ValidationInfo) -> str:
     listed = info.context or ()
     if service not in listed:
-        close = get_close_matches(service, listed, n=1)
-        hint = f"did you mean {close[0]}?" if close else "give it an entry of its own, as short as `{}`"
+        suggestions = get_close_matches(service, listed, n=1)
+        hint = f"did you mean {suggestions[0]}?" if suggestions else "give it an entry of its own, as short as `{}`"
         raise ValueError(f"there is no service {service!r} here; {hint}")
     return service
 
 
 def _check_not_operator(service: str) -> str:
-    if service == OPERATOR:
-        raise ValueError(f"{OPERATOR} is the user of the control API, and is added for you")
+    if service == OPERATOR_NAME:
+        raise ValueError(f"{OPERATOR_NAME} is the user of the control API, and is added for you")
     return service
 
 
-def _server_url(scheme: str) -> BeforeValidator:
+def _server_url_validator(scheme: str) -> BeforeValidator:
     def check(url: Any) -> str:
         """Errors never quote the URL, which may contain a password."""
         if url in (None, ""):
@@ -76,20 +76,20 @@ def _server_url(scheme: str) -> BeforeValidator:
     return BeforeValidator(check, json_schema_input_type=Annotated[str, Field(pattern=f"^({scheme}[^@]*)?$")] | None)
 
 
-_All = Annotated[str, WithJsonSchema({"const": ALL})]
+_Wildcard = Annotated[str, WithJsonSchema({"const": WILDCARD})]
 _Empty = Annotated[dict[str, Any], Field(max_length=0)]
-_NamesOrAll = BeforeValidator(_names_or_all, json_schema_input_type=list[str] | _All | None)
+_NamesOrWildcard = BeforeValidator(_parse_names_or_wildcard, json_schema_input_type=list[str] | _Wildcard | None)
 EventPattern = Annotated[str, AfterValidator(check_event_pattern)]
 Namespace = Annotated[
     str, matching("[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", "a name of lower-case letters, digits and hyphens")
 ]
 Source = Annotated[
-    Existing,
-    BeforeValidator(parse_existing),
+    ExternalSource,
+    BeforeValidator(parse_external_source),
     WithJsonSchema({"anyOf": [QUEUE_SCHEMA, EXCHANGE_SCHEMA, STREAM_SCHEMA]}),
 ]
 Destination = Annotated[
-    Existing, BeforeValidator(_destination), WithJsonSchema({"anyOf": [QUEUE_SCHEMA, EXCHANGE_SCHEMA]})
+    ExternalSource, BeforeValidator(_parse_destination), WithJsonSchema({"anyOf": [QUEUE_SCHEMA, EXCHANGE_SCHEMA]})
 ]
 Sources = Annotated[tuple[Source, ...], BeforeValidator(_as_list, list[Source] | Source | None)]
 Destinations = Annotated[tuple[Destination, ...], BeforeValidator(_as_list, list[Destination] | Destination | None)]
@@ -100,17 +100,17 @@ class ServiceAccess(StrictModel):
     """The permissions of one service. Anything that is not listed is denied."""
 
     # None in the first three fields stands for "*".
-    calls: Annotated[tuple[Annotated[str, AfterValidator(_check_listed)], ...] | None, _NamesOrAll] = ()
+    calls: Annotated[tuple[Annotated[str, AfterValidator(_check_listed)], ...] | None, _NamesOrWildcard] = ()
     """The services that it may call, or `"*"` for all. Each needs an entry in `services`."""
-    publishes: Annotated[tuple[EventPattern, ...] | None, _NamesOrAll] = ()
+    publishes: Annotated[tuple[EventPattern, ...] | None, _NamesOrWildcard] = ()
     """The events that it may publish, as names or patterns such as `orders.*`, or `"*"` for all."""
-    subscribes: Annotated[tuple[EventPattern, ...] | None, _NamesOrAll] = ()
+    subscribes: Annotated[tuple[EventPattern, ...] | None, _NamesOrWildcard] = ()
     """The events that it may subscribe to, as names or patterns such as `payments.#`, or `"*"` for all."""
     logs: tuple[EventPattern, ...] | None = None
     """The events whose log it keeps (MESHQ_LOG_EVENTS)."""
-    takes: Sources = Field((), alias="from")
+    sources: Sources = Field((), alias="from")
     """The queues, exchanges and streams of external AMQP clients that it may consume from."""
-    sends: Destinations = Field((), alias="to")
+    destinations: Destinations = Field((), alias="to")
     """The queues and exchanges of external AMQP clients that it may publish to."""
     answers: StrictBool = False
     """Whether it may reply to external AMQP clients, which set `reply_to`."""
@@ -136,9 +136,9 @@ class AccessPolicy(StrictModel):
     """The name of the mesh."""
     namespace: Namespace = "default"
     """The Kubernetes namespace of the services that specify none."""
-    broker: Annotated[str, _server_url("amqp")] = ""
+    broker: Annotated[str, _server_url_validator("amqp")] = ""
     """The URL at which pods reach RabbitMQ, without credentials: `amqp://rabbitmq.infra`."""
-    registry: Annotated[str, _server_url("redis")] = ""
+    registry: Annotated[str, _server_url_validator("redis")] = ""
     """The URL at which pods reach Redis, without credentials: `redis://redis.infra`."""
     services: dict[
         Annotated[ServiceName, AfterValidator(_check_not_operator)],
@@ -155,24 +155,26 @@ class AccessPolicy(StrictModel):
     def vhost(self) -> str:
         return unquote(urlsplit(self.broker).path.strip("/")) or self.mesh
 
-    def rights(self) -> Iterator[Rights]:
+    def iter_permissions(self) -> Iterator[UserPermissions]:
         for name, service in self.services.items():
-            callers = [other for other, each in self.services.items() if each.calls is None or name in each.calls]
-            yield rights(
+            callers = [
+                caller for caller, access in self.services.items() if access.calls is None or name in access.calls
+            ]
+            yield build_permissions(
                 name,
                 may_call=service.calls,
-                called_by=[*callers, OPERATOR],
+                called_by=[*callers, OPERATOR_NAME],
                 may_publish=service.publishes,
                 may_subscribe=service.subscribes,
                 logs=service.logs or (),
-                takes=service.takes,
-                sends=service.sends,
-                answers=service.answers,
+                external_sources=service.sources,
+                external_destinations=service.destinations,
+                replies_externally=service.answers,
             )
 
 
-def parse_access_policy(document: Document) -> AccessPolicy:
-    """Raises BadSettings with every error."""
-    services = document.at("services")
+def parse_access_policy(document: YamlDocument) -> AccessPolicy:
+    """Raises InvalidSettingsError with every error."""
+    services = document.get("services")
     listed = [str(name) for name in services] if isinstance(services, dict) else []
-    return document.validate(AccessPolicy, document.at(), context=listed)
+    return document.validate(AccessPolicy, document.get(), context=listed)

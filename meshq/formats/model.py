@@ -58,14 +58,14 @@ class StrictModel(BaseModel):
         """Rewords errors inside the model, so that files, the CLI and the control API all report the same text."""
         try:
             return validate(data)
-        except ValidationError as invalid:
+        except ValidationError as validation_error:
             keys = [field.alias or name for name, field in cls.model_fields.items()]
-            errors = invalid.errors()
+            errors = validation_error.errors()
             # pydantic also reports a list as too short if its items are invalid.
             parents = {error["loc"][:depth] for error in errors for depth in range(len(error["loc"]))}
             reworded = [
                 InitErrorDetails(
-                    type=PydanticCustomError("invalid", _message(error, keys)),
+                    type=PydanticCustomError("invalid", _format_error(error, keys)),
                     loc=tuple(part for part in error["loc"] if part != "[key]"),
                     input=error["input"],
                 )
@@ -75,18 +75,18 @@ class StrictModel(BaseModel):
             raise ValidationError.from_exception_data(cls.__name__, reworded, hide_input=True) from None
 
 
-def _message(error: ErrorDetails, keys: list[str]) -> str:
-    kind, context = error["type"], error.get("ctx", {})
-    if kind in ("extra_forbidden", "invalid_key"):
+def _format_error(error: ErrorDetails, keys: list[str]) -> str:
+    error_type, context = error["type"], error.get("ctx", {})
+    if error_type in ("extra_forbidden", "invalid_key"):
         return f"no such key{did_you_mean(str(error['loc'][-1]), keys)}"
-    if kind in _VALUE_MESSAGES:
-        return f"{_VALUE_MESSAGES[kind].format_map(context)} (given: {error['input']!r:.80})"
-    if kind in _STRUCTURE_MESSAGES:
-        return _STRUCTURE_MESSAGES[kind].format_map(context)
+    if error_type in _VALUE_MESSAGES:
+        return f"{_VALUE_MESSAGES[error_type].format_map(context)} (given: {error['input']!r:.80})"
+    if error_type in _STRUCTURE_MESSAGES:
+        return _STRUCTURE_MESSAGES[error_type].format_map(context)
     return error["msg"].removeprefix("Value error, ")
 
 
-def did_you_mean(key: str, known: list[str]) -> str:
-    by_lower = {name.lower(): name for name in known}
-    close = get_close_matches(key[:80].lower().replace("_", "").replace("-", ""), by_lower, n=1, cutoff=0.65)
-    return f"; did you mean {by_lower[close[0]]}?" if close else f"; choose from {', '.join(known)}"
+def did_you_mean(key: str, known_keys: list[str]) -> str:
+    by_lower = {name.lower(): name for name in known_keys}
+    suggestions = get_close_matches(key[:80].lower().replace("_", "").replace("-", ""), by_lower, n=1, cutoff=0.65)
+    return f"; did you mean {by_lower[suggestions[0]]}?" if suggestions else f"; choose from {', '.join(known_keys)}"

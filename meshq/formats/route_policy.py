@@ -11,7 +11,7 @@ from typing import Annotated, Any
 
 from pydantic import AfterValidator, BeforeValidator, ConfigDict, Field, ValidationInfo, WithJsonSchema, field_validator
 
-from meshq.core.http import HOP_BY_HOP
+from meshq.core.http import HOP_BY_HOP_HEADERS
 from meshq.core.registry import route_policy as core
 from meshq.core.registry.route_policy import (
     MAX_BACKLOG,
@@ -21,7 +21,7 @@ from meshq.core.registry.route_policy import (
     WhenAbsent,
     default_when_absent,
 )
-from meshq.core.registry.route_policy_codec import LINK_PATTERN, parse_moment_ms
+from meshq.core.registry.route_policy_codec import LINK_PATTERN, parse_date_or_time_ms
 from meshq.formats.model import StrictModel
 from meshq.formats.scaling_policy import ServiceScaling
 from meshq.formats.types import (
@@ -29,29 +29,29 @@ from meshq.formats.types import (
     ByMajor,
     Major,
     ServiceName,
+    check_unique_majors,
     duration,
     duration_pattern,
     integer,
     matching,
-    unique_majors,
     with_schema,
 )
 
-MAX_ALLOWED = 1000
-MAX_LINK = 2000
+MAX_ALLOWED_CALLERS = 1000
+MAX_LINK_LENGTH = 2000
 
-_LOCAL_HEADERS = re.sub(
+_LOCAL_HEADERS_PATTERN = re.sub(
     "[a-z]",
-    lambda letter: f"[{letter[0].upper()}{letter[0]}]",  # JSON Schema has no flag to ignore case
-    f"meshq-.*|{'|'.join(sorted(name.decode() for name in HOP_BY_HOP))}",
+    lambda match: f"[{match[0].upper()}{match[0]}]",  # JSON Schema has no flag to ignore case
+    f"meshq-.*|{'|'.join(sorted(name.decode() for name in HOP_BY_HOP_HEADERS))}",
 )
 
 
-def _sticky_header(text: str) -> str:
+def _parse_sticky_header(text: str) -> str:
     name = text.removeprefix("header:").strip().lower()
     if name == "meshq-key":
         raise ValueError("calls with the same Meshq-Key go to the same version anyway: name a header of the app's own")
-    if re.fullmatch(_LOCAL_HEADERS, name):
+    if re.fullmatch(_LOCAL_HEADERS_PATTERN, name):
         raise ValueError(f"{name} does not cross the mesh: name a header of the app's own, such as X-User")
     return name
 
@@ -63,36 +63,36 @@ def _check_weights(weights: dict[int, int]) -> dict[int, int]:
 
 
 def _check_fallback(majors: list[int]) -> list[int]:
-    unique_majors(majors)
+    check_unique_majors(majors)
     return majors
 
 
-def _moment_ms(value: Any) -> int:
+def _parse_timestamp_ms(value: Any) -> int:
     if isinstance(value, datetime) and value.tzinfo is None:
         value = value.replace(tzinfo=UTC)  # as YAML 1.1 specifies
-    return parse_moment_ms(value.isoformat() if isinstance(value, date) else str(value))
+    return parse_date_or_time_ms(value.isoformat() if isinstance(value, date) else str(value))
 
 
 def _expand_retry(value: Any) -> Any:
     """Converts the short forms `5` and `5:1s,5s` to a map."""
     if isinstance(value, str):
-        short = re.fullmatch(r"([1-9][0-9]{0,8})(?::(.*))?", value)
-        if short is None:
+        match = re.fullmatch(r"([1-9][0-9]{0,8})(?::(.*))?", value)
+        if match is None:
             raise ValueError(f"{value[:40]!r} is neither 5:1s,5s,30s nor {{attempts: 5, delays: [1s, 5s, 30s]}}")
-        return {"attempts": int(short[1]), "delays": [] if short[2] is None else re.split(", ?", short[2])}
+        return {"attempts": int(match[1]), "delays": [] if match[2] is None else re.split(", ?", match[2])}
     return {"attempts": value} if isinstance(value, int | float) else value
 
 
-_SINCE_1970 = "^(?:19[7-9][0-9]|[2-9][0-9]{3})-[0-9]{2}-[0-9]{2}"
-_TIME = r"[Tt ][0-9]{2}:[0-9]{2}:[0-5][0-9](?:\.[0-9]{1,9})?"
-Moment = Annotated[
+_DATE_PATTERN = "^(?:19[7-9][0-9]|[2-9][0-9]{3})-[0-9]{2}-[0-9]{2}"
+_TIME_PATTERN = r"[Tt ][0-9]{2}:[0-9]{2}:[0-5][0-9](?:\.[0-9]{1,9})?"
+TimestampMs = Annotated[
     int,
-    BeforeValidator(_moment_ms),
+    BeforeValidator(_parse_timestamp_ms),
     WithJsonSchema(
         {
             "anyOf": [
-                {"type": "string", "format": "date", "pattern": f"{_SINCE_1970}$"},
-                {"type": "string", "format": "date-time", "pattern": f"{_SINCE_1970}{_TIME}[Zz+-]"},
+                {"type": "string", "format": "date", "pattern": f"{_DATE_PATTERN}$"},
+                {"type": "string", "format": "date-time", "pattern": f"{_DATE_PATTERN}{_TIME_PATTERN}[Zz+-]"},
             ]
         }
     ),
@@ -105,15 +105,15 @@ Weights = Annotated[
 Sticky = Annotated[
     str,
     matching(r"header: ?[!#$%&'*+.^_`|~0-9A-Za-z-]{1,100}", "of the form header:X-User"),
-    AfterValidator(_sticky_header),
-    with_schema(**{"not": {"type": "string", "pattern": f"^header: ?(?:{_LOCAL_HEADERS})$"}}),
+    AfterValidator(_parse_sticky_header),
+    with_schema(**{"not": {"type": "string", "pattern": f"^header: ?(?:{_LOCAL_HEADERS_PATTERN})$"}}),
 ]
 Fallback = Annotated[
     list[Major], Field(max_length=MAX_VERSIONS), AfterValidator(_check_fallback), with_schema(uniqueItems=True)
 ]
 Attempts = Annotated[int, integer(1, MAX_DELAYS + 1)]
-_DELAY = duration_pattern("12d")
-ShortRetry = Annotated[str, Field(pattern=f"^[1-9][0-9]?(?::{_DELAY}(?:, ?{_DELAY})*)?$")]
+_DELAY_PATTERN = duration_pattern("12d")
+ShortRetry = Annotated[str, Field(pattern=f"^[1-9][0-9]?(?::{_DELAY_PATTERN}(?:, ?{_DELAY_PATTERN})*)?$")]
 
 
 class Mirror(StrictModel):
@@ -128,12 +128,14 @@ class Mirror(StrictModel):
 class Deprecation(StrictModel):
     """A deprecation notice, sent to callers in the Deprecation, Sunset and Link headers (RFC 9745, RFC 8594)."""
 
-    since: Moment | None = None
+    since: TimestampMs | None = None
     """When the version was deprecated. Default: when a policy first listed it."""
-    sunset: Moment | None = None
+    sunset: TimestampMs | None = None
     """When the version will be removed: `2027-01-31` or `2027-01-31T12:00:00Z`. Not before `since`."""
     link: (
-        Annotated[str, Field(max_length=MAX_LINK), matching(LINK_PATTERN, "a link such as https://example.com/migrate")]
+        Annotated[
+            str, Field(max_length=MAX_LINK_LENGTH), matching(LINK_PATTERN, "a link such as https://example.com/migrate")
+        ]
         | None
     ) = None
     """The URL of a migration guide."""
@@ -198,7 +200,7 @@ class RoutePolicy(StrictModel):
     """Retries of durable calls: `{attempts: 5, delays: [1s, 5s]}`, or the short form `5:1s,5s`."""
     backlog_limit: Annotated[int, integer(0, MAX_BACKLOG)] | None = None
     """The most messages that may wait. Further calls are rejected with `overloaded`."""
-    allow: Annotated[list[ServiceName], Field(max_length=MAX_ALLOWED)] | None = None
+    allow: Annotated[list[ServiceName], Field(max_length=MAX_ALLOWED_CALLERS)] | None = None
     """The services that may call this one. Default: all. An empty list allows none."""
     scale: ServiceScaling | None = None
     """The autoscaling targets: `{min: 0, max: 20, wait: 10s}`."""
@@ -255,27 +257,27 @@ class RoutePolicy(StrictModel):
         )
 
 
-def doubts(policy: Policy, majors: Collection[int]) -> list[str]:
+def find_policy_warnings(policy: Policy, majors: Collection[int]) -> list[str]:
     """Warnings about a valid policy: it names majors that the service (`majors`) never had, or a part of it has no
     effect."""
-    named = [
+    references = [
         ("current", [] if policy.current is None else [policy.current]),
         ("weights", [major for major, weight in policy.weights.items() if weight]),
         ("mirror.to", [policy.mirror.to] if policy.mirror is not None else []),
         ("fallback", policy.fallback),
         ("deprecated", policy.deprecated),
     ]
-    there = ", ".join(f"v{major}" for major in sorted(majors)) or "no version yet"
-    found = [
-        f"{key}: no instance of {policy.service} ever served v{major} (it has {there})"
-        for key, wanted in named
-        for major in wanted
+    known_versions = ", ".join(f"v{major}" for major in sorted(majors)) or "no version yet"
+    warnings = [
+        f"{key}: no instance of {policy.service} ever served v{major} (it has {known_versions})"
+        for key, referenced_majors in references
+        for major in referenced_majors
         if major not in majors
     ]
     if policy.fallback and policy.when_absent is not WhenAbsent.FALLBACK:
-        found.append(f"whenAbsent: {policy.when_absent.value} turns fallback off")
+        warnings.append(f"whenAbsent: {policy.when_absent.value} turns fallback off")
     if policy.sticky and not policy.weights:
-        found.append("sticky has no effect without weights")
+        warnings.append("sticky has no effect without weights")
     if policy.current is not None and policy.weights:
-        found.append("weights turn current off (--unset weights removes them)")
-    return found
+        warnings.append("weights turn current off (--unset weights removes them)")
+    return warnings

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 from pydantic import Field, ValidationError, ValidationInfo, field_validator
 
-from meshq.core.scaling.model import DEFAULT_MAX, DURATIONS, MAX_REPLICAS, Scaling, ScalingPolicy
+from meshq.core.scaling.model import DEFAULT_MAX_REPLICAS, DURATION_FIELDS, MAX_REPLICAS, ScalingPolicies, ScalingPolicy
 from meshq.formats.model import StrictModel
 from meshq.formats.types import ByMajor, duration, integer
 
@@ -37,7 +37,9 @@ class ScalingTargets(StrictModel):
     @field_validator("min")
     @classmethod
     def _check_min(cls, minimum: int | None, info: ValidationInfo) -> int | None:
-        maximum = info.data.get("max", MAX_REPLICAS) or DEFAULT_MAX  # an invalid `max` is missing from the data
+        maximum = (
+            info.data.get("max", MAX_REPLICAS) or DEFAULT_MAX_REPLICAS
+        )  # an invalid `max` is missing from the data
         if minimum is not None and minimum > maximum:
             raise ValueError(f"{minimum} is above max, which is {maximum}")
         return minimum
@@ -45,7 +47,7 @@ class ScalingTargets(StrictModel):
     def to_policy(self, defaults: ScalingPolicy = _DEFAULTS) -> ScalingPolicy:
         """Returns `defaults` with the keys that are set here replaced."""
         values = self.model_dump(include=set(ScalingTargets.model_fields), exclude_none=True)
-        return replace(defaults, **values | {key: values[key] / 1000 for key in DURATIONS if key in values})
+        return replace(defaults, **values | {key: values[key] / 1000 for key in DURATION_FIELDS if key in values})
 
 
 class ServiceScaling(ScalingTargets):
@@ -62,20 +64,24 @@ class ServiceScaling(ScalingTargets):
             return versions
         bounds = {"min": info.data.get("min"), "max": info.data.get("max", MAX_REPLICAS)}
         return {
-            major: own | {key: bounds[key] for key in bounds if own.get(key) is None} if isinstance(own, dict) else own
-            for major, own in versions.items()
+            major: overrides | {key: bounds[key] for key in bounds if overrides.get(key) is None}
+            if isinstance(overrides, dict)
+            else overrides
+            for major, overrides in versions.items()
         }
 
-    def to_scaling(self) -> Scaling:
+    def to_scaling(self) -> ScalingPolicies:
         defaults = self.to_policy()
-        versions = {major: own.to_policy(defaults) for major, own in sorted((self.versions or {}).items())}
-        return Scaling(defaults, MappingProxyType(versions))
+        versions = {major: overrides.to_policy(defaults) for major, overrides in sorted((self.versions or {}).items())}
+        return ScalingPolicies(defaults, MappingProxyType(versions))
 
 
 def parse_text_settings(settings: Mapping[str, str], defaults: ScalingPolicy = _DEFAULTS) -> ScalingPolicy:
     """Applies settings whose numbers are text, as in options and trace files. Raises ValueError with every error."""
     try:
         targets = ScalingTargets.model_validate({"min": defaults.min, "max": defaults.max, **settings}, strict=False)
-    except ValidationError as invalid:
-        raise ValueError("; ".join(f"{error['loc'][0]}: {error['msg']}" for error in invalid.errors())) from None
+    except ValidationError as validation_error:
+        raise ValueError(
+            "; ".join(f"{error['loc'][0]}: {error['msg']}" for error in validation_error.errors())
+        ) from None
     return targets.to_policy(defaults)

@@ -50,24 +50,24 @@ def parsed_by(parse: Callable[[str], object], *types: str, **keywords: Any) -> G
     return GetPydanticSchema(validator.__get_pydantic_core_schema__, lambda *_: dict(schema))
 
 
-def _integral(value: Any) -> Any:
+def _coerce_integral_float(value: Any) -> Any:
     """JSON and JSON Schema do not distinguish 100.0 from 100."""
     return int(value) if isinstance(value, float) and value.is_integer() else value
 
 
-def _not_boolean(value: Any) -> Any:
+def _reject_boolean(value: Any) -> Any:
     if isinstance(value, bool):
         raise ValueError(f"give a whole number (given: {value})")  # noqa: TRY004 - as pydantic requires
-    return _integral(value)
+    return _coerce_integral_float(value)
 
 
 def integer(minimum: int, maximum: int | None = None) -> GetPydanticSchema:
     """A whole number within bounds. A boolean is an error, and so is text, unless validation has `strict=False`."""
-    bounded = Annotated[int, Strict(), Field(ge=minimum, le=maximum), BeforeValidator(_not_boolean)]
+    bounded = Annotated[int, Strict(), Field(ge=minimum, le=maximum), BeforeValidator(_reject_boolean)]
     return GetPydanticSchema(lambda _, generate: generate(bounded))
 
 
-def digits_up_to(limit: int) -> str:
+def number_range_pattern(limit: int) -> str:
     """A pattern for the numbers from 0 to `limit`, without leading zeros."""
     digits = str(limit)
     options = ["0", f"[1-9][0-9]{{0,{len(digits) - 2}}}"] if limit > 9 else ["0"]
@@ -82,7 +82,9 @@ def digits_up_to(limit: int) -> str:
 def duration_pattern(maximum: str) -> str:
     """A pattern for the durations up to `maximum`, a whole number of days. JSON Schema has no other way to bound them."""
     limits = {unit: parse_duration_ms(maximum) // parse_duration_ms(f"1{unit}") for unit in ("ms", "s", "m", "h", "d")}
-    options = (rf"(?:{digits_up_to(n - 1)}(?:\.[0-9]{{1,3}})?|{n}(?:\.0{{1,3}})?){unit}" for unit, n in limits.items())
+    options = (
+        rf"(?:{number_range_pattern(n - 1)}(?:\.[0-9]{{1,3}})?|{n}(?:\.0{{1,3}})?){unit}" for unit, n in limits.items()
+    )
     return f"0{{0,2}}(?:{'|'.join(options)})"
 
 
@@ -109,40 +111,40 @@ def duration(maximum: str, *, allow_zero: bool = True) -> GetPydanticSchema:
     return GetPydanticSchema(BeforeValidator(parse).__get_pydantic_core_schema__, lambda *_: dict(schema))
 
 
-def _major(value: Any) -> int:
-    return names.parse_major(str(_integral(value)))
+def _parse_major(value: Any) -> int:
+    return names.parse_major(str(_coerce_integral_float(value)))
 
 
-def unique_majors(majors: Iterable[Any]) -> None:
+def check_unique_majors(majors: Iterable[Any]) -> None:
     """Raises ValueError if a version occurs twice, as 1 and "1" do."""
     for major, count in Counter(map(str, majors)).items():
         if count > 1:
             raise ValueError(f"version {major[:40]} is listed twice")
 
 
-def _unique_keys(value: Any) -> Any:
+def _check_unique_keys(value: Any) -> Any:
     if isinstance(value, dict):
-        unique_majors(value)
+        check_unique_majors(value)
     return value
 
 
-_MAJOR_TEXT = {"type": "string", "pattern": f"^{digits_up_to(names.MAX_MAJOR)}$"}
+_MAJOR_TEXT = {"type": "string", "pattern": f"^{number_range_pattern(names.MAX_MAJOR)}$"}
 Major = Annotated[
     int,
-    BeforeValidator(_major),
+    BeforeValidator(_parse_major),
     WithJsonSchema({"anyOf": [{"type": "integer", "minimum": 0, "maximum": names.MAX_MAJOR}, _MAJOR_TEXT]}),
 ]
 ByMajor = Annotated[
     dict[Major, _T],
     Field(max_length=MAX_VERSIONS),
-    BeforeValidator(_unique_keys),
+    BeforeValidator(_check_unique_keys),
     with_schema(propertyNames={"pattern": _MAJOR_TEXT["pattern"]}),
 ]
 ServiceName = Annotated[
     str,
     Strict(),
-    AfterValidator(names.check_service),
-    with_schema(pattern=f"^{names.SERVICE_PATTERN}$", **{"not": {"enum": sorted(names.RESERVED)}}),
+    AfterValidator(names.validate_service_name),
+    with_schema(pattern=f"^{names.SERVICE_PATTERN}$", **{"not": {"enum": sorted(names.RESERVED_NAMES)}}),
 ]
 MeshName = Annotated[
     str,

@@ -14,7 +14,7 @@ from ruamel.yaml.error import MarkedYAMLError, YAMLError
 from ruamel.yaml.nodes import ScalarNode
 from ruamel.yaml.scalarbool import ScalarBoolean
 
-from meshq.settings.model import BadSettings, SettingFault
+from meshq.settings.model import InvalidSettingsError, SettingError
 
 Location = tuple[str | int, ...]
 
@@ -22,35 +22,37 @@ Location = tuple[str | int, ...]
 _Model = TypeVar("_Model", bound=BaseModel)
 
 
-def read(path: Path, least: str) -> str:
-    """The text of the file. `least` is a minimal example, shown if the file is missing. Raises BadSettings."""
+def read_config_file(path: Path, minimal_example: str) -> str:
+    """The text of the file. `minimal_example` is a minimal example, shown if the file is missing. Raises InvalidSettingsError."""
     try:
         return path.read_text("utf-8")
     except FileNotFoundError as error:
-        raise BadSettings([SettingFault("", f"there is no such file; the least that will do is\n\n{least}")]) from error
+        raise InvalidSettingsError(
+            [SettingError("", f"there is no such file; the least that will do is\n\n{minimal_example}")]
+        ) from error
     except OSError as error:
-        raise BadSettings([SettingFault("", f"cannot be read: {error.strerror}")]) from error
+        raise InvalidSettingsError([SettingError("", f"cannot be read: {error.strerror}")]) from error
     except UnicodeDecodeError as error:
-        raise BadSettings([SettingFault("", "is not UTF-8 text")]) from error
+        raise InvalidSettingsError([SettingError("", "is not UTF-8 text")]) from error
 
 
-class Document:
-    """A YAML text with a map at its top, or an already parsed map, whose faults have no line numbers. `keys` names some
-    expected keys, for the error if the text holds no map. Raises BadSettings."""
+class YamlDocument:
+    """A YAML text with a map at its top, or an already parsed map, whose faults have no line numbers. `expected_keys` names some
+    expected keys, for the error if the text holds no map. Raises InvalidSettingsError."""
 
-    def __init__(self, given: str | Mapping[str, Any], keys: str = "") -> None:
-        self._root = _parsed(given, keys) if isinstance(given, str) else given
+    def __init__(self, source: str | Mapping[str, Any], expected_keys: str = "") -> None:
+        self._root = _parse_yaml(source, expected_keys) if isinstance(source, str) else source
 
-    def at(self, *location: str | int) -> Any:
+    def get(self, *location: str | int) -> Any:
         """The plain value at this place; None if there is none."""
-        return _plain(_at(self._root, location))
+        return _to_builtin(_lookup(self._root, location))
 
-    def fault(self, location: Location, message: str) -> SettingFault:
-        return SettingFault(self._place(location), message, self.line(location))
+    def error_at(self, location: Location, message: str) -> SettingError:
+        return SettingError(self._format_location(location), message, self.find_line(location))
 
     def as_json(self) -> dict[str, Any]:
         """The whole document, with keys and dates as text."""
-        return dict(to_jsonable_python(self.at(), fallback=str))
+        return dict(to_jsonable_python(self.get(), fallback=str))
 
     def validate(self, model: type[_Model], data: object, base: Location = (), **options: Any) -> _Model:
         """Validates `data`, which stands at `base` in the document.
@@ -59,37 +61,37 @@ class Document:
             **options: Arguments of `model_validate`. `strict=False` accepts quoted numbers, and `yes` as true.
 
         Raises:
-            BadSettings: With every error.
+            InvalidSettingsError: With every error.
         """
         try:
             return model.model_validate(data, **options)
-        except ValidationError as invalid:
-            raise BadSettings(self.faults(invalid, base)) from None
+        except ValidationError as validation_error:
+            raise InvalidSettingsError(self.convert_errors(validation_error, base)) from None
 
-    def faults(self, invalid: ValidationError, base: Location = ()) -> list[SettingFault]:
+    def convert_errors(self, validation_error: ValidationError, base: Location = ()) -> list[SettingError]:
         """The errors of the value at `base`, in the order of the file."""
-        errors = [self.fault((*base, *error["loc"]), error["msg"]) for error in invalid.errors()]
+        errors = [self.error_at((*base, *error["loc"]), error["msg"]) for error in validation_error.errors()]
         return sorted(errors, key=lambda error: error.line or 0)
 
-    def _place(self, location: Location) -> str:
+    def _format_location(self, location: Location) -> str:
         """`("apps", 0, "env", "LOG")` -> `apps[0] (orders).env.LOG`"""
         text = ""
         for depth, part in enumerate(location):
-            if isinstance(part, int) and isinstance(_at(self._root, location[:depth]), list):
+            if isinstance(part, int) and isinstance(_lookup(self._root, location[:depth]), list):
                 text += f"[{part}]"
                 if depth == 1:
-                    text += self._name(location[:2])
+                    text += self._format_item_name(location[:2])
             else:
                 text += f".{part}" if text else str(part)
         return text
 
-    def _name(self, location: Location) -> str:
+    def _format_item_name(self, location: Location) -> str:
         """The name of an item of a list at the top, if it has one."""
-        names = (_at(self._root, (*location, key)) for key in ("service", "name"))
+        names = (_lookup(self._root, (*location, key)) for key in ("service", "name"))
         name = next((name for name in names if isinstance(name, str)), "")
         return f" ({name})" if name else ""
 
-    def line(self, location: Location) -> int | None:
+    def find_line(self, location: Location) -> int | None:
         """The line of the last part of `location` that the file has."""
         node: Any = self._root
         line: int | None = None
@@ -103,11 +105,11 @@ class Document:
 
 
 class _Constructor(RoundTripConstructor):
-    def text(self, node: ScalarNode) -> str:
+    def construct_text(self, node: ScalarNode) -> str:
         """Joins the surrogate pairs with which JSON escapes characters such as emoji."""
         return str(self.construct_scalar(node)).encode("utf-16", "surrogatepass").decode("utf-16")
 
-    def timestamp(self, node: ScalarNode) -> object:
+    def construct_lenient_timestamp(self, node: ScalarNode) -> object:
         """An impossible date stays text, so that the model reports it with its line."""
         try:
             return self.construct_yaml_timestamp(node)
@@ -115,11 +117,11 @@ class _Constructor(RoundTripConstructor):
             return node.value
 
 
-_Constructor.add_constructor("tag:yaml.org,2002:str", _Constructor.text)
-_Constructor.add_constructor("tag:yaml.org,2002:timestamp", _Constructor.timestamp)
+_Constructor.add_constructor("tag:yaml.org,2002:str", _Constructor.construct_text)
+_Constructor.add_constructor("tag:yaml.org,2002:timestamp", _Constructor.construct_lenient_timestamp)
 
 
-def _parsed(text: str, keys: str) -> CommentedMap:
+def _parse_yaml(text: str, expected_keys: str) -> CommentedMap:
     yaml = YAML(typ="rt", pure=True)
     yaml.Constructor = _Constructor
     try:
@@ -127,29 +129,29 @@ def _parsed(text: str, keys: str) -> CommentedMap:
     except MarkedYAMLError as error:
         line = error.problem_mark.line + 1 if error.problem_mark is not None else None
         problem = str(error.problem or "cannot be read").splitlines()[0]
-        raise BadSettings([SettingFault("", f"not YAML: {problem}", line)]) from error
+        raise InvalidSettingsError([SettingError("", f"not YAML: {problem}", line)]) from error
     except (YAMLError, ValueError, KeyError, RecursionError) as error:  # `!!int x` and `!!bool x` raise built-in errors
-        raise BadSettings([SettingFault("", f"not YAML: {str(error).splitlines()[0]}")]) from error
+        raise InvalidSettingsError([SettingError("", f"not YAML: {str(error).splitlines()[0]}")]) from error
     if not isinstance(root, CommentedMap):
-        raise BadSettings([SettingFault("", f"the file must hold a map with {keys}")])
+        raise InvalidSettingsError([SettingError("", f"the file must hold a map with {expected_keys}")])
     return root
 
 
-def _plain(node: Any) -> Any:
+def _to_builtin(node: Any) -> Any:
     """Converts the parser's round-trip types, which remember comments and positions, to built-in types."""
     if isinstance(node, dict):
-        return {key if isinstance(key, int) else str(key): _plain(node[key]) for key in node}
+        return {key if isinstance(key, int) else str(key): _to_builtin(node[key]) for key in node}
     if isinstance(node, list):
-        return [_plain(item) for item in node]
+        return [_to_builtin(item) for item in node]
     if isinstance(node, ScalarBoolean):  # a boolean with an anchor, which is a subclass of int
         return bool(node)
-    for kind in (bool, int, float, str):
-        if isinstance(node, kind):
-            return kind(node)
+    for builtin_type in (bool, int, float, str):
+        if isinstance(node, builtin_type):
+            return builtin_type(node)
     return node
 
 
-def _at(root: Any, location: Location) -> Any:
+def _lookup(root: Any, location: Location) -> Any:
     for part in location:
         try:
             root = root[part]

@@ -15,108 +15,111 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
-from meshq.core.http import carry, controls, is_path
+from meshq.core.http import has_control_chars, is_valid_path, split_headers
 from meshq.core.protocol.call import MAX_TIMEOUT_MS
 from meshq.core.selectors import Address
 from meshq.formats import yaml_file
 from meshq.formats.model import StrictModel
 from meshq.formats.types import ADDRESS, Port, ServiceAddress, Size, Text, duration, integer, matching, parsed_by
-from meshq.formats.yaml_file import Document
-from meshq.gateway.matching import Conditions, normal_path
-from meshq.settings import BadSettings
+from meshq.formats.yaml_file import YamlDocument
+from meshq.gateway.matching import MatchConditions, normalize_path
+from meshq.settings import InvalidSettingsError
 
-LEAST = """\
+MINIMAL_EXAMPLE = """\
 routes:
   - rules:
       - backendRefs: [orders]
 """
-STATUS_PATH = "/.meshq/requests/"
+DEFAULT_STATUS_PATH = "/.meshq/requests/"
 
 _HOSTNAME = re.compile(r"(\*\.)?[a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*", re.ASCII)
 
 
-def _hostname(text: str) -> str:
+def _validate_hostname(text: str) -> str:
     if len(text) > 253 or _HOSTNAME.fullmatch(text) is None:
         raise ValueError(f"{text[:80]!r} is not a host such as shop.example or *.shop.example, in lower case")
     return text
 
 
-def _plain_hostname(text: str) -> str:
+def _validate_exact_hostname(text: str) -> str:
     if text.startswith("*"):
         raise ValueError("give one host, without *")
-    return _hostname(text)
+    return _validate_hostname(text)
 
 
-def _path(text: str) -> str:
-    if not is_path(text.encode()) or "?" in text or normal_path(text.encode()) is None:
+def _validate_path(text: str) -> str:
+    if not is_valid_path(text.encode()) or "?" in text or normalize_path(text.encode()) is None:
         raise ValueError(f"{text[:80]!r} is not a path such as /orders, without . and .. in it")
     return text
 
 
-def _replacement(text: str) -> str:
-    return text and _path(text)
+def _validate_replacement(text: str) -> str:
+    return text and _validate_path(text)
 
 
-def _field_name(text: str) -> str:
+def _validate_header_name(text: str) -> str:
     """Accepts only the headers that a filter may change: those that reach the app, except Host."""
     name = text.encode()
-    if not re.fullmatch(r"[!#$%&'*+.^_`|~0-9A-Za-z-]{1,256}", text, re.ASCII) or not carry([(name, b"")]).headers:
+    if (
+        not re.fullmatch(r"[!#$%&'*+.^_`|~0-9A-Za-z-]{1,256}", text, re.ASCII)
+        or not split_headers([(name, b"")]).headers
+    ):
         raise ValueError(f"{text[:80]!r} is not a header that a gateway may set")
     if text.lower() == "host":
         raise ValueError("use urlRewrite with a hostname to change Host")
     return text
 
 
-def _field_value(text: str) -> str:
-    if not text.isascii() or controls(text.encode()):
+def _validate_header_value(text: str) -> str:
+    if not text.isascii() or has_control_chars(text.encode()):
         raise ValueError("give printable ASCII")
     return text.strip()
 
 
-def _network(text: str) -> "ipaddress.IPv4Network | ipaddress.IPv6Network":
+def _parse_network(text: str) -> "ipaddress.IPv4Network | ipaddress.IPv6Network":
     try:
         return ipaddress.ip_network(text)
     except ValueError:
         raise ValueError(f"{text[:80]!r} is not an address or a network such as 10.0.0.0/8") from None
 
 
-def _exact(value: Any) -> Any:
+def _reject_regex_type(value: Any) -> Any:
     if value == "RegularExpression":
         raise ValueError("RegularExpression is not supported, because some requests could keep it busy for minutes")
     return value
 
 
-def _given_as(model: type[StrictModel], key: str) -> BeforeValidator:
+def _string_shorthand(model: type[StrictModel], key: str) -> BeforeValidator:
     """Lets a plain string stand for `{key: string}`."""
     return BeforeValidator(lambda value: {key: value} if isinstance(value, str) else value, str | model)
 
 
-Hostname = Annotated[Text, AfterValidator(_hostname)]
-OneHost = Annotated[Text, AfterValidator(_plain_hostname)]
-Token = Annotated[Text, matching(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+", "the name of a method or a header")]
-PathText = Annotated[Text, AfterValidator(_path)]
-Replacement = Annotated[Text, AfterValidator(_replacement)]
-FieldName = Annotated[Text, AfterValidator(_field_name)]
-Value = Annotated[Text, AfterValidator(_field_value)]
-Duration = Annotated[int, duration("24h")]
-File = Annotated[Path, parsed_by(Path, "number")]
-Network = Annotated[ipaddress.IPv4Network | ipaddress.IPv6Network, parsed_by(_network, examples=["10.0.0.0/8"])]
+Hostname = Annotated[Text, AfterValidator(_validate_hostname)]
+ExactHostname = Annotated[Text, AfterValidator(_validate_exact_hostname)]
+HttpToken = Annotated[Text, matching(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+", "the name of a method or a header")]
+UrlPath = Annotated[Text, AfterValidator(_validate_path)]
+PathReplacement = Annotated[Text, AfterValidator(_validate_replacement)]
+HeaderName = Annotated[Text, AfterValidator(_validate_header_name)]
+HeaderValue = Annotated[Text, AfterValidator(_validate_header_value)]
+DurationMs = Annotated[int, duration("24h")]
+FilePath = Annotated[Path, parsed_by(Path, "number")]
+Network = Annotated[ipaddress.IPv4Network | ipaddress.IPv6Network, parsed_by(_parse_network, examples=["10.0.0.0/8"])]
 
 
 # --- which requests ----------------------------------------------------------------------------------------------------
 
 
 class PathMatch(StrictModel):
-    type: Annotated[Literal["PathPrefix", "Exact"], BeforeValidator(_exact)] = "PathPrefix"
+    type: Annotated[Literal["PathPrefix", "Exact"], BeforeValidator(_reject_regex_type)] = "PathPrefix"
     """`PathPrefix` matches the path and those below it; `Exact` matches only the path itself."""
-    value: PathText = "/"
+    value: UrlPath = "/"
     """The path, such as `/orders`."""
 
 
 class ValueMatch(StrictModel):
     """The value that a header or a query parameter must have."""
 
-    type: Annotated[Literal["Exact"], BeforeValidator(_exact)] = "Exact"
+    type: Annotated[Literal["Exact"], BeforeValidator(_reject_regex_type)] = "Exact"
     """The kind of comparison. Regular expressions are not supported."""
     name: Annotated[Text, Field(min_length=1)]
     """The name of the header or query parameter."""
@@ -125,7 +128,7 @@ class ValueMatch(StrictModel):
 
 
 class Match(StrictModel):
-    path: Annotated[PathMatch, _given_as(PathMatch, "value")] = PathMatch()
+    path: Annotated[PathMatch, _string_shorthand(PathMatch, "value")] = PathMatch()
     """A path prefix such as `/orders`, or `{type: Exact, value: /orders}`."""
     method: Annotated[str, matching("[A-Z]{1,32}", "a method such as POST")] = ""
     """The HTTP method, such as `POST`."""
@@ -138,36 +141,36 @@ class Match(StrictModel):
 # --- what is done with them ----------------------------------------------------------------------------------------------
 
 
-class HeaderField(StrictModel):
-    name: FieldName
+class HttpHeader(StrictModel):
+    name: HeaderName
     """The header name."""
-    value: Value
+    value: HeaderValue
     """The header value."""
 
 
 class HeaderModifier(StrictModel):
-    set: tuple[HeaderField, ...] = ()
+    set: tuple[HttpHeader, ...] = ()
     """Headers to set, replacing existing values."""
-    add: tuple[HeaderField, ...] = ()
+    add: tuple[HttpHeader, ...] = ()
     """Headers to add to existing values."""
-    remove: tuple[FieldName, ...] = ()
+    remove: tuple[HeaderName, ...] = ()
     """The names of headers to remove."""
 
 
 class PathModifier(StrictModel):
     type: Literal["ReplaceFullPath", "ReplacePrefixMatch"] | None = None
     """Optional. If given, it must match the other key."""
-    replace_full_path: PathText | None = None
+    replace_full_path: UrlPath | None = None
     """Replaces the whole path."""
-    replace_prefix_match: Replacement | None = None
+    replace_prefix_match: PathReplacement | None = None
     """Replaces the prefix that the rule matched."""
 
     @model_validator(mode="after")
-    def _one(self) -> Self:
-        given = [key for key in ("replace_full_path", "replace_prefix_match") if getattr(self, key) is not None]
-        if len(given) != 1:
+    def _check_single_modifier(self) -> Self:
+        set_keys = [key for key in ("replace_full_path", "replace_prefix_match") if getattr(self, key) is not None]
+        if len(set_keys) != 1:
             raise ValueError("give either replaceFullPath or replacePrefixMatch")
-        if self.type is not None and self.type.lower() != given[0].replace("_", ""):
+        if self.type is not None and self.type.lower() != set_keys[0].replace("_", ""):
             raise ValueError(f"type {self.type} does not match the key that follows")
         return self
 
@@ -175,7 +178,7 @@ class PathModifier(StrictModel):
 class Redirect(StrictModel):
     scheme: Literal["http", "https"] | None = None
     """The scheme of the new URL. Default: that of the request."""
-    hostname: OneHost = ""
+    hostname: ExactHostname = ""
     """The host of the new URL. Default: that of the request."""
     path: PathModifier | None = None
     """The path of the new URL. Default: that of the request."""
@@ -186,7 +189,7 @@ class Redirect(StrictModel):
 
 
 class Rewrite(StrictModel):
-    hostname: OneHost = ""
+    hostname: ExactHostname = ""
     """The Host header that the app receives."""
     path: PathModifier | None = None
     """The path that the app receives."""
@@ -207,7 +210,7 @@ class MirrorRef(StrictModel):
 class RequestMirror(StrictModel):
     """A mirror gets copies of requests. Its answers are discarded."""
 
-    backend_ref: Annotated[MirrorRef, _given_as(MirrorRef, "name")]
+    backend_ref: Annotated[MirrorRef, _string_shorthand(MirrorRef, "name")]
     """The service that receives the copies."""
     percent: Annotated[int, integer(0, 100)] | None = None
     """The percentage of requests to mirror. Default: all."""
@@ -215,34 +218,34 @@ class RequestMirror(StrictModel):
     """A finer alternative to `percent`."""
 
     @model_validator(mode="after")
-    def _has_one_share(self) -> Self:
+    def _check_percent_or_fraction(self) -> Self:
         if self.percent is not None and self.fraction is not None:
             raise ValueError("give either percent or fraction")
         return self
 
     @property
-    def share(self) -> float:
+    def ratio(self) -> float:
         if self.fraction is not None:
             return self.fraction.numerator / self.fraction.denominator
         return 1.0 if self.percent is None else self.percent / 100
 
 
-def _origin(text: str) -> str:
+def _validate_origin(text: str) -> str:
     if text != "*" and not re.fullmatch(r"https?://(\*\.)?[A-Za-z0-9.:\[\]-]+", text, re.ASCII):
         raise ValueError(f"{text[:80]!r} is not *, https://shop.example or https://*.shop.example")
     return text
 
 
 class Cors(StrictModel):
-    allow_origins: Annotated[tuple[Annotated[Text, AfterValidator(_origin)], ...], Field(min_length=1)]
+    allow_origins: Annotated[tuple[Annotated[Text, AfterValidator(_validate_origin)], ...], Field(min_length=1)]
     """The allowed origins: `https://shop.example`, `https://*.shop.example` or `*`."""
     allow_credentials: bool = False
     """Whether browsers may send cookies and credentials. Do not combine it with the origin `*`."""
-    allow_methods: tuple[Token, ...] = ("GET", "HEAD", "POST")
+    allow_methods: tuple[HttpToken, ...] = ("GET", "HEAD", "POST")
     """The allowed methods. Default: GET, HEAD and POST."""
-    allow_headers: tuple[Token, ...] = ()
+    allow_headers: tuple[HttpToken, ...] = ()
     """The allowed request headers."""
-    expose_headers: tuple[Token, ...] = ()
+    expose_headers: tuple[HttpToken, ...] = ()
     """The response headers that scripts may read."""
     max_age: Annotated[int, integer(1)] = 5
     """How long browsers may cache a preflight response, in seconds."""
@@ -259,20 +262,20 @@ class BackendFilter(StrictModel):
     """Changes the response headers."""
 
     @model_validator(mode="after")
-    def _one(self) -> Self:
-        if len(self._given()) != 1:
+    def _check_single_filter(self) -> Self:
+        if len(self._get_set_filters()) != 1:
             raise ValueError("give one filter in each item of the list")
         if self.type and self.type.lower() != self.kind.replace("_", ""):
             raise ValueError(f"type {self.type[:80]} is not the filter that follows")
         return self
 
-    def _given(self) -> list[str]:
+    def _get_set_filters(self) -> list[str]:
         return [name for name in type(self).model_fields if name != "type" and getattr(self, name) is not None]
 
     @property
     def kind(self) -> str:
         """The name of the only field that is set."""
-        return self._given()[0]
+        return self._get_set_filters()[0]
 
 
 class Filter(BackendFilter):
@@ -286,8 +289,8 @@ class Filter(BackendFilter):
     """Allows cross-origin requests from browsers."""
 
 
-def _each_once(filters: Sequence[BackendFilter]) -> Sequence[BackendFilter]:
-    kinds = [each.kind for each in filters if each.kind != "request_mirror"]
+def _validate_unique_filters(filters: Sequence[BackendFilter]) -> Sequence[BackendFilter]:
+    kinds = [rule_filter.kind for rule_filter in filters if rule_filter.kind != "request_mirror"]
     if len(set(kinds)) < len(kinds):
         raise ValueError("the same filter is there twice: put both into one")
     return filters
@@ -299,23 +302,25 @@ class BackendRef(StrictModel):
     """The address of the service, such as `orders` or `orders@^2.1`."""
     weight: Annotated[int, integer(0, 1_000_000)] = 1
     """The backend's share of the requests, relative to the other weights."""
-    filters: Annotated[tuple[BackendFilter, ...], AfterValidator(_each_once)] = ()
+    filters: Annotated[tuple[BackendFilter, ...], AfterValidator(_validate_unique_filters)] = ()
     """Header filters for this backend only."""
 
 
 class Timeouts(StrictModel):
-    request: Duration | None = None
+    request: DurationMs | None = None
     """The time limit for the response, including time in the queue. Default: the route policy's, or 30s."""
-    backend_request: Duration | None = None
+    backend_request: DurationMs | None = None
     """Same as `request`. If both are set, the shorter one applies."""
 
     @property
-    def ms(self) -> int | None:
+    def effective_ms(self) -> int | None:
         """The shorter timeout, because the gateway makes only one call. A timeout of 0 means the maximum; None if
         unset.
         """
-        given = [each or MAX_TIMEOUT_MS for each in (self.request, self.backend_request) if each is not None]
-        return min(given, default=None)
+        timeouts = [
+            timeout or MAX_TIMEOUT_MS for timeout in (self.request, self.backend_request) if timeout is not None
+        ]
+        return min(timeouts, default=None)
 
 
 class RateLimit(StrictModel):
@@ -325,12 +330,12 @@ class RateLimit(StrictModel):
     """The period, such as `1m`."""
 
 
-class ClientLimit(RateLimit):
+class ClientRateLimit(RateLimit):
     claim: Text = "sub"
     """Tokens with the same value for this claim count as one client."""
 
 
-def _keys(text: str) -> str:
+def _validate_jwks_source(text: str) -> str:
     if "://" in text and not text.startswith("https://"):
         raise ValueError("give an https URL or a file")
     return text
@@ -341,26 +346,26 @@ class TokenRules(StrictModel):
     """The required `iss` claim."""
     audiences: tuple[Text, ...] = ()
     """The accepted values of the `aud` claim. Default: any."""
-    jwks: Annotated[Text, AfterValidator(_keys)]
+    jwks: Annotated[Text, AfterValidator(_validate_jwks_source)]
     """The https URL or the file of the issuer's public keys."""
-    claims: dict[Text, FieldName] = Field(default_factory=dict)
+    claims: dict[Text, HeaderName] = Field(default_factory=dict)
     """The claims that the app receives, and the header for each: `{sub: X-User}`."""
 
 
 class AccessRules(StrictModel):
     networks: tuple[Network, ...] = ()
     """The allowed client addresses and networks. Others get 403."""
-    clients: File | None = None
+    clients: FilePath | None = None
     """A file of API keys, with a line `name: key` for each client. Others get 401."""
     tokens: TokenRules | None = None
     """Accepts bearer tokens (JWT) from this issuer. Others get 401."""
-    rate: ClientLimit | None = None
+    rate: ClientRateLimit | None = None
     """The rate limit for each authenticated client, or for each address without authentication."""
     address_rate: RateLimit | None = None
     """The rate limit for each client address, applied before authentication."""
 
     @model_validator(mode="after")
-    def _has_claims(self) -> Self:
+    def _check_claim_has_tokens(self) -> Self:
         if self.tokens is None and self.rate is not None and "claim" in self.rate.model_fields_set:
             raise ValueError("rate counts by a claim of tokens, so give tokens too")
         return self
@@ -371,7 +376,7 @@ class AccessRules(StrictModel):
         return keys if self.clients is None else [self.clients, *keys]
 
 
-class AnswerMode(Enum):
+class ResponseMode(Enum):
     WAIT = "wait"
     ASYNC = "async"
 
@@ -383,13 +388,13 @@ class Rule(StrictModel):
     """The name of the rule in metrics."""
     matches: Annotated[tuple[Match, ...], Field(min_length=1)] = (Match(),)
     """The rule applies to requests that match any entry. Default: all requests."""
-    filters: Annotated[tuple[Filter, ...], AfterValidator(_each_once)] = ()
+    filters: Annotated[tuple[Filter, ...], AfterValidator(_validate_unique_filters)] = ()
     """Changes to the request and the response."""
-    backend_refs: tuple[Annotated[BackendRef, _given_as(BackendRef, "name")], ...] | None = None
+    backend_refs: tuple[Annotated[BackendRef, _string_shorthand(BackendRef, "name")], ...] | None = None
     """The services that get the requests: `[orders]`, or `[{name: orders@1, weight: 90}]`."""
     timeouts: Timeouts = Timeouts()
     """Time limits for the response."""
-    mode: AnswerMode = AnswerMode.WAIT
+    mode: ResponseMode = ResponseMode.WAIT
     """`wait` returns the app's response; `async` returns 202 and a status URL."""
     access: AccessRules | None = None
     """Who may use this rule. Replaces the route's `access`."""
@@ -397,22 +402,22 @@ class Rule(StrictModel):
     """The largest request body, such as `64KiB`. It cannot exceed MESHQ_MAX_BODY."""
 
     @model_validator(mode="after")
-    def _fits_together(self) -> Self:
-        kinds = {each.kind for each in self.filters}
+    def _check_consistency(self) -> Self:
+        kinds = {rule_filter.kind for rule_filter in self.filters}
         redirects, rewrites = "request_redirect" in kinds, "url_rewrite" in kinds
         if redirects and (rewrites or self.backend_refs):
             raise ValueError("requestRedirect answers the request, so leave out backendRefs and urlRewrite")
         if not redirects and self.backend_refs is None:
             raise ValueError("name the services that get the requests: backendRefs: [orders]")
-        if any(match.path.type == "Exact" for match in self.matches) and any(self._by_prefix()):
+        if any(match.path.type == "Exact" for match in self.matches) and any(self._iter_prefix_replacements()):
             raise ValueError("replacePrefixMatch needs a PathPrefix in each of the matches")
         return self
 
-    def _by_prefix(self) -> Iterator[bool]:
-        for each in self.filters:
-            changed = each.request_redirect or each.url_rewrite
-            if changed is not None and changed.path is not None:
-                yield changed.path.replace_prefix_match is not None
+    def _iter_prefix_replacements(self) -> Iterator[bool]:
+        for rule_filter in self.filters:
+            modifier = rule_filter.request_redirect or rule_filter.url_rewrite
+            if modifier is not None and modifier.path is not None:
+                yield modifier.path.replace_prefix_match is not None
 
 
 class RejectingRule(Rule):
@@ -421,7 +426,7 @@ class RejectingRule(Rule):
     """
 
     backend_refs: tuple[BackendRef, ...] = ()
-    conditions: tuple[Conditions, ...]
+    conditions: tuple[MatchConditions, ...]
     """Replaces `matches`, which cannot hold an invalid match."""
 
 
@@ -444,11 +449,11 @@ class HttpRoute(StrictModel):
 
 
 class Certificate(StrictModel):
-    cert: File
+    cert: FilePath
     """The certificate chain: a PEM file, relative to this file."""
-    key: File
+    key: FilePath
     """The private key: a PEM file, relative to this file."""
-    client_ca: File | None = None
+    client_ca: FilePath | None = None
     """Requires client certificates from this authority (mutual TLS)."""
 
     @property
@@ -473,17 +478,17 @@ class Listener(StrictModel):
     """Whether clients may use HTTP/2. Default: true with `tls`, otherwise false."""
 
     @property
-    def takes_http2(self) -> bool:
+    def is_http2_enabled(self) -> bool:
         """By default, HTTP/2 is on with TLS (ALPN) and off in clear text (prior knowledge)."""
         return self.tls is not None if self.http2 is None else self.http2
 
 
-class WaitingLimits(StrictModel):
+class GatewayLimits(StrictModel):
     waiting: Annotated[int, integer(2, 1_000_000)] = 10_000
     """The maximum number of requests that wait for a response."""
 
 
-class FromKubernetes(StrictModel):
+class KubernetesSettings(StrictModel):
     """Takes listeners and routes from Kubernetes objects."""
 
     service: Annotated[Text, matching("[a-z0-9-]+/[a-z0-9-]+", "the gateway's Service as namespace/name")]
@@ -497,7 +502,7 @@ class FromKubernetes(StrictModel):
 class GatewayFile(StrictModel):
     """The configuration of `meshq gateway`: its ports, and the service that gets each request."""
 
-    kubernetes: FromKubernetes | None = None
+    kubernetes: KubernetesSettings | None = None
     """Reads listeners and routes from Kubernetes objects instead of this file."""
     listeners: Annotated[tuple[Listener, ...], Field(min_length=1)] = (Listener(port=8080),)
     """The ports to listen on. Default: port 8080."""
@@ -505,28 +510,35 @@ class GatewayFile(StrictModel):
     """The routes. Required unless `kubernetes` is set."""
     trusted_proxies: tuple[Network, ...] = ()
     """The addresses of load balancers whose forwarding headers are trusted."""
-    limits: WaitingLimits = WaitingLimits()
+    limits: GatewayLimits = GatewayLimits()
     """Limits of the whole gateway."""
-    status_path: Annotated[PathText, matching(".*/", "a path that ends with /")] = STATUS_PATH
+    status_path: Annotated[UrlPath, matching(".*/", "a path that ends with /")] = DEFAULT_STATUS_PATH
     """The path prefix of the status URLs of `mode: async`."""
 
     @property
-    def access(self) -> list[AccessRules]:
+    def access_rules(self) -> list[AccessRules]:
         """The access rules of all routes and rules."""
-        given = (each for route in self.routes for each in (route.access, *(rule.access for rule in route.rules)))
-        return [each for each in given if each is not None]
+        sections = (
+            section for route in self.routes for section in (route.access, *(rule.access for rule in route.rules))
+        )
+        return [section for section in sections if section is not None]
 
     @property
-    def claimed(self) -> frozenset[bytes]:
+    def identity_headers(self) -> frozenset[bytes]:
         """The lower-case names of the headers that pass client names and token claims to apps."""
-        names = {name for each in self.access if each.tokens is not None for name in each.tokens.claims.values()}
-        if any(each.clients is not None for each in self.access):
+        names = {
+            name
+            for section in self.access_rules
+            if section.tokens is not None
+            for name in section.tokens.claims.values()
+        }
+        if any(section.clients is not None for section in self.access_rules):
             names.add("X-Forwarded-User")
         return frozenset(name.lower().encode() for name in names)
 
 
 @dataclass(frozen=True, slots=True)
-class Sources:
+class LoadedConfig:
     """The configuration and the file that it came from."""
 
     file: Path
@@ -537,87 +549,90 @@ class Sources:
     @property
     def files(self) -> list[Path]:
         """All files that were read."""
-        named = [file for each in self.config.listeners if each.tls is not None for file in each.tls.files]
-        named += [file for access in self.config.access for file in access.files]
-        return [self.file, *map(self.beside, dict.fromkeys(named))]
+        referenced = [
+            file for listener in self.config.listeners if listener.tls is not None for file in listener.tls.files
+        ]
+        referenced += [file for access in self.config.access_rules for file in access.files]
+        return [self.file, *map(self.resolve_path, dict.fromkeys(referenced))]
 
-    def beside(self, file: Path) -> Path:
+    def resolve_path(self, file: Path) -> Path:
         """Resolves a path relative to the folder of the gateway's file."""
         return self.file.parent / file
 
 
-def read(path: Path) -> Sources:
-    """Raises BadSettings with every fault."""
-    return Sources(path, parse(yaml_file.read(path, LEAST)))
+def load_config(path: Path) -> LoadedConfig:
+    """Raises InvalidSettingsError with every fault."""
+    return LoadedConfig(path, parse_config(yaml_file.read_config_file(path, MINIMAL_EXAMPLE)))
 
 
-def parse(text: str) -> GatewayFile:
-    """Raises BadSettings with every fault."""
-    document = Document(text, "listeners: and routes:")
-    config = document.validate(GatewayFile, document.at(), strict=False)
-    faults = [
-        document.fault(place, message) for place, message in (*_empty_values(document.at()), *_contradictions(config))
+def parse_config(text: str) -> GatewayFile:
+    """Raises InvalidSettingsError with every fault."""
+    document = YamlDocument(text, "listeners: and routes:")
+    config = document.validate(GatewayFile, document.get(), strict=False)
+    errors = [
+        document.error_at(location, message)
+        for location, message in (*_find_empty_values(document.get()), *_find_conflicts(config))
     ]
-    if faults:
-        raise BadSettings(faults)
+    if errors:
+        raise InvalidSettingsError(errors)
     return config
 
 
-def _empty_values(value: object, place: yaml_file.Location = ()) -> Iterator[tuple[yaml_file.Location, str]]:
+def _find_empty_values(value: object, location: yaml_file.Location = ()) -> Iterator[tuple[yaml_file.Location, str]]:
     """Finds keys whose empty value would lift a restriction. A template with an unset variable produces them."""
-    if value is None or (value == [] and place[-1] in ("networks", "audiences", "hostnames", "listeners")):
-        yield place, "is empty: give a value, or remove the key"
+    if value is None or (value == [] and location[-1] in ("networks", "audiences", "hostnames", "listeners")):
+        yield location, "is empty: give a value, or remove the key"
     elif isinstance(value, dict | list):
         for key, item in value.items() if isinstance(value, dict) else enumerate(value):
-            yield from _empty_values(item, (*place, key))
+            yield from _find_empty_values(item, (*location, key))
 
 
-def _contradictions(config: GatewayFile) -> Iterator[tuple[yaml_file.Location, str]]:
+def _find_conflicts(config: GatewayFile) -> Iterator[tuple[yaml_file.Location, str]]:
     """Faults between parts that are each valid alone."""
     if config.kubernetes is None and not config.routes:
         yield ("routes",), "is required"
     if config.kubernetes is not None and config.model_fields_set & {"listeners", "routes"}:
         yield ("kubernetes",), "listeners and routes come from Kubernetes, so leave them out of the file"
-    first: dict[tuple[int, str], int] = {}
-    firsts = {each.port: each for each in reversed(config.listeners)}
+    first_index: dict[tuple[int, str], int] = {}
+    first_by_port = {entry.port: entry for entry in reversed(config.listeners)}
     for index, listener in enumerate(config.listeners):
-        place = ("listeners", index)
-        if first.setdefault((listener.port, listener.hostname), index) != index:
-            yield place, f"another listener has port {listener.port} and the same hostname"
-        other = firsts[listener.port]
+        location = ("listeners", index)
+        if first_index.setdefault((listener.port, listener.hostname), index) != index:
+            yield location, f"another listener has port {listener.port} and the same hostname"
+        other = first_by_port[listener.port]
         if (listener.tls is None) is not (other.tls is None):
-            yield place, f"all listeners of port {listener.port} need tls, or none"
+            yield location, f"all listeners of port {listener.port} need tls, or none"
         elif listener.tls is not None and other.tls is not None and listener.tls.client_ca != other.tls.client_ca:
             # Otherwise a client could pass the handshake for one host and then request another.
-            yield place, f"all listeners of port {listener.port} need the same clientCa"
+            yield location, f"all listeners of port {listener.port} need the same clientCa"
         if listener.proxy_protocol is not other.proxy_protocol:
-            yield place, f"all listeners of port {listener.port} need proxyProtocol, or none"
+            yield location, f"all listeners of port {listener.port} need proxyProtocol, or none"
         if listener.http2 is not other.http2:
-            yield place, f"all listeners of port {listener.port} need the same http2"
+            yield location, f"all listeners of port {listener.port} need the same http2"
         if listener.proxy_protocol and not config.trusted_proxies:
             yield (
-                place,
+                location,
                 "proxyProtocol is believed only from trustedProxies: name the addresses of the load balancers there",
             )
-    names = {each.name for each in config.listeners if each.name}
+    names = {entry.name for entry in config.listeners if entry.name}
     for index, route in enumerate(config.routes):
         for name in route.listeners:
             if name not in names:
                 yield ("routes", index, "listeners"), f"there is no listener with the name {name[:80]!r}"
-        for number, rule in enumerate(route.rules):
-            for key in _ignored_by_redirect(rule):
+        for rule_index, rule in enumerate(route.rules):
+            for key in _find_keys_ignored_by_redirect(rule):
                 message = "has no effect, because requestRedirect responds before it applies: remove it"
-                yield ("routes", index, "rules", number, key), message
+                yield ("routes", index, "rules", rule_index, key), message
 
 
-def _ignored_by_redirect(rule: Rule) -> list[str]:
+def _find_keys_ignored_by_redirect(rule: Rule) -> list[str]:
     """The keys that the rule sets although they apply only to forwarded requests."""
-    if not any(each.request_redirect for each in rule.filters):
+    if not any(rule_filter.request_redirect for rule_filter in rule.filters):
         return []
     is_set = {
         "access": rule.access not in (None, AccessRules()),
         "maxBody": rule.max_body is not None,
-        "mode": rule.mode is AnswerMode.ASYNC,
-        "timeouts": rule.timeouts.ms is not None,
+        "mode": rule.mode is ResponseMode.ASYNC,
+        "timeouts": rule.timeouts.effective_ms is not None,
     }
     return [key for key, value in is_set.items() if value]

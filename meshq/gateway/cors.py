@@ -1,59 +1,67 @@
 """Cross-origin resource sharing (Fetch standard), configured as in the Gateway API's CORS filter."""
 
-from meshq.core.http import Headers, HttpResponse, header
+from meshq.core.http import Headers, HttpResponse, get_header
 from meshq.gateway.config import Cors
 
 
-class PreparedCors:
+class CorsPolicy:
     def __init__(self, cors: Cors) -> None:
-        self._any = "*" in cors.allow_origins
-        self._exact = frozenset(origin.encode() for origin in cors.allow_origins if "*" not in origin)
-        wild = [origin.partition("*") for origin in cors.allow_origins if "*" in origin and origin != "*"]
-        self._wild = [(before.encode(), after.encode()) for before, _, after in wild]
-        self._credentials = cors.allow_credentials
-        self._expose = ", ".join(cors.expose_headers).encode()
-        self._methods = ", ".join(cors.allow_methods).encode()
-        self._headers = ", ".join(cors.allow_headers).encode()
-        self._age = b"%d" % cors.max_age
+        self._allow_any_origin = "*" in cors.allow_origins
+        self._exact_origins = frozenset(origin.encode() for origin in cors.allow_origins if "*" not in origin)
+        wildcards = [origin.partition("*") for origin in cors.allow_origins if "*" in origin and origin != "*"]
+        self._wildcard_origins = [(prefix.encode(), suffix.encode()) for prefix, _, suffix in wildcards]
+        self._allow_credentials = cors.allow_credentials
+        self._expose_headers = ", ".join(cors.expose_headers).encode()
+        self._allow_methods = ", ".join(cors.allow_methods).encode()
+        self._allow_headers = ", ".join(cors.allow_headers).encode()
+        self._max_age = b"%d" % cors.max_age
 
-    def _admits(self, origin: bytes) -> bool:
+    def _is_allowed_origin(self, origin: bytes) -> bool:
         """`*` matches every web origin, but not `null`, the origin of files and sandboxed frames."""
         return (
-            (self._any and origin.startswith((b"http://", b"https://")))
-            or origin in self._exact
+            (self._allow_any_origin and origin.startswith((b"http://", b"https://")))
+            or origin in self._exact_origins
             or any(
-                origin.startswith(before) and origin.endswith(after) and len(origin) > len(before) + len(after)
-                for before, after in self._wild
+                origin.startswith(prefix) and origin.endswith(suffix) and len(origin) > len(prefix) + len(suffix)
+                for prefix, suffix in self._wildcard_origins
             )
         )
 
-    def answer(self, origin: bytes | None) -> Headers:
+    def build_headers(self, origin: bytes | None) -> Headers:
         """The CORS headers for a response. Caches need `Vary` even if the origin is absent or not allowed."""
-        if self._any and not self._credentials:
-            allowed = [(b"Access-Control-Allow-Origin", b"*")]
-        elif origin is not None and self._admits(origin):
-            allowed = [(b"Access-Control-Allow-Origin", origin), (b"Vary", b"Origin")]
+        if self._allow_any_origin and not self._allow_credentials:
+            cors_headers = [(b"Access-Control-Allow-Origin", b"*")]
+        elif origin is not None and self._is_allowed_origin(origin):
+            cors_headers = [(b"Access-Control-Allow-Origin", origin), (b"Vary", b"Origin")]
         else:
             return [(b"Vary", b"Origin")]
-        if self._credentials:
-            allowed.append((b"Access-Control-Allow-Credentials", b"true"))
-        if self._expose:
-            allowed.append((b"Access-Control-Expose-Headers", self._expose))
-        return allowed
+        if self._allow_credentials:
+            cors_headers.append((b"Access-Control-Allow-Credentials", b"true"))
+        if self._expose_headers:
+            cors_headers.append((b"Access-Control-Expose-Headers", self._expose_headers))
+        return cors_headers
 
-    def preflight(self, headers: Headers) -> HttpResponse:
+    def build_preflight_response(self, headers: Headers) -> HttpResponse:
         """Answers a preflight request. With `*`, the requested method or headers are allowed."""
-        told = self.answer(header(headers, b"origin"))
-        if told[0][0] == b"Vary":
-            return HttpResponse(204, told)
-        methods = header(headers, b"access-control-request-method") if self._methods == b"*" else self._methods
-        fields = header(headers, b"access-control-request-headers") if self._headers == b"*" else self._headers
-        told += [(b"Access-Control-Allow-Methods", methods or b""), (b"Access-Control-Max-Age", self._age)]
-        if fields:
-            told.append((b"Access-Control-Allow-Headers", fields))
-        return HttpResponse(204, told)
+        cors_headers = self.build_headers(get_header(headers, b"origin"))
+        if cors_headers[0][0] == b"Vary":
+            return HttpResponse(204, cors_headers)
+        methods = (
+            get_header(headers, b"access-control-request-method")
+            if self._allow_methods == b"*"
+            else self._allow_methods
+        )
+        allowed_headers = (
+            get_header(headers, b"access-control-request-headers")
+            if self._allow_headers == b"*"
+            else self._allow_headers
+        )
+        cors_headers += [(b"Access-Control-Allow-Methods", methods or b""), (b"Access-Control-Max-Age", self._max_age)]
+        if allowed_headers:
+            cors_headers.append((b"Access-Control-Allow-Headers", allowed_headers))
+        return HttpResponse(204, cors_headers)
 
 
-def without_cors(headers: Headers) -> Headers:
+def strip_cors_headers(headers: Headers) -> Headers:
     """Removes the app's own CORS headers, because browsers reject duplicates."""
-    return [field for field in headers if not field[0].lower().startswith(b"access-control-")]
+    return [pair for pair in headers if not pair[0].lower().startswith(b"access-control-")]

@@ -23,51 +23,51 @@ from meshq.core.http import Headers
 
 T = TypeVar("T")
 
-Pairs = tuple[tuple[bytes, bytes], ...]
+NameValuePairs = tuple[tuple[bytes, bytes], ...]
 
-_ODD = re.compile(rb"[%;\\]|//|/\.")
-_DOTS = re.compile(rb"[/\\]\.{1,2}(?:[/\\]|\Z)")
-_PARAMETERS = re.compile(rb";[^/\\]*")
+_NEEDS_NORMALIZING = re.compile(rb"[%;\\]|//|/\.")
+_DOT_SEGMENT = re.compile(rb"[/\\]\.{1,2}(?:[/\\]|\Z)")
+_PATH_PARAMETERS = re.compile(rb";[^/\\]*")
 _PARAMETERS_OR_FRAGMENT = re.compile(rb";[^/#]*|#.*")
 _SLASHES = re.compile(rb"[/\\]+")
-_SENT_SLASHES = re.compile(rb"(?:/|\\|%2[Ff]|%5[Cc])+")
-MAX_HOST = 253
+_RAW_SLASHES = re.compile(rb"(?:/|\\|%2[Ff]|%5[Cc])+")
+MAX_HOST_CHARS = 253
 """The longest DNS name, in characters."""
 
 
-def normal_path(path: bytes) -> bytes | None:
+def normalize_path(path: bytes) -> bytes | None:
     """Normalises a path (without query) for matching. None if it has a `.` or `..` segment, which apps may resolve in
     different ways.
     """
-    if _ODD.search(path) is None:
+    if _NEEDS_NORMALIZING.search(path) is None:
         return path
-    decoded = _PARAMETERS.sub(b"", unquote_to_bytes(path))
-    return None if _DOTS.search(decoded) else _SLASHES.sub(b"/", decoded)
+    decoded = _PATH_PARAMETERS.sub(b"", unquote_to_bytes(path))
+    return None if _DOT_SEGMENT.search(decoded) else _SLASHES.sub(b"/", decoded)
 
 
-def lenient_path(path: bytes) -> bytes | None:
-    """Like `normal_path`, but as the most lenient apps read a path: case, a trailing slash and a fragment do not count,
+def normalize_path_leniently(path: bytes) -> bytes | None:
+    """Like `normalize_path`, but as the most lenient apps read a path: case, a trailing slash and a fragment do not count,
     and `;x` is removed before decoding.
     """
-    normal = normal_path(_PARAMETERS_OR_FRAGMENT.sub(b"", path))
-    return None if normal is None else fold_path(normal)
+    normalized = normalize_path(_PARAMETERS_OR_FRAGMENT.sub(b"", path))
+    return None if normalized is None else fold_path(normalized)
 
 
-def fold_path(normal: bytes) -> bytes:
+def fold_path(normalized: bytes) -> bytes:
     """A normalised path in lower case and without a trailing slash."""
-    return normal.lower().rstrip(b"/")
+    return normalized.lower().rstrip(b"/")
 
 
-def behind(path: bytes, prefix: bytes) -> bytes:
+def strip_prefix(path: bytes, prefix: bytes) -> bytes:
     """The rest of the path, as sent, after a prefix that matches it."""
-    if path.startswith(prefix) and _ODD.search(path) is None:
+    if path.startswith(prefix) and _NEEDS_NORMALIZING.search(path) is None:
         return path[len(prefix) :]
-    slashes = islice(_SENT_SLASHES.finditer(path), prefix.count(b"/"), None)
-    found = next(slashes, None)
-    return b"" if found is None else path[found.start() :]
+    slashes = islice(_RAW_SLASHES.finditer(path), prefix.count(b"/"), None)
+    match = next(slashes, None)
+    return b"" if match is None else path[match.start() :]
 
 
-class Pattern(NamedTuple):
+class RegexMatch(NamedTuple):
     """A regular expression of a rule that rejects its requests. Dialects differ, so it matches too much rather than too
     little: anywhere in the value, in any case, and always if it cannot be compiled.
     """
@@ -88,23 +88,23 @@ def _compile(expression: str) -> Callable[[str], bool]:
         return lambda _: True
 
 
-class Conditions(NamedTuple):
+class MatchConditions(NamedTuple):
     """One of the matches of a rule."""
 
     path: bytes
     """Normalised. A prefix has no trailing slash."""
     exact: bool = False
     method: bytes = b""
-    headers: Pairs = ()
+    headers: NameValuePairs = ()
     """Lower-case names and their values."""
-    queries: Pairs = ()
-    patterns: tuple[Pattern, ...] = ()
+    query_params: NameValuePairs = ()
+    patterns: tuple[RegexMatch, ...] = ()
 
 
-class Asked:
+class RequestAttributes:
     """The parts of a request that rules look at."""
 
-    __slots__ = ("_fields", "_headers", "_query", "_values", "method", "path")
+    __slots__ = ("_header_map", "_headers", "_query", "_query_params", "method", "path")
 
     def __init__(self, method: bytes, path: bytes, query: bytes, headers: Headers) -> None:
         """`path` must be normalised."""
@@ -112,91 +112,91 @@ class Asked:
         self.path = path
         self._query = query
         self._headers = headers
-        self._fields: dict[bytes, bytes] | None = None
-        self._values: dict[bytes, bytes] | None = None
+        self._header_map: dict[bytes, bytes] | None = None
+        self._query_params: dict[bytes, bytes] | None = None
 
-    def fits(self, conditions: Conditions) -> bool:
+    def matches(self, conditions: MatchConditions) -> bool:
         """Whether the method, headers, query and patterns match. The caller checks `conditions.path`."""
-        _, _, method, headers, queries, patterns = conditions
+        _, _, method, headers, query_params, patterns = conditions
         if method and method != self.method:
             return False
-        if headers and any(self.fields.get(name) != value for name, value in headers):
+        if headers and any(self.header_map.get(name) != value for name, value in headers):
             return False
-        if patterns and not all(map(self._matches, patterns)):
+        if patterns and not all(map(self._matches_regex, patterns)):
             return False
-        return not queries or all(self.values.get(name) == value for name, value in queries)
+        return not query_params or all(self.query_params.get(name) == value for name, value in query_params)
 
-    def _matches(self, pattern: Pattern) -> bool:
+    def _matches_regex(self, pattern: RegexMatch) -> bool:
         part, name, expression = pattern
-        value = self.path if part == "path" else (self.fields if part == "header" else self.values).get(name)
+        value = self.path if part == "path" else (self.header_map if part == "header" else self.query_params).get(name)
         return value is not None and _compile(expression)(value.decode(errors="replace"))
 
     @property
-    def fields(self) -> dict[bytes, bytes]:
+    def header_map(self) -> dict[bytes, bytes]:
         """The headers by lower-case name. Repeated headers are joined with commas (RFC 9110 section 5.3)."""
-        if self._fields is None:
-            self._fields = {}
+        if self._header_map is None:
+            self._header_map = {}
             for name, value in self._headers:
                 lower = name.lower()
-                before = self._fields.get(lower)
-                self._fields[lower] = value if before is None else before + b"," + value
-        return self._fields
+                previous = self._header_map.get(lower)
+                self._header_map[lower] = value if previous is None else previous + b"," + value
+        return self._header_map
 
     @property
-    def values(self) -> dict[bytes, bytes]:
+    def query_params(self) -> dict[bytes, bytes]:
         """The first value of each parameter of the query."""
-        if self._values is None:
-            self._values = {}
+        if self._query_params is None:
+            self._query_params = {}
             for pair in self._query.split(b"&"):
                 name, _, value = pair.replace(b"+", b" ").partition(b"=")
-                self._values.setdefault(unquote_to_bytes(name), unquote_to_bytes(value))
-        return self._values
+                self._query_params.setdefault(unquote_to_bytes(name), unquote_to_bytes(value))
+        return self._query_params
 
 
-class Matched(NamedTuple, Generic[T]):
+class MatchedRule(NamedTuple, Generic[T]):
     rule: T
     prefix: bytes
     """The prefix that matched; the whole path for an exact match."""
 
 
-class Paths(Generic[T]):
+class PathTable(Generic[T]):
     """Rules of one host, in the order of the file."""
 
-    def __init__(self, rules: Iterable[tuple[Conditions, T]]) -> None:
-        self._exact: dict[bytes, list[tuple[Conditions, Matched[T]]]] = {}
-        self._prefixes: dict[bytes, list[tuple[Conditions, Matched[T]]]] = {}
-        self._patterns: list[tuple[Conditions, Matched[T]]] = []
-        for conditions, rule in sorted(rules, key=_rank):
-            entry = conditions, Matched(rule, conditions.path)
+    def __init__(self, rules: Iterable[tuple[MatchConditions, T]]) -> None:
+        self._exact: dict[bytes, list[tuple[MatchConditions, MatchedRule[T]]]] = {}
+        self._prefixes: dict[bytes, list[tuple[MatchConditions, MatchedRule[T]]]] = {}
+        self._patterns: list[tuple[MatchConditions, MatchedRule[T]]] = []
+        for conditions, rule in sorted(rules, key=_precedence_key):
+            entry = conditions, MatchedRule(rule, conditions.path)
             if any(pattern.part == "path" for pattern in conditions.patterns):
                 self._patterns.append(entry)
             else:
                 (self._exact if conditions.exact else self._prefixes).setdefault(conditions.path, []).append(entry)
-        self._lengths = sorted({len(prefix) for prefix in self._prefixes}, reverse=True)
+        self._prefix_lengths = sorted({len(prefix) for prefix in self._prefixes}, reverse=True)
 
-    def find(self, asked: Asked) -> Matched[T] | None:
-        path = asked.path
+    def find(self, request: RequestAttributes) -> MatchedRule[T] | None:
+        path = request.path
         for conditions, matched in self._exact.get(path, ()):
-            if asked.fits(conditions):
+            if request.matches(conditions):
                 return matched
         for conditions, matched in self._patterns:
-            if asked.fits(conditions):
+            if request.matches(conditions):
                 return matched
-        for length in self._lengths:
+        for length in self._prefix_lengths:
             if path[length : length + 1] not in (b"/", b"") or length > len(path):
                 continue  # a prefix ends where a segment does
             for conditions, matched in self._prefixes.get(path[:length], ()):
-                if asked.fits(conditions):
+                if request.matches(conditions):
                     return matched
         return None
 
 
-def _rank(entry: tuple[Conditions, object]) -> tuple[bool, bool, int, int]:
-    _, _, method, headers, queries, patterns = entry[0]
-    return not patterns, not method, -len(headers), -len(queries)
+def _precedence_key(entry: tuple[MatchConditions, object]) -> tuple[bool, bool, int, int]:
+    _, _, method, headers, query_params, patterns = entry[0]
+    return not patterns, not method, -len(headers), -len(query_params)
 
 
-class ByHost(Generic[T]):
+class HostnameMap(Generic[T]):
     """Values by hostname. `*.example.com` stands for all names below example.com, "" for any host."""
 
     def __init__(self, values: Mapping[str, T]) -> None:
@@ -205,7 +205,7 @@ class ByHost(Generic[T]):
     def find(self, host: str) -> Iterator[T]:
         """Yields all matching values, the most specific first. `host` is in lower case and has no port."""
         values = self._values
-        if len(host) <= MAX_HOST:
+        if len(host) <= MAX_HOST_CHARS:
             if host in values and host:
                 yield values[host]
             dot = host.find(".", 1)
@@ -220,35 +220,37 @@ class ByHost(Generic[T]):
 class RouteTable(Generic[T]):
     """`ports`: port -> hostname of the listener -> hostname of the route -> rules."""
 
-    def __init__(self, ports: Mapping[int, Mapping[str, Mapping[str, Iterable[tuple[Conditions, T]]]]]) -> None:
+    def __init__(self, ports: Mapping[int, Mapping[str, Mapping[str, Iterable[tuple[MatchConditions, T]]]]]) -> None:
         self._ports = {
-            port: ByHost(
+            port: HostnameMap(
                 {
-                    name: ByHost({host: Paths(rules) for host, rules in hosts.items()})
+                    name: HostnameMap({host: PathTable(rules) for host, rules in hosts.items()})
                     for name, hosts in listeners.items()
                 }
             )
             for port, listeners in ports.items()
         }
-        self._paths_of = lru_cache(maxsize=1024)(partial(_paths_of, self._ports))
+        self._get_path_tables = lru_cache(maxsize=1024)(partial(_find_path_tables, self._ports))
 
-    def is_misdirected(self, port: int, named: str, host: str) -> bool:
-        """Whether `host` belongs to another listener than `named`, the host of the TLS handshake."""
+    def is_misdirected(self, port: int, sni_hostname: str, host: str) -> bool:
+        """Whether `host` belongs to another listener than `sni_hostname`, the host of the TLS handshake."""
         listeners = self._ports.get(port)
-        if listeners is None or named == host:
+        if listeners is None or sni_hostname == host:
             return False
-        theirs = next(listeners.find(host), None)
-        return theirs is not None and theirs is not next(listeners.find(named), None)
+        host_listener = next(listeners.find(host), None)
+        return host_listener is not None and host_listener is not next(listeners.find(sni_hostname), None)
 
-    def find(self, port: int, host: str, asked: Asked) -> Matched[T] | None:
-        for paths in self._paths_of(port, host if len(host) <= MAX_HOST else ""):
-            found = paths.find(asked)
-            if found is not None:
-                return found
+    def find(self, port: int, host: str, request: RequestAttributes) -> MatchedRule[T] | None:
+        for path_table in self._get_path_tables(port, host if len(host) <= MAX_HOST_CHARS else ""):
+            matched = path_table.find(request)
+            if matched is not None:
+                return matched
         return None
 
 
-def _paths_of(ports: Mapping[int, ByHost[ByHost[Paths[T]]]], port: int, host: str) -> tuple[Paths[T], ...]:
+def _find_path_tables(
+    ports: Mapping[int, HostnameMap[HostnameMap[PathTable[T]]]], port: int, host: str
+) -> tuple[PathTable[T], ...]:
     listeners = ports.get(port)  # None: the port is being closed
     listener = None if listeners is None else next(listeners.find(host), None)
     return () if listener is None else tuple(listener.find(host))

@@ -14,115 +14,125 @@ from itertools import islice
 
 from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpResponse
-from meshq.core.units import counted, show_duration_ms
+from meshq.core.units import format_duration_ms, pluralize
 from meshq.gateway.config import RateLimit
-from meshq.interfaces import Store, StoreAway
-from meshq.tasks import Tasks
+from meshq.interfaces import Store, StoreUnavailableError
+from meshq.tasks import BackgroundTasks
 
 logger = logging.getLogger(__name__)
 
-MOST_CLIENTS = 100_000
+MAX_TRACKED_CLIENTS = 100_000
 """The most clients tracked per limit. Beyond that, the least recently seen is forgotten."""
-MOST_TOLD = 1000
+MAX_SYNC_BATCH_CLIENTS = 1000
 """The most clients in one call to the store."""
-PAUSE = 0.01
+SYNC_INTERVAL_SECONDS = 0.01
 """Seconds between calls to the store."""
 
 
-class ClientRate:
-    """Allows each client `limit.requests` per `limit.per`, in a burst or spread out. `place` is the limit's location in
+class RateLimiter:
+    """Allows each client `limit.requests` per `limit.per`, in a burst or spread out. `location` is the limit's location in
     the file, and `name` appears in refusals.
     """
 
-    def __init__(self, limit: RateLimit, place: str, name: str, shared: "SharedRates | None" = None) -> None:
-        self._whole = limit.per / 1000
-        self._each = self._whole / limit.requests
-        self._rule = f"{name} allows {counted(limit.requests, 'request')} in {show_duration_ms(limit.per)}"
-        self._place = f"{place} {limit}"
-        self._shared = shared
-        self._due: dict[str, float] = {}
+    def __init__(
+        self, limit: RateLimit, location: str, name: str, shared_limits: "SharedRateLimits | None" = None
+    ) -> None:
+        self._period_seconds = limit.per / 1000
+        self._seconds_per_request = self._period_seconds / limit.requests
+        self._description = f"{name} allows {pluralize(limit.requests, 'request')} in {format_duration_ms(limit.per)}"
+        self._key_prefix = f"{location} {limit}"
+        self._shared_limits = shared_limits
+        self._refilled_at: dict[str, float] = {}
         """Client -> when its full burst is available again; least recently seen first."""
 
-    def refusal(self, client: str, now: float, takes: bool = True) -> HttpResponse | None:
+    def check(self, client: str, now: float, consume: bool = True) -> HttpResponse | None:
         """Counts one request, or returns a refusal with Retry-After. With `takes=False` it only checks."""
-        late = self._take(client, now) if takes else self._late(client, now)
-        if not late:
+        wait_seconds = self._consume(client, now) if consume else self._get_wait_seconds(client, now)
+        if not wait_seconds:
             return None
-        seconds = math.ceil(late)
-        return Problem(Code.OVERLOADED, f"{self._rule}: come again in {seconds} s", retry_after=seconds).as_response()
+        seconds = math.ceil(wait_seconds)
+        return Problem(
+            Code.OVERLOADED, f"{self._description}: come again in {seconds} s", retry_after=seconds
+        ).as_response()
 
-    def _late(self, client: str, now: float) -> float:
+    def _get_wait_seconds(self, client: str, now: float) -> float:
         """Seconds until the client's next request is allowed."""
-        late = max(self._due.get(client, now), now) + self._each - now - self._whole
-        return late if late > 1e-9 else 0.0
+        wait_seconds = (
+            max(self._refilled_at.get(client, now), now) + self._seconds_per_request - now - self._period_seconds
+        )
+        return wait_seconds if wait_seconds > 1e-9 else 0.0
 
-    def _take(self, client: str, now: float) -> float:
-        late = self._late(client, now)
-        due = max(self._due.pop(client, now), now)
-        if not late:
-            due += self._each
-            if self._shared is not None:
-                self._shared.spend(self, client, self._each)
-        self._due[client] = due
-        while self._due and (len(self._due) > MOST_CLIENTS or next(iter(self._due.values())) <= now):
-            del self._due[next(iter(self._due))]
-        return late
+    def _consume(self, client: str, now: float) -> float:
+        wait_seconds = self._get_wait_seconds(client, now)
+        refilled_at = max(self._refilled_at.pop(client, now), now)
+        if not wait_seconds:
+            refilled_at += self._seconds_per_request
+            if self._shared_limits is not None:
+                self._shared_limits.record_usage(self, client, self._seconds_per_request)
+        self._refilled_at[client] = refilled_at
+        while self._refilled_at and (
+            len(self._refilled_at) > MAX_TRACKED_CLIENTS or next(iter(self._refilled_at.values())) <= now
+        ):
+            del self._refilled_at[next(iter(self._refilled_at))]
+        return wait_seconds
 
-    def account(self, client: str) -> str:
+    def store_key(self, client: str) -> str:
         """The client's key in the store, hashed so that it does not reveal the client."""
-        return blake2b(f"{self._place} {client}".encode(), digest_size=16).hexdigest()
+        return blake2b(f"{self._key_prefix} {client}".encode(), digest_size=16).hexdigest()
 
-    def learn(self, client: str, due: float) -> None:
+    def merge_usage(self, client: str, refilled_at: float) -> None:
         """Merges in the client's usage at all gateways."""
-        if client in self._due:
-            self._due[client] = max(self._due[client], due)
+        if client in self._refilled_at:
+            self._refilled_at[client] = max(self._refilled_at[client], refilled_at)
 
 
-class SharedRates:
+class SharedRateLimits:
     """`clock` returns seconds."""
 
     def __init__(self, store: Store, service: str, clock: Callable[[], float]) -> None:
         self._store = store
         self._service = service
         self._clock = clock
-        self._spent: dict[tuple[ClientRate, str], float] = {}
+        self._unsynced_usage: dict[tuple[RateLimiter, str], float] = {}
         """The usage not yet reported to the store, in seconds."""
-        self._telling = False
-        self._fault = ""
-        self._tasks = Tasks()
+        self._is_syncing = False
+        self._last_error = ""
+        self._tasks = BackgroundTasks()
 
-    def spend(self, rate: ClientRate, client: str, seconds: float) -> None:
-        self._spent[rate, client] = self._spent.get((rate, client), 0.0) + seconds
-        if not self._telling:
-            self._telling = True
-            self._tasks.start(self._tell(), "count the requests of clients with other gateways")
+    def record_usage(self, limiter: RateLimiter, client: str, seconds: float) -> None:
+        self._unsynced_usage[limiter, client] = self._unsynced_usage.get((limiter, client), 0.0) + seconds
+        if not self._is_syncing:
+            self._is_syncing = True
+            self._tasks.start(self._sync_loop(), "count the requests of clients with other gateways")
 
     async def close(self) -> None:
         await self._tasks.close()
 
-    async def _tell(self) -> None:
+    async def _sync_loop(self) -> None:
         try:
-            while self._spent:
-                told = dict(islice(self._spent.items(), MOST_TOLD))
-                for each in told:
-                    del self._spent[each]
-                await self._share(told)
-                await asyncio.sleep(PAUSE)
+            while self._unsynced_usage:
+                batch = dict(islice(self._unsynced_usage.items(), MAX_SYNC_BATCH_CLIENTS))
+                for key in batch:
+                    del self._unsynced_usage[key]
+                await self._sync_batch(batch)
+                await asyncio.sleep(SYNC_INTERVAL_SECONDS)
         finally:
-            self._telling = False
+            self._is_syncing = False
 
-    async def _share(self, told: Mapping[tuple[ClientRate, str], float]) -> None:
-        accounts = {rate.account(client): (rate, client) for rate, client in told}
+    async def _sync_batch(self, batch: Mapping[tuple[RateLimiter, str], float]) -> None:
+        by_store_key = {limiter.store_key(client): (limiter, client) for limiter, client in batch}
         try:
-            spent = await self._store.spend(self._service, {name: told[each] for name, each in accounts.items()})
-        except StoreAway as away:
-            if not self._fault:
-                logger.warning("each gateway counts alone how often clients come, until the store answers: %s", away)
-            self._fault = str(away)
+            totals = await self._store.add_usage(
+                self._service, {store_key: batch[key] for store_key, key in by_store_key.items()}
+            )
+        except StoreUnavailableError as error:
+            if not self._last_error:
+                logger.warning("each gateway counts alone how often clients come, until the store answers: %s", error)
+            self._last_error = str(error)
             return
-        if self._fault:
+        if self._last_error:
             logger.info("gateways count together again how often clients come")
-            self._fault = ""
+            self._last_error = ""
         now = self._clock()
-        for name, (rate, client) in accounts.items():
-            rate.learn(client, now + spent[name] + self._spent.get((rate, client), 0.0))
+        for store_key, (limiter, client) in by_store_key.items():
+            limiter.merge_usage(client, now + totals[store_key] + self._unsynced_usage.get((limiter, client), 0.0))

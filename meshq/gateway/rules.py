@@ -8,61 +8,65 @@ from urllib.parse import quote
 
 from meshq.core.http import Headers
 from meshq.core.selectors import Address
-from meshq.gateway.access import AccessGuard, AccessGuards
+from meshq.gateway.access import AccessGuard, AccessGuardFactory
 from meshq.gateway.config import (
     AccessRules,
-    AnswerMode,
     BackendFilter,
     HeaderModifier,
     HttpRoute,
+    LoadedConfig,
     Match,
     PathModifier,
     Redirect,
     RejectingRule,
+    ResponseMode,
     Rule,
-    Sources,
 )
-from meshq.gateway.cors import PreparedCors
-from meshq.gateway.forwarded_headers import split_port, within
-from meshq.gateway.matching import Conditions, RouteTable, behind, fold_path, normal_path
-from meshq.settings import BadSettings, SettingFault
+from meshq.gateway.cors import CorsPolicy
+from meshq.gateway.forwarded_headers import build_network_matcher, split_port
+from meshq.gateway.matching import MatchConditions, RouteTable, fold_path, normalize_path, strip_prefix
+from meshq.settings import InvalidSettingsError, SettingError
 
 
 @dataclass(frozen=True, slots=True)
 class HeaderChange:
-    gone: frozenset[bytes] = frozenset()
+    names_to_remove: frozenset[bytes] = frozenset()
     """Lower-case names."""
-    new: tuple[tuple[bytes, bytes], ...] = ()
+    headers_to_add: tuple[tuple[bytes, bytes], ...] = ()
 
     def apply(self, headers: Headers) -> Headers:
-        if self.gone:
-            headers = [field for field in headers if field[0].lower() not in self.gone]
-        return [*headers, *self.new] if self.new else headers
+        if self.names_to_remove:
+            headers = [header for header in headers if header[0].lower() not in self.names_to_remove]
+        return [*headers, *self.headers_to_add] if self.headers_to_add else headers
 
 
-def _changes(filters: Sequence[BackendFilter]) -> tuple[HeaderChange, HeaderChange]:
+def _compile_header_filters(filters: Sequence[BackendFilter]) -> tuple[HeaderChange, HeaderChange]:
     """The header changes for the request and for the response."""
-    request = next((each.request_header_modifier for each in filters if each.request_header_modifier), None)
-    response = next((each.response_header_modifier for each in filters if each.response_header_modifier), None)
-    return _change(request), _change(response)
+    request = next(
+        (rule_filter.request_header_modifier for rule_filter in filters if rule_filter.request_header_modifier), None
+    )
+    response = next(
+        (rule_filter.response_header_modifier for rule_filter in filters if rule_filter.response_header_modifier), None
+    )
+    return _compile_header_modifier(request), _compile_header_modifier(response)
 
 
-def _change(modifier: HeaderModifier | None) -> HeaderChange:
+def _compile_header_modifier(modifier: HeaderModifier | None) -> HeaderChange:
     if modifier is None:
         return HeaderChange()
-    gone = {name.lower().encode() for name in (*modifier.remove, *(field.name for field in modifier.set))}
-    new = tuple((field.name.encode(), field.value.encode()) for field in (*modifier.set, *modifier.add))
-    return HeaderChange(frozenset(gone), new)
+    names_to_remove = {name.lower().encode() for name in (*modifier.remove, *(header.name for header in modifier.set))}
+    headers_to_add = tuple((header.name.encode(), header.value.encode()) for header in (*modifier.set, *modifier.add))
+    return HeaderChange(frozenset(names_to_remove), headers_to_add)
 
 
 @dataclass(frozen=True, slots=True)
 class Backend:
     address: Address
-    request: HeaderChange
-    response: HeaderChange
+    request_change: HeaderChange
+    response_change: HeaderChange
 
 
-class PreparedRule:
+class CompiledRule:
     """Without a `guard`, everybody may use the rule."""
 
     def __init__(self, route: HttpRoute, rule: Rule, guard: AccessGuard | None = None) -> None:
@@ -72,54 +76,55 @@ class PreparedRule:
         access = route.access if rule.access is None else rule.access
         self.restriction: AccessRules | Rule | None = None if access == AccessRules() else access
         """What limits access: the access rules, or the rule itself if it rejects every request."""
-        self.durable = rule.mode is AnswerMode.ASYNC
-        self.timeout_ms = rule.timeouts.ms
+        self.durable = rule.mode is ResponseMode.ASYNC
+        self.timeout_ms = rule.timeouts.effective_ms
         self.max_body = rule.max_body
-        self.request, self.response = _changes(rule.filters)
-        self.redirect = next((each.request_redirect for each in rule.filters if each.request_redirect), None)
+        self.request_change, self.response_change = _compile_header_filters(rule.filters)
+        self.redirect = next((entry.request_redirect for entry in rule.filters if entry.request_redirect), None)
         if self.redirect is None and not rule.backend_refs:
             self.restriction = rule
-        self.rewrite = next((each.url_rewrite for each in rule.filters if each.url_rewrite), None)
-        cors = next((each.cors for each in rule.filters if each.cors), None)
-        self.cors = None if cors is None else PreparedCors(cors)
-        self.mirrors = [each.request_mirror for each in rule.filters if each.request_mirror]
-        weighted = [each for each in rule.backend_refs or () if each.weight]
+        self.rewrite = next((entry.url_rewrite for entry in rule.filters if entry.url_rewrite), None)
+        cors = next((entry.cors for entry in rule.filters if entry.cors), None)
+        self.cors = None if cors is None else CorsPolicy(cors)
+        self.mirrors = [entry.request_mirror for entry in rule.filters if entry.request_mirror]
+        weighted = [entry for entry in rule.backend_refs or () if entry.weight]
         self._backends = [
-            None if each.name is None else Backend(each.name, *_changes(each.filters)) for each in weighted
+            None if entry.name is None else Backend(entry.name, *_compile_header_filters(entry.filters))
+            for entry in weighted
         ]
-        self._weights = list(accumulate(each.weight for each in weighted))
+        self._cumulative_weights = list(accumulate(entry.weight for entry in weighted))
 
-    def choose(self, chance: Callable[[], float]) -> Backend | None:
-        """Picks a backend by weight; None if there is none or it is unresolved. `chance` returns 0 to 1."""
+    def choose_backend(self, random_fraction: Callable[[], float]) -> Backend | None:
+        """Picks a backend by weight; None if there is none or it is unresolved. `random_fraction` returns 0 to 1."""
         if len(self._backends) < 2:
             return self._backends[0] if self._backends else None
-        place = bisect_right(self._weights, chance() * self._weights[-1])
-        return self._backends[min(place, len(self._backends) - 1)]
+        index = bisect_right(self._cumulative_weights, random_fraction() * self._cumulative_weights[-1])
+        return self._backends[min(index, len(self._backends) - 1)]
 
 
-def new_path(change: PathModifier | None, path: bytes, prefix: bytes) -> bytes:
+def rewrite_path(modifier: PathModifier | None, path: bytes, prefix: bytes) -> bytes:
     """Applies the filter to `path`. `prefix` is the prefix that the rule matched."""
-    if change is None:
+    if modifier is None:
         return path
-    if change.replace_full_path is not None:
-        return change.replace_full_path.encode()
-    assert change.replace_prefix_match is not None
-    changed = change.replace_prefix_match.rstrip("/").encode() + behind(path, prefix)
-    return changed if changed.startswith(b"/") else b"/" + changed
+    if modifier.replace_full_path is not None:
+        return modifier.replace_full_path.encode()
+    assert modifier.replace_prefix_match is not None
+    rewritten = modifier.replace_prefix_match.rstrip("/").encode() + strip_prefix(path, prefix)
+    return rewritten if rewritten.startswith(b"/") else b"/" + rewritten
 
 
-def taken_off(change: PathModifier | None, prefix: bytes) -> bytes:
+def get_forwarded_prefix(modifier: PathModifier | None, prefix: bytes) -> bytes:
     """The prefix for X-Forwarded-Prefix if the filter only strips it, so that the app can build links for its clients.
 
     It is spelled as in the rule, not as the client sent it: behind `//;@evil.example/shop`, the app's `/login` would
     link to another host.
     """
-    if change is None or change.replace_prefix_match is None or change.replace_prefix_match.strip("/"):
+    if modifier is None or modifier.replace_prefix_match is None or modifier.replace_prefix_match.strip("/"):
         return b""
     return quote(prefix, "/!$&'()*+,:=@").encode()
 
 
-def location(redirect: Redirect, host: bytes, proto: bytes, path: bytes, query: bytes) -> bytes:
+def build_redirect_url(redirect: Redirect, host: bytes, proto: bytes, path: bytes, query: bytes) -> bytes:
     """The URL of a redirect. `query` includes its `?`. The request's port is kept unless the redirect sets a port or a
     scheme: 8080 would be wrong for https.
     """
@@ -137,77 +142,89 @@ def location(redirect: Redirect, host: bytes, proto: bytes, path: bytes, query: 
 
 
 @dataclass(frozen=True, slots=True)
-class Rules:
+class CompiledConfig:
     """One version of the file, prepared for serving."""
 
-    table: RouteTable[PreparedRule]
-    trusts: Callable[[str], bool]
+    table: RouteTable[CompiledRule]
+    is_trusted_proxy: Callable[[str], bool]
     """Whether an address is that of a trusted proxy."""
     status_path: bytes
-    limits: Mapping[str, AccessGuard]
-    """The guards of `mode: async` rules that have an address rate, by AccessGuard.mark."""
-    guards: tuple[AccessGuard, ...] = ()
+    guards_by_limiter_id: Mapping[str, AccessGuard]
+    """The guards of `mode: async` rules that have an address rate, by AccessGuard.limiter_id."""
+    auth_guards: tuple[AccessGuard, ...] = ()
     """The guards of `mode: async` rules, one for each way of authenticating clients."""
     services: frozenset[str] = frozenset()
     """The services that routes name."""
-    lenient_table: RouteTable[PreparedRule] | None = None
-    """`table` for lookups by `lenient_path`. None if all rules have the same restriction, so that none can be bypassed.
+    lenient_table: RouteTable[CompiledRule] | None = None
+    """`table` for lookups by `normalize_path_leniently`. None if all rules have the same restriction, so that none can be bypassed.
     """
 
 
-_RulesByPort = dict[int, dict[str, dict[str, list[tuple[Conditions, PreparedRule]]]]]
+_RulesByPort = dict[int, dict[str, dict[str, list[tuple[MatchConditions, CompiledRule]]]]]
 """Port -> hostname of the listener -> hostname of the route -> rules."""
 
 
-def prepare(sources: Sources, guards: AccessGuards) -> Rules:
-    """Raises BadSettings."""
-    config, claimed = sources.config, sources.config.claimed
-    faults: list[SettingFault] = []
+def compile_config(sources: LoadedConfig, guard_factory: AccessGuardFactory) -> CompiledConfig:
+    """Raises InvalidSettingsError."""
+    config, identity_headers = sources.config, sources.config.identity_headers
+    errors: list[SettingError] = []
 
-    def guard(access: AccessRules, place: str, name: str) -> AccessGuard | None:
+    def create_guard(access: AccessRules, location: str, name: str) -> AccessGuard | None:
         try:
-            return guards.make(access, place, sources.file.parent, claimed, name)
+            return guard_factory.create(access, location, sources.file.parent, identity_headers, name)
         except (OSError, ValueError) as error:
-            faults.append(SettingFault(f"{place}.access", str(error)))
+            errors.append(SettingError(f"{location}.access", str(error)))
             return None
 
-    asking: dict[str, AccessGuard] = {}
-    limits: dict[str, AccessGuard] = {}
+    guards_by_realm: dict[str, AccessGuard] = {}
+    guards_by_limiter_id: dict[str, AccessGuard] = {}
     ports: _RulesByPort = {}
-    for port, hostname in (*((each.port, each.hostname) for each in config.listeners), *sources.reserved_hosts):
+    for port, hostname in (*((item.port, item.hostname) for item in config.listeners), *sources.reserved_hosts):
         ports.setdefault(port, {})[hostname] = {}
     restrictions: list[AccessRules | Rule | None] = []
-    for number, route in enumerate(config.routes):
-        place, rules = f"routes[{number}]", []
-        shared = guard(route.access, place, route.name)
-        for index, rule in enumerate(route.rules):
-            own = shared if rule.access is None else guard(rule.access, f"{place}.rules[{index}]", rule.name)
-            prepared = PreparedRule(route, rule, own)
-            if own is not None and prepared.durable:
-                if own.asks:
-                    asking[own.asks] = own
-                if own.mark:
-                    limits[own.mark] = own
-            restrictions.append(prepared.restriction)
-            matches = rule.conditions if isinstance(rule, RejectingRule) else map(_conditions, rule.matches)
-            rules += [(conditions, prepared) for conditions in matches]
+    for route_index, route in enumerate(config.routes):
+        location, rules = f"routes[{route_index}]", []
+        route_guard = create_guard(route.access, location, route.name)
+        for rule_index, rule in enumerate(route.rules):
+            rule_guard = (
+                route_guard
+                if rule.access is None
+                else create_guard(rule.access, f"{location}.rules[{rule_index}]", rule.name)
+            )
+            compiled = CompiledRule(route, rule, rule_guard)
+            if rule_guard is not None and compiled.durable:
+                if rule_guard.auth_realm:
+                    guards_by_realm[rule_guard.auth_realm] = rule_guard
+                if rule_guard.limiter_id:
+                    guards_by_limiter_id[rule_guard.limiter_id] = rule_guard
+            restrictions.append(compiled.restriction)
+            matches = rule.conditions if isinstance(rule, RejectingRule) else map(_compile_match, rule.matches)
+            rules += [(conditions, compiled) for conditions in matches]
         for listener in config.listeners:
             if not route.listeners or listener.name in route.listeners:
                 hosts = ports[listener.port][listener.hostname]
                 for hostname in route.hostnames or ("",):
                     hosts.setdefault(hostname, []).extend(rules)
-    if faults:
-        raise BadSettings(faults)
+    if errors:
+        raise InvalidSettingsError(errors)
     status_path = config.status_path.encode()
-    trusts = within(config.trusted_proxies)
-    backends = (each for route in config.routes for rule in route.rules for each in rule.backend_refs or ())
-    services = frozenset(each.name.service for each in backends if each.name is not None)
-    lenient = _lenient_table(ports) if any(each != restrictions[0] for each in restrictions) else None
-    return Rules(RouteTable(ports), trusts, status_path, limits, tuple(asking.values()), services, lenient)
+    is_trusted_proxy = build_network_matcher(config.trusted_proxies)
+    backends = (item for route in config.routes for rule in route.rules for item in rule.backend_refs or ())
+    services = frozenset(item.name.service for item in backends if item.name is not None)
+    lenient = _build_lenient_table(ports) if any(item != restrictions[0] for item in restrictions) else None
+    return CompiledConfig(
+        RouteTable(ports),
+        is_trusted_proxy,
+        status_path,
+        guards_by_limiter_id,
+        tuple(guards_by_realm.values()),
+        services,
+        lenient,
+    )
 
 
-def _lenient_table(ports: _RulesByPort) -> RouteTable[PreparedRule]:
-    def fold(rules: Sequence[tuple[Conditions, PreparedRule]]) -> list[tuple[Conditions, PreparedRule]]:
+def _build_lenient_table(ports: _RulesByPort) -> RouteTable[CompiledRule]:
+    def fold(rules: Sequence[tuple[MatchConditions, CompiledRule]]) -> list[tuple[MatchConditions, CompiledRule]]:
         return [(conditions._replace(path=fold_path(conditions.path)), rule) for conditions, rule in rules]
 
     return RouteTable(
@@ -218,14 +235,14 @@ def _lenient_table(ports: _RulesByPort) -> RouteTable[PreparedRule]:
     )
 
 
-def _conditions(match: Match) -> Conditions:
-    path = normal_path(match.path.value.encode())
+def _compile_match(match: Match) -> MatchConditions:
+    path = normalize_path(match.path.value.encode())
     assert path is not None, "the file was checked"
     exact = match.path.type == "Exact"
-    return Conditions(
+    return MatchConditions(
         path if exact else path.rstrip(b"/"),
         exact,
         match.method.encode(),
-        tuple((each.name.lower().encode(), each.value.encode()) for each in match.headers),
-        tuple((each.name.encode(), each.value.encode()) for each in match.query_params),
+        tuple((value_match.name.lower().encode(), value_match.value.encode()) for value_match in match.headers),
+        tuple((value_match.name.encode(), value_match.value.encode()) for value_match in match.query_params),
     )

@@ -10,20 +10,20 @@ from urllib.parse import quote
 
 from meshq.core import names
 from meshq.core.acl import definitions
-from meshq.core.acl.definitions import OURS, Definitions
-from meshq.core.acl.permissions import mesh_rules, service_rules
-from meshq.core.names import OPERATOR
+from meshq.core.acl.definitions import MESHQ_USER_TAG, Definitions
+from meshq.core.acl.permissions import mesh_acl_rules, service_acl_rules
+from meshq.core.names import OPERATOR_NAME
 from meshq.core.protocol import topology
 from meshq.formats.access_policy import AccessPolicy, Network
-from meshq.kube.pod import FILE, SERVICE
-from meshq.settings import BadSettings, SettingFault
+from meshq.kube.pod import SERVICE_KEY, SETTINGS_FILE
+from meshq.settings import InvalidSettingsError, SettingError
 
-DNS = [{"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "kube-system"}}}]
-PORTS = {"amqp": 5672, "amqps": 5671, "redis": 6379, "rediss": 6379}
-SENTINEL = 26379
+DEFAULT_DNS_PEERS = [{"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "kube-system"}}}]
+DEFAULT_PORTS = {"amqp": 5672, "amqps": 5671, "redis": 6379, "rediss": 6379}
+SENTINEL_PORT = 26379
 
 
-class Passwords:
+class PasswordDeriver:
     """Derives passwords from secrets, so none has to be stored and every run yields the same ones. The first secret
     gives the current password; where a user can have several, those from the other secrets are valid too.
     """
@@ -31,29 +31,35 @@ class Passwords:
     def __init__(self, secrets: Sequence[str]) -> None:
         self._secrets = secrets
 
-    def of(self, user: str) -> str:
-        return self.all(user)[0]
+    def derive(self, user: str) -> str:
+        return self.derive_all(user)[0]
 
-    def all(self, user: str) -> list[str]:
-        return [_follows(secret, f"meshq user\0{user}") for secret in self._secrets]
+    def derive_all(self, user: str) -> list[str]:
+        return [_derive_secret(secret, f"meshq user\0{user}") for secret in self._secrets]
 
-    def of_control(self) -> dict[str, str]:
+    def derive_control_settings(self) -> dict[str, str]:
         """The control API's settings: the operator token, and the secrets that sign registration tokens."""
-        token = _follows(self._secrets[0], "meshq operators")
+        token = _derive_secret(self._secrets[0], "meshq operators")
         return {"MESHQ_API_TOKEN": token, "MESHQ_CONTROL_SECRET": ",".join(self._secrets)}
 
 
-def _follows(secret: str, what: str) -> str:
-    return hmac.new(secret.encode(), what.encode(), sha256).hexdigest()
+def _derive_secret(secret: str, purpose: str) -> str:
+    return hmac.new(secret.encode(), purpose.encode(), sha256).hexdigest()
 
 
-def on_broker(access: AccessPolicy, passwords: Passwords) -> Definitions:
+def build_broker_definitions(access: AccessPolicy, passwords: PasswordDeriver) -> Definitions:
     """The definitions that the broker needs before the first sidecar starts."""
     vhost = access.vhost
-    found = definitions.objects(topology.shared(), vhost) | definitions.permissions(access.rights(), vhost)
-    found["permissions"].append({"user": OPERATOR, "vhost": vhost, "configure": ".*", "write": ".*", "read": ".*"})
-    users = [definitions.user(name, passwords.of(name)) for name in access.services]
-    return found | {"users": [*users, definitions.user(OPERATOR, passwords.of(OPERATOR), "management")]}
+    result = definitions.topology_definitions(topology.shared_topology(), vhost) | definitions.permission_definitions(
+        access.iter_permissions(), vhost
+    )
+    result["permissions"].append(
+        {"user": OPERATOR_NAME, "vhost": vhost, "configure": ".*", "write": ".*", "read": ".*"}
+    )
+    users = [definitions.user_definition(name, passwords.derive(name)) for name in access.services]
+    return result | {
+        "users": [*users, definitions.user_definition(OPERATOR_NAME, passwords.derive(OPERATOR_NAME), "management")]
+    }
 
 
 def redis_user(access: AccessPolicy, name: str) -> str:
@@ -61,42 +67,51 @@ def redis_user(access: AccessPolicy, name: str) -> str:
     return f"{access.mesh}.{name}"
 
 
-def on_redis(access: AccessPolicy, passwords: Passwords, *, cluster: bool) -> dict[str, tuple[str, ...]]:
+def build_redis_acls(access: AccessPolicy, passwords: PasswordDeriver, *, cluster: bool) -> dict[str, tuple[str, ...]]:
     """User -> the arguments of `ACL SETUSER <name>`. They replace all earlier rights of the user."""
-    found = {name: service_rules(access.mesh, name, cluster=cluster) for name in access.services}
-    found[OPERATOR] = mesh_rules(access.mesh, cluster=cluster)
-    users = {redis_user(access, name): rules for name, rules in found.items()}
+    rules_by_name = {name: service_acl_rules(access.mesh, name, cluster=cluster) for name in access.services}
+    rules_by_name[OPERATOR_NAME] = mesh_acl_rules(access.mesh, cluster=cluster)
+    users = {redis_user(access, name): rules for name, rules in rules_by_name.items()}
     return {
-        name: ("reset", "on", *(f"#{sha256(word.encode()).hexdigest()}" for word in passwords.all(name)), *rules)
+        name: (
+            "reset",
+            "on",
+            *(f"#{sha256(password.encode()).hexdigest()}" for password in passwords.derive_all(name)),
+            *rules,
+        )
         for name, rules in users.items()
     }
 
 
-def in_cluster(access: AccessPolicy, passwords: Passwords, control_namespace: str) -> list[dict[str, Any]]:
+def build_cluster_resources(
+    access: AccessPolicy, passwords: PasswordDeriver, control_namespace: str
+) -> list[dict[str, Any]]:
     """A Secret for each service, one for `meshq control`, and the NetworkPolicies. `access` must have both URLs."""
-    found = []
+    resources = []
     for name, service in access.services.items():
-        broker, registry = _urls(access, name, passwords)
+        broker, registry = _build_server_urls(access, name, passwords)
         settings = f"mesh: {access.mesh}\nbrokerUrl: {broker}\nregistryUrl: {registry}\n"
-        found.append(_secret(f"meshq-{name}", service.namespace or access.namespace, {FILE: settings}))
-    broker, registry = _urls(access, OPERATOR, passwords)
+        resources.append(
+            _build_secret(f"meshq-{name}", service.namespace or access.namespace, {SETTINGS_FILE: settings})
+        )
+    broker, registry = _build_server_urls(access, OPERATOR_NAME, passwords)
     control = {"MESHQ_MESH": access.mesh, "MESHQ_BROKER_URL": broker, "MESHQ_REGISTRY_URL": registry}
-    found.append(_secret(OPERATOR, control_namespace, control | passwords.of_control()))
+    resources.append(_build_secret(OPERATOR_NAME, control_namespace, control | passwords.derive_control_settings()))
     if access.network:
         namespaces = dict.fromkeys(service.namespace or access.namespace for service in access.services.values())
-        found += [_network_policy(access, access.network, namespace) for namespace in namespaces]
-    return found
+        resources += [_build_network_policy(access, access.network, namespace) for namespace in namespaces]
+    return resources
 
 
-def _urls(access: AccessPolicy, name: str, passwords: Passwords) -> tuple[str, str]:
+def _build_server_urls(access: AccessPolicy, name: str, passwords: PasswordDeriver) -> tuple[str, str]:
     scheme, _, rest = access.broker.partition("://")
-    broker = f"{scheme}://{name}:{passwords.of(name)}@{rest.partition('/')[0]}/{quote(access.vhost, safe='')}"
+    broker = f"{scheme}://{name}:{passwords.derive(name)}@{rest.partition('/')[0]}/{quote(access.vhost, safe='')}"
     scheme, _, rest = access.registry.partition("://")
     user = redis_user(access, name)
-    return broker, f"{scheme}://{user}:{passwords.of(user)}@{rest}"
+    return broker, f"{scheme}://{user}:{passwords.derive(user)}@{rest}"
 
 
-def _secret(name: str, namespace: str, values: dict[str, str]) -> dict[str, Any]:
+def _build_secret(name: str, namespace: str, values: dict[str, str]) -> dict[str, Any]:
     return {
         "apiVersion": "v1",
         "kind": "Secret",
@@ -105,7 +120,7 @@ def _secret(name: str, namespace: str, values: dict[str, str]) -> dict[str, Any]
     }
 
 
-def _network_policy(access: AccessPolicy, network: Network, namespace: str) -> dict[str, Any]:
+def _build_network_policy(access: AccessPolicy, network: Network, namespace: str) -> dict[str, Any]:
     """Selects every pod with a sidecar. Limits only egress: callers from outside are not meshq's business."""
     dns = [{"port": 53, "protocol": protocol} for protocol in ("UDP", "TCP")]
     return {
@@ -113,73 +128,81 @@ def _network_policy(access: AccessPolicy, network: Network, namespace: str) -> d
         "kind": "NetworkPolicy",
         "metadata": {"name": "meshq", "namespace": namespace},
         "spec": {
-            "podSelector": {"matchExpressions": [{"key": SERVICE, "operator": "Exists"}]},
+            "podSelector": {"matchExpressions": [{"key": SERVICE_KEY, "operator": "Exists"}]},
             "policyTypes": ["Egress"],
             "egress": [
-                {"to": network.broker, "ports": _ports(access.broker)},
-                {"to": network.registry, "ports": _ports(access.registry)},
-                {"to": DNS if network.dns is None else network.dns, "ports": dns},
+                {"to": network.broker, "ports": _build_egress_ports(access.broker)},
+                {"to": network.registry, "ports": _build_egress_ports(access.registry)},
+                {"to": DEFAULT_DNS_PEERS if network.dns is None else network.dns, "ports": dns},
             ],
         },
     }
 
 
-def _ports(url: str) -> list[dict[str, Any]]:
+def _build_egress_ports(url: str) -> list[dict[str, Any]]:
     scheme, _, rest = url.partition("://")
     base, _, kind = scheme.partition("+")
-    otherwise = SENTINEL if kind == "sentinel" else PORTS[base]
-    ports = {names.parse_server(host, otherwise)[1] for host in rest.partition("/")[0].split(",")}
+    default_port = SENTINEL_PORT if kind == "sentinel" else DEFAULT_PORTS[base]
+    ports = {names.parse_host_port(host, default_port)[1] for host in rest.partition("/")[0].split(",")}
     if kind == "sentinel":
-        ports.add(PORTS[base])  # for the master that the sentinels name
+        ports.add(DEFAULT_PORTS[base])  # for the master that the sentinels name
     return [{"port": port, "protocol": "TCP"} for port in sorted(ports)]
 
 
 # --- RabbitMQ's messaging topology operator ---------------------------------------------------------------------------
 
-BROUGHT_ALONG = "meshq-rabbitmq"
+BUNDLED_RABBITMQ = "meshq-rabbitmq"
 """The RabbitmqCluster of meshq's chart. Its administrator is the control API's user and must keep that role."""
 
-_SERVICE = re.compile(r"amqps?://([a-z][a-z0-9-]*)(?:\.([a-z0-9-]+)(?:\.svc(?:\.[^:/]+)?)?)?(?::\d+)?(?:/.*)?")
+_SERVICE_URL = re.compile(r"amqps?://([a-z][a-z0-9-]*)(?:\.([a-z0-9-]+)(?:\.svc(?:\.[^:/]+)?)?)?(?::\d+)?(?:/.*)?")
 
 
-def for_topology_operator(access: AccessPolicy, passwords: Passwords) -> list[dict[str, Any]]:
+def build_topology_operator_resources(access: AccessPolicy, passwords: PasswordDeriver) -> list[dict[str, Any]]:
     """The virtual host, users and permissions as resources of the operator, in the namespace of the RabbitmqCluster.
-    Raises BadSettings unless `broker` names that cluster's Service.
+    Raises InvalidSettingsError unless `broker` names that cluster's Service.
 
     The shared exchanges and queues are left out, because the operator cannot create internal exchanges. `meshq control`
     declares them when it starts.
     """
-    service = _SERVICE.fullmatch(access.broker)
+    service = _SERVICE_URL.fullmatch(access.broker)
     if service is None:
-        fault = "name the Service of a RabbitmqCluster and its namespace, such as amqp://rabbitmq.infra"
-        raise BadSettings([SettingFault("broker", fault)])
+        message = "name the Service of a RabbitmqCluster and its namespace, such as amqp://rabbitmq.infra"
+        raise InvalidSettingsError([SettingError("broker", message)])
     cluster, namespace = service[1], service[2] or access.namespace
 
     def metadata(*names: str) -> dict[str, str]:
         return {"name": ".".join(("meshq", *names)), "namespace": namespace}
 
-    def made(kind: str, *names: str, **spec: object) -> dict[str, Any]:
+    def build_resource(kind: str, *names: str, **spec: object) -> dict[str, Any]:
         spec["rabbitmqClusterReference"] = {"name": cluster}
         return {"apiVersion": "rabbitmq.com/v1beta1", "kind": kind, "metadata": metadata(*names), "spec": spec}
 
-    wanted = on_broker(access, passwords)
+    broker_definitions = build_broker_definitions(access, passwords)
     # Deleting the resource must not delete all messages with it.
-    found = [made("Vhost", access.mesh, name=access.vhost, deletionPolicy="retain")]
-    users = {each["name"]: each["tags"] for each in wanted["users"]}
-    if cluster == BROUGHT_ALONG:
-        del users[OPERATOR]
+    resources = [build_resource("Vhost", access.mesh, name=access.vhost, deletionPolicy="retain")]
+    users = {entry["name"]: entry["tags"] for entry in broker_definitions["users"]}
+    if cluster == BUNDLED_RABBITMQ:
+        del users[OPERATOR_NAME]
     for user, tags in users.items():
-        login = {"username": user, "password": passwords.of(user)}
-        found.append(_secret(metadata(user)["name"], namespace, login))
+        login = {"username": user, "password": passwords.derive(user)}
+        resources.append(_build_secret(metadata(user)["name"], namespace, login))
         secret = {"name": metadata(user)["name"]}
-        found.append(made("User", user, importCredentialsSecret=secret, tags=[tag for tag in tags if tag != OURS]))
+        resources.append(
+            build_resource(
+                "User", user, importCredentialsSecret=secret, tags=[tag for tag in tags if tag != MESHQ_USER_TAG]
+            )
+        )
     for kind, key in (("Permission", "permissions"), ("TopicPermission", "topic_permissions")):
-        for each in wanted[key]:
-            given = {name: value for name, value in each.items() if name not in ("user", "vhost")}
-            if each["user"] in users:
-                names = [access.mesh, each["user"]]
-                if "exchange" in each:  # hashed, because its name may not be a valid resource name
-                    names.append(sha256(each["exchange"].encode()).hexdigest()[:8])
-                of_user = {"name": metadata(each["user"])["name"]}
-                found.append(made(kind, *names, vhost=access.vhost, userReference=of_user, permissions=given))
-    return found
+        for entry in broker_definitions[key]:
+            permissions = {name: value for name, value in entry.items() if name not in ("user", "vhost")}
+            if entry["user"] in users:
+                names = [access.mesh, entry["user"]]
+                if "exchange" in entry:  # hashed, because its name may not be a valid resource name
+                    names.append(sha256(entry["exchange"].encode()).hexdigest()[:8])
+                user_reference = {"name": metadata(entry["user"])["name"]}
+                resources.append(
+                    build_resource(
+                        kind, *names, vhost=access.vhost, userReference=user_reference, permissions=permissions
+                    )
+                )
+    return resources

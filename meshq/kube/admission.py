@@ -8,7 +8,15 @@ from typing import Any, Literal
 
 from pydantic import BaseModel, Field, field_validator
 
-from meshq.kube.pod import PREFIX, NotInjected, SidecarChoice, Workload, inject, is_disabled, is_injected
+from meshq.kube.pod import (
+    ANNOTATION_PREFIX,
+    InjectionError,
+    SidecarDefaults,
+    Workload,
+    inject,
+    is_disabled,
+    is_injected,
+)
 
 
 class AdmissionRequest(BaseModel):
@@ -51,53 +59,57 @@ class ReviewResponse(BaseModel):
     response: AdmissionResponse
 
 
-def admit(request: AdmissionRequest, choice: SidecarChoice) -> AdmissionResponse:
+def admit(request: AdmissionRequest, defaults: SidecarDefaults) -> AdmissionResponse:
     """Add a sidecar to the pod. If that is impossible, reject the pod only if it has meshq labels or annotations."""
     uid, pod = request.uid, request.pod
     if is_injected(pod) or is_disabled(pod):
         return AdmissionResponse(uid=uid)
     try:
-        injected = inject(pod, workload(pod), choice)
-    except NotInjected as error:
-        if _speaks_of_mesh(pod["metadata"]):
+        injected = inject(pod, get_workload(pod), defaults)
+    except InjectionError as error:
+        if _has_mesh_metadata(pod["metadata"]):
             status = Rejection(message=f"meshq cannot give this pod a sidecar: {error}")
             return AdmissionResponse(uid=uid, allowed=False, status=status)
         return AdmissionResponse(uid=uid, warnings=[f"meshq: no sidecar: {error}"])
-    patch = json.dumps(list(changes(pod, injected.template))).encode()
+    patch = json.dumps(list(build_json_patch(pod, injected.template))).encode()
     warnings = [f"meshq: {warning}" for warning in injected.warnings]
     return AdmissionResponse(uid=uid, patchType="JSONPatch", patch=b64encode(patch).decode(), warnings=warnings)
 
 
-def _speaks_of_mesh(metadata: dict[str, Any]) -> bool:
+def _has_mesh_metadata(metadata: dict[str, Any]) -> bool:
     """A pod with meshq labels or annotations is useless without a sidecar. Others may just share the namespace."""
-    return any(key.startswith(PREFIX) for field in ("labels", "annotations") for key in metadata.get(field) or ())
+    return any(
+        key.startswith(ANNOTATION_PREFIX) for field in ("labels", "annotations") for key in metadata.get(field) or ()
+    )
 
 
-def workload(pod: dict[str, Any]) -> Workload:
+def get_workload(pod: dict[str, Any]) -> Workload:
     """The workload that owns the pod. Kubernetes puts a ReplicaSet between a Deployment and its pods, and a Job between
     a CronJob and its pods, each with a suffix on the name.
     """
     metadata = pod["metadata"]
-    owner = next((each for each in metadata.get("ownerReferences") or () if each.get("controller")), None)
+    owner = next(
+        (reference for reference in metadata.get("ownerReferences") or () if reference.get("controller")), None
+    )
     if owner is None:
         return Workload("Pod", str(metadata.get("name", "")))
     kind, name = str(owner["kind"]), str(owner["name"])
-    template = (metadata.get("labels") or {}).get("pod-template-hash")
-    if kind == "ReplicaSet" and template and name.endswith(f"-{template}"):
-        return Workload("Deployment", name.removesuffix(f"-{template}"))
+    template_hash = (metadata.get("labels") or {}).get("pod-template-hash")
+    if kind == "ReplicaSet" and template_hash and name.endswith(f"-{template_hash}"):
+        return Workload("Deployment", name.removesuffix(f"-{template_hash}"))
     scheduled = re.fullmatch(r"(.+)-\d{8}", name) if kind == "Job" else None  # the suffix is minutes since 1970
     return Workload("CronJob", scheduled[1]) if scheduled else Workload(kind, name)
 
 
-def changes(old: dict[str, Any], new: dict[str, Any], path: str = "") -> Iterator[dict[str, Any]]:
+def build_json_patch(old: dict[str, Any], new: dict[str, Any], path: str = "") -> Iterator[dict[str, Any]]:
     """A JSON Patch (RFC 6902) from `old` to `new`. Lists are replaced as a whole."""
     for name in {**old, **new}:
-        at = f"{path}/{name.replace('~', '~0').replace('/', '~1')}"
+        pointer = f"{path}/{name.replace('~', '~0').replace('/', '~1')}"
         if name not in new:
-            yield {"op": "remove", "path": at}
+            yield {"op": "remove", "path": pointer}
         elif name not in old:
-            yield {"op": "add", "path": at, "value": new[name]}
+            yield {"op": "add", "path": pointer, "value": new[name]}
         elif isinstance(old[name], dict) and isinstance(new[name], dict):
-            yield from changes(old[name], new[name], at)
+            yield from build_json_patch(old[name], new[name], pointer)
         elif old[name] != new[name]:
-            yield {"op": "replace", "path": at, "value": new[name]}
+            yield {"op": "replace", "path": pointer, "value": new[name]}

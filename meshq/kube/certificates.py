@@ -14,104 +14,107 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-AUTHORITY_LIFE = timedelta(days=730)
-LIFE = timedelta(days=90)
-SKEW = timedelta(hours=1)
+CA_LIFETIME = timedelta(days=730)
+CERTIFICATE_LIFETIME = timedelta(days=90)
+MAX_CLOCK_SKEW = timedelta(hours=1)
 """How far an API server's clock may lag. Certificates are backdated by this much."""
-KNOWN = timedelta(hours=1)
+CA_PROPAGATION_DELAY = timedelta(hours=1)
 """The time within which every API server has read a changed registration."""
 
 
-class Pem(NamedTuple):
+class PemPair(NamedTuple):
     cert: bytes
     key: bytes
 
 
-class Issued(NamedTuple):
+class IssuedCertificate(NamedTuple):
     cert: x509.Certificate
     key: ec.EllipticCurvePrivateKey
 
     @property
-    def pem(self) -> Pem:
-        pem, plain = serialization.Encoding.PEM, serialization.NoEncryption()
-        key = self.key.private_bytes(pem, serialization.PrivateFormat.PKCS8, plain)
-        return Pem(self.cert.public_bytes(pem), key)
+    def pem(self) -> PemPair:
+        pem, no_encryption = serialization.Encoding.PEM, serialization.NoEncryption()
+        key = self.key.private_bytes(pem, serialization.PrivateFormat.PKCS8, no_encryption)
+        return PemPair(self.cert.public_bytes(pem), key)
 
     @property
-    def made_at(self) -> datetime:
-        return self.cert.not_valid_before_utc + SKEW
+    def issued_at(self) -> datetime:
+        return self.cert.not_valid_before_utc + MAX_CLOCK_SKEW
 
-    def is_old(self, now: datetime) -> bool:
+    def is_due_for_renewal(self, now: datetime) -> bool:
         """Whether less than a third of its lifetime is left, so that it is due for renewal."""
-        end = self.cert.not_valid_after_utc
-        return now > end - (end - self.made_at) / 3
+        not_after = self.cert.not_valid_after_utc
+        return now > not_after - (not_after - self.issued_at) / 3
 
 
-def authorities(found: Sequence[Issued], now: datetime) -> list[Issued]:
+def rotate_authorities(authorities: Sequence[IssuedCertificate], now: datetime) -> list[IssuedCertificate]:
     """The unexpired authorities in `found`, plus a new one if the last is due for renewal. The newest comes last."""
-    alive = [each for each in found if each.cert.not_valid_after_utc > now]
-    if not alive or alive[-1].is_old(now):
-        alive.append(_issue(f"meshq webhook {now:%Y-%m-%d}", now, AUTHORITY_LIFE))
-    return alive
+    unexpired = [authority for authority in authorities if authority.cert.not_valid_after_utc > now]
+    if not unexpired or unexpired[-1].is_due_for_renewal(now):
+        unexpired.append(_issue(f"meshq webhook {now:%Y-%m-%d}", now, CA_LIFETIME))
+    return unexpired
 
 
-def signer(found: Sequence[Issued], now: datetime) -> Issued:
+def select_signer(authorities: Sequence[IssuedCertificate], now: datetime) -> IssuedCertificate:
     """The newest authority that every API server knows."""
-    return next((each for each in reversed(found) if now >= each.made_at + KNOWN), found[0])
+    return next(
+        (authority for authority in reversed(authorities) if now >= authority.issued_at + CA_PROPAGATION_DELAY),
+        authorities[0],
+    )
 
 
-def certificate(authority: Issued, host: str, now: datetime) -> Issued:
+def issue_server_certificate(authority: IssuedCertificate, host: str, now: datetime) -> IssuedCertificate:
     """A server certificate for `host`."""
-    return _issue(host, now, LIFE, authority)
+    return _issue(host, now, CERTIFICATE_LIFETIME, authority)
 
 
-def life(cert: bytes) -> tuple[datetime, datetime]:
+def parse_validity(cert: bytes) -> tuple[datetime, datetime]:
     """The validity period of the first certificate in a PEM file. Raises ValueError."""
-    found = x509.load_pem_x509_certificate(cert)
-    return found.not_valid_before_utc, found.not_valid_after_utc
+    certificate = x509.load_pem_x509_certificate(cert)
+    return certificate.not_valid_before_utc, certificate.not_valid_after_utc
 
 
-def _issue(name: str, now: datetime, life: timedelta, by: Issued | None = None) -> Issued:
-    """Issues a self-signed authority if `by` is None."""
+def _issue(name: str, now: datetime, lifetime: timedelta, issuer: IssuedCertificate | None = None) -> IssuedCertificate:
+    """Issues a self-signed authority if `issuer` is None."""
     key = ec.generate_private_key(ec.SECP256R1())
-    signing = key if by is None else by.key
+    signing_key = key if issuer is None else issuer.key
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name[:64])])
-    made = (
+    builder = (
         x509.CertificateBuilder()
         .subject_name(subject)
-        .issuer_name(subject if by is None else by.cert.subject)
+        .issuer_name(subject if issuer is None else issuer.cert.subject)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - SKEW)
-        .not_valid_after(now + life if by is None else min(now + life, by.cert.not_valid_after_utc))
-        .add_extension(x509.BasicConstraints(ca=by is None, path_length=None), critical=True)
+        .not_valid_before(now - MAX_CLOCK_SKEW)
+        .not_valid_after(now + lifetime if issuer is None else min(now + lifetime, issuer.cert.not_valid_after_utc))
+        .add_extension(x509.BasicConstraints(ca=issuer is None, path_length=None), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
-        .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(signing.public_key()), critical=False)
+        .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(signing_key.public_key()), critical=False)
     )
-    if by is not None:
-        made = made.add_extension(x509.SubjectAlternativeName([x509.DNSName(name)]), critical=False)
-        made = made.add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
-    return Issued(made.sign(signing, hashes.SHA256()), key)
+    if issuer is not None:
+        builder = builder.add_extension(x509.SubjectAlternativeName([x509.DNSName(name)]), critical=False)
+        builder = builder.add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
+    return IssuedCertificate(builder.sign(signing_key, hashes.SHA256()), key)
 
 
 # --- as PEM -----------------------------------------------------------------------------------------------------------------
 
-CERTS, KEYS = "ca.crt", "ca.key"
+CA_CERT_FIELD, CA_KEY_FIELD = "ca.crt", "ca.key"
 
 
-def in_secret(found: Sequence[Issued]) -> dict[str, bytes]:
+def to_secret(authorities: Sequence[IssuedCertificate]) -> dict[str, bytes]:
     """The authorities as values of the Secret."""
-    pairs = [each.pem for each in found]
-    return {CERTS: b"".join(pair.cert for pair in pairs), KEYS: b"".join(pair.key for pair in pairs)}
+    pairs = [authority.pem for authority in authorities]
+    return {CA_CERT_FIELD: b"".join(pair.cert for pair in pairs), CA_KEY_FIELD: b"".join(pair.key for pair in pairs)}
 
 
-def from_secret(values: Mapping[str, bytes]) -> list[Issued]:
+def from_secret(values: Mapping[str, bytes]) -> list[IssuedCertificate]:
     """[] if the Secret is empty or holds something else."""
-    keys = re.findall(rb"-----BEGIN .*?-----END [A-Z ]+-----\n", values.get(KEYS, b""), re.DOTALL)
+    keys = re.findall(rb"-----BEGIN .*?-----END [A-Z ]+-----\n", values.get(CA_KEY_FIELD, b""), re.DOTALL)
     try:
-        certs = x509.load_pem_x509_certificates(values.get(CERTS, b""))
+        certs = x509.load_pem_x509_certificates(values.get(CA_CERT_FIELD, b""))
         return [
-            Issued(cert, cast(ec.EllipticCurvePrivateKey, serialization.load_pem_private_key(key, None)))
+            IssuedCertificate(cert, cast(ec.EllipticCurvePrivateKey, serialization.load_pem_private_key(key, None)))
             for cert, key in zip(certs, keys, strict=True)
         ]
     except ValueError:

@@ -7,45 +7,52 @@ from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
-from meshq.core.diagnostics.findings import Finding, Health, lasting, numbers_of, some, unless
-from meshq.kube.pod import INJECTED, is_disabled
+from meshq.core.diagnostics.findings import (
+    CheckStatus,
+    Finding,
+    abbreviate_list,
+    check_expiry,
+    check_that,
+    parse_major_minor,
+)
+from meshq.kube.pod import INJECTED_ANNOTATION, is_disabled
 
-SIDECARS_SINCE = (1, 29)
+MIN_NATIVE_SIDECAR_VERSION = (1, 29)
 """The first version with native sidecars, which stop after the app."""
-STUCK = timedelta(minutes=2)
-LOOPS = "CrashLoopBackOff"
+MAX_PENDING_AGE = timedelta(minutes=2)
+CRASH_LOOP_REASON = "CrashLoopBackOff"
 
-Object = Mapping[str, Any]
+KubeResource = Mapping[str, Any]
 """A resource in the API server's JSON."""
 
 
-class Trial(NamedTuple):
+class DryRunResult(NamedTuple):
     """The result of creating a pod in a dry run."""
 
-    sidecar: str
+    sidecar_version: str
     """The version of the injected sidecar; "" for none."""
-    why: str
+    error: str
     """The API server's objection."""
 
 
 class ClusterFacts(NamedTuple):
-    version: Object
-    marked: list[str]
+    version: KubeResource
+    injection_namespaces: list[str]
     """Namespaces whose pods should have sidecars."""
-    webhook: Object | None
-    trial: Trial | None
+    webhook: KubeResource | None
+    dry_run: DryRunResult | None
     """None where there is no webhook."""
-    trusted_until: datetime | None
+    ca_expires_at: datetime | None
     """When the webhook's last certificate authority expires."""
-    programs: list[Object]
+    component_pods: list[KubeResource]
     """Pods of `meshq install`."""
-    members: list[Object]
+    injected_pods: list[KubeResource]
     """Pods with a sidecar."""
-    others: list[Object]
+    uninjected_pods: list[KubeResource]
     """Pods that should have a sidecar but have none."""
 
 
-def left_out(webhook: Object | None) -> set[str]:
+def get_excluded_namespaces(webhook: KubeResource | None) -> set[str]:
     """Namespaces that the webhook never looks at, whatever their labels say."""
     selector = webhook["webhooks"][0].get("namespaceSelector") if webhook else None
     return {
@@ -56,136 +63,169 @@ def left_out(webhook: Object | None) -> set[str]:
     }
 
 
-def of_version(version: Object) -> Finding:
+def check_version(version: KubeResource) -> Finding:
     text = str(version.get("gitVersion"))
     hint = "use `meshq inject --classic`, or install the webhook with `webhook.classic: true`; Jobs can have no sidecar"
-    return unless(
-        numbers_of(text) < SIDECARS_SINCE,
+    return check_that(
+        parse_major_minor(text) < MIN_NATIVE_SIDECAR_VERSION,
         f"Kubernetes {text}",
-        Finding(Health.WARNING, f"Kubernetes {text} has no sidecars of its own", hint),
+        Finding(CheckStatus.WARNING, f"Kubernetes {text} has no sidecars of its own", hint),
     )
 
 
-def of_rights(allowed: Mapping[str, bool]) -> Finding:
+def check_rbac(allowed: Mapping[str, bool]) -> Finding:
     """`allowed` maps each resource to whether the user may create it."""
-    missing = [resource for resource, may in allowed.items() if not may]
+    missing = [resource for resource, is_allowed in allowed.items() if not is_allowed]
     hint = (
         f"ask an administrator to install it; `kubectl auth can-i create {missing[0] if missing else ''}` says the same"
     )
-    return unless(missing, "you may install meshq", Finding(Health.BAD, f"you may not create {some(missing)}", hint))
+    return check_that(
+        missing,
+        "you may install meshq",
+        Finding(CheckStatus.BAD, f"you may not create {abbreviate_list(missing)}", hint),
+    )
 
 
-def of_dns(servers: list[Object]) -> Finding:
+def check_dns(servers: list[KubeResource]) -> Finding:
     """`servers`: the Services of the cluster's DNS in `kube-system`."""
     hint = "name the pods that are your DNS under `network` in the file of `meshq policy`, else its NetworkPolicy cuts services off from them"
-    return unless(
-        not servers, "the cluster's DNS is in kube-system", Finding(Health.WARNING, "no DNS runs in kube-system", hint)
+    return check_that(
+        not servers,
+        "the cluster's DNS is in kube-system",
+        Finding(CheckStatus.WARNING, "no DNS runs in kube-system", hint),
     )
 
 
-def of_cluster(facts: ClusterFacts, now: datetime) -> Iterator[Finding]:
-    yield of_version(facts.version)
-    yield from _of_webhook(facts, now)
-    away = [pod for pod in facts.programs if not _is_ready(pod) and not _is_over(pod)]
-    if facts.programs:
-        hint = f"{_kubectl(away, 'describe pod')} says why"
-        yield unless(away, "the programs of meshq are ready", Finding(Health.BAD, f"{_names(away)} is not ready", hint))
-    yield from _of_members(facts.members, now)
-    without = [pod for pod in facts.others if not (_is_over(pod) or is_disabled(dict(pod)) or _on_node(pod))]
-    if facts.marked or without:
-        hint = f"the webhook sees new pods only: kubectl -n {_namespace(without)} rollout restart deployment"
-        yield unless(
-            without,
+def check_cluster(facts: ClusterFacts, now: datetime) -> Iterator[Finding]:
+    yield check_version(facts.version)
+    yield from _check_webhook(facts, now)
+    unready = [pod for pod in facts.component_pods if not _is_ready(pod) and not _is_terminated(pod)]
+    if facts.component_pods:
+        hint = f"{_format_kubectl_command(unready, 'describe pod')} says why"
+        yield check_that(
+            unready,
+            "the programs of meshq are ready",
+            Finding(CheckStatus.BAD, f"{_format_pod_names(unready)} is not ready", hint),
+        )
+    yield from _check_injected_pods(facts.injected_pods, now)
+    missing_sidecar = [
+        pod
+        for pod in facts.uninjected_pods
+        if not (_is_terminated(pod) or is_disabled(dict(pod)) or _uses_host_network(pod))
+    ]
+    if facts.injection_namespaces or missing_sidecar:
+        hint = f"the webhook sees new pods only: kubectl -n {_get_first_namespace(missing_sidecar)} rollout restart deployment"
+        yield check_that(
+            missing_sidecar,
             "every pod that should have a sidecar has one",
-            Finding(Health.BAD, f"{len(without)} pods should have a sidecar and have none: {_names(without)}", hint),
+            Finding(
+                CheckStatus.BAD,
+                f"{len(missing_sidecar)} pods should have a sidecar and have none: {_format_pod_names(missing_sidecar)}",
+                hint,
+            ),
         )
 
 
-def _of_webhook(facts: ClusterFacts, now: datetime) -> Iterator[Finding]:
-    if facts.webhook is None or facts.trial is None:
-        if facts.marked:
+def _check_webhook(facts: ClusterFacts, now: datetime) -> Iterator[Finding]:
+    if facts.webhook is None or facts.dry_run is None:
+        if facts.injection_namespaces:
             hint = "`meshq install | kubectl apply -f -` brings it"
-            yield Finding(Health.BAD, f"nothing gives the pods of {some(facts.marked)} sidecars: no webhook", hint)
+            yield Finding(
+                CheckStatus.BAD,
+                f"nothing gives the pods of {abbreviate_list(facts.injection_namespaces)} sidecars: no webhook",
+                hint,
+            )
         return
     service = facts.webhook["webhooks"][0]["clientConfig"].get("service") or {}
-    log = f"kubectl -n {service.get('namespace', 'meshq')} logs deployment/{service.get('name', 'meshq-webhook')}"
-    yield unless(
-        not facts.trial.sidecar,
-        f"the webhook gives pods the sidecar {facts.trial.sidecar}",
-        Finding(Health.BAD, "the webhook gives pods no sidecar", f"{facts.trial.why or 'it does not answer'}: {log}"),
+    logs_command = (
+        f"kubectl -n {service.get('namespace', 'meshq')} logs deployment/{service.get('name', 'meshq-webhook')}"
     )
-    if facts.trusted_until is not None:
-        what = "the webhook's certificates"
-        hint = f"it should have been renewed long before: {log}"
-        yield lasting(f"{what} are", f"the authority of {what}", facts.trusted_until, now, hint)
+    yield check_that(
+        not facts.dry_run.sidecar_version,
+        f"the webhook gives pods the sidecar {facts.dry_run.sidecar_version}",
+        Finding(
+            CheckStatus.BAD,
+            "the webhook gives pods no sidecar",
+            f"{facts.dry_run.error or 'it does not answer'}: {logs_command}",
+        ),
+    )
+    if facts.ca_expires_at is not None:
+        subject = "the webhook's certificates"
+        hint = f"it should have been renewed long before: {logs_command}"
+        yield check_expiry(f"{subject} are", f"the authority of {subject}", facts.ca_expires_at, now, hint)
 
 
-def _of_members(pods: list[Object], now: datetime) -> Iterator[Finding]:
-    versions = Counter(str((pod["metadata"].get("annotations") or {}).get(INJECTED, "unknown")) for pod in pods)
-    counted = ", ".join(f"{number} of {version}" for version, number in sorted(versions.items()))
+def _check_injected_pods(pods: list[KubeResource], now: datetime) -> Iterator[Finding]:
+    versions = Counter(
+        str((pod["metadata"].get("annotations") or {}).get(INJECTED_ANNOTATION, "unknown")) for pod in pods
+    )
+    version_summary = ", ".join(f"{number} of {version}" for version, number in sorted(versions.items()))
     if not pods:
         yield Finding(
-            Health.WARNING, "no pod has a sidecar", "`meshq inject app.yaml | kubectl apply -f -` gives it one"
+            CheckStatus.WARNING, "no pod has a sidecar", "`meshq inject app.yaml | kubectl apply -f -` gives it one"
         )
         return
-    yield unless(
+    yield check_that(
         len(versions) > 1,
-        f"all sidecars are of one version: {counted}",
-        Finding(Health.WARNING, f"sidecars differ: {counted}", "finish the upgrade: docs/upgrading.md"),
+        f"all sidecars are of one version: {version_summary}",
+        Finding(CheckStatus.WARNING, f"sidecars differ: {version_summary}", "finish the upgrade: docs/upgrading.md"),
     )
-    loops = [(pod, name) for pod in pods for name, state in _states(pod) if state.get("reason") == LOOPS]
-    looping = [pod for pod, _ in loops]
-    hint = f"{_kubectl(looping, 'logs')} -c {loops[0][1] if loops else ''} --previous"
-    yield unless(
-        loops,
+    crash_loops = [
+        (pod, name)
+        for pod in pods
+        for name, state in _iter_waiting_states(pod)
+        if state.get("reason") == CRASH_LOOP_REASON
+    ]
+    crashing_pods = [pod for pod, _ in crash_loops]
+    hint = f"{_format_kubectl_command(crashing_pods, 'logs')} -c {crash_loops[0][1] if crash_loops else ''} --previous"
+    yield check_that(
+        crash_loops,
         "no container restarts again and again",
-        Finding(Health.BAD, f"containers restart again and again: {_names(looping)}", hint),
+        Finding(CheckStatus.BAD, f"containers restart again and again: {_format_pod_names(crashing_pods)}", hint),
     )
-    stuck = [pod for pod in pods if pod not in looping and _is_stuck(pod, now)]
+    stuck = [pod for pod in pods if pod not in crashing_pods and _is_stuck(pod, now)]
     if stuck:
-        hint = (
-            f"{_kubectl(stuck, 'describe pod')} says why; often a Secret is missing, which `meshq policy render` prints"
-        )
-        yield Finding(Health.BAD, f"pods do not start: {_names(stuck)}", hint)
+        hint = f"{_format_kubectl_command(stuck, 'describe pod')} says why; often a Secret is missing, which `meshq policy render` prints"
+        yield Finding(CheckStatus.BAD, f"pods do not start: {_format_pod_names(stuck)}", hint)
 
 
 # --- pods -------------------------------------------------------------------------------------------------------------------
 
 
-def _states(pod: Object) -> Iterator[tuple[str, Object]]:
+def _iter_waiting_states(pod: KubeResource) -> Iterator[tuple[str, KubeResource]]:
     """Yields each container's name and its `waiting` state; {} if it is not waiting."""
     status = pod.get("status") or {}
-    for each in (*(status.get("initContainerStatuses") or ()), *(status.get("containerStatuses") or ())):
-        yield each["name"], (each.get("state") or {}).get("waiting") or {}
+    for container in (*(status.get("initContainerStatuses") or ()), *(status.get("containerStatuses") or ())):
+        yield container["name"], (container.get("state") or {}).get("waiting") or {}
 
 
-def _is_over(pod: Object) -> bool:
+def _is_terminated(pod: KubeResource) -> bool:
     return pod.get("status", {}).get("phase") in ("Succeeded", "Failed")
 
 
-def _is_ready(pod: Object) -> bool:
+def _is_ready(pod: KubeResource) -> bool:
     conditions = pod.get("status", {}).get("conditions") or ()
-    return any(each["type"] == "Ready" and each["status"] == "True" for each in conditions)
+    return any(condition["type"] == "Ready" and condition["status"] == "True" for condition in conditions)
 
 
-def _is_stuck(pod: Object, now: datetime) -> bool:
-    made = datetime.fromisoformat(pod["metadata"]["creationTimestamp"])
-    return pod.get("status", {}).get("phase") == "Pending" and made < now - STUCK
+def _is_stuck(pod: KubeResource, now: datetime) -> bool:
+    created_at = datetime.fromisoformat(pod["metadata"]["creationTimestamp"])
+    return pod.get("status", {}).get("phase") == "Pending" and created_at < now - MAX_PENDING_AGE
 
 
-def _on_node(pod: Object) -> bool:
+def _uses_host_network(pod: KubeResource) -> bool:
     """A pod on the host network cannot have a sidecar."""
     return bool(pod["spec"].get("hostNetwork"))
 
 
-def _names(pods: Iterable[Object]) -> str:
-    return some(f"{pod['metadata']['namespace']}/{pod['metadata']['name']}" for pod in pods)
+def _format_pod_names(pods: Iterable[KubeResource]) -> str:
+    return abbreviate_list(f"{pod['metadata']['namespace']}/{pod['metadata']['name']}" for pod in pods)
 
 
-def _namespace(pods: list[Object]) -> str:
+def _get_first_namespace(pods: list[KubeResource]) -> str:
     return str(pods[0]["metadata"]["namespace"]) if pods else ""
 
 
-def _kubectl(pods: list[Object], what: str) -> str:
+def _format_kubectl_command(pods: list[KubeResource], subcommand: str) -> str:
     """A command for the first pod."""
-    return f"kubectl -n {_namespace(pods)} {what} {pods[0]['metadata']['name']}" if pods else ""
+    return f"kubectl -n {_get_first_namespace(pods)} {subcommand} {pods[0]['metadata']['name']}" if pods else ""

@@ -4,88 +4,88 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-from meshq.core.names import BadName, check_service, parse_version
+from meshq.core.names import InvalidNameError, parse_version, validate_service_name
 
 SERVICE_LABELS = ("app.kubernetes.io/name", "app", "k8s-app")
 VERSION_LABELS = ("app.kubernetes.io/version", "version")
-FIRST_VERSION = "1.0.0"
+DEFAULT_VERSION = "1.0.0"
 
 _VERSION = re.compile(r"v?(\d+)(?:\.(\d+))?(?:\.(\d+))?([+-].*)?", re.ASCII)
-_TAG = re.compile(r"[^@]*:v?(\d+\.\d+\.\d+(?:[+-][^/@]*)?)(?:@.*)?", re.ASCII)
+_IMAGE_TAG = re.compile(r"[^@]*:v?(\d+\.\d+\.\d+(?:[+-][^/@]*)?)(?:@.*)?", re.ASCII)
 
 
-class Found(NamedTuple):
+class DetectedValue(NamedTuple):
     value: str
     """Empty if nothing was found."""
-    where: str
+    source: str
     """Where the value came from, for display; "" for an annotation."""
 
     def __str__(self) -> str:
-        return f"{self.value} ({self.where})" if self.where else self.value
+        return f"{self.value} ({self.source})" if self.source else self.value
 
 
-class Port(NamedTuple):
+class ContainerPort(NamedTuple):
     number: int
     name: str
     container: dict[str, Any]
 
 
-def service(labels: Mapping[str, Any], workload: str) -> Found:
+def detect_service(labels: Mapping[str, Any], workload: str) -> DetectedValue:
     """The value is "" if neither a label nor the workload's name is a valid service name."""
     for label in SERVICE_LABELS:
-        if _names_service(str(labels.get(label, ""))):
-            return Found(str(labels[label]), f"label {label}")
-    return Found(workload, "its name") if _names_service(workload) else Found("", "")
+        if _is_service_name(str(labels.get(label, ""))):
+            return DetectedValue(str(labels[label]), f"label {label}")
+    return DetectedValue(workload, "its name") if _is_service_name(workload) else DetectedValue("", "")
 
 
-def _names_service(text: str) -> bool:
+def _is_service_name(text: str) -> bool:
     try:
-        check_service(text)
-    except BadName:
+        validate_service_name(text)
+    except InvalidNameError:
         return False
     return True
 
 
-def version(labels: Mapping[str, Any], containers: list[dict[str, Any]]) -> Found:
+def detect_version(labels: Mapping[str, Any], containers: list[dict[str, Any]]) -> DetectedValue:
     """A full SemVer version. Labels may be shorter, such as `v2`."""
     for label in VERSION_LABELS:
-        if text := _semver(str(labels.get(label, ""))):
-            return Found(text, f"label {label}")
-    tag = _TAG.fullmatch(str(containers[0].get("image", ""))) if containers else None
-    if tag and (text := _semver(tag[1])):
-        return Found(text, "the image's tag")
-    return Found(FIRST_VERSION, "no label says another")
+        if text := _to_semver(str(labels.get(label, ""))):
+            return DetectedValue(text, f"label {label}")
+    tag = _IMAGE_TAG.fullmatch(str(containers[0].get("image", ""))) if containers else None
+    if tag and (text := _to_semver(tag[1])):
+        return DetectedValue(text, "the image's tag")
+    return DetectedValue(DEFAULT_VERSION, "no label says another")
 
 
-def _semver(text: str) -> str:
+def _to_semver(text: str) -> str:
     match = _VERSION.fullmatch(text)
     if match is None:
         return ""
     numbers = ".".join(str(int(number or 0)) for number in match.groups()[:3])
     try:
         return str(parse_version(numbers + (match[4] or "")))
-    except BadName:
+    except InvalidNameError:
         return ""
 
 
-def port(containers: list[dict[str, Any]]) -> Port | None:
+def detect_port(containers: list[dict[str, Any]]) -> ContainerPort | None:
     """The first TCP port whose name starts with `http` (but not `https`) or `web`, else the first TCP port."""
-    ports = list(_ports(containers))
-    named = [port for port in ports if re.match(r"http(?!s)|web", port.name)]
-    return next(iter([*named, *ports]), None)
+    ports = list(_iter_tcp_ports(containers))
+    http_ports = [port for port in ports if re.match(r"http(?!s)|web", port.name)]
+    return next(iter([*http_ports, *ports]), None)
 
 
-def _ports(containers: list[dict[str, Any]]) -> Iterator[Port]:
+def _iter_tcp_ports(containers: list[dict[str, Any]]) -> Iterator[ContainerPort]:
     for container in containers:
         for entry in container.get("ports") or ():
             number = entry.get("containerPort")
             if isinstance(number, int) and entry.get("protocol", "TCP") == "TCP":
-                yield Port(number, str(entry.get("name") or ""), container)
+                yield ContainerPort(number, str(entry.get("name") or ""), container)
 
 
-def health(app: Port) -> str:
+def detect_health_path(app_port: ContainerPort) -> str:
     """The path of the readiness probe, if it probes the app's port over plain HTTP; else ""."""
-    asked = (app.container.get("readinessProbe") or {}).get("httpGet") or {}
-    if asked.get("port") in (app.number, app.name or None) and asked.get("scheme", "HTTP") == "HTTP":
-        return str(asked.get("path") or "/")
+    probe = (app_port.container.get("readinessProbe") or {}).get("httpGet") or {}
+    if probe.get("port") in (app_port.number, app_port.name or None) and probe.get("scheme", "HTTP") == "HTTP":
+        return str(probe.get("path") or "/")
     return ""

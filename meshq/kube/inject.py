@@ -3,106 +3,116 @@
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from meshq.kube.manifest import Manifest, Resource, WrittenElsewhere
-from meshq.kube.pod import INJECT, PREFIX, NotInjected, SidecarChoice, Workload, is_disabled, is_injected
-from meshq.kube.pod import inject as into_pod
-from meshq.kube.pod import uninject as out_of_pod
+from meshq.kube.manifest import AliasedValueError, Manifest, Resource
+from meshq.kube.pod import (
+    ANNOTATION_PREFIX,
+    INJECT_KEY,
+    InjectionError,
+    SidecarDefaults,
+    Workload,
+    is_disabled,
+    is_injected,
+)
+from meshq.kube.pod import inject as inject_pod
+from meshq.kube.pod import uninject as uninject_pod
 
-_TEMPLATE = ("spec", "template")
-TEMPLATES: dict[str, tuple[str, ...]] = {
+_TEMPLATE_PATH = ("spec", "template")
+TEMPLATE_PATHS: dict[str, tuple[str, ...]] = {
     "Pod": (),
-    "Deployment": _TEMPLATE,
-    "StatefulSet": _TEMPLATE,
-    "DaemonSet": _TEMPLATE,
-    "ReplicaSet": _TEMPLATE,
-    "ReplicationController": _TEMPLATE,
-    "Job": _TEMPLATE,
-    "CronJob": ("spec", "jobTemplate", *_TEMPLATE),
+    "Deployment": _TEMPLATE_PATH,
+    "StatefulSet": _TEMPLATE_PATH,
+    "DaemonSet": _TEMPLATE_PATH,
+    "ReplicaSet": _TEMPLATE_PATH,
+    "ReplicationController": _TEMPLATE_PATH,
+    "Job": _TEMPLATE_PATH,
+    "CronJob": ("spec", "jobTemplate", *_TEMPLATE_PATH),
 }
 """Kind -> the path to its pod template."""
-GROUPS = frozenset(["", "apps", "batch", "extensions"])
+WORKLOAD_API_GROUPS = frozenset(["", "apps", "batch", "extensions"])
 """The API groups of TEMPLATES. Other groups reuse these kind names for different schemas."""
 
 
-class Told(NamedTuple):
+class WorkloadReport(NamedTuple):
     """One sentence about one workload."""
 
     name: str
     """Such as deployment/orders."""
-    what: str
-    refused: bool = False
+    message: str
+    failed: bool = False
 
 
-class Result(NamedTuple):
+class InjectionResult(NamedTuple):
     text: str
-    told: list[Told]
+    reports: list[WorkloadReport]
 
 
-def inject(text: str, choice: SidecarChoice) -> Result:
-    """Replaces existing sidecars. Leaves workloads that cannot have one unchanged. Raises NotYaml."""
+def inject(text: str, defaults: SidecarDefaults) -> InjectionResult:
+    """Replaces existing sidecars. Leaves workloads that cannot have one unchanged. Raises InvalidYamlError."""
     manifest = Manifest(text)
-    told: list[Told] = []
+    reports: list[WorkloadReport] = []
     services: dict[tuple[str, int], str] = {}
-    for resource, template in _pods(manifest):
-        whole, name = resource.value, _name(resource)
+    for resource, template in _iter_pod_templates(manifest):
+        document, name = resource.value, _format_resource_name(resource)
         if is_disabled(template):
-            told.append(Told(name, f"left as it is: annotation {INJECT}"))
+            reports.append(WorkloadReport(name, f"left as it is: annotation {INJECT_KEY}"))
             continue
-        workload = Workload(resource.kind, str((whole.get("metadata") or {}).get("name", "")))
+        workload = Workload(resource.kind, str((document.get("metadata") or {}).get("name", "")))
         try:
-            made = into_pod(out_of_pod(template) if is_injected(template) else template, workload, choice)
-            manifest.change(resource, _with(whole, TEMPLATES[resource.kind], made.template))
-        except (NotInjected, WrittenElsewhere) as refused:
-            told.append(Told(name, f"NOT injected: {refused}", refused=True))
+            injected = inject_pod(uninject_pod(template) if is_injected(template) else template, workload, defaults)
+            manifest.update(resource, _replace_template(document, TEMPLATE_PATHS[resource.kind], injected.template))
+        except (InjectionError, AliasedValueError) as error:
+            reports.append(WorkloadReport(name, f"NOT injected: {error}", failed=True))
             continue
-        told.append(Told(name, f"injected: {made.summary}"))
-        other = services.setdefault((made.service, made.major), name)
-        if other != name:
-            made.warnings.append(
-                f"{other} is service {made.service} too, so the two share its calls; if they are different apps, give one of "
-                f"them another name by the annotation {PREFIX}service"
+        reports.append(WorkloadReport(name, f"injected: {injected.summary}"))
+        first_workload = services.setdefault((injected.service, injected.major), name)
+        if first_workload != name:
+            injected.warnings.append(
+                f"{first_workload} is service {injected.service} too, so the two share its calls; if they are different apps, give one of "
+                f"them another name by the annotation {ANNOTATION_PREFIX}service"
             )
-        if template is not whole and any(
-            key.startswith(PREFIX) for key in (whole["metadata"].get("annotations") or ())
+        if template is not document and any(
+            key.startswith(ANNOTATION_PREFIX) for key in (document["metadata"].get("annotations") or ())
         ):
-            made.warnings.append(
-                f"annotations {PREFIX}... count in the pod's template only, not in the {resource.kind}'s"
+            injected.warnings.append(
+                f"annotations {ANNOTATION_PREFIX}... count in the pod's template only, not in the {resource.kind}'s"
             )
-        told += [Told(name, f"warning: {warning}") for warning in made.warnings]
-    return Result(manifest.written(), told)
+        reports += [WorkloadReport(name, f"warning: {warning}") for warning in injected.warnings]
+    return InjectionResult(manifest.render(), reports)
 
 
-def uninject(text: str) -> Result:
-    """Raises NotYaml."""
+def uninject(text: str) -> InjectionResult:
+    """Raises InvalidYamlError."""
     manifest = Manifest(text)
-    told: list[Told] = []
-    for resource, template in _pods(manifest):
+    reports: list[WorkloadReport] = []
+    for resource, template in _iter_pod_templates(manifest):
         if not is_injected(template):
             continue
         try:
-            manifest.change(resource, _with(resource.value, TEMPLATES[resource.kind], out_of_pod(template)))
-            told.append(Told(_name(resource), "uninjected"))
-        except WrittenElsewhere as refused:
-            told.append(Told(_name(resource), f"NOT uninjected: {refused}", refused=True))
-    return Result(manifest.written(), told)
+            manifest.update(
+                resource, _replace_template(resource.value, TEMPLATE_PATHS[resource.kind], uninject_pod(template))
+            )
+            reports.append(WorkloadReport(_format_resource_name(resource), "uninjected"))
+        except AliasedValueError as error:
+            reports.append(WorkloadReport(_format_resource_name(resource), f"NOT uninjected: {error}", failed=True))
+    return InjectionResult(manifest.render(), reports)
 
 
-def _pods(manifest: Manifest) -> Iterator[tuple[Resource, dict[str, Any]]]:
+def _iter_pod_templates(manifest: Manifest) -> Iterator[tuple[Resource, dict[str, Any]]]:
     """Each resource that makes pods, and the pod template in it."""
-    for resource in manifest.resources(TEMPLATES):
+    for resource in manifest.resources(TEMPLATE_PATHS):
         template: Any = resource.value
-        for name in TEMPLATES[resource.kind]:
+        for name in TEMPLATE_PATHS[resource.kind]:
             template = template.get(name) if isinstance(template, dict) else None
         group, slash, _ = str(resource.value.get("apiVersion", "")).partition("/")
-        if isinstance(template, dict) and (group if slash else "") in GROUPS:
+        if isinstance(template, dict) and (group if slash else "") in WORKLOAD_API_GROUPS:
             yield resource, template
 
 
-def _with(whole: dict[str, Any], path: tuple[str, ...], template: dict[str, Any]) -> dict[str, Any]:
-    return {**whole, path[0]: _with(whole[path[0]], path[1:], template)} if path else template
+def _replace_template(document: dict[str, Any], path: tuple[str, ...], template: dict[str, Any]) -> dict[str, Any]:
+    return {**document, path[0]: _replace_template(document[path[0]], path[1:], template)} if path else template
 
 
-def _name(resource: Resource) -> str:
+def _format_resource_name(resource: Resource) -> str:
     metadata = resource.value.get("metadata") or {}
     name = metadata.get("name") or f"{metadata.get('generateName', '')}..."
     return f"{resource.kind.lower()}/{name}"

@@ -15,22 +15,22 @@ from yaml.nodes import MappingNode, Node, ScalarNode, SequenceNode
 _Loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)  # PyYAML without libyaml takes twenty times as long
 
 _ALIAS = re.compile(r"(?:[^*#]|#[^\n]*)*\*[^\s,\[\]{}]+")
-_LIST = re.compile(r"^( *)[^\s#-][^\n#]*:[ \t]*\r?\n( *)- ", re.MULTILINE)
-_PLAIN = re.compile(r"[A-Za-z/][A-Za-z0-9_./?=-]*(:[A-Za-z0-9_./?=-]+)*|[0-9]+([smh]|[KMG]i)", re.ASCII)
-_OTHER_THAN_TEXT = frozenset(["y", "n", "yes", "no", "on", "off", "true", "false", "null"])
-_TRUE = frozenset(["yes", "on", "true"])
+_BLOCK_LIST = re.compile(r"^( *)[^\s#-][^\n#]*:[ \t]*\r?\n( *)- ", re.MULTILINE)
+_UNQUOTED_SCALAR = re.compile(r"[A-Za-z/][A-Za-z0-9_./?=-]*(:[A-Za-z0-9_./?=-]+)*|[0-9]+([smh]|[KMG]i)", re.ASCII)
+_NON_STRING_SCALARS = frozenset(["y", "n", "yes", "no", "on", "off", "true", "false", "null"])
+_TRUE_SCALARS = frozenset(["yes", "on", "true"])
 
 BYTE_ORDER_MARK = "\ufeff"
 
-Branch = MappingNode | SequenceNode
-Name = TypeVar("Name")
+CollectionNode = MappingNode | SequenceNode
+KeyT = TypeVar("KeyT")
 
 
-class NotYaml(ValueError):
+class InvalidYamlError(ValueError):
     """The message says where and why."""
 
 
-class WrittenElsewhere(ValueError):
+class AliasedValueError(ValueError):
     """The value is an alias or comes from a `<<` merge. Changing it at its anchor would change other values too."""
 
 
@@ -51,161 +51,163 @@ class _Edit(NamedTuple):
 
 
 class Manifest:
-    """One file, of any number of documents. Raises NotYaml."""
+    """One file, of any number of documents. Raises InvalidYamlError."""
 
     def __init__(self, text: str) -> None:
         # Editors on Windows begin a file with a byte-order mark, which the parser does not count.
-        self._mark = BYTE_ORDER_MARK if text.startswith(BYTE_ORDER_MARK) else ""
+        self._bom = BYTE_ORDER_MARK if text.startswith(BYTE_ORDER_MARK) else ""
         text = text.removeprefix(BYTE_ORDER_MARK)
         self._newline = "\r\n" if "\r\n" in text else "\n"
         self._is_json = text.lstrip()[:1] in ("{", "[")
-        self._unended = not text.endswith("\n")
-        self._text = text + self._newline if self._unended else text
-        listed = _LIST.search(text)
-        self._dash = max(0, len(listed[2]) - len(listed[1])) if listed else 0
+        self._lacks_final_newline = not text.endswith("\n")
+        self._text = text + self._newline if self._lacks_final_newline else text
+        list_match = _BLOCK_LIST.search(text)
+        self._list_indent = max(0, len(list_match[2]) - len(list_match[1])) if list_match else 0
         """How far this file indents a list relative to its key."""
         self._edits: list[_Edit] = []
         try:
             self._documents = list(yaml.compose_all(text, _Loader))
         except yaml.MarkedYAMLError as error:
-            where = f"line {error.problem_mark.line + 1}: " if error.problem_mark else ""
-            raise NotYaml(f"{where}{error.problem or error}") from error
+            location = f"line {error.problem_mark.line + 1}: " if error.problem_mark else ""
+            raise InvalidYamlError(f"{location}{error.problem or error}") from error
         except (yaml.YAMLError, RecursionError) as error:
-            raise NotYaml(str(error)) from error
+            raise InvalidYamlError(str(error)) from error
 
     def resources(self, kinds: Container[str]) -> Iterator[Resource]:
         for document in self._documents:
-            yield from _resources(document, kinds)
+            yield from _iter_resources(document, kinds)
 
-    def change(self, resource: Resource, new: dict[str, Any]) -> None:
-        """Edits `resource` so that it parses as `new`. Raises WrittenElsewhere, in which case nothing is changed."""
-        before = len(self._edits)
+    def update(self, resource: Resource, new: dict[str, Any]) -> None:
+        """Edits `resource` so that it parses as `new`. Raises AliasedValueError, in which case nothing is changed."""
+        edit_count = len(self._edits)
         try:
-            self._change(resource.node, resource.value, new)
-        except WrittenElsewhere:
-            del self._edits[before:]
+            self._update_node(resource.node, resource.value, new)
+        except AliasedValueError:
+            del self._edits[edit_count:]
             raise
 
-    def written(self) -> str:
+    def render(self) -> str:
         """The text with all edits applied."""
-        pieces, at = [], 0
+        pieces, offset = [], 0
         for edit in sorted(self._edits, key=lambda edit: (edit.start, -edit.column)):
-            pieces += [self._text[at : edit.start], edit.text]
-            at = edit.end
-        text = "".join((self._mark, *pieces, self._text[at:]))
-        return text.removesuffix(self._newline) if self._unended else text
+            pieces += [self._text[offset : edit.start], edit.text]
+            offset = edit.end
+        text = "".join((self._bom, *pieces, self._text[offset:]))
+        return text.removesuffix(self._newline) if self._lacks_final_newline else text
 
     # --- what differs -------------------------------------------------------------------------------------------------------
 
-    def _change(self, node: Node, old: Any, new: Any) -> None:
+    def _update_node(self, node: Node, old: Any, new: Any) -> None:
         if isinstance(node, MappingNode) and isinstance(new, dict):
-            self._change_map(node, old, new)
+            self._update_mapping(node, old, new)
         elif isinstance(node, SequenceNode) and isinstance(new, list):
-            self._change_list(node, old, new)
+            self._update_sequence(node, old, new)
         else:
-            self._edits.append(_Edit(node.start_mark.index, node.end_mark.index, self._inline(new)))
+            self._edits.append(_Edit(node.start_mark.index, node.end_mark.index, self._format_inline(new)))
 
-    def _change_map(self, node: MappingNode, old: dict[str, Any], new: dict[str, Any]) -> None:
-        at = {key.value: n for n, (key, _) in enumerate(node.value)}
+    def _update_mapping(self, node: MappingNode, old: dict[str, Any], new: dict[str, Any]) -> None:
+        index_by_key = {key.value: index for index, (key, _) in enumerate(node.value)}
         changed = [name for name in old if name not in new or old[name] != new[name]]
-        if merged := [name for name in changed if name not in at]:
-            raise WrittenElsewhere(f"{merged[0]} comes in by a `<<`: write it out where it is needed")
-        self._remove(node, {at[name] for name in changed if name not in new})
+        if merged := [name for name in changed if name not in index_by_key]:
+            raise AliasedValueError(f"{merged[0]} comes in by a `<<`: write it out where it is needed")
+        self._remove_entries(node, {index_by_key[name] for name in changed if name not in new})
         for name in changed:
             if name in new:
-                key, value = node.value[at[name]]
+                key, value = node.value[index_by_key[name]]
                 if value.start_mark.index < key.start_mark.index:
-                    raise WrittenElsewhere(f"{name} is an alias: write out what it means")
-                below = self._next_line(key.end_mark.index)
+                    raise AliasedValueError(f"{name} is an alias: write out what it means")
+                next_line = self._find_next_line(key.end_mark.index)
                 if value.start_mark.index == value.end_mark.index and not node.flow_style:
-                    self._insert(below, _nested(new[name], self._dash), key.start_mark.column)
-                elif new[name] is None and isinstance(value, Branch) and not value.flow_style:
-                    self._edits.append(_Edit(below, self._next_line(self._end(value, 0)), ""))
+                    self._insert_lines(next_line, _format_nested(new[name], self._list_indent), key.start_mark.column)
+                elif new[name] is None and isinstance(value, CollectionNode) and not value.flow_style:
+                    self._edits.append(_Edit(next_line, self._find_next_line(self._find_end(value, 0)), ""))
                 else:
-                    self._change(value, old[name], new[name])
-        for following, names in _added([name for name in new if name in at or name not in old], at):
-            self._add(node, following, {name: new[name] for name in names})
+                    self._update_node(value, old[name], new[name])
+        for next_index, names in _find_added_runs(
+            [name for name in new if name in index_by_key or name not in old], index_by_key
+        ):
+            self._add_entries(node, next_index, {name: new[name] for name in names})
 
-    def _change_list(self, node: SequenceNode, old: list[Any], new: list[Any]) -> None:
+    def _update_sequence(self, node: SequenceNode, old: list[Any], new: list[Any]) -> None:
         """Items are matched by name; those that stay keep their order."""
-        at = {name: n for n, name in enumerate(_names(old))}
-        wanted = dict(zip(_names(new), new, strict=True))
-        self._remove(node, {n for name, n in at.items() if name not in wanted})
-        for name, n in at.items():
-            if name in wanted and wanted[name] != old[n]:
-                if node.value[n].start_mark.index < node.start_mark.index:
-                    raise WrittenElsewhere(f"{name[0]} is an alias: write out what it means")
-                self._change(node.value[n], old[n], wanted[name])
-        for following, names in _added(wanted, at):
-            self._add(node, following, [wanted[name] for name in names])
+        index_by_key = {name: index for index, name in enumerate(_build_item_keys(old))}
+        new_items = dict(zip(_build_item_keys(new), new, strict=True))
+        self._remove_entries(node, {index for name, index in index_by_key.items() if name not in new_items})
+        for name, index in index_by_key.items():
+            if name in new_items and new_items[name] != old[index]:
+                if node.value[index].start_mark.index < node.start_mark.index:
+                    raise AliasedValueError(f"{name[0]} is an alias: write out what it means")
+                self._update_node(node.value[index], old[index], new_items[name])
+        for next_index, names in _find_added_runs(new_items, index_by_key):
+            self._add_entries(node, next_index, [new_items[name] for name in names])
 
     # --- in the text --------------------------------------------------------------------------------------------------------
 
-    def _add(self, node: Branch, following: int | None, more: dict[str, Any] | list[Any]) -> None:
-        """Inserts `more` before the child at index `following`, or at the end if that is None."""
-        spans = self._spans(node)
+    def _add_entries(self, node: CollectionNode, next_index: int | None, entries: dict[str, Any] | list[Any]) -> None:
+        """Inserts `entries` before the child at index `next_index`, or at the end if that is None."""
+        spans = self._get_spans(node)
         if node.flow_style or not spans:
-            text = self._inline(more)[1:-1]
+            text = self._format_inline(entries)[1:-1]
             if not spans:
-                at = node.end_mark.index - 1
-            elif following is None:
-                at, text = spans[-1][1], f", {text}"
+                offset = node.end_mark.index - 1
+            elif next_index is None:
+                offset, text = spans[-1][1], f", {text}"
             else:
-                at, text = spans[following][0], f"{text}, "
-            self._edits.append(_Edit(at, at, text))
+                offset, text = spans[next_index][0], f"{text}, "
+            self._edits.append(_Edit(offset, offset, text))
             return
-        column = len(self._before(spans[0][0]))
-        at = self._next_line(spans[-1][1])
-        if following is not None and not self._before(spans[following][0]).strip():
-            at = self._line(spans[following][0])
-            while self._text[self._line(at - 1) : at].lstrip().startswith("#") and at:
-                at = self._line(at - 1)  # a comment belongs to the entry below it
-        self._insert(at, _lines(more, self._dash), column)
+        column = len(self._get_line_prefix(spans[0][0]))
+        offset = self._find_next_line(spans[-1][1])
+        if next_index is not None and not self._get_line_prefix(spans[next_index][0]).strip():
+            offset = self._find_line_start(spans[next_index][0])
+            while self._text[self._find_line_start(offset - 1) : offset].lstrip().startswith("#") and offset:
+                offset = self._find_line_start(offset - 1)  # a comment belongs to the entry below it
+        self._insert_lines(offset, _format_block(entries, self._list_indent), column)
 
-    def _inline(self, value: Any) -> str:
-        return _json(value) if self._is_json else _flow(value)
+    def _format_inline(self, value: Any) -> str:
+        return _format_json(value) if self._is_json else _format_flow(value)
 
-    def _insert(self, at: int, lines: Sequence[str], column: int) -> None:
+    def _insert_lines(self, offset: int, lines: Sequence[str], column: int) -> None:
         text = "".join(f"{' ' * column}{line}{self._newline}" for line in lines)
-        self._edits.append(_Edit(at, at, text, column))
+        self._edits.append(_Edit(offset, offset, text, column))
 
-    def _remove(self, node: Branch, gone: set[int]) -> None:
-        spans = self._spans(node) if gone else []
-        for first in sorted(gone):
-            if first - 1 in gone:
+    def _remove_entries(self, node: CollectionNode, removed_indexes: set[int]) -> None:
+        spans = self._get_spans(node) if removed_indexes else []
+        for first in sorted(removed_indexes):
+            if first - 1 in removed_indexes:
                 continue
             last = first
-            while last + 1 in gone:
+            while last + 1 in removed_indexes:
                 last += 1
             start, end = spans[first][0], spans[last][1]
-            begins_its_line = not self._before(start).strip()
+            begins_its_line = not self._get_line_prefix(start).strip()
             if not node.flow_style and (begins_its_line or last + 1 == len(spans)):
-                start, end = self._line(start) if begins_its_line else start, self._next_line(end)
+                start, end = self._find_line_start(start) if begins_its_line else start, self._find_next_line(end)
             elif last + 1 < len(spans):
                 end = spans[last + 1][0]
             elif first:
                 start = spans[first - 1][1]
             self._edits.append(_Edit(start, end, ""))
 
-    def _spans(self, node: Branch) -> list[tuple[int, int]]:
+    def _get_spans(self, node: CollectionNode) -> list[tuple[int, int]]:
         """The start and end offset of each entry or item. A block item starts at its dash."""
         spans: list[tuple[int, int]] = []
         for child in node.value:
             if isinstance(node, MappingNode):
                 key, value = child
-                spans.append((key.start_mark.index, self._end(value, key.end_mark.index)))
+                spans.append((key.start_mark.index, self._find_end(value, key.end_mark.index)))
                 continue
-            before = spans[-1][1] if spans else node.start_mark.index
-            start, end = child.start_mark.index, self._end(child, before)
-            if start < before:  # an alias
-                start = self._text.rindex("*", before, end)
-            spans.append((start if node.flow_style else self._text.rindex("-", before, start), end))
+            previous_end = spans[-1][1] if spans else node.start_mark.index
+            start, end = child.start_mark.index, self._find_end(child, previous_end)
+            if start < previous_end:  # an alias
+                start = self._text.rindex("*", previous_end, end)
+            spans.append((start if node.flow_style else self._text.rindex("-", previous_end, start), end))
         return spans
 
-    def _end(self, node: Node, before: int) -> int:
+    def _find_end(self, node: Node, previous_end: int) -> int:
         """The end offset of `node`, whose text starts after `before`. A node that starts earlier is an alias."""
-        if node.start_mark.index < before:
-            alias = _ALIAS.match(self._text, before)
+        if node.start_mark.index < previous_end:
+            alias = _ALIAS.match(self._text, previous_end)
             assert alias is not None
             return alias.end()
         end: int = node.end_mark.index
@@ -214,75 +216,75 @@ class Manifest:
             text = self._text[node.start_mark.index : end]
             keeps_blank_lines = "+" in text.partition("\n")[0] and text.endswith("\n")
             return end - 1 if keeps_blank_lines else end - len(text) + len(text.rstrip())
-        if isinstance(node, Branch) and node.value and not node.flow_style:
-            return self._spans(node)[-1][1]
+        if isinstance(node, CollectionNode) and node.value and not node.flow_style:
+            return self._get_spans(node)[-1][1]
         return end
 
-    def _line(self, at: int) -> int:
+    def _find_line_start(self, offset: int) -> int:
         """The offset of the line that contains `at`."""
-        return self._text.rfind("\n", 0, max(at, 0)) + 1
+        return self._text.rfind("\n", 0, max(offset, 0)) + 1
 
-    def _next_line(self, at: int) -> int:
-        return self._text.find("\n", at) + 1 or len(self._text)
+    def _find_next_line(self, offset: int) -> int:
+        return self._text.find("\n", offset) + 1 or len(self._text)
 
-    def _before(self, at: int) -> str:
-        return self._text[self._line(at) : at]
+    def _get_line_prefix(self, offset: int) -> str:
+        return self._text[self._find_line_start(offset) : offset]
 
 
-def _resources(node: Node, kinds: Container[str]) -> Iterator[Resource]:
+def _iter_resources(node: Node, kinds: Container[str]) -> Iterator[Resource]:
     if not isinstance(node, MappingNode):
         return
-    top = {key.value: value for key, value in node.value if isinstance(key, ScalarNode)}
-    kind, items = top.get("kind"), top.get("items")
+    top_level = {key.value: value for key, value in node.value if isinstance(key, ScalarNode)}
+    kind, items = top_level.get("kind"), top_level.get("items")
     name = str(kind.value) if isinstance(kind, ScalarNode) else ""
     if name.endswith("List") and isinstance(items, SequenceNode):
         for item in items.value:
-            yield from _resources(item, kinds)
+            yield from _iter_resources(item, kinds)
     elif name in kinds:
-        yield Resource(node, name, _value(node))
+        yield Resource(node, name, _to_python(node))
 
 
-def _value(node: Node) -> Any:
+def _to_python(node: Node) -> Any:
     """The node's value as Kubernetes reads it: all keys are strings."""
     if isinstance(node, MappingNode):
-        found: dict[str, Any] = {}
+        mapping: dict[str, Any] = {}
         for key, value in node.value:
             if key.tag == "tag:yaml.org,2002:merge":
                 merged = value.value if isinstance(value, SequenceNode) else [value]
-                for each in merged:
-                    found = {**_value(each), **found}
+                for source in merged:
+                    mapping = {**_to_python(source), **mapping}
             else:
-                found[str(key.value)] = _value(value)
-        return found
+                mapping[str(key.value)] = _to_python(value)
+        return mapping
     if isinstance(node, SequenceNode):
-        return [_value(item) for item in node.value]
+        return [_to_python(item) for item in node.value]
     kind = node.tag.rpartition(":")[2]
     if kind == "null":
         return None
     if kind == "bool":
-        return node.value.lower() in _TRUE
+        return node.value.lower() in _TRUE_SCALARS
     if kind == "int" and node.value.isdecimal():
         return int(node.value)
     return str(node.value)
 
 
-def _names(items: list[Any]) -> list[tuple[str, int]]:
+def _build_item_keys(items: list[Any]) -> list[tuple[str, int]]:
     """A key for each item: its name or else its JSON, plus a counter, because YAML allows duplicate names."""
-    found: list[tuple[str, int]] = []
+    keys: list[tuple[str, int]] = []
     for item in items:
-        name = str(item["name"]) if isinstance(item, dict) and "name" in item else _json(item)
-        found.append((name, sum(name == other for other, _ in found)))
-    return found
+        name = str(item["name"]) if isinstance(item, dict) and "name" in item else _format_json(item)
+        keys.append((name, sum(name == other for other, _ in keys)))
+    return keys
 
 
-def _added(new: Iterable[Name], at: Mapping[Name, int]) -> Iterable[tuple[int | None, list[Name]]]:
+def _find_added_runs(new: Iterable[KeyT], index_by_key: Mapping[KeyT, int]) -> Iterable[tuple[int | None, list[KeyT]]]:
     """The runs of names in `new` that `at` lacks, each with the index of the known name that follows it."""
-    run: list[Name] = []
+    run: list[KeyT] = []
     for name in new:
-        if name not in at:
+        if name not in index_by_key:
             run.append(name)
         elif run:
-            yield at[name], run
+            yield index_by_key[name], run
             run = []
     if run:
         yield None, run
@@ -291,41 +293,43 @@ def _added(new: Iterable[Name], at: Mapping[Name, int]) -> Iterable[tuple[int | 
 # --- new text ---------------------------------------------------------------------------------------------------------------
 
 
-def _lines(value: Any, dash: int) -> list[str]:
+def _format_block(value: Any, list_indent: int) -> list[str]:
     """The block-style lines of a non-empty map or list."""
     lines: list[str] = []
     if isinstance(value, list):
         for item in value:
-            first, *rest = _lines(item, dash) if item and isinstance(item, dict | list) else [_scalar(item)]
+            first, *rest = (
+                _format_block(item, list_indent) if item and isinstance(item, dict | list) else [_format_scalar(item)]
+            )
             lines += [f"- {first}", *(f"  {line}" for line in rest)]
         return lines
     for key, item in value.items():
         if item and isinstance(item, dict | list):
-            lines += [f"{_scalar(key)}:", *_nested(item, dash)]
+            lines += [f"{_format_scalar(key)}:", *_format_nested(item, list_indent)]
         else:
-            lines.append(f"{_scalar(key)}: {_scalar(item)}")
+            lines.append(f"{_format_scalar(key)}: {_format_scalar(item)}")
     return lines
 
 
-def _nested(value: Any, dash: int) -> list[str]:
+def _format_nested(value: Any, list_indent: int) -> list[str]:
     """The lines of `value`, indented to go below its key."""
-    further = " " * (dash if isinstance(value, list) else 2)
-    return [further + line for line in _lines(value, dash)]
+    indent = " " * (list_indent if isinstance(value, list) else 2)
+    return [indent + line for line in _format_block(value, list_indent)]
 
 
-def _flow(value: Any) -> str:
+def _format_flow(value: Any) -> str:
     if isinstance(value, dict):
-        return f"{{{', '.join(f'{_flow(key)}: {_flow(item)}' for key, item in value.items())}}}"
+        return f"{{{', '.join(f'{_format_flow(key)}: {_format_flow(item)}' for key, item in value.items())}}}"
     if isinstance(value, list):
-        return f"[{', '.join(map(_flow, value))}]"
-    return _json(value) if re.search("[:?]", str(value)) else _scalar(value)
+        return f"[{', '.join(map(_format_flow, value))}]"
+    return _format_json(value) if re.search("[:?]", str(value)) else _format_scalar(value)
 
 
-def _scalar(value: Any) -> str:
-    if isinstance(value, str) and _PLAIN.fullmatch(value) and value.lower() not in _OTHER_THAN_TEXT:
+def _format_scalar(value: Any) -> str:
+    if isinstance(value, str) and _UNQUOTED_SCALAR.fullmatch(value) and value.lower() not in _NON_STRING_SCALARS:
         return value
-    return _json(value)
+    return _format_json(value)
 
 
-def _json(value: Any) -> str:
+def _format_json(value: Any) -> str:
     return json.dumps(value, ensure_ascii=False)

@@ -12,30 +12,32 @@ from typing import Any, NamedTuple
 
 from meshq import __version__
 from meshq.core.units import parse_size
-from meshq.kube import detect as found
-from meshq.settings import BadSettings, SettingFault, Settings, load
-from meshq.settings.ignored import ineffective_settings, misplaced_variables
+from meshq.kube import detect
+from meshq.settings import InvalidSettingsError, SettingError, Settings, load_settings
+from meshq.settings.ignored import find_ineffective_settings, find_misplaced_variables
 from meshq.settings.loader import RULES
 
-PREFIX = "meshq.io/"
-INJECT, INJECTED, KEPT, SERVICE = (PREFIX + name for name in ("inject", "injected", "kept", "service"))
-DEFAULT_CONTAINER = "kubectl.kubernetes.io/default-container"
-CONTAINER = "meshq"
-VOLUME, SPOOL, OWN_SPOOL = "meshq-settings", "meshq-spool", "meshq-spool-of-pod"
-SETTINGS = "/etc/meshq"
-FILE = "sidecar.yaml"
-UNPRIVILEGED = "net.ipv4.ip_unprivileged_port_start"
-NULL = "=null"
+ANNOTATION_PREFIX = "meshq.io/"
+INJECT_KEY, INJECTED_ANNOTATION, PRESERVED_ANNOTATION, SERVICE_KEY = (
+    ANNOTATION_PREFIX + name for name in ("inject", "injected", "kept", "service")
+)
+DEFAULT_CONTAINER_ANNOTATION = "kubectl.kubernetes.io/default-container"
+SIDECAR_CONTAINER = "meshq"
+SETTINGS_VOLUME, SPOOL_VOLUME, EPHEMERAL_SPOOL_VOLUME = "meshq-settings", "meshq-spool", "meshq-spool-of-pod"
+SETTINGS_DIR = "/etc/meshq"
+SETTINGS_FILE = "sidecar.yaml"
+UNPRIVILEGED_PORT_SYSCTL = "net.ipv4.ip_unprivileged_port_start"
+NULL_SUFFIX = "=null"
 """In `meshq.io/kept`, the suffix of a field that was null."""
-DRAINED = "/drained?timeout="
+DRAINED_PATH_PREFIX = "/drained?timeout="
 
-USUAL_GRACE = 30
+DEFAULT_GRACE_PERIOD_SECONDS = 30
 """The default `terminationGracePeriodSeconds`."""
-AFTER_DRAIN = 5
+EXIT_MARGIN_SECONDS = 5
 """Seconds of the grace period reserved for the app and the sidecar to exit after draining."""
-USER = 65532
+SIDECAR_UID = 65532
 
-OPTIONS = {
+OPTION_ANNOTATIONS = {
     "inject": "`disabled` leaves the pod as it is",
     "secret": "the Secret with the sidecar's settings; by default `meshq-` and the service",
     "sidecar-image": "the sidecar's image",
@@ -45,14 +47,14 @@ OPTIONS = {
     "sidecar-memory-limit": "by default `256Mi`; half of it is `MESHQ_MAX_MEMORY`",
 }
 """Annotations besides those of the settings."""
-DEFAULTS = {"sidecar-cpu-request": "50m", "sidecar-memory-request": "64Mi", "sidecar-memory-limit": "256Mi"}
+DEFAULT_RESOURCES = {"sidecar-cpu-request": "50m", "sidecar-memory-request": "64Mi", "sidecar-memory-limit": "256Mi"}
 
 
-class NotInjected(ValueError):
+class InjectionError(ValueError):
     """The pod cannot have a sidecar as it is; the message says why and what to do."""
 
 
-class SidecarChoice(NamedTuple):
+class SidecarDefaults(NamedTuple):
     """The defaults for all pods."""
 
     image: str = f"meshq-sidecar:{__version__}"
@@ -68,7 +70,7 @@ class Workload(NamedTuple):
     """Empty if Kubernetes generates the name."""
 
 
-class Injected(NamedTuple):
+class InjectedPod(NamedTuple):
     template: dict[str, Any]
     service: str
     major: int
@@ -77,42 +79,45 @@ class Injected(NamedTuple):
 
 
 def is_injected(template: dict[str, Any]) -> bool:
-    return INJECTED in _map(_map(template, "metadata"), "annotations")
+    return INJECTED_ANNOTATION in _get_mapping(_get_mapping(template, "metadata"), "annotations")
 
 
 def is_disabled(template: dict[str, Any]) -> bool:
     """Whether an annotation or a label disables injection."""
-    metadata = _map(template, "metadata")
+    metadata = _get_mapping(template, "metadata")
     return any(
-        str(_map(metadata, field).get(INJECT)).lower() in ("disabled", "false") for field in ("labels", "annotations")
+        str(_get_mapping(metadata, field).get(INJECT_KEY)).lower() in ("disabled", "false")
+        for field in ("labels", "annotations")
     )
 
 
 # --- in ---------------------------------------------------------------------------------------------------------------------
 
 
-def inject(template: dict[str, Any], workload: Workload, choice: SidecarChoice) -> Injected:
-    """`template` must not have a sidecar yet. Raises NotInjected."""
-    _check_form(template)
-    _check(_map(template, "spec"), workload, choice)
-    grace = template["spec"].get("terminationGracePeriodSeconds")
-    if not isinstance(grace, int):
-        grace = USUAL_GRACE
-    wanted = _wanted(template, workload, grace)
-    new, warnings = _with_sidecar(template, wanted, choice)
-    warnings += _ignored(template, wanted)
-    if grace <= AFTER_DRAIN:
-        warnings.append(f"terminationGracePeriodSeconds of {grace} leaves running requests no time to finish")
-    said = f"service {wanted.service}, version {wanted.version}, {wanted.port}, settings from Secret {wanted.secret}"
-    return Injected(new, wanted.service.value, wanted.settings.service_version.major, said, warnings)
+def inject(template: dict[str, Any], workload: Workload, defaults: SidecarDefaults) -> InjectedPod:
+    """`template` must not have a sidecar yet. Raises InjectionError."""
+    _validate_structure(template)
+    _check_injectable(_get_mapping(template, "spec"), workload, defaults)
+    grace_seconds = template["spec"].get("terminationGracePeriodSeconds")
+    if not isinstance(grace_seconds, int):
+        grace_seconds = DEFAULT_GRACE_PERIOD_SECONDS
+    sidecar_config = _resolve_sidecar_config(template, workload, grace_seconds)
+    new_template, warnings = _with_sidecar(template, sidecar_config, defaults)
+    warnings += _find_ignored_config(template, sidecar_config)
+    if grace_seconds <= EXIT_MARGIN_SECONDS:
+        warnings.append(f"terminationGracePeriodSeconds of {grace_seconds} leaves running requests no time to finish")
+    summary = f"service {sidecar_config.service}, version {sidecar_config.version}, {sidecar_config.port_description}, settings from Secret {sidecar_config.secret}"
+    return InjectedPod(
+        new_template, sidecar_config.service.value, sidecar_config.settings.service_version.major, summary, warnings
+    )
 
 
-class _Wanted(NamedTuple):
+class _SidecarConfig(NamedTuple):
     """The sidecar that the pod should have, by its annotations and the rest of its manifest."""
 
-    service: found.Found
-    version: found.Found
-    port: str
+    service: detect.DetectedValue
+    version: detect.DetectedValue
+    port_description: str
     """A description for the summary."""
     values: dict[str, str]
     """The settings, by field name."""
@@ -125,207 +130,222 @@ class _Wanted(NamedTuple):
         return self.options.get("secret", f"meshq-{self.service.value}")
 
 
-def _wanted(template: dict[str, Any], workload: Workload, grace: int) -> _Wanted:
-    """Raises NotInjected."""
-    metadata, spec = _map(template, "metadata"), template["spec"]
-    labels = _map(metadata, "labels")
-    given, options = _annotations(_map(metadata, "annotations"))
-    name = found.Found(given["service"], "") if "service" in given else found.service(labels, workload.name)
-    if labels.get(SERVICE, name.value) != name.value:
-        raise NotInjected(
-            f"its label {SERVICE} is {labels[SERVICE]}, which should be {name.value}: leave the label out"
+def _resolve_sidecar_config(template: dict[str, Any], workload: Workload, grace_seconds: int) -> _SidecarConfig:
+    """Raises InjectionError."""
+    metadata, spec = _get_mapping(template, "metadata"), template["spec"]
+    labels = _get_mapping(metadata, "labels")
+    annotated, options = _parse_annotations(_get_mapping(metadata, "annotations"))
+    name = (
+        detect.DetectedValue(annotated["service"], "")
+        if "service" in annotated
+        else detect.detect_service(labels, workload.name)
+    )
+    if labels.get(SERVICE_KEY, name.value) != name.value:
+        raise InjectionError(
+            f"its label {SERVICE_KEY} is {labels[SERVICE_KEY]}, which should be {name.value}: leave the label out"
         )
     if not name.value:
-        raise NotInjected(f"its service has no name: give it the annotation {SERVICE}")
-    version = found.version(labels, spec["containers"])
-    if "service_version" in given:
-        version = found.Found(given["service_version"], "")
-    port = None if "app_port" in given else found.port(spec["containers"])
+        raise InjectionError(f"its service has no name: give it the annotation {SERVICE_KEY}")
+    version = detect.detect_version(labels, spec["containers"])
+    if "service_version" in annotated:
+        version = detect.DetectedValue(annotated["service_version"], "")
+    port = None if "app_port" in annotated else detect.detect_port(spec["containers"])
 
     values = {"service": name.value, "service_version": version.value}
     if workload.kind != "Pod" and workload.name:
         values["workload"] = workload.name
     if port is not None:
         values["app_port"] = str(port.number)
-        if health := found.health(port):
+        if health := detect.detect_health_path(port):
             values["app_health"] = health
-    values["drain_timeout"] = f"{max(1, grace - AFTER_DRAIN)}s"
+    values["drain_timeout"] = f"{max(1, grace_seconds - EXIT_MARGIN_SECONDS)}s"
     if "sidecar-memory-limit" in options:
-        values["max_memory"] = str(_bytes(options["sidecar-memory-limit"]) // 2)
-    if "127.0.0.1" in (_map(spec, "dnsConfig").get("nameservers") or ()):
+        values["max_memory"] = str(_parse_quantity(options["sidecar-memory-limit"]) // 2)
+    if "127.0.0.1" in (_get_mapping(spec, "dnsConfig").get("nameservers") or ()):
         values["dns_port"] = "53"  # resolv.conf cannot name another port
-    values |= given
-    settings = _checked(values)
-    if "drain_timeout" in given and settings.drain_timeout >= grace:
-        raise NotInjected(
-            f"it has {grace} s to end, and its sidecar takes up to {settings.drain_timeout:g} s to drain: "
-            f"set terminationGracePeriodSeconds to {settings.drain_timeout + AFTER_DRAIN:g}"
+    values |= annotated
+    settings = _validate_settings(values)
+    if "drain_timeout" in annotated and settings.drain_timeout >= grace_seconds:
+        raise InjectionError(
+            f"it has {grace_seconds} s to end, and its sidecar takes up to {settings.drain_timeout:g} s to drain: "
+            f"set terminationGracePeriodSeconds to {settings.drain_timeout + EXIT_MARGIN_SECONDS:g}"
         )
     if port is not None:
-        at = f"port {port.number}" + (f" ({port.name})" if port.name else "")
+        port_description = f"port {port.number}" + (f" ({port.name})" if port.name else "")
     else:
-        at = "no port: it only calls out" if settings.app_port is None else f"port {settings.app_port}"
-    return _Wanted(name, version, at, values, settings, options)
+        port_description = "no port: it only calls out" if settings.app_port is None else f"port {settings.app_port}"
+    return _SidecarConfig(name, version, port_description, values, settings, options)
 
 
-def _ignored(template: dict[str, Any], wanted: _Wanted) -> Iterator[str]:
+def _find_ignored_config(template: dict[str, Any], sidecar_config: _SidecarConfig) -> Iterator[str]:
     """A warning for each part of the pod that looks like sidecar configuration but has no effect."""
-    yield from map(_as_annotation, ineffective_settings(wanted.settings))
-    otel = [name for name in wanted.values if name.startswith("otel_")]
+    yield from map(_format_annotation_error, find_ineffective_settings(sidecar_config.settings))
+    otel = [name for name in sidecar_config.values if name.startswith("otel_")]
     if otel and not any(name.endswith("_endpoint") for name in otel):
-        yield f"annotation {_annotation(otel[0])} has no effect without {PREFIX}otel-exporter-otlp-endpoint"
-    metadata = _map(template, "metadata")
-    for key in map(str, _map(metadata, "labels")):
-        if key.startswith(PREFIX) and key not in (INJECT, SERVICE):
+        yield f"annotation {_annotation_key(otel[0])} has no effect without {ANNOTATION_PREFIX}otel-exporter-otlp-endpoint"
+    metadata = _get_mapping(template, "metadata")
+    for key in map(str, _get_mapping(metadata, "labels")):
+        if key.startswith(ANNOTATION_PREFIX) and key not in (INJECT_KEY, SERVICE_KEY):
             yield f"label {key} has no effect: the sidecar is configured by annotations"
-    for key in map(str, _map(metadata, "annotations")):
+    for key in map(str, _get_mapping(metadata, "annotations")):
         prefix, slash, name = key.partition("/")
-        if slash and "meshq" in prefix.split(".") and not key.startswith(PREFIX):
-            yield f"annotation {key} has no effect; did you mean {PREFIX}{name}?"
+        if slash and "meshq" in prefix.split(".") and not key.startswith(ANNOTATION_PREFIX):
+            yield f"annotation {key} has no effect; did you mean {ANNOTATION_PREFIX}{name}?"
     for container in template["spec"]["containers"]:
         env = container.get("env")
         values = (
-            {str(each.get("name")): each.get("value") for each in env if isinstance(each, dict)}
+            {str(entry.get("name")): entry.get("value") for entry in env if isinstance(entry, dict)}
             if isinstance(env, list)
             else {}
         )
-        for variable, name in misplaced_variables(values):
+        for variable, name in find_misplaced_variables(values):
             # The SDK reads MESHQ_APP_PORT too, and a value that the sidecar has anyway misleads nobody.
-            if variable != "MESHQ_APP_PORT" and (name not in wanted.values or wanted.values[name] != values[variable]):
+            if variable != "MESHQ_APP_PORT" and (
+                name not in sidecar_config.values or sidecar_config.values[name] != values[variable]
+            ):
                 yield (
                     f"{variable} of container {container.get('name')} has no effect on the sidecar: "
-                    f"use the annotation {_annotation(name)}"
+                    f"use the annotation {_annotation_key(name)}"
                 )
 
 
-def _annotation(name: str) -> str:
+def _annotation_key(name: str) -> str:
     """The annotation for a field of Settings."""
-    return PREFIX + name.replace("_", "-")
+    return ANNOTATION_PREFIX + name.replace("_", "-")
 
 
-def _with_sidecar(template: dict[str, Any], wanted: _Wanted, choice: SidecarChoice) -> tuple[dict[str, Any], list[str]]:
+def _with_sidecar(
+    template: dict[str, Any], sidecar_config: _SidecarConfig, defaults: SidecarDefaults
+) -> tuple[dict[str, Any], list[str]]:
     """Returns the new template, and warnings."""
-    new, settings = deepcopy(template), wanted.settings
-    kept = [SERVICE] if SERVICE in _map(_map(template, "metadata"), "labels") else []
-    metadata = _field(new, "metadata", {}, kept, before="spec")
-    _field(metadata, "labels", {}, kept)[SERVICE] = wanted.service.value
-    annotations = _field(metadata, "annotations", {}, kept)
-    spec = new["spec"]
-    warnings = _hooks(spec["containers"], settings, kept)
-    _ports(spec, settings, kept)
-    container = _sidecar(wanted, choice)
-    volumes = [{"name": VOLUME, "secret": {"secretName": wanted.secret}}]
+    new_template, settings = deepcopy(template), sidecar_config.settings
+    preserved = [SERVICE_KEY] if SERVICE_KEY in _get_mapping(_get_mapping(template, "metadata"), "labels") else []
+    metadata = _ensure_field(new_template, "metadata", {}, preserved, before="spec")
+    _ensure_field(metadata, "labels", {}, preserved)[SERVICE_KEY] = sidecar_config.service.value
+    annotations = _ensure_field(metadata, "annotations", {}, preserved)
+    spec = new_template["spec"]
+    warnings = _add_pre_stop_hooks(spec["containers"], settings, preserved)
+    _allow_privileged_ports(spec, settings, preserved)
+    container = _build_sidecar_container(sidecar_config, defaults)
+    volumes = [{"name": SETTINGS_VOLUME, "secret": {"secretName": sidecar_config.secret}}]
     if settings.spool_dir is not None:
-        spool = SPOOL
-        if SPOOL not in {volume.get("name") for volume in spec.get("volumes") or ()}:
-            spool = OWN_SPOOL
+        spool = SPOOL_VOLUME
+        if SPOOL_VOLUME not in {volume.get("name") for volume in spec.get("volumes") or ()}:
+            spool = EPHEMERAL_SPOOL_VOLUME
             volumes.append({"name": spool, "emptyDir": {}})
         container["volumeMounts"].append({"name": spool, "mountPath": str(settings.spool_dir)})
-    if choice.native:
-        _field(spec, "initContainers", [], kept, before="containers").insert(0, container)
+    if defaults.native:
+        _ensure_field(spec, "initContainers", [], preserved, before="containers").insert(0, container)
     else:
-        if DEFAULT_CONTAINER in annotations:
-            kept.append(DEFAULT_CONTAINER)
-        annotations.setdefault(DEFAULT_CONTAINER, str(spec["containers"][0].get("name")))
+        if DEFAULT_CONTAINER_ANNOTATION in annotations:
+            preserved.append(DEFAULT_CONTAINER_ANNOTATION)
+        annotations.setdefault(DEFAULT_CONTAINER_ANNOTATION, str(spec["containers"][0].get("name")))
         spec["containers"].insert(0, container)
-    _field(spec, "volumes", [], kept).extend(volumes)
-    annotations[INJECTED] = __version__
-    if kept:
-        annotations[KEPT] = " ".join(kept)
-    return new, warnings
+    _ensure_field(spec, "volumes", [], preserved).extend(volumes)
+    annotations[INJECTED_ANNOTATION] = __version__
+    if preserved:
+        annotations[PRESERVED_ANNOTATION] = " ".join(preserved)
+    return new_template, warnings
 
 
-def _check_form(template: dict[str, Any]) -> None:
+def _validate_structure(template: dict[str, Any]) -> None:
     """Checks only the fields that are read here; Kubernetes checks the rest."""
     spec, metadata = template.get("spec"), template.get("metadata")
-    for owner, names, kind in (
+    for parent, names, expected_type in (
         (template, ("metadata", "spec"), dict),
         (metadata, ("labels", "annotations"), dict),
         (spec, ("securityContext", "dnsConfig"), dict),
         (spec, ("containers", "initContainers", "volumes"), list),
     ):
         for name in names:
-            value = (owner or {}).get(name)
+            value = (parent or {}).get(name)
             if value and not (
-                isinstance(value, kind) and (kind is dict or all(isinstance(each, dict) for each in value))
+                isinstance(value, expected_type)
+                and (expected_type is dict or all(isinstance(item, dict) for item in value))
             ):
-                raise NotInjected(f"its {name} does not have the form that Kubernetes expects")
+                raise InjectionError(f"its {name} does not have the form that Kubernetes expects")
 
 
-def _check(spec: dict[str, Any], workload: Workload, choice: SidecarChoice) -> None:
+def _check_injectable(spec: dict[str, Any], workload: Workload, defaults: SidecarDefaults) -> None:
     if not spec.get("containers"):
-        raise NotInjected("it has no containers")
+        raise InjectionError("it has no containers")
     if spec.get("hostNetwork"):
-        raise NotInjected(
+        raise InjectionError(
             "it has the node's network (hostNetwork), where every pod of the node could use its sidecar, and their ports would "
-            f"collide. Take hostNetwork out, or leave the pod out of the mesh: annotation {INJECT}: disabled"
+            f"collide. Take hostNetwork out, or leave the pod out of the mesh: annotation {INJECT_KEY}: disabled"
         )
-    named = {
-        (kind, str(each.get("name")))
+    existing_names = {
+        (kind, str(item.get("name")))
         for field, kind in (("initContainers", "container"), ("containers", "container"), ("volumes", "volume"))
-        for each in spec.get(field) or ()
+        for item in spec.get(field) or ()
     }
-    for kind, name in sorted(named & {("container", CONTAINER), ("volume", VOLUME), ("volume", OWN_SPOOL)}):
-        raise NotInjected(f"it has a {kind} {name} that `meshq inject` did not make: take that one out")
-    if not choice.native and workload.kind in ("Job", "CronJob"):
-        raise NotInjected("a Job with a classic sidecar never ends: it needs Kubernetes 1.29 and no --classic")
+    for kind, name in sorted(
+        existing_names
+        & {("container", SIDECAR_CONTAINER), ("volume", SETTINGS_VOLUME), ("volume", EPHEMERAL_SPOOL_VOLUME)}
+    ):
+        raise InjectionError(f"it has a {kind} {name} that `meshq inject` did not make: take that one out")
+    if not defaults.native and workload.kind in ("Job", "CronJob"):
+        raise InjectionError("a Job with a classic sidecar never ends: it needs Kubernetes 1.29 and no --classic")
 
 
-def _annotations(annotations: dict[str, Any]) -> tuple[dict[str, str], dict[str, str]]:
+def _parse_annotations(annotations: dict[str, Any]) -> tuple[dict[str, str], dict[str, str]]:
     """Returns the settings by field name, and the other options."""
-    given: dict[str, str] = {}
+    annotated: dict[str, str] = {}
     options: dict[str, str] = {}
     for key, value in annotations.items():
-        if not key.startswith(PREFIX):
+        if not key.startswith(ANNOTATION_PREFIX):
             continue
-        name = key.removeprefix(PREFIX)
+        name = key.removeprefix(ANNOTATION_PREFIX)
         if not isinstance(value, str):
-            raise NotInjected(f'annotations are text: write {key}: "{value}"')
-        if key == INJECT and value.lower() not in ("enabled", "true", "disabled", "false"):
-            raise NotInjected(f"annotation {key} is {value[:40]!r}: give enabled or disabled")
-        if name in OPTIONS:
+            raise InjectionError(f'annotations are text: write {key}: "{value}"')
+        if key == INJECT_KEY and value.lower() not in ("enabled", "true", "disabled", "false"):
+            raise InjectionError(f"annotation {key} is {value[:40]!r}: give enabled or disabled")
+        if name in OPTION_ANNOTATIONS:
             options[name] = value
         elif name.replace("-", "_") in RULES or name.startswith("otel-"):
-            given[name.replace("-", "_")] = value
+            annotated[name.replace("-", "_")] = value
         else:
-            close = get_close_matches(name, [*OPTIONS, *(rule.replace("_", "-") for rule in RULES)], n=1)
-            raise NotInjected(
-                f"there is no annotation {key}" + (f"; did you mean {PREFIX}{close[0]}?" if close else "")
+            suggestions = get_close_matches(
+                name, [*OPTION_ANNOTATIONS, *(rule.replace("_", "-") for rule in RULES)], n=1
             )
-    return given, options
+            raise InjectionError(
+                f"there is no annotation {key}"
+                + (f"; did you mean {ANNOTATION_PREFIX}{suggestions[0]}?" if suggestions else "")
+            )
+    return annotated, options
 
 
-def _checked(values: dict[str, str]) -> Settings:
+def _validate_settings(values: dict[str, str]) -> Settings:
     """Validates by the sidecar's own rules, except for TLS files (in the pod) and server URLs (in the Secret)."""
-    stand_in = {"broker_url": "embedded:", "registry_url": "embedded:"}
-    here = {name: value for name, value in values.items() if not name.startswith("tls_")}
+    placeholders = {"broker_url": "embedded:", "registry_url": "embedded:"}
+    checkable = {name: value for name, value in values.items() if not name.startswith("tls_")}
     try:
-        return load({_variable(name): value for name, value in (stand_in | here).items()})
-    except BadSettings as bad:
-        raise NotInjected("; ".join(map(_as_annotation, bad.faults))) from bad
+        return load_settings({_env_var_name(name): value for name, value in (placeholders | checkable).items()})
+    except InvalidSettingsError as error:
+        raise InjectionError("; ".join(map(_format_annotation_error, error.errors))) from error
 
 
-def _as_annotation(fault: SettingFault) -> str:
-    return f"annotation {_annotation(fault.place.removeprefix('MESHQ_').lower())}: {fault.message}"
+def _format_annotation_error(error: SettingError) -> str:
+    return f"annotation {_annotation_key(error.location.removeprefix('MESHQ_').lower())}: {error.message}"
 
 
-def _variable(name: str) -> str:
+def _env_var_name(name: str) -> str:
     """OpenTelemetry's variables have no `MESHQ_` prefix."""
     return name.upper() if name.startswith("otel_") else f"MESHQ_{name.upper()}"
 
 
-def _hooks(containers: list[dict[str, Any]], settings: Settings, kept: list[str]) -> list[str]:
+def _add_pre_stop_hooks(containers: list[dict[str, Any]], settings: Settings, preserved: list[str]) -> list[str]:
     """Adds preStop hooks that keep every app container running until the last request is answered. Returns warnings."""
-    path, port = f"{DRAINED}{settings.drain_timeout:g}s", settings.admin_port
+    path, port = f"{DRAINED_PATH_PREFIX}{settings.drain_timeout:g}s", settings.admin_port
     warnings = []
     for container in containers:
         name = str(container.get("name"))
-        own = _map(_map(container, "lifecycle"), "preStop")
-        if not own:
-            lifecycle = _field(container, "lifecycle", {}, kept, f"lifecycle/{name}")
+        existing_hook = _get_mapping(_get_mapping(container, "lifecycle"), "preStop")
+        if not existing_hook:
+            lifecycle = _ensure_field(container, "lifecycle", {}, preserved, f"lifecycle/{name}")
             lifecycle["preStop"] = {"httpGet": {"path": path, "port": port}}
-        elif _waits(own):
-            kept.append(f"preStop/{name}")
+        elif _is_drain_hook(existing_hook):
+            preserved.append(f"preStop/{name}")
         else:
             warnings.append(
                 f"container {name} keeps its own preStop hook; it should end only once port {port} has answered GET {path}"
@@ -333,65 +353,69 @@ def _hooks(containers: list[dict[str, Any]], settings: Settings, kept: list[str]
     return warnings
 
 
-def _ports(spec: dict[str, Any], settings: Settings, kept: list[str]) -> None:
+def _allow_privileged_ports(spec: dict[str, Any], settings: Settings, preserved: list[str]) -> None:
     """Lets the non-root sidecar bind ports below 1024, through a sysctl that Kubernetes considers safe."""
-    least = min(settings.port, settings.admin_port, settings.dns_port, *settings.intercept, *settings.host_ports)
-    own = [each for each in _map(spec, "securityContext").get("sysctls") or () if each.get("name") == UNPRIVILEGED]
-    for sysctl in own:
-        kept.append(UNPRIVILEGED)
+    lowest_port = min(settings.port, settings.admin_port, settings.dns_port, *settings.intercept, *settings.host_ports)
+    existing_sysctls = [
+        item
+        for item in _get_mapping(spec, "securityContext").get("sysctls") or ()
+        if item.get("name") == UNPRIVILEGED_PORT_SYSCTL
+    ]
+    for sysctl in existing_sysctls:
+        preserved.append(UNPRIVILEGED_PORT_SYSCTL)
         value = str(sysctl.get("value"))
-        if value.isdecimal() and int(value) > least:
-            raise NotInjected(
-                f"its sysctl {UNPRIVILEGED} is {value}, and its sidecar has port {least}: set it to {least}"
+        if value.isdecimal() and int(value) > lowest_port:
+            raise InjectionError(
+                f"its sysctl {UNPRIVILEGED_PORT_SYSCTL} is {value}, and its sidecar has port {lowest_port}: set it to {lowest_port}"
             )
-    if not own and least < 1024:
-        sysctls = _field(_field(spec, "securityContext", {}, kept), "sysctls", [], kept)
-        sysctls.append({"name": UNPRIVILEGED, "value": str(least)})
+    if not existing_sysctls and lowest_port < 1024:
+        sysctls = _ensure_field(_ensure_field(spec, "securityContext", {}, preserved), "sysctls", [], preserved)
+        sysctls.append({"name": UNPRIVILEGED_PORT_SYSCTL, "value": str(lowest_port)})
 
 
-def _sidecar(wanted: _Wanted, choice: SidecarChoice) -> dict[str, Any]:
-    values, settings, options = wanted.values, wanted.settings, wanted.options
+def _build_sidecar_container(sidecar_config: _SidecarConfig, defaults: SidecarDefaults) -> dict[str, Any]:
+    values, settings, options = sidecar_config.values, sidecar_config.settings, sidecar_config.options
     resources: dict[str, dict[str, str]] = {"requests": {}, "limits": {}}
-    for name, amount in (DEFAULTS | options).items():
+    for name, amount in (DEFAULT_RESOURCES | options).items():
         if name.endswith(("-request", "-limit")):
-            _, what, kind = name.split("-")
-            resources[f"{kind}s"][what] = amount
-    alive = {"httpGet": {"path": "/livez", "port": "meshq-admin"}}
+            _, resource, kind = name.split("-")
+            resources[f"{kind}s"][resource] = amount
+    liveness = {"httpGet": {"path": "/livez", "port": "meshq-admin"}}
     lifecycle: dict[str, Any] = {"preStop": {"exec": {"command": ["meshq-sidecar", "drain"]}}}
-    if not choice.native:  # the kubelet starts the next container once this hook has ended
+    if not defaults.native:  # the kubelet starts the next container once this hook has ended
         lifecycle = {"postStart": {"exec": {"command": ["meshq-sidecar", "wait"]}}, **lifecycle}
-    env: list[dict[str, Any]] = [{"name": _variable(name), "value": value} for name, value in values.items()]
+    env: list[dict[str, Any]] = [{"name": _env_var_name(name), "value": value} for name, value in values.items()]
     if "instance" not in values:
         env.append({"name": "MESHQ_INSTANCE", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}})
     return {
-        "name": CONTAINER,
-        "image": options.get("sidecar-image", choice.image),
-        **({"restartPolicy": "Always"} if choice.native else {}),
-        "env": [*env, {"name": "MESHQ_CONFIG", "value": f"{SETTINGS}/{FILE}"}],
+        "name": SIDECAR_CONTAINER,
+        "image": options.get("sidecar-image", defaults.image),
+        **({"restartPolicy": "Always"} if defaults.native else {}),
+        "env": [*env, {"name": "MESHQ_CONFIG", "value": f"{SETTINGS_DIR}/{SETTINGS_FILE}"}],
         "ports": [{"name": "meshq-admin", "containerPort": settings.admin_port}],
         # Liveness, not readiness: the sidecar is ready only once the app is, and the app waits for this probe.
-        "startupProbe": {**alive, "periodSeconds": 1, "failureThreshold": 60},
-        "livenessProbe": {**alive, "periodSeconds": 10},
+        "startupProbe": {**liveness, "periodSeconds": 1, "failureThreshold": 60},
+        "livenessProbe": {**liveness, "periodSeconds": 10},
         "readinessProbe": {"httpGet": {"path": "/readyz", "port": "meshq-admin"}, "periodSeconds": 5},
         "lifecycle": lifecycle,
         "securityContext": {
             "runAsNonRoot": True,
-            "runAsUser": USER,
-            "runAsGroup": USER,
+            "runAsUser": SIDECAR_UID,
+            "runAsGroup": SIDECAR_UID,
             "allowPrivilegeEscalation": False,
             "readOnlyRootFilesystem": True,
             "capabilities": {"drop": ["ALL"]},
             "seccompProfile": {"type": "RuntimeDefault"},
         },
         "resources": resources,
-        "volumeMounts": [{"name": VOLUME, "mountPath": SETTINGS, "readOnly": True}],
+        "volumeMounts": [{"name": SETTINGS_VOLUME, "mountPath": SETTINGS_DIR, "readOnly": True}],
     }
 
 
-def _bytes(quantity: str) -> int:
+def _parse_quantity(quantity: str) -> int:
     """Parses a Kubernetes quantity such as `256Mi`."""
     if not re.fullmatch(r"[0-9]{1,12}([KMG]i|[kMG])?", quantity):
-        raise NotInjected(f"annotation {PREFIX}sidecar-memory-limit: give a whole amount such as 256Mi")
+        raise InjectionError(f"annotation {ANNOTATION_PREFIX}sidecar-memory-limit: give a whole amount such as 256Mi")
     return parse_size(f"{quantity}B")
 
 
@@ -400,71 +424,78 @@ def _bytes(quantity: str) -> int:
 
 def uninject(template: dict[str, Any]) -> dict[str, Any]:
     """`template` without the sidecar that `inject` put in."""
-    new = deepcopy(template)
-    metadata, spec = new["metadata"], new["spec"]
-    annotations, security = metadata["annotations"], _map(spec, "securityContext")
+    new_template = deepcopy(template)
+    metadata, spec = new_template["metadata"], new_template["spec"]
+    annotations, security = metadata["annotations"], _get_mapping(spec, "securityContext")
     fields = (
         *((security, "sysctls"), (spec, "securityContext"), (spec, "initContainers"), (spec, "volumes")),
-        *((metadata, "labels"), (metadata, "annotations"), (new, "metadata")),
+        *((metadata, "labels"), (metadata, "annotations"), (new_template, "metadata")),
     )
-    kept = str(annotations.pop(KEPT, "")).split()
-    kept += [name for owner, name in fields if name in owner and not owner[name]]
-    del annotations[INJECTED]
-    if SERVICE not in kept:
-        _map(metadata, "labels").pop(SERVICE, None)
-    if any(container.get("name") == CONTAINER for container in spec["containers"]) and DEFAULT_CONTAINER not in kept:
-        annotations.pop(DEFAULT_CONTAINER, None)
-    _without(spec, "initContainers", CONTAINER)
-    _without(spec, "containers", CONTAINER)
-    _without(spec, "volumes", VOLUME, OWN_SPOOL)
-    if UNPRIVILEGED not in kept:
-        _without(security, "sysctls", UNPRIVILEGED)
+    preserved = str(annotations.pop(PRESERVED_ANNOTATION, "")).split()
+    preserved += [name for parent, name in fields if name in parent and not parent[name]]
+    del annotations[INJECTED_ANNOTATION]
+    if SERVICE_KEY not in preserved:
+        _get_mapping(metadata, "labels").pop(SERVICE_KEY, None)
+    if (
+        any(container.get("name") == SIDECAR_CONTAINER for container in spec["containers"])
+        and DEFAULT_CONTAINER_ANNOTATION not in preserved
+    ):
+        annotations.pop(DEFAULT_CONTAINER_ANNOTATION, None)
+    _remove_items(spec, "initContainers", SIDECAR_CONTAINER)
+    _remove_items(spec, "containers", SIDECAR_CONTAINER)
+    _remove_items(spec, "volumes", SETTINGS_VOLUME, EPHEMERAL_SPOOL_VOLUME)
+    if UNPRIVILEGED_PORT_SYSCTL not in preserved:
+        _remove_items(security, "sysctls", UNPRIVILEGED_PORT_SYSCTL)
     for container in spec["containers"]:
-        lifecycle = _map(container, "lifecycle")
-        if _waits(_map(lifecycle, "preStop")) and f"preStop/{container.get('name')}" not in kept:
+        lifecycle = _get_mapping(container, "lifecycle")
+        if _is_drain_hook(_get_mapping(lifecycle, "preStop")) and f"preStop/{container.get('name')}" not in preserved:
             del lifecycle["preStop"]
-            _drop_empty(container, "lifecycle", f"lifecycle/{container.get('name')}", kept)
-    for owner, name in fields:
-        _drop_empty(owner, name, name, kept)
-    return new
+            _drop_empty(container, "lifecycle", f"lifecycle/{container.get('name')}", preserved)
+    for parent, name in fields:
+        _drop_empty(parent, name, name, preserved)
+    return new_template
 
 
-def _waits(hook: dict[str, Any]) -> bool:
+def _is_drain_hook(hook: dict[str, Any]) -> bool:
     """Whether this is the hook that `inject` gives the app's containers."""
-    return str(_map(hook, "httpGet").get("path")).startswith(DRAINED)
+    return str(_get_mapping(hook, "httpGet").get("path")).startswith(DRAINED_PATH_PREFIX)
 
 
-def _without(owner: dict[str, Any], name: str, *gone: str) -> None:
-    if owner.get(name):
-        owner[name] = [item for item in owner[name] if item.get("name") not in gone]
+def _remove_items(parent: dict[str, Any], name: str, *item_names: str) -> None:
+    if parent.get(name):
+        parent[name] = [item for item in parent[name] if item.get("name") not in item_names]
 
 
-def _drop_empty(owner: dict[str, Any], name: str, called: str, kept: list[str]) -> None:
-    if name in owner and not owner[name]:
-        if called + NULL in kept:
-            owner[name] = None
-        elif called not in kept:
-            del owner[name]
+def _drop_empty(parent: dict[str, Any], name: str, preserved_key: str, preserved: list[str]) -> None:
+    if name in parent and not parent[name]:
+        if preserved_key + NULL_SUFFIX in preserved:
+            parent[name] = None
+        elif preserved_key not in preserved:
+            del parent[name]
 
 
 # --- both -------------------------------------------------------------------------------------------------------------------
 
 
-def _map(owner: dict[str, Any], name: str) -> dict[str, Any]:
+def _get_mapping(parent: dict[str, Any], name: str) -> dict[str, Any]:
     """A field to read; {} if it is missing or empty."""
-    found: dict[str, Any] = owner.get(name) or {}
-    return found
+    mapping: dict[str, Any] = parent.get(name) or {}
+    return mapping
 
 
-def _field(owner: dict[str, Any], name: str, empty: Any, kept: list[str], called: str = "", before: str = "") -> Any:
+def _ensure_field(
+    parent: dict[str, Any], name: str, empty: Any, preserved: list[str], preserved_key: str = "", before: str = ""
+) -> Any:
     """Returns a field to add to. A missing field is created before the field `before`, or at the end."""
-    if not owner.get(name):
-        if name in owner:
-            kept.append((called or name) + (NULL if owner[name] is None else ""))
-        following = {key: owner.pop(key) for key in list(owner)[list(owner).index(before) :]} if before in owner else {}
+    if not parent.get(name):
+        if name in parent:
+            preserved.append((preserved_key or name) + (NULL_SUFFIX if parent[name] is None else ""))
+        following = (
+            {key: parent.pop(key) for key in list(parent)[list(parent).index(before) :]} if before in parent else {}
+        )
         if name in following:  # it already came after `before`, and keeps its place
             following[name] = empty
         else:
-            owner[name] = empty
-        owner.update(following)
-    return owner[name]
+            parent[name] = empty
+        parent.update(following)
+    return parent[name]

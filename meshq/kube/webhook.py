@@ -20,87 +20,96 @@ from pydantic import ValidationError
 from meshq import logs, web
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.http.asgi import AsgiServer, Limits
-from meshq.adapters.tls import server_context
-from meshq.core.http import problem
-from meshq.core.scaling.deployment import ClusterFault
+from meshq.adapters.tls import create_server_context
+from meshq.core.http import problem_response
+from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.interfaces import Clock
 from meshq.kube import certificates
 from meshq.kube.admission import ReviewRequest, ReviewResponse, admit
-from meshq.kube.certificates import Issued, Pem
-from meshq.kube.pod import SidecarChoice
-from meshq.settings import BadSettings, SettingFault
-from meshq.settings.ignored import log_warnings, unused_variables
-from meshq.settings.loader import read_values
-from meshq.settings.servers import variables
-from meshq.tasks import Tasks, told_to_stop
+from meshq.kube.certificates import IssuedCertificate, PemPair
+from meshq.kube.pod import SidecarDefaults
+from meshq.settings import InvalidSettingsError, SettingError
+from meshq.settings.ignored import find_unused_variables, log_warnings
+from meshq.settings.loader import parse_values
+from meshq.settings.servers import get_variables
+from meshq.tasks import BackgroundTasks, create_shutdown_event
 
 if TYPE_CHECKING:
-    from meshq.adapters.kubernetes import Kubernetes
+    from meshq.adapters.kubernetes import KubernetesClient
 
 logger = logging.getLogger(__name__)
 
-NAME = "meshq-webhook"
+WEBHOOK_NAME = "meshq-webhook"
 """The name of the webhook's Service, Secret and MutatingWebhookConfiguration."""
-LOOK = 10.0
+CERTIFICATE_POLL_INTERVAL_SECONDS = 10.0
 """Seconds between checks for a new certificate."""
-AGAIN = 1.0
+INITIAL_RETRY_DELAY_SECONDS = 1.0
 """Seconds before a failed first check is retried; doubles up to LOOK."""
-IDLE = 150.0
+IDLE_TIMEOUT_SECONDS = 150.0
 """Seconds. Longer than the 90 s after which the API server closes an idle connection: if the webhook closed it first, a
 request could be in flight.
 """
-LAST_ANSWERS = 5.0
-NOT_A_REVIEW = "this is for the Kubernetes API server, which sends an AdmissionReview of admission.k8s.io/v1 with a Pod"
+SHUTDOWN_TIMEOUT_SECONDS = 5.0
+INVALID_REVIEW_MESSAGE = (
+    "this is for the Kubernetes API server, which sends an AdmissionReview of admission.k8s.io/v1 with a Pod"
+)
 
-Source = Callable[[], Awaitable[Pem]]
-"""Returns the current certificate. Raises ClusterFault or OSError, whose message says what to do."""
+CertificateSource = Callable[[], Awaitable[PemPair]]
+"""Returns the current certificate. Raises KubernetesApiError or OSError, whose message says what to do."""
 
 
-class OwnCertificate:
-    """A `Source` whose authority all replicas share through a Secret and register with the API server."""
+class SelfManagedCertificate:
+    """A `CertificateSource` whose authority all replicas share through a Secret and register with the API server."""
 
-    def __init__(self, cluster: "Kubernetes", namespace: str, clock: Clock) -> None:
+    def __init__(self, cluster: "KubernetesClient", namespace: str, clock: Clock) -> None:
         self._cluster = cluster
         self._namespace = namespace
         self._clock = clock
-        self._shown: Issued | None = None
-        self._signer: Issued | None = None
+        self._certificate: IssuedCertificate | None = None
+        self._signer: IssuedCertificate | None = None
 
-    async def __call__(self) -> Pem:
+    async def __call__(self) -> PemPair:
         now = datetime.fromtimestamp(self._clock.mesh_ms() / 1000, UTC)
-        secret = await self._cluster.secret(self._namespace, NAME)
-        found = certificates.from_secret(secret.values)
-        wanted = certificates.authorities(found, now)
-        kept = certificates.in_secret(wanted)
-        if wanted != found:
-            await self._cluster.set_secret(self._namespace, NAME, secret._replace(values=kept))
+        secret = await self._cluster.get_secret(self._namespace, WEBHOOK_NAME)
+        stored = certificates.from_secret(secret.values)
+        authorities = certificates.rotate_authorities(stored, now)
+        secret_values = certificates.to_secret(authorities)
+        if authorities != stored:
+            await self._cluster.set_secret(self._namespace, WEBHOOK_NAME, secret._replace(values=secret_values))
             logger.info("there is a new authority for the webhook's certificates")
-        await self._cluster.trust(NAME, kept[certificates.CERTS])
-        signer = certificates.signer(wanted, now)
-        if self._shown is None or self._signer is None or self._signer.cert != signer.cert or self._shown.is_old(now):
-            self._shown = certificates.certificate(signer, f"{NAME}.{self._namespace}.svc", now)
+        await self._cluster.set_webhook_ca_bundle(WEBHOOK_NAME, secret_values[certificates.CA_CERT_FIELD])
+        signer = certificates.select_signer(authorities, now)
+        if (
+            self._certificate is None
+            or self._signer is None
+            or self._signer.cert != signer.cert
+            or self._certificate.is_due_for_renewal(now)
+        ):
+            self._certificate = certificates.issue_server_certificate(
+                signer, f"{WEBHOOK_NAME}.{self._namespace}.svc", now
+            )
             self._signer = signer
-        return self._shown.pem
+        return self._certificate.pem
 
 
 @dataclass(frozen=True, slots=True)
 class CertificateFiles:
-    """A `Source`: the files of a mounted Secret, which cert-manager, for instance, renews."""
+    """A `CertificateSource`: the files of a mounted Secret, which cert-manager, for instance, renews."""
 
     cert: Path
     key: Path
 
-    async def __call__(self) -> Pem:
-        return Pem(self.cert.read_bytes(), self.key.read_bytes())
+    async def __call__(self) -> PemPair:
+        return PemPair(self.cert.read_bytes(), self.key.read_bytes())
 
 
-def create_app(choice: SidecarChoice) -> FastAPI:
+def create_app(defaults: SidecarDefaults) -> FastAPI:
     """Create the application. It has no OpenAPI document, because Kubernetes defines the API and is its only client."""
     app = web.create_app("meshq webhook", dependencies=[Depends(web.deny_by_default)])
     # The API server sends no credentials by default. A review changes nothing and reveals no secrets.
     router = APIRouter(dependencies=[Depends(web.allow_anonymous)])
 
-    # GET is routed so that a manual check gets NOT_A_REVIEW.
+    # GET is routed so that a manual check gets INVALID_REVIEW_MESSAGE.
     @router.api_route(
         "/inject", methods=["GET", "POST"], response_model=ReviewResponse, response_model_exclude_none=True
     )
@@ -109,8 +118,8 @@ def create_app(choice: SidecarChoice) -> FastAPI:
             # As a body parameter, it would be rejected unless its Content-Type is JSON.
             review = ReviewRequest.model_validate_json(await request.body())
         except ValidationError:
-            return web.to_response(problem(400, "Bad request", NOT_A_REVIEW))
-        return ReviewResponse(response=admit(review.request, choice))
+            return web.to_response(problem_response(400, "Bad request", INVALID_REVIEW_MESSAGE))
+        return ReviewResponse(response=admit(review.request, defaults))
 
     @router.get("/livez", response_class=PlainTextResponse)
     @router.get("/readyz", response_class=PlainTextResponse)
@@ -124,55 +133,57 @@ def create_app(choice: SidecarChoice) -> FastAPI:
 class Webhook:
     """One replica. Polls `source` for the certificate; a new certificate does not close open connections."""
 
-    def __init__(self, source: Source, choice: SidecarChoice) -> None:
+    def __init__(self, source: CertificateSource, defaults: SidecarDefaults) -> None:
         self._source = source
-        self._app = create_app(choice)
-        self._shown: Pem | None = None
-        self._tls = server_context()
-        self._server = AsgiServer(Limits(idle_timeout=IDLE))
-        self._tasks = Tasks()
+        self._app = create_app(defaults)
+        self._certificate: PemPair | None = None
+        self._tls = create_server_context()
+        self._server = AsgiServer(Limits(idle_timeout=IDLE_TIMEOUT_SECONDS))
+        self._tasks = BackgroundTasks()
         self._ready = asyncio.Event()
 
     async def start(self, listen: str, port: int) -> int:
         """Waits for a certificate, then listens. Returns the port. Raises OSError."""
-        self._tasks.start(self._renew(), "renew the certificate")
+        self._tasks.start(self._poll_certificate(), "renew the certificate")
         await self._ready.wait()
         return await self._server.listen(listen, port, self._app, self._tls)
 
     async def close(self) -> None:
         await self._tasks.close()
-        await self._server.close(LAST_ANSWERS)
+        await self._server.close(SHUTDOWN_TIMEOUT_SECONDS)
 
-    async def look(self) -> None:
-        """Loads the certificate if it has changed. Raises ClusterFault or OSError."""
+    async def reload_certificate(self) -> None:
+        """Loads the certificate if it has changed. Raises KubernetesApiError or OSError."""
         pem = await self._source()
-        if pem != self._shown:
-            _load(server_context(), pem)  # a trial run: a mismatched pair would leave the live context without a key
-            _load(self._tls, pem)
-            self._shown = pem
+        if pem != self._certificate:
+            _load_cert_chain(
+                create_server_context(), pem
+            )  # a trial run: a mismatched pair would leave the live context without a key
+            _load_cert_chain(self._tls, pem)
+            self._certificate = pem
             logger.info("the webhook shows a new certificate")
 
-    async def _renew(self) -> None:
-        pause, said = AGAIN, ""
+    async def _poll_certificate(self) -> None:
+        delay, last_error = INITIAL_RETRY_DELAY_SECONDS, ""
         while True:
             try:
-                await self.look()
+                await self.reload_certificate()
                 self._ready.set()
-                pause, said = LOOK, ""
-            except (ClusterFault, OSError) as fault:
-                if str(fault) != said:
-                    logger.warning("the webhook's certificate: %s; trying again", fault)
-                said = str(fault)
+                delay, last_error = CERTIFICATE_POLL_INTERVAL_SECONDS, ""
+            except (KubernetesApiError, OSError) as error:
+                if str(error) != last_error:
+                    logger.warning("the webhook's certificate: %s; trying again", error)
+                last_error = str(error)
             except Exception:
                 logger.exception("the webhook's certificate could not be looked at; trying again")
-            await asyncio.sleep(pause)
-            pause = min(2 * pause, LOOK)
+            await asyncio.sleep(delay)
+            delay = min(2 * delay, CERTIFICATE_POLL_INTERVAL_SECONDS)
 
 
-def _load(context: ssl.SSLContext, pem: Pem) -> None:
+def _load_cert_chain(context: ssl.SSLContext, pem: PemPair) -> None:
     """Raises OSError. The `ssl` module loads certificates only from files."""
-    with TemporaryDirectory(prefix="meshq-") as folder:
-        cert, key = Path(folder, "cert"), Path(folder, "key")
+    with TemporaryDirectory(prefix="meshq-") as temp_dir:
+        cert, key = Path(temp_dir, "cert"), Path(temp_dir, "key")
         cert.write_bytes(pem.cert)
         key.write_bytes(pem.key)
         try:
@@ -184,41 +195,43 @@ def _load(context: ssl.SSLContext, pem: Pem) -> None:
 # --- the program ------------------------------------------------------------------------------------------------------------
 
 
-def run(listen: str, port: int, choice: SidecarChoice, files: CertificateFiles | None) -> None:
-    """Raises BadSettings."""
-    faults: list[SettingFault] = []
-    found = read_values(variables(os.environ, "log_level", "log_format"), faults)
-    if faults:
-        raise BadSettings(faults)
-    logs.configure(found.get("log_level", "info"), found.get("log_format", ""))
-    log_warnings(unused_variables(os.environ, "meshq webhook", found))
-    uvloop.run(_run(listen, port, choice, files))
+def run(listen: str, port: int, defaults: SidecarDefaults, files: CertificateFiles | None) -> None:
+    """Raises InvalidSettingsError."""
+    errors: list[SettingError] = []
+    values = parse_values(get_variables(os.environ, "log_level", "log_format"), errors)
+    if errors:
+        raise InvalidSettingsError(errors)
+    logs.configure_logging(values.get("log_level", "info"), values.get("log_format", ""))
+    log_warnings(find_unused_variables(os.environ, "meshq webhook", values))
+    uvloop.run(_run(listen, port, defaults, files))
 
 
-async def _run(listen: str, port: int, choice: SidecarChoice, files: CertificateFiles | None) -> None:
+async def _run(listen: str, port: int, defaults: SidecarDefaults, files: CertificateFiles | None) -> None:
     async with AsyncExitStack() as stack:
-        source = files or await _own_certificate(stack)
-        webhook = Webhook(source, choice)
+        source = files or await _create_self_managed_certificate(stack)
+        webhook = Webhook(source, defaults)
         stack.push_async_callback(webhook.close)
         try:
-            bound = await webhook.start(listen, port)
+            bound_port = await webhook.start(listen, port)
         except OSError as error:
-            raise BadSettings([SettingFault("--port", f"{listen} port {port}: {error.strerror or error}")]) from error
-        stop = told_to_stop()  # only now, because until here there is nothing to finish
-        logger.info("the webhook listens on %s port %d", listen, bound)
+            raise InvalidSettingsError(
+                [SettingError("--port", f"{listen} port {port}: {error.strerror or error}")]
+            ) from error
+        stop = create_shutdown_event()  # only now, because until here there is nothing to finish
+        logger.info("the webhook listens on %s port %d", listen, bound_port)
         await stop.wait()
         logger.info("stopping")
 
 
-async def _own_certificate(stack: AsyncExitStack) -> OwnCertificate:
+async def _create_self_managed_certificate(stack: AsyncExitStack) -> SelfManagedCertificate:
     """Imports the Kubernetes client lazily, because a webhook that is given a certificate does not need it."""
-    from meshq.adapters.kubernetes import FOLDER, Kubernetes, in_cluster
+    from meshq.adapters.kubernetes import SERVICE_ACCOUNT_DIR, KubernetesClient, load_service_account
 
     try:
-        cluster = Kubernetes(in_cluster(os.environ))
+        cluster = KubernetesClient(load_service_account(os.environ))
         stack.push_async_callback(cluster.close)
-        return OwnCertificate(cluster, (FOLDER / "namespace").read_text().strip(), SystemClock())
-    except (ClusterFault, OSError) as fault:
-        raise BadSettings(
-            [SettingFault("--tls-cert", f"without it meshq makes the certificate, but {fault}")]
-        ) from fault
+        return SelfManagedCertificate(cluster, (SERVICE_ACCOUNT_DIR / "namespace").read_text().strip(), SystemClock())
+    except (KubernetesApiError, OSError) as error:
+        raise InvalidSettingsError(
+            [SettingError("--tls-cert", f"without it meshq makes the certificate, but {error}")]
+        ) from error

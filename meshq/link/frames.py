@@ -4,7 +4,7 @@ An app opens the link on the sidecar's port with `GET /v1/link`, `Connection: Up
 After the 101 both ends send frames, and each may send requests to the other: the app calls and publishes, the sidecar
 delivers. A frame is
 
-    u32  length of the rest, big-endian, at most MAX_FRAME
+    u32  length of the rest, big-endian, at most MAX_FRAME_BYTES
     a msgpack array, whose first element is its kind
 
     HELLO     [0, {"requests": uint, "serves": bool}]   first from each end, once: how many requests the other end may have open, and
@@ -46,29 +46,37 @@ from typing import Any, NamedTuple, TypeGuard
 
 import msgpack
 
-from meshq.core.http import Failed, Failure, Headers, HttpRequest, HttpResponse, is_method, is_target
-from meshq.core.protocol.message import MAX_FIELDS, DecodeError, read_headers
+from meshq.core.http import (
+    FailureKind,
+    Headers,
+    HttpRequest,
+    HttpResponse,
+    RequestFailure,
+    is_valid_method,
+    is_valid_target,
+)
+from meshq.core.protocol.message import MAX_HTTP_HEADERS, DecodeError, decode_headers
 
 PROTOCOL = "meshq-link/1"
 PATH = b"/v1/link"
-UNHANDLED = (b"Meshq-Unhandled", b"1")
-MAX_FRAME = 17 * 2**20
+UNHANDLED_HEADER = (b"Meshq-Unhandled", b"1")
+MAX_FRAME_BYTES = 17 * 2**20
 """The largest body (15 MiB) and its fields."""
-MAX_BODY = 16 * 2**20
-MAX_FIELDS_BYTES = 128 * 1024
+MAX_BODY_BYTES = 16 * 2**20
+MAX_HEADER_BYTES = 128 * 1024
 """The HTTP adapters take 64 KiB, and the mesh adds some fields."""
-MAX_TARGET = 8 * 1024
-MAX_BESIDE_BODY = 256 * 1024
+MAX_TARGET_BYTES = 8 * 1024
+MAX_NON_BODY_BYTES = 256 * 1024
 """Bytes of a frame besides its largest bin. No request or response has more, and many small objects would cost much
 memory."""
 
 _LENGTH = struct.Struct(">I")
-_MOST_ELEMENTS = 2 * (MAX_FIELDS + 64)  # of fields; there is room for what the mesh adds
-_BINS = (0xC4, 0xC5, 0xC6)  # how a msgpack bin begins
-_FAILURES = {failure.value: failure for failure in Failure}
+_MAX_ARRAY_LENGTH = 2 * (MAX_HTTP_HEADERS + 64)  # of fields; there is room for what the mesh adds
+_MSGPACK_BIN_MARKERS = (0xC4, 0xC5, 0xC6)  # how a msgpack bin begins
+_FAILURES = {failure.value: failure for failure in FailureKind}
 
 
-class TooLong(ValueError):
+class FrameTooLargeError(ValueError):
     """A request or response that is too large for a frame."""
 
 
@@ -91,60 +99,68 @@ class Hello(NamedTuple):
 
 
 class Pong(NamedTuple):
-    fault: str = ""
-    less: bool = False
+    error: str = ""
+    overloaded: bool = False
 
 
-def hello(said: Hello) -> bytes:
-    port = {"port": True} if said.port else {}
-    return _frame([0, {"requests": said.requests, "serves": said.serves, **port}])
+def encode_hello(hello: Hello) -> bytes:
+    port = {"port": True} if hello.port else {}
+    return _encode_frame([0, {"requests": hello.requests, "serves": hello.serves, **port}])
 
 
-def request(number: int, asked: HttpRequest) -> bytes:
-    """Raises TooLong."""
-    fields = list(chain.from_iterable(asked.headers))
-    return _bounded(_frame([1, number, asked.method, asked.target, fields, asked.body]), fields, asked.body or b"")
+def encode_request(request_id: int, request: HttpRequest) -> bytes:
+    """Raises FrameTooLargeError."""
+    flat_headers = list(chain.from_iterable(request.headers))
+    return _check_size(
+        _encode_frame([1, request_id, request.method, request.target, flat_headers, request.body]),
+        flat_headers,
+        request.body or b"",
+    )
 
 
-def response(number: int, answer: HttpResponse) -> bytes:
-    """Raises TooLong."""
-    fields = list(chain.from_iterable(answer.headers))
-    return _bounded(_frame([2, number, answer.status, fields, answer.body]), fields, answer.body)
+def encode_response(request_id: int, response: HttpResponse) -> bytes:
+    """Raises FrameTooLargeError."""
+    flat_headers = list(chain.from_iterable(response.headers))
+    return _check_size(
+        _encode_frame([2, request_id, response.status, flat_headers, response.body]), flat_headers, response.body
+    )
 
 
-def failed(number: int, outcome: Failed) -> bytes:
-    return _frame([3, number, outcome.failure.value, outcome.detail, outcome.status])
+def encode_failed(request_id: int, outcome: RequestFailure) -> bytes:
+    return _encode_frame([3, request_id, outcome.kind.value, outcome.detail, outcome.status])
 
 
-def cancel(number: int) -> bytes:
-    return _frame([4, number])
+def encode_cancel(request_id: int) -> bytes:
+    return _encode_frame([4, request_id])
 
 
-def goodbye() -> bytes:
-    return _frame([6])
+def encode_goodbye() -> bytes:
+    return _encode_frame([6])
 
 
-def ping(number: int) -> bytes:
-    return _frame([7, number])
+def encode_ping(ping_id: int) -> bytes:
+    return _encode_frame([7, ping_id])
 
 
-def pong(number: int, said: Pong) -> bytes:
-    return _frame([8, number, said.fault, said.less])
+def encode_pong(ping_id: int, pong: Pong) -> bytes:
+    return _encode_frame([8, ping_id, pong.error, pong.overloaded])
 
 
 _pack = msgpack.Packer(autoreset=True).pack
 
 
-def _frame(elements: list[Any]) -> bytes:
+def _encode_frame(elements: list[Any]) -> bytes:
     packed: bytes = _pack(elements)
     return _LENGTH.pack(len(packed)) + packed
 
 
-def _bounded(frame: bytes, fields: list[bytes], body: bytes) -> bytes:
-    if len(body) > MAX_BODY:
-        raise TooLong(f"the body is over {MAX_BODY} bytes, the most that a link carries")
-    if len(frame) - len(body) > MAX_BESIDE_BODY or len(fields) > _MOST_ELEMENTS:
-        raise TooLong(f"{len(fields) // 2} fields of {sum(map(len, fields))} bytes are more than a link carries")
+def _check_size(frame: bytes, flat_headers: list[bytes], body: bytes) -> bytes:
+    if len(body) > MAX_BODY_BYTES:
+        raise FrameTooLargeError(f"the body is over {MAX_BODY_BYTES} bytes, the most that a link carries")
+    if len(frame) - len(body) > MAX_NON_BODY_BYTES or len(flat_headers) > _MAX_ARRAY_LENGTH:
+        raise FrameTooLargeError(
+            f"{len(flat_headers) // 2} fields of {sum(map(len, flat_headers))} bytes are more than a link carries"
+        )
     return frame
 
 
@@ -158,32 +174,32 @@ class FrameReader:
         """Yields the whole frames. After a DecodeError the rest of the stream is unreadable."""
         if self._buffer:
             self._buffer += data
-            whole: bytes | bytearray = self._buffer
+            buffer: bytes | bytearray = self._buffer
         else:
-            whole = data
-        at, size = 0, len(whole)
-        with memoryview(whole) as view:
-            while size - at >= 4:
-                (length,) = _LENGTH.unpack_from(view, at)
-                if length > MAX_FRAME:
-                    raise DecodeError(f"a frame of {length} bytes: at most {MAX_FRAME} are taken")
-                if size - at - 4 < length:
+            buffer = data
+        offset, size = 0, len(buffer)
+        with memoryview(buffer) as view:
+            while size - offset >= 4:
+                (length,) = _LENGTH.unpack_from(view, offset)
+                if length > MAX_FRAME_BYTES:
+                    raise DecodeError(f"a frame of {length} bytes: at most {MAX_FRAME_BYTES} are taken")
+                if size - offset - 4 < length:
                     break
-                at += 4 + length
-                with view[at - length : at] as packed:
+                offset += 4 + length
+                with view[offset - length : offset] as packed:
                     elements = _unpack(packed)
                 yield elements
-        if whole is data:
-            self._buffer += data[at:]
+        if buffer is data:
+            self._buffer += data[offset:]
         else:
-            del self._buffer[:at]
+            del self._buffer[:offset]
 
 
 def _unpack(packed: memoryview) -> list[Any]:
     try:
-        if len(packed) > MAX_BESIDE_BODY:
-            _check_bulk(packed)
-        elements = msgpack.unpackb(packed, max_ext_len=0, max_array_len=_MOST_ELEMENTS, max_map_len=64)
+        if len(packed) > MAX_NON_BODY_BYTES:
+            _check_non_body_size(packed)
+        elements = msgpack.unpackb(packed, max_ext_len=0, max_array_len=_MAX_ARRAY_LENGTH, max_map_len=64)
     except (ValueError, msgpack.UnpackException, RecursionError, OverflowError, TypeError) as error:
         raise DecodeError(f"a frame is not msgpack: {str(error)[:200]}") from error
     if not isinstance(elements, list) or not elements or not _is_uint(elements[0]):
@@ -191,86 +207,86 @@ def _unpack(packed: memoryview) -> list[Any]:
     return elements
 
 
-def _check_bulk(packed: memoryview) -> None:
+def _check_non_body_size(packed: memoryview) -> None:
     """Raises DecodeError for a large frame that is not mainly one bin: every other byte can become an object that takes
     far more memory."""
     reader = msgpack.Unpacker(max_buffer_size=len(packed))
     reader.feed(packed)
     largest = 0
     for _ in range(reader.read_array_header()):
-        begin = reader.tell()
+        start = reader.tell()
         reader.skip()
-        if packed[begin] in _BINS:
-            largest = max(largest, reader.tell() - begin)
-    if len(packed) - largest > MAX_BESIDE_BODY:
+        if packed[start] in _MSGPACK_BIN_MARKERS:
+            largest = max(largest, reader.tell() - start)
+    if len(packed) - largest > MAX_NON_BODY_BYTES:
         raise DecodeError(
-            f"a frame has {len(packed) - largest} bytes beside a body: at most {MAX_BESIDE_BODY} are taken"
+            f"a frame has {len(packed) - largest} bytes beside a body: at most {MAX_NON_BODY_BYTES} are taken"
         )
 
 
-def read_number(frame: list[Any]) -> int:
+def decode_id(frame: list[Any]) -> int:
     """The number in a frame's second element. Raises DecodeError, like all `read_` functions."""
-    number = frame[1] if len(frame) > 1 else None
-    if not _is_uint(number):
+    frame_id = frame[1] if len(frame) > 1 else None
+    if not _is_uint(frame_id):
         raise DecodeError(f"a frame of kind {frame[0]} has no number")
-    return number
+    return frame_id
 
 
-def read_hello(frame: list[Any]) -> Hello:
-    said = frame[1] if len(frame) > 1 else None
-    if not isinstance(said, dict) or not _is_uint(said.get("requests")):
+def decode_hello(frame: list[Any]) -> Hello:
+    options = frame[1] if len(frame) > 1 else None
+    if not isinstance(options, dict) or not _is_uint(options.get("requests")):
         raise DecodeError("HELLO does not say how many requests it takes")
-    return Hello(said["requests"], said.get("serves") is True, said.get("port") is True)
+    return Hello(options["requests"], options.get("serves") is True, options.get("port") is True)
 
 
-def read_request(frame: list[Any]) -> HttpRequest:
+def decode_request(frame: list[Any]) -> HttpRequest:
     if len(frame) < 6:
         raise DecodeError("REQUEST is cut short")
-    _, _, method, target, fields, body = frame[:6]
-    if not isinstance(method, bytes) or not is_method(method):
+    _, _, method, target, flat_headers, body = frame[:6]
+    if not isinstance(method, bytes) or not is_valid_method(method):
         raise DecodeError("REQUEST has no method")
-    if not isinstance(target, bytes) or len(target) > MAX_TARGET or not is_target(target, method):
-        raise DecodeError(f"REQUEST has no origin-form target of at most {MAX_TARGET} bytes")
+    if not isinstance(target, bytes) or len(target) > MAX_TARGET_BYTES or not is_valid_target(target, method):
+        raise DecodeError(f"REQUEST has no origin-form target of at most {MAX_TARGET_BYTES} bytes")
     if body is not None and not isinstance(body, bytes):
         raise DecodeError("the body of a REQUEST is neither bin nor nil")
-    headers = _fields(fields)
-    if sum(map(_is_host, fields[::2])) > 1:
+    headers = _decode_headers(flat_headers)
+    if sum(map(_is_host, flat_headers[::2])) > 1:
         raise DecodeError("REQUEST has more than one Host")
     return HttpRequest(method, target, headers, body)
 
 
-def read_response(frame: list[Any]) -> HttpResponse:
+def decode_response(frame: list[Any]) -> HttpResponse:
     if len(frame) < 5:
         raise DecodeError("RESPONSE is cut short")
-    _, _, status, fields, body = frame[:5]
+    _, _, status, flat_headers, body = frame[:5]
     if not _is_status(status):
         raise DecodeError("RESPONSE has no status")
     if not isinstance(body, bytes):
         raise DecodeError("the body of a RESPONSE is not bin")
-    return HttpResponse(status, _fields(fields), body)
+    return HttpResponse(status, _decode_headers(flat_headers), body)
 
 
-def read_failed(frame: list[Any]) -> Failed:
+def decode_failed(frame: list[Any]) -> RequestFailure:
     if len(frame) < 4 or not isinstance(frame[2], str) or not isinstance(frame[3], str):
         raise DecodeError("FAILED does not say what failed")
     status = frame[4] if len(frame) > 4 and _is_status(frame[4]) else None
-    return Failed(_FAILURES.get(frame[2], Failure.BROKEN), frame[3], status)
+    return RequestFailure(_FAILURES.get(frame[2], FailureKind.CONNECTION_BROKEN), frame[3], status)
 
 
-def read_pong(frame: list[Any]) -> Pong:
+def decode_pong(frame: list[Any]) -> Pong:
     if len(frame) < 4 or not isinstance(frame[2], str):
         raise DecodeError("PONG is cut short")
     return Pong(frame[2], frame[3] is True)
 
 
-def _fields(flat: Any) -> Headers:
-    headers = read_headers(flat)
+def _decode_headers(flat: Any) -> Headers:
+    headers = decode_headers(flat)
     if not headers:
         return headers
-    if len(headers) > MAX_FIELDS:
-        raise DecodeError(f"{len(headers)} fields: at most {MAX_FIELDS} are taken")
-    if sum(map(len, flat)) > MAX_FIELDS_BYTES:
-        raise DecodeError(f"more than {MAX_FIELDS_BYTES} bytes of fields")
+    if len(headers) > MAX_HTTP_HEADERS:
+        raise DecodeError(f"{len(headers)} fields: at most {MAX_HTTP_HEADERS} are taken")
+    if sum(map(len, flat)) > MAX_HEADER_BYTES:
+        raise DecodeError(f"more than {MAX_HEADER_BYTES} bytes of fields")
     return headers
 
 

@@ -3,49 +3,52 @@ take is dropped: the broker's counts show the same a few seconds later."""
 
 from contextlib import suppress
 
-from meshq.interfaces import Announced, Clock, Registry, RegistryAway
-from meshq.tasks import Tasks
+from meshq.interfaces import BroadcastChannel, Clock, Registry, RegistryUnavailableError
+from meshq.tasks import BackgroundTasks
 
-EVERY = 1.0
+REPORT_INTERVAL_SECONDS = 1.0
 """Seconds between two reports of a topic."""
 MAX_TOPICS = 1000
 """The most reported topics within that time, because callers may make names up."""
 
 
-class Waking:
-    def __init__(self, registry: Registry, clock: Clock, tasks: Tasks) -> None:
+class Activator:
+    def __init__(self, registry: Registry, clock: Clock, tasks: BackgroundTasks) -> None:
         self._registry = registry
         self._clock = clock
         self._tasks = tasks
-        self._told: dict[str, float] = {}
+        self._reported_at: dict[str, float] = {}
         """Topic -> the time of its last report, the oldest first."""
-        self._due: list[str] = []
-        self._telling = False
+        self._pending: list[str] = []
+        self._is_flushing = False
 
-    def wake(self, topic: str) -> None:
+    def activate(self, topic: str) -> None:
         """Report that a message was sent to `topic`, which may also be the name of a subscription queue."""
         now = self._clock.monotonic()
-        last = self._told.get(topic)
-        if last is not None and now < last + EVERY:
+        last = self._reported_at.get(topic)
+        if last is not None and now < last + REPORT_INTERVAL_SECONDS:
             return
-        self._forget(now)
-        if len(self._told) >= MAX_TOPICS:
+        self._drop_expired(now)
+        if len(self._reported_at) >= MAX_TOPICS:
             return
-        self._told[topic] = now
-        self._due.append(topic)
-        if not self._telling:
-            self._telling = True
-            self._tasks.start(self._tell(), "wake what is asleep")
+        self._reported_at[topic] = now
+        self._pending.append(topic)
+        if not self._is_flushing:
+            self._is_flushing = True
+            self._tasks.start(self._flush(), "wake what is asleep")
 
-    def _forget(self, now: float) -> None:
-        while self._told and self._told[oldest := next(iter(self._told))] + EVERY <= now:
-            del self._told[oldest]
+    def _drop_expired(self, now: float) -> None:
+        while (
+            self._reported_at
+            and self._reported_at[oldest := next(iter(self._reported_at))] + REPORT_INTERVAL_SECONDS <= now
+        ):
+            del self._reported_at[oldest]
 
-    async def _tell(self) -> None:
+    async def _flush(self) -> None:
         try:
-            while self._due:
-                due, self._due = self._due, []
-                with suppress(RegistryAway):
-                    await self._registry.announce(Announced.WAKES, due)
+            while self._pending:
+                topics, self._pending = self._pending, []
+                with suppress(RegistryUnavailableError):
+                    await self._registry.broadcast(BroadcastChannel.ACTIVATIONS, topics)
         finally:
-            self._telling = False
+            self._is_flushing = False

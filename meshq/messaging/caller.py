@@ -15,126 +15,144 @@ from functools import partial
 from types import MethodType
 from typing import Any
 
-from meshq.core.delivery.results import as_result, make_id
-from meshq.core.errors import Code, Problem, Refused, refuse
+from meshq.core.delivery.results import as_result_response, make_call_id
+from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.http import HttpResponse
-from meshq.core.interop.celery import as_task
+from meshq.core.interop.celery import wrap_task
 from meshq.core.protocol import topology
-from meshq.core.protocol.call import DEFAULT_TIMEOUT_MS, Call, Durable, without_content
-from meshq.core.protocol.message import Fault, Request, Response, encode_request
+from meshq.core.protocol.call import DEFAULT_TIMEOUT_MS, Call, DurableOptions, without_content
+from meshq.core.protocol.message import ErrorReply, Request, Response, encode_request
 from meshq.core.protocol.topology import Destination, call_destination, work_destination
-from meshq.core.traffic.routing import Absent, Route, Routes, tell, unheard_of, unroutable
-from meshq.core.traffic.sinks import NOBODY, ORDERING, Worker, as_question, place_of, unheard
+from meshq.core.traffic.routing import (
+    NoInstanceProblem,
+    Route,
+    RouteTable,
+    add_deprecation_headers,
+    check_destination_known,
+    explain_unroutable,
+)
+from meshq.core.traffic.sinks import (
+    DISCARD_REPLY_TO,
+    ORDERING_KEY_HEADER,
+    ExternalWorker,
+    describe_target,
+    explain_unroutable_worker_call,
+    to_native_request,
+)
 from meshq.interfaces import Publication
-from meshq.messaging.call_batcher import Done, Full, Waiting
-from meshq.messaging.durable_publisher import Fate, Handover
-from meshq.messaging.mirror import CallCopier, LaterQueues
-from meshq.messaging.request_reply import MAX_ANSWER, WaitedCalls
+from meshq.messaging.call_batcher import CallTableFullError, PendingCall, ResponseCallback
+from meshq.messaging.durable_publisher import AcceptOutcome, DurablePublisher
+from meshq.messaging.mirror import DurableQueueLookup, TrafficMirror
+from meshq.messaging.request_reply import MAX_REPLY_BYTES, RequestReplyClient
 from meshq.messaging.sender import Sender
-from meshq.tasks import Tasks, nothing
+from meshq.tasks import BackgroundTasks, noop
 
-REQUESTS = "/v1/requests/"
+REQUESTS_PATH = "/v1/requests/"
 
 
 class Caller:
-    """`accepted(id, service)` is called for every accepted durable call, `wake` with every topic without an instance.
-    Calls to the `workers` leave the mesh, and their answers may have at most `max_answer` bytes."""
+    """`accepted(id, service)` is called for every accepted durable call, `activate` with every topic without an instance.
+    Calls to the `workers` leave the mesh, and their answers may have at most `max_reply_bytes` bytes."""
 
     def __init__(
         self,
         sender: Sender,
-        handover: Handover,
-        tasks: Tasks,
+        publisher: DurablePublisher,
+        tasks: BackgroundTasks,
         *,
-        accepted: Callable[[str, str], None] = lambda ident, service: None,
-        wake: Callable[[str], None] = lambda topic: None,
+        on_accepted: Callable[[str, str], None] = lambda call_id, service: None,
+        activate: Callable[[str], None] = lambda topic: None,
         has_app: bool = False,
-        workers: Iterable[Worker] = (),
-        max_answer: int = MAX_ANSWER,
-        durable: bool = True,
+        workers: Iterable[ExternalWorker] = (),
+        max_reply_bytes: int = MAX_REPLY_BYTES,
+        durable_enabled: bool = True,
     ) -> None:
         self.sender = sender
         self._clock = sender.clock
-        self._pictures = sender.pictures
-        self._fresh = sender.fresh
-        self._handover = handover
-        self._accepted = accepted
-        self._wake = wake
+        self._snapshots = sender.snapshots
+        self._random_bytes = sender.random_bytes
+        self._publisher = publisher
+        self._accepted_callback = on_accepted
+        self._activate = activate
         self.has_app = has_app
         """Whether there is an app that takes requests, and so can take callbacks."""
-        self.durable = durable
+        self.durable_enabled = durable_enabled
         """Whether the service has a queue for results, and so can make durable calls."""
-        self._routes = Routes(sender.service, workers)
-        self._later = LaterQueues(sender.broker, sender.clock, tasks)
-        self._mirror = CallCopier(sender, self._later)
-        self.waited = WaitedCalls(sender, max_answer)
-        self._give_up = self.waited.give_up
+        self._routes = RouteTable(sender.service, workers)
+        self._queue_lookup = DurableQueueLookup(sender.broker, sender.clock, tasks)
+        self._mirror = TrafficMirror(sender, self._queue_lookup)
+        self.request_reply = RequestReplyClient(sender, max_reply_bytes)
+        self._abandon = self.request_reply.abandon
 
-    def call(self, call: Call, done: Done) -> Callable[[], None]:
-        """Send a call. `done` is called exactly once, maybe before this returns. Call the returned function if the
-        caller goes away: `done` is not called then, and a durable call goes on."""
-        random = self._fresh(16)
+    def call(self, call: Call, on_response: ResponseCallback) -> Callable[[], None]:
+        """Send a call. `on_response` is called exactly once, maybe before this returns. Call the returned function if the
+        caller goes away: `on_response` is not called then, and a durable call goes on."""
+        random = self._random_bytes(16)
         now = self._clock.monotonic()
         durable = call.durable
         if durable is None:
-            ident = random.hex()
+            call_id = random.hex()
         else:
-            ident = make_id(self.sender.broker.secret, random, call.address.service, durable.callback)
-        if self.sender.spans is not None:
-            call = self.sender.spans.call(call, ident)
-        route = self._routes.find(call, self._pictures.picture, random)
+            call_id = make_call_id(self.sender.broker.secret, random, call.address.service, durable.callback)
+        if self.sender.tracer is not None:
+            call = self.sender.tracer.start_call(call, call_id)
+        route = self._routes.find(call, self._snapshots.snapshot, random)
         if isinstance(route, Problem):
-            if isinstance(route, Absent) and route.wakes:
-                self._wake(route.wakes)
-            return self._refuse(call, ident, route, done, now)
+            if isinstance(route, NoInstanceProblem) and route.topic_to_activate:
+                self._activate(route.topic_to_activate)
+            return self._reject(call, call_id, route, on_response, now)
         if durable is None:
-            return self._send(call, ident, route, random, done, now)
+            return self._send_request_reply(call, call_id, route, random, on_response, now)
         if route.worker is not None:
-            return self._hand_to_worker(DurableCall(self, call, ident, route, random, done, now), route.worker)
-        return self._hand_over(call, durable, ident, route, random, done, now)
+            return self._send_durable_to_worker(
+                DurableCall(self, call, call_id, route, random, on_response, now), route.worker
+            )
+        return self._send_durable(call, durable, call_id, route, random, on_response, now)
 
-    def copy(self, call: Call) -> None:
+    def mirror(self, call: Call) -> None:
         """Send a copy to `call.address`, as a route policy's `mirror` does: it expires like a waited call, and nobody
         gets its answer."""
-        random = self._fresh(16)
-        route = self._routes.find(call, self._pictures.picture, random)
+        random = self._random_bytes(16)
+        route = self._routes.find(call, self._snapshots.snapshot, random)
         if isinstance(route, Problem):
             self.sender.metrics.count("mirror_dropped")
             return
-        left_ms = call.timeout_ms or route.timeout_ms or DEFAULT_TIMEOUT_MS
-        request = self._request(call, random.hex(), route, self._clock.mesh_ms() + left_ms, left_ms)
+        remaining_ms = call.timeout_ms or route.timeout_ms or DEFAULT_TIMEOUT_MS
+        request = self._build_request(call, random.hex(), route, self._clock.mesh_ms() + remaining_ms, remaining_ms)
         asyncio.get_running_loop().call_soon(
-            self._mirror.copy_waited, route.topic, call.address.service, request, call.priority
+            self._mirror.mirror_request_reply, route.topic, call.address.service, request, call.priority
         )
 
-    def _refuse(self, call: Call, ident: str, problem: Problem, done: Done, since: float) -> Callable[[], None]:
+    def _reject(
+        self, call: Call, call_id: str, problem: Problem, on_response: ResponseCallback, started_at: float
+    ) -> Callable[[], None]:
         response = problem.as_response()
-        response.headers.append((b"Meshq-Message-Id", ident.encode()))
-        self.sender.ended(call, ident, "", problem.code.value, since)
-        done(response)
-        return nothing
+        response.headers.append((b"Meshq-Message-Id", call_id.encode()))
+        self.sender.record_call_finished(call, call_id, "", problem.code.value, started_at)
+        on_response(response)
+        return noop
 
-    def _note(self, route: Route, now: float, *, wakes: bool) -> None:
+    def _record_route_use(self, route: Route, now: float, *, should_activate: bool) -> None:
         """Record that a call uses this route."""
-        self.sender.usage.note(route.topic, now)
-        if route.wakes and wakes:
-            self._wake(route.wakes)
-        if route.event:
-            self.sender.metrics.count(route.event)
+        self.sender.usage.record(route.topic, now)
+        if route.topic_to_activate and should_activate:
+            self._activate(route.topic_to_activate)
+        if route.metric_event:
+            self.sender.metrics.count(route.metric_event)
 
-    def _request(
+    def _build_request(
         self,
         call: Call,
-        ident: str,
+        call_id: str,
         route: Route,
         deadline_ms: int | None,
-        left_ms: int | None = None,
+        remaining_ms: int | None = None,
         accepted_ms: int | None = None,
         callback: bytes = b"",
-        answer_to: str = "",
+        reply_to: str = "",
     ) -> Request:
         return Request(
-            ident,
+            call_id,
             call.method,
             call.target,
             call.headers,
@@ -142,213 +160,251 @@ class Caller:
             self.sender.service,
             route.selector,
             deadline_ms,
-            left_ms,
+            remaining_ms,
             accepted_ms=accepted_ms,
             key=call.key,
             callback=callback,
-            answer_to=answer_to,
+            reply_copy_to=reply_to,
             prefix=call.prefix,
-            passed_on=call.passed_on,
+            key_forwarded=call.key_forwarded,
             key_generated=call.key_generated,
             unversioned=call.address.selector is None,
         )
 
-    def _send(self, call: Call, ident: str, route: Route, random: bytes, done: Done, now: float) -> Callable[[], None]:
+    def _send_request_reply(
+        self, call: Call, call_id: str, route: Route, random: bytes, on_response: ResponseCallback, now: float
+    ) -> Callable[[], None]:
         mesh_ms = self._clock.mesh_ms()
         timeout_ms = call.timeout_ms or route.timeout_ms or DEFAULT_TIMEOUT_MS
-        left_ms = timeout_ms if call.deadline_ms is None else min(timeout_ms, call.deadline_ms - mesh_ms)
-        place = call_destination(route.topic, call.key)
-        plain: dict[str, Any] | None = None
+        remaining_ms = timeout_ms if call.deadline_ms is None else min(timeout_ms, call.deadline_ms - mesh_ms)
+        destination = call_destination(route.topic, call.key)
+        properties: dict[str, Any] | None = None
         if route.worker is not None:
             try:
-                call, place, plain = self._for_worker(call, ident, route.worker, mesh_ms, mesh_ms + left_ms)
-            except Refused as refused:
-                return self._refuse(call, ident, refused.problem, done, now)
-        problem = self.sender.objection(call.address.service, place)
+                call, destination, properties = self._build_worker_message(
+                    call, call_id, route.worker, mesh_ms, mesh_ms + remaining_ms
+                )
+            except ProblemError as error:
+                return self._reject(call, call_id, error.problem, on_response, now)
+        problem = self.sender.check_destination(call.address.service, destination)
         if problem is not None:
-            return self._refuse(call, ident, problem, done, now)
-        if left_ms <= 0:
-            return self._refuse(call, ident, TOO_LATE, done, now)
-        request = self._request(call, ident, route, mesh_ms + left_ms, left_ms)
-        message = encode_request(request) if plain is None else call.body or b""
-        waiting = Waiting(
-            ident, without_content(call), route, place, message, mesh_ms + left_ms, left_ms, done, now, plain
+            return self._reject(call, call_id, problem, on_response, now)
+        if remaining_ms <= 0:
+            return self._reject(call, call_id, DEADLINE_PASSED, on_response, now)
+        request = self._build_request(call, call_id, route, mesh_ms + remaining_ms, remaining_ms)
+        message = encode_request(request) if properties is None else call.body or b""
+        pending = PendingCall(
+            call_id,
+            without_content(call),
+            route,
+            destination,
+            message,
+            mesh_ms + remaining_ms,
+            remaining_ms,
+            on_response,
+            now,
+            properties,
         )
-        problem = self.waited.send(waiting, whole=left_ms == timeout_ms)
+        problem = self.request_reply.send(pending, has_full_timeout=remaining_ms == timeout_ms)
         if problem is not None:
-            return self._refuse(call, ident, problem, done, now)
-        if plain is None:
-            self._note(route, now, wakes=True)
-        if route.copies is not None and route.copies.take(random):
+            return self._reject(call, call_id, problem, on_response, now)
+        if properties is None:
+            self._record_route_use(route, now, should_activate=True)
+        if route.mirror is not None and route.mirror.should_mirror(random):
             asyncio.get_running_loop().call_soon(
-                self._mirror.copy_waited, route.copies.topic, call.address.service, request, call.priority
+                self._mirror.mirror_request_reply, route.mirror.topic, call.address.service, request, call.priority
             )
-        return MethodType(self._give_up, ident)  # like a partial, in a quarter of the memory
+        return MethodType(self._abandon, call_id)  # like a partial, in a quarter of the memory
 
-    def _for_worker(
-        self, call: Call, ident: str, worker: Worker, now_ms: int, deadline_ms: int | None
+    def _build_worker_message(
+        self, call: Call, call_id: str, worker: ExternalWorker, now_ms: int, deadline_ms: int | None
     ) -> tuple[Call, Destination, dict[str, Any]]:
-        """Returns the call with its message's body, the destination, and the message's properties. Raises Refused."""
+        """Returns the call with its message's body, the destination, and the message's properties. Raises ProblemError."""
         if call.method != "POST":
             detail = (
                 f"{worker.service} is a plain AMQP client (MESHQ_CALL), and a message has no method: call it with POST"
             )
-            raise refuse(Code.BAD_REQUEST, detail)
-        key, told = as_question(call.headers, call.target, worker, self.sender.service, now_ms)
+            raise problem_error(Code.BAD_REQUEST, detail)
+        key, properties = to_native_request(call.headers, call.target, worker, self.sender.service, now_ms)
         durable = call.durable
         if durable is None:
-            told["correlation_id"] = ident
-        elif not self.durable:
-            raise Refused(ONLY_WAITED)
+            properties["correlation_id"] = call_id
+        elif not self.durable_enabled:
+            raise ProblemError(DURABLE_CALLS_DISABLED)
         elif durable.wait or durable.callback:
-            raise Refused(NO_RESULT)
+            raise ProblemError(WORKER_RESULT_UNSUPPORTED)
         elif durable.delay and not worker.celery:
-            raise Refused(NO_DELAY)
+            raise ProblemError(WORKER_DELAY_UNSUPPORTED)
         if worker.celery:
             due_ms = now_ms + 1000 * durable.delay if durable is not None and durable.delay else None
-            call = call._replace(body=as_task(told, call.body, ident, due_ms, deadline_ms, waits=durable is None))
+            call = call._replace(
+                body=wrap_task(properties, call.body, call_id, due_ms, deadline_ms, awaits_result=durable is None)
+            )
         if call.key:
-            told["headers"][ORDERING] = call.key
-        return call, Destination(worker.exchange, key, "" if worker.exchange else key), told
+            properties["headers"][ORDERING_KEY_HEADER] = call.key
+        return call, Destination(worker.exchange, key, "" if worker.exchange else key), properties
 
-    def _hand_to_worker(self, handed: "DurableCall", worker: Worker) -> Callable[[], None]:
+    def _send_durable_to_worker(self, durable_call: "DurableCall", worker: ExternalWorker) -> Callable[[], None]:
         """Send a durable call to a worker. The worker's answer is discarded, so there is no result."""
-        now_ms, deadline_ms = self._clock.mesh_ms(), handed.call.deadline_ms
+        now_ms, deadline_ms = self._clock.mesh_ms(), durable_call.call.deadline_ms
         try:
-            call, place, plain = self._for_worker(handed.call, handed.ident, worker, now_ms, deadline_ms)
-        except Refused as refused:
-            handed.refuse(refused.problem)
-            return nothing
-        late = deadline_ms is not None and deadline_ms <= now_ms
-        if problem := TOO_LATE if late else self.sender.objection(worker.service, place):
-            handed.refuse(problem)
-            return nothing
-        ident, reply_to = plain.pop("message_id", handed.ident), "" if worker.celery else NOBODY
-        plain.setdefault("correlation_id", handed.ident)
-        handed.publication = Publication(
-            place.exchange,
-            place.key,
+            call, destination, properties = self._build_worker_message(
+                durable_call.call, durable_call.id, worker, now_ms, deadline_ms
+            )
+        except ProblemError as error:
+            durable_call.reject(error.problem)
+            return noop
+        is_expired = deadline_ms is not None and deadline_ms <= now_ms
+        if problem := DEADLINE_PASSED if is_expired else self.sender.check_destination(worker.service, destination):
+            durable_call.reject(problem)
+            return noop
+        message_id, reply_to = properties.pop("message_id", durable_call.id), "" if worker.celery else DISCARD_REPLY_TO
+        properties.setdefault("correlation_id", durable_call.id)
+        durable_call.publication = Publication(
+            destination.exchange,
+            destination.key,
             call.body or b"",
-            ident,
+            message_id,
             "call",
             reply_to,
             None,
             call.priority,
-            plain,
+            properties,
             deadline_ms,
         )
-        self._hand(handed)
-        return handed.give_up
+        self._submit(durable_call)
+        return durable_call.abandon
 
-    def _hand_over(
-        self, call: Call, durable: Durable, ident: str, route: Route, random: bytes, done: Done, now: float
+    def _send_durable(
+        self,
+        call: Call,
+        durable: DurableOptions,
+        call_id: str,
+        route: Route,
+        random: bytes,
+        on_response: ResponseCallback,
+        now: float,
     ) -> Callable[[], None]:
-        place = work_destination(route.topic, call.key, durable.delay)
-        problem = self._objection(call, durable, place)
+        destination = work_destination(route.topic, call.key, durable.delay)
+        problem = self._check_durable_call(call, durable, destination)
         if problem is not None:
-            return self._refuse(call, ident, problem, done, now)
-        handed = DurableCall(self, call, ident, route, random, done, now)
+            return self._reject(call, call_id, problem, on_response, now)
+        durable_call = DurableCall(self, call, call_id, route, random, on_response, now)
         if durable.delay:
-            self._later.ask(route.topic, call.key, partial(self._publish, handed, durable, place))
+            self._queue_lookup.check_exists(
+                route.topic, call.key, partial(self._publish, durable_call, durable, destination)
+            )
         else:
-            self._publish(handed, durable, place)
-        return handed.give_up
+            self._publish(durable_call, durable, destination)
+        return durable_call.abandon
 
-    def _objection(self, call: Call, durable: Durable, place: Destination) -> Problem | None:
+    def _check_durable_call(self, call: Call, durable: DurableOptions, destination: Destination) -> Problem | None:
         """Why a durable call is not sent. The handover itself finds out whether the broker denies it."""
-        if not self.durable:
-            return ONLY_WAITED
+        if not self.durable_enabled:
+            return DURABLE_CALLS_DISABLED
         if durable.callback and not self.has_app:
             return Problem(
                 Code.BAD_HEADER,
                 "Meshq-Callback: this sidecar has no app that takes requests (set MESHQ_APP_PORT, or open a link that serves)",
             )
         if call.deadline_ms is not None and call.deadline_ms <= self._clock.mesh_ms():
-            return TOO_LATE
-        if durable.delay and (unknown := unheard_of(call.address, self._pictures.picture)):
-            return unknown
-        return self.sender.too_much(call.address.service, place.queue)
+            return DEADLINE_PASSED
+        if durable.delay and (problem := check_destination_known(call.address, self._snapshots.snapshot)):
+            return problem
+        return self.sender.check_backlog(call.address.service, destination.queue)
 
-    def _publish(self, handed: "DurableCall", durable: Durable, place: Destination, there: bool = True) -> None:
-        call, route = handed.call, handed.route
-        if not there:
-            handed.refuse(unroutable(call.address, self._pictures.picture, call.key, durable=True))
+    def _publish(
+        self, durable_call: "DurableCall", durable: DurableOptions, destination: Destination, queue_exists: bool = True
+    ) -> None:
+        call, route = durable_call.call, durable_call.route
+        if not queue_exists:
+            durable_call.reject(explain_unroutable(call.address, self._snapshots.snapshot, call.key, durable=True))
             return
-        answer_to = self.sender.broker.reply_to if durable.wait else ""
-        if answer_to:
+        reply_to = self.sender.broker.reply_to if durable.wait else ""
+        if reply_to:
             try:
-                self.waited.expect(handed.ident, call.address.service, durable.wait, handed.on_answer)
-            except Full:
-                handed.refuse(Problem(Code.OVERLOADED, "too many calls already wait for an answer"))
+                self.request_reply.expect_reply(
+                    durable_call.id, call.address.service, durable.wait, durable_call.on_reply
+                )
+            except CallTableFullError:
+                durable_call.reject(Problem(Code.OVERLOADED, "too many calls already wait for an answer"))
                 return
-            handed.seconds = durable.wait
-        self._note(route, self._clock.monotonic(), wakes=not durable.delay)
-        handed.request = request = self._request(
+            durable_call.wait_seconds = durable.wait
+        self._record_route_use(route, self._clock.monotonic(), should_activate=not durable.delay)
+        durable_call.request = request = self._build_request(
             call,
-            handed.ident,
+            durable_call.id,
             route,
             call.deadline_ms,
             accepted_ms=self._clock.mesh_ms(),
             callback=durable.callback,
-            answer_to=answer_to,
+            reply_to=reply_to,
         )
-        handed.publication = Publication(
-            place.exchange,
-            place.key,
+        durable_call.publication = Publication(
+            destination.exchange,
+            destination.key,
             encode_request(request),
-            handed.ident,
+            durable_call.id,
             "call",
-            topology.results_key(self.sender.service),
+            topology.results_routing_key(self.sender.service),
             priority=call.priority,
         )
-        self._hand(handed)
+        self._submit(durable_call)
 
-    def _hand(self, handed: "DurableCall") -> None:
-        assert handed.publication is not None
-        self._handover.publish(handed.publication, handed.on_fate, handed.call.key)
+    def _submit(self, durable_call: "DurableCall") -> None:
+        assert durable_call.publication is not None
+        self._publisher.publish(durable_call.publication, durable_call.on_outcome, durable_call.call.key)
 
-    def on_accepted(self, handed: "DurableCall") -> None:
-        if (worker := handed.route.worker) is not None:
-            self.sender.journal.fact(
-                handed.ident, self._clock.monotonic(), "left", handed.route.topic, place_of(worker)
+    def on_accepted(self, durable_call: "DurableCall") -> None:
+        if (worker := durable_call.route.worker) is not None:
+            self.sender.journal.record_event(
+                durable_call.id, self._clock.monotonic(), "left", durable_call.route.topic, describe_target(worker)
             )
             return
-        call, copies, request = handed.call, handed.route.copies, handed.request
-        self._accepted(handed.ident, call.address.service)
+        call, mirror, request = durable_call.call, durable_call.route.mirror, durable_call.request
+        self._accepted_callback(durable_call.id, call.address.service)
         assert call.durable is not None
         assert request is not None
-        handed.request = handed.publication = None
-        if handed.seconds:  # the caller goes on waiting, for the app's answer
-            handed.call = without_content(call)
-        if copies is not None and copies.take(handed.random):
-            self._mirror.copy_durable(copies.topic, call.address.service, request, call.durable.delay, call.priority)
+        durable_call.request = durable_call.publication = None
+        if durable_call.wait_seconds:  # the caller goes on waiting, for the app's answer
+            durable_call.call = without_content(call)
+        if mirror is not None and mirror.should_mirror(durable_call.random):
+            self._mirror.mirror_durable(mirror.topic, call.address.service, request, call.durable.delay, call.priority)
 
-    def on_unroutable(self, handed: "DurableCall") -> None:
-        if handed.route.worker is not None:
-            assert handed.publication is not None
-            handed.refuse(unheard(handed.route.worker.service, handed.publication.exchange, handed.publication.key))
+    def on_unroutable(self, durable_call: "DurableCall") -> None:
+        if durable_call.route.worker is not None:
+            assert durable_call.publication is not None
+            durable_call.reject(
+                explain_unroutable_worker_call(
+                    durable_call.route.worker.service,
+                    durable_call.publication.exchange,
+                    durable_call.publication.routing_key,
+                )
+            )
             return
-        if delay := self.sender.get_resend_delay(handed.call, handed.route.topic, handed.since):
+        if delay := self.sender.get_resend_delay(durable_call.call, durable_call.route.topic, durable_call.started_at):
             self.sender.metrics.count("asked_again")
-            asyncio.get_running_loop().call_later(delay, self._hand, handed)
+            asyncio.get_running_loop().call_later(delay, self._submit, durable_call)
             return
         self.sender.metrics.count("unroutable")
-        self.sender.usage.forget(handed.route.topic)
-        handed.refuse(unroutable(handed.call.address, self._pictures.picture, handed.call.key, durable=True))
+        self.sender.usage.forget(durable_call.route.topic)
+        durable_call.reject(
+            explain_unroutable(durable_call.call.address, self._snapshots.snapshot, durable_call.call.key, durable=True)
+        )
 
 
-NO_RESULT = Problem(
+WORKER_RESULT_UNSUPPORTED = Problem(
     Code.BAD_HEADER,
     "this service is a plain AMQP client (MESHQ_CALL), so a durable call to it has no result: leave wait and Meshq-Callback out",
 )
-NO_DELAY = Problem(
+WORKER_DELAY_UNSUPPORTED = Problem(
     Code.BAD_HEADER,
     "Meshq-Delay: this service is a plain AMQP client (MESHQ_CALL), whose queue delays nothing: leave it out",
 )
-ONLY_WAITED = Problem(
+DURABLE_CALLS_DISABLED = Problem(
     Code.BAD_HEADER, "this service makes only calls that wait: set MESHQ_DURABLE=1, or leave Prefer and Meshq-Async out"
 )
-TOO_LATE = Problem(Code.DEADLINE, "the deadline had passed before the call was sent", retryable=False)
+DEADLINE_PASSED = Problem(Code.DEADLINE, "the deadline had passed before the call was sent", retryable=False)
 
 
 @dataclass(slots=True, eq=False)
@@ -358,68 +414,68 @@ class DurableCall:
 
     caller: Caller
     call: Call
-    ident: str
+    id: str
     route: Route
     random: bytes
-    done: Done | None
-    since: float
+    on_response: ResponseCallback | None
+    started_at: float
     request: Request | None = None
     publication: Publication | None = None
     """Both are kept until the call is accepted."""
-    seconds: int = 0
+    wait_seconds: int = 0
     """Seconds that the caller waits for the app's answer; 0 once it no longer waits."""
     accepted: bool = False
 
-    def give_up(self) -> None:
+    def abandon(self) -> None:
         """The caller has gone."""
-        if self.done is not None:
-            self._end("hung-up")
+        if self.on_response is not None:
+            self._finish("hung-up")
 
-    def refuse(self, problem: Problem) -> None:
-        self._answer(problem.as_response(), problem.code.value)
+    def reject(self, problem: Problem) -> None:
+        self._respond(problem.as_response(), problem.code.value)
 
-    def on_fate(self, fate: Fate | Problem) -> None:
-        if isinstance(fate, Problem):
-            self.refuse(fate)
+    def on_outcome(self, outcome: AcceptOutcome | Problem) -> None:
+        if isinstance(outcome, Problem):
+            self.reject(outcome)
             return
-        if fate is Fate.UNROUTABLE:
+        if outcome is AcceptOutcome.UNROUTABLE:
             self.caller.on_unroutable(self)
             return
         self.caller.on_accepted(self)
-        if fate is Fate.SPOOLED:
-            self.caller.sender.spooled(self.ident, self.route.topic)
-        # The spool sends the call later, when nobody may listen at `answer_to` any more.
-        if fate is Fate.CONFIRMED and self.seconds:
+        if outcome is AcceptOutcome.SPOOLED:
+            self.caller.sender.record_spooled(self.id, self.route.topic)
+        # The spool sends the call later, when nobody may listen at `reply_copy_to` any more.
+        if outcome is AcceptOutcome.CONFIRMED and self.wait_seconds:
             self.accepted = True
         else:
-            self._answer(self._receipt(), "202")
+            self._respond(self._build_accepted_response(), "202")
 
-    def on_answer(self, answer: Response | Fault | None) -> None:
-        seconds, self.seconds = self.seconds, 0
-        if answer is not None:
-            response = as_result(answer, self.call.method)
+    def on_reply(self, reply: Response | ErrorReply | None) -> None:
+        seconds, self.wait_seconds = self.wait_seconds, 0
+        if reply is not None:
+            response = as_result_response(reply, self.call.method)
             response.headers.append((b"Preference-Applied", b"respond-async, wait=%d" % seconds))
-            self._answer(response, str(response.status))
+            self._respond(response, str(response.status))
         elif self.accepted:
-            self._answer(self._receipt(), "202")
+            self._respond(self._build_accepted_response(), "202")
 
-    def _receipt(self) -> HttpResponse:
-        ident = self.ident.encode()
-        result = [(b"Location", REQUESTS.encode() + ident)] if self.route.worker is None else []
-        headers = [(b"Content-Type", b"application/json"), *result, (b"Preference-Applied", b"respond-async")]
-        body = b'{"id": "%b", "status": "accepted", "topic": "%b"}\n' % (ident, self.route.topic.encode())
+    def _build_accepted_response(self) -> HttpResponse:
+        call_id = self.id.encode()
+        location = [(b"Location", REQUESTS_PATH.encode() + call_id)] if self.route.worker is None else []
+        headers = [(b"Content-Type", b"application/json"), *location, (b"Preference-Applied", b"respond-async")]
+        body = b'{"id": "%b", "status": "accepted", "topic": "%b"}\n' % (call_id, self.route.topic.encode())
         return HttpResponse(202, headers, body)
 
-    def _answer(self, response: HttpResponse, code: str) -> None:
-        done = self.done
-        if done is not None:
-            self._end(code)
-            tell(response.headers, self.route.told)
-            response.headers.append((b"Meshq-Message-Id", self.ident.encode()))
-            done(response)
+    def _respond(self, response: HttpResponse, code: str) -> None:
+        on_response = self.on_response
+        if on_response is not None:
+            self._finish(code)
+            add_deprecation_headers(response.headers, self.route.deprecation_headers)
+            response.headers.append((b"Meshq-Message-Id", self.id.encode()))
+            on_response(response)
 
-    def _end(self, code: str) -> None:
-        self.done = None
-        if self.seconds:
-            self.caller.waited.stop_expecting(self.ident)
-        self.caller.sender.ended(self.call, self.ident, self.route.topic, code, self.since)
+    def _finish(self, code: str) -> None:
+        self.on_response = None
+        if self.wait_seconds:
+            self.caller.request_reply.cancel_expected_reply(self.id)
+        self.caller.sender.record_call_finished(self.call, self.id, self.route.topic, code, self.started_at)

@@ -16,27 +16,32 @@ from functools import partial
 from itertools import takewhile
 from typing import Protocol
 
-from meshq.core.delivery.decisions import Lanes
+from meshq.core.delivery.decisions import KeyQueues
 from meshq.core.errors import Code, Problem
-from meshq.core.traffic.limits import fits, too_large
-from meshq.interfaces import Broker, Clock, Publication, Published, Spooled
-from meshq.messaging.sender import Denials
+from meshq.core.traffic.limits import fits_broker_limit, request_too_large
+from meshq.interfaces import Broker, Clock, Publication, PublishOutcome, SpoolOutcome
+from meshq.messaging.sender import DenialCache
 
-MAX_OPEN = 10_000
-MAX_OPEN_BYTES = 128 * 2**20
+MAX_PENDING_MESSAGES = 10_000
+MAX_PENDING_BYTES = 128 * 2**20
 """The most open messages and their bytes. Beyond either: `overloaded`."""
-PATIENCE = {Published.AWAY: 2.0, Published.FULL: 2.0, Published.REFUSED: 5.0, Published.UNKNOWN: 10.0}
+RETRY_WINDOW_SECONDS = {
+    PublishOutcome.UNAVAILABLE: 2.0,
+    PublishOutcome.FULL: 2.0,
+    PublishOutcome.REJECTED: 5.0,
+    PublishOutcome.UNKNOWN: 10.0,
+}
 """Seconds in which another attempt may succeed: finding another node takes less than 2, electing a queue's leader a
 few, both together less than 10. AWAY counts from the loss of the broker."""
-LONGEST = 30.0
+MAX_PENDING_SECONDS = 30.0
 """The longest time in seconds that a message is open. Unconfirmed messages usually become UNKNOWN much earlier; this
 limit is for those written just as the broker began to block publishers."""
-LOOK_EVERY = 0.1
-PAUSE, LONGEST_PAUSE = 0.1, 1.0
+TICK_INTERVAL_SECONDS = 0.1
+INITIAL_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.1, 1.0
 """Seconds between two attempts: the first pause, doubled up to the longest."""
 
 
-class Fate(Enum):
+class AcceptOutcome(Enum):
     """The outcomes that are not errors."""
 
     CONFIRMED = "confirmed"  # the broker has it
@@ -44,60 +49,60 @@ class Fate(Enum):
     UNROUTABLE = "unroutable"  # no queue takes it
 
 
-Told = Callable[[Fate | Problem], None]
+OutcomeCallback = Callable[[AcceptOutcome | Problem], None]
 
 
-TOO_LATE = "the deadline passed before the broker took the message"
+DEADLINE_PASSED_DETAIL = "the deadline passed before the broker took the message"
 
 
-def expiring(publication: Publication, clock: Clock) -> Publication | None:
+def with_expiration(publication: Publication, clock: Clock) -> Publication | None:
     """The message with its expiration set to the time left; None if its deadline has passed."""
     if publication.deadline_ms is None:
         return publication
-    left_ms = publication.deadline_ms - clock.mesh_ms()
-    return publication._replace(expiration_ms=left_ms) if left_ms > 0 else None
+    remaining_ms = publication.deadline_ms - clock.mesh_ms()
+    return publication._replace(expiration_ms=remaining_ms) if remaining_ms > 0 else None
 
 
 class StoreAndForward(Protocol):
     """The spool, and the forwarder that empties it into the broker."""
 
-    def holds_up(self, publication: Publication) -> bool:
+    def should_spool(self, publication: Publication) -> bool:
         """Whether this message has to wait behind others in the spool, for their order."""
 
-    def accept(self, publication: Publication, done: Callable[[Spooled], None]) -> None:
+    def accept(self, publication: Publication, done: Callable[[SpoolOutcome], None]) -> None:
         """`done` is called exactly once, possibly before this returns."""
 
 
 @dataclass(slots=True, eq=False)
-class _Open:
+class _PendingMessage:
     publication: Publication
-    done: Told | None
-    lane: str
+    on_outcome: OutcomeCallback | None
+    ordering_key: str
     """Messages with the same lane go one at a time; "": order does not matter."""
-    since: float
-    until: float
+    started_at: float
+    retry_until: float
     """When the attempts end."""
-    due: float
+    next_attempt_at: float
     """When the next attempt is due."""
-    pause: float = PAUSE
-    waits: bool = False
+    backoff: float = INITIAL_BACKOFF_SECONDS
+    blocked: bool = False
     """Other messages of the lane come first."""
-    last: Published | None = None
+    last_outcome: PublishOutcome | None = None
     """The result of the last failed attempt."""
-    uncertain: bool = False
+    maybe_published: bool = False
     """An attempt was UNKNOWN, so the broker may have the message."""
-    put_away: bool = False
+    spooling: bool = False
     """The spool has the message, and has not answered yet."""
 
 
-class Handover:
+class DurablePublisher:
     """`always_spool`: the spool comes first, not only while the broker is away (MESHQ_ACK=spool)."""
 
     def __init__(
         self,
         broker: Broker,
         clock: Clock,
-        denials: Denials,
+        denials: DenialCache,
         spool: StoreAndForward | None = None,
         *,
         always_spool: bool = False,
@@ -107,183 +112,207 @@ class Handover:
         self._denials = denials
         self._spool = spool
         self._always_spool = always_spool
-        self._open: dict[_Open, None] = {}
-        self._bytes = 0
-        self._again: dict[_Open, None] = {}
+        self._pending: dict[_PendingMessage, None] = {}
+        self._pending_bytes = 0
+        self._retry_queue: dict[_PendingMessage, None] = {}
         """Messages that wait for another attempt."""
-        self._lanes: Lanes[_Open] = Lanes()
+        self._key_queues: KeyQueues[_PendingMessage] = KeyQueues()
         self._timer: asyncio.TimerHandle | None = None
-        self._able = broker.state.publishing
-        self._lost_at = clock.monotonic()
-        broker.on_state(lambda state: self._on_state(state.publishing))
+        self._can_publish = broker.state.can_publish
+        self._unavailable_since = clock.monotonic()
+        broker.on_state_change(lambda state: self._on_state(state.can_publish))
 
     def __len__(self) -> int:
-        return len(self._open)
+        return len(self._pending)
 
-    def publish(self, publication: Publication, done: Told, key: str = "") -> None:
+    def publish(self, publication: Publication, on_outcome: OutcomeCallback, key: str = "") -> None:
         """`done` is called exactly once, maybe before this returns. Messages with the same `key` reach their queue
         in order."""
         size = len(publication.body)
-        if len(self._open) >= MAX_OPEN or self._bytes + size > MAX_OPEN_BYTES:
-            done(Problem(Code.OVERLOADED, f"{len(self._open)} durable messages already wait for the broker's confirm"))
+        if len(self._pending) >= MAX_PENDING_MESSAGES or self._pending_bytes + size > MAX_PENDING_BYTES:
+            on_outcome(
+                Problem(Code.OVERLOADED, f"{len(self._pending)} durable messages already wait for the broker's confirm")
+            )
             return
-        largest = self._broker.largest
+        max_message_bytes = self._broker.max_message_bytes
         # A returned native message needs no room for retries.
-        if largest is not None and publication.encoded_properties is None and not fits(size, largest):
-            done(too_large(size, largest))
+        if (
+            max_message_bytes is not None
+            and publication.encoded_properties is None
+            and not fits_broker_limit(size, max_message_bytes)
+        ):
+            on_outcome(request_too_large(size, max_message_bytes))
             return
-        lane = f"{publication.key} {key}" if key and not self._always_spool else ""  # the spool keeps order by itself
+        ordering_key = (
+            f"{publication.routing_key} {key}" if key and not self._always_spool else ""
+        )  # the spool keeps order by itself
         now = self._clock.monotonic()
-        pending = _Open(publication, done, lane, now, now, now)
-        self._open[pending] = None
-        self._bytes += size
+        pending = _PendingMessage(publication, on_outcome, ordering_key, now, now, now)
+        self._pending[pending] = None
+        self._pending_bytes += size
         if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(LOOK_EVERY, self._look)
-        if lane and not self._lanes.arrive(lane, pending):
-            pending.waits = True
+            self._timer = asyncio.get_running_loop().call_later(TICK_INTERVAL_SECONDS, self._tick)
+        if ordering_key and not self._key_queues.enqueue(ordering_key, pending):
+            pending.blocked = True
         else:
-            self._begin(pending)
+            self._start(pending)
 
-    def _begin(self, pending: _Open) -> None:
-        if self._spool is not None and (self._always_spool or self._spool.holds_up(pending.publication)):
-            self._put_away(self._spool, pending)
+    def _start(self, pending: _PendingMessage) -> None:
+        if self._spool is not None and (self._always_spool or self._spool.should_spool(pending.publication)):
+            self._write_to_spool(self._spool, pending)
         else:
-            self._try(pending)
+            self._attempt(pending)
 
-    def _next_of_lane(self, lane: str) -> None:
+    def _start_next_for_key(self, ordering_key: str) -> None:
         """The first message of the lane has its fate: begin the next one."""
-        following = self._lanes.leave(lane)
-        while following is not None and (following.done is None or following.put_away):
-            following = self._lanes.leave(lane)
-        if following is not None:
-            following.waits = False
-            self._begin(following)
+        next_message = self._key_queues.release(ordering_key)
+        while next_message is not None and (next_message.on_outcome is None or next_message.spooling):
+            next_message = self._key_queues.release(ordering_key)
+        if next_message is not None:
+            next_message.blocked = False
+            self._start(next_message)
 
-    def _try(self, pending: _Open) -> None:
+    def _attempt(self, pending: _PendingMessage) -> None:
         publication = pending.publication
-        denied = self._denials.find(publication.exchange, publication.key)
+        denied = self._denials.find(publication.exchange, publication.routing_key)
         if denied is not None:
-            self._end(pending, denied)
-        elif (sent := expiring(publication, self._clock)) is None:
-            late = Problem(Code.DEADLINE, TOO_LATE, retryable=False)
-            self._end(pending, self._why_not(pending) if pending.uncertain else late)
+            self._finish(pending, denied)
+        elif (outgoing := with_expiration(publication, self._clock)) is None:
+            deadline_problem = Problem(Code.DEADLINE, DEADLINE_PASSED_DETAIL, retryable=False)
+            self._finish(pending, self._build_failure_problem(pending) if pending.maybe_published else deadline_problem)
         else:
-            self._broker.publish(sent, partial(self._on_published, pending))
+            self._broker.publish(outgoing, partial(self._on_published, pending))
 
-    def _on_published(self, pending: _Open, outcome: Published) -> None:
-        if pending.done is None:
+    def _on_published(self, pending: _PendingMessage, outcome: PublishOutcome) -> None:
+        if pending.on_outcome is None:
             return
-        if outcome is Published.CONFIRMED:
-            self._end(pending, Fate.CONFIRMED)
-        elif outcome is Published.UNROUTABLE:
-            self._end(pending, _missing_queue(pending.publication) or Fate.UNROUTABLE)
-        elif pending.put_away:  # it is the spool's now
+        if outcome is PublishOutcome.CONFIRMED:
+            self._finish(pending, AcceptOutcome.CONFIRMED)
+        elif outcome is PublishOutcome.UNROUTABLE:
+            self._finish(pending, _check_missing_queue(pending.publication) or AcceptOutcome.UNROUTABLE)
+        elif pending.spooling:  # it is the spool's now
             return
-        elif outcome is Published.TOO_LARGE:
-            self._end(pending, too_large(len(pending.publication.body), self._broker.largest or 0))
-        elif outcome in (Published.AWAY, Published.FULL) and self._spool is not None:
-            self._put_away(self._spool, pending)
+        elif outcome is PublishOutcome.TOO_LARGE:
+            self._finish(pending, request_too_large(len(pending.publication.body), self._broker.max_message_bytes or 0))
+        elif outcome in (PublishOutcome.UNAVAILABLE, PublishOutcome.FULL) and self._spool is not None:
+            self._write_to_spool(self._spool, pending)
         else:
-            self._put_off(pending, outcome)
+            self._schedule_retry(pending, outcome)
 
-    def _put_off(self, pending: _Open, outcome: Published) -> None:
+    def _schedule_retry(self, pending: _PendingMessage, outcome: PublishOutcome) -> None:
         now = self._clock.monotonic()
-        pending.last = outcome
-        pending.uncertain |= outcome is Published.UNKNOWN
-        began = self._lost_at if outcome is Published.AWAY and not self._able else pending.since
-        pending.until = max(pending.until, began + PATIENCE[outcome])
-        if pending.until <= now:
-            self._give_up(pending)
+        pending.last_outcome = outcome
+        pending.maybe_published |= outcome is PublishOutcome.UNKNOWN
+        window_start = (
+            self._unavailable_since
+            if outcome is PublishOutcome.UNAVAILABLE and not self._can_publish
+            else pending.started_at
+        )
+        pending.retry_until = max(pending.retry_until, window_start + RETRY_WINDOW_SECONDS[outcome])
+        if pending.retry_until <= now:
+            self._stop_retrying(pending)
             return
-        if outcome in (Published.REFUSED, Published.UNKNOWN):
-            pending.due = now + pending.pause
-            pending.pause = min(2 * pending.pause, LONGEST_PAUSE)
-        self._again[pending] = None
+        if outcome in (PublishOutcome.REJECTED, PublishOutcome.UNKNOWN):
+            pending.next_attempt_at = now + pending.backoff
+            pending.backoff = min(2 * pending.backoff, MAX_BACKOFF_SECONDS)
+        self._retry_queue[pending] = None
 
-    def _on_state(self, able: bool) -> None:
+    def _on_state(self, can_publish: bool) -> None:
         """Also called when the broker has room again."""
-        now, was_able, self._able = self._clock.monotonic(), self._able, able
-        if able:
-            self._try_again(now if was_able else math.inf)
-        elif was_able:
-            self._lost_at = now
+        now, could_publish, self._can_publish = self._clock.monotonic(), self._can_publish, can_publish
+        if can_publish:
+            self._retry_due(now if could_publish else math.inf)
+        elif could_publish:
+            self._unavailable_since = now
 
-    def _try_again(self, due: float) -> None:
+    def _retry_due(self, due_by: float) -> None:
         """Send the due messages in order, until the broker takes no more."""
-        for pending in [each for each in self._again if each.due <= due]:
-            if pending not in self._again:
+        for pending in [message for message in self._retry_queue if message.next_attempt_at <= due_by]:
+            if pending not in self._retry_queue:
                 continue
-            del self._again[pending]
-            self._try(pending)
-            if pending in self._again and pending.last in (Published.FULL, Published.AWAY):
+            del self._retry_queue[pending]
+            self._attempt(pending)
+            if pending in self._retry_queue and pending.last_outcome in (
+                PublishOutcome.FULL,
+                PublishOutcome.UNAVAILABLE,
+            ):
                 return
 
-    def _look(self) -> None:
-        self._timer = asyncio.get_running_loop().call_later(LOOK_EVERY, self._look) if self._open else None
+    def _tick(self) -> None:
+        self._timer = (
+            asyncio.get_running_loop().call_later(TICK_INTERVAL_SECONDS, self._tick) if self._pending else None
+        )
         now = self._clock.monotonic()
-        for pending in [each for each in self._again if each.until <= now]:
-            self._give_up(pending)
-        if self._able:
-            self._try_again(now)
-        silence = f"no confirm within {LONGEST:g} s; the outcome of the message is unknown"
-        for pending in self._older_than(LONGEST, now):
-            self._end(pending, self._why_not(pending) if pending.waits else self._unavailable(silence))
+        for pending in [message for message in self._retry_queue if message.retry_until <= now]:
+            self._stop_retrying(pending)
+        if self._can_publish:
+            self._retry_due(now)
+        timeout_detail = f"no confirm within {MAX_PENDING_SECONDS:g} s; the outcome of the message is unknown"
+        for pending in self._older_than(MAX_PENDING_SECONDS, now):
+            self._finish(
+                pending,
+                self._build_failure_problem(pending)
+                if pending.blocked
+                else self._build_unavailable_problem(timeout_detail),
+            )
         if self._spool is not None:
-            for pending in self._older_than(PATIENCE[Published.UNKNOWN], now):
-                if not pending.put_away:
-                    self._give_up(pending)
+            for pending in self._older_than(RETRY_WINDOW_SECONDS[PublishOutcome.UNKNOWN], now):
+                if not pending.spooling:
+                    self._stop_retrying(pending)
 
-    def _older_than(self, seconds: float, now: float) -> list[_Open]:
-        return list(takewhile(lambda pending: pending.since + seconds <= now, self._open))
+    def _older_than(self, seconds: float, now: float) -> list[_PendingMessage]:
+        return list(takewhile(lambda pending: pending.started_at + seconds <= now, self._pending))
 
-    def _give_up(self, pending: _Open) -> None:
+    def _stop_retrying(self, pending: _PendingMessage) -> None:
         """No further attempt at the broker."""
-        self._again.pop(pending, None)
+        self._retry_queue.pop(pending, None)
         if self._spool is not None:
-            self._put_away(self._spool, pending)
+            self._write_to_spool(self._spool, pending)
         else:
-            self._end(pending, self._why_not(pending))
+            self._finish(pending, self._build_failure_problem(pending))
 
-    def _why_not(self, pending: _Open) -> Problem:
-        if pending.uncertain:
-            return self._unavailable("the broker did not confirm the message in time; its outcome is unknown")
-        if pending.last is Published.REFUSED:
-            return self._unavailable("the broker refused the message several times")
-        if pending.last is Published.FULL or self._able:
+    def _build_failure_problem(self, pending: _PendingMessage) -> Problem:
+        if pending.maybe_published:
+            return self._build_unavailable_problem(
+                "the broker did not confirm the message in time; its outcome is unknown"
+            )
+        if pending.last_outcome is PublishOutcome.REJECTED:
+            return self._build_unavailable_problem("the broker refused the message several times")
+        if pending.last_outcome is PublishOutcome.FULL or self._can_publish:
             return Problem(Code.OVERLOADED, "messages are being sent faster than the broker takes them")
-        return Problem(Code.UNAVAILABLE, self._broker.state.fault or "the connection to the broker is not ready")
+        return Problem(Code.UNAVAILABLE, self._broker.state.error or "the connection to the broker is not ready")
 
-    def _unavailable(self, detail: str) -> Problem:
-        fault = self._broker.state.fault
-        return Problem(Code.UNAVAILABLE, f"{detail} ({fault})" if fault else detail)
+    def _build_unavailable_problem(self, detail: str) -> Problem:
+        error = self._broker.state.error
+        return Problem(Code.UNAVAILABLE, f"{detail} ({error})" if error else detail)
 
-    def _put_away(self, spool: StoreAndForward, pending: _Open) -> None:
-        pending.put_away = True
+    def _write_to_spool(self, spool: StoreAndForward, pending: _PendingMessage) -> None:
+        pending.spooling = True
         spool.accept(pending.publication, partial(self._on_spooled, pending))
 
-    def _on_spooled(self, pending: _Open, outcome: Spooled) -> None:
+    def _on_spooled(self, pending: _PendingMessage, outcome: SpoolOutcome) -> None:
         match outcome:
-            case Spooled.WRITTEN:
-                self._end(pending, Fate.SPOOLED)
-            case Spooled.FULL:
-                self._end(pending, self._unavailable("the spool has reached MESHQ_SPOOL_LIMIT"))
-            case Spooled.FAILED:
-                self._end(pending, Problem(Code.DISK_FULL, "the spool cannot be written; its log says why"))
+            case SpoolOutcome.WRITTEN:
+                self._finish(pending, AcceptOutcome.SPOOLED)
+            case SpoolOutcome.FULL:
+                self._finish(pending, self._build_unavailable_problem("the spool has reached MESHQ_SPOOL_LIMIT"))
+            case SpoolOutcome.FAILED:
+                self._finish(pending, Problem(Code.DISK_FULL, "the spool cannot be written; its log says why"))
 
-    def _end(self, pending: _Open, fate: Fate | Problem) -> None:
-        done, pending.done = pending.done, None
-        if done is not None:
-            del self._open[pending]
-            self._again.pop(pending, None)
-            self._bytes -= len(pending.publication.body)
-            if pending.lane and not pending.waits:
+    def _finish(self, pending: _PendingMessage, outcome: AcceptOutcome | Problem) -> None:
+        on_outcome, pending.on_outcome = pending.on_outcome, None
+        if on_outcome is not None:
+            del self._pending[pending]
+            self._retry_queue.pop(pending, None)
+            self._pending_bytes -= len(pending.publication.body)
+            if pending.ordering_key and not pending.blocked:
                 # Not now: a lane may have a thousand messages that end as soon as they begin.
-                asyncio.get_running_loop().call_soon(self._next_of_lane, pending.lane)
-            done(fate)
+                asyncio.get_running_loop().call_soon(self._start_next_for_key, pending.ordering_key)
+            on_outcome(outcome)
 
 
-def _missing_queue(publication: Publication) -> Problem | None:
+def _check_missing_queue(publication: Publication) -> Problem | None:
     """An exchange may have no subscribers, but a named queue must exist."""
-    if publication.exchange or publication.plain is None:
+    if publication.exchange or publication.native_properties is None:
         return None
-    return Problem(Code.UNKNOWN_SERVICE, f"there is no queue {publication.key!r} in the virtual host")
+    return Problem(Code.UNKNOWN_SERVICE, f"there is no queue {publication.routing_key!r} in the virtual host")

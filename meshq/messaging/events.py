@@ -13,57 +13,57 @@ from functools import lru_cache, partial
 from typing import Any, NamedTuple
 from urllib.parse import unquote
 
-from meshq.core.errors import Code, Problem, Refused, refuse
+from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.http import (
-    TRACE_CONTEXT,
-    Carried,
+    TRACE_CONTEXT_HEADERS,
     Headers,
     HttpRequest,
     HttpResponse,
-    header,
-    method_not_allowed,
+    SplitHeaders,
+    get_header,
+    method_not_allowed_response,
 )
-from meshq.core.interop.amqp_mapping import properties
-from meshq.core.interop.celery import as_task
-from meshq.core.names import BadName, EventAddress, parse_event
+from meshq.core.interop.amqp_mapping import to_amqp_properties
+from meshq.core.interop.celery import wrap_task
+from meshq.core.names import EventAddress, InvalidNameError, parse_event
 from meshq.core.protocol import topology
-from meshq.core.protocol.call import read_deadline, read_delay, read_key, read_priority
+from meshq.core.protocol.call import parse_deadline_header, parse_delay_header, parse_key_header, parse_priority_header
 from meshq.core.protocol.cloudevents import (
+    AttributeDefaults,
     ContentMode,
-    Defaults,
     EncodedEvent,
+    detect_content_mode,
     from_binary,
     from_structured,
-    mode_of,
-    read_batch,
-    read_json,
+    parse_batch,
+    parse_json,
 )
 from meshq.core.protocol.message import Request, encode_request
 from meshq.core.registry.instances import Snapshot
 from meshq.core.subscriptions.routing import queues_to_activate
-from meshq.core.traffic.routing import MAX_ROUTES
-from meshq.core.traffic.sinks import ORDERING, Sink, as_plain, place_of
-from meshq.interfaces import Exchange, Publication
-from meshq.messaging.durable_publisher import Fate, Handover
+from meshq.core.traffic.routing import MAX_CACHED_ROUTES
+from meshq.core.traffic.sinks import ORDERING_KEY_HEADER, EventSink, describe_target, to_native_event
+from meshq.interfaces import HttpExchange, Publication
+from meshq.messaging.durable_publisher import AcceptOutcome, DurablePublisher
 from meshq.messaging.sender import Sender
 
 PATH_PREFIX = b"/v1/publish/"
 
-MAX_OF_ALL = 8 * 1024
+MAX_BATCH_HEADER_BYTES = 8 * 1024
 """The most bytes of header fields that every event of a batch inherits. Otherwise a request could grow a
 thousandfold."""
 
-Done = Callable[[HttpResponse], None]
+ResponseCallback = Callable[[HttpResponse], None]
 
-_JSON = (b"Content-Type", b"application/json")
+_JSON_CONTENT_TYPE = (b"Content-Type", b"application/json")
 
 
-class _Post(NamedTuple):
+class _PublishContext(NamedTuple):
     """The values that all events of one request share."""
 
     topic: str
-    defaults: Defaults
-    since: float
+    defaults: AttributeDefaults
+    started_at: float
     """When the request came, by the monotonic clock."""
     now_ms: int
     """The same in mesh time."""
@@ -71,255 +71,288 @@ class _Post(NamedTuple):
     delay: int
     deadline_ms: int | None
     priority: int | None
-    passed_on: bool
+    key_propagated: bool
     """The publisher got the idempotency key from another service."""
 
 
-class Publishing:
+class EventPublisher:
     """`received(key)` tells whether the publisher got this idempotency key from another service. An event with one of
-    the `sinks` goes there, and to no subscriber in the mesh. `wake` gets the queues of subscribers that have no
+    the `sinks` goes there, and to no subscriber in the mesh. `activate` gets the queues of subscribers that have no
     instance."""
 
     def __init__(
         self,
         sender: Sender,
-        handover: Handover,
-        wake: Callable[[str], None],
-        received: Callable[[bytes], bool] = lambda key: False,
-        sinks: Iterable[Sink] = (),
+        publisher: DurablePublisher,
+        activate: Callable[[str], None],
+        is_received_key: Callable[[bytes], bool] = lambda key: False,
+        sinks: Iterable[EventSink] = (),
     ) -> None:
         self._sender = sender
-        self._handover = handover
+        self._publisher = publisher
         self._clock = sender.clock
         self._service = sender.service
-        self._wake = wake
+        self._activate = activate
         self._snapshot: Snapshot | None = None
-        self._inactive: dict[str, tuple[str, ...]] = {}
+        self._inactive_queues: dict[str, tuple[str, ...]] = {}
         """Routing key -> `queues_to_activate` in `_snapshot`."""
-        self._received = received
+        self._is_received_key = is_received_key
         self._sinks = {sink.event.topic: sink for sink in sinks}
         self._source = f"/{sender.service}".encode()
-        self._fresh = sender.fresh
+        self._random_bytes = sender.random_bytes
 
-    def handle(self, exchange: Exchange, carried: Carried, target: bytes) -> None:
-        self.publish(exchange.request, carried, target, exchange.respond)
+    def handle(self, exchange: HttpExchange, request_headers: SplitHeaders, target: bytes) -> None:
+        self.publish(exchange.request, request_headers, target, exchange.respond)
 
-    def publish(self, request: HttpRequest, carried: Carried, target: bytes, done: Done) -> None:
-        """`done` is called exactly once, maybe before this returns. The events go on even if the publisher has gone."""
+    def publish(
+        self, request: HttpRequest, request_headers: SplitHeaders, target: bytes, on_response: ResponseCallback
+    ) -> None:
+        """`on_response` is called exactly once, maybe before this returns. The events go on even if the publisher has gone."""
         try:
-            self._take(request, carried, target, done)
-        except Refused as refused:
-            done(refused.problem.as_response())
+            self._publish_request(request, request_headers, target, on_response)
+        except ProblemError as error:
+            on_response(error.problem.as_response())
 
-    def _take(self, request: HttpRequest, carried: Carried, target: bytes, done: Done) -> None:
-        address = _address_in(target.partition(b"?")[0])
+    def _publish_request(
+        self, request: HttpRequest, request_headers: SplitHeaders, target: bytes, on_response: ResponseCallback
+    ) -> None:
+        address = _parse_event_address(target.partition(b"?")[0])
         if request.method != b"POST":
-            done(method_not_allowed(b"POST", "publish events with POST"))
+            on_response(method_not_allowed_response(b"POST", "publish events with POST"))
             return
-        mode = mode_of(header(carried.headers, b"content-type"))
-        post = self._post(address, carried)
-        common = self._common(carried)
+        mode = detect_content_mode(get_header(request_headers.headers, b"content-type"))
+        context = self._build_context(address, request_headers)
+        common_headers = self._build_common_headers(request_headers)
         if mode is ContentMode.BATCHED:
-            of_all = _of_all(common)
-            if sum(len(name) + len(value) for name, value in of_all) > MAX_OF_ALL:
-                detail = (
-                    f"every event of a batch carries the batch's header fields: send at most {MAX_OF_ALL} bytes of them"
-                )
-                raise refuse(Code.BAD_HEADER, detail)
-            self._many(read_batch(request.body), of_all, post, done)
+            batch_headers = _filter_structured_headers(common_headers)
+            if sum(len(name) + len(value) for name, value in batch_headers) > MAX_BATCH_HEADER_BYTES:
+                detail = f"every event of a batch carries the batch's header fields: send at most {MAX_BATCH_HEADER_BYTES} bytes of them"
+                raise problem_error(Code.BAD_HEADER, detail)
+            self._publish_batch(parse_batch(request.body), batch_headers, context, on_response)
             return
-        ident = self._fresh(16).hex()
+        event_id = self._random_bytes(16).hex()
         if mode is ContentMode.STRUCTURED:
-            event = from_structured(read_json(request.body), _of_all(common), ident, post.defaults)
+            event = from_structured(
+                parse_json(request.body), _filter_structured_headers(common_headers), event_id, context.defaults
+            )
         else:
-            event = from_binary(common, request.body, ident, post.defaults)
-        key = post.key or event.key
-        publication = self._publication(event, ident, key, post)
-        self._handover.publish(publication, partial(self._on_fate, post, ident, done), key)
+            event = from_binary(common_headers, request.body, event_id, context.defaults)
+        key = context.key or event.key
+        publication = self._build_publication(event, event_id, key, context)
+        self._publisher.publish(publication, partial(self._on_outcome, context, event_id, on_response), key)
 
-    def _post(self, address: EventAddress, carried: Carried) -> _Post:
-        """Raises Refused."""
-        control, since, now_ms = carried.control, self._clock.monotonic(), self._clock.mesh_ms()
+    def _build_context(self, address: EventAddress, request_headers: SplitHeaders) -> _PublishContext:
+        """Raises ProblemError."""
+        control, started_at, now_ms = request_headers.control, self._clock.monotonic(), self._clock.mesh_ms()
         if b"meshq-callback" in control:
-            raise refuse(Code.BAD_HEADER, "Meshq-Callback: an event has no result; its subscribers' answers go nowhere")
-        deadline_ms = read_deadline(control)
+            raise problem_error(
+                Code.BAD_HEADER, "Meshq-Callback: an event has no result; its subscribers' answers go nowhere"
+            )
+        deadline_ms = parse_deadline_header(control)
         if deadline_ms is not None and deadline_ms <= now_ms:
             detail = "the deadline had passed before the event was published"
-            raise Refused(Problem(Code.DEADLINE, detail, retryable=False))
-        key, delay, priority = read_key(control), read_delay(control), read_priority(control)
-        once = carried.noted.get(b"idempotency-key")
-        passed_on = once is not None and self._received(once)
-        time = b"%b.%03dZ" % (_second(now_ms // 1000), now_ms % 1000)
-        defaults = Defaults(self._source, address.name.encode(), time)
-        return _Post(address.topic, defaults, since, now_ms, key, delay, deadline_ms, priority, passed_on)
+            raise ProblemError(Problem(Code.DEADLINE, detail, retryable=False))
+        key, delay, priority = parse_key_header(control), parse_delay_header(control), parse_priority_header(control)
+        idempotency_key = request_headers.inspected.get(b"idempotency-key")
+        key_propagated = idempotency_key is not None and self._is_received_key(idempotency_key)
+        time = b"%b.%03dZ" % (_format_second(now_ms // 1000), now_ms % 1000)
+        defaults = AttributeDefaults(self._source, address.name.encode(), time)
+        return _PublishContext(
+            address.topic, defaults, started_at, now_ms, key, delay, deadline_ms, priority, key_propagated
+        )
 
-    def _common(self, carried: Carried) -> Headers:
+    def _build_common_headers(self, request_headers: SplitHeaders) -> Headers:
         """The fields for subscribers. Host named this sidecar, so they get a neutral one."""
-        return [(b"Host", b"localhost"), *(field for field in carried.headers if field[0].lower() != b"host")]
+        return [(b"Host", b"localhost"), *(pair for pair in request_headers.headers if pair[0].lower() != b"host")]
 
-    def _publication(self, event: EncodedEvent, ident: str, key: str, post: _Post) -> Publication:
-        """Raises Refused."""
-        sink = self._sinks.get(post.topic)
+    def _build_publication(self, event: EncodedEvent, event_id: str, key: str, context: _PublishContext) -> Publication:
+        """Raises ProblemError."""
+        sink = self._sinks.get(context.topic)
         if sink is not None:
-            return self._for_others(sink, event, ident, key, post)
-        spans = self._sender.spans
+            return self._build_native_publication(sink, event, event_id, key, context)
+        tracer = self._sender.tracer
         request = Request(
-            ident,
+            event_id,
             "POST",
             b"/",
-            event.headers if spans is None else spans.publish(event.headers, ident, post.topic),
+            event.headers if tracer is None else tracer.start_publish(event.headers, event_id, context.topic),
             event.body,
             self._service,
-            deadline_ms=post.deadline_ms,
-            accepted_ms=post.now_ms,
+            deadline_ms=context.deadline_ms,
+            accepted_ms=context.now_ms,
             key=key,
-            event=post.topic,
-            passed_on=post.passed_on,
+            event=context.topic,
+            key_forwarded=context.key_propagated,
         )
-        partition = topology.partition_of(key)
-        exchange, routing_key = topology.EVENTS, topology.event_key(post.topic, partition)
-        if post.delay:
-            exchange = topology.DELAY
-            routing_key = topology.delay_key(post.delay, topology.delayed_event(routing_key))
+        partition = topology.get_partition(key)
+        exchange, routing_key = topology.EVENTS_EXCHANGE, topology.event_routing_key(context.topic, partition)
+        if context.delay:
+            exchange = topology.DELAY_EXCHANGE
+            routing_key = topology.delay_routing_key(context.delay, topology.delayed_event_destination(routing_key))
         else:
-            self._activate_subscribers(post.topic, partition, routing_key)
-        return Publication(exchange, routing_key, encode_request(request), ident, "event", priority=post.priority)
+            self._activate_subscribers(context.topic, partition, routing_key)
+        return Publication(exchange, routing_key, encode_request(request), event_id, "event", priority=context.priority)
 
     def _activate_subscribers(self, event_topic: str, partition: int, routing_key: str) -> None:
-        snapshot = self._sender.pictures.picture
-        if snapshot is not self._snapshot or len(self._inactive) >= MAX_ROUTES:
-            self._snapshot, self._inactive = snapshot, {}
-        if (queues := self._inactive.get(routing_key)) is None:
-            queues = self._inactive[routing_key] = tuple(queues_to_activate(snapshot, event_topic, partition))
+        snapshot = self._sender.snapshots.snapshot
+        if snapshot is not self._snapshot or len(self._inactive_queues) >= MAX_CACHED_ROUTES:
+            self._snapshot, self._inactive_queues = snapshot, {}
+        if (queues := self._inactive_queues.get(routing_key)) is None:
+            queues = self._inactive_queues[routing_key] = tuple(queues_to_activate(snapshot, event_topic, partition))
         for queue in queues:
-            self._wake(queue)
+            self._activate(queue)
 
-    def _for_others(self, sink: Sink, event: EncodedEvent, ident: str, key: str, post: _Post) -> Publication:
-        """The event as a plain message. Raises Refused."""
-        if post.delay and not sink.celery:
-            raise refuse(
+    def _build_native_publication(
+        self, sink: EventSink, event: EncodedEvent, event_id: str, key: str, context: _PublishContext
+    ) -> Publication:
+        """The event as a plain message. Raises ProblemError."""
+        if context.delay and not sink.celery:
+            raise problem_error(
                 Code.BAD_HEADER,
-                f"Meshq-Delay: {sink.event} goes to {place_of(sink)}, which delays nothing: leave it out",
+                f"Meshq-Delay: {sink.event} goes to {describe_target(sink)}, which delays nothing: leave it out",
             )
-        routing_key, told, body = as_plain(event, sink, self._service, post.now_ms)
-        message_id, deadline_ms = told.pop("message_id", ident), post.deadline_ms
+        routing_key, amqp_properties, body = to_native_event(event, sink, self._service, context.now_ms)
+        message_id, deadline_ms = amqp_properties.pop("message_id", event_id), context.deadline_ms
         if sink.celery:
-            due_ms = post.now_ms + 1000 * post.delay if post.delay else None
-            body = as_task(told, body, message_id, due_ms, deadline_ms, waits=False)
+            due_ms = context.now_ms + 1000 * context.delay if context.delay else None
+            body = wrap_task(amqp_properties, body, message_id, due_ms, deadline_ms, awaits_result=False)
         if key:
-            told["headers"][ORDERING] = key
-        if self._sender.spans is not None:
-            traced = self._sender.spans.publish(event.headers, ident, sink.event.topic)
-            for name in TRACE_CONTEXT:
-                told["headers"].pop(name.decode(), None)
-            told["headers"] |= properties([field for field in traced if field[0].lower() in TRACE_CONTEXT])["headers"]
+            amqp_properties["headers"][ORDERING_KEY_HEADER] = key
+        if self._sender.tracer is not None:
+            traced_headers = self._sender.tracer.start_publish(event.headers, event_id, sink.event.topic)
+            for name in TRACE_CONTEXT_HEADERS:
+                amqp_properties["headers"].pop(name.decode(), None)
+            amqp_properties["headers"] |= to_amqp_properties(
+                [pair for pair in traced_headers if pair[0].lower() in TRACE_CONTEXT_HEADERS]
+            )["headers"]
         return Publication(
-            sink.exchange, routing_key, body, message_id, "event", "", None, post.priority, told, deadline_ms
+            sink.exchange,
+            routing_key,
+            body,
+            message_id,
+            "event",
+            "",
+            None,
+            context.priority,
+            amqp_properties,
+            deadline_ms,
         )
 
-    def _on_fate(self, post: _Post, ident: str, done: Done, fate: Fate | Problem) -> None:
-        _note(self._sender, post, ident, fate)
-        message_id = (b"Meshq-Message-Id", ident.encode())
-        if isinstance(fate, Problem):
-            response = fate.as_response()
-            response.headers.append(message_id)
-            done(response)
+    def _on_outcome(
+        self, context: _PublishContext, event_id: str, on_response: ResponseCallback, outcome: AcceptOutcome | Problem
+    ) -> None:
+        _record_outcome(self._sender, context, event_id, outcome)
+        id_header = (b"Meshq-Message-Id", event_id.encode())
+        if isinstance(outcome, Problem):
+            response = outcome.as_response()
+            response.headers.append(id_header)
+            on_response(response)
             return
-        headers = [_JSON, message_id]
-        if fate is Fate.UNROUTABLE:
+        headers = [_JSON_CONTENT_TYPE, id_header]
+        if outcome is AcceptOutcome.UNROUTABLE:
             headers.append((b"Meshq-Subscribers", b"0"))
-        body = b'{"id": "%b", "status": "accepted", "topic": "%b"}\n' % (ident.encode(), post.topic.encode())
-        done(HttpResponse(202, headers, body))
+        body = b'{"id": "%b", "status": "accepted", "topic": "%b"}\n' % (event_id.encode(), context.topic.encode())
+        on_response(HttpResponse(202, headers, body))
 
-    def _many(self, members: list[Any], common: Headers, post: _Post, done: Done) -> None:
-        batch = _Batch(len(members), post, self._sender, done)
-        once = header(common, b"idempotency-key")
-        if once is not None:
-            common = [field for field in common if field[0].lower() != b"idempotency-key"]
-        for number, member in enumerate(members):
-            ident = self._fresh(16).hex()
+    def _publish_batch(
+        self, members: list[Any], common_headers: Headers, context: _PublishContext, on_response: ResponseCallback
+    ) -> None:
+        batch = _BatchResponder(len(members), context, self._sender, on_response)
+        idempotency_key = get_header(common_headers, b"idempotency-key")
+        if idempotency_key is not None:
+            common_headers = [pair for pair in common_headers if pair[0].lower() != b"idempotency-key"]
+        for index, member in enumerate(members):
+            event_id = self._random_bytes(16).hex()
             # Each event has a key of its own, which is the same when the batch is sent again.
-            own = common if once is None else [*common, (b"Idempotency-Key", b"%b.%d" % (once, number))]
+            event_headers = (
+                common_headers
+                if idempotency_key is None
+                else [*common_headers, (b"Idempotency-Key", b"%b.%d" % (idempotency_key, index))]
+            )
             try:
-                event = from_structured(member, own, ident, post.defaults)
-                key = event.key or post.key
-                publication = self._publication(event, ident, key, post)
-            except Refused as refused:
-                batch.told(number, ident, refused.problem)
+                event = from_structured(member, event_headers, event_id, context.defaults)
+                key = event.key or context.key
+                publication = self._build_publication(event, event_id, key, context)
+            except ProblemError as error:
+                batch.on_outcome(index, event_id, error.problem)
                 continue
-            self._handover.publish(publication, partial(batch.told, number, ident), key)
+            self._publisher.publish(publication, partial(batch.on_outcome, index, event_id), key)
         if not members:
-            batch.answer()
+            batch.respond()
 
 
-class _Batch:
+class _BatchResponder:
     """Answers a batch once the fates of all its events are known."""
 
-    __slots__ = ("_done", "_fates", "_left", "_post", "_refused", "_sender")
+    __slots__ = ("_context", "_on_response", "_rejected", "_remaining", "_results", "_sender")
 
-    def __init__(self, size: int, post: _Post, sender: Sender, done: Done) -> None:
-        self._fates = [""] * size
+    def __init__(self, size: int, context: _PublishContext, sender: Sender, on_response: ResponseCallback) -> None:
+        self._results = [""] * size
         """JSON, in the order of the batch."""
-        self._left = size
-        self._refused: dict[int, Problem] = {}
-        self._post = post
+        self._remaining = size
+        self._rejected: dict[int, Problem] = {}
+        self._context = context
         self._sender = sender
-        self._done = done
+        self._on_response = on_response
 
-    def told(self, number: int, ident: str, fate: Fate | Problem) -> None:
-        _note(self._sender, self._post, ident, fate)
-        if isinstance(fate, Problem):
-            self._refused[number] = fate
-            why = {"id": ident, "status": "refused", "code": fate.code.value, "detail": fate.detail}
-            self._fates[number] = json.dumps(why, ensure_ascii=False)
-        elif fate is Fate.UNROUTABLE:
-            self._fates[number] = f'{{"id": "{ident}", "status": "accepted", "subscribers": 0}}'
+    def on_outcome(self, index: int, event_id: str, outcome: AcceptOutcome | Problem) -> None:
+        _record_outcome(self._sender, self._context, event_id, outcome)
+        if isinstance(outcome, Problem):
+            self._rejected[index] = outcome
+            result = {"id": event_id, "status": "refused", "code": outcome.code.value, "detail": outcome.detail}
+            self._results[index] = json.dumps(result, ensure_ascii=False)
+        elif outcome is AcceptOutcome.UNROUTABLE:
+            self._results[index] = f'{{"id": "{event_id}", "status": "accepted", "subscribers": 0}}'
         else:
-            self._fates[number] = f'{{"id": "{ident}", "status": "accepted"}}'
-        self._left -= 1
-        if self._left == 0:
-            self.answer()
+            self._results[index] = f'{{"id": "{event_id}", "status": "accepted"}}'
+        self._remaining -= 1
+        if self._remaining == 0:
+            self.respond()
 
-    def answer(self) -> None:
-        fates = f'"topic": "{self._post.topic}", "events": [{", ".join(self._fates)}]}}\n'.encode()
-        if self._refused and len(self._refused) == len(self._fates):
-            refusal = self._refused[min(self._refused)].as_response()
-            self._done(refusal._replace(body=refusal.body.removesuffix(b"}") + b", " + fates))
+    def respond(self) -> None:
+        results = f'"topic": "{self._context.topic}", "events": [{", ".join(self._results)}]}}\n'.encode()
+        if self._rejected and len(self._rejected) == len(self._results):
+            rejection = self._rejected[min(self._rejected)].as_response()
+            self._on_response(rejection._replace(body=rejection.body.removesuffix(b"}") + b", " + results))
         else:
-            self._done(HttpResponse(202, [_JSON], b"{" + fates))
+            self._on_response(HttpResponse(202, [_JSON_CONTENT_TYPE], b"{" + results))
 
 
-def _note(sender: Sender, post: _Post, ident: str, fate: Fate | Problem) -> None:
+def _record_outcome(sender: Sender, context: _PublishContext, event_id: str, outcome: AcceptOutcome | Problem) -> None:
     """Record the fate of an event in the metrics, the journal and the trace."""
     code = "202"
-    if isinstance(fate, Problem):
-        code = fate.code.value
-    elif fate is Fate.UNROUTABLE:
+    if isinstance(outcome, Problem):
+        code = outcome.code.value
+    elif outcome is AcceptOutcome.UNROUTABLE:
         sender.metrics.count("event_unrouted")
         code = "no-subscriber"
-    elif fate is Fate.SPOOLED:
-        sender.spooled(ident, post.topic)
-    sender.journal.sent(ident, post.since, sender.clock.monotonic(), post.topic, code, "", b"", post.delay)
-    if sender.spans is not None:
-        sender.spans.sent(ident, post.topic, code)
+    elif outcome is AcceptOutcome.SPOOLED:
+        sender.record_spooled(event_id, context.topic)
+    sender.journal.record_send(
+        event_id, context.started_at, sender.clock.monotonic(), context.topic, code, "", b"", context.delay
+    )
+    if sender.tracer is not None:
+        sender.tracer.end_send(event_id, context.topic, code)
 
 
 @lru_cache(maxsize=4096)  # an app publishes the same few again and again
-def _address_in(path: bytes) -> EventAddress:
+def _parse_event_address(path: bytes) -> EventAddress:
     text = unquote(path[len(PATH_PREFIX) :].decode("latin-1"))
     try:
         return parse_event(text)
-    except BadName as error:
-        raise refuse(Code.BAD_ADDRESS, str(error)) from error
+    except InvalidNameError as error:
+        raise problem_error(Code.BAD_ADDRESS, str(error)) from error
 
 
 @lru_cache(maxsize=16)
-def _second(unix: int) -> bytes:
-    return datetime.fromtimestamp(unix, UTC).strftime("%Y-%m-%dT%H:%M:%S").encode()
+def _format_second(unix_seconds: int) -> bytes:
+    return datetime.fromtimestamp(unix_seconds, UTC).strftime("%Y-%m-%dT%H:%M:%S").encode()
 
 
-def _of_all(common: Headers) -> Headers:
+def _filter_structured_headers(common_headers: Headers) -> Headers:
     """The common fields of all events in the structured mode."""
-    if header(common, b"content-encoding") is not None:
-        raise refuse(Code.BAD_HEADER, "Content-Encoding: the sidecar reads events in JSON, so send them uncompressed")
-    return [field for field in common if field[0].lower() != b"content-type" and field[0][:3].lower() != b"ce-"]
+    if get_header(common_headers, b"content-encoding") is not None:
+        raise problem_error(
+            Code.BAD_HEADER, "Content-Encoding: the sidecar reads events in JSON, so send them uncompressed"
+        )
+    return [pair for pair in common_headers if pair[0].lower() != b"content-type" and pair[0][:3].lower() != b"ce-"]

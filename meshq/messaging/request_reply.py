@@ -11,136 +11,138 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Generic, NamedTuple, TypeVar
 
-from meshq.core.diagnostics.journal import is_meant
+from meshq.core.diagnostics.journal import matches_id
 from meshq.core.errors import Code, Problem
-from meshq.core.http import HttpResponse, error_code
+from meshq.core.http import HttpResponse, get_error_code
 from meshq.core.interop import celery
-from meshq.core.interop.amqp_mapping import Lacking, as_answer
+from meshq.core.interop.amqp_mapping import MissingFieldError, to_http_response
 from meshq.core.protocol.call import as_response
-from meshq.core.protocol.message import CONTENT_TYPE, DecodeError, Fault, Message, Response, decode
-from meshq.core.registry.instances import State, panics
-from meshq.core.registry.load_reports import Calls
-from meshq.core.traffic.load_shedding import Congestion
-from meshq.core.traffic.routing import tell, unroutable
-from meshq.core.traffic.sinks import unheard
+from meshq.core.protocol.message import CONTENT_TYPE, DecodeError, ErrorReply, Message, Response, decode
+from meshq.core.registry.instances import InstanceState, is_in_panic_mode
+from meshq.core.registry.load_reports import OutboundStats
+from meshq.core.traffic.load_shedding import LoadShedder
+from meshq.core.traffic.routing import add_deprecation_headers, explain_unroutable
+from meshq.core.traffic.sinks import explain_unroutable_worker_call
 from meshq.interfaces import Clock, Delivery
-from meshq.messaging.call_batcher import Full, Outgoing, PendingCalls, Waiting
-from meshq.messaging.sender import MAX_CALLED, Sender
+from meshq.messaging.call_batcher import CallBatcher, CallTableFullError, PendingCall, PendingCalls
+from meshq.messaging.sender import MAX_TRACKED_TOPICS, Sender
 
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-MAX_WAITING = 10_000
-MAX_WAITING_BYTES = 128 * 2**20
+MAX_PENDING_CALLS = 10_000
+MAX_PENDING_BYTES = 128 * 2**20
 """The most waiting calls, and the bytes of their messages. Beyond either: `overloaded`."""
-SHARE_PER_SERVICE = 0.5
+MAX_SHARE_PER_SERVICE = 0.5
 """The part of MAX_WAITING for one service, so that a slow service cannot shut out others."""
-MAX_ANSWER = 4 * 2**20
+MAX_REPLY_BYTES = 4 * 2**20
 """The most bytes of an answer from a client without meshq. Other answers are limited by their sidecar."""
-MAX_EXPECTED = 10_000
+MAX_EXPECTED_REPLIES = 10_000
 """The most durable calls whose callers wait."""
 
-Told = Callable[[Response | Fault | None], None]
+ReplyCallback = Callable[[Response | ErrorReply | None], None]
 """Called with the answer, or with None if none came in time."""
 
 
-class Expected(NamedTuple):
+class ExpectedReply(NamedTuple):
     """A durable call whose caller waits for a while. The call goes on in any case."""
 
     service: str
-    told: Told
+    on_reply: ReplyCallback
 
 
-class WaitedCalls:
+class RequestReplyClient:
     """A ports.ReplyHandler."""
 
-    def __init__(self, sender: Sender, max_answer: int = MAX_ANSWER) -> None:
+    def __init__(self, sender: Sender, max_reply_bytes: int = MAX_REPLY_BYTES) -> None:
         self._sender = sender
         self._broker = sender.broker
         self._clock = sender.clock
         self._metrics = sender.metrics
-        self._calls: PendingCalls[Waiting] = PendingCalls(MAX_WAITING, MAX_WAITING_BYTES)
-        self._by_service: dict[str, int] = {}
-        self._congestion: dict[str, Congestion] | None = None
-        self._most = MAX_WAITING
-        self._max_answer = max_answer
+        self._calls: PendingCalls[PendingCall] = PendingCalls(MAX_PENDING_CALLS, MAX_PENDING_BYTES)
+        self._pending_by_service: dict[str, int] = {}
+        self._load_shedders: dict[str, LoadShedder] | None = None
+        self._max_pending = MAX_PENDING_CALLS
+        self._max_reply_bytes = max_reply_bytes
         self._timer = DeadlineTimer(sender.clock, self._calls, self._expire)
-        self._expected: PendingCalls[Expected] = PendingCalls(MAX_EXPECTED, 0)
-        self._expected_timer = DeadlineTimer(sender.clock, self._expected, lambda expected: expected.told(None))
+        self._expected: PendingCalls[ExpectedReply] = PendingCalls(MAX_EXPECTED_REPLIES, 0)
+        self._expected_timer = DeadlineTimer(sender.clock, self._expected, lambda expected: expected.on_reply(None))
         self._counts = CallCounts()
         # Where every service has a broker user of its own name, a reply proves who sent it.
-        self._proves = sender.broker.user == sender.service
-        sender.broker.open_replies(sender.service, sender.instance, self)
-        self._outgoing = Outgoing(sender, self._calls, self._refuse)
+        self._verifies_sender = sender.broker.user == sender.service
+        sender.broker.open_reply_queue(sender.service, sender.instance, self)
+        self._batcher = CallBatcher(sender, self._calls, self._reject)
 
     def __len__(self) -> int:
         """The number of callers that wait."""
         return len(self._calls) + len(self._expected)
 
-    def allow(self, calls: int, size: int) -> None:
-        """Replace MAX_WAITING and MAX_WAITING_BYTES. From now on, also refuse calls that their service cannot answer in
+    def set_limits(self, max_calls: int, max_bytes: int) -> None:
+        """Replace MAX_WAITING and MAX_PENDING_BYTES. From now on, also refuse calls that their service cannot answer in
         time."""
-        self._congestion = {} if self._congestion is None else self._congestion
-        self._most = calls
-        self._calls.bound(calls, size)
+        self._load_shedders = {} if self._load_shedders is None else self._load_shedders
+        self._max_pending = max_calls
+        self._calls.set_limits(max_calls, max_bytes)
 
-    def find(self, ident: str) -> list[Waiting]:
-        """The waiting calls whose id matches `ident` (core/diagnostics/journal.py)."""
-        return [waiting for each, waiting in self._calls.entries() if is_meant(each, ident)]
+    def find(self, call_id: str) -> list[PendingCall]:
+        """The waiting calls whose id matches `call_id` (core/diagnostics/journal.py)."""
+        return [pending for pending_id, pending in self._calls.entries() if matches_id(pending_id, call_id)]
 
-    def by_topic(self) -> dict[str, Calls]:
+    def get_stats_by_topic(self) -> dict[str, OutboundStats]:
         """The fates of calls without an ordering key."""
-        return self._counts.by_topic((each for _, each in self._calls.entries()), self._clock.monotonic())
+        return self._counts.get_stats_by_topic(
+            (pending for _, pending in self._calls.entries()), self._clock.monotonic()
+        )
 
-    def send(self, waiting: Waiting, *, whole: bool) -> Problem | None:
-        """Send a call and wait for its answer. `whole` means that no deadline shortens its timeout. Returns a problem
+    def send(self, pending: PendingCall, *, has_full_timeout: bool) -> Problem | None:
+        """Send a call and wait for its answer. `has_full_timeout` means that no deadline shortens its timeout. Returns a problem
         if the call cannot be sent; `waiting.done` is not called then."""
-        ident, seconds_left = waiting.id, waiting.left_ms / 1000
-        deadline = waiting.since + seconds_left
-        service = waiting.call.address.service
-        count = self._by_service.get(service, 0)
-        if count >= self._most * SHARE_PER_SERVICE:
+        call_id, timeout = pending.id, pending.timeout_ms / 1000
+        deadline = pending.started_at + timeout
+        service = pending.call.address.service
+        count = self._pending_by_service.get(service, 0)
+        if count >= self._max_pending * MAX_SHARE_PER_SERVICE:
             return Problem(Code.OVERLOADED, f"{count} calls to {service} already wait for an answer")
-        if self._congestion is not None:
-            congestion = self._congestion.get(service)
-            if congestion is None:
-                congestion = self._congestion[service] = Congestion(waiting.since)
-            if seconds := congestion.wait(count, seconds_left, waiting.since):
+        if self._load_shedders is not None:
+            shedder = self._load_shedders.get(service)
+            if shedder is None:
+                shedder = self._load_shedders[service] = LoadShedder(pending.started_at)
+            if retry_after := shedder.get_retry_after(count, timeout, pending.started_at):
                 detail = f"{service} cannot answer in time: {count} calls already wait for it"
-                return Problem(Code.OVERLOADED, detail, retry_after=seconds)
+                return Problem(Code.OVERLOADED, detail, retry_after=retry_after)
         try:
-            self._calls.open(ident, deadline, len(waiting.message), waiting)
-        except Full:
+            self._calls.add(call_id, deadline, len(pending.message), pending)
+        except CallTableFullError:
             return Problem(Code.OVERLOADED, f"{len(self._calls)} calls already wait for an answer")
-        self._by_service[service] = count + 1
-        self._timer.watch(deadline)
-        problem = self._outgoing.send(waiting, whole=whole)
+        self._pending_by_service[service] = count + 1
+        self._timer.schedule(deadline)
+        problem = self._batcher.send(pending, has_full_timeout=has_full_timeout)
         if problem is None:
-            self._counts.sent(waiting)
+            self._counts.record_sent(pending)
         else:
-            self._take(ident)
+            self._pop(call_id)
         return problem
 
-    def give_up(self, ident: str) -> None:
+    def abandon(self, call_id: str) -> None:
         """The caller has gone."""
-        waiting = self._take(ident)
-        if waiting is not None:
-            self._sender.ended(waiting.call, ident, waiting.route.topic, "hung-up", waiting.since)
+        pending = self._pop(call_id)
+        if pending is not None:
+            self._sender.record_call_finished(pending.call, call_id, pending.route.topic, "hung-up", pending.started_at)
 
-    def expect(self, ident: str, service: str, seconds: float, told: Told) -> None:
-        """Wait for the answer of `service` to a durable call. `told` is called once, unless `stop_expecting` comes
-        first. Raises Full."""
-        deadline = self._clock.monotonic() + seconds
-        self._expected.open(ident, deadline, 0, Expected(service, told))
-        self._expected_timer.watch(deadline)
+    def expect_reply(self, call_id: str, service: str, timeout: float, on_reply: ReplyCallback) -> None:
+        """Wait for the answer of `service` to a durable call. `told` is called once, unless `cancel_expected_reply` comes
+        first. Raises CallTableFullError."""
+        deadline = self._clock.monotonic() + timeout
+        self._expected.add(call_id, deadline, 0, ExpectedReply(service, on_reply))
+        self._expected_timer.schedule(deadline)
 
-    def stop_expecting(self, ident: str) -> None:
-        self._expected.resolve(ident)
+    def cancel_expected_reply(self, call_id: str) -> None:
+        self._expected.pop(call_id)
 
     def on_reply(self, correlation_id: str, delivery: Delivery) -> None:
         if delivery.content_type != CONTENT_TYPE:
-            self._on_plain(correlation_id, delivery)
+            self._on_native_reply(correlation_id, delivery)
             return
         try:
             messages = decode(delivery.body)
@@ -151,190 +153,192 @@ class WaitedCalls:
         for message in messages:
             self._on_message(message, delivery.user_id)
 
-    def _on_plain(self, ident: str, delivery: Delivery) -> None:
+    def _on_native_reply(self, call_id: str, delivery: Delivery) -> None:
         """Take the answer of a client without meshq. Only a receiver of the call knows its id."""
-        waiting = self._calls.get(ident)
-        if waiting is None or waiting.plain is None:
+        pending = self._calls.get(call_id)
+        if pending is None or pending.native_properties is None:
             self._metrics.count("late_reply")
             return
-        response = self._read_plain(waiting, delivery)
+        response = self._decode_native_reply(pending, delivery)
         if response is not None:
-            self._take(ident)
-            self._answer(waiting, response)
+            self._pop(call_id)
+            self._respond(pending, response)
 
-    def _read_plain(self, waiting: Waiting, delivery: Delivery) -> HttpResponse | None:
+    def _decode_native_reply(self, pending: PendingCall, delivery: Delivery) -> HttpResponse | None:
         """Returns None if the final answer is still to come."""
-        worker, size = waiting.route.worker, len(delivery.body)
-        if size <= self._max_answer:
+        worker, size = pending.route.worker, len(delivery.body)
+        if size <= self._max_reply_bytes:
             try:
                 if worker is not None and worker.celery:
-                    return celery.answer(delivery.body)
-                return as_answer(delivery.properties(), delivery.body)
-            except (DecodeError, Lacking) as error:
-                fault = str(error)
+                    return celery.decode_task_result(delivery.body)
+                return to_http_response(delivery.properties(), delivery.body)
+            except (DecodeError, MissingFieldError) as error:
+                reason = str(error)
         else:
-            fault = f"the answer has {size} bytes, and the limit is {self._max_answer} (MESHQ_MAX_BODY)"
-        detail = f"{waiting.call.address.service} answered, but {fault}"
+            reason = f"the answer has {size} bytes, and the limit is {self._max_reply_bytes} (MESHQ_MAX_BODY)"
+        detail = f"{pending.call.address.service} answered, but {reason}"
         return Problem(Code.BAD_GATEWAY, detail, retryable=False).as_response()
 
     def on_unroutable(self, message_id: str) -> None:
-        for ident in self._outgoing.unpack(message_id):
-            waiting = self._calls.get(ident)
-            if waiting is None:
+        for call_id in self._batcher.pop_call_ids(message_id):
+            pending = self._calls.get(call_id)
+            if pending is None:
                 continue
-            call, topic = waiting.call, waiting.route.topic
-            if waiting.plain is not None:
-                problem = unheard(call.address.service, waiting.place.exchange, waiting.place.key)
-            elif delay := self._sender.get_resend_delay(call, topic, waiting.since):
+            call, topic = pending.call, pending.route.topic
+            if pending.native_properties is not None:
+                problem = explain_unroutable_worker_call(
+                    call.address.service, pending.destination.exchange, pending.destination.key
+                )
+            elif delay := self._sender.get_resend_delay(call, topic, pending.started_at):
                 self._metrics.count("asked_again")
-                asyncio.get_running_loop().call_later(delay, self._outgoing.send_late, ident, 0)
+                asyncio.get_running_loop().call_later(delay, self._batcher.resend, call_id, 0)
                 continue
             else:
-                problem = unroutable(call.address, self._sender.pictures.picture, call.key)
+                problem = explain_unroutable(call.address, self._sender.snapshots.snapshot, call.key)
             self._metrics.count("unroutable")
             self._sender.usage.forget(topic)
-            self._counts.forget(waiting)
-            self._refuse(ident, problem)
+            self._counts.forget(pending)
+            self._reject(call_id, problem)
 
     def on_unconfirmed(self, message_id: str) -> None:
-        for ident in self._outgoing.unpack(message_id):
-            waiting = self._calls.get(ident)
-            if waiting is not None and waiting.may_repeat:
-                self._outgoing.ask_again(ident)
-        self._outgoing.on_broker_state()
+        for call_id in self._batcher.pop_call_ids(message_id):
+            pending = self._calls.get(call_id)
+            if pending is not None and pending.can_resend:
+                self._batcher.mark_for_resend(call_id)
+        self._batcher.on_broker_state()
 
     def on_replies_lost(self) -> None:
         """Earlier calls may have been handled, and their answers cannot arrive: ask again if that is safe."""
-        self._outgoing.on_replies_lost()
-        for ident, waiting in self._outgoing.sent():
-            if waiting.may_repeat:
-                self._outgoing.ask_again(ident)
+        self._batcher.on_replies_lost()
+        for call_id, pending in self._batcher.get_sent_calls():
+            if pending.can_resend:
+                self._batcher.mark_for_resend(call_id)
                 continue
             problem = Problem(
                 Code.BAD_GATEWAY,
-                f"the connection to the broker was lost while this {waiting.call.method} waited for its answer; its outcome "
+                f"the connection to the broker was lost while this {pending.call.method} waited for its answer; its outcome "
                 "is unknown, and the mesh does not repeat it, because the app might handle it twice",
                 retryable=False,
             )
-            self._refuse(ident, problem)
+            self._reject(call_id, problem)
 
-    def on_refused(self, exchange: str, key: str, reason: str) -> None:
-        problem = self._sender.denials.add(exchange, key, reason)
-        for ident, waiting in self._outgoing.sent():
-            if exchange == waiting.place.exchange and key in ("", waiting.place.key):
-                self._refuse(ident, problem)
+    def on_rejected(self, exchange: str, routing_key: str, reason: str) -> None:
+        problem = self._sender.denials.add(exchange, routing_key, reason)
+        for call_id, pending in self._batcher.get_sent_calls():
+            if exchange == pending.destination.exchange and routing_key in ("", pending.destination.key):
+                self._reject(call_id, problem)
 
     def on_sends_lost(self) -> None:
         """The last calls may not have reached the broker: ask again if that is safe. The other calls keep waiting,
         because replies still arrive."""
-        for ident, waiting in self._outgoing.sent():
-            if waiting.may_repeat:
-                self._outgoing.ask_again(ident)
+        for call_id, pending in self._batcher.get_sent_calls():
+            if pending.can_resend:
+                self._batcher.mark_for_resend(call_id)
 
     def _on_message(self, message: Message, user_id: str) -> None:
-        if not isinstance(message, Response | Fault):
+        if not isinstance(message, Response | ErrorReply):
             self._metrics.count("undecodable")
             return
-        if (waiting := self._calls.get(message.id)) is not None:
-            service = waiting.call.address.service
+        if (pending := self._calls.get(message.id)) is not None:
+            service = pending.call.address.service
         elif (expected := self._expected.get(message.id)) is not None:
-            service, told = expected
+            service, on_reply = expected
         else:
             self._metrics.count("late_reply")
             return
-        if self._proves and user_id != service:
+        if self._verifies_sender and user_id != service:
             logger.warning("a reply to a call of %s came from the broker's user %r", service, user_id)
             self._metrics.count("forged_reply")
             return
-        if waiting is None:
-            self._expected.resolve(message.id)
-            told(message)
+        if pending is None:
+            self._expected.pop(message.id)
+            on_reply(message)
             return
-        self._take(message.id)
-        if self._congestion is not None:
-            self._congestion[service].answered(waiting.since, self._clock.monotonic())
-        self._answer(waiting, as_response(message, waiting.call.method))
+        self._pop(message.id)
+        if self._load_shedders is not None:
+            self._load_shedders[service].record_reply(pending.started_at, self._clock.monotonic())
+        self._respond(pending, as_response(message, pending.call.method))
 
-    def _take(self, ident: str) -> Waiting | None:
+    def _pop(self, call_id: str) -> PendingCall | None:
         """Remove a call from the table, if it is there."""
-        waiting = self._calls.resolve(ident)
-        if waiting is not None:
-            self._forget(waiting)
-        return waiting
+        pending = self._calls.pop(call_id)
+        if pending is not None:
+            self._release(pending)
+        return pending
 
-    def _forget(self, waiting: Waiting) -> None:
-        service = waiting.call.address.service
-        left = self._by_service[service] - 1
-        if left:
-            self._by_service[service] = left
+    def _release(self, pending: PendingCall) -> None:
+        service = pending.call.address.service
+        remaining = self._pending_by_service[service] - 1
+        if remaining:
+            self._pending_by_service[service] = remaining
         else:
-            del self._by_service[service]
-        self._outgoing.forget(waiting.id)
+            del self._pending_by_service[service]
+        self._batcher.forget(pending.id)
 
-    def _refuse(self, ident: str, problem: Problem) -> None:
-        waiting = self._take(ident)
-        if waiting is not None:
-            self._answer(waiting, problem.as_response())
+    def _reject(self, call_id: str, problem: Problem) -> None:
+        pending = self._pop(call_id)
+        if pending is not None:
+            self._respond(pending, problem.as_response())
 
-    def _answer(self, waiting: Waiting, response: HttpResponse, *, expired: bool = False) -> None:
+    def _respond(self, pending: PendingCall, response: HttpResponse, *, expired: bool = False) -> None:
         if expired:
-            self._counts.record_timeout(waiting)
-        tell(response.headers, waiting.route.told)
-        response.headers.append((b"Meshq-Message-Id", waiting.id.encode()))
-        code = error_code(response) or str(response.status)
-        self._sender.ended(waiting.call, waiting.id, waiting.route.topic, code, waiting.since)
-        waiting.done(response)
+            self._counts.record_timeout(pending)
+        add_deprecation_headers(response.headers, pending.route.deprecation_headers)
+        response.headers.append((b"Meshq-Message-Id", pending.id.encode()))
+        code = get_error_code(response) or str(response.status)
+        self._sender.record_call_finished(pending.call, pending.id, pending.route.topic, code, pending.started_at)
+        pending.on_response(response)
 
-    def _expire(self, waiting: Waiting) -> None:
-        self._forget(waiting)
-        problem = Problem(Code.DEADLINE, self._why_no_answer(waiting), retryable=waiting.may_repeat)
-        self._answer(waiting, problem.as_response(), expired=True)
+    def _expire(self, pending: PendingCall) -> None:
+        self._release(pending)
+        problem = Problem(Code.DEADLINE, self._describe_timeout(pending), retryable=pending.can_resend)
+        self._respond(pending, problem.as_response(), expired=True)
 
-    def _why_no_answer(self, waiting: Waiting) -> str:
-        name = waiting.call.address.service
-        waited = f"no answer from {waiting.route.topic} within {waiting.left_ms / 1000:g} s"
-        fault = self._broker.state.fault
-        if fault:
-            return f"{waited}: {fault}"
-        if waiting.plain is not None:
-            return waited
-        service = self._sender.pictures.picture.services.get(name)
-        if service is not None and panics(service):
-            return f"{waited}: every instance of {name} is unhealthy"
-        if service is None or not any(i.state is State.READY for i in service.instances):
-            return f"{waited}: no instance of {name} is ready"
-        return waited
+    def _describe_timeout(self, pending: PendingCall) -> str:
+        name = pending.call.address.service
+        summary = f"no answer from {pending.route.topic} within {pending.timeout_ms / 1000:g} s"
+        reason = self._broker.state.error
+        if reason:
+            return f"{summary}: {reason}"
+        if pending.native_properties is not None:
+            return summary
+        service = self._sender.snapshots.snapshot.services.get(name)
+        if service is not None and is_in_panic_mode(service):
+            return f"{summary}: every instance of {name} is unhealthy"
+        if service is None or not any(i.state is InstanceState.READY for i in service.instances):
+            return f"{summary}: no instance of {name} is ready"
+        return summary
 
 
 class DeadlineTimer(Generic[T]):
-    """Removes each of the `calls` at its deadline, and gives it to `expired`. `watch` must get every new deadline."""
+    """Removes each of the `calls` at its deadline, and gives it to `expired`. `schedule` must get every new deadline."""
 
-    def __init__(self, clock: Clock, calls: PendingCalls[T], expired: Callable[[T], None]) -> None:
+    def __init__(self, clock: Clock, calls: PendingCalls[T], on_expired: Callable[[T], None]) -> None:
         self._clock = clock
         self._calls = calls
-        self._expired = expired
+        self._on_expired = on_expired
         self._timer: asyncio.TimerHandle | None = None
-        self._at = 0.0
+        self._deadline = 0.0
 
-    def watch(self, deadline: float) -> None:
-        if self._timer is None or deadline < self._at:
+    def schedule(self, deadline: float) -> None:
+        if self._timer is None or deadline < self._deadline:
             if self._timer is not None:
                 self._timer.cancel()
-            self._at = deadline
+            self._deadline = deadline
             delay = max(0.0, deadline - self._clock.monotonic())
             self._timer = asyncio.get_running_loop().call_later(delay, self._fire)
 
     def _fire(self) -> None:
         self._timer = None
-        for call in self._calls.expire(self._clock.monotonic()):
-            self._expired(call)
-        following = self._calls.next_deadline()
-        if following is not None:
-            self.watch(following)
+        for call in self._calls.pop_expired(self._clock.monotonic()):
+            self._on_expired(call)
+        next_deadline = self._calls.next_deadline()
+        if next_deadline is not None:
+            self.schedule(next_deadline)
 
 
 @dataclass(slots=True)
-class _Count:
+class _TopicCounts:
     sent: int = 0
     expired: int = 0
 
@@ -343,38 +347,40 @@ class CallCounts:
     """Counts waited calls to the mesh without an ordering key (core/registry/load_reports.py)."""
 
     def __init__(self) -> None:
-        self._topics: dict[str, _Count] = {}
+        self._topics: dict[str, _TopicCounts] = {}
 
-    def sent(self, waiting: Waiting) -> None:
-        if waiting.call.key or waiting.plain is not None:
+    def record_sent(self, pending: PendingCall) -> None:
+        if pending.call.key or pending.native_properties is not None:
             return
-        topic = waiting.route.topic
+        topic = pending.route.topic
         count = self._topics.get(topic)
         if count is None:
-            if len(self._topics) >= MAX_CALLED:
+            if len(self._topics) >= MAX_TRACKED_TOPICS:
                 return
-            count = self._topics[topic] = _Count()
+            count = self._topics[topic] = _TopicCounts()
         count.sent += 1
 
-    def record_timeout(self, waiting: Waiting) -> None:
-        if not waiting.call.key and (count := self._topics.get(waiting.route.topic)) is not None:
+    def record_timeout(self, pending: PendingCall) -> None:
+        if not pending.call.key and (count := self._topics.get(pending.route.topic)) is not None:
             count.expired += 1
 
-    def forget(self, waiting: Waiting) -> None:
+    def forget(self, pending: PendingCall) -> None:
         """Forget the call's topic, which does not exist."""
-        if not waiting.call.key:
-            self._topics.pop(waiting.route.topic, None)
+        if not pending.call.key:
+            self._topics.pop(pending.route.topic, None)
 
-    def by_topic(self, waiting: Iterable[Waiting], now: float) -> dict[str, Calls]:
+    def get_stats_by_topic(self, pending_calls: Iterable[PendingCall], now: float) -> dict[str, OutboundStats]:
         """`waiting` are the present calls, the oldest first. `now` is by the monotonic clock."""
-        open_now = Counter[str]()
+        pending_counts = Counter[str]()
         oldest: dict[str, float] = {}
-        for each in waiting:
-            if not each.call.key:
-                topic = each.route.topic
-                open_now[topic] += 1
-                oldest.setdefault(topic, each.since)
+        for pending in pending_calls:
+            if not pending.call.key:
+                topic = pending.route.topic
+                pending_counts[topic] += 1
+                oldest.setdefault(topic, pending.started_at)
         return {
-            topic: Calls(count.sent, count.expired, open_now[topic], max(0.0, now - oldest.get(topic, now)))
+            topic: OutboundStats(
+                count.sent, count.expired, pending_counts[topic], max(0.0, now - oldest.get(topic, now))
+            )
             for topic, count in self._topics.items()
         }

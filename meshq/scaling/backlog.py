@@ -16,17 +16,23 @@ from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import NamedTuple
 
-from meshq.core.protocol.topology import holds_calls, is_broadcast, is_partition, read_name, results_service
-from meshq.core.registry.instances import State
-from meshq.core.registry.load_reports import Calls, Report
+from meshq.core.protocol.topology import (
+    is_broadcast_queue,
+    is_call_queue,
+    is_partition_queue,
+    parse_queue_name,
+    parse_results_service,
+)
+from meshq.core.registry.instances import InstanceState
+from meshq.core.registry.load_reports import LoadReport, OutboundStats
 from meshq.interfaces import QueueStats
-from meshq.scaling.subscriptions import Attributed
-from meshq.scaling.workloads import Topic
+from meshq.scaling.subscriptions import AttributedStats
+from meshq.scaling.workloads import Workload
 
-SHARED = frozenset({"call", "work", "key", "event"})
+SHARED_QUEUE_KINDS = frozenset({"call", "work", "key", "event"})
 """The kinds of queues that the replicas of a topic share."""
 
-Reports = Mapping[tuple[str, str], Report]
+ReportsByInstance = Mapping[tuple[str, str], LoadReport]
 """By service and instance."""
 
 
@@ -35,131 +41,136 @@ class SharedCounts(NamedTuple):
 
     waiting: int | None = 0
     in_flight: int | None = 0
-    done: Mapping[str, float] | None = MappingProxyType({})
+    dequeued: Mapping[str, float] | None = MappingProxyType({})
     """By queue, because each has its own counter."""
-    calls: int = 0
+    waiting_calls: int = 0
     """Waited calls among the waiting messages: they may expire."""
-    single: Mapping[str, int] = MappingProxyType({})
+    single_consumer_depths: Mapping[str, int] = MappingProxyType({})
     """Queue -> message count, for queues that deliver to one replica at a time."""
 
 
-UNKNOWN = SharedCounts(None, None, None)
+UNKNOWN_COUNTS = SharedCounts(None, None, None)
 
 
-class MeshFigures:
+class MeshStats:
     """The results of one look, grouped by owner. `queues` and `reports` are None if their server did not answer.
     `events` has the durable subscription queues, by topic."""
 
     def __init__(
-        self, queues: Iterable[QueueStats] | None, reports: Reports | None, events: Iterable[Attributed] = ()
+        self,
+        queues: Iterable[QueueStats] | None,
+        reports: ReportsByInstance | None,
+        events: Iterable[AttributedStats] = (),
     ) -> None:
         self.reports = reports
-        self.knows_queues = queues is not None
-        self.shared: dict[str, list[QueueStats]] = defaultdict(list)
+        self.has_queue_stats = queues is not None
+        self.shared_queues: dict[str, list[QueueStats]] = defaultdict(list)
         """By topic."""
-        self.own: dict[str, list[QueueStats]] = defaultdict(list)
+        self.instance_queues: dict[str, list[QueueStats]] = defaultdict(list)
         """By topic: queues of single instances."""
-        self.results: dict[str, QueueStats] = {}
+        self.result_queues: dict[str, QueueStats] = {}
         """By service."""
-        self.awaited: dict[str, str] = {}
+        self.awaited_by: dict[str, str] = {}
         """Topic -> a service that waits for an instance of it."""
-        self.others: dict[str, QueueStats] = {}
+        self.other_queues: dict[str, QueueStats] = {}
         """By queue: logs, and queues and streams of clients without meshq."""
-        self.calls: dict[str, dict[str, Calls]] = defaultdict(dict)
+        self.calls: dict[str, dict[str, OutboundStats]] = defaultdict(dict)
         """Topic -> caller -> its counts."""
         self.spooled: Counter[str] = Counter()
         """By topic."""
-        self.returned: dict[str, dict[str, float]] = defaultdict(dict)
+        self.requeued: dict[str, dict[str, float]] = defaultdict(dict)
         """Topic -> instance of its service -> waited calls that it gave back, also while it drained."""
         for queue in queues or ():
-            self._sort(queue)
-        for topic, queue in events:
-            self.shared[topic].append(queue)
-        for (service, ident), report in (reports or {}).items():
-            self._note(service, ident, report)
+            self._add_queue(queue)
+        for topic_name, queue in events:
+            self.shared_queues[topic_name].append(queue)
+        for (service, instance_id), report in (reports or {}).items():
+            self._add_report(service, instance_id, report)
 
-    def _note(self, service: str, ident: str, report: Report) -> None:
-        self.awaited |= dict.fromkeys(report.awaits, service)
+    def _add_report(self, service: str, instance_id: str, report: LoadReport) -> None:
+        self.awaited_by |= dict.fromkeys(report.awaited_topics, service)
         self.spooled.update(report.spooled)
-        for topic, counts in report.calls.items():
-            self.calls[topic][f"{service}/{ident} {topic}"] = counts
-        for topic, work in report.work.items():
-            if topic.rpartition(".v")[0] == service:
-                self.returned[topic][f"{ident} {topic}"] = work.returned
+        for topic_name, counts in report.outbound.items():
+            self.calls[topic_name][f"{service}/{instance_id} {topic_name}"] = counts
+        for topic_name, stats in report.inbound.items():
+            if topic_name.rpartition(".v")[0] == service:
+                self.requeued[topic_name][f"{instance_id} {topic_name}"] = stats.requeued
 
-    def _sort(self, queue: QueueStats) -> None:
-        name = read_name(queue.queue)
-        if service := results_service(queue.queue):
-            self.results[service] = queue
+    def _add_queue(self, queue: QueueStats) -> None:
+        name = parse_queue_name(queue.queue)
+        if service := parse_results_service(queue.queue):
+            self.result_queues[service] = queue
         elif name is None or name.kind == "log":
-            self.others[queue.queue] = queue
-        elif name.topic is not None and name.kind in SHARED:
-            (self.own if is_broadcast(queue.queue) else self.shared)[name.topic].append(queue)
+            self.other_queues[queue.queue] = queue
+        elif name.topic is not None and name.kind in SHARED_QUEUE_KINDS:
+            (self.instance_queues if is_broadcast_queue(queue.queue) else self.shared_queues)[name.topic].append(queue)
 
 
-def messages(topic: Topic, mesh: MeshFigures, existing: Iterable[str] = ()) -> SharedCounts:
+def count_shared_messages(workload: Workload, mesh: MeshStats, external_queues: Iterable[str] = ()) -> SharedCounts:
     """Counts the messages that the workload's replicas share. A topic without queues counts as empty, or as unknown if
-    it has a ready instance. `existing` names the non-meshq queues that it consumes.
+    it has a ready instance. `external_queues` names the non-meshq queues that it consumes.
     """
-    if not mesh.knows_queues:
-        return UNKNOWN
-    queues = [queue for name in topic.takes for queue in mesh.shared.get(name, ())]
-    if not queues and any(each.state is State.READY for each in topic.instances):
-        return UNKNOWN
-    queues += [mesh.others[name] for name in existing if name in mesh.others]
+    if not mesh.has_queue_stats:
+        return UNKNOWN_COUNTS
+    queues = [queue for name in workload.served_topics for queue in mesh.shared_queues.get(name, ())]
+    if not queues and any(instance.state is InstanceState.READY for instance in workload.instances):
+        return UNKNOWN_COUNTS
+    queues += [mesh.other_queues[name] for name in external_queues if name in mesh.other_queues]
     return SharedCounts(
-        _sum(queue.ready for queue in queues),
-        _sum(queue.in_flight for queue in queues),
-        None if any(queue.done is None for queue in queues) else {queue.queue: queue.done or 0.0 for queue in queues},
-        sum(queue.ready or 0 for queue in queues if holds_calls(queue.queue)),
-        {queue.queue: (queue.ready or 0) + (queue.in_flight or 0) for queue in queues if _is_single(queue)},
+        _sum_if_known(queue.ready for queue in queues),
+        _sum_if_known(queue.in_flight for queue in queues),
+        None
+        if any(queue.dequeued_total is None for queue in queues)
+        else {queue.queue: queue.dequeued_total or 0.0 for queue in queues},
+        sum(queue.ready or 0 for queue in queues if is_call_queue(queue.queue)),
+        {queue.queue: (queue.ready or 0) + (queue.in_flight or 0) for queue in queues if _is_single_consumer(queue)},
     )
 
 
-def besides(topic: Topic, mesh: MeshFigures, existing: Iterable[str] = ()) -> str | None:
-    """Describes the workload's other work; "" for none, None if unknown. Messages in `existing` queues cannot wake a
+def describe_other_work(workload: Workload, mesh: MeshStats, external_queues: Iterable[str] = ()) -> str | None:
+    """Describes the workload's other work; "" for none, None if unknown. Messages in `external_queues` queues cannot wake a
     workload, so one instance stays up for them.
     """
-    if not mesh.knows_queues or mesh.reports is None:
+    if not mesh.has_queue_stats or mesh.reports is None:
         return None
-    for name in topic.takes:
-        if service := mesh.awaited.get(name):
+    for name in workload.served_topics:
+        if service := mesh.awaited_by.get(name):
             return f"{service} waits for it before it begins"
-    queues = {"events for each of its instances wait": mesh.own.get(topic.name, [])}
-    if topic.first and topic.service in mesh.results:
-        queues["results of its calls wait"] = [mesh.results[topic.service]]
-    for what, found in queues.items():
-        count = _sum((*(queue.ready for queue in found), *(queue.in_flight for queue in found)))
+    queues_by_description = {"events for each of its instances wait": mesh.instance_queues.get(workload.name, [])}
+    if workload.is_primary and workload.service in mesh.result_queues:
+        queues_by_description["results of its calls wait"] = [mesh.result_queues[workload.service]]
+    for description, queues in queues_by_description.items():
+        count = _sum_if_known((*(queue.ready for queue in queues), *(queue.in_flight for queue in queues)))
         if count != 0:
-            return None if count is None else what
-    for log, copied in _replayed(topic, mesh):
-        if log in mesh.others and mesh.others[log].ready != copied:
-            return None if mesh.others[log].ready is None else f"{log} has events that were not replayed"
-    if any(each.load.in_flight for each in topic.instances):
+            return None if count is None else description
+    for log, copied in _iter_replay_progress(workload, mesh):
+        if log in mesh.other_queues and mesh.other_queues[log].ready != copied:
+            return None if mesh.other_queues[log].ready is None else f"{log} has events that were not replayed"
+    if any(item.load.in_flight for item in workload.instances):
         return "its instances are at work"
-    reports = [mesh.reports.get((topic.service, each.id), Report()) for each in topic.instances]
-    if any(any(each.spooled.values()) for each in reports):
+    reports = [mesh.reports.get((workload.service, item.id), LoadReport()) for item in workload.instances]
+    if any(any(item.spooled.values()) for item in reports):
         return "its instances have messages to send"
-    if any(any(each.retrying.values()) for each in reports):
+    if any(any(item.retrying.values()) for item in reports):
         return "messages wait for another attempt"
-    return next((f"it takes messages of {name}" for name in existing), "")
+    return next((f"it takes messages of {name}" for name in external_queues), "")
 
 
-def _replayed(topic: Topic, mesh: MeshFigures) -> Iterable[tuple[str, int]]:
+def _iter_replay_progress(workload: Workload, mesh: MeshStats) -> Iterable[tuple[str, int]]:
     """Yields each log that a replay subscription copies, and its progress. A removed subscription has no queue."""
     reports = mesh.reports or {}
-    for queue in mesh.shared.get(topic.name, ()):
-        if (report := reports.get((topic.service, f":{queue.queue}"))) is not None:
-            yield from report.copied.items()
+    for queue in mesh.shared_queues.get(workload.name, ()):
+        if (report := reports.get((workload.service, f":{queue.queue}"))) is not None:
+            yield from report.replay_progress.items()
 
 
-def _is_single(queue: QueueStats) -> bool:
+def _is_single_consumer(queue: QueueStats) -> bool:
     """Whether the queue delivers to one replica at a time. If the broker does not say, the name decides, which misses
     `exclusive` subscriptions.
     """
-    return is_partition(queue.queue) if queue.single is None else queue.single
+    return is_partition_queue(queue.queue) if queue.single_active_consumer is None else queue.single_active_consumer
 
 
-def _sum(counts: Iterable[int | None]) -> int | None:
-    known: Sequence[int | None] = tuple(counts)
-    return None if None in known else sum(each or 0 for each in known)
+def _sum_if_known(counts: Iterable[int | None]) -> int | None:
+    values: Sequence[int | None] = tuple(counts)
+    return None if None in values else sum(count or 0 for count in values)

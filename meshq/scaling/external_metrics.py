@@ -20,16 +20,16 @@ from pydantic import Field
 from starlette.exceptions import HTTPException
 
 from meshq import web
-from meshq.core.names import BadName, check_service, parse_major, parse_topic, topic
+from meshq.core.names import InvalidNameError, parse_major, parse_topic, topic_name, validate_service_name
 from meshq.scaling.first_start import needs_first_start
 from meshq.scaling.models import CamelCaseModel
-from meshq.scaling.signals import LABELS, Signals, labels, values, why_unknown
+from meshq.scaling.signals import LABELS, SignalSource, describe_unknown_value, get_gauge_values, get_label_values
 
 GROUP = "external.metrics.k8s.io"
 VERSION = "v1beta1"
 GROUP_VERSION = f"{GROUP}/{VERSION}"
 
-_BASE = f"/apis/{GROUP_VERSION}"
+_BASE_PATH = f"/apis/{GROUP_VERSION}"
 _KIND = "ExternalMetricValueList"
 _KUBERNETES_PATH = re.compile(r"/(apis|openapi)(/|\Z)")
 """The paths that a kube-apiserver requests."""
@@ -80,7 +80,7 @@ class StatusError(Exception):
         self.status = Status(message=message, reason=_REASONS[code], code=code, details=details)
 
 
-def add_routes(app: FastAPI, signals: Signals) -> None:
+def add_routes(app: FastAPI, signals: SignalSource) -> None:
     """Add the API to `app`. Errors on its paths are Status objects instead of problem+json."""
     # Client certificates are checked in the TLS handshake, if MESHQ_SIGNALS_CLIENT_CA is set.
     router = APIRouter(dependencies=[Depends(web.allow_anonymous)])
@@ -92,12 +92,12 @@ def add_routes(app: FastAPI, signals: Signals) -> None:
         router.get(path, include_in_schema=False)(discover)
         router.get(f"{path}/", include_in_schema=False)(discover)
 
-    @router.get(_BASE + "/namespaces/{namespace}/{metric:path}", responses={"default": {"model": Status}})
+    @router.get(_BASE_PATH + "/namespaces/{namespace}/{metric:path}", responses={"default": {"model": Status}})
     async def get_external_metric(
         namespace: str, metric: str, selector: Annotated[str, Query(alias="labelSelector")] = ""
     ) -> ExternalMetricValueList:
         """One value for each major version that matches the selector, in any namespace. 503 if one is unknown."""
-        return ExternalMetricValueList(items=metric_values(signals, metric.rstrip("/"), selector))
+        return ExternalMetricValueList(items=get_metric_values(signals, metric.rstrip("/"), selector))
 
     app.include_router(router)
     problem_handler: Any = app.exception_handlers[HTTPException]
@@ -116,7 +116,7 @@ def add_routes(app: FastAPI, signals: Signals) -> None:
         return await status_handler(request, StatusError(405, "metrics are only read"))
 
 
-def metric_values(signals: Signals, metric: str, label_selector: str) -> list[ExternalMetricValue]:
+def get_metric_values(signals: SignalSource, metric: str, label_selector: str) -> list[ExternalMetricValue]:
     """Return the metric of every topic that matches the selector. Raises StatusError."""
     if metric not in METRICS:
         details = {"name": metric[:100], "group": GROUP, "kind": "externalmetrics"}
@@ -126,33 +126,43 @@ def metric_values(signals: Signals, metric: str, label_selector: str) -> list[Ex
     except ValueError as error:
         raise StatusError(400, f"labelSelector: {error}") from error
     items = []
-    for signal in signals.all():
-        metric_labels = dict(zip(LABELS, labels(signal), strict=True))
-        if matches(selector, metric_labels):
-            value = values(signal).get(METRICS[metric])
+    for signal in signals.list_signals():
+        metric_labels = dict(zip(LABELS, get_label_values(signal), strict=True))
+        if matches_selector(selector, metric_labels):
+            value = get_gauge_values(signal).get(METRICS[metric])
             if value is None:
-                raise StatusError(503, f"{metric} is unknown for {why_unknown(signals, signal)}")
-            items.append(_item(metric, metric_labels, datetime.fromtimestamp(signal.at_ms // 1000, UTC), value))
+                raise StatusError(503, f"{metric} is unknown for {describe_unknown_value(signals, signal)}")
+            items.append(
+                _build_metric_value(metric, metric_labels, datetime.fromtimestamp(signal.at_ms // 1000, UTC), value)
+            )
     if not items and METRICS[metric] == "desired_replicas":
         required = _required_labels(selector)
-        if (name := _topic_of(required)) and needs_first_start(signals, name):
-            items.append(_item(metric, required, datetime.now(UTC).replace(microsecond=0), 1))
-    if not items and signals.fault:
-        raise StatusError(503, signals.fault)
+        if (name := _topic_from_labels(required)) and needs_first_start(signals, name):
+            items.append(_build_metric_value(metric, required, datetime.now(UTC).replace(microsecond=0), 1))
+    if not items and signals.error:
+        raise StatusError(503, signals.error)
     return items
 
 
-def _item(metric: str, metric_labels: dict[str, str], at: datetime, value: float) -> ExternalMetricValue:
-    return ExternalMetricValue(metric_name=metric, metric_labels=metric_labels, timestamp=at, value=quantity(value))
+def _build_metric_value(
+    metric: str, metric_labels: dict[str, str], timestamp: datetime, value: float
+) -> ExternalMetricValue:
+    return ExternalMetricValue(
+        metric_name=metric, metric_labels=metric_labels, timestamp=timestamp, value=format_quantity(value)
+    )
 
 
-def _required_labels(selector: Sequence["Requirement"]) -> dict[str, str]:
+def _required_labels(selector: Sequence["LabelRequirement"]) -> dict[str, str]:
     """The labels of a selector that requires exactly one value for each of its keys; empty for any other selector."""
-    required = {each.key: min(each.values) for each in selector if each.values and len(each.values) == 1}
-    return required if len(required) == len(selector) and matches(selector, required) else {}
+    required = {
+        requirement.key: min(requirement.values)
+        for requirement in selector
+        if requirement.values and len(requirement.values) == 1
+    }
+    return required if len(required) == len(selector) and matches_selector(selector, required) else {}
 
 
-def _topic_of(required: Mapping[str, str]) -> str:
+def _topic_from_labels(required: Mapping[str, str]) -> str:
     """The topic or service that these labels name; "" if no signal could ever have them."""
     try:
         if "topic" in required:
@@ -160,25 +170,25 @@ def _topic_of(required: Mapping[str, str]) -> str:
         elif "version" in required:
             service, major = required.get("service", ""), parse_major(required["version"])
         else:
-            return check_service(required["service"]) if required.keys() == {"service"} else ""
-        name = topic(check_service(service), major)
-    except BadName:
+            return validate_service_name(required["service"]) if required.keys() == {"service"} else ""
+        name = topic_name(validate_service_name(service), major)
+    except InvalidNameError:
         return ""
     return name if required.items() <= set(zip(LABELS, (service, str(major), name), strict=True)) else ""
 
 
-def quantity(value: float) -> str:
+def format_quantity(value: float) -> str:
     """A Kubernetes quantity, rounded up to thousandths: 12.5 -> `12500m`, 3.0 -> `3`."""
     thousandths = math.ceil(round(value * 1000, 6))
     return f"{thousandths}m" if thousandths % 1000 else str(thousandths // 1000)
 
 
-_VERSIONED = {"groupVersion": GROUP_VERSION, "version": VERSION}
-_GROUP = {"name": GROUP, "versions": [_VERSIONED], "preferredVersion": _VERSIONED}
+_VERSION_INFO = {"groupVersion": GROUP_VERSION, "version": VERSION}
+_GROUP_INFO = {"name": GROUP, "versions": [_VERSION_INFO], "preferredVersion": _VERSION_INFO}
 _DISCOVERY: dict[str, dict[str, Any]] = {
-    "/apis": {"kind": "APIGroupList", "apiVersion": "v1", "groups": [_GROUP]},
-    f"/apis/{GROUP}": {"kind": "APIGroup", "apiVersion": "v1", **_GROUP},
-    _BASE: {
+    "/apis": {"kind": "APIGroupList", "apiVersion": "v1", "groups": [_GROUP_INFO]},
+    f"/apis/{GROUP}": {"kind": "APIGroup", "apiVersion": "v1", **_GROUP_INFO},
+    _BASE_PATH: {
         "kind": "APIResourceList",
         "apiVersion": "v1",
         "groupVersion": GROUP_VERSION,
@@ -189,11 +199,11 @@ _DISCOVERY: dict[str, dict[str, Any]] = {
 }
 
 
-def why_not_served(owner: str | None, own: str) -> str:
+def check_api_owner(owner: str | None, own_service: str) -> str:
     """Why this server must not serve external metrics; "" if it may. `owner` is the Service that serves them now and
-    `own` is this server's, both as `namespace/name`.
+    `own_service` is this server's, both as `namespace/name`.
     """
-    if owner is None or owner == own:
+    if owner is None or owner == own_service:
         return ""
     return (
         f"{owner} serves the external metrics of this cluster, and a cluster can have only one such server: let KEDA ask meshq "
@@ -201,7 +211,7 @@ def why_not_served(owner: str | None, own: str) -> str:
     )
 
 
-MAX_SELECTOR = 4096
+MAX_SELECTOR_LENGTH = 4096
 
 _KEY = r"(?:[a-zA-Z0-9.-]{1,253}/)?[A-Za-z0-9](?:[A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?"
 _VALUE = r"(?:[A-Za-z0-9](?:[A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?)?"
@@ -211,50 +221,52 @@ _REQUIREMENT = re.compile(
     r"\s*(?:,|\Z)",
     re.ASCII,
 )
-_ONE_VALUE = re.compile(_VALUE, re.ASCII)
+_VALUE_PATTERN = re.compile(_VALUE, re.ASCII)
 
 
-class Requirement(NamedTuple):
+class LabelRequirement(NamedTuple):
     """The label `key` must have one of `values`, or just exist if `values` is None. `negated` inverts the test."""
 
     key: str
     values: frozenset[str] | None
     negated: bool
 
-    def holds(self, labels: Mapping[str, str]) -> bool:
+    def matches(self, labels: Mapping[str, str]) -> bool:
         value = labels.get(self.key)
-        found = value is not None and (self.values is None or value in self.values)
-        return found is not self.negated
+        is_match = value is not None and (self.values is None or value in self.values)
+        return is_match is not self.negated
 
 
-def matches(selector: Sequence[Requirement], labels: Mapping[str, str]) -> bool:
-    return all(requirement.holds(labels) for requirement in selector)
+def matches_selector(selector: Sequence[LabelRequirement], labels: Mapping[str, str]) -> bool:
+    return all(requirement.matches(labels) for requirement in selector)
 
 
-def parse_label_selector(text: str) -> tuple[Requirement, ...]:
+def parse_label_selector(text: str) -> tuple[LabelRequirement, ...]:
     """An empty selector matches everything. Raises ValueError."""
-    if len(text) > MAX_SELECTOR:
-        raise ValueError(f"a label selector is at most {MAX_SELECTOR} characters long")
+    if len(text) > MAX_SELECTOR_LENGTH:
+        raise ValueError(f"a label selector is at most {MAX_SELECTOR_LENGTH} characters long")
     if not text.strip():
         return ()
-    found, at, more = [], 0, True
-    while more:
-        match = _REQUIREMENT.match(text, at)
+    requirements, position, has_more = [], 0, True
+    while has_more:
+        match = _REQUIREMENT.match(text, position)
         if match is None:
-            raise ValueError(f"{text[at : at + 60]!r} is not a label selector such as service=orders,version in (1,2)")
-        found.append(_requirement(match))
-        at, more = match.end(), match[0].endswith(",")
-    return tuple(found)
+            raise ValueError(
+                f"{text[position : position + 60]!r} is not a label selector such as service=orders,version in (1,2)"
+            )
+        requirements.append(_parse_requirement(match))
+        position, has_more = match.end(), match[0].endswith(",")
+    return tuple(requirements)
 
 
-def _requirement(match: "re.Match[str]") -> Requirement:
+def _parse_requirement(match: "re.Match[str]") -> LabelRequirement:
     if match["absent"]:
-        return Requirement(match["missing"], None, negated=True)
+        return LabelRequirement(match["missing"], None, negated=True)
     if match["set"]:
-        listed = frozenset(value.strip() for value in match["values"].split(","))
-        if faulty := [value for value in listed if _ONE_VALUE.fullmatch(value) is None]:
-            raise ValueError(f"{faulty[0][:60]!r} cannot be the value of a label")
-        return Requirement(match["key"], listed, match["set"] == "notin")
+        allowed_values = frozenset(value.strip() for value in match["values"].split(","))
+        if invalid := [value for value in allowed_values if _VALUE_PATTERN.fullmatch(value) is None]:
+            raise ValueError(f"{invalid[0][:60]!r} cannot be the value of a label")
+        return LabelRequirement(match["key"], allowed_values, match["set"] == "notin")
     if match["compare"]:
-        return Requirement(match["key"], frozenset([match["value"]]), match["compare"] == "!=")
-    return Requirement(match["key"], None, negated=False)
+        return LabelRequirement(match["key"], frozenset([match["value"]]), match["compare"] == "!=")
+    return LabelRequirement(match["key"], None, negated=False)

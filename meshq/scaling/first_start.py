@@ -9,13 +9,13 @@ begins only when the replica is ready (core/scaling/recommender.py). The registr
 import logging
 from functools import lru_cache
 
-from meshq.core.registry.recovery import RETURN_WITHIN
-from meshq.scaling.signals import Signals
+from meshq.core.registry.recovery import REREGISTRATION_WINDOW_SECONDS
+from meshq.scaling.signals import SignalSource
 
 logger = logging.getLogger(__name__)
 
 
-def needs_first_start(signals: Signals, topic: str, *, only_from_zero: bool = False) -> bool:
+def needs_first_start(signals: SignalSource, topic: str, *, only_from_zero: bool = False) -> bool:
     """Return whether to request one replica for a topic that has no signal.
 
     Args:
@@ -25,7 +25,7 @@ def needs_first_start(signals: Signals, topic: str, *, only_from_zero: bool = Fa
     """
     # A registry that has just become available may have lost its data, and instances need time to register again.
     available_for = signals.registry_available_for
-    needed = available_for is not None and (only_from_zero or available_for >= RETURN_WITHIN)
+    needed = available_for is not None and (only_from_zero or available_for >= REREGISTRATION_WINDOW_SECONDS)
     if needed:
         _log_once(topic)
     return needed

@@ -8,10 +8,10 @@ from fastapi.responses import PlainTextResponse
 from pydantic import BaseModel, Field
 
 from meshq import web
-from meshq.core.errors import Code, refuse
+from meshq.core.errors import Code, problem_error
 from meshq.scaling import external_metrics
-from meshq.scaling.models import ScaleExplanation, ScaleStatus, explain, status
-from meshq.scaling.signals import Signals, why_missing
+from meshq.scaling.models import ScaleExplanation, ScaleStatus, build_explanation, build_status
+from meshq.scaling.signals import SignalSource, describe_missing_signal
 
 
 class Readiness(BaseModel):
@@ -21,7 +21,7 @@ class Readiness(BaseModel):
     leader: str | None
 
 
-def create_app(signals: Signals, render_metrics: Callable[[], bytes], metrics_type: str) -> FastAPI:
+def create_app(signals: SignalSource, render_metrics: Callable[[], bytes], metrics_type: str) -> FastAPI:
     """Create the application. `render_metrics` returns the body of `/metrics`, whose media type is `metrics_type`."""
     app = web.create_app("meshq signals", openapi_url="/openapi.json", dependencies=[Depends(web.deny_by_default)])
     router = APIRouter(dependencies=[Depends(web.allow_anonymous)])
@@ -31,19 +31,19 @@ def create_app(signals: Signals, render_metrics: Callable[[], bytes], metrics_ty
     @router.get("/v1/scale", responses=errors)
     async def list_decisions() -> list[ScaleStatus]:
         """The desired replica count of every major version. 503 if there are no statistics yet."""
-        latest = signals.all()
-        if not latest and signals.fault:
-            raise refuse(Code.UNAVAILABLE, signals.fault)
-        return [status(signal) for signal in latest]
+        latest = signals.list_signals()
+        if not latest and signals.error:
+            raise problem_error(Code.UNAVAILABLE, signals.error)
+        return [build_status(signal) for signal in latest]
 
     @router.get("/v1/scale/{service:path}", responses=errors)
     async def explain_decisions(service: str) -> list[ScaleExplanation]:
         """The decision for each major version of a service, with its inputs. 404 if the service is unknown."""
-        latest = signals.of_service(service)
+        latest = signals.list_service_signals(service)
         if not latest:
-            code = Code.UNAVAILABLE if signals.fault else Code.UNKNOWN_SERVICE
-            raise refuse(code, why_missing(signals, service[:60], None))
-        return [explain(signal) for signal in latest]
+            code = Code.UNAVAILABLE if signals.error else Code.UNKNOWN_SERVICE
+            raise problem_error(code, describe_missing_signal(signals, service[:60], None))
+        return [build_explanation(signal) for signal in latest]
 
     @router.get("/metrics", response_class=PlainTextResponse)
     async def metrics() -> Response:
@@ -59,10 +59,10 @@ def create_app(signals: Signals, render_metrics: Callable[[], bytes], metrics_ty
         """503 until the first statistics arrive, and 200 from then on."""
         # Readiness is never withdrawn, because an APIService without endpoints blocks the deletion of namespaces.
         nonlocal is_ready
-        is_ready = is_ready or not signals.fault or bool(signals.all())
+        is_ready = is_ready or not signals.error or bool(signals.list_signals())
         response.status_code = 200 if is_ready else 503
-        checks = {"figures": signals.fault or "ok"}
-        return Readiness(ready=is_ready, checks=checks, leading=signals.leading, leader=signals.leader or None)
+        checks = {"figures": signals.error or "ok"}
+        return Readiness(ready=is_ready, checks=checks, leading=signals.is_leader, leader=signals.leader or None)
 
     app.include_router(router)
     external_metrics.add_routes(app, signals)

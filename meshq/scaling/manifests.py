@@ -7,8 +7,8 @@ from textwrap import indent, wrap
 from typing import NamedTuple
 from urllib.parse import quote
 
-from meshq.core.names import topic
-from meshq.core.scaling.model import DEFAULT_MAX
+from meshq.core.names import topic_name
+from meshq.core.scaling.model import DEFAULT_MAX_REPLICAS
 from meshq.scaling import GRPC_PORT
 
 METRIC = "meshq-desired-replicas"
@@ -18,10 +18,10 @@ COMMENT_WIDTH = 110
 # The first Kubernetes versions that have an HPA feature behind a feature gate, or enable it by default.
 TOLERANCE_ALPHA, TOLERANCE_ENABLED, SCALE_TO_ZERO_ENABLED = (1, 33), (1, 35), (1, 37)
 
-_LABEL = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", re.ASCII)
-_SERVICE = re.compile(r"[a-z]([a-z0-9-]{0,61}[a-z0-9])?", re.ASCII)
-_ADDRESS = re.compile(r"([a-z0-9.-]{1,253}|\[[0-9a-f:.]+\]):([0-9]{1,5})", re.ASCII)
-_KUBERNETES = re.compile(r"v?(1)\.([0-9]{1,3})(\..*)?", re.ASCII)
+_LABEL_PATTERN = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", re.ASCII)
+_SERVICE_PATTERN = re.compile(r"[a-z]([a-z0-9-]{0,61}[a-z0-9])?", re.ASCII)
+_ADDRESS_PATTERN = re.compile(r"([a-z0-9.-]{1,253}|\[[0-9a-f:.]+\]):([0-9]{1,5})", re.ASCII)
+_KUBERNETES_VERSION_PATTERN = re.compile(r"v?(1)\.([0-9]{1,3})(\..*)?", re.ASCII)
 _YAML_KEYWORDS = frozenset(["y", "n", "yes", "no", "on", "off", "true", "false", "null"])
 _OMIT_REPLICAS = "Omit `replicas` from the Deployment's manifest, or each `kubectl apply` resets the replica count."
 
@@ -39,7 +39,7 @@ class ObjectRef(NamedTuple):
     namespace: str
 
 
-INSTALLED = ObjectRef("meshq-signals", "meshq")
+DEFAULT_SERVER = ObjectRef("meshq-signals", "meshq")
 """The Service and service account that `meshq install` creates by default."""
 
 
@@ -65,7 +65,7 @@ class ManifestOptions:
     @property
     def workload(self) -> str:
         """The Deployment and what it runs, for comments."""
-        version = self.service if self.major is None else topic(self.service, self.major)
+        version = self.service if self.major is None else topic_name(self.service, self.major)
         return f"Deployment {self.namespace}/{self.deployment} ({version})"
 
     @property
@@ -74,22 +74,26 @@ class ManifestOptions:
 
     @property
     def max_replicas(self) -> int:
-        return self.max or DEFAULT_MAX
+        return self.max or DEFAULT_MAX_REPLICAS
 
     @property
     def scaler_address(self) -> str:
-        return self.address or f"{INSTALLED.name}.{INSTALLED.namespace}:{GRPC_PORT}"
+        return self.address or f"{DEFAULT_SERVER.name}.{DEFAULT_SERVER.namespace}:{GRPC_PORT}"
 
     @property
     def server(self) -> ObjectRef:
         """The Service that the address names, or the installed one for an IP address."""
         name, _, domain = self.scaler_address.rpartition(":")[0].partition(".")
-        return ObjectRef(name, domain.partition(".")[0] or self.namespace) if _SERVICE.fullmatch(name) else INSTALLED
+        return (
+            ObjectRef(name, domain.partition(".")[0] or self.namespace)
+            if _SERVICE_PATTERN.fullmatch(name)
+            else DEFAULT_SERVER
+        )
 
 
 def parse_kubernetes_version(text: str) -> tuple[int, int]:
     """Parse `1.34` or `v1.34.2` as (1, 34). Raises ManifestOptionError."""
-    match = _KUBERNETES.fullmatch(text.strip())
+    match = _KUBERNETES_VERSION_PATTERN.fullmatch(text.strip())
     if match is None:
         raise ManifestOptionError("--kubernetes", f"{text[:40]!r} is not a Kubernetes version such as 1.35")
     return int(match[1]), int(match[2])
@@ -99,28 +103,32 @@ def render(options: ManifestOptions, kind: str) -> str:
     """Return the YAML documents for `keda`, `hpa` or `direct`. Raises ManifestOptionError."""
     _validate(options, kind)
     if kind == "keda":
-        return _scaled_object(options)
+        return _render_scaled_object(options)
     if kind == "direct":
-        return _direct_scaling_rbac(options)
-    return f"{_hpa(options)}---\n{_api_service(options.server)}" if options.with_apiservice else _hpa(options)
+        return _render_direct_scaling_rbac(options)
+    return (
+        f"{_render_hpa(options)}---\n{_render_api_service(options.server)}"
+        if options.with_apiservice
+        else _render_hpa(options)
+    )
 
 
 def _validate(options: ManifestOptions, kind: str) -> None:
     for option, name in (("--namespace", options.namespace), ("--deployment", options.deployment)):
-        if _LABEL.fullmatch(name) is None:
+        if _LABEL_PATTERN.fullmatch(name) is None:
             raise ManifestOptionError(
                 option, f"{name[:80]!r} is not a Kubernetes name: use up to 63 letters a-z, digits and hyphens"
             )
-    address = _ADDRESS.fullmatch(options.scaler_address)
+    address = _ADDRESS_PATTERN.fullmatch(options.scaler_address)
     if address is None or not 0 < int(address[2]) < 65536:
         raise ManifestOptionError(
             "--address", f"{options.scaler_address[:80]!r} is not a host and port such as meshq-signals.meshq:3591"
         )
-    for option, is_given in (
+    for option, is_set in (
         ("--with-apiservice", options.with_apiservice),
         ("--scale-to-zero", options.scale_to_zero),
     ):
-        if is_given and kind != "hpa":
+        if is_set and kind != "hpa":
             raise ManifestOptionError(option, f"has no effect with --for {kind}; it applies only to --for hpa")
     if options.address and kind == "hpa" and not options.with_apiservice:
         raise ManifestOptionError("--address", "has no effect on an HPA without --with-apiservice")
@@ -134,18 +142,18 @@ def _validate(options: ManifestOptions, kind: str) -> None:
 
 def _policy_hint(options: ManifestOptions) -> str:
     return (
-        f"meshq requests between `min` and `max` replicas (default: 0 and {DEFAULT_MAX}). Set them and the target "
+        f"meshq requests between `min` and `max` replicas (default: 0 and {DEFAULT_MAX_REPLICAS}). Set them and the target "
         f"`wait` under `scale` in the route policy: `meshq route set {options.service} --file FILE`."
     )
 
 
-def _direct_scaling_rbac(options: ManifestOptions) -> str:
+def _render_direct_scaling_rbac(options: ManifestOptions) -> str:
     if options.major is None:
         raise ManifestOptionError("--version", f"specify the major version that {options.deployment} runs: --version 2")
-    header = _header(
+    header = _format_header(
         f"Permissions for `meshq signals` to scale {options.workload} directly.",
         "Set this variable for `meshq signals` (separate Deployments with commas): "
-        f"MESHQ_SIGNALS_DIRECT={options.namespace}/{options.deployment}={topic(options.service, options.major)}",
+        f"MESHQ_SIGNALS_DIRECT={options.namespace}/{options.deployment}={topic_name(options.service, options.major)}",
         _policy_hint(options),
         "To scale down, it drains the least busy instances and marks their pods for deletion when they are idle.",
         "It does not scale a Deployment that an HPA or a ScaledObject also targets.",
@@ -154,7 +162,7 @@ def _direct_scaling_rbac(options: ManifestOptions) -> str:
     rules = f"""\
 - apiGroups: [apps]
   resources: [deployments/scale]
-  resourceNames: [{_scalar(options.deployment)}]
+  resourceNames: [{_format_scalar(options.deployment)}]
   verbs: [get, patch]
 - apiGroups: [""] # to mark the pods to remove: controller.kubernetes.io/pod-deletion-cost
   resources: [pods]
@@ -166,11 +174,11 @@ def _direct_scaling_rbac(options: ManifestOptions) -> str:
   resources: [scaledobjects]
   verbs: [list]
 """
-    return header + _rbac(options.name, rules, options.server, options.namespace)
+    return header + _render_rbac(options.name, rules, options.server, options.namespace)
 
 
-def _scaled_object(options: ManifestOptions) -> str:
-    header = _header(
+def _render_scaled_object(options: ManifestOptions) -> str:
+    header = _format_header(
         f"KEDA scales {options.workload} to the replica count that meshq computes.",
         _policy_hint(options),
         f"Apply this once `meshq signals` is reachable at {options.scaler_address}. Otherwise KEDA may create and keep "
@@ -193,10 +201,10 @@ apiVersion: keda.sh/v1alpha1
 kind: ScaledObject
 metadata:
   name: {options.name}
-  namespace: {_scalar(options.namespace)}
+  namespace: {_format_scalar(options.namespace)}
 spec:
   scaleTargetRef:
-    name: {_scalar(options.deployment)}
+    name: {_format_scalar(options.deployment)}
   minReplicaCount: {options.min or 0}
   maxReplicaCount: {options.max_replicas}
   # The push trigger scales from zero immediately. KEDA polls to scale back to zero; above zero, its HPA polls
@@ -207,19 +215,19 @@ spec:
   advanced:
     horizontalPodAutoscalerConfig:
       behavior: # KEDA passes it to its HPA; `tolerance` requires KEDA 2.18
-{indent(_behavior(options), " " * 8)}\
+{indent(_render_behavior(options), " " * 8)}\
   triggers:
   - type: external-push
     # The metric is the replica count, with a target of 1. Value would multiply it by the number of ready pods.
     metricType: AverageValue
     metadata: # strings only: numbers must be quoted
-{indent(_mapping({"scalerAddress": options.scaler_address, **options.labels}), " " * 6)}"""
+{indent(_format_mapping({"scalerAddress": options.scaler_address, **options.labels}), " " * 6)}"""
 
 
-def _hpa(options: ManifestOptions) -> str:
+def _render_hpa(options: ManifestOptions) -> str:
     selector = quote(",".join(f"{label}={value}" for label, value in options.labels.items()))
     path = f"/apis/external.metrics.k8s.io/v1beta1/namespaces/{options.namespace}/{METRIC}?labelSelector={selector}"
-    header = _header(
+    header = _format_header(
         f"An HPA scales {options.workload} to the replica count that meshq computes.",
         _policy_hint(options),
         "It queries the External Metrics API, which has one server per cluster. If KEDA is installed, KEDA is that "
@@ -237,16 +245,16 @@ apiVersion: autoscaling/v2
 kind: HorizontalPodAutoscaler
 metadata:
   name: {options.name}
-  namespace: {_scalar(options.namespace)}
+  namespace: {_format_scalar(options.namespace)}
 spec:
   scaleTargetRef:
     apiVersion: apps/v1
     kind: Deployment
-    name: {_scalar(options.deployment)}
-{indent(_min_replicas(options), "  ")}\
+    name: {_format_scalar(options.deployment)}
+{indent(_render_min_replicas(options), "  ")}\
   maxReplicas: {options.max_replicas}
   behavior:
-{indent(_behavior(options), " " * 4)}\
+{indent(_render_behavior(options), " " * 4)}\
   metrics:
   - type: External
     external:
@@ -254,28 +262,28 @@ spec:
         name: {METRIC}
         selector:
           matchLabels:
-{indent(_mapping(options.labels), " " * 12)}\
+{indent(_format_mapping(options.labels), " " * 12)}\
       target: # the metric is the replica count: AverageValue 1 keeps it, Value would multiply it
         type: AverageValue
         averageValue: "1"
 """
 
 
-def _min_replicas(options: ManifestOptions) -> str:
+def _render_min_replicas(options: ManifestOptions) -> str:
     if options.min:
         return f"minReplicas: {options.min}\n"
     if options.scale_to_zero or options.kubernetes >= SCALE_TO_ZERO_ENABLED:
         delay = "Scaling from zero takes up to 15 s, the HPA's polling interval. KEDA and direct scaling do not wait."
-        return f"{_comment(delay)}minReplicas: 0\n"
+        return f"{_format_comment(delay)}minReplicas: 0\n"
     gate = "0 needs the feature gate HPAScaleToZero, which is disabled by default before Kubernetes 1.37."
     if options.min == 0:
         raise ManifestOptionError(
             "--min", f"{gate} Add --scale-to-zero if it is enabled, or use --for keda or --for direct"
         )
-    return f"{_comment(gate)}minReplicas: 1\n"
+    return f"{_format_comment(gate)}minReplicas: 1\n"
 
 
-def _behavior(options: ManifestOptions) -> str:
+def _render_behavior(options: ManifestOptions) -> str:
     """An HPA `behavior` that follows the metric immediately and exactly."""
     ignored = "a change of 10 % or less is ignored, such as one replica more or less above 10"
     if options.kubernetes >= TOLERANCE_ENABLED:
@@ -293,7 +301,7 @@ def _behavior(options: ManifestOptions) -> str:
     tolerance = '  tolerance: "0"\n' if options.kubernetes >= TOLERANCE_ALPHA else ""
     return f"""\
 # meshq has its own stabilization window. The HPA's default would delay scaling down by another 5 min.
-{_comment(advice)}\
+{_format_comment(advice)}\
 scaleUp:
   stabilizationWindowSeconds: 0
 {tolerance}\
@@ -311,8 +319,8 @@ scaleDown:
 """
 
 
-def _api_service(server: ObjectRef) -> str:
-    header = _header(
+def _render_api_service(server: ObjectRef) -> str:
+    header = _format_header(
         "Apply once per cluster: registers `meshq signals` as the server of the External Metrics API.",
         f"`meshq install` creates the Service {server.namespace}/{server.name}. Its port 443 is open only if "
         "MESHQ_SIGNALS_CERT and MESHQ_SIGNALS_KEY are set.",
@@ -339,20 +347,20 @@ spec:
   # and replace this line with `caBundle: <the CA's PEM in base64>`.
   insecureSkipTLSVerify: true
   service:
-    name: {_scalar(server.name)}
-    namespace: {_scalar(server.namespace)}
+    name: {_format_scalar(server.name)}
+    namespace: {_format_scalar(server.namespace)}
     port: 443
 ---
 # Lets the HPA controller read external metrics. Many clusters already allow this.
-{_rbac("meshq-external-metrics", read_metrics, ObjectRef("horizontal-pod-autoscaler", "kube-system"))}\
+{_render_rbac("meshq-external-metrics", read_metrics, ObjectRef("horizontal-pod-autoscaler", "kube-system"))}\
 ---
 # Lets `meshq signals` check which Service serves the External Metrics API.
-{_rbac("meshq-signals", read_api_service, server)}"""
+{_render_rbac("meshq-signals", read_api_service, server)}"""
 
 
-def _rbac(role: str, rules: str, account: ObjectRef, namespace: str = "") -> str:
+def _render_rbac(role: str, rules: str, account: ObjectRef, namespace: str = "") -> str:
     """A Role and its RoleBinding in `namespace`, or a ClusterRole and its binding if `namespace` is empty."""
-    scope, namespace_line = ("", f"  namespace: {_scalar(namespace)}\n") if namespace else ("Cluster", "")
+    scope, namespace_line = ("", f"  namespace: {_format_scalar(namespace)}\n") if namespace else ("Cluster", "")
     return f"""\
 apiVersion: rbac.authorization.k8s.io/v1
 kind: {scope}Role
@@ -373,25 +381,25 @@ roleRef:
   name: {role}
 subjects:
 - kind: ServiceAccount
-  name: {_scalar(account.name)}
-  namespace: {_scalar(account.namespace)}
+  name: {_format_scalar(account.name)}
+  namespace: {_format_scalar(account.namespace)}
 """
 
 
-def _header(summary: str, *notes: str) -> str:
+def _format_header(summary: str, *notes: str) -> str:
     """The comment above a document: a summary, then a bullet for each non-empty note."""
-    return f"{_comment(summary)}#\n" + "".join(_comment(note, "- ") for note in notes if note)
+    return f"{_format_comment(summary)}#\n" + "".join(_format_comment(note, "- ") for note in notes if note)
 
 
-def _comment(text: str, bullet: str = "") -> str:
+def _format_comment(text: str, bullet: str = "") -> str:
     lines = wrap(text, COMMENT_WIDTH, break_long_words=False, break_on_hyphens=False)
     return "".join(f"# {' ' * len(bullet) if number else bullet}{line}\n" for number, line in enumerate(lines))
 
 
-def _mapping(values: dict[str, str]) -> str:
+def _format_mapping(values: dict[str, str]) -> str:
     return "".join(f"{key}: {json.dumps(value)}\n" for key, value in values.items())
 
 
-def _scalar(name: str) -> str:
+def _format_scalar(name: str) -> str:
     """Quote a name that YAML would read as a number, a boolean or null."""
-    return name if _SERVICE.fullmatch(name) and name not in _YAML_KEYWORDS else f'"{name}"'
+    return name if _SERVICE_PATTERN.fullmatch(name) and name not in _YAML_KEYWORDS else f'"{name}"'

@@ -5,11 +5,11 @@ from typing import Any
 from pydantic import BaseModel, ConfigDict, Field
 from pydantic.alias_generators import to_camel
 
-from meshq.core.registry.views import timestamp
+from meshq.core.registry.views import format_unix_ms
 from meshq.core.scaling.model import Decision, Sample
 from meshq.core.scaling.policy import policy_as_json
-from meshq.core.units import rounded
-from meshq.scaling.signals import ARRIVAL_RATE, OLDEST_AGE, SERVICE_SECONDS, Signal
+from meshq.core.units import round_finite
+from meshq.scaling.signals import ARRIVAL_RATE_KEY, OLDEST_AGE_KEY, SERVICE_SECONDS_KEY, ScalingSignal
 
 
 class CamelCaseModel(BaseModel):
@@ -68,18 +68,18 @@ class ScaleExplanation(ScaleStatus):
     past: list[PastDecision] = Field(description="Recent decisions in which `replicas` or `desired` changed.")
 
 
-def status(signal: Signal) -> ScaleStatus:
+def build_status(signal: ScalingSignal) -> ScaleStatus:
     decision = _decision_fields(signal.sample, signal.decision)
     return ScaleStatus(service=signal.service, version=signal.version, topic=signal.topic, **decision)
 
 
-def explain(signal: Signal) -> ScaleExplanation:
+def build_explanation(signal: ScalingSignal) -> ScaleExplanation:
     sample, decision = signal.sample, signal.decision
     parts = (sample.done, sample.waiting, sample.in_flight)
     return ScaleExplanation(
-        **dict(status(signal)),
-        held=decision.held,
-        oldest_age_is_bound=sample.age_is_bound,
+        **dict(build_status(signal)),
+        held=decision.limited_by,
+        oldest_age_is_bound=sample.age_is_upper_bound,
         policy=policy_as_json(signal.policy),
         counts=ScaleCounts(
             arrived=None if sample.counted_at is None or None in parts else sum(part or 0 for part in parts),
@@ -88,13 +88,13 @@ def explain(signal: Signal) -> ScaleExplanation:
             busy_squares=sample.busy_squares,
             failed=sample.failed,
         ),
-        terms={name: rounded(value, 6) for name, value in decision.terms.items()},
-        decided_at=timestamp(signal.at_ms),
-        counted_at=_timestamp(signal, sample.counted_at),
-        reported_at=_timestamp(signal, sample.reported_at),
+        terms={name: round_finite(value, 6) for name, value in decision.terms.items()},
+        decided_at=format_unix_ms(signal.at_ms),
+        counted_at=_to_timestamp(signal, sample.counted_at),
+        reported_at=_to_timestamp(signal, sample.reported_at),
         past=[
-            PastDecision(at=timestamp(past.at_ms), **_decision_fields(past.sample, past.decision))
-            for past in signal.past
+            PastDecision(at=format_unix_ms(record.at_ms), **_decision_fields(record.sample, record.decision))
+            for record in signal.past_decisions
         ],
     )
 
@@ -106,13 +106,13 @@ def _decision_fields(sample: Sample, decision: Decision) -> dict[str, Any]:
         "reason": decision.reason,
         "ready": sample.waiting,
         "in_flight": sample.in_flight,
-        "arrival_rate": rounded(decision.terms.get(ARRIVAL_RATE)),
-        "service_seconds": rounded(decision.terms.get(SERVICE_SECONDS), 6),
-        "oldest_age_seconds": rounded(decision.terms.get(OLDEST_AGE)),
+        "arrival_rate": round_finite(decision.terms.get(ARRIVAL_RATE_KEY)),
+        "service_seconds": round_finite(decision.terms.get(SERVICE_SECONDS_KEY), 6),
+        "oldest_age_seconds": round_finite(decision.terms.get(OLDEST_AGE_KEY)),
         "stale": decision.stale,
     }
 
 
-def _timestamp(signal: Signal, at: float | None) -> str | None:
+def _to_timestamp(signal: ScalingSignal, at: float | None) -> str | None:
     """Convert a time on the samples' clock to a timestamp in mesh time."""
-    return None if at is None else timestamp(signal.at_ms - round((signal.sample.at - at) * 1000))
+    return None if at is None else format_unix_ms(signal.at_ms - round((signal.sample.at - at) * 1000))

@@ -4,53 +4,53 @@ import asyncio
 from typing import Any
 
 from meshq.interfaces import Clock
-from meshq.scaling.models import explain, status
+from meshq.scaling.models import build_explanation, build_status
 from meshq.scaling.sampler import Sampler
-from meshq.tasks import Tasks
+from meshq.tasks import BackgroundTasks
 
-KEEP = 600.0
+IDLE_TIMEOUT_SECONDS = 600.0
 """Seconds that sampling continues after the last request, because earlier samples improve the next answer."""
-LOOKS = 2
+MIN_SAMPLES = 2
 """A rate needs two looks."""
 
 
-class OnDemand:
+class OnDemandSampler:
     """Pass `runs=True` if the sampler is already running."""
 
-    def __init__(self, sampler: Sampler, clock: Clock, *, runs: bool = False) -> None:
+    def __init__(self, sampler: Sampler, clock: Clock, *, already_running: bool = False) -> None:
         self._sampler = sampler
         self._clock = clock
-        self._runs = runs
-        self._tasks = Tasks()
-        self._asked_at = 0.0
-        self._looking: asyncio.Task[None] | None = None
-        self._answerable = asyncio.Event()
+        self._already_running = already_running
+        self._tasks = BackgroundTasks()
+        self._last_request_at = 0.0
+        self._sampling_task: asyncio.Task[None] | None = None
+        self._ready = asyncio.Event()
         """Set after LOOKS looks, or when the looks end before that."""
 
-    async def rows(self, service: str | None) -> list[dict[str, Any]]:
+    async def get_rows(self, service: str | None) -> list[dict[str, Any]]:
         """JSON of `meshq scale status`, or of `meshq scale explain` for one service. The first answer takes as long as
         two looks. Raises OSError if nothing is known."""
-        self._asked_at = self._clock.monotonic()
-        if not self._runs:
-            if self._looking is None or self._looking.done():
-                self._answerable = answerable = asyncio.Event()
-                self._looking = self._tasks.start(self._look(), "look at the queues")
-                self._looking.add_done_callback(lambda _: answerable.set())
-            await self._answerable.wait()
+        self._last_request_at = self._clock.monotonic()
+        if not self._already_running:
+            if self._sampling_task is None or self._sampling_task.done():
+                self._ready = ready = asyncio.Event()
+                self._sampling_task = self._tasks.start(self._sample_until_idle(), "look at the queues")
+                self._sampling_task.add_done_callback(lambda _: ready.set())
+            await self._ready.wait()
         sampler = self._sampler
-        found = sampler.all() if service is None else sampler.of_service(service)
-        if not found and sampler.fault:
-            raise OSError(sampler.fault)
-        return [(status if service is None else explain)(signal).model_dump() for signal in found]
+        signals = sampler.list_signals() if service is None else sampler.list_service_signals(service)
+        if not signals and sampler.error:
+            raise OSError(sampler.error)
+        return [(build_status if service is None else build_explanation)(signal).model_dump() for signal in signals]
 
     async def close(self) -> None:
         await self._tasks.close()
 
-    async def _look(self) -> None:
-        looks = 0
-        while self._clock.monotonic() - self._asked_at < KEEP:
-            await self._sampler.look()
-            looks += 1
-            if looks == LOOKS:
-                self._answerable.set()
-            await asyncio.sleep(self._sampler.every)
+    async def _sample_until_idle(self) -> None:
+        samples = 0
+        while self._clock.monotonic() - self._last_request_at < IDLE_TIMEOUT_SECONDS:
+            await self._sampler.evaluate()
+            samples += 1
+            if samples == MIN_SAMPLES:
+                self._ready.set()
+            await asyncio.sleep(self._sampler.interval)

@@ -5,14 +5,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from meshq.core.registry.instances import EMPTY, LIVE, Snapshot, State
-from meshq.core.registry.load_reports import Calls, Report, Reported, Work
-from meshq.core.scaling.counters import Left, Spread, Sum
+from meshq.core.registry.instances import EMPTY_SNAPSHOT, LIVE_STATES, InstanceState, Snapshot
+from meshq.core.registry.load_reports import InboundStats, InstanceReport, LoadReport, OutboundStats
+from meshq.core.scaling.counters import CounterSum, DequeueCounter, QueueDistribution
 from meshq.core.scaling.model import Sample
 from meshq.interfaces import QueueStats
-from meshq.scaling.backlog import MeshFigures, SharedCounts, besides, messages
+from meshq.scaling.backlog import MeshStats, SharedCounts, count_shared_messages, describe_other_work
 from meshq.scaling.subscriptions import SubscriptionBacklogs
-from meshq.scaling.workloads import Topic
+from meshq.scaling.workloads import Workload
 
 
 class Observation(NamedTuple):
@@ -21,176 +21,216 @@ class Observation(NamedTuple):
     at: float
     """Seconds on the samples' clock."""
     queues: Sequence[QueueStats] | None
-    picture: Snapshot | None
-    reports: Sequence[Reported] | None
+    snapshot: Snapshot | None
+    reports: Sequence[InstanceReport] | None
 
 
 @dataclass(slots=True)
-class _Sums:
+class _WorkloadTotals:
     """The totals for one topic over all instances that report on it."""
 
-    busy: Sum = field(default_factory=Sum)
-    squares: Sum = field(default_factory=Sum)
-    handled: Sum = field(default_factory=Sum)
-    failed: Sum = field(default_factory=Sum)
-    expired: Sum = field(default_factory=Sum)
-    returned: Sum = field(default_factory=Sum)
-    left: Left = field(default_factory=Left)
-    spread: Spread = field(default_factory=Spread)
-    existing: frozenset[str] = frozenset()
+    busy: CounterSum = field(default_factory=CounterSum)
+    busy_squares: CounterSum = field(default_factory=CounterSum)
+    handled: CounterSum = field(default_factory=CounterSum)
+    failed: CounterSum = field(default_factory=CounterSum)
+    expired: CounterSum = field(default_factory=CounterSum)
+    requeued: CounterSum = field(default_factory=CounterSum)
+    dequeued: DequeueCounter = field(default_factory=DequeueCounter)
+    distribution: QueueDistribution = field(default_factory=QueueDistribution)
+    external_queues: frozenset[str] = frozenset()
     """The non-meshq queues that the topic's instances last reported consuming."""
-    counted: list[str] = field(default_factory=list)
-    """The subset of `existing` that the last sample with known counts includes."""
-    other_queues: bool = False
-    """Whether `counted` changed since that sample."""
+    counted_queues: list[str] = field(default_factory=list)
+    """The subset of `external_queues` that the last sample with known counts includes."""
+    queues_changed: bool = False
+    """Whether `counted_queues` changed since that sample."""
 
 
-class Sampling:
+class SampleBuilder:
     """Keeps running totals over counters that appear and disappear."""
 
     def __init__(self) -> None:
-        self._sums: dict[str, _Sums] = defaultdict(_Sums)
+        self._totals: dict[str, _WorkloadTotals] = defaultdict(_WorkloadTotals)
         self.subscriptions = SubscriptionBacklogs()
-        self._snapshot = EMPTY
-        self._renewed: dict[tuple[str, str], tuple[int, float]] = {}
+        self._snapshot = EMPTY_SNAPSHOT
+        self._report_times: dict[tuple[str, str], tuple[int, float]] = {}
         """Service and instance -> the registry's timestamp of its last report, and when this machine first saw it."""
 
-    def samples(
-        self, wanted: Sequence[Topic], seen: Observation, leads: Mapping[str, float | None]
+    def build_samples(
+        self, workloads: Sequence[Workload], observation: Observation, startup_times: Mapping[str, float | None]
     ) -> dict[str, Sample]:
-        reports = self._by_instance(seen)
-        self._snapshot = seen.picture or self._snapshot
-        events = [] if seen.queues is None else self.subscriptions.attribute(seen.queues, self._snapshot, seen.at)
-        mesh = MeshFigures(seen.queues, reports, events)
-        existing = self._existing(wanted, mesh)
-        found = {
-            topic.name: self._sample(topic, seen, mesh, leads.get(topic.name), existing.get(topic.name, ()))
-            for topic in wanted
+        reports = self._index_reports(observation)
+        self._snapshot = observation.snapshot or self._snapshot
+        events = (
+            []
+            if observation.queues is None
+            else self.subscriptions.attribute(observation.queues, self._snapshot, observation.at)
+        )
+        mesh = MeshStats(observation.queues, reports, events)
+        external_queues = self._assign_external_queues(workloads, mesh)
+        samples = {
+            workload.name: self._build_sample(
+                workload, observation, mesh, startup_times.get(workload.name), external_queues.get(workload.name, ())
+            )
+            for workload in workloads
         }
-        for gone in self._sums.keys() - found.keys():
-            del self._sums[gone]
-        return found
+        for removed in self._totals.keys() - samples.keys():
+            del self._totals[removed]
+        return samples
 
-    def _existing(self, wanted: Sequence[Topic], mesh: MeshFigures) -> Mapping[str, Sequence[str]]:
+    def _assign_external_queues(self, workloads: Sequence[Workload], mesh: MeshStats) -> Mapping[str, Sequence[str]]:
         """Topic -> the non-meshq queues that count as its work. A queue that several major versions consume counts for
         only one: the version that has the service's other work, or else the newest.
         """
-        takers: dict[tuple[str, str], str] = {}
-        for topic in sorted(wanted, key=lambda each: (each.first, bool(each.instances), each.major)):
-            sums = self._sums[topic.name]
-            if own := _own(topic, mesh.reports or {}):
-                sums.existing = frozenset(name for report in own.values() for name in report.existing)
-            takers |= {(topic.service, name): topic.name for name in sums.existing}
-        found: dict[str, list[str]] = defaultdict(list)
-        for (_, queue), taker in sorted(takers.items()):
-            found[taker].append(queue)
-        return found
+        owners: dict[tuple[str, str], str] = {}
+        for workload in sorted(workloads, key=lambda item: (item.is_primary, bool(item.instances), item.major)):
+            totals = self._totals[workload.name]
+            if instance_reports := _get_instance_reports(workload, mesh.reports or {}):
+                totals.external_queues = frozenset(
+                    name for report in instance_reports.values() for name in report.external_queues
+                )
+            owners |= {(workload.service, name): workload.name for name in totals.external_queues}
+        queues_by_topic: dict[str, list[str]] = defaultdict(list)
+        for (_, queue), owner in sorted(owners.items()):
+            queues_by_topic[owner].append(queue)
+        return queues_by_topic
 
-    def _by_instance(self, seen: Observation) -> dict[tuple[str, str], Report] | None:
-        if seen.reports is None:
+    def _index_reports(self, observation: Observation) -> dict[tuple[str, str], LoadReport] | None:
+        if observation.reports is None:
             return None
-        before = self._renewed
-        self._renewed = {}
-        for each in seen.reports:
-            key = (each.service, each.instance)
-            known = before.get(key)
-            self._renewed[key] = known if known is not None and known[0] == each.at_ms else (each.at_ms, seen.at)
-        return {(each.service, each.instance): each.report for each in seen.reports}
+        previous = self._report_times
+        self._report_times = {}
+        for entry in observation.reports:
+            key = (entry.service, entry.instance)
+            last_seen = previous.get(key)
+            self._report_times[key] = (
+                last_seen if last_seen is not None and last_seen[0] == entry.at_ms else (entry.at_ms, observation.at)
+            )
+        return {(entry.service, entry.instance): entry.report for entry in observation.reports}
 
-    def _sample(
-        self, topic: Topic, seen: Observation, mesh: MeshFigures, lead: float | None, existing: Sequence[str]
+    def _build_sample(
+        self,
+        workload: Workload,
+        observation: Observation,
+        mesh: MeshStats,
+        startup_seconds: float | None,
+        external_queues: Sequence[str],
     ) -> Sample:
-        sums = self._sums[topic.name]
-        own = None if mesh.reports is None else _own(topic, mesh.reports)
-        callers = {ident: calls for name in topic.takes for ident, calls in mesh.calls[name].items()}
-        if own is not None:
-            self._add(topic, sums, own, callers, mesh)
-        all_told = self._all_told(sums, existing, mesh)
-        known = messages(topic, mesh, sums.counted)
-        handled = None if own is None else sums.handled.total
-        done = self._done(sums, known, seen.at, handled) if mesh.knows_queues and all_told else None
-        there = (known.waiting or 0) + (known.in_flight or 0)
-        single, shared = sums.spread.read(there, known.done, known.single) if mesh.knows_queues else (0, 1.0)
-        only_calls = known.calls > 0 and known.calls == known.waiting
+        totals = self._totals[workload.name]
+        instance_reports = None if mesh.reports is None else _get_instance_reports(workload, mesh.reports)
+        callers = {key: calls for name in workload.served_topics for key, calls in mesh.calls[name].items()}
+        if instance_reports is not None:
+            self._add_reports(workload, totals, instance_reports, callers, mesh)
+        has_all_stats = self._update_counted_queues(totals, external_queues, mesh)
+        counts = count_shared_messages(workload, mesh, totals.counted_queues)
+        handled = None if instance_reports is None else totals.handled.total
+        done = (
+            self._count_dequeued(totals, counts, observation.at, handled)
+            if mesh.has_queue_stats and has_all_stats
+            else None
+        )
+        depth = (counts.waiting or 0) + (counts.in_flight or 0)
+        single, shared = (
+            totals.distribution.update(depth, counts.dequeued, counts.single_consumer_depths)
+            if mesh.has_queue_stats
+            else (0, 1.0)
+        )
+        only_calls = counts.waiting_calls > 0 and counts.waiting_calls == counts.waiting
         calls = callers.values() if only_calls else ()
-        other_queues = sums.other_queues
-        if done is not None and None not in (known.waiting, known.in_flight):
-            sums.other_queues = False
+        queues_changed = totals.queues_changed
+        if done is not None and None not in (counts.waiting, counts.in_flight):
+            totals.queues_changed = False
         return Sample(
-            at=seen.at,
-            counted_at=seen.at if mesh.knows_queues else None,
-            waiting=known.waiting,
-            in_flight=known.in_flight,
+            at=observation.at,
+            counted_at=observation.at if mesh.has_queue_stats else None,
+            waiting=counts.waiting,
+            in_flight=counts.in_flight,
             done=done,
-            reported_at=self._reported_at(topic, own, seen.at),
-            replicas=None if seen.picture is None else len(topic.instances),
-            ready=None if seen.picture is None else sum(each.state in LIVE for each in topic.instances),
-            slots=_slots(topic, own),
-            busy=None if own is None else sums.busy.total,
-            busy_squares=None if own is None else sums.squares.total,
+            reported_at=self._get_oldest_report_time(workload, instance_reports, observation.at),
+            replicas=None if observation.snapshot is None else len(workload.instances),
+            ready=None
+            if observation.snapshot is None
+            else sum(item.state in LIVE_STATES for item in workload.instances),
+            slots=_mean_slots(workload, instance_reports),
+            busy=None if instance_reports is None else totals.busy.total,
+            busy_squares=None if instance_reports is None else totals.busy_squares.total,
             handled=handled,
-            failed=None if own is None else sums.failed.total,
-            spooled=sum(mesh.spooled[name] for name in topic.takes),
-            lead=lead,
-            besides=besides(topic, mesh, existing),
+            failed=None if instance_reports is None else totals.failed.total,
+            spooled=sum(mesh.spooled[name] for name in workload.served_topics),
+            lead=startup_seconds,
+            other_work=describe_other_work(workload, mesh, external_queues),
             single=single,
             shared=shared,
-            age_is_bound=known.calls > 0,
-            oldest_call=max((each.oldest_open for each in calls), default=None),
-            other_queues=other_queues,
-            starting={each.state for each in topic.instances} == {State.STARTING},
+            age_is_upper_bound=counts.waiting_calls > 0,
+            oldest_call=max((item.oldest_pending_seconds for item in calls), default=None),
+            queues_changed=queues_changed,
+            starting={item.state for item in workload.instances} == {InstanceState.STARTING},
         )
 
-    def _all_told(self, sums: _Sums, existing: Sequence[str], mesh: MeshFigures) -> bool:
-        """Whether the broker has figures for all `existing` queues. A queue without figures (its node may be down) is
+    def _update_counted_queues(self, totals: _WorkloadTotals, external_queues: Sequence[str], mesh: MeshStats) -> bool:
+        """Whether the broker has figures for all `external_queues` queues. A queue without figures (its node may be down) is
         left out, so that other work can still add replicas. `done` is then unknown, so no replica is removed.
         """
-        there = [mesh.others[name] for name in existing if name in mesh.others]
-        told = [queue.queue for queue in there if None not in (queue.ready, queue.in_flight)]
-        if mesh.knows_queues and told != sums.counted:
+        queues = [mesh.other_queues[name] for name in external_queues if name in mesh.other_queues]
+        with_stats = [queue.queue for queue in queues if None not in (queue.ready, queue.in_flight)]
+        if mesh.has_queue_stats and with_stats != totals.counted_queues:
             # Restart the count: the past deliveries of these queues are not this service's work.
-            sums.counted, sums.left, sums.other_queues = told, Left(), True
-        return len(told) == len(there)
+            totals.counted_queues, totals.dequeued, totals.queues_changed = with_stats, DequeueCounter(), True
+        return len(with_stats) == len(queues)
 
-    def _add(
-        self, topic: Topic, sums: _Sums, own: Mapping[str, Report], callers: Mapping[str, Calls], mesh: MeshFigures
+    def _add_reports(
+        self,
+        workload: Workload,
+        totals: _WorkloadTotals,
+        instance_reports: Mapping[str, LoadReport],
+        callers: Mapping[str, OutboundStats],
+        mesh: MeshStats,
     ) -> None:
-        work = {
-            f"{ident} {name}": report.work.get(name, Work()) for ident, report in own.items() for name in topic.takes
+        inbound_stats = {
+            f"{key} {name}": report.inbound.get(name, InboundStats())
+            for key, report in instance_reports.items()
+            for name in workload.served_topics
         }
-        sums.busy.add({ident: each.busy for ident, each in work.items()})
-        sums.squares.add({ident: each.busy_squares for ident, each in work.items()})
-        sums.handled.add({ident: float(each.handled) for ident, each in work.items()})
-        sums.failed.add({ident: float(each.failed) for ident, each in work.items()})
-        sums.expired.add({ident: float(each.expired) for ident, each in callers.items()})
-        sums.returned.add({ident: n for name in topic.takes for ident, n in mesh.returned[name].items()})
+        totals.busy.add({key: stats.busy for key, stats in inbound_stats.items()})
+        totals.busy_squares.add({key: stats.busy_squares for key, stats in inbound_stats.items()})
+        totals.handled.add({key: float(stats.handled) for key, stats in inbound_stats.items()})
+        totals.failed.add({key: float(stats.failed) for key, stats in inbound_stats.items()})
+        totals.expired.add({key: float(stats.expired) for key, stats in callers.items()})
+        totals.requeued.add({key: n for name in workload.served_topics for key, n in mesh.requeued[name].items()})
 
-    def _done(self, sums: _Sums, known: SharedCounts, at: float, handled: float | None) -> float | None:
+    def _count_dequeued(
+        self, totals: _WorkloadTotals, counts: SharedCounts, at: float, handled: float | None
+    ) -> float | None:
         """Acknowledged messages, minus requeued waited calls, plus expired ones (which are never acknowledged). None
         until the expired calls are known, because they would otherwise show up as a burst.
         """
-        left = sums.left.read(at, known.done, handled)
-        return None if left is None or not sums.expired.begun else left + sums.expired.total - sums.returned.total
+        dequeued = totals.dequeued.update(at, counts.dequeued, handled)
+        return (
+            None
+            if dequeued is None or not totals.expired.has_readings
+            else dequeued + totals.expired.total - totals.requeued.total
+        )
 
-    def _reported_at(self, topic: Topic, own: Mapping[str, Report] | None, at: float) -> float | None:
+    def _get_oldest_report_time(
+        self, workload: Workload, instance_reports: Mapping[str, LoadReport] | None, at: float
+    ) -> float | None:
         """The time of the oldest report among ready instances. Suspect instances are silent, so they are ignored."""
-        if own is None:
+        if instance_reports is None:
             return None
-        ready = [each.id for each in topic.instances if each.state is State.READY]
+        ready = [instance.id for instance in workload.instances if instance.state is InstanceState.READY]
         if not ready:
             return at
-        if any(ident not in own for ident in ready):
+        if any(instance_id not in instance_reports for instance_id in ready):
             return None
-        return min(self._renewed[topic.service, ident][1] for ident in ready)
+        return min(self._report_times[workload.service, instance_id][1] for instance_id in ready)
 
 
-def _own(topic: Topic, reports: Mapping[tuple[str, str], Report]) -> dict[str, Report]:
-    found = ((each.id, reports.get((topic.service, each.id))) for each in topic.instances)
-    return {ident: report for ident, report in found if report is not None}
+def _get_instance_reports(workload: Workload, reports: Mapping[tuple[str, str], LoadReport]) -> dict[str, LoadReport]:
+    pairs = ((instance.id, reports.get((workload.service, instance.id))) for instance in workload.instances)
+    return {instance_id: report for instance_id, report in pairs if report is not None}
 
 
-def _slots(topic: Topic, own: Mapping[str, Report] | None) -> float | None:
-    told = [report.slots for report in (own or {}).values() if report.slots]
-    if not told:
-        told = [each.load.capacity for each in topic.instances if each.load.capacity]
-    return sum(told) / len(told) if told else None
+def _mean_slots(workload: Workload, instance_reports: Mapping[str, LoadReport] | None) -> float | None:
+    slots = [report.slots for report in (instance_reports or {}).values() if report.slots]
+    if not slots:
+        slots = [instance.load.capacity for instance in workload.instances if instance.load.capacity]
+    return sum(slots) / len(slots) if slots else None

@@ -15,52 +15,60 @@ from functools import partial
 from typing import TypeVar
 
 from meshq.core import names
-from meshq.core.registry.instances import Current, ServiceRecord, Snapshot, State
-from meshq.core.registry.load_reports import Reported
-from meshq.core.registry.recovery import Continued
-from meshq.core.scaling.model import EVERY, ScalingPolicy
-from meshq.interfaces import Announced, Clock, QueueStats, Registry, RegistryAway, Store, StoreAway
-from meshq.registry_restore import Restoring
-from meshq.scaling.decision_table import SignalTable
-from meshq.scaling.replication import Agreeing
-from meshq.scaling.sample_builder import Observation, Sampling
-from meshq.scaling.signals import Signal
-from meshq.scaling.workloads import Topic, Wholes, topics, wholes
-from meshq.tasks import in_time
+from meshq.core.registry.instances import CurrentVersionRecord, InstanceState, ServiceRecord, Snapshot
+from meshq.core.registry.load_reports import InstanceReport
+from meshq.core.registry.recovery import SnapshotRecovery
+from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS, ScalingPolicy
+from meshq.interfaces import (
+    BroadcastChannel,
+    Clock,
+    QueueStats,
+    Registry,
+    RegistryUnavailableError,
+    Store,
+    StoreUnavailableError,
+)
+from meshq.registry_restore import RegistryRestorer
+from meshq.scaling.decision_table import DecisionTable
+from meshq.scaling.replication import DecisionReplicator
+from meshq.scaling.sample_builder import Observation, SampleBuilder
+from meshq.scaling.signals import ScalingSignal
+from meshq.scaling.workloads import SampleAggregator, Workload, list_aggregate_workloads, list_workloads
+from meshq.tasks import run_with_timeout
 
 logger = logging.getLogger(__name__)
-LEASE = 15.0
-RENEW_EVERY = 5.0
-NAME = "signals"
+LEASE_SECONDS = 15.0
+LEASE_RENEW_INTERVAL_SECONDS = 5.0
+LEASE_NAME = "signals"
 
 
-class Leading:
+class LeaderElection:
     """`run` holds the lease whenever possible. `owner` is this replica's name."""
 
     def __init__(self, store: Store, owner: str) -> None:
-        self.now = False
+        self.is_leader = False
         self.owner = owner
         self._store = store
 
     async def run(self) -> None:
         """This replica stops leading while the store is unreachable, because another may have taken the lease."""
         while True:
-            was = self.now
+            was_leader = self.is_leader
             try:
-                self.now = await self._store.lead(NAME, self.owner, LEASE)
-            except StoreAway as error:
-                self.now = False
-                if was:
+                self.is_leader = await self._store.acquire_lease(LEASE_NAME, self.owner, LEASE_SECONDS)
+            except StoreUnavailableError as error:
+                self.is_leader = False
+                if was_leader:
                     logger.warning("%s; there is no leader until it answers", error)
-            if self.now != was:
-                logger.info("%s %s", self.owner, "leads" if self.now else "is no longer the leader")
-            await asyncio.sleep(RENEW_EVERY)
+            if self.is_leader != was_leader:
+                logger.info("%s %s", self.owner, "leads" if self.is_leader else "is no longer the leader")
+            await asyncio.sleep(LEASE_RENEW_INTERVAL_SECONDS)
 
 
-ANSWERS_WITHIN = 4.0
+QUERY_TIMEOUT_SECONDS = 4.0
 """Seconds that a look waits for each server."""
-WAKES_WAIT = 20.0
-AGAIN = 1.0
+LONG_POLL_TIMEOUT_SECONDS = 20.0
+RETRY_INTERVAL_SECONDS = 1.0
 """Seconds between retries while the registry is unreachable."""
 
 T = TypeVar("T")
@@ -75,49 +83,51 @@ class Sampler:
     list_queues: ListQueues
     registry: Registry
     clock: Clock
-    every: float = EVERY
+    interval: float = SAMPLE_INTERVAL_SECONDS
     """Seconds between two looks."""
-    own_policy: Callable[[Topic], ScalingPolicy | None] = lambda topic: None
+    fallback_policy: Callable[[Workload], ScalingPolicy | None] = lambda topic: None
     """The fallback for topics without a scaling policy."""
-    role: Leading | None = None
+    election: LeaderElection | None = None
     """The leader election; None if there is only one replica."""
-    missing: Callable[[], str] = lambda: ""
+    get_stats_error: Callable[[], str] = lambda: ""
     """Returns why the broker's answer lacks figures; "" if it seems complete."""
-    speaks: bool = True
+    publishes_decisions: bool = True
     """Whether other replicas may follow this one."""
     initially_zero: Collection[str] = ()
     """Topics whose decisions start from zero replicas, however many instances are running."""
 
     def __post_init__(self) -> None:
-        self.pass_seconds: float | None = None
+        self.evaluation_seconds: float | None = None
         """The duration of the last look; None before the first."""
         self._registry_available_since: float | None = None
-        self._sampling = Sampling()
-        self._wholes = Wholes()
-        self._sleeping = Sleeping()
-        self._table = SignalTable(self._policy, self.initially_zero)
-        self._continued = Continued()
-        self._restoring = Restoring(self.registry)
-        self._agreeing = Agreeing(self.registry, self.clock, secrets.token_hex(4), speaks=self.speaks)
-        self._faults: dict[str, str] = {}
+        self._sample_builder = SampleBuilder()
+        self._aggregator = SampleAggregator()
+        self._scale_to_zero = ScaleToZeroTracker()
+        self._table = DecisionTable(self._get_policy, self.initially_zero)
+        self._recovery = SnapshotRecovery()
+        self._restorer = RegistryRestorer(self.registry)
+        self._replicator = DecisionReplicator(
+            self.registry, self.clock, secrets.token_hex(4), publishes=self.publishes_decisions
+        )
+        self._errors: dict[str, str] = {}
         """Question -> why there was no answer."""
         self._callbacks: list[Callable[[str], None]] = []
-        self._look_took: Callable[[float], None] = lambda seconds: None
+        self._on_evaluation: Callable[[float], None] = lambda seconds: None
 
-    def of_topic(self, topic: str) -> Signal | None:
-        return self._table.signal(topic)
+    def get_signal(self, topic: str) -> ScalingSignal | None:
+        return self._table.get_signal(topic)
 
-    def of_service(self, service: str) -> list[Signal]:
-        return self._table.signals(service)
+    def list_service_signals(self, service: str) -> list[ScalingSignal]:
+        return self._table.list_signals(service)
 
-    def all(self) -> list[Signal]:
-        return self._table.signals()
+    def list_signals(self) -> list[ScalingSignal]:
+        return self._table.list_signals()
 
     @property
-    def fault(self) -> str:
-        if self.pass_seconds is None:
+    def error(self) -> str:
+        if self.evaluation_seconds is None:
             return "nothing was counted yet: try again in a moment"
-        return "; ".join(dict.fromkeys(filter(None, (*self._faults.values(), self.missing()))))
+        return "; ".join(dict.fromkeys(filter(None, (*self._errors.values(), self.get_stats_error()))))
 
     @property
     def registry_available_for(self) -> float | None:
@@ -125,173 +135,189 @@ class Sampler:
         return None if since is None else self.clock.monotonic() - since
 
     @property
-    def leading(self) -> bool | None:
-        return None if self.role is None else self.role.now
+    def is_leader(self) -> bool | None:
+        return None if self.election is None else self.election.is_leader
 
     @property
     def leader(self) -> str:
-        return self.role.owner if self.role is not None and self.role.now else ""
+        return self.election.owner if self.election is not None and self.election.is_leader else ""
 
     @property
-    def picture(self) -> Snapshot:
-        return self._continued.picture
+    def snapshot(self) -> Snapshot:
+        return self._recovery.snapshot
 
     def on_change(self, callback: Callable[[str], None]) -> Callable[[], None]:
         self._callbacks.append(callback)
         return lambda: self._callbacks.remove(callback)
 
-    def on_look(self, callback: Callable[[float], None]) -> None:
+    def on_evaluation(self, callback: Callable[[float], None]) -> None:
         """`callback` receives the duration of each look in seconds. It replaces any earlier callback."""
-        self._look_took = callback
+        self._on_evaluation = callback
 
     def activate(self, topic: str) -> None:
         """Give the topic at least one replica for its idle time, as a message to it does."""
-        self._table.wake(topic, self.clock.monotonic(), self.clock.mesh_ms())
+        self._table.activate(topic, self.clock.monotonic(), self.clock.mesh_ms())
 
-    def _tell(self, topic: str) -> None:
+    def _notify(self, topic: str) -> None:
         for callback in tuple(self._callbacks):
             callback(topic)
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._look_for_ever())
-            group.create_task(self._follow_wakes())
-            group.create_task(self._follow_answers())
+            group.create_task(self._evaluation_loop())
+            group.create_task(self._follow_activations())
+            group.create_task(self._follow_decisions())
 
-    async def _look_for_ever(self) -> None:
-        due = self.clock.monotonic()
+    async def _evaluation_loop(self) -> None:
+        next_at = self.clock.monotonic()
         while True:
-            await self.look()
-            due = max(due + self.every, self.clock.monotonic())
-            await asyncio.sleep(due - self.clock.monotonic())
+            await self.evaluate()
+            next_at = max(next_at + self.interval, self.clock.monotonic())
+            await asyncio.sleep(next_at - self.clock.monotonic())
 
-    async def look(self) -> None:
-        begun = self.clock.monotonic()
-        self._agreeing.looks()
-        queues, picture, reports, _ = await asyncio.gather(
-            self._ask("queues", self.list_queues),
-            self._ask("registry", self.registry.snapshot),
-            self._ask("reports", self.registry.reports),
-            self._hear(),
+    async def evaluate(self) -> None:
+        started_at = self.clock.monotonic()
+        self._replicator.on_sample()
+        queues, snapshot, reports, _ = await asyncio.gather(
+            self._query("queues", self.list_queues),
+            self._query("registry", self.registry.snapshot),
+            self._query("reports", self.registry.get_reports),
+            self._poll_broadcasts(),
         )
-        if picture is not None:
-            self._continued.see(picture, self.clock.monotonic())
-        if picture is None or self._registry_available_since is None:
-            self._registry_available_since = None if picture is None else self.clock.monotonic()
-        self._decide(queues, picture, reports)
-        if (word := self._agreeing.followed) is not None:
-            self._table.adopt(word.answers)  # at once, so that no client sees this replica's own decision
+        if snapshot is not None:
+            self._recovery.on_snapshot(snapshot, self.clock.monotonic())
+        if snapshot is None or self._registry_available_since is None:
+            self._registry_available_since = None if snapshot is None else self.clock.monotonic()
+        self._decide(queues, snapshot, reports)
+        if (broadcast := self._replicator.followed_broadcast) is not None:
+            self._table.adopt(broadcast.desired)  # at once, so that no client sees this replica's own decision
         else:
-            await in_time(self._agreeing.tell(self._table.answers()), ANSWERS_WITHIN)
-        self._table.remember()
-        self.pass_seconds = self.clock.monotonic() - begun
-        self._look_took(self.pass_seconds)
-        for signal in self._table.signals():
-            self._tell(signal.topic)
-        if picture is not None:
-            await self._restoring.put_back(self._continued.lost)
-            await self._say_who_sleeps()
+            await run_with_timeout(self._replicator.publish(self._table.get_fresh_decisions()), QUERY_TIMEOUT_SECONDS)
+        self._table.record_decisions()
+        self.evaluation_seconds = self.clock.monotonic() - started_at
+        self._on_evaluation(self.evaluation_seconds)
+        for signal in self._table.list_signals():
+            self._notify(signal.topic)
+        if snapshot is not None:
+            await self._restorer.restore(self._recovery.lost_data)
+            await self._update_scaled_to_zero()
 
     def _decide(
-        self, queues: Sequence[QueueStats] | None, picture: Snapshot | None, reports: Sequence[Reported] | None
+        self, queues: Sequence[QueueStats] | None, snapshot: Snapshot | None, reports: Sequence[InstanceReport] | None
     ) -> None:
-        wanted = topics(self.picture)
-        seen = Observation(self.clock.monotonic(), queues, picture and self.picture, reports)
-        samples = self._sampling.samples(wanted, seen, {each.name: self._table.lead(each.name) for each in wanted})
-        whole = wholes(self.picture, wanted)
-        samples |= self._wholes.samples(whole, samples)
-        self._table.take([*wanted, *(topic for topic, _ in whole)], samples, self.clock.mesh_ms())
+        workloads = list_workloads(self.snapshot)
+        observation = Observation(self.clock.monotonic(), queues, snapshot and self.snapshot, reports)
+        samples = self._sample_builder.build_samples(
+            workloads,
+            observation,
+            {workload.name: self._table.get_startup_seconds(workload.name) for workload in workloads},
+        )
+        aggregates = list_aggregate_workloads(self.snapshot, workloads)
+        samples |= self._aggregator.aggregate(aggregates, samples)
+        self._table.update([*workloads, *(aggregate for aggregate, _ in aggregates)], samples, self.clock.mesh_ms())
 
-    async def _say_who_sleeps(self) -> None:
+    async def _update_scaled_to_zero(self) -> None:
         now = self.clock.monotonic()
-        for name, service in self.picture.services.items():
-            wanted = None if service.current is None else self._table.wanted(names.topic(name, service.current.major))
-            due = self._sleeping.record_due(service, wanted, now)
-            if due is not None:
-                with suppress(RegistryAway):  # the next look tries again
-                    await self.registry.keep_current(name, due)
+        for name, service in self.snapshot.services.items():
+            desired = (
+                None
+                if service.current is None
+                else self._table.get_desired_replicas(names.topic_name(name, service.current.major))
+            )
+            record = self._scale_to_zero.get_record_update(service, desired, now)
+            if record is not None:
+                with suppress(RegistryUnavailableError):  # the next look tries again
+                    await self.registry.put_current_version(name, record)
 
-    async def _ask(self, what: str, request: Callable[[], Awaitable[T]]) -> T | None:
+    async def _query(self, source: str, request: Callable[[], Awaitable[T]]) -> T | None:
         try:
-            async with asyncio.timeout(ANSWERS_WITHIN):
-                found = await request()
-        except (OSError, RegistryAway) as error:
-            said = str(error) or f"the {what} did not answer within {ANSWERS_WITHIN:g} s"
-            if self._faults.get(what) != said:
-                logger.warning("%s; unknown figures do not count as 0", said)
-            self._faults[what] = said
+            async with asyncio.timeout(QUERY_TIMEOUT_SECONDS):
+                result = await request()
+        except (OSError, RegistryUnavailableError) as error:
+            message = str(error) or f"the {source} did not answer within {QUERY_TIMEOUT_SECONDS:g} s"
+            if self._errors.get(source) != message:
+                logger.warning("%s; unknown figures do not count as 0", message)
+            self._errors[source] = message
             return None
-        self._faults.pop(what, None)
-        return found
+        self._errors.pop(source, None)
+        return result
 
-    async def _hear(self) -> None:
-        with suppress(RegistryAway):
-            await in_time(self._agreeing.hear(0), ANSWERS_WITHIN)
+    async def _poll_broadcasts(self) -> None:
+        with suppress(RegistryUnavailableError):
+            await run_with_timeout(self._replicator.receive(0), QUERY_TIMEOUT_SECONDS)
 
-    async def _follow_answers(self) -> None:
+    async def _follow_decisions(self) -> None:
         while True:
             try:
-                heard = await self._agreeing.hear(WAKES_WAIT)
-            except RegistryAway:
-                await asyncio.sleep(AGAIN)
+                received = await self._replicator.receive(LONG_POLL_TIMEOUT_SECONDS)
+            except RegistryUnavailableError:
+                await asyncio.sleep(RETRY_INTERVAL_SECONDS)
                 continue
-            word = self._agreeing.followed
-            if heard and word is not None:
-                for topic in self._table.adopt(word.answers):
-                    self._tell(topic)
+            broadcast = self._replicator.followed_broadcast
+            if received and broadcast is not None:
+                for topic in self._table.adopt(broadcast.desired):
+                    self._notify(topic)
 
-    async def _follow_wakes(self) -> None:
-        after = ""
+    async def _follow_activations(self) -> None:
+        position = ""
         while True:
             try:
-                after, woken = await self.registry.announced(Announced.WAKES, after, WAKES_WAIT)
-            except RegistryAway:
-                await asyncio.sleep(AGAIN)
+                position, requested = await self.registry.read_broadcasts(
+                    BroadcastChannel.ACTIVATIONS, position, LONG_POLL_TIMEOUT_SECONDS
+                )
+            except RegistryUnavailableError:
+                await asyncio.sleep(RETRY_INTERVAL_SECONDS)
                 continue
-            subscribers = partial(self._sampling.subscriptions.topics_to_activate, snapshot=self.picture)
-            for topic in (each for name in woken for each in subscribers(name) or [name]):
-                woke = self._table.wake(topic, self.clock.monotonic(), self.clock.mesh_ms())
-                if woke is not None:
+            subscribers = partial(self._sample_builder.subscriptions.topics_to_activate, snapshot=self.snapshot)
+            for topic in (subscriber for name in requested for subscriber in subscribers(name) or [name]):
+                activated = self._table.activate(topic, self.clock.monotonic(), self.clock.mesh_ms())
+                if activated is not None:
                     logger.info("%s has no replica and a message", topic)
-                    self._tell(woke)
-                    await self._agreeing.tell(self._table.answers())
+                    self._notify(activated)
+                    await self._replicator.publish(self._table.get_fresh_decisions())
 
-    def _policy(self, topic: Topic) -> ScalingPolicy:
-        policy = self.picture.policy_of(topic.service)
+    def _get_policy(self, workload: Workload) -> ScalingPolicy:
+        policy = self.snapshot.get_policy(workload.service)
         if policy.scale is not None:
-            return policy.scale.of(topic.major)
-        return self.own_policy(topic) or ScalingPolicy()
+            return policy.scale.get_policy(workload.major)
+        return self.fallback_policy(workload) or ScalingPolicy()
 
 
-COMES_WITHIN = 60.0
+ACTIVATION_TIMEOUT_SECONDS = 60.0
 """Seconds that a woken major version has to start a replica before another ready version takes its place."""
 
 
-class Sleeping:
+class ScaleToZeroTracker:
     """Tracks whether a service's current major version was scaled to zero by its signals. Such a version is asleep, not
     retired, and calls wake it (core/registry/current_version.py).
     """
 
     def __init__(self) -> None:
-        self._woken: dict[str, float] = {}
+        self._activated_at: dict[str, float] = {}
         """Service -> the time since which its current major version has been waiting for a replica."""
 
-    def record_due(self, service: ServiceRecord, wanted: int | None, at: float) -> Current | None:
+    def get_record_update(self, service: ServiceRecord, desired: int | None, now: float) -> CurrentVersionRecord | None:
         """The record to write to the registry; None if the present one is right. `wanted` is the desired replica count
         of the current major version, None if unknown.
         """
-        kept = service.current
-        if kept is None or wanted is None:
+        current = service.current
+        if current is None or desired is None:
             return None
-        there = bool(service.of_major(kept.major))
-        if there or not wanted:
-            self._woken.pop(service.name, None)
-        if not wanted:  # mark it before the last replica goes, if another major version could take its place
-            asleep = kept.asleep or not there or len(service.majors) > 1
-        elif there:
-            asleep = False
+        has_instances = bool(service.get_instances(current.major))
+        if has_instances or not desired:
+            self._activated_at.pop(service.name, None)
+        if not desired:  # mark it before the last replica goes, if another major version could take its place
+            scaled_to_zero = current.scaled_to_zero or not has_instances or len(service.majors) > 1
+        elif has_instances:
+            scaled_to_zero = False
         else:
-            waits = at - self._woken.setdefault(service.name, at)
-            others = any(instance.state is State.READY for instance in service.instances)
-            asleep = kept.asleep and not (others and waits >= COMES_WITHIN)
-        return None if asleep == kept.asleep else kept._replace(revision=kept.revision + 1, asleep=asleep)
+            elapsed = now - self._activated_at.setdefault(service.name, now)
+            has_ready_instances = any(instance.state is InstanceState.READY for instance in service.instances)
+            scaled_to_zero = current.scaled_to_zero and not (
+                has_ready_instances and elapsed >= ACTIVATION_TIMEOUT_SECONDS
+            )
+        return (
+            None
+            if scaled_to_zero == current.scaled_to_zero
+            else current._replace(revision=current.revision + 1, scaled_to_zero=scaled_to_zero)
+        )

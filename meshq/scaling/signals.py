@@ -7,18 +7,18 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
-from meshq.core.names import topic
+from meshq.core.names import topic_name
 from meshq.core.scaling.model import Decision, Sample, ScalingPolicy
 
 
-class Decided(NamedTuple):
+class DecisionRecord(NamedTuple):
     at_ms: int
     sample: Sample
     decision: Decision
 
 
 @dataclass(frozen=True, slots=True)
-class Signal:
+class ScalingSignal:
     service: str
     major: int
     topic: str
@@ -29,23 +29,23 @@ class Signal:
     decision: Decision
     at_ms: int
     """Mesh time of the decision, in Unix milliseconds."""
-    past: Sequence[Decided] = ()
+    past_decisions: Sequence[DecisionRecord] = ()
     """The last decisions that changed something, the oldest first."""
 
 
-class Signals(Protocol):
-    def of_topic(self, topic: str) -> Signal | None:
+class SignalSource(Protocol):
+    def get_signal(self, topic: str) -> ScalingSignal | None:
         """None if the topic is unknown or has not been sampled yet. A bare service name stands for its current major
         version and the versions that are replacing it (workloads.py).
         """
 
-    def of_service(self, service: str) -> Sequence[Signal]:
+    def list_service_signals(self, service: str) -> Sequence[ScalingSignal]:
         """One signal for each major version, the lowest first."""
 
-    def all(self) -> Sequence[Signal]: ...
+    def list_signals(self) -> Sequence[ScalingSignal]: ...
 
     @property
-    def fault(self) -> str:
+    def error(self) -> str:
         """Why there are no figures, and what to do; "" when all is well."""
 
     @property
@@ -53,7 +53,7 @@ class Signals(Protocol):
         """Seconds for which the registry has responded to every evaluation; None if it missed the last one."""
 
     @property
-    def leading(self) -> bool | None:
+    def is_leader(self) -> bool | None:
         """Whether this replica of the server holds the lease; None if it takes no part in the election."""
 
     @property
@@ -81,55 +81,55 @@ GAUGES = {
 """Name without prefix -> description."""
 
 
-def labels(signal: Signal) -> tuple[str, str, str]:
+def get_label_values(signal: ScalingSignal) -> tuple[str, str, str]:
     """The values of LABELS. `version` is only the major version, so that a series and a selector outlive a new
     release."""
     return signal.service, str(signal.major), signal.topic
 
 
-def rows(signals: Signals) -> Iterator[tuple[tuple[str, ...], Mapping[str, float]]]:
+def iter_gauge_rows(signals: SignalSource) -> Iterator[tuple[tuple[str, ...], Mapping[str, float]]]:
     """Yields each topic's labels and its values by gauge name."""
-    for signal in signals.all():
-        yield labels(signal), values(signal)
+    for signal in signals.list_signals():
+        yield get_label_values(signal), get_gauge_values(signal)
 
 
-def values(signal: Signal) -> dict[str, float]:
+def get_gauge_values(signal: ScalingSignal) -> dict[str, float]:
     if signal.decision.stale:
         return {"signal_stale": 1.0}
     sample, terms = signal.sample, signal.decision.terms
-    all_there_is = {
-        "desired_replicas": desired(signal),
+    gauges = {
+        "desired_replicas": get_desired_replicas(signal),
         "replicas": sample.replicas,
         "ready_messages": sample.waiting,
         "in_flight_messages": sample.in_flight,
-        "arrival_rate": terms.get(ARRIVAL_RATE),
-        "service_seconds": terms.get(SERVICE_SECONDS),
-        "oldest_age_seconds": terms.get(OLDEST_AGE),
+        "arrival_rate": terms.get(ARRIVAL_RATE_KEY),
+        "service_seconds": terms.get(SERVICE_SECONDS_KEY),
+        "oldest_age_seconds": terms.get(OLDEST_AGE_KEY),
         "signal_stale": 0.0,
     }
-    return {name: float(value) for name, value in all_there_is.items() if value is not None and math.isfinite(value)}
+    return {name: float(value) for name, value in gauges.items() if value is not None and math.isfinite(value)}
 
 
-ARRIVAL_RATE = "arrivalRate"
-SERVICE_SECONDS = "serviceSeconds"
-OLDEST_AGE = "oldestAgeSeconds"
+ARRIVAL_RATE_KEY = "arrivalRate"
+SERVICE_SECONDS_KEY = "serviceSeconds"
+OLDEST_AGE_KEY = "oldestAgeSeconds"
 """Keys of `Decision.terms`."""
 
 
-def desired(signal: Signal) -> int | None:
+def get_desired_replicas(signal: ScalingSignal) -> int | None:
     """None if the decision is stale or unknown."""
     return None if signal.decision.stale else signal.decision.desired
 
 
-def why_unknown(signals: Signals, signal: Signal) -> str:
-    return ". ".join(part for part in (f"{signal.topic}: {signal.decision.reason}", signals.fault) if part)
+def describe_unknown_value(signals: SignalSource, signal: ScalingSignal) -> str:
+    return ". ".join(part for part in (f"{signal.topic}: {signal.decision.reason}", signals.error) if part)
 
 
-def why_missing(signals: Signals, service: str, major: int | None) -> str:
+def describe_missing_signal(signals: SignalSource, service: str, major: int | None) -> str:
     """Why there is no signal for a service, or for one of its major versions."""
-    what = service if major is None else topic(service, major)
-    if signals.fault:
-        return f"{what}: {signals.fault}"
-    others = ", ".join(str(signal.major) for signal in signals.of_service(service))
-    more = f"; {service} has majors {others}" if others else ""
-    return f"{what}: it is unknown: it has no instance and no queue, or `meshq signals` has not seen it yet{more}"
+    name = service if major is None else topic_name(service, major)
+    if signals.error:
+        return f"{name}: {signals.error}"
+    known_majors = ", ".join(str(signal.major) for signal in signals.list_service_signals(service))
+    hint = f"; {service} has majors {known_majors}" if known_majors else ""
+    return f"{name}: it is unknown: it has no instance and no queue, or `meshq signals` has not seen it yet{hint}"

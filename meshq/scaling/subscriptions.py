@@ -11,15 +11,15 @@ from meshq.core import names
 from meshq.core.protocol import topology
 from meshq.core.protocol.topology import SubscriptionQueue
 from meshq.core.registry.instances import Snapshot
-from meshq.core.scaling.counters import FORGET_AFTER, Counters
+from meshq.core.scaling.counters import COUNTER_TTL_SECONDS, CounterSet
 from meshq.core.subscriptions.routing import EventRoutes, StoppedVersions, Weights
 from meshq.interfaces import QueueStats
 
-ABANDONED_AFTER = 2
+ABANDONED_AFTER_SAMPLES = 2
 """Consecutive samples in which a queue has no consumer while its version consumes other queues, after which the
 subscription counts as abandoned. An app may subscribe a moment after it starts."""
 
-Attributed = tuple[str, QueueStats]
+AttributedStats = tuple[str, QueueStats]
 """A topic, and the part of a queue's statistics that counts as its work."""
 
 
@@ -29,41 +29,49 @@ class SubscriptionBacklogs:
     def __init__(self) -> None:
         self._stopped: dict[str, StoppedVersions] = defaultdict(StoppedVersions)
         """By service."""
-        self._unconsumed: Counter[tuple[str, str]] = Counter()
+        self._unconsumed_samples: Counter[tuple[str, str]] = Counter()
         """Topic and queue -> samples without a consumer. It is kept while the topic has no replica."""
-        self._counters: dict[str, Counters] = defaultdict(Counters)
+        self._counters: dict[str, CounterSet] = defaultdict(CounterSet)
         """The dequeue counter of each queue."""
         self._depths: dict[str, int] = {}
         """The messages in each queue at its last sample."""
         self._sampled_at: dict[str, float] = {}
         """The monotonic time of each queue's last sample."""
-        self._done: dict[tuple[str, str], float] = {}
+        self._consumed_totals: dict[tuple[str, str], float] = {}
         """Topic and queue -> the events that the topic has consumed. The broker's own counter will not do: it includes
         the time before the queue was assigned to the topic, and the events that were forwarded."""
 
-    def attribute(self, queues: Sequence[QueueStats], snapshot: Snapshot, now: float) -> list[Attributed]:
+    def attribute(self, queues: Sequence[QueueStats], snapshot: Snapshot, now: float) -> list[AttributedStats]:
         """Divide the durable subscription queues among topics. `now` is monotonic time, in seconds."""
         by_service: dict[str, dict[str, tuple[SubscriptionQueue, QueueStats]]] = defaultdict(dict)
         consuming = set()
         for stats in queues:
             if (parsed := topology.parse_subscription_queue(stats.queue)) is not None:
                 by_service[parsed.service][stats.queue] = parsed, stats
-            elif stats.consumers and (name := topology.read_name(stats.queue)) and name.kind in ("call", "work"):
+            elif stats.consumers and (name := topology.parse_queue_name(stats.queue)) and name.kind in ("call", "work"):
                 consuming.add(name.topic)
-        found: list[Attributed] = []
-        for service, own in by_service.items():
+        attributed: list[AttributedStats] = []
+        for service, service_queues in by_service.items():
             if service in snapshot.services:
-                routes = self._update_routes(snapshot, service, [stats for _, stats in own.values()], now)
-                for parsed, stats in own.values():
-                    found += self._divide(parsed, stats, routes, own, now)
-        self._depths |= {queue: _depth(stats) for own in by_service.values() for queue, (_, stats) in own.items()}
-        self._forget_deleted({(topic, stats.queue) for topic, stats in found}, now)
-        for topic, stats in found:
+                routes = self._update_routes(snapshot, service, [stats for _, stats in service_queues.values()], now)
+                for parsed, stats in service_queues.values():
+                    attributed += self._split_by_major(parsed, stats, routes, service_queues, now)
+        self._depths |= {
+            queue: _depth(stats)
+            for service_queues in by_service.values()
+            for queue, (_, stats) in service_queues.items()
+        }
+        self._forget_deleted({(topic, stats.queue) for topic, stats in attributed}, now)
+        for topic, stats in attributed:
             if stats.consumers:
-                del self._unconsumed[topic, stats.queue]
+                del self._unconsumed_samples[topic, stats.queue]
             elif stats.consumers == 0 and topic in consuming:
-                self._unconsumed[topic, stats.queue] += 1
-        return [(topic, stats) for topic, stats in found if self._unconsumed[topic, stats.queue] < ABANDONED_AFTER]
+                self._unconsumed_samples[topic, stats.queue] += 1
+        return [
+            (topic, stats)
+            for topic, stats in attributed
+            if self._unconsumed_samples[topic, stats.queue] < ABANDONED_AFTER_SAMPLES
+        ]
 
     def topics_to_activate(self, queue: str, snapshot: Snapshot) -> list[str]:
         """The topics that need a replica because an event was published to `queue`.
@@ -73,51 +81,61 @@ class SubscriptionBacklogs:
         parsed = topology.parse_subscription_queue(queue)
         if parsed is None or (service := snapshot.services.get(parsed.service)) is None:
             return []
-        policy, stopped = snapshot.policy_of(service.name), self._stopped[service.name].majors
-        majors = {major for each in ((), stopped) for major in EventRoutes(service, policy, each).consumers(queue)}
-        topics = (names.topic(service.name, major) for major in sorted(majors))
-        return [topic for topic in topics if self._unconsumed[topic, queue] < ABANDONED_AFTER]
+        policy, stopped = snapshot.get_policy(service.name), self._stopped[service.name].majors
+        majors = {
+            major for excluded in ((), stopped) for major in EventRoutes(service, policy, excluded).consumers(queue)
+        }
+        topics = (names.topic_name(service.name, major) for major in sorted(majors))
+        return [topic for topic in topics if self._unconsumed_samples[topic, queue] < ABANDONED_AFTER_SAMPLES]
 
     def _update_routes(self, snapshot: Snapshot, name: str, queues: Sequence[QueueStats], now: float) -> EventRoutes:
-        service, policy, stopped = snapshot.services[name], snapshot.policy_of(name), self._stopped[name]
+        service, policy, stopped = snapshot.services[name], snapshot.get_policy(name), self._stopped[name]
         routes = EventRoutes(service, policy, stopped.majors)
-        stopped.update(service, {m for each in queues if each.ready for m in routes.absent_consumers(each.queue)}, now)
+        stopped.update(
+            service, {m for stats in queues if stats.ready for m in routes.absent_consumers(stats.queue)}, now
+        )
         return EventRoutes(service, policy, stopped.majors)
 
-    def _divide(
+    def _split_by_major(
         self,
         parsed: SubscriptionQueue,
         stats: QueueStats,
         routes: EventRoutes,
-        of_service: dict[str, tuple[SubscriptionQueue, QueueStats]],
+        service_queues: dict[str, tuple[SubscriptionQueue, QueueStats]],
         now: float,
-    ) -> Iterator[Attributed]:
+    ) -> Iterator[AttributedStats]:
         weights: Weights = routes.consumers(stats.queue)
-        dequeued = self._counters[stats.queue].read(now, None if stats.done is None else {"": stats.done})
-        is_known = stats.done is not None and (dequeued is None or dequeued.whole)
+        dequeued = self._counters[stats.queue].update(
+            now, None if stats.dequeued_total is None else {"": stats.dequeued_total}
+        )
+        is_known = stats.dequeued_total is not None and (dequeued is None or dequeued.is_exact)
         is_counted_in_base = parsed.major in routes.consumers(parsed.base)
         for major, weight in weights.items():
-            topic, share = names.topic(parsed.service, major), weight / sum(weights.values())
+            topic, share = names.topic_name(parsed.service, major), weight / sum(weights.values())
             consumed = 0.0 if dequeued is None or is_counted_in_base else share * dequeued.amount
             # Events that went on to the version queue are consumed only when they leave that queue.
-            if (forwarded := of_service.get(topology.version_queue(stats.queue, major))) is not None:
+            if (forwarded := service_queues.get(topology.version_queue(stats.queue, major))) is not None:
                 depth = _depth(forwarded[1])
                 consumed -= depth - self._depths.get(forwarded[1].queue, depth)
-            done = self._done[topic, stats.queue] = self._done.get((topic, stats.queue), 0.0) + max(0.0, consumed)
+            done = self._consumed_totals[topic, stats.queue] = self._consumed_totals.get(
+                (topic, stats.queue), 0.0
+            ) + max(0.0, consumed)
             ready, in_flight = (
                 None if n is None else ceil(round(share * n, 6)) for n in (stats.ready, stats.in_flight)
             )
-            yield topic, stats._replace(ready=ready, in_flight=in_flight, done=done if is_known else None)
+            yield topic, stats._replace(ready=ready, in_flight=in_flight, dequeued_total=done if is_known else None)
 
     def _forget_deleted(self, assigned: set[tuple[str, str]], now: float) -> None:
         """A queue may be missing from a few samples without being deleted, for example while its node restarts."""
         self._sampled_at |= {queue: now for _, queue in assigned}
-        queues = self._sampled_at = {queue: at for queue, at in self._sampled_at.items() if now - at <= FORGET_AFTER}
+        queues = self._sampled_at = {
+            queue: at for queue, at in self._sampled_at.items() if now - at <= COUNTER_TTL_SECONDS
+        }
         self._depths = {queue: depth for queue, depth in self._depths.items() if queue in queues}
-        self._done = {key: done for key, done in self._done.items() if key[1] in queues}
-        for key in self._unconsumed.keys() - assigned:
+        self._consumed_totals = {key: done for key, done in self._consumed_totals.items() if key[1] in queues}
+        for key in self._unconsumed_samples.keys() - assigned:
             if queues.get(key[1], now) == now:  # deleted, or assigned to another topic
-                del self._unconsumed[key]
+                del self._unconsumed_samples[key]
         for queue in self._counters.keys() - queues.keys():
             del self._counters[queue]
 

@@ -7,15 +7,17 @@ from typing import Any, NamedTuple, TypeVar
 
 from meshq.core import names
 from meshq.core.names import Version
-from meshq.core.registry.current_version import current_major, replacing
-from meshq.core.registry.instances import Instance, ServiceRecord, Snapshot, State
+from meshq.core.registry.current_version import current_major, get_rollout_majors
+from meshq.core.registry.instances import Instance, InstanceState, ServiceRecord, Snapshot
 from meshq.core.scaling.model import Sample
 
-THERE = frozenset({State.STARTING, State.READY, State.UNHEALTHY, State.PAUSED, State.SUSPECT})
+REPLICA_STATES = frozenset(
+    {InstanceState.STARTING, InstanceState.READY, InstanceState.UNHEALTHY, InstanceState.PAUSED, InstanceState.SUSPECT}
+)
 """The states that count as a replica. A draining instance does not: it will soon be gone."""
 
 
-class Topic(NamedTuple):
+class Workload(NamedTuple):
     """A topic, and the workload that is scaled by it."""
 
     service: str
@@ -24,45 +26,57 @@ class Topic(NamedTuple):
     version: str
     """The highest version of its instances, or else the lowest known version of the major."""
     instances: tuple[Instance, ...]
-    takes: tuple[str, ...] = ()
+    served_topics: tuple[str, ...] = ()
     """The topics whose messages are its work: its own, and older ones that only it serves (MESHQ_SERVES)."""
-    first: bool = True
+    is_primary: bool = True
     """Whether this topic also gets the service's work that belongs to no version."""
 
 
-def topics(picture: Snapshot) -> list[Topic]:
+def list_workloads(snapshot: Snapshot) -> list[Workload]:
     """One topic for each major version of each service, sorted by name."""
-    found: list[Topic] = []
-    for name, service in sorted(picture.services.items()):
-        found += _of_service(service, picture.policy_of(name).current)
-    return found
+    workloads: list[Workload] = []
+    for name, service in sorted(snapshot.services.items()):
+        workloads += _list_service_workloads(service, snapshot.get_policy(name).current)
+    return workloads
 
 
-def _of_service(service: ServiceRecord, chosen: int | None) -> Iterable[Topic]:
-    """`chosen` is the current major version according to the route policy."""
-    there = [each for each in service.instances if each.state in THERE and each.majors]
-    taker = {major: _taker(service, major, there) for major in sorted(service.majors)}
-    current = current_major(service, chosen) if service.majors else 0
-    awake = {own_major(each) for each in there}
-    first = current if current in awake or not awake else max(awake)
+def _list_service_workloads(service: ServiceRecord, pinned_major: int | None) -> Iterable[Workload]:
+    """`pinned_major` is the current major version according to the route policy."""
+    replicas = [instance for instance in service.instances if instance.state in REPLICA_STATES and instance.majors]
+    serving_majors = {major: _get_serving_major(service, major, replicas) for major in sorted(service.majors)}
+    current = current_major(service, pinned_major) if service.majors else 0
+    running_majors = {get_workload_major(instance) for instance in replicas}
+    primary = current if current in running_majors or not running_majors else max(running_majors)
     for major, lowest in sorted(service.majors.items()):
-        own = tuple(each for each in there if own_major(each) == major)
-        version = str(max((each.version for each in own), key=Version.key, default=lowest))
-        takes = tuple(names.topic(service.name, other) for other, by in taker.items() if by == major)
-        yield Topic(service.name, major, names.topic(service.name, major), version, own, takes, major == first)
+        instances = tuple(instance for instance in replicas if get_workload_major(instance) == major)
+        version = str(max((instance.version for instance in instances), key=Version.sort_key, default=lowest))
+        served_topics = tuple(
+            names.topic_name(service.name, other)
+            for other, serving_major in serving_majors.items()
+            if serving_major == major
+        )
+        yield Workload(
+            service.name,
+            major,
+            names.topic_name(service.name, major),
+            version,
+            instances,
+            served_topics,
+            major == primary,
+        )
 
 
-def own_major(instance: Instance) -> int:
+def get_workload_major(instance: Instance) -> int:
     """The major version whose topic scales the instance's workload. The instance must serve at least one."""
     major = instance.version.major
     return major if major in instance.majors else max(instance.majors)
 
 
-def _taker(service: ServiceRecord, major: int, there: Iterable[Instance]) -> int:
+def _get_serving_major(service: ServiceRecord, major: int, replicas: Iterable[Instance]) -> int:
     """The major version whose instances do the work of `major`: `major` itself, else the newest that also serves it,
     else (with no instances) the one that served it last.
     """
-    serving = {own_major(each) for each in there if major in each.majors}
+    serving = {get_workload_major(instance) for instance in replicas if major in instance.majors}
     if not serving:
         last = service.majors[major].major
         return last if last in service.majors else major
@@ -75,91 +89,93 @@ def _taker(service: ServiceRecord, major: int, there: Iterable[Instance]) -> int
 # the figures of its major versions form one sample, whose counters continue while versions appear and disappear.
 
 T = TypeVar("T")
-COUNTERS = ("done", "busy", "busy_squares", "handled", "failed")
+COUNTER_FIELDS = ("done", "busy", "busy_squares", "handled", "failed")
 
 
-Whole = tuple[Topic, Sequence[Topic]]
+AggregateWorkload = tuple[Workload, Sequence[Workload]]
 """A topic that is named after its service, and the topics that it combines."""
 
 
-def wholes(picture: Snapshot, topics: Sequence[Topic]) -> list[Whole]:
-    of_service: dict[str, list[Topic]] = defaultdict(list)
-    for topic in topics:
-        of_service[topic.service].append(topic)
-    return [_whole(picture, service, parts) for service, parts in of_service.items()]
+def list_aggregate_workloads(snapshot: Snapshot, workloads: Sequence[Workload]) -> list[AggregateWorkload]:
+    by_service: dict[str, list[Workload]] = defaultdict(list)
+    for workload in workloads:
+        by_service[workload.service].append(workload)
+    return [_build_aggregate(snapshot, service, parts) for service, parts in by_service.items()]
 
 
-def _whole(picture: Snapshot, name: str, topics: list[Topic]) -> Whole:
-    service = picture.services[name]
-    current = current_major(service, picture.policy_of(name).current)
-    together = replacing(service, current)
-    parts = [topic for topic in topics if topic.major in together]
-    (first,) = (topic for topic in parts if topic.major == current)
+def _build_aggregate(snapshot: Snapshot, name: str, workloads: list[Workload]) -> AggregateWorkload:
+    service = snapshot.services[name]
+    current = current_major(service, snapshot.get_policy(name).current)
+    rollout_majors = get_rollout_majors(service, current)
+    parts = [topic for topic in workloads if topic.major in rollout_majors]
+    (current_workload,) = (topic for topic in parts if topic.major == current)
     instances = tuple(instance for part in parts for instance in part.instances)
-    takes = tuple(topic for part in parts for topic in part.takes)
-    return first._replace(name=name, instances=instances, takes=takes), parts
+    served_topics = tuple(topic for part in parts for topic in part.served_topics)
+    return current_workload._replace(name=name, instances=instances, served_topics=served_topics), parts
 
 
-class Wholes:
+class SampleAggregator:
     def __init__(self) -> None:
-        self._last: dict[str, dict[str, float]] = {}
+        self._last_values: dict[str, dict[str, float]] = {}
         """Topic -> counter -> its last known value."""
         self._totals: dict[tuple[str, str], float] = defaultdict(float)
         """Service and counter -> the total of its topics' increments while they belonged to it."""
 
-    def samples(self, wanted: Iterable[Whole], samples: Mapping[str, Sample]) -> dict[str, Sample]:
+    def aggregate(self, aggregates: Iterable[AggregateWorkload], samples: Mapping[str, Sample]) -> dict[str, Sample]:
         """`samples` holds this look's sample for every topic."""
-        found = {}
-        for whole, parts in wanted:
-            own = {part.name: samples[part.name] for part in parts}
-            counters = {counter: self._total(whole.name, counter, own) for counter in COUNTERS}
-            found[whole.name] = _joined(list(own.values()), counters)
-        self._last = {name: self._last.get(name, {}) | _counters(sample) for name, sample in samples.items()}
-        return found
+        merged = {}
+        for workload, parts in aggregates:
+            part_samples = {part.name: samples[part.name] for part in parts}
+            counters = {counter: self._update_total(workload.name, counter, part_samples) for counter in COUNTER_FIELDS}
+            merged[workload.name] = _merge_samples(list(part_samples.values()), counters)
+        self._last_values = {
+            name: self._last_values.get(name, {}) | _get_counters(sample) for name, sample in samples.items()
+        }
+        return merged
 
-    def _total(self, service: str, counter: str, parts: Mapping[str, Sample]) -> float | None:
+    def _update_total(self, service: str, counter: str, parts: Mapping[str, Sample]) -> float | None:
         """Adds the increase of each part since its last known value. None if the counter of a part is unknown."""
         values: dict[str, float | None] = {name: getattr(sample, counter) for name, sample in parts.items()}
         for name, value in values.items():
             if value is not None:
-                self._totals[service, counter] += max(0.0, value - self._last.get(name, {}).get(counter, value))
+                self._totals[service, counter] += max(0.0, value - self._last_values.get(name, {}).get(counter, value))
         return None if None in values.values() else self._totals[service, counter]
 
 
-def _counters(sample: Sample) -> dict[str, float]:
+def _get_counters(sample: Sample) -> dict[str, float]:
     """The known counters, by name."""
-    return {counter: value for counter in COUNTERS if (value := getattr(sample, counter)) is not None}
+    return {counter: value for counter in COUNTER_FIELDS if (value := getattr(sample, counter)) is not None}
 
 
-def _joined(parts: Sequence[Sample], counters: Mapping[str, Any]) -> Sample:
+def _merge_samples(parts: Sequence[Sample], counters: Mapping[str, Any]) -> Sample:
     """One sample for topics that are scaled together. A figure that is unknown for one of them is unknown."""
-    busy = [part for part in parts if part.waiting]
-    besides = [part.besides for part in parts]
+    with_backlog = [part for part in parts if part.waiting]
+    other_work = [part.other_work for part in parts]
     slots = [part.slots for part in parts if part.slots]
     return replace(
         parts[0],
         **counters,
-        counted_at=_known(min, (part.counted_at for part in parts)),
-        waiting=_known(sum, (part.waiting for part in parts)),
-        in_flight=_known(sum, (part.in_flight for part in parts)),
-        reported_at=_known(min, (part.reported_at for part in parts)),
-        replicas=_known(sum, (part.replicas for part in parts)),
-        ready=_known(sum, (part.ready for part in parts)),
+        counted_at=_combine_if_known(min, (part.counted_at for part in parts)),
+        waiting=_combine_if_known(sum, (part.waiting for part in parts)),
+        in_flight=_combine_if_known(sum, (part.in_flight for part in parts)),
+        reported_at=_combine_if_known(min, (part.reported_at for part in parts)),
+        replicas=_combine_if_known(sum, (part.replicas for part in parts)),
+        ready=_combine_if_known(sum, (part.ready for part in parts)),
         slots=sum(slots) / len(slots) if slots else None,
         spooled=sum(part.spooled for part in parts),
         lead=max((part.lead for part in parts if part.lead is not None), default=None),
-        besides=next((what for what in besides if what), None if None in besides else ""),
+        other_work=next((description for description in other_work if description), None if None in other_work else ""),
         single=sum(part.single for part in parts),
         shared=min(part.shared for part in parts),
-        age_is_bound=any(part.age_is_bound for part in parts),
-        oldest_call=_known(max, (part.oldest_call for part in busy)),
-        other_queues=any(part.other_queues for part in parts),
+        age_is_upper_bound=any(part.age_is_upper_bound for part in parts),
+        oldest_call=_combine_if_known(max, (part.oldest_call for part in with_backlog)),
+        queues_changed=any(part.queues_changed for part in parts),
         starting=any(part.starting for part in parts),
     )
 
 
-def _known(combine: Callable[[list[T]], T], values: Iterable[T | None]) -> T | None:
+def _combine_if_known(combine: Callable[[list[T]], T], values: Iterable[T | None]) -> T | None:
     """None if there is no value, or if one is unknown."""
-    given = list(values)
-    known = [value for value in given if value is not None]
-    return combine(known) if known and len(known) == len(given) else None
+    all_values = list(values)
+    known_values = [value for value in all_values if value is not None]
+    return combine(known_values) if known_values and len(known_values) == len(all_values) else None

@@ -10,22 +10,22 @@ from urllib.parse import unquote
 
 from starlette.types import ASGIApp, Message, Scope
 
-from meshq.core.http import Failed, Failure, Headers, HttpRequest, HttpResponse, header
+from meshq.core.http import FailureKind, Headers, HttpRequest, HttpResponse, RequestFailure, get_header
 from meshq.link.connection import LinkExchange
-from meshq.sdk.bodies import MAX_BODY
-from meshq.sdk.errors import handler_failed
+from meshq.sdk.bodies import MAX_BODY_BYTES
+from meshq.sdk.errors import build_handler_failure
 
 logger = logging.getLogger(__name__)
 
-LINK = "meshq.link"
+LINK_SCOPE_KEY = "meshq.link"
 """The key that marks an ASGI scope as coming from the link, and therefore from the sidecar."""
-_FRAMING = frozenset({b"content-length", b"transfer-encoding"})
+_FRAMING_HEADERS = frozenset({b"content-length", b"transfer-encoding"})
 
 
 def is_wsgi(app: Callable[..., Any]) -> bool:
     """Return whether `app` takes WSGI's two arguments instead of ASGI's three."""
     parameters = inspect.signature(app).parameters.values()
-    return len(parameters) == 2 and all(each.kind is not each.VAR_POSITIONAL for each in parameters)
+    return len(parameters) == 2 and all(parameter.kind is not parameter.VAR_POSITIONAL for parameter in parameters)
 
 
 @asynccontextmanager
@@ -36,9 +36,14 @@ async def lifespan(app: ASGIApp) -> AsyncIterator[dict[str, Any]]:
         Exception: Whatever the application's startup or shutdown raised.
     """
     inbox, outbox = asyncio.Queue[Message](), asyncio.Queue[Message]()
-    scope: Scope = {"type": "lifespan", "asgi": {"version": "3.0", "spec_version": "2.0"}, "state": {}, LINK: True}
+    scope: Scope = {
+        "type": "lifespan",
+        "asgi": {"version": "3.0", "spec_version": "2.0"},
+        "state": {},
+        LINK_SCOPE_KEY: True,
+    }
 
-    async def live() -> None:
+    async def run_app() -> None:
         try:
             await app(scope, inbox.get, outbox.put)
         except Exception as error:  # noqa: BLE001 - it is raised below, unless the protocol is unsupported
@@ -46,7 +51,7 @@ async def lifespan(app: ASGIApp) -> AsyncIterator[dict[str, Any]]:
         finally:
             outbox.put_nowait({"type": "returned"})
 
-    async def announce(phase: str) -> bool:
+    async def run_phase(phase: str) -> bool:
         """Return whether the application completed the phase."""
         inbox.put_nowait({"type": f"lifespan.{phase}"})
         reply = await outbox.get()
@@ -55,24 +60,24 @@ async def lifespan(app: ASGIApp) -> AsyncIterator[dict[str, Any]]:
         return bool(reply["type"] == f"lifespan.{phase}.complete")
 
     errors: list[Exception] = []
-    task = asyncio.get_running_loop().create_task(live(), name="lifespan")
+    task = asyncio.get_running_loop().create_task(run_app(), name="lifespan")
     try:
-        if not (supported := await announce("startup")) and errors:
+        if not (supported := await run_phase("startup")) and errors:
             logger.info("assuming that the application has no lifespan, because it raised %r", errors[0])
         try:
             yield scope["state"]
         finally:
             if supported:
-                await announce("shutdown")
+                await run_phase("shutdown")
     finally:
         task.cancel()
         await asyncio.wait((task,))
 
 
-def http_scope(request: HttpRequest, state: dict[str, Any]) -> Scope:
+def build_http_scope(request: HttpRequest, state: dict[str, Any]) -> Scope:
     """Return the scope of a request. Frameworks need `Host` and `Content-Length`, which the link may omit."""
-    headers = [(lowered, value) for name, value in request.headers if (lowered := name.lower()) not in _FRAMING]
-    if header(headers, b"host") is None:
+    headers = [(lowered, value) for name, value in request.headers if (lowered := name.lower()) not in _FRAMING_HEADERS]
+    if get_header(headers, b"host") is None:
         headers.append((b"host", b"localhost"))
     if request.body is not None:
         headers.append((b"content-length", b"%d" % len(request.body)))
@@ -91,11 +96,11 @@ def http_scope(request: HttpRequest, state: dict[str, Any]) -> Scope:
         "client": ("127.0.0.1", 0),
         "server": ("127.0.0.1", 80),
         "state": state.copy(),
-        LINK: True,
+        LINK_SCOPE_KEY: True,
     }
 
 
-class HttpCall:
+class AsgiRequestCycle:
     """One request on the link as an ASGI call. The response is buffered, because the link carries it in one frame.
 
     Args:
@@ -107,7 +112,7 @@ class HttpCall:
         self.finished = asyncio.Event()
         """Set when the response has been sent, or the caller has disconnected."""
         self._exchange = exchange
-        self._unread: bytes | None = exchange.request.body or b""
+        self._unread_body: bytes | None = exchange.request.body or b""
         self._status = 0
         self._headers = extra_headers
         self._body = bytearray()
@@ -122,14 +127,14 @@ class HttpCall:
             task = asyncio.current_task()
             # A CancelledError from something that the handler awaited is a failure like any other.
             if (task is not None and task.cancelling()) or isinstance(error, KeyboardInterrupt | GeneratorExit):
-                self._exchange.fail(Failed(Failure.BROKEN, "the handler was cancelled"))
+                self._exchange.fail(RequestFailure(FailureKind.CONNECTION_BROKEN, "the handler was cancelled"))
                 raise
             request = self._exchange.request
             logger.exception("the handler of %s failed", (request.method + b" " + request.target).decode("latin-1"))
-            self._exchange.respond(handler_failed(error).as_response())
+            self._exchange.respond(build_handler_failure(error).as_response())
 
     async def _receive(self) -> Message:
-        body, self._unread = self._unread, None
+        body, self._unread_body = self._unread_body, None
         if body is not None and not self.finished.is_set():
             return {"type": "http.request", "body": body, "more_body": False}
         await self.finished.wait()
@@ -142,14 +147,16 @@ class HttpCall:
         if message["type"] == "http.response.start" and not self._status:
             self._status = message["status"]
             headers = message.get("headers", ())
-            self._headers += [(name, value) for name, value in headers if is_head or name.lower() not in _FRAMING]
+            self._headers += [
+                (name, value) for name, value in headers if is_head or name.lower() not in _FRAMING_HEADERS
+            ]
             return
         if message["type"] != "http.response.body" or not self._status:
             raise RuntimeError(f"unexpected ASGI message {message['type']!r}")
         self._body += b"" if is_head else message.get("body", b"")
-        if len(self._body) > MAX_BODY:
-            detail = f"the response exceeds {MAX_BODY} bytes"
-            self._exchange.fail(Failed(Failure.TOO_LARGE, detail, self._status))
+        if len(self._body) > MAX_BODY_BYTES:
+            detail = f"the response exceeds {MAX_BODY_BYTES} bytes"
+            self._exchange.fail(RequestFailure(FailureKind.TOO_LARGE, detail, self._status))
             raise OSError(detail)  # stops an endless response
         if not message.get("more_body"):
             self._exchange.respond(HttpResponse(self._status, self._headers, bytes(self._body)))

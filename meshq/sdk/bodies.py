@@ -13,66 +13,66 @@ from typing import Any, NamedTuple
 
 import msgpack
 
-from meshq.sdk.errors import INVALID, UNPROCESSABLE, Problem, validation_summary
+from meshq.sdk.errors import INVALID, UNPROCESSABLE, Problem, format_validation_errors
 
 JSON = "application/json"
 MSGPACK = "application/msgpack"
 BYTES = "application/octet-stream"
 TEXT = "text/plain; charset=utf-8"
 _MSGPACK_TYPES = frozenset({MSGPACK, "application/x-msgpack", "application/vnd.msgpack"})
-_PLAIN = (dict, list, str, int, float, bool, type(None))
+_JSON_TYPES = (dict, list, str, int, float, bool, type(None))
 
-MAX_BODY = 16 * 2**20
+MAX_BODY_BYTES = 16 * 2**20
 """The largest body that the SDK reads or sends, in bytes. A sidecar accepts less (MESHQ_MAX_BODY)."""
 
-UNSUPPORTED = 415
+UNSUPPORTED_MEDIA_TYPE = 415
 
 
-class Encoded(NamedTuple):
+class EncodedBody(NamedTuple):
     body: bytes | None
     content_type: str
     """"" without a body."""
 
 
-class Invalid(Problem):
+class InvalidBodyError(Problem):
     """A body failed validation."""
 
 
-def invalid_fields(faults: list[dict[str, Any]]) -> Invalid:
+def build_validation_error(errors: list[dict[str, Any]]) -> InvalidBodyError:
     """Each fault has `loc`, `msg` and `type`, as in pydantic. The detail names the first."""
-    return Invalid(INVALID, validation_summary(faults), status=UNPROCESSABLE, fields={"errors": faults})
+    return InvalidBodyError(INVALID, format_validation_errors(errors), status=UNPROCESSABLE, fields={"errors": errors})
 
 
 def is_msgpack(content_type: str) -> bool:
     return content_type.partition(";")[0].strip().lower() in _MSGPACK_TYPES
 
 
-def encode(value: Any, content_type: str | None = None) -> Encoded:
+def encode(value: Any, content_type: str | None = None) -> EncodedBody:
     """Without `content_type`, the value's type decides. Raises TypeError if the value cannot be encoded.
 
     >>> encode({"a": 1})
-    Encoded(body=b'{"a":1}', content_type='application/json')
+    EncodedBody(body=b'{"a":1}', content_type='application/json')
     >>> encode(b"raw").content_type
     'application/octet-stream'
     >>> encode(None)
-    Encoded(body=None, content_type='')
+    EncodedBody(body=None, content_type='')
     """
     if isinstance(value, bytes | bytearray | memoryview):
-        return Encoded(bytes(value), content_type or BYTES)
+        return EncodedBody(bytes(value), content_type or BYTES)
     if content_type is not None and is_msgpack(content_type):
-        return Encoded(_packed(value), content_type)
+        return EncodedBody(_to_msgpack(value), content_type)
     if content_type is not None and not _is_json(content_type):
         if isinstance(value, str):
-            return Encoded(value.encode(), content_type)
+            return EncodedBody(value.encode(), content_type)
         raise TypeError(f"a {type(value).__name__} cannot be written as {content_type}: give bytes")
     if value is None:
-        return Encoded(None, "")
+        return EncodedBody(None, "")
     if isinstance(value, str) and content_type is None:
-        return Encoded(value.encode(), TEXT)
-    return Encoded(to_json(value), content_type or JSON)
+        return EncodedBody(value.encode(), TEXT)
+    return EncodedBody(to_json(value), content_type or JSON)
 
 
-def encoding_type(value: Any, content_type_header: bytes | None) -> str | None:
+def select_content_type(value: Any, content_type_header: bytes | None) -> str | None:
     """The `content_type` for `encode` if the app set a Content-Type header. As in other HTTP clients, the header does not
     change how bytes and text are encoded. For other values it can select msgpack instead of JSON."""
     if content_type_header is None or isinstance(value, bytes | str | None):
@@ -81,90 +81,90 @@ def encoding_type(value: Any, content_type_header: bytes | None) -> str | None:
 
 
 def to_json(value: Any) -> bytes:
-    if type(value) in _PLAIN:
+    if type(value) in _JSON_TYPES:
         try:
             return json.dumps(value, ensure_ascii=False, separators=(",", ":"), allow_nan=False).encode()
         except TypeError:
             pass  # the value holds something that only pydantic can encode: a date, a model
         except (ValueError, RecursionError) as error:  # NaN, half of a surrogate pair, a list that contains itself
             raise TypeError(f"the value cannot be written as JSON: {error}") from error
-    return _dumped(value, type(value) if is_dataclass(value) or hasattr(value, "model_dump_json") else Any)
+    return _dump_with_pydantic(value, type(value) if is_dataclass(value) or hasattr(value, "model_dump_json") else Any)
 
 
-def _dumped(value: Any, wanted: Any) -> bytes:
-    adapter = adapter_of(wanted)
+def _dump_with_pydantic(value: Any, expected_type: Any) -> bytes:
+    adapter = get_type_adapter(expected_type)
     try:
-        written = bytes(adapter.dump_json(value, by_alias=True))
+        encoded = bytes(adapter.dump_json(value, by_alias=True))
     except ValueError as error:
         raise TypeError(f"the value cannot be written as JSON: {error}") from error
     # pydantic writes NaN and infinity as null, which the receiver would take for a missing value.
-    if b"null" in written and _has_floats(wanted) and _holds_nan(adapter.dump_python(value)):
+    if b"null" in encoded and _has_floats(expected_type) and _has_non_finite(adapter.dump_python(value)):
         raise TypeError("the value cannot be written as JSON: it has a NaN or an infinity in it")
-    return written
+    return encoded
 
 
 @cache
-def _has_floats(wanted: Any) -> bool:
-    schema = repr(adapter_of(wanted).core_schema)
+def _has_floats(expected_type: Any) -> bool:
+    schema = repr(get_type_adapter(expected_type).core_schema)
     return "'float'" in schema or "'any'" in schema
 
 
-def _holds_nan(value: Any) -> bool:
+def _has_non_finite(value: Any) -> bool:
     if isinstance(value, float):
         return not math.isfinite(value)
     if isinstance(value, Mapping):
-        return any(map(_holds_nan, value.values()))
-    return isinstance(value, list | tuple | set | frozenset) and any(map(_holds_nan, value))
+        return any(map(_has_non_finite, value.values()))
+    return isinstance(value, list | tuple | set | frozenset) and any(map(_has_non_finite, value))
 
 
-def decode(body: bytes | None, content_type: str, wanted: Any) -> Any:
-    """Decode the body as `wanted`. Any follows the content type, bytes gives the raw body, str gives text (or a JSON
+def decode(body: bytes | None, content_type: str, expected_type: Any) -> Any:
+    """Decode the body as `expected_type`. Any follows the content type, bytes gives the raw body, str gives text (or a JSON
     string), and None ignores the body. Other types are read from msgpack if the content type says so, otherwise from
-    JSON. Raises Invalid.
+    JSON. Raises InvalidBodyError.
 
     >>> decode(b'{"a":1}', "application/json", Any)
     {'a': 1}
     >>> decode(b"raw", "", bytes)
     b'raw'
     """
-    if wanted is bytes:
+    if expected_type is bytes:
         return body or b""
-    if wanted is None or wanted is type(None):
+    if expected_type is None or expected_type is type(None):
         return None
     if body is None or (body == b"" and not content_type):
-        return None if wanted is Any else _validated(wanted, None)
+        return None if expected_type is Any else _validate(expected_type, None)
     if is_msgpack(content_type):
-        return _validated(wanted, _parsed(_unpack, body, "msgpack"))
-    says_json = _is_json(content_type)
-    if wanted is Any and not says_json:
-        return _parsed(bytes.decode, body, "UTF-8") if content_type.startswith("text/") else body
-    if wanted is str and not says_json:
-        return _parsed(bytes.decode, body, "UTF-8")
+        return _validate(expected_type, _parse(_unpack, body, "msgpack"))
+    is_json_type = _is_json(content_type)
+    if expected_type is Any and not is_json_type:
+        return _parse(bytes.decode, body, "UTF-8") if content_type.startswith("text/") else body
+    if expected_type is str and not is_json_type:
+        return _parse(bytes.decode, body, "UTF-8")
     try:
-        if wanted is Any or wanted in (dict, list):
-            return _validated(wanted, _parsed(json.loads, body, "JSON"))
-        adapter = adapter_of(wanted)
-        return _checked(lambda: adapter.validate_json(body))
-    except Invalid as invalid:
-        if says_json or not _is_malformed(invalid):
+        if expected_type is Any or expected_type in (dict, list):
+            return _validate(expected_type, _parse(json.loads, body, "JSON"))
+        adapter = get_type_adapter(expected_type)
+        return _run_validation(lambda: adapter.validate_json(body))
+    except InvalidBodyError as error:
+        if is_json_type or not _is_malformed(error):
             raise
     detail = f"a body of type {content_type or 'unknown'} is not accepted unless it is JSON: send {JSON} or {MSGPACK}"
-    raise Invalid(INVALID, detail, status=UNSUPPORTED)
+    raise InvalidBodyError(INVALID, detail, status=UNSUPPORTED_MEDIA_TYPE)
 
 
-def _validated(wanted: Any, value: Any) -> Any:
-    if wanted is Any or type(value) is wanted:
+def _validate(expected_type: Any, value: Any) -> Any:
+    if expected_type is Any or type(value) is expected_type:
         return value
-    adapter = adapter_of(wanted)
-    return _checked(lambda: adapter.validate_python(value))
+    adapter = get_type_adapter(expected_type)
+    return _run_validation(lambda: adapter.validate_python(value))
 
 
-def _is_malformed(invalid: Invalid) -> bool:
-    errors = invalid.fields.get("errors")
+def _is_malformed(error: InvalidBodyError) -> bool:
+    errors = error.fields.get("errors")
     return errors is None or errors[0]["type"] == "json_invalid"
 
 
-def _checked(validate: Callable[[], Any]) -> Any:
+def _run_validation(validate: Callable[[], Any]) -> Any:
     try:
         return validate()
     except ValueError as error:
@@ -172,39 +172,39 @@ def _checked(validate: Callable[[], Any]) -> Any:
 
         if not isinstance(error, ValidationError):
             raise
-        faults = [
-            {"loc": list(fault["loc"]), "msg": fault["msg"], "type": fault["type"]}
-            for fault in error.errors(include_url=False, include_context=False, include_input=False)
+        errors = [
+            {"loc": list(item["loc"]), "msg": item["msg"], "type": item["type"]}
+            for item in error.errors(include_url=False, include_context=False, include_input=False)
         ]
-        raise invalid_fields(faults) from None
+        raise build_validation_error(errors) from None
 
 
 @cache  # bounded by the number of types in the app's code
-def adapter_of(wanted: Any) -> Any:
+def get_type_adapter(expected_type: Any) -> Any:
     """pydantic's TypeAdapter. Raises TypeError if the type has no schema."""
     from pydantic import TypeAdapter
     from pydantic.errors import PydanticUserError
 
     try:
-        return TypeAdapter(wanted)
+        return TypeAdapter(expected_type)
     except PydanticUserError as error:
-        raise TypeError(f"{wanted!r} has no schema: {error.message.splitlines()[0]}") from None
+        raise TypeError(f"{expected_type!r} has no schema: {error.message.splitlines()[0]}") from None
 
 
-def _packed(value: Any) -> bytes:
+def _to_msgpack(value: Any) -> bytes:
     try:
-        return bytes(msgpack.packb(value, default=_plain))
+        return bytes(msgpack.packb(value, default=_to_msgpack_value))
     except (ValueError, OverflowError, RecursionError) as error:  # over 64 bits, a list that contains itself
         raise TypeError(f"the value cannot be written as msgpack: {error}") from error
 
 
-def _plain(value: Any) -> Any:
+def _to_msgpack_value(value: Any) -> Any:
     """Convert a value that msgpack does not know: models and dataclasses to maps, others to their JSON form."""
     dump = getattr(value, "model_dump", None)
     if dump is not None:
         return dump(by_alias=True)
     if is_dataclass(value) and not isinstance(value, type):
-        return adapter_of(type(value)).dump_python(value, by_alias=True)
+        return get_type_adapter(type(value)).dump_python(value, by_alias=True)
     from pydantic_core import PydanticSerializationError, to_jsonable_python
 
     try:
@@ -216,13 +216,13 @@ def _plain(value: Any) -> Any:
 _unpack = partial(msgpack.unpackb, strict_map_key=False)
 
 
-def _parsed(parse: Callable[[bytes], Any], body: bytes, form: str) -> Any:
+def _parse(parse: Callable[[bytes], Any], body: bytes, format_name: str) -> Any:
     try:
         return parse(body)
     except (ValueError, TypeError, msgpack.UnpackException, RecursionError, OverflowError) as error:
-        raise Invalid(INVALID, f"the body is not {form}: {error}", status=UNPROCESSABLE) from None
+        raise InvalidBodyError(INVALID, f"the body is not {format_name}: {error}", status=UNPROCESSABLE) from None
 
 
 def _is_json(content_type: str) -> bool:
-    kind = content_type.partition(";")[0].strip().lower()
-    return kind == JSON or kind.endswith("+json")
+    media_type = content_type.partition(";")[0].strip().lower()
+    return media_type == JSON or media_type.endswith("+json")

@@ -8,16 +8,16 @@ from urllib.parse import unquote
 
 from meshq.core.http import HttpRequest
 from meshq.sdk.errors import REJECTED, UNPROCESSABLE, Problem
-from meshq.sdk.propagation import Nested
-from meshq.sdk.reply import by_name
+from meshq.sdk.propagation import NestedCalls
+from meshq.sdk.reply import decode_headers
 from meshq.sdk.times import Seconds
-from meshq.sdk.transport.loop_thread import LoopThread, running_loop
+from meshq.sdk.transport.loop_thread import LoopThread, get_running_loop_or_none
 
 if TYPE_CHECKING:
     from meshq.sdk.mesh import Mesh
     from meshq.sdk.sync import SyncMesh
 
-AGAIN = 503
+RETRY_STATUS = 503
 
 
 class Event(NamedTuple):
@@ -43,14 +43,14 @@ class Context:
 
     def __init__(self, request: HttpRequest, mesh: "Mesh | None") -> None:
         self.request = request
-        self.over = False
+        self.finished = False
         """The handler has ended."""
         self.instance = ""
         """Names this instance if the message is a broadcast event; otherwise ""."""
-        self.ended: Problem | None = None
+        self.raised_problem: Problem | None = None
         """The Problem that `retry` or `reject` raised. It is the answer even if the handler catches it."""
         self._mesh = mesh
-        self._loop = running_loop()
+        self._loop = get_running_loop_or_none()
 
     def __repr__(self) -> str:
         return f"<Context {self.message_id} attempt {self.attempt} of {self.caller or 'somebody'}>"
@@ -61,21 +61,21 @@ class Context:
         RuntimeError if no Service made this Context."""
         if self._mesh is None:
             raise RuntimeError("this Context was made without a mesh")
-        if running_loop() is not None:
+        if get_running_loop_or_none() is not None:
             return self._mesh
-        return self._blocking  # type: ignore[return-value]  # SyncContext says so
+        return self._sync_mesh  # type: ignore[return-value]  # SyncContext says so
 
     @cached_property
-    def _blocking(self) -> "SyncMesh":
+    def _sync_mesh(self) -> "SyncMesh":
         from meshq.sdk.sync import SyncMesh
 
         assert self._mesh is not None
-        return SyncMesh.over(self._mesh, LoopThread(self._loop))
+        return SyncMesh.from_mesh(self._mesh, LoopThread(self._loop))
 
     @cached_property
     def headers(self) -> Mapping[str, str]:
         """The header fields. Names are case-insensitive; the last value of a repeated field wins."""
-        return by_name(self.request.headers)  # lazy, because most handlers read no field
+        return decode_headers(self.request.headers)  # lazy, because most handlers read no field
 
     @property
     def message_id(self) -> str:
@@ -85,8 +85,8 @@ class Context:
     @property
     def attempt(self) -> int:
         """The number of this attempt, from 1."""
-        said = self.headers.get("meshq-attempt", "")
-        return int(said) if said.isdigit() else 1
+        raw_value = self.headers.get("meshq-attempt", "")
+        return int(raw_value) if raw_value.isdigit() else 1
 
     @property
     def caller(self) -> str:
@@ -116,8 +116,8 @@ class Context:
     @property
     def deadline(self) -> float | None:
         """Unix seconds after which nobody waits for the answer; None without a deadline."""
-        said = self.headers.get("meshq-deadline", "")
-        return int(said) / 1000 if said.isdigit() else None
+        raw_value = self.headers.get("meshq-deadline", "")
+        return int(raw_value) / 1000 if raw_value.isdigit() else None
 
     @property
     def time_left(self) -> float | None:
@@ -137,21 +137,21 @@ class Context:
         attempts left. In that attempt the handler's last answered call is made again; its other calls keep their
         answers. The caller of a waited call is told to try again. Raises Problem, always."""
         detail = reason or "the handler asked for another attempt"
-        problem = Problem("retry", detail, status=AGAIN, retryable=True, retry_after=after)
-        problem.left = self.nested.anew()
-        self.ended = problem
+        problem = Problem("retry", detail, status=RETRY_STATUS, retryable=True, retry_after=after)
+        problem.retry_state = self.nested.build_retry_state()
+        self.raised_problem = problem
         raise problem
 
     def reject(self, reason: str) -> NoReturn:
         """Reject the message. A durable message becomes a dead letter with this reason; the caller of a waited call
         gets the reason. Raises Problem, always."""
-        self.ended = Problem(REJECTED, reason, status=UNPROCESSABLE, retryable=False)
-        raise self.ended
+        self.raised_problem = Problem(REJECTED, reason, status=UNPROCESSABLE, retryable=False)
+        raise self.raised_problem
 
     @cached_property
-    def nested(self) -> Nested:
+    def nested(self) -> NestedCalls:
         """The state that the handler's calls inherit. Used by Mesh."""
-        return Nested(self.request, self.headers, self.instance)
+        return NestedCalls(self.request, self.headers, self.instance)
 
 
 if TYPE_CHECKING:

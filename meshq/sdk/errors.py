@@ -9,9 +9,9 @@ from collections.abc import Mapping
 from math import ceil
 from typing import Any, ClassVar
 
-from meshq.core.errors import TABLE, Code
-from meshq.core.http import PROBLEM_TYPE, HttpResponse, error_code, header
-from meshq.sdk.times import Seconds, seconds
+from meshq.core.errors import CODE_INFO, Code
+from meshq.core.http import PROBLEM_TYPE_PREFIX, HttpResponse, get_error_code, get_header
+from meshq.sdk.times import Seconds, to_seconds
 
 APP_ERROR = "app-error"
 """The code of an app's error response that has no code of its own."""
@@ -23,7 +23,7 @@ HANDLER_FAILED = "handler-failed"
 """The code of a handler that raised an exception other than Problem."""
 
 UNPROCESSABLE = 422
-_BY_TABLE = {code.value: info for code, info in TABLE.items()}
+_INFO_BY_CODE = {code.value: info for code, info in CODE_INFO.items()}
 RETRYABLE_STATUS = frozenset({408, 425, 429, 500, 502, 503, 504, 507})
 _PROBLEM_JSON = (b"Content-Type", b"application/problem+json")
 
@@ -68,32 +68,34 @@ class Problem(Exception):
             raise TypeError(
                 f"{code!r} is no code: write Problem('not-found', 'no such order', status=404), for instance"
             )
-        known = _BY_TABLE.get(code)
+        info = _INFO_BY_CODE.get(code)
         self.code = str(code)
         self.detail = detail
         if status is None:
-            status = known.status if known else UNPROCESSABLE if retryable is False else 500
+            status = info.status if info else UNPROCESSABLE if retryable is False else 500
         self.status = status
         if retryable is None:
-            retryable = known.retryable if known else self.status in RETRYABLE_STATUS
+            retryable = info.retryable if info else self.status in RETRYABLE_STATUS
         self.retryable = retryable
         if not 400 <= self.status <= 999:
             raise ValueError(f"{self.status} is not the status of a problem: give 400 or more")
-        self.retry_after = None if retry_after is None else seconds(retry_after)
+        self.retry_after = None if retry_after is None else to_seconds(retry_after)
         self.fields = dict(fields or {})
-        self.left = ""
+        self.retry_state = ""
         """The text that this attempt leaves for the next one (`Meshq-Again`)."""
         super().__init__(f"{code} ({self.status}): {detail}" if detail else f"{code} ({self.status})")
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _rebuilt, (type(self), self.args), vars(self)
+        return _unpickle_problem, (type(self), self.args), vars(self)
 
     def as_response(self) -> HttpResponse:
         """The app's `application/problem+json` response (RFC 9457). Only the mesh itself sets `Meshq-Error`."""
-        title = _BY_TABLE[self.code].title if self.code in _BY_TABLE else self.code.replace("-", " ").capitalize()
+        title = (
+            _INFO_BY_CODE[self.code].title if self.code in _INFO_BY_CODE else self.code.replace("-", " ").capitalize()
+        )
         body = {
             **self.fields,
-            "type": f"{PROBLEM_TYPE}{self.code}",
+            "type": f"{PROBLEM_TYPE_PREFIX}{self.code}",
             "title": title,
             "status": self.status,
             "detail": self.detail,
@@ -103,8 +105,10 @@ class Problem(Exception):
         headers = [_PROBLEM_JSON]
         if self.retry_after is not None:
             headers.append((b"Retry-After", b"%d" % ceil(self.retry_after)))
-        if self.left or self.retryable is not (self.status in RETRYABLE_STATUS):  # else the sidecar goes by the status
-            headers.append((b"Meshq-Again", self.left.encode() or (b"yes" if self.retryable else b"no")))
+        if self.retry_state or self.retryable is not (
+            self.status in RETRYABLE_STATUS
+        ):  # else the sidecar goes by the status
+            headers.append((b"Meshq-Again", self.retry_state.encode() or (b"yes" if self.retryable else b"no")))
         return HttpResponse(self.status, headers, json.dumps(body, default=str, skipkeys=True).encode())
 
 
@@ -131,89 +135,95 @@ class CallTimeout(MeshError, TimeoutError):
     """No answer in time."""
 
 
-def _leaves(error: BaseException) -> list[BaseException]:
+def _flatten_exceptions(error: BaseException) -> list[BaseException]:
     """Return the exceptions in an exception group, such as that of a TaskGroup, or else the exception itself."""
     if isinstance(error, BaseExceptionGroup):
-        return [leaf for each in error.exceptions for leaf in _leaves(each)]
+        return [leaf for exception in error.exceptions for leaf in _flatten_exceptions(exception)]
     return [error]
 
 
-def intended_problem(error: BaseException) -> Problem | None:
+def get_intended_problem(error: BaseException) -> Problem | None:
     """Return the Problem that a handler raised as its response, or None if the handler failed."""
-    problems = [each for each in _leaves(error) if isinstance(each, Problem) and not isinstance(each, CallError)]
-    return problems[0] if len(problems) == len(_leaves(error)) else None
+    problems = [
+        exception
+        for exception in _flatten_exceptions(error)
+        if isinstance(exception, Problem) and not isinstance(exception, CallError)
+    ]
+    return problems[0] if len(problems) == len(_flatten_exceptions(error)) else None
 
 
-def handler_failed(error: BaseException) -> Problem:
+def build_handler_failure(error: BaseException) -> Problem:
     """Return the response for a failed handler. It reveals only the `Retry-After` of a failed nested call."""
-    cause = _leaves(error)[0]
+    cause = _flatten_exceptions(error)[0]
     retry_after = cause.retry_after if isinstance(cause, CallError) else None
     return Problem(HANDLER_FAILED, "the handler failed; see the application's log", retry_after=retry_after)
 
 
-def validation_summary(errors: list[dict[str, Any]]) -> str:
+def format_validation_errors(errors: list[dict[str, Any]]) -> str:
     """Describe the first of pydantic's validation errors, each of which has `loc` and `msg`, and count the others."""
     location = ".".join(map(str, errors[0]["loc"])) or "the body"
     return f"{location}: {errors[0]['msg']}" + (f", and {len(errors) - 1} more" if len(errors) > 1 else "")
 
 
-def mesh_error(code: Code, detail: str, **more: Any) -> MeshError:
-    """A MeshError, or a CallTimeout for `deadline`. `more` are the options of Problem."""
-    return (CallTimeout if code is Code.DEADLINE else MeshError)(code, detail, **more)
+def mesh_error(code: Code, detail: str, **options: Any) -> MeshError:
+    """A MeshError, or a CallTimeout for `deadline`. `options` are the options of Problem."""
+    return (CallTimeout if code is Code.DEADLINE else MeshError)(code, detail, **options)
 
 
-_MEMBERS = frozenset({"type", "title", "status", "detail", "code", "retryable", "instance"})
+_STANDARD_PROBLEM_FIELDS = frozenset({"type", "title", "status", "detail", "code", "retryable", "instance"})
 
 
-def error_of(response: HttpResponse) -> CallError | None:
+def parse_call_error(response: HttpResponse) -> CallError | None:
     """The error in a response with a status of 400 or more; None for other responses."""
     if response.status < 400:
         return None
-    by_mesh = error_code(response)
-    said = _members(response)
-    match said.get("detail"):
+    mesh_code = get_error_code(response)
+    body = _parse_problem_body(response)
+    match body.get("detail"):
         case [{"loc": list(), "msg": str()}, *_] as errors:  # FastAPI's validation error
-            said = {"code": INVALID, **said, "detail": validation_summary(errors), "errors": errors}
-    code = by_mesh or str(said.get("code") or APP_ERROR)
-    retryable = said.get("retryable")
-    kind = AppError if not by_mesh else CallTimeout if code == Code.DEADLINE else MeshError
-    return kind(
+            body = {"code": INVALID, **body, "detail": format_validation_errors(errors), "errors": errors}
+    code = mesh_code or str(body.get("code") or APP_ERROR)
+    retryable = body.get("retryable")
+    error_class = AppError if not mesh_code else CallTimeout if code == Code.DEADLINE else MeshError
+    return error_class(
         code,
-        str(said.get("detail") or response.body[:200].decode("utf-8", "replace").strip()),
+        str(body.get("detail") or response.body[:200].decode("utf-8", "replace").strip()),
         status=response.status,
         retryable=retryable if isinstance(retryable, bool) else None,
-        retry_after=_seconds(header(response.headers, b"retry-after")),
-        fields={name: value for name, value in said.items() if name not in _MEMBERS},
+        retry_after=_parse_retry_after(get_header(response.headers, b"retry-after")),
+        fields={name: value for name, value in body.items() if name not in _STANDARD_PROBLEM_FIELDS},
     )
 
 
-def no_sidecar(url: str, waited: float, why: object) -> MeshError:
-    detail = f"no sidecar answers at {url} after {waited:g} s ({why}): start it, or set MESHQ_URL to where it listens"
+def no_sidecar_error(url: str, elapsed: float, cause: object) -> MeshError:
+    detail = (
+        f"no sidecar answers at {url} after {elapsed:g} s ({cause}): start it, or set MESHQ_URL to where it listens"
+    )
     return MeshError(Code.UNAVAILABLE, detail)
 
 
-def closed() -> MeshError:
+def mesh_closed_error() -> MeshError:
     """The error for calls that still wait when their Mesh is closed."""
     return MeshError(Code.UNAVAILABLE, "this Mesh was closed in the meantime", retryable=False)
 
 
-def _rebuilt(kind: type[Problem], args: tuple[Any, ...]) -> Problem:
+def _unpickle_problem(error_class: type[Problem], args: tuple[Any, ...]) -> Problem:
     """Unpickles without `__init__`, because an app's own class may have other parameters."""
-    found = kind.__new__(kind)
-    found.args = args
-    return found
+    problem = error_class.__new__(error_class)
+    problem.args = args
+    return problem
 
 
-def _members(response: HttpResponse) -> dict[str, Any]:
-    if b"json" not in (header(response.headers, b"content-type") or b""):
+def _parse_problem_body(response: HttpResponse) -> dict[str, Any]:
+    if b"json" not in (get_header(response.headers, b"content-type") or b""):
         return {}
     try:
-        found = json.loads(response.body)
+        body = json.loads(response.body)
     except ValueError:
         return {}
-    return found if isinstance(found, dict) else {}
+    return body if isinstance(body, dict) else {}
 
 
-def _seconds(value: bytes | None) -> float | None:
+def _parse_retry_after(value: bytes | None) -> float | None:
     """The seconds of Retry-After. A date, which meshq never sends, is ignored."""
     return float(value) if value is not None and value.isdigit() and len(value) < 10 else None

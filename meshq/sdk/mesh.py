@@ -9,46 +9,46 @@ from typing import Any, Self, TypeVar, Unpack, overload
 from weakref import WeakSet
 
 from meshq.core.errors import Code
-from meshq.core.http import Headers, HttpRequest, HttpResponse, header
-from meshq.core.names import check_service
-from meshq.core.protocol.cloudevents import percent_encoded
+from meshq.core.http import Headers, HttpRequest, HttpResponse, get_header
+from meshq.core.names import validate_service_name
+from meshq.core.protocol.cloudevents import percent_encode
 from meshq.sdk.bodies import decode
-from meshq.sdk.errors import CallError, MeshError, error_of, mesh_error
-from meshq.sdk.events import Published, batches, fates
-from meshq.sdk.propagation import current, owed
-from meshq.sdk.reply import as_answer
+from meshq.sdk.errors import CallError, MeshError, mesh_error, parse_call_error
+from meshq.sdk.events import Published, iter_batches, parse_batch_outcomes
+from meshq.sdk.propagation import get_current_context, must_be_awaited
+from meshq.sdk.reply import decode_response
 from meshq.sdk.requests import (
     CallOptions,
     Options,
     SendOptions,
-    SidecarRequests,
-    compose,
-    duration,
-    field,
+    SidecarRequestBuilder,
+    build_headers_and_body,
+    encode_header,
+    format_duration_header,
     merge_headers,
-    segment,
+    quote_segment,
 )
-from meshq.sdk.retry import Retry, retrying
+from meshq.sdk.retry import Retry, call_with_retry
 from meshq.sdk.ticket import Ticket
-from meshq.sdk.times import Seconds, seconds
-from meshq.sdk.transport import manager as reaching
-from meshq.sdk.transport.loop_thread import keep_inherited
+from meshq.sdk.times import Seconds, to_seconds
+from meshq.sdk.transport import manager
+from meshq.sdk.transport.loop_thread import retain_inherited
 from meshq.sdk.transport.manager import SidecarConnection, Transport
-from meshq.sdk.views import ServiceView, view_of
+from meshq.sdk.views import ServiceView, parse_service_view
 
 T = TypeVar("T")
 
-GRACE = 5.0
+TIMEOUT_GRACE_SECONDS = 5.0
 """Seconds that the sidecar has to report a call's timeout."""
-FINAL_GRACE = 0.25
+RETRY_LIMIT_GRACE_SECONDS = 0.25
 """Seconds by which that report may exceed `Retry.within`."""
-LONGEST = 900.0
+MAX_CALL_SECONDS = 900.0
 """Seconds after which even a call without a timeout of its own is given up: a route policy's timeout may be long."""
-OWN = 15.0
+SIDECAR_API_TIMEOUT_SECONDS = 15.0
 """Seconds for a request to the sidecar's own API."""
-WATCH = 30.0
+WATCH_TIMEOUT_SECONDS = 30.0
 """Seconds that one long poll of `watch` waits for a change."""
-AGAIN = 0.5
+WATCH_RETRY_DELAY_SECONDS = 0.5
 """Seconds before `watch` repeats a failed poll."""
 
 
@@ -80,25 +80,25 @@ class Mesh:
         token: str | None = None,
         health_timeout: Seconds | None = None,
     ) -> None:
-        self.reach = reaching.read_reach(os.environ, url, token, health_timeout)
+        self._sidecar = manager.resolve_sidecar_address(os.environ, url, token, health_timeout)
         self._transports: dict[asyncio.AbstractEventLoop, Transport] = {}
-        self._requests = SidecarRequests(self.reach.token)
-        _all.add(self)
+        self._requests = SidecarRequestBuilder(self._sidecar.token)
+        _meshes.add(self)
 
     @property
     def url(self) -> str:
         """The sidecar's URL."""
-        return self.reach.url
+        return self._sidecar.url
 
     # --- life -----------------------------------------------------------------------------------------------------------------
 
     async def __aenter__(self) -> Self:
-        self.transport.users += 1
+        self.transport.ref_count += 1
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self.transport.users -= 1
-        if self.transport.users <= 0:
+        self.transport.ref_count -= 1
+        if self.transport.ref_count <= 0:
             await self.close()
 
     async def ready(self) -> None:
@@ -120,23 +120,23 @@ class Mesh:
     def transport(self) -> Transport:
         """The transport of the running event loop."""
         loop = asyncio.get_running_loop()
-        found = self._transports.get(loop)
-        if found is None:
-            for ended in [each for each in self._transports if each.is_closed()]:
-                del self._transports[ended]
-            found = self._transports[loop] = Transport(self.reach, self._new_way)
-        return found
+        transport = self._transports.get(loop)
+        if transport is None:
+            for closed_loop in [known_loop for known_loop in self._transports if known_loop.is_closed()]:
+                del self._transports[closed_loop]
+            transport = self._transports[loop] = Transport(self._sidecar, self._create_connection)
+        return transport
 
-    def _new_way(self) -> SidecarConnection:
-        from meshq.sdk.transport.link import LinkWay  # a slow import, which an unused Mesh does not need
+    def _create_connection(self) -> SidecarConnection:
+        from meshq.sdk.transport.link import LinkConnection  # a slow import, which an unused Mesh does not need
 
-        return LinkWay(self.reach)
+        return LinkConnection(self._sidecar)
 
-    def let_go(self) -> None:
+    def _after_fork(self) -> None:
         """In a forked process: abandon the parent's connections without writing to them."""
         for loop, transport in self._transports.items():
-            keep_inherited(loop, transport)
-            transport.let_go()
+            retain_inherited(loop, transport)
+            transport.detach_after_fork()
         self._transports = {}
 
     # --- calls ----------------------------------------------------------------------------------------------------------------
@@ -150,7 +150,7 @@ class Mesh:
         self, address: str, operation: str, body: Any = None, *, returns: Any = Any, **options: Unpack[CallOptions]
     ) -> Any: ...
 
-    @owed
+    @must_be_awaited
     async def call(
         self,
         address: str,
@@ -193,39 +193,46 @@ class Mesh:
             receipt = await mesh.call("orders@^2", "POST /create", order, returns=Receipt, timeout=2)
             order = await mesh.call("orders", "GET /orders/{id}", params={"id": 7}, returns=Order)
         """
-        given, sent = compose(body, **options)
-        request, nested = self._requests.to_service(
-            address, operation, params, given, sent, idempotency_key, retry, waited=True
+        headers, encoded_body = build_headers_and_body(body, **options)
+        request, inherited_key = self._requests.build_call(
+            address, operation, params, headers, encoded_body, idempotency_key, retry, request_reply=True
         )
-        ask = partial(self._ask, request, None if timeout is None else _positive(timeout))
-        handled = current()
-        if handled is not None:
-            handled.nested.asks(nested)
+        attempt = partial(self._attempt_call, request, None if timeout is None else _to_positive_seconds(timeout))
+        context = get_current_context()
+        if context is not None:
+            context.nested.on_call_started(inherited_key)
         try:
-            response = await _until_good(ask, retry)
+            response = await _run_with_retry(attempt, retry)
         except CallError as error:
             error.add_note(f"{operation} of {address}")
             raise
         finally:
-            if handled is not None:
-                handled.nested.answered()
-        return as_answer(response, returns, is_head=request.method == b"HEAD", host=header(given, b"meshq-host"))
+            if context is not None:
+                context.nested.on_call_finished()
+        return decode_response(
+            response, returns, is_head=request.method == b"HEAD", host=get_header(headers, b"meshq-host")
+        )
 
-    async def _ask(self, request: HttpRequest, timeout: float | None, remaining: float) -> HttpResponse:
+    async def _attempt_call(self, request: HttpRequest, timeout: float | None, remaining: float) -> HttpResponse:
         """One attempt at a request-reply call. `remaining` is the time left for all attempts, in seconds."""
         if timeout is None:  # Meshq-Timeout would replace the route policy's timeout, which may be shorter
-            return await self._good_answer(request, min(LONGEST, remaining))
+            return await self._request_or_raise(request, min(MAX_CALL_SECONDS, remaining))
         now = asyncio.get_running_loop().time
-        until, ends_at = now() + min(timeout, remaining), now() + remaining
-        if self.transport.way is None:
-            await self.transport.open(until - now())
-        left = max(0.001, until - now())
-        timed = request._replace(headers=merge_headers(request.headers, [(b"Meshq-Timeout", duration(left))]))
-        return await self._good_answer(timed, min(left + GRACE, ends_at - now() + FINAL_GRACE))
+        attempt_deadline, retry_deadline = now() + min(timeout, remaining), now() + remaining
+        if self.transport.connection is None:
+            await self.transport.open(attempt_deadline - now())
+        attempt_timeout = max(0.001, attempt_deadline - now())
+        request_with_timeout = request._replace(
+            headers=merge_headers(request.headers, [(b"Meshq-Timeout", format_duration_header(attempt_timeout))])
+        )
+        return await self._request_or_raise(
+            request_with_timeout,
+            min(attempt_timeout + TIMEOUT_GRACE_SECONDS, retry_deadline - now() + RETRY_LIMIT_GRACE_SECONDS),
+        )
 
     async def _submit(self, request: HttpRequest, remaining: float) -> HttpResponse:
         """One attempt to pass a durable call or an event to the sidecar."""
-        return await self._good_answer(request, min(OWN, remaining))
+        return await self._request_or_raise(request, min(SIDECAR_API_TIMEOUT_SECONDS, remaining))
 
     # --- durable calls --------------------------------------------------------------------------------------------------------
 
@@ -238,7 +245,7 @@ class Mesh:
         self, address: str, operation: str, body: Any = None, *, returns: Any = Any, **options: Unpack[SendOptions]
     ) -> Ticket[Any]: ...
 
-    @owed
+    @must_be_awaited
     async def send(
         self,
         address: str,
@@ -270,30 +277,37 @@ class Mesh:
 
             ticket = await mesh.send("orders", "POST /create", order, idempotency_key="o-1", returns=Receipt)
         """
-        given, sent = compose(body, **options)
-        explicit = [(b"Meshq-Async", b"1")]  # not Prefer, which the caller may set or forward
+        headers, encoded_body = build_headers_and_body(body, **options)
+        option_headers = [(b"Meshq-Async", b"1")]  # not Prefer, which the caller may set or forward
         if delay is not None:
-            explicit.append((b"Meshq-Delay", duration(delay)))
+            option_headers.append((b"Meshq-Delay", format_duration_header(delay)))
         if callback is not None:
-            explicit.append(field("Meshq-Callback", callback))
-        request, _ = self._requests.to_service(
-            address, operation, params, merge_headers(given, explicit), sent, idempotency_key, retry, waited=False
+            option_headers.append(encode_header("Meshq-Callback", callback))
+        request, _ = self._requests.build_call(
+            address,
+            operation,
+            params,
+            merge_headers(headers, option_headers),
+            encoded_body,
+            idempotency_key,
+            retry,
+            request_reply=False,
         )
-        response = await _until_good(partial(self._submit, request), retry)
-        ident = header(response.headers, b"meshq-message-id") or b""
-        return Ticket(ident.decode(), self, returns)
+        response = await _run_with_retry(partial(self._submit, request), retry)
+        call_id = get_header(response.headers, b"meshq-message-id") or b""
+        return Ticket(call_id.decode(), self, returns)
 
     @overload
-    def ticket(self, ident: str, returns: type[T]) -> Ticket[T]: ...
+    def ticket(self, call_id: str, returns: type[T]) -> Ticket[T]: ...
     @overload
-    def ticket(self, ident: str, returns: Any = Any) -> Ticket[Any]: ...
-    def ticket(self, ident: str, returns: Any = Any) -> Ticket[Any]:
+    def ticket(self, call_id: str, returns: Any = Any) -> Ticket[Any]: ...
+    def ticket(self, call_id: str, returns: Any = Any) -> Ticket[Any]:
         """The ticket of an earlier `send`, by its id. Every instance of this service may ask for it."""
-        return Ticket(ident, self, returns)
+        return Ticket(call_id, self, returns)
 
     # --- events ---------------------------------------------------------------------------------------------------------------
 
-    @owed
+    @must_be_awaited
     async def publish(
         self,
         event: str,
@@ -326,15 +340,19 @@ class Mesh:
 
             await mesh.publish("payments.settled@1", settled, key=settled.customer)
         """
-        given, body = compose(data, **options)
+        headers, body = build_headers_and_body(data, **options)
         attributes = {"ce-id": id, "ce-type": type, "ce-source": source, "ce-subject": subject}
-        explicit = [field(name, percent_encoded(value)) for name, value in attributes.items() if value is not None]
+        option_headers = [
+            encode_header(name, percent_encode(value)) for name, value in attributes.items() if value is not None
+        ]
         if delay is not None:
-            explicit.append((b"Meshq-Delay", duration(delay)))
-        request = self._requests.event(event, merge_headers(given, explicit), body, idempotency_key, retry)
-        return Published.of(await _until_good(partial(self._submit, request), retry))
+            option_headers.append((b"Meshq-Delay", format_duration_header(delay)))
+        request = self._requests.build_event(
+            event, merge_headers(headers, option_headers), body, idempotency_key, retry
+        )
+        return Published.from_response(await _run_with_retry(partial(self._submit, request), retry))
 
-    @owed
+    @must_be_awaited
     async def publish_many(
         self,
         event: str,
@@ -364,38 +382,42 @@ class Mesh:
 
             await mesh.publish_many("payments.settled@1", events, key=lambda event: event.customer)
         """
-        found: list[Published] = []
-        away: MeshError | None = None
-        async for batch in batches(events, key, id):
-            if away is None:
+        outcomes: list[Published] = []
+        batch_error: MeshError | None = None
+        async for batch in iter_batches(events, key, id):
+            if batch_error is None:
                 try:
-                    found += await self._publish_batch(event, batch.body)
+                    outcomes += await self._publish_batch(event, batch.body)
                     continue
                 except MeshError as error:
-                    away = error  # later batches are not sent: they would overtake this one
-            found += [Published("", None, away)] * batch.size
-        refused = next((each.problem for each in found if each.problem is not None), None)
-        if refused is not None and not partial:
-            refused.fields["published"] = sum(each.problem is None for each in found)
-            raise refused
-        return found
+                    batch_error = error  # later batches are not sent: they would overtake this one
+            outcomes += [Published("", None, batch_error)] * batch.size
+        first_error = next((outcome.problem for outcome in outcomes if outcome.problem is not None), None)
+        if first_error is not None and not partial:
+            first_error.fields["published"] = sum(outcome.problem is None for outcome in outcomes)
+            raise first_error
+        return outcomes
 
     async def _publish_batch(self, event: str, body: bytes) -> list[Published]:
         """Raises MeshError if the whole batch failed."""
-        given: Headers = [(b"Content-Type", b"application/cloudevents-batch+json")]
-        response = await self.transport.ask(self._requests.event(event, given, body, None, None), LONGEST)
-        told = fates(response)
-        if told is None:
+        headers: Headers = [(b"Content-Type", b"application/cloudevents-batch+json")]
+        response = await self.transport.request(
+            self._requests.build_event(event, headers, body, None, None), MAX_CALL_SECONDS
+        )
+        outcomes = parse_batch_outcomes(response)
+        if outcomes is None:
             detail = f"the sidecar answered {response.status} to a batch"
-            raise error_of(response) or mesh_error(Code.BAD_GATEWAY, detail)
-        return told
+            raise parse_call_error(response) or mesh_error(Code.BAD_GATEWAY, detail)
+        return outcomes
 
     # --- who is there ---------------------------------------------------------------------------------------------------------
 
     async def services(self) -> list[ServiceView]:
         """Every service of the mesh, as the sidecar last saw it. Raises MeshError."""
-        response = await self._good_answer(self._requests.to_sidecar("GET", b"/v1/services", [], None))
-        return [view_of(each, response) for each in decode(response.body, "application/json", list)]
+        response = await self._request_or_raise(self._requests.build_request("GET", b"/v1/services", [], None))
+        return [
+            parse_service_view(raw_service, response) for raw_service in decode(response.body, "application/json", list)
+        ]
 
     async def service(self, name: str) -> ServiceView:
         """One service, as the sidecar last saw it.
@@ -404,7 +426,7 @@ class Mesh:
             Problem: `unknown-service`.
             ValueError: the name is malformed.
         """
-        return await self._look(check_service(name), b"")
+        return await self._fetch_service(validate_service_name(name), b"")
 
     async def watch(self, service: str) -> AsyncGenerator[ServiceView, None]:
         """Yields the service now, and again after every change. Waits for a service that is not known yet, and while
@@ -419,96 +441,107 @@ class Mesh:
             async for orders in mesh.watch("orders"):
                 print(orders.ready)
         """
-        check_service(service)
-        last: ServiceView | None = None
+        validate_service_name(service)
+        previous: ServiceView | None = None
         while True:
-            query = b"" if last is None else b"?wait=%ds&index=%d" % (WATCH, last.index)
+            query = b"" if previous is None else b"?wait=%ds&index=%d" % (WATCH_TIMEOUT_SECONDS, previous.index)
             try:
-                found = await self._look(service, query)
+                view = await self._fetch_service(service, query)
             except CallError as problem:
-                if problem.status < 500 and problem.code not in _NOT_YET:
+                if problem.status < 500 and problem.code not in _TRANSIENT_WATCH_CODES:
                     raise
-                await asyncio.sleep(problem.retry_after or AGAIN)
+                await asyncio.sleep(problem.retry_after or WATCH_RETRY_DELAY_SECONDS)
                 continue
-            if last is None or found.versions != last.versions:
-                yield found
-            last = found
+            if previous is None or view.versions != previous.versions:
+                yield view
+            previous = view
 
-    async def _look(self, name: str, query: bytes) -> ServiceView:
-        request = self._requests.to_sidecar("GET", b"/v1/services/" + segment(name) + query, [], None)
-        response = await self._good_answer(request, WATCH + OWN)
-        return view_of(decode(response.body, "application/json", dict), response)
+    async def _fetch_service(self, name: str, query: bytes) -> ServiceView:
+        request = self._requests.build_request("GET", b"/v1/services/" + quote_segment(name) + query, [], None)
+        response = await self._request_or_raise(request, WATCH_TIMEOUT_SECONDS + SIDECAR_API_TIMEOUT_SECONDS)
+        return parse_service_view(decode(response.body, "application/json", dict), response)
 
     # --- this instance --------------------------------------------------------------------------------------------------------
 
     async def self(self) -> dict[str, Any]:
         """This instance's state, capacity and checks, from `GET /v1/self`. Raises MeshError."""
-        found = await self.ask("GET", "/v1/self")
-        return found if isinstance(found, dict) else {}
+        status = await self.api_request("GET", "/v1/self")
+        return status if isinstance(status, dict) else {}
 
     async def describe(self, *, metadata: Mapping[str, str] | None = None, capacity: int | None = None) -> None:
         """Set this instance's metadata, or how many messages it gets at once (at most MESHQ_APP_CONCURRENCY; 0:
         nothing). Raises MeshError."""
-        said: dict[str, Any] = {} if metadata is None else {"metadata": dict(metadata)}
-        await self.ask("PATCH", "/v1/self", said if capacity is None else {**said, "capacity": capacity})
+        body: dict[str, Any] = {} if metadata is None else {"metadata": dict(metadata)}
+        await self.api_request("PATCH", "/v1/self", body if capacity is None else {**body, "capacity": capacity})
 
     async def pause(self, reason: str = "", *, duration: Seconds | None = None) -> None:
         """Take no messages, for `duration` or until `resume`. Running handlers go on. Raises MeshError."""
-        said = (
-            {"reason": reason} if duration is None else {"reason": reason, "for": f"{seconds(duration) * 1000:.0f}ms"}
+        body = (
+            {"reason": reason}
+            if duration is None
+            else {"reason": reason, "for": f"{to_seconds(duration) * 1000:.0f}ms"}
         )
-        await self.ask("POST", "/v1/self/pause", said)
+        await self.api_request("POST", "/v1/self/pause", body)
 
     async def resume(self) -> None:
         """Take messages again. Raises MeshError."""
-        await self.ask("POST", "/v1/self/resume")
+        await self.api_request("POST", "/v1/self/resume")
 
     async def drain(self) -> None:
         """Take no more messages until the sidecar ends. Call this before the pod stops. Raises MeshError."""
-        await self.ask("POST", "/v1/self/drain")
+        await self.api_request("POST", "/v1/self/drain")
 
-    async def ask(self, method: str, path: str, body: Any = None) -> Any:
+    async def api_request(self, method: str, path: str, body: Any = None) -> Any:
         """A request to the sidecar's own API, `/v1/...`, which may change the sidecar. Returns the decoded answer.
         Raises CallError."""
-        given, sent = compose(body)
-        given.append((b"Meshq-Api", b"1"))
-        return as_answer(await self._good_answer(self._requests.to_sidecar(method, path.encode(), given, sent)), Any)
+        headers, encoded_body = build_headers_and_body(body)
+        headers.append((b"Meshq-Api", b"1"))
+        return decode_response(
+            await self._request_or_raise(self._requests.build_request(method, path.encode(), headers, encoded_body)),
+            Any,
+        )
 
-    async def look(self, path: str) -> HttpResponse:
+    async def api_get(self, path: str) -> HttpResponse:
         """GET a path of the sidecar's own API, and return the response whatever its status. Raises MeshError if no
         response comes."""
-        return await self.transport.ask(self._requests.to_sidecar("GET", path.encode(), [], None), OWN)
+        return await self.transport.request(
+            self._requests.build_request("GET", path.encode(), [], None), SIDECAR_API_TIMEOUT_SECONDS
+        )
 
-    async def _good_answer(self, request: HttpRequest, timeout: float = OWN) -> HttpResponse:
+    async def _request_or_raise(
+        self, request: HttpRequest, timeout: float = SIDECAR_API_TIMEOUT_SECONDS
+    ) -> HttpResponse:
         """Raises CallError for a status of 400 or more."""
-        response = await self.transport.ask(request, timeout)
-        if (error := error_of(response)) is not None:
+        response = await self.transport.request(request, timeout)
+        if (error := parse_call_error(response)) is not None:
             raise error
         return response
 
 
-_all: WeakSet[Mesh] = WeakSet()
+_meshes: WeakSet[Mesh] = WeakSet()
 
 
-def _let_go() -> None:
-    for each in _all:
-        each.let_go()
+def _reset_after_fork() -> None:
+    for mesh in _meshes:
+        mesh._after_fork()
 
 
 # At the fork, not at the next use of a Mesh: by then the child may have reused its sockets' descriptors.
-os.register_at_fork(after_in_child=_let_go)
+os.register_at_fork(after_in_child=_reset_after_fork)
 
 
-def _until_good(ask: Callable[[float], Awaitable[HttpResponse]], retry: Retry | None) -> Awaitable[HttpResponse]:
-    return ask(math.inf) if retry is None else retrying(ask, retry)
+def _run_with_retry(
+    attempt: Callable[[float], Awaitable[HttpResponse]], retry: Retry | None
+) -> Awaitable[HttpResponse]:
+    return attempt(math.inf) if retry is None else call_with_retry(attempt, retry)
 
 
-def _positive(timeout: Seconds) -> float:
-    found = seconds(timeout)
-    if not found:
+def _to_positive_seconds(timeout: Seconds) -> float:
+    value = to_seconds(timeout)
+    if not value:
         raise ValueError("a timeout of 0 s: nobody can answer in that")
-    return found
+    return value
 
 
-_NOT_YET = frozenset({Code.UNKNOWN_SERVICE.value, Code.OVERLOADED.value})
+_TRANSIENT_WATCH_CODES = frozenset({Code.UNKNOWN_SERVICE.value, Code.OVERLOADED.value})
 """Transient errors, which `watch` waits out."""

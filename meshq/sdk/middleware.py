@@ -8,13 +8,13 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from meshq.core.http import HttpRequest
-from meshq.sdk.bodies import MAX_BODY
+from meshq.sdk.bodies import MAX_BODY_BYTES
 from meshq.sdk.context import Context
 from meshq.sdk.errors import Problem
 from meshq.sdk.mesh import Mesh
-from meshq.sdk.propagation import within
+from meshq.sdk.propagation import use_context
 
-CONTEXT = "meshq.context"
+CONTEXT_SCOPE_KEY = "meshq.context"
 """The key of a request's `Context` in its ASGI scope."""
 MAX_THREADS = 2048
 """Bounds the thread pool if synchronous handlers hang, because a thread cannot be cancelled."""
@@ -30,54 +30,54 @@ async def call_in_context(app: ASGIApp, mesh: Mesh, scope: Scope, receive: Recei
     - A durable message succeeds only when `app` returns. FastAPI runs dependency cleanup and background tasks after it
       sends the response, and a failure there must cause a retry.
     """
-    if CONTEXT in scope:  # a Service mounted in another application on the link
+    if CONTEXT_SCOPE_KEY in scope:  # a Service mounted in another application on the link
         return await app(scope, receive, send)
-    context = scope[CONTEXT] = Context(request_head(scope), mesh)
+    context = scope[CONTEXT_SCOPE_KEY] = Context(request_from_scope(scope), mesh)
     from_mesh, durable = (name in context.headers for name in ("meshq-message-id", "meshq-durable"))
-    held: list[Message] = []
+    buffered: list[Message] = []
     status = size = 0
     started = False
 
     async def flush() -> None:
         nonlocal started
         started = True
-        while held:
-            await send(held.pop(0))
+        while buffered:
+            await send(buffered.pop(0))
 
     async def check(status: int) -> None:
-        if context.ended is not None and status != context.ended.status:
-            raise context.ended
+        if context.raised_problem is not None and status != context.raised_problem.status:
+            raise context.raised_problem
         if status < 400 and "nested" in vars(context):
-            await context.nested.settle()
+            await context.nested.check_all_awaited()
 
     async def checked_send(message: Message) -> None:
         nonlocal status, size
         if message["type"] == "http.response.start":
             await check(message["status"])
             status, size = message["status"], 0
-            held.clear()  # middleware may respond to an exception that was raised after the first response
-        held.append(message)
+            buffered.clear()  # middleware may respond to an exception that was raised after the first response
+        buffered.append(message)
         size += len(message.get("body", b""))
         # Streamed responses are held too, because they are complete once Content-Length bytes have arrived.
-        if not durable or status >= 400 or (size > MAX_BODY and message.get("more_body")):
+        if not durable or status >= 400 or (size > MAX_BODY_BYTES and message.get("more_body")):
             await flush()
         if not durable and message["type"] == "http.response.body" and not message.get("more_body"):
-            context.over = True  # background tasks must not inherit the caller's deadline
+            context.finished = True  # background tasks must not inherit the caller's deadline
 
     try:
-        with within(context), _extra_thread() if from_mesh else nullcontext():
+        with use_context(context), _extra_thread() if from_mesh else nullcontext():
             await app(scope, receive, checked_send)
-            if held:  # background tasks and dependency cleanup have run since the first check
+            if buffered:  # background tasks and dependency cleanup have run since the first check
                 await check(status)
     except Exception:
-        if context.ended is None or started:
+        if context.raised_problem is None or started:
             raise
-        await problem_response(context.ended)(scope, receive, send)
+        await problem_response(context.raised_problem)(scope, receive, send)
     else:
         await flush()
 
 
-def request_head(scope: Scope) -> HttpRequest:
+def request_from_scope(scope: Scope) -> HttpRequest:
     """Return the request of an ASGI scope, without its body."""
     path, query = scope.get("raw_path") or scope["path"].encode(), scope["query_string"]
     return HttpRequest(scope["method"].encode(), path + b"?" + query if query else path, scope["headers"], None)

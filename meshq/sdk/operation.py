@@ -9,8 +9,8 @@ from functools import lru_cache
 from typing import NamedTuple
 from urllib.parse import quote, urlencode
 
-_OPERATION = re.compile(r"(?:([A-Za-z]{1,32}) +)?(/[!-~]*)", re.ASCII)
-_PLACE = re.compile(r"\{([a-z_][a-z0-9_]*)(:path)?\}", re.IGNORECASE)
+_OPERATION_PATTERN = re.compile(r"(?:([A-Za-z]{1,32}) +)?(/[!-~]*)", re.ASCII)
+_PATH_PARAMETER_PATTERN = re.compile(r"\{([a-z_][a-z0-9_]*)(:path)?\}", re.IGNORECASE)
 
 
 class Operation(NamedTuple):
@@ -20,53 +20,53 @@ class Operation(NamedTuple):
 
 
 @lru_cache(maxsize=1024)
-def parse(text: str) -> Operation:
+def parse_operation(text: str) -> Operation:
     """`"POST /create"`; without a method it is GET. Raises ValueError.
 
-    >>> parse("POST /orders?dry=1")
+    >>> parse_operation("POST /orders?dry=1")
     Operation(method='POST', path='/orders?dry=1')
-    >>> parse("/orders")
+    >>> parse_operation("/orders")
     Operation(method='GET', path='/orders')
     """
-    found = _OPERATION.fullmatch(text)
-    if found is None or "#" in text:
+    match = _OPERATION_PATTERN.fullmatch(text)
+    if match is None or "#" in text:
         raise ValueError(
             f"{text!r} is not a method and a path, such as 'POST /create'; what a URL has to encode goes into params"
         )
-    return Operation((found[1] or "GET").upper(), found[2])
+    return Operation((match[1] or "GET").upper(), match[2])
 
 
-def with_params(path: str, params: Mapping[str, object]) -> str:
+def apply_params(path: str, params: Mapping[str, object]) -> str:
     """Fill the path's parameters from `params`, and put the other values into the query: a list repeats its name, and
     None is left out. Raises ValueError, or TypeError for a value that cannot be written in a URL.
 
-    >>> with_params("/orders/{id}", {"id": "a/b", "limit": 5, "tag": ["x", "y"], "page": None})
+    >>> apply_params("/orders/{id}", {"id": "a/b", "limit": 5, "tag": ["x", "y"], "page": None})
     '/orders/a%2Fb?limit=5&tag=x&tag=y'
     """
-    left = dict(params)
+    query_params = dict(params)
 
-    def fill(place: re.Match[str]) -> str:
-        value = left.pop(place[1], None)
+    def fill(match: re.Match[str]) -> str:
+        value = query_params.pop(match[1], None)
         if value is None or value == "":
-            raise ValueError(f"{path}: params has no {place[1]}")
-        found = quote(_written(value), safe="/" if place[2] else "")
-        if {".", ".."}.intersection(found.split("/")):
+            raise ValueError(f"{path}: params has no {match[1]}")
+        quoted = quote(_format_param(value), safe="/" if match[2] else "")
+        if {".", ".."}.intersection(quoted.split("/")):
             raise ValueError(f"{path}: {value!r} cannot stand in a path, where it names another one")
-        return found
+        return quoted
 
-    filled = _PLACE.sub(fill, path)
+    filled = _PATH_PARAMETER_PATTERN.sub(fill, path)
     pairs = [
-        (name, _written(each))
-        for name, value in left.items()
-        for each in (value if isinstance(value, list | tuple | set | frozenset) else [value])
-        if each is not None
+        (name, _format_param(item))
+        for name, value in query_params.items()
+        for item in (value if isinstance(value, list | tuple | set | frozenset) else [value])
+        if item is not None
     ]
     return f"{filled}{'&' if '?' in filled else '?'}{urlencode(pairs)}" if pairs else filled
 
 
-def _written(value: object) -> str:
+def _format_param(value: object) -> str:
     if isinstance(value, Enum):
-        return _written(value.value)
+        return _format_param(value.value)
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, timedelta):

@@ -4,8 +4,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, get_args, get_origin
 
-from meshq.core.http import HttpResponse, as_the_app_said, header
-from meshq.sdk.bodies import Invalid, decode
+from meshq.core.http import HttpResponse, get_header, strip_mount_prefix
+from meshq.sdk.bodies import InvalidBodyError, decode
 from meshq.sdk.errors import AppError
 
 if TYPE_CHECKING:
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 else:  # typing.TypeVar takes a default only from Python 3.13 on
     Body = TypeVar("Body")
 
-BAD_ANSWER = 502
+INVALID_RESPONSE_STATUS = 502
 
 
 @dataclass(frozen=True)
@@ -30,33 +30,39 @@ class Reply(Generic[Body]):
     content_type: str | None
 
 
-def body_type(declared: Any) -> Any:
+def get_body_type(declared: Any) -> Any:
     """Return Order for `Reply[Order]`, and Any for a bare `Reply`."""
     return get_args(declared)[0] if get_origin(declared) is Reply else Any
 
 
-def as_answer(
-    response: HttpResponse, returns: Any, what: str = "the answer", is_head: bool = False, host: bytes | None = None
+def decode_response(
+    response: HttpResponse,
+    returns: Any,
+    description: str = "the answer",
+    is_head: bool = False,
+    host: bytes | None = None,
 ) -> Any:
     """A response as `returns`; the response to a HEAD describes a body but has none. `host` is the Host header that the
-    caller set, if any. Raises AppError `invalid`, with status 502."""
-    content_type = (header(response.headers, b"content-type") or b"").decode("latin-1")
+    caller set, if any. Raises AppError `error`, with status 502."""
+    content_type = (get_header(response.headers, b"content-type") or b"").decode("latin-1")
     body = None if is_head or not (response.body or content_type) else response.body
     try:
         if returns is Reply or get_origin(returns) is Reply:
-            headers = by_name(as_the_app_said(response.headers, host))
-            value = decode(body, content_type, body_type(returns))
+            headers = decode_headers(strip_mount_prefix(response.headers, host))
+            value = decode(body, content_type, get_body_type(returns))
             return Reply(value, response.status, headers, content_type or None)
         return decode(body, content_type, returns)
-    except Invalid as invalid:
-        detail = f"{what}: {invalid.detail}"
-        raise AppError(invalid.code, detail, status=BAD_ANSWER, retryable=False, fields=invalid.fields) from None
+    except InvalidBodyError as error:
+        detail = f"{description}: {error.detail}"
+        raise AppError(
+            error.code, detail, status=INVALID_RESPONSE_STATUS, retryable=False, fields=error.fields
+        ) from None
 
 
-class Fields(dict[str, str]):
+class CaseInsensitiveHeaders(dict[str, str]):
     """Header fields by name. Names are stored in lower case, and lookups are case-insensitive.
 
-    >>> fields = Fields({"x-user": "zoe"})
+    >>> fields = CaseInsensitiveHeaders({"x-user": "zoe"})
     >>> fields["X-User"], fields.get("X-User"), "X-User" in fields
     ('zoe', 'zoe', True)
     """
@@ -74,12 +80,14 @@ class Fields(dict[str, str]):
         return super().get(name.lower(), default)
 
 
-def by_name(headers: list[tuple[bytes, bytes]]) -> Fields:
+def decode_headers(headers: list[tuple[bytes, bytes]]) -> CaseInsensitiveHeaders:
     """If a field is repeated, the last one counts. Values are UTF-8, or else Latin-1 as in early HTTP."""
-    return Fields({name.decode("latin-1").lower(): _text(value) for name, value in headers})
+    return CaseInsensitiveHeaders(
+        {name.decode("latin-1").lower(): _decode_header_value(value) for name, value in headers}
+    )
 
 
-def _text(value: bytes) -> str:
+def _decode_header_value(value: bytes) -> str:
     try:
         return value.decode()
     except UnicodeDecodeError:

@@ -8,19 +8,27 @@ from typing import Any, Literal, TypedDict
 from urllib.parse import quote
 
 from meshq.core.errors import Code
-from meshq.core.http import SAFE_METHODS, Headers, HttpRequest, are_names, carry, controls, header
-from meshq.core.protocol.message import MAX_FIELDS, MAX_KEY
+from meshq.core.http import (
+    IDEMPOTENT_METHODS,
+    Headers,
+    HttpRequest,
+    are_valid_header_names,
+    get_header,
+    has_control_chars,
+    split_headers,
+)
+from meshq.core.protocol.message import MAX_HTTP_HEADERS, MAX_ORDERING_KEY_LENGTH
 from meshq.sdk import tracing
-from meshq.sdk.bodies import MAX_BODY, encode, encoding_type
+from meshq.sdk.bodies import MAX_BODY_BYTES, encode, select_content_type
 from meshq.sdk.errors import mesh_error
-from meshq.sdk.operation import parse, with_params
-from meshq.sdk.propagation import current
+from meshq.sdk.operation import apply_params, parse_operation
+from meshq.sdk.propagation import get_current_context
 from meshq.sdk.retry import Retry
-from meshq.sdk.times import Moment, Seconds, seconds, unix_time
+from meshq.sdk.times import Seconds, Timestamp, to_seconds, to_unix_time
 
-MAX_FIELDS_BYTES = 64 * 1024
+MAX_HEADER_BYTES = 64 * 1024
 """A sidecar's limit over HTTP."""
-_KEY_GENERATED = b"Meshq-Idempotency-Generated"
+_KEY_GENERATED_HEADER = b"Meshq-Idempotency-Generated"
 Priority = Literal["low", "normal", "high"]
 
 
@@ -30,7 +38,7 @@ class Options(TypedDict, total=False):
     key: str | None
     """Ordering key: messages with the same key are handled one after the other, if the service or the subscription is
     ordered."""
-    deadline: Moment | None
+    deadline: Timestamp | None
     """No handler starts after this time."""
     priority: Priority | None
     headers: Mapping[str, str] | None
@@ -60,17 +68,17 @@ class SendOptions(Options, total=False):
     retry: Retry | None
 
 
-def field(name: str, value: str) -> tuple[bytes, bytes]:
+def encode_header(name: str, value: str) -> tuple[bytes, bytes]:
     """One header field, in UTF-8. Raises ValueError for an invalid name or value.
 
-    >>> field("X-User", "Zoë")
+    >>> encode_header("X-User", "Zoë")
     (b'X-User', b'Zo\\xc3\\xab')
     """
     if not isinstance(value, str):
         raise TypeError(f"{name}: {value!r} is not text: write str(...)")
-    if not are_names([name.encode()]):
+    if not are_valid_header_names([name.encode()]):
         raise ValueError(f"{name!r} cannot be the name of a header field")
-    if controls(value.encode()):
+    if has_control_chars(value.encode()):
         raise ValueError(f"{name}: {value!r} has a line break or another control character in it")
     return name.encode(), value.strip(" \t").encode()
 
@@ -90,132 +98,136 @@ def merge_headers(*layers: Headers) -> Headers:
     return merged
 
 
-def _caller_headers(headers: Mapping[str, str]) -> Headers:
+def _filter_caller_headers(headers: Mapping[str, str]) -> Headers:
     """The caller's headers, without those that describe the connection to the sidecar."""
-    end_to_end, control, noted = carry([field(name, value) for name, value in headers.items()])
-    control.pop(_KEY_GENERATED.lower(), None)  # only the SDK knows whether it generated the key
-    if b"host" in noted:  # the sidecar validates Host itself, to protect against DNS rebinding
-        control[b"meshq-host"] = noted[b"host"]
+    end_to_end, control, inspected = split_headers([encode_header(name, value) for name, value in headers.items()])
+    control.pop(_KEY_GENERATED_HEADER.lower(), None)  # only the SDK knows whether it generated the key
+    if b"host" in inspected:  # the sidecar validates Host itself, to protect against DNS rebinding
+        control[b"meshq-host"] = inspected[b"host"]
     return [*(item for item in end_to_end if item[0].lower() != b"host"), *control.items()]
 
 
-def compose(
+def build_headers_and_body(
     body: Any,
     *,
     key: str | None = None,
-    deadline: Moment | None = None,
+    deadline: Timestamp | None = None,
     priority: Priority | None = None,
     headers: Mapping[str, str] | None = None,
     content_type: str | None = None,
 ) -> tuple[Headers, bytes | None]:
-    given = _caller_headers(headers) if headers else []
-    encoded = encode(body, content_type or encoding_type(body, header(given, b"content-type")))
-    found: Headers = []
-    if encoded.content_type and (content_type or header(given, b"content-type") is None):
-        found.append(field("Content-Type", encoded.content_type))
+    caller_headers = _filter_caller_headers(headers) if headers else []
+    encoded = encode(body, content_type or select_content_type(body, get_header(caller_headers, b"content-type")))
+    option_headers: Headers = []
+    if encoded.content_type and (content_type or get_header(caller_headers, b"content-type") is None):
+        option_headers.append(encode_header("Content-Type", encoded.content_type))
     if key is not None:
-        found.append(field("Meshq-Key", key))
-        if not 0 < len(key) <= MAX_KEY:
-            raise ValueError(f"an ordering key has 1 to {MAX_KEY} characters")
+        option_headers.append(encode_header("Meshq-Key", key))
+        if not 0 < len(key) <= MAX_ORDERING_KEY_LENGTH:
+            raise ValueError(f"an ordering key has 1 to {MAX_ORDERING_KEY_LENGTH} characters")
     if priority is not None:
-        found.append(field("Meshq-Priority", priority))
+        option_headers.append(encode_header("Meshq-Priority", priority))
     if deadline is not None:
-        found.append((b"Meshq-Deadline", b"%d" % (unix_time(deadline) * 1000)))
-    return merge_headers(given, found), encoded.body
+        option_headers.append((b"Meshq-Deadline", b"%d" % (to_unix_time(deadline) * 1000)))
+    return merge_headers(caller_headers, option_headers), encoded.body
 
 
-def duration(given: Seconds) -> bytes:
+def format_duration_header(duration: Seconds) -> bytes:
     """A duration as the value of a field. Raises ValueError.
 
-    >>> duration(2.5)
+    >>> format_duration_header(2.5)
     b'2500ms'
     """
-    return b"%dms" % round(seconds(given) * 1000)
+    return b"%dms" % round(to_seconds(duration) * 1000)
 
 
-def segment(text: str) -> bytes:
+def quote_segment(text: str) -> bytes:
     """One segment of a path: `orders@>=2.1,<3`. The sidecar checks whether it is an address."""
     return quote(text, safe="@^~,=.-").encode()
 
 
-def checked(request: HttpRequest) -> HttpRequest:
-    """Returns the request. Raises MeshError `too-large` if the body exceeds MAX_BODY, ValueError if the header fields
+def check_size_limits(request: HttpRequest) -> HttpRequest:
+    """Returns the request. Raises MeshError `too-large` if the body exceeds MAX_BODY_BYTES, ValueError if the header fields
     exceed their limits."""
-    if request.body is not None and len(request.body) > MAX_BODY:
-        detail = f"the body is over {MAX_BODY} bytes, more than any sidecar accepts"
+    if request.body is not None and len(request.body) > MAX_BODY_BYTES:
+        detail = f"the body is over {MAX_BODY_BYTES} bytes, more than any sidecar accepts"
         raise mesh_error(Code.TOO_LARGE, detail)
     size = sum(len(name) + len(value) for name, value in request.headers)
-    if size > MAX_FIELDS_BYTES or len(request.headers) > MAX_FIELDS:
-        raise ValueError(f"more than {MAX_FIELDS} header fields, or {MAX_FIELDS_BYTES} bytes of them")
+    if size > MAX_HEADER_BYTES or len(request.headers) > MAX_HTTP_HEADERS:
+        raise ValueError(f"more than {MAX_HTTP_HEADERS} header fields, or {MAX_HEADER_BYTES} bytes of them")
     return request
 
 
-class SidecarRequests:
+class SidecarRequestBuilder:
     """The requests of one Mesh. `token` is the sidecar's MESHQ_API_TOKEN, or ""."""
 
     def __init__(self, token: str) -> None:
-        self._always: Headers = [field("Meshq-Token", token)] if token else []
+        self._auth_headers: Headers = [encode_header("Meshq-Token", token)] if token else []
 
-    def to_service(
+    def build_call(
         self,
         address: str,
         operation: str,
         params: Mapping[str, object] | None,
-        given: Headers,
+        headers: Headers,
         body: bytes | None,
         idempotency_key: str | None,
         retry: Retry | None,
         *,
-        waited: bool,
+        request_reply: bool,
     ) -> tuple[HttpRequest, str]:
         """The request, and the key that it inherits from the running handler's message, or ""."""
-        method, path = parse(operation)
+        method, path = parse_operation(operation)
         if params is not None or "{" in path:
-            path = with_params(path, params or {})
-        nested = ""
-        if _needs_key(given, idempotency_key) and method not in SAFE_METHODS:
-            nested, idempotency_key = _key(f"{address} {method} {path}", body, retry)
+            path = apply_params(path, params or {})
+        inherited_key = ""
+        if _needs_key(headers, idempotency_key) and method not in IDEMPOTENT_METHODS:
+            inherited_key, idempotency_key = _generate_key(f"{address} {method} {path}", body, retry)
             if idempotency_key:
-                given.append((_KEY_GENERATED, b"1"))
-        given = _with_key(given, idempotency_key)
-        target = b"/v1/call/" + segment(address) + path.encode()
-        return self.to_sidecar(method, target, given, body, waited=waited), nested
+                headers.append((_KEY_GENERATED_HEADER, b"1"))
+        headers = _with_key(headers, idempotency_key)
+        target = b"/v1/call/" + quote_segment(address) + path.encode()
+        return self.build_request(method, target, headers, body, request_reply=request_reply), inherited_key
 
-    def event(
-        self, event: str, given: Headers, body: bytes | None, idempotency_key: str | None, retry: Retry | None
+    def build_event(
+        self, event: str, headers: Headers, body: bytes | None, idempotency_key: str | None, retry: Retry | None
     ) -> HttpRequest:
-        if _needs_key(given, idempotency_key):
-            _, idempotency_key = _key(f"publish {event}", body, retry)
-        return self.to_sidecar("POST", b"/v1/publish/" + segment(event), _with_key(given, idempotency_key), body)
+        if _needs_key(headers, idempotency_key):
+            _, idempotency_key = _generate_key(f"publish {event}", body, retry)
+        return self.build_request(
+            "POST", b"/v1/publish/" + quote_segment(event), _with_key(headers, idempotency_key), body
+        )
 
-    def to_sidecar(
-        self, method: str, target: bytes, given: Headers, body: bytes | None, *, waited: bool = False
+    def build_request(
+        self, method: str, target: bytes, headers: Headers, body: bytes | None, *, request_reply: bool = False
     ) -> HttpRequest:
-        """`waited`: the caller waits for the answer, so the call inherits the running handler's deadline. Raises
+        """`request_reply`: the caller waits for the answer, so the call inherits the running handler's deadline. Raises
         MeshError `too-large`, ValueError."""
-        handled = current()
-        inherited = [] if handled is None else handled.nested.fields(waited=waited)
-        defaults = merge_headers(inherited, tracing.current_span())
-        if defaults and header(given, b"traceparent") is not None:  # a tracestate belongs to its own traceparent
+        context = get_current_context()
+        inherited = [] if context is None else context.nested.get_inherited_headers(request_reply=request_reply)
+        defaults = merge_headers(inherited, tracing.get_trace_headers())
+        if defaults and get_header(headers, b"traceparent") is not None:  # a tracestate belongs to its own traceparent
             defaults = [item for item in defaults if item[0] != b"tracestate"]
-        return checked(HttpRequest(method.encode(), target, merge_headers(self._always + defaults, given), body))
+        return check_size_limits(
+            HttpRequest(method.encode(), target, merge_headers(self._auth_headers + defaults, headers), body)
+        )
 
 
 def _needs_key(headers: Headers, idempotency_key: str | None) -> bool:
-    return idempotency_key is None and header(headers, b"idempotency-key") is None
+    return idempotency_key is None and get_header(headers, b"idempotency-key") is None
 
 
 def _with_key(headers: Headers, idempotency_key: str | None) -> Headers:
     """Set the Idempotency-Key header. An empty key removes it, and None leaves it unchanged."""
     if idempotency_key is None:
         return headers
-    others = [item for item in headers if item[0].lower() != b"idempotency-key"]
-    return [*others, field("Idempotency-Key", idempotency_key)] if idempotency_key else others
+    other_headers = [item for item in headers if item[0].lower() != b"idempotency-key"]
+    return [*other_headers, encode_header("Idempotency-Key", idempotency_key)] if idempotency_key else other_headers
 
 
-def _key(what: str, body: bytes | None, retry: Retry | None) -> tuple[str, str]:
+def _generate_key(call_description: str, body: bytes | None, retry: Retry | None) -> tuple[str, str]:
     """The key that a call inherits from the running handler's message, and the key to send. A call with `retry` that
     inherits none sends a random key. "": no key."""
-    handled = current()
-    nested = "" if handled is None else handled.nested.key(what, body)
-    return nested, nested or ("" if retry is None else os.urandom(16).hex())
+    context = get_current_context()
+    inherited_key = "" if context is None else context.nested.derive_key(call_description, body)
+    return inherited_key, inherited_key or ("" if retry is None else os.urandom(16).hex())

@@ -24,23 +24,23 @@ from weakref import WeakSet
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from meshq.link.connection import LinkExchange
-from meshq.link.frames import UNHANDLED
-from meshq.sdk.asgi import HttpCall, http_scope, is_wsgi, lifespan
+from meshq.link.frames import UNHANDLED_HEADER
+from meshq.sdk.asgi import AsgiRequestCycle, build_http_scope, is_wsgi, lifespan
 from meshq.sdk.errors import CallError
 from meshq.sdk.mesh import Mesh
 from meshq.sdk.middleware import call_in_context
 from meshq.sdk.subscriptions import Subscription, subscribe
-from meshq.sdk.transport.link import LinkWay
-from meshq.sdk.transport.loop_thread import end_tasks
+from meshq.sdk.transport.link import LinkConnection
+from meshq.sdk.transport.loop_thread import cancel_and_wait
 from meshq.sdk.transport.manager import SidecarAddress, SidecarConnection
 
 logger = logging.getLogger(__name__)
 
-DRAIN_TIMEOUT = 25.0
+DRAIN_TIMEOUT_SECONDS = 25.0
 """Seconds for running handlers at shutdown: the default of MESHQ_DRAIN_TIMEOUT, below a pod's grace period."""
-THREAD_TIMEOUT = 3.0
+THREAD_TIMEOUT_SECONDS = 3.0
 """Seconds to wait for a handler's thread after everything else has stopped."""
-_SIGNALS = (signal.SIGTERM, signal.SIGINT)
+_SHUTDOWN_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 
 @runtime_checkable
@@ -59,14 +59,14 @@ class MeshApplication(Protocol):
 
 
 class _ServingMesh(Mesh):
-    """A second connection to the sidecar of `mesh`. `new_link` creates the link on which messages arrive."""
+    """A second connection to the sidecar of `mesh`. `link_factory` creates the link on which messages arrive."""
 
-    def __init__(self, mesh: Mesh, new_link: Callable[[SidecarAddress], LinkWay]) -> None:
-        super().__init__(mesh.reach.url, token=mesh.reach.token, health_timeout=mesh.reach.health_timeout)
-        self._new_link = new_link
+    def __init__(self, mesh: Mesh, link_factory: Callable[[SidecarAddress], LinkConnection]) -> None:
+        super().__init__(mesh._sidecar.url, token=mesh._sidecar.token, health_timeout=mesh._sidecar.health_timeout)
+        self._link_factory = link_factory
 
-    def _new_way(self) -> SidecarConnection:
-        return self._new_link(self.reach)
+    def _create_connection(self) -> SidecarConnection:
+        return self._link_factory(self._sidecar)
 
 
 class LinkServer:
@@ -86,23 +86,23 @@ class LinkServer:
         self.name = service.name if service else "the application"
         self.ready = asyncio.Event()
         """Set once the link is open and the subscriptions exist."""
-        self.abandoned = False
+        self.drain_timed_out = False
         """Whether a handler was still running when the drain timed out."""
         self._state: dict[str, Any] = {}
-        self._running: set[asyncio.Task[None]] = set()
-        self._lost = asyncio.Event()
+        self._handler_tasks: set[asyncio.Task[None]] = set()
+        self._link_lost = asyncio.Event()
         self._context = copy_context()
-        new_link = partial(LinkWay, handle=self._accept, on_end=self._lost.set, port=has_port)
-        self._sidecar = _ServingMesh(self._mesh, new_link)
+        link_factory = partial(LinkConnection, handle=self._accept, on_end=self._link_lost.set, has_port=has_port)
+        self._serving_mesh = _ServingMesh(self._mesh, link_factory)
 
     async def serve(self) -> None:
-        """Serve until cancelled, then wait up to DRAIN_TIMEOUT for running handlers.
+        """Serve until cancelled, then wait up to DRAIN_TIMEOUT_SECONDS for running handlers.
 
         Raises:
             CallError: There is no sidecar within MESHQ_HEALTH_TIMEOUT, or it rejects the link or a subscription.
         """
         # The lifespan may make calls until its very end, so the mesh is closed last.
-        async with self._mesh, lifespan(self._app) as self._state, self._sidecar:
+        async with self._mesh, lifespan(self._app) as self._state, self._serving_mesh:
             try:
                 await self._stay_connected()
             except asyncio.CancelledError:
@@ -133,53 +133,53 @@ class LinkServer:
 
     async def _stay_connected(self) -> None:
         while True:
-            self._lost.clear()
+            self._link_lost.clear()
             try:
-                await self._sidecar.ready()
-                await subscribe(self._sidecar, self._service.subscriptions if self._service else {})
+                await self._serving_mesh.ready()
+                await subscribe(self._serving_mesh, self._service.subscriptions if self._service else {})
             except CallError as error:
                 if not self.ready.is_set() or not error.retryable:
                     raise
                 logger.warning("the sidecar is unavailable: %s", error.detail)
                 continue
             if not self.ready.is_set():
-                logger.info("%s is served by %s", self.name, self._sidecar.url)
+                logger.info("%s is served by %s", self.name, self._serving_mesh.url)
                 self.ready.set()
                 if self._service:
                     await self._check_identity(self._service)
-            await self._lost.wait()
+            await self._link_lost.wait()
             logger.info("lost the link to the sidecar; reconnecting")
 
     async def _check_identity(self, service: MeshApplication) -> None:
         """Warn if the sidecar has another name or version than the service."""
         status: dict[str, Any] = {}
         with suppress(CallError):
-            status = await self._sidecar.self()
-        for setting, key, own in (
+            status = await self._serving_mesh.self()
+        for setting, key, expected in (
             ("MESHQ_SERVICE", "service", service.name),
             ("MESHQ_SERVICE_VERSION", "version", service.version if service.has_version else None),
         ):
-            if own is not None and status.get(key, own) != own:
+            if expected is not None and status.get(key, expected) != expected:
                 logger.warning(
                     "callers reach this app as %s %s, not as %s, because of its sidecar's %s",
-                    *(status["service"], status["version"], own, setting),
+                    *(status["service"], status["version"], expected, setting),
                 )
 
     def _accept(self, exchange: LinkExchange) -> None:
-        scope = http_scope(exchange.request, self._state)
+        scope = build_http_scope(exchange.request, self._state)
         unhandled = self._has_port and self._service is not None and not self._service.has_route(scope)
-        call = HttpCall(exchange, [UNHANDLED] if unhandled else [])
+        call = AsgiRequestCycle(exchange, [UNHANDLED_HEADER] if unhandled else [])
         # Not in the context of the task that opened the link, which may have been a handler.
         task = asyncio.get_running_loop().create_task(call.run(self.handle, scope), context=self._context.copy())
-        self._running.add(task)
-        task.add_done_callback(self._running.discard)
+        self._handler_tasks.add(task)
+        task.add_done_callback(self._handler_tasks.discard)
 
         def on_disconnect() -> None:
             call.finished.set()
             if self.is_cancellable(scope):
                 task.cancel()
 
-        exchange.on_hangup(on_disconnect)
+        exchange.on_disconnect(on_disconnect)
 
     async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Pass one request to the application."""
@@ -198,13 +198,13 @@ class LinkServer:
         return self._service is not None and (endpoint is None or inspect.iscoroutinefunction(inspect.unwrap(endpoint)))
 
     async def _drain(self) -> None:
-        if isinstance(link := self._sidecar.transport.way, LinkWay):
-            link.leave()
-        if self._running:
-            logger.info("waiting for %d handlers to finish", len(self._running))
-            await asyncio.wait(self._running, timeout=DRAIN_TIMEOUT)
-        self.abandoned = bool(self._running)
-        await end_tasks(*self._running)
+        if isinstance(link := self._serving_mesh.transport.connection, LinkConnection):
+            link.stop_accepting()
+        if self._handler_tasks:
+            logger.info("waiting for %d handlers to finish", len(self._handler_tasks))
+            await asyncio.wait(self._handler_tasks, timeout=DRAIN_TIMEOUT_SECONDS)
+        self.drain_timed_out = bool(self._handler_tasks)
+        await cancel_and_wait(*self._handler_tasks)
 
 
 served_by_test: WeakSet[ASGIApp] = WeakSet()
@@ -239,7 +239,7 @@ def run(app: ASGIApp) -> None:
     logging.basicConfig(format="%(levelname)s %(name)s: %(message)s", level=logging.INFO)
     server = LinkServer(app)
     # Python waits forever for a thread that hangs, both when it closes the loop and when it exits.
-    watchdog = threading.Timer(THREAD_TIMEOUT, _exit_without_threads)
+    watchdog = threading.Timer(THREAD_TIMEOUT_SECONDS, _exit_without_threads)
     watchdog.daemon = True
     try:
         with asyncio.Runner(loop_factory=_new_loop) as runner:
@@ -248,7 +248,7 @@ def run(app: ASGIApp) -> None:
                 watchdog.start()
     except CallError as error:
         sys.exit(f"{server.name} is not served: {error.detail}")
-    if not server.abandoned:
+    if not server.drain_timed_out:
         watchdog.cancel()
 
 
@@ -265,44 +265,44 @@ async def _serve_until_signal(server: LinkServer) -> None:
 
     def stop() -> None:
         task.cancel()
-        for number in _SIGNALS:  # a second signal ends the process immediately
-            loop.remove_signal_handler(number)
-            signal.signal(number, signal.SIG_DFL)
+        for signal_number in _SHUTDOWN_SIGNALS:  # a second signal ends the process immediately
+            loop.remove_signal_handler(signal_number)
+            signal.signal(signal_number, signal.SIG_DFL)
 
     if threading.current_thread() is threading.main_thread():  # other threads get no signals, and end with the process
-        for number in _SIGNALS:
-            loop.add_signal_handler(number, stop)
-        _caught.add(loop)
+        for signal_number in _SHUTDOWN_SIGNALS:
+            loop.add_signal_handler(signal_number, stop)
+        _signal_loops.add(loop)
     await asyncio.wait((task,))
     if not task.cancelled():
         task.result()
 
 
-_caught: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
+_signal_loops: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
 """Loops that handle signals."""
 
 
-def _hold_signals() -> None:
-    if _caught:
-        signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
+def _block_signals() -> None:
+    if _signal_loops:
+        signal.pthread_sigmask(signal.SIG_BLOCK, _SHUTDOWN_SIGNALS)
 
 
-def _let_signals() -> None:
-    if _caught:
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
+def _unblock_signals() -> None:
+    if _signal_loops:
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, _SHUTDOWN_SIGNALS)
 
 
-def _release_signals() -> None:
+def _reset_signals_in_child() -> None:
     """In a forked process: otherwise a signal to the child would wake the parent's event loop and end the service."""
-    if _caught:
+    if _signal_loops:
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         signal.signal(signal.SIGINT, signal.default_int_handler)
-        _let_signals()
+        _unblock_signals()
 
 
 # Signals are blocked until the child has its own handlers, because it may be terminated right after the fork.
-os.register_at_fork(before=_hold_signals, after_in_parent=_let_signals, after_in_child=_release_signals)
+os.register_at_fork(before=_block_signals, after_in_parent=_unblock_signals, after_in_child=_reset_signals_in_child)
 
 
 def _new_loop() -> asyncio.AbstractEventLoop:

@@ -13,16 +13,16 @@ from fastapi import Depends, FastAPI, Request, Response
 from starlette.routing import Match, Mount
 from starlette.types import Message, Receive, Scope, Send
 
-from meshq.core.http import header
-from meshq.core.names import check_service, parse_event, parse_version
-from meshq.core.subscriptions.model import Mode
-from meshq.core.subscriptions.parser import check_name, parse_pattern, parse_start
+from meshq.core.http import get_header
+from meshq.core.names import parse_event, parse_version, validate_service_name
+from meshq.core.subscriptions.model import SubscriptionMode
+from meshq.core.subscriptions.parser import parse_pattern, parse_replay_start, validate_subscription_name
 from meshq.core.subscriptions.records import EVENTS_PATH
 from meshq.sdk import context, server
-from meshq.sdk.asgi import LINK
-from meshq.sdk.errors import Problem, handler_failed, intended_problem
+from meshq.sdk.asgi import LINK_SCOPE_KEY
+from meshq.sdk.errors import Problem, build_handler_failure, get_intended_problem
 from meshq.sdk.mesh import Mesh
-from meshq.sdk.middleware import CONTEXT, call_in_context, problem_response
+from meshq.sdk.middleware import CONTEXT_SCOPE_KEY, call_in_context, problem_response
 from meshq.sdk.subscriptions import EventHandler, Function, Subscription, Upgrade, plan_subscriptions, subscribe
 
 logger = logging.getLogger(__name__)
@@ -32,9 +32,9 @@ ModeName = Literal["shared", "broadcast", "ordered", "exclusive", "replay"]
 
 
 async def _get_context(request: Request) -> Any:
-    if CONTEXT not in request.scope:
+    if CONTEXT_SCOPE_KEY not in request.scope:
         raise RuntimeError("Context is available only in a meshq.Service, or in an application served by meshq.run")
-    return request.scope[CONTEXT]
+    return request.scope[CONTEXT_SCOPE_KEY]
 
 
 Context = Annotated[context.Context, Depends(_get_context)]
@@ -68,7 +68,7 @@ class Service(FastAPI):
     """
 
     def __init__(self, name: str, *, version: str | None = None, mesh: Mesh | None = None, **options: Any) -> None:
-        self.name = check_service(name)
+        self.name = validate_service_name(name)
         super().__init__(version=str(parse_version(version or "1.0.0")), **{"title": name, **options})
         self.has_version = version is not None
         """Whether `version` was given."""
@@ -111,9 +111,11 @@ class Service(FastAPI):
             ValueError: An argument is malformed, or the name is in use.
             TypeError: The function is a generator, or more than one of its parameters could be the event.
         """
-        subscription_name = "" if name is None else check_name(name)
-        offset = None if start is None else parse_start(start)
-        handler = partial(EventHandler, parse_pattern(event), Mode(mode), subscription_name, dict(filter or {}), offset)
+        subscription_name = "" if name is None else validate_subscription_name(name)
+        offset = None if start is None else parse_replay_start(start)
+        handler = partial(
+            EventHandler, parse_pattern(event), SubscriptionMode(mode), subscription_name, dict(filter or {}), offset
+        )
 
         def register(function: F) -> F:
             self._set_event_routes([*self._event_handlers, handler(function)], self._upgrades)
@@ -147,8 +149,16 @@ class Service(FastAPI):
     def _set_event_routes(self, handlers: list[EventHandler], upgrades: list[Upgrade]) -> None:
         """Give each subscription a route. A new handler or upgrade can change existing subscriptions."""
         planned, routes = plan_subscriptions(handlers, upgrades), self.router.routes
-        changed = [(each, each.endpoint()) for each in planned.values() if self.subscriptions.get(each.name) != each]
-        obsolete = {each.path for each in self.subscriptions.values() if planned.get(each.name) != each}
+        changed = [
+            (subscription, subscription.endpoint())
+            for subscription in planned.values()
+            if self.subscriptions.get(subscription.name) != subscription
+        ]
+        obsolete = {
+            subscription.path
+            for subscription in self.subscriptions.values()
+            if planned.get(subscription.name) != subscription
+        }
         routes[:] = [route for route in routes if getattr(route, "path", None) not in obsolete]
         for subscription, endpoint in changed:
             self.add_api_route(
@@ -196,11 +206,11 @@ class Service(FastAPI):
         return scope["path"].startswith(EVENTS_PATH) or any(r.matches(dict(scope))[0] is Match.FULL for r in routes)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["type"] == "lifespan" and LINK not in scope:
+        if scope["type"] == "lifespan" and LINK_SCOPE_KEY not in scope:
             await super().__call__(scope, receive, partial(self._subscribe_at_startup, send))
         elif scope["type"] != "http":
             await super().__call__(scope, receive, send)
-        elif LINK in scope or self._authenticate(scope):
+        elif LINK_SCOPE_KEY in scope or self._authenticate(scope):
             await call_in_context(self._dispatch, self.mesh, scope, receive, send)
         else:
             detail = "events and Meshq-* headers are accepted only with the Meshq-App-Token of this app's sidecar"
@@ -215,10 +225,10 @@ class Service(FastAPI):
         """Return whether to accept a request at the port. Without MESHQ_APP_TOKEN, its caller counts only as claimed."""
         headers = scope["headers"]
         if self._app_token:
-            if (token := header(headers, b"meshq-app-token")) is not None:
+            if (token := get_header(headers, b"meshq-app-token")) is not None:
                 return compare_digest(token, self._app_token)
             return EVENTS_PATH not in scope["path"] and not any(name.startswith(b"meshq-") for name, _ in headers)
-        if header(headers, b"meshq-caller") is not None:
+        if get_header(headers, b"meshq-caller") is not None:
             scope["headers"] = [(n + b"-claimed" if n == b"meshq-caller" else n, value) for n, value in headers]
             if not self._warned_about_token:
                 self._warned_about_token = True
@@ -226,7 +236,7 @@ class Service(FastAPI):
         return True
 
     async def _dispatch(self, scope: Scope, receive: Receive, send: Send) -> None:
-        message: context.Context = scope[CONTEXT]
+        message: context.Context = scope[CONTEXT_SCOPE_KEY]
         root, separator, name = scope["path"].partition(EVENTS_PATH)
         if is_event := bool(separator) and root in ("", scope.get("root_path")):
             if message.message_id and "meshq-event" not in message.headers:
@@ -234,7 +244,7 @@ class Service(FastAPI):
                 return await problem_response(problem)(scope, receive, send)
             if (subscription := self._find_subscription(name, message.topic)) is not None:
                 scope["path"] = root + subscription.path
-                if subscription.handler.mode is Mode.BROADCAST:
+                if subscription.handler.mode is SubscriptionMode.BROADCAST:
                     message.instance = self._instance
             elif name in self.subscriptions:
                 logger.info("skipping an event of %s, which no longer has a handler", message.topic)
@@ -242,7 +252,9 @@ class Service(FastAPI):
             else:  # a catch-all route must not acknowledge the event
                 problem = Problem("not-found", f"subscription {name} has no handler", status=404)
                 return await problem_response(problem)(scope, receive, send)
-        if message.message_id and message.headers.get("content-type", _FORM).startswith(_FORM):
+        if message.message_id and message.headers.get("content-type", _FORM_CONTENT_TYPE).startswith(
+            _FORM_CONTENT_TYPE
+        ):
             receive = await _detect_json(scope, receive)
         if "meshq-durable" in message.headers:
             send = partial(_reject_redirect, scope, send, is_event)
@@ -254,18 +266,23 @@ class Service(FastAPI):
         # If the SDK derived the name from the event, no other event can have used it.
         if named is not None and (not named.handler.name or not topic or named.topics.fullmatch(dotted)):
             return named
-        return next((each for each in self.subscriptions.values() if each.topics.fullmatch(dotted)), None)
+        return next(
+            (subscription for subscription in self.subscriptions.values() if subscription.topics.fullmatch(dotted)),
+            None,
+        )
 
 
 async def _reject_redirect(scope: Scope, send: Send, is_event: bool, message: Message) -> None:
     """Dead-letter a durable message that is redirected before its handler runs: a 3xx would acknowledge it."""
     status = message.get("status", 0)
     if 300 <= status < 400 and (is_event or (status in (307, 308) and isinstance(scope.get("route"), Mount | None))):
-        scope[CONTEXT].reject(f"{scope['path']} was redirected ({status}): check the trailing slash and the middleware")
+        scope[CONTEXT_SCOPE_KEY].reject(
+            f"{scope['path']} was redirected ({status}): check the trailing slash and the middleware"
+        )
     await send(message)
 
 
-_FORM = "application/x-www-form-urlencoded"
+_FORM_CONTENT_TYPE = "application/x-www-form-urlencoded"
 
 
 async def _detect_json(scope: Scope, receive: Receive) -> Receive:
@@ -276,8 +293,8 @@ async def _detect_json(scope: Scope, receive: Receive) -> Receive:
     """
     unread = [await receive()]
     if unread[0].get("body", b"").lstrip()[:1] in (b"{", b"["):
-        others = [each for each in scope["headers"] if each[0] != b"content-type"]
-        scope["headers"] = [*others, (b"content-type", b"application/json")]
+        other_headers = [item for item in scope["headers"] if item[0] != b"content-type"]
+        scope["headers"] = [*other_headers, (b"content-type", b"application/json")]
 
     async def replay() -> Message:
         return unread.pop() if unread else await receive()
@@ -286,11 +303,11 @@ async def _detect_json(scope: Scope, receive: Receive) -> Receive:
 
 
 async def _on_problem(request: Request, error: Exception) -> Response:
-    if (problem := intended_problem(error)) is None:
+    if (problem := get_intended_problem(error)) is None:
         raise error
     return problem_response(problem)
 
 
 async def _on_failure(request: Request, error: Exception) -> Response:
     """Starlette passes exceptions from middleware only to this handler, so it also handles a Problem."""
-    return problem_response(intended_problem(error) or handler_failed(error))
+    return problem_response(get_intended_problem(error) or build_handler_failure(error))

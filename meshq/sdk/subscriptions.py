@@ -18,8 +18,8 @@ from fastapi.concurrency import run_in_threadpool
 from fastapi.routing import APIRoute
 from pydantic import BeforeValidator
 
-from meshq.core.subscriptions.model import Mode, Pattern
-from meshq.core.subscriptions.parser import name_of
+from meshq.core.subscriptions.model import EventPattern, SubscriptionMode
+from meshq.core.subscriptions.parser import default_subscription_name
 from meshq.core.subscriptions.records import EVENTS_PATH
 from meshq.sdk.errors import INVALID, CallError, Problem
 from meshq.sdk.mesh import Mesh
@@ -28,9 +28,9 @@ logger = logging.getLogger(__name__)
 
 Function = Callable[..., Any]
 
-RETRY_DELAY = 0.5
+RETRY_DELAY_SECONDS = 0.5
 """Seconds before a failed subscription request is repeated."""
-CLEANUP_TIMEOUT = 0.25
+CLEANUP_TIMEOUT_SECONDS = 0.25
 """Seconds that a service without event handlers spends looking for obsolete subscriptions. Such a service must be able
 to start without a sidecar."""
 
@@ -38,8 +38,8 @@ to start without a sidecar."""
 class EventHandler(NamedTuple):
     """The arguments of `Service.on`, and the decorated function."""
 
-    pattern: Pattern
-    mode: Mode
+    pattern: EventPattern
+    mode: SubscriptionMode
     name: str
     """The subscription's name if the application chose one, otherwise ""."""
     filter: Mapping[str, str]
@@ -61,7 +61,7 @@ class Subscription:
     """One major version of an event, with its handler and the upgrades that lead to the handler's major version."""
 
     name: str
-    pattern: Pattern
+    pattern: EventPattern
     handler: EventHandler
     upgrades: tuple[Upgrade, ...]
 
@@ -74,13 +74,16 @@ class Subscription:
         """Matches the topics of its events, with a leading dot: `.payments.card.settled.v1`."""
         label = r"\.[^.]+"
         wildcards = {"*": label, "#": f"(?:{label})*"}
-        labels = self.pattern.binding.split(".")
-        return re.compile("".join(wildcards.get(each, rf"\.{re.escape(each)}") for each in labels).encode())
+        labels = self.pattern.binding_pattern.split(".")
+        return re.compile("".join(wildcards.get(part, rf"\.{re.escape(part)}") for part in labels).encode())
 
     def declaration(self) -> dict[str, Any]:
         """Return the body of `PUT /v1/subscriptions/<name>`."""
         handler = self.handler
-        body: dict[str, Any] = {"events" if self.pattern.wild else "event": str(self.pattern), "path": self.path}
+        body: dict[str, Any] = {
+            "events" if self.pattern.has_wildcard else "event": str(self.pattern),
+            "path": self.path,
+        }
         optional = {"mode": handler.mode.value, "filter": dict(handler.filter) or None, "from": handler.start}
         return body | {key: value for key, value in optional.items() if value is not None}
 
@@ -108,7 +111,7 @@ class Subscription:
         return endpoint
 
 
-async def _raw_body(request: Request) -> bytes:
+async def _read_raw_body(request: Request) -> bytes:
     return await request.body()
 
 
@@ -133,21 +136,21 @@ def _bind_event(function: Function, source: Function | None) -> Function:
     except NameError:  # imported only for type checkers; FastAPI resolves the other annotations
         signature = inspect.signature(function)
     bound = function.keywords if isinstance(function, partial) else {}
-    parameters = {name: each for name, each in signature.parameters.items() if name not in bound}
+    parameters = {name: param for name, param in signature.parameters.items() if name not in bound}
     dependant = APIRoute("/", _with_parameters(function, parameters.values()), response_model=None).dependant
     # FastAPI takes a parameter of a scalar type from the query, but an event has no query.
-    optional = [each for each in dependant.query_params if not each.field_info.is_required()]
-    required = [each for each in dependant.query_params if each.field_info.is_required()]
+    optional = [param for param in dependant.query_params if not param.field_info.is_required()]
+    required = [param for param in dependant.query_params if param.field_info.is_required()]
     fields = [*dependant.body_params, *required] or optional[:1]
     if len(fields) > 1:
-        names = ", ".join(each.name for each in fields)
+        names = ", ".join(param.name for param in fields)
         raise TypeError(f"{function!r}: only one of {names} can be the event; combine them in one model")
     for field in optional:
         if field is not fields[0] and parameters[field.name].default is field.field_info.default:
             del parameters[field.name]  # FastAPI would pass a deep copy of the default
     for field in fields:
         event_type, constraints = field.field_info.annotation, field.field_info.metadata
-        source = source or (_raw_body if event_type is bytes else None)
+        source = source or (_read_raw_body if event_type is bytes else None)
         parameter = parameters[field.name]
         if source is not None or not dependant.body_params:
             origin = Body() if source is None else Depends(source)
@@ -165,13 +168,15 @@ def _bind_event(function: Function, source: Function | None) -> Function:
 def _with_parameters(function: Function, parameters: Iterable[inspect.Parameter]) -> Function:
     """Return `function` with another signature, from which FastAPI learns what to pass."""
     wrapper: Any = update_wrapper(partial(function), function)
-    wrapper.__signature__ = inspect.Signature([each.replace(kind=each.KEYWORD_ONLY) for each in parameters])
+    wrapper.__signature__ = inspect.Signature(
+        [parameter.replace(kind=parameter.KEYWORD_ONLY) for parameter in parameters]
+    )
     return wrapper  # type: ignore[no-any-return]
 
 
-def _upgrade_paths(upgrades: Iterable[Upgrade], pattern: Pattern) -> dict[int, tuple[Upgrade, ...]]:
+def _find_upgrade_paths(upgrades: Iterable[Upgrade], pattern: EventPattern) -> dict[int, tuple[Upgrade, ...]]:
     """Return the shortest chain of upgrades to the pattern's major version from each older one that has a chain."""
-    steps = [each for each in upgrades if each.event == pattern.text]
+    steps = [upgrade for upgrade in upgrades if upgrade.event == pattern.text]
     paths: dict[int, tuple[Upgrade, ...]] = {pattern.major: ()}
     majors = [pattern.major]
     for major in majors:  # a breadth-first search: the list grows during the loop
@@ -191,32 +196,32 @@ def plan_subscriptions(handlers: Sequence[EventHandler], upgrades: Sequence[Upgr
     Raises:
         ValueError: Two subscriptions have the same name.
     """
-    found: dict[str, Subscription] = {}
+    subscriptions: dict[str, Subscription] = {}
 
     def add(handler: EventHandler, major: int, name: str, chain: tuple[Upgrade, ...]) -> None:
         pattern = handler.pattern._replace(major=major)
-        mode = () if handler.mode is Mode.SHARED else (handler.mode.value,)
-        numbered = (name_of(pattern, *mode, *((str(n),) if n > 1 else ())) for n in count(1))
-        name = name or next(each for each in numbered if each not in found)
-        if name in found:
+        mode = () if handler.mode is SubscriptionMode.SHARED else (handler.mode.value,)
+        numbered = (default_subscription_name(pattern, *mode, *((str(n),) if n > 1 else ())) for n in count(1))
+        name = name or next(candidate for candidate in numbered if candidate not in subscriptions)
+        if name in subscriptions:
             raise ValueError(f"two subscriptions are named {name!r}: give one of them another name")
-        found[name] = Subscription(name, pattern, handler, chain)
+        subscriptions[name] = Subscription(name, pattern, handler, chain)
 
-    for handler in sorted(handlers, key=lambda each: not each.name):
+    for handler in sorted(handlers, key=lambda candidate: not candidate.name):
         add(handler, handler.pattern.major, handler.name, ())
     for handler in handlers:
-        for major, chain in _upgrade_paths(upgrades, handler.pattern).items():
+        for major, chain in _find_upgrade_paths(upgrades, handler.pattern).items():
             add(handler, major, handler.name and f"{handler.name}-v{major}", chain)
-    return found
+    return subscriptions
 
 
-async def subscribe(mesh: Mesh, wanted: Mapping[str, Subscription]) -> None:
+async def subscribe(mesh: Mesh, subscriptions: Mapping[str, Subscription]) -> None:
     """Create the subscriptions, retrying transient errors, and delete those whose handlers no longer exist.
 
     Raises:
         CallError: There is no sidecar within MESHQ_HEALTH_TIMEOUT, or a subscription is rejected.
     """
-    unnamed = Counter((each.pattern, each.handler.mode) for each in wanted.values() if not each.handler.name)
+    unnamed = Counter((entry.pattern, entry.handler.mode) for entry in subscriptions.values() if not entry.handler.name)
     for (pattern, _), handlers in unnamed.items():
         if handlers > 1:
             logger.warning(
@@ -224,29 +229,29 @@ async def subscribe(mesh: Mesh, wanted: Mapping[str, Subscription]) -> None:
                 "queued events",
                 *(handlers, pattern),
             )
-    for subscription in wanted.values():
-        await _create(mesh, subscription)
+    for subscription in subscriptions.values():
+        await _create_subscription(mesh, subscription)
     try:
-        async with asyncio.timeout(None if wanted else CLEANUP_TIMEOUT):
+        async with asyncio.timeout(None if subscriptions else CLEANUP_TIMEOUT_SECONDS):
             # The sidecar outlives the application, and keeps the subscriptions of its earlier runs.
-            for each in await mesh.ask("GET", "/v1/subscriptions"):
-                if (name := each["name"]) not in wanted and each["path"] == EVENTS_PATH + name:
+            for entry in await mesh.api_request("GET", "/v1/subscriptions"):
+                if (name := entry["name"]) not in subscriptions and entry["path"] == EVENTS_PATH + name:
                     logger.info("deleting subscription %s, which no longer has a handler", name)
-                    await mesh.ask("DELETE", f"/v1/subscriptions/{name}")
+                    await mesh.api_request("DELETE", f"/v1/subscriptions/{name}")
     except TimeoutError:
         logger.debug("there is no sidecar yet, and no event handler needs one")
     except CallError as error:
         logger.warning("subscriptions of an earlier run may still exist: %s", error.detail)
 
 
-async def _create(mesh: Mesh, subscription: Subscription) -> None:
+async def _create_subscription(mesh: Mesh, subscription: Subscription) -> None:
     while True:
         await mesh.ready()
         try:
-            await mesh.ask("PUT", f"/v1/subscriptions/{subscription.name}", subscription.declaration())
+            await mesh.api_request("PUT", f"/v1/subscriptions/{subscription.name}", subscription.declaration())
             return
         except CallError as error:
             if not (error.retryable and error.by_mesh):
                 raise
             logger.warning("subscription %s could not be created yet: %s", subscription.name, error.detail)
-        await asyncio.sleep(RETRY_DELAY)
+        await asyncio.sleep(RETRY_DELAY_SECONDS)

@@ -18,23 +18,23 @@ T = TypeVar("T")
 M_co = TypeVar("M_co", covariant=True)
 
 
-class Blocking(Protocol[M_co]):
+class BlockingWrapper(Protocol[M_co]):
     """A blocking wrapper around an async class."""
 
     @property
     def mesh(self) -> M_co: ...
 
-    def _run(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T: ...
+    def _run(self, coroutine_factory: Callable[[], Coroutine[Any, Any, T]]) -> T: ...
 
 
-def blocks(
+def make_blocking(
     method: Callable[Concatenate[M_co, P], Coroutine[Any, Any, T]],
-) -> Callable[Concatenate[Blocking[M_co], P], T]:
+) -> Callable[Concatenate[BlockingWrapper[M_co], P], T]:
     """A blocking version of `method`."""
 
     @wraps(method)
-    def blocking(own: Blocking[M_co], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return own._run(lambda: method(own.mesh, *args, **kwargs))
+    def blocking(wrapper: BlockingWrapper[M_co], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return wrapper._run(lambda: method(wrapper.mesh, *args, **kwargs))
 
     return blocking
 
@@ -56,22 +56,22 @@ class SyncTicket(Generic[Body]):
 
     def result(self, timeout: Seconds | None = None) -> Body:
         """As Ticket.result."""
-        found: Body = self._run(lambda: self._ticket.result(timeout))
-        return found
+        body: Body = self._run(lambda: self._ticket.result(timeout))
+        return body
 
     def cancel(self) -> bool:
         """As Ticket.cancel."""
         return bool(self._run(self._ticket.cancel))
 
 
-def _with_ticket(
+def _make_blocking_send(
     method: Callable[Concatenate[Mesh, P], Coroutine[Any, Any, Ticket[Body]]],
-) -> Callable[Concatenate[Blocking[Mesh], P], SyncTicket[Body]]:
+) -> Callable[Concatenate[BlockingWrapper[Mesh], P], SyncTicket[Body]]:
     @wraps(method)
-    def sending(own: Blocking[Mesh], /, *args: P.args, **kwargs: P.kwargs) -> SyncTicket[Body]:
-        return SyncTicket(own._run(lambda: method(own.mesh, *args, **kwargs)), own._run)
+    def blocking_send(wrapper: BlockingWrapper[Mesh], /, *args: P.args, **kwargs: P.kwargs) -> SyncTicket[Body]:
+        return SyncTicket(wrapper._run(lambda: method(wrapper.mesh, *args, **kwargs)), wrapper._run)
 
-    return sending
+    return blocking_send
 
 
 class SyncMesh:
@@ -97,20 +97,20 @@ class SyncMesh:
         self._loop = LoopThread()
 
     @classmethod
-    def over(cls, mesh: Mesh, loop: LoopThread) -> Self:
+    def from_mesh(cls, mesh: Mesh, loop: LoopThread) -> Self:
         """A SyncMesh that uses the connections of `mesh`, on their event loop. For Context and meshq.testing."""
-        found = cls.__new__(cls)
-        found.mesh, found._loop = mesh, loop
-        return found
+        sync_mesh = cls.__new__(cls)
+        sync_mesh.mesh, sync_mesh._loop = mesh, loop
+        return sync_mesh
 
-    def borrow(self, loop: LoopThread) -> Callable[[], None]:
+    def use_loop(self, loop: LoopThread) -> Callable[[], None]:
         """Run on this event loop, until the function that is returned is called. For meshq.testing."""
-        before, self._loop = self._loop, loop
+        previous_loop, self._loop = self._loop, loop
 
-        def give_back() -> None:
-            self._loop = before
+        def restore() -> None:
+            self._loop = previous_loop
 
-        return give_back
+        return restore
 
     @property
     def url(self) -> str:
@@ -123,49 +123,49 @@ class SyncMesh:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    ready = blocks(Mesh.ready)
+    ready = make_blocking(Mesh.ready)
 
     def close(self) -> None:
         """Close the connections and end the thread, unless they are the service's. A later call reconnects."""
-        if self._loop.running:
+        if self._loop.is_running:
             self._run(self.mesh.close)
             self._loop.stop()
 
-    call = blocks(Mesh.call)
-    send = _with_ticket(Mesh.send)
+    call = make_blocking(Mesh.call)
+    send = _make_blocking_send(Mesh.send)
 
     @overload
-    def ticket(self, ident: str, returns: type[T]) -> SyncTicket[T]: ...
+    def ticket(self, call_id: str, returns: type[T]) -> SyncTicket[T]: ...
     @overload
-    def ticket(self, ident: str, returns: Any = Any) -> SyncTicket[Any]: ...
-    def ticket(self, ident: str, returns: Any = Any) -> SyncTicket[Any]:
+    def ticket(self, call_id: str, returns: Any = Any) -> SyncTicket[Any]: ...
+    def ticket(self, call_id: str, returns: Any = Any) -> SyncTicket[Any]:
         """As Mesh.ticket."""
-        return SyncTicket(self.mesh.ticket(ident, returns), self._run)
+        return SyncTicket(self.mesh.ticket(call_id, returns), self._run)
 
-    publish = blocks(Mesh.publish)
-    publish_many = blocks(Mesh.publish_many)
-    services = blocks(Mesh.services)
-    service = blocks(Mesh.service)
+    publish = make_blocking(Mesh.publish)
+    publish_many = make_blocking(Mesh.publish_many)
+    services = make_blocking(Mesh.services)
+    service = make_blocking(Mesh.service)
 
     def watch(self, service: str) -> Iterator[ServiceView]:
         """As Mesh.watch; each step blocks until there is something new."""
         changes = self.mesh.watch(service)
 
-        async def following() -> ServiceView:
+        async def next_change() -> ServiceView:
             return await anext(changes)
 
         try:
             while True:
-                yield self._run(following)
+                yield self._run(next_change)
         finally:
             with suppress(MeshError):  # the process ends, and nothing is left to close
                 self._run(changes.aclose)
 
-    self = blocks(Mesh.self)
-    describe = blocks(Mesh.describe)
-    pause = blocks(Mesh.pause)
-    resume = blocks(Mesh.resume)
-    drain = blocks(Mesh.drain)
+    self = make_blocking(Mesh.self)
+    describe = make_blocking(Mesh.describe)
+    pause = make_blocking(Mesh.pause)
+    resume = make_blocking(Mesh.resume)
+    drain = make_blocking(Mesh.drain)
 
-    def _run(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        return self._loop.run(make)
+    def _run(self, coroutine_factory: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        return self._loop.run(coroutine_factory)

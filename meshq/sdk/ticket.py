@@ -6,15 +6,15 @@ from typing import Any, Generic, Protocol, cast
 from urllib.parse import quote
 
 from meshq.core.errors import Code
-from meshq.core.http import HttpResponse, header
-from meshq.sdk.errors import APP_ERROR, AppError, CallError, error_of, mesh_error
-from meshq.sdk.reply import Body, as_answer
-from meshq.sdk.times import Seconds, seconds
+from meshq.core.http import HttpResponse, get_header
+from meshq.sdk.errors import APP_ERROR, AppError, CallError, mesh_error, parse_call_error
+from meshq.sdk.reply import Body, decode_response
+from meshq.sdk.times import Seconds, to_seconds
 from meshq.sdk.transport.manager import Transport
 
-FIRST_LOOK, LONGEST_LOOK = 0.02, 1.0
+INITIAL_POLL_INTERVAL_SECONDS, MAX_POLL_INTERVAL_SECONDS = 0.02, 1.0
 """Seconds between polls; each pause is 1.5 times the previous one."""
-REQUEST_STATUS = b"meshq-request-status"
+REQUEST_STATUS_HEADER = b"meshq-request-status"
 """`pending`, `done` or `failed`; absent if the sidecar does not know the request."""
 
 
@@ -23,8 +23,8 @@ class SidecarApi(Protocol):
 
     @property
     def transport(self) -> Transport: ...
-    async def ask(self, method: str, path: str, body: Any = None) -> Any: ...
-    async def look(self, path: str) -> HttpResponse: ...
+    async def api_request(self, method: str, path: str, body: Any = None) -> Any: ...
+    async def api_get(self, path: str) -> HttpResponse: ...
 
 
 class Ticket(Generic[Body]):
@@ -48,7 +48,7 @@ class Ticket(Generic[Body]):
 
     async def done(self) -> bool:
         """Whether the call has succeeded or failed for good. Raises CallError if the sidecar cannot tell."""
-        return not _is_pending(await self._look())
+        return not _is_pending(await self._fetch_status())
 
     async def result(self, timeout: Seconds | None = None) -> Body:
         """Wait for the result.
@@ -68,61 +68,64 @@ class Ticket(Generic[Body]):
             TimeoutError: there is no result yet; the call goes on.
         """
         try:
-            async with asyncio.timeout(None if timeout is None else seconds(timeout)) as limit:
-                response = await self._finished()
-        except TimeoutError as late:
+            async with asyncio.timeout(None if timeout is None else to_seconds(timeout)) as limit:
+                response = await self._poll_until_finished()
+        except TimeoutError as timeout_error:
             if not limit.expired():
                 raise
-            raise mesh_error(Code.DEADLINE, "there is no result yet; the call goes on") from late
-        if (error := _failure(response)) is not None:
+            raise mesh_error(Code.DEADLINE, "there is no result yet; the call goes on") from timeout_error
+        if (error := _get_result_error(response)) is not None:
             raise error
-        return cast(Body, as_answer(response, self._returns, "the result"))
+        return cast(Body, decode_response(response, self._returns, "the result"))
 
     async def cancel(self) -> bool:
         """Cancel the call. Returns True if it had not started, and so never will. Raises CallError if the sidecar
         cannot tell."""
         try:
-            await self._mesh.ask("DELETE", self._path)
+            await self._mesh.api_request("DELETE", self._path)
         except CallError as error:
             if error.status == 409:
                 return False
             raise
         return True
 
-    async def _finished(self) -> HttpResponse:
-        pause = FIRST_LOOK
+    async def _poll_until_finished(self) -> HttpResponse:
+        interval = INITIAL_POLL_INTERVAL_SECONDS
         while True:
             # A poll keeps its slot only if the call is still pending, so finished calls are collected without delay.
-            async with self._mesh.transport.poll_slots if pause == LONGEST_LOOK else nullcontext():
+            async with self._mesh.transport.poll_slots if interval == MAX_POLL_INTERVAL_SECONDS else nullcontext():
                 try:
-                    response = await self._look()
+                    response = await self._fetch_status()
                     if not _is_pending(response):
                         return response
                 except CallError as error:
-                    if not _passes(error):
+                    if not _is_transient(error):
                         raise
-                await asyncio.sleep(pause)
-            pause = min(1.5 * pause, LONGEST_LOOK)
+                await asyncio.sleep(interval)
+            interval = min(1.5 * interval, MAX_POLL_INTERVAL_SECONDS)
 
-    async def _look(self) -> HttpResponse:
-        response = await self._mesh.look(self._path)
-        if header(response.headers, REQUEST_STATUS) is None and (error := error_of(response)) is not None:
+    async def _fetch_status(self) -> HttpResponse:
+        response = await self._mesh.api_get(self._path)
+        if (
+            get_header(response.headers, REQUEST_STATUS_HEADER) is None
+            and (error := parse_call_error(response)) is not None
+        ):
             raise error
         return response
 
 
 def _is_pending(response: HttpResponse) -> bool:
-    return header(response.headers, REQUEST_STATUS) == b"pending"
+    return get_header(response.headers, REQUEST_STATUS_HEADER) == b"pending"
 
 
-def _passes(error: CallError) -> bool:
+def _is_transient(error: CallError) -> bool:
     """Whether the error is transient: the sidecar has just restarted, or its store is away. An absent sidecar is
     not."""
     return error.by_mesh and (error.code == Code.BAD_GATEWAY or error.retry_after is not None)
 
 
-def _failure(response: HttpResponse) -> CallError | None:
-    error = error_of(response)
-    if error is None and header(response.headers, REQUEST_STATUS) == b"failed":
+def _get_result_error(response: HttpResponse) -> CallError | None:
+    error = parse_call_error(response)
+    if error is None and get_header(response.headers, REQUEST_STATUS_HEADER) == b"failed":
         return AppError(APP_ERROR, "it is a dead letter", retryable=False)
     return error

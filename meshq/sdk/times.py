@@ -4,38 +4,38 @@ from datetime import datetime, timedelta
 
 Seconds = float | timedelta
 """A duration."""
-Moment = float | datetime
+Timestamp = float | datetime
 """A point in time: Unix seconds, or a timezone-aware datetime."""
 
-LONG_AGO = 10**9
+MIN_UNIX_TIME = 10**9
 """A Unix time in 2001. A smaller number was surely meant as seconds from now, and is refused."""
 
 
-def seconds(given: Seconds) -> float:
+def to_seconds(duration: Seconds) -> float:
     """Raises ValueError.
 
-    >>> seconds(timedelta(minutes=2)), seconds(0.5)
+    >>> to_seconds(timedelta(minutes=2)), to_seconds(0.5)
     (120.0, 0.5)
     """
-    found = given.total_seconds() if isinstance(given, timedelta) else given
-    if not 0 <= found < 10**9:
-        raise ValueError(f"{given} is not a number of seconds")
-    return found
+    seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
+    if not 0 <= seconds < 10**9:
+        raise ValueError(f"{duration} is not a number of seconds")
+    return seconds
 
 
-def unix_time(given: Moment) -> float:
+def to_unix_time(timestamp: Timestamp) -> float:
     """Raises ValueError.
 
     >>> from datetime import UTC
-    >>> unix_time(datetime(1970, 1, 2, tzinfo=UTC))
+    >>> to_unix_time(datetime(1970, 1, 2, tzinfo=UTC))
     86400.0
     """
-    if not isinstance(given, datetime):
-        if isinstance(given, int | float) and given >= LONG_AGO:
-            return given
+    if not isinstance(timestamp, datetime):
+        if isinstance(timestamp, int | float) and timestamp >= MIN_UNIX_TIME:
+            return timestamp
         raise ValueError(
-            f"{given!r} is no moment of today: write datetime.now(UTC) + timedelta(seconds=30), for instance"
+            f"{timestamp!r} is no moment of today: write datetime.now(UTC) + timedelta(seconds=30), for instance"
         )
-    if given.tzinfo is None:
-        raise ValueError(f"{given!r} has no time zone: write datetime.now(UTC), for instance")
-    return given.timestamp()
+    if timestamp.tzinfo is None:
+        raise ValueError(f"{timestamp!r} has no time zone: write datetime.now(UTC), for instance")
+    return timestamp.timestamp()

@@ -5,12 +5,15 @@ from importlib import import_module
 
 from meshq.core.http import Headers
 
-_API = "opentelemetry.trace"
+_OTEL_TRACE_MODULE = "opentelemetry.trace"
 
 
-def current_span() -> Headers:
+def get_trace_headers() -> Headers:
     """`traceparent`, `tracestate` and `baggage` of the current span; [] without one."""
-    if _API not in sys.modules or not sys.modules[_API].get_current_span().get_span_context().is_valid:
+    if (
+        _OTEL_TRACE_MODULE not in sys.modules
+        or not sys.modules[_OTEL_TRACE_MODULE].get_current_span().get_span_context().is_valid
+    ):
         return []
     carrier: dict[str, str] = {}
     import_module("opentelemetry.propagate").inject(carrier)

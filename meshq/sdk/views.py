@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from meshq.core.http import HttpResponse, header
+from meshq.core.http import HttpResponse, get_header
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,16 +43,16 @@ class ServiceView:
         return sum(version.ready for version in self.versions if version.topic is not None)
 
 
-def view_of(said: Mapping[str, Any], response: HttpResponse) -> ServiceView:
-    index = header(response.headers, b"meshq-index") or b"0"
+def parse_service_view(body: Mapping[str, Any], response: HttpResponse) -> ServiceView:
+    index = get_header(response.headers, b"meshq-index") or b"0"
     versions = tuple(
         VersionView(
-            str(each["version"]),
-            each["topic"],
-            int(each["instances"]),
-            int(each["ready"]),
-            tuple(sorted(each["states"].items())),
+            str(version["version"]),
+            version["topic"],
+            int(version["instances"]),
+            int(version["ready"]),
+            tuple(sorted(version["states"].items())),
         )
-        for each in said["versions"]
+        for version in body["versions"]
     )
-    return ServiceView(str(said["name"]), versions, int(index), header(response.headers, b"meshq-stale") == b"true")
+    return ServiceView(str(body["name"]), versions, int(index), get_header(response.headers, b"meshq-stale") == b"true")

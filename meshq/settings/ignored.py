@@ -5,48 +5,54 @@ import logging
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import MISSING, fields
 
-from meshq.settings.loader import OTHERS, VARIABLES, closest_variable, meshq_variables, variable_of
-from meshq.settings.model import SettingFault, Settings
+from meshq.settings.loader import OTHER_COMPONENT_VARIABLES, VARIABLES, closest_variable, meshq_variables, variable_name
+from meshq.settings.model import SettingError, Settings
 
 logger = logging.getLogger(__name__)
 
 APP_VARIABLES = frozenset({"MESHQ_URL", "MESHQ_TOKEN", "MESHQ_HEALTH_TIMEOUT", "MESHQ_APP_TOKEN"})
 """The variables that the SDK reads in the app's own process."""
-TLS = ("tls_ca", "tls_cert", "tls_key")
+TLS_FIELDS = ("tls_ca", "tls_cert", "tls_key")
 
 
-def log_warnings(warnings: Iterable[SettingFault]) -> None:
+def log_warnings(warnings: Iterable[SettingError]) -> None:
     for warning in warnings:
         logger.warning("%s", warning)
 
 
-def unknown_variables(environment: Mapping[str, str]) -> Iterator[SettingFault]:
+def find_unknown_variables(environment: Mapping[str, str]) -> Iterator[SettingError]:
     """The `MESHQ_*` variables that no component of meshq reads."""
     for variable in meshq_variables(environment):
-        if variable not in VARIABLES and variable not in OTHERS:
-            close = closest_variable(variable, [*VARIABLES, *OTHERS])
-            hint = f"did you mean {close}?" if close else "docs/settings.md lists all settings"
-            yield SettingFault(variable, f"is ignored, because there is no such setting; {hint}")
+        if variable not in VARIABLES and variable not in OTHER_COMPONENT_VARIABLES:
+            suggestion = closest_variable(variable, [*VARIABLES, *OTHER_COMPONENT_VARIABLES])
+            hint = f"did you mean {suggestion}?" if suggestion else "docs/settings.md lists all settings"
+            yield SettingError(variable, f"is ignored, because there is no such setting; {hint}")
 
 
-def unused_variables(environment: Mapping[str, str], command: str, used: Collection[str]) -> Iterator[SettingFault]:
+def find_unused_variables(
+    environment: Mapping[str, str], command: str, used: Collection[str]
+) -> Iterator[SettingError]:
     """The unknown variables, and the sidecar settings that `command` does not read. `used` holds fields of Settings."""
-    yield from unknown_variables(environment)
+    yield from find_unknown_variables(environment)
     for variable, text in meshq_variables(environment).items():
         if text and (variable == "MESHQ_CONFIG" or (variable in VARIABLES and VARIABLES[variable] not in used)):
-            yield SettingFault(variable, f"is ignored, because it configures a sidecar and not `{command}`")
+            yield SettingError(variable, f"is ignored, because it configures a sidecar and not `{command}`")
 
 
-def misplaced_variables(app_environment: Iterable[str]) -> Iterator[tuple[str, str]]:
+def find_misplaced_variables(app_environment: Iterable[str]) -> Iterator[tuple[str, str]]:
     """(variable, field of Settings) for each variable of an app that is, or looks like, a sidecar setting."""
     for variable in app_environment:
-        if variable.startswith("MESHQ_") and variable not in APP_VARIABLES and variable not in OTHERS:
-            close = closest_variable(variable, VARIABLES, cutoff=0.9)  # an app may have MESHQ_* names of its own
-            if close:
-                yield variable, VARIABLES[close]
+        if (
+            variable.startswith("MESHQ_")
+            and variable not in APP_VARIABLES
+            and variable not in OTHER_COMPONENT_VARIABLES
+        ):
+            suggestion = closest_variable(variable, VARIABLES, cutoff=0.9)  # an app may have MESHQ_* names of its own
+            if suggestion:
+                yield variable, VARIABLES[suggestion]
 
 
-def changed(settings: Settings, names: Collection[str]) -> Iterator[str]:
+def find_non_default_fields(settings: Settings, names: Collection[str]) -> Iterator[str]:
     """The fields among `names` that differ from their defaults."""
     for field in fields(Settings):
         default = field.default if field.default_factory is MISSING else field.default_factory()
@@ -54,13 +60,16 @@ def changed(settings: Settings, names: Collection[str]) -> Iterator[str]:
             yield field.name
 
 
-def ineffective_settings(settings: Settings) -> Iterator[SettingFault]:
+def find_ineffective_settings(settings: Settings) -> Iterator[SettingError]:
     """The settings that apply only together with another one, which is missing."""
     has_tls = settings.broker_url.startswith("amqps:") or settings.registry_url.startswith("rediss")
     for names, applies, reason in (
         (("ack", "spool_limit"), settings.spool_dir is not None, "without MESHQ_SPOOL_DIR"),
         (("retry",), settings.durable, "while MESHQ_DURABLE is off"),
-        (TLS, has_tls, "without an amqps:// or rediss:// URL: the connections are not encrypted"),
+        (TLS_FIELDS, has_tls, "without an amqps:// or rediss:// URL: the connections are not encrypted"),
     ):
         if not applies:
-            yield from (SettingFault(variable_of(name), f"has no effect {reason}") for name in changed(settings, names))
+            yield from (
+                SettingError(variable_name(name), f"has no effect {reason}")
+                for name in find_non_default_fields(settings, names)
+            )

@@ -10,40 +10,40 @@ from meshq.core.names import EventAddress, Version
 from meshq.core.registry.route_policy import RetryPolicy
 from meshq.core.selectors import Address
 from meshq.core.subscriptions.model import Subscription
-from meshq.core.traffic.sinks import Sink, Worker
+from meshq.core.traffic.sinks import EventSink, ExternalWorker
 
-USUAL_DNS_PORT = 3602
+DEFAULT_DNS_PORT = 3602
 """The default of MESHQ_DNS_PORT."""
 
 
-class SettingFault(NamedTuple):
+class SettingError(NamedTuple):
     """A fault in a variable, an option or a file: where it is, and what to do."""
 
-    place: str
+    location: str
     """`MESHQ_PORT`, `--port`, `apps[0] (orders).port`; "" if the message says it, or for a file as a whole."""
     message: str
     line: int | None = None
 
     def __str__(self) -> str:
-        where = f"line {self.line}: " if self.line is not None else ""
-        return f"{where}{self.place}: {self.message}" if self.place else f"{where}{self.message}"
+        line_prefix = f"line {self.line}: " if self.line is not None else ""
+        return f"{line_prefix}{self.location}: {self.message}" if self.location else f"{line_prefix}{self.message}"
 
 
 @contextmanager
-def noting(faults: list[SettingFault], name: str) -> Iterator[None]:
-    """Appends a ValueError or OSError to `faults`, as a fault of the setting `name`."""
+def collect_errors(errors: list[SettingError], name: str) -> Iterator[None]:
+    """Appends a ValueError or OSError to `errors`, as a fault of the setting `name`."""
     try:
         yield
     except (ValueError, OSError) as error:
-        faults.append(SettingFault(name, str(error)))
+        errors.append(SettingError(name, str(error)))
 
 
-class BadSettings(Exception):
+class InvalidSettingsError(Exception):
     """Reports all faults of the settings at once."""
 
-    def __init__(self, faults: list[SettingFault]) -> None:
-        super().__init__("; ".join(map(str, faults)))
-        self.faults = faults
+    def __init__(self, errors: list[SettingError]) -> None:
+        super().__init__("; ".join(map(str, errors)))
+        self.errors = errors
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -81,7 +81,7 @@ class Settings:
     """The port for the app, on loopback: calls, the API and the SDK's link."""
     admin_port: int = 3601
     """The port for health and metrics, on all addresses: `/livez`, `/readyz`, `/metrics`, `/trace/<id>`, `/tap`."""
-    dns_port: int = USUAL_DNS_PORT
+    dns_port: int = DEFAULT_DNS_PORT
     """The port of mesh DNS on loopback, UDP and TCP. Choose 53 where the pod's resolv.conf names the sidecar, because that file cannot
     name a port."""
     intercept: Mapping[int, Address] = field(default_factory=dict)
@@ -102,10 +102,10 @@ class Settings:
     subscribe: tuple[Subscription, ...] = ()
     """Events that the app always wants: `name:event@1=/path[:mode]`. In YAML also with patterns and filters, and `from` an
     existing queue or exchange."""
-    publish: tuple[Sink, ...] = ()
+    publish: tuple[EventSink, ...] = ()
     """Events of the app that go as plain messages to an existing exchange or queue, and not to the mesh: a list in YAML, or the same as JSON, of
     `{event: orders.placed, to: {exchange: shop}}`."""
-    call: tuple[Worker, ...] = ()
+    call: tuple[ExternalWorker, ...] = ()
     """Services that are still plain AMQP clients and answer to `reply_to`: a list in YAML, or the same as JSON, of
     `{service: thumbnails, to: {queue: thumbnails}}`."""
     ordered: bool = False
@@ -167,9 +167,9 @@ class Settings:
     @property
     def majors(self) -> tuple[int, ...]:
         """The majors whose topics this instance consumes; () for an app that only calls out."""
-        return () if self.app_port is None else self.majors_of_link
+        return () if self.app_port is None else self.served_majors
 
     @property
-    def majors_of_link(self) -> tuple[int, ...]:
+    def served_majors(self) -> tuple[int, ...]:
         """The majors that the app serves, also without a port once it has opened a link that takes messages."""
         return tuple(sorted({self.service_version.major, *self.serves}))

@@ -4,9 +4,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from pathlib import Path
 
-from meshq.settings.ignored import TLS, log_warnings, unused_variables
-from meshq.settings.loader import read_values, unreadable
-from meshq.settings.model import BadSettings, SettingFault
+from meshq.settings.ignored import TLS_FIELDS, find_unused_variables, log_warnings
+from meshq.settings.loader import find_unreadable_files, parse_values
+from meshq.settings.model import InvalidSettingsError, SettingError
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,31 +21,33 @@ class ServerSettings:
     log_format: str = ""
 
 
-def read(environment: Mapping[str, str], also: list[SettingFault]) -> ServerSettings:
-    """Raises BadSettings with `also` and every fault that can be found without a server."""
-    faults: list[SettingFault] = []
-    urls = variables(environment, "broker_url", "registry_url")
-    found = read_values(urls, faults)
+def load_server_settings(environment: Mapping[str, str], extra_errors: list[SettingError]) -> ServerSettings:
+    """Raises InvalidSettingsError with `extra_errors` and every fault that can be found without a server."""
+    errors: list[SettingError] = []
+    urls = get_variables(environment, "broker_url", "registry_url")
+    values = parse_values(urls, errors)
     for name, url in urls.items():
         if not url:
-            faults.append(SettingFault(f"MESHQ_{name.upper()}", "is required"))
-        elif found.get(name) == "embedded:":
-            why = "embedded: exists only inside one process; `meshq dev` has its own control API"
-            faults.append(SettingFault(f"MESHQ_{name.upper()}", why))
-    faults += unreadable(tls_files(environment))
-    found |= read_values(variables(environment, "mesh", "domain", "api_token", "log_level", "log_format"), faults)
-    faults += also
-    if faults:
-        raise BadSettings(faults)
-    return ServerSettings(**found)
+            errors.append(SettingError(f"MESHQ_{name.upper()}", "is required"))
+        elif values.get(name) == "embedded:":
+            message = "embedded: exists only inside one process; `meshq dev` has its own control API"
+            errors.append(SettingError(f"MESHQ_{name.upper()}", message))
+    errors += find_unreadable_files(tls_files(environment))
+    values |= parse_values(get_variables(environment, "mesh", "domain", "api_token", "log_level", "log_format"), errors)
+    errors += extra_errors
+    if errors:
+        raise InvalidSettingsError(errors)
+    return ServerSettings(**values)
 
 
 def warn_about_unused(environment: Mapping[str, str], command: str) -> None:
     """Log each `MESHQ_*` variable that has no effect on the server `command`."""
-    log_warnings(unused_variables(environment, command, [*TLS, *(field.name for field in fields(ServerSettings))]))
+    log_warnings(
+        find_unused_variables(environment, command, [*TLS_FIELDS, *(field.name for field in fields(ServerSettings))])
+    )
 
 
-def variables(environment: Mapping[str, str], *names: str) -> dict[str, str | None]:
+def get_variables(environment: Mapping[str, str], *names: str) -> dict[str, str | None]:
     """Field of Settings -> the text of its variable."""
     return {name: environment.get(f"MESHQ_{name.upper()}") for name in names}
 

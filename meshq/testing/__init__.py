@@ -13,39 +13,39 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from meshq.testing.mesh import TestMesh as TestMesh
-    from meshq.testing.messages import Dead as Dead
+    from meshq.testing.messages import DeadLetter as DeadLetter
     from meshq.testing.messages import Message as Message
     from meshq.testing.sync import SyncTestMesh as SyncTestMesh
-    from meshq.testing.virtual_time import StandsStill as StandsStill
+    from meshq.testing.virtual_time import MeshStalledError as MeshStalledError
     from meshq.testing.virtual_time import run as run
 
-_WHERE = {
-    "Dead": "messages",
+_LAZY_IMPORTS = {
+    "DeadLetter": "messages",
     "Message": "messages",
-    "StandsStill": "virtual_time",
+    "MeshStalledError": "virtual_time",
     "SyncTestMesh": "sync",
     "TestMesh": "mesh",
     "run": "virtual_time",
 }
 
-__all__ = ["Dead", "Message", "StandsStill", "SyncTestMesh", "TestMesh", "run"]
+__all__ = ["DeadLetter", "MeshStalledError", "Message", "SyncTestMesh", "TestMesh", "run"]
 
 
 if not TYPE_CHECKING:  # a type checker should report other names
 
     def __getattr__(name: str) -> Any:
-        if name not in _WHERE:
+        if name not in _LAZY_IMPORTS:
             raise AttributeError(f"module 'meshq.testing' has no attribute {name!r}")
         try:
-            module = import_module(f"meshq.testing.{_WHERE[name]}")
+            module = import_module(f"meshq.testing.{_LAZY_IMPORTS[name]}")
         except ModuleNotFoundError as error:
             if error.name is not None and error.name.partition(".")[0] == "meshq":
                 raise
             raise ImportError(
                 f"meshq.testing runs the real sidecar, which needs {error.name!r}: pip install 'meshq[testing]'"
             ) from error
-        found = globals()[name] = getattr(module, name)
-        return found
+        value = globals()[name] = getattr(module, name)
+        return value
 
 
 def __dir__() -> list[str]:

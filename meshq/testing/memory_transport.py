@@ -1,5 +1,5 @@
 """Connections in one process: two linked ends of an asyncio transport, and the sidecar's HTTP server on them instead of
-sockets. Both ends are on the test's event loop; other loops ask through a `Relay`."""
+sockets. Both ends are on the test's event loop; other loops ask through a `RelayConnection`."""
 
 import asyncio
 import threading
@@ -8,30 +8,30 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any
 
-from meshq.adapters.http.connection import Connection
+from meshq.adapters.http.connection import Http1Connection
 from meshq.adapters.http.server import Limits, Server
 from meshq.core.http import HttpRequest, HttpResponse
 from meshq.interfaces import HttpHandler
 from meshq.sdk.mesh import Mesh
-from meshq.sdk.transport.loop_thread import FOR_THREAD
+from meshq.sdk.transport.loop_thread import THREAD_TASK_PREFIX
 
-NEVER = 10.0**9
+NEVER_SECONDS = 10.0**9
 """Seconds. Time limits are for slow and dead clients, which do not exist here."""
 PORT = 3600
 
 
-class End(asyncio.Transport):
+class InMemoryTransport(asyncio.Transport):
     """One end. Written data reaches the other end's protocol in the next turn of the loop, in order."""
 
     def __init__(self, protocol: asyncio.BaseProtocol) -> None:
         super().__init__({"sockname": ("127.0.0.1", PORT), "peername": ("127.0.0.1", PORT)})
-        self.other: End
+        self.peer: InMemoryTransport
         self._protocol: Any = protocol
         self._loop = asyncio.get_running_loop()
         self._inbox: deque[bytes | None] = deque()
         """None: the end of the data."""
-        self._reads = True
-        self._pumping = False
+        self._reading = True
+        self._delivery_scheduled = False
         self._closing = False
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
@@ -39,10 +39,10 @@ class End(asyncio.Transport):
 
     def write(self, data: "bytes | bytearray | memoryview[Any]") -> None:
         if data and not self._closing:  # like a socket: some protocols take empty data for the end of the stream
-            self.other.take(bytes(data))
+            self.peer.feed(bytes(data))
 
     def write_eof(self) -> None:
-        self.other.take(None)
+        self.peer.feed(None)
 
     def can_write_eof(self) -> bool:
         return True
@@ -51,50 +51,50 @@ class End(asyncio.Transport):
         return 0
 
     def pause_reading(self) -> None:
-        self._reads = False
+        self._reading = False
 
     def resume_reading(self) -> None:
-        self._reads = True
-        self._wake()
+        self._reading = True
+        self._schedule_delivery()
 
     def is_closing(self) -> bool:
         return self._closing
 
     def close(self) -> None:
         if not self._closing:
-            self.other.take(None)
-            self._end(None)
+            self.peer.feed(None)
+            self._close_with(None)
 
     def abort(self) -> None:
         if not self._closing:
-            self._end(None)
-            self.other.reset()
+            self._close_with(None)
+            self.peer.reset()
 
-    def take(self, data: bytes | None) -> None:
+    def feed(self, data: bytes | None) -> None:
         if not self._closing:
             self._inbox.append(data)
-            self._wake()
+            self._schedule_delivery()
 
     def reset(self) -> None:
         if not self._closing:
-            self._end(ConnectionResetError("the other end is gone"))
+            self._close_with(ConnectionResetError("the other end is gone"))
 
-    def _end(self, why: Exception | None) -> None:
+    def _close_with(self, error: Exception | None) -> None:
         self._closing = True
         self._inbox.clear()
-        self._loop.call_soon(self._protocol_lost, why)
+        self._loop.call_soon(self._notify_connection_lost, error)
 
-    def _protocol_lost(self, why: Exception | None) -> None:
-        self._protocol.connection_lost(why)
+    def _notify_connection_lost(self, error: Exception | None) -> None:
+        self._protocol.connection_lost(error)
 
-    def _wake(self) -> None:
-        if not self._pumping:
-            self._pumping = True
-            self._loop.call_soon(self._pump)
+    def _schedule_delivery(self) -> None:
+        if not self._delivery_scheduled:
+            self._delivery_scheduled = True
+            self._loop.call_soon(self._deliver)
 
-    def _pump(self) -> None:
-        self._pumping = False
-        while self._inbox and self._reads and not self._closing:
+    def _deliver(self) -> None:
+        self._delivery_scheduled = False
+        while self._inbox and self._reading and not self._closing:
             data = self._inbox.popleft()
             if data is not None:
                 self._protocol.data_received(data)
@@ -102,34 +102,36 @@ class End(asyncio.Transport):
                 self.close()
 
 
-def join(one: asyncio.BaseProtocol, other: asyncio.BaseProtocol) -> tuple[End, End]:
+def connect_protocols(
+    first: asyncio.BaseProtocol, second: asyncio.BaseProtocol
+) -> tuple[InMemoryTransport, InMemoryTransport]:
     """Connects two protocols. Returns their ends."""
-    ends = End(one), End(other)
-    ends[0].other, ends[1].other = ends[1], ends[0]
-    other.connection_made(ends[1])
-    one.connection_made(ends[0])
-    return ends
+    transports = InMemoryTransport(first), InMemoryTransport(second)
+    transports[0].peer, transports[1].peer = transports[1], transports[0]
+    second.connection_made(transports[1])
+    first.connection_made(transports[0])
+    return transports
 
 
 class MemoryServer(Server):
     """meshq.interfaces.HttpServer without a port. Clients use `connect`."""
 
     def __init__(self, max_body: int) -> None:
-        super().__init__(Limits(max_body=max_body, sweep_interval=NEVER))
+        super().__init__(Limits(max_body=max_body, sweep_interval=NEVER_SECONDS))
         self._handler: HttpHandler | None = None
 
     async def listen(self, host: str, port: int, handler: HttpHandler, tls: object = None) -> int:
         self._handler = handler
         return port
 
-    def connect(self, client: asyncio.BaseProtocol) -> End:
+    def connect(self, client: asyncio.BaseProtocol) -> InMemoryTransport:
         """Returns the client's end. Raises ConnectionRefusedError."""
         if self._handler is None or self.closing:
             raise ConnectionRefusedError("the sidecar does not listen")
-        return join(client, Connection(self, self._handler))[0]
+        return connect_protocols(client, Http1Connection(self, self._handler))[0]
 
 
-class Relay:
+class RelayConnection:
     """A `SidecarConnection` for an event loop other than the test's, such as that of FastAPI's `TestClient`.
 
     The request runs on the test's loop, so it follows the test's clock.
@@ -140,7 +142,7 @@ class Relay:
         keep_running: Called in a thread with the request's future. It may block, to run the test's loop.
     """
 
-    usable = True
+    is_usable = True
 
     def __init__(
         self, mesh: Mesh, loop: asyncio.AbstractEventLoop, keep_running: Callable[[Future[Any]], None]
@@ -152,14 +154,14 @@ class Relay:
     async def open(self) -> None:
         """The mesh connects when it asks."""
 
-    async def ask(self, request: HttpRequest, timeout: float) -> HttpResponse:
-        name = f"{FOR_THREAD}{threading.get_ident()}"
+    async def request(self, request: HttpRequest, timeout: float) -> HttpResponse:
+        name = f"{THREAD_TASK_PREFIX}{threading.get_ident()}"
 
-        async def on_the_loop_of_the_test() -> HttpResponse:
-            asking = self._mesh.transport.ask(request, timeout)
-            return await asyncio.get_running_loop().create_task(asking, name=name)
+        async def request_on_test_loop() -> HttpResponse:
+            pending = self._mesh.transport.request(request, timeout)
+            return await asyncio.get_running_loop().create_task(pending, name=name)
 
-        future = asyncio.run_coroutine_threadsafe(on_the_loop_of_the_test(), self._loop)
+        future = asyncio.run_coroutine_threadsafe(request_on_test_loop(), self._loop)
         try:
             await asyncio.to_thread(self._keep_running, future)
             return await asyncio.wrap_future(future)
@@ -174,7 +176,7 @@ class Relay:
         """The mesh's connection on the test's loop stays."""
 
 
-class NoNames:
+class NullNameServer:
     """meshq.interfaces.NameServer that is never asked."""
 
     async def listen(self, host: str, port: int) -> int:

@@ -17,7 +17,7 @@ import pytest
 if TYPE_CHECKING:
     from meshq.testing import SyncTestMesh, TestMesh
 
-_MESH: "pytest.StashKey[TestMesh]" = pytest.StashKey()
+_MESH_KEY: "pytest.StashKey[TestMesh]" = pytest.StashKey()
 """Set for a test that uses this fixture `mesh`."""
 
 
@@ -31,8 +31,8 @@ def mesh(request: pytest.FixtureRequest) -> "TestMesh":
         raise pytest.UsageError(
             f"{request.node.name} is not async: use the fixture `sync_mesh`; `mesh` is for async tests"
         )
-    made = request.node.stash[_MESH] = TestMesh()
-    return made
+    test_mesh = request.node.stash[_MESH_KEY] = TestMesh()
+    return test_mesh
 
 
 @pytest.fixture
@@ -40,21 +40,21 @@ def sync_mesh() -> "Iterator[SyncTestMesh]":
     """An open `meshq.testing.SyncTestMesh`, for tests that are not async."""
     from meshq.testing import SyncTestMesh
 
-    with SyncTestMesh() as made:
-        yield made
+    with SyncTestMesh() as test_mesh:
+        yield test_mesh
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_call(item: pytest.Item) -> None:
     """Open the mesh around the test, before a plugin looks at the function."""
-    made = item.stash.get(_MESH, None)
-    if made is not None and isinstance(item, pytest.Function):
-        item.obj = _inside(made, item.obj)
+    test_mesh = item.stash.get(_MESH_KEY, None)
+    if test_mesh is not None and isinstance(item, pytest.Function):
+        item.obj = _wrap_in_mesh(test_mesh, item.obj)
 
 
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> "bool | None":
     """Run an async test for which there is no plugin."""
-    if _MESH not in pyfuncitem.stash or not inspect.iscoroutinefunction(pyfuncitem.obj):
+    if _MESH_KEY not in pyfuncitem.stash or not inspect.iscoroutinefunction(pyfuncitem.obj):
         return None
     from meshq.testing import run
 
@@ -63,10 +63,10 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> "bool | None":
     return True
 
 
-def _inside(made: "TestMesh", test: Callable[..., Any]) -> Callable[..., Any]:
+def _wrap_in_mesh(test_mesh: "TestMesh", test: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(test)
-    async def inside(*args: Any, **kwargs: Any) -> None:
-        async with made:
+    async def wrapper(*args: Any, **kwargs: Any) -> None:
+        async with test_mesh:
             await test(*args, **kwargs)
 
-    return inside
+    return wrapper

@@ -7,8 +7,8 @@ from concurrent.futures import Future
 from contextvars import ContextVar
 from typing import Any, Self, TypeVar
 
-from meshq.sdk.sync import SyncMesh, blocks
-from meshq.sdk.transport.loop_thread import FOR_THREAD, LoopThread, running_loop
+from meshq.sdk.sync import SyncMesh, make_blocking
+from meshq.sdk.transport.loop_thread import THREAD_TASK_PREFIX, LoopThread, get_running_loop_or_none
 from meshq.testing.mesh import TestMesh
 
 T = TypeVar("T")
@@ -29,22 +29,22 @@ class SyncTestMesh:
     __test__ = False
     """Otherwise pytest would take it for a class of tests."""
 
-    def __init__(self, *, patience: float = 10.0) -> None:
-        self.mesh = TestMesh(patience=patience)
+    def __init__(self, *, stall_timeout: float = 10.0) -> None:
+        self.mesh = TestMesh(stall_timeout=stall_timeout)
         self._runner = asyncio.Runner(loop_factory=asyncio.SelectorEventLoop)
         self.fail = self.mesh.fail
-        self.break_off = self.mesh.break_off
+        self.crash = self.mesh.crash
         self.slow = self.mesh.slow
         self.heal = self.mesh.heal
-        self.sent, self.published, self.dead = self.mesh.sent, self.mesh.published, self.mesh.dead
+        self.sent, self.published, self.dead_letters = self.mesh.sent, self.mesh.published, self.mesh.dead_letters
         self.assert_sent = self.mesh.assert_sent
         self.assert_published = self.mesh.assert_published
-        self.assert_dead = self.mesh.assert_dead
+        self.assert_dead_lettered = self.mesh.assert_dead_lettered
         self._thread = threading.current_thread()
         self._changed = threading.Condition()
         self._is_running = False
         vars(self.mesh)["keep_running"] = self._keep_running
-        self._undo: list[Callable[[], None]] = []
+        self._cleanups: list[Callable[[], None]] = []
 
     def __enter__(self) -> Self:
         self._runner.__enter__()
@@ -55,24 +55,24 @@ class SyncTestMesh:
             raise
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
+    def __exit__(self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: object) -> None:
         try:
-            self._runner.run(self.mesh.__aexit__(kind, error, trace))
+            self._runner.run(self.mesh.__aexit__(exc_type, error, traceback))
         finally:
             self._runner.close()
-            for undo in self._undo:
-                undo()
+            for cleanup in self._cleanups:
+                cleanup()
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run the coroutine on the mesh's event loop, from any thread. Raises StandsStill."""
-        if running_loop() is self._runner.get_loop():
-            work.close()
+    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Run the coroutine on the mesh's event loop, from any thread. Raises MeshStalledError."""
+        if get_running_loop_or_none() is self._runner.get_loop():
+            coroutine.close()
             raise RuntimeError("this blocks, and was called on the mesh's own event loop: use a Mesh there, and await")
-        name = None if threading.current_thread() is self._thread else f"{FOR_THREAD}{threading.get_ident()}"
+        name = None if threading.current_thread() is self._thread else f"{THREAD_TASK_PREFIX}{threading.get_ident()}"
 
         async def in_mesh() -> T:
             _in_mesh.set(True)
-            return await asyncio.get_running_loop().create_task(work, name=name)
+            return await asyncio.get_running_loop().create_task(coroutine, name=name)
 
         future = asyncio.run_coroutine_threadsafe(in_mesh(), self._runner.get_loop())
         try:
@@ -95,7 +95,7 @@ class SyncTestMesh:
                 return
             self._is_running = True
         try:
-            self._runner.run(self.mesh.watch(_until_done(future)))
+            self._runner.run(self.mesh.run_with_stall_detection(_wait_until_done(future)))
         finally:
             self._is_running = False
             self._notify()
@@ -104,8 +104,8 @@ class SyncTestMesh:
         with self._changed:
             self._changed.notify_all()
 
-    def _run(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        return self.run(make())
+    def _run(self, coroutine_factory: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        return self.run(coroutine_factory())
 
     @property
     def now(self) -> float:
@@ -115,33 +115,33 @@ class SyncTestMesh:
     def client(self, name: str, *, mesh: SyncMesh | None = None, settings: Mapping[str, str] | None = None) -> SyncMesh:
         """As TestMesh.client."""
         if mesh is None:
-            return SyncMesh.over(self.mesh.client(name, settings=settings), _OfTest(self))
-        self._undo.append(mesh.borrow(_OfTest(self)))
+            return SyncMesh.from_mesh(self.mesh.client(name, settings=settings), _TestLoopRunner(self))
+        self._cleanups.append(mesh.use_loop(_TestLoopRunner(self)))
         self.mesh.client(name, mesh=mesh.mesh, settings=settings)
         return mesh
 
-    serve = blocks(TestMesh.serve)
-    settle = blocks(TestMesh.settle)
-    advance = blocks(TestMesh.advance)
-    away = blocks(TestMesh.away)
-    back = blocks(TestMesh.back)
-    broker_away = blocks(TestMesh.broker_away)
-    broker_back = blocks(TestMesh.broker_back)
+    serve = make_blocking(TestMesh.serve)
+    settle = make_blocking(TestMesh.settle)
+    advance = make_blocking(TestMesh.advance)
+    stop_service = make_blocking(TestMesh.stop_service)
+    start_service = make_blocking(TestMesh.start_service)
+    disconnect_broker = make_blocking(TestMesh.disconnect_broker)
+    reconnect_broker = make_blocking(TestMesh.reconnect_broker)
 
 
-async def _until_done(future: Future[Any]) -> None:
+async def _wait_until_done(future: Future[Any]) -> None:
     """Wait for the future, and leave its exception to whoever calls its `result`."""
     done, loop = asyncio.Event(), asyncio.get_running_loop()
     future.add_done_callback(lambda _: loop.call_soon_threadsafe(done.set))
     await done.wait()
 
 
-class _OfTest(LoopThread):
+class _TestLoopRunner(LoopThread):
     """Runs calls on the event loop of the test's mesh, and starts no thread. Its connections end with the mesh."""
 
     def __init__(self, owner: SyncTestMesh) -> None:
         super().__init__()
         self._owner = owner
 
-    def run(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        return self._owner.run(make())
+    def run(self, coroutine_factory: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        return self._owner.run(coroutine_factory())

@@ -2,7 +2,7 @@
 
 Everything in the mesh waits by the loop (`call_later`, `asyncio.sleep`, `asyncio.timeout`) and reads a Clock. One
 ManualClock serves as both, so everything happens when the test says so. These parts of the loop are replaced until
-`give_back`:
+`restore`:
 
 - `time`, and the selector's `select`. asyncio calls `select` with a timeout when nothing is left to do; at that moment
   the clock may move on. While the clock stands still, `select` waits for as long as it takes, so that the test's own
@@ -28,14 +28,14 @@ from weakref import WeakSet
 import anyio.to_thread
 
 from meshq.adapters.clock import ManualClock, SystemClock
-from meshq.sdk.transport.loop_thread import FOR_THREAD, running_loop
+from meshq.sdk.transport.loop_thread import THREAD_TASK_PREFIX, get_running_loop_or_none
 
 P = ParamSpec("P")
 T = TypeVar("T")
-Connect = Callable[[str, Any], Coroutine[Any, Any, Any]]
+ConnectFunction = Callable[[str, Any], Coroutine[Any, Any, Any]]
 """Makes the transport of a new connection from a host and a protocol. Raises OSError."""
 
-UPKEEP = frozenset(
+PERIODIC_TASK_NAMES = frozenset(
     {
         "keep the registration",
         "follow the registry",
@@ -46,23 +46,23 @@ UPKEEP = frozenset(
     }
 )
 """Names of a sidecar's periodic tasks. Tasks whose names begin with COPYING count too."""
-COPYING = "copy the log for "
-TICK = 0.002
+REPLAY_TASK_PREFIX = "copy the log for "
+TIMER_MARGIN_SECONDS = 0.002
 """Seconds. Timers that are due within this margin count as due: the broker's own timers are rounded to 1 ms."""
-SMALLEST = 1e-9
+CLOCK_RESOLUTION_SECONDS = 1e-9
 """Seconds. The loop itself runs timers that are due within this time."""
-FLOWS_MOST = 600.0
-"""The most seconds of the mesh's clock that one `flow` may take."""
+MAX_AUTO_ADVANCE_SECONDS = 600.0
+"""The most seconds of the mesh's clock that one `run_with_auto_advance` may take."""
 
 
-class StandsStill(Exception):
+class MeshStalledError(Exception):
     """The test waits for something that will not happen without more time."""
 
 
-class LoopTime:
-    """The time of the running loop. `patience`: real seconds without any event after which a waiting test fails."""
+class VirtualTime:
+    """The time of the running loop. `stall_timeout`: real seconds without any event after which a waiting test fails."""
 
-    def __init__(self, patience: float, domain: str, connect: Connect) -> None:
+    def __init__(self, stall_timeout: float, domain: str, connect: ConnectFunction) -> None:
         """`connect` makes the connections to hosts whose names end with `domain`. Raises RuntimeError."""
         loop: Any = asyncio.get_running_loop()
         if not isinstance(asyncio.get_running_loop(), asyncio.SelectorEventLoop):
@@ -70,203 +70,211 @@ class LoopTime:
         if "time" in vars(loop):
             raise RuntimeError("there is a TestMesh on this event loop already; one mesh can have many services")
         self.clock = ManualClock(loop.time(), SystemClock().mesh_ms())
-        self.fault: StandsStill | None = None
+        self.stall_error: MeshStalledError | None = None
         self._loop = loop
-        self._patience = patience
-        self._opener = asyncio.current_task()
-        self._began = self.clock.monotonic()
-        self._select: Callable[[float], list[Any]] = loop._selector.select
-        self._call_at = loop.call_at
-        self.upkeep = set(UPKEEP)
-        self._upkeep_timers: WeakSet[asyncio.TimerHandle] = WeakSet()
-        self._ours: WeakSet[asyncio.TimerHandle] = WeakSet()
+        self._stall_timeout = stall_timeout
+        self._owner_task = asyncio.current_task()
+        self._started_at = self.clock.monotonic()
+        self._original_select: Callable[[float], list[Any]] = loop._selector.select
+        self._original_call_at = loop.call_at
+        self.periodic_task_names = set(PERIODIC_TASK_NAMES)
+        self._periodic_timers: WeakSet[asyncio.TimerHandle] = WeakSet()
+        self._mesh_timers: WeakSet[asyncio.TimerHandle] = WeakSet()
         """Timers of the mesh, not of the test."""
-        self._threads = ThreadPoolExecutor(thread_name_prefix="TestMesh")
-        self._in_threads = 0
-        self._idle: list[asyncio.Future[None]] = []
+        self._executor = ThreadPoolExecutor(thread_name_prefix="TestMesh")
+        self._active_threads = 0
+        self._idle_waiters: list[asyncio.Future[None]] = []
         """Resolved when nothing is left to do now."""
-        self._turn: tuple[float, asyncio.Future[None]] | None = None
+        self._pending_advance: tuple[float, asyncio.Future[None]] | None = None
         """The time to which the clock goes next, and the future to resolve when nothing is left to do there."""
-        self._flows_until: list[float] = []
-        self._turning = asyncio.Lock()
+        self._auto_advance_deadlines: list[float] = []
+        self._advance_lock = asyncio.Lock()
         self._domain = domain
         self._connect = connect
-        self._create_connection = loop.create_connection
-        loop.create_connection = self._connection
+        self._original_create_connection = loop.create_connection
+        loop.create_connection = self._patched_create_connection
         loop.time = self.clock.monotonic
-        loop.call_at = self._called_at
+        loop.call_at = self._patched_call_at
         loop.run_in_executor = self._run_in_thread
-        loop._selector.select = self._selected
-        self._run_sync = anyio.to_thread.run_sync
+        loop._selector.select = self._patched_select
+        self._original_run_sync = anyio.to_thread.run_sync
         vars(anyio.to_thread)["run_sync"] = self._run_in_anyio_thread
 
-    def give_back(self) -> None:
+    def restore(self) -> None:
         """Give the loop its own time back. A stopped sidecar's last timers must not fire afterwards, so the mesh's
         timers are cancelled. Idempotent."""
-        for timer in self._ours:
+        for timer in self._mesh_timers:
             timer.cancel()
         for name in ("time", "call_at", "run_in_executor", "create_connection"):
             vars(self._loop).pop(name, None)
         vars(self._loop._selector).pop("select", None)
-        vars(anyio.to_thread)["run_sync"] = self._run_sync
-        self._threads.shutdown()
+        vars(anyio.to_thread)["run_sync"] = self._original_run_sync
+        self._executor.shutdown()
 
-    def leave(self, kind: type[BaseException] | None) -> bool:
+    def absorb_cancellation(self, exc_type: type[BaseException] | None) -> bool:
         """Returns whether to raise the fault: its cancellation came through, or was swallowed on the way."""
-        if self._opener is not None and self._opener is asyncio.current_task():
-            self._opener.uncancel()
-        return kind is None or issubclass(kind, asyncio.CancelledError)
+        if self._owner_task is not None and self._owner_task is asyncio.current_task():
+            self._owner_task.uncancel()
+        return exc_type is None or issubclass(exc_type, asyncio.CancelledError)
 
-    async def watch(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run `work` in a task that did not open the mesh. Raises StandsStill there too."""
-        self._opener = asyncio.current_task()
+    async def run_with_stall_detection(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Run `coroutine` in a task that did not open the mesh. Raises MeshStalledError there too."""
+        self._owner_task = asyncio.current_task()
         try:
-            return await work
+            return await coroutine
         except asyncio.CancelledError as cancelled:
-            fault, self.fault = self.fault, None
-            if fault is not None and self.leave(type(cancelled)):
-                raise fault from None
+            error, self.stall_error = self.stall_error, None
+            if error is not None and self.absorb_cancellation(type(cancelled)):
+                raise error from None
             raise
         finally:
-            self._opener = None
+            self._owner_task = None
 
     @property
-    def passed(self) -> float:
+    def elapsed(self) -> float:
         """Seconds by which the clock has advanced."""
-        return self.clock.monotonic() - self._began
+        return self.clock.monotonic() - self._started_at
 
     async def settle(self) -> None:
         """Return when nothing is left to do now."""
-        idle = self._loop.create_future()
-        self._idle.append(idle)
-        await idle
+        waiter = self._loop.create_future()
+        self._idle_waiters.append(waiter)
+        await waiter
 
     async def advance(self, seconds: float) -> None:
         """Let `seconds` pass; everything happens when it is due."""
-        async with self._turning:
+        async with self._advance_lock:
             until = self.clock.monotonic() + seconds
             await self.settle()
-            while (due := self._next()) is not None and due <= until + TICK:
-                await self._turned_to(due)
-            await self._turned_to(until)
+            while (due := self._get_next_due_time()) is not None and due <= until + TIMER_MARGIN_SECONDS:
+                await self._advance_to(due)
+            await self._advance_to(until)
 
-    async def flow(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run `work`. Whenever nothing is left to do, the clock goes on to the next timer."""
-        until = self.clock.monotonic() + FLOWS_MOST
-        self._flows_until.append(until)
+    async def run_with_auto_advance(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Run `coroutine`. Whenever nothing is left to do, the clock goes on to the next timer."""
+        until = self.clock.monotonic() + MAX_AUTO_ADVANCE_SECONDS
+        self._auto_advance_deadlines.append(until)
         try:
-            return await work
+            return await coroutine
         finally:
-            self._flows_until.remove(until)
+            self._auto_advance_deadlines.remove(until)
 
-    async def _turned_to(self, when: float) -> None:
+    async def _advance_to(self, when: float) -> None:
         """The clock is turned in the selector, not here: asyncio's debug mode would report a slow callback."""
-        there = self._loop.create_future()
-        self._turn = turn = when, there
+        reached = self._loop.create_future()
+        self._pending_advance = pending = when, reached
         try:
-            await there
+            await reached
         finally:
-            if self._turn is turn:  # cancelled before the clock was turned
-                self._turn = None
+            if self._pending_advance is pending:  # cancelled before the clock was turned
+                self._pending_advance = None
 
-    def _next(self) -> float | None:
+    def _get_next_due_time(self) -> float | None:
         """When the next timer is due that is not upkeep."""
-        timers = (each for each in self._loop._scheduled if not each.cancelled() and each not in self._upkeep_timers)
-        return min((each.when() for each in timers), default=None)
+        timers = (
+            timer for timer in self._loop._scheduled if not timer.cancelled() and timer not in self._periodic_timers
+        )
+        return min((timer.when() for timer in timers), default=None)
 
-    def _selected(self, timeout: float | None = None) -> list[Any]:
+    def _patched_select(self, timeout: float | None = None) -> list[Any]:
         timers = self._loop._scheduled
-        if timers and 0 < (early := timers[0].when() - self.clock.monotonic()) <= SMALLEST:
+        if timers and 0 < (remaining := timers[0].when() - self.clock.monotonic()) <= CLOCK_RESOLUTION_SECONDS:
             # The loop runs this timer now. A task that waits until the clock has reached it would wait again and again.
-            self.clock.advance(early)
-        if timeout is not None and timeout <= SMALLEST:
-            return self._select(0)
-        if (events := self._select(0)) or self._in_threads > self._waiting_threads():
-            return events or self._select(self._patience)
-        if self._idle or self._turn is not None or self._flows_until:
-            self._go_on(timeout)
+            self.clock.advance(remaining)
+        if timeout is not None and timeout <= CLOCK_RESOLUTION_SECONDS:
+            return self._original_select(0)
+        if (events := self._original_select(0)) or self._active_threads > self._count_waiting_threads():
+            return events or self._original_select(self._stall_timeout)
+        if self._idle_waiters or self._pending_advance is not None or self._auto_advance_deadlines:
+            self._on_idle(timeout)
             return []
-        events = self._select(self._patience)
+        events = self._original_select(self._stall_timeout)
         if not events:
-            self._give_up(
-                f"the test waits, and nothing has happened for {self._patience:g} s. Time passes only in "
+            self._fail_stalled(
+                f"the test waits, and nothing has happened for {self._stall_timeout:g} s. Time passes only in "
                 "`await mesh.advance(seconds)`: start a task for what has to happen meanwhile"
             )
         return events
 
-    def _waiting_threads(self) -> int:
+    def _count_waiting_threads(self) -> int:
         """Threads that wait for the mesh."""
-        if not self._in_threads:
+        if not self._active_threads:
             return 0
         names = {task.get_name() for task in asyncio.all_tasks(self._loop)}
-        return sum(name.startswith(FOR_THREAD) for name in names)
+        return sum(name.startswith(THREAD_TASK_PREFIX) for name in names)
 
-    def _go_on(self, timeout: float | None) -> None:
-        if self._idle:
-            idle, self._idle = self._idle, []
-            for each in idle:
-                if not each.done():
-                    each.set_result(None)
-        elif self._turn is not None:
-            (when, there), self._turn = self._turn, None
+    def _on_idle(self, timeout: float | None) -> None:
+        if self._idle_waiters:
+            waiters, self._idle_waiters = self._idle_waiters, []
+            for waiter in waiters:
+                if not waiter.done():
+                    waiter.set_result(None)
+        elif self._pending_advance is not None:
+            (when, reached), self._pending_advance = self._pending_advance, None
             self.clock.advance(max(0.0, when - self.clock.monotonic()))
-            self._idle.append(there)
+            self._idle_waiters.append(reached)
         else:
             now = self.clock.monotonic()
-            if timeout is None or now + timeout > max(self._flows_until):
-                self._give_up(f"a change of the mesh was not done in {FLOWS_MOST:g} s of its clock")
+            if timeout is None or now + timeout > max(self._auto_advance_deadlines):
+                self._fail_stalled(f"a change of the mesh was not done in {MAX_AUTO_ADVANCE_SECONDS:g} s of its clock")
             else:
                 self.clock.advance(timeout)
 
-    def _give_up(self, why: str) -> None:
-        """Cancel the task that opened the mesh; it raises the fault when it leaves the mesh. Raises StandsStill if that
+    def _fail_stalled(self, reason: str) -> None:
+        """Cancel the task that opened the mesh; it raises the fault when it leaves the mesh. Raises MeshStalledError if that
         task has ended (as in fixtures of some plugins), or does not end."""
-        due = self._next()
-        ahead = "nothing is due later" if due is None else f"the next is due in {due - self.clock.monotonic():.3f} s"
-        fault = StandsStill(f"{why}. The clock stands at +{self.passed:.3f} s, and {ahead}")
-        if self._opener is None or self._opener.done() or self.fault is not None:
-            raise fault
-        self.fault = fault
-        self._opener.cancel()
+        due = self._get_next_due_time()
+        next_timer_note = (
+            "nothing is due later" if due is None else f"the next is due in {due - self.clock.monotonic():.3f} s"
+        )
+        error = MeshStalledError(f"{reason}. The clock stands at +{self.elapsed:.3f} s, and {next_timer_note}")
+        if self._owner_task is None or self._owner_task.done() or self.stall_error is not None:
+            raise error
+        self.stall_error = error
+        self._owner_task.cancel()
 
-    def _called_at(self, when: float, callback: Callable[..., object], *args: Any, **more: Any) -> asyncio.TimerHandle:
-        timer: asyncio.TimerHandle = self._call_at(when, callback, *args, **more)
+    def _patched_call_at(
+        self, when: float, callback: Callable[..., object], *args: Any, **kwargs: Any
+    ) -> asyncio.TimerHandle:
+        timer: asyncio.TimerHandle = self._original_call_at(when, callback, *args, **kwargs)
         module = getattr(callback, "__module__", None) or ""
         if module.partition(".")[0] in ("meshq", "meshq_sidecar"):
-            self._ours.add(timer)
+            self._mesh_timers.add(timer)
         # Timers of asyncio's `sleep`, `timeout` and `wait_for` only wake the task that set them.
-        if module.startswith("asyncio.") and self._is_upkeep(asyncio.current_task()):
-            self._upkeep_timers.add(timer)
+        if module.startswith("asyncio.") and self._is_periodic(asyncio.current_task()):
+            self._periodic_timers.add(timer)
         return timer
 
-    def _is_upkeep(self, task: "asyncio.Task[Any] | None") -> bool:
+    def _is_periodic(self, task: "asyncio.Task[Any] | None") -> bool:
         name = "" if task is None else task.get_name()
-        return name in self.upkeep or name.startswith(COPYING)
+        return name in self.periodic_task_names or name.startswith(REPLAY_TASK_PREFIX)
 
-    async def _connection(self, factory: Callable[[], Any], host: Any = None, *args: Any, **more: Any) -> Any:
+    async def _patched_create_connection(
+        self, factory: Callable[[], Any], host: Any = None, *args: Any, **kwargs: Any
+    ) -> Any:
         if not str(host).endswith(self._domain):
-            return await self._create_connection(factory, host, *args, **more)
+            return await self._original_create_connection(factory, host, *args, **kwargs)
         protocol = factory()
         return await self._connect(host, protocol), protocol
 
     def _run_in_thread(self, executor: Any, function: Callable[..., T], *args: Any) -> "asyncio.Future[T]":
         run = asyncio.SelectorEventLoop.run_in_executor
-        self._in_threads += 1
-        future: asyncio.Future[T] = run(self._loop, executor or self._threads, function, *args)
-        future.add_done_callback(self._thread_is_done)
+        self._active_threads += 1
+        future: asyncio.Future[T] = run(self._loop, executor or self._executor, function, *args)
+        future.add_done_callback(self._on_thread_done)
         return future
 
     async def _run_in_anyio_thread(self, *args: Any, **options: Any) -> Any:
-        if running_loop() is not self._loop:
-            return await self._run_sync(*args, **options)
-        self._in_threads += 1
+        if get_running_loop_or_none() is not self._loop:
+            return await self._original_run_sync(*args, **options)
+        self._active_threads += 1
         try:
-            return await self._run_sync(*args, **options)
+            return await self._original_run_sync(*args, **options)
         finally:
-            self._in_threads -= 1
+            self._active_threads -= 1
 
-    def _thread_is_done(self, _: object) -> None:
-        self._in_threads -= 1
+    def _on_thread_done(self, _: object) -> None:
+        self._active_threads -= 1
 
 
 def run(test: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T]:
@@ -281,8 +289,8 @@ def run(test: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T]:
     """
 
     @wraps(test)
-    def on_a_loop(*args: P.args, **kwargs: P.kwargs) -> T:
+    def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
         with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
             return runner.run(test(*args, **kwargs))
 
-    return on_a_loop
+    return wrapper

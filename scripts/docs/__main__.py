@@ -2,5 +2,5 @@
 
 from scripts.docs import metrics, reference, schemas
 
-for file, text in (reference.pages() | metrics.pages() | schemas.pages()).items():
+for file, text in (reference.render_pages() | metrics.render_pages() | schemas.render_pages()).items():
     file.write_text(text)

@@ -10,28 +10,28 @@ from meshq.adapters.clock import SystemClock
 from meshq.adapters.embedded.broker import EmbeddedHub
 from meshq.adapters.embedded.registry import EmbeddedRegistry
 from meshq.adapters.embedded.store import EmbeddedStore
-from meshq.adapters.metrics import EVENTS, WITH_REASON, SignalMetrics
+from meshq.adapters.metrics import EVENTS, EVENTS_WITH_REASON, SignalMetrics
 from meshq.interfaces import Metrics
 from meshq.scaling.signals import GAUGES, LABELS
-from meshq.settings import load
+from meshq.settings import load_settings
 from meshq_sidecar.app import Sidecar
-from scripts.docs.reference import ROOT, table
+from scripts.docs.reference import ROOT, format_table
 
-METRICS = ROOT / "docs" / "metrics.md"
+METRICS_PATH = ROOT / "docs" / "metrics.md"
 
 
-def _after_traffic(metrics: Metrics) -> None:
+def _record_sample_traffic(metrics: Metrics) -> None:
     """A metric with labels is served from its first message on."""
-    metrics.call_answered("orders", "host", "200", 0.1)
-    metrics.handled("orders.v1", "200", 0.1)
+    metrics.record_call("orders", "host", "200", 0.1)
+    metrics.record_handled("orders.v1", "200", 0.1)
     for event in EVENTS:
-        metrics.count(f"{event}:why" if event in WITH_REASON else event)
+        metrics.count(f"{event}:why" if event in EVENTS_WITH_REASON else event)
 
 
-async def of_a_sidecar() -> str:
+async def scrape_sidecar() -> str:
     """Its whole answer, with a spool."""
     with TemporaryDirectory() as folder:
-        settings = load(
+        settings = load_settings(
             {
                 "MESHQ_SERVICE": "orders",
                 "MESHQ_SERVICE_VERSION": "1.0.0",
@@ -45,7 +45,7 @@ async def of_a_sidecar() -> str:
         hub, store = EmbeddedHub(None, clock), EmbeddedStore(clock)
         sidecar = Sidecar(settings, hub.connect("orders"), EmbeddedRegistry(clock), store, clock)
         try:
-            _after_traffic(sidecar.metrics)
+            _record_sample_traffic(sidecar.metrics)
             return sidecar.metrics.render().decode()
         finally:
             await sidecar.stop()
@@ -53,26 +53,28 @@ async def of_a_sidecar() -> str:
             await store.close()
 
 
-def of_the_signals() -> str:
+def scrape_signals() -> str:
     rows = [(("orders", "1", "orders.v1"), dict.fromkeys(GAUGES, 1.0))]
     return SignalMetrics(GAUGES, LABELS, lambda: rows, lambda: True, "1.0.0").render().decode()
 
 
-def described(exposition: str) -> str:
+def format_metrics_table(exposition: str) -> str:
     """A row for each metric, by name."""
     rows = []
     for family in text_string_to_metric_families(exposition):
         name = f"{family.name}_total" if family.type == "counter" else family.name
         labels = dict.fromkeys(label for sample in family.samples for label in sample.labels if label != "le")
         rows.append([f"`{name}`", family.type, ", ".join(f"`{label}`" for label in labels), family.documentation])
-    return table(["metric", "type", "labels", "meaning"], sorted(rows))
+    return format_table(["metric", "type", "labels", "meaning"], sorted(rows))
 
 
-def metrics_page() -> str:
-    return PAGE.format(sidecar=described(asyncio.run(of_a_sidecar())), signals=described(of_the_signals()))
+def render_metrics_page() -> str:
+    return PAGE_TEMPLATE.format(
+        sidecar=format_metrics_table(asyncio.run(scrape_sidecar())), signals=format_metrics_table(scrape_signals())
+    )
 
 
-PAGE = """\
+PAGE_TEMPLATE = """\
 For operators: every metric of meshq, for Prometheus and whatever reads its format.
 
 <!-- Made by `make pages` from what the programs serve: change the texts in the code. -->
@@ -110,6 +112,6 @@ The three metrics of the spool are there only with `MESHQ_SPOOL_DIR`.
 """
 
 
-def pages() -> dict[Path, str]:
+def render_pages() -> dict[Path, str]:
     """File -> what it has to hold."""
-    return {METRICS: metrics_page()}
+    return {METRICS_PATH: render_metrics_page()}

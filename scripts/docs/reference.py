@@ -20,22 +20,22 @@ from pydantic_core import PydanticUndefined
 
 from meshq.core.names import EventAddress, Version
 from meshq.core.registry.route_policy import RetryPolicy
-from meshq.core.scaling.model import DURATIONS, ScalingPolicy
+from meshq.core.scaling.model import DURATION_FIELDS, ScalingPolicy
 from meshq.core.selectors import Address
 from meshq.core.subscriptions.model import Subscription
-from meshq.core.units import show_duration_ms
+from meshq.core.units import format_duration_ms
 from meshq.dev import meshfile
-from meshq.dev.sidecars import FOR_ALL_SIDECARS
-from meshq.settings import loader as rules
+from meshq.dev.sidecars import INHERITED_SETTINGS
+from meshq.settings import loader
 from meshq.settings.model import Settings
 from meshq.settings.servers import ServerSettings
-from scripts.docs.variables import OTHERS
+from scripts.docs.variables import NON_SIDECAR_VARIABLES
 
 ROOT = Path(__file__).parents[2]
-SETTINGS = ROOT / "docs" / "settings.md"
-MESH_YAML = ROOT / "docs" / "mesh-yaml.md"
+SETTINGS_PATH = ROOT / "docs" / "settings.md"
+MESH_YAML_PATH = ROOT / "docs" / "mesh-yaml.md"
 
-READERS = {
+COMPONENTS_BY_PATH = {
     "meshq/settings/servers.py": ("control", "signals"),
     "meshq/control/": ("control",),
     "meshq/cli/commands/control.py": ("control",),
@@ -45,11 +45,11 @@ READERS = {
     "meshq/cli/": ("command line",),
 }
 """Which program a source belongs to; the first line that fits counts."""
-ORDER = ("sidecar", "control", "signals", "command line", "SDK")
+COMPONENT_ORDER = ("sidecar", "control", "signals", "command line", "SDK")
 
-PORTS = ("to 65535", "to 65533")
+PORT_BOUND_SUFFIXES = ("to 65535", "to 65533")
 """How the bounds of a port end; that of a sidecar has two more behind it."""
-KINDS = {
+TYPE_NAMES = {
     str: "text",
     int: "number",
     bool: "`0` or `1`",
@@ -68,74 +68,74 @@ KINDS = {
 # --- what the definitions say --------------------------------------------------------------------------------------------------
 
 
-def meanings(definition: type) -> dict[str, str]:
+def read_field_docstrings(definition: type) -> dict[str, str]:
     """Field -> the text under it."""
     (tree,) = ast.parse(inspect.getsource(definition)).body
     assert isinstance(tree, ast.ClassDef)
-    found = {}
-    for field, below in zip(tree.body, tree.body[1:], strict=False):
+    docstrings = {}
+    for field, next_node in zip(tree.body, tree.body[1:], strict=False):
         if (
             isinstance(field, ast.AnnAssign)
             and isinstance(field.target, ast.Name)
-            and isinstance(below, ast.Expr)
-            and isinstance(below.value, ast.Constant)
+            and isinstance(next_node, ast.Expr)
+            and isinstance(next_node.value, ast.Constant)
         ):
-            found[field.target.id] = " ".join(str(below.value.value).split())
-    return found
+            docstrings[field.target.id] = " ".join(str(next_node.value.value).split())
+    return docstrings
 
 
-def kind(rule: Any, constraints: Sequence[Any] = ()) -> str:
+def describe_type(annotation: Any, constraints: Sequence[Any] = ()) -> str:
     """A type and its constraints in words: `duration up to 20m`."""
-    if hasattr(rule, "__metadata__"):
-        return kind(get_args(rule)[0], (*rule.__metadata__, *constraints))
-    if get_origin(rule) is Literal:
-        return ", ".join(f"`{choice}`" for choice in get_args(rule) if choice)
-    if inspect.isclass(rule) and issubclass(rule, Enum):
-        return ", ".join(f"`{choice.value}`" for choice in rule)
-    arguments = [each for each in get_args(rule) if each not in (type(None), Ellipsis)]
-    if get_origin(rule) in (tuple, list):
-        return "list" if arguments[0] in (str, Any) else f"list of {kind(arguments[0])}s"
+    if hasattr(annotation, "__metadata__"):
+        return describe_type(get_args(annotation)[0], (*annotation.__metadata__, *constraints))
+    if get_origin(annotation) is Literal:
+        return ", ".join(f"`{choice}`" for choice in get_args(annotation) if choice)
+    if inspect.isclass(annotation) and issubclass(annotation, Enum):
+        return ", ".join(f"`{choice.value}`" for choice in annotation)
+    arguments = [argument for argument in get_args(annotation) if argument not in (type(None), Ellipsis)]
+    if get_origin(annotation) in (tuple, list):
+        return "list" if arguments[0] in (str, Any) else f"list of {describe_type(arguments[0])}s"
     if len(arguments) == 2:
-        return f"map of {kind(arguments[0])} to {kind(arguments[1])}"
+        return f"map of {describe_type(arguments[0])} to {describe_type(arguments[1])}"
     if arguments:  # a value or None
-        return kind(arguments[0], constraints)
-    bounds = _bounds(constraints) if rule is int else ""
-    return "port" if bounds.endswith(PORTS) else KINDS[rule] + bounds
+        return describe_type(arguments[0], constraints)
+    bounds = _describe_bounds(constraints) if annotation is int else ""
+    return "port" if bounds.endswith(PORT_BOUND_SUFFIXES) else TYPE_NAMES[annotation] + bounds
 
 
-def _bounds(constraints: Sequence[Any]) -> str:
+def _describe_bounds(constraints: Sequence[Any]) -> str:
     schema = TypeAdapter(Annotated[int, None, *constraints]).json_schema()
-    least, most = schema.get("minimum"), schema.get("maximum")
-    if most is None:
-        return f" from {least}" if least else ""
-    return f" up to {most}" if not least else f" from {least} to {most}"
+    minimum, maximum = schema.get("minimum"), schema.get("maximum")
+    if maximum is None:
+        return f" from {minimum}" if minimum else ""
+    return f" up to {maximum}" if not minimum else f" from {minimum} to {maximum}"
 
 
-def _duration(seconds: float) -> str:
-    return show_duration_ms(round(seconds * 1000))
+def _format_duration(seconds: float) -> str:
+    return format_duration_ms(round(seconds * 1000))
 
 
-def _size(number: int) -> str:
+def _format_size(number: int) -> str:
     unit, divisor = ("MiB", 2**20) if number % 2**20 == 0 else ("KiB", 2**10)
     return f"{number // divisor} {unit}"
 
 
-def default(value: Any, shown_kind: str) -> str:
+def format_default(value: Any, type_name: str) -> str:
     """As one writes it in the environment."""
     if value in (MISSING, PydanticUndefined):
         return "required"
     if isinstance(value, Enum):
         value = value.value
     if isinstance(value, bool):
-        return f"`{int(value)}`" if "`0`" in shown_kind else f"`{str(value).lower()}`"
+        return f"`{int(value)}`" if "`0`" in type_name else f"`{str(value).lower()}`"
     if isinstance(value, RetryPolicy):
-        return f"`{value.attempts}:{','.join(map(_duration, value.delays))}`"
+        return f"`{value.attempts}:{','.join(map(_format_duration, value.delays))}`"
     if value in (None, "", (), {}, meshfile.SidecarBlock()):
         return ""
-    if shown_kind.startswith("duration"):
-        return f"`{_duration(value)}`"
-    if shown_kind.startswith("size"):
-        return f"`{_size(value).replace(' ', '')}`"
+    if type_name.startswith("duration"):
+        return f"`{_format_duration(value)}`"
+    if type_name.startswith("size"):
+        return f"`{_format_size(value).replace(' ', '')}`"
     return f"`{str(value).removesuffix(':')}`"
 
 
@@ -143,24 +143,28 @@ def default(value: Any, shown_kind: str) -> str:
 
 
 @cache
-def readers() -> dict[str, list[str]]:
+def find_variable_readers() -> dict[str, list[str]]:
     """Variable -> the programs that read it."""
-    found: dict[str, set[str]] = defaultdict(set)
+    readers: dict[str, set[str]] = defaultdict(set)
     for name in Settings.__dataclass_fields__:
-        found[f"MESHQ_{name.upper()}"].add("sidecar")
+        readers[f"MESHQ_{name.upper()}"].add("sidecar")
     for name in ServerSettings.__dataclass_fields__:
-        found[f"MESHQ_{name.upper()}"].update(("control",) if name == "api_token" else ("control", "signals"))
+        readers[f"MESHQ_{name.upper()}"].update(("control",) if name == "api_token" else ("control", "signals"))
     for source in sorted((ROOT / "meshq").rglob("*.py")):
-        place = source.relative_to(ROOT).as_posix()
-        programs = next((programs for prefix, programs in READERS.items() if place.startswith(prefix)), ())
-        if place != "meshq/settings/loader.py":
-            for variable in _named(source):
-                found[variable].update(programs)
-    found["MESHQ_CONFIG"].add("sidecar")  # rules.py reads it, which names all the others too
-    return {variable: [program for program in ORDER if program in found[variable]] for variable in found}
+        relative_path = source.relative_to(ROOT).as_posix()
+        components = next(
+            (components for prefix, components in COMPONENTS_BY_PATH.items() if relative_path.startswith(prefix)), ()
+        )
+        if relative_path != "meshq/settings/loader.py":
+            for variable in _find_variable_names(source):
+                readers[variable].update(components)
+    readers["MESHQ_CONFIG"].add("sidecar")  # rules.py reads it, which names all the others too
+    return {
+        variable: [component for component in COMPONENT_ORDER if component in readers[variable]] for variable in readers
+    }
 
 
-def _named(source: Path) -> Iterator[str]:
+def _find_variable_names(source: Path) -> Iterator[str]:
     for node in ast.walk(ast.parse(source.read_text())):
         if (
             isinstance(node, ast.Constant)
@@ -173,59 +177,67 @@ def _named(source: Path) -> Iterator[str]:
 # --- the pages --------------------------------------------------------------------------------------------------------------
 
 
-def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+def format_table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     lines = [head, ["---"] * len(head), *rows]
     return "\n".join("| " + " | ".join(cell.replace("|", "\\|") for cell in line) + " |" for line in lines)
 
 
-def settings_page() -> str:
-    read_by, meaning = readers(), meanings(Settings)
-    own = []
+def render_settings_page() -> str:
+    read_by, docstrings = find_variable_readers(), read_field_docstrings(Settings)
+    sidecar_rows = []
     for field in fields(Settings):
         variable = f"MESHQ_{field.name.upper()}"
-        shown = rules.RULES[field.name].kind
-        usual = field.default if field.default_factory is MISSING else field.default_factory()
-        others = ", ".join(program for program in read_by[variable] if program != "sidecar")
-        own.append([f"`{variable}`", shown, default(usual, shown), meaning[field.name], others])
-    besides = [
-        [f"`{name}`", variable.kind, variable.default, variable.meaning, ", ".join(read_by[name])]
-        for name, variable in OTHERS.items()
+        type_name = loader.RULES[field.name].kind
+        default_value = field.default if field.default_factory is MISSING else field.default_factory()
+        other_readers = ", ".join(component for component in read_by[variable] if component != "sidecar")
+        sidecar_rows.append(
+            [
+                f"`{variable}`",
+                type_name,
+                format_default(default_value, type_name),
+                docstrings[field.name],
+                other_readers,
+            ]
+        )
+    other_rows = [
+        [f"`{name}`", variable.kind, variable.default, variable.description, ", ".join(read_by[name])]
+        for name, variable in NON_SIDECAR_VARIABLES.items()
     ]
-    return SETTINGS_PAGE.format(
-        own=table(["variable", "type", "default", "meaning", "also read by"], own),
-        besides=table(["variable", "type", "default", "meaning", "read by"], besides),
+    return SETTINGS_TEMPLATE.format(
+        own=format_table(["variable", "type", "default", "meaning", "also read by"], sidecar_rows),
+        besides=format_table(["variable", "type", "default", "meaning", "read by"], other_rows),
     )
 
 
-def mesh_yaml_page() -> str:
-    return MESH_YAML_PAGE.format(
-        head=_keys(meshfile.MeshFile),
-        app=_keys(meshfile.App),
-        scale=_scale_keys(),
-        least=meshfile.LEAST.rstrip(),
-        passed=", ".join(f"`{rules.variable_of(name)}`" for name in sorted(FOR_ALL_SIDECARS)),
+def render_mesh_yaml_page() -> str:
+    return MESH_YAML_TEMPLATE.format(
+        head=_format_keys_table(meshfile.MeshFile),
+        app=_format_keys_table(meshfile.App),
+        scale=_format_scale_table(),
+        least=meshfile.MINIMAL_EXAMPLE.rstrip(),
+        passed=", ".join(f"`{loader.variable_name(name)}`" for name in sorted(INHERITED_SETTINGS)),
     )
 
 
-def _keys(model: type[BaseModel]) -> str:
-    meaning, rows = meanings(model), []
+def _format_keys_table(model: type[BaseModel]) -> str:
+    docstrings, rows = read_field_docstrings(model), []
     for name, field in model.model_fields.items():
-        if name in meaning:  # a key without a meaning is one that the file refuses, with a reason
-            shown = kind(field.annotation, field.metadata).replace("`0` or `1`", "`true` or `false`")
-            usual = field.get_default(call_default_factory=True)
-            rows.append([f"`{field.alias}`", shown, default(usual, shown), meaning[name]])
-    return table(["key", "type", "default", "meaning"], rows)
+        if name in docstrings:  # a key without a meaning is one that the file refuses, with a reason
+            type_name = describe_type(field.annotation, field.metadata).replace("`0` or `1`", "`true` or `false`")
+            default_value = field.get_default(call_default_factory=True)
+            rows.append([f"`{field.alias}`", type_name, format_default(default_value, type_name), docstrings[name]])
+    return format_table(["key", "type", "default", "meaning"], rows)
 
 
-def _scale_keys() -> str:
+def _format_scale_table() -> str:
     rows = [
-        [f"`{name}`", "duration" if name in DURATIONS else "number", " ".join(str(field.description).split())]
+        [f"`{name}`", "duration" if name in DURATION_FIELDS else "number", " ".join(str(field.description).split())]
         for name, field in meshfile.AppScaling.model_fields.items()
     ]
-    return table(["key", "type", "meaning"], rows)
+    return format_table(["key", "type", "meaning"], rows)
 
 
-SETTINGS_PAGE = """\
+SETTINGS_TEMPLATE = """\
 For everybody who runs a sidecar, the control API or the scaling signals: every environment variable of meshq.
 
 <!-- Made by `make pages` from meshq/settings/: change the texts there. -->
@@ -256,7 +268,7 @@ prefix: `MESHQ_APP_PORT` is `appPort`. The environment wins over the file. The f
 {besides}
 """
 
-MESH_YAML_PAGE = """\
+MESH_YAML_TEMPLATE = """\
 For developers who run several apps on one machine: every key of the `mesh.yaml` that `meshq dev` reads.
 
 <!-- Made by `make pages` from meshq/dev/meshfile.py: change the texts there. -->
@@ -319,6 +331,6 @@ setting under an app's `env:`. Neither has an effect.
 """
 
 
-def pages() -> dict[Path, str]:
+def render_pages() -> dict[Path, str]:
     """File -> what it has to hold."""
-    return {SETTINGS: settings_page(), MESH_YAML: mesh_yaml_page()}
+    return {SETTINGS_PATH: render_settings_page(), MESH_YAML_PATH: render_mesh_yaml_page()}

@@ -9,23 +9,23 @@ from pydantic import BaseModel, TypeAdapter
 from pydantic.json_schema import GenerateJsonSchema
 from pydantic_core import core_schema
 
-from meshq.core.subscriptions import parser as subscription_parsing
-from meshq.core.subscriptions.model import Mode
+from meshq.core.subscriptions import parser
+from meshq.core.subscriptions.model import SubscriptionMode
 from meshq.core.traffic import sinks
 from meshq.dev.meshfile import MeshFile
 from meshq.formats.access_policy import EXCHANGE_SCHEMA, QUEUE_SCHEMA, STREAM_SCHEMA, AccessPolicy
 from meshq.formats.route_policy import Retry, RoutePolicy
 from meshq.formats.types import Size
 from meshq.gateway.config import GatewayFile
-from meshq.settings.loader import RULES, camel_case, variable_of
+from meshq.settings.loader import RULES, camel_case, variable_name
 from meshq.settings.model import Settings
-from scripts.docs.reference import ROOT, meanings
+from scripts.docs.reference import ROOT, read_field_docstrings
 
 Schema = dict[str, Any]
 DIRECTORY = ROOT / "docs" / "schemas"
 
 
-class _ForEditors(GenerateJsonSchema):
+class _EditorSchemaGenerator(GenerateJsonSchema):
     def field_title_should_be_set(self, schema: Any) -> bool:
         return False
 
@@ -37,14 +37,14 @@ class _ForEditors(GenerateJsonSchema):
         return self.generate_inner(schema["schema"])
 
 
-class _WithoutNull(_ForEditors):
+class _NonNullSchemaGenerator(_EditorSchemaGenerator):
     """For gateway.yaml, in which a key without a value is an error."""
 
     def nullable_schema(self, schema: core_schema.NullableSchema) -> Schema:
         return self.generate_inner(schema["schema"])
 
 
-def _from_model(model: type[BaseModel], generator: type[GenerateJsonSchema] = _ForEditors) -> Schema:
+def _from_model(model: type[BaseModel], generator: type[GenerateJsonSchema] = _EditorSchemaGenerator) -> Schema:
     return model.model_json_schema(schema_generator=generator)
 
 
@@ -52,13 +52,13 @@ def _from_model(model: type[BaseModel], generator: type[GenerateJsonSchema] = _F
 # keys and types, and leave the syntax of text values to the sidecar.
 
 
-def _object(keys: tuple[str, ...], required: list[str], **properties: Schema) -> Schema:
+def _object_schema(keys: tuple[str, ...], required: list[str], **properties: Schema) -> Schema:
     """Takes the keys from the parser, so that a new key without a schema is an error."""
     described = {key: properties[key] for key in keys}
     return {"type": "object", "properties": described, "required": required, "additionalProperties": False}
 
 
-def _optional(kind: str, description: str) -> Schema:
+def _optional_schema(kind: str, description: str) -> Schema:
     return {"type": [kind, "null"], "description": description}
 
 
@@ -66,19 +66,22 @@ def _list_or_text(item: Schema) -> Schema:
     return {"type": ["array", "string"], "items": item}
 
 
-_CELERY = _optional("boolean", "Whether the messages are Celery tasks.")
+_CELERY = _optional_schema("boolean", "Whether the messages are Celery tasks.")
 _DESTINATION = {"anyOf": [QUEUE_SCHEMA, EXCHANGE_SCHEMA], "description": "The external queue or exchange."}
-_SUBSCRIPTION = _object(
-    subscription_parsing.KEYS,
+_SUBSCRIPTION = _object_schema(
+    parser.SUBSCRIPTION_KEYS,
     ["path"],
-    name=_optional("string", "The name of the subscription. Default: derived from the event."),
-    event=_optional("string", "The event: `payments.settled` or `payments.settled@2`."),
-    events=_optional("string", "A pattern of events: `payments.*`."),
+    name=_optional_schema("string", "The name of the subscription. Default: derived from the event."),
+    event=_optional_schema("string", "The event: `payments.settled` or `payments.settled@2`."),
+    events=_optional_schema("string", "A pattern of events: `payments.*`."),
     path={"type": "string", "description": "The path to which the sidecar posts each message."},
-    mode={"enum": [*(mode.value for mode in Mode), None], "description": "How instances share the messages."},
-    filter=_optional("object", "Header names and the value that each must have."),
-    method={"enum": [*subscription_parsing.METHODS, None], "description": "The HTTP method for external messages."},
-    answers=_optional("boolean", "Whether the response is published to the `reply_to` of an external message."),
+    mode={
+        "enum": [*(mode.value for mode in SubscriptionMode), None],
+        "description": "How instances share the messages.",
+    },
+    filter=_optional_schema("object", "Header names and the value that each must have."),
+    method={"enum": [*parser.METHODS, None], "description": "The HTTP method for external messages."},
+    answers=_optional_schema("boolean", "Whether the response is published to the `reply_to` of an external message."),
     celery=_CELERY,
     deadLetters={
         "anyOf": [QUEUE_SCHEMA, EXCHANGE_SCHEMA, {"type": "null"}],
@@ -92,15 +95,15 @@ _SUBSCRIPTION = _object(
         }
     },
 ) | {"type": ["object", "string"]}  # the string is the short form, name:event@1=/path
-_SINK = _object(
-    sinks.EVENT_KEYS,
+_SINK = _object_schema(
+    sinks.SINK_KEYS,
     ["event", "to"],
     event={"type": "string", "description": "The event to publish outside the mesh."},
     to=_DESTINATION,
-    cloudEvents=_optional("boolean", "Whether the messages carry CloudEvents attributes."),
+    cloudEvents=_optional_schema("boolean", "Whether the messages carry CloudEvents attributes."),
     celery=_CELERY,
 )
-_WORKER = _object(
+_WORKER = _object_schema(
     sinks.WORKER_KEYS,
     ["service", "to"],
     service={"type": "string", "description": "The service name by which the app calls the external worker."},
@@ -109,7 +112,7 @@ _WORKER = _object(
 )
 _RETRY_KEYS = {key: {"description": field.description} for key, field in Retry.model_fields.items()}
 _SCALARS = {"type": ["array", "string", "integer"], "items": {"type": ["string", "integer"]}}
-_BY_KIND: dict[str, Schema] = {
+_SCHEMAS_BY_KIND: dict[str, Schema] = {
     "text": {"type": "string"},
     "path": {"type": "string"},
     "version": {"type": "string"},
@@ -123,39 +126,40 @@ _BY_KIND: dict[str, Schema] = {
     "list of events and exchanges": _list_or_text(_SINK),
     "list of services and queues": _list_or_text(_WORKER),
     "map": {"type": ["object", "string"], "additionalProperties": {"type": "string"}},
-    "attempts and delays": _object(tuple(_RETRY_KEYS), [], **_RETRY_KEYS) | {"type": ["object", "string", "integer"]},
+    "attempts and delays": _object_schema(tuple(_RETRY_KEYS), [], **_RETRY_KEYS)
+    | {"type": ["object", "string", "integer"]},
 }
 """By `SettingRule.kind`, or by its first word."""
 
 
-def _setting(kind: str) -> Schema:
+def _setting_schema(kind: str) -> Schema:
     """A setting that is null or "" counts as not set."""
-    if kind.startswith("`") and kind not in _BY_KIND:
+    if kind.startswith("`") and kind not in _SCHEMAS_BY_KIND:
         return {"enum": [*kind.replace("`", "").split(", "), "", None]}
-    schema = _BY_KIND.get(kind) or _BY_KIND[kind.split()[0]]
+    schema = _SCHEMAS_BY_KIND.get(kind) or _SCHEMAS_BY_KIND[kind.split()[0]]
     types = schema["type"]
     return schema | {"type": [*([types] if isinstance(types, str) else types), "null"]}
 
 
-def _settings() -> Schema:
-    meaning = meanings(Settings)
+def _settings_schema() -> Schema:
+    docstrings = read_field_docstrings(Settings)
     properties = {
-        camel_case(name): _setting(rule.kind) | {"description": f"{meaning[name]} ({variable_of(name)})"}
+        camel_case(name): _setting_schema(rule.kind) | {"description": f"{docstrings[name]} ({variable_name(name)})"}
         for name, rule in RULES.items()
     }
     return {"type": ["object", "null"], "properties": properties, "additionalProperties": False}
 
 
-def _sidecar() -> Schema:
+def _sidecar_schema() -> Schema:
     description = "The sidecar's settings file, named by MESHQ_CONFIG. Environment variables take precedence."
-    return {"description": description, **_settings(), "$defs": {"Subscription": _SUBSCRIPTION}}
+    return {"description": description, **_settings_schema(), "$defs": {"Subscription": _SUBSCRIPTION}}
 
 
-def _mesh() -> Schema:
+def _mesh_schema() -> Schema:
     schema = _from_model(MeshFile)
     schema["$defs"]["Subscription"] = _SUBSCRIPTION
     app = schema["properties"]["apps"]["items"]["properties"]
-    app["sidecar"] |= _settings()
+    app["sidecar"] |= _settings_schema()
     app["subscribe"] |= {"type": ["array", "null"], "items": {"$ref": "#/$defs/Subscription"}}
     return schema
 
@@ -166,14 +170,14 @@ def _unwrap_descriptions(node: Schema) -> Schema:
     return node | {"description": " ".join(description.split())} if isinstance(description, str) else node
 
 
-def pages() -> dict[Path, str]:
+def render_pages() -> dict[Path, str]:
     """File -> its content."""
     schemas = {
-        "mesh": _mesh(),
-        "gateway": _from_model(GatewayFile, _WithoutNull),
+        "mesh": _mesh_schema(),
+        "gateway": _from_model(GatewayFile, _NonNullSchemaGenerator),
         "route-policy": _from_model(RoutePolicy),
         "access-policy": _from_model(AccessPolicy),
-        "sidecar": _sidecar(),
+        "sidecar": _sidecar_schema(),
     }
     files = {}
     for name, schema in schemas.items():

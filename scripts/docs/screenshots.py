@@ -10,47 +10,51 @@ from shutil import copytree, ignore_patterns
 from typing import TYPE_CHECKING
 
 from tests.support.browser import ROOT, browser_page
-from tests.support.processes.dev_mesh import Dev, ask, running
+from tests.support.processes.dev_mesh import DevProcess, http_request, running_dev
 
 if TYPE_CHECKING:
     from playwright.sync_api import Page
 
-SHOP = ROOT / "examples" / "shop"
-FOLDER = ROOT / "docs" / "images"
-WIDE = {"width": 1280, "height": 800}
-MAIL = "\n  - {service: mail, version: 1.0.0, command: python3 orders.py, health: /healthz}\n"
-LOOKED_AT_MS = 60_000
+SHOP_DIR = ROOT / "examples" / "shop"
+IMAGES_DIR = ROOT / "docs" / "images"
+VIEWPORT = {"width": 1280, "height": 800}
+MAIL_APP_YAML = "\n  - {service: mail, version: 1.0.0, command: python3 orders.py, health: /healthz}\n"
+CHART_WARM_UP_MS = 60_000
 """For how long the charts have something to show."""
 
 
 def main() -> None:
-    FOLDER.mkdir(exist_ok=True)
+    IMAGES_DIR.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory() as folder:
         shop = Path(folder) / "shop"
-        copytree(SHOP, shop, ignore=ignore_patterns(".meshq"))
+        copytree(SHOP_DIR, shop, ignore=ignore_patterns(".meshq"))
         with (shop / "mesh.yaml").open("a") as file:
-            file.write(MAIL)
-        with running(shop, "--control-port", "0") as dev, browser_page(viewport=WIDE) as page:
+            file.write(MAIL_APP_YAML)
+        with running_dev(shop, "--control-port", "0") as dev, browser_page(viewport=VIEWPORT) as page:
             dev.wait_for("all 7 apps are ready")
-            _take(dev, page)
+            _take_screenshots(dev, page)
 
 
-def _take(dev: Dev, page: "Page") -> None:
-    page.goto(dev.control)
+def _take_screenshots(dev: DevProcess, page: "Page") -> None:
+    page.goto(dev.control_url)
     page.wait_for_selector(".card")
     for number in range(3):
-        ask(dev.control, "POST", f"/v1/call/orders@1/invoices/{number}", '{"item": "tea"}', Prefer="respond-async")
-    (mail,) = ask(dev.control, "GET", "/v1/instances?service=mail").body
-    ask(dev.control, "POST", f"/v1/instances/{mail['id']}/pause", '{"reason": "new provider"}', Meshq_Api="1")
+        http_request(
+            dev.control_url, "POST", f"/v1/call/orders@1/invoices/{number}", '{"item": "tea"}', Prefer="respond-async"
+        )
+    (mail,) = http_request(dev.control_url, "GET", "/v1/instances?service=mail").body
+    http_request(
+        dev.control_url, "POST", f"/v1/instances/{mail['id']}/pause", '{"reason": "new provider"}', Meshq_Api="1"
+    )
     for _ in range(40):
-        ask(dev.control, "POST", "/v1/call/mail/orders", '{"item": "tea"}', Prefer="respond-async")
-        page.wait_for_timeout(LOOKED_AT_MS / 40)
-    letter = ask(dev.control, "GET", "/v1/dead/orders.v1").body[0]["id"]
+        http_request(dev.control_url, "POST", "/v1/call/mail/orders", '{"item": "tea"}', Prefer="respond-async")
+        page.wait_for_timeout(CHART_WARM_UP_MS / 40)
+    dead_letter_id = http_request(dev.control_url, "GET", "/v1/dead/orders.v1").body[0]["id"]
     pages = {
         "overview": "",
         "queues": "queues",
         "topic": "topic/orders.v1",
-        "message": f"message/{letter}",
+        "message": f"message/{dead_letter_id}",
         "services": "services",
         "service": "service/orders",
     }
@@ -65,7 +69,7 @@ def _take(dev: Dev, page: "Page") -> None:
 
 
 def _save(page: "Page", name: str) -> None:
-    page.screenshot(path=FOLDER / f"{name}.png")
+    page.screenshot(path=IMAGES_DIR / f"{name}.png")
     print(f"docs/images/{name}.png")
 
 

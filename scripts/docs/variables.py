@@ -8,10 +8,10 @@ class Variable(NamedTuple):
 
     kind: str
     default: str
-    meaning: str
+    description: str
 
 
-OTHERS = {
+NON_SIDECAR_VARIABLES = {
     "MESHQ_CONFIG": Variable(
         "path", "none", "A YAML file with the sidecar's settings. The environment wins over the file."
     ),

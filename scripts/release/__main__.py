@@ -14,15 +14,15 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from meshq import __version__
-from scripts.release.images import LARGEST, has_engine, save
+from scripts.release.images import MAX_SIDECAR_IMAGE_BYTES, has_engine, save_image
 
 ROOT = Path(__file__).parents[2]
 DIST = ROOT / "dist"
 CHART = ROOT / "meshq" / "kube" / "chart"
-LOCKS = {"meshq-sidecar": "requirements.lock", "meshq": "meshq.lock"}
+IMAGE_LOCK_FILES = {"meshq-sidecar": "requirements.lock", "meshq": "meshq.lock"}
 """What is in each image."""
-SBOM_TOOL = "sbom.lock"
-SUMS = "SHA256SUMS"
+SBOM_TOOL_LOCK_FILE = "sbom.lock"
+CHECKSUMS_FILE = "SHA256SUMS"
 
 
 def release(dist: Path, *, images: bool) -> None:
@@ -30,11 +30,11 @@ def release(dist: Path, *, images: bool) -> None:
     epoch = int(os.environ["SOURCE_DATE_EPOCH"])
     with TemporaryDirectory(prefix="meshq-release-") as folder:
         environments = Path(folder, "environments")
-        for lock in (SBOM_TOOL, *LOCKS.values()):
+        for lock in (SBOM_TOOL_LOCK_FILE, *IMAGE_LOCK_FILES.values()):
             _install(ROOT / "sidecar" / lock, environments / lock)
         first, second = Path(folder, "first"), Path(folder, "second")
-        sums = [_make(each, epoch, environments, images=images) for each in (first, second)]
-        assert sums[0] == sums[1], f"made twice, and these differ:\n{sums[0]}\n{sums[1]}"
+        checksums = [_build_artifacts(output_dir, epoch, environments, images=images) for output_dir in (first, second)]
+        assert checksums[0] == checksums[1], f"made twice, and these differ:\n{checksums[0]}\n{checksums[1]}"
         shutil.rmtree(dist, ignore_errors=True)
         shutil.move(first, dist)
 
@@ -46,57 +46,59 @@ def _install(lock: Path, environment: Path) -> None:
     )
 
 
-def _make(folder: Path, epoch: int, environments: Path, *, images: bool) -> str:
+def _build_artifacts(folder: Path, epoch: int, environments: Path, *, images: bool) -> str:
     """Returns the checksums."""
     folder.mkdir()
     _run(sys.executable, "-m", "hatchling", "build", "-d", folder)
     _package_chart(folder / f"meshq-chart-{__version__}.tgz", epoch)
-    for image, lock in LOCKS.items():
+    for image, lock in IMAGE_LOCK_FILES.items():
         _write_sbom(folder / f"{image}-{__version__}.cdx.json", environments, lock)
     if images:
         _run("make", "image", "BUILD=--no-cache")
-        for image in LOCKS:
-            save(f"{image}:{__version__}", folder / f"{image}-{__version__}.image.tar.gz", epoch)
+        for image in IMAGE_LOCK_FILES:
+            save_image(f"{image}:{__version__}", folder / f"{image}-{__version__}.image.tar.gz", epoch)
         size = (folder / f"meshq-sidecar-{__version__}.image.tar.gz").stat().st_size
-        assert size < LARGEST, f"the image of the sidecar has {size / 1e6:.0f} MB, more than {LARGEST / 1e6:.0f}"
+        assert size < MAX_SIDECAR_IMAGE_BYTES, (
+            f"the image of the sidecar has {size / 1e6:.0f} MB, more than {MAX_SIDECAR_IMAGE_BYTES / 1e6:.0f}"
+        )
     files = sorted(folder.iterdir())
-    sums = "".join(f"{hashlib.sha256(file.read_bytes()).hexdigest()}  {file.name}\n" for file in files)
-    (folder / SUMS).write_text(sums)
-    return sums
+    checksums = "".join(f"{hashlib.sha256(file.read_bytes()).hexdigest()}  {file.name}\n" for file in files)
+    (folder / CHECKSUMS_FILE).write_text(checksums)
+    return checksums
 
 
 def _package_chart(file: Path, epoch: int) -> None:
     """As `helm package` does, but with the same bytes each time."""
     with (
         file.open("wb") as raw,
-        gzip.GzipFile("", "wb", fileobj=raw, mtime=0) as packed,
-        tarfile.open(fileobj=packed, mode="w") as archive,
+        gzip.GzipFile("", "wb", fileobj=raw, mtime=0) as compressed,
+        tarfile.open(fileobj=compressed, mode="w") as archive,
     ):
-        for each in sorted(path for path in CHART.rglob("*") if path.is_file()):
-            entry = tarfile.TarInfo(f"meshq/{each.relative_to(CHART)}")
-            entry.size, entry.mtime = each.stat().st_size, epoch
-            with each.open("rb") as content:
+        for file_path in sorted(path for path in CHART.rglob("*") if path.is_file()):
+            entry = tarfile.TarInfo(f"meshq/{file_path.relative_to(CHART)}")
+            entry.size, entry.mtime = file_path.stat().st_size, epoch
+            with file_path.open("rb") as content:
                 archive.addfile(entry, content)
 
 
 def _write_sbom(file: Path, environments: Path, lock: str) -> None:
     """What is installed in an image, with versions and licences, in the format CycloneDX."""
-    tool = environments / SBOM_TOOL / "bin" / "cyclonedx-py"
+    tool = environments / SBOM_TOOL_LOCK_FILE / "bin" / "cyclonedx-py"
     options = ("--pyproject", ROOT / "pyproject.toml", "--output-reproducible", "--short-PURLs")
     _run(tool, "environment", environments / lock, *options, "-o", file)
 
 
 def _run(*command: str | Path) -> None:
-    done = subprocess.run([str(word) for word in command], cwd=ROOT, check=False, capture_output=True, text=True)
-    if done.returncode:
-        sys.exit(f"{command[0]} ended with {done.returncode}:\n{done.stdout[-2000:]}{done.stderr[-2000:]}")
+    result = subprocess.run([str(arg) for arg in command], cwd=ROOT, check=False, capture_output=True, text=True)
+    if result.returncode:
+        sys.exit(f"{command[0]} ended with {result.returncode}:\n{result.stdout[-2000:]}{result.stderr[-2000:]}")
 
 
 def main() -> None:
     if "SOURCE_DATE_EPOCH" not in os.environ:
-        asked = ["git", "log", "-1", "--format=%ct"]
+        command = ["git", "log", "-1", "--format=%ct"]
         os.environ["SOURCE_DATE_EPOCH"] = subprocess.run(
-            asked, cwd=ROOT, check=True, capture_output=True, text=True
+            command, cwd=ROOT, check=True, capture_output=True, text=True
         ).stdout.strip()
     images = has_engine()
     release(DIST, images=images)

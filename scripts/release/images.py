@@ -15,10 +15,10 @@ from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile
 from typing import IO, Any, cast
 
-OF_THE_BUILD = ("id", "parent", "container", "container_config", "docker_version")
+BUILD_SPECIFIC_KEYS = ("id", "parent", "container", "container_config", "docker_version")
 """What older engines write into the configuration besides."""
-TIMES = ("mtime", "atime", "ctime")
-LARGEST = 120_000_000
+PAX_TIME_HEADERS = ("mtime", "atime", "ctime")
+MAX_SIDECAR_IMAGE_BYTES = 120_000_000
 """Bytes of the sidecar's image with its base image, packed as registries keep it: every node fetches that before its first pod can start."""
 
 
@@ -29,71 +29,73 @@ def has_engine() -> bool:
         return False
 
 
-def save(tag: str, file: Path, epoch: int) -> None:
+def save_image(tag: str, file: Path, epoch: int) -> None:
     with TemporaryDirectory(prefix="meshq-image-") as folder:
         subprocess.run(["docker", "save", "-o", f"{folder}/saved.tar", tag], check=True)
         with (
             tarfile.open(f"{folder}/saved.tar") as saved,
             file.open("wb") as raw,
-            gzip.GzipFile("", "wb", 6, raw, 0) as packed,
-            tarfile.open(fileobj=packed, mode="w") as made,
+            gzip.GzipFile("", "wb", 6, raw, 0) as compressed,
+            tarfile.open(fileobj=compressed, mode="w") as output,
         ):
-            _write(saved, made, tag, epoch)
+            _write_reproducible_image(saved, output, tag, epoch)
 
 
-def _write(saved: tarfile.TarFile, made: tarfile.TarFile, tag: str, epoch: int) -> None:
-    (manifest,) = json.load(_member(saved, "manifest.json"))
-    config: dict[str, Any] = json.load(_member(saved, manifest["Config"]))
+def _write_reproducible_image(saved: tarfile.TarFile, output: tarfile.TarFile, tag: str, epoch: int) -> None:
+    (manifest,) = json.load(_open_member(saved, "manifest.json"))
+    config: dict[str, Any] = json.load(_open_member(saved, manifest["Config"]))
     digests = []
     for name in manifest["Layers"]:
         with TemporaryFile() as layer:
-            _copy_layer(_member(saved, name), layer, epoch)
+            _copy_layer(_open_member(saved, name), layer, epoch)
             digests.append(hashlib.file_digest(layer, "sha256").hexdigest())
-            _add(made, f"{digests[-1]}.tar", layer)
+            _add_member(output, f"{digests[-1]}.tar", layer)
     latest = datetime.fromtimestamp(epoch, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-    for each in (config, *config["history"]):
-        each["created"] = min(each.get("created", latest), latest)
-    for name in OF_THE_BUILD:
+    for entry in (config, *config["history"]):
+        entry["created"] = min(entry.get("created", latest), latest)
+    for name in BUILD_SPECIFIC_KEYS:
         config.pop(name, None)
     config["config"].pop("Image", None)  # the image of the step before, which is another one after each build
     config["rootfs"]["diff_ids"] = [f"sha256:{digest}" for digest in digests]
     text = json.dumps(config, sort_keys=True).encode()
     name = f"{hashlib.sha256(text).hexdigest()}.json"
-    _add(made, name, io.BytesIO(text))
+    _add_member(output, name, io.BytesIO(text))
     layers = [f"{digest}.tar" for digest in digests]
-    _add(
-        made, "manifest.json", io.BytesIO(json.dumps([{"Config": name, "RepoTags": [tag], "Layers": layers}]).encode())
+    _add_member(
+        output,
+        "manifest.json",
+        io.BytesIO(json.dumps([{"Config": name, "RepoTags": [tag], "Layers": layers}]).encode()),
     )
 
 
-def _member(archive: tarfile.TarFile, name: str) -> IO[bytes]:
+def _open_member(archive: tarfile.TarFile, name: str) -> IO[bytes]:
     """Unpacked: some engines pack layers."""
-    found = archive.extractfile(name)
-    assert found is not None, name
-    packed = found.read(2) == b"\x1f\x8b"
-    found.seek(0)
-    return cast(IO[bytes], gzip.GzipFile(fileobj=found)) if packed else found
+    member = archive.extractfile(name)
+    assert member is not None, name
+    is_gzipped = member.read(2) == b"\x1f\x8b"
+    member.seek(0)
+    return cast(IO[bytes], gzip.GzipFile(fileobj=member)) if is_gzipped else member
 
 
-def _add(archive: tarfile.TarFile, name: str, content: IO[bytes]) -> None:
+def _add_member(archive: tarfile.TarFile, name: str, content: IO[bytes]) -> None:
     entry = tarfile.TarInfo(name)
     entry.size = content.seek(0, io.SEEK_END)
     content.seek(0)
     archive.addfile(entry, content)
 
 
-def _copy_layer(layer: IO[bytes], to: IO[bytes], epoch: int) -> None:
+def _copy_layer(layer: IO[bytes], destination: IO[bytes], epoch: int) -> None:
     with tarfile.open(fileobj=layer) as old:
         if all(entry.mtime <= epoch for entry in old):
             layer.seek(0)
-            while piece := layer.read(2**20):
-                to.write(piece)
-            to.seek(0)
+            while chunk := layer.read(2**20):
+                destination.write(chunk)
+            destination.seek(0)
             return
-        with tarfile.open(fileobj=to, mode="w", format=tarfile.PAX_FORMAT) as new:
+        with tarfile.open(fileobj=destination, mode="w", format=tarfile.PAX_FORMAT) as new:
             for entry in old:
                 entry.mtime = min(int(entry.mtime), epoch)
-                for name in TIMES:
+                for name in PAX_TIME_HEADERS:
                     entry.pax_headers.pop(name, None)
                 new.addfile(entry, old.extractfile(entry) if entry.isreg() else None)
-    to.seek(0)
+    destination.seek(0)

@@ -9,77 +9,77 @@ from functools import partial
 from itertools import chain
 from typing import Any
 
-from meshq.adapters import factory as choose
+from meshq.adapters import factory
 from meshq.adapters.http.client import LOCALHOST, Client
 from meshq.adapters.http.probe import probe
 from meshq.adapters.http.server import Limits as HttpLimits
 from meshq.adapters.http.server import Server
 from meshq.adapters.metrics import CONTENT_TYPE, PrometheusMetrics
-from meshq.adapters.snapshot_cache import PictureFile, cache_folder
+from meshq.adapters.snapshot_cache import SnapshotCache, get_cache_dir
 from meshq.core import names
-from meshq.core.protocol.topology import is_partition
-from meshq.core.registry.instances import Load, Snapshot, State
-from meshq.core.registry.load_reports import Report, Unready, bounded
-from meshq.core.traffic.adaptive_concurrency import FIRST, Pace
-from meshq.core.traffic.limits import Unread
-from meshq.core.traffic.routing import awaited
-from meshq.dns.resolv import DNS_PORT, upstream
-from meshq.dns.server import DnsServer, system_resolv_conf
-from meshq.interfaces import Broker, BrokerState, Clock, Registry, Spans, Store
-from meshq.messaging.activator import Waking
+from meshq.core.protocol.topology import is_partition_queue
+from meshq.core.registry.instances import InstanceLoad, InstanceState, Snapshot
+from meshq.core.registry.load_reports import LoadReport, NotReadyStatus, truncate_report
+from meshq.core.traffic.adaptive_concurrency import INITIAL_LIMIT, AdaptiveConcurrencyLimit
+from meshq.core.traffic.limits import ResponseBufferBudget
+from meshq.core.traffic.routing import get_awaited_topics
+from meshq.dns.resolv import DNS_PORT, filter_upstream_servers
+from meshq.dns.server import DnsServer, read_system_resolv_conf
+from meshq.interfaces import Broker, BrokerState, Clock, Registry, Store, Tracer
+from meshq.messaging.activator import Activator
 from meshq.messaging.caller import Caller
-from meshq.messaging.durable_publisher import Handover
-from meshq.messaging.events import Publishing
-from meshq.messaging.sender import Backlog, Sender
+from meshq.messaging.durable_publisher import DurablePublisher
+from meshq.messaging.events import EventPublisher
+from meshq.messaging.sender import BacklogLimiter, Sender
 from meshq.settings import Settings
-from meshq.tasks import Tasks, in_time
+from meshq.tasks import BackgroundTasks, run_with_timeout
 from meshq_sidecar.api import access_log
-from meshq_sidecar.api.debug import Questions, TapApi, TraceApi
-from meshq_sidecar.api.listeners import Listening, SidecarPorts, has_ipv6_loopback
-from meshq_sidecar.api.requests import Requests
-from meshq_sidecar.api.routes import Admin, OwnApi
+from meshq_sidecar.api.debug import DebugRequestLimiter, TapApi, TraceApi
+from meshq_sidecar.api.listeners import SidecarListeners, SidecarPorts, has_ipv6_loopback
+from meshq_sidecar.api.requests import RequestsApi
+from meshq_sidecar.api.routes import AdminApi, ApiRouter
 from meshq_sidecar.api.services import ServicesApi
 from meshq_sidecar.api.status import SelfApi, SidecarStatus
 from meshq_sidecar.api.subscriptions import SubscriptionsApi
-from meshq_sidecar.drain import Drain
-from meshq_sidecar.inbound.app_client import LocalApp
-from meshq_sidecar.inbound.capacity import CALLS_AHEAD, Capacity, Easing, prefetch_of
-from meshq_sidecar.inbound.durable import DurableMessages
-from meshq_sidecar.inbound.idempotency import LEASE_MARGIN, OncePerKey
-from meshq_sidecar.inbound.job import Identity, Intake, OwnPolicy
-from meshq_sidecar.inbound.links import Links
-from meshq_sidecar.inbound.pipeline import Common
-from meshq_sidecar.inbound.queues import OwnQueues
-from meshq_sidecar.inbound.request_reply import IncomingCalls
-from meshq_sidecar.inbound.results import Results
+from meshq_sidecar.drain import DrainController
+from meshq_sidecar.inbound.app_client import AppClient
+from meshq_sidecar.inbound.capacity import CALL_PREFETCH_FACTOR, CapacityController, CapacityThrottle, compute_prefetch
+from meshq_sidecar.inbound.durable import DurablePipeline
+from meshq_sidecar.inbound.idempotency import LEASE_MARGIN_SECONDS, IdempotencyGuard
+from meshq_sidecar.inbound.job import InboundPolicy, InstanceIdentity, IntakeBudget
+from meshq_sidecar.inbound.links import LinkPool
+from meshq_sidecar.inbound.pipeline import InboundContext
+from meshq_sidecar.inbound.queues import ServiceQueues
+from meshq_sidecar.inbound.request_reply import RequestReplyPipeline
+from meshq_sidecar.inbound.results import ResultWriter
 from meshq_sidecar.inbound.settlement import Settler
-from meshq_sidecar.inbound.shovel import EndedMajors
-from meshq_sidecar.membership.health import AppHealth, Probed
+from meshq_sidecar.inbound.shovel import StoppedVersionShovel
+from meshq_sidecar.membership.health import AppHealthMonitor, HealthCheckResult
 from meshq_sidecar.membership.membership import Membership
-from meshq_sidecar.outbound.passthrough import PassThrough
-from meshq_sidecar.outbound.proxy import Outbound
-from meshq_sidecar.outbound.resolver import Naming, zone_of
+from meshq_sidecar.outbound.passthrough import PassthroughProxy
+from meshq_sidecar.outbound.proxy import OutboundProxy
+from meshq_sidecar.outbound.resolver import HostResolver, build_zone
 from meshq_sidecar.outbound.spool_forwarder import SpoolForwarder
-from meshq_sidecar.subscriptions.manager import Subscriptions
-from meshq_sidecar.subscriptions.orphans import Leftovers
+from meshq_sidecar.subscriptions.manager import SubscriptionManager
+from meshq_sidecar.subscriptions.orphans import OrphanCleaner
 
 logger = logging.getLogger(__name__)
 
-ADMIN_LIMITS = HttpLimits(max_body=1, body_grace=0.0, max_connections=64, max_pipelined=1, idle_timeout=5.0)
+ADMIN_LIMITS = HttpLimits(max_body=1, body_grace_period=0.0, max_connections=64, max_pipelined=1, idle_timeout=5.0)
 """Every pod can reach the admin port, so it takes few connections, one request at a time on each and no bodies, and
 closes unused connections soon."""
-PROBE_TIMEOUT = 2.0
-LAST_ANSWERS = 1.0
+PROBE_TIMEOUT_SECONDS = 2.0
+MIN_SHUTDOWN_GRACE_SECONDS = 1.0
 """The least number of seconds that a stopping sidecar waits for answers to its app."""
-LEAVE_TIMEOUT = 0.5
+DEREGISTER_TIMEOUT_SECONDS = 0.5
 """Seconds to deregister. If it takes longer, the mesh finds out when the lease ends."""
 TOO_MANY_REQUESTS = 429
 
 
 class Sidecar:
-    """One sidecar. Use `start`, then `drain` and `stop`. `settings.instance` must be set. `listening` None: it opens
-    its own ports. `chance` returns numbers from 0 to 1, which spread retries. Raises
-    meshq.adapters.lock.Unusable."""
+    """One sidecar. Use `start`, then `drain` and `stop`. `settings.instance` must be set. `listeners` None: it opens
+    its own ports. `rng` returns numbers from 0 to 1, which spread retries. Raises
+    meshq.adapters.lock.StorageUnavailableError."""
 
     def __init__(
         self,
@@ -89,303 +89,353 @@ class Sidecar:
         store: Store,
         clock: Clock,
         *,
-        listening: SidecarPorts | None = None,
-        chance: Callable[[], float] = random.random,
-        spans: Spans | None = None,
+        listeners: SidecarPorts | None = None,
+        rng: Callable[[], float] = random.random,
+        tracer: Tracer | None = None,
     ) -> None:
         self.settings = settings
-        self._spans = spans
+        self._tracer = tracer
         self._broker = broker
         self._registry = registry
         self._store = store
         self._clock = clock
-        self._chance = chance
+        self._rng = rng
         self.metrics = PrometheusMetrics()
-        self._tasks = Tasks()
-        self._identity = Identity(settings.service, settings.service_version, settings.instance)
-        self._own_topic = names.topic(settings.service, settings.service_version.major)
-        self._majors = settings.majors_of_link
-        self._topics = tuple(names.topic(settings.service, major) for major in self._majors)
-        self._serves = asyncio.Event()
+        self._tasks = BackgroundTasks()
+        self._identity = InstanceIdentity(settings.service, settings.service_version, settings.instance)
+        self._own_topic = names.topic_name(settings.service, settings.service_version.major)
+        self._majors = settings.served_majors
+        self._topics = tuple(names.topic_name(settings.service, major) for major in self._majors)
+        self._serving = asyncio.Event()
         """Set once the app takes messages: from the start if it has a port, otherwise by its first link that serves."""
         if settings.app_port is not None:
-            self._serves.set()
-        self._proves = broker.user == settings.service
+            self._serving.set()
+        self._verifies_callers = broker.user == settings.service
 
         self._membership = Membership(
             settings,
             registry,
             clock,
-            _picture_file(settings),
-            start=self._consume,
-            stop=self._consume_none,
+            _create_snapshot_cache(settings),
+            start_consuming=self._resume_consuming,
+            stop_consuming=self._pause_consuming,
             drain=lambda: self._drain.begin(),
-            load=self._load,
-            report=self._report,
+            load=self._get_load,
+            report=self._build_report,
         )
-        self.pictures = self._membership.pictures
-        self._services = ServicesApi()
-        self.pictures.on_change(self._services.see)
+        self.watcher = self._membership.watcher
+        self._services_api = ServicesApi()
+        self.watcher.on_change(self._services_api.on_snapshot)
         self.registration = self._membership.registration
-        self._make_naming()
-        self._make_outgoing()
-        self._make_incoming()
-        self._make_subscriptions()
-        self._make_status()
-        self._make_interface(listening)
+        self._init_dns()
+        self._init_outbound()
+        self._init_inbound()
+        self._init_subscriptions()
+        self._init_status()
+        self._init_api(listeners)
 
         self._was_publishing = False
-        broker.on_state(self._count_reconnects)
-        self._status.measure(self.metrics)
+        broker.on_state_change(self._count_reconnects)
+        self._status.register_gauges(self.metrics)
 
-    def _make_naming(self) -> None:
-        settings, resolv_conf = self.settings, system_resolv_conf()
-        zone = zone_of(settings, resolv_conf.search, v6=has_ipv6_loopback())
-        self._resolvers = upstream(resolv_conf.servers, settings.dns_port)
-        resolvers = [(server, DNS_PORT) for server in self._resolvers]
-        self._naming = Naming(zone, lambda: self.pictures.picture, settings.service)
-        self._name_server = DnsServer(zone, lambda: self.pictures.picture, resolvers, self._clock)
+    def _init_dns(self) -> None:
+        settings, resolv_conf = self.settings, read_system_resolv_conf()
+        zone = build_zone(settings, resolv_conf.search, ipv6=has_ipv6_loopback())
+        self._upstream_resolvers = filter_upstream_servers(resolv_conf.servers, settings.dns_port)
+        resolvers = [(server, DNS_PORT) for server in self._upstream_resolvers]
+        self._resolver = HostResolver(zone, lambda: self.watcher.snapshot, settings.service)
+        self._dns_server = DnsServer(zone, lambda: self.watcher.snapshot, resolvers, self._clock)
 
-    def _make_outgoing(self) -> None:
+    def _init_outbound(self) -> None:
         settings, broker, clock, metrics = self.settings, self._broker, self._clock, self.metrics
-        self._backlog = Backlog(broker, self.pictures)
-        self.requests = Requests(self._store, settings.service)
-        self.spool = choose.spool(settings.spool_dir, settings.spool_limit)
+        self._backlog = BacklogLimiter(broker, self.watcher)
+        self.requests = RequestsApi(self._store, settings.service)
+        self.spool = factory.create_spool(settings.spool_dir, settings.spool_limit)
         self._forwarder = (
             None
             if self.spool is None
             else SpoolForwarder(self.spool, broker, clock, metrics, self._own_topic, str(self._identity))
         )
-        wake = self._wake = Waking(self._registry, clock, self._tasks).wake
-        self.pictures.on_change(self._wake_awaited)
+        activate = self._activate = Activator(self._registry, clock, self._tasks).activate
+        self.watcher.on_change(self._activate_dependencies)
         usage = self._membership.usage
         self._sender = sender = Sender(
-            settings.service, settings.instance, broker, self.pictures, clock, metrics, self._backlog, usage
+            settings.service, settings.instance, broker, self.watcher, clock, metrics, self._backlog, usage
         )
-        sender.spans = self._spans
+        sender.tracer = self._tracer
         if settings.access_log:
-            sender.journal.listeners.append(access_log.write)
-        self._handover = Handover(broker, clock, sender.denials, self._forwarder, always_spool=settings.ack == "spool")
+            sender.journal.listeners.append(access_log.log_entry)
+        self._durable_publisher = DurablePublisher(
+            broker, clock, sender.denials, self._forwarder, always_spool=settings.ack == "spool"
+        )
         self.caller = Caller(
             sender,
-            self._handover,
+            self._durable_publisher,
             self._tasks,
-            accepted=self.requests.accepted,
-            wake=wake,
+            on_accepted=self.requests.on_accepted,
+            activate=activate,
             has_app=settings.app_port is not None,
             workers=settings.call,
-            max_answer=settings.max_body,
-            durable=settings.durable,
+            max_reply_bytes=settings.max_body,
+            durable_enabled=settings.durable,
         )
 
-    def _make_local_app(self) -> None:
-        settings, most, port = self.settings, self.settings.app_concurrency, self.settings.app_port
+    def _init_app_client(self) -> None:
+        settings, max_concurrency, port = self.settings, self.settings.app_concurrency, self.settings.app_port
         client = (
             None
             if port is None
             else Client(
-                LOCALHOST, port, max_response=settings.max_body, max_header=settings.max_header, max_connections=most
+                LOCALHOST,
+                port,
+                max_response=settings.max_body,
+                max_header=settings.max_header,
+                max_connections=max_concurrency,
             )
         )
-        self._unread = Unread(settings.max_memory // 4)
-        self._client = client
-        self._app = Links(client, settings.max_body, self._on_links, self._unread)
-        self._local = LocalApp(
-            self._app, self._clock, self.metrics, most, settings.app_timeout, settings.app_token, settings.app_host
+        self._response_budget = ResponseBufferBudget(settings.max_memory // 4)
+        self._http_client = client
+        self._links = LinkPool(client, settings.max_body, self._on_link_serving_changed, self._response_budget)
+        self._app_client = AppClient(
+            self._links,
+            self._clock,
+            self.metrics,
+            max_concurrency,
+            settings.app_timeout,
+            settings.app_token,
+            settings.app_host,
         )
-        self._local.on_unversioned = self._membership.current.called
+        self._app_client.on_unversioned = self._membership.current_version.on_unversioned_call
 
-    def _make_incoming(self) -> None:
+    def _init_inbound(self) -> None:
         settings, broker, clock, metrics = self.settings, self._broker, self._clock, self.metrics
-        most = settings.app_concurrency
-        self._make_local_app()
-        self._once = OncePerKey(self._store, clock, metrics, str(self._identity), settings.app_timeout + LEASE_MARGIN)
-        self._intake = Intake(settings.max_memory // 2, settings.max_body)
+        max_concurrency = settings.app_concurrency
+        self._init_app_client()
+        self._idempotency = IdempotencyGuard(
+            self._store, clock, metrics, str(self._identity), settings.app_timeout + LEASE_MARGIN_SECONDS
+        )
+        self._intake = IntakeBudget(settings.max_memory // 2, settings.max_body)
         self._settler = Settler(broker, clock, metrics, str(self._identity), self._sender.denials.find)
-        self._settler.buries = settings.durable
-        common = Common(
+        self._settler.has_dead_letter_queue = settings.durable
+        context = InboundContext(
             broker,
             clock,
             metrics,
             self._identity,
-            OwnPolicy(settings.service, self.pictures, settings.retry, proves=self._proves),
+            InboundPolicy(settings.service, self.watcher, settings.retry, verifies_callers=self._verifies_callers),
             self._intake,
-            self._local,
-            self._once,
+            self._app_client,
+            self._idempotency,
             self._settler,
             self._sender.journal,
-            self._spans,
+            self._tracer,
         )
-        self.calls = IncomingCalls(common, self._topics, prefetch_of(most, 0.0, CALLS_AHEAD))
-        self._results = Results(self._store, clock, metrics, settings.service, broker.secret, proves=self._proves)
+        self.request_reply_pipeline = RequestReplyPipeline(
+            context, self._topics, compute_prefetch(max_concurrency, 0.0, CALL_PREFETCH_FACTOR)
+        )
+        self._result_writer = ResultWriter(
+            self._store, clock, metrics, settings.service, broker.secret, verifies_callers=self._verifies_callers
+        )
         # The SDK says how many handlers it runs at once, so the pace need not be learned for it.
-        pace = Pace(most, settings.app_timeout, first=most if self._client is None else FIRST)
-        self.work = DurableMessages(
-            common, self.calls, self._store, self._results.take, pace, prefetch_of(most, None), self._chance
+        concurrency_limit = AdaptiveConcurrencyLimit(
+            max_concurrency,
+            settings.app_timeout,
+            initial_limit=max_concurrency if self._http_client is None else INITIAL_LIMIT,
         )
-        self._queues = OwnQueues(
+        self.durable_pipeline = DurablePipeline(
+            context,
+            self.request_reply_pipeline,
+            self._store,
+            self._result_writer.submit,
+            concurrency_limit,
+            compute_prefetch(max_concurrency, None),
+            self._rng,
+        )
+        self._queues = ServiceQueues(
             broker,
-            self.work.queues,
+            self.durable_pipeline.consumers,
             settings.service,
             self._own_topic,
             self._topics,
             settings.durable,
             settings.ordered,
         )
-        self._capacity = Capacity(self._local, self.calls, self.work.queues, most, clock, self._intake)
-        if self._client is not None:
-            self._client.on_serves = self._let_in
-        self._easing = Easing(most, self._capacity.set)
-        self.health = AppHealth(self._probe, self._on_health, self._easing.ease)
-        self._local.on_refused = self.health.refused
-        self._drain = Drain(self.calls, self.work, self._tasks, lambda: self._membership.duty.note(draining=True))
+        self._capacity = CapacityController(
+            self._app_client,
+            self.request_reply_pipeline,
+            self.durable_pipeline.consumers,
+            max_concurrency,
+            clock,
+            self._intake,
+        )
+        if self._http_client is not None:
+            self._http_client.on_limit_change = self._update_connection_limit
+        self._capacity_throttle = CapacityThrottle(max_concurrency, self._capacity.set_capacity)
+        self.health = AppHealthMonitor(self._probe, self._on_health_change, self._capacity_throttle.adjust)
+        self._app_client.on_connection_refused = self.health.on_connection_refused
+        self._drain = DrainController(
+            self.request_reply_pipeline,
+            self.durable_pipeline,
+            self._tasks,
+            lambda: self._membership.state_machine.update(draining=True),
+        )
 
-    def _make_subscriptions(self) -> None:
+    def _init_subscriptions(self) -> None:
         broker, clock = self._broker, self._clock
-        self._subscriptions = Subscriptions(
+        self._subscriptions = SubscriptionManager(
             broker,
             self._registry,
             self._store,
             clock,
-            self.work.queues,
-            self.pictures,
+            self.durable_pipeline.consumers,
+            self.watcher,
             self._identity,
-            self._chance,
+            self._rng,
         )
-        self.pictures.on_change(self._subscriptions.see)
-        self._leftovers = Leftovers(
-            broker, self._registry, clock, self._subscriptions, lambda: self._membership.duty.now.state is State.READY
+        self.watcher.on_change(self._subscriptions.on_snapshot)
+        self._orphan_cleaner = OrphanCleaner(
+            broker,
+            self._registry,
+            clock,
+            self._subscriptions,
+            lambda: self._membership.state_machine.status.state is InstanceState.READY,
         )
-        self._ended_majors = EndedMajors(broker, clock, self._identity)
-        self.pictures.on_change(self._ended_majors.see)
+        self._shovel = StoppedVersionShovel(broker, clock, self._identity)
+        self.watcher.on_change(self._shovel.on_snapshot)
 
-    def _make_status(self) -> None:
+    def _init_status(self) -> None:
         self._status = SidecarStatus(
             settings=self.settings,
             topics=self._topics,
-            serves=self._serves.is_set,
-            links=lambda: len(self._app),
+            is_serving=self._serving.is_set,
+            link_count=lambda: len(self._links),
             broker=self._broker,
-            waited=self.caller.waited,
-            handover=self._handover,
+            request_reply=self.caller.request_reply,
+            durable_publisher=self._durable_publisher,
             drain=self._drain,
             health=self.health,
             intake=self._intake,
             membership=self._membership,
-            services=self._services,
-            load=self._load,
-            learned=self._learned,
+            services=self._services_api,
+            load=self._get_load,
+            learned_capacity=self._get_learned_capacity,
             subscriptions=self._subscriptions,
             spool=self.spool,
             forwarder=self._forwarder,
-            dns=self._about_names,
-            dns_queries=lambda: self._name_server.counts,
+            dns_status=self._get_dns_status,
+            dns_queries=lambda: self._dns_server.counts,
         )
 
-    def _make_interface(self, listening: SidecarPorts | None) -> None:
+    def _init_api(self, listeners: SidecarPorts | None) -> None:
         settings = self.settings
         limits = HttpLimits(
-            max_bodies=settings.max_memory // 4, max_body=settings.max_body, max_header=settings.max_header
+            max_buffered_bytes=settings.max_memory // 4, max_body=settings.max_body, max_header=settings.max_header
         )
-        self._listening = listening or Listening(Server(limits, self._unread), Server(ADMIN_LIMITS), self._name_server)
+        self._listeners = listeners or SidecarListeners(
+            Server(limits, self._response_budget), Server(ADMIN_LIMITS), self._dns_server
+        )
         self._subscriptions_api = SubscriptionsApi(
             self._subscriptions,
-            self._leftovers,
+            self._orphan_cleaner,
             self._tasks,
-            listens=settings.app_port is not None,
+            receives_events=settings.app_port is not None,
             durable=settings.durable,
         )
-        pauses = self._membership.own_pause, self._membership.ordered_pause
-        own = SelfApi(self._status.as_json, *pauses, self.registration, self._easing.limit)
-        received = self._local.received
-        api = OwnApi(
+        pauses = self._membership.own_pause, self._membership.operator_pause
+        self_api = SelfApi(self._status.as_json, *pauses, self.registration, self._capacity_throttle.set_limit)
+        has_received_key = self._app_client.has_received_key
+        api = ApiRouter(
             has_token=bool(settings.api_token),
             requests=self.requests.handle,
-            publish=Publishing(self._sender, self._handover, self._wake, received, settings.publish).handle,
+            publish=EventPublisher(
+                self._sender, self._durable_publisher, self._activate, has_received_key, settings.publish
+            ).handle,
             subscriptions=self._subscriptions_api.handle,
-            services=self._services.handle,
-            self_=own.handle,
-            pause=own.handle_pause,
-            resume=own.handle_resume,
+            services=self._services_api.handle,
+            self_=self_api.handle,
+            pause=self_api.handle_pause,
+            resume=self_api.handle_resume,
             drain=self._drain.handle,
             drain_wait=self._drain.handle_wait,
-            link=lambda exchange, carried, target: self._app.accept(exchange, self._outbound.handle),
+            link=lambda exchange, parsed_headers, target: self._links.accept(exchange, self._outbound.handle),
         )
-        self._passthrough = PassThrough(
+        self._passthrough = PassthroughProxy(
             lambda ip, port: Client(ip, port, max_response=settings.max_body, max_header=settings.max_header),
-            self._name_server.lookup,
+            self._dns_server.lookup,
         )
-        self._outbound = Outbound(
+        self._outbound = OutboundProxy(
             settings,
             self.caller,
             api.handle,
-            self._naming,
+            self._resolver,
             self._passthrough,
-            received=received,
-            at_hand=lambda: chain(self.calls.at_hand, self.work.at_hand),
+            has_received_key=has_received_key,
+            in_flight_requests=lambda: chain(
+                self.request_reply_pipeline.in_flight_requests, self.durable_pipeline.in_flight_requests
+            ),
         )
         trace = TraceApi(
             self._clock,
             self._sender.journal,
-            self.caller.waited,
-            (self.calls, self.work),
+            self.caller.request_reply,
+            (self.request_reply_pipeline, self.durable_pipeline),
             self.requests,
-            Questions(self._tasks, "tell the way of a message"),
+            DebugRequestLimiter(self._tasks, "tell the way of a message"),
         )
         tap = TapApi(self._clock, self._sender.journal, self._registry, self._identity, self._tasks)
-        self._admin = Admin(
+        self._admin = AdminApi(
             self._status.checks, self.metrics.render, CONTENT_TYPE, self._drain.handle_hook, trace.handle, tap.handle
         )
 
     async def start(self) -> None:
         """The ports are opened first, so that a taken port is found before the mesh hears of this instance. Raises
-        PortTaken."""
+        PortUnavailableError."""
         settings = self.settings
-        await self._listening.open(settings, self._outbound, self._admin)
-        if not self._listening.without_names:
-            self._naming.say_what_is_missing(settings, self._resolvers)
+        await self._listeners.open(settings, self._outbound, self._admin)
+        if not self._listeners.dns_error:
+            self._resolver.log_config_warnings(settings, self._upstream_resolvers)
         await self._queues.open()  # before the broker, so that everything is declared on its first connection
         if settings.app_port is not None:
             await self._queues.serve()
         await self._store.open()
         await self._membership.open(self._tasks)
         self._tasks.start(self._backlog.watch(), "look at what waits")
-        self._tasks.start(self._ended_majors.run(), "move what ended majors left behind")
-        self._tasks.start(self._capacity.watch(), "see how long the app takes")
+        self._tasks.start(self._shovel.run(), "move what ended majors left behind")
+        self._tasks.start(self._capacity.run(), "see how long the app takes")
         await self._broker.open()
         if self._forwarder is not None:
             self._forwarder.start()
         if settings.subscribe:  # the snapshot decides whether this version consumes them
-            await self._membership.look()
+            await self._membership.wait_for_first_snapshot()
         await self._subscriptions.open(settings.subscribe, settings.log_events)
         self._tasks.start(self._subscriptions.run(), "route events among major versions")
         if not (settings.durable and settings.ordered):
-            self._tasks.start(self._go_on_as_before(), "look for queues from before")
-        self._tasks.start(self._leftovers.watch(), "look for subscriptions that nobody has")
+            self._tasks.start(self._adopt_existing_queues(), "look for queues from before")
+        self._tasks.start(self._orphan_cleaner.run(), "look for subscriptions that nobody has")
         if settings.app_port is None:
             self._tasks.start(self._serve_links(), "serve the app's links")
         else:
-            await self._membership.look()
+            await self._membership.wait_for_first_snapshot()
             self._tasks.start(self.health.run(), "probe the app")
         logger.info(
             "%s %s as %s: port %d, admin on %d, %s",
             settings.service, settings.service_version, settings.instance, settings.port, settings.admin_port,
-            "no mesh DNS" if self._listening.without_names else f"DNS on {settings.dns_port}",
+            "no mesh DNS" if self._listeners.dns_error else f"DNS on {settings.dns_port}",
         )  # fmt: skip
 
-    async def _go_on_as_before(self) -> None:
-        there = await self._queues.from_before()
-        if not there:
+    async def _adopt_existing_queues(self) -> None:
+        existing_queues = await self._queues.find_existing_queues()
+        if not existing_queues:
             return
-        self._queues.ordered = any(map(is_partition, there))
+        self._queues.ordered = any(map(is_partition_queue, existing_queues))
         logger.warning(
             "MESHQ_%s=0 has no effect yet: stop the service, delete %s if they are empty, and start it again",
             "ORDERED" if self._queues.durable else "DURABLE",
-            ", ".join(f"{queue[:-1]}*" if is_partition(queue) else queue for queue in there),
+            ", ".join(f"{queue[:-1]}*" if is_partition_queue(queue) else queue for queue in existing_queues),
         )
-        self._queues.durable = self.caller.durable = self._settler.buries = True
+        self._queues.durable = self.caller.durable_enabled = self._settler.has_dead_letter_queue = True
         await self._queues.open()
-        if self._serves.is_set():
+        if self._serving.is_set():
             await self._queues.serve()
 
     @property
@@ -394,14 +444,14 @@ class Sidecar:
 
     @property
     def has_received_messages(self) -> bool:
-        return bool(self.in_flight or self._local.counts.by_topic())
+        return bool(self.in_flight or self._app_client.counters.by_topic())
 
     @property
-    def subscriptions_unchanged_for(self) -> float:
+    def seconds_since_subscription_change(self) -> float:
         """Seconds since the app last created, changed or deleted a subscription."""
-        return self._subscriptions_api.unchanged_for
+        return self._subscriptions_api.seconds_since_change
 
-    async def finish(self) -> None:
+    async def drain_inbound(self) -> None:
         """Take no new messages, return those that have not started, and wait for those at the app, at most
         MESHQ_DRAIN_TIMEOUT. The app can still call others, because it may need them to finish."""
         self._drain.begin()
@@ -409,158 +459,170 @@ class Sidecar:
             logger.warning("%d requests still at the app after MESHQ_DRAIN_TIMEOUT", self._drain.in_flight)
 
     async def drain(self) -> None:
-        """`finish`, then answer the app's own calls and close its ports, all within MESHQ_DRAIN_TIMEOUT."""
+        """`drain_inbound`, then answer the app's own calls and close its ports, all within MESHQ_DRAIN_TIMEOUT."""
         loop = asyncio.get_running_loop()
-        until = loop.time() + self.settings.drain_timeout
-        await self.finish()
-        self._services.close()  # not earlier: a client that reads in a loop would be answered at once, again and again
-        await self._listening.close_to_the_app(max(LAST_ANSWERS, until - loop.time()))
+        deadline = loop.time() + self.settings.drain_timeout
+        await self.drain_inbound()
+        self._services_api.close()  # not earlier: a client that reads in a loop would be answered at once, again and again
+        await self._listeners.close_app_ports(max(MIN_SHUTDOWN_GRACE_SECONDS, deadline - loop.time()))
         if self._forwarder is not None:
-            await self._forwarder.close(max(0.0, until - loop.time()))
+            await self._forwarder.close(max(0.0, deadline - loop.time()))
 
     async def stop(self) -> None:
-        await in_time(self.registration.leave(), LEAVE_TIMEOUT)
-        await self._listening.close(LAST_ANSWERS if len(self.caller.waited) else 0.1)
+        await run_with_timeout(self.registration.deregister(), DEREGISTER_TIMEOUT_SECONDS)
+        await self._listeners.close(MIN_SHUTDOWN_GRACE_SECONDS if len(self.caller.request_reply) else 0.1)
         await self._tasks.close()  # first, so that no request changes a subscription meanwhile
         await self._subscriptions.close()
         await self._tasks.close()  # those that began meanwhile
-        self._services.close()
+        self._services_api.close()
         await self._membership.close()
         await self._passthrough.close()
-        await self._app.close()
-        await self.work.close()
-        await self._once.close()
-        await self._results.close()
+        await self._links.close()
+        await self.durable_pipeline.close()
+        await self._idempotency.close()
+        await self._result_writer.close()
         await self.requests.close()
         await self._broker.close()
         if self.spool is not None:
             await self.spool.close()
         await self._store.close()
         await self._registry.close()
-        if self._spans is not None:
-            await self._spans.close()
+        if self._tracer is not None:
+            await self._tracer.close()
 
-    def _let_in(self) -> None:
-        self._capacity.serve(self._serves_at_once)
+    def _update_connection_limit(self) -> None:
+        self._capacity.set_connection_limit(self._app_connection_limit)
 
     @property
-    def _serves_at_once(self) -> int | None:
+    def _app_connection_limit(self) -> int | None:
         """The number of connections that the app was seen to serve at once. None if it takes messages over a link."""
-        return None if self._client is None or self._app.serves else self._client.serves
+        return None if self._http_client is None or self._links.is_serving else self._http_client.app_connection_limit
 
-    def _learned(self) -> int | None:
+    def _get_learned_capacity(self) -> int | None:
         """The learned limit of concurrent messages; None unless the app handles fewer at once than it may get."""
-        return min((found for found in (self._serves_at_once, self.work.learned) if found is not None), default=None)
+        return min(
+            (limit for limit in (self._app_connection_limit, self.durable_pipeline.learned_limit) if limit is not None),
+            default=None,
+        )
 
-    def _on_links(self, serve: bool) -> None:
+    def _on_link_serving_changed(self, serving: bool) -> None:
         """`serve`: the app opened its first link that takes messages. Otherwise it closed the last one."""
-        self._let_in()
-        if not serve:
+        self._update_connection_limit()
+        if not serving:
             logger.info("the app has no open link that takes messages")
-            if not self._drain.begun:  # during a drain the sidecar closes the links itself
-                self.health.refused()
+            if not self._drain.is_draining:  # during a drain the sidecar closes the links itself
+                self.health.on_connection_refused()
             return
         logger.info("the app takes messages over its link, as %s", ", ".join(self._topics))
-        self.caller.has_app = self._subscriptions_api.listens = True
-        self._serves.set()
-        self.health.look()
+        self.caller.has_app = self._subscriptions_api.receives_events = True
+        self._serving.set()
+        self.health.request_probe()
 
     async def _serve_links(self) -> None:
         """An app without a port counts as one that only calls out, until it opens a link that takes messages."""
-        await self._serves.wait()
-        self.registration.serve(self._majors)
-        self._membership.duty.note(serves=True)
+        await self._serving.wait()
+        self.registration.set_majors(self._majors)
+        self._membership.state_machine.update(serves=True)
         await self._queues.serve()
-        await self._membership.look()
+        await self._membership.wait_for_first_snapshot()
         await self.health.run()
 
-    async def _probe(self) -> Probed:
+    async def _probe(self) -> HealthCheckResult:
         port = self.settings.app_port
-        at_port = None if port is None else partial(self._probe_port, port)
-        return await self._app.look(PROBE_TIMEOUT, at_port, expected=bool(self.settings.app_health))
+        port_probe = None if port is None else partial(self._probe_port, port)
+        return await self._links.check_health(
+            PROBE_TIMEOUT_SECONDS, port_probe, port_expected=bool(self.settings.app_health)
+        )
 
-    async def _probe_port(self, port: int) -> Probed:
+    async def _probe_port(self, port: int) -> HealthCheckResult:
         settings = self.settings
-        found = await probe(
-            port, settings.app_health, PROBE_TIMEOUT, settings.app_host, settings.app_token, self._client
+        result = await probe(
+            port, settings.app_health, PROBE_TIMEOUT_SECONDS, settings.app_host, settings.app_token, self._http_client
         )
-        return Probed(wants_less=True) if found.status == TOO_MANY_REQUESTS else Probed(found.detail)
+        return (
+            HealthCheckResult(overloaded=True)
+            if result.status == TOO_MANY_REQUESTS
+            else HealthCheckResult(result.detail)
+        )
 
-    def _on_health(self, well: bool, reason: str) -> None:
-        if well:
+    def _on_health_change(self, healthy: bool, reason: str) -> None:
+        if healthy:
             logger.info(
-                "the app is ready, %s", "over its link" if self._app.serves else f"on port {self.settings.app_port}"
+                "the app is ready, %s",
+                "over its link" if self._links.is_serving else f"on port {self.settings.app_port}",
             )
-        elif not self._drain.begun:  # an app that ends during a drain is no fault
+        elif not self._drain.is_draining:  # an app that ends during a drain is no fault
             logger.warning("the app is not ready: %s; its messages stay in the queue", reason)
-        self._membership.duty.note(well=well, ever_well=self.health.ever_well)
+        self._membership.state_machine.update(healthy=healthy, ever_healthy=self.health.was_ever_healthy)
 
-    def _consume(self) -> None:
-        self.calls.resume()
-        self.work.queues.resume()
+    def _resume_consuming(self) -> None:
+        self.request_reply_pipeline.resume()
+        self.durable_pipeline.consumers.resume()
 
-    def _consume_none(self) -> None:
-        self.calls.pause()
-        self.work.queues.pause()
+    def _pause_consuming(self) -> None:
+        self.request_reply_pipeline.pause()
+        self.durable_pipeline.consumers.pause()
 
     @property
-    def _slots(self) -> int:
-        return self._easing.now if self._serves.is_set() else 0
+    def _effective_capacity(self) -> int:
+        return self._capacity_throttle.current if self._serving.is_set() else 0
 
-    def _load(self) -> Load:
-        return Load(self._drain.in_flight, self._slots)
+    def _get_load(self) -> InstanceLoad:
+        return InstanceLoad(self._drain.in_flight, self._effective_capacity)
 
-    def _wake_awaited(self, picture: Snapshot) -> None:
+    def _activate_dependencies(self, snapshot: Snapshot) -> None:
         """Wakes the services that this one waits for, even while `meshq signals` has no figures from the broker."""
-        for topic in awaited(self._membership.missing, picture):
-            self._wake(topic)
+        for topic in get_awaited_topics(self._membership.missing_dependencies, snapshot):
+            self._activate(topic)
 
-    def _report(self) -> Report:
-        report = Report(
-            work=self._local.counts.by_topic(),
-            calls=self.caller.waited.by_topic(),
+    def _build_report(self) -> LoadReport:
+        report = LoadReport(
+            inbound=self._app_client.counters.by_topic(),
+            outbound=self.caller.request_reply.get_stats_by_topic(),
             spooled={} if self._forwarder is None else self._forwarder.counts.by_topic,
-            slots=self._slots,
-            retrying=self._local.counts.retrying(self._clock.monotonic()),
-            awaits=awaited(self._membership.missing, self.pictures.picture),
-            existing=tuple(self._subscriptions.existing),
-            unready=self._unready(),
+            slots=self._effective_capacity,
+            retrying=self._app_client.counters.count_pending_retries(self._clock.monotonic()),
+            awaited_topics=get_awaited_topics(self._membership.missing_dependencies, self.watcher.snapshot),
+            external_queues=tuple(self._subscriptions.external_queues),
+            unready=self._get_unready_reason(),
         )
-        return bounded(report)
+        return truncate_report(report)
 
-    def _unready(self) -> Unready | None:
+    def _get_unready_reason(self) -> NotReadyStatus | None:
         checks = self._status.checks()
-        why = "; ".join(checks[name] for name in ("app", "waitFor") if checks.get(name))
-        return Unready(why, self._clock.monotonic() - self.registration.state_since) if why else None
+        reason = "; ".join(checks[name] for name in ("app", "waitFor") if checks.get(name))
+        return NotReadyStatus(reason, self._clock.monotonic() - self.registration.state_changed_at) if reason else None
 
-    def _about_names(self) -> dict[str, Any]:
-        about = self._naming.as_json(self.settings.dns_port, self._resolvers)
-        return {**about, "fault": self._listening.without_names or "ok"}
+    def _get_dns_status(self) -> dict[str, Any]:
+        status = self._resolver.as_json(self.settings.dns_port, self._upstream_resolvers)
+        return {**status, "fault": self._listeners.dns_error or "ok"}
 
     @property
-    def faults(self) -> dict[str, str]:
+    def failed_checks(self) -> dict[str, str]:
         """The checks of /readyz that fail."""
-        return {name: fault for name, fault in self._status.checks().items() if fault}
+        return {name: error for name, error in self._status.checks().items() if error}
 
     def _count_reconnects(self, state: BrokerState) -> None:
-        if self._was_publishing and not state.publishing:
+        if self._was_publishing and not state.can_publish:
             self.metrics.count("broker_lost")
-        self._was_publishing = state.publishing
+        self._was_publishing = state.can_publish
 
 
-def spans_of(settings: Settings, clock: Clock) -> Spans | None:
+def create_tracer(settings: Settings, clock: Clock) -> Tracer | None:
     """None where no collector is configured."""
-    who = {
+    resource_attributes = {
         "service.name": settings.service,
         "service.version": str(settings.service_version),
         "service.instance.id": settings.instance,
     }
-    return choose.spans(os.environ, who, clock, "meshq" if settings.broker_url == "embedded:" else "rabbitmq")
+    return factory.create_tracer(
+        os.environ, resource_attributes, clock, "meshq" if settings.broker_url == "embedded:" else "rabbitmq"
+    )
 
 
-def _picture_file(settings: Settings) -> PictureFile | None:
+def _create_snapshot_cache(settings: Settings) -> SnapshotCache | None:
     """None for the embedded registry, which keeps its own picture, and if no folder is known."""
-    folder = settings.spool_dir or cache_folder(os.environ)
+    folder = settings.spool_dir or get_cache_dir(os.environ)
     if settings.registry_url == "embedded:" or folder is None:
         return None
-    return PictureFile(folder, settings.registry_url, settings.mesh, private=settings.spool_dir is None)
+    return SnapshotCache(folder, settings.registry_url, settings.mesh, private=settings.spool_dir is None)

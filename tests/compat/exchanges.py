@@ -15,7 +15,7 @@ from typing import NamedTuple
 from tests.e2e.sidecar.differential import ADDED_TO_REQUESTS, ADDED_TO_RESPONSES, HOP_BY_HOP
 
 
-class Exchange(NamedTuple):
+class RequestCase(NamedTuple):
     method: str
     path: str
     headers: tuple[str, ...] = ()
@@ -25,39 +25,41 @@ class Exchange(NamedTuple):
         return f"{self.method} {self.path}"
 
 
-JSON, BYTES = "Content-Type: application/json", "Content-Type: application/octet-stream"
-ORDER = b'{"item": "tea", "caf\xc3\xa9": true}'
-EXCHANGES = [
-    Exchange("GET", "/echo?q=a%20b&q=2&empty=", ("X-Asked: one", "Cookie: a=1; b=2", "Authorization: Bearer abc.def")),
-    Exchange("GET", "/echo/caf%C3%A9/%E6%A3%AE/a%2Fb"),
-    Exchange("GET", "/echo/long", (f"X-Long: {'0123456789abcdef' * 384}",)),
-    Exchange("POST", "/echo", (JSON,), ORDER),
-    Exchange("PUT", "/echo", (JSON,), ORDER),
-    Exchange("PATCH", "/echo", (JSON,), ORDER),
-    Exchange("DELETE", "/echo/7"),
-    Exchange("DELETE", "/echo/7", (JSON,), ORDER),
-    Exchange("POST", "/echo"),
-    Exchange("OPTIONS", "/echo"),
-    Exchange("POST", "/bytes", (BYTES,), bytes(range(256)) * 4),
-    Exchange("POST", "/bytes", (BYTES,), bytes(range(256)) * 4096),
-    Exchange("GET", "/empty"),
-    Exchange("GET", "/etag"),
-    Exchange("GET", "/etag", ('If-None-Match: "v1"',)),
-    Exchange("HEAD", "/etag"),
-    Exchange("GET", "/redirect/302"),
-    Exchange("GET", "/redirect/absolute"),
-    Exchange("POST", "/redirect/302", (JSON,), ORDER),
-    Exchange("POST", "/redirect/307", (JSON,), ORDER),
-    Exchange("GET", "/chunked"),
-    Exchange("GET", "/gzip"),
-    Exchange("GET", "/headers"),
-    Exchange("GET", "/missing"),
+JSON_CONTENT_TYPE, BINARY_CONTENT_TYPE = "Content-Type: application/json", "Content-Type: application/octet-stream"
+ORDER_BODY = b'{"item": "tea", "caf\xc3\xa9": true}'
+REQUEST_CASES = [
+    RequestCase(
+        "GET", "/echo?q=a%20b&q=2&empty=", ("X-Asked: one", "Cookie: a=1; b=2", "Authorization: Bearer abc.def")
+    ),
+    RequestCase("GET", "/echo/caf%C3%A9/%E6%A3%AE/a%2Fb"),
+    RequestCase("GET", "/echo/long", (f"X-Long: {'0123456789abcdef' * 384}",)),
+    RequestCase("POST", "/echo", (JSON_CONTENT_TYPE,), ORDER_BODY),
+    RequestCase("PUT", "/echo", (JSON_CONTENT_TYPE,), ORDER_BODY),
+    RequestCase("PATCH", "/echo", (JSON_CONTENT_TYPE,), ORDER_BODY),
+    RequestCase("DELETE", "/echo/7"),
+    RequestCase("DELETE", "/echo/7", (JSON_CONTENT_TYPE,), ORDER_BODY),
+    RequestCase("POST", "/echo"),
+    RequestCase("OPTIONS", "/echo"),
+    RequestCase("POST", "/bytes", (BINARY_CONTENT_TYPE,), bytes(range(256)) * 4),
+    RequestCase("POST", "/bytes", (BINARY_CONTENT_TYPE,), bytes(range(256)) * 4096),
+    RequestCase("GET", "/empty"),
+    RequestCase("GET", "/etag"),
+    RequestCase("GET", "/etag", ('If-None-Match: "v1"',)),
+    RequestCase("HEAD", "/etag"),
+    RequestCase("GET", "/redirect/302"),
+    RequestCase("GET", "/redirect/absolute"),
+    RequestCase("POST", "/redirect/302", (JSON_CONTENT_TYPE,), ORDER_BODY),
+    RequestCase("POST", "/redirect/307", (JSON_CONTENT_TYPE,), ORDER_BODY),
+    RequestCase("GET", "/chunked"),
+    RequestCase("GET", "/gzip"),
+    RequestCase("GET", "/headers"),
+    RequestCase("GET", "/missing"),
     # Answered, and the connection closed, before all of it was read.
-    Exchange("POST", "/limited", (BYTES,), b"x" * 3_000_000),
+    RequestCase("POST", "/limited", (BINARY_CONTENT_TYPE,), b"x" * 3_000_000),
 ]
 
 
-class Answer(NamedTuple):
+class ClientResponse(NamedTuple):
     milliseconds: float
     status: int
     """0: none, and `headers` say why."""
@@ -65,74 +67,86 @@ class Answer(NamedTuple):
     body: bytes
 
 
-def ask(client: Sequence[str], asked: Sequence[tuple[Exchange, str]], env: Mapping[str, str]) -> list[Answer]:
+def run_client(
+    client: Sequence[str], requests: Sequence[tuple[RequestCase, str]], env: Mapping[str, str]
+) -> list[ClientResponse]:
     """The answers to each exchange with the app at a URL, by one run of a client."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
-        sent = {body: folder / f"sent-{number}" for number, body in enumerate({exchange.body for exchange, _ in asked})}
-        for body, file in sent.items():
+        request_files = {
+            body: folder / f"sent-{number}" for number, body in enumerate({case.body for case, _ in requests})
+        }
+        for body, file in request_files.items():
             file.write_bytes(body)
-        kept = [folder / f"kept-{number}" for number in range(len(asked))]
+        response_files = [folder / f"kept-{number}" for number in range(len(requests))]
         lines = [
             "\t".join(
-                [asks.method, url + asks.path, str(sent[asks.body]) if asks.body else "", str(file), *asks.headers]
+                [
+                    case.method,
+                    url + case.path,
+                    str(request_files[case.body]) if case.body else "",
+                    str(file),
+                    *case.headers,
+                ]
             )
-            for (asks, url), file in zip(asked, kept, strict=True)
+            for (case, url), file in zip(requests, response_files, strict=True)
         ]
         text = "\n".join([*lines, ""])
-        done = subprocess.run(client, input=text, stdout=subprocess.PIPE, text=True, env=env, check=True, timeout=600)
-        answers = []
-        for line, file in zip(done.stdout.splitlines(), kept, strict=True):
+        result = subprocess.run(client, input=text, stdout=subprocess.PIPE, text=True, env=env, check=True, timeout=600)
+        responses = []
+        for line, file in zip(result.stdout.splitlines(), response_files, strict=True):
             milliseconds, status, *headers = line.split("\t")
-            answers.append(Answer(float(milliseconds), int(status), headers, file.read_bytes()))
-        return answers
+            responses.append(ClientResponse(float(milliseconds), int(status), headers, file.read_bytes()))
+        return responses
 
 
 # --- what may differ ----------------------------------------------------------------------------------------------------
 
-BETWEEN_HOPS = {name.decode() for name in HOP_BY_HOP} | {"upgrade", "http2-settings", "expect"}
+HOP_BY_HOP_HEADERS = {name.decode() for name in HOP_BY_HOP} | {"upgrade", "http2-settings", "expect"}
 """Of one connection. The last: whoever is next on the way answers it."""
-OF_THE_MESH = {name.decode() for name in ADDED_TO_RESPONSES}
-ECHO = re.compile(rb"[A-Z]+ /echo")
+MESH_HEADERS = {name.decode() for name in ADDED_TO_RESPONSES}
+ECHO_PATTERN = re.compile(rb"[A-Z]+ /echo")
 
 
-def differences(exchange: Exchange, direct: Answer, meshed: Answer, urls: tuple[str, str]) -> list[str]:
+def find_differences(
+    case: RequestCase, direct: ClientResponse, meshed: ClientResponse, urls: tuple[str, str]
+) -> list[str]:
     """In words. `urls`: of the app, directly and through the mesh, which stand in what it says of itself."""
-    if (direct.status in (0, 100) or _is_cut_off(exchange, direct)) and 0 < meshed.status < 500:
+    if (direct.status in (0, 100) or _is_truncated(case, direct)) and 0 < meshed.status < 500:
         # Servers cut clients off that are still sending (curl has seen the 100 of before, or no body), or just begin to on a kept
         # connection. The mesh does not pass that on.
         return []
-    before, after = (_seen(answer, url) for answer, url in zip((direct, meshed), urls, strict=True))
-    if exchange.path == "/limited" and not after.body:
+    before, after = (_normalize(response, url) for response, url in zip((direct, meshed), urls, strict=True))
+    if case.path == "/limited" and not after.body:
         # The server's reset can discard the body of its refusal on either way. The status and other headers must arrive.
         before.headers.pop("content-type", None)
-        before = _Seen(before.status, before.headers | {"content-length": ["0"]}, b"")
+        before = _NormalizedResponse(before.status, before.headers | {"content-length": ["0"]}, b"")
     elif "content-length" not in before.headers:  # the app sent it in chunks
         after.headers.pop("content-length", None)
     elif direct.status == 204:  # which has none (RFC 9110 section 8.6)
         before.headers.pop("content-length")
-    absent = OF_THE_MESH - {header.partition(": ")[0].lower() for header in meshed.headers}
-    found = [f"no {name}" for name in sorted(absent)] if meshed.status else []
+    missing_headers = MESH_HEADERS - {header.partition(": ")[0].lower() for header in meshed.headers}
+    differences = [f"no {name}" for name in sorted(missing_headers)] if meshed.status else []
     if before.status != after.status:
-        found.append(f"status {before.status} became {after.status}")
+        differences.append(f"status {before.status} became {after.status}")
     for name in sorted(before.headers.keys() | after.headers.keys()):
         old, new = before.headers.get(name), after.headers.get(name)
         if old != new:
-            found.append(f"header {name}: {old} became {new}")
+            differences.append(f"header {name}: {old} became {new}")
     if before.body != after.body:
-        found.append(f"body {before.body[:500]!r} became {after.body[:500]!r}")
-    return [f"{exchange}: {each}" for each in found]
+        differences.append(f"body {before.body[:500]!r} became {after.body[:500]!r}")
+    return [f"{case}: {difference}" for difference in differences]
 
 
-def _is_cut_off(exchange: Exchange, answer: Answer) -> bool:
+def _is_truncated(case: RequestCase, response: ClientResponse) -> bool:
     """Whether the body is shorter than the answer says."""
     length = next(
-        (line.partition(": ")[2] for line in answer.headers if line.lower().startswith("content-length: ")), "0"
+        (line.partition(": ")[2] for line in response.headers if line.lower().startswith("content-length: ")), "0"
     )
-    return exchange.method != "HEAD" and answer.status != 304 and len(answer.body) < int(length)
+    return case.method != "HEAD" and response.status != 304 and len(response.body) < int(length)
 
 
-class _Seen(NamedTuple):
+class _NormalizedResponse(NamedTuple):
     """What has to be the same."""
 
     status: int
@@ -140,21 +154,25 @@ class _Seen(NamedTuple):
     body: bytes
 
 
-def _seen(answer: Answer, url: str) -> _Seen:
+def _normalize(response: ClientResponse, url: str) -> _NormalizedResponse:
     host = url.removeprefix("http://")
     headers: dict[str, list[str]] = {}
-    for header in answer.headers:
+    for header in response.headers:
         name, _, value = header.partition(": ")
-        if name.lower() not in BETWEEN_HOPS | OF_THE_MESH | {"date"}:
+        if name.lower() not in HOP_BY_HOP_HEADERS | MESH_HEADERS | {"date"}:
             headers.setdefault(name.lower(), []).append(value.replace(host, "<host>"))
-    body = answer.body.replace(host.encode(), b"<host>")
-    if ECHO.match(body):
+    body = response.body.replace(host.encode(), b"<host>")
+    if ECHO_PATTERN.match(body):
         headers.pop("content-length", None)
-        told, _, rest = body.partition(b"\n\n")
-        body = b"\n".join(line for line in told.split(b"\n") if not _added(line.decode())) + b"\n\n" + rest
-    return _Seen(answer.status, headers, body)
+        echoed_head, _, rest = body.partition(b"\n\n")
+        body = (
+            b"\n".join(line for line in echoed_head.split(b"\n") if not _is_added_by_mesh(line.decode()))
+            + b"\n\n"
+            + rest
+        )
+    return _NormalizedResponse(response.status, headers, body)
 
 
-def _added(line: str) -> bool:
+def _is_added_by_mesh(line: str) -> bool:
     name = line.partition(": ")[0]
-    return name in BETWEEN_HOPS or ADDED_TO_REQUESTS.fullmatch(name) is not None
+    return name in HOP_BY_HOP_HEADERS or ADDED_TO_REQUESTS.fullmatch(name) is not None

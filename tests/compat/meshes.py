@@ -6,19 +6,21 @@ from pathlib import Path
 
 from benchmarks.measure import Host, run_client
 from benchmarks.vhosts import new_vhost
-from meshq.core.acl.definitions import objects
+from meshq.core.acl.definitions import topology_definitions
 from meshq.core.protocol import topology
 from tests.compat.programs import PYTHON
 from tests.support.processes import embedded_mesh
 from tests.support.servers.find import any_rabbitmq, any_redis
 from tests.support.servers.processes import ServerProcess
 
-Floor = Callable[[], float]
+BaselineProbe = Callable[[], float]
 """Milliseconds that a request and its answer take on the broker alone, measured now."""
 
 
 @contextmanager
-def on_embedded(sidecars: Sequence[Mapping[str, str]], folder: Path, env: Mapping[str, str]) -> Iterator[Floor]:
+def embedded_sidecars(
+    sidecars: Sequence[Mapping[str, str]], folder: Path, env: Mapping[str, str]
+) -> Iterator[BaselineProbe]:
     process = ServerProcess(embedded_mesh.command(*sidecars), folder / "mesh.log", env)
     process.start()
     try:
@@ -28,18 +30,20 @@ def on_embedded(sidecars: Sequence[Mapping[str, str]], folder: Path, env: Mappin
 
 
 @contextmanager
-def on_rabbitmq(sidecars: Sequence[Mapping[str, str]], folder: Path, env: Mapping[str, str]) -> Iterator[Floor]:
+def rabbitmq_sidecars(
+    sidecars: Sequence[Mapping[str, str]], folder: Path, env: Mapping[str, str]
+) -> Iterator[BaselineProbe]:
     """Each sidecar is a process of its own."""
     with ExitStack() as stack:
         cluster, databases = stack.enter_context(any_rabbitmq()), stack.enter_context(any_redis())
         vhost, url = stack.enter_context(new_vhost(cluster))
-        cluster.management.import_definitions(vhost, objects(topology.shared(), vhost))
+        cluster.management.import_definitions(vhost, topology_definitions(topology.shared_topology(), vhost))
         servers = {"MESHQ_BROKER_URL": url, "MESHQ_REGISTRY_URL": databases.new_database()}
         for settings in sidecars:
-            own = {**env, "MESHQ_SERVICE_VERSION": "1.0.0", **servers, **settings}
-            process = ServerProcess([PYTHON, "-m", "meshq_sidecar"], folder / "mesh.log", own)
+            sidecar_env = {**env, "MESHQ_SERVICE_VERSION": "1.0.0", **servers, **settings}
+            process = ServerProcess([PYTHON, "-m", "meshq_sidecar"], folder / "mesh.log", sidecar_env)
             process.start()
             stack.callback(process.stop)
-        _, pika = stack.enter_context(new_vhost(cluster))
-        stack.enter_context(Host.process("benchmarks.baseline", "serve", pika, says="ready"))
-        yield lambda: run_client("floor", ["benchmarks.baseline", "call", pika], 1, 1.0, {}).p50_ms or 0.0
+        _, pika_url = stack.enter_context(new_vhost(cluster))
+        stack.enter_context(Host.start_process("benchmarks.baseline", "serve", pika_url, ready_line="ready"))
+        yield lambda: run_client("floor", ["benchmarks.baseline", "call", pika_url], 1, 1.0, {}).p50_ms or 0.0

@@ -1,5 +1,5 @@
 """Every client with every server, directly and through the mesh, in namespaces of their own: the sidecar is the pod's resolver, and has
-port 80 of loopback. `measured` starts this as a process there."""
+port 80 of loopback. `measure` starts this as a process there."""
 
 import json
 import subprocess
@@ -12,92 +12,113 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
-from tests.compat.exchanges import EXCHANGES, JSON, ORDER, Answer, Exchange, ask, differences
-from tests.compat.meshes import Floor, on_embedded, on_rabbitmq
-from tests.compat.programs import BUILT, CLIENTS, SERVERS
+from tests.compat.exchanges import (
+    JSON_CONTENT_TYPE,
+    ORDER_BODY,
+    REQUEST_CASES,
+    ClientResponse,
+    RequestCase,
+    find_differences,
+    run_client,
+)
+from tests.compat.meshes import BaselineProbe, embedded_sidecars, rabbitmq_sidecars
+from tests.compat.programs import BUILD_DIR, CLIENTS, SERVERS
 from tests.e2e.sidecar import namespaces
 from tests.support.processes.dev_mesh import environment
-from tests.support.servers.processes import ServerProcess, listening, wait_for
+from tests.support.servers.processes import ServerProcess, is_listening, wait_for
 
-BROKERS = {"embedded": on_embedded, "rabbitmq": on_rabbitmq}
-PATIENCE = 60.0
-WARM_UP = 5
-SMALL = [Exchange("GET", "/echo"), Exchange("POST", "/echo", (JSON,), ORDER)]
+BROKERS = {"embedded": embedded_sidecars, "rabbitmq": rabbitmq_sidecars}
+WAIT_TIMEOUT_SECONDS = 60.0
+WARM_UP_ROUNDS = 5
+TIMED_CASES = [RequestCase("GET", "/echo"), RequestCase("POST", "/echo", (JSON_CONTENT_TYPE,), ORDER_BODY)]
 """What is timed."""
 
 
 @dataclass
-class Cell:
+class PairResult:
     """What came of one client with one server."""
 
     client: str
     server: str
     differences: list[str] = field(default_factory=list)
-    added: float = 0.0
+    added_ms: float = 0.0
     """Milliseconds by the mesh to a small call, in the median: the most of GET and POST by either way."""
-    floor: float = 0.0
+    baseline_ms: float = 0.0
     """How many the broker alone takes."""
 
 
-class Served(NamedTuple):
+class ServerEndpoint(NamedTuple):
     """One server, and the ways to it."""
 
     name: str
     service: str
     port: int
-    intercepted: int
+    intercepted_port: int
 
     @property
     def urls(self) -> tuple[str, str, str]:
         """Directly, by the port way, by the name way."""
-        return f"http://localhost:{self.port}", f"http://localhost:{self.intercepted}", f"http://{self.service}.mesh"
+        return (
+            f"http://localhost:{self.port}",
+            f"http://localhost:{self.intercepted_port}",
+            f"http://{self.service}.mesh",
+        )
 
 
-def measured(clients: Sequence[str], servers: Sequence[str], rounds: int = 0, broker: str = "embedded") -> list[Cell]:
+def measure(
+    clients: Sequence[str], servers: Sequence[str], rounds: int = 0, broker: str = "embedded"
+) -> list[PairResult]:
     """`rounds`: how often the time of small calls is taken. `broker`: one of BROKERS."""
     arguments = json.dumps({"clients": clients, "servers": servers, "rounds": rounds, "broker": broker})
-    done = namespaces.in_namespaces(sys.executable, "-m", __name__, arguments, timeout=3600)
-    if done.returncode:
-        raise RuntimeError(done.stderr)
-    return [Cell(**cell) for cell in json.loads(done.stdout)]
+    result = namespaces.in_namespaces(sys.executable, "-m", __name__, arguments, timeout=3600)
+    if result.returncode:
+        raise RuntimeError(result.stderr)
+    return [PairResult(**cell) for cell in json.loads(result.stdout)]
 
 
-def main(clients: Sequence[str], servers: Sequence[str], rounds: int, broker: str) -> list[Cell]:
+def main(clients: Sequence[str], servers: Sequence[str], rounds: int, broker: str) -> list[PairResult]:
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         namespaces.enter(folder, "nameserver 127.0.0.1\n")
-        env = environment(NODE_PATH=str(BUILT / "node_modules"), PYTHON=sys.executable)
-        served = [Served(name, f"app-{number}", 8100 + number, 8200 + number) for number, name in enumerate(servers)]
-        with _running(served, folder, env), BROKERS[broker](list(_sidecars(served)), folder, env) as floor:
-            for each in served:
-                _wait(each, folder)
-            return [cell for client in clients for cell in _cells(client, served, env, rounds, floor)]
+        env = environment(NODE_PATH=str(BUILD_DIR / "node_modules"), PYTHON=sys.executable)
+        endpoints = [
+            ServerEndpoint(name, f"app-{number}", 8100 + number, 8200 + number) for number, name in enumerate(servers)
+        ]
+        with (
+            _running_servers(endpoints, folder, env),
+            BROKERS[broker](list(_sidecar_settings(endpoints)), folder, env) as measure_baseline,
+        ):
+            for endpoint in endpoints:
+                _wait_reachable(endpoint, folder)
+            return [
+                cell for client in clients for cell in _measure_client(client, endpoints, env, rounds, measure_baseline)
+            ]
 
 
 # --- the servers and their sidecars -----------------------------------------------------------------------------------------
 
 
 @contextmanager
-def _running(servers: Sequence[Served], folder: Path, env: Mapping[str, str]) -> Iterator[None]:
+def _running_servers(servers: Sequence[ServerEndpoint], folder: Path, env: Mapping[str, str]) -> Iterator[None]:
     with ExitStack() as stack:
-        for served in servers:
-            process = _app(served, folder / served.service, env)
+        for endpoint in servers:
+            process = _create_app_process(endpoint, folder / endpoint.service, env)
             process.start()
             stack.callback(process.stop)
         yield
 
 
-def _app(served: Served, folder: Path, env: Mapping[str, str]) -> ServerProcess:
+def _create_app_process(endpoint: ServerEndpoint, folder: Path, env: Mapping[str, str]) -> ServerProcess:
     folder.mkdir()
-    command = [part.format(port=served.port) for part in SERVERS[served.name].command]
+    command = [part.format(port=endpoint.port) for part in SERVERS[endpoint.name].command]
     return ServerProcess(command, folder / "log", env, folder)
 
 
-def _sidecars(servers: Sequence[Served]) -> Iterator[dict[str, str]]:
-    for number, served in enumerate(servers, 1):
+def _sidecar_settings(servers: Sequence[ServerEndpoint]) -> Iterator[dict[str, str]]:
+    for number, endpoint in enumerate(servers, 1):
         yield {
-            "MESHQ_SERVICE": served.service,
-            "MESHQ_APP_PORT": str(served.port),
+            "MESHQ_SERVICE": endpoint.service,
+            "MESHQ_APP_PORT": str(endpoint.port),
             "MESHQ_PORT": str(3600 + 10 * number),
             "MESHQ_ADMIN_PORT": str(3601 + 10 * number),
             "MESHQ_DNS_PORT": str(3602 + 10 * number),
@@ -106,55 +127,66 @@ def _sidecars(servers: Sequence[Served]) -> Iterator[dict[str, str]]:
         "MESHQ_SERVICE": "caller",
         "MESHQ_DNS_PORT": "53",
         "MESHQ_HOST_PORTS": "80",
-        "MESHQ_INTERCEPT": ",".join(f"{served.intercepted}={served.service}" for served in servers),
+        "MESHQ_INTERCEPT": ",".join(f"{endpoint.intercepted_port}={endpoint.service}" for endpoint in servers),
     }
 
 
-def _wait(served: Served, folder: Path) -> None:
-    call = ["curl", "--silent", "--fail", f"{served.urls[2]}/etag"]
+def _wait_reachable(endpoint: ServerEndpoint, folder: Path) -> None:
+    call = ["curl", "--silent", "--fail", f"{endpoint.urls[2]}/etag"]
     try:
-        wait_for(lambda: listening(served.port), PATIENCE, served.name)
+        wait_for(lambda: is_listening(endpoint.port), WAIT_TIMEOUT_SECONDS, endpoint.name)
         wait_for(
             lambda: subprocess.run(call, capture_output=True, check=False).returncode == 0,
-            PATIENCE,
-            f"a call to {served.name} through the mesh",
+            WAIT_TIMEOUT_SECONDS,
+            f"a call to {endpoint.name} through the mesh",
         )
     except TimeoutError as error:
-        logs = "\n".join(log.read_text()[-2000:] for log in (folder / served.service / "log", folder / "mesh.log"))
+        logs = "\n".join(log.read_text()[-2000:] for log in (folder / endpoint.service / "log", folder / "mesh.log"))
         raise TimeoutError(f"{error}; the ends of the logs:\n{logs}") from None
 
 
 # --- one client -------------------------------------------------------------------------------------------------------------
 
 
-def _cells(client: str, servers: Sequence[Served], env: Mapping[str, str], rounds: int, floor: Floor) -> Iterator[Cell]:
+def _measure_client(
+    client: str, servers: Sequence[ServerEndpoint], env: Mapping[str, str], rounds: int, measure_baseline: BaselineProbe
+) -> Iterator[PairResult]:
     """Ways take turns, so that what happens on the machine happens to all of them."""
-    before = floor() if rounds else 0.0
-    exchanges = EXCHANGES + SMALL * (WARM_UP + rounds if rounds else 0)
-    asked = [(exchange, url) for served in servers for exchange in exchanges for url in served.urls]
-    answers = iter(ask(CLIENTS[client].command, asked, env))
-    alone = (before + floor()) / 2 if rounds else 0.0
-    for served in servers:
-        turns = [[next(answers) for _ in served.urls] for _ in exchanges]
-        timed = turns[len(EXCHANGES) + WARM_UP * len(SMALL) :]
-        yield Cell(client, served.name, _different(served, turns), _added(timed) if rounds else 0.0, alone)
+    baseline_before = measure_baseline() if rounds else 0.0
+    cases = REQUEST_CASES + TIMED_CASES * (WARM_UP_ROUNDS + rounds if rounds else 0)
+    requests = [(case, url) for endpoint in servers for case in cases for url in endpoint.urls]
+    responses = iter(run_client(CLIENTS[client].command, requests, env))
+    baseline_ms = (baseline_before + measure_baseline()) / 2 if rounds else 0.0
+    for endpoint in servers:
+        response_sets = [[next(responses) for _ in endpoint.urls] for _ in cases]
+        timed = response_sets[len(REQUEST_CASES) + WARM_UP_ROUNDS * len(TIMED_CASES) :]
+        yield PairResult(
+            client,
+            endpoint.name,
+            _collect_differences(endpoint, response_sets),
+            _median_added_ms(timed) if rounds else 0.0,
+            baseline_ms,
+        )
 
 
-def _different(served: Served, turns: Sequence[Sequence[Answer]]) -> list[str]:
-    direct, *meshed = served.urls
+def _collect_differences(endpoint: ServerEndpoint, response_sets: Sequence[Sequence[ClientResponse]]) -> list[str]:
+    direct, *meshed = endpoint.urls
     return [
         difference
-        for exchange, (expected, *answers) in zip(EXCHANGES, turns, strict=False)
-        for answer, url in zip(answers, meshed, strict=True)
-        for difference in differences(exchange, expected, answer, (direct, url))
+        for case, (expected, *responses) in zip(REQUEST_CASES, response_sets, strict=False)
+        for response, url in zip(responses, meshed, strict=True)
+        for difference in find_differences(case, expected, response, (direct, url))
     ]
 
 
-def _added(turns: Sequence[Sequence[Answer]]) -> float:
+def _median_added_ms(response_sets: Sequence[Sequence[ClientResponse]]) -> float:
     return max(
-        median(turn[way].milliseconds - turn[0].milliseconds for turn in turns[kind :: len(SMALL)])
-        for kind in range(len(SMALL))
-        for way in (1, 2)
+        median(
+            responses[url_index].milliseconds - responses[0].milliseconds
+            for responses in response_sets[case_index :: len(TIMED_CASES)]
+        )
+        for case_index in range(len(TIMED_CASES))
+        for url_index in (1, 2)
     )
 
 

@@ -19,21 +19,21 @@ from pathlib import Path
 import yaml
 
 from meshq import __version__
-from meshq.adapters.kubernetes import Kubernetes, ServiceAccount
-from meshq.gateway.kube.gateways import FEATURES
-from tests.conformance.cloud import Cloud
-from tests.conformance.node import Node
+from meshq.adapters.kubernetes import KubernetesClient, ServiceAccount
+from meshq.gateway.kube.gateways import SUPPORTED_FEATURES
+from tests.conformance.cloud import FakeLoadBalancer
+from tests.conformance.node import FakeKubelet
 from tests.support.gateway import RunningGateway
-from tests.support.servers.kubernetes import Cluster, cluster
+from tests.support.servers.kubernetes import KubernetesCluster, running_cluster
 
 HERE = Path(__file__).parent
-PAGE = HERE.parents[1] / "docs" / "conformance.md"
-BUILT = HERE.parents[1] / "build" / "conformance"
-MODULE = "sigs.k8s.io/gateway-api"
-MINUTES = 60
+DOCS_PAGE = HERE.parents[1] / "docs" / "conformance.md"
+BUILD_DIR = HERE.parents[1] / "build" / "conformance"
+GO_MODULE = "sigs.k8s.io/gateway-api"
+SUITE_TIMEOUT_MINUTES = 60
 """For the whole suite."""
 
-PODS = {
+BACKEND_NAMESPACES = {
     "infra-backend-v1": "gateway-conformance-infra",
     "infra-backend-v2": "gateway-conformance-infra",
     "infra-backend-v3": "gateway-conformance-infra",
@@ -42,35 +42,35 @@ PODS = {
     "web-backend": "gateway-conformance-web-backend",
 }
 """The suite's Deployments and their namespaces. Each is a service of the mesh."""
-FIRST = "infra-backend-v1"
-MORE = (
+DEFAULT_BACKEND = "infra-backend-v1"
+EXTRA_SERVICES = (
     *("headless", "manual-endpoints", "manual-endpointslices"),
     *("headless-manual-endpoints", "headless-manual-endpointslices"),
 )
 """Other Services before the pods of the first Deployment. To a mesh they are services like any other."""
-OWN_FILE = "`clientCa` is only for listeners in `gateway.yaml`."
-NO_CONNECTION = "No connection leads from the gateway to a backend."
-SINGLE = "The mesh carries single HTTP requests."
-RETRIES = "The mesh decides what is tried again."
+FILE_ONLY_REASON = "`clientCa` is only for listeners in `gateway.yaml`."
+NO_CONNECTION_REASON = "No connection leads from the gateway to a backend."
+NO_STREAMING_REASON = "The mesh carries single HTTP requests."
+RETRIES_REASON = "The mesh decides what is tried again."
 UNSUPPORTED = {
-    "BackendTLSPolicy": NO_CONNECTION,
-    "BackendTLSPolicySANValidation": NO_CONNECTION,
-    "GatewayBackendClientCertificate": NO_CONNECTION,
-    "GatewayFrontendClientCertificateValidation": OWN_FILE,
-    "GatewayFrontendClientCertificateValidationInsecureFallback": OWN_FILE,
+    "BackendTLSPolicy": NO_CONNECTION_REASON,
+    "BackendTLSPolicySANValidation": NO_CONNECTION_REASON,
+    "GatewayBackendClientCertificate": NO_CONNECTION_REASON,
+    "GatewayFrontendClientCertificateValidation": FILE_ONLY_REASON,
+    "GatewayFrontendClientCertificateValidationInsecureFallback": FILE_ONLY_REASON,
     "GatewayInfrastructure": "The Service of a Gateway is beside the gateway's pods, which may be in another namespace.",
     "GatewayStaticAddresses": "The load balancer chooses the address.",
-    "HTTPRouteBackendProtocolH2C": SINGLE,
-    "HTTPRouteBackendProtocolWebSocket": SINGLE,
+    "HTTPRouteBackendProtocolH2C": NO_STREAMING_REASON,
+    "HTTPRouteBackendProtocolWebSocket": NO_STREAMING_REASON,
     "HTTPRouteDestinationPortMatching": "It is for meshes: the port that a caller asked for.",
-    "HTTPRouteRetry": RETRIES,
-    "HTTPRouteRetryBackendTimeout": RETRIES,
-    "HTTPRouteRetryConnectionError": RETRIES,
+    "HTTPRouteRetry": RETRIES_REASON,
+    "HTTPRouteRetryBackendTimeout": RETRIES_REASON,
+    "HTTPRouteRetryConnectionError": RETRIES_REASON,
     "ListenerSet": "The gateway reads no ListenerSets yet.",
 }
 """The features that the gateway lacks, and why."""
 
-TEXT = """\
+PAGE_TEMPLATE = """\
 For operators who ask how closely the gateway keeps to the Gateway API of Kubernetes.
 
 # Conformance with the Gateway API
@@ -93,29 +93,31 @@ What the report calls unsupported:
 """
 
 
-def page(report: str) -> str:
+def render_page(report: str) -> str:
     (profile,) = yaml.safe_load(report)["profiles"]
     missing = profile["extended"]["unsupportedFeatures"]
-    return TEXT.format(report=report, rows="\n".join(f"| {each} | {UNSUPPORTED[each]} |" for each in missing))
+    return PAGE_TEMPLATE.format(
+        report=report, rows="\n".join(f"| {feature} | {UNSUPPORTED[feature]} |" for feature in missing)
+    )
 
 
 def build() -> None:
     """The suite, and the program of its backends."""
-    BUILT.mkdir(parents=True, exist_ok=True)
+    BUILD_DIR.mkdir(parents=True, exist_ok=True)
     for command in (
-        ["test", "-c", "-o", str(BUILT / "suite"), "."],
-        ["build", "-o", str(BUILT / "echo-basic"), f"{MODULE}/conformance/echo-basic"],
+        ["test", "-c", "-o", str(BUILD_DIR / "suite"), "."],
+        ["build", "-o", str(BUILD_DIR / "echo-basic"), f"{GO_MODULE}/conformance/echo-basic"],
     ):
         subprocess.run(["go", *command], cwd=HERE, check=True)
 
 
-def prepare(kube: Cluster, port: int) -> None:
+def prepare(kube: KubernetesCluster, port: int) -> None:
     """What the suite takes for granted: its own release of the Gateway API, and a class. And the Service before the gateway."""
-    fetch = ["go", "mod", "download", "-json", MODULE]
+    fetch = ["go", "mod", "download", "-json", GO_MODULE]
     module = json.loads(subprocess.run(fetch, cwd=HERE, check=True, stdout=subprocess.PIPE).stdout)["Dir"]
     kube.install_gateway_api()
     kube.kubectl("apply", "--server-side", "--force-conflicts", "-f", f"{module}/config/crd/standard")
-    kube.make_namespaces("infra", *dict.fromkeys(PODS.values()))
+    kube.make_namespaces("infra", *dict.fromkeys(BACKEND_NAMESPACES.values()))
     gateway = {"type": "LoadBalancer", "ports": [{"port": 80, "targetPort": port}]}
     kube.apply(
         {
@@ -128,24 +130,24 @@ def prepare(kube: Cluster, port: int) -> None:
     )
 
 
-async def run(kube: Cluster, folder: Path, arguments: list[str]) -> int:
+async def run(kube: KubernetesCluster, folder: Path, arguments: list[str]) -> int:
     """The exit code of the suite."""
     account = ServiceAccount(kube.url, kube.token, kube.ca)
-    world = RunningGateway(folder, "kubernetes: {service: infra/gateway, servicePerGateway: true}", account)
-    prepare(kube, world.port)
-    async with Node(kube, folder, BUILT / "echo-basic") as node:
-        ports = {name: node.run(name, namespace) for name, namespace in PODS.items()}
-        async with world:
-            for service in (*PODS, *MORE):
-                await world.sidecar(service, ports.get(service, ports[FIRST]))
-            return await asked(account, {**os.environ, "KUBECONFIG": str(kube.kubeconfig)}, arguments)
+    gateway = RunningGateway(folder, "kubernetes: {service: infra/gateway, servicePerGateway: true}", account)
+    prepare(kube, gateway.port)
+    async with FakeKubelet(kube, folder, BUILD_DIR / "echo-basic") as node:
+        ports = {name: node.run(name, namespace) for name, namespace in BACKEND_NAMESPACES.items()}
+        async with gateway:
+            for service in (*BACKEND_NAMESPACES, *EXTRA_SERVICES):
+                await gateway.start_sidecar(service, ports.get(service, ports[DEFAULT_BACKEND]))
+            return await run_suite(account, {**os.environ, "KUBECONFIG": str(kube.kubeconfig)}, arguments)
 
 
-async def asked(account: ServiceAccount, env: Mapping[str, str], arguments: list[str]) -> int:
-    api = Kubernetes(account)
-    cloud = asyncio.create_task(Cloud(api).run())
+async def run_suite(account: ServiceAccount, env: Mapping[str, str], arguments: list[str]) -> int:
+    api = KubernetesClient(account)
+    cloud = asyncio.create_task(FakeLoadBalancer(api).run())
     try:
-        command = [str(BUILT / "suite"), f"-test.timeout={MINUTES}m", *arguments]
+        command = [str(BUILD_DIR / "suite"), f"-test.timeout={SUITE_TIMEOUT_MINUTES}m", *arguments]
         suite = await asyncio.create_subprocess_exec(*command, env=env)
         ended = asyncio.create_task(suite.wait())
         await asyncio.wait({ended, cloud}, return_when=asyncio.FIRST_COMPLETED)
@@ -162,8 +164,8 @@ def main() -> int:
     parser = argparse.ArgumentParser(
         prog="python -m tests.conformance", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--write", action="store_true", help=f"the page docs/{PAGE.name}")
-    chosen, others = parser.parse_known_args()
+    parser.add_argument("--write", action="store_true", help=f"the page docs/{DOCS_PAGE.name}")
+    options, suite_arguments = parser.parse_known_args()
     if shutil.which("go") is None:
         print("the conformance suite needs Go 1.26 or later: install it", file=sys.stderr)
         return 1
@@ -176,12 +178,12 @@ def main() -> int:
         )
         return 1
     build()
-    with cluster() as kube, tempfile.TemporaryDirectory() as folder:
+    with running_cluster() as kube, tempfile.TemporaryDirectory() as folder:
         report = Path(folder, "report.yaml")
         arguments = [
             "-gateway-class=meshq",
             "-conformance-profiles=GATEWAY-HTTP",
-            f"-supported-features={','.join(FEATURES)}",
+            f"-supported-features={','.join(SUPPORTED_FEATURES)}",
             "-mode=service-per-gateway",
             # The cluster ends with the run.
             "-cleanup-base-resources=false",
@@ -193,9 +195,9 @@ def main() -> int:
             f"-report-output={report}",
         ]
         # Not by the report alone: tests that run side by side end after it is written.
-        code = asyncio.run(run(kube, Path(folder), [*arguments, *others]))
-        if code == 0 and chosen.write:
-            PAGE.write_text(page(report.read_text()))
+        code = asyncio.run(run(kube, Path(folder), [*arguments, *suite_arguments]))
+        if code == 0 and options.write:
+            DOCS_PAGE.write_text(render_page(report.read_text()))
     return code
 
 

@@ -8,62 +8,64 @@ from functools import partial
 from itertools import count
 from typing import Any
 
-from meshq.adapters.kubernetes import Kubernetes
-from meshq.gateway.kube.objects import Kind, Name, name_of
+from meshq.adapters.kubernetes import KubernetesClient
+from meshq.gateway.kube.objects import Kind, NamespacedName, get_namespaced_name
 from tests.support.servers.processes import LOOPBACK
 
-Place = tuple[str, int]
+Endpoint = tuple[str, int]
 """An address and its port."""
 
 
-class Cloud:
+class FakeLoadBalancer:
     """The addresses are 127.1.0.1 and so on, which only Linux has without being told. Ports below 1024 need root."""
 
-    def __init__(self, cluster: Kubernetes) -> None:
+    def __init__(self, cluster: KubernetesClient) -> None:
         self._cluster = cluster
         self._numbers = count(1)
-        self._addresses: dict[Name, str] = {}
-        self._targets: dict[Place, int] = {}
-        self._servers: dict[Place, asyncio.Server] = {}
+        self._addresses: dict[NamespacedName, str] = {}
+        self._targets: dict[Endpoint, int] = {}
+        self._servers: dict[Endpoint, asyncio.Server] = {}
 
     async def run(self) -> None:
         while True:
-            found, version = await self._cluster.objects(Kind.SERVICE.value)
-            for each in found:
-                await self._lead(each)
-            async for change, each in self._cluster.changes(Kind.SERVICE.value, version):
-                await self._lead(each, gone=change == "DELETED")
+            services, version = await self._cluster.list_objects(Kind.SERVICE.value)
+            for each in services:
+                await self._reconcile_service(each)
+            async for change, each in self._cluster.watch(Kind.SERVICE.value, version):
+                await self._reconcile_service(each, deleted=change == "DELETED")
 
-    async def _lead(self, service: Mapping[str, Any], gone: bool = False) -> None:
+    async def _reconcile_service(self, service: Mapping[str, Any], deleted: bool = False) -> None:
         if service["spec"].get("type") != "LoadBalancer":
             return
-        name = name_of(service)
+        name = get_namespaced_name(service)
         if name not in self._addresses:
             self._addresses[name] = f"127.1.0.{next(self._numbers)}"
         address = self._addresses[name]
-        wanted = {} if gone else {(address, each["port"]): each["targetPort"] for each in service["spec"]["ports"]}
-        self._targets.update(wanted)
-        for place in wanted.keys() - self._servers.keys():
-            self._servers[place] = await asyncio.start_server(partial(self._serve, place), *place)
-        for place in [each for each in self._servers if each[0] == address and each not in wanted]:
-            self._servers.pop(place).close()
-        shown = ((service.get("status") or {}).get("loadBalancer") or {}).get("ingress")
-        if not gone and not shown:
+        targets = {} if deleted else {(address, each["port"]): each["targetPort"] for each in service["spec"]["ports"]}
+        self._targets.update(targets)
+        for endpoint in targets.keys() - self._servers.keys():
+            self._servers[endpoint] = await asyncio.start_server(partial(self._serve, endpoint), *endpoint)
+        for endpoint in [each for each in self._servers if each[0] == address and each not in targets]:
+            self._servers.pop(endpoint).close()
+        ingress = ((service.get("status") or {}).get("loadBalancer") or {}).get("ingress")
+        if not deleted and not ingress:
             status = {"loadBalancer": {"ingress": [{"ip": address}]}}
-            await self._cluster.set_status(Kind.SERVICE.path(name), service["metadata"]["resourceVersion"], status)
+            await self._cluster.set_status(
+                Kind.SERVICE.object_path(name), service["metadata"]["resourceVersion"], status
+            )
 
-    async def _serve(self, place: Place, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _serve(self, endpoint: Endpoint, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
-            there, back = await asyncio.open_connection(LOOPBACK, self._targets[place])
+            upstream_reader, upstream_writer = await asyncio.open_connection(LOOPBACK, self._targets[endpoint])
         except OSError:
             writer.close()
             return
-        await asyncio.gather(_carry(reader, back), _carry(there, writer))
+        await asyncio.gather(_pipe(reader, upstream_writer), _pipe(upstream_reader, writer))
 
 
-async def _carry(source: asyncio.StreamReader, to: asyncio.StreamWriter) -> None:
+async def _pipe(source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
     with suppress(OSError):
         while data := await source.read(65536):
-            to.write(data)
-            await to.drain()
-    to.close()
+            sink.write(data)
+            await sink.drain()
+    sink.close()

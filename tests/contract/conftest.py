@@ -15,35 +15,42 @@ import uvloop
 
 from tests.contract.broker.backends import BrokerBackend, EmbeddedBackend, RabbitBackend
 from tests.contract.registry.backends import EmbeddedRegistryBackend, RegistryBackend
-from tests.contract.registry.redis_backends import FastForwardRegistry, RegistryOn, StoreOn, redis_backend
+from tests.contract.registry.redis_backends import (
+    FastForwardRegistry,
+    RedisServersRegistryBackend,
+    RedisServersStoreBackend,
+    redis_backend,
+)
 from tests.contract.store.backends import EmbeddedStoreBackend, StoreBackend
-from tests.support.servers.find import LONG
+from tests.support.servers.find import IS_LONG_RUN
 from tests.support.servers.rabbitmq import Cluster
 from tests.support.servers.vhosts import mesh_vhost
 
-TEST_SECONDS = 240
+TEST_TIMEOUT_SECONDS = 240
 
 
-ON_RABBITMQ = ("test_broker", "test_durable")
+DEFAULT_RABBITMQ_SUITES = ("test_broker", "test_durable")
 """The suites of the port itself, and of what is promised on it: `make test` runs them over one node of RabbitMQ as well, `make test-all`
 all suites over three."""
-REDISES = (
+REDIS_BACKENDS = (
     pytest.param("redis", marks=pytest.mark.redis),
     pytest.param("redis8", marks=pytest.mark.docker),
     # What differs there is run each time by test_redis_servers.py.
     pytest.param("redis cluster", marks=[pytest.mark.redis, pytest.mark.long]),
     pytest.param("redis sentinel", marks=[pytest.mark.redis, pytest.mark.long]),
 )
-REGISTRIES = ("embedded", *REDISES)
+REGISTRY_BACKENDS = ("embedded", *REDIS_BACKENDS)
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     embedded = ["embedded", "embedded on disk"] if metafunc.definition.get_closest_marker("on_disk") else ["embedded"]
     if "stores" in metafunc.fixturenames:
-        metafunc.parametrize("stores", [*embedded, *REDISES], indirect=True)
+        metafunc.parametrize("stores", [*embedded, *REDIS_BACKENDS], indirect=True)
     if "backend" in metafunc.fixturenames and "backend" not in metafunc.module.__dict__:
-        each_time = not LONG and metafunc.module.__name__.rpartition(".")[2] in ON_RABBITMQ
-        rabbitmq = pytest.param("rabbitmq", marks=[pytest.mark.rabbitmq] + ([] if each_time else [pytest.mark.long]))
+        runs_by_default = not IS_LONG_RUN and metafunc.module.__name__.rpartition(".")[2] in DEFAULT_RABBITMQ_SUITES
+        rabbitmq = pytest.param(
+            "rabbitmq", marks=[pytest.mark.rabbitmq] + ([] if runs_by_default else [pytest.mark.long])
+        )
         versions = ("rabbitmq4", "rabbitmq3") if metafunc.module.__name__.endswith(".test_broker") else ("rabbitmq4",)
         containers = [pytest.param(name, marks=pytest.mark.docker) for name in versions]
         metafunc.parametrize("backend", [*embedded, rabbitmq, *containers], indirect=True)
@@ -59,7 +66,7 @@ def backend(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[BrokerBa
         yield RabbitBackend(cluster.url(vhost))
 
 
-@pytest.fixture(params=REGISTRIES)
+@pytest.fixture(params=REGISTRY_BACKENDS)
 def registries(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[RegistryBackend]:
     for module in ("scripts", "registry"):  # these tests ask what Redis answers, not how soon
         monkeypatch.setattr(f"meshq.adapters.redis.{module}.CALL_SECONDS", 60.0)
@@ -67,7 +74,7 @@ def registries(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) 
         yield EmbeddedRegistryBackend()
         return
     with redis_backend(
-        request, request.param, FastForwardRegistry if request.param == "redis" else RegistryOn
+        request, request.param, FastForwardRegistry if request.param == "redis" else RedisServersRegistryBackend
     ) as backend:
         yield backend
 
@@ -77,7 +84,7 @@ def stores(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[StoreBack
     if request.param.startswith("embedded"):
         yield EmbeddedStoreBackend(tmp_path / "store.db" if request.param == "embedded on disk" else None)
         return
-    with redis_backend(request, request.param, StoreOn) as backend:
+    with redis_backend(request, request.param, RedisServersStoreBackend) as backend:
         yield backend
 
 
@@ -94,7 +101,7 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
 
 async def _run(test: Any, arguments: dict[str, Any]) -> None:
     try:
-        async with asyncio.timeout(TEST_SECONDS):
+        async with asyncio.timeout(TEST_TIMEOUT_SECONDS):
             await test(**arguments)
     finally:
         for value in arguments.values():

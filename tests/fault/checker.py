@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
 
-class Report(NamedTuple):
+class QueueCheckReport(NamedTuple):
     attempted: int
     acknowledged: int
     delivered: int
@@ -36,19 +36,19 @@ class Report(NamedTuple):
         )
 
 
-def check(
+def check_total_queue(
     attempted: Collection[str], acknowledged: Collection[str], delivered: Iterable[str], dead: Collection[str] = ()
-) -> Report:
+) -> QueueCheckReport:
     """`delivered` has an id for each time it was delivered. Only after a full drain: until then what waits looks lost."""
-    times = Counter(delivered)
-    sent, taken, buried = set(attempted), set(acknowledged), set(dead)
-    return Report(
+    delivery_counts = Counter(delivered)
+    sent, accepted, dead_lettered = set(attempted), set(acknowledged), set(dead)
+    return QueueCheckReport(
         len(sent),
-        len(taken),
-        len(times),
-        len(buried),
-        lost=frozenset(taken - times.keys() - buried),
-        unexpected=frozenset((times.keys() | buried) - sent),
-        duplicated={ident: count for ident, count in times.items() if count > 1},
-        recovered=len((times.keys() & sent) - taken),
+        len(accepted),
+        len(delivery_counts),
+        len(dead_lettered),
+        lost=frozenset(accepted - delivery_counts.keys() - dead_lettered),
+        unexpected=frozenset((delivery_counts.keys() | dead_lettered) - sent),
+        duplicated={message_id: count for message_id, count in delivery_counts.items() if count > 1},
+        recovered=len((delivery_counts.keys() & sent) - accepted),
     )

@@ -10,36 +10,44 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from meshq.core.protocol.topology import work_queue
-from tests.fault.checker import Report
+from tests.fault.checker import QueueCheckReport
 from tests.fault.durable_load import (
-    SELDOM,
+    SLOW_SEND_INTERVAL_SECONDS,
     History,
     Target,
-    batch,
-    call,
-    delivered,
+    batch_target,
+    drain_and_check,
+    durable_call_target,
     durable_load,
-    event,
-    settled,
-    waited,
+    event_target,
+    list_delivered_ids,
+    request_reply_target,
 )
-from tests.support.processes.pods import App, Pod, ProcessMesh, Sidecar, ask, environment, mesh
+from tests.support.processes.pods import (
+    AppProcess,
+    ProcessMesh,
+    ProcessPod,
+    SidecarProcess,
+    environment,
+    http_request,
+    running_process_mesh,
+)
 from tests.support.servers.processes import wait_for
 from tests.support.servers.rabbitmq import Cluster, Node
 
-SUBSCRIBE = "settled:payments.settled@1=/on/settled,journal:payments.booked@1=/on/booked:ordered"
+SUBSCRIPTIONS = "settled:payments.settled@1=/on/settled,journal:payments.booked@1=/on/booked:ordered"
 TARGETS: tuple[Target, ...] = (
-    call("orders"),
-    call("orders@1"),
-    event("payments.settled"),
-    call("orders", key="customer-1"),
-    event("payments.booked", key="account-1"),
+    durable_call_target("orders"),
+    durable_call_target("orders@1"),
+    event_target("payments.settled"),
+    durable_call_target("orders", key="customer-1"),
+    event_target("payments.booked", key="account-1"),
 )
-IN_ORDER = ("3", "4")
+ORDERED_SENDERS = ("3", "4")
 """The senders of TARGETS whose messages have one key."""
-RESULTS_ASKED = 20
-CROWD = 5
-BATCH = 5
+RESULTS_TO_CHECK = 20
+EXTRA_SENDER_COUNT = 5
+BATCH_SIZE = 5
 
 
 class Deployment:
@@ -54,24 +62,30 @@ class Deployment:
         shop_variables: Mapping[str, str],
     ) -> None:
         self.mesh = found
-        own = {"subscribe": SUBSCRIBE, "ordered": "1", "retry": "20:1s", "app_timeout": "5s", **settings}
-        self.one = found.pod("orders", variables, instance="one", **own)
-        self.two = found.pod("orders", variables, instance="two", **own)
+        service_settings = {
+            "subscribe": SUBSCRIPTIONS,
+            "ordered": "1",
+            "retry": "20:1s",
+            "app_timeout": "5s",
+            **settings,
+        }
+        self.one = found.pod("orders", variables, instance="one", **service_settings)
+        self.two = found.pod("orders", variables, instance="two", **service_settings)
         self.shop = found.sidecar("shop", shop_variables, instance="shop", **shop_settings)
         for part in (self.one.app, self.two.app, self.one.sidecar, self.two.sidecar, self.shop):
             part.wait_ready()
         wait_for(lambda: len(self.shop.instances("orders")) == 2, 90, "both instances known to the shop")
 
     @property
-    def pods(self) -> tuple[Pod, Pod]:
+    def pods(self) -> tuple[ProcessPod, ProcessPod]:
         return self.one, self.two
 
     @property
-    def sidecars(self) -> tuple[Sidecar, Sidecar, Sidecar]:
+    def sidecars(self) -> tuple[SidecarProcess, SidecarProcess, SidecarProcess]:
         return self.one.sidecar, self.two.sidecar, self.shop
 
     @property
-    def apps(self) -> tuple[App, App]:
+    def apps(self) -> tuple[AppProcess, AppProcess]:
         return self.one.app, self.two.app
 
     def wait_ready(self) -> None:
@@ -80,64 +94,72 @@ class Deployment:
 
     def wait_delivered(self, count: int) -> None:
         """Until the apps began with `count` more."""
-        wanted = len(delivered(self.one.app)) + count
-        wait_for(lambda: len(delivered(self.one.app)) >= wanted, 90, f"{count} more deliveries", poll=0.05)
+        target_count = len(list_delivered_ids(self.one.app)) + count
+        wait_for(
+            lambda: len(list_delivered_ids(self.one.app)) >= target_count, 90, f"{count} more deliveries", poll=0.05
+        )
 
-    def crowd(self) -> dict[str, tuple[Sidecar, Target]]:
+    def start_extra_senders(self) -> dict[str, tuple[SidecarProcess, Target]]:
         """Senders in sidecars of their own, each connected to one node or another: `<way> <number>` -> who sends what."""
-        shops = [self.mesh.sidecar("shop", instance=f"shop-{number}") for number in range(CROWD)]
+        shops = [self.mesh.sidecar("shop", instance=f"shop-{number}") for number in range(EXTRA_SENDER_COUNT)]
         for shop in shops:
             shop.wait_ready()
         return {
-            f"{way} {number}": (shop, target._replace(between=SELDOM))
+            f"{kind} {number}": (shop, target._replace(interval=SLOW_SEND_INTERVAL_SECONDS))
             for number, shop in enumerate(shops)
-            for way, target in {
-                "durable": call("orders"),
-                "in order": call("orders", key=f"customer-{number}"),
-                "waited": waited("orders"),
-                "batch": batch("payments.settled", BATCH),
+            for kind, target in {
+                "durable": durable_call_target("orders"),
+                "in order": durable_call_target("orders", key=f"customer-{number}"),
+                "waited": request_reply_target("orders"),
+                "batch": batch_target("payments.settled", BATCH_SIZE),
             }.items()
         }
 
     @contextmanager
-    def load(self, *targets: Target, crowd: Mapping[str, tuple[Sidecar, Target]] | None = None) -> Iterator[History]:
+    def load(
+        self, *targets: Target, extra_senders: Mapping[str, tuple[SidecarProcess, Target]] | None = None
+    ) -> Iterator[History]:
         """Of the shop, and of a crowd beside it."""
         senders = {str(number): (self.shop, target) for number, target in enumerate(targets or TARGETS)}
-        with durable_load(senders | dict(crowd or {})) as history:
+        with durable_load(senders | dict(extra_senders or {})) as history:
             history.wait_for_more(50)
             yield history
 
-    def judge(self, history: History, *, duplicates: bool, results: bool = True) -> Report:
+    def assert_guarantees(self, history: History, *, duplicates: bool, results: bool = True) -> QueueCheckReport:
         """The full drain, then what must hold of every history. `duplicates`: whether the fault may cause them."""
-        report = settled(history, self.one.app)
-        print(f"{report}; answers {dict(history.answers)}")
+        report = drain_and_check(history, self.one.app)
+        print(f"{report}; answers {dict(history.responses)}")
         assert report.lost == frozenset(), report
         assert report.unexpected == frozenset(), report
         if not duplicates:
             assert report.duplicated == {}, report
         assert sum(sidecar.metric("dead_lettered_total") for sidecar in self.sidecars) == 0
-        for sender in IN_ORDER:
-            assert_in_order(history.order.get(sender, []), delivered(self.one.app))
+        for sender in ORDERED_SENDERS:
+            assert_in_order(history.order.get(sender, []), list_delivered_ids(self.one.app))
         if results:
             self._assert_results(history)
         return report
 
     def _assert_results(self, history: History) -> None:
         """Of the last calls that were accepted each has its result."""
-        for ident in history.requests[-RESULTS_ASKED:]:
-            wait_for(lambda ident=ident: self._result(ident) == 200, 90, f"the result of {ident}")  # type: ignore[misc]
+        for message_id in history.requests[-RESULTS_TO_CHECK:]:
+            wait_for(
+                lambda message_id=message_id: self._get_result_status(message_id) == 200,
+                90,
+                f"the result of {message_id}",
+            )  # type: ignore[misc]
 
-    def _result(self, ident: str) -> int:
-        return ask(self.shop.port, f"/v1/requests/{ident}").status
+    def _get_result_status(self, message_id: str) -> int:
+        return http_request(self.shop.port, f"/v1/requests/{message_id}").status
 
 
-def assert_in_order(sent: list[str], came: list[str]) -> None:
+def assert_in_order(sent: list[str], received: list[str]) -> None:
     """What one sender was acknowledged, with one key, was begun in that order; what came twice counts where it came first."""
     first: dict[str, int] = {}
-    for place, ident in enumerate(came):
-        first.setdefault(ident, place)
-    places = [first[ident] for ident in sent if ident in first]
-    disorder = [sent[i : i + 2] for i in range(len(places) - 1) if places[i] > places[i + 1]]
+    for position, message_id in enumerate(received):
+        first.setdefault(message_id, position)
+    positions = [first[message_id] for message_id in sent if message_id in first]
+    disorder = [sent[i : i + 2] for i in range(len(positions) - 1) if positions[i] > positions[i + 1]]
     assert disorder == []
 
 
@@ -153,11 +175,11 @@ def deploy(
     shop_environment: Mapping[str, str] | None = None,
 ) -> Iterator[Deployment]:
     """Settings of the service's and the shop's sidecars, and other variables of their environments."""
-    with mesh(broker_url, redis_url, folder) as found:
+    with running_process_mesh(broker_url, redis_url, folder) as found:
         yield Deployment(found, settings or {}, shop or {}, environment or {}, shop_environment or {})
 
 
-def dead_letters(deployment: Deployment) -> list[dict[str, object]]:
+def list_dead_letters(deployment: Deployment) -> list[dict[str, object]]:
     """What `meshq dead list` shows."""
     urls = {"MESHQ_BROKER_URL": deployment.mesh.broker_url, "MESHQ_REGISTRY_URL": deployment.mesh.registry_url}
     command = [sys.executable, "-m", "meshq", "dead", "list", "--limit", "10000", "-o", "json"]
@@ -167,43 +189,51 @@ def dead_letters(deployment: Deployment) -> list[dict[str, object]]:
     return found
 
 
-def dead_idents(deployment: Deployment, history: History) -> list[str]:
+def list_dead_letter_ids(deployment: Deployment, history: History) -> list[str]:
     """The ids of those of this history."""
-    return [history.idents[str(row["id"])] for row in dead_letters(deployment) if row["id"] in history.idents]
+    return [
+        history.ids_by_message_id[str(row["id"])]
+        for row in list_dead_letters(deployment)
+        if row["id"] in history.ids_by_message_id
+    ]
 
 
-def lasting(seconds: float) -> None:
+def wait_seconds(seconds: float) -> None:
     """For a fault that is a length of time."""
     until = time.monotonic() + seconds
     wait_for(lambda: time.monotonic() >= until, seconds + 30, "the fault's time over")
 
 
-def ready(cluster: Cluster, vhost: str, queue: str) -> int | None:
+def count_ready_messages(cluster: Cluster, vhost: str, queue: str) -> int | None:
     """Messages ready in a queue, as the broker counts them; None where there is no such queue."""
     found = [each for each in cluster.management.queues(vhost) if each["name"] == queue]
     return found[0].get("messages_ready") if found else None
 
 
-def leader(cluster: Cluster, vhost: str, queue: str) -> Node:
+def find_leader(cluster: Cluster, vhost: str, queue: str) -> Node:
     name = next(found["leader"] for found in cluster.management.queues(vhost) if found["name"] == queue)
     return next(node for node in cluster.nodes if node.name == name)
 
 
-def leaders(cluster: Cluster, vhost: str) -> dict[str, str]:
+def get_leaders(cluster: Cluster, vhost: str) -> dict[str, str]:
     """Quorum queue -> name of the node that leads it."""
     found = cluster.management.queues(vhost)
     return {str(each["name"]): str(each.get("leader")) for each in found if each.get("type") == "quorum"}
 
 
-def wait_kept(cluster: Cluster, vhost: str) -> None:
-    """Until a node that is killed knows its queues when it is back (see Node.keeps)."""
-    names = leaders(cluster, vhost)
-    wait_for(lambda: all(node.keeps(vhost, name) for node in cluster.nodes for name in names), 60, "the queues on disk")
+def wait_queues_persisted(cluster: Cluster, vhost: str) -> None:
+    """Until a node that is killed knows its queues when it is back (see Node.has_persisted_queue)."""
+    names = get_leaders(cluster, vhost)
+    wait_for(
+        lambda: all(node.has_persisted_queue(vhost, name) for node in cluster.nodes for name in names),
+        60,
+        "the queues on disk",
+    )
 
 
-def follower(cluster: Cluster, vhost: str, queue: str) -> Node:
-    first = leader(cluster, vhost, queue)
+def find_follower(cluster: Cluster, vhost: str, queue: str) -> Node:
+    first = find_leader(cluster, vhost, queue)
     return next(node for node in cluster.nodes if node is not first)
 
 
-WORK = work_queue("orders.v1")
+WORK_QUEUE = work_queue("orders.v1")

@@ -1,5 +1,5 @@
 """Messages that go on in the background while a test breaks something: calls and events, each with an id of its own, and what its
-sender was told. `settled` waits for the full drain and has the checker judge the history."""
+sender was told. `drain_and_check` waits for the full drain and has the checker judge the history."""
 
 import http.client
 import threading
@@ -10,45 +10,45 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
-from tests.fault.checker import Report, check
-from tests.support.processes.pods import App, Connection, Sidecar
+from tests.fault.checker import QueueCheckReport, check_total_queue
+from tests.support.processes.pods import AppProcess, KeepAliveConnection, SidecarProcess
 from tests.support.servers.processes import wait_for
 
-BETWEEN = 0.05
+SEND_INTERVAL_SECONDS = 0.05
 """Seconds between two messages of one sender: the load is to be there, not to take the machine."""
-SELDOM = 0.25
+SLOW_SEND_INTERVAL_SECONDS = 0.25
 """The same of one among many."""
-DRAINED_WITHIN = 120.0
+DRAIN_TIMEOUT_SECONDS = 120.0
 
 
 class Target(NamedTuple):
     path: str
     """On the sidecar's port."""
-    fields: Mapping[str, str]
+    headers: Mapping[str, str]
     body: bytes = b"x"
-    between: float = BETWEEN
+    interval: float = SEND_INTERVAL_SECONDS
 
 
-def call(address: str, key: str = "") -> Target:
+def durable_call_target(address: str, key: str = "") -> Target:
     ordered = {"Meshq-Key": key} if key else {}
     return Target(f"/v1/call/{address}/work", {"Prefer": "respond-async", **ordered})
 
 
-def waited(address: str) -> Target:
+def request_reply_target(address: str) -> Target:
     return Target(f"/v1/call/{address}/work", {"Meshq-Timeout": "2s"})
 
 
-def event(name: str, key: str = "") -> Target:
+def event_target(name: str, key: str = "") -> Target:
     return Target(f"/v1/publish/{name}", {"Meshq-Key": key} if key else {})
 
 
-def batch(name: str, size: int) -> Target:
+def batch_target(name: str, size: int) -> Target:
     """Events that have one id."""
     events = f"[{','.join(['{}'] * size)}]".encode()
     return Target(f"/v1/publish/{name}", {"Content-Type": "application/cloudevents-batch+json"}, events)
 
 
-class Silence(NamedTuple):
+class SuccessGap(NamedTuple):
     seconds: float
     since: float
     """Of time.monotonic()."""
@@ -62,82 +62,84 @@ class History:
         self.acknowledged: set[str] = set()
         self.order: dict[str, list[str]] = {}
         """Sender -> what it was acknowledged, in order."""
-        self.idents: dict[str, str] = {}
+        self.ids_by_message_id: dict[str, str] = {}
         """Message id -> id"""
         self.requests: list[str] = []
         """Message ids of the calls that were accepted."""
-        self.answers: Counter[str] = Counter()
+        self.responses: Counter[str] = Counter()
         """Status and code, or the error."""
         self.successes = Counter(dict.fromkeys(senders, 0))
         """Sender -> how often it was told that all is well."""
-        self.silences = dict.fromkeys(senders, Silence(0.0, 0.0))
+        self.longest_gaps = dict.fromkeys(senders, SuccessGap(0.0, 0.0))
         """Sender -> the longest time between two of them while its sidecar was there."""
         self._stop = threading.Event()
 
-    def run(self, name: str, sidecar: Sidecar, target: Target) -> None:
-        path, fields, body, between = target
-        connection: Connection | None = None
+    def run(self, name: str, sidecar: SidecarProcess, target: Target) -> None:
+        path, headers, body, interval = target
+        connection: KeepAliveConnection | None = None
         last = time.monotonic()
-        while not self._stop.wait(between):
-            ident = f"{name}-{uuid.uuid4().hex[:12]}"
-            self.attempted.add(ident)
+        while not self._stop.wait(interval):
+            request_id = f"{name}-{uuid.uuid4().hex[:12]}"
+            self.attempted.add(request_id)
             try:
-                connection = connection or Connection(sidecar.port, timeout=60)
-                answer = connection.ask("POST", path, {"X-Id": ident, **fields}, body)
+                connection = connection or KeepAliveConnection(sidecar.port, timeout=60)
+                response = connection.request("POST", path, {"X-Id": request_id, **headers}, body)
             except (OSError, http.client.HTTPException) as error:
-                self.answers[type(error).__name__] += 1
+                self.responses[type(error).__name__] += 1
                 if isinstance(error, ConnectionRefusedError):
                     last = time.monotonic()
                 if connection is not None:
                     connection.close()
                 connection = None
                 continue
-            self.silences[name] = max(self.silences[name], Silence(time.monotonic() - last, last))
-            self.answers[f"{answer.status} {answer.code}".strip()] += 1
-            if answer.status in (200, 202) and b'"refused"' not in answer.body:
+            self.longest_gaps[name] = max(self.longest_gaps[name], SuccessGap(time.monotonic() - last, last))
+            self.responses[f"{response.status} {response.code}".strip()] += 1
+            if response.status in (200, 202) and b'"refused"' not in response.body:
                 self.successes[name] += 1
                 last = time.monotonic()
-            if answer.status == 202:
-                self.acknowledged.add(ident)
-                self.order.setdefault(name, []).append(ident)
-                if "Meshq-Message-Id" in answer.headers:  # a batch has none
-                    self.idents[answer.headers["Meshq-Message-Id"]] = ident
-                if "Location" in answer.headers:
-                    self.requests.append(answer.headers["Meshq-Message-Id"])
+            if response.status == 202:
+                self.acknowledged.add(request_id)
+                self.order.setdefault(name, []).append(request_id)
+                if "Meshq-Message-Id" in response.headers:  # a batch has none
+                    self.ids_by_message_id[response.headers["Meshq-Message-Id"]] = request_id
+                if "Location" in response.headers:
+                    self.requests.append(response.headers["Meshq-Message-Id"])
         if connection is not None:
             connection.close()
 
-    def begin_silences(self) -> dict[str, float]:
+    def reset_gaps(self) -> dict[str, float]:
         """Measure them anew, because starting is no fault. Returns the longest of each sender so far, in seconds."""
-        before, self.silences = self.silences, dict.fromkeys(self.silences, Silence(0.0, 0.0))
-        return {name: round(silence.seconds, 1) for name, silence in before.items()}
+        before, self.longest_gaps = self.longest_gaps, dict.fromkeys(self.longest_gaps, SuccessGap(0.0, 0.0))
+        return {name: round(gap.seconds, 1) for name, gap in before.items()}
 
     def stop(self) -> None:
         self._stop.set()
 
-    def wait_for_more(self, count: int, within: float = 90.0) -> None:
+    def wait_for_more(self, count: int, timeout: float = 90.0) -> None:
         """Until `count` more messages were accepted."""
-        wanted = len(self.acknowledged) + count
+        target_count = len(self.acknowledged) + count
         try:
-            wait_for(lambda: len(self.acknowledged) >= wanted, within, f"{count} more messages accepted", poll=0.05)
+            wait_for(
+                lambda: len(self.acknowledged) >= target_count, timeout, f"{count} more messages accepted", poll=0.05
+            )
         except TimeoutError as error:
-            raise TimeoutError(f"{error}; so far {dict(self.answers)}") from None
+            raise TimeoutError(f"{error}; so far {dict(self.responses)}") from None
 
-    def wait_for_each(self, count: int, within: float) -> None:
+    def wait_for_each_sender(self, count: int, timeout: float) -> None:
         """Until every sender has `count` more successes."""
         before = Counter(self.successes)
 
         def behind() -> dict[str, int]:
-            return {name: more for name in self.silences if (more := self.successes[name] - before[name]) < count}
+            return {name: more for name in self.longest_gaps if (more := self.successes[name] - before[name]) < count}
 
         try:
-            wait_for(lambda: not behind(), within, f"{count} successes of every sender", poll=0.05)
+            wait_for(lambda: not behind(), timeout, f"{count} successes of every sender", poll=0.05)
         except TimeoutError as error:
-            raise TimeoutError(f"{error}; behind are {behind()}; answers {dict(self.answers)}") from None
+            raise TimeoutError(f"{error}; behind are {behind()}; answers {dict(self.responses)}") from None
 
 
 @contextmanager
-def durable_load(senders: Mapping[str, tuple[Sidecar, Target]]) -> Iterator[History]:
+def durable_load(senders: Mapping[str, tuple[SidecarProcess, Target]]) -> Iterator[History]:
     """Each sends while the body runs."""
     history = History(senders)
     threads = [
@@ -154,19 +156,19 @@ def durable_load(senders: Mapping[str, tuple[Sidecar, Target]]) -> Iterator[Hist
             thread.join()
 
 
-def delivered(*apps: App) -> list[str]:
+def list_delivered_ids(*apps: AppProcess) -> list[str]:
     """The ids that the apps began with, one for each time. Apps that share a journal are named once."""
     return [record.headers["x-id"] for app in apps for record in app.handled() if "x-id" in record.headers]
 
 
-def settled(
-    history: History, app: App, dead: Callable[[], Collection[str]] = set, within: float = DRAINED_WITHIN
-) -> Report:
-    """Wait until all that was acknowledged was delivered or is dead, then judge. What is missing after `within` seconds is lost."""
+def drain_and_check(
+    history: History, app: AppProcess, dead: Callable[[], Collection[str]] = set, timeout: float = DRAIN_TIMEOUT_SECONDS
+) -> QueueCheckReport:
+    """Wait until all that was acknowledged was delivered or is dead, then judge. What is missing after `timeout` seconds is lost."""
 
     def drained() -> bool:
-        return history.acknowledged <= {*delivered(app), *dead()}
+        return history.acknowledged <= {*list_delivered_ids(app), *dead()}
 
     with suppress(TimeoutError):  # the report says what is missing
-        wait_for(drained, within, "the full drain", poll=0.25)
-    return check(history.attempted, history.acknowledged, delivered(app), dead())
+        wait_for(drained, timeout, "the full drain", poll=0.25)
+    return check_total_queue(history.attempted, history.acknowledged, list_delivered_ids(app), dead())

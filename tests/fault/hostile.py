@@ -17,18 +17,18 @@ import redis
 from pika import frame, spec
 from pika.exceptions import AMQPError
 
-from meshq.adapters.redis.scripts import Keys
-from meshq.core.acl.permissions import COMMANDS
+from meshq.adapters.redis.scripts import RegistryKeys
+from meshq.core.acl.permissions import REDIS_COMMANDS
 from meshq.core.protocol import topology
 from meshq.core.protocol.message import CONTENT_TYPE
 
 T = TypeVar("T")
 
-NAME = "evil"
-PAUSE = 0.01
+HOSTILE_SERVICE = "evil"
+SEND_INTERVAL_SECONDS = 0.01
 """Seconds between two things that it says: it is to find what one message can do, not to win by their number."""
-LARGE = 2**20
-SERVICES = ("orders", "shop", NAME)
+LARGE_BYTES = 2**20
+SERVICES = ("orders", "shop", HOSTILE_SERVICE)
 NUMBERS = (0, 1, -1, 2, 255, 65535, 2**31 - 1, 2**31, 2**32 - 1, 2**53, 2**63 - 1, 2**64 - 1)
 TEXTS = (
     "",
@@ -47,36 +47,50 @@ TEXTS = (
 )
 
 
-class Draw(Random):
+class FuzzRandom(Random):
     """What a message can be made of."""
 
-    def each(self, what: Sequence[T]) -> Iterator[T]:
+    def cycle_shuffled(self, items: Sequence[T]) -> Iterator[T]:
         """All of them in a random order, again and again: so none is left out."""
         while True:
-            yield from self.sample(what, len(what))
+            yield from self.sample(items, len(items))
 
     keys: tuple[str, ...] = ()
     """Of bindings, besides those that anybody can guess."""
 
     def text(self) -> str:
-        return self.choice((*TEXTS, *SERVICES, NAME))
+        return self.choice((*TEXTS, *SERVICES, HOSTILE_SERVICE))
 
     def name(self) -> str:
         """Of a queue or an exchange."""
         service, number = self.choice(SERVICES), self.randrange(3)
-        shared = (topology.CALLS, topology.EVENTS, topology.REPLIES, topology.DEAD, topology.DELAY, topology.RETURN)
-        own = f"meshq.{NAME}.{number}"
+        shared = (
+            topology.CALLS_EXCHANGE,
+            topology.EVENTS_EXCHANGE,
+            topology.REPLIES_EXCHANGE,
+            topology.DEAD_LETTER_EXCHANGE,
+            topology.DELAY_EXCHANGE,
+            topology.RETURN_EXCHANGE,
+        )
+        own = f"meshq.{HOSTILE_SERVICE}.{number}"
         theirs = f"meshq.{service}.{self.choice(('v1.call', 'v1.work', 'v1.dead', 'results', 'v1.key.0'))}"
-        return self.choice((own, own, theirs, *shared, topology.LOST, "", "amq.topic", "amq.fanout", self.text()))
+        return self.choice((own, own, theirs, *shared, topology.LOST_QUEUE, "", "amq.topic", "amq.fanout", self.text()))
 
     def key(self) -> str:
         """That leads somewhere, or nowhere."""
         service = self.choice(SERVICES)
         topic = f"{service}.v1"
         to = self.choice(
-            (topology.call_key(topic), topology.work_key(topic), topology.results_key(service), *self.keys)
+            (
+                topology.call_routing_key(topic),
+                topology.work_routing_key(topic),
+                topology.results_routing_key(service),
+                *self.keys,
+            )
         )
-        return self.choice((to, to, to, topology.delay_key(self.randrange(3), self.name()), self.name(), self.text()))
+        return self.choice(
+            (to, to, to, topology.delay_routing_key(self.randrange(3), self.name()), self.name(), self.text())
+        )
 
     def value(self, depth: int = 0) -> Any:
         """Of any type that AMQP's tables have."""
@@ -105,7 +119,7 @@ class Draw(Random):
     def body(self) -> bytes:
         """Records of wire version 1 that are nearly right, or anything."""
         if self.random() < 0.1:
-            return self.randbytes(self.choice((0, 1, 9, 100, LARGE)))
+            return self.randbytes(self.choice((0, 1, 9, 100, LARGE_BYTES)))
         records = b"".join(self._record() for _ in range(self.choice((1, 1, 1, 2, 5))))
         return records if self.random() < 0.9 else records[: self.randrange(len(records))]
 
@@ -129,21 +143,21 @@ class Draw(Random):
             return struct.pack(">BII", 1, len(packed), len(payload)) + packed + payload
         return b"\x01"
 
-    def fields(self, depth: int = 0) -> bytes:
+    def raw_table(self, depth: int = 0) -> bytes:
         """A table on the wire, with values that no client writes: times after all years, types that there are not, tables in tables."""
         many = self.choice((0, 1, 1, 2, 2, 3 if depth else 200))
         entries = b"".join(
-            _short(self.choice((b"x-death", b"CC", b"BCC", b"count", b"%d" % n, b""))) + self._field(depth)
+            _short_string(self.choice((b"x-death", b"CC", b"BCC", b"count", b"%d" % n, b""))) + self._raw_value(depth)
             for n in range(many)
         )
         if not depth and self.random() < 0.1:  # nearly all that a frame takes
             entries += b"\x01xS" + struct.pack(">I", 60_000) + bytes(60_000)
         return struct.pack(">I", len(entries)) + entries
 
-    def _field(self, depth: int) -> bytes:
+    def _raw_value(self, depth: int) -> bytes:
         kind = self.choice("tbBsuIilLfdDSxATFV?")
         if kind in "AF" and depth < 3:
-            return kind.encode() + self.fields(depth + 1)
+            return kind.encode() + self.raw_table(depth + 1)
         if kind == "F":  # once as deep as the frame takes
             deep = struct.pack(">I", 0)
             for _ in range(self.choice((5, 100, 2000))):
@@ -159,7 +173,7 @@ class Draw(Random):
         """At their limits, or as the mesh sets them."""
         usual = {
             "content_type": CONTENT_TYPE,
-            "user_id": NAME,
+            "user_id": HOSTILE_SERVICE,
             "message_id": "evil",
             "type": "call",
             "delivery_mode": 2,
@@ -167,7 +181,7 @@ class Draw(Random):
         odd: dict[str, Callable[[], Any]] = {
             **dict.fromkeys(("content_type", "content_encoding", "correlation_id", "message_id"), self.text),
             **dict.fromkeys(("type", "app_id", "cluster_id"), self.text),
-            "user_id": lambda: self.choice((None, None, NAME, "shop")),
+            "user_id": lambda: self.choice((None, None, HOSTILE_SERVICE, "shop")),
             "reply_to": self.key,
             "expiration": lambda: self.choice(("0", "1", "60000", "-1", "soon", str(2**32))),
             "timestamp": lambda: self.choice(NUMBERS),
@@ -179,25 +193,25 @@ class Draw(Random):
         )
 
 
-def _short(text: bytes) -> bytes:
+def _short_string(text: bytes) -> bytes:
     return struct.pack(">B", len(text)) + text
 
 
-class Hostile:
+class Fuzzer:
     """Something that speaks until it is stopped, in a thread of its own."""
 
     def __init__(self, seed: int) -> None:
-        self.draw = Draw(seed)
-        self.said: Counter[str] = Counter()
+        self.rng = FuzzRandom(seed)
+        self.sent: Counter[str] = Counter()
         """How often it said what,"""
-        self.heard: Counter[str] = Counter()
+        self.received: Counter[str] = Counter()
         """and was answered what."""
         self.failure: BaseException | None = None
-        self._over = threading.Event()
+        self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run)
 
     @property
-    def unsaid(self) -> set[str]:
+    def untried(self) -> set[str]:
         """What it has not said yet."""
         raise NotImplementedError
 
@@ -206,20 +220,20 @@ class Hostile:
 
     def stop(self) -> None:
         """Raises what went wrong with this tool itself."""
-        self._over.set()
+        self._stopped.set()
         self._thread.join()
         if self.failure is not None:
             raise self.failure
 
     def _run(self) -> None:
         try:
-            while not self._over.wait(PAUSE):
-                self.speak()
+            while not self._stopped.wait(SEND_INTERVAL_SECONDS):
+                self.send_next()
             self.close()
         except BaseException as error:  # noqa: BLE001 - the test is to fail of it, not only this thread
             self.failure = error
 
-    def speak(self) -> None:
+    def send_next(self) -> None:
         raise NotImplementedError
 
     def close(self) -> None:
@@ -228,23 +242,32 @@ class Hostile:
 
 # --- to the broker ----------------------------------------------------------------------------------------------------------
 
-ENDING = ("Connection.", "Channel.Open", "Basic.Deliver", "Basic.Return", "Basic.GetEmpty")
-FATAL = tuple(each for each in spec.methods.values() if each.NAME.startswith(ENDING) or each.NAME.endswith("Ok"))
+FATAL_PREFIXES = ("Connection.", "Channel.Open", "Basic.Deliver", "Basic.Return", "Basic.GetEmpty")
+FATAL_METHODS = tuple(
+    each for each in spec.methods.values() if each.NAME.startswith(FATAL_PREFIXES) or each.NAME.endswith("Ok")
+)
 """What only a server says, or nobody at this time: the broker closes the connection, so it is said seldom."""
-USUAL = tuple(each for each in spec.methods.values() if each not in FATAL)
+REGULAR_METHODS = tuple(each for each in spec.methods.values() if each not in FATAL_METHODS)
 CHANNELS = 4
-REACHED = (topology.CALLS, topology.CALLS, topology.CALLS, topology.REPLIES, topology.EVENTS, topology.DELAY)
+WRITABLE_EXCHANGES = (
+    topology.CALLS_EXCHANGE,
+    topology.CALLS_EXCHANGE,
+    topology.CALLS_EXCHANGE,
+    topology.REPLIES_EXCHANGE,
+    topology.EVENTS_EXCHANGE,
+    topology.DELAY_EXCHANGE,
+)
 """Where it may publish."""
 
 
-class OfBroker(Hostile):
+class AmqpFuzzer(Fuzzer):
     """Every method of AMQP, with whatever arguments."""
 
     def __init__(self, seed: int, address: tuple[str, int], vhost: str, password: str, keys: Sequence[str]) -> None:
         """`keys` lead to the queues of others that have names of their own, for answers: it may have learnt them."""
         super().__init__(seed)
-        self.draw.keys = (*keys,)
-        self._usual, self._fatal = self.draw.each(USUAL), self.draw.each(FATAL)
+        self.rng.keys = (*keys,)
+        self._usual, self._fatal = self.rng.cycle_shuffled(REGULAR_METHODS), self.rng.cycle_shuffled(FATAL_METHODS)
         self._address = address
         self._vhost = vhost
         self._password = password
@@ -252,38 +275,36 @@ class OfBroker(Hostile):
         self._received = b""
 
     @property
-    def unsaid(self) -> set[str]:
-        return {each.NAME for each in spec.methods.values()} - self.said.keys()
+    def untried(self) -> set[str]:
+        return {each.NAME for each in spec.methods.values()} - self.sent.keys()
 
-    def speak(self) -> None:
-        draw = self.draw
-        method = (
-            spec.Basic.Publish if draw.random() < 0.5 else next(self._usual if draw.random() < 0.8 else self._fatal)
-        )
-        channel = draw.randint(1, CHANNELS) if draw.random() < 0.99 else draw.choice((0, 2047, 65535))
-        self.said[method.NAME] += 1
-        data = self._written(channel, method)
+    def send_next(self) -> None:
+        rng = self.rng
+        method = spec.Basic.Publish if rng.random() < 0.5 else next(self._usual if rng.random() < 0.8 else self._fatal)
+        channel = rng.randint(1, CHANNELS) if rng.random() < 0.99 else rng.choice((0, 2047, 65535))
+        self.sent[method.NAME] += 1
+        data = self._encode_method(channel, method)
         try:
-            self._listen()
+            self._read_frames()
             assert self._socket is not None
             self._socket.sendall(data)
         except OSError:
             self.close()
 
-    def _written(self, channel: int, method: Any) -> bytes:
+    def _encode_method(self, channel: int, method: Any) -> bytes:
         """With arguments that a client can write down."""
         while True:
             arguments = {name: self._argument(name, each.default) for name, each in _parameters(method)}
             content = None
             if method is spec.Basic.Publish:
-                content = self.draw.properties(), self.draw.body()
-                if self.draw.random() < 0.8:
-                    arguments |= {"exchange": self.draw.choice(REACHED), "immediate": False}
+                content = self.rng.properties(), self.rng.body()
+                if self.rng.random() < 0.8:
+                    arguments |= {"exchange": self.rng.choice(WRITABLE_EXCHANGES), "immediate": False}
             with suppress(
                 AssertionError, struct.error, AMQPError, TypeError, ValueError, AttributeError, OverflowError
             ):
                 return _frames(
-                    channel, method(**arguments), content, self.draw.fields() if self.draw.random() < 0.2 else b""
+                    channel, method(**arguments), content, self.rng.raw_table() if self.rng.random() < 0.2 else b""
                 )
 
     def close(self) -> None:
@@ -292,27 +313,27 @@ class OfBroker(Hostile):
         self._socket, self._received = None, b""
 
     def _argument(self, name: str, default: Any) -> Any:
-        draw = self.draw
+        rng = self.rng
         if isinstance(default, bool):
-            return draw.random() < 0.3
+            return rng.random() < 0.3
         if name == "ticket":
             return 0
         if name == "arguments" or name.endswith("_properties"):
-            return draw.table()
+            return rng.table()
         if name in ("exchange", "queue", "source", "destination"):
-            return draw.name()
+            return rng.name()
         if name == "routing_key":
-            return draw.key()
+            return rng.key()
         if name == "type":
-            return draw.choice(("direct", "topic", "fanout", "headers", draw.text()))
-        return draw.text() if isinstance(default, str) else draw.choice((*NUMBERS, draw.text()))
+            return rng.choice(("direct", "topic", "fanout", "headers", rng.text()))
+        return rng.text() if isinstance(default, str) else rng.choice((*NUMBERS, rng.text()))
 
-    def _listen(self) -> None:
+    def _read_frames(self) -> None:
         """Connect if need be; take what came, and open channels again that the broker closed."""
         if self._socket is None:
             self._socket = self._connect()
         while select.select([self._socket], [], [], 0)[0]:
-            data = self._socket.recv(LARGE)
+            data = self._socket.recv(LARGE_BYTES)
             if not data:
                 raise ConnectionError("the broker closed it")
             self._received += data
@@ -326,7 +347,7 @@ class OfBroker(Hostile):
             self._received = self._received[length:]
             again: tuple[Any, ...] = ()
             if isinstance(found, frame.Method):
-                self.heard[found.method.NAME] += 1
+                self.received[found.method.NAME] += 1
                 if isinstance(found.method, spec.Connection.Close):
                     raise ConnectionError("the broker has had enough")
                 if isinstance(found.method, spec.Channel.Close):
@@ -336,18 +357,18 @@ class OfBroker(Hostile):
             self._socket.sendall(b"".join(_frames(found.channel_number, method) for method in again))
 
     def _connect(self) -> socket.socket:
-        made = socket.create_connection(self._address, timeout=10)
-        made.sendall(b"AMQP\x00\x00\x09\x01")
-        made.recv(LARGE)  # what it can do
-        login = f"\0{NAME}\0{self._password}"
+        connection = socket.create_connection(self._address, timeout=10)
+        connection.sendall(b"AMQP\x00\x00\x09\x01")
+        connection.recv(LARGE_BYTES)  # what it can do
+        login = f"\0{HOSTILE_SERVICE}\0{self._password}"
         opening = (
             spec.Connection.StartOk({}, "PLAIN", login, "en_US"),
             spec.Connection.TuneOk(2047, 131_072, 0),
             spec.Connection.Open(self._vhost),
         )
-        made.sendall(b"".join(_frames(0, method) for method in opening))
-        made.sendall(b"".join(_frames(number, spec.Channel.Open()) for number in range(1, CHANNELS + 1)))
-        return made
+        connection.sendall(b"".join(_frames(0, method) for method in opening))
+        connection.sendall(b"".join(_frames(number, spec.Channel.Open()) for number in range(1, CHANNELS + 1)))
+        return connection
 
 
 def _parameters(method: Any) -> list[tuple[str, Any]]:
@@ -355,14 +376,16 @@ def _parameters(method: Any) -> list[tuple[str, Any]]:
 
 
 def _frames(
-    channel: int, method: Any, content: tuple[spec.BasicProperties, bytes] | None = None, fields: bytes = b""
+    channel: int, method: Any, content: tuple[spec.BasicProperties, bytes] | None = None, raw_headers: bytes = b""
 ) -> bytes:
     """`fields` are headers as they are on the wire, in place of all properties."""
     data: bytes = frame.Method(channel, method).marshal()
     if content is not None:
         properties, body = content
-        if fields:
-            header = struct.pack(">HHQH", spec.Basic.INDEX, 0, len(body), spec.BasicProperties.FLAG_HEADERS) + fields
+        if raw_headers:
+            header = (
+                struct.pack(">HHQH", spec.Basic.INDEX, 0, len(body), spec.BasicProperties.FLAG_HEADERS) + raw_headers
+            )
             data += struct.pack(">BHI", spec.FRAME_HEADER, channel, len(header)) + header + bytes((spec.FRAME_END,))
         else:
             data += frame.Header(channel, len(body), properties).marshal()
@@ -374,77 +397,80 @@ def _frames(
 # --- to Redis ---------------------------------------------------------------------------------------------------------------
 
 
-ENDS_SESSION = frozenset(("auth", "client|reply", "hello", "multi", "quit", "reset", "select"))
+SESSION_ENDING_COMMANDS = frozenset(("auth", "client|reply", "hello", "multi", "quit", "reset", "select"))
 """After these what it says would go elsewhere, or nowhere."""
 
 
-class OfRedis(Hostile):
+class RedisFuzzer(Fuzzer):
     """Every command of Redis and all that it has below them, `commands`, and every function; those that it may run more often."""
 
     def __init__(self, seed: int, url: str, mesh: str, commands: Sequence[str], functions: Sequence[str]) -> None:
         super().__init__(seed)
         self._client = redis.Redis.from_url(url, socket_timeout=5)
         self._mesh = mesh
-        self._keys = Keys(mesh)
+        self._keys = RegistryKeys(mesh)
         self._commands = sorted(commands)
         self._functions = sorted(functions)
-        self._next_command, self._next_function = self.draw.each(self._commands), self.draw.each(self._functions)
+        self._next_command, self._next_function = (
+            self.rng.cycle_shuffled(self._commands),
+            self.rng.cycle_shuffled(self._functions),
+        )
 
     @property
-    def unsaid(self) -> set[str]:
-        return {*self._commands, *self._functions} - self.said.keys()
+    def untried(self) -> set[str]:
+        return {*self._commands, *self._functions} - self.sent.keys()
 
-    def speak(self) -> None:
-        draw = self.draw
-        command = next(self._next_command) if draw.random() < 0.7 else draw.choice(COMMANDS)
-        if draw.random() < 0.3:
+    def send_next(self) -> None:
+        rng = self.rng
+        command = next(self._next_command) if rng.random() < 0.7 else rng.choice(REDIS_COMMANDS)
+        if rng.random() < 0.3:
             command = next(self._next_function)
             right = (
                 self._keys.mesh,
-                self._keys.service(NAME),
-                self._keys.with_policy(NAME),
+                self._keys.service(HOSTILE_SERVICE),
+                self._keys.with_policy(HOSTILE_SERVICE),
                 self._keys.callers("orders"),
             )
-            keys = draw.choice((*right, [self._key() for _ in range(draw.choice((1, 2, 3, 8, 9)))]))
-            words = [draw.choice(("FCALL", "FCALL_RO")), command, len(keys), *keys]
+            keys = rng.choice((*right, [self._key() for _ in range(rng.choice((1, 2, 3, 8, 9)))]))
+            arguments = [rng.choice(("FCALL", "FCALL_RO")), command, len(keys), *keys]
         else:
-            words = [*command.split("|"), self._key()]
-        words += [self._word() for _ in range(draw.randrange(7))]
-        self.said[command] += 1
+            arguments = [*command.split("|"), self._key()]
+        arguments += [self._argument() for _ in range(rng.randrange(7))]
+        self.sent[command] += 1
         try:
-            self._client.execute_command(*words)
+            self._client.execute_command(*arguments)
         except (redis.RedisError, OSError) as error:
-            self.heard[type(error).__name__] += 1
+            self.received[type(error).__name__] += 1
         else:
-            self.heard["OK"] += 1
-        if command in ENDS_SESSION:
+            self.received["OK"] += 1
+        if command in SESSION_ENDING_COMMANDS:
             self._client.connection_pool.disconnect()
 
     def close(self) -> None:
         self._client.close()
 
     def _key(self) -> str:
-        draw, mesh = self.draw, self._mesh
-        service = draw.choice((*SERVICES, NAME, NAME))
+        rng, mesh = self.rng, self._mesh
+        service = rng.choice((*SERVICES, HOSTILE_SERVICE, HOSTILE_SERVICE))
         kinds = ("inst", "lease", "gone", "ready", "ends", "about", "unsaid", "reports", "callers")
-        common = draw.choice(("state", "log", "services", "wakes"))
-        stored = draw.choice(("once", "req", "result", "claim"))
-        return draw.choice(
+        common = rng.choice(("state", "log", "services", "wakes"))
+        stored = rng.choice(("once", "req", "result", "claim"))
+        return rng.choice(
             (
-                f"mq:{{{mesh}:{service}}}:{draw.choice(kinds)}",
+                f"mq:{{{mesh}:{service}}}:{rng.choice(kinds)}",
                 f"mq:{{{mesh}}}:{common}",
                 f"meshq:{mesh}:{stored}:{{{service}}}:x",
-                draw.text(),
+                rng.text(),
             )
         )
 
-    def _word(self) -> str | bytes | int:
-        draw = self.draw
+    def _argument(self) -> str | bytes | int:
+        rng = self.rng
         fields = ("rev", "epoch", "sweep", "holding", "policy", "a", "a:status", "a:wants", "returned")
-        return draw.choice(
+        return rng.choice(
             (
-                *(draw.text(), draw.name(), draw.choice(fields), draw.choice(NUMBERS), draw.choice(NUMBERS)),
-                *(f"{draw.choice(SERVICES)}/a", "+inf", "1 ready 0 0 1 400 0", msgpack.packb([draw.text()])),
-                bytes(draw.choice((10, 1000, 2**16, LARGE))),
+                *(rng.text(), rng.name(), rng.choice(fields), rng.choice(NUMBERS), rng.choice(NUMBERS)),
+                *(f"{rng.choice(SERVICES)}/a", "+inf", "1 ready 0 0 1 400 0", msgpack.packb([rng.text()])),
+                bytes(rng.choice((10, 1000, 2**16, LARGE_BYTES))),
             )
         )

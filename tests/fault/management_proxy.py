@@ -5,40 +5,40 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from tests.support.fakes.http_node import Asked, Told, telling
-from tests.support.servers.management import Management
+from tests.support.fakes.http_node import RecordedRequest, ScriptedResponse, scripted_http_server
+from tests.support.servers.management import ManagementClient
 from tests.support.servers.processes import LOOPBACK
 from tests.support.servers.rabbitmq import Cluster
 
 
-class Front:
+class ManagementProxy:
     """The management API, as the test lets it through."""
 
-    def __init__(self, management: Management) -> None:
+    def __init__(self, management: ManagementClient) -> None:
         self._management = management
-        self.told: Told | None = None
+        self.canned_response: ScriptedResponse | None = None
         """Instead of what the broker says."""
-        self.bare = False
+        self.omit_statistics = False
         """Without any statistics, as the broker answers when it has lost them."""
-        self.asked = 0
+        self.request_count = 0
 
-    def well(self) -> None:
-        self.told, self.bare = None, False
+    def reset(self) -> None:
+        self.canned_response, self.omit_statistics = None, False
 
-    def answer(self, asked: Asked) -> Told:
-        self.asked += 1
-        if self.told is not None:
-            return self.told
-        path = f"{asked.path.removeprefix('/api/')}?columns={asked.query['columns'][0]}"
-        said: Any = self._management.request("GET", path)
-        if self.bare and isinstance(said, list):
-            said = [{"name": queue["name"], "state": "running"} for queue in said]
-        return Told(json.dumps(said).encode())
+    def handle(self, request: RecordedRequest) -> ScriptedResponse:
+        self.request_count += 1
+        if self.canned_response is not None:
+            return self.canned_response
+        path = f"{request.path.removeprefix('/api/')}?columns={request.query['columns'][0]}"
+        body: Any = self._management.request("GET", path)
+        if self.omit_statistics and isinstance(body, list):
+            body = [{"name": queue["name"], "state": "running"} for queue in body]
+        return ScriptedResponse(json.dumps(body).encode())
 
 
 @contextmanager
-def fronted(rabbitmq: Cluster) -> Iterator[tuple[Front, str]]:
+def management_proxy(rabbitmq: Cluster) -> Iterator[tuple[ManagementProxy, str]]:
     """And its URL."""
-    front = Front(rabbitmq.management)
-    with telling(front.answer) as (port, _):
-        yield front, f"http://{LOOPBACK}:{port}"
+    proxy = ManagementProxy(rabbitmq.management)
+    with scripted_http_server(proxy.handle) as (port, _):
+        yield proxy, f"http://{LOOPBACK}:{port}"

@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from random import Random
 
-from meshq.core.errors import Refused
-from meshq.core.protocol.topology import read_name
+from meshq.core.errors import ProblemError
+from meshq.core.protocol.topology import parse_queue_name
 from meshq.scaling.keda import KedaScaler
 from tests.support.harness import AppRequest, Harness, Pod, Response
 from tests.support.operations import Event, Week
@@ -97,15 +97,15 @@ class Deployment:
     def poll_scaler(self, scaler: KedaScaler) -> None:
         """KEDA's poll. It scales to zero only after two consecutive inactive results (`cooldownPeriod`)."""
         try:
-            desired = scaler.desired({"service": self.service})
-        except Refused:
+            desired = scaler.get_desired_replicas({"service": self.service})
+        except ProblemError:
             return
         self._scale(desired or (0 if self._was_inactive else min(1, self.desired)))
         self._was_inactive = not desired
 
     async def follow_activity(self, scaler: KedaScaler) -> None:
         """KEDA's `external-push` stream, which scales from zero."""
-        async for active in scaler.activity({"service": self.service}):
+        async for active in scaler.watch_activity({"service": self.service}):
             if active and not self.desired:
                 self._scale(1)
 
@@ -185,14 +185,14 @@ class Invariants:
         hub, now = self._harness.hub, self._harness.now
         loads = dict.fromkeys(self._loads, 0)
         for queue in hub.stats(hub.queue_names):
-            name = read_name(queue.queue)
+            name = parse_queue_name(queue.queue)
             if name is None or name.topic is None or name.kind not in ("call", "work"):
                 continue
             service = name.topic.partition(".")[0]
             loads[service] = loads.get(service, 0) + (queue.ready or 0) + (queue.in_flight or 0)
             done, since = self._progress.get(queue.queue, (None, now))
-            if not queue.ready or queue.done != done or during_outage:
-                self._progress[queue.queue] = queue.done, now
+            if not queue.ready or queue.dequeued_total != done or during_outage:
+                self._progress[queue.queue] = queue.dequeued_total, now
             elif now - since > MAX_STALL_SECONDS:
                 self._simulation.report_violation(f"{queue.ready} messages are stalled in {queue.queue}")
                 self._progress[queue.queue] = done, now
@@ -237,7 +237,7 @@ class Simulation:
         gateway = await self.harness.start_client("gateway")
         self._restart_autoscaler()
         events, chance = deque(week.events), Random(str(week)).random
-        for second in range(int(len(week.peaks) * week.day)):
+        for second in range(int(len(week.peaks) * week.day_seconds)):
             while events and events[0].at <= second:
                 self._apply(events.popleft())
             if chance() < week.load(second) * CONCURRENCY / (2 * SERVICE_SECONDS):
@@ -268,21 +268,21 @@ class Simulation:
 
     def _apply(self, event: Event) -> None:
         deployment = self.deployments[event.service]
-        match event.what:
+        match event.kind:
             case "node lost":
                 for each in self.deployments.values():
                     each.lose_node(int(event.at) % NODES)
             case "registry away" | "statistics away":
-                outage = self.harness.faults.outage("registry" if event.what == "registry away" else "statistics")
-                asyncio.get_running_loop().call_later(event.lasts, outage.end)
-                self._outage_ends = max(self._outage_ends, self.harness.now + event.lasts)
+                outage = self.harness.faults.outage("registry" if event.kind == "registry away" else "statistics")
+                asyncio.get_running_loop().call_later(event.duration, outage.end)
+                self._outage_ends = max(self._outage_ends, self.harness.now + event.duration)
             case "registry empty":
                 self.harness.faults.lose_registry_data()
             case "signals restarted":
                 self._restart_autoscaler()
             case change:
                 deployment.deploy(change)
-        self.log(f"{event.what}: {event.lasts:.0f} s; {event.service} {deployment.versions[-1]}")
+        self.log(f"{event.kind}: {event.duration:.0f} s; {event.service} {deployment.versions[-1]}")
 
     def _restart_autoscaler(self) -> None:
         for task in self._autoscaler_tasks:

@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from tests.support.servers.processes import LOOPBACK
 
 
-class Proxy:
+class ResettingProxy:
     """One listening port for one target. Threads end with `close`."""
 
     def __init__(self, target: tuple[str, int]) -> None:
@@ -19,16 +19,16 @@ class Proxy:
         self._lock = threading.Lock()
         self._open: list[tuple[socket.socket, socket.socket]] = []
         self._threads: list[threading.Thread] = []
-        self._cut_in: dict[bool, int] = {}
+        self._bytes_until_reset: dict[bool, int] = {}
         """By whether it is outward, to the target."""
-        self.cuts = 0
+        self.reset_count = 0
         self._start(self._accept)
 
-    def cut_after(self, count: int, *, back: bool = False) -> None:
+    def reset_after(self, count: int, *, inbound: bool = False) -> None:
         """Reset the next connection over which `count` more bytes went to the target, when they did: the target gets what came
-        before and then a reset, whatever frame it was in the middle of. `back`: count what comes from the target."""
+        before and then a reset, whatever frame it was in the middle of. `inbound`: count what comes from the target."""
         with self._lock:
-            self._cut_in[not back] = count
+            self._bytes_until_reset[not inbound] = count
 
     def close(self) -> None:
         # A listener that is only closed goes on accepting while a thread waits in it.
@@ -83,30 +83,30 @@ class Proxy:
     def _allowed(self, size: int, outward: bool) -> int | None:
         """How many of these bytes still pass before the cut; None: all of them, and no cut."""
         with self._lock:
-            left = self._cut_in.get(outward)
-            if left is None:
+            remaining = self._bytes_until_reset.get(outward)
+            if remaining is None:
                 return None
-            if left >= size:
-                self._cut_in[outward] -= size
+            if remaining >= size:
+                self._bytes_until_reset[outward] -= size
                 return None
-            self.cuts += 1
-            return self._cut_in.pop(outward)
+            self.reset_count += 1
+            return self._bytes_until_reset.pop(outward)
 
 
 def _reset(*sockets: socket.socket) -> None:
-    for each in sockets:
+    for sock in sockets:
         with suppress(OSError):
             # Closing with no time to linger sends a reset instead of an orderly end.
-            each.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         with suppress(OSError):
-            each.shutdown(socket.SHUT_RDWR)
+            sock.shutdown(socket.SHUT_RDWR)
         with suppress(OSError):
-            each.close()
+            sock.close()
 
 
 @contextmanager
-def proxies(targets: Sequence[tuple[str, int]]) -> Iterator[list[Proxy]]:
-    found = [Proxy(target) for target in targets]
+def proxies(targets: Sequence[tuple[str, int]]) -> Iterator[list[ResettingProxy]]:
+    found = [ResettingProxy(target) for target in targets]
     try:
         yield found
     finally:

@@ -12,11 +12,11 @@ from meshq import Mesh, SyncMesh
 warnings.filterwarnings("ignore", "This process .* is multi-threaded, use of fork", DeprecationWarning)
 
 
-def say(text: object) -> None:
+def log(text: object) -> None:
     print(text, flush=True)
 
 
-def forked(work: Callable[[], None]) -> int:
+def run_in_child(work: Callable[[], None]) -> int:
     """The id of a child that does it."""
     child = os.fork()
     if child == 0:
@@ -29,56 +29,56 @@ def forked(work: Callable[[], None]) -> int:
     return child
 
 
-def ended(child: int) -> None:
-    say(f"child ended with {os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])}")
+def wait_for_child(child: int) -> None:
+    log(f"child ended with {os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])}")
 
 
-def blocking(url: str) -> None:
+def fork_with_sync_mesh(url: str) -> None:
     mesh = SyncMesh(url)
-    say(f"parent {mesh.call('orders', '/items/1')['id']}")
+    log(f"parent {mesh.call('orders', '/items/1')['id']}")
 
     def work() -> None:
-        say(f"child {mesh.call('orders', '/items/2')['id']}")
+        log(f"child {mesh.call('orders', '/items/2')['id']}")
         mesh.close()
 
-    ended(forked(work))
-    say(f"parent {mesh.call('orders', '/items/3')['id']}")
+    wait_for_child(run_in_child(work))
+    log(f"parent {mesh.call('orders', '/items/3')['id']}")
     mesh.close()
 
 
 async def fork_in_a_loop(url: str) -> None:
     mesh = Mesh(url)
-    say(f"parent {(await mesh.call('orders', '/items/1'))['id']}")
+    log(f"parent {(await mesh.call('orders', '/items/1'))['id']}")
 
     async def use() -> None:
-        say(f"child {(await mesh.call('orders', '/items/2'))['id']}")
+        log(f"child {(await mesh.call('orders', '/items/2'))['id']}")
 
-    ended(forked(lambda: asyncio.run(use())))
-    say(f"parent {(await mesh.call('orders', '/items/3'))['id']}")
+    wait_for_child(run_in_child(lambda: asyncio.run(use())))
+    log(f"parent {(await mesh.call('orders', '/items/3'))['id']}")
 
 
-async def fork_while_called(url: str, run: str) -> None:
+async def fork_during_call(url: str, run: str) -> None:
     """The parent waits for an answer while the child asks for another."""
     mesh = Mesh(url)
-    say(f"parent {(await mesh.call('orders', '/items/1'))['id']}")
+    log(f"parent {(await mesh.call('orders', '/items/1'))['id']}")
     held = asyncio.ensure_future(mesh.call("orders", f"POST /held/{run}", timeout=30))
     await mesh.services()  # it is behind the other
 
     async def use() -> None:
         assert await mesh.call("orders", f"POST /held/{run}", timeout=30) == "released"
-        say("child 2")
+        log("child 2")
 
-    child = forked(lambda: asyncio.run(use()))
+    child = run_in_child(lambda: asyncio.run(use()))
     assert await held == "released"
-    await asyncio.to_thread(ended, child)
-    say(f"parent {(await mesh.call('orders', '/items/3'))['id']}")
+    await asyncio.to_thread(wait_for_child, child)
+    log(f"parent {(await mesh.call('orders', '/items/3'))['id']}")
 
 
 if __name__ == "__main__":
-    scene, url, run = sys.argv[1:]
-    if scene == "blocking":
-        blocking(url)
-    elif scene == "async":
+    scenario, url, run = sys.argv[1:]
+    if scenario == "blocking":
+        fork_with_sync_mesh(url)
+    elif scenario == "async":
         asyncio.run(fork_in_a_loop(url))
     else:
-        asyncio.run(fork_while_called(url, run))
+        asyncio.run(fork_during_call(url, run))

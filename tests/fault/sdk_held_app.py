@@ -18,8 +18,8 @@ if os.environ.get("HOLD") == "0":
     released.set()
 
 
-def note(what: str, name: str, ctx: Context) -> None:
-    os.write(journal, f"{what} {name} {ctx.attempt}\n".encode())
+def write_journal(event: str, name: str, ctx: Context) -> None:
+    os.write(journal, f"{event} {name} {ctx.attempt}\n".encode())
 
 
 @asynccontextmanager
@@ -34,11 +34,11 @@ service = Service("orders", lifespan=lifespan)
 
 @service.post("/work/{name}")
 async def work(name: str, ctx: Context) -> str:
-    note("begin", name, ctx)
+    write_journal("begin", name, ctx)
     await released.wait()
     if ctx.headers.get("x-asks"):  # what finishes may still have to call
         await ctx.mesh.services()
-    note("end", name, ctx)
+    write_journal("end", name, ctx)
     return name
 
 

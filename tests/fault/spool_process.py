@@ -12,35 +12,35 @@ from pathlib import Path
 import uvloop
 
 from meshq.adapters.spool.disk import DiskSpool
-from meshq.interfaces import Spooled
-from tests.support.spools import publication
+from meshq.interfaces import SpoolOutcome
+from tests.support.spools import make_publication
 
-AT_ONCE = 64
-LIMIT = 1_000_000
+MAX_CONCURRENT_APPENDS = 64
+SPOOL_LIMIT_BYTES = 1_000_000
 """Small, so that it is full now and then."""
 
 
-def say(word: str) -> None:
-    os.write(1, f"{word}\n".encode())
+def write_line(line: str) -> None:
+    os.write(1, f"{line}\n".encode())
 
 
 async def main(directory: Path, first: int) -> None:
-    spool = DiskSpool(directory, LIMIT)
-    room = asyncio.Semaphore(AT_ONCE)
+    spool = DiskSpool(directory, SPOOL_LIMIT_BYTES)
+    slots = asyncio.Semaphore(MAX_CONCURRENT_APPENDS)
     number = first
 
-    def done(number: int, fate: Spooled) -> None:
-        room.release()
-        if fate is Spooled.WRITTEN:
-            say(f"+{number}")
+    def done(number: int, outcome: SpoolOutcome) -> None:
+        slots.release()
+        if outcome is SpoolOutcome.WRITTEN:
+            write_line(f"+{number}")
 
     while True:
-        await room.acquire()
-        spool.append(publication(number, b"%d " % number + bytes(number % 3000)), partial(done, number))
+        await slots.acquire()
+        spool.append(make_publication(number, b"%d " % number + bytes(number % 3000)), partial(done, number))
         number += 1
         await asyncio.sleep(0)  # a full spool says so at once
-        while spool.waiting > 150 and (record := spool.take()) is not None:
-            say(f"-{record.publication.message_id[1:]}")
+        while spool.message_count > 150 and (record := spool.read_next()) is not None:
+            write_line(f"-{record.publication.message_id[1:]}")
             spool.remove(record)
 
 

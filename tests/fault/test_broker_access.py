@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.processes.pods import ProcessMesh, Sidecar, ask, mesh
-from tests.support.servers.management import unique
+from tests.support.processes.pods import ProcessMesh, SidecarProcess, http_request, running_process_mesh
+from tests.support.servers.management import unique_name
 from tests.support.servers.processes import LOOPBACK, free_port
 from tests.support.servers.rabbitmq import Cluster
 
@@ -19,28 +19,28 @@ pytestmark = pytest.mark.rabbitmq
 
 @pytest.fixture
 def processes(broker_url: str, tmp_path: Path) -> Iterator[ProcessMesh]:
-    with mesh(broker_url, "embedded:", tmp_path / "mesh") as found:
+    with running_process_mesh(broker_url, "embedded:", tmp_path / "mesh") as found:
         yield found
 
 
-def wait_for_fault(sidecar: Sidecar, text: str) -> None:
+def wait_for_broker_error(sidecar: SidecarProcess, text: str) -> None:
     sidecar.wait(lambda: text in sidecar.checks().get("broker", ""), text)
 
 
-def assert_unavailable(sidecar: Sidecar, reason: str) -> None:
-    wait_for_fault(sidecar, reason)
-    answer = sidecar.call("orders@1")
-    assert (answer.status, answer.code) == (503, "unavailable")
-    assert reason in answer.detail
-    assert answer.headers["Retry-After"]
-    assert ask(sidecar.admin_port, "/livez").status == 200
+def assert_unavailable(sidecar: SidecarProcess, reason: str) -> None:
+    wait_for_broker_error(sidecar, reason)
+    response = sidecar.call("orders@1")
+    assert (response.status, response.code) == (503, "unavailable")
+    assert reason in response.detail
+    assert response.headers["Retry-After"]
+    assert http_request(sidecar.admin_port, "/livez").status == 200
     assert reason in sidecar.output
 
 
 def test_sidecar_recovers_when_its_password_and_its_virtual_host_are_set_up(
     rabbitmq: Cluster, vhost: str, processes: ProcessMesh
 ) -> None:
-    user, missing = unique("user"), unique("missing")
+    user, missing = unique_name("user"), unique_name("missing")
     rabbitmq.add_user(user, "old", vhost, (".*", ".*", ".*"))
     without_password = processes.sidecar("a", broker_url=rabbitmq.url(vhost, user, "s3cret"))
     without_vhost = processes.sidecar("b", broker_url=rabbitmq.url(missing))
@@ -62,7 +62,7 @@ def test_sidecar_recovers_when_its_password_and_its_virtual_host_are_set_up(
     [(b"HTTP/1.1 400 Bad Request\r\n\r\n", "does not speak AMQP"), (b"", "does not answer with AMQP 0-9-1 in time")],
     ids=["HTTP server", "silent server"],
 )
-def test_sidecar_reports_a_server_that_is_no_broker_and_stops_without_waiting_for_it(
+def test_sidecar_reports_non_amqp_server_and_exits_promptly_on_sigterm(
     processes: ProcessMesh, response: bytes, reason: str
 ) -> None:
     def serve() -> None:
@@ -76,7 +76,7 @@ def test_sidecar_reports_a_server_that_is_no_broker_and_stops_without_waiting_fo
     with socket.create_server((LOOPBACK, 0)) as server:
         threading.Thread(target=serve, daemon=True).start()
         sidecar = processes.sidecar("a", broker_url=f"amqp://{LOOPBACK}:{server.getsockname()[1]}", drain_timeout="10m")
-        wait_for_fault(sidecar, reason)
+        wait_for_broker_error(sidecar, reason)
         sidecar.terminate()
         assert sidecar.wait_exit() == 0
         with suppress(OSError):
@@ -91,7 +91,7 @@ def test_sidecar_recovers_when_a_queue_with_other_arguments_is_deleted(
     rabbitmq.management.request("PUT", f"queues/{vhost}/{queue}", {"durable": True, "arguments": arguments})
     sidecar = processes.pod("orders").sidecar
 
-    wait_for_fault(sidecar, f"rabbitmqctl delete_queue {queue}")
+    wait_for_broker_error(sidecar, f"rabbitmqctl delete_queue {queue}")
     rabbitmq.management.request("DELETE", f"queues/{vhost}/{queue}")
     assert sidecar.wait_ready().call("orders@1").status == 200
 
@@ -101,16 +101,18 @@ def test_sidecar_names_the_permission_that_its_user_lacks(
 ) -> None:
     app, sidecars = processes.app("orders"), {}
     processes.sidecar("unrestricted").wait_ready()  # it declares the shared exchanges
-    for right, permissions in {
+    for permission, permissions in {
         "configure": ("", ".*", ".*"),
         "write": (".*", "", ".*"),
         "read": (".*", ".*", ""),
     }.items():
-        user = unique(right)
+        user = unique_name(permission)
         rabbitmq.add_user(user, "pw", vhost, permissions)
-        sidecars[right] = processes.sidecar(right, broker_url=rabbitmq.url(vhost, user, "pw"), app_port=str(app.port))
-    for right, sidecar in sidecars.items():
-        wait_for_fault(sidecar, f"the {right} right")
+        sidecars[permission] = processes.sidecar(
+            permission, broker_url=rabbitmq.url(vhost, user, "pw"), app_port=str(app.port)
+        )
+    for permission, sidecar in sidecars.items():
+        wait_for_broker_error(sidecar, f"the {permission} right")
 
 
 @pytest.mark.redis
@@ -120,7 +122,7 @@ def test_spooled_call_survives_sigkill_and_is_delivered_when_the_broker_is_reach
     orders = processes.pod("orders", registry_url=redis_url)
     spool = {"registry_url": redis_url, "spool_dir": str(tmp_path / "spool")}
     offline = processes.sidecar("shop", broker_url=f"amqp://{LOOPBACK}:{free_port()}", **spool)
-    wait_for_fault(offline, "nothing listens on")
+    wait_for_broker_error(offline, "nothing listens on")
     offline.wait_for_instances("orders", 1)
     assert offline.call("orders", "/spooled", "POST", {"Prefer": "respond-async"}).status == 202
 

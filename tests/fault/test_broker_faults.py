@@ -8,19 +8,25 @@ from pathlib import Path
 import pytest
 
 from tests.fault.deployment import (
-    BATCH,
-    WORK,
+    BATCH_SIZE,
+    WORK_QUEUE,
     Deployment,
-    dead_idents,
+    count_ready_messages,
     deploy,
-    follower,
-    lasting,
-    leader,
-    leaders,
-    ready,
-    wait_kept,
+    find_follower,
+    find_leader,
+    get_leaders,
+    list_dead_letter_ids,
+    wait_queues_persisted,
+    wait_seconds,
 )
-from tests.fault.durable_load import call, delivered, durable_load, event, settled
+from tests.fault.durable_load import (
+    drain_and_check,
+    durable_call_target,
+    durable_load,
+    event_target,
+    list_delivered_ids,
+)
 from tests.fault.proxy import proxies
 from tests.support.servers.processes import LOOPBACK, wait_for
 from tests.support.servers.rabbitmq import Cluster
@@ -34,46 +40,56 @@ def deployment(fault_cluster: Cluster, vhost: str, redis_url: str, tmp_path: Pat
         yield found
 
 
-def test_the_leader_killed(deployment: Deployment, fault_cluster: Cluster, vhost: str) -> None:
+def test_no_message_is_lost_when_queue_leader_is_killed(
+    deployment: Deployment, fault_cluster: Cluster, vhost: str
+) -> None:
     with deployment.load() as history:
-        node = leader(fault_cluster, vhost, WORK)
+        node = find_leader(fault_cluster, vhost, WORK_QUEUE)
         node.kill()
         history.wait_for_more(100)
         node.start()
         fault_cluster.wait_healthy()
         history.wait_for_more(50)
-    deployment.judge(history, duplicates=True)
+    deployment.assert_guarantees(history, duplicates=True)
 
 
-def test_a_follower_killed(deployment: Deployment, fault_cluster: Cluster, vhost: str) -> None:
+def test_no_message_is_lost_when_queue_follower_is_killed(
+    deployment: Deployment, fault_cluster: Cluster, vhost: str
+) -> None:
     with deployment.load() as history:
-        node = follower(fault_cluster, vhost, WORK)
+        node = find_follower(fault_cluster, vhost, WORK_QUEUE)
         node.kill()
         history.wait_for_more(100)
         node.start()
         fault_cluster.wait_healthy()
         history.wait_for_more(50)
-    deployment.judge(history, duplicates=True)
+    deployment.assert_guarantees(history, duplicates=True)
 
 
-def test_every_node_killed_once_while_many_send(deployment: Deployment, fault_cluster: Cluster, vhost: str) -> None:
+def test_all_senders_make_progress_while_each_broker_node_is_killed(
+    deployment: Deployment, fault_cluster: Cluster, vhost: str
+) -> None:
     """Whoever was connected to the node sends to its queues over new channels just when these have no leader, and must not be
     refused for as long as the node is away: each goes on once there are new leaders."""
-    with durable_load(deployment.crowd()) as history:
-        history.wait_for_each(20, within=60)
-        wait_kept(fault_cluster, vhost)
+    with durable_load(deployment.start_extra_senders()) as history:
+        history.wait_for_each_sender(20, timeout=60)
+        wait_queues_persisted(fault_cluster, vhost)
         for node in fault_cluster.nodes:
             node.kill()
-            wait_for(lambda node=node: node.name not in leaders(fault_cluster, vhost).values(), 60, "new leaders")  # type: ignore[misc]
-            history.wait_for_each(5, within=60)
+            wait_for(lambda node=node: node.name not in get_leaders(fault_cluster, vhost).values(), 60, "new leaders")  # type: ignore[misc]
+            history.wait_for_each_sender(5, timeout=60)
             node.start()
             fault_cluster.wait_healthy()
-    deployment.judge(history, duplicates=True, results=False)
-    came = Counter(delivered(deployment.one.app))
-    assert [ident for ident in history.acknowledged if ident.startswith("batch") and came[ident] < BATCH] == []
+    deployment.assert_guarantees(history, duplicates=True, results=False)
+    delivery_counts = Counter(list_delivered_ids(deployment.one.app))
+    assert [
+        message_id
+        for message_id in history.acknowledged
+        if message_id.startswith("batch") and delivery_counts[message_id] < BATCH_SIZE
+    ] == []
 
 
-def test_a_rolling_restart(deployment: Deployment, fault_cluster: Cluster) -> None:
+def test_no_message_is_lost_during_rolling_broker_restart(deployment: Deployment, fault_cluster: Cluster) -> None:
     with deployment.load() as history:
         for node in fault_cluster.nodes:
             node.stop()
@@ -81,32 +97,36 @@ def test_a_rolling_restart(deployment: Deployment, fault_cluster: Cluster) -> No
             node.start()
             fault_cluster.wait_healthy()
             history.wait_for_more(30)
-    deployment.judge(history, duplicates=True)
+    deployment.assert_guarantees(history, duplicates=True)
 
 
-def test_the_majority_stopped_for_20_seconds_and_resumed(deployment: Deployment, fault_cluster: Cluster) -> None:
+def test_no_message_is_lost_when_broker_majority_is_paused_for_20_seconds(
+    deployment: Deployment, fault_cluster: Cluster
+) -> None:
     """Nothing can be confirmed meanwhile, so nothing is accepted; what was on its way is neither lost nor forgotten."""
     with deployment.load() as history:
         for node in fault_cluster.nodes[:2]:
             node.pause()
-        lasting(20)
+        wait_seconds(20)
         for node in fault_cluster.nodes[:2]:
             node.resume()
         history.wait_for_more(50)
     fault_cluster.wait_healthy()
-    deployment.judge(history, duplicates=True)
+    deployment.assert_guarantees(history, duplicates=True)
 
 
-def test_one_node_cut_off_in_both_directions(deployment: Deployment, fault_cluster: Cluster, vhost: str) -> None:
+def test_no_message_is_lost_when_leader_node_is_partitioned(
+    deployment: Deployment, fault_cluster: Cluster, vhost: str
+) -> None:
     """The one that leads, from the other nodes and from every client."""
     with deployment.load() as history:
-        node = leader(fault_cluster, vhost, WORK)
-        node.cut()
+        node = find_leader(fault_cluster, vhost, WORK_QUEUE)
+        node.isolate()
         history.wait_for_more(100)
-        node.mend()
+        node.reconnect()
         fault_cluster.wait_healthy()
         history.wait_for_more(50)
-    deployment.judge(history, duplicates=True)
+    deployment.assert_guarantees(history, duplicates=True)
 
 
 @pytest.mark.parametrize(
@@ -118,64 +138,64 @@ def test_one_node_cut_off_in_both_directions(deployment: Deployment, fault_clust
         ),
     ],
 )
-def test_an_alarm_on_and_off(
+def test_no_message_is_lost_or_duplicated_during_resource_alarm(
     deployment: Deployment, fault_cluster: Cluster, on: tuple[str, ...], off: tuple[str, ...]
 ) -> None:
     """Publishers are blocked and say so; consumers go on; nothing comes twice."""
     node = fault_cluster.nodes[0]
     with deployment.load() as history:
         try:
-            node.ctl(*on)
+            node.rabbitmqctl(*on)
             deployment.shop.wait(lambda: "blocks publishers" in deployment.shop.checks().get("broker", ""), "blocked")
-            wait_for(lambda: history.answers["503 unavailable"] > 0, 60, "a message refused with 503")
+            wait_for(lambda: history.responses["503 unavailable"] > 0, 60, "a message refused with 503")
         finally:
-            node.ctl(*off)
+            node.rabbitmqctl(*off)
         history.wait_for_more(50)
-    deployment.judge(history, duplicates=False)
+    deployment.assert_guarantees(history, duplicates=False)
 
 
-def test_channels_closed(deployment: Deployment, fault_cluster: Cluster) -> None:
+def test_no_message_is_lost_when_broker_closes_channels(deployment: Deployment, fault_cluster: Cluster) -> None:
     with deployment.load() as history:
         for _ in range(3):
             for node in fault_cluster.nodes:
-                node.ctl("eval", "[exit(P, kill) || P <- rabbit_channel:list_local()].")
+                node.rabbitmqctl("eval", "[exit(P, kill) || P <- rabbit_channel:list_local()].")
             history.wait_for_more(50)
-    deployment.judge(history, duplicates=True)
+    deployment.assert_guarantees(history, duplicates=True)
 
 
-def test_connections_reset_in_the_middle_of_a_frame(
+def test_no_message_is_lost_when_connections_reset_mid_frame(
     fault_cluster: Cluster, vhost: str, redis_url: str, tmp_path: Path
 ) -> None:
-    with proxies(fault_cluster.addresses) as between:
-        hosts = ",".join(f"{LOOPBACK}:{proxy.port}" for proxy in between)
+    with proxies(fault_cluster.addresses) as broker_proxies:
+        hosts = ",".join(f"{LOOPBACK}:{proxy.port}" for proxy in broker_proxies)
         url = re.sub(r"@[^/]*/", f"@{hosts}/", fault_cluster.url(vhost))
         with deploy(url, redis_url, tmp_path / "mesh") as deployment:
             with deployment.load() as history:
                 for count in (1, 7, 8, 100, 333, 1024, 4096, 5000):
-                    for proxy in between:
-                        proxy.cut_after(count)
+                    for proxy in broker_proxies:
+                        proxy.reset_after(count)
                     history.wait_for_more(40)
-                assert sum(proxy.cuts for proxy in between) >= 8
-            deployment.judge(history, duplicates=True)
+                assert sum(proxy.reset_count for proxy in broker_proxies) >= 8
+            deployment.assert_guarantees(history, duplicates=True)
 
 
-def test_a_queue_deleted_while_100_wait_to_be_tried_again(
+def test_delayed_retries_survive_deletion_of_work_queue(
     deployment: Deployment, fault_cluster: Cluster, vhost: str
 ) -> None:
     """It is declared and consumed again, and what waited in the delay levels comes into the new one; another service's queue does
     not notice."""
     for app in deployment.apps:
-        app.mode("500")
-    with deployment.load(call("orders")) as history:
+        app.set_mode("500")
+    with deployment.load(durable_call_target("orders")) as history:
         wait_for(lambda: len(history.acknowledged) >= 100, 60, "100 messages accepted")
         history.stop()
-    wait_for(lambda: ready(fault_cluster, vhost, WORK) == 0, 60, "all of them in the delay levels")
-    fault_cluster.management.request("DELETE", f"queues/{vhost}/{WORK}")
+    wait_for(lambda: count_ready_messages(fault_cluster, vhost, WORK_QUEUE) == 0, 60, "all of them in the delay levels")
+    fault_cluster.management.request("DELETE", f"queues/{vhost}/{WORK_QUEUE}")
     for app in deployment.apps:
-        app.mode("well")
-    with deployment.load(event("payments.settled")) as others:
+        app.set_mode("well")
+    with deployment.load(event_target("payments.settled")) as others:
         others.wait_for_more(50)
     deployment.wait_ready()
-    report = settled(history, deployment.one.app, dead=lambda: dead_idents(deployment, history))
+    report = drain_and_check(history, deployment.one.app, dead=lambda: list_dead_letter_ids(deployment, history))
     assert report.lost == frozenset(), report
-    assert settled(others, deployment.one.app).lost == frozenset()
+    assert drain_and_check(others, deployment.one.app).lost == frozenset()

@@ -95,7 +95,7 @@ def is_dead_after(attempts: int) -> Callable[[History], None]:
             # A crash between publishing the retry and acknowledging the original leaves two copies.
             assert history.is_within(history.processed, attempts, 2 * attempts)
             assert history.is_within(history.dead, 1, 2)
-            assert {(letter.id, letter.attempts) for letter in history.dead} == {(call_id, attempts)}
+            assert {(dead_letter.id, dead_letter.attempts) for dead_letter in history.dead} == {(call_id, attempts)}
             assert result.headers["Meshq-Request-Status"] == "failed"
 
     return check
@@ -125,14 +125,14 @@ def another_instance_responds(history: History) -> None:
         assert [response and response.status for response in history.responses] == [200]
 
 
-def is_answered_or_accepted(history: History) -> None:
+def is_completed_or_accepted(history: History) -> None:
     for response in filter(None, history.responses):
         assert response.status in (200, 202)
         assert history.processed
 
 
 def garbage_is_dead_lettered(history: History) -> None:
-    assert {letter.body for letter in history.dead} == {b"garbage"} or history.victim == "everything"
+    assert {dead_letter.body for dead_letter in history.dead} == {b"garbage"} or history.victim == "everything"
     assert len(history.dead) <= 1 + history.crashed
 
 
@@ -160,7 +160,7 @@ SCENARIOS = {
     "request-reply POST": Scenario([Message("call", {"Meshq-Timeout": "5s"})], is_processed_at_most_once),
     "request-reply PUT": Scenario([Message("call", {}, CALL.replace("POST", "PUT"))], another_instance_responds),
     "durable call with a wait": Scenario(
-        [Message("call", {"Prefer": "respond-async, wait=5"})], is_answered_or_accepted
+        [Message("call", {"Prefer": "respond-async, wait=5"})], is_completed_or_accepted
     ),
     "undecodable": Scenario([], garbage_is_dead_lettered, ["undecodable"], undecodable=True),
     "spooled": Scenario([*ordered("a1", "a2"), Message("call")], spooled=True, sender_in_gate=True),
@@ -177,7 +177,7 @@ def check_nothing_is_lost(history: History, scenario: Scenario) -> None:
         assert message_id in ended or history.results[message_id].status == 200  # a duplicate gets the stored response
     for result in history.results.values():
         assert result.headers.get("Meshq-Request-Status") in ("done", "failed")
-    assert {letter.reason for letter in history.dead} <= set(scenario.dead_reasons)
+    assert {dead_letter.reason for dead_letter in history.dead} <= set(scenario.dead_reasons)
     if not history.crashed or history.victim == "receiver":
         assert all(history.responses)
 
@@ -261,7 +261,9 @@ class CrashRunner:
         if self._scenario.spooled:
             asyncio.get_running_loop().call_later(2, self._harness.faults.outage("broker", sender).end)
         if self._scenario.undecodable:
-            garbage = Publication(topology.CALLS, topology.work_key("orders.v1"), b"garbage", "g1", "call")
+            garbage = Publication(
+                topology.CALLS_EXCHANGE, topology.work_routing_key("orders.v1"), b"garbage", "g1", "call"
+            )
             await self._harness.publish_raw(garbage, "stranger")
         return [
             sender.request(
@@ -302,13 +304,13 @@ class CrashRunner:
 
     async def _collect_dead_letters(self) -> None:
         def take(delivery: Delivery) -> None:
-            (letter,) = decode(delivery.body)
-            assert isinstance(letter, DeadLetter)
-            self._history.dead.append(letter)
+            (dead_letter,) = decode(delivery.body)
+            assert isinstance(dead_letter, DeadLetter)
+            self._history.dead.append(dead_letter)
             delivery.ack()
 
         client = await self._harness.broker_client()
-        queues = ["meshq.checkout.v1.dead", "meshq.orders.v1.dead", topology.LOST]
+        queues = ["meshq.checkout.v1.dead", "meshq.orders.v1.dead", topology.LOST_QUEUE]
         consumers = [client.subscribe(queue, 100, take) for queue in queues]
         await self._harness.settle()
         for consumer in consumers:

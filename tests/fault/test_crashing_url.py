@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.processes.dev_mesh import ask
+from tests.support.processes.dev_mesh import http_request
 from tests.support.processes.example_mesh import running_example
 
-SECONDS = float(os.environ.get("CRASHING_SECONDS") or 10)
+DURATION_SECONDS = float(os.environ.get("CRASHING_SECONDS") or 10)
 CRASHES = {
     "storefront": (
         "storefront.py",
@@ -25,10 +25,10 @@ CRASHES = {
 }
 """By service: the file, the line after or before which it gets such a URL, and the line."""
 
-pytestmark = pytest.mark.timeout(2 * SECONDS + 900)
+pytestmark = pytest.mark.timeout(2 * DURATION_SECONDS + 900)
 
 
-def with_crash(service: str, folder: Path) -> None:
+def add_crash_route(service: str, folder: Path) -> None:
     file, line, crash = CRASHES[service]
     text = (folder / file).read_text()
     assert text.count(line) == 1
@@ -38,26 +38,26 @@ def with_crash(service: str, folder: Path) -> None:
 
 @pytest.mark.long  # it depends on timing: a POST that the app has when it crashes fails, as documented
 @pytest.mark.parametrize("service", ["storefront", "billing"])
-def test_everybody_elses_calls_succeed(service: str, tmp_path: Path) -> None:
+def test_other_calls_succeed_while_poison_request_crashes_app(service: str, tmp_path: Path) -> None:
     """`storefront` has one replica, `billing` two."""
-    with running_example("shop", tmp_path / "examples", change=lambda folder: with_crash(service, folder)) as shop:
+    with running_example("shop", tmp_path / "examples", change=lambda folder: add_crash_route(service, folder)) as shop:
 
         def crash() -> int:
-            return ask(shop.sidecars["shopper"], "GET", f"/v1/call/{service}/crash").status
+            return http_request(shop.sidecar_urls["shopper"], "GET", f"/v1/call/{service}/crash").status
 
         shop.dev.wait_for(r"shopper +│ .*  GET ")
-        until, over = time.monotonic() + SECONDS, threading.Event()
+        until, over = time.monotonic() + DURATION_SECONDS, threading.Event()
         with ThreadPoolExecutor(32) as pool:
-            asked = []
+            requests = []
             while time.monotonic() < until:
-                asked.append(pool.submit(crash))
+                requests.append(pool.submit(crash))
                 over.wait(1)
-        said = len(shop.dev.lines)
+        line_count = len(shop.dev.lines)
         shop.dev.process.send_signal(signal.SIGINT)
-        tally = shop.dev.wait_for("calls, .* answered", said)
+        tally = shop.dev.wait_for("calls, .* answered", line_count)
         restarts = sum("exited with code 1" in line for line in shop.dev.lines)
-        answers = Counter(each.result() for each in asked)
-        print(f"{service}: {dict(answers)} to what crashes it, {restarts} crashes; {tally.partition('│')[2]}")
-        assert " 0 calls" not in tally, shop.dev.text
-        assert "0 not answered, 0 not as expected" in tally, shop.dev.text
-        assert restarts < len(asked) + 2
+        statuses = Counter(each.result() for each in requests)
+        print(f"{service}: {dict(statuses)} to what crashes it, {restarts} crashes; {tally.partition('│')[2]}")
+        assert " 0 calls" not in tally, shop.dev.output
+        assert "0 not answered, 0 not as expected" in tally, shop.dev.output
+        assert restarts < len(requests) + 2

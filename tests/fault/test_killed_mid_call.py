@@ -7,20 +7,20 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.processes.load import assert_nothing_twice, load
-from tests.support.processes.pods import Answer, Pod, ProcessMesh, Sidecar, mesh
+from tests.support.processes.load import assert_no_duplicate_posts, background_load
+from tests.support.processes.pods import PodResponse, ProcessMesh, ProcessPod, SidecarProcess, running_process_mesh
 from tests.support.servers.rabbitmq import Cluster
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis]
 
-DEADLINE = 60.0
+DEADLINE_SECONDS = 60.0
 """Seconds that the held calls may take."""
 
 
 @pytest.fixture
 def cluster_of_pods(broker_url: str, redis_url: str, tmp_path: Path) -> Iterator[ProcessMesh]:
-    with mesh(broker_url, redis_url, tmp_path / "mesh") as found:
-        yield found
+    with running_process_mesh(broker_url, redis_url, tmp_path / "mesh") as processes:
+        yield processes
 
 
 @pytest.fixture
@@ -29,28 +29,28 @@ def threads() -> Iterator[ThreadPoolExecutor]:
         yield pool
 
 
-def two_orders_and_a_shop(found: ProcessMesh) -> tuple[Pod, Pod, Sidecar]:
+def start_two_orders_and_shop(processes: ProcessMesh) -> tuple[ProcessPod, ProcessPod, SidecarProcess]:
     """Two pods of one service that is called, and the sidecar of who calls it; all ready and known to each other."""
-    pods, shop = (found.pod("orders"), found.pod("orders")), found.sidecar("shop")
+    pods, shop = (processes.pod("orders"), processes.pod("orders")), processes.sidecar("shop")
     for sidecar in (*(pod.sidecar for pod in pods), shop):
         sidecar.wait_ready()
     shop.wait_for_instances("orders", 2)
     return *pods, shop
 
 
-def hold(threads: ThreadPoolExecutor, shop: Sidecar, method: str, name: str) -> "Future[Answer]":
+def start_held_call(threads: ThreadPoolExecutor, shop: SidecarProcess, method: str, name: str) -> "Future[PodResponse]":
     """A call that waits at the app until it is released."""
-    headers = {"Meshq-Timeout": f"{DEADLINE:g}s"}
-    return threads.submit(shop.call, "orders", f"/hold/{name}", method, headers, None, DEADLINE + 10)
+    headers = {"Meshq-Timeout": f"{DEADLINE_SECONDS:g}s"}
+    return threads.submit(shop.call, "orders", f"/hold/{name}", method, headers, None, DEADLINE_SECONDS + 10)
 
 
-def in_time(call: "Future[Answer]", started: float) -> Answer:
-    answer = call.result(DEADLINE + 10)
-    assert time.monotonic() - started < DEADLINE + 2
-    return answer
+def wait_within_deadline(call: "Future[PodResponse]", started: float) -> PodResponse:
+    response = call.result(DEADLINE_SECONDS + 10)
+    assert time.monotonic() - started < DEADLINE_SECONDS + 2
+    return response
 
 
-def test_sigkill_of_the_called_sidecar_repeats_only_the_safe_call(
+def test_sigkill_of_callee_sidecar_retries_only_idempotent_call(
     cluster_of_pods: ProcessMesh, threads: ThreadPoolExecutor
 ) -> None:
     """RabbitMQ redelivers both calls. The second instance must recognise the redelivery."""
@@ -58,7 +58,7 @@ def test_sigkill_of_the_called_sidecar_repeats_only_the_safe_call(
     shop.wait_ready().wait_for_instances("orders", 1)
     calls = {}
     for method in ("GET", "POST"):
-        calls[method] = hold(threads, shop, method, method)
+        calls[method] = start_held_call(threads, shop, method, method)
         victim.app.wait_handled(f"/hold/{method}")
 
     victim.sidecar.kill()
@@ -71,16 +71,19 @@ def test_sigkill_of_the_called_sidecar_repeats_only_the_safe_call(
 
 
 @pytest.mark.long
-def test_each_broker_node_killed_in_turn_mid_call(
+def test_in_flight_calls_complete_when_each_broker_node_is_killed(
     fault_cluster: Cluster, vhost: str, redis_url: str, tmp_path: Path, threads: ThreadPoolExecutor
 ) -> None:
     """So the one that leads the queue is among them, and those that the sidecars are connected to."""
-    with mesh(fault_cluster.url(vhost), redis_url, tmp_path / "mesh") as found:
-        one, two, shop = two_orders_and_a_shop(found)
+    with running_process_mesh(fault_cluster.url(vhost), redis_url, tmp_path / "mesh") as processes:
+        one, two, shop = start_two_orders_and_shop(processes)
         for node in fault_cluster.nodes:
-            with load(shop, "orders", "orders@1") as calls:
+            with background_load(shop, "orders", "orders@1") as calls:
                 started = time.monotonic()
-                held = {method: hold(threads, shop, method, f"{method}-{node.name}") for method in ("GET", "POST")}
+                held = {
+                    method: start_held_call(threads, shop, method, f"{method}-{node.name}")
+                    for method in ("GET", "POST")
+                }
                 for method in held:
                     one.app.wait_handled(f"/hold/{method}-{node.name}")
                 node.kill()
@@ -89,16 +92,16 @@ def test_each_broker_node_killed_in_turn_mid_call(
                 for pod in (one, two):
                     for method in held:
                         pod.app.release(f"{method}-{node.name}")
-                safe, unsafe = (in_time(held[method], started) for method in ("GET", "POST"))
+                safe, unsafe = (wait_within_deadline(held[method], started) for method in ("GET", "POST"))
                 assert safe.status == 200, node.name
                 assert (unsafe.status, unsafe.code) in [(200, ""), (502, "bad-gateway"), (504, "deadline")], node.name
                 for sidecar in (one.sidecar, two.sidecar, shop):
                     sidecar.wait_ready()
                 recovered = time.monotonic()
                 calls.wait_for_more(50)
-            calls.assert_answered()
-            assert recovered - killed < DEADLINE
+            calls.assert_all_got_response()
+            assert recovered - killed < DEADLINE_SECONDS
             assert calls.failed(since=recovered) == [], node.name
-            assert_nothing_twice(one.app)
+            assert_no_duplicate_posts(one.app)
             node.start()
             fault_cluster.wait_healthy()

@@ -11,22 +11,22 @@ import pytest
 
 from tests.fault.deployment import TARGETS, deploy
 from tests.fault.durable_load import Target
-from tests.support.processes.pods import ROOT, ask, environment
+from tests.support.processes.pods import ROOT, environment, http_request
 
-NEXT = Path(__file__).parent / "next_release"
-WAITED = Target("/v1/call/orders/work", {"Meshq-Timeout": "50s"})
-LOGGED = "payments.settled"
-SETTLED = str([target.path for target in TARGETS].index(f"/v1/publish/{LOGGED}"))
+NEXT_RELEASE_DIR = Path(__file__).parent / "next_release"
+REQUEST_REPLY_TARGET = Target("/v1/call/orders/work", {"Meshq-Timeout": "50s"})
+LOGGED_EVENT = "payments.settled"
+LOGGED_SENDER = str([target.path for target in TARGETS].index(f"/v1/publish/{LOGGED_EVENT}"))
 """The sender whose events are logged."""
 
 
 @pytest.fixture(scope="module")
-def other(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
+def other_release(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     """The environment in which a sidecar is of the other release, installed as its users have it."""
     folder = tmp_path_factory.mktemp("release")
     installed = folder / "installed"
     wheel = os.environ.get("MESHQ_TEST_RELEASE", "")
-    first = [] if wheel else [NEXT]
+    first = [] if wheel else [NEXT_RELEASE_DIR]
     if not wheel:
         run("hatchling", "build", "--target", "wheel", "--directory", str(folder))
         (wheel,) = map(str, folder.glob("*.whl"))
@@ -48,34 +48,34 @@ def run(*module: str) -> None:
 @pytest.mark.rabbitmq
 @pytest.mark.redis
 @pytest.mark.parametrize("sender", [True, False], ids=["the other sends", "the other receives"])
-def test_neighbouring_releases_lose_nothing(
-    broker_url: str, redis_url: str, tmp_path: Path, other: dict[str, str], sender: bool
+def test_adjacent_releases_interoperate_without_message_loss(
+    broker_url: str, redis_url: str, tmp_path: Path, other_release: dict[str, str], sender: bool
 ) -> None:
     """Calls with and without an answer, results, events, in order and not; then the events once more, from their log."""
-    receiving, sending = ({}, other) if sender else (other, {})
+    receiving, sending = ({}, other_release) if sender else (other_release, {})
     with deploy(
         broker_url,
         redis_url,
         tmp_path / "mesh",
-        shop={"log_events": LOGGED},
+        shop={"log_events": LOGGED_EVENT},
         environment=receiving,
         shop_environment=sending,
     ) as deployment:
-        with deployment.load(*TARGETS, WAITED) as history:
+        with deployment.load(*TARGETS, REQUEST_REPLY_TARGET) as history:
             history.wait_for_more(200)
-        deployment.judge(history, duplicates=False)
-        assert history.answers["200"] > 0, history.answers
+        deployment.assert_guarantees(history, duplicates=False)
+        assert history.responses["200"] > 0, history.responses
 
-        wanted = {"event": LOGGED, "path": "/again", "mode": "replay", "from": "first"}
-        made = ask(
+        subscription = {"event": LOGGED_EVENT, "path": "/again", "mode": "replay", "from": "first"}
+        response = http_request(
             deployment.one.sidecar.port,
             "/v1/subscriptions/again",
             "PUT",
             {"Meshq-Api": "1"},
-            json.dumps(wanted).encode(),
+            json.dumps(subscription).encode(),
         )
-        assert made.status == 201, made.body
-        sent = set(history.order[SETTLED])
+        assert response.status == 201, response.body
+        sent = set(history.order[LOGGED_SENDER])
         assert sent
         deployment.one.sidecar.wait(
             lambda: sent <= {each.headers["x-id"] for each in deployment.one.app.handled("/again")}, "the logged events"

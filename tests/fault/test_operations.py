@@ -13,96 +13,98 @@ from pathlib import Path
 
 import pytest
 
-from tests.fault.management_proxy import fronted
-from tests.support.fakes.http_node import Told
-from tests.support.fakes.kube_api import KubeApi, serving
-from tests.support.operations import EVENTS_A_DAY, SEED, drawn
+from tests.fault.management_proxy import management_proxy
+from tests.support.fakes.http_node import ScriptedResponse
+from tests.support.fakes.kube_api import FakeKubeApi, running_kube_api
+from tests.support.operations import EVENTS_PER_DAY, SEED, generate_week
 from tests.support.policies import parse_policy
-from tests.support.processes.pods import Pod, ProcessMesh, Sidecar, mesh
-from tests.support.processes.signals import in_a_thread
+from tests.support.processes.pods import ProcessMesh, ProcessPod, SidecarProcess, running_process_mesh
+from tests.support.processes.signals import signals_in_thread
 from tests.support.registries import put_policies
 from tests.support.servers.rabbitmq import Cluster
 from tests.support.servers.redis import RedisServer
 
-SECONDS = float(os.environ.get("OPERATIONS_SECONDS") or 40)
+DURATION_SECONDS = float(os.environ.get("OPERATIONS_SECONDS") or 40)
 """Of real time, with real processes."""
 SCALE = {"min": 0, "max": 5, "wait": "1s", "lead": "1s", "idle": "3s", "stabilization": "3s"}
-MOST = 3
+MAX_EXPECTED_REPLICAS = 3
 """Replicas that there may be where the load keeps less than one busy."""
-TOLD = 60
+CONTEXT_LINES = 60
 """Lines of what happened before."""
 
 
-class Shop:
+class ShopCluster:
     """Deployments of `orders`, one for each major, and of `billing`, for which it waits: a Kubernetes API that is played, and its pods as
     processes."""
 
     deployments = {"orders-v1": "orders.v1", "orders-v2": "orders.v2", "billing": "billing.v1"}  # noqa: RUF012
 
-    def __init__(self, found: ProcessMesh, redis: RedisServer, chance: random.Random) -> None:
-        self.api = KubeApi()
-        self.story: list[str] = []
-        self.answers = Counter[int]()
+    def __init__(self, found: ProcessMesh, redis: RedisServer, rng: random.Random) -> None:
+        self.api = FakeKubeApi()
+        self.timeline: list[str] = []
+        self.statuses = Counter[int]()
         self.mesh = found
         self._redis = redis
-        self._chance = chance
-        self._pods: dict[int, tuple[str, str, Pod]] = {}
+        self._rng = rng
+        self._pods: dict[int, tuple[str, str, ProcessPod]] = {}
         """By the id of the API's object: Deployment, name, and what runs."""
-        self._ending: list[Pod] = []
-        self._began = time.monotonic()
+        self._ending: list[ProcessPod] = []
+        self._started_at = time.monotonic()
         self.current = 1
         for name in self.deployments:
             self.api.add(name, 0)
 
-    def say(self, what: str) -> None:
-        self.story.append(f"{time.monotonic() - self._began:6.1f} s: {what}")
+    def log(self, message: str) -> None:
+        self.timeline.append(f"{time.monotonic() - self._started_at:6.1f} s: {message}")
 
-    def live(self, seconds: float) -> None:
+    def reconcile_for(self, seconds: float) -> None:
         """The pods that the API has begin, the others end."""
         until = time.monotonic() + seconds
         while time.monotonic() < until:
-            there = {
-                id(pod): (name, ident)
+            desired = {
+                id(pod): (name, pod_name)
                 for name in self.deployments
-                for ident, pod in [*self.api.deployments[name].pods.items()]
+                for pod_name, pod in [*self.api.deployments[name].pods.items()]
             }
-            for key in self._pods.keys() - there.keys():
-                _, ident, pod = self._pods.pop(key)
-                self.say(f"{ident} ends")
+            for key in self._pods.keys() - desired.keys():
+                _, pod_name, pod = self._pods.pop(key)
+                self.log(f"{pod_name} ends")
                 pod.sidecar.terminate()
                 self._ending.append(pod)
-            for key in there.keys() - self._pods.keys():
-                self._start(key, *there[key])
+            for key in desired.keys() - self._pods.keys():
+                self._start(key, *desired[key])
             for pod in [pod for pod in self._ending if not pod.sidecar.running]:
                 pod.app.kill()
                 self._ending.remove(pod)
             replicas = {name: self.api.deployments[name].replicas for name in self.deployments}
-            assert max(replicas.values()) <= MOST, self.told(f"the load explains one replica of each, not {replicas}")
+            assert max(replicas.values()) <= MAX_EXPECTED_REPLICAS, self.format_failure(
+                f"the load explains one replica of each, not {replicas}"
+            )
             threading.Event().wait(0.1)
 
-    def _start(self, key: int, name: str, ident: str) -> None:
-        self.say(f"{ident} begins")
+    def _start(self, key: int, name: str, pod_name: str) -> None:
+        self.log(f"{pod_name} begins")
         service, _, major = self.deployments[name].partition(".v")
         own = {"wait_for": "billing"} if service == "orders" else {}
-        instance = f"{ident}-{len(self.story):06}"
+        instance = f"{pod_name}-{len(self.timeline):06}"
         pod = self.mesh.pod(service, instance=instance, workload=name, service_version=f"{major}.0.0", **own)
-        self._pods[key] = name, ident, pod
+        self._pods[key] = name, pod_name, pod
 
-    def told(self, why: str) -> str:
-        return "\n".join([why, f"SEED={SEED}", *self.story[-TOLD:]])
+    def format_failure(self, reason: str) -> str:
+        return "\n".join([reason, f"SEED={SEED}", *self.timeline[-CONTEXT_LINES:]])
 
     @contextmanager
-    def load(self, caller: Sidecar) -> Iterator[None]:
+    def load(self, caller: SidecarProcess) -> Iterator[None]:
         """Calls by day; at night there are none."""
         over = threading.Event()
 
         def call() -> None:
             while not over.wait(0.1):
-                if (time.monotonic() - self._began) % 20 < 12:
-                    answer = caller.call("orders", headers={"Meshq-Timeout": "60s"}, timeout=90)
-                    self.answers[answer.status] += 1
-                    if answer.status != 200:
-                        self.say(f"a call was answered {answer.status} {answer.body!r}")
+                if (time.monotonic() - self._started_at) % 20 < 12:
+                    response = caller.call("orders", headers={"Meshq-Timeout": "60s"}, timeout=90)
+                    self.statuses[response.status] += 1
+                    if response.status != 200:
+                        self.log(f"a call was answered {response.status} {response.body!r}")
 
         thread = threading.Thread(target=call)
         thread.start()
@@ -111,40 +113,42 @@ class Shop:
         finally:
             over.set()
             while thread.is_alive():
-                self.live(0.1)
+                self.reconcile_for(0.1)
 
-    def make_current(self, major: int, least: int = 0) -> None:
+    def make_current(self, major: int, min_replicas: int = 0) -> None:
         """As an operator who deploys it, or goes back to it."""
         self.current = major
         if not self.api.deployments[f"orders-v{major}"].replicas:
             self.api.resize(f"orders-v{major}", 1)
-        scale = SCALE | {"min": least}
+        scale = SCALE | {"min": min_replicas}
         orders, billing = {"scale": scale, "current": major}, {"scale": scale}
         put_policies(self._redis.url, "default", parse_policy("orders", orders), parse_policy("billing", billing))
 
     def lose_a_pod(self) -> None:
         """With its machine; the ReplicaSet makes another."""
         if self._pods:
-            name, ident, pod = self._pods.pop(self._chance.choice(sorted(self._pods)))
+            name, pod_name, pod = self._pods.pop(self._rng.choice(sorted(self._pods)))
             pod.kill()
-            self.api.deployments[name].pods.pop(ident, None)
+            self.api.deployments[name].pods.pop(pod_name, None)
             self.api.resize(name, self.api.deployments[name].replicas)
 
 
 @pytest.mark.long
 @pytest.mark.rabbitmq
 @pytest.mark.redis
-@pytest.mark.timeout(SECONDS * 3 + 900)
-def test_real_processes_answer_every_call_meanwhile(
+@pytest.mark.timeout(DURATION_SECONDS * 3 + 900)
+def test_every_call_succeeds_during_rollouts_and_outages_with_real_processes(
     rabbitmq: Cluster, broker_url: str, fault_redis: RedisServer, tmp_path: Path
 ) -> None:
-    print(f"operations: SEED={SEED} SECONDS={SECONDS:g}")
+    print(f"operations: SEED={SEED} SECONDS={DURATION_SECONDS:g}")
     with ExitStack() as stack:
-        front, management_url = stack.enter_context(fronted(rabbitmq))
-        shop = Shop(
-            stack.enter_context(mesh(broker_url, fault_redis.url, tmp_path / "mesh")), fault_redis, random.Random(SEED)
+        proxy, management_url = stack.enter_context(management_proxy(rabbitmq))
+        shop = ShopCluster(
+            stack.enter_context(running_process_mesh(broker_url, fault_redis.url, tmp_path / "mesh")),
+            fault_redis,
+            random.Random(SEED),
         )
-        access = stack.enter_context(serving(shop.api, tmp_path))
+        access = stack.enter_context(running_kube_api(shop.api, tmp_path))
         environment = {
             "MESHQ_BROKER_URL": broker_url,
             "MESHQ_REGISTRY_URL": fault_redis.url,
@@ -152,37 +156,39 @@ def test_real_processes_answer_every_call_meanwhile(
             "MESHQ_SIGNALS_DIRECT": ",".join(f"shop/{name}={topic}" for name, topic in shop.deployments.items()),
         }
         signals = stack.enter_context(ExitStack())
-        signals.enter_context(in_a_thread(environment, access))
+        signals.enter_context(signals_in_thread(environment, access))
         gateway = shop.mesh.sidecar("gateway").wait_ready()
         shop.api.resize("billing", 1)
-        shop.make_current(1, least=1)  # nobody calls yet, so a pod that starts slowly would be put to sleep
+        shop.make_current(1, min_replicas=1)  # nobody calls yet, so a pod that starts slowly would be put to sleep
         gateway.wait(
-            lambda: shop.live(0.5) or [each for each in gateway.instances("orders") if each["state"] == "ready"],
+            lambda: (
+                shop.reconcile_for(0.5) or [each for each in gateway.instances("orders") if each["state"] == "ready"]
+            ),
             "orders",
         )
         shop.make_current(1)
         with shop.load(gateway):
-            for event in drawn(SEED, 1, SECONDS, 1).events:
-                shop.say(event.what)
-                match event.what:
+            for event in generate_week(SEED, 1, DURATION_SECONDS, 1).events:
+                shop.log(event.kind)
+                match event.kind:
                     case "node lost":
                         shop.lose_a_pod()
                     case "registry away":
                         fault_redis.pause()
-                        shop.live(event.lasts)
+                        shop.reconcile_for(event.duration)
                         fault_redis.resume()
                     case "registry empty":
                         fault_redis.kill()
                         fault_redis.start()
                     case "statistics away":
-                        front.told = Told(b"{}", 500)
-                        shop.live(event.lasts)
-                        front.well()
+                        proxy.canned_response = ScriptedResponse(b"{}", 500)
+                        shop.reconcile_for(event.duration)
+                        proxy.reset()
                     case "signals restarted":
                         signals.close()
-                        signals.enter_context(in_a_thread(environment, access))
+                        signals.enter_context(signals_in_thread(environment, access))
                     case _:
                         shop.make_current(3 - shop.current)
-                shop.live(SECONDS / EVENTS_A_DAY - event.lasts)
-        print(f"operations: answers {dict(shop.answers)}")
-        assert set(shop.answers) == {200}, shop.told("calls failed")
+                shop.reconcile_for(DURATION_SECONDS / EVENTS_PER_DAY - event.duration)
+        print(f"operations: answers {dict(shop.statuses)}")
+        assert set(shop.statuses) == {200}, shop.format_failure("calls failed")

@@ -9,7 +9,7 @@ import pytest
 
 from tests.fault.operations_simulation import Simulation
 from tests.support.harness import Harness
-from tests.support.operations import SEED, SERVICES, drawn
+from tests.support.operations import SEED, SERVICES, generate_week
 
 DAYS, DAY_SECONDS = (7, 3600.0) if "OPERATIONS_SEED" in os.environ else (1, 1200.0)
 """A simulated day leaves out its idle hours."""
@@ -24,7 +24,7 @@ async def test_week_of_operations_violates_no_invariant(harness: Harness) -> Non
     print(f"operations: SEED={SEED}, {DAYS} days")
     simulation = Simulation(harness, SERVICES)
 
-    await simulation.run(drawn(SEED, DAYS, DAY_SECONDS, PEAK_REPLICAS))
+    await simulation.run(generate_week(SEED, DAYS, DAY_SECONDS, PEAK_REPLICAS))
 
     violations = simulation.violations
     print(f"operations: {simulation.call_count} calls, {simulation.pod_count} pods, {len(violations)} violations")

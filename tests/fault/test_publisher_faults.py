@@ -11,10 +11,10 @@ import uvloop
 from meshq.adapters.amqp import publisher
 from meshq.adapters.amqp.broker import AmqpBroker
 from meshq.adapters.clock import SystemClock
-from meshq.core.protocol.topology import CALLS, Binding, Queue, Topology
-from meshq.interfaces import Published
-from tests.contract.broker.backends import SECONDS, eventually, message, published, queue
-from tests.fault.deployment import leaders, wait_kept
+from meshq.core.protocol.topology import CALLS_EXCHANGE, Binding, Queue, Topology
+from meshq.interfaces import PublishOutcome
+from tests.contract.broker.backends import WAIT_TIMEOUT_SECONDS, eventually, message, publish_all, queue
+from tests.fault.deployment import get_leaders, wait_queues_persisted
 from tests.support.servers.processes import LOOPBACK
 from tests.support.servers.rabbitmq import Cluster, Node
 
@@ -36,16 +36,16 @@ def run(cluster: Cluster, vhost: str, node: Node, test: Callable[[AmqpBroker], A
     uvloop.run(body())
 
 
-async def confirmed(sender: AmqpBroker, name: str) -> bool:
-    return await published(sender, message(name, ident=uuid.uuid4().hex)) == [Published.CONFIRMED]
+async def is_confirmed(sender: AmqpBroker, name: str) -> bool:
+    return await publish_all(sender, message(name, message_id=uuid.uuid4().hex)) == [PublishOutcome.CONFIRMED]
 
 
 @pytest.mark.long
-def test_queues_that_are_first_used_in_an_election_take_messages_after_it(
+def test_queues_first_used_during_leader_election_accept_messages_afterwards(
     fault_cluster: Cluster, vhost: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Waited calls and durable messages, while the node that led the queues is away."""
-    monkeypatch.setattr(publisher, "SETTLING", 0.0)  # as on a connection that has been there for long
+    monkeypatch.setattr(publisher, "STABILIZATION_SECONDS", 0.0)  # as on a connection that has been there for long
     node, victim, _ = fault_cluster.nodes
 
     async def test(sender: AmqpBroker) -> None:
@@ -54,58 +54,62 @@ def test_queues_that_are_first_used_in_an_election_take_messages_after_it(
             if len(led) == 3:
                 break
             await sender.declare(queue(f"meshq.q{number}.v1.work"))
-            led = [name for name, at in leaders(fault_cluster, vhost).items() if at == victim.name]
-        await asyncio.to_thread(wait_kept, fault_cluster, vhost)
+            led = [name for name, at in get_leaders(fault_cluster, vhost).items() if at == victim.name]
+        await asyncio.to_thread(wait_queues_persisted, fault_cluster, vhost)
         await asyncio.to_thread(victim.kill)
-        await asyncio.gather(*(takes(sender, name) for name in led))
+        await asyncio.gather(*(assert_accepts_messages(sender, name) for name in led))
         await asyncio.to_thread(victim.start)
         await asyncio.to_thread(fault_cluster.wait_healthy)
 
-    async def takes(sender: AmqpBroker, name: str) -> None:
+    async def assert_accepts_messages(sender: AmqpBroker, name: str) -> None:
         calls = 0
 
         async def both() -> bool:
             nonlocal calls
-            calls += sender.send(message(name, ident=uuid.uuid4().hex))
-            return await confirmed(sender, name)
+            calls += sender.send(message(name, message_id=uuid.uuid4().hex))
+            return await is_confirmed(sender, name)
 
-        async def all_there() -> bool:
+        async def all_arrived() -> bool:
             (found,) = await sender.stats([name])
             return found.ready is not None and found.ready > calls
 
         await eventually(both)
-        await eventually(all_there)
+        await eventually(all_arrived)
 
     run(fault_cluster, vhost, node, test)
 
 
 @pytest.mark.parametrize("others", [0, 600])
 @pytest.mark.long
-def test_a_queue_without_a_majority_holds_up_no_other(fault_cluster: Cluster, vhost: str, others: int) -> None:
+def test_queue_without_quorum_does_not_block_publishing_to_other_queues(
+    fault_cluster: Cluster, vhost: str, others: int
+) -> None:
     """The broker waits for it with the whole channel when it is used there for the first time; and it reads no more of a connection
     when 400 messages wait for one of its channels."""
     node, victim, _ = fault_cluster.nodes
-    ill = "meshq.ill.v1.work"
+    unavailable_queue = "meshq.ill.v1.work"
     here = (("x-quorum-initial-group-size", 1), ("x-queue-leader-locator", "client-local"))
-    alone = Queue(ill, (("x-queue-type", "quorum"), *here))
+    alone = Queue(unavailable_queue, (("x-queue-type", "quorum"), *here))
 
     async def declare(sender: AmqpBroker) -> None:
-        await sender.declare(Topology(queues=(alone,), bindings=(Binding(CALLS, ill, ill),)))
+        await sender.declare(
+            Topology(queues=(alone,), bindings=(Binding(CALLS_EXCHANGE, unavailable_queue, unavailable_queue),))
+        )
         for number in range(9):
             await sender.declare(queue(f"meshq.q{number}.v1.work"))
 
     async def test(sender: AmqpBroker) -> None:
-        well = next(name for name, at in leaders(fault_cluster, vhost).items() if at != victim.name)
+        healthy_queue = next(name for name, at in get_leaders(fault_cluster, vhost).items() if at != victim.name)
         await asyncio.to_thread(victim.pause)
-        async with asyncio.timeout(SECONDS):
-            sender.publish(message(ill, ident=uuid.uuid4().hex), lambda _: None)
+        async with asyncio.timeout(WAIT_TIMEOUT_SECONDS):
+            sender.publish(message(unavailable_queue, message_id=uuid.uuid4().hex), lambda _: None)
             for _ in range(others):
-                sender.publish(message(well, ident=uuid.uuid4().hex), lambda _: None)
+                sender.publish(message(healthy_queue, message_id=uuid.uuid4().hex), lambda _: None)
             for _ in range(10):
-                sender.publish(message(ill, ident=uuid.uuid4().hex), lambda _: None)
-                await eventually(lambda: confirmed(sender, well))
+                sender.publish(message(unavailable_queue, message_id=uuid.uuid4().hex), lambda _: None)
+                await eventually(lambda: is_confirmed(sender, healthy_queue))
         await asyncio.to_thread(victim.resume)
-        await eventually(lambda: confirmed(sender, ill))
+        await eventually(lambda: is_confirmed(sender, unavailable_queue))
 
     run(fault_cluster, vhost, victim, declare)
     run(fault_cluster, vhost, node, test)

@@ -13,39 +13,39 @@ import uvloop
 
 from meshq.adapters.redis.registry import RedisRegistry
 from meshq.adapters.redis.store import RedisStore
-from meshq.core.delivery.idempotency import Key
+from meshq.core.delivery.idempotency import IdempotencyKey
 from meshq.core.names import parse_version
-from meshq.core.registry.instances import Instance, Load, Snapshot, State
-from meshq.interfaces import OnceState, RegistryAway, StoreAway
+from meshq.core.registry.instances import Instance, InstanceLoad, InstanceState, Snapshot
+from meshq.interfaces import ClaimState, RegistryUnavailableError, StoreUnavailableError
 from tests.fault.proxy import proxies
 from tests.support.servers.processes import LOOPBACK
 from tests.support.servers.redis import RedisDatabases
-from tests.support.servers.redis_sets import Node, Sentinel, key_slot, persistent_redis, redis_cluster
+from tests.support.servers.redis_sets import RedisNode, SentinelDeployment, key_slot, persistent_redis, redis_cluster
 
 pytestmark = pytest.mark.redis
 
 T = TypeVar("T")
 
 TTL_MS = 1500
-LONG_MS = 60_000
-SECONDS = 150
+LONG_TTL_MS = 60_000
+TEST_TIMEOUT_SECONDS = 150
 """The longest that a test takes; most take a few seconds."""
 
 
 def run(test: Coroutine[Any, Any, None]) -> None:
     async def limited() -> None:
-        async with asyncio.timeout(SECONDS):
+        async with asyncio.timeout(TEST_TIMEOUT_SECONDS):
             await test
 
     uvloop.run(limited())
 
 
-def instance(ident: str, state: State = State.READY, ttl_ms: int = 0) -> Instance:
-    return Instance("orders", ident, parse_version("2.3.1"), (2,), state, ttl_ms=ttl_ms)
+def instance(instance_id: str, state: InstanceState = InstanceState.READY, ttl_ms: int = 0) -> Instance:
+    return Instance("orders", instance_id, parse_version("2.3.1"), (2,), state, ttl_ms=ttl_ms)
 
 
-def states(picture: Snapshot) -> dict[str, State]:
-    return {i.id: i.state for service in picture.services.values() for i in service.instances}
+def states(snapshot: Snapshot) -> dict[str, InstanceState]:
+    return {i.id: i.state for service in snapshot.services.values() for i in service.instances}
 
 
 @asynccontextmanager
@@ -57,24 +57,24 @@ async def registries(url: str, count: int = 2) -> AsyncIterator[list[RedisRegist
         yield made
 
 
-async def again(call: Callable[[], Awaitable[T]]) -> T:
+async def retry_until_available(call: Callable[[], Awaitable[T]]) -> T:
     """Its answer, once there is one: the caller's part while Redis is away."""
     never = asyncio.Event()
     while True:
-        with suppress(RegistryAway, StoreAway):
+        with suppress(RegistryUnavailableError, StoreUnavailableError):
             return await call()
         with suppress(TimeoutError):
             await asyncio.wait_for(never.wait(), 0.05)
 
 
-async def follow(reader: RedisRegistry, until: Callable[[Snapshot], object]) -> list[Snapshot]:
+async def collect_snapshots(reader: RedisRegistry, until: Callable[[Snapshot], object]) -> list[Snapshot]:
     """Every picture that one sees who follows the changes, up to the first that `until` holds of."""
-    pictures = [await again(reader.snapshot)]
-    while not until(pictures[-1]):
-        revision = pictures[-1].revision
-        await again(lambda revision=revision: reader.changed(revision, 10))  # type: ignore[misc]
-        pictures.append(await again(reader.snapshot))
-    return pictures
+    snapshots = [await retry_until_available(reader.snapshot)]
+    while not until(snapshots[-1]):
+        revision = snapshots[-1].revision
+        await retry_until_available(lambda revision=revision: reader.wait_for_change(revision, 10))  # type: ignore[misc]
+        snapshots.append(await retry_until_available(reader.snapshot))
+    return snapshots
 
 
 async def pass_time(server: RedisDatabases, ttls: float) -> None:
@@ -84,7 +84,7 @@ async def pass_time(server: RedisDatabases, ttls: float) -> None:
 
 
 @pytest.fixture
-def lasting() -> Iterator[Node]:
+def persistent_node() -> Iterator[RedisNode]:
     """A Redis that keeps what it has when it is killed."""
     with persistent_redis() as node:
         yield node
@@ -92,139 +92,165 @@ def lasting() -> Iterator[Node]:
 
 @pytest.mark.long  # it must keep up with leases of 1.5 s; contract/registry/test_eviction.py has the same rules
 @pytest.mark.parametrize("count", [2, 20])
-def test_killed_and_back_with_its_data_nobody_is_given_up_who_comes_back(
-    lasting: Node, redis_server: RedisDatabases, count: int
+def test_redis_restart_with_data_evicts_only_instances_that_stop_heartbeating(
+    persistent_node: RedisNode, redis_server: RedisDatabases, count: int
 ) -> None:
     async def test() -> None:
-        async with registries(lasting.url) as (owner, reader):
+        async with registries(persistent_node.url) as (owner, reader):
             generations = {f"i{n}": await owner.register(instance(f"i{n}")) for n in range(count)}
             before = await reader.snapshot()
-            lasting.kill()
+            persistent_node.kill()
             await pass_time(redis_server, 4)
-            await asyncio.to_thread(lasting.start)
-            back = await again(owner.snapshot)
-            assert states(back) == dict.fromkeys(generations, State.SUSPECT)
-            assert (back.epoch, back.holding) == (before.epoch, True)
-            first = [again(partial(owner.renew, "orders", *each, Load())) for each in generations.items()]
+            await asyncio.to_thread(persistent_node.start)
+            back = await retry_until_available(owner.snapshot)
+            assert states(back) == dict.fromkeys(generations, InstanceState.SUSPECT)
+            assert (back.epoch, back.self_preservation) == (before.epoch, True)
+            first = [
+                retry_until_available(partial(owner.heartbeat, "orders", *each, InstanceLoad()))
+                for each in generations.items()
+            ]
             assert None not in await asyncio.gather(*first)
-            assert states(await owner.snapshot()) == dict.fromkeys(generations, State.READY)
+            assert states(await owner.snapshot()) == dict.fromkeys(generations, InstanceState.READY)
             # Who does not come back is given up when the guard ends.
             del generations["i0"]
             for _ in range(20):
                 await pass_time(redis_server, 0.4)
                 # At once, as processes do: one after the other could take longer than a lease on a busy disk.
-                renewals = [
-                    owner.renew("orders", ident, generation, Load()) for ident, generation in generations.items()
+                heartbeats = [
+                    owner.heartbeat("orders", instance_id, generation, InstanceLoad())
+                    for instance_id, generation in generations.items()
                 ]
-                assert None not in await asyncio.gather(*renewals)
-                if (seen := states(await reader.snapshot()))["i0"] is State.DOWN:
+                assert None not in await asyncio.gather(*heartbeats)
+                if (seen := states(await reader.snapshot()))["i0"] is InstanceState.DOWN:
                     break
-            assert seen == {"i0": State.DOWN, **dict.fromkeys(generations, State.READY)}
+            assert seen == {"i0": InstanceState.DOWN, **dict.fromkeys(generations, InstanceState.READY)}
 
     run(test())
 
 
-def test_who_watches_while_it_is_killed_sees_nobody_down(lasting: Node, redis_server: RedisDatabases) -> None:
+def test_watcher_sees_no_instance_down_across_redis_restart(
+    persistent_node: RedisNode, redis_server: RedisDatabases
+) -> None:
     async def test() -> None:
-        async with registries(lasting.url) as (owner, reader):
+        async with registries(persistent_node.url) as (owner, reader):
             generations = {f"i{n}": await owner.register(instance(f"i{n}")) for n in range(2)}
             seen: list[Snapshot] = []
 
             async def watch() -> None:
                 while True:
-                    seen.append(await again(reader.snapshot))
-                    await again(lambda: reader.changed(seen[-1].revision, 0.2))
+                    seen.append(await retry_until_available(reader.snapshot))
+                    await retry_until_available(lambda: reader.wait_for_change(seen[-1].revision, 0.2))
 
             async def renew() -> None:
-                for ident, generation in generations.items():
-                    assert await owner.renew("orders", ident, generation, Load()) is not None
+                for instance_id, generation in generations.items():
+                    assert await owner.heartbeat("orders", instance_id, generation, InstanceLoad()) is not None
 
             watching = asyncio.ensure_future(watch())
-            lasting.kill()
+            persistent_node.kill()
             await pass_time(redis_server, 3)
-            await asyncio.to_thread(lasting.start)
-            await again(renew)
+            await asyncio.to_thread(persistent_node.start)
+            await retry_until_available(renew)
             seen.append(await owner.snapshot())
             watching.cancel()
             assert states(seen[-1]).keys() == generations.keys()
-            assert State.DOWN not in {state for picture in seen for state in states(picture).values()}
+            assert InstanceState.DOWN not in {state for snapshot in seen for state in states(snapshot).values()}
 
     run(test())
 
 
 @pytest.mark.long  # the next two tests cover failover
-def test_a_replica_promoted_with_lost_writes_leaves_no_ghost(fault_sentinel: Sentinel) -> None:
+def test_failover_with_lost_writes_evicts_deregistered_instance_without_flapping(
+    fault_sentinel: SentinelDeployment,
+) -> None:
     async def test() -> None:
         async with registries(fault_sentinel.url) as (owner, reader):
-            stays = await owner.register(instance("stays", State.STARTING, LONG_MS))
+            stays = await owner.register(instance("stays", InstanceState.STARTING, LONG_TTL_MS))
             ghost = await owner.register(instance("ghost"))
             fault_sentinel.wait_replicated()
             old, replica = fault_sentinel.master, fault_sentinel.replica
             replica.kill()
             # From here on, nothing that is written outlives the master.
-            await owner.set_state("orders", "stays", stays, State.READY)
+            await owner.set_state("orders", "stays", stays, InstanceState.READY)
             await owner.deregister("orders", "ghost", ghost)
-            late = await owner.register(instance("late", ttl_ms=LONG_MS))
+            late = await owner.register(instance("late", ttl_ms=LONG_TTL_MS))
             before = await reader.snapshot()
-            assert states(before) == {"stays": State.READY, "late": State.READY}
-            watch = asyncio.ensure_future(again(lambda: reader.changed(before.revision, 60)))
+            assert states(before) == {"stays": InstanceState.READY, "late": InstanceState.READY}
+            watch = asyncio.ensure_future(retry_until_available(lambda: reader.wait_for_change(before.revision, 60)))
             old.kill()
             await asyncio.to_thread(replica.start)
             await asyncio.to_thread(fault_sentinel.wait_failed_over, old)
             assert await watch != before.revision, "who watches is told"
-            after = await again(reader.snapshot)
+            after = await retry_until_available(reader.snapshot)
             assert after.epoch != before.epoch, "the loss shows"
             assert after.epoch.partition("-")[0] == before.epoch, "of the same data"
             assert states(after).keys() == {"stays", "ghost"}
-            assert states(after)["stays"] is State.STARTING
+            assert states(after)["stays"] is InstanceState.STARTING
             # The owners find out, and say again what was lost.
-            assert await again(lambda: owner.renew("orders", "stays", stays, Load())) is None
-            assert await again(lambda: owner.renew("orders", "late", late, Load())) is None
-            assert await owner.register(instance("stays", ttl_ms=LONG_MS)) > stays
-            assert await owner.register(instance("late", ttl_ms=LONG_MS)) > late
-            pictures = await follow(reader, lambda seen: states(seen).get("ghost") is State.DOWN)
-            assert states(pictures[-1]) == {"stays": State.READY, "late": State.READY, "ghost": State.DOWN}
-            lost = [state for picture in pictures for ident, state in states(picture).items() if ident != "ghost"]
-            assert not {State.SUSPECT, State.DOWN} & set(lost), "nobody flapped"
+            assert (
+                await retry_until_available(lambda: owner.heartbeat("orders", "stays", stays, InstanceLoad())) is None
+            )
+            assert await retry_until_available(lambda: owner.heartbeat("orders", "late", late, InstanceLoad())) is None
+            assert await owner.register(instance("stays", ttl_ms=LONG_TTL_MS)) > stays
+            assert await owner.register(instance("late", ttl_ms=LONG_TTL_MS)) > late
+            snapshots = await collect_snapshots(reader, lambda seen: states(seen).get("ghost") is InstanceState.DOWN)
+            assert states(snapshots[-1]) == {
+                "stays": InstanceState.READY,
+                "late": InstanceState.READY,
+                "ghost": InstanceState.DOWN,
+            }
+            lost = [
+                state
+                for snapshot in snapshots
+                for instance_id, state in states(snapshot).items()
+                if instance_id != "ghost"
+            ]
+            assert not {InstanceState.SUSPECT, InstanceState.DOWN} & set(lost), "nobody flapped"
 
     run(test())
 
 
-def test_the_store_follows_a_failover(fault_sentinel: Sentinel) -> None:
+def test_store_keeps_claims_across_sentinel_failover(fault_sentinel: SentinelDeployment) -> None:
     async def test() -> None:
         store = RedisStore(fault_sentinel.url, "test")
         try:
             await store.open()
-            assert (await again(lambda: store.once(Key("orders", "k", "d"), "me", 600))).state is OnceState.NEW
+            assert (
+                await retry_until_available(lambda: store.claim_key(IdempotencyKey("orders", "k", "d"), "me", 600))
+            ).state is ClaimState.NEW
             fault_sentinel.wait_replicated()
             old = fault_sentinel.master
             old.kill()
-            with pytest.raises(StoreAway):
-                await store.once(Key("orders", "k", "d"), "you", 600)
+            with pytest.raises(StoreUnavailableError):
+                await store.claim_key(IdempotencyKey("orders", "k", "d"), "you", 600)
             await asyncio.to_thread(fault_sentinel.wait_failed_over, old)
-            assert (await again(lambda: store.once(Key("orders", "k", "d"), "you", 600))).state is OnceState.RUNNING
+            assert (
+                await retry_until_available(lambda: store.claim_key(IdempotencyKey("orders", "k", "d"), "you", 600))
+            ).state is ClaimState.RUNNING
         finally:
             await store.close()
 
     run(test())
 
 
-def test_a_master_that_is_made_a_replica_is_left(fault_sentinel: Sentinel) -> None:
+def test_registry_switches_to_new_master_when_old_one_is_demoted(fault_sentinel: SentinelDeployment) -> None:
     async def test() -> None:
         async with registries(fault_sentinel.url) as (owner, reader):
-            generation = await owner.register(instance("a", ttl_ms=LONG_MS))
+            generation = await owner.register(instance("a", ttl_ms=LONG_TTL_MS))
             revision = (await reader.snapshot()).revision
-            watch = asyncio.ensure_future(again(lambda: reader.changed(revision, 60)))
+            watch = asyncio.ensure_future(retry_until_available(lambda: reader.wait_for_change(revision, 60)))
             old = fault_sentinel.master
             fault_sentinel.wait_replicated()
             with fault_sentinel.sentinels[0].client() as client:
                 client.execute_command("SENTINEL", "FAILOVER", "mesh")
             await asyncio.to_thread(fault_sentinel.wait_failed_over, old)
-            assert await again(lambda: owner.renew("orders", "a", generation, Load())) is not None
-            await again(lambda: owner.set_state("orders", "a", generation, State.PAUSED))
+            assert (
+                await retry_until_available(lambda: owner.heartbeat("orders", "a", generation, InstanceLoad()))
+                is not None
+            )
+            await retry_until_available(lambda: owner.set_state("orders", "a", generation, InstanceState.PAUSED))
             assert await watch > revision
-            pictures = await follow(reader, lambda seen: states(seen) == {"a": State.PAUSED})
-            assert {picture.epoch for picture in pictures} == {pictures[0].epoch}
+            snapshots = await collect_snapshots(reader, lambda seen: states(seen) == {"a": InstanceState.PAUSED})
+            assert {snapshot.epoch for snapshot in snapshots} == {snapshots[0].epoch}
             with fault_sentinel.master.client() as client:
                 assert client.exists("mq:{test}:state"), "it was asked, not the old one"
 
@@ -232,29 +258,36 @@ def test_a_master_that_is_made_a_replica_is_left(fault_sentinel: Sentinel) -> No
 
 
 @pytest.mark.parametrize("back", [False, True], ids=["asked", "answered"])
-def test_connections_cut_anywhere_lose_no_change(redis_url: str, redis_server: RedisDatabases, back: bool) -> None:
+def test_registry_loses_no_change_when_connection_resets_at_any_byte(
+    redis_url: str, redis_server: RedisDatabases, back: bool
+) -> None:
     async def test() -> None:
         path = redis_url.rpartition("/")[2]
         with proxies([(redis_server.host, redis_server.port)]) as (proxy,):
             cut = f"redis://{LOOPBACK}:{proxy.port}/{path}"
             async with registries(cut, 1) as (owner,), registries(redis_url, 1) as (reader,):
-                generation = await owner.register(instance("a", ttl_ms=LONG_MS))
-                wanted = State.READY
+                generation = await owner.register(instance("a", ttl_ms=LONG_TTL_MS))
+                expected_state = InstanceState.READY
                 for count in range(0, 124, 4) if back else range(0, 700, 23):
-                    proxy.cut_after(count, back=back)
-                    wanted = State.PAUSED if wanted is State.READY else State.READY
+                    proxy.reset_after(count, inbound=back)
+                    expected_state = (
+                        InstanceState.PAUSED if expected_state is InstanceState.READY else InstanceState.READY
+                    )
                     revision = (await reader.snapshot()).revision
-                    await again(lambda: owner.set_state("orders", "a", generation, wanted))  # noqa: B023 - at once
-                    assert await again(lambda: owner.renew("orders", "a", generation, Load())) is not None
-                    assert await reader.changed(revision, 60) > revision
-                    assert states(await reader.snapshot()) == {"a": wanted}
-            assert proxy.cuts > 20
+                    await retry_until_available(lambda: owner.set_state("orders", "a", generation, expected_state))  # noqa: B023 - at once
+                    assert (
+                        await retry_until_available(lambda: owner.heartbeat("orders", "a", generation, InstanceLoad()))
+                        is not None
+                    )
+                    assert await reader.wait_for_change(revision, 60) > revision
+                    assert states(await reader.snapshot()) == {"a": expected_state}
+            assert proxy.reset_count > 20
 
     run(test())
 
 
 @pytest.mark.long  # starts a Redis Cluster of its own
-def test_a_master_of_a_cluster_that_is_silent_is_left_for_who_has_its_keys_now() -> None:
+def test_registry_switches_to_new_slot_owner_when_cluster_master_hangs() -> None:
     """As when the host of a master is gone and its replica took over: no connection is refused, and none is reset."""
 
     async def test() -> None:
@@ -264,7 +297,7 @@ def test_a_master_of_a_cluster_that_is_silent_is_left_for_who_has_its_keys_now()
             async with registries(cluster.url, 1) as (registry,):
                 assert (await registry.snapshot()).services == {}
                 silent.process.pause()
-                with pytest.raises(RegistryAway, match="did not answer"):
+                with pytest.raises(RegistryUnavailableError, match="did not answer"):
                     await registry.snapshot()
                 with others[0].client() as client:
                     heir = client.execute_command("CLUSTER", "MYID")
@@ -272,6 +305,6 @@ def test_a_master_of_a_cluster_that_is_silent_is_left_for_who_has_its_keys_now()
                     with node.client() as client:
                         client.execute_command("CONFIG", "SET", "cluster-require-full-coverage", "no")
                         client.execute_command("CLUSTER", "SETSLOT", key_slot(b"mq:{test}:state"), "NODE", heir)
-                assert (await again(registry.snapshot)).services == {}
+                assert (await retry_until_available(registry.snapshot)).services == {}
 
     run(test())

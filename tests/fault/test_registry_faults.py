@@ -9,41 +9,41 @@ from typing import Any
 
 import pytest
 
-from tests.support.processes.pods import Pod, ProcessMesh, Sidecar, ask, mesh
+from tests.support.processes.pods import ProcessMesh, ProcessPod, SidecarProcess, http_request, running_process_mesh
 from tests.support.servers.faketime import SteppedClock
 from tests.support.servers.redis import RedisServer
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis]
 
-API = {"Meshq-Api": "1"}
+API_HEADERS = {"Meshq-Api": "1"}
 
 
 @pytest.fixture
 def processes(broker_url: str, fault_redis: RedisServer, tmp_path: Path) -> Iterator[ProcessMesh]:
-    with mesh(broker_url, fault_redis.url, tmp_path / "mesh") as found:
+    with running_process_mesh(broker_url, fault_redis.url, tmp_path / "mesh") as found:
         yield found
 
 
-def orders_and_shop(processes: ProcessMesh) -> tuple[Pod, Sidecar]:
+def orders_and_shop(processes: ProcessMesh) -> tuple[ProcessPod, SidecarProcess]:
     orders, shop = processes.pod("orders"), processes.sidecar("shop")
     orders.sidecar.wait_ready()
     shop.wait_ready()
-    shop.wait(lambda: state(shop) == "ready", "orders in the picture")
+    shop.wait(lambda: get_orders_state(shop) == "ready", "orders in the picture")
     return orders, shop
 
 
-def state(shop: Sidecar) -> str:
+def get_orders_state(shop: SidecarProcess) -> str:
     found = shop.instances("orders")
     return str(found[0]["state"]) if found else "gone"
 
 
-def stale(sidecar: Sidecar) -> bool:
-    answer = ask(sidecar.port, "/v1/services")
-    return answer.headers["Meshq-Stale"] == "true"
+def is_stale(sidecar: SidecarProcess) -> bool:
+    response = http_request(sidecar.port, "/v1/services")
+    return response.headers["Meshq-Stale"] == "true"
 
 
-def self_of(sidecar: Sidecar) -> dict[str, Any]:
-    found: dict[str, Any] = json.loads(ask(sidecar.port, "/v1/self").body)
+def get_self_status(sidecar: SidecarProcess) -> dict[str, Any]:
+    found: dict[str, Any] = json.loads(http_request(sidecar.port, "/v1/self").body)
     return found
 
 
@@ -52,23 +52,26 @@ def test_sidecars_work_through_a_redis_outage_and_register_again(
 ) -> None:
     orders, shop = orders_and_shop(processes)
     fault_redis.kill()
-    shop.wait(lambda: stale(shop), "a stale snapshot")
-    assert (shop.ready, state(shop), shop.call("orders").status) == (True, "ready", 200)
+    shop.wait(lambda: is_stale(shop), "a stale snapshot")
+    assert (shop.ready, get_orders_state(shop), shop.call("orders").status) == (True, "ready", 200)
     accepted = shop.call("orders", "/status/201", "POST", {"Prefer": "respond-async"})
     assert accepted.status == 202
-    assert ask(shop.port, "/v1/requests/unknown").code == "unavailable"
+    assert http_request(shop.port, "/v1/requests/unknown").code == "unavailable"
 
     # A sidecar that starts now has only the snapshot cache on disk.
     shop.stop()
     shop.start().wait_ready()
-    snapshot = self_of(shop)["picture"]
+    snapshot = get_self_status(shop)["picture"]
     assert (snapshot["fromDisk"], snapshot["stale"], shop.call("orders").status) == (True, True, 200)
 
-    ask(orders.sidecar.port, "/v1/self/pause", "POST", API, b'{"reason": "during the outage"}')
+    http_request(orders.sidecar.port, "/v1/self/pause", "POST", API_HEADERS, b'{"reason": "during the outage"}')
     fault_redis.start()  # empty
-    shop.wait(lambda: state(shop) == "paused", "the new registration")
+    shop.wait(lambda: get_orders_state(shop) == "paused", "the new registration")
     assert shop.instances("orders")[0]["pause"]["reason"] == "during the outage"
-    shop.wait(lambda: ask(shop.port, accepted.headers["Location"]).status == 201, "the result, which waited for Redis")
+    shop.wait(
+        lambda: http_request(shop.port, accepted.headers["Location"]).status == 201,
+        "the result, which waited for Redis",
+    )
 
 
 def test_snapshot_cache_that_other_users_can_write_is_ignored(processes: ProcessMesh, fault_redis: RedisServer) -> None:
@@ -81,8 +84,8 @@ def test_snapshot_cache_that_other_users_can_write_is_ignored(processes: Process
 
     shop.start()
     shop.wait(lambda: "is not used" in shop.output and shop.checks(), "the rejection of the file")
-    answer = ask(shop.port, "/v1/services")
-    assert (answer.status, answer.code, shop.ready) == (503, "unavailable", False)
+    response = http_request(shop.port, "/v1/services")
+    assert (response.status, response.code, shop.ready) == (503, "unavailable", False)
 
 
 @pytest.mark.long
@@ -91,26 +94,28 @@ def test_five_minutes_without_redis_fail_no_call_and_no_lookup(
 ) -> None:
     orders, shop = orders_and_shop(processes)
     fault_redis.kill()
-    until, answered = time.monotonic() + 300, 0
+    until, completed = time.monotonic() + 300, 0
     while time.monotonic() < until:
-        assert shop.call("orders", f"/{answered}").status == 200
-        assert state(shop) == "ready"
-        assert ask(shop.port, "/v1/services/orders").status == 200
-        answered += 1
-    assert answered > 1000
-    assert stale(shop)
+        assert shop.call("orders", f"/{completed}").status == 200
+        assert get_orders_state(shop) == "ready"
+        assert http_request(shop.port, "/v1/services/orders").status == 200
+        completed += 1
+    assert completed > 1000
+    assert is_stale(shop)
     fault_redis.start()
     for sidecar in (orders.sidecar, shop):
-        sidecar.wait(lambda sidecar=sidecar: not stale(sidecar), "the registry found again")
-    shop.wait(lambda: state(shop) == "ready", "orders ready in the picture")
+        sidecar.wait(lambda sidecar=sidecar: not is_stale(sidecar), "the registry found again")
+    shop.wait(lambda: get_orders_state(shop) == "ready", "orders ready in the picture")
 
 
 @pytest.mark.long
-def test_a_redis_that_is_there_and_silent_is_away(processes: ProcessMesh, fault_redis: RedisServer) -> None:
+def test_unresponsive_redis_marks_snapshot_stale_without_delaying_calls(
+    processes: ProcessMesh, fault_redis: RedisServer
+) -> None:
     orders, shop = orders_and_shop(processes)
     fault_redis.pause()
     try:
-        shop.wait(lambda: stale(shop), "the registry missed")
+        shop.wait(lambda: is_stale(shop), "the registry missed")
         started = time.monotonic()
         for number in range(50):
             assert shop.call("orders", f"/{number}").status == 200
@@ -118,33 +123,37 @@ def test_a_redis_that_is_there_and_silent_is_away(processes: ProcessMesh, fault_
     finally:
         fault_redis.resume()
     for sidecar in (orders.sidecar, shop):
-        sidecar.wait(lambda sidecar=sidecar: not stale(sidecar), "the registry found again")
-    shop.wait(lambda: state(shop) == "ready", "orders ready in the picture")
+        sidecar.wait(lambda sidecar=sidecar: not is_stale(sidecar), "the registry found again")
+    shop.wait(lambda: get_orders_state(shop) == "ready", "orders ready in the picture")
 
 
 @pytest.mark.parametrize("hours", [1, -1])
 @pytest.mark.long
-def test_a_clock_that_is_wrong_by_an_hour_changes_nothing(
+def test_leases_and_pauses_are_unaffected_by_one_hour_clock_skew(
     broker_url: str, redis_url: str, tmp_path: Path, hours: int
 ) -> None:
     """B2: leases and the ends of pauses are by the registry's clock and by monotonic ones."""
     clocks = [SteppedClock(tmp_path / f"clock-{number}") for number in range(2)]
     for clock, sign in zip(clocks, (1, -1), strict=True):
         clock.step(sign * hours * 3600)
-    with mesh(broker_url, redis_url, tmp_path / "mesh") as processes:
+    with running_process_mesh(broker_url, redis_url, tmp_path / "mesh") as processes:
         orders = processes.pod("orders", clocks[0].environment)
         shop = processes.sidecar("shop", clocks[1].environment)
         orders.sidecar.wait_ready()
         shop.wait_ready()
-        shop.wait(lambda: state(shop) == "ready", "orders in the picture")
+        shop.wait(lambda: get_orders_state(shop) == "ready", "orders in the picture")
         seen = datetime.fromisoformat(shop.instances("orders")[0]["lastSeen"]).timestamp()
         assert abs(time.time() - seen) < 60
         paused = time.monotonic()
-        ask(orders.sidecar.port, "/v1/self/pause", "POST", API, b'{"for": "15s"}')
-        shop.wait(lambda: state(shop) == "paused", "the pause in the picture")
-        shop.wait(lambda: state(shop) == "ready", "its end")
+        http_request(orders.sidecar.port, "/v1/self/pause", "POST", API_HEADERS, b'{"for": "15s"}')
+        shop.wait(lambda: get_orders_state(shop) == "paused", "the pause in the picture")
+        shop.wait(lambda: get_orders_state(shop) == "ready", "its end")
         assert 15 <= time.monotonic() - paused < 90
         states = set()
-        shop.wait(lambda: states.add(state(shop)) or time.monotonic() - paused > 35, "more than a lease gone by", 60)
+        shop.wait(
+            lambda: states.add(get_orders_state(shop)) or time.monotonic() - paused > 35,
+            "more than a lease gone by",
+            60,
+        )
         assert states == {"ready"}
         assert shop.call("orders", "/", "POST", {"Meshq-Timeout": "5s"}, b"x").status == 200

@@ -11,16 +11,16 @@ from typing import NamedTuple
 import pytest
 
 from meshq import Mesh
-from tests.fault.checker import check
+from tests.fault.checker import check_total_queue
 from tests.support.processes import pods
 from tests.support.servers.processes import ServerProcess, wait_for
 
-AT_ONCE, ALL = 40, 100
-SECONDS = 60
+CONCURRENCY, MESSAGE_COUNT = 40, 100
+TIMEOUT_SECONDS = 60
 
 
-class Line(NamedTuple):
-    what: str
+class JournalEntry(NamedTuple):
+    event: str
     name: str
     attempt: int
 
@@ -28,7 +28,7 @@ class Line(NamedTuple):
 class App:
     """The service's process (sdk_held_app.py), again and again; what it did is in its journal."""
 
-    def __init__(self, sidecar: pods.Sidecar, folder: Path) -> None:
+    def __init__(self, sidecar: pods.SidecarProcess, folder: Path) -> None:
         self._folder = folder
         self._journal = folder / "journal"
         self._command = [sys.executable, "-W", "error", "-m", "tests.fault.sdk_held_app", str(self._journal)]
@@ -44,27 +44,27 @@ class App:
         self.process.start()
 
     def wait_exit(self) -> int | None:
-        wait_for(lambda: not self.process.running, SECONDS, "the end of the app", poll=0.01)
+        wait_for(lambda: not self.process.running, TIMEOUT_SECONDS, "the end of the app", poll=0.01)
         return self.process.exit_code
 
     @property
     def output(self) -> str:
         return self.process.log.read_text()
 
-    def lines(self, what: str) -> list[Line]:
+    def lines(self, event: str) -> list[JournalEntry]:
         if not self._journal.exists():
             return []
         whole, _, _ = self._journal.read_text().rpartition("\n")
         found = (line.split() for line in whole.splitlines())
-        return [Line(kind, name, int(attempt)) for kind, name, attempt in found if kind == what]
+        return [JournalEntry(kind, name, int(attempt)) for kind, name, attempt in found if kind == event]
 
-    def wait_lines(self, what: str, number: int) -> None:
-        wait_for(lambda: len(self.lines(what)) >= number, SECONDS, f"{number} times {what}", poll=0.01)
+    def wait_lines(self, event: str, number: int) -> None:
+        wait_for(lambda: len(self.lines(event)) >= number, TIMEOUT_SECONDS, f"{number} times {event}", poll=0.01)
 
 
 class ServedApp(NamedTuple):
     app: App
-    sidecar: pods.Sidecar
+    sidecar: pods.SidecarProcess
 
 
 RABBITMQ = pytest.param("rabbitmq", marks=[pytest.mark.rabbitmq, pytest.mark.redis, pytest.mark.long])
@@ -75,8 +75,8 @@ def served(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[ServedApp
     urls = ("embedded:", "embedded:")
     if request.param == "rabbitmq":
         urls = (request.getfixturevalue("broker_url"), request.getfixturevalue("redis_url"))
-    with pods.mesh(*urls, tmp_path) as found:
-        sidecar = found.sidecar("orders", app_concurrency=str(AT_ONCE), retry="9:1s")
+    with pods.running_process_mesh(*urls, tmp_path) as found:
+        sidecar = found.sidecar("orders", app_concurrency=str(CONCURRENCY), retry="9:1s")
         app = App(sidecar, tmp_path)
         app.process.start()
         try:
@@ -86,7 +86,7 @@ def served(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[ServedApp
             app.process.kill()
 
 
-async def sent(sidecar: pods.Sidecar) -> dict[str, str]:
+async def send_messages(sidecar: pods.SidecarProcess) -> dict[str, str]:
     """Name -> id of its message; once this service, which sends them to itself, is known."""
     async with Mesh(f"http://127.0.0.1:{sidecar.port}") as mesh:
         async for view in mesh.watch("orders"):
@@ -97,35 +97,41 @@ async def sent(sidecar: pods.Sidecar) -> dict[str, str]:
             headers = {"X-Asks": "1"} if name.endswith("0") else None
             return (await mesh.send("orders", f"POST /work/{name}", headers=headers)).id
 
-        names = [f"n{number}" for number in range(ALL)]
+        names = [f"n{number}" for number in range(MESSAGE_COUNT)]
         return dict(zip(names, await asyncio.gather(*map(send, names)), strict=True))
 
 
-async def results(sidecar: pods.Sidecar, idents: dict[str, str]) -> list[str]:
+async def fetch_results(sidecar: pods.SidecarProcess, message_ids: dict[str, str]) -> list[str]:
     async with Mesh(f"http://127.0.0.1:{sidecar.port}") as mesh:
-        return list(await asyncio.gather(*(mesh.ticket(ident).result(timeout=SECONDS) for ident in idents.values())))
+        return list(
+            await asyncio.gather(
+                *(mesh.ticket(message_id).result(timeout=TIMEOUT_SECONDS) for message_id in message_ids.values())
+            )
+        )
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.long)])
-def test_what_runs_finishes_and_the_rest_goes_back(served: ServedApp, number: signal.Signals) -> None:
+def test_stop_signal_finishes_running_handlers_and_requeues_other_messages(
+    served: ServedApp, number: signal.Signals
+) -> None:
     app, sidecar = served
-    idents = asyncio.run(sent(sidecar))
-    app.wait_lines("begin", AT_ONCE)
+    message_ids = asyncio.run(send_messages(sidecar))
+    app.wait_lines("begin", CONCURRENCY)
 
-    app.process.send(number)
-    wait_for(lambda: "to finish" in app.output, SECONDS, "the stop", poll=0.01)
-    app.process.send(signal.SIGUSR1)
+    app.process.send_signal(number)
+    wait_for(lambda: "to finish" in app.output, TIMEOUT_SECONDS, "the stop", poll=0.01)
+    app.process.send_signal(signal.SIGUSR1)
     assert app.wait_exit() == 0, app.output
     assert "Traceback" not in app.output
     begun, ended = app.lines("begin"), app.lines("end")
     assert Counter(line.name for line in begun) == Counter(line.name for line in ended)
-    assert len(ended) == AT_ONCE
+    assert len(ended) == CONCURRENCY
     assert len(app.lines("over")) == 1  # the lifespan ended, after the last of them
 
     app.start_again()
-    app.wait_lines("end", ALL)
-    assert asyncio.run(results(sidecar, idents)) == list(idents)
-    report = check(idents, idents, [line.name for line in app.lines("end")])
+    app.wait_lines("end", MESSAGE_COUNT)
+    assert asyncio.run(fetch_results(sidecar, message_ids)) == list(message_ids)
+    report = check_total_queue(message_ids, message_ids, [line.name for line in app.lines("end")])
     assert report.valid, report
     assert report.duplicated == {}, report
     assert {line.attempt for line in app.lines("begin")} == {1}  # going back burnt none
@@ -133,20 +139,20 @@ def test_what_runs_finishes_and_the_rest_goes_back(served: ServedApp, number: si
 
 
 @pytest.mark.parametrize("served", ["embedded"], indirect=True)
-def test_a_second_signal_ends_it_at_once_and_still_nothing_is_lost(served: ServedApp) -> None:
+def test_second_signal_exits_immediately_without_losing_messages(served: ServedApp) -> None:
     app, sidecar = served
-    idents = asyncio.run(sent(sidecar))
-    app.wait_lines("begin", AT_ONCE)
-    app.process.send(signal.SIGTERM)
-    wait_for(lambda: "to finish" in app.output, SECONDS, "the stop", poll=0.01)
-    app.process.send(signal.SIGTERM)
+    message_ids = asyncio.run(send_messages(sidecar))
+    app.wait_lines("begin", CONCURRENCY)
+    app.process.send_signal(signal.SIGTERM)
+    wait_for(lambda: "to finish" in app.output, TIMEOUT_SECONDS, "the stop", poll=0.01)
+    app.process.send_signal(signal.SIGTERM)
     assert app.wait_exit() == -signal.SIGTERM
     assert app.lines("end") == []
 
     app.start_again()
-    app.wait_lines("end", ALL)
-    assert asyncio.run(results(sidecar, idents)) == list(idents)
-    report = check(idents, idents, [line.name for line in app.lines("end")])
+    app.wait_lines("end", MESSAGE_COUNT)
+    assert asyncio.run(fetch_results(sidecar, message_ids)) == list(message_ids)
+    report = check_total_queue(message_ids, message_ids, [line.name for line in app.lines("end")])
     assert report.valid, report
     assert report.duplicated == {}, report  # none had ended before
     assert sidecar.metric("dead_lettered_total") == 0

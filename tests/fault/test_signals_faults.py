@@ -11,10 +11,10 @@ from typing import Any
 import grpc
 import pytest
 
-from tests.fault.management_proxy import fronted
-from tests.support.fakes.http_node import Told
-from tests.support.processes.pods import PATIENCE, ProcessMesh, mesh
-from tests.support.processes.signals import Keda, Signals, Stubs, signals, stubs
+from tests.fault.management_proxy import management_proxy
+from tests.support.fakes.http_node import ScriptedResponse
+from tests.support.processes.pods import WAIT_TIMEOUT_SECONDS, ProcessMesh, running_process_mesh
+from tests.support.processes.signals import KedaClient, KedaStubs, SignalsProcess, load_keda_stubs, running_signals
 from tests.support.servers.processes import wait_for
 from tests.support.servers.rabbitmq import Cluster
 from tests.support.servers.redis import RedisServer
@@ -22,146 +22,157 @@ from tests.support.servers.redis import RedisServer
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis]
 
 REPLICAS = 2
-NOTICED = 15.0
+STALE_TIMEOUT_SECONDS = 15.0
 """Seconds after which a source that says nothing shows at the latest."""
-TAKEN_OVER = 20.0
+TAKEOVER_TIMEOUT_SECONDS = 20.0
 """Seconds after which another replica acts at the latest."""
 
 
 @pytest.fixture(scope="module")
-def stub(tmp_path_factory: pytest.TempPathFactory) -> Stubs:
-    return stubs(tmp_path_factory.mktemp("stubs"))
+def stub(tmp_path_factory: pytest.TempPathFactory) -> KedaStubs:
+    return load_keda_stubs(tmp_path_factory.mktemp("stubs"))
 
 
 @contextmanager
 def workers(broker_url: str, registry_url: str, folder: Path) -> Iterator[ProcessMesh]:
     """A mesh with REPLICAS of a service that has nothing to do, which stay for longer than a test takes."""
-    with mesh(broker_url, registry_url, folder / "mesh") as found:
+    with running_process_mesh(broker_url, registry_url, folder / "mesh") as found:
         pods = [found.pod("worker") for _ in range(REPLICAS)]
         for pod in pods:
             pod.sidecar.wait_ready()
         yield found
 
 
-def is_stale(server: Signals) -> bool:
+def is_stale(server: SignalsProcess) -> bool:
     """All that it serves says that nothing is known, and nothing says anything else."""
-    if server.shown("worker.v1") != {"signal_stale": 1.0}:
+    if server.topic_metrics("worker.v1") != {"signal_stale": 1.0}:
         return False
-    (row,) = json.loads(server.ask("/v1/scale/worker").body)
+    (row,) = json.loads(server.get("/v1/scale/worker").body)
     assert (row["stale"], row["desired"], row["held"]) == (True, REPLICAS, "stale")
-    assert server.external("meshq-desired-replicas", "worker").status == 503
-    assert server.ask("/livez").status == 200
+    assert server.external_metric("meshq-desired-replicas", "worker").status == 503
+    assert server.get("/livez").status == 200
     return True
 
 
-def is_known(server: Signals) -> bool:
-    return server.shown("worker.v1").get("desired_replicas") == REPLICAS
+def has_fresh_signal(server: SignalsProcess) -> bool:
+    return server.topic_metrics("worker.v1").get("desired_replicas") == REPLICAS
 
 
-WITHOUT_STATISTICS, REFUSING, SILENT = "without statistics", Told(b"{}", 500), Told(silent=True)
+WITHOUT_STATISTICS, SERVER_ERROR, NO_RESPONSE = (
+    "without statistics",
+    ScriptedResponse(b"{}", 500),
+    ScriptedResponse(silent=True),
+)
 
 
 @pytest.mark.parametrize(
-    "ways", [[WITHOUT_STATISTICS], pytest.param([WITHOUT_STATISTICS, REFUSING, SILENT], marks=pytest.mark.long)]
+    "failure_modes",
+    [[WITHOUT_STATISTICS], pytest.param([WITHOUT_STATISTICS, SERVER_ERROR, NO_RESPONSE], marks=pytest.mark.long)],
 )
 @pytest.mark.long
-def test_missing_statistics_are_never_0_keda_7180(
-    ways: list[Any], rabbitmq: Cluster, broker_url: str, redis_url: str, stub: Stubs, tmp_path: Path
+def test_missing_broker_statistics_are_reported_as_stale_not_zero(
+    failure_modes: list[Any], rabbitmq: Cluster, broker_url: str, redis_url: str, stub: KedaStubs, tmp_path: Path
 ) -> None:
     """As many servers, each of whose broker says nothing in another way."""
-    where = {"broker_url": broker_url, "registry_url": redis_url}
+    urls = {"broker_url": broker_url, "registry_url": redis_url}
     with ExitStack() as stack:
         stack.enter_context(workers(broker_url, redis_url, tmp_path))
-        fronts = [stack.enter_context(fronted(rabbitmq)) for _ in ways]
+        proxies = [stack.enter_context(management_proxy(rabbitmq)) for _ in failure_modes]
         servers = [
-            stack.enter_context(signals(tmp_path / f"{number}.log", **where, management_url=url))
-            for number, (_, url) in enumerate(fronts)
+            stack.enter_context(running_signals(tmp_path / f"{number}.log", **urls, management_url=url))
+            for number, (_, url) in enumerate(proxies)
         ]
         for server in servers:
             server.wait_ready()
-            server.wait(lambda server=server: is_known(server), "figures")  # type: ignore[misc]
-        kedas = [stack.enter_context(closing(Keda(server.grpc_port, stub))) for server in servers]
-        told = [stack.enter_context(keda.figures("worker")) for keda in kedas]
+            server.wait(lambda server=server: has_fresh_signal(server), "figures")  # type: ignore[misc]
+        kedas = [stack.enter_context(closing(KedaClient(server.grpc_port, stub))) for server in servers]
+        reported = [stack.enter_context(keda.recording_metrics("worker")) for keda in kedas]
 
-        until = time.monotonic() + NOTICED
-        for (front, _), way in zip(fronts, ways, strict=True):
-            front.told, front.bare = (None, True) if way is WITHOUT_STATISTICS else (way, False)
+        until = time.monotonic() + STALE_TIMEOUT_SECONDS
+        for (proxy, _), failure_mode in zip(proxies, failure_modes, strict=True):
+            proxy.canned_response, proxy.omit_statistics = (
+                (None, True) if failure_mode is WITHOUT_STATISTICS else (failure_mode, False)
+            )
         for server, keda in zip(servers, kedas, strict=True):
             server.wait(lambda server=server: is_stale(server), "stale", until - time.monotonic())  # type: ignore[misc]
-            assert keda.refusal("worker") is grpc.StatusCode.UNAVAILABLE
-        for (front, _), server in zip(fronts, servers, strict=True):
-            front.well()
-            server.wait(lambda server=server: is_known(server), "figures again")  # type: ignore[misc]
-        assert told == [{REPLICAS}] * len(ways)
+            assert keda.error_code("worker") is grpc.StatusCode.UNAVAILABLE
+        for (proxy, _), server in zip(proxies, servers, strict=True):
+            proxy.reset()
+            server.wait(lambda server=server: has_fresh_signal(server), "figures again")  # type: ignore[misc]
+        assert reported == [{REPLICAS}] * len(failure_modes)
 
 
 WITHOUT_TIMEOUT = """
 from meshq.__main__ import main
 from meshq.adapters.amqp import management
-management.TIMEOUT = 3600
+management.REQUEST_TIMEOUT_SECONDS = 3600
 main()
 """
 """A shutdown that waits for a request to the management API never ends in this program."""
 
 
-@pytest.mark.parametrize("silent", [Told(silent=True), Told(b"[", missing=1000, dripping=True)])
-def test_it_ends_at_once_while_the_broker_is_asked(
-    silent: Told, rabbitmq: Cluster, broker_url: str, redis_url: str, tmp_path: Path
+@pytest.mark.parametrize(
+    "silent", [ScriptedResponse(silent=True), ScriptedResponse(b"[", missing_bytes=1000, trickling=True)]
+)
+def test_signals_exits_promptly_while_management_api_request_hangs(
+    silent: ScriptedResponse, rabbitmq: Cluster, broker_url: str, redis_url: str, tmp_path: Path
 ) -> None:
     with ExitStack() as stack:
-        front, management_url = stack.enter_context(fronted(rabbitmq))
-        front.told = silent
-        where = {"broker_url": broker_url, "registry_url": redis_url, "management_url": management_url}
-        server = stack.enter_context(signals(tmp_path / "signals.log", ("-c", WITHOUT_TIMEOUT), **where))
-        wait_for(lambda: front.asked, PATIENCE, "a request to the management API")
-        assert server.end() == 0
+        proxy, management_url = stack.enter_context(management_proxy(rabbitmq))
+        proxy.canned_response = silent
+        urls = {"broker_url": broker_url, "registry_url": redis_url, "management_url": management_url}
+        server = stack.enter_context(running_signals(tmp_path / "signals.log", ("-c", WITHOUT_TIMEOUT), **urls))
+        wait_for(lambda: proxy.request_count, WAIT_TIMEOUT_SECONDS, "a request to the management API")
+        assert server.terminate() == 0
 
 
 @pytest.mark.long
-def test_nothing_goes_down_without_redis_nor_without_both(
-    rabbitmq: Cluster, broker_url: str, fault_redis: RedisServer, stub: Stubs, tmp_path: Path
+def test_desired_replicas_never_drop_during_redis_and_management_api_outages(
+    rabbitmq: Cluster, broker_url: str, fault_redis: RedisServer, stub: KedaStubs, tmp_path: Path
 ) -> None:
     registry_url = fault_redis.new_database()
     with ExitStack() as stack:
-        front, management_url = stack.enter_context(fronted(rabbitmq))
+        proxy, management_url = stack.enter_context(management_proxy(rabbitmq))
         found = stack.enter_context(workers(broker_url, registry_url, tmp_path))
         found.pod("asleep").sidecar.wait_ready().stop()
         caller = found.sidecar("caller").wait_ready()
-        where = {"broker_url": broker_url, "registry_url": registry_url, "management_url": management_url}
-        server = stack.enter_context(signals(tmp_path / "signals.log", **where)).wait_ready()
-        server.wait(lambda: is_known(server), "figures")
-        keda = stack.enter_context(closing(Keda(server.grpc_port, stub)))
-        with keda.figures("worker") as told:
+        urls = {"broker_url": broker_url, "registry_url": registry_url, "management_url": management_url}
+        server = stack.enter_context(running_signals(tmp_path / "signals.log", **urls)).wait_ready()
+        server.wait(lambda: has_fresh_signal(server), "figures")
+        keda = stack.enter_context(closing(KedaClient(server.grpc_port, stub)))
+        with keda.recording_metrics("worker") as reported:
             for stop, start in ((fault_redis.pause, fault_redis.resume), (fault_redis.kill, fault_redis.start)):
                 stop()
-                server.wait(lambda: "desired_replicas" not in server.shown("worker.v1"), "stale", NOTICED)
-                front.told = Told(b"{}", 500)
-                server.wait(lambda: is_stale(server), "stale without both", NOTICED)
-                front.well()
+                server.wait(
+                    lambda: "desired_replicas" not in server.topic_metrics("worker.v1"), "stale", STALE_TIMEOUT_SECONDS
+                )
+                proxy.canned_response = ScriptedResponse(b"{}", 500)
+                server.wait(lambda: is_stale(server), "stale without both", STALE_TIMEOUT_SECONDS)
+                proxy.reset()
                 start()
-                server.wait(lambda: is_known(server), "figures again")
-        assert told == {REPLICAS}
+                server.wait(lambda: has_fresh_signal(server), "figures again")
+        assert reported == {REPLICAS}
         with keda.stream("asleep") as stream:  # which nobody registered again in the Redis that came back empty
-            stream.first(False, 0.0)
+            stream.wait_for_value(False, 0.0)
             sent_at = time.monotonic()
             assert caller.call("asleep", "/", "POST", {"Prefer": "respond-async"}).status == 202
-            stream.first(True, sent_at)
+            stream.wait_for_value(True, sent_at)
 
 
 @pytest.mark.long
-def test_another_replica_leads_when_the_leader_was_killed(
+def test_follower_replica_takes_over_when_leader_is_killed(
     rabbitmq: Cluster, broker_url: str, redis_url: str, tmp_path: Path
 ) -> None:
-    where = {"broker_url": broker_url, "registry_url": redis_url, "management_url": rabbitmq.management_url}
+    urls = {"broker_url": broker_url, "registry_url": redis_url, "management_url": rabbitmq.management_url}
     with ExitStack() as stack:
         stack.enter_context(workers(broker_url, redis_url, tmp_path))
-        servers = [stack.enter_context(signals(tmp_path / f"{number}.log", **where)) for number in range(2)]
+        servers = [stack.enter_context(running_signals(tmp_path / f"{number}.log", **urls)) for number in range(2)]
         for server in servers:
             server.wait_ready()
-            server.wait(lambda server=server: is_known(server), "figures")  # type: ignore[misc]
-        wait_for(lambda: any(server.leads for server in servers), PATIENCE, "a leader")
-        assert sorted(server.leads for server in servers) == [False, True]
-        follower, leader = sorted(servers, key=lambda server: server.leads)
+            server.wait(lambda server=server: has_fresh_signal(server), "figures")  # type: ignore[misc]
+        wait_for(lambda: any(server.is_leader for server in servers), WAIT_TIMEOUT_SECONDS, "a leader")
+        assert sorted(server.is_leader for server in servers) == [False, True]
+        follower, leader = sorted(servers, key=lambda server: server.is_leader)
         leader.kill()
-        follower.wait(lambda: follower.leads, "the other leads", TAKEN_OVER)
-        assert is_known(follower)
+        follower.wait(lambda: follower.is_leader, "the other leads", TAKEOVER_TIMEOUT_SECONDS)
+        assert has_fresh_signal(follower)

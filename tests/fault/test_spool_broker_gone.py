@@ -31,11 +31,11 @@ def test_spooled_calls_arrive_in_order_after_all_nodes_were_killed(
         await (await harness.start("orders")).terminate()
         shop = await harness.start_client("shop", MESHQ_SPOOL_DIR=str(tmp_path), MESHQ_ACK="spool")
         (await harness.broker_client()).subscribe(WORK, 500, take)
-        await harness.until(lambda: all(node.keeps(vhost, WORK) for node in fault_cluster.nodes))
+        await harness.until(lambda: all(node.has_persisted_queue(vhost, WORK) for node in fault_cluster.nodes))
 
         for number in range(COUNT):
             if number == COUNT // 2:
-                fault_cluster.lose_power()
+                fault_cluster.kill_all()
             await shop.send("orders@1", body=b"%d" % number)
         assert (await shop.status())["spool"]["waiting"] >= COUNT // 2
         fault_cluster.start()

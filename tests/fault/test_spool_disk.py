@@ -11,10 +11,18 @@ from pathlib import Path
 import pytest
 
 from meshq.adapters.spool.disk import DiskSpool
-from meshq.interfaces import Spooled
+from meshq.interfaces import SpoolOutcome
 from tests.contract.broker.backends import eventually
-from tests.support.servers.requirements import MissingRequirement, require_root
-from tests.support.spools import appended, filled, ids, left, life, publication, taken
+from tests.support.servers.requirements import MissingRequirementError, require_root
+from tests.support.spools import (
+    append_all,
+    fill,
+    make_publication,
+    read_remaining,
+    record_numbers,
+    run_with_spool,
+    take_all,
+)
 
 
 class Disk:
@@ -24,17 +32,17 @@ class Disk:
         self.path = path
 
     @contextmanager
-    def full(self, room: int = 0) -> Iterator[None]:
-        """The kernel refuses every write beyond the size of the largest file, and `room` bytes."""
+    def full(self, free_bytes: int = 0) -> Iterator[None]:
+        """The kernel refuses every write beyond the size of the largest file, and `free_bytes` bytes."""
         largest = max((file.stat().st_size for file in self.path.iterdir()), default=0)
         soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
-        resource.setrlimit(resource.RLIMIT_FSIZE, (max(largest + room, 1), hard))
+        resource.setrlimit(resource.RLIMIT_FSIZE, (max(largest + free_bytes, 1), hard))
         try:
             yield
         finally:
             resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
 
-    def make(self, writable: bool) -> None:
+    def set_writable(self, writable: bool) -> None:
         self.path.chmod(0o700 if writable else 0o500)
 
 
@@ -42,19 +50,19 @@ class SmallDisk(Disk):
     """A file system of its own, of half a megabyte."""
 
     @contextmanager
-    def full(self, room: int = 0) -> Iterator[None]:
+    def full(self, free_bytes: int = 0) -> Iterator[None]:
         filler = self.path / "filler"
         with filler.open("wb", buffering=0) as file:
             with suppress(OSError):
                 while file.write(bytes(4096)):
                     pass
-            file.truncate(max(file.tell() - room, 0))
+            file.truncate(max(file.tell() - free_bytes, 0))
         try:
             yield
         finally:
             filler.unlink()
 
-    def make(self, writable: bool) -> None:
+    def set_writable(self, writable: bool) -> None:
         subprocess.run(["mount", "-o", f"remount,{'rw' if writable else 'ro'}", self.path], check=True)
 
 
@@ -64,7 +72,7 @@ def small_disk(tmp_path: Path) -> Iterator[SmallDisk]:
     path = tmp_path / "small"
     path.mkdir()
     if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=512k,mode=700", "tmpfs", path], check=False).returncode:
-        raise MissingRequirement("needs permission to mount a tmpfs, which root in a container may lack")
+        raise MissingRequirementError("needs permission to mount a tmpfs, which root in a container may lack")
     try:
         yield SmallDisk(path)
     finally:
@@ -80,135 +88,135 @@ def disk(request: pytest.FixtureRequest, tmp_path: Path) -> Disk:
     return Disk(tmp_path / "spool")
 
 
-def test_a_full_disk_refuses_and_goes_on_when_there_is_room(disk: Disk) -> None:
-    async def story(spool: DiskSpool) -> None:
-        await filled(spool, *range(5))
+def test_spool_rejects_appends_on_full_disk_and_recovers_when_space_is_freed(disk: Disk) -> None:
+    async def scenario(spool: DiskSpool) -> None:
+        await fill(spool, *range(5))
         with disk.full():
-            large = [publication(n, bytes(20_000)) for n in range(10, 15)]
-            assert await appended(spool, *large) == [Spooled.FAILED] * 5
-            assert str(disk.path) in spool.fault
-            assert "cannot be written" in spool.fault
-            assert "free some space there" in spool.fault
-            assert await appended(spool, publication(15, bytes(20_000))) == [Spooled.FAILED]
-            assert ids(taken(spool)) == [0, 1, 2, 3, 4], "what is there can be had"
-        await filled(spool, 20, 21)
-        assert spool.fault == ""
-        assert ids(taken(spool)) == [20, 21]
+            large = [make_publication(n, bytes(20_000)) for n in range(10, 15)]
+            assert await append_all(spool, *large) == [SpoolOutcome.FAILED] * 5
+            assert str(disk.path) in spool.error
+            assert "cannot be written" in spool.error
+            assert "free some space there" in spool.error
+            assert await append_all(spool, make_publication(15, bytes(20_000))) == [SpoolOutcome.FAILED]
+            assert record_numbers(take_all(spool)) == [0, 1, 2, 3, 4], "what is there can be had"
+        await fill(spool, 20, 21)
+        assert spool.error == ""
+        assert record_numbers(take_all(spool)) == [20, 21]
 
-    life(disk.path, story)
-    assert left(disk.path) == [0, 1, 2, 3, 4, 20, 21]
+    run_with_spool(disk.path, scenario)
+    assert read_remaining(disk.path) == [0, 1, 2, 3, 4, 20, 21]
 
 
-def test_a_disk_full_from_the_beginning(disk: Disk) -> None:
-    async def story(spool: DiskSpool) -> None:
+def test_spool_recovers_when_disk_is_full_before_first_append(disk: Disk) -> None:
+    async def scenario(spool: DiskSpool) -> None:
         with disk.full():
-            assert await appended(spool, publication(1, bytes(5000))) == [Spooled.FAILED]
-            assert spool.fault
-        await filled(spool, 2)
-        assert spool.fault == ""
+            assert await append_all(spool, make_publication(1, bytes(5000))) == [SpoolOutcome.FAILED]
+            assert spool.error
+        await fill(spool, 2)
+        assert spool.error == ""
 
-    life(disk.path, story)
-    assert left(disk.path) == [2]
-
-
-def test_half_a_record_that_was_written_is_not_in_the_way_of_good_ones(disk: Disk) -> None:
-    async def story(spool: DiskSpool) -> None:
-        await filled(spool, 0)
-        with disk.full(room=9000):
-            assert await appended(spool, publication(1, b"x" * 50_000)) == [Spooled.FAILED]
-            assert await appended(spool, publication(2, b"y" * 1000)) == [Spooled.WRITTEN]
-        await filled(spool, 3)
-        assert ids(taken(spool)) == [0, 2, 3]
-
-    life(disk.path, story)
-    assert left(disk.path) == [0, 2, 3]
+    run_with_spool(disk.path, scenario)
+    assert read_remaining(disk.path) == [2]
 
 
-def test_what_is_committed_together_fails_together(disk: Disk) -> None:
-    async def story(spool: DiskSpool) -> None:
-        await filled(spool, 0)
-        with disk.full(room=9000):
-            large, small = publication(1, b"x" * 30_000), publication(2)
-            assert await appended(spool, large, small, small) == [Spooled.FAILED] * 3
-        await filled(spool, 3)
-        assert ids(taken(spool)) == [0, 3]
+def test_partially_written_record_does_not_block_later_records(disk: Disk) -> None:
+    async def scenario(spool: DiskSpool) -> None:
+        await fill(spool, 0)
+        with disk.full(free_bytes=9000):
+            assert await append_all(spool, make_publication(1, b"x" * 50_000)) == [SpoolOutcome.FAILED]
+            assert await append_all(spool, make_publication(2, b"y" * 1000)) == [SpoolOutcome.WRITTEN]
+        await fill(spool, 3)
+        assert record_numbers(take_all(spool)) == [0, 2, 3]
 
-    life(disk.path, story)
-    assert left(disk.path) == [0, 3]
+    run_with_spool(disk.path, scenario)
+    assert read_remaining(disk.path) == [0, 2, 3]
 
 
-def test_what_waits_behind_a_write_that_fails_fails_too_and_order_holds(disk: Disk) -> None:
-    async def story(spool: DiskSpool) -> None:
-        await filled(spool, 0)
+def test_appends_in_one_commit_fail_together(disk: Disk) -> None:
+    async def scenario(spool: DiskSpool) -> None:
+        await fill(spool, 0)
+        with disk.full(free_bytes=9000):
+            large, small = make_publication(1, b"x" * 30_000), make_publication(2)
+            assert await append_all(spool, large, small, small) == [SpoolOutcome.FAILED] * 3
+        await fill(spool, 3)
+        assert record_numbers(take_all(spool)) == [0, 3]
+
+    run_with_spool(disk.path, scenario)
+    assert read_remaining(disk.path) == [0, 3]
+
+
+def test_appends_queued_behind_failed_write_fail_and_order_is_preserved(disk: Disk) -> None:
+    async def scenario(spool: DiskSpool) -> None:
+        await fill(spool, 0)
         good: list[int] = []
         with disk.full():
-            refused = [appended(spool, publication(n, bytes(3000))) for n in range(1, 40)]
-            for fates in await asyncio.gather(*refused):
-                assert fates == [Spooled.FAILED]
+            rejected = [append_all(spool, make_publication(n, bytes(3000))) for n in range(1, 40)]
+            for outcomes in await asyncio.gather(*rejected):
+                assert outcomes == [SpoolOutcome.FAILED]
         for number in range(100, 110):
-            await filled(spool, number)
+            await fill(spool, number)
             good.append(number)
-        assert ids(taken(spool)) == [0, *good]
+        assert record_numbers(take_all(spool)) == [0, *good]
 
-    life(disk.path, story)
-    assert left(disk.path) == [0, *range(100, 110)]
+    run_with_spool(disk.path, scenario)
+    assert read_remaining(disk.path) == [0, *range(100, 110)]
 
 
-def test_the_fault_goes_by_itself_where_nobody_appends(disk: Disk) -> None:
-    async def story(spool: DiskSpool) -> None:
+def test_spool_error_clears_without_further_appends(disk: Disk) -> None:
+    async def scenario(spool: DiskSpool) -> None:
         with disk.full():
-            assert await appended(spool, publication(1, bytes(100_000))) == [Spooled.FAILED]
-            assert spool.fault
+            assert await append_all(spool, make_publication(1, bytes(100_000))) == [SpoolOutcome.FAILED]
+            assert spool.error
 
-        async def well() -> bool:
-            return not spool.fault
+        async def is_healthy() -> bool:
+            return not spool.error
 
-        await eventually(well)
+        await eventually(is_healthy)
 
-    life(disk.path, story)
+    run_with_spool(disk.path, scenario)
 
 
-def test_a_process_starts_on_a_full_disk_and_gets_rid_of_what_is_there(disk: Disk) -> None:
-    life(disk.path, lambda spool: filled(spool, 1, 2, 3))
+def test_spool_opens_and_drains_on_full_disk(disk: Disk) -> None:
+    run_with_spool(disk.path, lambda spool: fill(spool, 1, 2, 3))
 
-    async def story(spool: DiskSpool) -> None:
-        records = taken(spool)
-        assert ids(records) == [1, 2, 3]
+    async def scenario(spool: DiskSpool) -> None:
+        records = take_all(spool)
+        assert record_numbers(records) == [1, 2, 3]
         for record in records:
             spool.remove(record)
 
     with disk.full():
-        life(disk.path, story)
-        assert left(disk.path) == []
+        run_with_spool(disk.path, scenario)
+        assert read_remaining(disk.path) == []
 
 
 @pytest.mark.parametrize("disk", ["small" if os.geteuid() == 0 else "limited"], indirect=True)  # root ignores chmod
-def test_a_read_only_disk_can_be_emptied_and_written_again_when_it_can(disk: Disk) -> None:
-    life(disk.path, lambda spool: filled(spool, 1, 2))
-    disk.make(writable=False)
+def test_spool_drains_on_read_only_disk_and_accepts_appends_once_writable(disk: Disk) -> None:
+    run_with_spool(disk.path, lambda spool: fill(spool, 1, 2))
+    disk.set_writable(writable=False)
 
-    async def story(spool: DiskSpool) -> None:
-        records = taken(spool)
-        assert ids(records) == [1, 2]
+    async def scenario(spool: DiskSpool) -> None:
+        records = take_all(spool)
+        assert record_numbers(records) == [1, 2]
         spool.remove(records[0])
-        assert await appended(spool, publication(3)) == [Spooled.FAILED]
-        assert "see that this process may write there" in spool.fault
-        disk.make(writable=True)
-        await filled(spool, 4)
-        assert spool.fault == ""
+        assert await append_all(spool, make_publication(3)) == [SpoolOutcome.FAILED]
+        assert "see that this process may write there" in spool.error
+        disk.set_writable(writable=True)
+        await fill(spool, 4)
+        assert spool.error == ""
 
-    life(disk.path, story)
-    assert left(disk.path) == [2, 4]
+    run_with_spool(disk.path, scenario)
+    assert read_remaining(disk.path) == [2, 4]
 
 
-def test_a_file_deleted_under_it_is_noticed(tmp_path: Path) -> None:
-    async def story(spool: DiskSpool) -> None:
-        await filled(spool, 1)
+def test_spool_detects_and_recreates_deleted_database_file(tmp_path: Path) -> None:
+    async def scenario(spool: DiskSpool) -> None:
+        await fill(spool, 1)
         (tmp_path / "spool.db").unlink()
-        assert await appended(spool, publication(2)) == [Spooled.FAILED]
-        assert "No such file" in spool.fault
-        await filled(spool, 3)
-        assert spool.fault == ""
+        assert await append_all(spool, make_publication(2)) == [SpoolOutcome.FAILED]
+        assert "No such file" in spool.error
+        await fill(spool, 3)
+        assert spool.error == ""
 
-    life(tmp_path, story)
-    assert left(tmp_path) == [3]
+    run_with_spool(tmp_path, scenario)
+    assert read_remaining(tmp_path) == [3]

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from meshq.adapters.spool.disk import DiskSpool
 from tests.support import ROOT
-from tests.support.spools import ids, life, taken
+from tests.support.spools import record_numbers, run_with_spool, take_all
 
 SEED = 1
 KILLS = 4
@@ -28,28 +28,28 @@ def _run_and_kill(directory: Path, first: int, lines: int) -> tuple[set[int], se
     return added, removed
 
 
-def test_what_was_acknowledged_survives_every_kill(tmp_path: Path) -> None:
-    draw = random.Random(SEED)
+def test_acknowledged_spool_records_survive_repeated_sigkill(tmp_path: Path) -> None:
+    rng = random.Random(SEED)
     waiting: list[int] = []
     """What the last look found, in order."""
     first = 0
     for kill in range(KILLS):
-        added, removed = _run_and_kill(tmp_path, first, draw.randint(1, 1500))
+        added, removed = _run_and_kill(tmp_path, first, rng.randint(1, 1500))
         assert added or removed, "it was killed before it had done anything"
-        place = f"kill {kill} of seed {SEED}"
+        context = f"kill {kill} of seed {SEED}"
 
-        async def look(spool: DiskSpool) -> list[int]:
-            assert spool.lost == 0
-            return ids(taken(spool))
+        async def read_spool(spool: DiskSpool) -> list[int]:
+            assert spool.lost_count == 0
+            return record_numbers(take_all(spool))
 
-        found = life(tmp_path, look)
-        assert found == sorted(set(found)), place
+        found = run_with_spool(tmp_path, read_spool)
+        assert found == sorted(set(found)), context
         missing = (set(waiting) | added) - removed - set(found)
-        assert not missing, f"{place}: {sorted(missing)[:10]} were acknowledged and are gone"
+        assert not missing, f"{context}: {sorted(missing)[:10]} were acknowledged and are gone"
         # What was being written may be there; what was removed last may come again; nothing else.
         unexpected = [n for n in found if n not in added and n not in waiting and n < first]
-        assert not unexpected, f"{place}: {unexpected[:10]} were never appended or were gone"
+        assert not unexpected, f"{context}: {unexpected[:10]} were never appended or were gone"
         again = [n for n in found if n in removed]
-        assert again == sorted(removed)[len(removed) - len(again) :], f"{place}: only the last may come again"
+        assert again == sorted(removed)[len(removed) - len(again) :], f"{context}: only the last may come again"
         waiting = found
         first = max([first, *added, *removed, *found]) + 1

@@ -24,260 +24,283 @@ from typing import Any
 
 from ruamel.yaml import YAML
 
-from tests.support.processes.pods import PATIENCE, ProcessMesh, Sidecar, ask, environment, mesh
-from tests.support.servers.find import own_rabbitmq, own_redis
-from tests.support.servers.processes import ServerProcess, free_port, listening, wait_for
+from tests.support.processes.pods import (
+    WAIT_TIMEOUT_SECONDS,
+    ProcessMesh,
+    SidecarProcess,
+    environment,
+    http_request,
+    running_process_mesh,
+)
+from tests.support.servers.find import dedicated_rabbitmq, dedicated_redis
+from tests.support.servers.processes import ServerProcess, free_port, is_listening, wait_for
 from tests.support.servers.rabbitmq import Cluster
 
-SHOP = Path(__file__).parent / "shop"
-BUILT = SHOP.parents[2] / "build" / "migration"
+SHOP_DIR = Path(__file__).parent / "shop"
+BUILD_DIR = SHOP_DIR.parents[2] / "build" / "migration"
 PYTHON = sys.executable
 RECEIVE, SEND = "receive", "send"
-WORKER = "-m celery -A celery_shop worker --pool solo --queues celery.orders,celery.prices"
-SPRING = ["java", "-jar", str(BUILT / "java/shop-1.jar"), "--spring.rabbitmq.addresses=${AMQP_URL}"]
-PROGRAMS = {
+CELERY_WORKER_ARGS = "-m celery -A celery_shop worker --pool solo --queues celery.orders,celery.prices"
+SPRING_COMMAND = ["java", "-jar", str(BUILD_DIR / "java/shop-1.jar"), "--spring.rabbitmq.addresses=${AMQP_URL}"]
+COMMANDS = {
     "pika": {role: [PYTHON, "pika_shop.py", role] for role in (RECEIVE, SEND)},
     "amqplib": {role: ["node", "amqplib_shop.cjs", role] for role in (RECEIVE, SEND)},
-    "go": {role: [str(BUILT / "shop"), role] for role in (RECEIVE, SEND)},
-    "spring": {role: [*SPRING, f"--spring.profiles.active={role}"] for role in (RECEIVE, SEND)},
-    "celery": {RECEIVE: [PYTHON, *WORKER.split()], SEND: [PYTHON, "celery_shop.py"]},
+    "go": {role: [str(BUILD_DIR / "shop"), role] for role in (RECEIVE, SEND)},
+    "spring": {role: [*SPRING_COMMAND, f"--spring.profiles.active={role}"] for role in (RECEIVE, SEND)},
+    "celery": {RECEIVE: [PYTHON, *CELERY_WORKER_ARGS.split()], SEND: [PYTHON, "celery_shop.py"]},
 }
-PATHS = {"PYTHONPATH": str(BUILT / "celery"), "NODE_PATH": str(BUILT / "node_modules")}
-AT_ONCE = 20
+LIBRARY_PATHS = {"PYTHONPATH": str(BUILD_DIR / "celery"), "NODE_PATH": str(BUILD_DIR / "node_modules")}
+BATCH_SIZE = 20
 """Orders that a sender gets at once. It works on one after the other."""
-PAUSE = 0.2
+BATCH_PAUSE_SECONDS = 0.2
 """Seconds that a sender then rests: the machine has other things to do while programs change."""
-SECONDS = 5.0
+MEASURE_SECONDS = 5.0
 """For each rate, without pauses. The other senders rest meanwhile."""
 
 
-class Line(Thread):
+class OrderFlow(Thread):
     """The orders of one library, from its sender to its receiver. `urls`: of the broker, for either."""
 
     def __init__(self, name: str, urls: Mapping[str, str], folder: Path) -> None:
         super().__init__(name=name, daemon=True)
         self.urls = urls
-        self.pause = PAUSE
+        self.pause_seconds = BATCH_PAUSE_SECONDS
         self.rates: list[float] = []
-        self.sent = self.unanswered = self.reconnected = 0
-        self._printed = folder / f"{name}.log"
-        self._errors = folder / f"{name}-sender.log"
-        self._may_send, self._turn = Event(), Lock()
-        self.receiver = self.program(PROGRAMS[name][RECEIVE], {**PATHS, "AMQP_URL": urls[RECEIVE]})
+        self.sent = self.missing_replies = self.reconnected = 0
+        self._receiver_log = folder / f"{name}.log"
+        self._sender_log = folder / f"{name}-sender.log"
+        self._sending_enabled, self._send_lock = Event(), Lock()
+        self.receiver = self.start_receiver(COMMANDS[name][RECEIVE], {**LIBRARY_PATHS, "AMQP_URL": urls[RECEIVE]})
         self._sender: subprocess.Popen[str] | None = None
 
-    def program(self, command: Sequence[str], env: Mapping[str, str]) -> ServerProcess:
+    def start_receiver(self, command: Sequence[str], env: Mapping[str, str]) -> ServerProcess:
         """One that receives. All of a line write into one file, so that their order is known."""
-        found = ServerProcess(command, self._printed, {**os.environ, **env}, SHOP)
-        found.start()
-        return found
+        process = ServerProcess(command, self._receiver_log, {**os.environ, **env}, SHOP_DIR)
+        process.start()
+        return process
 
-    def send_by(self, command: Sequence[str], env: Mapping[str, str]) -> None:
+    def replace_sender(self, command: Sequence[str], env: Mapping[str, str]) -> None:
         """From now on; the last sender ends."""
-        with self.resting():
-            self.end_sender()
-            with self._errors.open("a") as errors:
+        with self.paused():
+            self.stop_sender()
+            with self._sender_log.open("a") as errors:
                 pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": errors}
-                self._sender = subprocess.Popen(command, **pipes, text=True, cwd=SHOP, env={**os.environ, **env})
+                self._sender = subprocess.Popen(command, **pipes, text=True, cwd=SHOP_DIR, env={**os.environ, **env})
 
-    def end_sender(self) -> None:
+    def stop_sender(self) -> None:
         if self._sender is not None:
             self._sender.kill()
             self._sender.communicate()
             self._sender = None
 
     def run(self) -> None:
-        while self._may_send.wait():
-            with self._turn:
+        while self._sending_enabled.wait():
+            with self._send_lock:
                 if self._sender is None:
                     return
-                orders = range(self.sent + 1, self.sent + 1 + AT_ONCE)
+                orders = range(self.sent + 1, self.sent + 1 + BATCH_SIZE)
                 self._sender.stdin.write("".join(f"{order}\n" for order in orders))
                 self._sender.stdin.flush()
                 for order in orders:
-                    self.sent, self.unanswered = order, self.unanswered + 1
-                    said = next(line for line in self._sender.stdout if " costs " in line)
-                    self.unanswered -= said == f"{order} costs {3 * order}\n"
-            time.sleep(self.pause)
+                    self.sent, self.missing_replies = order, self.missing_replies + 1
+                    reply = next(line for line in self._sender.stdout if " costs " in line)
+                    self.missing_replies -= reply == f"{order} costs {3 * order}\n"
+            time.sleep(self.pause_seconds)
 
     @contextmanager
-    def resting(self) -> Iterator[None]:
-        self._may_send.clear()
-        if not self._turn.acquire(timeout=PATIENCE):
+    def paused(self) -> Iterator[None]:
+        self._sending_enabled.clear()
+        if not self._send_lock.acquire(timeout=WAIT_TIMEOUT_SECONDS):
             raise TimeoutError(f"{self.name}: no price for order {self.sent}")
         try:
             yield
         finally:
-            self._turn.release()
-            self._may_send.set()
+            self._send_lock.release()
+            self._sending_enabled.set()
 
-    def taken(self) -> list[int]:
-        return [int(order) for order in re.findall(r"\border (\d+)$", self._printed.read_text(), re.MULTILINE)]
+    def received_orders(self) -> list[int]:
+        return [int(order) for order in re.findall(r"\border (\d+)$", self._receiver_log.read_text(), re.MULTILINE)]
 
-    def lost(self) -> int:
-        return len({*range(1, self.sent + 1)} - {*self.taken()}) + self.unanswered
+    def count_lost(self) -> int:
+        return len({*range(1, self.sent + 1)} - {*self.received_orders()}) + self.missing_replies
 
-    def disordered(self) -> int:
-        return sum(later < earlier for earlier, later in pairwise(dict.fromkeys(self.taken())))
+    def count_out_of_order(self) -> int:
+        return sum(later < earlier for earlier, later in pairwise(dict.fromkeys(self.received_orders())))
 
-    def row(self) -> list[object]:
-        taken = self.taken()
-        handled = len({*taken})
-        counts = [self.sent, handled, self.lost(), len(taken) - handled, self.disordered(), self.reconnected]
+    def table_row(self) -> list[object]:
+        received = self.received_orders()
+        handled = len({*received})
+        counts = [
+            self.sent,
+            handled,
+            self.count_lost(),
+            len(received) - handled,
+            self.count_out_of_order(),
+            self.reconnected,
+        ]
         return [self.name, *counts, *(f"{rate:,.0f}" for rate in self.rates)]
 
 
-COUNTS = ["sent", "handled", "lost", "twice", "out of order", "reconnected"]
-RATES = ["old to old", "old to HTTP", "HTTP to HTTP", "HTTP to old"]
+COUNT_COLUMNS = ["sent", "handled", "lost", "twice", "out of order", "reconnected"]
+RATE_COLUMNS = ["old to old", "old to HTTP", "HTTP to HTTP", "HTTP to old"]
 """Orders a second, by what sends and what receives."""
 
 
 class Shop:
-    def __init__(self, cluster: Cluster, found: ProcessMesh, folder: Path, names: Sequence[str]) -> None:
-        self._management, self._mesh = cluster.management, found
+    def __init__(self, cluster: Cluster, process_mesh: ProcessMesh, folder: Path, names: Sequence[str]) -> None:
+        self._management, self._mesh = cluster.management, process_mesh
         self._vhost = cluster.new_vhost()
         urls = {"MESHQ_BROKER_URL": cluster.url(self._vhost), "MESHQ_MANAGEMENT_URL": cluster.management_url}
         self._env = environment(urls)
-        self.lines = []
+        self.flows = []
         for name in names:
             users = {role: f"{name}-{role}" for role in (RECEIVE, SEND)}  # so that it is known whose a connection is
             for user in users.values():
                 cluster.add_user(user, name, self._vhost, (".*", ".*", ".*"))
-            places = {role: cluster.url(self._vhost, user, name) for role, user in users.items()}
-            self.lines.append(Line(name, places, folder))
+            role_urls = {role: cluster.url(self._vhost, user, name) for role, user in users.items()}
+            self.flows.append(OrderFlow(name, role_urls, folder))
 
     def open(self) -> None:
-        wanted = {f"{line.name}.{kind}" for line in self.lines for kind in ("orders", "prices")}
+        expected_queues = {f"{flow.name}.{kind}" for flow in self.flows for kind in ("orders", "prices")}
 
-        def consumed() -> set[str]:
-            return {queue["name"] for queue in self._told(f"queues/{self._vhost}") if queue.get("consumers")}
+        def consumed_queues() -> set[str]:
+            return {queue["name"] for queue in self._management_get(f"queues/{self._vhost}") if queue.get("consumers")}
 
-        wait_for(lambda: wanted <= consumed(), PATIENCE, "the shop")
-        for line in self.lines:
-            line.send_by(PROGRAMS[line.name][SEND], {**PATHS, "AMQP_URL": line.urls[SEND]})
-            line.start()
+        wait_for(lambda: expected_queues <= consumed_queues(), WAIT_TIMEOUT_SECONDS, "the shop")
+        for flow in self.flows:
+            flow.replace_sender(COMMANDS[flow.name][SEND], {**LIBRARY_PATHS, "AMQP_URL": flow.urls[SEND]})
+            flow.start()
 
-    def move(self, line: Line) -> None:
+    def migrate(self, flow: OrderFlow) -> None:
         """Its receiver, its sender, and its old receiver back."""
-        self._measure(line)
-        with self._moving(line, RECEIVE):
-            app, sidecar = self._new_receiver(line)
-        self._measure(line)
-        with self._moving(line, SEND):
-            self._new_sender(line)
-        self._measure(line)
-        with self._moving(line, RECEIVE):
-            self._old_receiver(line, app, sidecar)
-        self._measure(line)
+        self._measure(flow)
+        with self._counting_reconnects(flow, RECEIVE):
+            app, sidecar = self._migrate_receiver(flow)
+        self._measure(flow)
+        with self._counting_reconnects(flow, SEND):
+            self._migrate_sender(flow)
+        self._measure(flow)
+        with self._counting_reconnects(flow, RECEIVE):
+            self._roll_back_receiver(flow, app, sidecar)
+        self._measure(flow)
 
     @contextmanager
-    def _moving(self, line: Line, role: str) -> Iterator[None]:
+    def _counting_reconnects(self, flow: OrderFlow, role: str) -> Iterator[None]:
         """Count the connections that all other programs lose meanwhile."""
         before = self._connections()
         yield
-        lost = [user for _, user in before - self._connections() if user != f"{line.name}-{role}"]
-        for other in self.lines:
+        lost = [user for _, user in before - self._connections() if user != f"{flow.name}-{role}"]
+        for other in self.flows:
             other.reconnected += sum(user.startswith(other.name) for user in lost)
 
-    def _measure(self, line: Line) -> None:
+    def _measure(self, flow: OrderFlow) -> None:
         with ExitStack() as stack:
-            for other in self.lines:
-                if other is not line:
-                    stack.enter_context(other.resting())
-            line.pause = 0.0
-            before, began = line.sent, time.monotonic()
-            time.sleep(SECONDS)
-            line.rates.append((line.sent - before) / (time.monotonic() - began))
-            line.pause = PAUSE
+            for other in self.flows:
+                if other is not flow:
+                    stack.enter_context(other.paused())
+            flow.pause_seconds = 0.0
+            before, started_at = flow.sent, time.monotonic()
+            time.sleep(MEASURE_SECONDS)
+            flow.rates.append((flow.sent - before) / (time.monotonic() - started_at))
+            flow.pause_seconds = BATCH_PAUSE_SECONDS
 
-    def _new_receiver(self, line: Line) -> tuple[ServerProcess, Sidecar]:
+    def _migrate_receiver(self, flow: OrderFlow) -> tuple[ServerProcess, SidecarProcess]:
         """Both answer for a while. The orders have to keep their order, so the old receiver ends before the app gets them."""
         port = free_port()
-        app = line.program([PYTHON, "http_shop.py", RECEIVE, str(port)], {})
-        wait_for(lambda: listening(port), PATIENCE, "the app")
-        prices = json.dumps([self._planned(line, "prices")])
+        app = flow.start_receiver([PYTHON, "http_shop.py", RECEIVE, str(port)], {})
+        wait_for(lambda: is_listening(port), WAIT_TIMEOUT_SECONDS, "the app")
+        prices = json.dumps([self._plan_subscription(flow, "prices")])
         sidecar = self._mesh.sidecar(
-            line.name, broker_url=line.urls[RECEIVE], app_port=str(port), subscribe=prices
+            flow.name, broker_url=flow.urls[RECEIVE], app_port=str(port), subscribe=prices
         ).wait_ready()
-        self._watch(line)
-        line.receiver.stop()
-        orders = {**self._planned(line, "orders"), "mode": "ordered"}
-        self._subscription(sidecar, "PUT", json.dumps(orders).encode())
+        self._wait_for_both_receivers(flow)
+        flow.receiver.stop()
+        orders = {**self._plan_subscription(flow, "orders"), "mode": "ordered"}
+        self._update_subscription(sidecar, "PUT", json.dumps(orders).encode())
         return app, sidecar
 
-    def _new_sender(self, line: Line) -> None:
-        celery = line.name == "celery"
-        publish = json.dumps([{"event": "orders", "to": {"queue": f"{line.name}.orders"}, "celery": celery}])
-        call = json.dumps([{"service": "prices", "to": {"queue": f"{line.name}.prices"}, "celery": celery}])
+    def _migrate_sender(self, flow: OrderFlow) -> None:
+        celery = flow.name == "celery"
+        publish = json.dumps([{"event": "orders", "to": {"queue": f"{flow.name}.orders"}, "celery": celery}])
+        call = json.dumps([{"service": "prices", "to": {"queue": f"{flow.name}.prices"}, "celery": celery}])
         sidecar = self._mesh.sidecar(
-            f"{line.name}-web", broker_url=line.urls[SEND], publish=publish, call=call
+            f"{flow.name}-web", broker_url=flow.urls[SEND], publish=publish, call=call
         ).wait_ready()
-        line.send_by([PYTHON, "http_shop.py", SEND, str(sidecar.port), '{"args": [%s]}' if celery else "%s"], {})
+        flow.replace_sender([PYTHON, "http_shop.py", SEND, str(sidecar.port), '{"args": [%s]}' if celery else "%s"], {})
 
-    def _old_receiver(self, line: Line, app: ServerProcess, sidecar: Sidecar) -> None:
-        self._subscription(sidecar, "DELETE")
-        line.receiver.start()
-        self._watch(line)
+    def _roll_back_receiver(self, flow: OrderFlow, app: ServerProcess, sidecar: SidecarProcess) -> None:
+        self._update_subscription(sidecar, "DELETE")
+        flow.receiver.start()
+        self._wait_for_both_receivers(flow)
         sidecar.stop()
         app.stop()
 
-    def _subscription(self, sidecar: Sidecar, method: str, body: bytes = b"") -> None:
-        answer = ask(sidecar.port, "/v1/subscriptions/orders", method, {"Meshq-Api": "1"}, body)
-        assert answer.status < 300, answer.body
+    def _update_subscription(self, sidecar: SidecarProcess, method: str, body: bytes = b"") -> None:
+        response = http_request(sidecar.port, "/v1/subscriptions/orders", method, {"Meshq-Api": "1"}, body)
+        assert response.status < 300, response.body
 
-    def _planned(self, line: Line, kind: str) -> dict[str, Any]:
+    def _plan_subscription(self, flow: OrderFlow, kind: str) -> dict[str, Any]:
         """The subscription that `meshq migrate plan` proposes."""
-        command = [PYTHON, "-m", "meshq", "migrate", "plan", f"{line.name}.{kind}"]
-        said = subprocess.run(command, env=self._env, stdout=subprocess.PIPE, text=True, check=True).stdout
-        (found,) = YAML(typ="safe").load(said[said.index("# The settings") :])["subscribe"]
-        return {**found, "celery": line.name == "celery"}
+        command = [PYTHON, "-m", "meshq", "migrate", "plan", f"{flow.name}.{kind}"]
+        output = subprocess.run(command, env=self._env, stdout=subprocess.PIPE, text=True, check=True).stdout
+        (subscription,) = YAML(typ="safe").load(output[output.index("# The settings") :])["subscribe"]
+        return {**subscription, "celery": flow.name == "celery"}
 
-    def _watch(self, line: Line) -> None:
+    def _wait_for_both_receivers(self, flow: OrderFlow) -> None:
         """Until `meshq migrate watch` sees that old and new receiver both answer."""
-        command = [PYTHON, "-m", "meshq", "migrate", "watch", f"{line.name}.prices", "-o", "json"]
-        with subprocess.Popen(command, env=self._env, stdout=subprocess.PIPE) as watching:
+        command = [PYTHON, "-m", "meshq", "migrate", "watch", f"{flow.name}.prices", "-o", "json"]
+        with subprocess.Popen(command, env=self._env, stdout=subprocess.PIPE) as watcher:
             try:
-                shares = iter(watching.stdout)
-                wait_for(lambda: all(each["rate"] for each in json.loads(next(shares))), PATIENCE, "answers of both")
+                shares = iter(watcher.stdout)
+                wait_for(
+                    lambda: all(share["rate"] for share in json.loads(next(shares))),
+                    WAIT_TIMEOUT_SECONDS,
+                    "answers of both",
+                )
             finally:
-                watching.terminate()
+                watcher.terminate()
 
-    def _told(self, what: str) -> list[dict[str, Any]]:
-        found: list[dict[str, Any]] = self._management.request("GET", what)
-        return found
+    def _management_get(self, path: str) -> list[dict[str, Any]]:
+        items: list[dict[str, Any]] = self._management.request("GET", path)
+        return items
 
     def _connections(self) -> set[tuple[str, str]]:
         """The name and the user of each."""
-        return {(each["name"], each["user"]) for each in self._told(f"vhosts/{self._vhost}/connections")}
+        return {
+            (connection["name"], connection["user"])
+            for connection in self._management_get(f"vhosts/{self._vhost}/connections")
+        }
 
     def close(self) -> None:
         """No more orders; returns when all are handled, or too much time has passed."""
-        for line in self.lines:
-            with line.resting():
-                line.end_sender()
+        for flow in self.flows:
+            with flow.paused():
+                flow.stop_sender()
         with suppress(TimeoutError):
-            wait_for(lambda: not any(line.lost() for line in self.lines), PATIENCE, "all orders")
+            wait_for(lambda: not any(flow.count_lost() for flow in self.flows), WAIT_TIMEOUT_SECONDS, "all orders")
 
 
 def main(names: Sequence[str]) -> int:
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        cluster, redis = stack.enter_context(own_rabbitmq(1)), stack.enter_context(own_redis())
-        found = stack.enter_context(mesh(cluster.url("/"), redis.new_database(), folder / "mesh"))
-        shop = Shop(cluster, found, folder, names or list(PROGRAMS))
-        stack.callback(lambda: [line.end_sender() for line in shop.lines])
+        cluster, redis = stack.enter_context(dedicated_rabbitmq(1)), stack.enter_context(dedicated_redis())
+        process_mesh = stack.enter_context(
+            running_process_mesh(cluster.url("/"), redis.new_database(), folder / "mesh")
+        )
+        shop = Shop(cluster, process_mesh, folder, names or list(COMMANDS))
+        stack.callback(lambda: [flow.stop_sender() for flow in shop.flows])
         try:
             shop.open()
-            for line in shop.lines:
-                shop.move(line)
+            for flow in shop.flows:
+                shop.migrate(flow)
             shop.close()
         except BaseException:
-            print("\n".join(f"--- {line.name}\n{line.receiver.tail()}" for line in shop.lines), file=sys.stderr)
+            print("\n".join(f"--- {flow.name}\n{flow.receiver.tail()}" for flow in shop.flows), file=sys.stderr)
             raise
-        headings = ["", *COUNTS, *RATES]
-        for row in (headings, ["---", *["---:"] * (len(headings) - 1)], *(line.row() for line in shop.lines)):
+        headings = ["", *COUNT_COLUMNS, *RATE_COLUMNS]
+        for row in (headings, ["---", *["---:"] * (len(headings) - 1)], *(flow.table_row() for flow in shop.flows)):
             print(f"| {' | '.join(map(str, row))} |")
-        return int(any(line.lost() or line.disordered() for line in shop.lines))
+        return int(any(flow.count_lost() or flow.count_out_of_order() for flow in shop.flows))
 
 
 if __name__ == "__main__":

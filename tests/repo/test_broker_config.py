@@ -8,43 +8,43 @@ import pika
 import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 
-from meshq.core.protocol.topology import shared
+from meshq.core.protocol.topology import shared_topology
 from scripts import gen_definitions as definitions
 from tests.support.servers.rabbitmq import Cluster
 
 
-def test_the_file_says_what_the_topology_says() -> None:
-    assert definitions.FILE.read_text() == definitions.text(), (
+def test_definitions_file_is_up_to_date() -> None:
+    assert definitions.DEFINITIONS_FILE.read_text() == definitions.render_definitions(), (
         "it differs: run `make definitions` and look at the change"
     )
 
 
-def test_the_file_names_every_exchange_queue_and_binding_of_the_topology() -> None:
+def test_definitions_file_lists_every_shared_exchange_queue_and_binding() -> None:
     # A look at the file that does not go through the function which wrote it.
-    found = json.loads(definitions.FILE.read_text())
-    topology = shared()
-    assert [(e["name"], e["type"], e["internal"]) for e in found["exchanges"]] == [
+    file_content = json.loads(definitions.DEFINITIONS_FILE.read_text())
+    topology = shared_topology()
+    assert [(e["name"], e["type"], e["internal"]) for e in file_content["exchanges"]] == [
         (e.name, e.kind, e.internal) for e in topology.exchanges
     ]
-    assert [(q["name"], tuple(q["arguments"].items())) for q in found["queues"]] == [
+    assert [(q["name"], tuple(q["arguments"].items())) for q in file_content["queues"]] == [
         (q.name, q.arguments) for q in topology.queues
     ]
-    assert [(b["source"], b["destination"], b["routing_key"]) for b in found["bindings"]] == [
+    assert [(b["source"], b["destination"], b["routing_key"]) for b in file_content["bindings"]] == [
         (b.source, b.destination, b.key) for b in topology.bindings
     ]
-    assert {thing["vhost"] for kind in ("exchanges", "queues", "bindings") for thing in found[kind]} == {"default"}
+    assert {item["vhost"] for kind in ("exchanges", "queues", "bindings") for item in file_content[kind]} == {"default"}
 
 
 @pytest.mark.rabbitmq
-def test_declaring_over_imported_definitions_is_no_conflict(rabbitmq: Cluster, vhost: str) -> None:
-    rabbitmq.management.import_definitions(vhost, json.loads(definitions.FILE.read_text()))
+def test_declaring_topology_over_imported_definitions_does_not_conflict(rabbitmq: Cluster, vhost: str) -> None:
+    rabbitmq.management.import_definitions(vhost, json.loads(definitions.DEFINITIONS_FILE.read_text()))
     with _channel(rabbitmq, vhost) as channel:
         _declare_shared(channel)
-    expected = definitions.objects(shared(), vhost)
-    kept = rabbitmq.management.definitions(vhost)
-    assert _sorted(kept["exchanges"]) == _sorted(_without_vhost(expected["exchanges"]))
-    assert _sorted(kept["bindings"]) == _sorted(_without_vhost(expected["bindings"]))
-    assert {q["name"]: q["arguments"] for q in kept["queues"]} == {
+    expected = definitions.topology_definitions(shared_topology(), vhost)
+    exported = rabbitmq.management.definitions(vhost)
+    assert _sorted(exported["exchanges"]) == _sorted(_without_vhost(expected["exchanges"]))
+    assert _sorted(exported["bindings"]) == _sorted(_without_vhost(expected["bindings"]))
+    assert {q["name"]: q["arguments"] for q in exported["queues"]} == {
         q["name"]: q["arguments"] for q in expected["queues"]
     }
 
@@ -62,7 +62,7 @@ def _channel(cluster: Cluster, vhost: str) -> Iterator[BlockingChannel]:
 
 def _declare_shared(channel: BlockingChannel) -> None:
     """What a sidecar may declare; an argument that differs from what is there closes the channel."""
-    topology = shared()
+    topology = shared_topology()
     for exchange in topology.exchanges:
         channel.exchange_declare(
             exchange.name, exchange.kind, durable=True, internal=exchange.internal, arguments=dict(exchange.arguments)
@@ -74,9 +74,9 @@ def _declare_shared(channel: BlockingChannel) -> None:
         bind(binding.destination, binding.source, binding.key)
 
 
-def _without_vhost(things: list[dict[str, object]]) -> list[dict[str, object]]:
-    return [{name: value for name, value in thing.items() if name != "vhost"} for thing in things]
+def _without_vhost(items: list[dict[str, object]]) -> list[dict[str, object]]:
+    return [{name: value for name, value in item.items() if name != "vhost"} for item in items]
 
 
-def _sorted(things: list[dict[str, object]]) -> list[str]:
-    return sorted(json.dumps(thing, sort_keys=True) for thing in things)
+def _sorted(items: list[dict[str, object]]) -> list[str]:
+    return sorted(json.dumps(item, sort_keys=True) for item in items)

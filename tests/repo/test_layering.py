@@ -8,9 +8,9 @@ import ast
 
 import pytest
 
-from scripts.imports import FILES, ROOT, Import, imports, imports_of
+from scripts.imports import FILES, ROOT, Import, find_all_imports, parse_imports
 
-CORE_MAY = {
+CORE_ALLOWED_IMPORTS = {
     *(
         "__future__",
         "abc",
@@ -42,7 +42,7 @@ CORE_MAY = {
 }
 """All that core may import besides itself. Nothing here reads a clock, draws a random number, waits or does I/O."""
 
-OWNERS = {
+LIBRARY_OWNERS = {
     "pika": ("meshq.adapters.amqp",),
     "redis": ("meshq.adapters.redis",),
     "sqlite3": ("meshq.adapters.embedded", "meshq.adapters.spool", "meshq.adapters.sqlite"),
@@ -74,9 +74,9 @@ OWNERS = {
 }
 """The folder or file that owns an outside library."""
 
-LOW = ("meshq.core", "meshq.interfaces", "meshq.tasks")
-SHARED = (
-    *LOW,
+BASE_LAYER = ("meshq.core", "meshq.interfaces", "meshq.tasks")
+SHARED_LAYER = (
+    *BASE_LAYER,
     "meshq.dns",
     "meshq.extras",
     "meshq.link",
@@ -86,7 +86,7 @@ SHARED = (
     "meshq.settings",
 )
 """What every program builds on."""
-MAY = {
+ALLOWED_IMPORTS = {
     "meshq.core": (),
     "meshq.tasks": (),
     "meshq.extras": (),
@@ -94,33 +94,33 @@ MAY = {
     "meshq.interfaces": ("meshq.core",),
     "meshq.settings": ("meshq.core",),
     "meshq.formats": ("meshq.core", "meshq.settings"),
-    "meshq.registry_restore": LOW,
-    "meshq.dns": LOW,
-    "meshq.link": LOW,
-    "meshq.messaging": LOW,
-    "meshq.adapters.amqp": LOW,
-    "meshq.adapters.factory": (*LOW, "meshq.adapters"),
-    "meshq.adapters.embedded": (*LOW, "meshq.adapters.lock", "meshq.adapters.sqlite"),
-    "meshq.adapters.keda_grpc": (*LOW, "meshq.adapters.keda_proto", "meshq.adapters.tls"),
-    "meshq.adapters.spool": (*LOW, "meshq.adapters.lock", "meshq.adapters.sqlite"),
-    "meshq.adapters.sqlite": (*LOW, "meshq.adapters.lock"),
-    "meshq.adapters": LOW,
+    "meshq.registry_restore": BASE_LAYER,
+    "meshq.dns": BASE_LAYER,
+    "meshq.link": BASE_LAYER,
+    "meshq.messaging": BASE_LAYER,
+    "meshq.adapters.amqp": BASE_LAYER,
+    "meshq.adapters.factory": (*BASE_LAYER, "meshq.adapters"),
+    "meshq.adapters.embedded": (*BASE_LAYER, "meshq.adapters.lock", "meshq.adapters.sqlite"),
+    "meshq.adapters.keda_grpc": (*BASE_LAYER, "meshq.adapters.keda_proto", "meshq.adapters.tls"),
+    "meshq.adapters.spool": (*BASE_LAYER, "meshq.adapters.lock", "meshq.adapters.sqlite"),
+    "meshq.adapters.sqlite": (*BASE_LAYER, "meshq.adapters.lock"),
+    "meshq.adapters": BASE_LAYER,
     "meshq.sdk": ("meshq.core", "meshq.extras", "meshq.link"),
     "meshq.web": ("meshq.core",),
-    "meshq.scaling": (*SHARED, "meshq.formats", "meshq.web"),
-    "meshq.control": (*SHARED, "meshq.formats", "meshq.scaling", "meshq.web"),
-    "meshq.gateway": (*SHARED, "meshq.formats"),
+    "meshq.scaling": (*SHARED_LAYER, "meshq.formats", "meshq.web"),
+    "meshq.control": (*SHARED_LAYER, "meshq.formats", "meshq.scaling", "meshq.web"),
+    "meshq.gateway": (*SHARED_LAYER, "meshq.formats"),
     "meshq.kube": ("meshq.core", "meshq.formats", "meshq.settings"),
-    "meshq_sidecar.membership": SHARED,
-    "meshq_sidecar.outbound": SHARED,
-    "meshq_sidecar.inbound": (*SHARED, "meshq_sidecar.membership.health"),
-    "meshq_sidecar.subscriptions": (*SHARED, "meshq_sidecar.inbound"),
-    "meshq_sidecar.drain": (*SHARED, "meshq_sidecar.inbound"),
-    "meshq_sidecar.api": (*SHARED, "meshq_sidecar"),
+    "meshq_sidecar.membership": SHARED_LAYER,
+    "meshq_sidecar.outbound": SHARED_LAYER,
+    "meshq_sidecar.inbound": (*SHARED_LAYER, "meshq_sidecar.membership.health"),
+    "meshq_sidecar.subscriptions": (*SHARED_LAYER, "meshq_sidecar.inbound"),
+    "meshq_sidecar.drain": (*SHARED_LAYER, "meshq_sidecar.inbound"),
+    "meshq_sidecar.api": (*SHARED_LAYER, "meshq_sidecar"),
 }
 """What a folder or a file may import besides itself. The longest name that fits counts."""
 
-ROOTS = (
+COMPOSITION_ROOTS = (
     "meshq.__main__",
     "meshq.cli",
     "meshq.control.app",
@@ -136,49 +136,51 @@ ROOTS = (
 """They put programs together, so they may import everything, and nothing but another of them imports them."""
 
 
-def within(module: str, *packages: str) -> bool:
+def is_within(module: str, *packages: str) -> bool:
     return any(module == package or module.startswith(package + ".") for package in packages)
 
 
-def ours(module: str) -> bool:
-    return within(module, "meshq", "meshq_sidecar")
+def is_first_party(module: str) -> bool:
+    return is_within(module, "meshq", "meshq_sidecar")
 
 
 def is_root(module: str) -> bool:
-    return within(module, *ROOTS)
+    return is_within(module, *COMPOSITION_ROOTS)
 
 
-def part_of(module: str) -> str:
+def get_layer(module: str) -> str:
     """The row of MAY that a module belongs to; itself where there is none."""
-    return max((part for part in MAY if within(module, part)), key=len, default=module)
+    return max((part for part in ALLOWED_IMPORTS if is_within(module, part)), key=len, default=module)
 
 
 def may_import(importer: str, imported: str) -> bool:
     """The arrows between our own modules."""
     if imported == "meshq" or is_root(importer):  # `meshq` itself holds only the version
         return True
-    part = part_of(importer)
-    return not is_root(imported) and within(imported, part, *MAY.get(part, SHARED))
+    part = get_layer(importer)
+    return not is_root(imported) and is_within(imported, part, *ALLOWED_IMPORTS.get(part, SHARED_LAYER))
 
 
-def report(broken: list[Import], rule: str) -> str:
-    return f"{rule}:\n" + "\n".join(f"  {found.place} imports {found.imported}" for found in broken)
+def format_violations(violations: list[Import], rule: str) -> str:
+    return f"{rule}:\n" + "\n".join(f"  {found.location} imports {found.imported}" for found in violations)
 
 
 # --- the rules --------------------------------------------------------------------------------------------------------------
 
 
-def test_imports_point_down() -> None:
-    broken = [i for i in imports() if ours(i.imported) and not may_import(i.importer, i.imported)]
-    assert not broken, report(broken, "imports must point down")
+def test_imports_follow_layer_order() -> None:
+    violations = [
+        i for i in find_all_imports() if is_first_party(i.imported) and not may_import(i.importer, i.imported)
+    ]
+    assert not violations, format_violations(violations, "imports must point down")
 
 
-def test_core_only_decides() -> None:
-    core = [i for i in imports() if within(i.importer, "meshq.core") and not ours(i.imported)]
+def test_core_imports_no_io_modules() -> None:
+    core = [i for i in find_all_imports() if is_within(i.importer, "meshq.core") and not is_first_party(i.imported)]
     assert core, "there is no core: is the path right?"
-    broken = [i for i in core if i.imported not in CORE_MAY]
-    assert not broken, report(
-        broken, "core does no I/O, reads no clock, draws no random numbers; take it as an argument"
+    violations = [i for i in core if i.imported not in CORE_ALLOWED_IMPORTS]
+    assert not violations, format_violations(
+        violations, "core does no I/O, reads no clock, draws no random numbers; take it as an argument"
     )
 
 
@@ -187,20 +189,20 @@ def test_core_reads_no_clock() -> None:
     found = [
         f"  {FILES[module].relative_to(ROOT)}:{node.lineno} calls {node.func.attr}()"
         for module in FILES
-        if within(module, "meshq.core")
+        if is_within(module, "meshq.core")
         for node in ast.walk(ast.parse(FILES[module].read_text()))
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.func.attr in clocks
     ]
     assert not found, "core takes the time as an argument:\n" + "\n".join(found)
 
 
-@pytest.mark.parametrize("library", OWNERS)
-def test_a_library_has_one_owner(library: str) -> None:
-    owners = OWNERS[library]
-    users = [i for i in imports() if within(i.imported, library)]
+@pytest.mark.parametrize("library", LIBRARY_OWNERS)
+def test_library_is_imported_only_by_its_owner(library: str) -> None:
+    owners = LIBRARY_OWNERS[library]
+    users = [i for i in find_all_imports() if is_within(i.imported, library)]
     assert users, f"nothing imports {library}: is {owners[0]} gone?"
-    broken = [i for i in users if not within(i.importer, *owners)]
-    assert not broken, report(broken, f"only {owners[0]} may use {library}")
+    violations = [i for i in users if not is_within(i.importer, *owners)]
+    assert not violations, format_violations(violations, f"only {owners[0]} may use {library}")
 
 
 def test_sidecar_imports_neither_pydantic_nor_a_web_framework() -> None:
@@ -210,14 +212,21 @@ def test_sidecar_imports_neither_pydantic_nor_a_web_framework() -> None:
         module = pending.pop()
         if module not in reached:
             reached.add(module)
-            pending += [found.imported for found in imports() if found.importer == module]
+            pending += [found.imported for found in find_all_imports() if found.importer == module]
     assert "meshq.core.registry.route_policy_codec" in reached
-    assert [module for module in reached if within(module, "pydantic", "pydantic_core", "fastapi", "starlette")] == []
+    assert [
+        module for module in reached if is_within(module, "pydantic", "pydantic_core", "fastapi", "starlette")
+    ] == []
 
 
-def test_the_tables_name_what_there_is() -> None:
-    named = {*MAY, *ROOTS, *SHARED, *(owner for owners in OWNERS.values() for owner in owners)}
-    assert not [name for name in named if not any(within(module, name) for module in FILES)]
+def test_layering_tables_name_existing_modules() -> None:
+    named = {
+        *ALLOWED_IMPORTS,
+        *COMPOSITION_ROOTS,
+        *SHARED_LAYER,
+        *(owner for owners in LIBRARY_OWNERS.values() for owner in owners),
+    }
+    assert not [name for name in named if not any(is_within(module, name) for module in FILES)]
 
 
 @pytest.mark.parametrize(
@@ -246,13 +255,13 @@ def test_the_tables_name_what_there_is() -> None:
         ("meshq.cli.commands.call", "meshq.control.app", True),
     ],
 )
-def test_the_arrows(importer: str, imported: str, allowed: bool) -> None:
+def test_layering_rule_allows_only_downward_imports(importer: str, imported: str, allowed: bool) -> None:
     assert may_import(importer, imported) is allowed
 
 
-def test_imports_are_found_wherever_they_are_written() -> None:
+def test_import_scanner_finds_imports_inside_functions() -> None:
     text = (
         "import os.path\ndef f():\n    from meshq.core import names, errors\n    from meshq.interfaces import Broker\n"
     )
-    found = [i.imported for i in imports_of("x", text, "x.py")]
+    found = [i.imported for i in parse_imports("x", text, "x.py")]
     assert found == ["os.path", "meshq.core.names", "meshq.core.errors", "meshq.interfaces"]

@@ -5,48 +5,52 @@ import subprocess
 
 import pytest
 
-from scripts.docs.metrics import METRICS
-from tests.support.monitoring import FOLDER, questions, rules
+from scripts.docs.metrics import METRICS_PATH
+from tests.support.monitoring import MONITORING_DIR, load_alert_rules, load_queries
 
-OF_PROMETHEUS = {"instance", "le"}
+PROMETHEUS_LABELS = {"instance", "le"}
 
 
-def served() -> dict[str, set[str]]:
+def exported_series() -> dict[str, set[str]]:
     """Series -> its labels, as the page says, which another test holds equal to what is served."""
     found: dict[str, set[str]] = {}
-    for name, kind, labels in re.findall(r"^\| `(\w+)` \| (\w+) \| (.*?) \|", METRICS.read_text(), re.MULTILINE):
+    for name, kind, labels in re.findall(r"^\| `(\w+)` \| (\w+) \| (.*?) \|", METRICS_PATH.read_text(), re.MULTILINE):
         series = [f"{name}_{part}" for part in ("bucket", "count", "sum")] if kind == "histogram" else [name]
         for each in series:
             found.setdefault(each, set()).update(re.findall(r"`(\w+)`", labels))
     return found
 
 
-@pytest.mark.parametrize("where", questions())
-def test_only_what_is_served_is_asked_for(where: str) -> None:
-    known, question = served(), questions()[where]
-    selected = re.findall(r"(meshq_\w+)(?:\{([^}]*)\})?", question)
+@pytest.mark.parametrize("query_name", load_queries())
+def test_promql_queries_use_only_exported_metrics_and_labels(query_name: str) -> None:
+    exported, query = exported_series(), load_queries()[query_name]
+    selected = re.findall(r"(meshq_\w+)(?:\{([^}]*)\})?", query)
     assert selected
     for series, matchers in selected:
-        assert series in known
-        assert set(re.findall(r"(\w+)\s*(?:=|!=|=~|!~)\"", matchers)) <= known[series]
+        assert series in exported
+        assert set(re.findall(r"(\w+)\s*(?:=|!=|=~|!~)\"", matchers)) <= exported[series]
     grouped = {
-        label for labels in re.findall(r"\b(?:by|on) \(([^)]*)\)", question) for label in re.findall(r"\w+", labels)
+        label for labels in re.findall(r"\b(?:by|on) \(([^)]*)\)", query) for label in re.findall(r"\w+", labels)
     }
-    assert grouped <= OF_PROMETHEUS.union(*(known[series] for series, _ in selected))
+    assert grouped <= PROMETHEUS_LABELS.union(*(exported[series] for series, _ in selected))
 
 
-def test_each_alert_says_what_to_do() -> None:
-    for rule in rules():
+def test_every_alert_has_severity_summary_and_description() -> None:
+    for rule in load_alert_rules():
         assert rule["labels"]["severity"] in ("warning", "critical")
         assert rule["annotations"].keys() == {"summary", "description"}
-        of_metric = set(re.findall(r"\$labels\.(\w+)", str(rule["annotations"])))
-        assert of_metric <= set(re.findall(r"\w+", rule["expr"])) | {"instance"}
+        used_labels = set(re.findall(r"\$labels\.(\w+)", str(rule["annotations"])))
+        assert used_labels <= set(re.findall(r"\w+", rule["expr"])) | {"instance"}
 
 
 @pytest.mark.long
 @pytest.mark.needs_program("promtool")
-def test_prometheus_takes_the_rules() -> None:
+def test_promtool_accepts_alert_rules() -> None:
     done = subprocess.run(
-        ["promtool", "check", "rules", FOLDER / "alerts.yaml"], capture_output=True, text=True, timeout=60, check=False
+        ["promtool", "check", "rules", MONITORING_DIR / "alerts.yaml"],
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr

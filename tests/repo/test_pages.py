@@ -7,27 +7,29 @@ from pathlib import Path
 
 import pytest
 
-from meshq.settings.loader import OTHERS
+from meshq.settings.loader import OTHER_COMPONENT_VARIABLES
 from meshq.settings.model import Settings
 from scripts.docs import metrics, reference
 from tests.support import EXTENDED_MARKS, ROOT
 
 
-@pytest.mark.parametrize("file", [reference.SETTINGS, reference.MESH_YAML], ids=lambda file: file.name)
-def test_a_generated_page_is_as_the_code_says(file: Path) -> None:
-    assert file.read_text() == reference.pages()[file], "it differs: run `make pages` and look at the change"
+@pytest.mark.parametrize("file", [reference.SETTINGS_PATH, reference.MESH_YAML_PATH], ids=lambda file: file.name)
+def test_generated_reference_page_is_up_to_date(file: Path) -> None:
+    assert file.read_text() == reference.render_pages()[file], "it differs: run `make pages` and look at the change"
 
 
-def test_the_page_of_metrics_is_as_the_programs_serve_them() -> None:
-    assert metrics.METRICS.read_text() == metrics.metrics_page(), "it differs: run `make pages` and look at the change"
+def test_metrics_page_is_up_to_date() -> None:
+    assert metrics.METRICS_PATH.read_text() == metrics.render_metrics_page(), (
+        "it differs: run `make pages` and look at the change"
+    )
 
 
-def test_every_variable_that_the_code_reads_is_in_the_page() -> None:
-    shown = {*OTHERS, *(f"MESHQ_{name.upper()}" for name in Settings.__dataclass_fields__)}
-    assert set(reference.readers()) <= shown
+def test_every_environment_variable_is_documented() -> None:
+    shown = {*OTHER_COMPONENT_VARIABLES, *(f"MESHQ_{name.upper()}" for name in Settings.__dataclass_fields__)}
+    assert set(reference.find_variable_readers()) <= shown
 
 
-def runs_in_gate(path: str, name: str) -> bool:
+def runs_in_main_suite(path: str, name: str) -> bool:
     """Whether `make test` selects at least one case of the test function."""
     module = import_module(path.removesuffix(".py").replace("/", "."))
     module_marks = getattr(module, "pytestmark", [])
@@ -45,19 +47,21 @@ def runs_in_gate(path: str, name: str) -> bool:
     )
 
 
-def test_every_guarantee_names_a_test_in_the_gate() -> None:
+def test_every_guarantee_names_test_in_main_suite() -> None:
     guarantees = re.split(r"\n## (?=\d)", (ROOT / "docs" / "behaviour.md").read_text())[1:]
     assert guarantees
     untested = [
         guarantee.partition("\n")[0]
         for guarantee in guarantees
-        if not any(runs_in_gate(*test) for test in re.findall(r"\]\(\.\./(tests/[^)]+)\) `(test_\w+)`", guarantee))
+        if not any(
+            runs_in_main_suite(*test) for test in re.findall(r"\]\(\.\./(tests/[^)]+)\) `(test_\w+)`", guarantee)
+        )
     ]
     assert untested == []
 
 
 @pytest.mark.parametrize("page", ["docs/architecture.md", "docs/behaviour.md", "docs/deploying.md", "CONTRIBUTING.md"])
-def test_what_a_page_names_exists(page: str) -> None:
+def test_tests_functions_and_make_targets_named_in_docs_exist(page: str) -> None:
     """Tests and functions behind the link to their file, commands of make. Links are checked with those of all pages."""
     file = ROOT / page
     text = file.read_text()
@@ -71,7 +75,7 @@ def test_what_a_page_names_exists(page: str) -> None:
     assert set(re.findall(r"`make ([a-z0-9-]+)", text)) <= targets
 
 
-def test_the_source_leads_to_pages_that_exist() -> None:
+def test_docs_pages_and_headings_cited_in_source_exist() -> None:
     """`docs/behaviour.md` in a comment, or `docs/architecture.md, "The broker"` with a heading."""
     sources = [
         file

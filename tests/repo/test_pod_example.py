@@ -8,8 +8,8 @@ from ruamel.yaml import YAML
 
 from meshq import __version__
 from meshq.kube.inject import inject
-from meshq.kube.pod import SidecarChoice
-from meshq.settings import Settings, load
+from meshq.kube.pod import SidecarDefaults
+from meshq.settings import Settings, load_settings
 from tests.support import ROOT
 
 POD = ROOT / "examples" / "kubernetes" / "pod.yaml"
@@ -36,27 +36,27 @@ def found(pod: dict[str, Any], sidecar: dict[str, Any], tmp_path_factory: pytest
     folder = tmp_path_factory.mktemp("secret")
     (folder / "sidecar.yaml").write_text(SECRET)
     given = {entry["name"]: entry.get("value", "greeter") for entry in sidecar["env"]}
-    return load(given | {"MESHQ_CONFIG": given["MESHQ_CONFIG"].replace(mount["mountPath"], str(folder))})
+    return load_settings(given | {"MESHQ_CONFIG": given["MESHQ_CONFIG"].replace(mount["mountPath"], str(folder))})
 
 
-def test_it_is_what_inject_makes() -> None:
+def test_pod_example_equals_inject_output() -> None:
     """If not: `meshq inject pod.yaml` prints what should be there."""
     text = POD.read_text()
-    assert inject(text, SidecarChoice()).text == text
+    assert inject(text, SidecarDefaults()).text == text
 
 
-def test_the_sidecar_takes_its_settings(pod: dict[str, Any], found: Settings) -> None:
+def test_pod_example_has_valid_sidecar_settings(pod: dict[str, Any], found: Settings) -> None:
     assert (found.service, found.app_port, found.instance) == ("greeter", 8000, "greeter")
     assert found.drain_timeout < pod["terminationGracePeriodSeconds"]
     assert found.broker_url.startswith("amqp://greeter:")
 
 
-def test_it_is_a_native_sidecar_of_this_version(sidecar: dict[str, Any]) -> None:
+def test_pod_example_uses_native_sidecar_of_current_release(sidecar: dict[str, Any]) -> None:
     assert sidecar["restartPolicy"] == "Always"
     assert sidecar["image"] == f"meshq-sidecar:{__version__}"
 
 
-def test_images_of_others_are_named_by_their_digest() -> None:
+def test_third_party_images_are_pinned_by_digest() -> None:
     """A tag can be another image tomorrow."""
     compose = YAML(typ="safe").load(ROOT / "broker-config" / "compose.yaml")["services"]
     images = [service["image"] for service in compose.values()]
@@ -67,7 +67,7 @@ def test_images_of_others_are_named_by_their_digest() -> None:
     ] == []
 
 
-def test_its_probes_ask_the_admin_port(sidecar: dict[str, Any], found: Settings) -> None:
+def test_sidecar_probes_use_admin_port(sidecar: dict[str, Any], found: Settings) -> None:
     (port,) = sidecar["ports"]
     assert port["containerPort"] == found.admin_port
     probes = {name: sidecar[name]["httpGet"] for name in ("startupProbe", "livenessProbe", "readinessProbe")}
@@ -80,7 +80,7 @@ def test_its_probes_ask_the_admin_port(sidecar: dict[str, Any], found: Settings)
     }
 
 
-def test_every_container_is_locked_down(pod: dict[str, Any]) -> None:
+def test_every_container_has_restricted_security_context(pod: dict[str, Any]) -> None:
     for container in [*pod["initContainers"], *pod["containers"]]:
         locked = container["securityContext"]
         assert locked["readOnlyRootFilesystem"] is True
@@ -90,12 +90,12 @@ def test_every_container_is_locked_down(pod: dict[str, Any]) -> None:
     assert pod["securityContext"]["runAsNonRoot"] is True
 
 
-def test_the_apps_code_compiles(pod: dict[str, Any]) -> None:
+def test_pod_example_app_code_compiles(pod: dict[str, Any]) -> None:
     (app,) = pod["containers"]
     compile(app["args"][0], "app", "exec")
 
 
-def test_the_app_waits_until_the_sidecar_is_drained(pod: dict[str, Any], found: Settings) -> None:
+def test_app_prestop_hook_waits_for_sidecar_drain(pod: dict[str, Any], found: Settings) -> None:
     """And nothing is needed in the image of the app. What the sidecar's own hook does: tests/e2e/sidecar/test_pod_hooks.py."""
     (app,) = pod["containers"]
     waits = app["lifecycle"]["preStop"]["httpGet"]

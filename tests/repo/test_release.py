@@ -9,10 +9,10 @@ import pytest
 import yaml
 
 from meshq import __version__
-from meshq.kube.install import manifests
-from scripts.release.__main__ import SUMS, release
-from scripts.release.images import save
-from tests.support.servers.kubernetes import program
+from meshq.kube.install import render_manifests
+from scripts.release.__main__ import CHECKSUMS_FILE, release
+from scripts.release.images import save_image
+from tests.support.servers.kubernetes import require_executable
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]  # it installs three environments
 
@@ -27,10 +27,12 @@ def dist(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return found
 
 
-def test_every_file_has_its_checksum(dist: Path) -> None:
-    sums = dict(reversed(line.split()) for line in (dist / SUMS).read_text().splitlines())
+def test_every_release_artifact_has_checksum(dist: Path) -> None:
+    sums = dict(reversed(line.split()) for line in (dist / CHECKSUMS_FILE).read_text().splitlines())
     assert sums == {
-        file.name: hashlib.sha256(file.read_bytes()).hexdigest() for file in dist.iterdir() if file.name != SUMS
+        file.name: hashlib.sha256(file.read_bytes()).hexdigest()
+        for file in dist.iterdir()
+        if file.name != CHECKSUMS_FILE
     }
     assert sums.keys() == {
         f"meshq-{__version__}-py3-none-any.whl",
@@ -42,25 +44,31 @@ def test_every_file_has_its_checksum(dist: Path) -> None:
 
 
 @pytest.mark.kubernetes
-def test_helm_takes_the_packed_chart(dist: Path) -> None:
-    command = [program("helm"), "template", "meshq", str(dist / f"meshq-chart-{__version__}.tgz"), "--namespace=meshq"]
+def test_packaged_chart_renders_same_manifests_as_install(dist: Path) -> None:
+    command = [
+        require_executable("helm"),
+        "template",
+        "meshq",
+        str(dist / f"meshq-chart-{__version__}.tgz"),
+        "--namespace=meshq",
+    ]
     made = subprocess.run([*command, "--set=secret=own"], check=True, capture_output=True, text=True, timeout=120)
-    found, wanted = (
+    found, expected = (
         {(each["kind"], each["metadata"]["name"]): each for each in yaml.safe_load_all(text) if each}
-        for text in (made.stdout, manifests("meshq", {"secret": "own"}))
+        for text in (made.stdout, render_manifests("meshq", {"secret": "own"}))
     )
-    assert found == wanted
+    assert found == expected
 
 
 @pytest.mark.docker
-def test_an_image_is_the_same_file_after_each_build(tmp_path: Path) -> None:
+def test_image_archive_is_reproducible(tmp_path: Path) -> None:
     (tmp_path / "Dockerfile").write_text('FROM scratch\nCOPY Dockerfile /\nENTRYPOINT ["/none"]\n')
     tag, files = "meshq-same:test", [tmp_path / "first", tmp_path / "second"]
     client = docker.from_env()
     try:
         for file in files:
             client.images.build(path=str(tmp_path), tag=tag, nocache=True, rm=True)
-            save(tag, file, 1_700_000_000)
+            save_image(tag, file, 1_700_000_000)
             client.images.remove(tag)
     finally:
         client.close()

@@ -12,25 +12,25 @@ from jsonschema import Draft202012Validator, FormatChecker
 from meshq.dev import meshfile
 from meshq.formats.access_policy import parse_access_policy
 from meshq.formats.route_policy import RoutePolicy
-from meshq.formats.yaml_file import Document
+from meshq.formats.yaml_file import YamlDocument
 from meshq.gateway import config
-from meshq.settings import SettingFault
-from meshq.settings.loader import RULES, camel_case, read_values
+from meshq.settings import SettingError
+from meshq.settings.loader import RULES, camel_case, parse_values
 from scripts.docs import schemas
 from tests.support import ROOT
 
 
 def parse_sidecar_file(text: str) -> None:
-    names, errors = {camel_case(name): name for name in RULES}, list[SettingFault]()
-    read_values({names[key]: value for key, value in Document(text).at().items()}, errors)
+    names, errors = {camel_case(name): name for name in RULES}, list[SettingError]()
+    parse_values({names[key]: value for key, value in YamlDocument(text).get().items()}, errors)
     assert errors == []
 
 
 PARSERS: dict[str, Callable[[str], object]] = {
-    "mesh": meshfile.parse,
-    "gateway": config.parse,
-    "route-policy": lambda text: RoutePolicy.model_validate(Document(text).at()),
-    "access-policy": lambda text: parse_access_policy(Document(text)),
+    "mesh": meshfile.parse_mesh_file,
+    "gateway": config.parse_config,
+    "route-policy": lambda text: RoutePolicy.model_validate(YamlDocument(text).get()),
+    "access-policy": lambda text: parse_access_policy(YamlDocument(text)),
     "sidecar": parse_sidecar_file,
 }
 DISTINCTIVE_KEYS = {
@@ -51,7 +51,7 @@ def validator(name: str) -> Draft202012Validator:
 
 def schema_errors(name: str, text: str) -> list[str]:
     """Validates the YAML as editors do: keys and dates are strings."""
-    errors = validator(name).iter_errors(Document(text).as_json())
+    errors = validator(name).iter_errors(YamlDocument(text).as_json())
     return [f"{error.json_path}: {error.message}" for error in errors]
 
 
@@ -71,7 +71,9 @@ EXAMPLES = list(examples())
 
 
 def test_schemas_are_current() -> None:
-    assert {file: file.read_text() for file in schemas.DIRECTORY.glob("*.json")} == schemas.pages(), "run `make pages`"
+    assert {file: file.read_text() for file in schemas.DIRECTORY.glob("*.json")} == schemas.render_pages(), (
+        "run `make pages`"
+    )
 
 
 @pytest.mark.parametrize("name", PARSERS)

@@ -3,23 +3,22 @@
 from typing import Any
 
 from meshq.core.names import parse_version
-from meshq.core.protocol import dead_letters as dead
-from meshq.core.protocol import topology
+from meshq.core.protocol import dead_letters, topology
 from meshq.core.protocol.message import DeadLetter, Request, encode_dead_letter, encode_request
-from meshq.core.registry.instances import Instance, ServiceRecord, State
-from meshq.core.subscriptions.model import Subscription, declarations
-from meshq.core.subscriptions.records import Known
+from meshq.core.registry.instances import Instance, InstanceState, ServiceRecord
+from meshq.core.subscriptions.model import Subscription, build_subscription_topology
+from meshq.core.subscriptions.records import SubscriptionRecord
 from meshq.interfaces import Publication
 from tests.support.harness import Harness
 
 SECRET, OLD_SECRET = "0123456789abcdef-new", "0123456789abcdef-old"
 ORDERS, BILLING = "orders.v2", "billing.v1"
-QUEUES = topology.service(ORDERS) + topology.service(BILLING)
+QUEUES = topology.service_topology(ORDERS) + topology.service_topology(BILLING)
 USER = "orders"
 
 
 async def register(
-    harness: Harness, service: str, instance_id: str, version: str = "1.0.0", state: State = State.READY
+    harness: Harness, service: str, instance_id: str, version: str = "1.0.0", state: InstanceState = InstanceState.READY
 ) -> int:
     """Register an instance as a sidecar does, and return its generation. Its lease expires after 15 s."""
     parsed = parse_version(version)
@@ -32,7 +31,9 @@ async def get_service(harness: Harness, name: str) -> ServiceRecord:
 
 
 async def get_instance(harness: Harness, service: str, instance_id: str) -> Instance:
-    (instance,) = (each for each in (await get_service(harness, service)).instances if each.id == instance_id)
+    (instance,) = (
+        candidate for candidate in (await get_service(harness, service)).instances if candidate.id == instance_id
+    )
     return instance
 
 
@@ -42,30 +43,34 @@ async def declare(harness: Harness, queues: topology.Topology) -> None:
 
 async def subscribe(harness: Harness, service: str, subscription: Subscription, *majors: int) -> None:
     """Declare and report a subscription as the sidecars of these major versions do."""
-    forwarding = subscription.declared_by(majors[0]).version_queues(service, majors if len(majors) > 1 else ())
-    queues = topology.shared() + declarations(subscription, service, majors[0])
-    await declare(harness, sum(map(topology.subscription, forwarding), queues))
-    await harness.registry.subscriptions(service, [Known(major, subscription, False) for major in majors])
+    forwarding = subscription.to_declaration(majors[0]).version_queues(service, majors if len(majors) > 1 else ())
+    queues = topology.shared_topology() + build_subscription_topology(subscription, service, majors[0])
+    await declare(harness, sum(map(topology.subscription_topology, forwarding), queues))
+    await harness.registry.sync_subscriptions(
+        service, [SubscriptionRecord(major, subscription, False) for major in majors]
+    )
 
 
 async def existing_queues(harness: Harness, *names: str) -> list[str]:
     return [stats.queue for stats in harness.hub.stats(names)]
 
 
-async def publish(harness: Harness, key: str, exchange: str = topology.CALLS) -> None:
+async def publish(harness: Harness, key: str, exchange: str = topology.CALLS_EXCHANGE) -> None:
     """Publish an opaque message with a routing key such as `orders.v1.work`."""
     await harness.publish_raw(Publication(exchange, key, b"x", "1", "call"), USER)
 
 
 async def add_dead_letter(
-    harness: Harness, number: int, reason: str = dead.REJECTED, topic: str = ORDERS, **fields: Any
+    harness: Harness, number: int, reason: str = dead_letters.REJECTED, topic: str = ORDERS, **fields: Any
 ) -> None:
     """Add a dead letter that is `number` minutes old, and has that number in its id and path."""
     request = Request(f"{number:032x}", "POST", b"/orders/%d" % number, [(b"X-Number", b"1")], b"%d" % number, "shop")
     request = request._replace(accepted_ms=harness.now_ms, **fields)
-    letter = DeadLetter(
+    dead_letter = DeadLetter(
         request.id, reason, "injected", topology.work_queue(topic), harness.now_ms - number * 60_000,
         "orders/2.0.0/host-a", encode_request(request), 422, b"no such article", 1, "shop",
     )  # fmt: skip
-    queue = topology.dead_queue(topic)
-    await harness.publish_raw(Publication(topology.DEAD, queue, encode_dead_letter(letter), request.id, "dead"), USER)
+    queue = topology.dead_letter_queue(topic)
+    await harness.publish_raw(
+        Publication(topology.DEAD_LETTER_EXCHANGE, queue, encode_dead_letter(dead_letter), request.id, "dead"), USER
+    )

@@ -3,8 +3,8 @@
 from datetime import UTC, datetime
 from typing import Any
 
-from meshq.core.protocol import dead_letters as dead
-from meshq.core.protocol.dead_letters import Letter
+from meshq.core.protocol import dead_letters
+from meshq.core.protocol.dead_letters import DeadLetterEntry
 from meshq.core.protocol.message import (
     CONTENT_TYPE,
     DeadLetter,
@@ -12,23 +12,39 @@ from meshq.core.protocol.message import (
     encode_request,
 )
 
-DEAD, WORK = "meshq.orders.v2.dead", "meshq.orders.v2.work"
-DIED = datetime(2026, 11, 22, 10, 0, 0, tzinfo=UTC)
-DIED_MS = 1795341600000
+DEAD_LETTER_QUEUE, WORK_QUEUE = "meshq.orders.v2.dead", "meshq.orders.v2.work"
+DEAD_LETTERED_AT = datetime(2026, 11, 22, 10, 0, 0, tzinfo=UTC)
+DEAD_LETTERED_AT_MS = 1795341600000
 
 REQUEST = Request(
     "0123456789abcdef0123456789abcdef", "POST", b"/list?x=1", [(b"Content-Type", b"text/plain")], b"five!", "shop",
-    attempt=3, accepted_ms=DIED_MS - 5000,
+    attempt=3, accepted_ms=DEAD_LETTERED_AT_MS - 5000,
 )  # fmt: skip
 
 
-def record(body: bytes = encode_request(REQUEST), ident: str = REQUEST.id, queue: str = WORK) -> DeadLetter:
+def make_dead_letter(
+    body: bytes = encode_request(REQUEST), message_id: str = REQUEST.id, queue: str = WORK_QUEUE
+) -> DeadLetter:
     return DeadLetter(
-        ident, dead.ATTEMPTS, "the app answered 500", queue, DIED_MS, "orders/2.1.0/host-a", body, 500, b"oh", 5, "shop"
+        message_id,
+        dead_letters.ATTEMPTS_EXHAUSTED,
+        "the app answered 500",
+        queue,
+        DEAD_LETTERED_AT_MS,
+        "orders/2.1.0/host-a",
+        body,
+        500,
+        b"oh",
+        5,
+        "shop",
     )
 
 
-def found(
-    body: bytes, queue: str = DEAD, headers: dict[str, Any] | None = None, kind: str = CONTENT_TYPE, ident: str = "m1"
-) -> Letter:
-    return dead.read(body, queue, kind, ident, "shop", "shop.results", headers or {})
+def make_entry(
+    body: bytes,
+    queue: str = DEAD_LETTER_QUEUE,
+    headers: dict[str, Any] | None = None,
+    content_type: str = CONTENT_TYPE,
+    message_id: str = "m1",
+) -> DeadLetterEntry:
+    return dead_letters.parse_dead_letter(body, queue, content_type, message_id, "shop", "shop.results", headers or {})

@@ -6,21 +6,21 @@ from pathlib import Path
 from typing import NamedTuple
 
 
-class Block(NamedTuple):
+class CodeBlock(NamedTuple):
     language: str
     text: str
     file: str
     """Which file it is by the text before it: "`stock.py`:" at the end of a sentence; "" of a block that is none."""
 
 
-def code_blocks(page: Path) -> Iterator[Block]:
+def code_blocks(page: Path) -> Iterator[CodeBlock]:
     for before, language, text in re.findall(
         r"([^\n]*)\n\n```(\w+)\n(.*?)^```$", page.read_text(), re.DOTALL | re.MULTILINE
     ):
-        named = re.search(r"`([\w.]+)`:$", before)
-        yield Block(language, text, named[1] if named else "")
+        filename_match = re.search(r"`([\w.]+)`:$", before)
+        yield CodeBlock(language, text, filename_match[1] if filename_match else "")
 
 
-def files_of(blocks: Iterable[Block]) -> Iterator[tuple[str, str]]:
+def extract_files(blocks: Iterable[CodeBlock]) -> Iterator[tuple[str, str]]:
     """Name and text."""
     return ((block.file, block.text) for block in blocks if block.file)

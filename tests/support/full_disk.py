@@ -6,7 +6,7 @@ from contextlib import contextmanager
 
 
 @contextmanager
-def files_no_larger_than(size: int) -> Iterator[None]:
+def file_size_limit(size: int) -> Iterator[None]:
     """The kernel refuses every write beyond `size`, as it does on a full disk."""
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (size, hard))

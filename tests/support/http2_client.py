@@ -8,12 +8,12 @@ from h2.errors import ErrorCodes
 from h2.events import DataReceived, ResponseReceived, StreamEnded
 from h2.settings import SettingCodes, Settings
 
-from meshq.adapters.http.connection import Guest
+from meshq.adapters.http.connection import ClientContext
 from meshq.adapters.http.http2 import Http2Connection
 from meshq.adapters.http.server import Limits
 from meshq.core.http import Headers
 from meshq.interfaces import HttpHandler
-from tests.support.http_tools import Answer, MemoryOwner, MemoryTransport
+from tests.support.http_tools import FakeConnectionOwner, MemoryTransport, RawResponse
 
 DATA, HEADERS, PRIORITY, RST_STREAM, SETTINGS, PUSH_PROMISE, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = range(10)
 END_STREAM, END_HEADERS = 1, 4
@@ -23,8 +23,14 @@ def frame(kind: int, payload: bytes = b"", stream: int = 0, flags: int = 0) -> b
     return len(payload).to_bytes(3, "big") + bytes((kind, flags)) + stream.to_bytes(4, "big") + payload
 
 
-def asking(path: bytes = b"/", *more: tuple[bytes, bytes], method: bytes = b"GET") -> Headers:
-    return [(b":method", method), (b":scheme", b"https"), (b":authority", b"shop.example"), (b":path", path), *more]
+def request_headers(path: bytes = b"/", *extra_headers: tuple[bytes, bytes], method: bytes = b"GET") -> Headers:
+    return [
+        (b":method", method),
+        (b":scheme", b"https"),
+        (b":authority", b"shop.example"),
+        (b":path", path),
+        *extra_headers,
+    ]
 
 
 class Http2Client:
@@ -35,13 +41,13 @@ class Http2Client:
         handler: HttpHandler,
         limits: Limits | None = None,
         *,
-        owner: MemoryOwner | None = None,
+        owner: FakeConnectionOwner | None = None,
         window: int = 65_535,
         reads: bool = True,
     ) -> None:
-        self.owner = owner or MemoryOwner(limits)
+        self.owner = owner or FakeConnectionOwner(limits)
         self.transport = MemoryTransport()
-        self.connection = Http2Connection(self.owner, Guest(handler))
+        self.connection = Http2Connection(self.owner, ClientContext(handler))
         self.events: list[Any] = []
         self.goaways: list[tuple[int, int]] = []
         """The last stream and the error of each. h2 would hear nothing after the first."""
@@ -53,28 +59,30 @@ class Http2Client:
         self._resets: list[tuple[int, int]] = []  # h2 reports none for closed streams
         self.connection.connection_made(self.transport)
         self.connection.data_received(self.h2.data_to_send())
-        self.talk()
+        self.pump()
 
-    def talk(self) -> None:
+    def pump(self) -> None:
         """Until both have said everything."""
-        self._hear()
+        self._receive()
         while data := self.h2.data_to_send():
             self.connection.data_received(data)
-            self._hear()
+            self._receive()
 
-    def _hear(self) -> None:
+    def _receive(self) -> None:
         self.owner.run_until_idle()
         written = bytes(self.transport.written)
         self.transport.written.clear()
         while written:
             size = 9 + int.from_bytes(written[:3], "big")
-            one, written = written[:size], written[size:]
-            if one[3] == RST_STREAM:
-                self._resets.append((int.from_bytes(one[5:9], "big"), int.from_bytes(one[9:], "big")))
-            if one[3] == GOAWAY:
-                self.goaways.append((int.from_bytes(one[9:13], "big"), int.from_bytes(one[13:17], "big")))
+            frame_bytes, written = written[:size], written[size:]
+            if frame_bytes[3] == RST_STREAM:
+                self._resets.append((int.from_bytes(frame_bytes[5:9], "big"), int.from_bytes(frame_bytes[9:], "big")))
+            if frame_bytes[3] == GOAWAY:
+                self.goaways.append(
+                    (int.from_bytes(frame_bytes[9:13], "big"), int.from_bytes(frame_bytes[13:17], "big"))
+                )
                 continue
-            for event in self.h2.receive_data(one):
+            for event in self.h2.receive_data(frame_bytes):
                 self.events.append(event)
                 if isinstance(event, DataReceived) and self._reads:
                     self.h2.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
@@ -82,53 +90,53 @@ class Http2Client:
     def send(self, *frames: bytes) -> None:
         """As they are, and in one piece."""
         self.connection.data_received(b"".join(frames))
-        self.talk()
+        self.pump()
 
-    def begin(self, fields: Headers) -> int:
+    def start_request(self, headers: Headers) -> int:
         """Send the header of a request that has a body. Returns the stream."""
         stream: int = self.h2.get_next_available_stream_id()
-        self.h2.send_headers(stream, fields)
-        self.talk()
+        self.h2.send_headers(stream, headers)
+        self.pump()
         return stream
 
-    def push(self, stream: int, body: bytes, *, end: bool = True) -> bytes:
+    def send_body(self, stream: int, body: bytes, *, end: bool = True) -> bytes:
         """Send as much of the body as the server lets in. Returns the rest."""
         while True:
-            self.talk()
+            self.pump()
             size = min(self.h2.local_flow_control_window(stream), self.h2.max_outbound_frame_size)
-            piece, body = body[:size], body[size:]
-            if piece or not body:
-                self.h2.send_data(stream, piece, end_stream=end and not body)
-            if not (piece and body):
-                self.talk()
+            chunk, body = body[:size], body[size:]
+            if chunk or not body:
+                self.h2.send_data(stream, chunk, end_stream=end and not body)
+            if not (chunk and body):
+                self.pump()
                 return body
 
-    def ask(self, fields: Headers, body: bytes | None = None, trailers: Headers | None = None) -> int:
+    def request(self, headers: Headers, body: bytes | None = None, trailers: Headers | None = None) -> int:
         """Send a whole request. Returns its stream."""
         if body is None:
             stream: int = self.h2.get_next_available_stream_id()
-            self.h2.send_headers(stream, fields, end_stream=True)
+            self.h2.send_headers(stream, headers, end_stream=True)
         else:
-            stream = self.begin(fields)
-            assert self.push(stream, body, end=trailers is None) == b""
+            stream = self.start_request(headers)
+            assert self.send_body(stream, body, end=trailers is None) == b""
             if trailers is not None:
                 self.h2.send_headers(stream, trailers, end_stream=True)
-        self.talk()
+        self.pump()
         return stream
 
-    def answer(self, stream: int) -> Answer | None:
+    def response(self, stream: int) -> RawResponse | None:
         """None if it is not whole."""
-        self.talk()
+        self.pump()
         events = [event for event in self.events if getattr(event, "stream_id", None) == stream]
         if not any(isinstance(event, StreamEnded) for event in events):
             return None
         (head,) = [event for event in events if isinstance(event, ResponseReceived)]
-        (_, status), *fields = [(bytes(name), bytes(value)) for name, value in head.headers]
-        return Answer(int(status), fields, b"".join(e.data for e in events if isinstance(e, DataReceived)))
+        (_, status), *headers = [(bytes(name), bytes(value)) for name, value in head.headers]
+        return RawResponse(int(status), headers, b"".join(e.data for e in events if isinstance(e, DataReceived)))
 
     def status(self, stream: int) -> int | None:
-        answer = self.answer(stream)
-        return None if answer is None else answer.status
+        response = self.response(stream)
+        return None if response is None else response.status
 
     def is_rejected_as_malformed(self, stream: int) -> bool:
         """Whether the server sent a 400 and then a stream error."""
@@ -136,5 +144,5 @@ class Http2Client:
 
     def resets(self, stream: int) -> list[int]:
         """The error code of the server's first RST_STREAM frame for the stream, if there is one."""
-        self.talk()
+        self.pump()
         return [error for stream_id, error in self._resets if stream_id == stream][:1]

@@ -8,36 +8,41 @@ from typing import Any, NamedTuple, TypeVar
 import pytest
 import uvloop
 
-from meshq.adapters.http.connection import Connection, Http2
+from meshq.adapters.http.connection import Http1Connection, Http2Factory
 from meshq.adapters.http.server import Limits, Server
-from meshq.core.http import HttpResponse, header
-from meshq.core.traffic.limits import Memory, Unread
-from meshq.interfaces import Exchange, HttpHandler
+from meshq.core.http import HttpResponse, get_header
+from meshq.core.traffic.limits import MemoryBudget, ResponseBufferBudget
+from meshq.interfaces import HttpExchange, HttpHandler
 
 LOOPS = [pytest.param(uvloop.run, id="uvloop"), pytest.param(asyncio.run, id="asyncio", marks=pytest.mark.long)]
 """The sidecar runs on uvloop. In `make test`, the harness covers asyncio's own event loop."""
 T = TypeVar("T")
-PATIENCE = 60.0
+WAIT_TIMEOUT_SECONDS = 60.0
 """Seconds after which a test that waits for something has failed."""
-QUICK = Limits(
-    header_timeout=0.3, body_grace=0.3, body_rate=10_000, idle_timeout=0.3, sweep_interval=0.02, max_connections=2000
+SHORT_TIMEOUT_LIMITS = Limits(
+    header_timeout=0.3,
+    body_grace_period=0.3,
+    min_body_rate=10_000,
+    idle_timeout=0.3,
+    sweep_interval=0.02,
+    max_connections=2000,
 )
 
 
-async def within(awaitable: Awaitable[T], seconds: float = PATIENCE) -> T:
+async def with_timeout(awaitable: Awaitable[T], seconds: float = WAIT_TIMEOUT_SECONDS) -> T:
     return await asyncio.wait_for(awaitable, seconds)
 
 
-class Answer(NamedTuple):
+class RawResponse(NamedTuple):
     status: int
     headers: list[tuple[bytes, bytes]]
     body: bytes
 
     def get(self, name: bytes) -> bytes | None:
-        return header(self.headers, name)
+        return get_header(self.headers, name)
 
 
-class Peer:
+class RawPeer:
     """One end of a connection, on which nothing is hidden."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -47,36 +52,36 @@ class Peer:
     def send(self, data: bytes) -> None:
         self.writer.write(data)
 
-    async def head(self) -> tuple[bytes, list[tuple[bytes, bytes]]]:
+    async def read_head(self) -> tuple[bytes, list[tuple[bytes, bytes]]]:
         """The first line and the fields of the next message."""
-        head = await within(self.reader.readuntil(b"\r\n\r\n"))
-        first, *lines = head[:-4].split(b"\r\n")
-        fields = [line.partition(b": ") for line in lines]
-        return first, [(name, value) for name, _, value in fields]
+        head = await with_timeout(self.reader.readuntil(b"\r\n\r\n"))
+        start_line, *lines = head[:-4].split(b"\r\n")
+        headers = [line.partition(b": ") for line in lines]
+        return start_line, [(name, value) for name, _, value in headers]
 
-    async def answer(self, method: bytes = b"GET") -> Answer:
+    async def read_response(self, method: bytes = b"GET") -> RawResponse:
         """The next response, read as the request's `method` asks."""
-        first, headers = await self.head()
-        status = int(first.split(b" ")[1])
-        length = int(header(headers, b"content-length") or b"0")
+        start_line, headers = await self.read_head()
+        status = int(start_line.split(b" ")[1])
+        length = int(get_header(headers, b"content-length") or b"0")
         if method == b"HEAD" or status in (100, 204, 304):
             length = 0
-        return Answer(status, headers, await within(self.reader.readexactly(length)))
+        return RawResponse(status, headers, await with_timeout(self.reader.readexactly(length)))
 
-    async def rest(self) -> bytes:
+    async def read_to_eof(self) -> bytes:
         """Everything until the other end closes."""
-        return await within(self.reader.read())
+        return await with_timeout(self.reader.read())
 
     async def request(self) -> tuple[bytes, list[tuple[bytes, bytes]], bytes]:
         """The next request: its line, its fields and its body."""
-        first, headers = await self.head()
-        length = int(header(headers, b"content-length") or b"0")
-        return first, headers, await within(self.reader.readexactly(length))
+        start_line, headers = await self.read_head()
+        length = int(get_header(headers, b"content-length") or b"0")
+        return start_line, headers, await with_timeout(self.reader.readexactly(length))
 
     async def close(self) -> None:
         self.writer.close()
         with contextlib.suppress(OSError):
-            await within(self.writer.wait_closed())
+            await with_timeout(self.writer.wait_closed())
 
     def reset(self) -> None:
         """Go without a goodbye."""
@@ -84,8 +89,8 @@ class Peer:
 
 
 @contextlib.asynccontextmanager
-async def connected(port: int, host: str = "127.0.0.1") -> AsyncIterator[Peer]:
-    peer = Peer(*await within(asyncio.open_connection(host, port)))
+async def connected(port: int, host: str = "127.0.0.1") -> AsyncIterator[RawPeer]:
+    peer = RawPeer(*await with_timeout(asyncio.open_connection(host, port)))
     try:
         yield peer
     finally:
@@ -93,11 +98,11 @@ async def connected(port: int, host: str = "127.0.0.1") -> AsyncIterator[Peer]:
 
 
 @contextlib.asynccontextmanager
-async def serving(
-    handler: HttpHandler, limits: Limits | None = None, http2: Http2 | None = None
+async def running_server(
+    handler: HttpHandler, limits: Limits | None = None, http2: Http2Factory | None = None
 ) -> AsyncIterator[tuple[Server, int]]:
     """A server under test and its port."""
-    server = Server(limits, http2=http2)
+    server = Server(limits, http2_factory=http2)
     port = await server.listen("127.0.0.1", 0, handler)
     try:
         yield server, port
@@ -105,41 +110,41 @@ async def serving(
         await server.close(0)
 
 
-def echo(exchange: Exchange) -> None:
+def echo(exchange: HttpExchange) -> None:
     """Answer with what was asked."""
     request = exchange.request
     headers = [(b"Method", request.method), (b"Target", request.target)]
     exchange.respond(HttpResponse(200, headers, request.body or b""))
 
 
-class Handler:
+class RecordingHandler:
     """Keeps every exchange for the test to answer."""
 
     def __init__(self) -> None:
-        self.exchanges: list[Exchange] = []
-        self.hangups: list[bytes] = []
+        self.exchanges: list[HttpExchange] = []
+        self.disconnects: list[bytes] = []
         self._changed = asyncio.Event()
 
-    def __call__(self, exchange: Exchange) -> None:
+    def __call__(self, exchange: HttpExchange) -> None:
         self.exchanges.append(exchange)
-        exchange.on_hangup(lambda: self._hung_up(exchange.request.target))
+        exchange.on_disconnect(lambda: self._on_disconnect(exchange.request.target))
         self._changed.set()
 
-    def _hung_up(self, target: bytes) -> None:
-        self.hangups.append(target)
+    def _on_disconnect(self, target: bytes) -> None:
+        self.disconnects.append(target)
         self._changed.set()
 
     async def until(self, condition: Callable[[], bool]) -> None:
         """Wait until what was noted makes `condition` true."""
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(WAIT_TIMEOUT_SECONDS):
             while not condition():
                 self._changed.clear()
                 await self._changed.wait()
 
-    async def asked(self, count: int) -> None:
+    async def wait_for_requests(self, count: int) -> None:
         await self.until(lambda: len(self.exchanges) >= count)
 
-    def answer(self, index: int, body: bytes = b"ok") -> None:
+    def respond(self, index: int, body: bytes = b"ok") -> None:
         self.exchanges[index].respond(HttpResponse(200, [], body))
 
 
@@ -151,7 +156,7 @@ class MemoryTransport(asyncio.Transport):
         self.written = bytearray()
         self.closed = False
         self.reading = True
-        self.untaken = 0
+        self.buffered_bytes = 0
         """Bytes that the client has not taken yet, if a test says so."""
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
@@ -171,7 +176,7 @@ class MemoryTransport(asyncio.Transport):
         pass
 
     def get_write_buffer_size(self) -> int:
-        return self.untaken
+        return self.buffered_bytes
 
     def is_closing(self) -> bool:
         return self.closed
@@ -189,39 +194,39 @@ class MemoryTransport(asyncio.Transport):
         self.closed = True
 
 
-class MemoryOwner:
-    """A server without a socket: what `Connection` needs of one."""
+class FakeConnectionOwner:
+    """A server without a socket: what `Http1Connection` needs of one."""
 
     def __init__(self, limits: Limits | None = None) -> None:
         self.limits = limits or Limits()
-        self.bodies = Memory(self.limits.max_bodies)
-        self.unread = Unread(self.limits.max_bodies)
+        self.body_budget = MemoryBudget(self.limits.max_buffered_bytes)
+        self.response_budget = ResponseBufferBudget(self.limits.max_buffered_bytes)
         self.closing = False
-        self.http2: Http2 | None = None
+        self.http2_factory: Http2Factory | None = None
         self.time = 0.0
-        self._due: list[Callable[[], None]] = []
+        self._callbacks: list[Callable[[], None]] = []
 
     def now(self) -> float:
         return self.time
 
-    def soon(self, callback: Callable[[], None]) -> None:
-        self._due.append(callback)
+    def call_soon(self, callback: Callable[[], None]) -> None:
+        self._callbacks.append(callback)
 
     def run_until_idle(self) -> None:
         """Run the scheduled callbacks, and those that they schedule."""
-        while self._due:
-            self._due.pop(0)()
+        while self._callbacks:
+            self._callbacks.pop(0)()
 
-    def opened(self, connection: Connection, client: str) -> None:
+    def on_connection_made(self, connection: Http1Connection, client: str) -> None:
         pass
 
-    def lost(self, connection: Connection) -> None:
+    def on_connection_lost(self, connection: Http1Connection) -> None:
         pass
 
 
-def in_memory(handler: HttpHandler, limits: Limits | None = None) -> tuple[Connection, MemoryTransport]:
+def in_memory_connection(handler: HttpHandler, limits: Limits | None = None) -> tuple[Http1Connection, MemoryTransport]:
     """A connection fed by hand."""
-    connection = Connection(MemoryOwner(limits), handler)
+    connection = Http1Connection(FakeConnectionOwner(limits), handler)
     transport = MemoryTransport()
     connection.connection_made(transport)
     return connection, transport

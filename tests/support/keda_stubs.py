@@ -6,12 +6,12 @@ from pathlib import Path
 
 from tests.support import ROOT
 
-PROTO = ROOT / "meshq" / "adapters" / "keda_proto" / "externalscaler.proto"
+PROTO_FILE = ROOT / "meshq" / "adapters" / "keda_proto" / "externalscaler.proto"
 
 
-def generate(proto: str, folder: Path) -> Path:
+def generate_stubs(proto: str, folder: Path) -> Path:
     """`folder`, with externalscaler_pb2 and externalscaler_pb2_grpc in it."""
-    (folder / PROTO.name).write_text(proto)
-    outs = [f"-I{folder}", f"--python_out={folder}", f"--grpc_python_out={folder}"]
-    subprocess.run([sys.executable, "-m", "grpc_tools.protoc", *outs, PROTO.name], check=True, cwd=folder)
+    (folder / PROTO_FILE.name).write_text(proto)
+    options = [f"-I{folder}", f"--python_out={folder}", f"--grpc_python_out={folder}"]
+    subprocess.run([sys.executable, "-m", "grpc_tools.protoc", *options, PROTO_FILE.name], check=True, cwd=folder)
     return folder

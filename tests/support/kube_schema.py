@@ -7,34 +7,34 @@ from typing import Any
 
 from kubernetes import client
 
-PLAIN = {"str": str, "int": int, "bool": bool, "float": float}
+SCALAR_TYPES = {"str": str, "int": int, "bool": bool, "float": float}
 
 
-def faults(manifest: dict[str, Any]) -> list[str]:
+def schema_errors(manifest: dict[str, Any]) -> list[str]:
     """Fields that are unknown or of another type."""
-    return list(_faults(manifest, f"V1{manifest['kind']}", manifest["kind"]))
+    return list(_iter_errors(manifest, f"V1{manifest['kind']}", manifest["kind"]))
 
 
-def _faults(value: Any, kind: str, place: str) -> Iterator[str]:
-    inner = re.fullmatch(r"(list|dict)[\[(](?:str, *)?(.+)[\])]", kind, re.IGNORECASE)
+def _iter_errors(value: Any, kind: str, location: str) -> Iterator[str]:
+    container_match = re.fullmatch(r"(list|dict)[\[(](?:str, *)?(.+)[\])]", kind, re.IGNORECASE)
     if kind == "object":
         return
-    if kind in PLAIN:
-        if type(value) is not PLAIN[kind]:
-            yield f"{place} is {value!r}, no {kind}"
-    elif inner:
-        if not isinstance(value, list if inner[1].lower() == "list" else dict):
-            yield f"{place} is {value!r}, no {kind}"
+    if kind in SCALAR_TYPES:
+        if type(value) is not SCALAR_TYPES[kind]:
+            yield f"{location} is {value!r}, no {kind}"
+    elif container_match:
+        if not isinstance(value, list if container_match[1].lower() == "list" else dict):
+            yield f"{location} is {value!r}, no {kind}"
             return
         for name, item in enumerate(value) if isinstance(value, list) else value.items():
-            yield from _faults(item, inner[2], f"{place}.{name}")
+            yield from _iter_errors(item, container_match[2], f"{location}.{name}")
     elif isinstance(value, dict):
         model = getattr(client, kind)
-        named = {given: name for name, given in model.attribute_map.items()}
+        attribute_names = {json_name: name for name, json_name in model.attribute_map.items()}
         for field, item in value.items():
-            if field not in named:
-                yield f"{place} has no field {field}"
+            if field not in attribute_names:
+                yield f"{location} has no field {field}"
             else:
-                yield from _faults(item, model.openapi_types[named[field]], f"{place}.{field}")
+                yield from _iter_errors(item, model.openapi_types[attribute_names[field]], f"{location}.{field}")
     else:
-        yield f"{place} is {value!r}, no {kind}"
+        yield f"{location} is {value!r}, no {kind}"

@@ -4,16 +4,16 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
-from meshq.core.http import Failed, HttpRequest, HttpResponse
+from meshq.core.http import HttpRequest, HttpResponse, RequestFailure
 from meshq.link import frames as link_frames
-from meshq.link.connection import GRANTED, Link, LinkExchange
+from meshq.link.connection import DEFAULT_MAX_CONCURRENT_REQUESTS, Link, LinkExchange
 from meshq.link.frames import FrameReader, Hello
-from tests.support.fakes.doubles import turn
+from tests.support.fakes.doubles import run_loop_once
 
-HIGH, LOW = 64 * 1024, 16 * 1024
+HIGH_WATER_BYTES, LOW_WATER_BYTES = 64 * 1024, 16 * 1024
 """Bytes unsent at which a protocol is told to pause writing, and to go on: asyncio's own."""
 
-USUAL = Hello(GRANTED)
+DEFAULT_HELLO = Hello(DEFAULT_MAX_CONCURRENT_REQUESTS)
 GET = HttpRequest(b"GET", b"/", [], None)
 
 
@@ -25,13 +25,13 @@ def ok(body: bytes = b"ok") -> HttpResponse:
     return HttpResponse(200, [], body)
 
 
-class Wire(asyncio.Transport):
-    """One end's transport. What it is given waits in `unsent` until `move` takes it to the other end."""
+class ManualTransport(asyncio.Transport):
+    """One end's transport. What it is given waits in `unsent` until `transfer` takes it to the other end."""
 
     def __init__(self) -> None:
         super().__init__()
         self.protocol: asyncio.Protocol = asyncio.Protocol()
-        self.other: Wire = self
+        self.peer: ManualTransport = self
         self.unsent = bytearray()
         self.reading = True
         self.lost = False
@@ -50,7 +50,7 @@ class Wire(asyncio.Transport):
     def write(self, data: Any) -> None:
         assert not self.lost, "written to what is closed"
         self.unsent += data
-        if len(self.unsent) > HIGH and not self._write_paused:
+        if len(self.unsent) > HIGH_WATER_BYTES and not self._write_paused:
             self._write_paused = True
             self.protocol.pause_writing()
 
@@ -67,73 +67,73 @@ class Wire(asyncio.Transport):
         self._closing = True
         self.unsent.clear()
 
-    def move(self, most: int = 2**30) -> bool:
+    def transfer(self, max_bytes: int = 2**30) -> bool:
         """Take up to so many bytes to the other end, or the end of the connection. Whether anything happened."""
         if self.lost:
             return False
-        moved = bool(self.unsent) and (self.other.reading or self.other.is_closing())
+        moved = bool(self.unsent) and (self.peer.reading or self.peer.is_closing())
         if moved:
-            data = bytes(self.unsent[:most])
-            del self.unsent[:most]
-            if not self.other.is_closing():  # else the kernel throws it away
-                self.other.protocol.data_received(data)
-        if self._write_paused and len(self.unsent) <= LOW:
+            data = bytes(self.unsent[:max_bytes])
+            del self.unsent[:max_bytes]
+            if not self.peer.is_closing():  # else the kernel throws it away
+                self.peer.protocol.data_received(data)
+        if self._write_paused and len(self.unsent) <= LOW_WATER_BYTES:
             self._write_paused = False
             self.protocol.resume_writing()
         if self._closing and not self.unsent:
-            self._lose()
+            self._lose_connection()
             moved = True
         return moved
 
-    def _lose(self) -> None:
+    def _lose_connection(self) -> None:
         self.lost = True
         self.protocol.connection_lost(None)
-        if not self.other.lost:
-            self.other.protocol.eof_received()
-            self.other.close()
+        if not self.peer.lost:
+            self.peer.protocol.eof_received()
+            self.peer.close()
 
 
-class Joined:
+class TransportPair:
     """Two wires, an end at each; `left` and `right` are the protocols."""
 
     def __init__(self, left: asyncio.Protocol, right: asyncio.Protocol) -> None:
-        self.wires = (Wire(), Wire())
-        first, second = self.wires
-        first.other, second.other = second, first
-        for wire, protocol in zip(self.wires, (left, right), strict=True):
-            wire.protocol = protocol
-            protocol.connection_made(wire)
+        self.transports = (ManualTransport(), ManualTransport())
+        first, second = self.transports
+        first.peer, second.peer = second, first
+        for transport, protocol in zip(self.transports, (left, right), strict=True):
+            transport.protocol = protocol
+            protocol.connection_made(transport)
 
     async def settle(self) -> None:
         """Everything moves until nothing does."""
         while True:
-            await turn()
-            moved = [wire.move() for wire in self.wires]
-            await turn()
-            if not any(moved) and not any(wire.unsent and wire.other.reading for wire in self.wires):
+            await run_loop_once()
+            moved = [transport.transfer() for transport in self.transports]
+            await run_loop_once()
+            if not any(moved) and not any(transport.unsent and transport.peer.reading for transport in self.transports):
                 return
 
 
-class Served:
+class RecordingLinkHandler:
     """What an end is asked, to be answered by the test."""
 
     def __init__(self) -> None:
-        self.asked: list[LinkExchange] = []
-        self.hung_up: list[int] = []
+        self.exchanges: list[LinkExchange] = []
+        self.cancelled: list[int] = []
 
     def __call__(self, exchange: LinkExchange) -> None:
-        self.asked.append(exchange)
-        exchange.on_hangup(lambda: self.hung_up.append(exchange.number))
+        self.exchanges.append(exchange)
+        exchange.on_disconnect(lambda: self.cancelled.append(exchange.request_id))
 
 
-class Outcomes(list[HttpResponse | Failed]):
+class OutcomeRecorder(list[HttpResponse | RequestFailure]):
     """What `done` was called with."""
 
-    def done(self) -> Callable[[HttpResponse | Failed], None]:
+    def callback(self) -> Callable[[HttpResponse | RequestFailure], None]:
         """For one request: called again it fails."""
         called: list[None] = []
 
-        def done(outcome: HttpResponse | Failed) -> None:
+        def done(outcome: HttpResponse | RequestFailure) -> None:
             assert not called, "done was called twice"
             called.append(None)
             self.append(outcome)
@@ -141,38 +141,41 @@ class Outcomes(list[HttpResponse | Failed]):
         return done
 
 
-class Raw(asyncio.Protocol):
+class RawLinkPeer(asyncio.Protocol):
     """An end that says what the test says, and keeps what it hears."""
 
-    def __init__(self, hello: Hello | None = USUAL) -> None:
-        self.heard: list[list[Any]] = []
-        self.ended = False
+    def __init__(self, hello: Hello | None = DEFAULT_HELLO) -> None:
+        self.received: list[list[Any]] = []
+        self.closed = False
         self._hello = hello
         self._reader = FrameReader()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = transport
         if self._hello is not None:
-            self.say(link_frames.hello(self._hello))
+            self.send(link_frames.encode_hello(self._hello))
 
-    def say(self, *frames: bytes) -> None:
+    def send(self, *frames: bytes) -> None:
         self.transport.write(b"".join(frames))  # type: ignore[attr-defined]
 
     def data_received(self, data: bytes) -> None:
-        self.heard += self._reader.feed(data)
+        self.received += self._reader.feed(data)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self.ended = True
+        self.closed = True
 
-    def kinds(self) -> list[int]:
-        return [frame[0] for frame in self.heard]
+    def frame_kinds(self) -> list[int]:
+        return [frame[0] for frame in self.received]
 
 
-async def pair(
-    one: Callable[[LinkExchange], None], two: Callable[[LinkExchange], None], *, right: int = GRANTED
-) -> tuple[Link, Link, Joined]:
-    """Two links that have greeted each other. What the right one is asked `two` gets; it grants `right`."""
-    ends = (Link(one), Link(two, serves=True, granted=right))
-    joined = Joined(*ends)
-    await joined.settle()
-    return *ends, joined
+async def connect_links(
+    left_handler: Callable[[LinkExchange], None],
+    right_handler: Callable[[LinkExchange], None],
+    *,
+    right_grant: int = DEFAULT_MAX_CONCURRENT_REQUESTS,
+) -> tuple[Link, Link, TransportPair]:
+    """Two links that have greeted each other. What the right one is asked `right_handler` gets; it grants `right`."""
+    links = (Link(left_handler), Link(right_handler, serves=True, max_concurrent_requests=right_grant))
+    transport_pair = TransportPair(*links)
+    await transport_pair.settle()
+    return *links, transport_pair

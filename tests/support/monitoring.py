@@ -7,21 +7,26 @@ from ruamel.yaml import YAML
 
 from tests.support import ROOT
 
-FOLDER = ROOT / "deploy" / "monitoring"
+MONITORING_DIR = ROOT / "deploy" / "monitoring"
 
 
-def rules() -> list[dict[str, Any]]:
-    return [rule for group in YAML(typ="safe").load(FOLDER / "alerts.yaml")["groups"] for rule in group["rules"]]
+def load_alert_rules() -> list[dict[str, Any]]:
+    return [
+        rule for group in YAML(typ="safe").load(MONITORING_DIR / "alerts.yaml")["groups"] for rule in group["rules"]
+    ]
 
 
-def questions() -> dict[str, str]:
+def load_queries() -> dict[str, str]:
     """By where it stands."""
-    found = {rule["alert"]: rule["expr"] for rule in rules()}
-    for file in FOLDER.glob("*.json"):
-        board = json.loads(file.read_text())
-        for panel in board["panels"]:
-            found |= {f"{board['title']}: {panel['title']} {each['refId']}": each["expr"] for each in panel["targets"]}
-        for variable in board["templating"]["list"]:
+    queries = {rule["alert"]: rule["expr"] for rule in load_alert_rules()}
+    for file in MONITORING_DIR.glob("*.json"):
+        dashboard = json.loads(file.read_text())
+        for panel in dashboard["panels"]:
+            queries |= {
+                f"{dashboard['title']}: {panel['title']} {target['refId']}": target["expr"]
+                for target in panel["targets"]
+            }
+        for variable in dashboard["templating"]["list"]:
             if variable["type"] == "query":
-                found[f"{board['title']}: ${variable['name']}"] = variable["query"]["query"]
-    return found
+                queries[f"{dashboard['title']}: ${variable['name']}"] = variable["query"]["query"]
+    return queries

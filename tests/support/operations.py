@@ -10,21 +10,21 @@ SEED = int(os.environ.get("OPERATIONS_SEED", "1") or random.randrange(10**6))
 """In `make test-all` always the same, so that a failure is the change's own."""
 SERVICES = ("billing", "orders", "reports")
 """`orders` asks `billing` and waits for it (MESHQ_WAIT_FOR); `reports` gets durable messages, and asks `orders`."""
-DEPLOYED = ("next major", "next minor", "rolled back")
-LOST = ("node lost", "registry away", "registry empty", "statistics away", "signals restarted")
-EVENTS_A_DAY = 8
-NIGHT = 0.4
+DEPLOYMENT_EVENTS = ("next major", "next minor", "rolled back")
+FAILURE_EVENTS = ("node lost", "registry away", "registry empty", "statistics away", "signals restarted")
+EVENTS_PER_DAY = 8
+NIGHT_FRACTION = 0.4
 """The part of a day in which nobody asks for anything."""
 
 
 class Event(NamedTuple):
     at: float
     """Seconds from the beginning."""
-    what: str
+    kind: str
     """Of DEPLOYED or LOST."""
     service: str
     """That is deployed."""
-    lasts: float
+    duration: float
     """Seconds, of what is away."""
 
 
@@ -32,26 +32,29 @@ class Week(NamedTuple):
     events: tuple[Event, ...]
     peaks: tuple[float, ...]
     """Replicas that the load of each day keeps busy at noon."""
-    day: float
+    day_seconds: float
 
     def load(self, at: float) -> float:
         """Replicas of `orders` that are kept busy."""
-        number, of_day = divmod(at, self.day)
-        by_day = (of_day / self.day - NIGHT) / (1 - NIGHT)
-        return max(0.0, 4 * by_day * (1 - by_day)) * self.peaks[min(int(number), len(self.peaks) - 1)]
+        day_index, time_of_day = divmod(at, self.day_seconds)
+        daytime_fraction = (time_of_day / self.day_seconds - NIGHT_FRACTION) / (1 - NIGHT_FRACTION)
+        return (
+            max(0.0, 4 * daytime_fraction * (1 - daytime_fraction))
+            * self.peaks[min(int(day_index), len(self.peaks) - 1)]
+        )
 
 
-def drawn(seed: int, days: int, day: float, most: float) -> Week:
-    """`day`: seconds; `most`: replicas that are busy at the most."""
-    chance = Random(seed)
-    gap = day / EVENTS_A_DAY
+def generate_week(seed: int, days: int, day_seconds: float, max_replicas: float) -> Week:
+    """`day_seconds`: seconds; `max_replicas`: replicas that are busy at the most."""
+    rng = Random(seed)
+    gap = day_seconds / EVENTS_PER_DAY
     events = (
         Event(
-            gap * (number + chance.random()),
-            chance.choice(DEPLOYED) if chance.random() < 0.5 else chance.choice(LOST),
-            chance.choice(SERVICES),
-            gap * chance.uniform(0.1, 0.5),
+            gap * (number + rng.random()),
+            rng.choice(DEPLOYMENT_EVENTS) if rng.random() < 0.5 else rng.choice(FAILURE_EVENTS),
+            rng.choice(SERVICES),
+            gap * rng.uniform(0.1, 0.5),
         )
-        for number in range(1, days * EVENTS_A_DAY)
+        for number in range(1, days * EVENTS_PER_DAY)
     )
-    return Week(tuple(events), tuple(most * chance.uniform(0.4, 1) for _ in range(days)), day)
+    return Week(tuple(events), tuple(max_replicas * rng.uniform(0.4, 1) for _ in range(days)), day_seconds)

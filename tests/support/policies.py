@@ -5,7 +5,7 @@ from typing import Any
 from meshq.core.registry.route_policy import Policy
 from meshq.formats.access_policy import AccessPolicy, parse_access_policy
 from meshq.formats.route_policy import RoutePolicy
-from meshq.formats.yaml_file import Document
+from meshq.formats.yaml_file import YamlDocument
 
 
 def parse_policy(service: str, data: object, *, now_ms: int = 0, previous: Policy | None = None) -> Policy:
@@ -14,5 +14,5 @@ def parse_policy(service: str, data: object, *, now_ms: int = 0, previous: Polic
 
 
 def parse_access(data: dict[str, Any]) -> AccessPolicy:
-    """Raises BadSettings."""
-    return parse_access_policy(Document(data))
+    """Raises InvalidSettingsError."""
+    return parse_access_policy(YamlDocument(data))

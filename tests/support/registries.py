@@ -8,21 +8,21 @@ from typing import Any, TypeVar
 from meshq.adapters.embedded.registry import EmbeddedRegistry
 from meshq.adapters.redis.registry import RedisRegistry
 from meshq.core.registry.route_policy import Policy
-from meshq.interfaces import RegistryAway
+from meshq.interfaces import RegistryUnavailableError
 from tests.support.servers.processes import wait_for
 
 T = TypeVar("T")
-WAITING = ("changed", "announced")
+BLOCKING_METHODS = ("wait_for_change", "read_broadcasts")
 """Its methods that wait for something."""
 
 
-def at_once(work: Coroutine[Any, Any, T]) -> T:
+def run_sync(coroutine: Coroutine[Any, Any, T]) -> T:
     """The result of work that never waits."""
     try:
-        work.send(None)
-    except StopIteration as end:
-        return end.value
-    work.close()
+        coroutine.send(None)
+    except StopIteration as stop:
+        return stop.value
+    coroutine.close()
     raise AssertionError("it waits for something")
 
 
@@ -37,14 +37,14 @@ def put_policies(url: str, mesh: str, *policies: Policy) -> None:
         finally:
             await registry.close()
 
-    def are_put() -> bool:
+    def try_put() -> bool:
         try:
             asyncio.run(put())
-        except RegistryAway:
+        except RegistryUnavailableError:
             return False
         return True
 
-    wait_for(are_put, 60, "the route policies are put")
+    wait_for(try_put, 60, "the route policies are put")
 
 
 class EmbeddedRegistryHub:
@@ -59,15 +59,15 @@ class EmbeddedRegistryHub:
     def clear(self) -> None:
         """Lose everything, like a Redis without persistence that restarts."""
         old = self._registry
-        empty = EmbeddedRegistry(old._clock, ttl_ms=old._leases._ttl_ms, chance=old._leases._chance)
-        stays = ("_path", "_written", "_generation", "_changed", "_announced", "_announcements")
-        vars(old).update({name: value for name, value in vars(empty).items() if name not in stays})
+        empty = EmbeddedRegistry(old._clock, ttl_ms=old._leases._ttl_ms, rng=old._leases._rng)
+        preserved = ("_path", "_saved_content", "_generation", "_changed", "_broadcasts", "_broadcast_count")
+        vars(old).update({name: value for name, value in vars(empty).items() if name not in preserved})
         old.tick()
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
             raise AttributeError(name)
-        found: Callable[..., Any] = getattr(self._registry, name)
-        if name in WAITING or not iscoroutinefunction(found):
-            return found
-        return lambda *args, **options: at_once(found(*args, **options))
+        attribute: Callable[..., Any] = getattr(self._registry, name)
+        if name in BLOCKING_METHODS or not iscoroutinefunction(attribute):
+            return attribute
+        return lambda *args, **options: run_sync(attribute(*args, **options))

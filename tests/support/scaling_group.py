@@ -4,14 +4,14 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
 
-from meshq.core.scaling import explain as words
-from meshq.core.scaling.history import START, ScalingHistory
-from meshq.core.scaling.model import EVERY, Decision, Sample, ScalingPolicy
-from meshq.core.scaling.recommender import advance
+from meshq.core.scaling import explain
+from meshq.core.scaling.history import EMPTY_HISTORY, ScalingHistory
+from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS, Decision, Sample, ScalingPolicy
+from meshq.core.scaling.recommender import recommend
 
-BEGIN = 1000.0
-NOTHING = Sample(
-    at=BEGIN, counted_at=BEGIN, waiting=0, in_flight=0, done=0.0, reported_at=BEGIN, replicas=1, ready=1, slots=1.0,
+START_TIME = 1000.0
+IDLE_SAMPLE = Sample(
+    at=START_TIME, counted_at=START_TIME, waiting=0, in_flight=0, done=0.0, reported_at=START_TIME, replicas=1, ready=1, slots=1.0,
     busy=0.0, busy_squares=0.0, handled=0.0, failed=0.0,
 )  # fmt: skip
 """One replica that has nothing to do and never had."""
@@ -22,34 +22,39 @@ NO_REPORTS: dict[str, Any] = {
 NO_REGISTRY: dict[str, Any] = {**NO_REPORTS, "replicas": None, "ready": None}
 
 
-def desired(history: Iterable[Sample], policy: ScalingPolicy) -> Decision:
+def decide_after(history: Iterable[Sample], policy: ScalingPolicy) -> Decision:
     """The decision after all samples, the oldest first."""
-    memory, decision = START, words.NOTHING_YET
+    scaling_history, decision = EMPTY_HISTORY, explain.INITIAL_DECISION
     for sample in history:
-        memory, decision = advance(memory, sample, policy)
+        scaling_history, decision = recommend(scaling_history, sample, policy)
     return decision
 
 
-def replaced(sample: Sample, **changes: Any) -> Sample:
+def replace_sample(sample: Sample, **changes: Any) -> Sample:
     return replace(sample, **changes)
 
 
-class Group:
+class SimulatedGroup:
     """Its messages take `service` seconds each. Figures stay as they were told last; `policy` may be changed."""
 
-    def __init__(self, policy: ScalingPolicy = ScalingPolicy(), service: float = 0.1, **first: Any) -> None:  # noqa: B008 - frozen
+    def __init__(self, policy: ScalingPolicy = ScalingPolicy(), service: float = 0.1, **initial_values: Any) -> None:  # noqa: B008 - frozen
         self.policy = policy
-        self.service = service
-        self.memory: ScalingHistory = START
-        self.sample = replace(NOTHING, **first)
+        self.service_seconds = service
+        self.history: ScalingHistory = EMPTY_HISTORY
+        self.sample = replace(IDLE_SAMPLE, **initial_values)
         self.decision = self._decide(self.sample)
 
     @property
     def desired(self) -> int | None:
         return self.decision.desired
 
-    def look(
-        self, done: float = 0, fails: float = 0.0, after: float = EVERY, lacks: Any = None, **told: Any
+    def take_sample(
+        self,
+        done: float = 0,
+        fails: float = 0.0,
+        after: float = SAMPLE_INTERVAL_SECONDS,
+        lacks: Any = None,
+        **overrides: Any,
     ) -> Decision:
         """`done` messages were worked off since the last look, `fails` of each failed. What the look `lacks` is told the next time."""
         last = self.sample
@@ -61,21 +66,21 @@ class Group:
             reported_at=at,
             done=(last.done or 0) + done,
             handled=(last.handled or 0) + done,
-            busy=(last.busy or 0) + done * self.service,
-            busy_squares=(last.busy_squares or 0) + done * self.service**2,
+            busy=(last.busy or 0) + done * self.service_seconds,
+            busy_squares=(last.busy_squares or 0) + done * self.service_seconds**2,
             failed=(last.failed or 0) + done * fails,
         )
-        self.sample = replace(self.sample, **told)
+        self.sample = replace(self.sample, **overrides)
         return self._decide(replace(self.sample, **(lacks or {})))
 
-    def pass_time(self, seconds: float, done: float = 0, follows: bool = False, **told: Any) -> Decision:
-        """The same again, for so long. `follows`: there are as many replicas as were decided, at once."""
-        for _ in range(round(seconds / EVERY)):
-            if follows:
-                told |= {"replicas": self.desired, "ready": self.desired}
-            self.look(done, **told)
+    def pass_time(self, seconds: float, done: float = 0, apply_decisions: bool = False, **overrides: Any) -> Decision:
+        """The same again, for so long. `apply_decisions`: there are as many replicas as were decided, at once."""
+        for _ in range(round(seconds / SAMPLE_INTERVAL_SECONDS)):
+            if apply_decisions:
+                overrides |= {"replicas": self.desired, "ready": self.desired}
+            self.take_sample(done, **overrides)
         return self.decision
 
     def _decide(self, sample: Sample) -> Decision:
-        self.memory, self.decision = advance(self.memory, sample, self.policy)
+        self.history, self.decision = recommend(self.history, sample, self.policy)
         return self.decision

@@ -6,8 +6,8 @@ from typing import Any
 import schemathesis
 from schemathesis.openapi.checks import RejectedPositiveData
 
-from meshq.control.api.parameters import DURATION
-from meshq.control.tokens import Tokens
+from meshq.control.api.parameters import DURATION_SCHEMA
+from meshq.control.tokens import RegistrationTokens
 from tests.support.control import SECRET
 
 RULES_BEYOND_JSON_SCHEMA = [
@@ -35,8 +35,10 @@ RULES_BEYOND_JSON_SCHEMA = [
 @schemathesis.hook
 def before_call(_: Any, case: schemathesis.Case, __: Any) -> None:
     if "Meshq-Token" in case.headers:
-        case.headers["Meshq-Token"] = Tokens("shop", [SECRET]).make(str(case.path_parameters.get("service")))
-    if "index" in case.query and re.fullmatch(DURATION["pattern"], str(case.query.get("wait", "1s"))):
+        case.headers["Meshq-Token"] = RegistrationTokens("shop", [SECRET]).issue(
+            str(case.path_parameters.get("service"))
+        )
+    if "index" in case.query and re.fullmatch(DURATION_SCHEMA["pattern"], str(case.query.get("wait", "1s"))):
         case.query["wait"] = "1ms"  # a blocking query would otherwise wait for up to ten minutes
 
 

@@ -7,73 +7,75 @@ from pathlib import Path
 from typing import TypeVar
 
 from meshq.adapters.spool.disk import DiskSpool
-from meshq.core.protocol.topology import CALLS
-from meshq.interfaces import Publication, Spooled, SpoolRecord
+from meshq.core.protocol.topology import CALLS_EXCHANGE
+from meshq.interfaces import Publication, SpoolOutcome, SpoolRecord
 from tests.contract.broker.backends import Recorder
 
 T = TypeVar("T")
 
-LIMIT = 15 * 2**20
+MAX_SPOOL_BYTES = 15 * 2**20
 """The file has small pages, so that tests can fill a disk by a few bytes."""
 NOW_MS = 1_790_000_000_000
 
 
-def life(directory: Path, story: Callable[[DiskSpool], Awaitable[T]], limit: int = LIMIT) -> T:
+def run_with_spool(directory: Path, scenario: Callable[[DiskSpool], Awaitable[T]], limit: int = MAX_SPOOL_BYTES) -> T:
     """One process: open the spool, do things, close it."""
 
-    async def told() -> T:
+    async def run() -> T:
         spool = DiskSpool(directory, limit)
         try:
-            return await asyncio.wait_for(story(spool), 60)
+            return await asyncio.wait_for(scenario(spool), 60)
         finally:
             await spool.close()
 
-    return asyncio.run(told())
+    return asyncio.run(run())
 
 
-def publication(number: int, body: bytes = b"") -> Publication:
-    return Publication(CALLS, "orders.v1.work", body or b"body %d" % number, f"m{number}", "call", "shop.results")
+def make_publication(number: int, body: bytes = b"") -> Publication:
+    return Publication(
+        CALLS_EXCHANGE, "orders.v1.work", body or b"body %d" % number, f"m{number}", "call", "shop.results"
+    )
 
 
-async def appended(spool: DiskSpool, *publications: Publication) -> list[Spooled]:
+async def append_all(spool: DiskSpool, *publications: Publication) -> list[SpoolOutcome]:
     """Append them in one turn of the loop. Returns what became of each, in their order."""
-    fates: list[Spooled | None] = [None] * len(publications)
-    told = Recorder[int]()
+    outcomes: list[SpoolOutcome | None] = [None] * len(publications)
+    recorder = Recorder[int]()
 
-    def done(at: int, fate: Spooled) -> None:
-        assert fates[at] is None, "told twice"
-        fates[at] = fate
-        told(at)
+    def done(index: int, outcome: SpoolOutcome) -> None:
+        assert outcomes[index] is None, "told twice"
+        outcomes[index] = outcome
+        recorder(index)
 
-    for at, each in enumerate(publications):
-        spool.append(each, partial(done, at))
-    await told.count(len(publications))
-    return [fate for fate in fates if fate is not None]
-
-
-async def filled(spool: DiskSpool, *numbers: int) -> None:
-    assert await appended(spool, *map(publication, numbers)) == [Spooled.WRITTEN] * len(numbers)
+    for index, publication in enumerate(publications):
+        spool.append(publication, partial(done, index))
+    await recorder.wait_for_count(len(publications))
+    return [outcome for outcome in outcomes if outcome is not None]
 
 
-def taken(spool: DiskSpool) -> list[SpoolRecord]:
+async def fill(spool: DiskSpool, *numbers: int) -> None:
+    assert await append_all(spool, *map(make_publication, numbers)) == [SpoolOutcome.WRITTEN] * len(numbers)
+
+
+def take_all(spool: DiskSpool) -> list[SpoolRecord]:
     """Everything that can be taken now."""
-    found = []
-    while (record := spool.take()) is not None:
-        found.append(record)
-    return found
+    records = []
+    while (record := spool.read_next()) is not None:
+        records.append(record)
+    return records
 
 
-def ids(records: list[SpoolRecord]) -> list[int]:
+def record_numbers(records: list[SpoolRecord]) -> list[int]:
     """The numbers that `publication` gave them."""
     return [int(record.publication.message_id[1:]) for record in records]
 
 
-def left(directory: Path) -> list[int]:
+def read_remaining(directory: Path) -> list[int]:
     """What the next process finds."""
 
-    async def story(spool: DiskSpool) -> list[int]:
-        found = ids(taken(spool))
-        assert spool.waiting == len(found)
-        return found
+    async def scenario(spool: DiskSpool) -> list[int]:
+        numbers = record_numbers(take_all(spool))
+        assert spool.message_count == len(numbers)
+        return numbers
 
-    return life(directory, story)
+    return run_with_spool(directory, scenario)

@@ -2,8 +2,8 @@
 
 from collections.abc import Iterable
 
-from meshq.adapters.embedded.exchange import topic_pattern
+from meshq.adapters.embedded.exchange import compile_topic_pattern
 
 
-def matches(pattern: str, words: Iterable[str]) -> bool:
-    return topic_pattern(pattern).fullmatch("".join(f"{word}." for word in words)) is not None
+def topic_matches(pattern: str, words: Iterable[str]) -> bool:
+    return compile_topic_pattern(pattern).fullmatch("".join(f"{word}." for word in words)) is not None

@@ -5,12 +5,12 @@ from typing import Any, NamedTuple
 
 import redis
 
-from meshq.core.names import OPERATOR
-from meshq.kube.access_policy import Passwords, on_broker, on_redis, redis_user
+from meshq.core.names import OPERATOR_NAME
+from meshq.kube.access_policy import PasswordDeriver, build_broker_definitions, build_redis_acls, redis_user
 from tests.support.policies import parse_access
 from tests.support.servers.rabbitmq import Cluster
 
-PASSWORDS = Passwords(["0123456789abcdef"])
+PASSWORDS = PasswordDeriver(["0123456789abcdef"])
 MESH = "test"
 """Whose users these are in Redis."""
 
@@ -20,18 +20,22 @@ class Login(NamedTuple):
     password: str
 
 
-def broker_users(cluster: Cluster, vhost: str, services: Mapping[str, Any], *, alone: bool = False) -> dict[str, Login]:
+def create_broker_users(
+    cluster: Cluster, vhost: str, services: Mapping[str, Any], *, alone: bool = False
+) -> dict[str, Login]:
     """`services` is what the file of `meshq policy` has under that name. The users go with the virtual host. Users belong to the whole
     broker, so they bear its name too, unless this mesh has the broker alone."""
-    wanted = on_broker(parse_access({"broker": f"amqp://here/{vhost}", "services": services}), PASSWORDS)
-    end = "" if alone else f"-{vhost}"
-    for each in wanted["users"]:
-        each["name"] += end
-        cluster.users[vhost].append(each["name"])
-    for each in (*wanted["permissions"], *wanted["topic_permissions"]):
-        each["user"] += end
-    cluster.management.request("POST", "definitions", wanted, timeout=300)
-    return {name: Login(name + end, PASSWORDS.of(name)) for name in services}
+    definitions = build_broker_definitions(
+        parse_access({"broker": f"amqp://here/{vhost}", "services": services}), PASSWORDS
+    )
+    suffix = "" if alone else f"-{vhost}"
+    for entry in definitions["users"]:
+        entry["name"] += suffix
+        cluster.users[vhost].append(entry["name"])
+    for entry in (*definitions["permissions"], *definitions["topic_permissions"]):
+        entry["user"] += suffix
+    cluster.management.request("POST", "definitions", definitions, timeout=300)
+    return {name: Login(name + suffix, PASSWORDS.derive(name)) for name in services}
 
 
 class RedisUsers:
@@ -43,18 +47,18 @@ class RedisUsers:
         self._access = parse_access({"mesh": mesh, "services": dict.fromkeys(services or ["orders"])})
         for server in servers or (url,):
             with redis.Redis.from_url(server) as admin:
-                for user, rules in on_redis(self._access, PASSWORDS, cluster=bool(servers)).items():
+                for user, rules in build_redis_acls(self._access, PASSWORDS, cluster=bool(servers)).items():
                     admin.execute_command("ACL", "SETUSER", user, *rules)
 
-    def name(self, service: str) -> str:
+    def user_name(self, service: str) -> str:
         return redis_user(self._access, service)
 
-    def of(self, service: str) -> str:
+    def url_for(self, service: str) -> str:
         """The URL for this user."""
-        user = self.name(service)
-        return self.url.replace("://", f"://{user}:{PASSWORDS.of(user)}@", 1)
+        user = self.user_name(service)
+        return self.url.replace("://", f"://{user}:{PASSWORDS.derive(user)}@", 1)
 
 
-def limited(url: str) -> str:
+def operator_url(url: str) -> str:
     """The URL for the user who looks after the whole mesh."""
-    return RedisUsers(url).of(OPERATOR)
+    return RedisUsers(url).url_for(OPERATOR_NAME)

@@ -13,11 +13,11 @@ from meshq.adapters.clock import ManualClock
 
 T = TypeVar("T")
 
-LONGEST = 600.0
+WAIT_TIMEOUT_SECONDS = 600.0
 """Seconds of this time that a test may wait for something."""
 
 
-class NothingWillHappen(Exception):
+class DeadlockError(Exception):
     """Nothing is left to do and nothing is due, but the test waits."""
 
 
@@ -29,7 +29,7 @@ class LivelockError(Exception):
     """The event loop has been busy for MAX_BUSY_ITERATIONS without any time passing."""
 
 
-class _Jumping(selectors.SelectSelector):
+class _TimeSkippingSelector(selectors.SelectSelector):
     def __init__(self, clock: ManualClock, idle: Callable[[], bool]) -> None:
         super().__init__()
         self._clock = clock
@@ -42,7 +42,7 @@ class _Jumping(selectors.SelectSelector):
         if timeout != 0 and self._idle():
             return super().select(0)
         if timeout is None:
-            raise NothingWillHappen
+            raise DeadlockError
         if timeout > 0:
             self._clock.advance(timeout)
         return super().select(0)
@@ -60,11 +60,11 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     """`idle` is asked when nothing is left to do before the next deadline: whether it did something that changes this."""
 
     def __init__(self, clock: ManualClock, idle: Callable[[], bool] = lambda: False) -> None:
-        super().__init__(_Jumping(clock, idle))
-        self._manual = clock
+        super().__init__(_TimeSkippingSelector(clock, idle))
+        self._manual_clock = clock
 
     def time(self) -> float:
-        return self._manual.monotonic()
+        return self._manual_clock.monotonic()
 
     def run_in_executor(self, executor: Any, function: Callable[..., T], *args: Any) -> "asyncio.Future[T]":
         """At once: there are no threads here."""
@@ -76,9 +76,9 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return future
 
 
-def run(clock: ManualClock, story: Coroutine[Any, Any, T], idle: Callable[[], bool] = lambda: False) -> T:
+def run(clock: ManualClock, scenario: Coroutine[Any, Any, T], idle: Callable[[], bool] = lambda: False) -> T:
     with asyncio.Runner(loop_factory=lambda: VirtualLoop(clock, idle)) as runner:
-        return runner.run(story)
+        return runner.run(scenario)
 
 
 async def pass_time(seconds: float) -> None:
@@ -86,8 +86,8 @@ async def pass_time(seconds: float) -> None:
     await asyncio.sleep(seconds)
 
 
-async def until(holds: Callable[[], object]) -> None:
+async def until(condition: Callable[[], object]) -> None:
     """Let time pass until it holds. Raises TimeoutError."""
-    async with asyncio.timeout(LONGEST):
-        while not holds():
+    async with asyncio.timeout(WAIT_TIMEOUT_SECONDS):
+        while not condition():
             await pass_time(0.01)

@@ -9,15 +9,14 @@ from urllib.request import Request
 
 import pytest
 
-from meshq.adapters import factory as choose
-from meshq.adapters.tls import ServerFiles
+from meshq.adapters import factory
+from meshq.adapters.tls import ServerTlsFiles
 from meshq.control import app as control
-from meshq.control.tokens import Tokens
+from meshq.control.tokens import RegistrationTokens
 from meshq.core.protocol import topology
 from meshq.scaling import app as signals
-from meshq.settings import BadSettings, Settings, load, with_instance
-from meshq_sidecar import hooks
-from meshq_sidecar import runner as program
+from meshq.settings import InvalidSettingsError, Settings, load_settings, with_instance_defaults
+from meshq_sidecar import hooks, runner
 from meshq_sidecar.app import Sidecar
 from tests.support.harness import Harness
 from tests.support.harness.http import fetch
@@ -37,28 +36,28 @@ def adapters(harness: Harness, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) 
     mock.registry.side_effect = lambda *_, **__: harness.connect_registry()
     mock.store.side_effect = lambda *_, **__: harness.store
     mock.management.return_value.queues = mock.prometheus.return_value.queues = harness.list_queues
-    mock.prometheus.return_value.fault = ""
+    mock.prometheus.return_value.error = ""
     mock.spans.return_value, mock.keda.return_value, mock.http.return_value = AsyncMock(), AsyncMock(), AsyncMock()
     mock.http.return_value.listen.side_effect = lambda host, port, *_: port
     for target, replacement in {
         "meshq.adapters.amqp.broker.AmqpBroker": mock.broker,
         "meshq.adapters.redis.registry.RedisRegistry": mock.registry,
         "meshq.adapters.redis.store.RedisStore": mock.store,
-        "meshq.adapters.amqp.management.RabbitStats": mock.management,
-        "meshq.adapters.factory.Renewed": lambda files: files,
-        "meshq.adapters.factory.spans": mock.spans,
-        "meshq.scaling.app.RabbitStats": mock.management,
-        "meshq.scaling.app.RabbitPrometheus": mock.prometheus,
+        "meshq.adapters.amqp.management.ManagementQueueStats": mock.management,
+        "meshq.adapters.factory.ReloadingTlsContext": lambda files: files,
+        "meshq.adapters.factory.create_tracer": mock.spans,
+        "meshq.scaling.app.ManagementQueueStats": mock.management,
+        "meshq.scaling.app.PrometheusQueueStats": mock.prometheus,
         "meshq.scaling.app.KedaServer": mock.keda,
         "meshq.scaling.app.AsgiServer": mock.http,
         "meshq.scaling.app.load_server_files": mock.server_files,
-        "meshq.logs.configure": mock.logs,
-        "meshq_sidecar.runner._collect_only_new_objects": mock.tune,
-        "meshq_sidecar.runner._return_small_blocks": mock.tune,
+        "meshq.logs.configure_logging": mock.logs,
+        "meshq_sidecar.runner._freeze_and_tune_gc": mock.tune,
+        "meshq_sidecar.runner._trim_heap_periodically": mock.tune,
     }.items():
         monkeypatch.setattr(target, replacement)
-    for module in (program, control):
-        monkeypatch.setattr(module, "told_to_stop", lambda: mock.sigterm)
+    for module in (runner, control):
+        monkeypatch.setattr(module, "create_shutdown_event", lambda: mock.sigterm)
         monkeypatch.setattr(module, "SystemClock", lambda: harness.clock)
     mock.environment = {f"MESHQ_TLS_{file.name}": str(file) for file in mock.files}
     for file in mock.files:
@@ -79,7 +78,7 @@ async def test_sidecar_connects_with_the_current_passwords_of_its_config_file(
     environment = ORDERS | adapters.environment | {"MESHQ_CONFIG": str(file), "XDG_CACHE_HOME": str(tmp_path)}
     set_environment(monkeypatch, environment)
 
-    running = harness.spawn(program._run(with_instance(load(environment)), Sidecar, "meshq-sidecar"))
+    running = harness.spawn(runner._run(with_instance_defaults(load_settings(environment)), Sidecar, "meshq-sidecar"))
     await asyncio.sleep(1)
     file.write_text(file.read_text().replace("b1", "b2").replace("r1", "r2"))
 
@@ -101,9 +100,9 @@ async def test_sidecar_connects_with_the_current_passwords_of_its_config_file(
 
 def test_urls_without_tls_ignore_the_tls_files(harness: Harness, adapters: Mock) -> None:
     adapters.broker.side_effect = adapters.registry.side_effect = adapters.store.side_effect = None
-    choose.broker("amqp://rabbit", "name", "orders", harness.clock, adapters.files)
-    choose.registry("redis+sentinel://redis/main", "shop", harness.clock, adapters.files)
-    choose.store("rediss+sentinel://redis/main", "shop", harness.clock, adapters.files)
+    factory.create_broker("amqp://rabbit", "name", "orders", harness.clock, adapters.files)
+    factory.create_registry("redis+sentinel://redis/main", "shop", harness.clock, adapters.files)
+    factory.create_store("rediss+sentinel://redis/main", "shop", harness.clock, adapters.files)
     chosen = [adapter.call_args.kwargs["tls"] for adapter in (adapters.broker, adapters.registry, adapters.store)]
     assert chosen == [None, None, adapters.files]
 
@@ -116,7 +115,7 @@ async def test_control_uses_its_servers_tokens_and_host_names(
 ) -> None:
     set_environment(monkeypatch, adapters.environment | {"MESHQ_MANAGEMENT_URL": MANAGEMENT})
     tokens = {"MESHQ_API_TOKEN": "operator", "MESHQ_API_READ_TOKEN": "reader", "MESHQ_CONTROL_SECRET": SECRET}
-    settings = control.read_settings(SERVERS | tokens | {"MESHQ_LOG_LEVEL": "debug", "MESHQ_LOG_FORMAT": "text"})
+    settings = control.load_settings(SERVERS | tokens | {"MESHQ_LOG_LEVEL": "debug", "MESHQ_LOG_FORMAT": "text"})
     running = harness.spawn(control.run(settings, "0.0.0.0", 3590, ["Control.Shop"]))
     await asyncio.sleep(0.1)
 
@@ -124,7 +123,7 @@ async def test_control_uses_its_servers_tokens_and_host_names(
     adapters.registry.assert_called_once_with(REGISTRY, "shop", tls=adapters.files, password=None)
     adapters.management.assert_called_once_with(BROKER, MANAGEMENT, harness.clock)
     adapters.logs.assert_called_once_with(settings.server.log_level, settings.server.log_format)
-    assert {queue.name for queue in topology.shared().queues} <= set(harness.hub.queue_names)
+    assert {queue.name for queue in topology.shared_topology().queues} <= set(harness.hub.queue_names)
     assert harness.network.listening == {("0.0.0.0", 3590)}
 
     async def status(operation: str, token: str, host: str = "control.shop", **options: Any) -> int:
@@ -134,7 +133,7 @@ async def test_control_uses_its_servers_tokens_and_host_names(
     assert [await status("PUT /v1/routes/orders", token, json={}) for token in ("reader", "operator")] == [403, 200]
     assert [await status("GET /v1/services", "reader", host) for host in ("10.0.0.5", "evil.example")] == [200, 421]
     for mesh, expected in (("default", 403), ("shop", 201)):
-        token = Tokens(mesh, [SECRET]).make("mailer")
+        token = RegistrationTokens(mesh, [SECRET]).issue("mailer")
         assert await status("PUT /v1/services/mailer/instances/a", token, json={"version": "1.0.0"}) == expected
 
     adapters.sigterm.set()
@@ -147,7 +146,7 @@ async def test_control_uses_its_servers_tokens_and_host_names(
 async def test_control_without_a_token_accepts_changes_only_if_it_listens_on_loopback(
     harness: Harness, adapters: Mock, listen: str, status: int
 ) -> None:
-    running = harness.spawn(control.run(control.read_settings(SERVERS), listen, 3590, []))
+    running = harness.spawn(control.run(control.load_settings(SERVERS), listen, 3590, []))
     await asyncio.sleep(0.1)
     assert (await fetch(3590, "PUT /v1/routes/orders", json={}, host=listen)).status == status
     adapters.sigterm.set()
@@ -174,7 +173,7 @@ async def test_signals_uses_its_servers_certificates_and_ports(
         adapter.assert_called_once_with(REGISTRY, "shop", tls=adapters.files, password=None)
     source = adapters.prometheus if prometheus else adapters.management
     source.assert_called_once_with(BROKER, prometheus or MANAGEMENT, harness.clock)
-    adapters.server_files.assert_called_once_with(ServerFiles(Path("cert"), Path("key"), Path("ca")))
+    adapters.server_files.assert_called_once_with(ServerTlsFiles(Path("cert"), Path("key"), Path("ca")))
     keda, http, tls = adapters.keda.return_value, adapters.http.return_value, adapters.server_files.return_value
     assert keda.mock_calls == [call.start("10.0.0.5", 9090, tls), call.close()]
     listening = [call.listen("10.0.0.5", 8080, ANY), call.listen("10.0.0.5", 8443, ANY, tls.context)]
@@ -191,16 +190,16 @@ async def test_signals_uses_its_servers_certificates_and_ports(
     ],
 )
 def test_signals_rejects_an_incomplete_setting(setting: str, value: str, place: str) -> None:
-    with pytest.raises(BadSettings) as bad:
+    with pytest.raises(InvalidSettingsError) as bad:
         signals.read_settings(SERVERS | {setting: value})
-    assert [fault.place for fault in bad.value.faults] == [place]
+    assert [error.location for error in bad.value.errors] == [place]
 
 
 @pytest.mark.parametrize(("reason", "https"), [("", 8443), ("another Service has the external metrics", 0)])
 async def test_signals_serves_https_unless_another_service_has_the_external_metrics(
     harness: Harness, adapters: Mock, monkeypatch: pytest.MonkeyPatch, reason: str, https: int
 ) -> None:
-    monkeypatch.setattr(signals, "why_not_served", lambda _, own: reason if own == "meshq/signals" else "wrong name")
+    monkeypatch.setattr(signals, "check_api_owner", lambda _, own: reason if own == "meshq/signals" else "wrong name")
     settings = signals.read_settings(SERVERS | SERVER_FILES | {"MESHQ_SIGNALS_SERVICE": "meshq/signals"})
     server = signals.SignalsServer(settings, harness.clock, {}, lambda _: AsyncMock())
     ports = await server.start("127.0.0.1", PORTS)
@@ -211,10 +210,10 @@ async def test_signals_serves_https_unless_another_service_has_the_external_metr
 async def test_signals_does_not_start_if_another_autoscaler_has_one_of_its_deployments(
     harness: Harness, adapters: Mock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(signals.DirectScaler, "conflicts", AsyncMock(return_value=["an HPA scales shop/orders"]))
+    monkeypatch.setattr(signals.DirectScaler, "find_conflicts", AsyncMock(return_value=["an HPA scales shop/orders"]))
     settings = signals.read_settings(SERVERS | {"MESHQ_SIGNALS_DIRECT": "shop/orders=orders.v1"})
     server = signals.SignalsServer(settings, harness.clock, {}, lambda _: AsyncMock())
-    with pytest.raises(BadSettings, match="an HPA"):
+    with pytest.raises(InvalidSettingsError, match="an HPA"):
         await server.start("127.0.0.1", PORTS)
     await server.close()
 
@@ -223,7 +222,7 @@ async def test_signals_does_not_start_if_another_autoscaler_has_one_of_its_deplo
 
 
 def hook_settings(**more: str) -> Settings:
-    return load(ORDERS | SERVERS | {"MESHQ_PORT": "4100", "MESHQ_ADMIN_PORT": "4101"} | more)
+    return load_settings(ORDERS | SERVERS | {"MESHQ_PORT": "4100", "MESHQ_ADMIN_PORT": "4101"} | more)
 
 
 @pytest.mark.parametrize(("token", "header"), [("", ("Meshq-api", "1")), ("s3cret", ("Meshq-token", "s3cret"))])
@@ -243,7 +242,7 @@ def test_drain_hook_is_authorized_and_bypasses_the_http_proxy(
 def test_wait_hook_polls_the_admin_port_for_a_minute(monkeypatch: pytest.MonkeyPatch) -> None:
     delays: list[float] = []
     monkeypatch.setattr(hooks, "time", SimpleNamespace(monotonic=lambda: sum(delays), sleep=delays.append))
-    monkeypatch.setattr(hooks, "_ask", send := Mock(side_effect=[ConnectionRefusedError()] * 700))
+    monkeypatch.setattr(hooks, "_send", send := Mock(side_effect=[ConnectionRefusedError()] * 700))
 
     with pytest.raises(ConnectionRefusedError):
         hooks.wait(hook_settings())

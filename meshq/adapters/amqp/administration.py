@@ -7,68 +7,74 @@ from collections.abc import Iterable
 from typing import Any
 from urllib.parse import quote
 
-from meshq.adapters.amqp.management import endpoint
-from meshq.core.acl.definitions import IDENTITY, Definitions, Difference, as_object, differences
+from meshq.adapters.amqp.management import create_management_endpoint
+from meshq.core.acl.definitions import IDENTITY_KEYS, Definitions, Difference, as_object, diff_definitions
 from meshq.interfaces import Clock
 
-SECONDS = 60.0
+CHANGE_TIMEOUT_SECONDS = 60.0
 """Seconds for a change. A cluster needs several to create all queues of a mesh."""
-AGAIN_AFTER = 0.2
+POLL_INTERVAL_SECONDS = 0.2
 
 
-class Administration:
+class BrokerAdmin:
     """The user in the URLs must be an administrator. Invalid URLs raise ValueError. The methods block; their OSError
     says what to do."""
 
     def __init__(self, broker_url: str, management_url: str, clock: Clock) -> None:
         self._clock = clock
-        self._endpoint = endpoint(broker_url, management_url, clock)
+        self._endpoint = create_management_endpoint(broker_url, management_url, clock)
 
-    def said(self, path: str, seconds: float | None = None) -> Any:
+    def get_json(self, path: str, timeout: float | None = None) -> Any:
         """The JSON at `/api/<path>`."""
         try:
-            return json.loads(self._endpoint.ask(f"/api/{path}", seconds=seconds))
+            return json.loads(self._endpoint.request(f"/api/{path}", timeout=timeout))
         except (ValueError, RecursionError) as error:
-            raise self._endpoint.other() from error
+            raise self._endpoint.wrong_server_error() from error
 
-    def differences(self, wanted: Definitions) -> list[Difference]:
-        """How the broker differs from `wanted`. The user who asks is left out: another password or fewer rights would
+    def diff(self, desired: Definitions) -> list[Difference]:
+        """How the broker differs from `desired`. The user who asks is left out: another password or fewer rights would
         lock this administrator out."""
-        found = self.said("definitions", seconds=SECONDS)
-        if not isinstance(found, dict):
-            raise self._endpoint.other()
-        own = self.said("whoami")["name"]
-        return [each for each in differences(wanted, found) if each.kind != "users" or each.item["name"] != own]
+        actual = self.get_json("definitions", timeout=CHANGE_TIMEOUT_SECONDS)
+        if not isinstance(actual, dict):
+            raise self._endpoint.wrong_server_error()
+        current_user = self.get_json("whoami")["name"]
+        return [
+            difference
+            for difference in diff_definitions(desired, actual)
+            if difference.kind != "users" or difference.item["name"] != current_user
+        ]
 
-    def bring(self, changes: Iterable[Difference]) -> None:
+    def apply(self, changes: Iterable[Difference]) -> None:
         """Make all additions and changes at once. A new virtual host comes first, and must run on every node before it
         gets queues."""
-        brought: Definitions = {kind: [] for kind in IDENTITY}
+        definitions: Definitions = {kind: [] for kind in IDENTITY_KEYS}
         for difference in changes:
-            brought[difference.kind].append(difference.item)
-        for vhost in brought.pop("vhosts"):
-            self._change(f"vhosts/{quote(vhost['name'], safe='')}", "PUT", {})
-            self._wait_running(vhost["name"])
-        self._change("definitions", "POST", brought)
+            definitions[difference.kind].append(difference.item)
+        for vhost in definitions.pop("vhosts"):
+            self._send_change(f"vhosts/{quote(vhost['name'], safe='')}", "PUT", {})
+            self._wait_until_running(vhost["name"])
+        self._send_change("definitions", "POST", definitions)
 
-    def _wait_running(self, vhost: str) -> None:
-        end = self._clock.monotonic() + SECONDS
+    def _wait_until_running(self, vhost: str) -> None:
+        deadline = self._clock.monotonic() + CHANGE_TIMEOUT_SECONDS
         while True:
-            states = as_object(self.said(f"vhosts/{quote(vhost, safe='')}").get("cluster_state"))
+            states = as_object(self.get_json(f"vhosts/{quote(vhost, safe='')}").get("cluster_state"))
             if all(state == "running" for state in states.values()):
                 return
-            if self._clock.monotonic() > end:
-                raise OSError(f"the broker did not start the virtual host {vhost} on all nodes in {SECONDS:g} s")
-            time.sleep(AGAIN_AFTER)
+            if self._clock.monotonic() > deadline:
+                raise OSError(
+                    f"the broker did not start the virtual host {vhost} on all nodes in {CHANGE_TIMEOUT_SECONDS:g} s"
+                )
+            time.sleep(POLL_INTERVAL_SECONDS)
 
-    def _change(self, path: str, method: str, body: object = None) -> None:
+    def _send_change(self, path: str, method: str, body: object = None) -> None:
         data = None if body is None else json.dumps(body).encode()
-        self._endpoint.ask(f"/api/{path}", method, data, SECONDS)
+        self._endpoint.request(f"/api/{path}", method, data, CHANGE_TIMEOUT_SECONDS)
 
     def remove(self, changes: Iterable[Difference]) -> None:
         """Remove these permissions, and each user who then has none in any virtual host."""
         for difference in changes:
             vhost, user = (quote(difference.item[name], safe="") for name in ("vhost", "user"))
-            self._change(f"permissions/{vhost}/{user}", "DELETE")
-            if not self.said(f"users/{user}/permissions"):
-                self._change(f"users/{user}", "DELETE")
+            self._send_change(f"permissions/{vhost}/{user}", "DELETE")
+            if not self.get_json(f"users/{user}/permissions"):
+                self._send_change(f"users/{user}", "DELETE")

@@ -16,29 +16,29 @@ import asyncio
 from contextlib import suppress
 from functools import partial
 
-from meshq.adapters.amqp.channel import OPERATION_TIMEOUT, Channel, ChannelLost
+from meshq.adapters.amqp.channel import OPERATION_TIMEOUT, Channel, ChannelClosedError
 from meshq.adapters.amqp.connection import FastConnection
 from meshq.adapters.amqp.consumer import AckBatcher, AmqpDelivery
-from meshq.adapters.amqp.topology import NOT_FOUND, fault
-from meshq.interfaces import BrokerAway, Peeked
-from meshq.tasks import happens
+from meshq.adapters.amqp.topology import NOT_FOUND, describe_channel_error
+from meshq.interfaces import BrokerUnavailableError, BrowseResult
+from meshq.tasks import wait_for_event
 
-MOST_BYTES = 64 * 2**20
+MAX_BROWSE_BYTES = 64 * 2**20
 """The most bytes that one reader keeps here. Messages beyond that are not read."""
-FIRST_BATCH = 16
-LARGEST_BATCH = 1000
+INITIAL_BATCH_SIZE = 16
+MAX_BATCH_SIZE = 1000
 """The most messages to consume at once. The first batch is small, and shows how large the messages are. A quorum queue
 gives a consumer 2,000 at most."""
-MOST_BEHIND = 10_000
+MAX_REQUEUED_TO_FETCH = 10_000
 """The most messages that are fetched only to keep the order. If more were returned earlier, the released messages go
 behind them."""
-GRACE = 0.1
+DELIVERY_GRACE_SECONDS = 0.1
 """If a queue has no ready message, none is on its way after this many seconds."""
-TOGETHER = 1.0
+RELEASE_DELAY_SECONDS = 1.0
 """Seconds in which other readers of the queue may release their messages too, so that all return in order."""
 
 
-class Peeking:
+class QueueBrowser:
     """All readers of one queue on one connection."""
 
     def __init__(self, connection: FastConnection, queue: str, user: str) -> None:
@@ -46,138 +46,142 @@ class Peeking:
         self._queue = queue
         self._user = user
         self._lock = asyncio.Lock()
-        self._parts: list[_Part] = []
-        self._look: _Look | None = None
+        self._batches: list[_BrowsedBatch] = []
+        self._browse_channel: _BrowseChannel | None = None
 
-    async def peek(self, most: int) -> Peeked:
+    async def browse(self, max_messages: int) -> BrowseResult:
         """See ports.Broker."""
         async with self._lock:
             try:
-                if self._look is None or not self._look.live:
-                    self._look = _Look(self._connection, await Channel.open(self._connection), self._queue)
-                part, behind = await self._look.take(most)
-                if part.unsettled:
-                    self._parts.append(part)
+                if self._browse_channel is None or not self._browse_channel.is_open:
+                    self._browse_channel = _BrowseChannel(
+                        self._connection, await Channel.open(self._connection), self._queue
+                    )
+                batch, remaining = await self._browse_channel.fetch(max_messages)
+                if batch.unsettled:
+                    self._batches.append(batch)
             except TimeoutError:
-                raise BrokerAway(
+                raise BrokerUnavailableError(
                     f"queue {self._queue} does not answer: is a majority of its members running (rabbitmq-queues quorum_status)?"
                 ) from None
-            except ChannelLost as lost:
-                raise BrokerAway(fault(f"queue {self._queue}", lost, self._user, {self._queue: "read"})) from lost
+            except ChannelClosedError as error:
+                raise BrokerUnavailableError(
+                    describe_channel_error(f"queue {self._queue}", error, self._user, {self._queue: "read"})
+                ) from error
             finally:
                 await self._close_if_unused()
-        return Peeked(part.deliveries, behind, partial(self._release, part))
+        return BrowseResult(batch.deliveries, remaining, partial(self._release, batch))
 
-    async def _release(self, part: "_Part") -> None:
-        part.released = True
+    async def _release(self, batch: "_BrowsedBatch") -> None:
+        batch.released = True
         async with self._lock:
-            if part in self._parts:
-                self._parts.remove(part)
-                if self._parts:
-                    asyncio.get_running_loop().call_later(TOGETHER, part.give_back)
+            if batch in self._batches:
+                self._batches.remove(batch)
+                if self._batches:
+                    asyncio.get_running_loop().call_later(RELEASE_DELAY_SECONDS, batch.requeue_unsettled)
                 await self._close_if_unused()
 
     async def _close_if_unused(self) -> None:
-        if not self._parts and self._look is not None:
-            look, self._look = self._look, None
-            await look.close()
+        if not self._batches and self._browse_channel is not None:
+            browse_channel, self._browse_channel = self._browse_channel, None
+            await browse_channel.close()
 
 
-class _Part:
+class _BrowsedBatch:
     """The messages of one reader."""
 
-    def __init__(self, look: "_Look") -> None:
+    def __init__(self, browse_channel: "_BrowseChannel") -> None:
         self.deliveries: list[AmqpDelivery] = []
         self.unsettled: dict[int, None] = {}
         """Delivery tags in order, including those of messages that were not read."""
         self.released = False
-        self._look = look
+        self._browse_channel = browse_channel
 
     @property
-    def live(self) -> bool:
-        return not self.released and self._look.live
+    def is_open(self) -> bool:
+        return not self.released and self._browse_channel.is_open
 
     def settle(self, tag: int, requeue: bool) -> None:
-        if self.live:
+        if self.is_open:
             self.unsettled.pop(tag, None)
-            self._look.settle(tag, requeue)
+            self._browse_channel.settle(tag, requeue)
 
-    def give_back(self) -> None:
+    def requeue_unsettled(self) -> None:
         """Return the unsettled messages. Those of other readers will go behind them."""
-        if self._look.live:
+        if self._browse_channel.is_open:
             for tag in self.unsettled:
-                self._look.settle(tag, requeue=True)
+                self._browse_channel.settle(tag, requeue=True)
 
 
-class _Look:
+class _BrowseChannel:
     """The channel that holds messages of one queue."""
 
     def __init__(self, connection: FastConnection, channel: Channel, queue: str) -> None:
         self._connection = connection
         self._channel = channel
         self._queue = queue
-        self._settling = AckBatcher(connection, channel)
-        self._consumers = 0
-        self._held = 0
+        self._ack_batcher = AckBatcher(connection, channel)
+        self._consumer_count = 0
+        self._unsettled_count = 0
         """Unsettled deliveries."""
-        self._arrived = 0
+        self._delivered_count = 0
         """Deliveries to the present consumer."""
-        self._part: _Part | None = None
+        self._batch: _BrowsedBatch | None = None
         """The reader that gets the deliveries. With None they are only held."""
         self._bytes = 0
-        self._largest = 1
-        self._again = False
+        self._largest_body_bytes = 1
+        self._last_was_redelivered = False
         """The last delivery had been returned before, so more such messages may follow."""
-        self._more = asyncio.Event()
+        self._delivery_event = asyncio.Event()
         self._acknowledged = False
         self._closing = False
         connection.on_deliver[channel.number] = self._on_content
 
     @property
-    def live(self) -> bool:
+    def is_open(self) -> bool:
         return not self._closing and self._channel.inner.is_open
 
     def settle(self, tag: int, requeue: bool) -> None:
-        self._held -= 1
+        self._unsettled_count -= 1
         if requeue:
-            self._settling.requeue(tag)
+            self._ack_batcher.requeue(tag)
         else:
             self._acknowledged = True
-            self._settling.ack(tag)
+            self._ack_batcher.ack(tag)
 
-    async def take(self, most: int) -> tuple[_Part, int]:
-        """The messages, and how many more the queue has. A missing queue has none. Raises ChannelLost, TimeoutError."""
-        self._part = part = _Part(self)
-        self._bytes = taken = 0
-        behind, batch = 1, min(FIRST_BATCH, most)
-        while behind and batch > 0:
+    async def fetch(self, max_messages: int) -> tuple[_BrowsedBatch, int]:
+        """The messages, and how many more the queue has. A missing queue has none. Raises ChannelClosedError, TimeoutError."""
+        self._batch = batch = _BrowsedBatch(self)
+        self._bytes = fetched = 0
+        remaining, batch_size = 1, min(INITIAL_BATCH_SIZE, max_messages)
+        while remaining and batch_size > 0:
             try:
-                behind = await self._consume(batch)
-            except ChannelLost as lost:
-                if lost.code == NOT_FOUND:
-                    return _Part(self), 0
+                remaining = await self._consume(batch_size)
+            except ChannelClosedError as error:
+                if error.code == NOT_FOUND:
+                    return _BrowsedBatch(self), 0
                 raise
-            taken += self._arrived
-            room = max(0, MOST_BYTES - self._bytes)
-            batch = min(most - taken, LARGEST_BATCH, -(-room // self._largest))
-        self._part = None
-        return part, behind + taken - len(part.deliveries)
+            fetched += self._delivered_count
+            free_bytes = max(0, MAX_BROWSE_BYTES - self._bytes)
+            batch_size = min(max_messages - fetched, MAX_BATCH_SIZE, -(-free_bytes // self._largest_body_bytes))
+        self._batch = None
+        return batch, remaining + fetched - len(batch.deliveries)
 
     async def close(self) -> None:
         """Return everything. When this method ends the queue has all messages again, unless the broker is away."""
-        with suppress(ChannelLost, TimeoutError):
+        with suppress(ChannelClosedError, TimeoutError):
             if self._acknowledged:
                 await self._wait_for_acknowledgements()
-            await self._take_those_given_back_before()
-            _, holders = await self._channel.figures(self._queue)
-            self._end()
-            await asyncio.wait((self._channel.lost,), timeout=OPERATION_TIMEOUT)
-            if self._held:
-                await self._wait_for_fewer(holders)
-        self._end()
+            await self._fetch_requeued()
+            _, consumer_count = await self._channel.get_queue_counts(self._queue)
+            self._close_channel()
+            await asyncio.wait((self._channel.closed,), timeout=OPERATION_TIMEOUT)
+            if self._unsettled_count:
+                await self._wait_for_consumer_removal(consumer_count)
+        self._close_channel()
 
-    def _end(self) -> None:
-        self._settling.flush()
+    def _close_channel(self) -> None:
+        self._ack_batcher.flush()
         self._closing = True
         self._channel.close()
 
@@ -189,58 +193,58 @@ class _Look:
         answered after the earlier commands, and meanwhile the channel sends the rest. So when a second consumer has
         ended, the queue has everything. Each of these consumers may get a message, which returns when the channel
         closes."""
-        self._settling.flush()
+        self._ack_batcher.flush()
         for _ in range(2):
             await self._consume(1)
 
-    async def _take_those_given_back_before(self) -> None:
-        behind, taken = 1, 0
-        while self._again and behind and taken < MOST_BEHIND:
-            behind = await self._consume(LARGEST_BATCH)
-            taken += self._arrived
+    async def _fetch_requeued(self) -> None:
+        remaining, fetched = 1, 0
+        while self._last_was_redelivered and remaining and fetched < MAX_REQUEUED_TO_FETCH:
+            remaining = await self._consume(MAX_BATCH_SIZE)
+            fetched += self._delivered_count
 
-    async def _wait_for_fewer(self, holders: int) -> None:
+    async def _wait_for_consumer_removal(self, consumer_count: int) -> None:
         """Wait until the queue knows that the channel has closed. Until then the holder of a message of a quorum queue
         counts as a consumer."""
         channel = await Channel.open(self._connection)
         try:
             for _ in range(20):
-                if (await channel.figures(self._queue))[1] < max(1, holders):
+                if (await channel.get_queue_counts(self._queue))[1] < max(1, consumer_count):
                     return
-                await asyncio.sleep(GRACE)
+                await asyncio.sleep(DELIVERY_GRACE_SECONDS)
         finally:
             channel.close()
 
-    async def _consume(self, most: int) -> int:
-        """Take up to `most` messages with a new consumer. Returns the number of messages left in the queue."""
-        self._arrived = 0
-        tag = f"meshq-look-{self._consumers:06}"  # consumers return their messages in the order of their names
-        self._consumers += 1
-        await self._channel.call(self._channel.inner.basic_qos, prefetch_count=most)
+    async def _consume(self, max_messages: int) -> int:
+        """Take up to `max_messages` messages with a new consumer. Returns the number of messages left in the queue."""
+        self._delivered_count = 0
+        tag = f"meshq-look-{self._consumer_count:06}"  # consumers return their messages in the order of their names
+        self._consumer_count += 1
+        await self._channel.call(self._channel.inner.basic_qos, prefetch_count=max_messages)
         await self._channel.consume(self._queue, consumer_tag=tag)
-        idle = 0.0
+        idle_seconds = 0.0
         while True:
-            ready, consumers = await self._channel.figures(self._queue)
-            before = self._arrived
-            if before >= most or (idle and consumers and not ready):
+            ready, consumers = await self._channel.get_queue_counts(self._queue)
+            delivered_before = self._delivered_count
+            if delivered_before >= max_messages or (idle_seconds and consumers and not ready):
                 break
-            if idle >= OPERATION_TIMEOUT:
+            if idle_seconds >= OPERATION_TIMEOUT:
                 raise TimeoutError
-            self._more.clear()
-            await happens(self._more, GRACE)
-            idle = 0.0 if self._arrived > before else idle + GRACE
+            self._delivery_event.clear()
+            await wait_for_event(self._delivery_event, DELIVERY_GRACE_SECONDS)
+            idle_seconds = 0.0 if self._delivered_count > delivered_before else idle_seconds + DELIVERY_GRACE_SECONDS
         await self._channel.call(self._channel.inner.basic_cancel, consumer_tag=tag)
         return ready
 
     def _on_content(self, tag: int, redelivered: bool, header: bytes, body: bytes, exchange: bytes, key: bytes) -> None:
-        self._held += 1
-        self._arrived += 1
-        self._again = redelivered
-        self._largest = max(self._largest, len(body))
-        part = self._part
-        if part is not None:
-            part.unsettled[tag] = None
-            if self._bytes < MOST_BYTES:
-                part.deliveries.append(AmqpDelivery(part, self._queue, tag, redelivered, header, body, exchange, key))
+        self._unsettled_count += 1
+        self._delivered_count += 1
+        self._last_was_redelivered = redelivered
+        self._largest_body_bytes = max(self._largest_body_bytes, len(body))
+        batch = self._batch
+        if batch is not None:
+            batch.unsettled[tag] = None
+            if self._bytes < MAX_BROWSE_BYTES:
+                batch.deliveries.append(AmqpDelivery(batch, self._queue, tag, redelivered, header, body, exchange, key))
             self._bytes += len(body)
-        self._more.set()
+        self._delivery_event.set()

@@ -24,22 +24,22 @@ from meshq.adapters.amqp import frames
 from meshq.adapters.amqp.channel import Channel
 from meshq.adapters.amqp.connection import FastConnection
 from meshq.core.protocol.message import DecodeError
-from meshq.core.protocol.topology import CONSUMER, DELAY, holds_calls, shared
+from meshq.core.protocol.topology import CONSUMER_TAG, DELAY_EXCHANGE, is_call_queue, shared_topology
 from meshq.core.subscriptions.model import Offset
 from meshq.interfaces import Delivery
-from meshq.tasks import settle
+from meshq.tasks import resolve_future
 
 
-class Receiver(Protocol):
+class DeliverySettler(Protocol):
     """The consumer that received a delivery."""
 
     @property
-    def live(self) -> bool: ...
+    def is_open(self) -> bool: ...
     def settle(self, tag: int, requeue: bool) -> None: ...
 
 
 class _Settled:
-    live = False
+    is_open = False
 
     def settle(self, tag: int, requeue: bool) -> None:
         pass
@@ -54,13 +54,13 @@ class AmqpDelivery:
     __slots__ = (
         "_exchange",
         "_header",
-        "_key",
+        "_routing_key",
         "_settler",
         "_tag",
+        "attachment",
         "body",
         "content_type",
         "correlation_id",
-        "held",
         "message_id",
         "priority",
         "queue",
@@ -71,7 +71,7 @@ class AmqpDelivery:
 
     def __init__(
         self,
-        settler: Receiver | None,
+        settler: DeliverySettler | None,
         queue: str,
         tag: int,
         redelivered: bool,
@@ -80,25 +80,25 @@ class AmqpDelivery:
         exchange: bytes,
         key: bytes,
     ) -> None:
-        properties = frames.read_header(header)
+        properties = frames.parse_header(header)
         self.content_type, self.correlation_id, self.reply_to, self.message_id, user_id, self.priority = properties
         self._settler = settler
         self._tag = tag
         self._header = header
         self._exchange = exchange
-        self._key = key
-        self.held: object = None
+        self._routing_key = key
+        self.attachment: object = None
         self.queue = queue
         self.redelivered = redelivered
         self.body = body
-        self.user_id = user_id if came_straight(queue, exchange, header) else ""
+        self.user_id = user_id if is_user_id_trusted(queue, exchange, header) else ""
 
     @property
-    def live(self) -> bool:
-        return self._settler is None or self._settler.live
+    def can_settle(self) -> bool:
+        return self._settler is None or self._settler.is_open
 
     @property
-    def deliveries(self) -> int | None:
+    def delivery_count(self) -> int | None:
         try:
             count = (read_properties(self._header).headers or {}).get("x-delivery-count", 0)
         except DecodeError:
@@ -110,11 +110,13 @@ class AmqpDelivery:
         return self._header[12:]
 
     def properties(self) -> dict[str, Any]:
-        found = {name: value for name, value in (("exchange", self._exchange), ("routing_key", self._key)) if value}
-        told = vars(read_properties(self._header))
-        if told["timestamp"] is not None and told["timestamp"] >= 2**63:
-            told["timestamp"] -= 2**64
-        return found | {name: _sign_timestamps(value) for name, value in told.items() if value is not None}
+        routing = {
+            name: value for name, value in (("exchange", self._exchange), ("routing_key", self._routing_key)) if value
+        }
+        decoded = vars(read_properties(self._header))
+        if decoded["timestamp"] is not None and decoded["timestamp"] >= 2**63:
+            decoded["timestamp"] -= 2**64
+        return routing | {name: _fix_negative_timestamps(value) for name, value in decoded.items() if value is not None}
 
     def ack(self) -> None:
         if self._settler is not None:
@@ -127,45 +129,45 @@ class AmqpDelivery:
             settler.settle(self._tag, requeue=True)
 
 
-LAST_ACKS = 1.0
+ACK_LINGER_SECONDS = 1.0
 """Seconds from the last acknowledgement until its channel closes. The channel tells a quorum queue of 32
 acknowledgements at a time. If it closes earlier, it loses the rest: closed at once after 300, it gave back 268
 acknowledged messages (3.10)."""
 COMMAND_WINDOW = 32
 """Unconfirmed commands that a channel sends to a quorum queue before it buffers the rest (RabbitMQ's
 `quorum_commands_soft_limit`)."""
-LEAVES_WITHIN = 5.0
+MAX_CANCEL_DELAY_SECONDS = 5.0
 """The most seconds from stopping a consumer of calls to cancelling it, if calls keep coming without using up its
 prefetch."""
-QUIET = 0.25
+QUIET_PERIOD_SECONDS = 0.25
 """No call is on its way after this many seconds without a new one, if the broker has answered a request in between."""
-GONE_WITHIN = LEAVES_WITHIN + QUIET + LAST_ACKS + 2.0
+CONSUMER_STOP_TIMEOUT_SECONDS = MAX_CANCEL_DELAY_SECONDS + QUIET_PERIOD_SECONDS + ACK_LINGER_SECONDS + 2.0
 """The most seconds until a responsive broker knows that a stopped consumer is gone."""
-PLENTY = 64
+MIN_UNSETTLED_FOR_ACK_BATCHING = 64
 """A consumer lets acknowledgements wait for each other while it has this many unsettled messages, and half of its
 prefetch. A quorum queue writes each frame of acknowledgements to the disks of all its members, which costs as much as
 delivering 50 messages."""
-GATHER = 0.02
+MAX_ACK_DELAY_SECONDS = 0.02
 """The most seconds that an acknowledgement waits for others."""
-AGAIN_BYTES = 16 * 2**20
+MAX_REDELIVERED_BYTES = 16 * 2**20
 """The most bytes of calls that are kept until their consumer is cancelled."""
 
 
 @dataclass(slots=True, eq=False)
-class _Leaving:
+class _PendingCancel:
     """The messages that reach a consumer of calls after it was stopped."""
 
-    until: float
-    over: "asyncio.Future[None]"
+    deadline: float
+    done: "asyncio.Future[None]"
     cancelled: bool = False
     """The cancellation was sent."""
     tags: set[int] = field(default_factory=set)
-    idents: set[str] = field(default_factory=set)
-    again: list[AmqpDelivery] = field(default_factory=list)
+    message_ids: set[str] = field(default_factory=set)
+    redelivered: list[AmqpDelivery] = field(default_factory=list)
     """Messages that came back after they were returned. No other consumer took them, so they would go round for
     ever."""
-    again_bytes: int = 0
-    settled: list[tuple[int, bool]] = field(default_factory=list)
+    redelivered_bytes: int = 0
+    deferred_settlements: list[tuple[int, bool]] = field(default_factory=list)
     """(tag, requeue)"""
 
 
@@ -198,193 +200,206 @@ class ChannelConsumer:
         self._in_order = in_order
         self._loop = asyncio.get_running_loop()
         self._prefetch = 0
-        self._came_at = 0.0
+        self._last_delivery_at = 0.0
         """When the last delivery came; at first, when the consumer began."""
-        self._leaving: _Leaving | None = None
+        self._pending_cancel: _PendingCancel | None = None
         """Set between stop and cancellation."""
-        self._came_late = False
-        self._of_log = False
-        self._early: deque[AmqpDelivery] = deque()
+        self._has_late_deliveries = False
+        self._is_stream = False
+        self._buffered: deque[AmqpDelivery] = deque()
         """The deliveries of a log beyond the prefetch."""
         self._consuming = False
-        self._settling = AckBatcher(connection, channel)
+        self._ack_batcher = AckBatcher(connection, channel)
         self._outstanding = 0
         self._stopped = False
         self._ended = False
         """No more messages can come."""
         self._closing = False
         self.cancelled: asyncio.Future[None] = self._loop.create_future()
-        channel.inner.add_on_cancel_callback(lambda _: self.drop())
+        channel.inner.add_on_cancel_callback(lambda _: self.on_queue_deleted())
         connection.on_deliver[channel.number] = self._on_content
 
     async def start(self, prefetch: int, offset: Offset | None) -> None:
-        """Only a log has an `offset`. `stop` may be called meanwhile. Raises ChannelLost, TimeoutError."""
+        """Only a log has an `offset`. `stop` may be called meanwhile. Raises ChannelClosedError, TimeoutError."""
         await self.channel.call(self.channel.inner.basic_qos, prefetch_count=prefetch)
         if self._stopped:
             return
         self._prefetch = prefetch
-        self._of_log = offset is not None
-        self._came_at = self._loop.time()
+        self._is_stream = offset is not None
+        self._last_delivery_at = self._loop.time()
         self._consuming = True
-        arguments = {"x-stream-offset": offset} if self._of_log else {}
-        await self.channel.consume(self._queue, consumer_tag=CONSUMER, arguments=arguments)
+        arguments = {"x-stream-offset": offset} if self._is_stream else {}
+        await self.channel.consume(self._queue, consumer_tag=CONSUMER_TAG, arguments=arguments)
 
     @property
-    def live(self) -> bool:
-        return not self.channel.lost.done()
+    def is_open(self) -> bool:
+        return not self.channel.closed.done()
 
     def stop(self) -> None:
         """Take only the deliveries that are on their way. The channel closes once all are settled. If they were
         returned here, they would come back marked as redelivered, as if they might have started."""
-        if self._stopped or not self.live:
+        if self._stopped or not self.is_open:
             return
         self._stopped = True
-        self._settling.flush()
-        if holds_calls(self._queue):
-            self._leaving = _Leaving(self._loop.time() + LEAVES_WITHIN, self._loop.create_future())
-            self._leave()
+        self._ack_batcher.flush()
+        if is_call_queue(self._queue):
+            self._pending_cancel = _PendingCancel(
+                self._loop.time() + MAX_CANCEL_DELAY_SECONDS, self._loop.create_future()
+            )
+            self._cancel_when_quiet()
         else:
             self._cancel()
 
-    async def left(self) -> None:
+    async def wait_stopped(self) -> None:
         """After `stop`: wait for the cancellation, and until the queue knows the outcome of all settled messages."""
-        if self._leaving is not None:
-            await asyncio.wait((self._leaving.over, self.channel.lost), return_when=asyncio.FIRST_COMPLETED)
-        if self.live:
-            self._settling.flush()
-            await asyncio.sleep(LAST_ACKS if self._came_late else self._settling.close_delay)
+        if self._pending_cancel is not None:
+            await asyncio.wait((self._pending_cancel.done, self.channel.closed), return_when=asyncio.FIRST_COMPLETED)
+        if self.is_open:
+            self._ack_batcher.flush()
+            await asyncio.sleep(ACK_LINGER_SECONDS if self._has_late_deliveries else self._ack_batcher.close_delay)
 
-    def _leave(self, *, just_came: bool = False) -> None:
+    def _cancel_when_quiet(self, *, just_delivered: bool = False) -> None:
         """Cancel the consumer if no message is on its way. If that takes too long to find out, cancel it just after a
         message came: the next one goes to another consumer, because the queue serves them in turn."""
-        leaving = self._leaving
-        if leaving is None or leaving.cancelled:
+        pending_cancel = self._pending_cancel
+        if pending_cancel is None or pending_cancel.cancelled:
             return
-        now, came_at = self._loop.time(), self._came_at
-        late = now >= leaving.until and (just_came or now >= came_at + QUIET)
-        if not self.channel.inner.is_open or self._outstanding >= self._prefetch or late:
-            leaving.cancelled = True
+        now, last_delivery_at = self._loop.time(), self._last_delivery_at
+        overdue = now >= pending_cancel.deadline and (just_delivered or now >= last_delivery_at + QUIET_PERIOD_SECONDS)
+        if not self.channel.inner.is_open or self._outstanding >= self._prefetch or overdue:
+            pending_cancel.cancelled = True
             self._cancel()
-        elif now < came_at + QUIET:
-            self._loop.call_later(QUIET, self._leave)
+        elif now < last_delivery_at + QUIET_PERIOD_SECONDS:
+            self._loop.call_later(QUIET_PERIOD_SECONDS, self._cancel_when_quiet)
         else:  # the broker sends the messages of this channel before its answer
 
-            def on_answer(_: object) -> None:
-                if self._came_at == came_at:
-                    leaving.until = 0.0
-                self._leave()
+            def on_qos_ok(_: object) -> None:
+                if self._last_delivery_at == last_delivery_at:
+                    pending_cancel.deadline = 0.0
+                self._cancel_when_quiet()
 
-            self.channel.inner.basic_qos(prefetch_count=self._prefetch, callback=on_answer)
+            self.channel.inner.basic_qos(prefetch_count=self._prefetch, callback=on_qos_ok)
 
     def _cancel(self) -> None:
         if self.channel.inner.is_open and self._consuming and not self._in_order:
-            self.channel.inner.basic_cancel(CONSUMER, callback=lambda _: self._end())
+            self.channel.inner.basic_cancel(CONSUMER_TAG, callback=lambda _: self._end())
         else:
             self._end()
 
     def _end(self) -> None:
         self._stopped = self._ended = True
-        leaving, self._leaving = self._leaving, None
-        if leaving is not None:
-            leaving.over.set_result(None)
-            for tag, requeue in leaving.settled:
+        pending_cancel, self._pending_cancel = self._pending_cancel, None
+        if pending_cancel is not None:
+            pending_cancel.done.set_result(None)
+            for tag, requeue in pending_cancel.deferred_settlements:
                 self.settle(tag, requeue)
-            for delivery in leaving.again:
+            for delivery in pending_cancel.redelivered:
                 self._on_delivery(delivery)
         self._close_when_settled()
 
     def settle(self, tag: int, requeue: bool) -> None:
-        if self._leaving is not None and tag in self._leaving.tags:
-            self._leaving.settled.append((tag, requeue))
+        if self._pending_cancel is not None and tag in self._pending_cancel.tags:
+            self._pending_cancel.deferred_settlements.append((tag, requeue))
             return
         self._outstanding -= 1
-        if not self.live:
+        if not self.is_open:
             return
         if not requeue:
             # In an ordered queue the next message of a key must not start long before this one is acknowledged.
-            may_wait = self._outstanding >= max(PLENTY, self._prefetch // 2) and not (self._stopped or self._in_order)
-            self._settling.ack(tag, self._prefetch // 4 if may_wait else 1)
+            can_batch = self._outstanding >= max(MIN_UNSETTLED_FOR_ACK_BATCHING, self._prefetch // 2) and not (
+                self._stopped or self._in_order
+            )
+            self._ack_batcher.ack(tag, self._prefetch // 4 if can_batch else 1)
         elif not (self._stopped and self._in_order):  # such a message would come back behind the others
-            self._settling.requeue(tag)
-        if self._early:
-            self._loop.call_soon(self._hand_on)
+            self._ack_batcher.requeue(tag)
+        if self._buffered:
+            self._loop.call_soon(self._deliver_buffered)
         if self._ended:
             self._close_when_settled()
 
     def _on_content(self, tag: int, redelivered: bool, header: bytes, body: bytes, exchange: bytes, key: bytes) -> None:
-        if self._stopped and (self._in_order or self._of_log):
+        if self._stopped and (self._in_order or self._is_stream):
             return  # the queue gets it back when the channel closes
         delivery = AmqpDelivery(self, self._queue, tag, redelivered, header, body, exchange, key)
-        if not self._of_log:
+        if not self._is_stream:
             self._outstanding += 1
-            self._came_at = self._loop.time()
-            if self._leaving is None:
+            self._last_delivery_at = self._loop.time()
+            if self._pending_cancel is None:
                 self._on_delivery(delivery)
             else:
-                self._come_late(self._leaving, tag, delivery)
+                self._on_late_delivery(self._pending_cancel, tag, delivery)
         else:
-            self._early.append(delivery)
-            self._hand_on()
+            self._buffered.append(delivery)
+            self._deliver_buffered()
 
-    def _come_late(self, leaving: _Leaving, tag: int, delivery: AmqpDelivery) -> None:
-        self._came_late = True
-        leaving.tags.add(tag)
-        if delivery.message_id in leaving.idents and leaving.again_bytes < AGAIN_BYTES:
-            leaving.again.append(delivery)
-            leaving.again_bytes += len(delivery.body)
+    def _on_late_delivery(self, pending_cancel: _PendingCancel, tag: int, delivery: AmqpDelivery) -> None:
+        self._has_late_deliveries = True
+        pending_cancel.tags.add(tag)
+        if (
+            delivery.message_id in pending_cancel.message_ids
+            and pending_cancel.redelivered_bytes < MAX_REDELIVERED_BYTES
+        ):
+            pending_cancel.redelivered.append(delivery)
+            pending_cancel.redelivered_bytes += len(delivery.body)
         else:
-            leaving.idents.add(delivery.message_id)
+            pending_cancel.message_ids.add(delivery.message_id)
             self._on_delivery(delivery)
-        if self._outstanding >= self._prefetch or self._came_at >= leaving.until:
-            self._leave(just_came=True)
+        if self._outstanding >= self._prefetch or self._last_delivery_at >= pending_cancel.deadline:
+            self._cancel_when_quiet(just_delivered=True)
 
-    def _hand_on(self) -> None:
-        while self._early and self._outstanding < self._prefetch and not self._stopped:
+    def _deliver_buffered(self) -> None:
+        while self._buffered and self._outstanding < self._prefetch and not self._stopped:
             self._outstanding += 1
-            self._on_delivery(self._early.popleft())
+            self._on_delivery(self._buffered.popleft())
 
-    def drop(self) -> None:
+    def on_queue_deleted(self) -> None:
         """The queue was deleted. Settling its deliveries has no effect."""
-        settle(self.cancelled, None)
+        resolve_future(self.cancelled, None)
         self._end()
 
     def _close_when_settled(self) -> None:
-        if self._outstanding > 0 or not self.live or self._closing:
+        if self._outstanding > 0 or not self.is_open or self._closing:
             return
         self._closing = True
-        self._settling.flush()
+        self._ack_batcher.flush()
         # The next consumer of an `in_order` queue waits for this channel, so it closes as early as possible.
-        if delay := self._settling.close_delay if self._in_order else LAST_ACKS:
+        if delay := self._ack_batcher.close_delay if self._in_order else ACK_LINGER_SECONDS:
             self._loop.call_later(delay, self.channel.close)
         else:
             self.channel.close()
 
 
-_EXCHANGES = frozenset(["", *(exchange.name for exchange in shared().exchanges)])
-_ENCODED = frozenset(name.encode() for name in _EXCHANGES)
+_TRUSTED_EXCHANGES = frozenset(["", *(exchange.name for exchange in shared_topology().exchanges)])
+_TRUSTED_EXCHANGES_ENCODED = frozenset(name.encode() for name in _TRUSTED_EXCHANGES)
 
 
-def came_straight(queue: str, exchange: bytes, header: bytes) -> bool:
+def is_user_id_trusted(queue: str, exchange: bytes, header: bytes) -> bool:
     """Whether `user_id` can be trusted (see the module's docstring). `exchange` is that of the delivery, `header` the
     payload of its content header frame."""
-    return exchange in _ENCODED and not (
-        b"x-death" in header and frames.has_headers(header) and _strayed(queue, header)
+    return exchange in _TRUSTED_EXCHANGES_ENCODED and not (
+        b"x-death" in header and frames.has_headers(header) and _has_foreign_hop(queue, header)
     )
 
 
-def _strayed(queue: str, header: bytes) -> bool:
+def _has_foreign_hop(queue: str, header: bytes) -> bool:
     """Whether the message has been in a queue, or was published to an exchange, that belongs to another service."""
     try:
         deaths = (read_properties(header).headers or {}).get("x-death")
     except DecodeError:  # an unreadable list proves nothing
         return True
-    own = ".".join(queue.split(".")[:2]) + "."
-    return not isinstance(deaths, list) or not all(isinstance(death, dict) and _known(death, own) for death in deaths)
+    service_prefix = ".".join(queue.split(".")[:2]) + "."
+    return not isinstance(deaths, list) or not all(
+        isinstance(death, dict) and _is_trusted_hop(death, service_prefix) for death in deaths
+    )
 
 
-def _known(death: dict[str, object], own: str) -> bool:
+def _is_trusted_hop(death: dict[str, object], service_prefix: str) -> bool:
     queue, exchange = death.get("queue"), death.get("exchange")
-    return isinstance(queue, str) and queue.startswith((f"{DELAY}.", own)) and exchange in _EXCHANGES
+    return (
+        isinstance(queue, str)
+        and queue.startswith((f"{DELAY_EXCHANGE}.", service_prefix))
+        and exchange in _TRUSTED_EXCHANGES
+    )
 
 
 class AckBatcher:
@@ -395,12 +410,12 @@ class AckBatcher:
     def __init__(self, connection: FastConnection, channel: Channel) -> None:
         self._connection = connection
         self._channel = channel
-        self._low = 0
+        self._settled_up_to = 0
         """All tags up to this one are settled."""
         self._settled: set[int] = set()
-        """Settled tags above `_low`; `_unsent` has the acknowledgements that are not sent yet."""
+        """Settled tags above `_settled_up_to`; `_unsent` has the acknowledgements that are not sent yet."""
         self._unsent: list[int] = []
-        self._due = False
+        self._flush_scheduled = False
         """Whether the next turn of the loop sends `_unsent`."""
         self._timer: asyncio.TimerHandle | None = None
         self._sent_at: deque[float] = deque(maxlen=COMMAND_WINDOW)
@@ -408,53 +423,55 @@ class AckBatcher:
 
     @property
     def close_delay(self) -> float:
-        """Seconds until the channel can close without losing acknowledgements that were flushed (see LAST_ACKS)."""
+        """Seconds until the channel can close without losing acknowledgements that were flushed (see ACK_LINGER_SECONDS)."""
         if len(self._sent_at) < COMMAND_WINDOW:
             return 0.0
-        return max(0.0, self._sent_at[0] + LAST_ACKS - asyncio.get_running_loop().time())
+        return max(0.0, self._sent_at[0] + ACK_LINGER_SECONDS - asyncio.get_running_loop().time())
 
-    def ack(self, tag: int, together: int = 1) -> None:
-        """Send in the next turn once `together` acknowledgements are unsent, and after GATHER at the latest."""
+    def ack(self, tag: int, batch_size: int = 1) -> None:
+        """Send in the next turn once `batch_size` acknowledgements are unsent, and after GATHER at the latest."""
         self._unsent.append(tag)
-        if self._due:
+        if self._flush_scheduled:
             return
-        if len(self._unsent) >= together:
-            self._due = True
+        if len(self._unsent) >= batch_size:
+            self._flush_scheduled = True
             asyncio.get_running_loop().call_soon(self.flush)
         elif self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(GATHER, self.flush)
+            self._timer = asyncio.get_running_loop().call_later(MAX_ACK_DELAY_SECONDS, self.flush)
 
     def requeue(self, tag: int) -> None:
         # Send the earlier acknowledgements first: a later `multiple` would cover this tag.
         self.flush()
-        self._write([frames.requeue(self._channel.number, tag)])
+        self._write([frames.encode_requeue(self._channel.number, tag)])
         self._settled.add(tag)
         self._advance()
 
     def flush(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        unsent, self._unsent, self._due, self._timer = self._unsent, [], False, None
+        unsent, self._unsent, self._flush_scheduled, self._timer = self._unsent, [], False, None
         if not unsent or not self._channel.inner.is_open:
             return
-        fresh = set(unsent)
-        self._settled |= fresh
-        covered = [tag for tag in range(self._low + 1, self._advance() + 1) if tag in fresh]
-        out = []
+        new_tags = set(unsent)
+        self._settled |= new_tags
+        covered = [tag for tag in range(self._settled_up_to + 1, self._advance() + 1) if tag in new_tags]
+        encoded_frames = []
         if covered:
-            out.append(frames.ack(self._channel.number, covered[-1], multiple=len(covered) > 1))
-        out += [frames.ack(self._channel.number, tag, multiple=False) for tag in unsent if tag > self._low]
-        self._write(out)
+            encoded_frames.append(frames.encode_ack(self._channel.number, covered[-1], multiple=len(covered) > 1))
+        encoded_frames += [
+            frames.encode_ack(self._channel.number, tag, multiple=False) for tag in unsent if tag > self._settled_up_to
+        ]
+        self._write(encoded_frames)
 
-    def _write(self, out: list[bytes]) -> None:
-        self._sent_at.extend([asyncio.get_running_loop().time()] * len(out))
-        self._connection.write(b"".join(out))
+    def _write(self, encoded_frames: list[bytes]) -> None:
+        self._sent_at.extend([asyncio.get_running_loop().time()] * len(encoded_frames))
+        self._connection.write(b"".join(encoded_frames))
 
     def _advance(self) -> int:
-        while self._low + 1 in self._settled:
-            self._low += 1
-            self._settled.discard(self._low)
-        return self._low
+        while self._settled_up_to + 1 in self._settled:
+            self._settled_up_to += 1
+            self._settled.discard(self._settled_up_to)
+        return self._settled_up_to
 
 
 def read_properties(header: bytes) -> BasicProperties:
@@ -466,14 +483,14 @@ def read_properties(header: bytes) -> BasicProperties:
         raise DecodeError(f"its properties cannot be read: {type(error).__name__}: {str(error)[:200]}") from error
 
 
-def _sign_timestamps(value: Any) -> Any:
+def _fix_negative_timestamps(value: Any) -> Any:
     """Decode timestamps before 1970. Clients write them as signed numbers, and pika returns them as unsigned integers,
     which no other field type can make so large."""
     match value:
         case dict():
-            return {name: _sign_timestamps(item) for name, item in value.items()}
+            return {name: _fix_negative_timestamps(item) for name, item in value.items()}
         case list():
-            return [_sign_timestamps(item) for item in value]
+            return [_fix_negative_timestamps(item) for item in value]
         case int() if value >= 2**63:
             try:
                 return datetime.fromtimestamp(0, UTC) + timedelta(seconds=value - 2**64)

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from pika.spec import BasicProperties
 
-from meshq.core.interop.amqp_mapping import LONGEST_EXPIRATION
+from meshq.core.interop.amqp_mapping import MAX_EXPIRATION_MS
 from meshq.core.protocol.message import CONTENT_TYPE
 from meshq.interfaces import Publication
 
@@ -58,7 +58,7 @@ class Properties(NamedTuple):
     priority: int | None = None
 
 
-def short(text: str) -> bytes:
+def encode_shortstr(text: str) -> bytes:
     """A short string: its length in a byte, then UTF-8. Raises ValueError over 255 bytes."""
     data = text.encode()
     if len(data) > 255:
@@ -66,66 +66,76 @@ def short(text: str) -> bytes:
     return bytes((len(data),)) + data
 
 
-def publish_method(channel: int, exchange: str, key: str, mandatory: bool) -> bytes:
+def encode_publish(channel: int, exchange: str, key: str, mandatory: bool) -> bytes:
     """A whole Basic.Publish frame."""
-    payload = b"\x00\x3c\x00\x28\x00\x00" + short(exchange) + short(key) + (b"\x01" if mandatory else b"\x00")
+    payload = (
+        b"\x00\x3c\x00\x28\x00\x00"
+        + encode_shortstr(exchange)
+        + encode_shortstr(key)
+        + (b"\x01" if mandatory else b"\x00")
+    )
     return _FRAME.pack(FRAME_METHOD, channel, len(payload)) + payload + b"\xce"
 
 
-def content(channel: int, flags: int, properties: bytes, body: bytes, frame_max: int) -> bytes:
+def encode_content(channel: int, flags: int, properties: bytes, body: bytes, frame_max: int) -> bytes:
     """The header frame and the body frames of a message. `properties` are encoded in the order of the flags."""
     size = len(body)
     header = _HEADER.pack(FRAME_HEADER, channel, 14 + len(properties), 60, 0, size, flags)
-    room = frame_max - FRAME_OVERHEAD
-    if size <= room:
+    max_chunk_bytes = frame_max - FRAME_OVERHEAD
+    if size <= max_chunk_bytes:
         if not size:
             return b"%b%b\xce" % (header, properties)
         return b"%b%b\xce%b%b\xce" % (header, properties, _FRAME.pack(FRAME_BODY, channel, size), body)
     parts = [header, properties, b"\xce"]
-    for start in range(0, size, room):
-        piece = body[start : start + room]
-        parts += (_FRAME.pack(FRAME_BODY, channel, len(piece)), piece, b"\xce")
+    for start in range(0, size, max_chunk_bytes):
+        chunk = body[start : start + max_chunk_bytes]
+        parts += (_FRAME.pack(FRAME_BODY, channel, len(chunk)), chunk, b"\xce")
     return b"".join(parts)
 
 
-def ack(channel: int, tag: int, multiple: bool) -> bytes:
+def encode_ack(channel: int, tag: int, multiple: bool) -> bytes:
     return _ACK.pack(FRAME_METHOD, channel, 13, ACK, tag, multiple, FRAME_END)
 
 
-def requeue(channel: int, tag: int) -> bytes:
+def encode_requeue(channel: int, tag: int) -> bytes:
     """Basic.Nack for one message, which returns to its queue."""
     return _ACK.pack(FRAME_METHOD, channel, 13, NACK, tag, 0b10, FRAME_END)
 
 
-def read_frame(data: bytes, at: int) -> tuple[int, int, int, int] | None:
-    """(type, channel, start of payload, end of payload) of the frame at `at`; None if a part is still to come."""
-    if len(data) - at < 7:
+def parse_frame(data: bytes, offset: int) -> tuple[int, int, int, int] | None:
+    """(type, channel, start of payload, end of payload) of the frame at `offset`; None if a part is still to come."""
+    if len(data) - offset < 7:
         return None
-    kind, channel, size = _FRAME.unpack_from(data, at)
-    start = at + 7
+    kind, channel, size = _FRAME.unpack_from(data, offset)
+    start = offset + 7
     end = start + size
     return None if end >= len(data) else (kind, channel, start, end)
 
 
-def claimed_size(data: bytes, at: int) -> int:
-    """The length of the frame at `at`, as its head claims; 0 if the head is incomplete."""
-    return 0 if len(data) - at < 7 else int.from_bytes(data[at + 3 : at + 7], "big") + FRAME_OVERHEAD
+def peek_frame_size(data: bytes, offset: int) -> int:
+    """The length of the frame at `offset`, as its head claims; 0 if the head is incomplete."""
+    return 0 if len(data) - offset < 7 else int.from_bytes(data[offset + 3 : offset + 7], "big") + FRAME_OVERHEAD
 
 
-def read_deliver(payload: bytes) -> tuple[int, bool, bytes, bytes]:
+def parse_deliver(payload: bytes) -> tuple[int, bool, bytes, bytes]:
     """(delivery tag, redelivered, exchange, routing key) of a Basic.Deliver. The channel identifies the consumer."""
-    at = 5 + payload[4]
-    end = at + 10 + payload[at + 9]
+    offset = 5 + payload[4]
+    end = offset + 10 + payload[offset + 9]
     key = payload[end + 1 : end + 1 + payload[end]]
-    return int.from_bytes(payload[at : at + 8], "big"), bool(payload[at + 8] & 1), payload[at + 10 : end], key
+    return (
+        int.from_bytes(payload[offset : offset + 8], "big"),
+        bool(payload[offset + 8] & 1),
+        payload[offset + 10 : end],
+        key,
+    )
 
 
-def read_return(payload: bytes) -> tuple[str, str]:
+def parse_return(payload: bytes) -> tuple[str, str]:
     """(exchange, routing key) of a Basic.Return."""
-    at = 7 + payload[6]
-    end = at + 1 + payload[at]
-    exchange, key = payload[at + 1 : end], payload[end + 1 : end + 1 + payload[end]]
-    return exchange.decode("utf-8", _NOT_UTF8), key.decode("utf-8", _NOT_UTF8)
+    offset = 7 + payload[6]
+    end = offset + 1 + payload[offset]
+    exchange, key = payload[offset + 1 : end], payload[end + 1 : end + 1 + payload[end]]
+    return exchange.decode("utf-8", _DECODE_ERROR_HANDLER), key.decode("utf-8", _DECODE_ERROR_HANDLER)
 
 
 def has_headers(header: bytes) -> bool:
@@ -134,81 +144,81 @@ def has_headers(header: bytes) -> bool:
     return bool(header[12] & FLAG_HEADERS >> 8)
 
 
-def read_confirm(payload: bytes) -> tuple[int, bool]:
+def parse_confirm(payload: bytes) -> tuple[int, bool]:
     """(delivery tag, multiple) of a Basic.Ack or Basic.Nack."""
     return int.from_bytes(payload[4:12], "big"), bool(payload[12] & 1)
 
 
-def _question_mark(error: UnicodeError) -> tuple[str, int]:
+def _replace_with_question_mark(error: UnicodeError) -> tuple[str, int]:
     assert isinstance(error, UnicodeDecodeError)
     return "?", error.end
 
 
 # Unlike "replace", this never makes a text longer. A reply_to must fit again when it is written.
-_NOT_UTF8 = "meshq.question_mark"
-codecs.register_error(_NOT_UTF8, _question_mark)
+_DECODE_ERROR_HANDLER = "meshq.question_mark"
+codecs.register_error(_DECODE_ERROR_HANDLER, _replace_with_question_mark)
 
 
-def read_header(payload: bytes) -> Properties:
+def parse_header(payload: bytes) -> Properties:
     """The properties in a content header. Raises IndexError if the header is cut off. Three more flags exist,
     but nothing here needs them."""
     flags = payload[12] << 8 | payload[13]
-    at = 14
+    offset = 14
     content_type = correlation_id = reply_to = message_id = user_id = ""
     priority = None
     if flags & FLAG_CONTENT_TYPE:
-        end = at + 1 + payload[at]
-        content_type, at = payload[at + 1 : end].decode("utf-8", _NOT_UTF8), end
+        end = offset + 1 + payload[offset]
+        content_type, offset = payload[offset + 1 : end].decode("utf-8", _DECODE_ERROR_HANDLER), end
     if flags & FLAG_ENCODING:
-        at += 1 + payload[at]
+        offset += 1 + payload[offset]
     if flags & FLAG_HEADERS:
-        at += 4 + int.from_bytes(payload[at : at + 4], "big")
+        offset += 4 + int.from_bytes(payload[offset : offset + 4], "big")
     if flags & FLAG_DELIVERY_MODE:
-        at += 1
+        offset += 1
     if flags & FLAG_PRIORITY:
-        priority, at = payload[at], at + 1
+        priority, offset = payload[offset], offset + 1
     if flags & FLAG_CORRELATION_ID:
-        end = at + 1 + payload[at]
-        correlation_id, at = payload[at + 1 : end].decode("utf-8", _NOT_UTF8), end
+        end = offset + 1 + payload[offset]
+        correlation_id, offset = payload[offset + 1 : end].decode("utf-8", _DECODE_ERROR_HANDLER), end
     if flags & FLAG_REPLY_TO:
-        end = at + 1 + payload[at]
-        reply_to, at = payload[at + 1 : end].decode("utf-8", _NOT_UTF8), end
+        end = offset + 1 + payload[offset]
+        reply_to, offset = payload[offset + 1 : end].decode("utf-8", _DECODE_ERROR_HANDLER), end
     if flags & FLAG_EXPIRATION:
-        at += 1 + payload[at]
+        offset += 1 + payload[offset]
     if flags & FLAG_MESSAGE_ID:
-        end = at + 1 + payload[at]
-        message_id, at = payload[at + 1 : end].decode("utf-8", _NOT_UTF8), end
+        end = offset + 1 + payload[offset]
+        message_id, offset = payload[offset + 1 : end].decode("utf-8", _DECODE_ERROR_HANDLER), end
     if flags & FLAG_TIMESTAMP:
-        at += 8
+        offset += 8
     if flags & FLAG_TYPE:
-        at += 1 + payload[at]
+        offset += 1 + payload[offset]
     if flags & FLAG_USER_ID:
-        end = at + 1 + payload[at]
-        user_id = payload[at + 1 : end].decode("utf-8", _NOT_UTF8)
+        end = offset + 1 + payload[offset]
+        user_id = payload[offset + 1 : end].decode("utf-8", _DECODE_ERROR_HANDLER)
     return Properties(content_type, correlation_id, reply_to, message_id, user_id, priority)
 
 
-_CONTENT_TYPE = short(CONTENT_TYPE)
+_CONTENT_TYPE = encode_shortstr(CONTENT_TYPE)
 _PERSISTENT, _TRANSIENT = b"\x02", b"\x01"
-_ALWAYS = (
+_REQUIRED_FLAGS = (
     FLAG_CONTENT_TYPE | FLAG_DELIVERY_MODE | FLAG_MESSAGE_ID | FLAG_TIMESTAMP | FLAG_TYPE | FLAG_USER_ID | FLAG_APP_ID
 )
 
 
-class _Shape(NamedTuple):
+class _MessageTemplate(NamedTuple):
     """The parts that are the same for all messages of one kind to one place."""
 
     method: bytes
     flags: int
-    before: bytes
+    prefix: bytes
     """The properties before the correlation id."""
     reply_to: bytes
-    after: bytes
+    suffix: bytes
     """The properties after the timestamp."""
 
 
 @lru_cache(maxsize=4096)
-def _shape(
+def _build_template(
     channel: int,
     exchange: str,
     key: str,
@@ -217,43 +227,65 @@ def _shape(
     priority: int | None,
     mandatory: bool,
     user: str,
-    app: str,
-) -> _Shape:
-    reply = kind == "reply"
-    flags = _ALWAYS | (FLAG_CORRELATION_ID if reply else 0) | (FLAG_REPLY_TO if reply_to else 0)
-    before = _CONTENT_TYPE + (_TRANSIENT if reply else _PERSISTENT)
+    app_id: str,
+) -> _MessageTemplate:
+    is_reply = kind == "reply"
+    flags = _REQUIRED_FLAGS | (FLAG_CORRELATION_ID if is_reply else 0) | (FLAG_REPLY_TO if reply_to else 0)
+    prefix = _CONTENT_TYPE + (_TRANSIENT if is_reply else _PERSISTENT)
     if priority is not None:
         flags |= FLAG_PRIORITY
-        before += bytes((priority,))
-    return _Shape(
-        publish_method(channel, exchange, key, mandatory),
+        prefix += bytes((priority,))
+    return _MessageTemplate(
+        encode_publish(channel, exchange, key, mandatory),
         flags,
-        before,
-        short(reply_to) if reply_to else b"",
-        short(kind) + short(user) + short(app),
+        prefix,
+        encode_shortstr(reply_to) if reply_to else b"",
+        encode_shortstr(kind) + encode_shortstr(user) + encode_shortstr(app_id),
     )
 
 
-def encode(
-    publication: Publication, channel: int, mandatory: bool, user: str, app: str, seconds: int, frame_max: int
+def encode_publication(
+    publication: Publication, channel: int, mandatory: bool, user: str, app_id: str, timestamp: int, frame_max: int
 ) -> bytes:
     """All frames of one message. A reply's correlation id is the id of its request. Raises ValueError if a property is
     longer than AMQP allows."""
-    exchange, key, body, message_id, kind, reply_to, expiration_ms, priority, plain, _, encoded = publication
-    if plain is not None:
+    exchange, key, body, message_id, kind, reply_to, expiration_ms, priority, native_properties, _, encoded = (
+        publication
+    )
+    if native_properties is not None:
         if encoded is None:
-            left = None if expiration_ms is None else str(min(expiration_ms, LONGEST_EXPIRATION))
-            own = {"message_id": message_id, "reply_to": reply_to or None, "expiration": left, "priority": priority}
-            told = {**plain, **{name: value for name, value in own.items() if value is not None}}
-            encoded = b"".join(BasicProperties(**told).encode())
+            expiration_text = None if expiration_ms is None else str(min(expiration_ms, MAX_EXPIRATION_MS))
+            overrides = {
+                "message_id": message_id,
+                "reply_to": reply_to or None,
+                "expiration": expiration_text,
+                "priority": priority,
+            }
+            merged_properties = {
+                **native_properties,
+                **{name: value for name, value in overrides.items() if value is not None},
+            }
+            encoded = b"".join(BasicProperties(**merged_properties).encode())
         flags, properties = int.from_bytes(encoded[:2], "big"), encoded[2:]
-        return publish_method(channel, exchange, key, mandatory) + content(channel, flags, properties, body, frame_max)
-    method, flags, before, reply, after = _shape(channel, exchange, key, kind, reply_to, priority, mandatory, user, app)
-    ident = short(message_id)
+        return encode_publish(channel, exchange, key, mandatory) + encode_content(
+            channel, flags, properties, body, frame_max
+        )
+    method, flags, prefix, encoded_reply_to, suffix = _build_template(
+        channel, exchange, key, kind, reply_to, priority, mandatory, user, app_id
+    )
+    encoded_id = encode_shortstr(message_id)
     expiration = b""
     if expiration_ms is not None:
         flags |= FLAG_EXPIRATION
-        expiration = short(str(min(expiration_ms, LONGEST_EXPIRATION)))
-    correlation = ident if kind == "reply" else b""
-    properties = b"%b%b%b%b%b%b%b" % (before, correlation, reply, expiration, ident, seconds.to_bytes(8, "big"), after)
-    return method + content(channel, flags, properties, body, frame_max)
+        expiration = encode_shortstr(str(min(expiration_ms, MAX_EXPIRATION_MS)))
+    correlation = encoded_id if kind == "reply" else b""
+    properties = b"%b%b%b%b%b%b%b" % (
+        prefix,
+        correlation,
+        encoded_reply_to,
+        expiration,
+        encoded_id,
+        timestamp.to_bytes(8, "big"),
+        suffix,
+    )
+    return method + encode_content(channel, flags, properties, body, frame_max)

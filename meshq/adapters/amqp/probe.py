@@ -15,13 +15,13 @@ from typing import Any, NamedTuple
 import pika
 import pika.exceptions
 
-from meshq.adapters.amqp.channel import OPERATION_TIMEOUT, Channel, ChannelLost
+from meshq.adapters.amqp.channel import OPERATION_TIMEOUT, Channel, ChannelClosedError
 from meshq.adapters.amqp.connection import FastConnection
-from meshq.adapters.amqp.reconnect import GOODBYE_TIMEOUT, connection_parameters, say_goodbye
+from meshq.adapters.amqp.reconnect import CLOSE_TIMEOUT_SECONDS, build_connection_parameters, close_gracefully
 from meshq.adapters.amqp.size_probe import PRECONDITION_FAILED
 from meshq.adapters.amqp.topology import ACCESS_REFUSED
-from meshq.adapters.amqp.url import AmqpUrl, explain
-from meshq.core.diagnostics.findings import BROKER_CHANNELS, BROKER_CONNECTIONS, Finding, Health, good
+from meshq.adapters.amqp.url import AmqpUrl, describe_connection_error
+from meshq.core.diagnostics.findings import BROKER_CHANNELS, BROKER_CONNECTIONS, CheckStatus, Finding, good_finding
 from meshq.core.protocol import topology
 from meshq.interfaces import QueueStats
 
@@ -31,7 +31,7 @@ ListQueues = Callable[[], Awaitable[list[QueueStats]]]
 MAX_BODY_BYTES = 4 * 2**20
 """The default of MESHQ_MAX_BODY."""
 EXPIRES_MS = 120_000
-POLL_SECONDS = 0.5
+POLL_INTERVAL_SECONDS = 0.5
 _TOPIC = "check.v1"
 _QUORUM_HINT = (
     "meshq needs RabbitMQ 3.10 or later with all stable feature flags (rabbitmqctl enable_feature_flag all), "
@@ -43,7 +43,7 @@ class _Step(NamedTuple):
     name: str
     run: Callable[[], Awaitable[object]]
     hint: str = _QUORUM_HINT
-    severity: Health = Health.BAD
+    severity: CheckStatus = CheckStatus.BAD
 
 
 async def probe_broker(url: AmqpUrl, tls: ssl.SSLContext | None, statistics: Mapping[str, ListQueues]) -> list[Finding]:
@@ -58,17 +58,17 @@ async def probe_broker(url: AmqpUrl, tls: ssl.SSLContext | None, statistics: Map
     try:
         probe = _Probe(await connect(), connect, url.user)
     except ConnectionError as error:
-        return [Finding(Health.BAD, "cannot connect over AMQP", str(error))]
+        return [Finding(CheckStatus.BAD, "cannot connect over AMQP", str(error))]
     try:
         findings = await probe.run(statistics)
     finally:
         # On a new connection, because the broker may have closed or blocked the first.
-        await say_goodbye(probe.connection, GOODBYE_TIMEOUT)
-        probe.connection.cut()
+        await close_gracefully(probe.connection, CLOSE_TIMEOUT_SECONDS)
+        probe.connection.abort()
         remaining = await _delete(connect, probe.declared)
     if remaining:
         hint = f"delete {', '.join(remaining)} in the virtual host {url.vhost}"
-        findings.append(Finding(Health.WARNING, "the test queues may not have been deleted", hint))
+        findings.append(Finding(CheckStatus.WARNING, "the test queues may not have been deleted", hint))
     return findings
 
 
@@ -77,9 +77,11 @@ async def _connect(url: AmqpUrl, tls: ssl.SSLContext | None) -> FastConnection:
     errors = []
     for host, port in url.hosts:
         try:
-            return await FastConnection.open(connection_parameters(url, host, port, "meshq check", url.password, tls))
+            return await FastConnection.open(
+                build_connection_parameters(url, host, port, "meshq check", url.password, tls)
+            )
         except (OSError, pika.exceptions.AMQPError) as error:
-            errors.append(explain(error, url, host, port))
+            errors.append(describe_connection_error(error, url, host, port))
     raise ConnectionError("; ".join(errors))
 
 
@@ -89,12 +91,12 @@ async def _delete(connect: Connect, declared: list[tuple[str, str]]) -> list[str
     with suppress(ConnectionError):
         connection = await connect()
         for kind, name in reversed(declared):
-            with suppress(ChannelLost, TimeoutError):
+            with suppress(ChannelClosedError, TimeoutError):
                 channel = await Channel.open(connection)
                 await channel.call(getattr(channel.inner, f"{kind}_delete"), **{kind: name})
                 remaining.discard(name)
                 await _close(channel)
-        await say_goodbye(connection, GOODBYE_TIMEOUT)
+        await close_gracefully(connection, CLOSE_TIMEOUT_SECONDS)
     return sorted(remaining)
 
 
@@ -105,145 +107,151 @@ class _Probe:
         self.declared: list[tuple[str, str]] = []
         """("queue" or "exchange", name) of everything that may exist on the broker."""
         self._user = user
-        self._prefix = f"{topology.PREFIX}check-{secrets.token_hex(4)}"
-        self._exchange, self._work, self._dead = (f"{self._prefix}.{name}" for name in ("in", "work", "dead"))
+        self._prefix = f"{topology.NAME_PREFIX}check-{secrets.token_hex(4)}"
+        self._exchange, self._work_queue, self._dead_letter_queue = (
+            f"{self._prefix}.{name}" for name in ("in", "work", "dead")
+        )
         self._blocked = False
         connection.add_on_connection_blocked_callback(self._on_blocked)
 
     def _on_blocked(self, *_: object) -> None:
         self._blocked = True
-        self.connection.cut()
+        self.connection.abort()
 
     async def run(self, statistics: Mapping[str, ListQueues]) -> list[Finding]:
         required = [
             _Step("declare quorum queues, exchanges and bindings", self._declare),
-            _Step("publish with confirms and consume", self._round_trip),
+            _Step("publish with confirms and consume", self._check_round_trip),
         ]
         independent = [
-            _Step("detect unroutable messages", self._unroutable),
-            _Step("dead-letter expired messages (delays and retries)", self._expire),
-            _Step("dead-letter messages at the delivery limit", self._exceed_delivery_limit),
+            _Step("detect unroutable messages", self._check_unroutable),
+            _Step("dead-letter expired messages (delays and retries)", self._check_expiry),
+            _Step("dead-letter messages at the delivery limit", self._check_delivery_limit),
             _Step(
                 "use an exclusive reply queue",
-                self._reply,
+                self._check_reply_queue,
                 "allow exclusive classic queues in the virtual host, and check its queue limit",
             ),
             _Step(
                 f"publish a message of {MAX_BODY_BYTES // 2**20} MiB",
                 partial(self._publish, "routed.dead", bytes(MAX_BODY_BYTES)),
                 f"set max_message_size = {4 * MAX_BODY_BYTES} in rabbitmq.conf, or lower MESHQ_MAX_BODY",
-                Health.WARNING,
+                CheckStatus.WARNING,
             ),
             *(
                 _Step(
                     f"read queue statistics from {source}",
                     partial(_wait_for_statistics, list_queues),
                     "" if index else "Autoscaling cannot work without them",
-                    Health.WARNING if index else Health.BAD,
+                    CheckStatus.WARNING if index else CheckStatus.BAD,
                 )
                 for index, (source, list_queues) in enumerate(statistics.items())
             ),
             _Step(
                 "write and replay a stream",
-                self._replay,
+                self._check_stream_replay,
                 "`replay` subscriptions and event logs need streams: rabbitmqctl enable_feature_flag stream_queue",
-                Health.WARNING,
+                CheckStatus.WARNING,
             ),
             _Step(
                 f"open the {BROKER_CONNECTIONS} connections and {BROKER_CHANNELS} channels of a sidecar",
-                self._open_like_a_sidecar,
+                self._check_connection_limits,
                 "raise channel_max in rabbitmq.conf, and the connection and channel limits of the user and virtual host",
             ),
         ]
         findings = []
         for step in (*required, *independent):
-            findings.append(await self._try(step))
-            if not self.connection.is_open or (step in required and findings[-1].health is not Health.GOOD):
+            findings.append(await self._run_step(step))
+            if not self.connection.is_open or (step in required and findings[-1].status is not CheckStatus.GOOD):
                 break
         return findings
 
-    async def _try(self, step: _Step) -> Finding:
+    async def _run_step(self, step: _Step) -> Finding:
         try:
             await step.run()
-        except (ChannelLost, OSError) as error:
+        except (ChannelClosedError, OSError) as error:
             reason, hint = str(error) or f"no result within {OPERATION_TIMEOUT:g} s", step.hint
             if self._blocked:
                 reason, hint = "the broker blocks publishers", "free memory or disk: rabbitmq-diagnostics alarms"
-            elif isinstance(error, ChannelLost) and error.code == ACCESS_REFUSED:
+            elif isinstance(error, ChannelClosedError) and error.code == ACCESS_REFUSED:
                 hint = f"give the user {self._user!r} all three permissions on ^meshq\\. (rabbitmqctl set_permissions)"
-            severity = step.severity if self.connection.is_open else Health.BAD  # the later steps are not tried
+            severity = step.severity if self.connection.is_open else CheckStatus.BAD  # the later steps are not tried
             return Finding(severity, f"cannot {step.name}", f"{reason}. {hint}".strip())
-        return good(f"can {step.name}")
+        return good_finding(f"can {step.name}")
 
     async def _declare(self) -> None:
         """in -> routes (internal) -> work or dead; what `routes` cannot route goes through `lost` to dead."""
-        like = {queue.name: queue for queue in topology.service(_TOPIC, ordered=True).queues}
+        templates = {queue.name: queue for queue in topology.service_topology(_TOPIC, ordered=True).queues}
         # A leader on another node can crash a process of RabbitMQ 3.10 that all dead-lettering queues need.
-        common = {"x-expires": EXPIRES_MS, "x-queue-leader-locator": "client-local"}
-        work = {
+        common_arguments = {"x-expires": EXPIRES_MS, "x-queue-leader-locator": "client-local"}
+        work_arguments = {
             "x-dead-letter-exchange": self._exchange,
             "x-dead-letter-routing-key": "routed.dead",
             "x-delivery-limit": 1,
             "x-message-ttl": EXPIRES_MS,
         }
-        await self._declare_queue(self._dead, like[topology.key_queue(_TOPIC, 0)], common)
-        await self._declare_queue(self._work, like[topology.work_queue(_TOPIC)], common | work)
+        await self._declare_queue(self._dead_letter_queue, templates[topology.key_queue(_TOPIC, 0)], common_arguments)
+        await self._declare_queue(
+            self._work_queue, templates[topology.work_queue(_TOPIC)], common_arguments | work_arguments
+        )
         routes, lost = f"{self._prefix}.routes", f"{self._prefix}.lost"
         await self._declare_exchange(lost, exchange_type="fanout", internal=True)
-        await self._call("queue_bind", queue=self._dead, exchange=lost, routing_key="")
+        await self._call("queue_bind", queue=self._dead_letter_queue, exchange=lost, routing_key="")
         await self._declare_exchange(
             routes, exchange_type="topic", internal=True, arguments={"alternate-exchange": lost}
         )
-        await self._call("queue_bind", queue=self._dead, exchange=routes, routing_key="*.dead")
-        await self._call("queue_bind", queue=self._work, exchange=routes, routing_key="*.work")
+        await self._call("queue_bind", queue=self._dead_letter_queue, exchange=routes, routing_key="*.dead")
+        await self._call("queue_bind", queue=self._work_queue, exchange=routes, routing_key="*.work")
         await self._declare_exchange(self._exchange, exchange_type="topic")
         await self._call("exchange_bind", destination=routes, source=self._exchange, routing_key="routed.#")
 
-    async def _round_trip(self) -> None:
+    async def _check_round_trip(self) -> None:
         await self._publish("routed.work", b"work")
-        await self._receive(self._work, b"work")
+        await self._receive(self._work_queue, b"work")
 
-    async def _unroutable(self) -> None:
+    async def _check_unroutable(self) -> None:
         await self._publish("routed.lost", b"lost")
-        await self._receive(self._dead, b"lost")
+        await self._receive(self._dead_letter_queue, b"lost")
         if await self._publish("nowhere", b"", mandatory=True):
             raise OSError("the broker did not return a mandatory message; a policy may set an alternate-exchange")
 
-    async def _expire(self) -> None:
+    async def _check_expiry(self) -> None:
         await self._publish("routed.work", b"expired", expiration="1")
-        await self._receive(self._dead, b"expired")
+        await self._receive(self._dead_letter_queue, b"expired")
 
-    async def _exceed_delivery_limit(self) -> None:
+    async def _check_delivery_limit(self) -> None:
         await self._publish("routed.work", b"poison")
         for _ in range(2):
-            await self._receive(self._work, b"poison", ack=False)
-        await self._receive(self._dead, b"poison")
+            await self._receive(self._work_queue, b"poison", ack=False)
+        await self._receive(self._dead_letter_queue, b"poison")
 
-    async def _reply(self) -> None:
-        await self._use_queue("reply", topology.replies("check", "check", "0").queues[0], exclusive=True)
+    async def _check_reply_queue(self) -> None:
+        await self._check_queue("reply", topology.reply_queue_topology("check", "check", "0").queues[0], exclusive=True)
 
-    async def _replay(self) -> None:
-        await self._use_queue("stream", topology.log(_TOPIC).queues[0], arguments={"x-stream-offset": "first"})
+    async def _check_stream_replay(self) -> None:
+        await self._check_queue(
+            "stream", topology.log_topology(_TOPIC).queues[0], arguments={"x-stream-offset": "first"}
+        )
 
-    async def _open_like_a_sidecar(self) -> None:
-        second = await self._connect()
+    async def _check_connection_limits(self) -> None:
+        second_connection = await self._connect()
         try:
             for _ in range(BROKER_CHANNELS):
-                await Channel.open(second)
+                await Channel.open(second_connection)
         finally:
-            await say_goodbye(second, GOODBYE_TIMEOUT)
+            await close_gracefully(second_connection, CLOSE_TIMEOUT_SECONDS)
 
-    async def _use_queue(self, key: str, like: topology.Queue, **consume_options: Any) -> None:
+    async def _check_queue(self, key: str, template: topology.Queue, **consume_options: Any) -> None:
         name = f"{self._prefix}.{key}"
-        await self._declare_queue(name, like, {})
+        await self._declare_queue(name, template, {})
         await self._call("queue_bind", queue=name, exchange=self._exchange, routing_key=key)
         await self._publish(key, key.encode())
         await self._receive(name, key.encode(), **consume_options)
 
-    async def _declare_queue(self, name: str, like: topology.Queue, overrides: Mapping[str, object]) -> None:
-        arguments = {**dict(like.arguments), **overrides}
-        options = {"durable": like.durable, "exclusive": like.exclusive, "arguments": arguments}
-        if like.exclusive:  # it ends with the connection, and no other may delete it
+    async def _declare_queue(self, name: str, template: topology.Queue, overrides: Mapping[str, object]) -> None:
+        arguments = {**dict(template.arguments), **overrides}
+        options = {"durable": template.durable, "exclusive": template.exclusive, "arguments": arguments}
+        if template.exclusive:  # it ends with the connection, and no other may delete it
             await self._call("queue_declare", queue=name, **options)
         else:
             await self._create("queue", name, **options)
@@ -255,8 +263,8 @@ class _Probe:
         self.declared.append((kind, name))  # first, because a declaration that times out may still succeed
         try:
             await self._call(f"{kind}_declare", **{kind: name}, **options)
-        except ChannelLost as lost:
-            if lost.code in (ACCESS_REFUSED, PRECONDITION_FAILED):
+        except ChannelClosedError as error:
+            if error.code in (ACCESS_REFUSED, PRECONDITION_FAILED):
                 self.declared.pop()
             raise
 
@@ -307,7 +315,7 @@ class _Probe:
 async def _close(channel: Channel) -> None:
     """Close the channel and wait for that, so that the other steps also work under a low channel limit."""
     channel.close()
-    await asyncio.wait([channel.lost], timeout=GOODBYE_TIMEOUT)
+    await asyncio.wait([channel.closed], timeout=CLOSE_TIMEOUT_SECONDS)
 
 
 async def _wait_for_statistics(list_queues: ListQueues) -> None:
@@ -315,7 +323,7 @@ async def _wait_for_statistics(list_queues: ListQueues) -> None:
     try:
         async with asyncio.timeout(OPERATION_TIMEOUT):
             while all(queue.ready is None for queue in await list_queues()):  # noqa: ASYNC110
-                await asyncio.sleep(POLL_SECONDS)
+                await asyncio.sleep(POLL_INTERVAL_SECONDS)
     except TimeoutError:
         raise OSError(
             f"no queue reported its depth within {OPERATION_TIMEOUT:g} s: set collect_statistics_interval = 5000 in "

@@ -21,132 +21,140 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
-from meshq.adapters.amqp.channel import Channel, ChannelLost, ConfirmedChannel, Unconfirmed
+from meshq.adapters.amqp.channel import Channel, ChannelClosedError, ConfirmedChannel, UnconfirmedMessage
 from meshq.adapters.amqp.connection import FastConnection
-from meshq.adapters.amqp.frames import encode, read_header
-from meshq.interfaces import Clock, Publication, Published
-from meshq.tasks import guarded, happens
+from meshq.adapters.amqp.frames import encode_publication, parse_header
+from meshq.interfaces import Clock, Publication, PublishOutcome
+from meshq.tasks import call_logging_errors, wait_for_event
 
 logger = logging.getLogger(__name__)
 
-WINDOW_MESSAGES = 1000
-WINDOW_BYTES = 64 * 2**20
+MAX_UNCONFIRMED_MESSAGES = 1000
+MAX_UNCONFIRMED_BYTES = 64 * 2**20
 """The most durable messages and bytes that are unconfirmed at once. A window of 1,000 doubles the speed of one of 32;
 larger windows gained nothing."""
 
-SETTLING = 10.0
+STABILIZATION_SECONDS = 10.0
 """Seconds after a new connection or a refusal in which calls still need confirms: longer than an election takes."""
-JUST = 0.05
+RECENT_CONFIRM_SECONDS = 0.05
 """Seconds after a confirm in which the queue surely has the same leader."""
-LOOK_EVERY = 1.0
-SEND_AGAIN_AFTER, MAX_RESEND_DELAY = 0.1, 1.0
+CONFIRM_CHECK_INTERVAL_SECONDS = 1.0
+INITIAL_RESEND_DELAY_SECONDS, MAX_RESEND_DELAY_SECONDS = 0.1, 1.0
 """Seconds before a refused call is sent again, doubled after each attempt. The queue may have a leader by then."""
-FIRST_PAUSE, LONGEST_PAUSE = 1.0, 8.0
+INITIAL_REOPEN_BACKOFF_SECONDS, MAX_REOPEN_BACKOFF_SECONDS = 1.0, 8.0
 """Seconds before a place gets yet another channel, doubled each time: a queue may refuse for good, because of a
 limit."""
-OPENED_WITHIN = 3.0
+CHANNEL_OPEN_TIMEOUT_SECONDS = 3.0
 """Seconds. When some hundred messages wait for one channel, for example for a queue without a majority, RabbitMQ stops
 reading the whole connection. Then only a new connection helps."""
-MOST_DOUBTED = 16
+MAX_SUSPECT_DESTINATIONS = 16
 """The most places that have a channel of their own. If more fail at once, the cause is their common channel, and the
 first confirm replaces it."""
-MOST_ON_TRIAL = 10
+MAX_UNCONFIRMED_PER_SUSPECT = 10
 """The most unconfirmed messages on such a channel, so that one failing queue does not fill the window for all."""
-MOST_REMEMBERED = 10_000
+MAX_TRACKED_DESTINATIONS = 10_000
 """The most places in each table of places that calls go to. A client without meshq may get each call with another
 routing key. A full table is cleared, and the next call to each place is confirmed again."""
 
-ExchangeAndKey = tuple[str, str]
+Destination = tuple[str, str]
 """(exchange, routing key), which the code calls a place."""
 
 
 @dataclass(slots=True, eq=False)
-class _Doubt:
+class _SuspectDestination:
     """A place that refused a message, or did not confirm one in time."""
 
-    due: float
-    failed: ConfirmedChannel | None = None
+    reopen_at: float
+    failed_channel: ConfirmedChannel | None = None
     """The common channel that failed for this place."""
     channel: ConfirmedChannel | None = None
     """The place's own channel, until the broker confirms a message on it."""
-    wanting: bool = False
-    """The place needs a new channel from `due` on."""
-    pause: float = FIRST_PAUSE
+    needs_channel: bool = False
+    """The place needs a new channel from `reopen_at` on."""
+    backoff: float = INITIAL_REOPEN_BACKOFF_SECONDS
 
 
 class Publisher:
-    """`session` gives the publisher a connection; without one it refuses everything. `on_unroutable` gets the id of a
-    call given to `send` that no queue took, `on_unconfirmed` the id of one that may be lost. `outside` publishes the
+    """`run_session` gives the publisher a connection; without one it refuses everything. `on_unroutable` gets the id of a
+    call given to `send` that no queue took, `on_unconfirmed` the id of one that may be lost. `external` publishes the
     messages for clients without meshq; without it they share the channels of all others."""
 
     def __init__(
         self,
         user: str,
-        app: str,
+        app_id: str,
         clock: Clock,
         on_unroutable: Callable[[str], None],
         on_unconfirmed: Callable[[str], None],
-        outside: "Outside | None" = None,
+        external: "ExternalPublisher | None" = None,
     ) -> None:
         self._user = user
-        self._app = app
+        self._app_id = app_id
         self._clock = clock
         self._on_unroutable = on_unroutable
         self._on_unconfirmed = on_unconfirmed
-        self._outside = outside
+        self._external = external
         self._connection: FastConnection | None = None
         self._blocked = False
-        self._let_go_at = 0.0
+        self._unblocked_at = 0.0
         """When the broker last stopped blocking this connection. While it blocked, it read nothing and could confirm
         nothing."""
-        self._patience = Patience()
-        self._plain = 0
-        self._plain_places: set[ExchangeAndKey] = set()
+        self._confirm_timeout = AdaptiveConfirmTimeout()
+        self._no_confirm_channel = 0
+        self._no_confirm_destinations: set[Destination] = set()
         """Places whose calls go without confirms."""
-        self._confirmed_at: dict[ExchangeAndKey, float] = {}
+        self._confirmed_at: dict[Destination, float] = {}
         """For all other places: when the broker last confirmed a call there."""
-        self._calm_at = 0.0
-        """Until then no place joins `_plain_places`."""
-        self._common: ConfirmedChannel | None = None
+        self._stable_at = 0.0
+        """Until then no place joins `_no_confirm_destinations`."""
+        self._shared_channel: ConfirmedChannel | None = None
         """The channel with confirms for all places that have none of their own."""
         self._channels: list[ConfirmedChannel] = []
         """All open channels with confirms. An unused one stays open until its messages are settled."""
-        self._doubts: dict[ExchangeAndKey, _Doubt] = {}
-        self._unconfirmed = 0
+        self._suspects: dict[Destination, _SuspectDestination] = {}
+        self._unconfirmed_count = 0
         self._unconfirmed_bytes = 0
-        self._empty = asyncio.Event()
+        self._all_confirmed = asyncio.Event()
         """Set while nothing is unconfirmed."""
-        self._empty.set()
+        self._all_confirmed.set()
 
-    async def settled(self, timeout: float) -> None:
+    async def wait_for_confirms(self, timeout: float) -> None:
         """Wait until every published message is confirmed or refused, at most `timeout` seconds. A channel that closes
         earlier may lose messages."""
-        await happens(self._empty, timeout)
+        await wait_for_event(self._all_confirmed, timeout)
 
-    async def session(self, connection: FastConnection, ready: Callable[[], None]) -> None:
-        """Publish on this connection until it or a channel ends. Raises ChannelLost, and TimeoutError if the broker
+    async def run_session(self, connection: FastConnection, on_ready: Callable[[], None]) -> None:
+        """Publish on this connection until it or a channel ends. Raises ChannelClosedError, and TimeoutError if the broker
         does not read from this connection."""
-        plain, common = await Channel.open(connection), await self._open_confirmed(connection)
-        plain.on_refused = self._stop_writing
-        connection.on_return[plain.number] = lambda _, header: self._on_unroutable(read_header(header).message_id)
-        self._plain, self._common, self._channels = plain.number, common, [common]
+        no_confirm_channel, shared_channel = await Channel.open(connection), await self._open_confirmed(connection)
+        no_confirm_channel.on_closed_by_broker = self._stop_writing
+        connection.on_return[no_confirm_channel.number] = lambda _, header: self._on_unroutable(
+            parse_header(header).message_id
+        )
+        self._no_confirm_channel, self._shared_channel, self._channels = (
+            no_confirm_channel.number,
+            shared_channel,
+            [shared_channel],
+        )
         try:
-            await self._open_wanted(connection)
+            await self._open_suspect_channels(connection)
             self._connection = connection
-            self._calm_at = self._clock.monotonic() + SETTLING
-            ready()
+            self._stable_at = self._clock.monotonic() + STABILIZATION_SECONDS
+            on_ready()
             while True:
-                ends = [plain.lost, *(channel.lost for channel in self._channels)]
-                await asyncio.wait(ends, timeout=LOOK_EVERY, return_when=asyncio.FIRST_COMPLETED)
-                for end in ends:
-                    if end.done():
-                        raise end.result()
+                close_futures = [no_confirm_channel.closed, *(channel.closed for channel in self._channels)]
+                await asyncio.wait(
+                    close_futures, timeout=CONFIRM_CHECK_INTERVAL_SECONDS, return_when=asyncio.FIRST_COMPLETED
+                )
+                for close_future in close_futures:
+                    if close_future.done():
+                        raise close_future.result()
                 self._check_confirms()
                 if not self._blocked:
-                    await self._open_wanted(connection)
+                    await self._open_suspect_channels(connection)
         finally:
             self._detach()
-            plain.close()
+            no_confirm_channel.close()
 
     @property
     def blocked(self) -> bool:
@@ -156,166 +164,174 @@ class Publisher:
     @blocked.setter
     def blocked(self, blocked: bool) -> None:
         self._blocked = blocked
-        self._let_go_at = self._clock.monotonic()
-        if self._outside is not None:
-            self._outside.publisher.blocked = blocked
+        self._unblocked_at = self._clock.monotonic()
+        if self._external is not None:
+            self._external.publisher.blocked = blocked
 
     @property
-    def able(self) -> bool:
+    def can_publish(self) -> bool:
         connection = self._connection
         return connection is not None and not self._blocked and connection.is_open
 
     @property
-    def _writable(self) -> bool:
-        return self._connection is not None and self._connection.writable
+    def _is_writable(self) -> bool:
+        return self._connection is not None and self._connection.is_writable
 
-    def send(self, publication: Publication, resend_delay: float = SEND_AGAIN_AFTER) -> bool:
-        if not (self.able and self._writable):
+    def send(self, publication: Publication, resend_delay: float = INITIAL_RESEND_DELAY_SECONDS) -> bool:
+        if not (self.can_publish and self._is_writable):
             return False
-        if publication.plain is not None and self._outside is not None:
-            return self._outside.send(publication)
+        if publication.native_properties is not None and self._external is not None:
+            return self._external.send(publication)
         if publication.kind == "reply":
-            self._write(publication, self._plain, mandatory=False)
-        elif publication[:2] in self._plain_places or self._joins(publication[:2]):
-            self._write(publication, self._plain, mandatory=True)
+            self._write(publication, self._no_confirm_channel, mandatory=False)
+        elif publication[:2] in self._no_confirm_destinations or self._try_skip_confirms(publication[:2]):
+            self._write(publication, self._no_confirm_channel, mandatory=True)
         else:  # The window does not count calls: a table of limited size holds their callers.
-            done = partial(self._on_call, publication, self._clock.monotonic(), resend_delay)
-            self._write_confirmed(publication, done)
+            on_done = partial(self._on_call_outcome, publication, self._clock.monotonic(), resend_delay)
+            self._write_confirmed(publication, on_done)
         return True
 
-    def publish(self, publication: Publication, done: Callable[[Published], None]) -> None:
+    def publish(self, publication: Publication, on_done: Callable[[PublishOutcome], None]) -> None:
         size = len(publication.body)
-        if not self.able:
-            done(Published.AWAY)
-        elif publication.plain is not None and self._outside is not None:
-            self._outside.publish(publication, done)
+        if not self.can_publish:
+            on_done(PublishOutcome.UNAVAILABLE)
+        elif publication.native_properties is not None and self._external is not None:
+            self._external.publish(publication, on_done)
         elif (
-            not self._writable or self._unconfirmed >= WINDOW_MESSAGES or self._unconfirmed_bytes + size > WINDOW_BYTES
+            not self._is_writable
+            or self._unconfirmed_count >= MAX_UNCONFIRMED_MESSAGES
+            or self._unconfirmed_bytes + size > MAX_UNCONFIRMED_BYTES
         ):
-            done(Published.FULL)
+            on_done(PublishOutcome.FULL)
         else:
-            self._write_confirmed(publication, done)
+            self._write_confirmed(publication, on_done)
 
-    def _joins(self, place: ExchangeAndKey) -> bool:
+    def _try_skip_confirms(self, destination: Destination) -> bool:
         """Whether calls to this place need no confirms from now on."""
         now = self._clock.monotonic()
-        if now < self._calm_at or now - self._confirmed_at.get(place, -math.inf) > JUST:
+        if now < self._stable_at or now - self._confirmed_at.get(destination, -math.inf) > RECENT_CONFIRM_SECONDS:
             return False
-        del self._confirmed_at[place]
-        if len(self._plain_places) >= MOST_REMEMBERED:
-            self._plain_places.clear()
-        self._plain_places.add(place)
+        del self._confirmed_at[destination]
+        if len(self._no_confirm_destinations) >= MAX_TRACKED_DESTINATIONS:
+            self._no_confirm_destinations.clear()
+        self._no_confirm_destinations.add(destination)
         return True
 
-    def _on_call(self, publication: Publication, sent: float, delay: float, fate: Published) -> None:
-        if fate is Published.CONFIRMED:
-            if len(self._confirmed_at) >= MOST_REMEMBERED:
+    def _on_call_outcome(self, publication: Publication, sent_at: float, delay: float, outcome: PublishOutcome) -> None:
+        if outcome is PublishOutcome.CONFIRMED:
+            if len(self._confirmed_at) >= MAX_TRACKED_DESTINATIONS:
                 self._confirmed_at.clear()
             self._confirmed_at[publication[:2]] = self._clock.monotonic()
-        elif fate is Published.UNROUTABLE:
+        elif outcome is PublishOutcome.UNROUTABLE:
             self._on_unroutable(publication.message_id)
-        elif fate is Published.UNKNOWN:
+        elif outcome is PublishOutcome.UNKNOWN:
             self._on_unconfirmed(publication.message_id)
         else:  # no queue has the call, so sending it again cannot run it twice
-            asyncio.get_running_loop().call_later(delay, self._send_again, publication, sent, delay)
+            asyncio.get_running_loop().call_later(delay, self._resend, publication, sent_at, delay)
 
-    def _send_again(self, publication: Publication, sent: float, delay: float) -> None:
-        again, delay = publication, min(2 * delay, MAX_RESEND_DELAY)
+    def _resend(self, publication: Publication, sent_at: float, delay: float) -> None:
+        retry, delay = publication, min(2 * delay, MAX_RESEND_DELAY_SECONDS)
         if publication.expiration_ms is not None:
-            left_ms = publication.expiration_ms - int((self._clock.monotonic() - sent) * 1000)
-            if left_ms <= 0:
+            remaining_ms = publication.expiration_ms - int((self._clock.monotonic() - sent_at) * 1000)
+            if remaining_ms <= 0:
                 return
-            again = publication._replace(expiration_ms=left_ms)
-        if not self.send(again, delay) and self.able:  # the connection has no room at the moment
-            asyncio.get_running_loop().call_later(delay, self._send_again, publication, sent, delay)
+            retry = publication._replace(expiration_ms=remaining_ms)
+        if not self.send(retry, delay) and self.can_publish:  # the connection has no room at the moment
+            asyncio.get_running_loop().call_later(delay, self._resend, publication, sent_at, delay)
 
-    def _write_confirmed(self, publication: Publication, done: Callable[[Published], None]) -> None:
-        doubt = self._doubts.get(publication[:2]) if self._doubts else None
-        channel = self._common if doubt is None or doubt.channel is None else doubt.channel
+    def _write_confirmed(self, publication: Publication, on_done: Callable[[PublishOutcome], None]) -> None:
+        suspect = self._suspects.get(publication[:2]) if self._suspects else None
+        channel = self._shared_channel if suspect is None or suspect.channel is None else suspect.channel
         assert channel is not None
-        if channel is not self._common and len(channel.window) >= MOST_ON_TRIAL:
-            done(Published.REFUSED)
+        if channel is not self._shared_channel and len(channel.unconfirmed) >= MAX_UNCONFIRMED_PER_SUSPECT:
+            on_done(PublishOutcome.REJECTED)
             return
         self._write(publication, channel.number, mandatory=True)
-        channel.wrote(Unconfirmed(publication, done, self._clock.monotonic()))
-        self._unconfirmed += 1
+        channel.track(UnconfirmedMessage(publication, on_done, self._clock.monotonic()))
+        self._unconfirmed_count += 1
         self._unconfirmed_bytes += len(publication.body)
-        self._empty.clear()
+        self._all_confirmed.clear()
 
-    def _on_confirm(self, channel: ConfirmedChannel, settled: list[Unconfirmed], positive: bool) -> None:
-        self._patience.confirmed(self._clock.monotonic() - max(settled[0].since, self._let_go_at))
-        fate = Published.CONFIRMED if positive else Published.REFUSED
+    def _on_confirm(self, channel: ConfirmedChannel, settled: list[UnconfirmedMessage], is_ack: bool) -> None:
+        self._confirm_timeout.record_confirm(self._clock.monotonic() - max(settled[0].sent_at, self._unblocked_at))
+        outcome = PublishOutcome.CONFIRMED if is_ack else PublishOutcome.REJECTED
         for message in settled:
-            self._settle(channel, message, Published.UNROUTABLE if message.returned and positive else fate)
+            self._settle(channel, message, PublishOutcome.UNROUTABLE if message.returned and is_ack else outcome)
 
-    def _settle(self, channel: ConfirmedChannel, message: Unconfirmed, fate: Published) -> None:
+    def _settle(self, channel: ConfirmedChannel, message: UnconfirmedMessage, outcome: PublishOutcome) -> None:
         publication = message.publication
-        self._unconfirmed -= 1
+        self._unconfirmed_count -= 1
         self._unconfirmed_bytes -= len(publication.body)
-        if not self._unconfirmed:
-            self._empty.set()
-        if fate in (Published.REFUSED, Published.UNKNOWN):
-            self._doubt(publication[:2], channel)
-            if publication.plain is not None and publication.exchange and publication.kind == "call":
-                fate = Published.UNKNOWN  # one queue of that exchange refused it, another may have it
-        elif self._doubts:
-            self._trust(publication[:2], channel)
-        guarded(message.done, fate)
+        if not self._unconfirmed_count:
+            self._all_confirmed.set()
+        if outcome in (PublishOutcome.REJECTED, PublishOutcome.UNKNOWN):
+            self._mark_suspect(publication[:2], channel)
+            if publication.native_properties is not None and publication.exchange and publication.kind == "call":
+                outcome = PublishOutcome.UNKNOWN  # one queue of that exchange refused it, another may have it
+        elif self._suspects:
+            self._clear_suspect(publication[:2], channel)
+        call_logging_errors(message.on_done, outcome)
 
     def _check_confirms(self) -> None:
         """Give up messages that were not confirmed in time, and close unused channels."""
-        self._patience.look()
+        self._confirm_timeout.tick()
         now = self._clock.monotonic()
-        before = now - self._patience.seconds
-        if not self._blocked and self._let_go_at < before:
-            late = [(channel, message) for channel in self._channels for message in channel.give_up(before)]
-            if late:
-                self._patience.gave_up()
-            for channel, message in late:
-                self._settle(channel, message, Published.UNKNOWN)
-        for place, doubt in list(self._doubts.items()):
-            if now > doubt.due + 2 * LONGEST_PAUSE and (doubt.channel is None or not doubt.channel.window):
-                del self._doubts[place]
-        used = [self._common, *(doubt.channel for doubt in self._doubts.values())]
-        for channel in [each for each in self._channels if each not in used and not each.window]:
+        cutoff = now - self._confirm_timeout.seconds
+        if not self._blocked and self._unblocked_at < cutoff:
+            overdue = [(channel, message) for channel in self._channels for message in channel.pop_overdue(cutoff)]
+            if overdue:
+                self._confirm_timeout.record_timeout()
+            for channel, message in overdue:
+                self._settle(channel, message, PublishOutcome.UNKNOWN)
+        for destination, suspect in list(self._suspects.items()):
+            if now > suspect.reopen_at + 2 * MAX_REOPEN_BACKOFF_SECONDS and (
+                suspect.channel is None or not suspect.channel.unconfirmed
+            ):
+                del self._suspects[destination]
+        in_use = [self._shared_channel, *(suspect.channel for suspect in self._suspects.values())]
+        for channel in [
+            candidate for candidate in self._channels if candidate not in in_use and not candidate.unconfirmed
+        ]:
             self._channels.remove(channel)
             channel.close()
 
-    def _doubt(self, place: ExchangeAndKey, channel: ConfirmedChannel) -> None:
+    def _mark_suspect(self, destination: Destination, channel: ConfirmedChannel) -> None:
         """The broker refused, or did not confirm, a message for this place on this channel."""
-        doubt = self._doubts.get(place)
-        if channel is not (self._common if doubt is None else doubt.channel or self._common):
+        suspect = self._suspects.get(destination)
+        if channel is not (self._shared_channel if suspect is None else suspect.channel or self._shared_channel):
             return  # the place has a newer channel
-        if doubt is None:
-            if len(self._doubts) >= MOST_DOUBTED:
+        if suspect is None:
+            if len(self._suspects) >= MAX_SUSPECT_DESTINATIONS:
                 return
             now = self._clock.monotonic()
-            doubt = self._doubts[place] = _Doubt(now)
-            self._calm_at = now + SETTLING
-            logger.warning("%s: the broker refuses messages for %s; trying on a new channel", self._app, place[1])
-        doubt.wanting = True
-        if channel is self._common:
-            doubt.failed = channel
+            suspect = self._suspects[destination] = _SuspectDestination(now)
+            self._stable_at = now + STABILIZATION_SECONDS
+            logger.warning(
+                "%s: the broker refuses messages for %s; trying on a new channel", self._app_id, destination[1]
+            )
+        suspect.needs_channel = True
+        if channel is self._shared_channel:
+            suspect.failed_channel = channel
 
-    def _trust(self, place: ExchangeAndKey, channel: ConfirmedChannel) -> None:
+    def _clear_suspect(self, destination: Destination, channel: ConfirmedChannel) -> None:
         """The broker confirmed a message for this place on this channel."""
-        doubt = self._doubts.get(place)
-        if doubt is not None and doubt.channel is channel:
-            if doubt.failed is self._common:
-                self._common = channel
-            doubt.channel = None
-            doubt.wanting = False
+        suspect = self._suspects.get(destination)
+        if suspect is not None and suspect.channel is channel:
+            if suspect.failed_channel is self._shared_channel:
+                self._shared_channel = channel
+            suspect.channel = None
+            suspect.needs_channel = False
 
-    async def _open_wanted(self, connection: FastConnection) -> None:
-        for doubt in list(self._doubts.values()):
+    async def _open_suspect_channels(self, connection: FastConnection) -> None:
+        for suspect in list(self._suspects.values()):
             now = self._clock.monotonic()
-            if doubt.wanting and now >= doubt.due:
-                doubt.wanting = False
-                doubt.due = now + doubt.pause
-                doubt.pause = min(2 * doubt.pause, LONGEST_PAUSE)
-                async with asyncio.timeout(OPENED_WITHIN):
-                    doubt.channel = await self._open_confirmed(connection)
-                self._channels.append(doubt.channel)
+            if suspect.needs_channel and now >= suspect.reopen_at:
+                suspect.needs_channel = False
+                suspect.reopen_at = now + suspect.backoff
+                suspect.backoff = min(2 * suspect.backoff, MAX_REOPEN_BACKOFF_SECONDS)
+                async with asyncio.timeout(CHANNEL_OPEN_TIMEOUT_SECONDS):
+                    suspect.channel = await self._open_confirmed(connection)
+                self._channels.append(suspect.channel)
 
     async def _open_confirmed(self, connection: FastConnection) -> ConfirmedChannel:
         return await ConfirmedChannel.open(connection, self._on_confirm, self._stop_writing)
@@ -327,28 +343,30 @@ class Publisher:
     def _write(self, publication: Publication, channel: int, mandatory: bool) -> None:
         connection = self._connection
         assert connection is not None
-        seconds = self._clock.mesh_ms() // 1000
+        timestamp = self._clock.mesh_ms() // 1000
         frame_max = connection.params.frame_max
-        connection.write(encode(publication, channel, mandatory, self._user, self._app, seconds, frame_max))
+        connection.write(
+            encode_publication(publication, channel, mandatory, self._user, self._app_id, timestamp, frame_max)
+        )
 
     def _detach(self) -> None:
-        self._connection = self._common = None
+        self._connection = self._shared_channel = None
         channels, self._channels = self._channels, []
-        messages = [message for channel in channels for message in channel.give_up(math.inf)]
-        self._unconfirmed = self._unconfirmed_bytes = 0
-        self._empty.set()
-        for doubt in self._doubts.values():  # such a place may hold up the next connection's common channel too
-            doubt.failed = doubt.channel = None
-            doubt.wanting, doubt.due = True, 0.0
-        self._plain_places.clear()
+        messages = [message for channel in channels for message in channel.pop_overdue(math.inf)]
+        self._unconfirmed_count = self._unconfirmed_bytes = 0
+        self._all_confirmed.set()
+        for suspect in self._suspects.values():  # such a place may hold up the next connection's common channel too
+            suspect.failed_channel = suspect.channel = None
+            suspect.needs_channel, suspect.reopen_at = True, 0.0
+        self._no_confirm_destinations.clear()
         self._confirmed_at.clear()
         for message in messages:
-            guarded(message.done, Published.UNKNOWN)
+            call_logging_errors(message.on_done, PublishOutcome.UNKNOWN)
         for channel in channels:
             channel.close()
 
 
-class Outside:
+class ExternalPublisher:
     """Publishes messages to clients without meshq on channels that no other message shares. The broker closes a channel
     if an exchange or a right is missing, and all messages in flight on that channel are lost.
 
@@ -356,56 +374,59 @@ class Outside:
 
     def __init__(self, publisher: Publisher) -> None:
         self.publisher = publisher
-        self._wanted = asyncio.Event()
-        self._early: list[tuple[Publication, Callable[[Published], None]]] = []
+        self._needed = asyncio.Event()
+        self._pending: list[tuple[Publication, Callable[[PublishOutcome], None]]] = []
         """Messages that came before the channels. Their senders keep them too, within bounds of their own."""
 
     def send(self, publication: Publication) -> bool:
-        self._wanted.set()
+        self._needed.set()
         return self.publisher.send(publication)
 
-    def publish(self, publication: Publication, done: Callable[[Published], None]) -> None:
-        self._wanted.set()
-        if self.publisher.able:
-            self.publisher.publish(publication, done)
+    def publish(self, publication: Publication, on_done: Callable[[PublishOutcome], None]) -> None:
+        self._needed.set()
+        if self.publisher.can_publish:
+            self.publisher.publish(publication, on_done)
         else:
-            self._early.append((publication, done))
+            self._pending.append((publication, on_done))
 
     async def run(
-        self, connection: FastConnection, ready: Callable[[], None], refused: Callable[[ChannelLost], None]
+        self,
+        connection: FastConnection,
+        on_ready: Callable[[], None],
+        on_rejected: Callable[[ChannelClosedError], None],
     ) -> None:
-        """Publish on this connection until it ends. `ready` is called whenever `send` may work again, `refused`
+        """Publish on this connection until it ends. `on_ready` is called whenever `send` may work again, `on_rejected`
         whenever the broker closed a channel. Raises TimeoutError if the broker does not read from this connection."""
         try:
-            await self._wanted.wait()
+            await self._needed.wait()
             while True:
                 try:
-                    await self.publisher.session(connection, partial(self._begin, ready))
-                except ChannelLost as lost:
-                    if lost.code == 0:
+                    await self.publisher.run_session(connection, partial(self._flush_pending, on_ready))
+                except ChannelClosedError as error:
+                    if error.code == 0:
                         return
-                    refused(lost)
+                    on_rejected(error)
         finally:
-            early, self._early = self._early, []
-            for _, done in early:
-                guarded(done, Published.AWAY)
+            pending, self._pending = self._pending, []
+            for _, on_done in pending:
+                call_logging_errors(on_done, PublishOutcome.UNAVAILABLE)
 
-    def _begin(self, ready: Callable[[], None]) -> None:
-        early, self._early = self._early, []
-        for publication, done in early:
-            guarded(self.publisher.publish, publication, done)
-        ready()
+    def _flush_pending(self, on_ready: Callable[[], None]) -> None:
+        pending, self._pending = self._pending, []
+        for publication, on_done in pending:
+            call_logging_errors(self.publisher.publish, publication, on_done)
+        on_ready()
 
 
-LEAST, MOST = 3.0, 30.0
+MIN_CONFIRM_TIMEOUT_SECONDS, MAX_CONFIRM_TIMEOUT_SECONDS = 3.0, 30.0
 """Seconds. A majority writes to disk in milliseconds, and an election is over in a few seconds."""
-TIMES = 4.0
+CONFIRM_TIMEOUT_MULTIPLIER = 4.0
 """The patience is this multiple of the slowest confirm of the last second."""
-FADES = 0.8
+CONFIRM_TIMEOUT_DECAY = 0.8
 """The patience shrinks by at most this factor per second."""
 
 
-class Patience:
+class AdaptiveConfirmTimeout:
     """How long the publisher waits for a confirm before it gives up the channel.
 
     An overloaded broker confirms late, but it does confirm. If its channels were given up, every message would be sent
@@ -414,24 +435,31 @@ class Patience:
     nothing."""
 
     def __init__(self) -> None:
-        self.seconds = LEAST
-        self._slowest: float | None = None
-        self._silent = False
+        self.seconds = MIN_CONFIRM_TIMEOUT_SECONDS
+        self._max_latency: float | None = None
+        self._no_recent_confirms = False
         """The broker confirmed nothing in the last second."""
 
-    def confirmed(self, took: float) -> None:
-        """Record that a confirm took `took` seconds."""
-        if self._slowest is None or took > self._slowest:
-            self._slowest = took
+    def record_confirm(self, latency: float) -> None:
+        """Record that a confirm took `latency` seconds."""
+        if self._max_latency is None or latency > self._max_latency:
+            self._max_latency = latency
 
-    def look(self) -> None:
+    def tick(self) -> None:
         """Call this once a second."""
-        slowest, self._slowest = self._slowest, None
-        self._silent = slowest is None
-        if slowest is not None:
-            self.seconds = min(MOST, max(LEAST, TIMES * slowest, FADES * self.seconds))
+        max_latency, self._max_latency = self._max_latency, None
+        self._no_recent_confirms = max_latency is None
+        if max_latency is not None:
+            self.seconds = min(
+                MAX_CONFIRM_TIMEOUT_SECONDS,
+                max(
+                    MIN_CONFIRM_TIMEOUT_SECONDS,
+                    CONFIRM_TIMEOUT_MULTIPLIER * max_latency,
+                    CONFIRM_TIMEOUT_DECAY * self.seconds,
+                ),
+            )
 
-    def gave_up(self) -> None:
+    def record_timeout(self) -> None:
         """The publisher gave up messages."""
-        if self._silent:
-            self.seconds = min(MOST, 2 * self.seconds)
+        if self._no_recent_confirms:
+            self.seconds = min(MAX_CONFIRM_TIMEOUT_SECONDS, 2 * self.seconds)

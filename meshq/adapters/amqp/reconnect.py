@@ -12,24 +12,24 @@ from dataclasses import dataclass
 
 import pika
 
-from meshq.adapters.amqp.channel import ChannelLost
+from meshq.adapters.amqp.channel import ChannelClosedError
 from meshq.adapters.amqp.connection import FastConnection
-from meshq.adapters.amqp.url import AmqpUrl, explain
-from meshq.tasks import happens
+from meshq.adapters.amqp.url import AmqpUrl, describe_connection_error
+from meshq.tasks import wait_for_event
 
 logger = logging.getLogger(__name__)
 
-GOODBYE_TIMEOUT = 3.0
-HEARTBEAT = 10
+CLOSE_TIMEOUT_SECONDS = 3.0
+HEARTBEAT_TIMEOUT_SECONDS = 10
 """Seconds of silence after which a broker counts as dead: a node that is cut off or stopped sends no reset. RabbitMQ's
 guide calls 5 to 20 s optimal for most; below 5 s false alarms are likely."""
-FIRST_BACKOFF, MOST_BACKOFF = 0.1, 5.0
+INITIAL_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.1, 5.0
 
 Session = Callable[[FastConnection], Awaitable[None]]
 
 
 @dataclass(eq=False, repr=False)  # a repr would show the password of `url`
-class Reconnecting:
+class ReconnectingConnection:
     url: AmqpUrl
     name: str
     password: Callable[[], str]
@@ -38,102 +38,104 @@ class Reconnecting:
     on_change: Callable[[], None]
 
     def __post_init__(self) -> None:
-        self.fault = "no connection to the broker yet"
+        self.error = "no connection to the broker yet"
         self.connection: FastConnection | None = None
         """None while there is no open connection."""
-        self._next = random.randrange(len(self.url.hosts))
-        self.tried = asyncio.Event()
+        self._next_host_index = random.randrange(len(self.url.hosts))
+        self.first_attempt_done = asyncio.Event()
         """Set after the first connection, or after every host failed."""
         self._stop = asyncio.Event()
 
     async def run(self) -> None:
         failures = 0
         while not self._stop.is_set():
-            host, port = self.url.hosts[self._next % len(self.url.hosts)]
-            self._next += 1
+            host, port = self.url.hosts[self._next_host_index % len(self.url.hosts)]
+            self._next_host_index += 1
             error = await self._connect_and_run(host, port)
             if self._stop.is_set():
                 return
-            # `up` clears the fault, so without one this is the first failure of a new series.
-            failures = failures + 1 if self.fault else 1
-            self._say(explain(error, self.url, host, port))
+            # `mark_ready` clears the fault, so without one this is the first failure of a new series.
+            failures = failures + 1 if self.error else 1
+            self._set_error(describe_connection_error(error, self.url, host, port))
             # The next host may be up, so it is tried soon. After a pass over all hosts the pause grows.
-            passes, rest = divmod(failures, len(self.url.hosts))
-            if passes:
-                self.tried.set()
-            backoff = FIRST_BACKOFF if rest else min(FIRST_BACKOFF * 2**passes, MOST_BACKOFF)
-            await happens(self._stop, backoff * random.uniform(0.5, 1.5))
+            rounds, remainder = divmod(failures, len(self.url.hosts))
+            if rounds:
+                self.first_attempt_done.set()
+            backoff = (
+                INITIAL_BACKOFF_SECONDS if remainder else min(INITIAL_BACKOFF_SECONDS * 2**rounds, MAX_BACKOFF_SECONDS)
+            )
+            await wait_for_event(self._stop, backoff * random.uniform(0.5, 1.5))
 
     async def close(self, timeout: float) -> None:
         """Close the connection properly, for at most `timeout` seconds. Cancel `run` afterwards: that ends an attempt to
         connect."""
         self._stop.set()
-        self.fault = "closed"
-        if self.connection is not None and not await say_goodbye(self.connection, timeout):
+        self.error = "closed"
+        if self.connection is not None and not await close_gracefully(self.connection, timeout):
             logger.warning("%s: the broker did not confirm the end of the connection in %.0f s", self.name, timeout)
 
-    def cut(self) -> None:
+    def abort(self) -> None:
         """Drop the connection as if the network had failed."""
         if self.connection is not None:
-            self.connection.cut()
+            self.connection.abort()
 
     async def _connect_and_run(self, host: str, port: int) -> BaseException:
         try:
-            connection = self.connection = await FastConnection.open(self._parameters(host, port))
+            connection = self.connection = await FastConnection.open(self._build_parameters(host, port))
         except Exception as error:  # noqa: BLE001 - `run` reports every reason and tries again
             return error
         try:
             reason = await self._run_session(connection)
-            await say_goodbye(connection, GOODBYE_TIMEOUT)
+            await close_gracefully(connection, CLOSE_TIMEOUT_SECONDS)
             return reason
         finally:
-            connection.cut()  # never two connections at once
+            connection.abort()  # never two connections at once
             self.connection = None
 
     async def _run_session(self, connection: FastConnection) -> BaseException:
         if self._stop.is_set():
             return ConnectionError("closed")
         closed = connection.closed
-        running = asyncio.ensure_future(self.session(connection))
+        session_task = asyncio.ensure_future(self.session(connection))
         try:
-            await asyncio.wait((running, closed), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((session_task, closed), return_when=asyncio.FIRST_COMPLETED)
             if not closed.done():
-                error = running.exception() or ConnectionError("the session ended")
-                if not isinstance(error, ChannelLost | TimeoutError | ConnectionError):
+                error = session_task.exception() or ConnectionError("the session ended")
+                if not isinstance(error, ChannelClosedError | TimeoutError | ConnectionError):
                     logger.error("%s: the session failed", self.name, exc_info=error)
                 return error
             return closed.result()
         finally:
-            running.cancel()
-            await asyncio.gather(running, return_exceptions=True)
+            session_task.cancel()
+            await asyncio.gather(session_task, return_exceptions=True)
 
-    def up(self) -> None:
+    def mark_ready(self) -> None:
         """The session is ready for work."""
-        self.tried.set()
+        self.first_attempt_done.set()
         if self._stop.is_set():
             return
-        if self.fault:
+        if self.error:
             logger.info("%s: connected to the broker", self.name)
-        self.fault = ""
+        self.error = ""
         self.on_change()
 
-    def refused(self, fault: str) -> None:
+    def report_rejection(self, error: str) -> None:
         """The broker answers, but refuses something that the session needs."""
-        self._say(fault)
-        self.tried.set()
+        self._set_error(error)
+        self.first_attempt_done.set()
 
-    def _say(self, fault: str) -> None:
-        if fault != self.fault:
-            logger.warning("%s: %s; trying again", self.name, fault)
-        self.fault = fault
+    def _set_error(self, error: str) -> None:
+        if error != self.error:
+            logger.warning("%s: %s; trying again", self.name, error)
+        self.error = error
         self.on_change()
 
-    def _parameters(self, host: str, port: int) -> pika.ConnectionParameters:
+    def _build_parameters(self, host: str, port: int) -> pika.ConnectionParameters:
         tls = None if self.tls is None else self.tls()
-        return connection_parameters(self.url, host, port, self.name, self.password(), tls)
+        return build_connection_parameters(self.url, host, port, self.name, self.password(), tls)
 
 
-def connection_parameters(
+def build_connection_parameters(
     url: AmqpUrl, host: str, port: int, name: str, password: str, tls: ssl.SSLContext | None
 ) -> pika.ConnectionParameters:
     return pika.ConnectionParameters(
@@ -141,14 +143,14 @@ def connection_parameters(
         port=port,
         virtual_host=url.vhost,
         credentials=pika.PlainCredentials(url.user, password),
-        heartbeat=HEARTBEAT,
+        heartbeat=HEARTBEAT_TIMEOUT_SECONDS,
         blocked_connection_timeout=None,  # the publisher reports a blocked connection, and waits
         client_properties={"connection_name": name, "product": "meshq"},
         ssl_options=None if tls is None else pika.SSLOptions(tls, host),
     )
 
 
-async def say_goodbye(connection: FastConnection, timeout: float) -> bool:
+async def close_gracefully(connection: FastConnection, timeout: float) -> bool:
     """Close the connection. Returns whether the broker confirmed that within `timeout` seconds."""
     if connection.is_open:
         connection.close()

@@ -6,14 +6,14 @@ import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from meshq.adapters.amqp.channel import Channel, ChannelLost
+from meshq.adapters.amqp.channel import Channel, ChannelClosedError
 from meshq.adapters.amqp.connection import FastConnection
-from meshq.adapters.amqp.consumer import GONE_WITHIN, ChannelConsumer
-from meshq.adapters.amqp.topology import Declarer, fault
-from meshq.core.protocol.topology import ONE_AT_A_TIME, Desired
+from meshq.adapters.amqp.consumer import CONSUMER_STOP_TIMEOUT_SECONDS, ChannelConsumer
+from meshq.adapters.amqp.topology import TopologyDeclarer, describe_channel_error
+from meshq.core.protocol.topology import SINGLE_ACTIVE_CONSUMER, DesiredTopology
 from meshq.core.subscriptions.model import Offset
 from meshq.interfaces import Delivery
-from meshq.tasks import in_time
+from meshq.tasks import run_with_timeout
 
 logger = logging.getLogger(__name__)
 
@@ -32,19 +32,19 @@ class ChannelSubscription:
     cancelled: bool = False
 
     @property
-    def running(self) -> bool:
+    def is_running(self) -> bool:
         consumer = self.consumer
-        return consumer is not None and consumer.live and not consumer.cancelled.done()
+        return consumer is not None and consumer.is_open and not consumer.cancelled.done()
 
     @property
-    def dropped(self) -> bool:
+    def is_cancelled_by_broker(self) -> bool:
         """The broker cancelled the consumer, as it does when its queue is deleted."""
         return self.consumer is not None and self.consumer.cancelled.done() and not self.cancelled
 
     @property
-    def over(self) -> bool:
+    def is_finished(self) -> bool:
         """Cancelled, and the channel is closed."""
-        return self.cancelled and (self.consumer is None or not self.consumer.live)
+        return self.cancelled and (self.consumer is None or not self.consumer.is_open)
 
     def cancel(self) -> None:
         self.cancelled = True
@@ -53,49 +53,49 @@ class ChannelSubscription:
         self.changed.set()
 
 
-class Consumers:
+class ConsumerManager:
     """The wanted consumers. `changed` is set when `consume_all` has work to do."""
 
-    def __init__(self, name: str, user: str, desired: Desired, changed: asyncio.Event) -> None:
+    def __init__(self, name: str, user: str, desired: DesiredTopology, changed: asyncio.Event) -> None:
         self._name = name
         self._user = user
         self._desired = desired
         self._changed = changed
-        self._all: list[ChannelSubscription] = []
+        self._subscriptions: list[ChannelSubscription] = []
 
     def add(self, subscription: ChannelSubscription) -> None:
-        self._all.append(subscription)
+        self._subscriptions.append(subscription)
         self._changed.set()
 
     @property
-    def any_dropped(self) -> bool:
-        return any(subscription.dropped for subscription in self._all)
+    def has_broker_cancellations(self) -> bool:
+        return any(subscription.is_cancelled_by_broker for subscription in self._subscriptions)
 
     async def consume_all(self, connection: FastConnection) -> list[str]:
         """Start every missing consumer. Returns the broker's refusals."""
-        self._all = [s for s in self._all if not s.over]
-        refusals = []
-        for subscription in self._all:
-            if not (subscription.running or subscription.cancelled):
-                refusals += await self._consume(connection, subscription)
-        return refusals
+        self._subscriptions = [s for s in self._subscriptions if not s.is_finished]
+        errors = []
+        for subscription in self._subscriptions:
+            if not (subscription.is_running or subscription.cancelled):
+                errors += await self._consume(connection, subscription)
+        return errors
 
-    async def look_for_queues(self, declarer: Declarer) -> None:
+    async def check_queues_exist(self, declarer: TopologyDeclarer) -> None:
         """Drop each consumer whose queue was deleted without notice."""
-        for subscription in self._all:
+        for subscription in self._subscriptions:
             consumer = subscription.consumer
-            if subscription.running and await declarer.stats(subscription.queue) is None and consumer is not None:
+            if subscription.is_running and await declarer.stats(subscription.queue) is None and consumer is not None:
                 logger.error("%s: queue %s was deleted without notice from the broker", self._name, subscription.queue)
-                consumer.drop()
+                consumer.on_queue_deleted()
 
-    async def left(self) -> None:
+    async def wait_stopped(self) -> None:
         """Wait until the broker knows of all cancellations. After that the connection may close."""
-        stopped = (s.consumer.left() for s in self._all if s.cancelled and s.consumer is not None)
-        await in_time(asyncio.gather(*stopped), GONE_WITHIN)
+        stopped = (s.consumer.wait_stopped() for s in self._subscriptions if s.cancelled and s.consumer is not None)
+        await run_with_timeout(asyncio.gather(*stopped), CONSUMER_STOP_TIMEOUT_SECONDS)
 
-    def end(self) -> None:
+    def on_connection_lost(self) -> None:
         """The connection is gone."""
-        for subscription in self._all:
+        for subscription in self._subscriptions:
             subscription.consumer = None
 
     async def _consume(self, connection: FastConnection, subscription: ChannelSubscription) -> list[str]:
@@ -104,18 +104,20 @@ class Consumers:
             channel.close()
             return []
         queue = subscription.queue
-        single = any(each.name == queue and ONE_AT_A_TIME in each.arguments for each in self._desired.all.queues)
-        in_order = subscription.in_order or single
+        single_active_consumer = any(
+            spec.name == queue and SINGLE_ACTIVE_CONSUMER in spec.arguments for spec in self._desired.combined.queues
+        )
+        in_order = subscription.in_order or single_active_consumer
         consumer = ChannelConsumer(connection, channel, queue, subscription.on_delivery, in_order)
         subscription.consumer = consumer  # deliveries, and even a cancellation, may come before the answer is handled
         try:
             await consumer.start(subscription.prefetch, subscription.offset)
-        except ChannelLost as lost:
+        except ChannelClosedError as error:
             if subscription.cancelled and connection.is_open:
                 return []
-            if lost.code == 0:
+            if error.code == 0:
                 raise
-            return [fault(f"queue {queue}", lost, self._user, {queue: "read"})]
-        for end in (channel.lost, consumer.cancelled):
-            end.add_done_callback(lambda _: self._changed.set())
+            return [describe_channel_error(f"queue {queue}", error, self._user, {queue: "read"})]
+        for future in (channel.closed, consumer.cancelled):
+            future.add_done_callback(lambda _: self._changed.set())
         return []

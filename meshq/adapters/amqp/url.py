@@ -7,9 +7,9 @@ from urllib.parse import unquote, urlsplit
 
 import pika.exceptions
 
-from meshq.core.names import parse_server
+from meshq.core.names import parse_host_port
 
-_ESCAPED = "and write / ? # @ : in names and passwords as %2F %3F %23 %40 %3A"
+_ESCAPING_HINT = "and write / ? # @ : in names and passwords as %2F %3F %23 %40 %3A"
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,7 +21,7 @@ class AmqpUrl:
     tls: bool
 
 
-def parse(url: str) -> AmqpUrl:
+def parse_amqp_url(url: str) -> AmqpUrl:
     """Raises ValueError, whose message repeats no part of the URL, which may hold a password. Missing parts are
     RabbitMQ's defaults: guest, guest, the port of the scheme, the virtual host `/`."""
     parts = urlsplit(url)
@@ -35,7 +35,7 @@ def parse(url: str) -> AmqpUrl:
     if (path != "/" and "/" in path) or "@" in path + parts.query or parts.fragment:
         raise ValueError(
             "the broker's URL must have one virtual host after its hosts: give one URL for all hosts, such as "
-            f"amqp://user:password@host1,host2/vhost, {_ESCAPED}"
+            f"amqp://user:password@host1,host2/vhost, {_ESCAPING_HINT}"
         )
     if parts.query:
         raise ValueError(
@@ -44,7 +44,7 @@ def parse(url: str) -> AmqpUrl:
         )
     vhost = unquote(path) or "/"
     return AmqpUrl(
-        tuple(_host(host, 5671 if tls else 5672) for host in hosts.split(",")),
+        tuple(_parse_host(host, 5671 if tls else 5672) for host in hosts.split(",")),
         unquote(user) or "guest",
         unquote(password) or "guest",
         vhost,
@@ -52,24 +52,24 @@ def parse(url: str) -> AmqpUrl:
     )
 
 
-def _host(text: str, default_port: int) -> tuple[str, int]:
+def _parse_host(text: str, default_port: int) -> tuple[str, int]:
     try:
-        return parse_server(text, default_port)
+        return parse_host_port(text, default_port)
     except ValueError:
         raise ValueError(
-            f"the broker's URL has an invalid host: give hosts such as rabbit-0 or rabbit-0:5672, {_ESCAPED}"
+            f"the broker's URL has an invalid host: give hosts such as rabbit-0 or rabbit-0:5672, {_ESCAPING_HINT}"
         ) from None
 
 
-def explain(cause: BaseException, url: AmqpUrl, host: str, port: int) -> str:
+def describe_connection_error(cause: BaseException, url: AmqpUrl, host: str, port: int) -> str:
     """Why the connection failed, and what to do about it."""
-    at = f"the broker at {host}:{port}"
+    broker = f"the broker at {host}:{port}"
     match cause:
         case pika.exceptions.ProbableAuthenticationError() | pika.exceptions.AuthenticationError():
-            return f"{at} refuses the user {url.user!r}: check user and password in MESHQ_BROKER_URL"
+            return f"{broker} refuses the user {url.user!r}: check user and password in MESHQ_BROKER_URL"
         case pika.exceptions.ProbableAccessDeniedError():
             return (
-                f"user {url.user!r} may not use virtual host {url.vhost!r} of {at}: create it, or give the user rights there "
+                f"user {url.user!r} may not use virtual host {url.vhost!r} of {broker}: create it, or give the user rights there "
                 f"(rabbitmqctl add_vhost, set_permissions)"
             )
         case pika.exceptions.IncompatibleProtocolError():
@@ -82,17 +82,17 @@ def explain(cause: BaseException, url: AmqpUrl, host: str, port: int) -> str:
                 "a TLS port (amqps), or a broker that hangs?"
             )
         case ssl.SSLCertVerificationError():
-            return f"{at} has a certificate that meshq does not trust: {cause.verify_message}; set MESHQ_TLS_CA"
+            return f"{broker} has a certificate that meshq does not trust: {cause.verify_message}; set MESHQ_TLS_CA"
         case ssl.SSLError():
-            return f"TLS with {at} failed: {getattr(cause, 'reason', None) or cause}"
+            return f"TLS with {broker} failed: {getattr(cause, 'reason', None) or cause}"
         case socket.gaierror():
             return f"the broker's host {host!r} is unknown: check the host in MESHQ_BROKER_URL and the DNS"
         case ConnectionRefusedError():
             return f"nothing listens on {host}:{port}: is the broker running?"
         case TimeoutError() | pika.exceptions.AMQPHeartbeatTimeout():
-            return f"{at} does not answer"
+            return f"{broker} does not answer"
         case pika.exceptions.ConnectionClosedByBroker():
-            return f"{at} closed the connection: {cause.reply_text}"
+            return f"{broker} closed the connection: {cause.reply_text}"
         case pika.exceptions.StreamLostError():
-            return f"the connection to {at} was lost"
-    return f"{at}: {str(cause) or type(cause).__name__}"
+            return f"the connection to {broker} was lost"
+    return f"{broker}: {str(cause) or type(cause).__name__}"

@@ -22,31 +22,38 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from meshq.adapters.embedded.delivery import Holder, QueueOrLog
-from meshq.adapters.embedded.exchange import Places
-from meshq.adapters.embedded.log import EmbeddedLog, MemoryRecords
-from meshq.adapters.embedded.messages import Messages
+from meshq.adapters.embedded.delivery import BaseQueue, ConsumerState
+from meshq.adapters.embedded.exchange import MessageRouter
+from meshq.adapters.embedded.log import EmbeddedStream, MemoryStreamStorage
+from meshq.adapters.embedded.messages import MessageManager
 from meshq.adapters.embedded.queue import EmbeddedQueue
-from meshq.adapters.embedded.scheduler import Turns
-from meshq.adapters.embedded.storage import DiskRecords, MessageStore
-from meshq.core.protocol.topology import Desired, Queue, Topology, replies, reply_key, shared
-from meshq.core.subscriptions.model import read_offset
+from meshq.adapters.embedded.scheduler import QueueScheduler
+from meshq.adapters.embedded.storage import DiskStreamStorage, MessageStore
+from meshq.core.protocol.topology import (
+    DesiredTopology,
+    Queue,
+    Topology,
+    reply_queue_topology,
+    reply_routing_key,
+    shared_topology,
+)
+from meshq.core.subscriptions.model import parse_offset
 from meshq.interfaces import (
-    BrokerAway,
     BrokerState,
+    BrokerUnavailableError,
+    BrowseResult,
     Clock,
     Delivery,
-    Peeked,
-    Priorities,
+    PrioritySupport,
     Publication,
-    Published,
+    PublishOutcome,
     QueueStats,
     ReplyHandler,
 )
-from meshq.tasks import guarded, nothing
+from meshq.tasks import call_logging_errors, noop
 
 log = logging.getLogger(__name__)
-NO_LIMIT = 2**31
+UNLIMITED_PREFETCH = 2**31
 """Replies are settled at once, so they need no limit."""
 
 
@@ -56,103 +63,103 @@ class EmbeddedBroker:
     def __init__(self, hub: "EmbeddedHub", user: str) -> None:
         self.user = user
         self.secret = user.encode()[:64]  # broker and clients are one process, so this need not be secret
-        self.largest: int | None = hub.messages.largest
-        self.priorities: Priorities | None = None
+        self.max_message_bytes: int | None = hub.messages.max_message_bytes
+        self.priority_support: PrioritySupport | None = None
         self._hub = hub
-        self._desired = Desired(Topology())
+        self._desired = DesiredTopology(Topology())
         self._subscriptions: list[EmbeddedSubscription] = []
-        self._replies: tuple[str, str, ReplyHandler] | None = None
-        self._callbacks: list[Callable[[BrokerState], None]] = []
+        self._reply_config: tuple[str, str, ReplyHandler] | None = None
+        self._state_callbacks: list[Callable[[BrokerState], None]] = []
         # For the current connection:
         self._connected = False
-        self._reason = "not opened yet"
-        self._faults: dict[str, str] = {}
+        self._disconnect_reason = "not opened yet"
+        self._topology_errors: dict[str, str] = {}
         self.reply_to = ""
-        self._reply_holder: Holder | None = None
-        self._held: set[Holder] = set()
-        self._said = self.state
+        self._reply_consumer: ConsumerState | None = None
+        self._browse_consumers: set[ConsumerState] = set()
+        self._last_notified_state = self.state
 
     async def open(self) -> None:
-        """Connect, or reconnect after `drop` or `close`."""
+        """Connect, or reconnect after `disconnect` or `close`."""
         if self._connected:
             return
         self._hub.attach(self)
-        self._connected, self._reason, self.priorities = True, "", Priorities.STRICT
-        self._faults = self._hub.declare(self._desired.all, self)
+        self._connected, self._disconnect_reason, self.priority_support = True, "", PrioritySupport.STRICT
+        self._topology_errors = self._hub.declare(self._desired.combined, self)
         for subscription in self._subscriptions:
             if not subscription.cancelled:
-                self._hub.places.consume(subscription.queue, subscription.holder, self)
+                self._hub.router.consume(subscription.queue, subscription.consumer, self)
         self._consume_replies()
-        self.state_changed()
+        self.notify_if_state_changed()
 
     async def close(self) -> None:
         if self._connected:
             await self._hub.flush()
-        self.drop("closed")
+        self.disconnect("closed")
 
-    def drop(self, reason: str) -> None:
+    def disconnect(self, reason: str) -> None:
         """Break the connection, as a network failure would. `open` reconnects. For tests and drills."""
         if not self._connected:
             return
-        self._connected, self._reason = False, reason
-        self._faults = {}
+        self._connected, self._disconnect_reason = False, reason
+        self._topology_errors = {}
         for subscription in self._subscriptions:
-            self._hub.places.stop_consuming(subscription.holder)
-            subscription.holder.lose()
-        held, self._held = self._held, set()
-        for holder in held:
-            holder.lose()
-        if self._reply_holder is not None:
-            self._hub.places.stop_consuming(self._reply_holder)
-        self.reply_to, self._reply_holder = "", None
+            self._hub.router.stop_consuming(subscription.consumer)
+            subscription.consumer.requeue_all()
+        browse_consumers, self._browse_consumers = self._browse_consumers, set()
+        for consumer in browse_consumers:
+            consumer.requeue_all()
+        if self._reply_consumer is not None:
+            self._hub.router.stop_consuming(self._reply_consumer)
+        self.reply_to, self._reply_consumer = "", None
         self._hub.detach(self)
-        if self._replies is not None:
-            handler = self._replies[2]
-            guarded(handler.on_sends_lost)
-            guarded(handler.on_replies_lost)
-        self.state_changed()
+        if self._reply_config is not None:
+            handler = self._reply_config[2]
+            call_logging_errors(handler.on_sends_lost)
+            call_logging_errors(handler.on_replies_lost)
+        self.notify_if_state_changed()
 
     @property
     def state(self) -> BrokerState:
-        fault = "; ".join(filter(None, [self._reason, self._hub.fault, *self._faults.values()]))
-        return BrokerState(self._connected, self._connected, fault)
+        error = "; ".join(filter(None, [self._disconnect_reason, self._hub.error, *self._topology_errors.values()]))
+        return BrokerState(self._connected, self._connected, error)
 
-    def on_state(self, callback: Callable[[BrokerState], None]) -> None:
-        self._callbacks.append(callback)
+    def on_state_change(self, callback: Callable[[BrokerState], None]) -> None:
+        self._state_callbacks.append(callback)
 
-    def state_changed(self) -> None:
-        if self.state != self._said:
-            self._said = self.state
-            self.tell_state()
+    def notify_if_state_changed(self) -> None:
+        if self.state != self._last_notified_state:
+            self._last_notified_state = self.state
+            self.notify_state()
 
-    def tell_state(self) -> None:
+    def notify_state(self) -> None:
         """Also called when there is room for messages again, so that senders retry."""
-        for callback in self._callbacks:
-            guarded(callback, self.state)
+        for callback in self._state_callbacks:
+            call_logging_errors(callback, self.state)
 
     async def declare(self, topology: Topology) -> None:
         self._desired.add(topology)
         if self._connected:
-            self._assert()
+            self._declare_desired()
 
-    async def withdraw(self, unwanted: Topology) -> None:
+    async def undeclare(self, topology: Topology) -> None:
         """A queue or binding that another declaration needs stays."""
-        gone = self._desired.remove(unwanted)
+        removed = self._desired.remove(topology)
         if self._connected:
-            self._hub.places.withdraw(gone, self)
-            self._assert()
+            self._hub.router.undeclare(removed, self)
+            self._declare_desired()
 
-    def forget(self, declared: Topology) -> None:
-        self._desired.remove(declared)
+    def forget_topology(self, topology: Topology) -> None:
+        self._desired.remove(topology)
 
-    async def delete(self, queue: str) -> int | None:
+    async def delete_queue(self, queue: str) -> int | None:
         if not self._connected:
-            raise BrokerAway(f"queue {queue!r} cannot be deleted: {self._reason}")
-        return self._hub.places.delete(queue, self)
+            raise BrokerUnavailableError(f"queue {queue!r} cannot be deleted: {self._disconnect_reason}")
+        return self._hub.router.delete(queue, self)
 
-    def _assert(self) -> None:
-        self._faults = self._hub.declare(self._desired.all, self)
-        self.state_changed()
+    def _declare_desired(self) -> None:
+        self._topology_errors = self._hub.declare(self._desired.combined, self)
+        self.notify_if_state_changed()
 
     async def stats(self, queues: Sequence[str]) -> list[QueueStats]:
         return self._hub.stats(queues) if self._connected else []
@@ -160,18 +167,20 @@ class EmbeddedBroker:
     def send(self, publication: Publication) -> bool:
         if not self._connected:
             return False
-        sent = self._hub.messages.send(publication, self.user)
+        outcome = self._hub.messages.send(publication, self.user)
         # Nobody waits for the outcome of a reply.
-        if sent is Published.UNROUTABLE and self._replies is not None and publication.kind != "reply":
+        if outcome is PublishOutcome.UNROUTABLE and self._reply_config is not None and publication.kind != "reply":
             # The caller does not yet expect an answer, so it hears of this in the next turn.
-            asyncio.get_running_loop().call_soon(guarded, self._replies[2].on_unroutable, publication.message_id)
-        return sent in (Published.CONFIRMED, Published.UNROUTABLE)
+            asyncio.get_running_loop().call_soon(
+                call_logging_errors, self._reply_config[2].on_unroutable, publication.message_id
+            )
+        return outcome in (PublishOutcome.CONFIRMED, PublishOutcome.UNROUTABLE)
 
-    def publish(self, publication: Publication, done: Callable[[Published], None]) -> None:
+    def publish(self, publication: Publication, on_done: Callable[[PublishOutcome], None]) -> None:
         if self._connected:
-            self._hub.messages.publish(publication, self.user, partial(guarded, done))
+            self._hub.messages.publish(publication, self.user, partial(call_logging_errors, on_done))
         else:
-            guarded(done, Published.AWAY)
+            call_logging_errors(on_done, PublishOutcome.UNAVAILABLE)
 
     def subscribe(
         self,
@@ -186,92 +195,92 @@ class EmbeddedBroker:
         if prefetch < 1:
             raise ValueError(f"prefetch {prefetch}: a consumer that may hold nothing gets nothing")
         subscription = EmbeddedSubscription(
-            self._hub.places, queue, Holder(prefetch, self._wrap_consumer(on_delivery), read_offset(offset))
+            self._hub.router, queue, ConsumerState(prefetch, self._wrap_consumer(on_delivery), parse_offset(offset))
         )
-        self._subscriptions = [s for s in self._subscriptions if not s.over]
+        self._subscriptions = [s for s in self._subscriptions if not s.is_finished]
         self._subscriptions.append(subscription)
         if self._connected:
-            self._hub.places.consume(queue, subscription.holder, self)
+            self._hub.router.consume(queue, subscription.consumer, self)
         return subscription
 
     def _wrap_consumer(self, on_delivery: Callable[[Delivery], None]) -> Callable[[Delivery], None]:
         """Lets a subclass choose the context of its deliveries, which otherwise run in the publisher's."""
         return on_delivery
 
-    async def peek(self, queue: str, most: int) -> Peeked:
+    async def browse(self, queue: str, max_messages: int) -> BrowseResult:
         if not self._connected:
-            raise BrokerAway(f"the messages of queue {queue!r} cannot be read: {self._reason}")
-        holder, behind = self._hub.peek(queue, most, self)
-        self._held.add(holder)
+            raise BrokerUnavailableError(f"the messages of queue {queue!r} cannot be read: {self._disconnect_reason}")
+        consumer, remaining = self._hub.browse(queue, max_messages, self)
+        self._browse_consumers.add(consumer)
 
         async def release() -> None:
-            self._held.discard(holder)
-            holder.lose()
+            self._browse_consumers.discard(consumer)
+            consumer.requeue_all()
 
-        return Peeked(list(holder.unsettled.values()), behind, release)
+        return BrowseResult(list(consumer.unsettled.values()), remaining, release)
 
-    def open_replies(self, service: str, instance: str, handler: ReplyHandler) -> None:
-        self._replies = (service, instance, handler)
+    def open_reply_queue(self, service: str, instance: str, handler: ReplyHandler) -> None:
+        self._reply_config = (service, instance, handler)
         if self._connected:
             self._consume_replies()
 
     def _consume_replies(self) -> None:
-        if self._replies is None:
+        if self._reply_config is None:
             return
-        service, instance, handler = self._replies
+        service, instance, handler = self._reply_config
         epoch = secrets.token_hex(4)
-        wanted = replies(service, instance, epoch)
-        self._hub.declare(wanted, self)
-        self._reply_holder = Holder(NO_LIMIT, self._wrap_consumer(partial(_reply, handler)))
-        self._hub.places.consume(wanted.queues[0].name, self._reply_holder, self)
-        self.reply_to = reply_key(service, instance, epoch)
+        reply_topology = reply_queue_topology(service, instance, epoch)
+        self._hub.declare(reply_topology, self)
+        self._reply_consumer = ConsumerState(UNLIMITED_PREFETCH, self._wrap_consumer(partial(_dispatch_reply, handler)))
+        self._hub.router.consume(reply_topology.queues[0].name, self._reply_consumer, self)
+        self.reply_to = reply_routing_key(service, instance, epoch)
 
 
 @dataclass(eq=False)
 class EmbeddedSubscription:
     """A client's consumer. It restarts with every new connection."""
 
-    places: Places
+    router: MessageRouter
     queue: str
-    holder: Holder
+    consumer: ConsumerState
     cancelled: bool = False
 
     def cancel(self) -> None:
         self.cancelled = True
-        self.places.stop_consuming(self.holder)
+        self.router.stop_consuming(self.consumer)
 
     @property
-    def over(self) -> bool:
+    def is_finished(self) -> bool:
         """Cancelled, and all its messages are settled."""
-        return self.cancelled and not self.holder.unsettled
+        return self.cancelled and not self.consumer.unsettled
 
 
-def _reply(handler: ReplyHandler, delivery: Delivery) -> None:
+def _dispatch_reply(handler: ReplyHandler, delivery: Delivery) -> None:
     delivery.ack()
     handler.on_reply(delivery.message_id, delivery)
 
 
-MEMORY_LOG_BYTES = 16 * 1024 * 1024
+MAX_MEMORY_STREAM_BYTES = 16 * 1024 * 1024
 """The largest size of a log in a hub without a file, whatever the log's own limit is."""
 
 
 class EmbeddedHub:
     """The broker. `path` is the file of its durable queues, created if necessary, with a `.lock` file beside it. None
-    keeps the queues in memory. `bounds` are passed to Messages. Raises meshq.adapters.lock.Unusable."""
+    keeps the queues in memory. `limits` are passed to Messages. Raises meshq.adapters.lock.StorageUnavailableError."""
 
-    def __init__(self, path: Path | None, clock: Clock, **bounds: int) -> None:
+    def __init__(self, path: Path | None, clock: Clock, **limits: int) -> None:
         self._clock = clock
         self._clients: list[EmbeddedBroker] = []
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._store_fault = ""
+        self._store_error = ""
         self._store = None if path is None else MessageStore(path, partial(self._on_store_error, path))
-        self.turns = Turns(clock)
-        self.places = Places(self._make)
-        self.messages = Messages(clock, self.places, self.turns, self._store, self._on_room, **bounds)
+        self.scheduler = QueueScheduler(clock)
+        self.router = MessageRouter(self._create_queue)
+        self.messages = MessageManager(clock, self.router, self.scheduler, self._store, self._on_capacity, **limits)
         if self._store is not None:
-            self.places.restore(self._store)
+            self.router.restore(self._store)
             self.messages.restore(self._store)
-        self._own_faults = self.declare(shared(), None)
+        self._shared_topology_errors = self.declare(shared_topology(), None)
 
     def connect(self, user: str) -> EmbeddedBroker:
         """A new client, not yet open. Others see `user` as the sender of its messages."""
@@ -281,13 +290,13 @@ class EmbeddedHub:
         """Close every client, write all changes, and close the file."""
         for client in list(self._clients):
             await client.close()
-        self.turns.stop()
+        self.scheduler.stop()
         if self._store is not None:
             await self._store.close()
 
     @property
-    def fault(self) -> str:
-        return "; ".join(filter(None, [self._store_fault, *self._own_faults.values()]))
+    def error(self) -> str:
+        return "; ".join(filter(None, [self._store_error, *self._shared_topology_errors.values()]))
 
     def attach(self, client: EmbeddedBroker) -> None:
         loop = asyncio.get_running_loop()
@@ -295,13 +304,13 @@ class EmbeddedHub:
             self._loop = loop
             if self._store is not None:
                 self._store.start()
-            self.turns.start(loop)
+            self.scheduler.start(loop)
         self._clients.append(client)
 
     def detach(self, client: EmbeddedBroker) -> None:
         """Forget the client and delete its exclusive queues."""
         self._clients.remove(client)
-        self.places.let_go(client)
+        self.router.delete_exclusive_queues(client)
 
     async def flush(self) -> None:
         """Return when all earlier messages are on the disk or refused, and their senders know."""
@@ -311,56 +320,56 @@ class EmbeddedHub:
             await written.wait()
 
     def _on_store_error(self, path: Path, error: str) -> None:
-        self._store_fault = ""
+        self._store_error = ""
         if error:
-            self._store_fault = (
+            self._store_error = (
                 f"the queues in {path.parent} cannot be written ({error}): free some space there; "
                 "durable messages are refused until the queues can be written again"
             )
-            log.error("%s", self._store_fault)
+            log.error("%s", self._store_error)
         for client in list(self._clients):
-            client.state_changed()
+            client.notify_if_state_changed()
 
-    def _on_room(self) -> None:
+    def _on_capacity(self) -> None:
         """Tell the clients in the next turn of the loop, because the code that freed the room is still running."""
         if self._loop is not None:
-            self._loop.call_soon(self._tell_room)
+            self._loop.call_soon(self._notify_capacity)
 
-    def _tell_room(self) -> None:
+    def _notify_capacity(self) -> None:
         for client in list(self._clients):
-            client.tell_state()
+            client.notify_state()
 
     def declare(self, topology: Topology, client: EmbeddedBroker | None) -> dict[str, str]:
         """Declare everything that does not exist. Returns name -> fault for each declaration that failed."""
-        faults = self.places.declare(topology, client)
-        self.messages.try_stuck()
-        return faults
+        errors = self.router.declare(topology, client)
+        self.messages.retry_dead_letters()
+        return errors
 
-    def peek(self, name: str, most: int, client: EmbeddedBroker | None) -> tuple[Holder, int]:
-        """A holder with the first `most` messages of a queue, and the number of messages behind them. A queue that does
+    def browse(self, name: str, max_messages: int, client: EmbeddedBroker | None) -> tuple[ConsumerState, int]:
+        """A holder with the first `max_messages` messages of a queue, and the number of messages behind them. A queue that does
         not exist counts as empty."""
-        holder, place = Holder(most, nothing), self.places.usable(name, client)
-        if not isinstance(place, EmbeddedQueue):
-            return holder, 0
-        place.peek(holder, most, self._clock.monotonic())
-        return holder, place.figures.ready or 0
+        consumer, queue = ConsumerState(max_messages, noop), self.router.get_accessible_queue(name, client)
+        if not isinstance(queue, EmbeddedQueue):
+            return consumer, 0
+        queue.browse(consumer, max_messages, self._clock.monotonic())
+        return consumer, queue.current_stats.ready or 0
 
-    def _make(self, spec: Queue) -> QueueOrLog:
+    def _create_queue(self, spec: Queue) -> BaseQueue:
         now = self._clock.monotonic()
         if dict(spec.arguments).get("x-queue-type") != "stream":
             return EmbeddedQueue(spec, self.messages, now)
         if self._store is None:
-            return EmbeddedLog(spec, self.messages, MemoryRecords(), MEMORY_LOG_BYTES, now)
-        made = EmbeddedLog(spec, self.messages, DiskRecords(self._store, spec.name), None, now)
+            return EmbeddedStream(spec, self.messages, MemoryStreamStorage(), MAX_MEMORY_STREAM_BYTES, now)
+        stream = EmbeddedStream(spec, self.messages, DiskStreamStorage(self._store, spec.name), None, now)
         if not self._store.started:
-            made.restore(self._store.record_sizes(spec.name))
-        return made
+            stream.restore(self._store.load_record_sizes(spec.name))
+        return stream
 
     @property
     def queue_names(self) -> list[str]:
-        return list(self.places.queues)
+        return list(self.router.queues)
 
     def stats(self, queues: Sequence[str]) -> list[QueueStats]:
         now = self._clock.monotonic()
-        found = [self.places.queues.get(name) for name in queues]
-        return [place.stats(now) for place in found if place is not None]
+        matches = [self.router.queues.get(name) for name in queues]
+        return [queue.stats(now) for queue in matches if queue is not None]

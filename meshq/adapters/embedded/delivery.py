@@ -28,12 +28,12 @@ class DeadLetterTarget(NamedTuple):
     exchange: str
     key: str | None
     """None: each message keeps its own key."""
-    kept: bool
+    at_least_once: bool
     """True for at-least-once: a dead letter that no queue takes waits for one instead of being dropped."""
 
 
-class Death(NamedTuple):
-    """One entry of `x-death`: a queue dead-lettered the message `times` times for this reason."""
+class DeathRecord(NamedTuple):
+    """One entry of `x-death`: a queue dead-lettered the message `death_count` times for this reason."""
 
     queue: str
     reason: str
@@ -44,35 +44,35 @@ class Death(NamedTuple):
     """When this first happened, in mesh time."""
     expiration_ms: int | None
     """The message's original expiration, which dead-lettering removes."""
-    times: int = 1
+    death_count: int = 1
 
 
-Deaths = tuple[Death, ...]
+DeathHistory = tuple[DeathRecord, ...]
 """The deaths of one message, the latest first. Each pair of queue and reason appears once."""
 
 
-def dead_letters(arguments: Mapping[str, str | int]) -> DeadLetterTarget | None:
+def parse_dead_letter_target(arguments: Mapping[str, str | int]) -> DeadLetterTarget | None:
     """None: the queue drops its dead letters."""
     if "x-dead-letter-exchange" not in arguments:
         return None
     key = arguments.get("x-dead-letter-routing-key")
-    kept = arguments.get("x-dead-letter-strategy") == "at-least-once"
-    return DeadLetterTarget(str(arguments["x-dead-letter-exchange"]), None if key is None else str(key), kept)
+    at_least_once = arguments.get("x-dead-letter-strategy") == "at-least-once"
+    return DeadLetterTarget(str(arguments["x-dead-letter-exchange"]), None if key is None else str(key), at_least_once)
 
 
-def died(before: Deaths, death: Death) -> Deaths:
-    for earlier in before:
+def record_death(history: DeathHistory, death: DeathRecord) -> DeathHistory:
+    for earlier in history:
         if (earlier.queue, earlier.reason) == (death.queue, death.reason):
-            again = earlier._replace(times=earlier.times + 1)
-            return (again, *(other for other in before if other is not earlier))
-    return (death, *before)
+            updated = earlier._replace(death_count=earlier.death_count + 1)
+            return (updated, *(other for other in history if other is not earlier))
+    return (death, *history)
 
 
-def table(deaths: Deaths) -> list[dict[str, Any]]:
+def build_x_death_header(deaths: DeathHistory) -> list[dict[str, Any]]:
     """The header `x-death`."""
     return [
         {
-            "count": death.times,
+            "count": death.death_count,
             "reason": death.reason,
             "queue": death.queue,
             "time": datetime.fromtimestamp(death.at_ms // 1000, UTC),
@@ -84,15 +84,15 @@ def table(deaths: Deaths) -> list[dict[str, Any]]:
     ]
 
 
-def pack_deaths(deaths: Deaths) -> bytes | None:
+def pack_deaths(deaths: DeathHistory) -> bytes | None:
     return msgpack.packb(deaths) if deaths else None
 
 
-def unpack_deaths(packed: bytes | None) -> Deaths:
-    return tuple(Death(*fields) for fields in msgpack.unpackb(packed)) if packed else ()
+def unpack_deaths(packed: bytes | None) -> DeathHistory:
+    return tuple(DeathRecord(*fields) for fields in msgpack.unpackb(packed)) if packed else ()
 
 
-OVERHEAD = 512
+MESSAGE_OVERHEAD_BYTES = 512
 """The approximate bytes that a message takes besides its body."""
 
 
@@ -100,11 +100,11 @@ OVERHEAD = 512
 class DiskBody:
     """A body in the store. Several messages may share it."""
 
-    number: int
+    body_id: int
     size: int
-    kept: bool
+    cached: bool
     """The body is also in memory, in the publications of its messages. Otherwise their publications have no body."""
-    references: int = 0
+    ref_count: int = 0
     """The number of messages that share the body."""
 
 
@@ -115,25 +115,27 @@ class QueuedMessage:
 
     seq: int
     """Grows in the order of arrival; in a log it is the record's number."""
-    place: "QueueOrLog"
+    queue: "BaseQueue"
     publication: Publication
     user: str
-    arrived: float
-    """In monotonic time, like `expires`."""
-    on_disk: DiskBody | None = None
+    arrived_at: float
+    """In monotonic time, like `expires_at`."""
+    disk_body: DiskBody | None = None
     """None if the message is only in memory."""
-    deaths: Deaths = ()
-    deliveries: int = 0
+    deaths: DeathHistory = ()
+    delivery_count: int = 0
     """How often the message was requeued after a delivery."""
-    expires: float | None = field(init=False)
+    expires_at: float | None = field(init=False)
     size: int = field(init=False)
 
     def __post_init__(self) -> None:
-        wait_ms, ttl_ms = self.publication.expiration_ms, self.place.ttl_ms
+        wait_ms, ttl_ms = self.publication.expiration_ms, self.queue.ttl_ms
         if ttl_ms is not None and (wait_ms is None or ttl_ms < wait_ms):
             wait_ms = ttl_ms
-        self.expires = None if wait_ms is None else self.arrived + wait_ms / 1000
-        self.size = OVERHEAD + (len(self.publication.body) if self.on_disk is None else self.on_disk.size)
+        self.expires_at = None if wait_ms is None else self.arrived_at + wait_ms / 1000
+        self.size = MESSAGE_OVERHEAD_BYTES + (
+            len(self.publication.body) if self.disk_body is None else self.disk_body.size
+        )
 
 
 class EmbeddedDelivery:
@@ -142,67 +144,67 @@ class EmbeddedDelivery:
     content_type = CONTENT_TYPE
     encoded_properties = bytes(2)  # no flags: this broker has no native AMQP messages
 
-    def __init__(self, entry: QueuedMessage, holder: "Holder", body: bytes) -> None:
+    def __init__(self, entry: QueuedMessage, consumer: "ConsumerState", body: bytes) -> None:
         publication = entry.publication
         self.entry = entry
-        self.holder: Holder | None = holder
-        self.held: object = None
+        self.consumer: ConsumerState | None = consumer
+        self.attachment: object = None
         self.body = body
-        self.deliveries = entry.deliveries
-        self.redelivered = entry.deliveries > 0
+        self.delivery_count = entry.delivery_count
+        self.redelivered = entry.delivery_count > 0
         self.message_id = publication.message_id
         self.reply_to = publication.reply_to
         self.priority = publication.priority
         self.user_id = entry.user
-        self.queue = entry.place.spec.name
+        self.queue = entry.queue.spec.name
 
     @property
-    def live(self) -> bool:
-        return self.holder is not None
+    def can_settle(self) -> bool:
+        return self.consumer is not None
 
     def properties(self) -> dict[str, Any]:
         publication = self.entry.publication
-        found: dict[str, Any] = {
+        values: dict[str, Any] = {
             name: getattr(self, name) for name in ("message_id", "content_type", "reply_to", "user_id", "priority")
         }
-        found["type"] = publication.kind
-        found["expiration"] = None if publication.expiration_ms is None else str(publication.expiration_ms)
-        found["headers"] = self.entry.place.headers(self) or None
-        return {name: value for name, value in found.items() if value is not None and value != ""}
+        values["type"] = publication.kind
+        values["expiration"] = None if publication.expiration_ms is None else str(publication.expiration_ms)
+        values["headers"] = self.entry.queue.headers(self) or None
+        return {name: value for name, value in values.items() if value is not None and value != ""}
 
     def ack(self) -> None:
-        holder, self.holder = self.holder, None
-        if holder is not None:
-            holder.settle(self, requeue=False)
+        consumer, self.consumer = self.consumer, None
+        if consumer is not None:
+            consumer.settle(self, requeue=False)
 
     def requeue(self) -> None:
-        holder, self.holder = self.holder, None
-        if holder is not None:
-            holder.settle(self, requeue=True)
+        consumer, self.consumer = self.consumer, None
+        if consumer is not None:
+            consumer.settle(self, requeue=True)
 
 
 @dataclass(slots=True, eq=False)
-class Holder:
+class ConsumerState:
     """A consumer with its unsettled messages, at most `prefetch` at once."""
 
     prefetch: int
     on_delivery: Callable[[Delivery], None]
     offset: Offset = "next"
     """Where the consumer begins to read, if it consumes a log."""
-    place: "QueueOrLog | None" = None
+    queue: "BaseQueue | None" = None
     """The queue or log that is consumed. None before it exists, and after the consumer has ended."""
-    leaving: "QueueOrLog | None" = None
+    draining_from: "BaseQueue | None" = None
     """The consumer has ended, but other consumers wait until its messages are settled."""
     unsettled: dict[int, EmbeddedDelivery] = field(default_factory=dict)
-    returned: list[QueuedMessage] = field(default_factory=list)
+    requeued: list[QueuedMessage] = field(default_factory=list)
     """Messages requeued after the consumer ended. They go back together, to keep their order."""
 
     @property
-    def room(self) -> int:
+    def free_slots(self) -> int:
         """How many more messages the consumer may get."""
-        return self.prefetch - len(self.unsettled) if self.leaving is None else 0
+        return self.prefetch - len(self.unsettled) if self.draining_from is None else 0
 
-    def take(self, entry: QueuedMessage, body: bytes) -> None:
+    def deliver(self, entry: QueuedMessage, body: bytes) -> None:
         delivery = EmbeddedDelivery(entry, self, body)
         self.unsettled[entry.seq] = delivery
         try:
@@ -211,122 +213,124 @@ class Holder:
             # A faulty consumer must not hold up others. It may or may not have handled this message.
             log.exception(
                 "the callback of a consumer of %s raised; the message stays unsettled",
-                entry.place.spec.name,
+                entry.queue.spec.name,
             )
 
     def settle(self, delivery: EmbeddedDelivery, *, requeue: bool) -> None:
         entry = delivery.entry
         del self.unsettled[entry.seq]
         if not requeue:
-            entry.place.done(entry)
-        elif self.leaving is None:
-            entry.place.put_back(entry)
+            entry.queue.ack(entry)
+        elif self.draining_from is None:
+            entry.queue.requeue(entry)
         else:
-            self.returned.append(entry)
+            self.requeued.append(entry)
         if not self.unsettled:
-            self._leave()
+            self._finish_draining()
 
-    def lose(self) -> None:
+    def requeue_all(self) -> None:
         """Requeue all unsettled messages. Their deliveries can no longer be settled."""
-        lost, self.unsettled = self.unsettled, {}
-        for delivery in lost.values():
-            delivery.holder = None
-            delivery.entry.place.put_back(delivery.entry)
-        self._leave()
+        unsettled, self.unsettled = self.unsettled, {}
+        for delivery in unsettled.values():
+            delivery.consumer = None
+            delivery.entry.queue.requeue(delivery.entry)
+        self._finish_draining()
 
-    def _leave(self) -> None:
-        if self.leaving is not None:
-            place, self.leaving = self.leaving, None
-            for entry in self.returned:
-                place.put_back(entry)
-            place.left(self)
+    def _finish_draining(self) -> None:
+        if self.draining_from is not None:
+            queue, self.draining_from = self.draining_from, None
+            for entry in self.requeued:
+                queue.requeue(entry)
+            queue.remove_consumer(self)
 
 
-RATE_WINDOW = 5
+RATE_WINDOW_SECONDS = 5
 """The number of whole seconds over which rates are averaged."""
 
 
-class Hooks(Protocol):
+class QueueHooks(Protocol):
     """The broker's interface for its queues and logs."""
 
     def now(self) -> float: ...
     def mesh_ms(self) -> int: ...
-    def wake(self, place: "QueueOrLog") -> None:
+    def schedule_dispatch(self, queue: "BaseQueue") -> None:
         """Service this queue in the next turn of the loop: it may have something to deliver."""
 
-    def arm(self, place: "QueueOrLog", when: float) -> None:
+    def schedule_expiry(self, queue: "BaseQueue", when: float) -> None:
         """Service this queue at `when`, in monotonic time. This replaces an earlier request."""
 
-    def read(self, entry: QueuedMessage) -> bytes | None:
+    def read_body(self, entry: QueuedMessage) -> bytes | None:
         """The body of a message. None if it cannot be read now; the reason is logged."""
 
-    def given_out(self, entry: QueuedMessage) -> None:
+    def on_delivered(self, entry: QueuedMessage) -> None:
         """Record that a stored message is being delivered."""
 
-    def gone(self, entry: QueuedMessage) -> None:
+    def on_removed(self, entry: QueuedMessage) -> None:
         """The message was acknowledged, or deleted with its queue."""
 
-    def dead(self, entry: QueuedMessage, reason: str) -> None:
+    def dead_letter(self, entry: QueuedMessage, reason: str) -> None:
         """Dead-letter the message, for one of the reasons in `x-death`."""
 
 
-class QueueOrLog(ABC):
+class BaseQueue(ABC):
     ttl_ms: int | None = None
     """The longest time that a message may wait here."""
-    dead_letters: DeadLetterTarget | None = None
-    is_log = False
+    dead_letter_target: DeadLetterTarget | None = None
+    is_stream = False
 
-    def __init__(self, spec: Queue, hooks: Hooks, now: float) -> None:
+    def __init__(self, spec: Queue, hooks: QueueHooks, now: float) -> None:
         self.spec = spec
         self.closed = False
-        self.due = False
+        self.dispatch_scheduled = False
         """The next turn of the loop will service this queue."""
-        self.armed: float | None = None
+        self.next_expiry_at: float | None = None
         """When the broker will next check this queue for expired messages."""
-        self.coming = 0
+        self.pending_writes = 0
         """Messages that are still being written."""
-        self.leaving = 0
+        self.pending_dead_letters = 0
         """Dead letters that have not reached their next queue."""
         self._hooks = hooks
-        self._arrivals = Rate(now)
-        self._departures = Rate(now)
+        self._arrivals = RateMeter(now)
+        self._departures = RateMeter(now)
 
     @property
-    def lasting(self) -> bool:
+    def is_persistent(self) -> bool:
         """The queue and its durable messages outlive the process."""
         return self.spec.durable and not self.spec.exclusive
 
     @property
-    def unused(self) -> bool:
+    def is_unused(self) -> bool:
         """The queue has no consumers and no messages, counting those that are still arriving or leaving."""
-        figures = self.figures
-        return not (self.coming or self.leaving or figures.ready or figures.in_flight or figures.consumers)
+        stats = self.current_stats
+        return not (
+            self.pending_writes or self.pending_dead_letters or stats.ready or stats.in_flight or stats.consumers
+        )
 
     @property
-    def figures(self) -> QueueStats:
+    def current_stats(self) -> QueueStats:
         return self.stats(self._hooks.now())
 
     @abstractmethod
     def put(self, entry: QueuedMessage, now: float) -> None: ...
     @abstractmethod
-    def put_back(self, entry: QueuedMessage) -> None: ...
+    def requeue(self, entry: QueuedMessage) -> None: ...
     @abstractmethod
-    def done(self, entry: QueuedMessage) -> None: ...
+    def ack(self, entry: QueuedMessage) -> None: ...
     @abstractmethod
     def headers(self, delivery: EmbeddedDelivery) -> dict[str, Any]: ...
     @abstractmethod
-    def attach(self, holder: Holder) -> None: ...
+    def attach(self, consumer: ConsumerState) -> None: ...
     @abstractmethod
-    def detach(self, holder: Holder) -> None:
+    def detach(self, consumer: ConsumerState) -> None:
         """End the consumer. It can still settle its messages."""
 
     @abstractmethod
-    def left(self, holder: Holder) -> None:
+    def remove_consumer(self, consumer: ConsumerState) -> None:
         """A consumer that was `leaving` has settled everything."""
 
     @abstractmethod
-    def deliver(self, now: float, most: int) -> bool:
-        """Deliver at most `most` messages. Returns whether there is more to deliver now."""
+    def deliver(self, now: float, max_messages: int) -> bool:
+        """Deliver at most `max_messages` messages. Returns whether there is more to deliver now."""
 
     @abstractmethod
     def expire(self, now: float) -> None:
@@ -340,15 +344,15 @@ class QueueOrLog(ABC):
     def stats(self, now: float) -> QueueStats: ...
 
 
-class Rate:
-    """Events per second, over the last RATE_WINDOW whole seconds."""
+class RateMeter:
+    """Events per second, over the last RATE_WINDOW_SECONDS whole seconds."""
 
     __slots__ = ("_buckets", "_start")
 
     def __init__(self, now: float) -> None:
         self._start = int(now) + 1
         """The first whole second."""
-        self._buckets: deque[list[int]] = deque(maxlen=RATE_WINDOW + 1)
+        self._buckets: deque[list[int]] = deque(maxlen=RATE_WINDOW_SECONDS + 1)
 
     def count(self, now: float) -> None:
         second = int(now)
@@ -360,7 +364,7 @@ class Rate:
     def per_second(self, now: float) -> float | None:
         """None before the end of the first whole second."""
         end = int(now)
-        begin = max(self._start, end - RATE_WINDOW)
+        begin = max(self._start, end - RATE_WINDOW_SECONDS)
         if begin >= end:
             return None
         return sum(n for second, n in self._buckets if begin <= second < end) / (end - begin)

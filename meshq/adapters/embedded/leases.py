@@ -7,24 +7,24 @@ from dataclasses import dataclass, replace
 from random import Random
 
 from meshq.core.registry.instances import (
-    FORGET_AFTER_MS,
-    GUARD_AFTER_RETURN_MS,
-    PAUSE_KEPT_MS,
-    QUIET_AGAIN,
+    DOWN_RETENTION_MS,
+    EVICTION_GRACE_MS,
+    GRACE_SPACING_FACTOR,
+    LEASE_TTL_MS,
+    PAUSE_RETENTION_MS,
     SECOND_MS,
-    TTL_MS,
     Instance,
-    Load,
+    InstanceLoad,
+    InstanceState,
     Pause,
-    State,
-    allowance,
-    given_up_at,
-    holds,
+    eviction_limit,
+    eviction_time_ms,
+    should_self_preserve,
     visible_state,
 )
-from meshq.core.registry.load_reports import Report, Reported
+from meshq.core.registry.load_reports import InstanceReport, LoadReport
 
-NEVER = 2**63
+NEVER_MS = 2**63
 """A time that never comes, in Unix milliseconds."""
 
 
@@ -36,11 +36,11 @@ class Lease:
     """`record.state` is the state that the instance itself reports."""
     ttl_ms: int
     deadline_ms: int
-    seen: State
+    published_state: InstanceState
     """The last state that readers saw."""
-    gone_ms: int | None = None
+    evicted_at_ms: int | None = None
     """When the instance was given up."""
-    report: Report | None = None
+    report: LoadReport | None = None
     """The last report."""
     reported_ms: int = 0
 
@@ -48,8 +48,8 @@ class Lease:
     def pauses(self) -> tuple[Pause | None, Pause | None]:
         return self.record.pause, self.record.commands.pause
 
-    def look(self, now_ms: int) -> bool:
-        """Update `seen`. Returns whether it changed."""
+    def refresh_state(self, now_ms: int) -> bool:
+        """Update `published_state`. Returns whether it changed."""
         record = self.record
         state = visible_state(
             record.state,
@@ -57,66 +57,76 @@ class Lease:
             record.commands,
             now_ms,
             expired=now_ms >= self.deadline_ms,
-            evicted=self.gone_ms is not None,
+            evicted=self.evicted_at_ms is not None,
         )
-        changed, self.seen = state is not self.seen, state
+        changed, self.published_state = state is not self.published_state, state
         return changed
 
-    def end_pauses(self, now_ms: int) -> bool:
+    def clear_expired_pauses(self, now_ms: int) -> bool:
         """Remove the pauses that have ended. Returns whether there were any."""
-        own, ordered = (pause if pause is None or pause.holds(now_ms) else None for pause in self.pauses)
-        if (own, ordered) == self.pauses:
+        own_pause, operator_pause = (
+            pause if pause is None or pause.is_active(now_ms) else None for pause in self.pauses
+        )
+        if (own_pause, operator_pause) == self.pauses:
             return False
-        self.record = replace(self.record, pause=own, commands=self.record.commands._replace(pause=ordered))
+        self.record = replace(
+            self.record, pause=own_pause, commands=self.record.commands._replace(pause=operator_pause)
+        )
         return True
 
     @property
-    def lost_ms(self) -> int:
+    def earliest_eviction_ms(self) -> int:
         """The earliest time at which the instance can be given up."""
         return self.deadline_ms + self.ttl_ms
 
-    def given_up_at(self, held: bool, quiet_ms: int) -> int:
-        return given_up_at(self.record.last_seen_ms, self.deadline_ms, self.ttl_ms, held=held, quiet_ms=quiet_ms)
+    def get_eviction_time(self, in_self_preservation: bool, grace_until_ms: int) -> int:
+        return eviction_time_ms(
+            self.record.last_seen_ms,
+            self.deadline_ms,
+            self.ttl_ms,
+            self_preservation=in_self_preservation,
+            grace_until_ms=grace_until_ms,
+        )
 
-    def moments(self, now_ms: int, held: bool, quiet_ms: int) -> Iterator[int]:
+    def next_change_times(self, now_ms: int, in_self_preservation: bool, grace_until_ms: int) -> Iterator[int]:
         """The times at which this lease may change next. A time in the past means that the instance waits to be given
         up."""
         yield from (pause.until_ms for pause in self.pauses if pause is not None and pause.until_ms is not None)
-        if self.gone_ms is not None:
-            yield self.gone_ms + FORGET_AFTER_MS
-        elif now_ms < self.lost_ms:
-            yield self.deadline_ms if now_ms < self.deadline_ms else self.lost_ms
+        if self.evicted_at_ms is not None:
+            yield self.evicted_at_ms + DOWN_RETENTION_MS
+        elif now_ms < self.earliest_eviction_ms:
+            yield self.deadline_ms if now_ms < self.deadline_ms else self.earliest_eviction_ms
         else:
-            yield self.given_up_at(held, quiet_ms)
+            yield self.get_eviction_time(in_self_preservation, grace_until_ms)
 
 
-class Leases:
-    """All instances. Call `settle` with the current time before any read."""
+class LeaseTable:
+    """All instances. Call `advance` with the current time before any read."""
 
-    def __init__(self, ttl_ms: int, chance: Random) -> None:
-        """`ttl_ms` is the default for instances that set none. If too many instances are due to be given up, `chance`
+    def __init__(self, ttl_ms: int, rng: Random) -> None:
+        """`ttl_ms` is the default for instances that set none. If too many instances are due to be given up, `rng`
         picks which go first."""
         self._ttl_ms = ttl_ms
-        self._chance = chance
+        self._rng = rng
         self._services: dict[str, dict[str, Lease]] = {}
-        self._paused: dict[tuple[str, str], tuple[Pause, int]] = {}
+        self._retained_pauses: dict[tuple[str, str], tuple[Pause, int]] = {}
         """(service, id) of an instance that is gone -> the operator's pause, and when it is forgotten."""
-        self._recent: deque[tuple[int, int]] = deque()
+        self._recent_evictions: deque[tuple[int, int]] = deque()
         """(time, count) for each group of instances given up in the last second."""
         self._any_expired = False
-        self._held = False
+        self._too_many_expired = False
         """Too many leases have expired, so no instance is given up."""
-        self._quiet_ms = 0
+        self._grace_until_ms = 0
         """An instance came back, so none is given up before this time."""
-        self.due_ms = NEVER
+        self.next_change_ms = NEVER_MS
         """Before this time nothing changes by itself."""
-        self.holding = False
+        self.self_preservation = False
 
-    def of(self, service: str) -> Mapping[str, Lease]:
+    def for_service(self, service: str) -> Mapping[str, Lease]:
         return self._services.get(service, {})
 
     def get(self, service: str, instance: str) -> Lease | None:
-        return self.of(service).get(instance)
+        return self.for_service(service).get(instance)
 
     def put(self, record: Instance, now_ms: int) -> None:
         ttl_ms = record.ttl_ms or self._ttl_ms
@@ -124,21 +134,21 @@ class Leases:
         self._services.setdefault(record.service, {})[record.id] = lease
         self.touch(lease, now_ms)
 
-    def renew(self, lease: Lease, load: Load, now_ms: int) -> bool:
+    def renew(self, lease: Lease, load: InstanceLoad, now_ms: int) -> bool:
         """Returns whether readers see a change: the instance was suspect or down."""
-        guard_ms = GUARD_AFTER_RETURN_MS * self._ttl_ms // TTL_MS
-        if now_ms >= lease.deadline_ms and now_ms >= self._quiet_ms + (QUIET_AGAIN - 1) * guard_ms:
-            self._quiet_ms = now_ms + guard_ms
+        guard_ms = EVICTION_GRACE_MS * self._ttl_ms // LEASE_TTL_MS
+        if now_ms >= lease.deadline_ms and now_ms >= self._grace_until_ms + (GRACE_SPACING_FACTOR - 1) * guard_ms:
+            self._grace_until_ms = now_ms + guard_ms
         lease.record = replace(lease.record, load=load, last_seen_ms=now_ms)
-        lease.deadline_ms, lease.gone_ms = now_ms + lease.ttl_ms, None
-        changed = lease.look(now_ms)
+        lease.deadline_ms, lease.evicted_at_ms = now_ms + lease.ttl_ms, None
+        changed = lease.refresh_state(now_ms)
         self.touch(lease, now_ms)
         return changed
 
-    def reports(self) -> list[Reported]:
+    def reports(self) -> list[InstanceReport]:
         """The last report of each instance that was not given up since."""
         return [
-            Reported(lease.record.service, lease.record.id, lease.reported_ms, lease.report)
+            InstanceReport(lease.record.service, lease.record.id, lease.reported_ms, lease.report)
             for lease in self
             if lease.report is not None
         ]
@@ -146,75 +156,91 @@ class Leases:
     def remove(self, record: Instance, now_ms: int) -> None:
         del self._services[record.service][record.id]
         if record.commands.pause is not None:
-            self._paused = {key: kept for key, kept in self._paused.items() if now_ms < kept[1]}
-            self._paused[record.service, record.id] = record.commands.pause, now_ms + PAUSE_KEPT_MS
-        self._resettle()
+            self._retained_pauses = {
+                key: retained for key, retained in self._retained_pauses.items() if now_ms < retained[1]
+            }
+            self._retained_pauses[record.service, record.id] = record.commands.pause, now_ms + PAUSE_RETENTION_MS
+        self._force_reevaluation()
 
-    def remembered_pause(self, service: str, instance: str, now_ms: int) -> Pause | None:
+    def pop_retained_pause(self, service: str, instance: str, now_ms: int) -> Pause | None:
         """Return and forget the operator's pause of an instance that is gone."""
-        pause, until = self._paused.pop((service, instance), (None, 0))
-        return pause if now_ms < until else None
+        pause, expires_at_ms = self._retained_pauses.pop((service, instance), (None, 0))
+        return pause if now_ms < expires_at_ms else None
 
     def forget_service(self, service: str) -> None:
         self._services.pop(service, None)
-        self._resettle()
+        self._force_reevaluation()
 
     def touch(self, lease: Lease, now_ms: int) -> None:
         """Call this after every change of the lease."""
-        lease.look(now_ms)
-        self.due_ms = min(self.due_ms, *lease.moments(now_ms, self._held, self._quiet_ms))
-        self._resettle()
+        lease.refresh_state(now_ms)
+        self.next_change_ms = min(
+            self.next_change_ms, *lease.next_change_times(now_ms, self._too_many_expired, self._grace_until_ms)
+        )
+        self._force_reevaluation()
 
-    def settle(self, now_ms: int) -> set[str]:
+    def advance(self, now_ms: int) -> set[str]:
         """Apply the changes that are due by `now_ms`. Returns the services that changed for readers."""
-        if now_ms < self.due_ms:
+        if now_ms < self.next_change_ms:
             return set()
-        changed = self._forget(now_ms)
-        self._give_up(now_ms)
+        changed = self._forget_evicted(now_ms)
+        self._evict_expired(now_ms)
         for lease in self:
-            ended = lease.end_pauses(now_ms)
-            if lease.look(now_ms) or ended:
+            pause_expired = lease.clear_expired_pauses(now_ms)
+            if lease.refresh_state(now_ms) or pause_expired:
                 changed.add(lease.record.service)
-        turn = self._recent[0][0] + SECOND_MS if self._recent else NEVER
-        moments = (at for lease in self for at in lease.moments(now_ms, self._held, self._quiet_ms))
-        self.due_ms = min((at if at > now_ms else turn for at in moments), default=NEVER)
+        next_eviction_slot_ms = self._recent_evictions[0][0] + SECOND_MS if self._recent_evictions else NEVER_MS
+        change_times = (
+            at_ms
+            for lease in self
+            for at_ms in lease.next_change_times(now_ms, self._too_many_expired, self._grace_until_ms)
+        )
+        self.next_change_ms = min(
+            (at_ms if at_ms > now_ms else next_eviction_slot_ms for at_ms in change_times), default=NEVER_MS
+        )
         return changed
 
     def __iter__(self) -> Iterator[Lease]:
         return (lease for leases in self._services.values() for lease in leases.values())
 
-    def _resettle(self) -> None:
+    def _force_reevaluation(self) -> None:
         """While any lease is expired, each registration or removal may change whether its instance is given up."""
         if self._any_expired:
-            self.due_ms = 0
+            self.next_change_ms = 0
 
-    def _forget(self, now_ms: int) -> set[str]:
-        over = [
-            lease.record for lease in self if lease.gone_ms is not None and now_ms >= lease.gone_ms + FORGET_AFTER_MS
+    def _forget_evicted(self, now_ms: int) -> set[str]:
+        forgotten = [
+            lease.record
+            for lease in self
+            if lease.evicted_at_ms is not None and now_ms >= lease.evicted_at_ms + DOWN_RETENTION_MS
         ]
-        for record in over:
+        for record in forgotten:
             self.remove(record, now_ms)
-        return {record.service for record in over}
+        return {record.service for record in forgotten}
 
-    def _give_up(self, now_ms: int) -> None:
+    def _evict_expired(self, now_ms: int) -> None:
         """Give up the instances whose time has come, as far as core/registry/instances.py allows."""
-        standing = [lease for lease in self if lease.gone_ms is None]
-        expired = [lease for lease in standing if now_ms >= lease.deadline_ms]
-        held = holds(len(standing), len(expired))
-        due = [lease for lease in expired if now_ms >= lease.given_up_at(held, self._quiet_ms)]
-        chosen = self._chance.sample(due, min(self._room(len(standing), now_ms), len(due)))
-        for lease in chosen:
-            lease.gone_ms, lease.report = now_ms, None
-        if chosen:
-            self._recent.append((now_ms, len(chosen)))
-        left = [lease for lease in expired if lease.gone_ms is None]
-        self._any_expired = bool(left)
-        self._held = holds(len(standing) - len(chosen), len(left))
-        quiet = now_ms < self._quiet_ms and any(now_ms >= lease.lost_ms for lease in left)
-        self.holding = self._held or quiet
+        active = [lease for lease in self if lease.evicted_at_ms is None]
+        expired = [lease for lease in active if now_ms >= lease.deadline_ms]
+        in_self_preservation = should_self_preserve(len(active), len(expired))
+        due = [
+            lease for lease in expired if now_ms >= lease.get_eviction_time(in_self_preservation, self._grace_until_ms)
+        ]
+        evicted = self._rng.sample(due, min(self._remaining_eviction_budget(len(active), now_ms), len(due)))
+        for lease in evicted:
+            lease.evicted_at_ms, lease.report = now_ms, None
+        if evicted:
+            self._recent_evictions.append((now_ms, len(evicted)))
+        still_expired = [lease for lease in expired if lease.evicted_at_ms is None]
+        self._any_expired = bool(still_expired)
+        self._too_many_expired = should_self_preserve(len(active) - len(evicted), len(still_expired))
+        in_grace_period = now_ms < self._grace_until_ms and any(
+            now_ms >= lease.earliest_eviction_ms for lease in still_expired
+        )
+        self.self_preservation = self._too_many_expired or in_grace_period
 
-    def _room(self, leases: int, now_ms: int) -> int:
+    def _remaining_eviction_budget(self, lease_count: int, now_ms: int) -> int:
         """The number of instances that may be given up now."""
-        while self._recent and self._recent[0][0] <= now_ms - SECOND_MS:
-            self._recent.popleft()
-        return max(0, allowance(leases) - sum(count for _, count in self._recent))
+        while self._recent_evictions and self._recent_evictions[0][0] <= now_ms - SECOND_MS:
+            self._recent_evictions.popleft()
+        return max(0, eviction_limit(lease_count) - sum(count for _, count in self._recent_evictions))

@@ -9,216 +9,229 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, NamedTuple, Protocol
 
-from meshq.adapters.embedded.delivery import OVERHEAD, EmbeddedDelivery, Holder, Hooks, QueuedMessage, QueueOrLog
+from meshq.adapters.embedded.delivery import (
+    MESSAGE_OVERHEAD_BYTES,
+    BaseQueue,
+    ConsumerState,
+    EmbeddedDelivery,
+    QueuedMessage,
+    QueueHooks,
+)
 from meshq.core.protocol.topology import Queue
 from meshq.interfaces import Publication, QueueStats
 
 SEGMENT_BYTES = 1024 * 1024
 """Bytes after which a new segment starts. A small log uses an eighth of its size limit instead."""
-READ_AT_ONCE = 64
+MAX_RECORDS_PER_READ = 64
 """Most records in one read."""
-_SECONDS = {"s": 1, "m": 60, "h": 3600, "D": 86_400, "M": 30 * 86_400, "Y": 365 * 86_400}
+_SECONDS_PER_UNIT = {"s": 1, "m": 60, "h": 3600, "D": 86_400, "M": 30 * 86_400, "Y": 365 * 86_400}
 
 
-class LoggedMessage(NamedTuple):
-    number: int
+class StreamRecord(NamedTuple):
+    offset: int
     at_ms: int
     """When the record was written, in mesh time."""
     publication: Publication
     user: str
 
 
-class Records(Protocol):
+class StreamStorage(Protocol):
     """The storage of one log."""
 
-    def add(self, record: LoggedMessage) -> None:
+    def add(self, record: StreamRecord) -> None:
         """Make the record readable. Durable records are already on the disk."""
 
-    def read(self, start: int, most: int) -> list[LoggedMessage]:
+    def read(self, start: int, max_records: int) -> list[StreamRecord]:
         """At most `most` records from the number `start` on, fewer if they are large."""
 
-    def since(self, start: int, at_ms: int) -> int | None:
+    def find_offset(self, start: int, at_ms: int) -> int | None:
         """The number of the first record from `start` on that was written at this time or later."""
 
-    def cut(self, start: int) -> None:
+    def truncate_before(self, start: int) -> None:
         """Delete the records before this number."""
 
 
 @dataclass(slots=True)
 class _Segment:
-    first: int
+    first_offset: int
     last_ms: int = 0
     bytes: int = 0
-    records: int = 0
+    record_count: int = 0
 
 
-class EmbeddedLog(QueueOrLog):
-    is_log = True
+class EmbeddedStream(BaseQueue):
+    is_stream = True
 
-    def __init__(self, spec: Queue, hooks: Hooks, records: Records, most_bytes: int | None, now: float) -> None:
-        """The log keeps at most `most_bytes`, whatever its arguments allow."""
+    def __init__(
+        self, spec: Queue, hooks: QueueHooks, records: StreamStorage, max_bytes: int | None, now: float
+    ) -> None:
+        """The log keeps at most `max_bytes`, whatever its arguments allow."""
         super().__init__(spec, hooks, now)
         arguments = dict(spec.arguments)
-        bounds = [int(bound) for bound in (arguments.get("x-max-length-bytes"), most_bytes) if bound is not None]
-        self._most_bytes = min(bounds, default=None)
+        limits = [int(limit) for limit in (arguments.get("x-max-length-bytes"), max_bytes) if limit is not None]
+        self._max_bytes = min(limits, default=None)
         age = str(arguments.get("x-max-age", ""))
-        self._max_age_ms = int(age[:-1]) * _SECONDS[age[-1]] * 1000 if age else None
-        self._segment_bytes = min(SEGMENT_BYTES, (self._most_bytes or 8 * SEGMENT_BYTES) // 8)
+        self._max_age_ms = int(age[:-1]) * _SECONDS_PER_UNIT[age[-1]] * 1000 if age else None
+        self._segment_bytes = min(SEGMENT_BYTES, (self._max_bytes or 8 * SEGMENT_BYTES) // 8)
         self._records = records
-        self._readers: dict[Holder, int] = {}
+        self._readers: dict[ConsumerState, int] = {}
         """Reader -> the number of its next record."""
         self._segments: deque[_Segment] = deque()
         self._bytes = 0
-        self._end = 0
+        self._end_offset = 0
         """The number after the last record."""
-        self._numbered = 0
+        self._next_offset = 0
 
-    def next_number(self) -> int:
+    def reserve_offset(self) -> int:
         """The number for a record that is still being written. If the write fails, the number stays unused."""
-        number, self._numbered = self._numbered, self._numbered + 1
-        return number
+        offset, self._next_offset = self._next_offset, self._next_offset + 1
+        return offset
 
     def put(self, entry: QueuedMessage, now: float) -> None:
         at_ms = self._hooks.mesh_ms()
         self._arrivals.count(now)
-        self._records.add(LoggedMessage(entry.seq, at_ms, entry.publication, entry.user))
-        self._count(entry.seq, at_ms, entry.size)
+        self._records.add(StreamRecord(entry.seq, at_ms, entry.publication, entry.user))
+        self._add_to_segment(entry.seq, at_ms, entry.size)
         self._trim(at_ms)
-        self._hooks.gone(entry)
-        self._wake()
+        self._hooks.on_removed(entry)
+        self._schedule_dispatch()
 
     def restore(self, records: Iterable[tuple[int, int, int]]) -> None:
         """Count the records of an earlier process. Each is (number, time, size of the body), in order."""
-        for number, at_ms, size in records:
-            self._count(number, at_ms, OVERHEAD + size)
-        self._numbered = self._end
+        for offset, at_ms, size in records:
+            self._add_to_segment(offset, at_ms, MESSAGE_OVERHEAD_BYTES + size)
+        self._next_offset = self._end_offset
         self._trim(self._hooks.mesh_ms())
 
-    def _count(self, number: int, at_ms: int, size: int) -> None:
+    def _add_to_segment(self, offset: int, at_ms: int, size: int) -> None:
         if not self._segments or self._segments[-1].bytes >= self._segment_bytes:
-            self._segments.append(_Segment(number))
+            self._segments.append(_Segment(offset))
         segment = self._segments[-1]
         segment.last_ms = max(segment.last_ms, at_ms)
         segment.bytes += size
-        segment.records += 1
+        segment.record_count += 1
         self._bytes += size
-        self._end = number + 1
+        self._end_offset = offset + 1
 
     def _trim(self, now_ms: int) -> None:
         """The last segment always stays, as in RabbitMQ."""
-        first = self._first
-        while len(self._segments) > 1 and self._too_much(now_ms):
+        first = self._first_offset
+        while len(self._segments) > 1 and self._exceeds_retention(now_ms):
             self._bytes -= self._segments.popleft().bytes
-        if self._first != first:
-            self._records.cut(self._first)
+        if self._first_offset != first:
+            self._records.truncate_before(self._first_offset)
 
-    def _too_much(self, now_ms: int) -> bool:
-        too_large = self._most_bytes is not None and self._bytes > self._most_bytes
+    def _exceeds_retention(self, now_ms: int) -> bool:
+        too_large = self._max_bytes is not None and self._bytes > self._max_bytes
         return too_large or (self._max_age_ms is not None and self._segments[0].last_ms < now_ms - self._max_age_ms)
 
     @property
-    def _first(self) -> int:
-        return self._segments[0].first if self._segments else self._end
+    def _first_offset(self) -> int:
+        return self._segments[0].first_offset if self._segments else self._end_offset
 
-    def attach(self, holder: Holder) -> None:
-        holder.place = self
+    def attach(self, consumer: ConsumerState) -> None:
+        consumer.queue = self
         self._trim(self._hooks.mesh_ms())
-        self._readers[holder] = self._begin(holder)
-        self._wake()
+        self._readers[consumer] = self._resolve_start_offset(consumer)
+        self._schedule_dispatch()
 
-    def _begin(self, holder: Holder) -> int:
-        match holder.offset:
-            case int(number):
-                return number
-            case datetime() as moment:
-                return self._since(round(moment.timestamp() * 1000))
+    def _resolve_start_offset(self, consumer: ConsumerState) -> int:
+        match consumer.offset:
+            case int(offset):
+                return offset
+            case datetime() as timestamp:
+                return self._find_offset(round(timestamp.timestamp() * 1000))
             case "first":
-                return self._first
-        return self._end
+                return self._first_offset
+        return self._end_offset
 
-    def _since(self, at_ms: int) -> int:
+    def _find_offset(self, at_ms: int) -> int:
         for segment in self._segments:
             if segment.last_ms >= at_ms:
-                found = self._records.since(segment.first, at_ms)
-                return self._end if found is None else found
-        return self._end
+                offset = self._records.find_offset(segment.first_offset, at_ms)
+                return self._end_offset if offset is None else offset
+        return self._end_offset
 
-    def detach(self, holder: Holder) -> None:
-        holder.place = None
-        self.left(holder)
+    def detach(self, consumer: ConsumerState) -> None:
+        consumer.queue = None
+        self.remove_consumer(consumer)
 
-    def left(self, holder: Holder) -> None:
-        del self._readers[holder]
+    def remove_consumer(self, consumer: ConsumerState) -> None:
+        del self._readers[consumer]
 
-    def deliver(self, now: float, most: int) -> bool:
-        more = [self._feed(holder, now, most) for holder in list(self._readers)]
-        return any(more)
+    def deliver(self, now: float, max_messages: int) -> bool:
+        has_more = [self._deliver_to(consumer, now, max_messages) for consumer in list(self._readers)]
+        return any(has_more)
 
-    def _feed(self, holder: Holder, now: float, most: int) -> bool:
-        start = max(self._readers.get(holder, self._end), self._first)
-        if start >= self._end or holder.room <= 0:
+    def _deliver_to(self, consumer: ConsumerState, now: float, max_messages: int) -> bool:
+        start = max(self._readers.get(consumer, self._end_offset), self._first_offset)
+        if start >= self._end_offset or consumer.free_slots <= 0:
             return False
-        records = self._records.read(start, min(most, holder.room, READ_AT_ONCE))
-        for number, _, publication, user in records:
-            if holder not in self._readers:  # the reader ended while handling the previous record
+        records = self._records.read(start, min(max_messages, consumer.free_slots, MAX_RECORDS_PER_READ))
+        for offset, _, publication, user in records:
+            if consumer not in self._readers:  # the reader ended while handling the previous record
                 return False
-            self._readers[holder] = number + 1
-            holder.take(QueuedMessage(number, self, publication, user, now), publication.body)
+            self._readers[consumer] = offset + 1
+            consumer.deliver(QueuedMessage(offset, self, publication, user, now), publication.body)
         # If no record could be read, wait until something new comes.
-        return bool(records) and self._readers.get(holder, self._end) < self._end and holder.room > 0
+        return (
+            bool(records)
+            and self._readers.get(consumer, self._end_offset) < self._end_offset
+            and consumer.free_slots > 0
+        )
 
-    def done(self, entry: QueuedMessage) -> None:
+    def ack(self, entry: QueuedMessage) -> None:
         self._departures.count(self._hooks.now())
-        self._wake()
+        self._schedule_dispatch()
 
-    def put_back(self, entry: QueuedMessage) -> None:
-        self._wake()
+    def requeue(self, entry: QueuedMessage) -> None:
+        self._schedule_dispatch()
 
     def headers(self, delivery: EmbeddedDelivery) -> dict[str, Any]:
         return {"x-stream-offset": delivery.entry.seq}
 
-    def _wake(self) -> None:
+    def _schedule_dispatch(self) -> None:
         if self._readers and not self.closed:
-            self._hooks.wake(self)
+            self._hooks.schedule_dispatch(self)
 
     def expire(self, now: float) -> None:
         """Records do not expire by themselves; see `_trim`."""
 
     def close(self) -> None:
         self.closed = True
-        self._records.cut(self._end)
+        self._records.truncate_before(self._end_offset)
 
     def stats(self, now: float) -> QueueStats:
         """All records count as ready. None of them waits, so they have no age."""
         return QueueStats(
             self.spec.name,
-            ready=sum(segment.records for segment in self._segments),
-            in_flight=sum(len(holder.unsettled) for holder in self._readers),
+            ready=sum(segment.record_count for segment in self._segments),
+            in_flight=sum(len(consumer.unsettled) for consumer in self._readers),
             consumers=len(self._readers),
             in_rate=self._arrivals.per_second(now),
             out_rate=self._departures.per_second(now),
         )
 
 
-class MemoryRecords:
+class MemoryStreamStorage:
     """The records of a log without a file."""
 
     def __init__(self) -> None:
-        self._records: list[LoggedMessage] = []
+        self._records: list[StreamRecord] = []
 
-    def add(self, record: LoggedMessage) -> None:
+    def add(self, record: StreamRecord) -> None:
         self._records.append(record)
 
-    def read(self, start: int, most: int) -> list[LoggedMessage]:
-        at = self._at(start)
-        return self._records[at : at + most]
+    def read(self, start: int, max_records: int) -> list[StreamRecord]:
+        index = self._to_index(start)
+        return self._records[index : index + max_records]
 
-    def since(self, start: int, at_ms: int) -> int | None:
-        return next((record.number for record in self._records[self._at(start) :] if record.at_ms >= at_ms), None)
+    def find_offset(self, start: int, at_ms: int) -> int | None:
+        return next((record.offset for record in self._records[self._to_index(start) :] if record.at_ms >= at_ms), None)
 
-    def cut(self, start: int) -> None:
-        del self._records[: self._at(start)]
+    def truncate_before(self, start: int) -> None:
+        del self._records[: self._to_index(start)]
 
-    def _at(self, number: int) -> int:
+    def _to_index(self, offset: int) -> int:
         """The index of a record. Numbers in memory have no gaps."""
-        return max(0, number - self._records[0].number) if self._records else 0
+        return max(0, offset - self._records[0].offset) if self._records else 0

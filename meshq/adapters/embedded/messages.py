@@ -9,14 +9,23 @@ import logging
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from meshq.adapters.embedded.delivery import EXPIRED, OVERHEAD, Death, Deaths, DiskBody, QueuedMessage, QueueOrLog, died
-from meshq.adapters.embedded.exchange import Places
-from meshq.adapters.embedded.log import EmbeddedLog
+from meshq.adapters.embedded.delivery import (
+    EXPIRED,
+    MESSAGE_OVERHEAD_BYTES,
+    BaseQueue,
+    DeathHistory,
+    DeathRecord,
+    DiskBody,
+    QueuedMessage,
+    record_death,
+)
+from meshq.adapters.embedded.exchange import MessageRouter
+from meshq.adapters.embedded.log import EmbeddedStream
 from meshq.adapters.embedded.queue import EmbeddedQueue
-from meshq.adapters.embedded.scheduler import Turns
-from meshq.adapters.embedded.storage import ADD_BODY, MessageStore, Statement, insertions
-from meshq.interfaces import Clock, Publication, Published
-from meshq.tasks import nothing
+from meshq.adapters.embedded.scheduler import QueueScheduler
+from meshq.adapters.embedded.storage import INSERT_BODY, MessageStore, Statement, build_inserts
+from meshq.interfaces import Clock, Publication, PublishOutcome
+from meshq.tasks import noop
 
 log = logging.getLogger(__name__)
 
@@ -24,123 +33,125 @@ MAX_MESSAGES = 200_000
 """The limit over all queues of a hub. A message in three queues counts three times."""
 MAX_BYTES = 256 * 1024 * 1024
 """The limit over all queues. Each message counts as its body and 512 bytes. Logs do not count."""
-MAX_MESSAGE = 16 * 1024 * 1024
+MAX_MESSAGE_BYTES = 16 * 1024 * 1024
 """RabbitMQ's default since 4.0."""
-KEPT_BYTES = 32 * 1024 * 1024
+BODY_CACHE_BYTES = 32 * 1024 * 1024
 """Stored bodies also stay in memory, up to this many bytes in total. The others are read from disk on delivery."""
 
 
-class Messages:
-    """Also implements `Hooks` for queues and logs. `on_room` is called when there is room again."""
+class MessageManager:
+    """Also implements `Hooks` for queues and logs. `on_capacity` is called when there is room again."""
 
     def __init__(
         self,
         clock: Clock,
-        places: Places,
-        turns: Turns,
+        router: MessageRouter,
+        scheduler: QueueScheduler,
         store: MessageStore | None,
-        on_room: Callable[[], None],
+        on_capacity: Callable[[], None],
         *,
         max_messages: int = MAX_MESSAGES,
         max_bytes: int = MAX_BYTES,
-        max_message: int = MAX_MESSAGE,
-        kept_bytes: int = KEPT_BYTES,
+        max_message: int = MAX_MESSAGE_BYTES,
+        kept_bytes: int = BODY_CACHE_BYTES,
     ) -> None:
         self.now = clock.monotonic
         self.mesh_ms = clock.mesh_ms
-        self.wake = turns.wake
-        self.arm = turns.arm
-        self._places = places
+        self.schedule_dispatch = scheduler.schedule_dispatch
+        self.schedule_expiry = scheduler.schedule_expiry
+        self._router = router
         self._store = store
-        self._on_room = on_room
-        self._refused = False
+        self._on_capacity = on_capacity
+        self._was_full = False
         """A message was refused, and no room has been freed since."""
-        self.largest = max_message
+        self.max_message_bytes = max_message
         self._max_messages = max_messages
         self._max_bytes = max_bytes
-        self._kept_bytes = kept_bytes
+        self._max_cached_bytes = kept_bytes
         self._seq = 0
-        self._messages = 0
+        self._message_count = 0
         self._bytes = 0
-        self._kept = 0
-        self._stuck: list[tuple[QueuedMessage, str]] = []
+        self._cached_bytes = 0
+        self._unroutable_dead_letters: list[tuple[QueuedMessage, str]] = []
         """Dead letters that no queue takes, with their reasons."""
 
-    def send(self, publication: Publication, user: str) -> Published:
+    def send(self, publication: Publication, user: str) -> PublishOutcome:
         """Queue a message that need not be durable."""
-        places = self._admit(publication)
-        if isinstance(places, Published):
-            return places
+        queues = self._admit(publication)
+        if isinstance(queues, PublishOutcome):
+            return queues
         now = self.now()
-        if any(place.is_log for place in places):
-            self._take(self._entries(places, publication, user, now, None), [], nothing)
-            return Published.CONFIRMED
-        for place in places:
-            entry = QueuedMessage(self._next_seq(), place, publication, user, now)
-            self._count(entry)
-            place.put(entry, now)
-        return Published.CONFIRMED
+        if any(queue.is_stream for queue in queues):
+            self._persist_and_enqueue(self._create_entries(queues, publication, user, now, None), [], noop)
+            return PublishOutcome.CONFIRMED
+        for queue in queues:
+            entry = QueuedMessage(self._next_seq(), queue, publication, user, now)
+            self._add_usage(entry)
+            queue.put(entry, now)
+        return PublishOutcome.CONFIRMED
 
-    def publish(self, publication: Publication, user: str, done: Callable[[Published], None]) -> None:
-        places = self._admit(publication)
-        if isinstance(places, Published):
-            done(places)
+    def publish(self, publication: Publication, user: str, on_done: Callable[[PublishOutcome], None]) -> None:
+        queues = self._admit(publication)
+        if isinstance(queues, PublishOutcome):
+            on_done(queues)
             return
-        body = self._new_body(places, publication)
-        bodies: list[Statement] = [] if body is None else [(ADD_BODY, (body.number, publication.body))]
-        self._take(self._entries(places, publication, user, self.now(), body), bodies, done)
+        body = self._new_body(queues, publication)
+        bodies: list[Statement] = [] if body is None else [(INSERT_BODY, (body.body_id, publication.body))]
+        self._persist_and_enqueue(self._create_entries(queues, publication, user, self.now(), body), bodies, on_done)
 
-    def _admit(self, publication: Publication) -> Sequence[QueueOrLog] | Published:
+    def _admit(self, publication: Publication) -> Sequence[BaseQueue] | PublishOutcome:
         """The queues and logs that get the message, or the reason why none does."""
-        if len(publication.body) > self.largest:
-            return Published.TOO_LARGE
-        if not self._places.takes(publication.exchange):
-            return Published.REFUSED
-        places = self._places.route(publication.exchange, publication.key)
-        if not places:
-            return Published.UNROUTABLE
-        return places if self._room(len(places), publication) else Published.FULL
+        if len(publication.body) > self.max_message_bytes:
+            return PublishOutcome.TOO_LARGE
+        if not self._router.can_publish_to(publication.exchange):
+            return PublishOutcome.REJECTED
+        queues = self._router.route(publication.exchange, publication.routing_key)
+        if not queues:
+            return PublishOutcome.UNROUTABLE
+        return queues if self._check_capacity(len(queues), publication) else PublishOutcome.FULL
 
-    def _room(self, copies: int, publication: Publication) -> bool:
-        size = copies * (OVERHEAD + len(publication.body))
-        if self._messages + copies <= self._max_messages and self._bytes + size <= self._max_bytes:
+    def _check_capacity(self, copies: int, publication: Publication) -> bool:
+        size = copies * (MESSAGE_OVERHEAD_BYTES + len(publication.body))
+        if self._message_count + copies <= self._max_messages and self._bytes + size <= self._max_bytes:
             return True
         now = self.now()
-        for place in self._places.queues.values():
-            place.expire(now)
-        self._refused = not (self._messages + copies <= self._max_messages and self._bytes + size <= self._max_bytes)
-        return not self._refused
+        for queue in self._router.queues.values():
+            queue.expire(now)
+        self._was_full = not (
+            self._message_count + copies <= self._max_messages and self._bytes + size <= self._max_bytes
+        )
+        return not self._was_full
 
-    def _new_body(self, places: Sequence[QueueOrLog], publication: Publication) -> DiskBody | None:
-        if self._store is None or not any(place.lasting and not place.is_log for place in places):
+    def _new_body(self, queues: Sequence[BaseQueue], publication: Publication) -> DiskBody | None:
+        if self._store is None or not any(queue.is_persistent and not queue.is_stream for queue in queues):
             return None
         size = len(publication.body)
-        kept = self._kept + size <= self._kept_bytes
-        self._kept += size if kept else 0
-        return DiskBody(self._seq + 1, size, kept)
+        cached = self._cached_bytes + size <= self._max_cached_bytes
+        self._cached_bytes += size if cached else 0
+        return DiskBody(self._seq + 1, size, cached)
 
-    def _entries(
+    def _create_entries(
         self,
-        places: Sequence[QueueOrLog],
+        queues: Sequence[BaseQueue],
         publication: Publication,
         user: str,
         now: float,
         body: DiskBody | None,
-        deaths: Deaths = (),
+        deaths: DeathHistory = (),
     ) -> list[QueuedMessage]:
         """One entry for each queue or log. `body` is for the durable queues."""
-        without = publication._replace(body=b"") if body is not None and not body.kept else publication
+        bodyless = publication._replace(body=b"") if body is not None and not body.cached else publication
         entries = []
-        for place in places:
-            place.coming += 1
-            if isinstance(place, EmbeddedLog):
-                entry = QueuedMessage(place.next_number(), place, publication, user, now)
-            elif body is not None and place.lasting:
-                body.references += 1
-                entry = QueuedMessage(self._next_seq(), place, without, user, now, body, deaths)
+        for queue in queues:
+            queue.pending_writes += 1
+            if isinstance(queue, EmbeddedStream):
+                entry = QueuedMessage(queue.reserve_offset(), queue, publication, user, now)
+            elif body is not None and queue.is_persistent:
+                body.ref_count += 1
+                entry = QueuedMessage(self._next_seq(), queue, bodyless, user, now, body, deaths)
             else:
-                entry = QueuedMessage(self._next_seq(), place, publication, user, now, None, deaths)
-            self._count(entry)
+                entry = QueuedMessage(self._next_seq(), queue, publication, user, now, None, deaths)
+            self._add_usage(entry)
             entries.append(entry)
         return entries
 
@@ -148,114 +159,120 @@ class Messages:
         self._seq += 1
         return self._seq
 
-    def _take(self, entries: list[QueuedMessage], bodies: list[Statement], done: Callable[[Published], None]) -> None:
-        if self._store is None or not (added := bodies + insertions(entries, self.now(), self.mesh_ms())):
-            self._arrived(entries, done, True)
+    def _persist_and_enqueue(
+        self, entries: list[QueuedMessage], bodies: list[Statement], on_done: Callable[[PublishOutcome], None]
+    ) -> None:
+        if self._store is None or not (statements := bodies + build_inserts(entries, self.now(), self.mesh_ms())):
+            self._enqueue(entries, on_done, True)
         else:
-            self._store.append(added, partial(self._arrived, entries, done))
+            self._store.append(statements, partial(self._enqueue, entries, on_done))
 
-    def _arrived(self, entries: list[QueuedMessage], done: Callable[[Published], None], written: bool) -> None:
+    def _enqueue(self, entries: list[QueuedMessage], on_done: Callable[[PublishOutcome], None], written: bool) -> None:
         now = self.now()
         for entry in entries:
-            entry.place.coming -= 1
-            if written and not entry.place.closed:
-                entry.place.put(entry, now)
+            entry.queue.pending_writes -= 1
+            if written and not entry.queue.closed:
+                entry.queue.put(entry, now)
             else:
-                self._uncount(entry)
-                self._released(entry.on_disk)
-        done(Published.CONFIRMED if written else Published.REFUSED)
+                self._release_usage(entry)
+                self._release_body(entry.disk_body)
+        on_done(PublishOutcome.CONFIRMED if written else PublishOutcome.REJECTED)
 
-    def dead(self, entry: QueuedMessage, reason: str) -> None:
-        letters = entry.place.dead_letters
-        if letters is None:
-            self.gone(entry)
+    def dead_letter(self, entry: QueuedMessage, reason: str) -> None:
+        target = entry.queue.dead_letter_target
+        if target is None:
+            self.on_removed(entry)
             return
-        was = entry.publication
-        key = was.key if letters.key is None else letters.key
-        places = self._places.route(letters.exchange, key)
+        original = entry.publication
+        key = original.routing_key if target.key is None else target.key
+        queues = self._router.route(target.exchange, key)
         # Logs and queues in memory need a copy of the body.
-        body = self.read(entry) if any(p.is_log or not p.lasting for p in places) else was.body
-        if places and body is not None:
-            moved = was._replace(exchange=letters.exchange, key=key, body=body, expiration_ms=None)
-            self._move(entry, reason, moved, places)
-        elif letters.kept:
-            if not self._stuck:
-                name = entry.place.spec.name
+        body = self.read_body(entry) if any(p.is_stream or not p.is_persistent for p in queues) else original.body
+        if queues and body is not None:
+            moved = original._replace(exchange=target.exchange, routing_key=key, body=body, expiration_ms=None)
+            self._move(entry, reason, moved, queues)
+        elif target.at_least_once:
+            if not self._unroutable_dead_letters:
+                name = entry.queue.spec.name
                 log.warning(
-                    "dead letters of %s wait: no queue is bound with key %r to exchange %r", name, key, letters.exchange
+                    "dead letters of %s wait: no queue is bound with key %r to exchange %r", name, key, target.exchange
                 )
-            entry.place.leaving += 1
-            self._stuck.append((entry, reason))
+            entry.queue.pending_dead_letters += 1
+            self._unroutable_dead_letters.append((entry, reason))
         else:
-            self.gone(entry)
+            self.on_removed(entry)
 
-    def _move(self, entry: QueuedMessage, reason: str, moved: Publication, places: Sequence[QueueOrLog]) -> None:
-        source, was, body = entry.place, entry.publication, entry.on_disk
-        death = Death(source.spec.name, reason, was.exchange, was.key, self.mesh_ms(), was.expiration_ms)
+    def _move(self, entry: QueuedMessage, reason: str, moved: Publication, queues: Sequence[BaseQueue]) -> None:
+        source, original, body = entry.queue, entry.publication, entry.disk_body
+        death = DeathRecord(
+            source.spec.name, reason, original.exchange, original.routing_key, self.mesh_ms(), original.expiration_ms
+        )
         # The next wait starts when this one was due, not when the timer fired, so a chain of waits does not drift.
-        since = entry.expires if reason == EXPIRED and entry.expires is not None else self.now()
-        entries = self._entries(places, moved, entry.user, since, body, died(entry.deaths, death))
-        source.leaving += 1
-        done = partial(self._moved, entry, entries)
-        added = [] if self._store is None else insertions(entries, self.now(), self.mesh_ms())
-        if self._store is not None and (added or body is not None):
-            self._store.move(added, None if body is None else entry.seq, self._released(body), done)
+        wait_started_at = entry.expires_at if reason == EXPIRED and entry.expires_at is not None else self.now()
+        entries = self._create_entries(
+            queues, moved, entry.user, wait_started_at, body, record_death(entry.deaths, death)
+        )
+        source.pending_dead_letters += 1
+        on_done = partial(self._on_moved, entry, entries)
+        statements = [] if self._store is None else build_inserts(entries, self.now(), self.mesh_ms())
+        if self._store is not None and (statements or body is not None):
+            self._store.move(statements, None if body is None else entry.seq, self._release_body(body), on_done)
         else:
-            done()
+            on_done()
 
-    def _moved(self, entry: QueuedMessage, entries: list[QueuedMessage]) -> None:
-        entry.place.leaving -= 1
-        self._uncount(entry)
-        self._arrived(entries, nothing, True)
+    def _on_moved(self, entry: QueuedMessage, entries: list[QueuedMessage]) -> None:
+        entry.queue.pending_dead_letters -= 1
+        self._release_usage(entry)
+        self._enqueue(entries, noop, True)
 
-    def try_stuck(self) -> None:
+    def retry_dead_letters(self) -> None:
         """Retry the stuck dead letters: a declaration may have created a queue for them."""
-        stuck, self._stuck = self._stuck, []
-        for entry, reason in stuck:
-            entry.place.leaving -= 1
-            self.dead(entry, reason)
+        pending, self._unroutable_dead_letters = self._unroutable_dead_letters, []
+        for entry, reason in pending:
+            entry.queue.pending_dead_letters -= 1
+            self.dead_letter(entry, reason)
 
-    def gone(self, entry: QueuedMessage) -> None:
-        self._uncount(entry)
-        unused = self._released(entry.on_disk)
-        if self._store is not None and entry.on_disk is not None:
-            self._store.delete(entry.seq, unused)
+    def on_removed(self, entry: QueuedMessage) -> None:
+        self._release_usage(entry)
+        unreferenced_body_id = self._release_body(entry.disk_body)
+        if self._store is not None and entry.disk_body is not None:
+            self._store.delete(entry.seq, unreferenced_body_id)
 
-    def given_out(self, entry: QueuedMessage) -> None:
+    def on_delivered(self, entry: QueuedMessage) -> None:
         if self._store is not None:
             self._store.mark_delivered(entry.seq)
 
-    def read(self, entry: QueuedMessage) -> bytes | None:
-        body = entry.on_disk
-        if body is None or body.kept or self._store is None:
+    def read_body(self, entry: QueuedMessage) -> bytes | None:
+        body = entry.disk_body
+        if body is None or body.cached or self._store is None:
             return entry.publication.body
-        return self._store.body(body.number)
+        return self._store.read_body(body.body_id)
 
-    def _count(self, entry: QueuedMessage) -> None:
-        self._messages += 1
+    def _add_usage(self, entry: QueuedMessage) -> None:
+        self._message_count += 1
         self._bytes += entry.size
 
-    def _uncount(self, entry: QueuedMessage) -> None:
-        self._messages -= 1
+    def _release_usage(self, entry: QueuedMessage) -> None:
+        self._message_count -= 1
         self._bytes -= entry.size
-        if self._refused:
-            self._refused = False
-            self._on_room()
+        if self._was_full:
+            self._was_full = False
+            self._on_capacity()
 
-    def _released(self, body: DiskBody | None) -> int | None:
+    def _release_body(self, body: DiskBody | None) -> int | None:
         """Drop one reference to the body. Returns its number if that was the last one."""
         if body is None:
             return None
-        body.references -= 1
-        if body.references:
+        body.ref_count -= 1
+        if body.ref_count:
             return None
-        self._kept -= body.size if body.kept else 0
-        return body.number
+        self._cached_bytes -= body.size if body.cached else 0
+        return body.body_id
 
     def restore(self, store: MessageStore) -> None:
         """Take over all confirmed, unacknowledged messages of an earlier process, in order."""
         self._seq = store.last_seq()  # a restored dead letter may need a new number
-        queues = {name: place for name, place in self._places.queues.items() if isinstance(place, EmbeddedQueue)}
-        for entry in store.messages(queues, self.now(), self.mesh_ms()):
-            self._count(entry)
-            queues[entry.place.spec.name].take_back(entry)
+        queues = {name: queue for name, queue in self._router.queues.items() if isinstance(queue, EmbeddedQueue)}
+        for entry in store.load_messages(queues, self.now(), self.mesh_ms()):
+            self._add_usage(entry)
+            queues[entry.queue.spec.name].restore(entry)

@@ -7,40 +7,40 @@ from typing import Any
 from meshq.adapters.embedded.delivery import (
     DELIVERY_LIMIT,
     EXPIRED,
+    BaseQueue,
+    ConsumerState,
     EmbeddedDelivery,
-    Holder,
-    Hooks,
     QueuedMessage,
-    QueueOrLog,
-    dead_letters,
-    table,
+    QueueHooks,
+    build_x_death_header,
+    parse_dead_letter_target,
 )
 from meshq.core.protocol.topology import Queue
 from meshq.interfaces import QueueStats
 
-NO_PRIORITY = 4
+DEFAULT_PRIORITY = 4
 """The priority of a message that sets none, as in RabbitMQ's quorum queues."""
 
 
-class EmbeddedQueue(QueueOrLog):
+class EmbeddedQueue(BaseQueue):
     """Messages in the order of priority, then of arrival. A requeued message gets its old position back.
 
     As in RabbitMQ, only the first message can expire; others wait for their turn. A queue with a TTL of its own ignores
     priorities, so its messages expire in order of arrival."""
 
-    def __init__(self, spec: Queue, hooks: Hooks, now: float) -> None:
+    def __init__(self, spec: Queue, hooks: QueueHooks, now: float) -> None:
         super().__init__(spec, hooks, now)
         arguments = dict(spec.arguments)
         ttl, limit = arguments.get("x-message-ttl"), arguments.get("x-delivery-limit")
         self.ttl_ms = None if ttl is None else int(ttl)
-        self.dead_letters = dead_letters(arguments)
-        self._limit = None if limit is None else int(limit)
-        self._single = arguments.get("x-single-active-consumer") is True
-        self._counts = arguments.get("x-queue-type") == "quorum"
+        self.dead_letter_target = parse_dead_letter_target(arguments)
+        self._delivery_limit = None if limit is None else int(limit)
+        self._single_active_consumer = arguments.get("x-single-active-consumer") is True
+        self._counts_deliveries = arguments.get("x-queue-type") == "quorum"
         self._ready: list[tuple[int, int, QueuedMessage]] = []
-        self._out: dict[int, QueuedMessage] = {}
-        self._holders: deque[Holder] = deque()
-        self._left = 0
+        self._in_flight: dict[int, QueuedMessage] = {}
+        self._consumers: deque[ConsumerState] = deque()
+        self._dequeued_total = 0
         """The number of messages settled by consumers in this process. As in RabbitMQ, expired messages do not count:
         the autoscaler adds the expired calls that callers report."""
 
@@ -48,149 +48,149 @@ class EmbeddedQueue(QueueOrLog):
         self._arrivals.count(now)
         self._push(entry)
 
-    def put_back(self, entry: QueuedMessage) -> None:
+    def requeue(self, entry: QueuedMessage) -> None:
         if not self.closed:
-            self._out.pop(entry.seq, None)
-            entry.deliveries += 1
-            self.take_back(entry)
+            self._in_flight.pop(entry.seq, None)
+            entry.delivery_count += 1
+            self.restore(entry)
 
-    def done(self, entry: QueuedMessage) -> None:
+    def ack(self, entry: QueuedMessage) -> None:
         if not self.closed:
-            self._out.pop(entry.seq, None)
-            self._left += 1
+            self._in_flight.pop(entry.seq, None)
+            self._dequeued_total += 1
             self._departures.count(self._hooks.now())
-            self._hooks.gone(entry)
-            self._wake()
+            self._hooks.on_removed(entry)
+            self._schedule_dispatch()
 
-    def take_back(self, entry: QueuedMessage) -> None:
+    def restore(self, entry: QueuedMessage) -> None:
         """Queue a requeued or restored message, or dead-letter it if it is over the delivery limit."""
-        if self._limit is not None and entry.deliveries > self._limit:
-            self._drop(entry, DELIVERY_LIMIT)
+        if self._delivery_limit is not None and entry.delivery_count > self._delivery_limit:
+            self._dead_letter(entry, DELIVERY_LIMIT)
         else:
             self._push(entry)
 
     def expire(self, now: float) -> None:
         ready = self._ready
-        while ready and (expires := ready[0][2].expires) is not None and expires <= now:
-            self._drop(heapq.heappop(ready)[2], EXPIRED)
-        self._arm()
+        while ready and (expires_at := ready[0][2].expires_at) is not None and expires_at <= now:
+            self._dead_letter(heapq.heappop(ready)[2], EXPIRED)
+        self._schedule_expiry()
 
     def close(self) -> None:
         self.closed = True
-        for entry in [*(place[2] for place in self._ready), *self._out.values()]:
-            self._hooks.gone(entry)
+        for entry in [*(heap_item[2] for heap_item in self._ready), *self._in_flight.values()]:
+            self._hooks.on_removed(entry)
         self._ready.clear()
-        self._out.clear()
+        self._in_flight.clear()
 
     def headers(self, delivery: EmbeddedDelivery) -> dict[str, Any]:
-        found: dict[str, Any] = {"x-delivery-count": delivery.deliveries} if self._counts else {}
+        headers: dict[str, Any] = {"x-delivery-count": delivery.delivery_count} if self._counts_deliveries else {}
         if delivery.entry.deaths:
-            found["x-death"] = table(delivery.entry.deaths)
-        return found
+            headers["x-death"] = build_x_death_header(delivery.entry.deaths)
+        return headers
 
-    def attach(self, holder: Holder) -> None:
-        holder.place = self
-        self._holders.append(holder)
-        self._wake()
+    def attach(self, consumer: ConsumerState) -> None:
+        consumer.queue = self
+        self._consumers.append(consumer)
+        self._schedule_dispatch()
 
-    def detach(self, holder: Holder) -> None:
+    def detach(self, consumer: ConsumerState) -> None:
         """With a single active consumer, the next one gets messages only after this one has settled all of its own.
         Otherwise it would overtake messages that may come back."""
-        holder.place = None
-        if self._single and holder.unsettled:
-            holder.leaving = self
+        consumer.queue = None
+        if self._single_active_consumer and consumer.unsettled:
+            consumer.draining_from = self
         else:
-            self.left(holder)
+            self.remove_consumer(consumer)
 
-    def left(self, holder: Holder) -> None:
-        self._holders.remove(holder)
-        self._wake()
+    def remove_consumer(self, consumer: ConsumerState) -> None:
+        self._consumers.remove(consumer)
+        self._schedule_dispatch()
 
-    def deliver(self, now: float, most: int) -> bool:
-        """Deliver at most `most` messages, to the consumers in turn. Expired messages count too."""
+    def deliver(self, now: float, max_messages: int) -> bool:
+        """Deliver at most `max_messages` messages, to the consumers in turn. Expired messages count too."""
         ready = self._ready
         while ready:
-            expires = ready[0][2].expires
-            if expires is not None and expires <= now:
-                if most == 0:
+            expires_at = ready[0][2].expires_at
+            if expires_at is not None and expires_at <= now:
+                if max_messages == 0:
                     return True
-                self._drop(heapq.heappop(ready)[2], EXPIRED)
+                self._dead_letter(heapq.heappop(ready)[2], EXPIRED)
             else:
-                holder = self._free_holder()
-                if holder is None:
+                consumer = self._next_available_consumer()
+                if consumer is None:
                     break
-                if most == 0:
+                if max_messages == 0:
                     return True
-                if not self._give(holder):
+                if not self._deliver_head(consumer):
                     break
-            most -= 1
-        self._arm()
+            max_messages -= 1
+        self._schedule_expiry()
         return False
 
-    def peek(self, holder: Holder, most: int, now: float) -> None:
-        """Give the holder the first `most` messages. It is not a consumer, and gets no others."""
+    def browse(self, consumer: ConsumerState, max_messages: int, now: float) -> None:
+        """Give the holder the first `max_messages` messages. It is not a consumer, and gets no others."""
         self.expire(now)
-        while most > 0 and self._ready and self._give(holder):
-            most -= 1
+        while max_messages > 0 and self._ready and self._deliver_head(consumer):
+            max_messages -= 1
             self.expire(now)
 
-    def _give(self, holder: Holder) -> bool:
+    def _deliver_head(self, consumer: ConsumerState) -> bool:
         """Give the first message to the holder. Returns false if the message cannot be read now."""
         entry = self._ready[0][2]
-        body = self._hooks.read(entry)
+        body = self._hooks.read_body(entry)
         if body is None:
             return False
         heapq.heappop(self._ready)
-        self._out[entry.seq] = entry
-        if entry.on_disk is not None:
-            self._hooks.given_out(entry)
-        holder.take(entry, body)
+        self._in_flight[entry.seq] = entry
+        if entry.disk_body is not None:
+            self._hooks.on_delivered(entry)
+        consumer.deliver(entry, body)
         return True
 
-    def _free_holder(self) -> Holder | None:
-        holders = self._holders
-        if self._single:
-            return holders[0] if holders and holders[0].room > 0 else None
-        for _ in range(len(holders)):
-            holder = holders[0]
-            holders.rotate(-1)
-            if holder.room > 0:
-                return holder
+    def _next_available_consumer(self) -> ConsumerState | None:
+        consumers = self._consumers
+        if self._single_active_consumer:
+            return consumers[0] if consumers and consumers[0].free_slots > 0 else None
+        for _ in range(len(consumers)):
+            consumer = consumers[0]
+            consumers.rotate(-1)
+            if consumer.free_slots > 0:
+                return consumer
         return None
 
     def _push(self, entry: QueuedMessage) -> None:
         priority = entry.publication.priority
         if priority is None or self.ttl_ms is not None:
-            priority = NO_PRIORITY
+            priority = DEFAULT_PRIORITY
         heapq.heappush(self._ready, (-priority, entry.seq, entry))
-        self._arm()
-        self._wake()
+        self._schedule_expiry()
+        self._schedule_dispatch()
 
-    def _drop(self, entry: QueuedMessage, reason: str) -> None:
-        self._hooks.dead(entry, reason)
+    def _dead_letter(self, entry: QueuedMessage, reason: str) -> None:
+        self._hooks.dead_letter(entry, reason)
 
-    def _arm(self) -> None:
+    def _schedule_expiry(self) -> None:
         """Ask to be serviced when the first message expires. Being serviced early does no harm, so an earlier request
         stays."""
-        expires = self._ready[0][2].expires if self._ready else None
-        if expires is not None and (self.armed is None or expires < self.armed):
-            self._hooks.arm(self, expires)
+        expires_at = self._ready[0][2].expires_at if self._ready else None
+        if expires_at is not None and (self.next_expiry_at is None or expires_at < self.next_expiry_at):
+            self._hooks.schedule_expiry(self, expires_at)
 
-    def _wake(self) -> None:
-        if self._holders and self._ready:
-            self._hooks.wake(self)
+    def _schedule_dispatch(self) -> None:
+        if self._consumers and self._ready:
+            self._hooks.schedule_dispatch(self)
 
     def stats(self, now: float) -> QueueStats:
         self.expire(now)
-        oldest = min((entry.arrived for _, _, entry in self._ready), default=None)
+        oldest = min((entry.arrived_at for _, _, entry in self._ready), default=None)
         return QueueStats(
             self.spec.name,
             ready=len(self._ready),
-            in_flight=len(self._out),
-            consumers=len(self._holders),
+            in_flight=len(self._in_flight),
+            consumers=len(self._consumers),
             oldest_age_seconds=None if oldest is None else max(0.0, now - oldest),
             in_rate=self._arrivals.per_second(now),
             out_rate=self._departures.per_second(now),
-            done=float(self._left),
-            single=self._single,
+            dequeued_total=float(self._dequeued_total),
+            single_active_consumer=self._single_active_consumer,
         )

@@ -16,300 +16,325 @@ from random import Random
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
-from meshq.adapters.embedded.leases import NEVER, Lease, Leases
-from meshq.core.names import Version, check_service, parse_major, parse_topic, parse_version
+from meshq.adapters.embedded.leases import NEVER_MS, Lease, LeaseTable
+from meshq.core.names import Version, parse_major, parse_topic, parse_version, validate_service_name
 from meshq.core.registry.instances import (
-    TTL_MS,
-    Commands,
-    Current,
+    LEASE_TTL_MS,
+    CurrentVersionRecord,
+    HeartbeatAck,
     Instance,
-    Load,
+    InstanceLoad,
+    InstanceState,
+    OperatorCommands,
     Pause,
-    Renewal,
     ServiceRecord,
     Snapshot,
-    State,
-    lowest_ready,
+    lowest_ready_version,
 )
-from meshq.core.registry.load_reports import Report, Reported
-from meshq.core.registry.recovery import Lost
+from meshq.core.registry.load_reports import InstanceReport, LoadReport
+from meshq.core.registry.recovery import LostServiceData
 from meshq.core.registry.route_policy import Policy
 from meshq.core.registry.route_policy_codec import decode_policy, policy_as_json
-from meshq.core.subscriptions.records import Known, as_json, read
-from meshq.interfaces import ANNOUNCEMENTS_KEPT, Announced, Clock, Fenced
-from meshq.tasks import happens
+from meshq.core.subscriptions.records import SubscriptionRecord, parse_record, record_as_json
+from meshq.interfaces import MAX_RETAINED_BROADCASTS, BroadcastChannel, Clock, FencedError
+from meshq.tasks import wait_for_event
 
 log = logging.getLogger(__name__)
-KEPT_MS = 24 * 3_600_000
+CALLER_TTL_MS = 24 * 3_600_000
 """Callers are forgotten after a day, so a version without calls for a day can be retired."""
 
 
-class _Announcement(NamedTuple):
+class _Broadcast(NamedTuple):
     position: int
-    words: tuple[str, ...]
+    messages: tuple[str, ...]
 
 
 class EmbeddedRegistry:
-    """`ports.Registry` for all clients in this process. `path` is its file. `chance` picks the instances that are given
+    """`ports.Registry` for all clients in this process. `path` is its file. `rng` picks the instances that are given
     up first, and generates the id of the epoch."""
 
     def __init__(
-        self, clock: Clock, path: Path | None = None, *, ttl_ms: int = TTL_MS, chance: Random | None = None
+        self, clock: Clock, path: Path | None = None, *, ttl_ms: int = LEASE_TTL_MS, rng: Random | None = None
     ) -> None:
         self._clock = clock
-        chance = chance or Random()
-        self._epoch = f"{chance.getrandbits(64):016x}"
-        self._leases = Leases(ttl_ms, chance)
+        rng = rng or Random()
+        self._epoch = f"{rng.getrandbits(64):016x}"
+        self._leases = LeaseTable(ttl_ms, rng)
         self._callers: dict[str, dict[tuple[int, str], int]] = {}
-        self._current: dict[str, Current] = {}
-        self._copied: dict[tuple[str, str], Reported] = {}
+        self._current: dict[str, CurrentVersionRecord] = {}
+        self._replay_progress: dict[tuple[str, str], InstanceReport] = {}
         self._majors: dict[str, dict[int, Version]] = {}
         """Each service that has a major version, or had an instance."""
         self._policies: dict[str, Policy] = {}
         self._policy_ms: dict[str, int] = {}
-        self._subscriptions: dict[str, dict[str, tuple[Known, int]]] = {}
+        self._subscriptions: dict[str, dict[str, tuple[SubscriptionRecord, int]]] = {}
         """Service -> field -> the subscription, and when an instance last reported it."""
         self._path = path
-        self._written: dict[str, Any] = {}
+        self._saved_content: dict[str, Any] = {}
         self._load()
         self._revision = clock.mesh_ms() if self._majors or self._policies else 0
         self._generation = 0
         self._changed = asyncio.Event()
         """Set and replaced at each change and each announcement."""
-        self._announced = {kind: deque[_Announcement](maxlen=kept) for kind, kept in ANNOUNCEMENTS_KEPT.items()}
-        self._announcements = 0
+        self._broadcasts = {
+            channel: deque[_Broadcast](maxlen=max_retained) for channel, max_retained in MAX_RETAINED_BROADCASTS.items()
+        }
+        self._broadcast_count = 0
 
     async def close(self) -> None:
         """There is nothing to close."""
 
     async def register(self, instance: Instance) -> int:
-        now = self._now()
+        now = self._advance()
         self._generation += 1
-        commands = Commands(pause=self._ordered_pause(instance, now))
+        commands = OperatorCommands(pause=self._get_operator_pause(instance, now))
         record = replace(instance, generation=self._generation, last_seen_ms=now, commands=commands)
         self._leases.put(record, now)
-        self._serve(record)
+        self._record_majors(record)
         self._note_change(instance.service)
         return self._generation
 
-    async def renew(
-        self, service: str, instance: str, generation: int, load: Load, report: Report | None = None
-    ) -> Renewal | None:
-        now = self._now()
-        lease = self._lease(service, instance, generation)
+    async def heartbeat(
+        self, service: str, instance: str, generation: int, load: InstanceLoad, report: LoadReport | None = None
+    ) -> HeartbeatAck | None:
+        now = self._advance()
+        lease = self._get_lease(service, instance, generation)
         if lease is None:
             return None
         if self._leases.renew(lease, load, now):
-            self._serve(lease.record)
+            self._record_majors(lease.record)
             self._note_change(service)
         if report is not None:
             lease.report, lease.reported_ms = report, now
-        return Renewal(now, self._revision)
+        return HeartbeatAck(now, self._revision)
 
-    async def set_state(self, service: str, instance: str, generation: int, state: State) -> None:
-        if (lease := self._lease(service, instance, generation)) is not None:
-            self._change(lease, replace(lease.record, state=state))
+    async def set_state(self, service: str, instance: str, generation: int, state: InstanceState) -> None:
+        if (lease := self._get_lease(service, instance, generation)) is not None:
+            self._update_record(lease, replace(lease.record, state=state))
 
-    async def describe(self, service: str, instance: str, generation: int, metadata: Mapping[str, str]) -> None:
-        if (lease := self._lease(service, instance, generation)) is not None:
-            self._change(lease, replace(lease.record, metadata=MappingProxyType(dict(metadata))))
+    async def set_metadata(self, service: str, instance: str, generation: int, metadata: Mapping[str, str]) -> None:
+        if (lease := self._get_lease(service, instance, generation)) is not None:
+            self._update_record(lease, replace(lease.record, metadata=MappingProxyType(dict(metadata))))
 
     async def deregister(self, service: str, instance: str, generation: int) -> None:
-        if (lease := self._lease(service, instance, generation)) is not None:
-            self._leases.remove(lease.record, self._now())
+        if (lease := self._get_lease(service, instance, generation)) is not None:
+            self._leases.remove(lease.record, self._advance())
             self._note_change(service)
 
-    async def pause(self, service: str, instance: str, reason: str, for_ms: int | None, generation: int | None) -> bool:
-        until = None if for_ms is None else self._now() + for_ms
-        return self._set_pause(service, instance, Pause(reason, until), generation)
+    async def pause(
+        self, service: str, instance: str, reason: str, duration_ms: int | None, generation: int | None
+    ) -> bool:
+        until_ms = None if duration_ms is None else self._advance() + duration_ms
+        return self._set_pause(service, instance, Pause(reason, until_ms), generation)
 
     async def resume(self, service: str, instance: str, generation: int | None) -> bool:
         return self._set_pause(service, instance, None, generation)
 
-    async def order_drain(self, service: str, instance: str) -> bool:
-        lease = self._lease(service, instance, None)
+    async def request_drain(self, service: str, instance: str) -> bool:
+        lease = self._get_lease(service, instance, None)
         if lease is not None:
-            self._change(lease, replace(lease.record, commands=lease.record.commands._replace(drain=True)))
+            self._update_record(lease, replace(lease.record, commands=lease.record.commands._replace(drain=True)))
         return lease is not None
 
     async def snapshot(self) -> Snapshot:
-        self._now()
-        services = {name: self._service(name, majors) for name, majors in sorted(self._majors.items())}
+        self._advance()
+        services = {name: self._build_service_record(name, majors) for name, majors in sorted(self._majors.items())}
         return Snapshot(
             self._revision,
             MappingProxyType({name: s for name, s in services.items() if s.majors or s.instances}),
             policies=MappingProxyType(dict(sorted(self._policies.items()))),
-            policy_ms=MappingProxyType(dict(self._policy_ms)),
+            policy_updated_ms=MappingProxyType(dict(self._policy_ms)),
             epoch=self._epoch,
-            holding=self._leases.holding,
+            self_preservation=self._leases.self_preservation,
         )
 
-    async def changed(self, revision: int, timeout: float) -> int:
+    async def wait_for_change(self, revision: int, timeout: float) -> int:
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout):
-                while self._now() and self._revision == revision:
-                    due = self._leases.due_ms
-                    await happens(self._changed, None if due == NEVER else max(1, due - self._clock.mesh_ms()) / 1000)
+                while self._advance() and self._revision == revision:
+                    next_change_ms = self._leases.next_change_ms
+                    await wait_for_event(
+                        self._changed,
+                        None if next_change_ms == NEVER_MS else max(1, next_change_ms - self._clock.mesh_ms()) / 1000,
+                    )
         return self._revision
 
     def tick(self) -> None:
-        """Wake the callers of `changed` and `announced`. Tests call this after they advance the clock."""
+        """Wake the callers of `changed` and `read_broadcasts`. Tests call this after they advance the clock."""
         self._changed.set()
         self._changed = asyncio.Event()
 
     async def put_policy(self, service: str, policy: Policy | None) -> None:
-        self._put(service, policy, max(self._now(), self._policy_ms.get(service, 0) + 1))
+        self._store_policy(service, policy, max(self._advance(), self._policy_ms.get(service, 0) + 1))
         self._note_change()
 
-    async def put_back(self, service: str, lost: Lost) -> None:
-        self._now()
-        if lost.policy_ms > self._policy_ms.get(service, 0):
-            self._put(service, lost.policy, lost.policy_ms)
-        if lost.majors:
-            self._majors[service] = {**lost.majors, **self._majors.get(service, {})}
+    async def restore(self, service: str, lost_data: LostServiceData) -> None:
+        self._advance()
+        if lost_data.policy_updated_ms > self._policy_ms.get(service, 0):
+            self._store_policy(service, lost_data.policy, lost_data.policy_updated_ms)
+        if lost_data.majors:
+            self._majors[service] = {**lost_data.majors, **self._majors.get(service, {})}
         self._note_change()
 
-    def _put(self, service: str, policy: Policy | None, at_ms: int) -> None:
+    def _store_policy(self, service: str, policy: Policy | None, at_ms: int) -> None:
         self._policy_ms[service] = at_ms
         if policy is None:
             self._policies.pop(service, None)
         else:
             self._policies[service] = policy
 
-    async def keep_current(self, service: str, current: Current) -> None:
-        self._now()
+    async def put_current_version(self, service: str, current: CurrentVersionRecord) -> None:
+        self._advance()
         if service not in self._current or self._current[service].revision < current.revision:
             self._current[service] = current
             self._note_change()
 
-    async def called(self, caller: str, topics: Sequence[str]) -> None:
+    async def record_calls(self, caller: str, topics: Sequence[str]) -> None:
         for service, major in map(parse_topic, topics):
-            self._callers[service] = {**await self.callers(service), (major, caller): self._now()}
+            self._callers[service] = {**await self.get_callers(service), (major, caller): self._advance()}
 
-    async def callers(self, service: str) -> Mapping[tuple[int, str], int]:
-        now = self._now()
-        return {who: at for who, at in self._callers.get(service, {}).items() if now < at + KEPT_MS}
+    async def get_callers(self, service: str) -> Mapping[tuple[int, str], int]:
+        now = self._advance()
+        return {
+            caller_key: at_ms
+            for caller_key, at_ms in self._callers.get(service, {}).items()
+            if now < at_ms + CALLER_TTL_MS
+        }
 
-    async def subscriptions(self, service: str, held: Sequence[Known] = ()) -> Sequence[Known]:
-        now = self._now()
-        if held:
+    async def sync_subscriptions(
+        self, service: str, reported: Sequence[SubscriptionRecord] = ()
+    ) -> Sequence[SubscriptionRecord]:
+        now = self._advance()
+        if reported:
             records = self._subscriptions.setdefault(service, {})
-            is_new = any(each.field not in records for each in held)
-            records.update({each.field: (each, now) for each in held})
+            is_new = any(record.record_key not in records for record in reported)
+            records.update({record.record_key: (record, now) for record in reported})
             if is_new:
                 self._note_change()
-            self._keep()
-        known = self._subscriptions.get(service, {}).values()
-        return [each._replace(idle_ms=max(0, now - at_ms)) for each, at_ms in known]
+            self._save()
+        entries = self._subscriptions.get(service, {}).values()
+        return [record._replace(idle_ms=max(0, now - at_ms)) for record, at_ms in entries]
 
-    async def subscriptions_of(self, services: Sequence[str]) -> Sequence[Sequence[Known]]:
-        return [await self.subscriptions(service) for service in services]
+    async def list_subscriptions(self, services: Sequence[str]) -> Sequence[Sequence[SubscriptionRecord]]:
+        return [await self.sync_subscriptions(service) for service in services]
 
-    async def unsubscribed(self, service: str, known: Known) -> bool:
-        removed = self._subscriptions.get(service, {}).pop(known.field, None)
+    async def remove_subscription(self, service: str, record: SubscriptionRecord) -> bool:
+        removed = self._subscriptions.get(service, {}).pop(record.record_key, None)
         if removed is not None:
             self._note_change()
         return removed is not None
 
     async def retire(self, service: str, major: int) -> bool:
-        self._now()
-        there = [lease for lease in self._leases.of(service).values() if lease.seen is not State.DOWN]
-        if any(major in lease.record.majors for lease in there):
+        self._advance()
+        live_leases = [
+            lease
+            for lease in self._leases.for_service(service).values()
+            if lease.published_state is not InstanceState.DOWN
+        ]
+        if any(major in lease.record.majors for lease in live_leases):
             return False
         if self._majors.get(service, {}).pop(major, None) is not None:
             if service in self._current and self._current[service].major == major:
                 del self._current[service]
-            if not (self._majors[service] or there):
+            if not (self._majors[service] or live_leases):
                 self._leases.forget_service(service)
                 del self._majors[service]
             self._note_change(service)
         return True
 
-    async def reports(self) -> Sequence[Reported]:
-        self._now()
-        return [*self._leases.reports(), *self._copied.values()]
+    async def get_reports(self) -> Sequence[InstanceReport]:
+        self._advance()
+        return [*self._leases.reports(), *self._replay_progress.values()]
 
-    async def keep_copied(self, service: str, queue: str, copied: Mapping[str, int] | None) -> None:
-        self._copied.pop((service, queue), None)
-        if copied is not None:
-            self._copied[service, queue] = Reported(service, f":{queue}", self._now(), Report(copied=copied))
+    async def put_replay_progress(self, service: str, queue: str, progress: Mapping[str, int] | None) -> None:
+        self._replay_progress.pop((service, queue), None)
+        if progress is not None:
+            self._replay_progress[service, queue] = InstanceReport(
+                service, f":{queue}", self._advance(), LoadReport(replay_progress=progress)
+            )
 
-    async def announce(self, kind: Announced, words: Sequence[str]) -> None:
-        self._announcements += 1
-        self._announced[kind].append(_Announcement(self._announcements, tuple(words)))
+    async def broadcast(self, channel: BroadcastChannel, messages: Sequence[str]) -> None:
+        self._broadcast_count += 1
+        self._broadcasts[channel].append(_Broadcast(self._broadcast_count, tuple(messages)))
         self.tick()
 
-    async def announced(self, kind: Announced, after: str, timeout: float) -> tuple[str, Sequence[str]]:
-        kept, seen = self._announced[kind], int(after) if after else self._announcements
+    async def read_broadcasts(self, channel: BroadcastChannel, after: str, timeout: float) -> tuple[str, Sequence[str]]:
+        retained, position = self._broadcasts[channel], int(after) if after else self._broadcast_count
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout):
-                while not kept or kept[-1].position <= seen:
+                while not retained or retained[-1].position <= position:
                     await self._changed.wait()
-        words = dict.fromkeys(word for each in kept if each.position > seen for word in each.words)
-        return str(self._announcements), tuple(words)
+        messages = dict.fromkeys(
+            message for entry in retained if entry.position > position for message in entry.messages
+        )
+        return str(self._broadcast_count), tuple(messages)
 
-    def _now(self) -> int:
+    def _advance(self) -> int:
         """Apply the changes that are due, and return mesh time."""
         now = self._clock.mesh_ms()
-        held = self._leases.holding
-        changed = self._leases.settle(now)
-        if changed or held is not self._leases.holding:
+        was_self_preserving = self._leases.self_preservation
+        changed = self._leases.advance(now)
+        if changed or was_self_preserving is not self._leases.self_preservation:
             self._note_change(*changed)
         return now
 
-    def _lease(self, service: str, instance: str, generation: int | None) -> Lease | None:
-        """None for an unknown instance. Operators have no generation. Raises Fenced."""
-        self._now()
+    def _get_lease(self, service: str, instance: str, generation: int | None) -> Lease | None:
+        """None for an unknown instance. Operators have no generation. Raises FencedError."""
+        self._advance()
         lease = self._leases.get(service, instance)
         if lease is not None and generation not in (None, lease.record.generation):
-            raise Fenced(f"instance {instance!r} of {service!r} was registered again by another process")
+            raise FencedError(f"instance {instance!r} of {service!r} was registered again by another process")
         return lease
 
-    def _change(self, lease: Lease, record: Instance) -> None:
+    def _update_record(self, lease: Lease, record: Instance) -> None:
         if record != lease.record:
             lease.record = record
-            self._leases.touch(lease, self._now())
+            self._leases.touch(lease, self._advance())
             self._note_change(record.service)
 
     def _set_pause(self, service: str, instance: str, pause: Pause | None, generation: int | None) -> bool:
-        lease = self._lease(service, instance, generation)
+        lease = self._get_lease(service, instance, generation)
         if lease is None:
             return False
         record = lease.record
         if generation is None:
-            self._change(lease, replace(record, commands=record.commands._replace(pause=pause)))
+            self._update_record(lease, replace(record, commands=record.commands._replace(pause=pause)))
         else:
-            self._change(lease, replace(record, pause=pause))
+            self._update_record(lease, replace(record, pause=pause))
         return True
 
-    def _ordered_pause(self, instance: Instance, now_ms: int) -> Pause | None:
+    def _get_operator_pause(self, instance: Instance, now_ms: int) -> Pause | None:
         """The operator's pause that applies to a registering instance."""
-        known = self._leases.get(instance.service, instance.id)
-        if known is not None:
-            return known.record.commands.pause
-        return self._leases.remembered_pause(instance.service, instance.id, now_ms) or instance.commands.pause
+        lease = self._leases.get(instance.service, instance.id)
+        if lease is not None:
+            return lease.record.commands.pause
+        return self._leases.pop_retained_pause(instance.service, instance.id, now_ms) or instance.commands.pause
 
-    def _serve(self, record: Instance) -> None:
+    def _record_majors(self, record: Instance) -> None:
         majors = self._majors.setdefault(record.service, {})
         for major in record.majors:
             majors.setdefault(major, record.version)
 
-    def _service(self, name: str, majors: Mapping[int, Version]) -> ServiceRecord:
-        leases = sorted(self._leases.of(name).items())
-        seen = (replace(lease.record, state=lease.seen) for _, lease in leases)
-        declared = tuple(known.declaration for _, (known, _) in sorted(self._subscriptions.get(name, {}).items()))
-        return ServiceRecord(name, MappingProxyType(dict(majors)), tuple(seen), self._current.get(name), declared)
+    def _build_service_record(self, name: str, majors: Mapping[int, Version]) -> ServiceRecord:
+        leases = sorted(self._leases.for_service(name).items())
+        instances = (replace(lease.record, state=lease.published_state) for _, lease in leases)
+        declared = tuple(record.declaration for _, (record, _) in sorted(self._subscriptions.get(name, {}).items()))
+        return ServiceRecord(name, MappingProxyType(dict(majors)), tuple(instances), self._current.get(name), declared)
 
     def _note_change(self, *services: str) -> None:
         for name in services:
             majors = self._majors.get(name, {})
-            ready = [lease.record for lease in self._leases.of(name).values() if lease.seen is State.READY]
+            ready = [
+                lease.record
+                for lease in self._leases.for_service(name).values()
+                if lease.published_state is InstanceState.READY
+            ]
             for major in majors:
-                majors[major] = lowest_ready(ready, major) or majors[major]
+                majors[major] = lowest_ready_version(ready, major) or majors[major]
         # As in Redis, the revision is a time, so revisions do not repeat after a restart.
         self._revision = max(self._revision + 1, self._clock.mesh_ms())
         self.tick()
-        self._keep()
+        self._save()
 
     def _load(self) -> None:
         """Load the file. An invalid one is ignored."""
@@ -319,42 +344,48 @@ class EmbeddedRegistry:
         try:
             content = json.loads(self._path.read_text("utf-8"))
             majors = {
-                check_service(name): {parse_major(major): parse_version(version) for major, version in each.items()}
-                for name, each in content["majors"].items()
+                validate_service_name(name): {
+                    parse_major(major): parse_version(version) for major, version in entries.items()
+                }
+                for name, entries in content["majors"].items()
             }
             policies = {
-                check_service(name): decode_policy(name, policy)[0] for name, policy in content["policies"].items()
+                validate_service_name(name): decode_policy(name, policy)[0]
+                for name, policy in content["policies"].items()
             }
-            policy_ms = {check_service(name): int(at) for name, at in content["policyMs"].items()}
+            policy_ms = {validate_service_name(name): int(at_ms) for name, at_ms in content["policyMs"].items()}
             subscriptions = {
-                name: {known.field: (known, now) for known in map(read, each)}
-                for name, each in content.get("subscriptions", {}).items()
+                name: {record.record_key: (record, now) for record in map(parse_record, entries)}
+                for name, entries in content.get("subscriptions", {}).items()
             }
         except (OSError, ValueError, AttributeError, KeyError, TypeError) as error:
             log.warning("%s is not used: %s", self._path, error)
             return
-        self._written, self._majors, self._policies = content, majors, policies
+        self._saved_content, self._majors, self._policies = content, majors, policies
         self._policy_ms, self._subscriptions = policy_ms, subscriptions
 
-    def _keep(self) -> None:
+    def _save(self) -> None:
         """Write the file. A failure is only logged: it costs the next start these data."""
         if self._path is None:
             return
-        subscriptions = {name: [as_json(each) for each, _ in of.values()] for name, of in self._subscriptions.items()}
+        subscriptions = {
+            name: [record_as_json(record) for record, _ in entries.values()]
+            for name, entries in self._subscriptions.items()
+        }
         content = {
             "majors": {name: {str(m): str(v) for m, v in majors.items()} for name, majors in self._majors.items()},
             "policies": {name: policy_as_json(policy) for name, policy in self._policies.items()},
             "policyMs": self._policy_ms.copy(),
-            "subscriptions": {name: known for name, known in subscriptions.items() if known},
+            "subscriptions": {name: records for name, records in subscriptions.items() if records},
         }
-        if content == self._written:
+        if content == self._saved_content:
             return
-        new = self._path.with_name(self._path.name + ".new")
+        temp_path = self._path.with_name(self._path.name + ".new")
         try:
             self._path.parent.mkdir(parents=True, exist_ok=True)
-            new.write_text(json.dumps(content, indent=1), "utf-8")
-            new.replace(self._path)
+            temp_path.write_text(json.dumps(content, indent=1), "utf-8")
+            temp_path.replace(self._path)
         except OSError as error:
             log.warning("versions and routes could not be saved for the next start: %s", error)
             return
-        self._written = content
+        self._saved_content = content

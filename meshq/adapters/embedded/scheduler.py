@@ -5,25 +5,25 @@ import asyncio
 import heapq
 from itertools import count
 
-from meshq.adapters.embedded.delivery import QueueOrLog
+from meshq.adapters.embedded.delivery import BaseQueue
 from meshq.interfaces import Clock
 
-TURN = 256
+MAX_MESSAGES_PER_DISPATCH = 256
 """Most messages of one queue in one turn of the loop, so that a long queue does not hold up others."""
-SHORTEST_TIMER = 0.001
+MIN_TIMER_SECONDS = 0.001
 """Seconds. A timer may fire a little early and is then set again. This minimum prevents a busy loop."""
 
 
-class Turns:
+class QueueScheduler:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._loop: asyncio.AbstractEventLoop | None = None
         self._timer: asyncio.TimerHandle | None = None
-        self._due: list[QueueOrLog] = []
-        self._deadlines: list[tuple[float, int, QueueOrLog]] = []
+        self._scheduled: list[BaseQueue] = []
+        self._deadlines: list[tuple[float, int, BaseQueue]] = []
         """(time, counter, queue). The counter keeps queues from being compared. An entry is stale if its queue has
         since been armed for another time."""
-        self._numbers = count()
+        self._tiebreaker = count()
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
         """Before this call, deadlines are recorded but no timer runs."""
@@ -34,40 +34,40 @@ class Turns:
         self._loop = None
         self._set_timer()
 
-    def wake(self, place: QueueOrLog) -> None:
-        if not place.due and self._loop is not None:
-            place.due = True
-            if not self._due:
-                self._loop.call_soon(self._turn)
-            self._due.append(place)
+    def schedule_dispatch(self, queue: BaseQueue) -> None:
+        if not queue.dispatch_scheduled and self._loop is not None:
+            queue.dispatch_scheduled = True
+            if not self._scheduled:
+                self._loop.call_soon(self._dispatch)
+            self._scheduled.append(queue)
 
-    def arm(self, place: QueueOrLog, when: float) -> None:
-        place.armed = when
-        heapq.heappush(self._deadlines, (when, next(self._numbers), place))
-        if self._deadlines[0][2] is place:
+    def schedule_expiry(self, queue: BaseQueue, when: float) -> None:
+        queue.next_expiry_at = when
+        heapq.heappush(self._deadlines, (when, next(self._tiebreaker), queue))
+        if self._deadlines[0][2] is queue:
             self._set_timer()
 
     def tick(self) -> None:
         """Handle expired messages now. The timer calls this, and so may tests that control the clock."""
         now = self._clock.monotonic()
         while self._deadlines and self._deadlines[0][0] <= now:
-            when, _, place = heapq.heappop(self._deadlines)
-            if place.armed == when:
-                place.armed = None
-                self.wake(place)
+            when, _, queue = heapq.heappop(self._deadlines)
+            if queue.next_expiry_at == when:
+                queue.next_expiry_at = None
+                self.schedule_dispatch(queue)
         self._set_timer()
 
     def _set_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
         if self._loop is not None and self._deadlines:
-            left = self._deadlines[0][0] - self._clock.monotonic()
-            self._timer = self._loop.call_later(max(SHORTEST_TIMER, left), self.tick)
+            remaining = self._deadlines[0][0] - self._clock.monotonic()
+            self._timer = self._loop.call_later(max(MIN_TIMER_SECONDS, remaining), self.tick)
 
-    def _turn(self) -> None:
-        due, self._due = self._due, []
+    def _dispatch(self) -> None:
+        scheduled, self._scheduled = self._scheduled, []
         now = self._clock.monotonic()
-        for place in due:
-            place.due = False
-            if place.deliver(now, TURN):
-                self.wake(place)
+        for queue in scheduled:
+            queue.dispatch_scheduled = False
+            if queue.deliver(now, MAX_MESSAGES_PER_DISPATCH):
+                self.schedule_dispatch(queue)

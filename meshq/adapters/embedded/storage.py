@@ -21,10 +21,10 @@ from typing import Any
 import msgpack
 
 from meshq.adapters import lock
-from meshq.adapters.embedded.delivery import DiskBody, QueuedMessage, QueueOrLog, pack_deaths, unpack_deaths
-from meshq.adapters.embedded.log import LoggedMessage
-from meshq.adapters.lock import Unusable
-from meshq.adapters.sqlite import Committer, OnCommit, prepared
+from meshq.adapters.embedded.delivery import BaseQueue, DiskBody, QueuedMessage, pack_deaths, unpack_deaths
+from meshq.adapters.embedded.log import StreamRecord
+from meshq.adapters.lock import StorageUnavailableError
+from meshq.adapters.sqlite import CommitCallback, GroupCommitter, prepare_database
 from meshq.core.protocol.topology import Binding, ExchangeSpec, Queue, Topology
 from meshq.interfaces import Publication
 
@@ -39,48 +39,48 @@ Statement = tuple[str, Sequence[object]]
 
 @dataclass
 class _Batch:
-    retried: list[Statement] = field(default_factory=list)
+    retryable: list[Statement] = field(default_factory=list)
     """Statements that are tried again if the commit fails."""
-    refusable: list[Statement] = field(default_factory=list)
+    rejectable: list[Statement] = field(default_factory=list)
     """Statements that are dropped if the commit fails."""
-    waiting: list[OnCommit] = field(default_factory=list)
+    callbacks: list[CommitCallback] = field(default_factory=list)
 
     def __bool__(self) -> bool:
-        return bool(self.retried or self.refusable or self.waiting)
+        return bool(self.retryable or self.rejectable or self.callbacks)
 
-    def kept(self, after: "_Batch") -> "_Batch":
-        waiting = [w for w in self.waiting if w.kept] + after.waiting
-        return _Batch(self.retried + after.retried, after.refusable, waiting)
+    def merge_for_retry(self, newer: "_Batch") -> "_Batch":
+        waiting = [w for w in self.callbacks if w.retry] + newer.callbacks
+        return _Batch(self.retryable + newer.retryable, newer.rejectable, waiting)
 
 
-class DiskFile:
+class SqliteFile:
     """A file that only this process has open, with a thread that writes it and a connection for the event loop's
-    reads. `tables` is SQL that creates missing tables. `on_fault` gets an error when writing begins to fail, and ""
-    when it works again. Raises Unusable."""
+    reads. `tables` is SQL that creates missing tables. `on_error` gets an error when writing begins to fail, and ""
+    when it works again. Raises StorageUnavailableError."""
 
-    def __init__(self, path: Path, tables: str, on_fault: Callable[[str], None]) -> None:
+    def __init__(self, path: Path, tables: str, on_error: Callable[[str], None]) -> None:
         self._path = path
-        with ExitStack() as opened, self._translated():
-            self._lock_fd = lock.hold(path.with_name(path.name + ".lock"), path)
-            opened.callback(os.close, self._lock_fd)
-            self._db = opened.enter_context(closing(self._connect()))
-            self._create(tables)
-            self._reading = opened.enter_context(closing(self._connect()))
-            self._opened = opened.pop_all()
-        self._committer = Committer(path, _Batch, self._commit, on_fault)
+        with ExitStack() as stack, self._translate_errors():
+            self._lock_fd = lock.acquire_file_lock(path.with_name(path.name + ".lock"), path)
+            stack.callback(os.close, self._lock_fd)
+            self._db = stack.enter_context(closing(self._connect()))
+            self._create_schema(tables)
+            self._read_db = stack.enter_context(closing(self._connect()))
+            self._exit_stack = stack.pop_all()
+        self._committer = GroupCommitter(path, _Batch, self._commit, on_error)
 
     async def close(self) -> None:
         """Write all changes if possible, then close the file."""
         await self._committer.close()
-        self._opened.close()
+        self._exit_stack.close()
 
     def _connect(self) -> sqlite3.Connection:
-        return prepared(sqlite3.connect(self._path, isolation_level=None, check_same_thread=False), "")
+        return prepare_database(sqlite3.connect(self._path, isolation_level=None, check_same_thread=False), "")
 
-    def _create(self, tables: str) -> None:
+    def _create_schema(self, tables: str) -> None:
         (version,) = self._db.execute("PRAGMA user_version").fetchone()
         if version > SCHEMA_VERSION:
-            raise Unusable(
+            raise StorageUnavailableError(
                 f"{self._path} was written by a later version of meshq: run that version, or use another directory"
             )
         if version < SCHEMA_VERSION:
@@ -89,18 +89,18 @@ class DiskFile:
     def _commit(self, batch: _Batch) -> None:
         with self._db:
             cursor = self._db.execute("BEGIN IMMEDIATE")
-            if self._committer.failing:  # the batch may be empty, and would not show whether writing works again
+            if self._committer.last_error:  # the batch may be empty, and would not show whether writing works again
                 cursor.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
-            for sql, parameters in batch.retried + batch.refusable:
+            for sql, parameters in batch.retryable + batch.rejectable:
                 cursor.execute(sql, parameters)
 
     @contextmanager
-    def _translated(self, kind: type[Exception] = Unusable) -> Iterator[None]:
+    def _translate_errors(self, error_type: type[Exception] = StorageUnavailableError) -> Iterator[None]:
         """Turns SQLite's errors into errors of this kind."""
         try:
             yield
         except sqlite3.Error as error:
-            raise kind(
+            raise error_type(
                 f"{self._path} cannot be used ({error}): move it away to start empty, or put a good copy in its place"
             ) from error
 
@@ -117,80 +117,95 @@ CREATE TABLE IF NOT EXISTS delivered (seq INTEGER PRIMARY KEY, times INTEGER);
 CREATE TABLE IF NOT EXISTS record (log TEXT, number INTEGER, exchange TEXT, key TEXT, message_id TEXT, kind TEXT,
     reply_to TEXT, user TEXT, at_ms INTEGER, priority INTEGER, body BLOB, PRIMARY KEY (log, number));
 """
-_MESSAGE = (
+_MESSAGE_COLUMNS = (
     "seq, queue, user, arrived_ms, deaths, body, exchange, key, message_id, kind, reply_to, expiration_ms, priority"
 )
-_RECORD = "number, at_ms, user, exchange, key, message_id, kind, reply_to, priority, body"
+_RECORD_COLUMNS = "number, at_ms, user, exchange, key, message_id, kind, reply_to, priority, body"
 """The columns, in the order in which rows are written and read."""
-_ADD_MESSAGE = f"INSERT INTO message ({_MESSAGE}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
-_ADD_RECORD = f"INSERT INTO record (log, {_RECORD}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
-ADD_BODY = "INSERT INTO body VALUES (?, ?)"
-_DELIVERED = "INSERT INTO delivered VALUES (?, 1) ON CONFLICT DO UPDATE SET times = times + 1"
-_RECORDS = f"SELECT {_RECORD} FROM record WHERE log = ? AND number >= ? ORDER BY number LIMIT ?"
-_SINCE = "SELECT number FROM record WHERE log = ? AND number >= ? AND at_ms >= ? ORDER BY number LIMIT 1"
+_INSERT_MESSAGE = f"INSERT INTO message ({_MESSAGE_COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
+_INSERT_RECORD = f"INSERT INTO record (log, {_RECORD_COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
+INSERT_BODY = "INSERT INTO body VALUES (?, ?)"
+_INCREMENT_DELIVERY_COUNT = "INSERT INTO delivered VALUES (?, 1) ON CONFLICT DO UPDATE SET times = times + 1"
+_SELECT_RECORDS = f"SELECT {_RECORD_COLUMNS} FROM record WHERE log = ? AND number >= ? ORDER BY number LIMIT ?"
+_SELECT_OFFSET_BY_TIME = (
+    "SELECT number FROM record WHERE log = ? AND number >= ? AND at_ms >= ? ORDER BY number LIMIT 1"
+)
 
-READ_BYTES = 4 * 1024 * 1024
+MAX_READ_BYTES = 4 * 1024 * 1024
 """One read of a log ends with the record that reaches this size."""
 
 
-def insertions(entries: list[QueuedMessage], now: float, now_ms: int) -> list[Statement]:
+def build_inserts(entries: list[QueuedMessage], now: float, now_ms: int) -> list[Statement]:
     """The statements that store those entries that are durable. The file has all times in mesh time."""
-    found: list[Statement] = []
+    statements: list[Statement] = []
     for entry in entries:
-        name, p = entry.place.spec.name, entry.publication
-        about = (p.exchange, p.key, p.message_id, p.kind, p.reply_to)
-        if entry.on_disk is not None:
-            arrived_ms = now_ms - round((now - entry.arrived) * 1000)
-            where = (entry.seq, name, entry.user, arrived_ms, pack_deaths(entry.deaths), entry.on_disk.number)
-            found.append((_ADD_MESSAGE, (*where, *about, p.expiration_ms, p.priority)))
-        elif entry.place.is_log:
-            found.append((_ADD_RECORD, (name, entry.seq, now_ms, entry.user, *about, p.priority, p.body)))
-    return found
+        name, p = entry.queue.spec.name, entry.publication
+        metadata = (p.exchange, p.routing_key, p.message_id, p.kind, p.reply_to)
+        if entry.disk_body is not None:
+            arrived_ms = now_ms - round((now - entry.arrived_at) * 1000)
+            queue_columns = (
+                entry.seq,
+                name,
+                entry.user,
+                arrived_ms,
+                pack_deaths(entry.deaths),
+                entry.disk_body.body_id,
+            )
+            statements.append((_INSERT_MESSAGE, (*queue_columns, *metadata, p.expiration_ms, p.priority)))
+        elif entry.queue.is_stream:
+            statements.append((_INSERT_RECORD, (name, entry.seq, now_ms, entry.user, *metadata, p.priority, p.body)))
+    return statements
 
 
-class MessageStore(DiskFile):
+class MessageStore(SqliteFile):
     """First read the state that an earlier process left, then call `start`, and write from that event loop."""
 
-    def __init__(self, path: Path, on_fault: Callable[[str], None]) -> None:
-        super().__init__(path, TABLES, on_fault)
+    def __init__(self, path: Path, on_error: Callable[[str], None]) -> None:
+        super().__init__(path, TABLES, on_error)
         self.start = self._committer.start
 
-    def topology(self) -> Topology:
-        rows = self._db.execute
-        with self._translated():
-            exchanges = rows("SELECT name, kind, internal, arguments FROM exchange").fetchall()
-            queues = rows("SELECT name, arguments FROM queue").fetchall()
-            bindings = rows("SELECT source, destination, key, to_exchange FROM binding").fetchall()
+    def load_topology(self) -> Topology:
+        execute = self._db.execute
+        with self._translate_errors():
+            exchanges = execute("SELECT name, kind, internal, arguments FROM exchange").fetchall()
+            queues = execute("SELECT name, arguments FROM queue").fetchall()
+            bindings = execute("SELECT source, destination, key, to_exchange FROM binding").fetchall()
         return Topology(
-            tuple(ExchangeSpec(name, kind, bool(internal), _arguments(of)) for name, kind, internal, of in exchanges),
-            tuple(Queue(name, _arguments(of)) for name, of in queues),
-            tuple(Binding(source, to, key, bool(to_exchange)) for source, to, key, to_exchange in bindings),
+            tuple(
+                ExchangeSpec(name, kind, bool(internal), _unpack_arguments(packed))
+                for name, kind, internal, packed in exchanges
+            ),
+            tuple(Queue(name, _unpack_arguments(packed)) for name, packed in queues),
+            tuple(
+                Binding(source, destination, key, bool(to_exchange))
+                for source, destination, key, to_exchange in bindings
+            ),
         )
 
     def last_seq(self) -> int:
-        with self._translated():
+        with self._translate_errors():
             return self._db.execute("SELECT max(seq) FROM message").fetchone()[0] or 0
 
-    def messages(self, queues: Mapping[str, QueueOrLog], now: float, now_ms: int) -> Iterator[QueuedMessage]:
+    def load_messages(self, queues: Mapping[str, BaseQueue], now: float, now_ms: int) -> Iterator[QueuedMessage]:
         """The messages of these queues, in the order of their arrival. Their bodies stay on the disk."""
-        rows = self._db.execute
-        with self._translated():
-            delivered = dict(rows("SELECT seq, times FROM delivered"))
-            sizes = rows("SELECT number, length(content) FROM body")
-            bodies = {number: DiskBody(number, size, kept=False) for number, size in sizes}
-            messages = rows(f"SELECT {_MESSAGE} FROM message ORDER BY seq").fetchall()
-        for seq, queue, user, arrived_ms, deaths, number, exchange, key, *more in messages:
+        execute = self._db.execute
+        with self._translate_errors():
+            delivered = dict(execute("SELECT seq, times FROM delivered"))
+            sizes = execute("SELECT number, length(content) FROM body")
+            bodies = {number: DiskBody(number, size, cached=False) for number, size in sizes}
+            messages = execute(f"SELECT {_MESSAGE_COLUMNS} FROM message ORDER BY seq").fetchall()
+        for seq, queue, user, arrived_ms, deaths, number, exchange, key, *other_columns in messages:
             if queue in queues:
-                publication, body = Publication(exchange, key, b"", *more), bodies[number]
+                publication, body = Publication(exchange, key, b"", *other_columns), bodies[number]
                 arrived = now - max(0, now_ms - arrived_ms) / 1000
                 entry = QueuedMessage(seq, queues[queue], publication, user, arrived, body, unpack_deaths(deaths))
-                entry.deliveries = delivered.get(seq, 0)
-                body.references += 1
+                entry.delivery_count = delivered.get(seq, 0)
+                body.ref_count += 1
                 yield entry
 
-    def record_sizes(self, log_name: str) -> Iterator[tuple[int, int, int]]:
+    def load_record_sizes(self, log_name: str) -> Iterator[tuple[int, int, int]]:
         """(number, time, bytes) of each record of a log, in order. Call this before `start`."""
-        with self._translated():
+        with self._translate_errors():
             sql = "SELECT number, at_ms, length(body) FROM record WHERE log = ? ORDER BY number"
             yield from self._db.execute(sql, (log_name,))
 
@@ -198,27 +213,27 @@ class MessageStore(DiskFile):
     def started(self) -> bool:
         return self._committer.started
 
-    def body(self, number: int) -> bytes | None:
+    def read_body(self, number: int) -> bytes | None:
         """None if the body cannot be read now; the reason is logged."""
-        found = self.read("SELECT content FROM body WHERE number = ?", (number,))
-        return found[0][0] if found else None
+        rows = self.query("SELECT content FROM body WHERE number = ?", (number,))
+        return rows[0][0] if rows else None
 
-    def read(self, sql: str, parameters: tuple[object, ...], most_bytes: int = 0) -> list[Any]:
-        """Run a query and return its rows. With `most_bytes`, the last column must be a body, and reading stops once
+    def query(self, sql: str, parameters: tuple[object, ...], max_bytes: int = 0) -> list[Any]:
+        """Run a query and return its rows. With `max_bytes`, the last column must be a body, and reading stops once
         the bodies exceed that size."""
-        found = []
+        rows = []
         size = 0
         try:
-            cursor = self._reading.execute(sql, parameters)
+            cursor = self._read_db.execute(sql, parameters)
             for row in cursor:
-                found.append(row)
-                size += len(row[-1]) if most_bytes else 0
-                if size > most_bytes:
+                rows.append(row)
+                size += len(row[-1]) if max_bytes else 0
+                if size > max_bytes:
                     break
             cursor.close()  # an unfinished read would keep SQLite from resetting its WAL
         except sqlite3.Error as error:
             log.error("%s cannot be read (%s); its messages wait until it can", self._path, error)
-        return found
+        return rows
 
     def put_exchange(self, spec: ExchangeSpec) -> None:
         row = (spec.name, spec.kind, spec.internal, msgpack.packb(spec.arguments))
@@ -238,67 +253,72 @@ class MessageStore(DiskFile):
         sql = "DELETE FROM binding WHERE source = ? AND destination = ? AND key = ? AND to_exchange = ?"
         self.write(sql, astuple(binding))
 
-    def append(self, added: list[Statement], done: Callable[[bool], None]) -> None:
-        """`done` gets True once the rows are on the disk, or False if they could not be written."""
+    def append(self, statements: list[Statement], on_done: Callable[[bool], None]) -> None:
+        """`on_done` gets True once the rows are on the disk, or False if they could not be written."""
         with self._committer as batch:
-            batch.refusable += added
-            batch.waiting.append(OnCommit(done, kept=False))
+            batch.rejectable += statements
+            batch.callbacks.append(CommitCallback(on_done, retry=False))
 
-    def move(self, added: list[Statement], seq: int | None, body: int | None, done: Callable[[], None]) -> None:
-        """Replace the message `seq` and its body by these rows. `done` is called once they are on the disk, however
+    def move(self, statements: list[Statement], seq: int | None, body: int | None, on_done: Callable[[], None]) -> None:
+        """Replace the message `seq` and its body by these rows. `on_done` is called once they are on the disk, however
         long that takes."""
         with self._committer as batch:
-            batch.retried += added if seq is None else added + _deletions(seq, body)
-            batch.waiting.append(OnCommit(lambda _: done(), kept=True))
+            batch.retryable += statements if seq is None else statements + _build_deletes(seq, body)
+            batch.callbacks.append(CommitCallback(lambda _: on_done(), retry=True))
 
     def mark_delivered(self, seq: int) -> None:
         with self._committer as batch:
-            batch.retried.append((_DELIVERED, (seq,)))
+            batch.retryable.append((_INCREMENT_DELIVERY_COUNT, (seq,)))
 
     def delete(self, seq: int, body: int | None) -> None:
         """Delete a message. `body` is the number of its body, or None if other messages still share that."""
         with self._committer as batch:
-            batch.retried += _deletions(seq, body)
+            batch.retryable += _build_deletes(seq, body)
 
     def write(self, sql: str, row: tuple[object, ...]) -> None:
         """Run a statement with the next commit, and again until it is written."""
         with self._committer as batch:
-            batch.retried.append((sql, row))
+            batch.retryable.append((sql, row))
 
 
-class DiskRecords:
+class DiskStreamStorage:
     """`Records` of one log in the file."""
 
     def __init__(self, store: MessageStore, log: str) -> None:
         self._store = store
         self._log = log
 
-    def add(self, record: LoggedMessage) -> None:
+    def add(self, record: StreamRecord) -> None:
         """Nothing to do: the record was written with the other rows of its publication."""
 
-    def read(self, start: int, most: int) -> list[LoggedMessage]:
+    def read(self, start: int, max_records: int) -> list[StreamRecord]:
         return [
-            LoggedMessage(number, at_ms, Publication(exchange, key, body, ident, kind, reply_to, None, priority), user)
-            for number, at_ms, user, exchange, key, ident, kind, reply_to, priority, body in self._store.read(
-                _RECORDS, (self._log, start, most), READ_BYTES
+            StreamRecord(
+                number, at_ms, Publication(exchange, key, body, message_id, kind, reply_to, None, priority), user
+            )
+            for number, at_ms, user, exchange, key, message_id, kind, reply_to, priority, body in self._store.query(
+                _SELECT_RECORDS, (self._log, start, max_records), MAX_READ_BYTES
             )
         ]
 
-    def since(self, start: int, at_ms: int) -> int | None:
-        found = self._store.read(_SINCE, (self._log, start, at_ms))
-        return found[0][0] if found else None
+    def find_offset(self, start: int, at_ms: int) -> int | None:
+        rows = self._store.query(_SELECT_OFFSET_BY_TIME, (self._log, start, at_ms))
+        return rows[0][0] if rows else None
 
-    def cut(self, start: int) -> None:
+    def truncate_before(self, start: int) -> None:
         self._store.write("DELETE FROM record WHERE log = ? AND number < ?", (self._log, start))
 
 
-def _deletions(seq: int, body: int | None) -> list[Statement]:
+def _build_deletes(seq: int, body: int | None) -> list[Statement]:
     row = (seq,)
-    found: list[Statement] = [("DELETE FROM message WHERE seq = ?", row), ("DELETE FROM delivered WHERE seq = ?", row)]
+    statements: list[Statement] = [
+        ("DELETE FROM message WHERE seq = ?", row),
+        ("DELETE FROM delivered WHERE seq = ?", row),
+    ]
     if body is not None:
-        found.append(("DELETE FROM body WHERE number = ?", (body,)))
-    return found
+        statements.append(("DELETE FROM body WHERE number = ?", (body,)))
+    return statements
 
 
-def _arguments(packed: bytes) -> tuple[tuple[str, str | int], ...]:
+def _unpack_arguments(packed: bytes) -> tuple[tuple[str, str | int], ...]:
     return tuple((name, value) for name, value in msgpack.unpackb(packed))

@@ -23,22 +23,29 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgpack
 
-from meshq.adapters.embedded.storage import DiskFile, Statement
-from meshq.adapters.sqlite import OnCommit
-from meshq.core.delivery.idempotency import WINDOW, Keeping, Key, has_room, kept_answer, response_quota
-from meshq.interfaces import Clock, LastTry, Once, OnceState, RequestRecord, StoreAway
-from meshq.tasks import nothing, settle
+from meshq.adapters.embedded.storage import SqliteFile, Statement
+from meshq.adapters.sqlite import CommitCallback
+from meshq.core.delivery.idempotency import (
+    KEY_TTL_SECONDS,
+    IdempotencyKey,
+    RetentionLimits,
+    is_storable,
+    is_within_quota,
+    response_quota,
+)
+from meshq.interfaces import ClaimState, Clock, FailedAttempt, IdempotencyClaim, RequestRecord, StoreUnavailableError
+from meshq.tasks import noop, resolve_future
 
 log = logging.getLogger(__name__)
 _SCHEMA = """
 CREATE TABLE IF NOT EXISTS key (name TEXT PRIMARY KEY, value BLOB, until_ms INTEGER);
 CREATE INDEX IF NOT EXISTS key_until ON key (until_ms);
 """
-_ALL = "SELECT name, value, until_ms FROM key"
+_SELECT_ALL = "SELECT name, value, until_ms FROM key"
 
-ENDED_AT_ONCE = 200
+MAX_EXPIRED_KEYS_PER_SWEEP = 200
 """Most expired keys in one step, so that the event loop is not blocked."""
-ENDED_BYTES = 4 * 1024 * 1024
+MAX_EXPIRED_BYTES_PER_SWEEP = 4 * 1024 * 1024
 """A step also ends when the values reach this size."""
 
 
@@ -48,45 +55,45 @@ class _Entry(NamedTuple):
     """Mesh time in Unix milliseconds; None: for ever."""
 
 
-class KeyStore(DiskFile):
+class KeyStore(SqliteFile):
     """The constructor opens the file (raises Unusable). Use the object from one event loop. An unreadable entry counts
     as None."""
 
     def __init__(self, path: Path) -> None:
-        super().__init__(path, _SCHEMA, nothing)
+        super().__init__(path, _SCHEMA, noop)
         self._unwritten: dict[str, _Entry | None] = {}
         """Name -> a change that is not in the file yet; None: the key is deleted."""
 
     def load(self, now_ms: int) -> Iterator[tuple[str, _Entry | None]]:
         """The keys of an earlier process. Expired ones are deleted. Call this before any change. Raises Unusable."""
-        with self._translated():
+        with self._translate_errors():
             self._db.execute("DELETE FROM key WHERE until_ms <= ?", (now_ms,))
-            yield from ((row[0], _read(*row)) for row in self._reading.execute(_ALL))
+            yield from ((row[0], _decode_entry(*row)) for row in self._read_db.execute(_SELECT_ALL))
 
     def get(self, name: str) -> _Entry | None:
-        """The last entry, even if it has expired. Raises StoreAway."""
+        """The last entry, even if it has expired. Raises StoreUnavailableError."""
         if name in self._unwritten:
             return self._unwritten[name]
-        with self._translated(StoreAway):
-            found = self._reading.execute(f"{_ALL} WHERE name = ?", (name,)).fetchall()
-        return _read(*found[0]) if found else None
+        with self._translate_errors(StoreUnavailableError):
+            rows = self._read_db.execute(f"{_SELECT_ALL} WHERE name = ?", (name,)).fetchall()
+        return _decode_entry(*rows[0]) if rows else None
 
-    def ended(self, now_ms: int) -> dict[str, _Entry | None]:
-        """Some expired keys; none if there are no more. Raises StoreAway."""
-        found = {}
+    def find_expired(self, now_ms: int) -> dict[str, _Entry | None]:
+        """Some expired keys; none if there are no more. Raises StoreUnavailableError."""
+        expired = {}
         size = 0
-        with self._translated(StoreAway):
-            rows = self._reading.execute(f"{_ALL} WHERE until_ms <= ? ORDER BY until_ms", (now_ms,))
+        with self._translate_errors(StoreUnavailableError):
+            rows = self._read_db.execute(f"{_SELECT_ALL} WHERE until_ms <= ? ORDER BY until_ms", (now_ms,))
             for name, value, until_ms in rows:
                 if name not in self._unwritten:
-                    found[name] = _read(name, value, until_ms)
+                    expired[name] = _decode_entry(name, value, until_ms)
                     size += len(value)
-                if len(found) >= ENDED_AT_ONCE or size > ENDED_BYTES:
+                if len(expired) >= MAX_EXPIRED_KEYS_PER_SWEEP or size > MAX_EXPIRED_BYTES_PER_SWEEP:
                     break
             rows.close()  # an unfinished read would keep SQLite from resetting its WAL
-        return found
+        return expired
 
-    def change(self, name: str, entry: _Entry | None) -> None:
+    def put(self, name: str, entry: _Entry | None) -> None:
         """None deletes the key."""
         statement: Statement = ("DELETE FROM key WHERE name = ?", (name,))
         if entry is not None:
@@ -94,56 +101,58 @@ class KeyStore(DiskFile):
             statement = ("INSERT OR REPLACE INTO key VALUES (?, ?, ?)", (name, msgpack.packb(fields), entry.until_ms))
         self._unwritten[name] = entry
         with self._committer.start() as batch:
-            batch.retried.append(statement)
-            batch.waiting.append(OnCommit(partial(self._on_written, name, entry), kept=True))
+            batch.retryable.append(statement)
+            batch.callbacks.append(CommitCallback(partial(self._on_written, name, entry), retry=True))
 
     def _on_written(self, name: str, entry: _Entry | None, _: bool) -> None:
         if name in self._unwritten and self._unwritten[name] is entry:
             del self._unwritten[name]
 
     async def sync(self) -> None:
-        """Return when all earlier changes are on the disk. Raises StoreAway."""
+        """Return when all earlier changes are on the disk. Raises StoreUnavailableError."""
         if self._unwritten:
             written: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
             with self._committer as batch:
-                batch.waiting.append(OnCommit(partial(settle, written), kept=False))
+                batch.callbacks.append(CommitCallback(partial(resolve_future, written), retry=False))
             if not await written:
-                raise StoreAway(f"{self._path} cannot be written ({self._committer.failing}): free some space there")
+                raise StoreUnavailableError(
+                    f"{self._path} cannot be written ({self._committer.last_error}): free some space there"
+                )
 
 
-class _Known(NamedTuple):
+class _IdempotencyEntry(NamedTuple):
     """An idempotency key. It has an owner during the call, and a status afterwards."""
 
     digest: str
     owner: str
     status: int | None = None
-    answer: bytes | None = None
+    response: bytes | None = None
 
 
-class _Request(NamedTuple):
+class _CallEntry(NamedTuple):
     """A durable call. Its result is kept until `until_ms`."""
 
-    called: str
+    callee: str
     status: int | None = None
     until_ms: int = 0
 
 
 V = TypeVar("V")
 
-LOOK_MS = 1000
+SWEEP_INTERVAL_MS = 1000
 """How long to wait before searching the file again, after a search that found nothing expired."""
 
-_KINDS: dict[str, type[Any]] = {
-    "once": _Known,
+_VALUE_TYPES: dict[str, type[Any]] = {
+    "once": _IdempotencyEntry,
     "left": str,
-    "req": _Request,
+    "req": _CallEntry,
     "result": bytes,
     "claim": bool,
-    "try": LastTry,
+    "try": FailedAttempt,
     "lead": str,
     "offset": int,
 }
-"""The first word of a name -> the type of its value. `left` is an attempt's note for the next attempt with the same
+"""The first word of a name -> the type of its value. `retry_state` is an attempt's note for the next attempt with the same
 key; `claim` says whether a durable call was cancelled before it started."""
 
 
@@ -151,15 +160,15 @@ class EmbeddedStore:
     """`ports.Store` for all clients in this process. `path` is its file; None keeps everything in memory. Raises
     Unusable."""
 
-    def __init__(self, clock: Clock, path: Path | None = None, *, keeping: Keeping | None = None) -> None:
+    def __init__(self, clock: Clock, path: Path | None = None, *, retention: RetentionLimits | None = None) -> None:
         self._clock = clock
-        self._keeping = keeping or Keeping()
+        self._retention = retention or RetentionLimits()
         self._entries: dict[str, _Entry] = {}
         """The entries in memory. Each name is either here or in the file."""
-        self._ends: list[tuple[int, str]] = []
+        self._expiry_heap: list[tuple[int, str]] = []
         """A heap of the times at which entries end. Old times of changed entries stay in it."""
-        self._next_look_ms = 0
-        self._used: Counter[str] = Counter()
+        self._next_sweep_ms = 0
+        self._used_bytes: Counter[str] = Counter()
         """Service -> bytes of its answers and results."""
         self._tombstones = 0
         """The number of durable calls whose record outlives their result."""
@@ -171,214 +180,230 @@ class EmbeddedStore:
         """There is nothing to open."""
 
     async def close(self) -> None:
-        """Does nothing, because other clients may still use the store. `end` closes the file."""
+        """Does nothing, because other clients may still use the store. `shutdown` closes the file."""
 
-    async def end(self) -> None:
+    async def shutdown(self) -> None:
         """Write all changes and close the file."""
         if self._file is not None:
             await self._file.close()
 
-    async def _synced(self) -> None:
-        """Return when all changes are on the disk. Raises StoreAway."""
+    async def _sync(self) -> None:
+        """Return when all changes are on the disk. Raises StoreUnavailableError."""
         if self._file is not None:
             await self._file.sync()
 
-    async def once(self, key: Key, owner: str, lease: float, lost_ms: int = 0) -> Once:
-        name, known = self._find(key)
-        if known is not None:
-            if known.digest != key.digest:
-                return Once(OnceState.REUSED)
-            if known.answer is not None:
-                return Once(OnceState.DONE, known.answer)
-            if known.status is not None:
-                return Once(OnceState.NOT_KEPT, status=known.status)
+    async def claim_key(
+        self, key: IdempotencyKey, owner: str, lease_seconds: float, lost_claim_expiry_ms: int = 0
+    ) -> IdempotencyClaim:
+        name, existing = self._find_key(key)
+        if existing is not None:
+            if existing.digest != key.digest:
+                return IdempotencyClaim(ClaimState.REUSED)
+            if existing.response is not None:
+                return IdempotencyClaim(ClaimState.DONE, existing.response)
+            if existing.status is not None:
+                return IdempotencyClaim(ClaimState.NOT_STORED, status=existing.status)
             until_ms = self._entries[name].until_ms or 0
-            if known.owner != owner and until_ms != lost_ms:
-                return Once(OnceState.RUNNING, until_ms=until_ms)
-        self._put(name, _Known(key.digest, owner), lease)
-        return Once(OnceState.NEW, left=self._get(_left(key), str) or "")
+            if existing.owner != owner and until_ms != lost_claim_expiry_ms:
+                return IdempotencyClaim(ClaimState.RUNNING, expires_at_ms=until_ms)
+        self._put(name, _IdempotencyEntry(key.digest, owner), lease_seconds)
+        return IdempotencyClaim(ClaimState.NEW, retry_state=self._get(_retry_state_name(key), str) or "")
 
-    async def done(self, key: Key, owner: str, answer: bytes, status: int, window: float) -> None:
-        name, known = self._find(key)
-        if known is None or known == _Known(key.digest, owner):
-            quota = response_quota(len(answer), self._keeping.room)
-            kept = answer if kept_answer(answer) and self._room_for(answer, key.service, quota) else None
-            self._put(name, _Known(key.digest, "", status, kept), window, on_disk=True)
-        await self._synced()
+    async def complete_key(
+        self, key: IdempotencyKey, owner: str, response: bytes, status: int, ttl_seconds: float
+    ) -> None:
+        name, existing = self._find_key(key)
+        if existing is None or existing == _IdempotencyEntry(key.digest, owner):
+            quota = response_quota(len(response), self._retention.max_bytes)
+            stored_response = (
+                response if is_storable(response) and self._has_quota_for(response, key.service, quota) else None
+            )
+            self._put(name, _IdempotencyEntry(key.digest, "", status, stored_response), ttl_seconds, on_disk=True)
+        await self._sync()
 
-    async def free(self, key: Key, owner: str, left: str = "") -> None:
-        name, known = self._find(key)
-        if known == _Known(key.digest, owner):
+    async def release_key(self, key: IdempotencyKey, owner: str, retry_state: str = "") -> None:
+        name, existing = self._find_key(key)
+        if existing == _IdempotencyEntry(key.digest, owner):
             self._drop(name)
-            if left:
-                self._put(_left(key), left, WINDOW, on_disk=True)
+            if retry_state:
+                self._put(_retry_state_name(key), retry_state, KEY_TTL_SECONDS, on_disk=True)
 
-    def _find(self, key: Key) -> tuple[str, _Known | None]:
+    def _find_key(self, key: IdempotencyKey) -> tuple[str, _IdempotencyEntry | None]:
         """The name and the entry of this key, if there is one. A key may apply to a single call or to all calls in its
         scope, so both names are looked up."""
         name = f"once:{key.service}:{key.scope}"
-        own = f"{name}:{key.digest}"
-        if known := self._get(own, _Known):
-            return own, known
-        known = self._get(name, _Known)
-        return (own, None) if key.each and (known is None or known.digest != key.digest) else (name, known)
+        per_call_name = f"{name}:{key.digest}"
+        if existing := self._get(per_call_name, _IdempotencyEntry):
+            return per_call_name, existing
+        existing = self._get(name, _IdempotencyEntry)
+        return (
+            (per_call_name, None)
+            if key.per_digest and (existing is None or existing.digest != key.digest)
+            else (name, existing)
+        )
 
-    async def accepted(self, caller: str, called: str, ids: Sequence[str], keep: float) -> None:
-        for ident in ids:
-            name = f"req:{caller}:{ident}"
-            if self._get(name, _Request) is None:  # otherwise the result arrived first
-                self._put(name, _Request(called), keep, on_disk=True)
-        await self._synced()
+    async def record_accepted(self, caller: str, callee: str, message_ids: Sequence[str], ttl_seconds: float) -> None:
+        for message_id in message_ids:
+            name = f"req:{caller}:{message_id}"
+            if self._get(name, _CallEntry) is None:  # otherwise the result arrived first
+                self._put(name, _CallEntry(callee), ttl_seconds, on_disk=True)
+        await self._sync()
 
-    async def completed(self, caller: str, ident: str, called: str, result: bytes, status: int) -> None:
-        name, keeping = f"req:{caller}:{ident}", self._keeping
-        known = self._get(name, _Request)
-        if known is None or known.status is None or known.status >= 400:
-            self._drop(f"result:{caller}:{ident}")
-            if kept_answer(result) and self._room_for(result, caller, keeping.room):
-                self._put(f"result:{caller}:{ident}", result, keeping.result, on_disk=True)
-            longer = keeping.tombstone if self._tombstones < keeping.tombstones else 0.0
-            until_ms = self._after(keeping.result)
-            self._put(name, _Request(called, status, until_ms), keeping.result + longer, on_disk=True)
-        self._drop(f"try:{called}:{ident}")
-        mark = f"claim:{called}:{ident}"
-        if self._get(mark, bool) is False:
-            self._put(mark, False, keeping.settled, on_disk=True)
-        await self._synced()
+    async def put_result(self, caller: str, message_id: str, callee: str, result: bytes, status: int) -> None:
+        name, retention = f"req:{caller}:{message_id}", self._retention
+        existing = self._get(name, _CallEntry)
+        if existing is None or existing.status is None or existing.status >= 400:
+            self._drop(f"result:{caller}:{message_id}")
+            if is_storable(result) and self._has_quota_for(result, caller, retention.max_bytes):
+                self._put(f"result:{caller}:{message_id}", result, retention.result_ttl, on_disk=True)
+            tombstone_seconds = retention.tombstone_ttl if self._tombstones < retention.max_tombstones else 0.0
+            until_ms = self._to_expiry_ms(retention.result_ttl)
+            self._put(
+                name, _CallEntry(callee, status, until_ms), retention.result_ttl + tombstone_seconds, on_disk=True
+            )
+        self._drop(f"try:{callee}:{message_id}")
+        marker_name = f"claim:{callee}:{message_id}"
+        if self._get(marker_name, bool) is False:
+            self._put(marker_name, False, retention.settled_ttl, on_disk=True)
+        await self._sync()
 
-    async def request(self, caller: str, ident: str) -> RequestRecord | None:
-        known = self._get(f"req:{caller}:{ident}", _Request)
-        if known is None:
+    async def get_request(self, caller: str, message_id: str) -> RequestRecord | None:
+        existing = self._get(f"req:{caller}:{message_id}", _CallEntry)
+        if existing is None:
             return None
-        if known.status is None:
-            return RequestRecord(None, known.called)
-        if self._clock.mesh_ms() >= known.until_ms:
-            return RequestRecord(None, known.called, expired=True)
-        result = self._get(f"result:{caller}:{ident}", bytes)
-        return RequestRecord(result, known.called, status=known.status if result is None else None)
+        if existing.status is None:
+            return RequestRecord(None, existing.callee)
+        if self._clock.mesh_ms() >= existing.until_ms:
+            return RequestRecord(None, existing.callee, expired=True)
+        result = self._get(f"result:{caller}:{message_id}", bytes)
+        return RequestRecord(result, existing.callee, status=existing.status if result is None else None)
 
-    async def tried(self, called: str, ident: str, tried: LastTry, keep: float) -> None:
-        self._put(f"try:{called}:{ident}", tried, keep, on_disk=True)
+    async def record_failed_attempt(
+        self, callee: str, message_id: str, attempt: FailedAttempt, ttl_seconds: float
+    ) -> None:
+        self._put(f"try:{callee}:{message_id}", attempt, ttl_seconds, on_disk=True)
 
-    async def last_try(self, called: str, ident: str) -> LastTry | None:
-        return self._get(f"try:{called}:{ident}", LastTry)
+    async def get_failed_attempt(self, callee: str, message_id: str) -> FailedAttempt | None:
+        return self._get(f"try:{callee}:{message_id}", FailedAttempt)
 
-    async def start(self, called: str, ids: Sequence[str]) -> list[bool]:
-        return [self._start(f"claim:{called}:{ident}") for ident in ids]
+    async def mark_started(self, callee: str, message_ids: Sequence[str]) -> list[bool]:
+        return [self._mark_started(f"claim:{callee}:{message_id}") for message_id in message_ids]
 
-    def _start(self, name: str) -> bool:
+    def _mark_started(self, name: str) -> bool:
         if self._get(name, bool):
             return False
-        self._put(name, False, self._keeping.started, on_disk=True)
+        self._put(name, False, self._retention.started_ttl, on_disk=True)
         return True
 
-    async def cancel(self, called: str, ident: str) -> bool:
-        name = f"claim:{called}:{ident}"
+    async def cancel(self, callee: str, message_id: str) -> bool:
+        name = f"claim:{callee}:{message_id}"
         cancelled = self._get(name, bool)
         if cancelled is None:
-            self._put(name, True, self._keeping.cancelled, on_disk=True)
-        await self._synced()
+            self._put(name, True, self._retention.cancelled_ttl, on_disk=True)
+        await self._sync()
         return cancelled is not False
 
-    async def lead(self, name: str, owner: str, seconds: float) -> bool:
+    async def acquire_lease(self, name: str, owner: str, ttl_seconds: float) -> bool:
         if self._get(f"lead:{name}", str) not in (None, owner):
             return False
-        self._put(f"lead:{name}", owner, seconds)
+        self._put(f"lead:{name}", owner, ttl_seconds)
         return True
 
-    async def put_offset(self, name: str, offset: int, keep: float | None = None) -> None:
-        self._put(f"offset:{name}", offset, keep, on_disk=True)
+    async def put_offset(self, name: str, offset: int, ttl_seconds: float | None = None) -> None:
+        self._put(f"offset:{name}", offset, ttl_seconds, on_disk=True)
 
-    async def offset(self, name: str) -> int | None:
+    async def get_offset(self, name: str) -> int | None:
         return self._get(f"offset:{name}", int)
 
-    async def spend(self, service: str, seconds: Mapping[str, float]) -> Mapping[str, float]:
+    async def add_usage(self, service: str, usage_seconds: Mapping[str, float]) -> Mapping[str, float]:
         now = self._clock.monotonic()
-        spent = {}
-        for name, more in seconds.items():
-            ends = max(now, self._get(f"spent:{service}:{name}", float) or 0.0) + more
-            self._put(f"spent:{service}:{name}", ends, ends - now)
-            spent[name] = ends - now
-        return spent
+        balances = {}
+        for name, usage in usage_seconds.items():
+            drained_at = max(now, self._get(f"spent:{service}:{name}", float) or 0.0) + usage
+            self._put(f"spent:{service}:{name}", drained_at, drained_at - now)
+            balances[name] = drained_at - now
+        return balances
 
-    def _after(self, seconds: float) -> int:
+    def _to_expiry_ms(self, seconds: float) -> int:
         return self._clock.mesh_ms() + max(1, round(seconds * 1000))
 
-    def _room_for(self, thing: bytes, service: str, quota: int) -> bool:
+    def _has_quota_for(self, data: bytes, service: str, quota: int) -> bool:
         self._expire()
-        return has_room(len(thing), self._used[service], self._used.total(), quota)
+        return is_within_quota(len(data), self._used_bytes[service], self._used_bytes.total(), quota)
 
-    def _get(self, name: str, kind: type[V]) -> V | None:
+    def _get(self, name: str, value_type: type[V]) -> V | None:
         self._expire()
-        entry = self._entry(name)
+        entry = self._get_entry(name)
         if entry is None or (entry.until_ms is not None and entry.until_ms <= self._clock.mesh_ms()):
             return None
-        return entry.value if isinstance(entry.value, kind) else None
+        return entry.value if isinstance(entry.value, value_type) else None
 
-    def _entry(self, name: str) -> _Entry | None:
+    def _get_entry(self, name: str) -> _Entry | None:
         """The last entry, even if it has expired."""
         if name in self._entries or self._file is None:
             return self._entries.get(name)
         return self._file.get(name)
 
     def _put(self, name: str, value: Any, seconds: float | None, *, on_disk: bool = False) -> None:
-        entry = _Entry(value, None if seconds is None else self._after(seconds))
+        entry = _Entry(value, None if seconds is None else self._to_expiry_ms(seconds))
         self._drop(name)
-        self._count(name, entry, 1)
+        self._update_usage(name, entry, 1)
         if on_disk and self._file is not None:
-            self._file.change(name, entry)
+            self._file.put(name, entry)
             return
         self._entries[name] = entry
         if entry.until_ms is not None:
-            heappush(self._ends, (entry.until_ms, name))
+            heappush(self._expiry_heap, (entry.until_ms, name))
 
     def _drop(self, name: str) -> None:
-        entry = self._entry(name)
+        entry = self._get_entry(name)
         if entry is not None:
-            self._count(name, entry, -1)
+            self._update_usage(name, entry, -1)
             if self._entries.pop(name, None) is None and self._file is not None:
-                self._file.change(name, None)
+                self._file.put(name, None)
 
-    def _count(self, name: str, entry: _Entry | None, sign: int) -> None:
+    def _update_usage(self, name: str, entry: _Entry | None, sign: int) -> None:
         match entry:
-            case _Entry(_Known(answer=bytes() as kept)) | _Entry(bytes(kept)):
+            case _Entry(_IdempotencyEntry(response=bytes() as data)) | _Entry(bytes(data)):
                 service = name.split(":", 2)[1]
-                self._used[service] += sign * len(kept)
-                if not self._used[service]:
-                    del self._used[service]
-            case _Entry(_Request(until_ms=over), until_ms) if over and until_ms != over:
+                self._used_bytes[service] += sign * len(data)
+                if not self._used_bytes[service]:
+                    del self._used_bytes[service]
+            case _Entry(_CallEntry(until_ms=result_expiry_ms), until_ms) if (
+                result_expiry_ms and until_ms != result_expiry_ms
+            ):
                 self._tombstones += sign
 
     def _expire(self) -> None:
         now = self._clock.mesh_ms()
-        while self._ends and self._ends[0][0] <= now:
-            until_ms, name = heappop(self._ends)
+        while self._expiry_heap and self._expiry_heap[0][0] <= now:
+            until_ms, name = heappop(self._expiry_heap)
             entry = self._entries.get(name)
             if entry is not None and entry.until_ms == until_ms:
                 self._drop(name)
-        if self._file is not None and now >= self._next_look_ms:
-            ended = self._file.ended(now)
-            for name, entry in ended.items():
-                self._count(name, entry, -1)
-                self._file.change(name, None)
-            self._next_look_ms = now if ended else now + LOOK_MS
+        if self._file is not None and now >= self._next_sweep_ms:
+            expired = self._file.find_expired(now)
+            for name, entry in expired.items():
+                self._update_usage(name, entry, -1)
+                self._file.put(name, None)
+            self._next_sweep_ms = now if expired else now + SWEEP_INTERVAL_MS
 
     def _restore(self, file: KeyStore) -> None:
         for name, entry in file.load(self._clock.mesh_ms()):
             if entry is None:
                 log.warning("this version cannot read the stored entry %s, which is left out", name)
             else:
-                self._count(name, entry, 1)
+                self._update_usage(name, entry, 1)
 
 
-def _left(key: Key) -> str:
+def _retry_state_name(key: IdempotencyKey) -> str:
     return f"left:{key.service}:{key.scope}:{key.digest}"
 
 
-def _read(name: str, value: bytes, until_ms: int | None) -> _Entry | None:
+def _decode_entry(name: str, value: bytes, until_ms: int | None) -> _Entry | None:
     """None if the entry is unreadable, as when another version of meshq wrote it."""
-    kind = _KINDS.get(name.partition(":")[0])
+    value_type = _VALUE_TYPES.get(name.partition(":")[0])
     try:
-        return None if kind is None else _Entry(kind(*msgpack.unpackb(value)), until_ms)
+        return None if value_type is None else _Entry(value_type(*msgpack.unpackb(value)), until_ms)
     except (ValueError, TypeError, msgpack.UnpackException):
         return None

@@ -10,43 +10,43 @@ import ssl
 from collections.abc import Callable
 from typing import cast
 
-from meshq.adapters.http.client_index import ByClient
-from meshq.adapters.http.proxy_protocol import client_address, read_header
-from meshq.core.ip import client_of
-from meshq.tasks import Tasks, Timers
+from meshq.adapters.http.client_index import ClientIndex
+from meshq.adapters.http.proxy_protocol import parse_client_address, read_header
+from meshq.core.ip import get_client_id
+from meshq.tasks import BackgroundTasks, TimerGroup
 
 log = logging.getLogger(__name__)
 
-HANDSHAKE = 10.0
+HANDSHAKE_TIMEOUT_SECONDS = 10.0
 """Seconds for a TLS handshake, and for a PROXY header."""
-BACKLOG = 1024
-NO_FILES = 0.1
+LISTEN_BACKLOG = 1024
+ACCEPT_RETRY_SECONDS = 0.1
 """Seconds until the next accept, when this process or the machine is out of file descriptors."""
 
-Welcome = Callable[[str | None], asyncio.Protocol]
+ProtocolFactory = Callable[[str | None], asyncio.Protocol]
 """Creates the protocol for a client. The argument is the client's address, if a load balancer names one."""
 
 
-class NewClients:
-    """The pending handshakes of one or several acceptors, at most `most`. At the limit, the address with the most
+class PendingHandshakes:
+    """The pending handshakes of one or several acceptors, at most `max_handshakes`. At the limit, the address with the most
     handshakes loses its oldest."""
 
-    def __init__(self, most: int) -> None:
-        self._most = most
-        self._tasks = ByClient[asyncio.Task[None]]()
+    def __init__(self, max_handshakes: int) -> None:
+        self._max_handshakes = max_handshakes
+        self._tasks = ClientIndex[asyncio.Task[None]]()
 
     def add(self, task: asyncio.Task[None], address: str) -> None:
-        if len(self._tasks) >= self._most:
-            oldest = next(iter(self._tasks.largest()))
+        if len(self._tasks) >= self._max_handshakes:
+            oldest = next(iter(self._tasks.get_largest_group()))
             self._tasks.remove(oldest)
             oldest.cancel()
-        self._tasks.add(task, client_of(address))
+        self._tasks.add(task, get_client_id(address))
         task.add_done_callback(self._tasks.remove)
 
-    def is_at(self, task: asyncio.Task[None], address: str) -> None:
+    def set_client_address(self, task: asyncio.Task[None], address: str) -> None:
         """File the task under the client's real address instead of the load balancer's."""
         self._tasks.remove(task)
-        self._tasks.add(task, client_of(address))
+        self._tasks.add(task, get_client_id(address))
 
 
 class Acceptor:
@@ -57,21 +57,21 @@ class Acceptor:
         self,
         host: str,
         port: int,
-        welcome: Welcome,
-        new_clients: NewClients,
+        protocol_factory: ProtocolFactory,
+        handshakes: PendingHandshakes,
         *,
         tls: Callable[[], ssl.SSLContext] | None,
-        proxied: bool,
+        proxy_protocol: bool,
     ) -> None:
-        """`proxied`: each connection begins with a PROXY header."""
-        self._welcome = welcome
-        self._new_clients = new_clients
+        """`proxy_protocol`: each connection begins with a PROXY header."""
+        self._protocol_factory = protocol_factory
+        self._handshakes = handshakes
         self._tls = tls
-        self._proxied = proxied
-        self._tasks = Tasks()
-        self._timers = Timers()
+        self._proxy_protocol = proxy_protocol
+        self._tasks = BackgroundTasks()
+        self._timers = TimerGroup()
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        self._socket = socket.create_server((host, port), family=family, backlog=BACKLOG)
+        self._socket = socket.create_server((host, port), family=family, backlog=LISTEN_BACKLOG)
         self._socket.setblocking(False)
         self.port = int(self._socket.getsockname()[1])
         self._loop = asyncio.get_running_loop()
@@ -85,33 +85,36 @@ class Acceptor:
         except OSError as error:
             log.warning("port %d accepts no connection for a moment: %s", self.port, error)
             self._loop.remove_reader(self._socket)
-            self._timers.later(NO_FILES, self._loop.add_reader, self._socket, self._accept)
+            self._timers.call_later(ACCEPT_RETRY_SECONDS, self._loop.add_reader, self._socket, self._accept)
             return
         client.setblocking(False)
-        task = self._tasks.start(self._admit(client), f"admit a client of port {self.port}")
+        task = self._tasks.start(self._handshake(client), f"admit a client of port {self.port}")
         task.add_done_callback(lambda task: client.close() if task.cancelled() else None)  # it may not have started
-        self._new_clients.add(task, address)
+        self._handshakes.add(task, address)
 
-    async def _admit(self, client: socket.socket) -> None:
+    async def _handshake(self, client: socket.socket) -> None:
         """A client's fault ends only its own connection."""
         try:
-            async with asyncio.timeout(HANDSHAKE):
-                source = client_address(await read_header(client)) if self._proxied else None
-            if source is not None:
-                self._new_clients.is_at(cast("asyncio.Task[None]", asyncio.current_task()), source)
+            async with asyncio.timeout(HANDSHAKE_TIMEOUT_SECONDS):
+                source_address = parse_client_address(await read_header(client)) if self._proxy_protocol else None
+            if source_address is not None:
+                self._handshakes.set_client_address(cast("asyncio.Task[None]", asyncio.current_task()), source_address)
         except (OSError, ValueError) as error:
             log.debug("port %d: %s", self.port, error)
             client.close()
             return
         tls = None if self._tls is None else self._tls()
-        handshake = None if tls is None else HANDSHAKE
-        # The event loop closes `taken`. If `client` still owned the descriptor, closing it after a cancellation would
+        handshake_timeout = None if tls is None else HANDSHAKE_TIMEOUT_SECONDS
+        # The event loop closes `detached_socket`. If `client` still owned the descriptor, closing it after a cancellation would
         # pull the descriptor from under the loop.
-        taken = socket.socket(fileno=client.detach())
-        taken.setblocking(False)
+        detached_socket = socket.socket(fileno=client.detach())
+        detached_socket.setblocking(False)
         try:
             await self._loop.connect_accepted_socket(
-                lambda: self._welcome(source), taken, ssl=tls, ssl_handshake_timeout=handshake
+                lambda: self._protocol_factory(source_address),
+                detached_socket,
+                ssl=tls,
+                ssl_handshake_timeout=handshake_timeout,
             )
         except OSError as error:
             log.debug("port %d: the TLS handshake failed: %s", self.port, error)

@@ -17,13 +17,13 @@ from uvicorn import Config
 from uvicorn.protocols.http.h11_impl import STATUS_PHRASES, H11Protocol
 from uvicorn.server import ServerState
 
-from meshq.adapters.http.connection import LARGE, LINGER_SECONDS, LINGER_SILENCE, HttpConnection
-from meshq.adapters.http.request import CHUNKED, Limits, MalformedRequest, parse_head
-from meshq.adapters.http.response import refusal, render
+from meshq.adapters.http.connection import LARGE_BODY_BYTES, LINGER_IDLE_SECONDS, LINGER_SECONDS, HttpConnection
+from meshq.adapters.http.request import CHUNKED, Limits, MalformedRequestError, parse_head
+from meshq.adapters.http.response import encode_response, rejection_response
 from meshq.adapters.http.server import Server
 from meshq.core.errors import Code, Problem
-from meshq.core.http import RAW_REQUEST, HttpRequest, HttpResponse
-from meshq.core.traffic.limits import Held
+from meshq.core.http import RAW_REQUEST_KEY, HttpRequest, HttpResponse
+from meshq.core.traffic.limits import MemoryReservation
 
 __all__ = ["AsgiServer", "Limits"]
 
@@ -36,7 +36,7 @@ STATUS_PHRASES.update(dict.fromkeys(range(600, 1000), b""))
 class AsgiServer:
     """An HTTP/1.1 server for ASGI applications.
 
-    The application is called once the whole request has arrived, and `scope[RAW_REQUEST]` holds it as sent. A request
+    The application is called once the whole request has arrived, and `scope[RAW_REQUEST_KEY]` holds it as sent. A request
     that is malformed or exceeds `limits` gets a problem+json response. There are no lifespan events.
     """
 
@@ -70,8 +70,11 @@ class AsgiServer:
             timeout_keep_alive=int(self._server.limits.idle_timeout) + 1,  # the sweep enforces the exact limit
         )
         config.load()
-        return await self._server.accept(
-            host, port, lambda _: _Connection(self._server, config, self._state), None if tls is None else lambda: tls
+        return await self._server.listen_with_protocol(
+            host,
+            port,
+            lambda _: _AsgiConnection(self._server, config, self._state),
+            None if tls is None else lambda: tls,
         )
 
     async def close(self, timeout: float) -> None:
@@ -86,13 +89,13 @@ class _Parser(h11.Connection):
     """Keeps two things that uvicorn discards: the request head as sent, and the reason for a parse error."""
 
     head = b""
-    error = refusal(400, "the request is malformed")
+    error = rejection_response(400, "the request is malformed")
 
     def next_event(self) -> Any:
         try:
             event = super().next_event()
         except h11.RemoteProtocolError as error:
-            self.error = refusal(error.error_status_hint, f"the request is malformed: {str(error)[:200]}")
+            self.error = rejection_response(error.error_status_hint, f"the request is malformed: {str(error)[:200]}")
             raise
         if isinstance(event, h11.Request):
             line = b"%b %b HTTP/%b" % (event.method, event.target, event.http_version)
@@ -100,49 +103,49 @@ class _Parser(h11.Connection):
         return event
 
 
-class _Connection(H11Protocol, HttpConnection):
+class _AsgiConnection(H11Protocol, HttpConnection):
     """A uvicorn connection that enforces the server's `Limits`."""
 
     conn: _Parser
 
     def __init__(self, server: Server, config: Config, state: ServerState) -> None:
         super().__init__(config, state, {})
-        self._owner = server
+        self._server = server
         self._limits = server.limits
         self.conn = _Parser(h11.SERVER, 2 * self._limits.max_header)  # the request line and the fields
-        self.app = self._run
+        self.app = self._run_app
         self._progress: object = None
         self._progress_at = server.now()
-        self._unsent: Held | None = None
-        self._resume = asyncio.Event()
+        self._unsent_reservation: MemoryReservation | None = None
+        self._memory_available = asyncio.Event()
         """Wakes a request that waits for memory."""
         self._is_half_closed = False
-        self._waits_for_disconnect = False
+        self._awaits_disconnect = False
 
     def connection_made(self, transport: Any) -> None:
         super().connection_made(transport)
-        self._owner.opened(self, "")
+        self._server.on_connection_made(self, "")
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
         self._unset_keepalive_if_required()  # after a reset, uvicorn leaves this timer running
-        self._unsent = None
-        self._resume.set()
-        self._owner.lost(self)
+        self._unsent_reservation = None
+        self._memory_available.set()
+        self._server.on_connection_lost(self)
 
     def eof_received(self) -> bool:  # type: ignore[override]
         """Keep the connection open for a client that half-closes after its request, as `nc -N` does.
 
         A half-close looks like a disconnect, so it counts as one for an application that waits for a disconnect.
         """
-        is_running = not (self.makes_way or self.cycle.more_body or self._waits_for_disconnect)
+        is_running = not (self.is_evictable or self.cycle.more_body or self._awaits_disconnect)
         self._is_half_closed = is_running and self.scheme == "http"  # TLS has no half-close
         return self._is_half_closed
 
     def on_response_complete(self) -> None:
-        self._waits_for_disconnect = False
+        self._awaits_disconnect = False
         super().on_response_complete()
-        if self._is_half_closed and self.makes_way:
+        if self._is_half_closed and self.is_evictable:
             self.transport.close()
 
     def send_400_response(self, msg: str) -> None:
@@ -150,58 +153,62 @@ class _Connection(H11Protocol, HttpConnection):
 
     def _reject(self, response: HttpResponse) -> None:
         if self.conn.our_state in (h11.IDLE, h11.SEND_RESPONSE):
-            self.transport.write(b"".join(render(response, b"", 1, close=True)))
+            self.transport.write(b"".join(encode_response(response, b"", 1, close=True)))
         self.transport.close()
 
-    async def _run(self, scope: Scope, receive: Receive, send: Send) -> None:
+    async def _run_app(self, scope: Scope, receive: Receive, send: Send) -> None:
         try:
             try:
-                request, _reservation = await self._read(receive)
-            except MalformedRequest as error:
-                await self._reject_and_linger(refusal(error.status, error.detail), receive, send)
+                request, _reservation = await self._read_request(receive)
+            except MalformedRequestError as error:
+                await self._reject_and_linger(rejection_response(error.status, error.detail), receive, send)
                 return
             messages: list[Message] = [{"type": "http.request", "body": request.body or b""}]
 
             async def replay() -> Message:
                 if messages:
                     return messages.pop()
-                self._waits_for_disconnect = True
+                self._awaits_disconnect = True
                 if self._is_half_closed:
                     self.transport.close()
                 return await receive()
 
-            await self.config.loaded_app({**scope, RAW_REQUEST: request}, replay, send)
+            await self.config.loaded_app({**scope, RAW_REQUEST_KEY: request}, replay, send)
         except (ClientDisconnect, asyncio.CancelledError):
             pass  # the connection is closed, and uvicorn would log either as a failure of the application
         except Exception:
             logger.exception("%s %s failed", scope["method"], scope["raw_path"].decode("latin-1"))
 
-    async def _read(self, receive: Receive) -> tuple[HttpRequest, Held | None]:
+    async def _read_request(self, receive: Receive) -> tuple[HttpRequest, MemoryReservation | None]:
         """Return the whole request, and the memory reservation of a large body."""
         limits, loop = self._limits, self.loop
         # h11 is more lenient than the mesh, and these requests may be forwarded into it.
         head = parse_head(self.conn.head, limits)
-        body, reservation, more = bytearray(), None, head.length is not None
-        if not more:
+        body, reservation, more_body = bytearray(), None, head.length is not None
+        if not more_body:
             await receive()
-        deadline = loop.time() + limits.body_grace
-        while more:
+        deadline = loop.time() + limits.body_grace_period
+        while more_body:
             try:
                 async with asyncio.timeout_at(deadline):
                     message = await receive()
             except TimeoutError:
-                raise MalformedRequest(408, f"the body arrived slower than {limits.body_rate} bytes/s") from None
+                raise MalformedRequestError(
+                    408, f"the body arrived slower than {limits.min_body_rate} bytes/s"
+                ) from None
             if message["type"] == "http.disconnect":
                 raise ClientDisconnect
             body += message["body"]
-            more = message["more_body"]
+            more_body = message["more_body"]
             if len(body) > limits.max_body:
-                raise MalformedRequest(413, f"the body is larger than {limits.max_body} bytes")
-            if reservation is None and len(body) >= LARGE:
+                raise MalformedRequestError(413, f"the body is larger than {limits.max_body} bytes")
+            if reservation is None and len(body) >= LARGE_BODY_BYTES:
                 reservation = await self._reserve(limits.max_body if head.length == CHUNKED else head.length or 0)
-                deadline = loop.time() + limits.body_grace
+                deadline = loop.time() + limits.body_grace_period
             # A fast start earns a client at most one grace period of silence.
-            deadline = min(deadline + len(message["body"]) / limits.body_rate, loop.time() + limits.body_grace)
+            deadline = min(
+                deadline + len(message["body"]) / limits.min_body_rate, loop.time() + limits.body_grace_period
+            )
         content = None if head.length is None else bytes(body)
         return HttpRequest(head.method, head.target, head.headers, content), reservation
 
@@ -216,48 +223,52 @@ class _Connection(H11Protocol, HttpConnection):
         with suppress(TimeoutError):
             async with asyncio.timeout(LINGER_SECONDS):
                 while self.cycle.more_body and not self.cycle.disconnected:
-                    await asyncio.wait_for(receive(), LINGER_SILENCE)
+                    await asyncio.wait_for(receive(), LINGER_IDLE_SECONDS)
         await send({"type": "http.response.body"})
 
-    async def _reserve(self, size: int) -> Held:
-        bodies = self._owner.bodies
-        while not bodies.has_room(size):
+    async def _reserve(self, size: int) -> MemoryReservation:
+        body_budget = self._server.body_budget
+        while not body_budget.has_capacity(size):
             if self.transport.is_closing():  # otherwise closed connections could leave any number of bodies behind
                 raise ClientDisconnect
-            self._resume.clear()
-            bodies.wait(size, self._resume.set)
-            await self._resume.wait()
-        return Held(bodies, size, "")
+            self._memory_available.clear()
+            body_budget.call_when_available(size, self._memory_available.set)
+            await self._memory_available.wait()
+        return MemoryReservation(body_budget, size, "")
 
-    def sweep(self, now: float) -> None:
+    def check_timeouts(self, now: float) -> None:
         """Close the connection if the client is idle, or too slow to send a request head or to read a response."""
-        unsent = self.transport.get_write_buffer_size()
-        is_in_head = self.makes_way and bool(self.conn.trailing_data[0])
-        progress = self.cycle, self.makes_way, is_in_head, unsent
+        unsent_bytes = self.transport.get_write_buffer_size()
+        is_in_head = self.is_evictable and bool(self.conn.trailing_data[0])
+        progress = self.cycle, self.is_evictable, is_in_head, unsent_bytes
         if progress != self._progress:
             self._progress, self._progress_at = progress, now
-        stalled, unread = now - self._progress_at, self._owner.unread
-        self._unsent = Held(unread, unsent, "") if unsent else None
-        if unsent:
-            if stalled >= self._limits.idle_timeout or (stalled and unread.held > unread.most):
-                self._unsent = None
+        stalled_seconds, response_budget = now - self._progress_at, self._server.response_budget
+        self._unsent_reservation = MemoryReservation(response_budget, unsent_bytes, "") if unsent_bytes else None
+        if unsent_bytes:
+            if stalled_seconds >= self._limits.idle_timeout or (
+                stalled_seconds and response_budget.reserved_bytes > response_budget.max_bytes
+            ):
+                self._unsent_reservation = None
                 self.abort()
-        elif is_in_head and stalled >= self._limits.header_timeout:
-            self._reject(refusal(408, f"the request head was incomplete after {self._limits.header_timeout:g} s"))
-        elif self.makes_way and stalled >= self._limits.idle_timeout:
+        elif is_in_head and stalled_seconds >= self._limits.header_timeout:
+            self._reject(
+                rejection_response(408, f"the request head was incomplete after {self._limits.header_timeout:g} s")
+            )
+        elif self.is_evictable and stalled_seconds >= self._limits.idle_timeout:
             self.transport.close()
 
     @property
-    def makes_way(self) -> bool:
+    def is_evictable(self) -> bool:
         return self.cycle is None or self.cycle.response_complete
 
-    def unfinished(self, now: float) -> int:
+    def count_slow_request_bytes(self, now: float) -> int:
         return 0
 
-    def refuse_rest(self) -> None:
+    def reject_slow_requests(self) -> None:
         self.abort()
 
-    def refuse_entry(self, limit: int) -> None:
+    def reject_over_limit(self, limit: int) -> None:
         self._reject(Problem(Code.UNAVAILABLE, f"all {limit} connections are in use").as_response())
 
     def drain(self) -> None:

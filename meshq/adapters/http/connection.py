@@ -19,59 +19,65 @@ from enum import Enum, auto
 from functools import partial
 from typing import NamedTuple, Protocol, cast
 
-from meshq.adapters.http.request import Limits, MalformedRequest, RequestHead
+from meshq.adapters.http.request import Limits, MalformedRequestError, RequestHead
 from meshq.adapters.http.request_reader import RequestReader
-from meshq.adapters.http.response import CONTINUE, internal_error, refusal, render, switching
-from meshq.adapters.http.sockets import acknowledge, end_writing, peer_is_gone
-from meshq.core.errors import Code, Problem, Refused
-from meshq.core.http import BaseExchange, HttpRequest, HttpResponse, only_method
-from meshq.core.traffic.limits import SMALL, Held, Memory, Unread
-from meshq.interfaces import HttpHandler, Successor
-from meshq.tasks import guarded, soon
+from meshq.adapters.http.response import (
+    CONTINUE_RESPONSE,
+    encode_response,
+    encode_switching_protocols,
+    internal_error_response,
+    rejection_response,
+)
+from meshq.adapters.http.sockets import half_close, is_peer_closed, send_quick_ack
+from meshq.core.errors import Code, Problem, ProblemError
+from meshq.core.http import BaseHttpExchange, HttpRequest, HttpResponse, method_only_request
+from meshq.core.traffic.limits import SMALL_BODY_BYTES, MemoryBudget, MemoryReservation, ResponseBufferBudget
+from meshq.interfaces import HttpHandler, UpgradedConnection
+from meshq.tasks import call_logging_errors, call_soon_if_open
 
 log = logging.getLogger(__name__)
 
-READ_AHEAD = 64 * 1024
+READ_AHEAD_BYTES = 64 * 1024
 """Reading pauses when this many bytes wait to be parsed."""
-LARGE = 256 * 1024
+LARGE_BODY_BYTES = 256 * 1024
 """Bodies from this size on are read only when there is room."""
-HURRY = 64 * 1024
+MIN_CONTENDED_BYTES_PER_SECOND = 64 * 1024
 """Bytes per second. While other bodies wait for room, an untrusted client's body that holds room must arrive at this
 rate or within `Limits.idle_timeout`. A sidecar's own app may be slow, because it delays only its own requests."""
-PIECE = 64 * 1024
+TLS_WRITE_CHUNK_BYTES = 64 * 1024
 """Over TLS, large answers are written in pieces of this size, which is also the transport's high-water mark."""
-HTTP2 = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 """The HTTP/2 connection preface (RFC 9113 section 3.4). No HTTP/1 request starts like this."""
 LINGER_SECONDS = 30.0
-LINGER_SILENCE = 5.0
+LINGER_IDLE_SECONDS = 5.0
 """After the last answer, input is discarded for at most LINGER_SECONDS, or until the client has been silent for
-LINGER_SILENCE. nginx does the same (lingering_time, lingering_timeout)."""
-LINGER_CLOSING = 1.0
+LINGER_IDLE_SECONDS. nginx does the same (lingering_time, lingering_timeout)."""
+SHUTDOWN_LINGER_SECONDS = 1.0
 """Replaces LINGER_SECONDS while the server closes."""
-CROWDED = Problem(Code.UNAVAILABLE, "too many requests come slowly: try again later")
+TOO_MANY_SLOW_REQUESTS = Problem(Code.UNAVAILABLE, "too many requests come slowly: try again later")
 
-_SAFE = frozenset({b"GET", b"HEAD", b"OPTIONS", b"TRACE"})
+_SAFE_METHODS = frozenset({b"GET", b"HEAD", b"OPTIONS", b"TRACE"})
 
 
-class _Stage(Enum):
+class _ConnectionState(Enum):
     OPEN = auto()
-    LAST = auto()  # the last request was read; later bytes are discarded
+    LAST_REQUEST = auto()  # the last request was read; later bytes are discarded
     LINGERING = auto()  # the last answer was written; the client should close
     CLOSED = auto()
 
 
-class _Phase(Enum):
+class _TimeoutPhase(Enum):
     """What an open connection waits for. Each phase has its own time limit."""
 
     IDLE = auto()
     HEAD = auto()
     BODY = auto()
-    ANSWER = auto()
+    RESPONSE = auto()
 
 
 # Python 3.11 takes seven times as long to find a member in its Enum, and each request looks at about twenty.
-_OPEN, _LAST, _LINGERING, _CLOSED = _Stage
-_IDLE, _HEAD, _BODY, _ANSWER = _Phase
+_OPEN, _LAST_REQUEST, _LINGERING, _CLOSED = _ConnectionState
+_IDLE, _HEAD, _BODY, _RESPONSE = _TimeoutPhase
 
 
 class HttpConnection(asyncio.Protocol, ABC):
@@ -81,16 +87,16 @@ class HttpConnection(asyncio.Protocol, ABC):
 
     @property
     @abstractmethod
-    def makes_way(self) -> bool:
+    def is_evictable(self) -> bool:
         """Whether the connection may be closed to make room: no request is being handled, and no body is arriving."""
 
     @abstractmethod
-    def unfinished(self, now: float) -> int:
-        """The bytes of slowly arriving requests, as Limits.max_unfinished counts them."""
+    def count_slow_request_bytes(self, now: float) -> int:
+        """The bytes of slowly arriving requests, as Limits.max_slow_request_bytes counts them."""
 
     @abstractmethod
-    def refuse_rest(self) -> None:
-        """Refuse the requests that `unfinished` counts. Requests that are being handled are still answered."""
+    def reject_slow_requests(self) -> None:
+        """Refuse the requests that `count_slow_request_bytes` counts. Requests that are being handled are still answered."""
 
 
 class ConnectionOwner(Protocol):
@@ -100,199 +106,205 @@ class ConnectionOwner(Protocol):
     closing: bool
     """Every answer is now the last one of its connection."""
 
-    bodies: Memory
+    body_budget: MemoryBudget
     """The room for large bodies of unanswered requests."""
-    unread: Unread
+    response_budget: ResponseBufferBudget
     """The room for answers that clients have not read yet."""
-    http2: "Http2 | None"
+    http2_factory: "Http2Factory | None"
     """None: clients must speak HTTP/1."""
 
     def now(self) -> float: ...
-    def soon(self, callback: Callable[[], None]) -> None: ...
-    def opened(self, connection: "Connection", client: str) -> None: ...
-    def lost(self, connection: "Connection | Successor") -> None: ...
-    def succeeded(self, connection: "Connection", by: Successor) -> None: ...
+    def call_soon(self, callback: Callable[[], None]) -> None: ...
+    def on_connection_made(self, connection: "Http1Connection", client: str) -> None: ...
+    def on_connection_lost(self, connection: "Http1Connection | UpgradedConnection") -> None: ...
+    def on_connection_upgraded(self, connection: "Http1Connection", upgraded: UpgradedConnection) -> None: ...
 
 
-class Guest(NamedTuple):
+class ClientContext(NamedTuple):
     """A client that has just connected."""
 
     handler: HttpHandler
-    name: str = ""
-    """The client's name for `Memory.has_room`; the same for all of its connections."""
+    client_id: str = ""
+    """The client's name for `MemoryBudget.has_capacity`; the same for all of its connections."""
 
 
-Http2 = Callable[[ConnectionOwner, Guest], Successor]
+Http2Factory = Callable[[ConnectionOwner, ClientContext], UpgradedConnection]
 """Creates the protocol that takes over when a client starts HTTP/2: http2.Http2Connection."""
 
 
-def least_rate(server: ConnectionOwner, room: int) -> float:
-    """The least rate at which a body must arrive, in bytes per second. `room` is the bytes that it holds in
+def get_min_body_rate(server: ConnectionOwner, reserved_bytes: int) -> float:
+    """The least rate at which a body must arrive, in bytes per second. `reserved_bytes` is the bytes that it holds in
     `server.bodies`."""
     limits = server.limits
-    if limits.max_unfinished is None or not server.bodies.wanted:
-        return limits.body_rate
-    return max(limits.body_rate, min(HURRY, room / limits.idle_timeout))
+    if limits.max_slow_request_bytes is None or not server.body_budget.has_waiters:
+        return limits.min_body_rate
+    return max(limits.min_body_rate, min(MIN_CONTENDED_BYTES_PER_SECOND, reserved_bytes / limits.idle_timeout))
 
 
-class _Exchange(BaseExchange):
-    """meshq.interfaces.Exchange for one request."""
+class _Http1Exchange(BaseHttpExchange):
+    """meshq.interfaces.HttpExchange for one request."""
 
-    __slots__ = ("held", "keep_alive", "minor", "response", "unread")
+    __slots__ = ("body_reservation", "keep_alive", "minor_version", "response", "response_reservation")
 
-    def __init__(self, connection: "Connection", request: HttpRequest, minor: int, keep_alive: bool) -> None:
+    def __init__(
+        self, connection: "Http1Connection", request: HttpRequest, minor_version: int, keep_alive: bool
+    ) -> None:
         self.request = request
-        self.minor = minor  # HTTP/1.<minor>
+        self.minor_version = minor_version  # HTTP/1.<minor>
         self.keep_alive = keep_alive
         self.response: HttpResponse | None = None
-        self.held: Held | None = None
-        self.unread: Held | None = None
-        self._connection: Connection | None = connection
-        self._hangup = None
+        self.body_reservation: MemoryReservation | None = None
+        self.response_reservation: MemoryReservation | None = None
+        self._connection: Http1Connection | None = connection
+        self._disconnect_callback = None
 
     @property
-    def safe(self) -> bool:
-        return self.request.method in _SAFE
+    def is_safe(self) -> bool:
+        return self.request.method in _SAFE_METHODS
 
     def respond(self, response: HttpResponse) -> None:
         connection = self._connection
         if connection is not None:
-            self._connection = self._hangup = None
-            waits = connection.keeps_waiting(self)
-            if len(response.body) >= (1 if waits else SMALL):  # one client can pile up many small answers
-                response, self.unread = connection.unread.take(self.request, response, connection)
-            if waits:
-                self.forget_request()
-                self.held = None
+            self._connection = self._disconnect_callback = None
+            is_blocked = connection.is_response_blocked(self)
+            if len(response.body) >= (
+                1 if is_blocked else SMALL_BODY_BYTES
+            ):  # one client can pile up many small answers
+                response, self.response_reservation = connection.response_budget.admit(
+                    self.request, response, connection
+                )
+            if is_blocked:
+                self.release_request()
+                self.body_reservation = None
             self.response = response
             connection.advance()
 
-    def upgrade(self, protocol: str, successor: Successor) -> bool:
+    def upgrade(self, protocol: str, upgraded: UpgradedConnection) -> bool:
         # HTTP/1.0 has no upgrades (RFC 9110 section 7.8).
         connection = self._connection
-        if not self.keep_alive or self.minor == 0 or connection is None or not connection.may_hand_over(self):
+        if not self.keep_alive or self.minor_version == 0 or connection is None or not connection.can_upgrade(self):
             return False
-        self._connection = self._hangup = None
-        connection.hand_over(switching(protocol), successor)
+        self._connection = self._disconnect_callback = None
+        connection.switch_protocol(encode_switching_protocols(protocol), upgraded)
         return True
 
 
-class Connection(HttpConnection):
+class Http1Connection(HttpConnection):
     """Only `advance` does the work. The other methods record an event and call it."""
 
     # Thousands of connections may wait for answers. Without slots each would have a 1.5 KB dictionary, because CPython
     # shares keys between instances only up to 29 attributes.
     __slots__ = (
-        "_advancing",
-        "_awaits_room",
-        "_continued",
-        "_discarded",
+        "_awaits_memory",
+        "_body_reservation",
+        "_deferred_exchange",
         "_eof",
-        "_greet",
+        "_exchanges",
         "_handler",
-        "_heard",
-        "_held",
-        "_http2",
+        "_has_discarded_input",
+        "_has_sent_continue",
+        "_http2_factory",
+        "_identify_client",
+        "_is_advancing",
+        "_last_discard_at",
         "_limits",
-        "_out",
+        "_output",
         "_peer_check_at",
         "_phase",
+        "_phase_received_bytes",
+        "_phase_started_at",
         "_read_paused",
         "_reader",
-        "_room",
+        "_response_reservations",
         "_server",
-        "_since",
-        "_stage",
+        "_state",
+        "_tls_chunks",
         "_transport",
-        "_unsent",
-        "_unsent_since",
-        "_untaken",
-        "_waiting",
-        "_window",
+        "_unsent_bytes",
         "_write_paused",
-        "_written",
+        "_write_progress_at",
         "client",
         "port",
-        "unread",
+        "response_budget",
     )
 
     def __init__(
         self,
         server: ConnectionOwner,
         handler: HttpHandler,
-        greet: Callable[[asyncio.Transport], Guest] | None = None,
+        identify_client: Callable[[asyncio.Transport], ClientContext] | None = None,
     ) -> None:
-        """`greet` replaces `handler` once the client is known."""
+        """`identify_client` replaces `handler` once the client is known."""
         self.port = 0
         self.client = ""
-        self.unread = server.unread
+        self.response_budget = server.response_budget
         self._server = server
         self._limits = server.limits
         self._handler = handler
-        self._greet = greet
-        self._http2 = server.http2  # None once the first bytes show HTTP/1
+        self._identify_client = identify_client
+        self._http2_factory = server.http2_factory  # None once the first bytes show HTTP/1
         self._transport: asyncio.Transport = cast(asyncio.Transport, None)
-        self._stage = _OPEN
+        self._state = _OPEN
         self._eof = False
         self._write_paused = False
         self._read_paused = False
-        self._advancing = False
-        self._discarded = False
+        self._is_advancing = False
+        self._has_discarded_input = False
         """Bytes came after the last request, or belong to a refused one."""
-        self._heard = 0.0
+        self._last_discard_at = 0.0
         """When bytes were last discarded."""
         # The time limits: the phase, its start, and the findings of the last sweep.
         self._phase = _IDLE
-        self._since = 0.0
-        self._window = 0  # bytes received since `_since`
-        self._unsent = 0  # smallest size of the write buffer since it filled
-        self._unsent_since = 0.0
+        self._phase_started_at = 0.0
+        self._phase_received_bytes = 0  # bytes received since `_phase_started_at`
+        self._unsent_bytes = 0  # smallest size of the write buffer since it filled
+        self._write_progress_at = 0.0
         self._peer_check_at = 0.0
         self._reader = RequestReader(server.limits)
-        self._continued = False  # 100 Continue was sent for this request
-        self._room: Held | None = None  # for the large body that is being read
-        self._awaits_room = False
-        self._waiting: list[_Exchange] = []  # short; an empty deque takes ten times the memory of a list
-        self._held: _Exchange | None = None  # read, but must wait until those before it are answered
-        self._out: list[bytes] = []
-        self._untaken: list[memoryview] = []
+        self._has_sent_continue = False  # 100 Continue was sent for this request
+        self._body_reservation: MemoryReservation | None = None  # for the large body that is being read
+        self._awaits_memory = False
+        self._exchanges: list[_Http1Exchange] = []  # short; an empty deque takes ten times the memory of a list
+        self._deferred_exchange: _Http1Exchange | None = None  # read, but must wait until those before it are answered
+        self._output: list[bytes] = []
+        self._tls_chunks: list[memoryview] = []
         """Pieces of answers that are not yet written to the TLS transport."""
-        self._written: list[Held] = []
+        self._response_reservations: list[MemoryReservation] = []
         """The room for large answers that the client may not have read yet."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         if transport.get_extra_info("sslcontext") is not None:
-            self._transport.set_write_buffer_limits(PIECE)
-        if self._greet is not None:
-            self._handler, self.client = self._greet(self._transport)
-            self._greet = None
-        self._since = self._server.now()
+            self._transport.set_write_buffer_limits(TLS_WRITE_CHUNK_BYTES)
+        if self._identify_client is not None:
+            self._handler, self.client = self._identify_client(self._transport)
+            self._identify_client = None
+        self._phase_started_at = self._server.now()
         sock = transport.get_extra_info("socket")
         if sock is not None:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.port = transport.get_extra_info("sockname")[1]
-        self._server.opened(self, self.client)
+        self._server.on_connection_made(self, self.client)
 
     def data_received(self, data: bytes) -> None:
-        if self._stage is not _OPEN:
-            self._discarded = True
-            self._heard = self._server.now()
+        if self._state is not _OPEN:
+            self._has_discarded_input = True
+            self._last_discard_at = self._server.now()
             return
-        self._window += len(data)
+        self._phase_received_bytes += len(data)
         self._reader.feed(data)
-        if self._http2 is not None:
+        if self._http2_factory is not None:
             # Over TLS only ALPN selects HTTP/2. In clear text the connection preface does (RFC 9113 section 3).
             is_tls = self._transport.get_extra_info("ssl_object") is not None
-            begins = self._has_negotiated_http2 if is_tls else self._reader.begins(HTTP2)
-            if begins:
-                self.hand_over(b"", self._http2(self._server, Guest(self._handler, self.client)))
-            if begins is not False:
+            is_http2 = self._has_negotiated_http2 if is_tls else self._reader.starts_with(HTTP2_PREFACE)
+            if is_http2:
+                self.switch_protocol(b"", self._http2_factory(self._server, ClientContext(self._handler, self.client)))
+            if is_http2 is not False:
                 return
-            self._http2 = None
+            self._http2_factory = None
         self.advance()
         if self._phase in (_HEAD, _BODY):
-            acknowledge(self._transport)
+            send_quick_ack(self._transport)
 
     @property
     def _has_negotiated_http2(self) -> bool:
@@ -303,356 +315,382 @@ class Connection(HttpConnection):
         self._eof = True
         if self._transport.get_extra_info("sslcontext") is not None:
             return False  # TLS cannot half-close, and the event loop would warn if this returned True
-        unfinished = bool(self._waiting) or (self._reader.unread > 0 and not self._may_read())
-        return self._stage in (_OPEN, _LAST) and unfinished
+        has_pending_requests = bool(self._exchanges) or (self._reader.buffered_bytes > 0 and not self._can_read())
+        return self._state in (_OPEN, _LAST_REQUEST) and has_pending_requests
 
     def pause_writing(self) -> None:
         self._write_paused = True
-        self._watch_reader()
+        self._reset_write_timeout()
         self._regulate_reading()
 
     def resume_writing(self) -> None:
         self._write_paused = False
-        self._write_untaken()
-        self._forget_read()
+        self._write_tls_chunks()
+        self._release_sent_responses()
         self.advance()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._stage = _CLOSED
-        self._server.lost(self)
-        self._forsake()
-        self._reader.drop()
-        self._room = None
-        self._untaken.clear()
-        self._written.clear()
-        self.unread.recipients.pop(self, None)
+        self._state = _CLOSED
+        self._server.on_connection_lost(self)
+        self._abandon_exchanges()
+        self._reader.discard()
+        self._body_reservation = None
+        self._tls_chunks.clear()
+        self._response_reservations.clear()
+        self.response_budget.recipients.pop(self, None)
 
     def advance(self) -> None:
         """Start requests and collect answers until no progress is left, then write once."""
-        if self._advancing or self._closed:
+        if self._is_advancing or self._is_closed:
             return
-        self._advancing = True
-        answered = behind = False
-        while not behind:
-            taken = self._take_requests()
-            moved = self._collect_answers()
-            answered = answered or moved
-            if self._held is not None and not self._waiting:
-                held, self._held = self._held, None
-                self._start(held)
-            elif not ((taken or moved) and self._reader.unread):
+        self._is_advancing = True
+        has_responded = has_backlog = False
+        while not has_backlog:
+            has_requests = self._read_requests()
+            has_responses = self._collect_responses()
+            has_responded = has_responded or has_responses
+            if self._deferred_exchange is not None and not self._exchanges:
+                deferred, self._deferred_exchange = self._deferred_exchange, None
+                self._dispatch(deferred)
+            elif not ((has_requests or has_responses) and self._reader.buffered_bytes):
                 break
-            behind = len(self._out) > 2 * self._limits.max_pipelined
-        self._advancing = behind
-        if behind:  # other connections have their turn first
-            soon(asyncio.get_running_loop(), self._go_on)
-        if self._out or self._written:
+            has_backlog = len(self._output) > 2 * self._limits.max_pipelined
+        self._is_advancing = has_backlog
+        if has_backlog:  # other connections have their turn first
+            call_soon_if_open(asyncio.get_running_loop(), self._resume_advancing)
+        if self._output or self._response_reservations:
             self._write()
-        if self._closed:  # the connection belongs to another protocol now
+        if self._is_closed:  # the connection belongs to another protocol now
             return
-        if self._stage is _LAST and not self._waiting and not self._untaken:
-            self._end()
-        elif self._eof and not self._waiting and (self._may_read() or not self._reader.unread) and not behind:
+        if self._state is _LAST_REQUEST and not self._exchanges and not self._tls_chunks:
+            self._close_or_linger()
+        elif (
+            self._eof
+            and not self._exchanges
+            and (self._can_read() or not self._reader.buffered_bytes)
+            and not has_backlog
+        ):
             self._close()
         else:
-            self._note_phase(answered)
-            self._regulate_reading(behind=behind)
+            self._update_phase(has_responded)
+            self._regulate_reading(has_backlog=has_backlog)
 
-    def _go_on(self) -> None:
-        self._advancing = False
+    def _resume_advancing(self) -> None:
+        self._is_advancing = False
         self.advance()
 
     @property
-    def _closed(self) -> bool:
-        return self._stage is _CLOSED
+    def _is_closed(self) -> bool:
+        return self._state is _CLOSED
 
-    def keeps_waiting(self, exchange: _Exchange) -> bool:
+    def is_response_blocked(self, exchange: _Http1Exchange) -> bool:
         """Whether an answer now waits for those before it, or for a client that does not read."""
-        return self._write_paused or self._waiting[0] is not exchange
+        return self._write_paused or self._exchanges[0] is not exchange
 
-    def _may_read(self) -> bool:
+    def _can_read(self) -> bool:
         return (
-            self._stage is _OPEN
-            and self._held is None
+            self._state is _OPEN
+            and self._deferred_exchange is None
             and not self._write_paused
-            and len(self._waiting) < self._limits.max_pipelined
+            and len(self._exchanges) < self._limits.max_pipelined
         )
 
-    def _take_requests(self) -> bool:
+    def _read_requests(self) -> bool:
         """Take all requests that may start now. Returns whether there were any."""
-        taken = False
-        while self._reader.unread and self._may_read():
+        has_requests = False
+        while self._reader.buffered_bytes and self._can_read():
             try:
-                incoming = self._reader.next()
-            except MalformedRequest as fault:
-                self._turn_away(refusal(fault.status, fault.detail))
+                incoming = self._reader.next_request()
+            except MalformedRequestError as error:
+                self._reject(rejection_response(error.status, error.detail))
                 return True
             if incoming is None:
                 break
-            taken = True
-            self._continued = False
+            has_requests = True
+            self._has_sent_continue = False
             head, body = incoming
-            self._take(head, body)
-        return taken
+            self._on_request(head, body)
+        return has_requests
 
-    def _take(self, head: RequestHead, body: bytes | None) -> None:
+    def _on_request(self, head: RequestHead, body: bytes | None) -> None:
         request = HttpRequest(head.method, head.target, head.headers, body)
-        exchange = _Exchange(self, request, head.minor, head.keep_alive)
+        exchange = _Http1Exchange(self, request, head.minor_version, head.keep_alive)
         size = len(body or b"")
-        exchange.held = Held(self._server.bodies, size, self.client) if size >= LARGE else None
-        self._room = None
-        if self._waiting and not (exchange.safe and self._waiting[-1].safe):
-            self._held = exchange
+        exchange.body_reservation = (
+            MemoryReservation(self._server.body_budget, size, self.client) if size >= LARGE_BODY_BYTES else None
+        )
+        self._body_reservation = None
+        if self._exchanges and not (exchange.is_safe and self._exchanges[-1].is_safe):
+            self._deferred_exchange = exchange
         else:
-            self._start(exchange)
+            self._dispatch(exchange)
 
-    def _start(self, exchange: _Exchange) -> None:
-        self._waiting.append(exchange)
+    def _dispatch(self, exchange: _Http1Exchange) -> None:
+        self._exchanges.append(exchange)
         if not exchange.keep_alive:
-            self._stage = _LAST
-            self._discarded = self._reader.drop() > 0
+            self._state = _LAST_REQUEST
+            self._has_discarded_input = self._reader.discard() > 0
         try:
             self._handler(exchange)
-        except Refused as refused:
-            exchange.respond(refused.problem.as_response())
+        except ProblemError as error:
+            exchange.respond(error.problem.as_response())
         except Exception:
             log.exception("the handler of port %d raised", self.port)
             exchange.keep_alive = False
-            exchange.respond(internal_error())
+            exchange.respond(internal_error_response())
 
-    def _turn_away(self, response: HttpResponse) -> None:
-        exchange = _Exchange(self, only_method(b""), minor=1, keep_alive=False)
-        self._waiting.append(exchange)
-        self._stage = _LAST
-        self._reader.drop()
-        self._held = self._room = None
-        self._discarded = True  # the rest of the refused request may still come
+    def _reject(self, response: HttpResponse) -> None:
+        exchange = _Http1Exchange(self, method_only_request(b""), minor_version=1, keep_alive=False)
+        self._exchanges.append(exchange)
+        self._state = _LAST_REQUEST
+        self._reader.discard()
+        self._deferred_exchange = self._body_reservation = None
+        self._has_discarded_input = True  # the rest of the refused request may still come
         exchange.respond(response)
 
-    def _collect_answers(self) -> bool:
+    def _collect_responses(self) -> bool:
         """Collect the answers whose turn it is. Returns whether there were any."""
-        moved = False
-        while self._waiting and self._waiting[0].response is not None:
-            exchange = self._waiting.pop(0)
-            if exchange.keep_alive and not self._waiting and self._held is None:
-                exchange.keep_alive = not self._server.closing and not (self._eof and not self._reader.unread)
+        has_responses = False
+        while self._exchanges and self._exchanges[0].response is not None:
+            exchange = self._exchanges.pop(0)
+            if exchange.keep_alive and not self._exchanges and self._deferred_exchange is None:
+                exchange.keep_alive = not self._server.closing and not (self._eof and not self._reader.buffered_bytes)
             response = cast(HttpResponse, exchange.response)
-            if exchange.unread is not None:
-                self._written.append(exchange.unread)
-                exchange.unread = None
-            self._out += render(response, exchange.request.method, exchange.minor, not exchange.keep_alive)
-            moved = True
+            if exchange.response_reservation is not None:
+                self._response_reservations.append(exchange.response_reservation)
+                exchange.response_reservation = None
+            self._output += encode_response(
+                response, exchange.request.method, exchange.minor_version, not exchange.keep_alive
+            )
+            has_responses = True
             if not exchange.keep_alive:
-                self._stage = _LAST
-                self._discarded = self._reader.drop() > 0 or self._discarded
-                self._forsake()
+                self._state = _LAST_REQUEST
+                self._has_discarded_input = self._reader.discard() > 0 or self._has_discarded_input
+                self._abandon_exchanges()
         # A client matches an interim answer to its oldest request, so the 100 must wait for its turn.
-        if not self._waiting and not self._continued and self._reader.awaits_continue:
-            self._continued = True
-            self._out.append(CONTINUE)
-        return moved
+        if not self._exchanges and not self._has_sent_continue and self._reader.awaits_continue:
+            self._has_sent_continue = True
+            self._output.append(CONTINUE_RESPONSE)
+        return has_responses
 
     def _write(self) -> None:
-        if self._out and not self._transport.is_closing():
-            if self._untaken or (self._written and self._transport.get_extra_info("sslcontext") is not None):
-                for data in self._out:
+        if self._output and not self._transport.is_closing():
+            if self._tls_chunks or (
+                self._response_reservations and self._transport.get_extra_info("sslcontext") is not None
+            ):
+                for data in self._output:
                     part = memoryview(data)
-                    self._untaken.extend(part[start : start + PIECE] for start in range(0, len(part), PIECE))
-                self._write_untaken()
-            elif len(self._out) == 2 and not self._out[1]:
-                self._transport.write(self._out[0])
+                    self._tls_chunks.extend(
+                        part[start : start + TLS_WRITE_CHUNK_BYTES]
+                        for start in range(0, len(part), TLS_WRITE_CHUNK_BYTES)
+                    )
+                self._write_tls_chunks()
+            elif len(self._output) == 2 and not self._output[1]:
+                self._transport.write(self._output[0])
             else:
-                self._transport.writelines([part for part in self._out if part])
-        self._out.clear()
-        if self._written:
-            self._forget_read()
+                self._transport.writelines([part for part in self._output if part])
+        self._output.clear()
+        if self._response_reservations:
+            self._release_sent_responses()
 
-    def _write_untaken(self, *, whole: bool = False) -> None:
+    def _write_tls_chunks(self, *, flush_all: bool = False) -> None:
         """As soon as the client reads a little, a TLS transport flushes its whole buffer to the transport below and
         stops counting it, so the client would seem to have read everything. The transport therefore gets one piece at a
-        time. `whole` writes all pieces, for a connection that is ending or changing protocol."""
-        while self._untaken and (whole or not self._write_paused) and not self._transport.is_closing():
-            self._transport.write(self._untaken.pop(0))
+        time. `flush_all` writes all pieces, for a connection that is ending or changing protocol."""
+        while self._tls_chunks and (flush_all or not self._write_paused) and not self._transport.is_closing():
+            self._transport.write(self._tls_chunks.pop(0))
 
-    def _forget_read(self) -> None:
-        if self._written and not self._untaken and not self._transport.get_write_buffer_size():
-            self._written.clear()
-            if not self._waiting:
-                self.unread.recipients.pop(self, None)
+    def _release_sent_responses(self) -> None:
+        if self._response_reservations and not self._tls_chunks and not self._transport.get_write_buffer_size():
+            self._response_reservations.clear()
+            if not self._exchanges:
+                self.response_budget.recipients.pop(self, None)
 
-    def may_hand_over(self, exchange: _Exchange) -> bool:
+    def can_upgrade(self, exchange: _Http1Exchange) -> bool:
         """Whether no other answer is due, and the client is still there."""
-        alone = len(self._waiting) == 1 and self._waiting[0] is exchange and self._held is None
-        return alone and not (self._closed or self._eof or self._server.closing or self._transport.is_closing())
+        is_only_exchange = (
+            len(self._exchanges) == 1 and self._exchanges[0] is exchange and self._deferred_exchange is None
+        )
+        return is_only_exchange and not (
+            self._is_closed or self._eof or self._server.closing or self._transport.is_closing()
+        )
 
-    def hand_over(self, head: bytes, successor: Successor) -> None:
-        self._waiting.clear()
-        self._stage = _CLOSED
+    def switch_protocol(self, head: bytes, upgraded: UpgradedConnection) -> None:
+        self._exchanges.clear()
+        self._state = _CLOSED
         transport = self._transport
         if head:
-            self._out.append(head)
+            self._output.append(head)
         self._write()  # the answers of this turn come first
-        self._write_untaken(whole=True)
-        rest = self._reader.take_rest()
+        self._write_tls_chunks(flush_all=True)
+        remaining_data = self._reader.take_remaining_data()
         if self._read_paused:
             transport.resume_reading()
-        transport.set_protocol(cast(asyncio.Protocol, successor))
-        self._server.succeeded(self, successor)
-        self.unread.recipients.pop(self, None)
-        successor.connection_made(transport)
+        transport.set_protocol(cast(asyncio.Protocol, upgraded))
+        self._server.on_connection_upgraded(self, upgraded)
+        self.response_budget.recipients.pop(self, None)
+        upgraded.connection_made(transport)
         if self._write_paused:
-            successor.pause_writing()
-        if rest:
-            successor.data_received(rest)
+            upgraded.pause_writing()
+        if remaining_data:
+            upgraded.data_received(remaining_data)
 
-    def _regulate_reading(self, *, behind: bool = False) -> None:
-        """`behind`: complete requests in the buffer wait for the next turn of the event loop."""
-        full = behind or (self._reader.unread > READ_AHEAD and not self._may_read())
-        if (full or self._write_paused or self._lacks_room()) and self._stage is not _LINGERING:
+    def _regulate_reading(self, *, has_backlog: bool = False) -> None:
+        """`has_backlog`: complete requests in the buffer wait for the next turn of the event loop."""
+        is_buffer_full = has_backlog or (self._reader.buffered_bytes > READ_AHEAD_BYTES and not self._can_read())
+        if (is_buffer_full or self._write_paused or self._is_waiting_for_memory()) and self._state is not _LINGERING:
             if not self._read_paused and not self._transport.is_closing():
                 self._read_paused = True
                 self._transport.pause_reading()
         elif self._read_paused and not self._transport.is_closing():
             self._read_paused = False
-            self._window = 0
-            self._since = self._server.now()
+            self._phase_received_bytes = 0
+            self._phase_started_at = self._server.now()
             self._transport.resume_reading()
 
-    def _lacks_room(self) -> bool:
-        """A large body is coming, and there is no room for it yet. Its first READ_AHEAD bytes need none, so a client
+    def _is_waiting_for_memory(self) -> bool:
+        """A large body is coming, and there is no room for it yet. Its first READ_AHEAD_BYTES bytes need none, so a client
         that only announces a body blocks no others."""
-        size, bodies = self._reader.expected, self._server.bodies
-        if size < LARGE or self._room is not None or self._reader.received < READ_AHEAD:
+        size, body_budget = self._reader.max_body_bytes, self._server.body_budget
+        if (
+            size < LARGE_BODY_BYTES
+            or self._body_reservation is not None
+            or self._reader.received_body_bytes < READ_AHEAD_BYTES
+        ):
             return False
-        if bodies.has_room(size, self.client):
-            self._room = Held(bodies, size, self.client)
+        if body_budget.has_capacity(size, self.client):
+            self._body_reservation = MemoryReservation(body_budget, size, self.client)
             return False
-        if not self._awaits_room:
-            self._awaits_room = True
-            bodies.wait(size, partial(soon, asyncio.get_running_loop(), self._on_room), self.client)
+        if not self._awaits_memory:
+            self._awaits_memory = True
+            body_budget.call_when_available(
+                size, partial(call_soon_if_open, asyncio.get_running_loop(), self._on_memory_available), self.client
+            )
         return True
 
-    def _on_room(self) -> None:
-        self._awaits_room = False
+    def _on_memory_available(self) -> None:
+        self._awaits_memory = False
         self.advance()
 
-    def _end(self) -> None:
+    def _close_or_linger(self) -> None:
         """Close or linger, once the last answer is written."""
-        if not self._discarded or self._eof or self._transport.is_closing():
+        if not self._has_discarded_input or self._eof or self._transport.is_closing():
             self._close()
             return
-        self._stage = _LINGERING
-        self._since = self._heard = self._server.now()
+        self._state = _LINGERING
+        self._phase_started_at = self._last_discard_at = self._server.now()
         self._regulate_reading()
-        end_writing(self._transport)  # over TLS the answer itself says that it is the last
+        half_close(self._transport)  # over TLS the answer itself says that it is the last
 
     def _close(self) -> None:
-        if self._stage is not _CLOSED:
-            self._stage = _CLOSED
-            self._write_untaken(whole=True)
-            self._watch_reader()
+        if self._state is not _CLOSED:
+            self._state = _CLOSED
+            self._write_tls_chunks(flush_all=True)
+            self._reset_write_timeout()
             self._transport.close()
 
-    def _forsake(self) -> None:
+    def _abandon_exchanges(self) -> None:
         """Hang up on the remaining exchanges: their answers will not be read."""
-        waiting, self._waiting = self._waiting, []
-        self._held = None
-        for exchange in waiting:
-            guarded(exchange.hung_up)
+        exchanges, self._exchanges = self._exchanges, []
+        self._deferred_exchange = None
+        for exchange in exchanges:
+            call_logging_errors(exchange.notify_disconnect)
 
-    def _note_phase(self, answered: bool) -> None:
-        if self._waiting:
-            phase = _ANSWER
+    def _update_phase(self, has_responded: bool) -> None:
+        if self._exchanges:
+            phase = _RESPONSE
         elif self._reader.in_body:
             phase = _BODY
-        elif self._reader.unread:
+        elif self._reader.buffered_bytes:
             phase = _HEAD
         else:
             phase = _IDLE
-        if answered or phase is not self._phase:
+        if has_responded or phase is not self._phase:
             self._phase = phase
-            self._since = self._server.now()
-            self._window = 0
+            self._phase_started_at = self._server.now()
+            self._phase_received_bytes = 0
 
-    def sweep(self, now: float) -> None:
+    def check_timeouts(self, now: float) -> None:
         """Enforce the time limits."""
         limits = self._limits
-        waited = now - self._since
-        self._forget_read()
-        if self._stage is _CLOSED:
-            self._check_reader(now)
-        elif self._stage is _LINGERING:
-            longest = LINGER_CLOSING if self._server.closing else LINGER_SECONDS
-            if waited >= longest or now - self._heard >= LINGER_SILENCE:
+        elapsed = now - self._phase_started_at
+        self._release_sent_responses()
+        if self._state is _CLOSED:
+            self._check_write_timeout(now)
+        elif self._state is _LINGERING:
+            max_linger = SHUTDOWN_LINGER_SECONDS if self._server.closing else LINGER_SECONDS
+            if elapsed >= max_linger or now - self._last_discard_at >= LINGER_IDLE_SECONDS:
                 self._close()
         elif self._write_paused:
-            self._check_reader(now)
-        elif self._phase is _ANSWER:
+            self._check_write_timeout(now)
+        elif self._phase is _RESPONSE:
             if self._eof and now >= self._peer_check_at:
                 # Each check queries the kernel, so a client that has only half-closed is checked ever more rarely.
-                self._peer_check_at = now + waited / 2
-                if peer_is_gone(self._transport.get_extra_info("socket")):
+                self._peer_check_at = now + elapsed / 2
+                if is_peer_closed(self._transport.get_extra_info("socket")):
                     self._transport.abort()
         elif self._phase is _BODY:
             if not self._read_paused:
-                self._check_body_rate(now, waited)
+                self._check_body_rate(now, elapsed)
         elif self._phase is _HEAD:
-            if waited >= limits.header_timeout:
+            if elapsed >= limits.header_timeout:
                 detail = f"the request head was not whole after {limits.header_timeout:g} s"
-                self._turn_away(refusal(408, detail))
-        elif waited >= limits.idle_timeout:
+                self._reject(rejection_response(408, detail))
+        elif elapsed >= limits.idle_timeout:
             self._close()
 
-    def _check_body_rate(self, now: float, waited: float) -> None:
+    def _check_body_rate(self, now: float, elapsed: float) -> None:
         limits = self._limits
-        if waited < limits.body_grace:
+        if elapsed < limits.body_grace_period:
             return
-        least = least_rate(self._server, 0 if self._room is None else self._reader.expected)
-        if self._window < waited * least:
-            self._turn_away(refusal(408, f"the body came slower than {least:.0f} bytes a second"))
+        min_rate = get_min_body_rate(self._server, 0 if self._body_reservation is None else self._reader.max_body_bytes)
+        if self._phase_received_bytes < elapsed * min_rate:
+            self._reject(rejection_response(408, f"the body came slower than {min_rate:.0f} bytes a second"))
             return
-        self._since = now
-        self._window = 0
+        self._phase_started_at = now
+        self._phase_received_bytes = 0
 
-    def _watch_reader(self) -> None:
-        self._unsent = self._transport.get_write_buffer_size()
-        self._unsent_since = self._server.now()
+    def _reset_write_timeout(self) -> None:
+        self._unsent_bytes = self._transport.get_write_buffer_size()
+        self._write_progress_at = self._server.now()
 
-    def _check_reader(self, now: float) -> None:
-        unsent = self._transport.get_write_buffer_size()
-        if unsent < self._unsent:
-            self._unsent = unsent
-            self._unsent_since = now
-        elif now - self._unsent_since >= self._limits.idle_timeout:
+    def _check_write_timeout(self, now: float) -> None:
+        unsent_bytes = self._transport.get_write_buffer_size()
+        if unsent_bytes < self._unsent_bytes:
+            self._unsent_bytes = unsent_bytes
+            self._write_progress_at = now
+        elif now - self._write_progress_at >= self._limits.idle_timeout:
             self._transport.abort()
 
     @property
-    def makes_way(self) -> bool:
+    def is_evictable(self) -> bool:
         # The client is silent, or has its last answer.
-        if self._stage is _OPEN:
+        if self._state is _OPEN:
             return self._phase in (_IDLE, _HEAD)
-        return self._stage is not _LAST
+        return self._state is not _LAST_REQUEST
 
-    def unfinished(self, now: float) -> int:
-        fresh = now - self._since < 2 * self._limits.sweep_interval
-        if fresh or self._room is not None or self._stage is not _OPEN:
+    def count_slow_request_bytes(self, now: float) -> int:
+        is_recent = now - self._phase_started_at < 2 * self._limits.sweep_interval
+        if is_recent or self._body_reservation is not None or self._state is not _OPEN:
             return 0
-        held = self._held
-        waits = 0 if held is None or held.held is not None else len(held.request.body or b"")
-        return self._reader.unread + self._reader.received + waits
+        deferred = self._deferred_exchange
+        deferred_bytes = (
+            0 if deferred is None or deferred.body_reservation is not None else len(deferred.request.body or b"")
+        )
+        return self._reader.buffered_bytes + self._reader.received_body_bytes + deferred_bytes
 
-    def refuse_entry(self, limit: int) -> None:
+    def reject_over_limit(self, limit: int) -> None:
         if self._has_negotiated_http2:  # the client could not parse an HTTP/1.1 response
             self.abort()
         else:
-            self._turn_away(Problem(Code.UNAVAILABLE, f"all {limit} connections are in use").as_response())
+            self._reject(Problem(Code.UNAVAILABLE, f"all {limit} connections are in use").as_response())
 
-    def refuse_rest(self) -> None:
-        self._turn_away(CROWDED.as_response())
+    def reject_slow_requests(self) -> None:
+        self._reject(TOO_MANY_SLOW_REQUESTS.as_response())
 
     def drain(self) -> None:
         """Close the connection if it is idle. Otherwise its next answer is the last."""
-        if self._stage is _OPEN and self._phase is _IDLE:
+        if self._state is _OPEN and self._phase is _IDLE:
             self._close()
 
     def abort(self) -> None:
@@ -661,13 +699,13 @@ class Connection(HttpConnection):
     @property
     def unread_bytes(self) -> int:
         """Includes answers that wait for their turn."""
-        waiting = sum(len(each.response.body) for each in self._waiting if each.response is not None)
-        return self._transport.get_write_buffer_size() + sum(map(len, self._untaken)) + waiting
+        queued_bytes = sum(len(exchange.response.body) for exchange in self._exchanges if exchange.response is not None)
+        return self._transport.get_write_buffer_size() + sum(map(len, self._tls_chunks)) + queued_bytes
 
-    def cut_off(self) -> None:
-        for exchange in self._waiting:
-            exchange.unread = None
-        self._untaken.clear()
-        self._written.clear()
-        self._stage = _CLOSED
+    def evict(self) -> None:
+        for exchange in self._exchanges:
+            exchange.response_reservation = None
+        self._tls_chunks.clear()
+        self._response_reservations.clear()
+        self._state = _CLOSED
         self.abort()

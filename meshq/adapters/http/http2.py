@@ -23,45 +23,64 @@ from h2.events import DataReceived, Event, RequestReceived, StreamEnded, StreamR
 from h2.exceptions import ProtocolError
 
 from meshq.adapters.http.connection import (
-    CROWDED,
-    LINGER_CLOSING,
-    PIECE,
+    SHUTDOWN_LINGER_SECONDS,
+    TLS_WRITE_CHUNK_BYTES,
+    TOO_MANY_SLOW_REQUESTS,
+    ClientContext,
     ConnectionOwner,
-    Guest,
     HttpConnection,
-    least_rate,
+    get_min_body_rate,
 )
-from meshq.adapters.http.http2_session import FRAMES_PER_TURN, MAX_STREAMS, Http2Session
-from meshq.adapters.http.request import CHUNKED, MalformedRequest, parse_fields, too_large, with_one_cookie
+from meshq.adapters.http.http2_session import MAX_FRAMES_PER_ITERATION, MAX_STREAMS, Http2Session
+from meshq.adapters.http.request import (
+    CHUNKED,
+    MalformedRequestError,
+    body_too_large_error,
+    join_cookie_headers,
+    parse_http2_headers,
+)
 from meshq.adapters.http.request_reader import check_trailers
-from meshq.adapters.http.response import content_length, internal_error, not_http, refusal
-from meshq.adapters.http.sockets import end_writing
-from meshq.core.errors import Refused
-from meshq.core.http import BaseExchange, Headers, HttpRequest, HttpResponse, are_names, controls, only_method
-from meshq.core.traffic.limits import SMALL, Held
-from meshq.interfaces import Successor
-from meshq.tasks import guarded, nothing, soon
+from meshq.adapters.http.response import (
+    bad_gateway_response,
+    get_content_length,
+    internal_error_response,
+    rejection_response,
+)
+from meshq.adapters.http.sockets import half_close
+from meshq.core.errors import ProblemError
+from meshq.core.http import (
+    BaseHttpExchange,
+    Headers,
+    HttpRequest,
+    HttpResponse,
+    are_valid_header_names,
+    has_control_chars,
+    method_only_request,
+)
+from meshq.core.traffic.limits import SMALL_BODY_BYTES, MemoryReservation
+from meshq.interfaces import UpgradedConnection
+from meshq.tasks import call_logging_errors, call_soon_if_open, noop
 
 log = logging.getLogger(__name__)
 
-STREAM_WINDOW = 64 * 1024 - 1
+STREAM_WINDOW_BYTES = 64 * 1024 - 1
 """HTTP/2's initial window size, in bytes."""
 MAX_FRAME_BYTES = 16 * 1024
 """The payload size that every client accepts."""
-MAX_WRITE_BUFFER = 4 * PIECE
+MAX_WRITE_BUFFER_BYTES = 4 * TLS_WRITE_CHUNK_BYTES
 """Reading pauses while the transport buffers this many bytes."""
 RAPID_RESET_SECONDS = 1.0
 """Only the reset of a younger stream counts against the flood budget, because clients do time out."""
 REFILL_PER_SWEEP, REFILL_PER_RESPONSE = 33, 2
 """Frames added to the flood budget."""
 
-_NO_REQUEST = only_method(b"")
+_NO_REQUEST = method_only_request(b"")
 _EMPTY = memoryview(b"")
 
 
 @dataclass(slots=True, eq=False, repr=False)
-class _Stream(BaseExchange):
-    """meshq.interfaces.Exchange for one request."""
+class _Stream(BaseHttpExchange):
+    """meshq.interfaces.HttpExchange for one request."""
 
     _connection: "Http2Connection | None"
     id: int
@@ -77,27 +96,27 @@ class _Stream(BaseExchange):
     length: int | None = None  # as RequestHead.length
     max_body: int = 0
     body: bytearray = field(default_factory=bytearray)
-    body_reservation: Held | None = None
+    body_reservation: MemoryReservation | None = None
     awaits_memory: bool = False
     unsent: memoryview = _EMPTY  # the rest of the response body
-    response_reservation: Held | None = None
-    _hangup: Callable[[], object] | None = None
+    response_reservation: MemoryReservation | None = None
+    _disconnect_callback: Callable[[], object] | None = None
 
     def respond(self, response: HttpResponse) -> None:
-        connection, self._connection, self._hangup = self._connection, None, None
+        connection, self._connection, self._disconnect_callback = self._connection, None, None
         if connection is not None:
             connection.send_response(self, response)
 
 
 class Http2Connection(HttpConnection):
-    """The meshq.interfaces.Successor of a connection.Connection whose client uses HTTP/2."""
+    """The meshq.interfaces.UpgradedConnection of a connection.Connection whose client uses HTTP/2."""
 
-    def __init__(self, server: ConnectionOwner, guest: Guest) -> None:
-        self.client = guest.name
+    def __init__(self, server: ConnectionOwner, context: ClientContext) -> None:
+        self.client = context.client_id
         self._server = server
         self._limits = server.limits
-        self._handler = guest.handler
-        self._on_lost: Callable[[Successor], None] = nothing
+        self._handler = context.handler
+        self._on_lost: Callable[[UpgradedConnection], None] = noop
         self._transport: asyncio.Transport = cast(asyncio.Transport, None)
         self._port = 0
         self._session = Http2Session(server.limits.max_header)
@@ -139,14 +158,14 @@ class Http2Connection(HttpConnection):
         self._release()
         self._on_lost(self)
 
-    def ended(self, callback: Callable[[Successor], None]) -> None:
+    def on_close(self, callback: Callable[[UpgradedConnection], None]) -> None:
         self._on_lost = callback
 
     def _schedule(self) -> None:
         """Continue after other connections have had their turn."""
         if not self._is_scheduled:
             self._is_scheduled = True
-            self._server.soon(self._process)
+            self._server.call_soon(self._process)
 
     def _process(self) -> None:
         """Read some frames, dispatch the complete requests, and send what flow control allows."""
@@ -170,7 +189,7 @@ class Http2Connection(HttpConnection):
     @property
     def _is_stalled(self) -> bool:
         """Whether the client reads nothing. A slow client is not stalled, because its responses wait in `_sending`."""
-        return self._write_paused and self._transport.get_write_buffer_size() >= MAX_WRITE_BUFFER
+        return self._write_paused and self._transport.get_write_buffer_size() >= MAX_WRITE_BUFFER_BYTES
 
     def _regulate_reading(self) -> None:
         paused = not self._is_closed and (self._session.has_backlog or self._is_stalled)
@@ -205,8 +224,8 @@ class Http2Connection(HttpConnection):
                 self._on_data(stream, event)
             elif isinstance(event, TrailersReceived) and stream.is_receiving and event.headers:
                 check_trailers(b"".join([b"%b:%b\r\n" % (name, value) for name, value in event.headers]))
-        except MalformedRequest as error:
-            self._reject(stream, refusal(error.status, error.detail))
+        except MalformedRequestError as error:
+            self._reject(stream, rejection_response(error.status, error.detail))
 
     def _on_request(self, event: RequestReceived, now: float) -> None:
         if self._is_draining or len(self._streams) >= MAX_STREAMS:
@@ -215,10 +234,10 @@ class Http2Connection(HttpConnection):
             return
         stream = self._streams[event.stream_id] = _Stream(self, event.stream_id, now, now, self._received)
         try:
-            head = parse_fields(event.headers, event.stream_ended is None, self._limits)
-        except MalformedRequest as error:
-            stream.request = only_method(dict(event.headers).get(b":method", b""))
-            self._reject(stream, refusal(error.status, error.detail))
+            head = parse_http2_headers(event.headers, event.stream_ended is None, self._limits)
+        except MalformedRequestError as error:
+            stream.request = method_only_request(dict(event.headers).get(b":method", b""))
+            self._reject(stream, rejection_response(error.status, error.detail))
             return
         stream.request = HttpRequest(head.method, head.target, head.headers, None)
         stream.length = head.length
@@ -233,27 +252,27 @@ class Http2Connection(HttpConnection):
     def _on_data(self, stream: _Stream, event: DataReceived) -> None:
         stream.body += event.data
         if len(stream.body) > self._limits.max_body:
-            raise too_large(self._limits.max_body)
+            raise body_too_large_error(self._limits.max_body)
         if len(stream.body) > stream.max_body:
-            raise MalformedRequest(400, "the body is longer than Content-Length")
+            raise MalformedRequestError(400, "the body is longer than Content-Length")
         if event.stream_ended is None:
             if padding := event.flow_controlled_length - len(event.data):
                 self._session.increment_flow_control_window(padding, stream.id)
-            if stream.max_body > STREAM_WINDOW and len(stream.body) > STREAM_WINDOW // 2:
+            if stream.max_body > STREAM_WINDOW_BYTES and len(stream.body) > STREAM_WINDOW_BYTES // 2:
                 self._reserve_body(stream)
 
     def _reserve_body(self, stream: _Stream) -> None:
         """Open the stream's window for the whole body, now or when memory is available."""
         if stream.body_reservation is not None or stream.awaits_memory:
             return
-        bodies = self._server.bodies
-        if bodies.has_room(stream.max_body, self.client):
-            stream.body_reservation = Held(bodies, stream.max_body, self.client)
-            self._session.increment_flow_control_window(stream.max_body - STREAM_WINDOW, stream.id)
+        body_budget = self._server.body_budget
+        if body_budget.has_capacity(stream.max_body, self.client):
+            stream.body_reservation = MemoryReservation(body_budget, stream.max_body, self.client)
+            self._session.increment_flow_control_window(stream.max_body - STREAM_WINDOW_BYTES, stream.id)
         else:
             stream.awaits_memory = True
-            on_memory = partial(soon, asyncio.get_running_loop(), partial(self._on_memory, stream.id))
-            bodies.wait(stream.max_body, on_memory, self.client)
+            on_memory = partial(call_soon_if_open, asyncio.get_running_loop(), partial(self._on_memory, stream.id))
+            body_budget.call_when_available(stream.max_body, on_memory, self.client)
 
     def _on_memory(self, stream_id: int) -> None:
         stream = self._streams.get(stream_id)
@@ -264,12 +283,12 @@ class Http2Connection(HttpConnection):
 
     def _on_request_end(self, stream: _Stream) -> None:
         if stream.length not in (None, CHUNKED, len(stream.body)):
-            raise MalformedRequest(400, "the body is shorter than Content-Length")
+            raise MalformedRequestError(400, "the body is shorter than Content-Length")
         method, target, headers, _ = stream.request
         body = None if stream.length is None else bytes(stream.body)
-        stream.request = HttpRequest(method, target, with_one_cookie(headers), body)
+        stream.request = HttpRequest(method, target, join_cookie_headers(headers), body)
         if stream.body_reservation is not None:  # a body of unknown size had reserved the maximum
-            stream.body_reservation = Held(self._server.bodies, len(stream.body), self.client)
+            stream.body_reservation = MemoryReservation(self._server.body_budget, len(stream.body), self.client)
         stream.body, stream.is_receiving = bytearray(), False
         self._ready.append(stream)
 
@@ -288,11 +307,11 @@ class Http2Connection(HttpConnection):
                     self._handler(stream)
                 else:
                     stream.respond(stream.rejection)
-            except Refused as refused:
-                stream.respond(refused.problem.as_response())
+            except ProblemError as error:
+                stream.respond(error.problem.as_response())
             except Exception:
                 log.exception("the handler of port %d raised", self._port)
-                stream.respond(internal_error())
+                stream.respond(internal_error_response())
 
     # --- responses ----------------------------------------------------------------------------------------------------
 
@@ -301,10 +320,10 @@ class Http2Connection(HttpConnection):
             return
         # A small body that can be sent immediately needs no memory reservation.
         is_blocked = self._sending or self._write_paused
-        immediate_bytes = 0 if is_blocked else min(SMALL, self._send_window(stream))
+        immediate_bytes = 0 if is_blocked else min(SMALL_BODY_BYTES, self._send_window(stream))
         if len(response.body) > immediate_bytes:
-            response, stream.response_reservation = self._server.unread.take(stream.request, response, self)
-        headers, body = _render(response, stream.request.method)
+            response, stream.response_reservation = self._server.response_budget.admit(stream.request, response, self)
+        headers, body = _prepare_response(response, stream.request.method)
         stream.request, stream.body_reservation = _NO_REQUEST, None  # the response may wait for a long time
         self._session.send_headers(stream.id, headers, end_stream=not body)
         stream.unsent = memoryview(body)
@@ -328,9 +347,9 @@ class Http2Connection(HttpConnection):
             if size := self._send_window(stream):
                 self._send_frame(stream, size)
                 blocked, frames = 0, frames + 1
-                if frames % (PIECE // MAX_FRAME_BYTES) == 0:
+                if frames % (TLS_WRITE_CHUNK_BYTES // MAX_FRAME_BYTES) == 0:
                     self._flush()
-                if frames == FRAMES_PER_TURN:
+                if frames == MAX_FRAMES_PER_ITERATION:
                     self._schedule()
             else:
                 blocked += 1
@@ -367,20 +386,20 @@ class Http2Connection(HttpConnection):
         if stream.unsent:
             self._sending.remove(stream)
         self._remove(stream)
-        guarded(stream.hung_up)
+        call_logging_errors(stream.notify_disconnect)
 
     def _remove(self, stream: _Stream) -> None:
         del self._streams[stream.id]
         stream.unsent, stream.response_reservation = _EMPTY, None
         if not self._sending:
-            self._server.unread.recipients.pop(self, None)
+            self._server.response_budget.recipients.pop(self, None)
         self._idle_since = self._server.now()
 
     @property
     def unread_bytes(self) -> int:
         return self._transport.get_write_buffer_size() + sum(len(stream.unsent) for stream in self._sending)
 
-    def cut_off(self) -> None:
+    def evict(self) -> None:
         """Reset the streams with unsent responses. The client's other requests continue."""
         while self._sending:
             self._cancel_response(self._sending[0])
@@ -410,7 +429,7 @@ class Http2Connection(HttpConnection):
         self._flush()
         self._release()
         self._regulate_reading()
-        end_writing(self._transport)
+        half_close(self._transport)
 
     def _release(self) -> None:
         """Free the connection's memory, and notify the handlers of its open streams."""
@@ -419,22 +438,22 @@ class Http2Connection(HttpConnection):
         self._ready.clear()
         self._sending.clear()
         self._session.discard_input()
-        self._server.unread.recipients.pop(self, None)
+        self._server.response_budget.recipients.pop(self, None)
         for stream in streams.values():
             stream.unsent, stream.response_reservation = _EMPTY, None
-            guarded(stream.hung_up)
+            call_logging_errors(stream.notify_disconnect)
 
     def abort(self) -> None:
         self._transport.abort()
 
-    def sweep(self, now: float) -> None:
+    def check_timeouts(self, now: float) -> None:
         """Enforce the time limits."""
         limits, session = self._limits, self._session
         session.refill(REFILL_PER_SWEEP)
         if self._is_closed:
             if now - self._idle_since >= limits.idle_timeout:
                 self._transport.abort()  # the client does not read the rest
-            elif now - self._idle_since >= LINGER_CLOSING:
+            elif now - self._idle_since >= SHUTDOWN_LINGER_SECONDS:
                 self._transport.close()
         elif (
             not self._read_paused and session.awaits_header and now - session.incomplete_since >= limits.header_timeout
@@ -455,16 +474,18 @@ class Http2Connection(HttpConnection):
         progress, elapsed = len(stream.body) + self._session.partial_data_bytes(stream.id), now - stream.checked_at
         is_server_busy = stream.awaits_memory or (self._session.has_backlog and self._is_scheduled)
         if not is_server_busy:
-            if elapsed < self._limits.body_grace:
+            if elapsed < self._limits.body_grace_period:
                 return
-            min_rate = least_rate(self._server, 0 if stream.body_reservation is None else stream.max_body)
+            min_rate = get_min_body_rate(self._server, 0 if stream.body_reservation is None else stream.max_body)
             is_slow = progress - stream.checked_progress < elapsed * min_rate
-            if is_slow and min_rate <= self._limits.body_rate:
+            if is_slow and min_rate <= self._limits.min_body_rate:
                 # The bodies of one connection are interleaved. Together they may be fast enough.
-                bodies = sum(other.is_receiving for other in self._streams.values())
-                is_slow = self._received - stream.checked_received < elapsed * min_rate * bodies
+                body_count = sum(other.is_receiving for other in self._streams.values())
+                is_slow = self._received - stream.checked_received < elapsed * min_rate * body_count
             if is_slow:
-                self._reject(stream, refusal(408, f"the body came slower than {min_rate:.0f} bytes a second"))
+                self._reject(
+                    stream, rejection_response(408, f"the body came slower than {min_rate:.0f} bytes a second")
+                )
                 return
         stream.checked_at, stream.checked_received, stream.checked_progress = now, self._received, progress
 
@@ -479,32 +500,32 @@ class Http2Connection(HttpConnection):
                 self._cancel_response(stream)
 
     @property
-    def makes_way(self) -> bool:
+    def is_evictable(self) -> bool:
         return not self._streams
 
-    def unfinished(self, now: float) -> int:
+    def count_slow_request_bytes(self, now: float) -> int:
         cutoff = now - 2 * self._limits.sweep_interval
-        slow = (stream for stream in self._streams.values() if stream.opened_at <= cutoff)
-        size = sum(len(stream.body) for stream in slow if stream.body_reservation is None)
+        slow_streams = (stream for stream in self._streams.values() if stream.opened_at <= cutoff)
+        size = sum(len(stream.body) for stream in slow_streams if stream.body_reservation is None)
         return size + (self._session.buffered_bytes if self._session.incomplete_since <= cutoff else 0)
 
-    def refuse_rest(self) -> None:
+    def reject_slow_requests(self) -> None:
         for stream in self._streams.values():
             if stream.is_receiving and stream.body_reservation is None:
-                self._reject(stream, CROWDED.as_response())
+                self._reject(stream, TOO_MANY_SLOW_REQUESTS.as_response())
         if self._ready:
             self._dispatch()
         else:  # the slow part is a header
-            self._close(CROWDED.detail, ErrorCodes.ENHANCE_YOUR_CALM)
+            self._close(TOO_MANY_SLOW_REQUESTS.detail, ErrorCodes.ENHANCE_YOUR_CALM)
 
 
-def _render(response: HttpResponse, method: bytes) -> tuple[Headers, bytes]:
+def _prepare_response(response: HttpResponse, method: bytes) -> tuple[Headers, bytes]:
     """Return the headers and the body to send. h2 lowercases the names and removes connection-specific headers."""
     status, headers, body = response
     names, values = [name for name, _ in headers], b"".join([value for _, value in headers])
-    if not 200 <= status <= 999 or not are_names(names) or controls(values):
-        return _render(not_http(), method)
+    if not 200 <= status <= 999 or not are_valid_header_names(names) or has_control_chars(values):
+        return _prepare_response(bad_gateway_response(), method)
     headers = [(b":status", b"%d" % status), *(header for header in headers if header[0].lower() != b"content-length")]
-    if (length := content_length(response, method)) is not None:
+    if (length := get_content_length(response, method)) is not None:
         headers.append((b"content-length", length))
     return headers, b"" if method == b"HEAD" or status in (204, 304) else body

@@ -24,16 +24,16 @@ from h2.settings import SettingCodes, Settings
 from hpack import Decoder, Encoder, HeaderTuple, HPACKDecodingError, OversizedHeaderListError
 from hyperframe.frame import GoAwayFrame, RstStreamFrame
 
-from meshq.adapters.http.connection import HTTP2
+from meshq.adapters.http.connection import HTTP2_PREFACE
 
 # At the debug level, hpack logs every header, including credentials.
 logging.getLogger("hpack").setLevel(logging.INFO)
 
 MAX_STREAMS = 100
 """Concurrent requests per connection. RFC 9113 section 6.5.2 recommends no fewer."""
-CONNECTION_WINDOW = 1024 * 1024
+CONNECTION_WINDOW_BYTES = 1024 * 1024
 """The connection's receive window, in bytes. It is always reopened, so that no body blocks another."""
-FRAMES_PER_TURN = 100
+MAX_FRAMES_PER_ITERATION = 100
 """Frames that a connection reads, and DATA frames that it writes, in one event-loop iteration."""
 FLOOD_BUDGET = 1000
 """Frames that may advance no request. nghttp2 allows the same burst of resets."""
@@ -44,7 +44,7 @@ _END_STREAM, _END_HEADERS = 0x1, 0x4
 _KNOWN_SETTINGS = frozenset(SettingCodes)
 # A header block needs at most two (RFC 7541 section 4.2). hpack would process any number.
 _MANY_TABLE_SIZE_UPDATES = re.compile(rb"(?:[\x20-\x3e]|\x3f[\x80-\xff]*[\x00-\x7f]){16}")
-# request.parse_fields checks requests by the rules of HTTP/1.1 as well, and fails only their own stream.
+# request.parse_http2_headers checks requests by the rules of HTTP/1.1 as well, and fails only their own stream.
 _CONFIG = H2Configuration(
     client_side=False, validate_inbound_headers=False, normalize_inbound_headers=False, validate_outbound_headers=False
 )
@@ -132,7 +132,7 @@ class Http2Session(H2Connection):
             ProtocolError: The client violated the protocol or a limit, and the connection must be closed.
         """
         work = 0
-        while work < FRAMES_PER_TURN:
+        while work < MAX_FRAMES_PER_ITERATION:
             if self._budget < 0:
                 raise DenialOfServiceError("too many frames advance no request")
             header = self._peek() if self._read_preface() else None
@@ -152,14 +152,14 @@ class Http2Session(H2Connection):
     def _read_preface(self) -> bool:
         """Return whether the connection preface is complete (RFC 9113 section 3.4)."""
         if self._awaits_preface:
-            if not HTTP2.startswith(self._input[: len(HTTP2)]):
+            if not HTTP2_PREFACE.startswith(self._input[: len(HTTP2_PREFACE)]):
                 raise ProtocolError("invalid connection preface")
-            if len(self._input) < len(HTTP2) + _FRAME_HEADER.size:
+            if len(self._input) < len(HTTP2_PREFACE) + _FRAME_HEADER.size:
                 return False
-            if self._input[len(HTTP2) + 3] != _SETTINGS:
+            if self._input[len(HTTP2_PREFACE) + 3] != _SETTINGS:
                 raise ProtocolError("the first frame is not SETTINGS")
-            self.receive_data(HTTP2)
-            del self._input[: len(HTTP2)]
+            self.receive_data(HTTP2_PREFACE)
+            del self._input[: len(HTTP2_PREFACE)]
             self._awaits_preface = False
         return True
 
@@ -190,7 +190,7 @@ class Http2Session(H2Connection):
         events = [] if is_ignored else self._pass_to_h2(frame)
         if kind in (_WINDOW_UPDATE, _PING) and self._free_updates:
             self._free_updates -= 1
-        elif not self._header_bytes and not (events and _concerns_request(events[0])):
+        elif not self._header_bytes and not (events and _is_request_event(events[0])):
             self.charge(1 if kind == _DATA else 1 + size // 64)
         if kind == _DATA:
             self._reopen_window()
@@ -214,8 +214,8 @@ class Http2Session(H2Connection):
         return events
 
     def _reopen_window(self) -> None:
-        used = CONNECTION_WINDOW - self.inbound_flow_control_window
-        if used >= CONNECTION_WINDOW // 4:
+        used = CONNECTION_WINDOW_BYTES - self.inbound_flow_control_window
+        if used >= CONNECTION_WINDOW_BYTES // 4:
             self.increment_flow_control_window(used)
 
     @property
@@ -271,7 +271,7 @@ class Http2Session(H2Connection):
         return output
 
 
-def _concerns_request(event: Event) -> bool:
+def _is_request_event(event: Event) -> bool:
     """Whether the event advances or ends a request. The caller charges for resets, by the stream's age."""
     if isinstance(event, DataReceived):
         return bool(event.data or event.stream_ended)

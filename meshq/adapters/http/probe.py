@@ -5,10 +5,10 @@ from functools import partial
 from typing import NamedTuple
 
 from meshq.adapters.http.client import LOCALHOST, Client, HttpAddress
-from meshq.core.http import Failed, HttpRequest, HttpResponse
-from meshq.tasks import settle
+from meshq.core.http import HttpRequest, HttpResponse, RequestFailure
+from meshq.tasks import resolve_future
 
-MAX_ANSWER = 1024 * 1024
+MAX_RESPONSE_BYTES = 1024 * 1024
 
 
 class ProbeResult(NamedTuple):
@@ -20,11 +20,11 @@ class ProbeResult(NamedTuple):
 
 
 async def probe(
-    port: int, path: str, timeout: float, host: str = "", token: str = "", beside: Client | None = None
+    port: int, path: str, timeout: float, host: str = "", token: str = "", sibling: Client | None = None
 ) -> ProbeResult:
     """Ask the app at `port` of this machine. With a `path`, GET must answer 2xx or 3xx; without one, the app only has
     to accept a TCP connection. `host` is the Host header, by default `localhost:<port>`. `token` identifies the sidecar
-    to the app. For `beside`, see Client."""
+    to the app. For `sibling`, see Client."""
     if not path:
         return await _probe_tcp(port, timeout)
     headers = [
@@ -34,23 +34,23 @@ async def probe(
     ]
     if token:
         headers.append((b"Meshq-App-Token", token.encode()))
-    outcome = await ask(port, HttpRequest(b"GET", path.encode(), headers, None), timeout, beside)
-    if isinstance(outcome, Failed):
+    outcome = await send_request(port, HttpRequest(b"GET", path.encode(), headers, None), timeout, sibling)
+    if isinstance(outcome, RequestFailure):
         return ProbeResult(False, None, f"GET {path}: {outcome.detail}")
     if 200 <= outcome.status < 400:
         return ProbeResult(True, outcome.status, "")
     return ProbeResult(False, outcome.status, f"GET {path} answered {outcome.status}")
 
 
-async def ask(
-    port: int, request: HttpRequest, timeout: float, beside: Client | None = None, host: str = LOCALHOST
-) -> HttpResponse | Failed:
+async def send_request(
+    port: int, request: HttpRequest, timeout: float, sibling: Client | None = None, host: str = LOCALHOST
+) -> HttpResponse | RequestFailure:
     """Ask the server at `port`, over a new connection."""
-    answer: asyncio.Future[HttpResponse | Failed] = asyncio.get_running_loop().create_future()
-    client = Client(host, port, max_response=MAX_ANSWER, beside=beside)
-    client.request(request, timeout, partial(settle, answer))
+    future: asyncio.Future[HttpResponse | RequestFailure] = asyncio.get_running_loop().create_future()
+    client = Client(host, port, max_response=MAX_RESPONSE_BYTES, sibling=sibling)
+    client.request(request, timeout, partial(resolve_future, future))
     try:
-        return await answer
+        return await future
     finally:
         await client.close()
 

@@ -5,59 +5,59 @@ import asyncio
 import socket
 from ipaddress import IPv4Address, IPv6Address
 
-from meshq.tasks import settle
+from meshq.tasks import resolve_future
 
-SIGNATURE = b"\r\n\r\n\0\r\nQUIT\n"
-LONGEST_LINE = 107
+V2_SIGNATURE = b"\r\n\r\n\0\r\nQUIT\n"
+MAX_V1_HEADER_BYTES = 107
 """Most bytes of a version 1 header."""
-LONGEST = 4096
+MAX_V2_HEADER_BYTES = 4096
 """Most bytes of a version 2 header, which may carry more than the addresses."""
 
 
 async def read_header(sock: socket.socket) -> bytes:
     """Read the header from the socket, and not a byte more. Raises ValueError, OSError."""
     header = b""
-    while (size := whole_size(header)) is None or len(header) < size:
-        await _readable(sock)
-        seen = header + sock.recv(LONGEST, socket.MSG_PEEK)
-        if seen == header:
+    while (size := get_header_size(header)) is None or len(header) < size:
+        await _wait_readable(sock)
+        peeked = header + sock.recv(MAX_V2_HEADER_BYTES, socket.MSG_PEEK)
+        if peeked == header:
             raise ConnectionResetError("the connection was closed before its PROXY header was whole")
-        header += sock.recv(min(whole_size(seen) or len(seen), len(seen)) - len(header))
+        header += sock.recv(min(get_header_size(peeked) or len(peeked), len(peeked)) - len(header))
     return header
 
 
-async def _readable(sock: socket.socket) -> None:
+async def _wait_readable(sock: socket.socket) -> None:
     loop = asyncio.get_running_loop()
     ready = loop.create_future()
-    loop.add_reader(sock, settle, ready, None)
+    loop.add_reader(sock, resolve_future, ready, None)
     try:
         await ready
     finally:
         loop.remove_reader(sock)
 
 
-def whole_size(begun: bytes) -> int | None:
-    """The size of the header that starts with `begun`, or None if that is not known yet. Raises ValueError if no header
+def get_header_size(prefix: bytes) -> int | None:
+    """The size of the header that starts with `prefix`, or None if that is not known yet. Raises ValueError if no header
     starts that way."""
     size = None
-    if begun.startswith(SIGNATURE):
-        size = 16 + int.from_bytes(begun[14:16], "big") if len(begun) >= 16 else None
-        fits = size is None or size <= LONGEST
-    elif begun.startswith(b"PROXY "):
-        end = begun.find(b"\r\n", 0, LONGEST_LINE)
+    if prefix.startswith(V2_SIGNATURE):
+        size = 16 + int.from_bytes(prefix[14:16], "big") if len(prefix) >= 16 else None
+        is_valid = size is None or size <= MAX_V2_HEADER_BYTES
+    elif prefix.startswith(b"PROXY "):
+        end = prefix.find(b"\r\n", 0, MAX_V1_HEADER_BYTES)
         size = end + 2 if end >= 0 else None
-        fits = size is not None or len(begun) < LONGEST_LINE
+        is_valid = size is not None or len(prefix) < MAX_V1_HEADER_BYTES
     else:
-        fits = SIGNATURE.startswith(begun) or b"PROXY ".startswith(begun)
-    if not fits:
+        is_valid = V2_SIGNATURE.startswith(prefix) or b"PROXY ".startswith(prefix)
+    if not is_valid:
         raise ValueError("the connection does not begin with a PROXY header")
     return size
 
 
-def client_address(header: bytes) -> str | None:
+def parse_client_address(header: bytes) -> str | None:
     """The client's address; None for the load balancer's own connection (a health check), or if the header names no
     client. Raises ValueError."""
-    if not header.startswith(SIGNATURE):
+    if not header.startswith(V2_SIGNATURE):
         match header[:-2].decode("ascii").split(" "):
             case ["PROXY", "UNKNOWN", *_]:
                 return None

@@ -5,41 +5,41 @@ Chunked bodies must follow RFC 9112 section 7.1 exactly."""
 import re
 
 from meshq.adapters.http.request import (
-    BAD_BYTE,
     CHUNKED,
     HEAD_END,
+    INVALID_BYTE,
     Limits,
-    MalformedRequest,
+    MalformedRequestError,
     RequestHead,
-    check_partial,
+    body_too_large_error,
+    check_partial_head,
     parse_head,
-    too_large,
 )
-from meshq.core.http import TOKEN
+from meshq.core.http import TOKEN_PATTERN
 
-MAX_CHUNK_LINE = 1024
+MAX_CHUNK_LINE_BYTES = 1024
 """Most bytes of a chunk's size and extensions. Extensions are rare, but some proxies add short ones."""
-MAX_EXTENSIONS = 16 * 1024
+MAX_EXTENSION_BYTES = 16 * 1024
 """Most bytes of all extensions in a body. Without this limit a short body could cost any amount of reading."""
 MAX_SIZE_DIGITS = 16
-"""Hexadecimal digits of a chunk size. Further leading zeros count toward MAX_EXTENSIONS."""
+"""Hexadecimal digits of a chunk size. Further leading zeros count toward MAX_EXTENSION_BYTES."""
 
 _TEXT = rb"[\t\x20-\x7e\x80-\xff]*"
 _QUOTED_STRING = rb'"(?:[\t !#-\[\]-~\x80-\xff]|\\[\t -~\x80-\xff])*"'
-_EXTENSION = rb"[ \t]*;[ \t]*%b(?:[ \t]*=[ \t]*(?:%b|%b))?" % (TOKEN, TOKEN, _QUOTED_STRING)
+_EXTENSION = rb"[ \t]*;[ \t]*%b(?:[ \t]*=[ \t]*(?:%b|%b))?" % (TOKEN_PATTERN, TOKEN_PATTERN, _QUOTED_STRING)
 _SIZE_LINE = re.compile(rb"([0-9a-fA-F]+)(?:\r\n|((?:%b)+)\r\n)" % _EXTENSION)
-_SIZE_LINE_BEGUN = re.compile(rb"(?:[0-9a-fA-F]+(?:[ \t]*;" + _TEXT + rb"\r?|[ \t]+|\r)?)?\Z")
+_PARTIAL_SIZE_LINE = re.compile(rb"(?:[0-9a-fA-F]+(?:[ \t]*;" + _TEXT + rb"\r?|[ \t]+|\r)?)?\Z")
 """Matches every start of a size line. Extensions are validated when the line is complete."""
-_TRAILERS = re.compile(rb"(?:" + TOKEN + rb":" + _TEXT + rb"\r\n)+")
+_TRAILERS = re.compile(rb"(?:" + TOKEN_PATTERN + rb":" + _TEXT + rb"\r\n)+")
 _FRAMING_TRAILER = re.compile(
     rb"^(?:content-length|transfer-encoding|host|connection|expect):", re.IGNORECASE | re.MULTILINE
 )
 
 
 def check_trailers(lines: bytes) -> None:
-    """Raises MalformedRequest."""
+    """Raises MalformedRequestError."""
     if _TRAILERS.fullmatch(lines) is None or _FRAMING_TRAILER.search(lines):
-        raise MalformedRequest(400, "a trailer is malformed, or is a field that may only stand in the header")
+        raise MalformedRequestError(400, "a trailer is malformed, or is a field that may only stand in the header")
 
 
 class ChunkedBody:
@@ -50,30 +50,39 @@ class ChunkedBody:
         max_trailers: Limit of all trailers together, in bytes.
     """
 
-    __slots__ = ("_extensions", "_in_trailers", "_left", "_max_body", "_max_trailers", "_seen", "body", "done")
+    __slots__ = (
+        "_checked_trailer_bytes",
+        "_chunk_remaining",
+        "_extension_bytes",
+        "_in_trailers",
+        "_max_body",
+        "_max_trailers",
+        "body",
+        "done",
+    )
 
     def __init__(self, max_body: int, max_trailers: int) -> None:
         self.body = bytearray()
         self.done = False
         self._max_body = max_body
         self._max_trailers = max_trailers
-        self._left: int | None = None  # bytes of the current chunk before its CRLF; None between chunks
+        self._chunk_remaining: int | None = None  # bytes of the current chunk before its CRLF; None between chunks
         self._in_trailers = False
-        self._extensions = 0
-        self._seen = 0  # bytes of trailers that were already checked
+        self._extension_bytes = 0
+        self._checked_trailer_bytes = 0  # bytes of trailers that were already checked
 
     @property
-    def begun(self) -> bool:
+    def has_started(self) -> bool:
         """The size of the first chunk was read."""
-        return self._left is not None or self._in_trailers or bool(self.body)
+        return self._chunk_remaining is not None or self._in_trailers or bool(self.body)
 
     def feed(self, data: bytes, position: int) -> int:
         """Take the complete parts of data[position:], and return the position after them. When `done`, the next message
-        begins there; otherwise the rest must be given again with more data. Raises MalformedRequest."""
-        size, self._left = self._left, None
+        begins there; otherwise the rest must be given again with more data. Raises MalformedRequestError."""
+        size, self._chunk_remaining = self._chunk_remaining, None
         while not self._in_trailers:
             if size is None:
-                line = _SIZE_LINE.match(data, position, position + MAX_CHUNK_LINE)
+                line = _SIZE_LINE.match(data, position, position + MAX_CHUNK_LINE_BYTES)
                 if line is None:
                     _check_partial_size_line(data, position)
                     return position
@@ -85,14 +94,14 @@ class ChunkedBody:
                     self._in_trailers = True
                     break
                 if len(self.body) + size > self._max_body:
-                    raise too_large(self._max_body)
+                    raise body_too_large_error(self._max_body)
             end = position + size
             self.body += data[position:end]
-            if (after := data[end : end + 2]) != b"\r\n":
-                if after not in (b"", b"\r"):
-                    raise MalformedRequest(400, "a chunk is longer than its size says")
-                self._left = max(0, end - len(data))
-                return end - self._left
+            if (terminator := data[end : end + 2]) != b"\r\n":
+                if terminator not in (b"", b"\r"):
+                    raise MalformedRequestError(400, "a chunk is longer than its size says")
+                self._chunk_remaining = max(0, end - len(data))
+                return end - self._chunk_remaining
             size, position = None, end + 2
         if data[position : position + 2] == b"\r\n":
             self.done = True
@@ -102,21 +111,21 @@ class ChunkedBody:
     def _check_long_size_line(self, digits: bytes, extensions: bytes) -> None:
         padding = digits[:-MAX_SIZE_DIGITS]
         if padding.strip(b"0"):
-            raise MalformedRequest(400, "a chunk size does not fit into 64 bits")
-        self._extensions += len(padding) + len(extensions)
-        if self._extensions > MAX_EXTENSIONS:
-            raise MalformedRequest(400, f"the chunk extensions are over {MAX_EXTENSIONS} bytes together")
+            raise MalformedRequestError(400, "a chunk size does not fit into 64 bits")
+        self._extension_bytes += len(padding) + len(extensions)
+        if self._extension_bytes > MAX_EXTENSION_BYTES:
+            raise MalformedRequestError(400, f"the chunk extensions are over {MAX_EXTENSION_BYTES} bytes together")
 
     def _feed_trailers(self, data: bytes, position: int) -> int:
         # Bytes beyond the limit are ignored, so that the status does not depend on whether they have arrived.
         limit = position + self._max_trailers + 2
-        end = data.find(b"\r\n\r\n", position + max(0, self._seen - 3), limit)
+        end = data.find(b"\r\n\r\n", position + max(0, self._checked_trailer_bytes - 3), limit)
         if end < 0:
-            if BAD_BYTE.search(data, position + max(0, self._seen - 1), limit):
-                raise MalformedRequest(400, "a trailer is malformed")
+            if INVALID_BYTE.search(data, position + max(0, self._checked_trailer_bytes - 1), limit):
+                raise MalformedRequestError(400, "a trailer is malformed")
             if len(data) >= limit:
-                raise MalformedRequest(431, f"the trailers are over {self._max_trailers} bytes")
-            self._seen = len(data) - position
+                raise MalformedRequestError(431, f"the trailers are over {self._max_trailers} bytes")
+            self._checked_trailer_bytes = len(data) - position
             return position
         check_trailers(data[position : end + 2])
         self.done = True
@@ -124,26 +133,35 @@ class ChunkedBody:
 
 
 def _check_partial_size_line(data: bytes, position: int) -> None:
-    """Raises MalformedRequest if data[position:] cannot become the size line of a chunk."""
-    if len(data) - position >= MAX_CHUNK_LINE or _SIZE_LINE_BEGUN.match(data, position) is None:
-        raise MalformedRequest(
+    """Raises MalformedRequestError if data[position:] cannot become the size line of a chunk."""
+    if len(data) - position >= MAX_CHUNK_LINE_BYTES or _PARTIAL_SIZE_LINE.match(data, position) is None:
+        raise MalformedRequestError(
             400,
             "a chunk must begin with a hexadecimal size, optional extensions (;name=value) and CRLF, "
-            f"in at most {MAX_CHUNK_LINE} bytes",
+            f"in at most {MAX_CHUNK_LINE_BYTES} bytes",
         )
 
 
 class RequestReader:
     """The received bytes of one connection, and the request that is being read."""
 
-    __slots__ = ("_blank_seen", "_body", "_checked", "_chunked", "_data", "_head", "_limits", "_position")
+    __slots__ = (
+        "_body",
+        "_checked_bytes",
+        "_chunked",
+        "_data",
+        "_has_skipped_blank_line",
+        "_head",
+        "_limits",
+        "_position",
+    )
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
         self._data = b""
         self._position = 0  # everything before it was read
-        self._checked = 0  # bytes after `_position` that hold no end of a head
-        self._blank_seen = False
+        self._checked_bytes = 0  # bytes after `_position` that hold no end of a head
+        self._has_skipped_blank_line = False
         self._head: RequestHead | None = None
         self._body = bytearray()
         self._chunked: ChunkedBody | None = None
@@ -155,7 +173,7 @@ class RequestReader:
         self._position = 0
 
     @property
-    def unread(self) -> int:
+    def buffered_bytes(self) -> int:
         """The number of bytes that were not read yet."""
         return len(self._data) - self._position
 
@@ -165,14 +183,14 @@ class RequestReader:
         return self._head is not None
 
     @property
-    def expected(self) -> int:
+    def max_body_bytes(self) -> int:
         """The most bytes that the body being read may have; 0 if there is none."""
         if self._head is None:
             return 0
         return self._limits.max_body if self._chunked is not None else self._head.length or 0
 
     @property
-    def received(self) -> int:
+    def received_body_bytes(self) -> int:
         """The bytes received so far of the body being read."""
         return len(self._body if self._chunked is None else self._chunked.body)
 
@@ -181,91 +199,93 @@ class RequestReader:
         """The client waits for a 100 before it sends the body."""
         if self._head is None or not self._head.expects_continue:
             return False
-        return not (self.unread or self._body or (self._chunked is not None and self._chunked.begun))
+        return not (self.buffered_bytes or self._body or (self._chunked is not None and self._chunked.has_started))
 
-    def next(self) -> tuple[RequestHead, bytes | None] | None:
-        """The head and the body of the next request; None if more bytes are needed. After MalformedRequest, do not call
+    def next_request(self) -> tuple[RequestHead, bytes | None] | None:
+        """The head and the body of the next request; None if more bytes are needed. After MalformedRequestError, do not call
         this again."""
         while self._head is None:
-            if not self.unread:
+            if not self.buffered_bytes:
                 return None
-            if not self._blank_seen and self._data.startswith(b"\r\n", self._position):
-                self._blank_seen = True  # RFC 9112 section 2.2 allows one empty line before a request
+            if not self._has_skipped_blank_line and self._data.startswith(b"\r\n", self._position):
+                self._has_skipped_blank_line = True  # RFC 9112 section 2.2 allows one empty line before a request
                 self._position += 2
                 continue
-            head = self._take_head()
+            head = self._read_head()
             if head is None:
                 return None
             if not head.length:
-                return self._whole(head, None if head.length is None else b"")
+                return self._finish_request(head, None if head.length is None else b"")
             self._head = head
             if head.length == CHUNKED:
                 self._chunked = ChunkedBody(self._limits.max_body, self._limits.max_header)
         if self._chunked is None:
-            body = self._take_counted(self._head)
+            body = self._read_fixed_length_body(self._head)
         else:
             self._position = self._chunked.feed(self._data, self._position)
             body = bytes(self._chunked.body) if self._chunked.done else None
         if body is None:
             return None
-        return self._whole(self._head, body)
+        return self._finish_request(self._head, body)
 
-    def begins(self, text: bytes) -> bool | None:
-        """Whether the unread bytes begin with `text`. None if too few bytes have arrived to tell."""
-        begun = self._data[self._position : self._position + len(text)]
-        if begun == text:
+    def starts_with(self, prefix: bytes) -> bool | None:
+        """Whether the unread bytes begin with `prefix`. None if too few bytes have arrived to tell."""
+        data = self._data[self._position : self._position + len(prefix)]
+        if data == prefix:
             return True
-        return None if text.startswith(begun) else False
+        return None if prefix.startswith(data) else False
 
-    def take_rest(self) -> bytes:
+    def take_remaining_data(self) -> bytes:
         """The bytes after the last request, which belong to another protocol."""
         rest = self._data[self._position :]
-        self.drop()
+        self.discard()
         return rest
 
-    def drop(self) -> int:
+    def discard(self) -> int:
         """Forget all unread bytes, and return their number."""
-        count = self.unread
+        count = self.buffered_bytes
         self._data = b""
         self._position = 0
         self._body = bytearray()
         self._head = self._chunked = None
         return count
 
-    def _whole(self, head: RequestHead, body: bytes | None) -> tuple[RequestHead, bytes | None]:
+    def _finish_request(self, head: RequestHead, body: bytes | None) -> tuple[RequestHead, bytes | None]:
         if self._position == len(self._data):
             self._data, self._position = b"", 0  # or the buffer would keep a second copy of the request
         self._head = self._chunked = None
-        self._blank_seen = False
+        self._has_skipped_blank_line = False
         return head, body
 
-    def _take_head(self) -> RequestHead | None:
+    def _read_head(self) -> RequestHead | None:
         start = self._position
-        end = self._data.find(HEAD_END, start + max(0, self._checked - 3))
+        end = self._data.find(HEAD_END, start + max(0, self._checked_bytes - 3))
         if end < 0:
-            begun = self._data[start:] if start else self._data
-            if begun != b"\r" or self._blank_seen:  # a lone CR may still become the empty line
-                check_partial(begun, self._checked, self._limits)
-            self._checked = len(begun)
+            partial_head = self._data[start:] if start else self._data
+            if partial_head != b"\r" or self._has_skipped_blank_line:  # a lone CR may still become the empty line
+                check_partial_head(partial_head, self._checked_bytes, self._limits)
+            self._checked_bytes = len(partial_head)
             return None
         self._position = end + len(HEAD_END)
-        self._checked = 0
+        self._checked_bytes = 0
         raw = self._data[start : self._position]
         try:
             return parse_head(raw, self._limits)
-        except MalformedRequest:
-            check_partial(raw[:-1], 0, self._limits)  # its error would have come first if the head had come in pieces
+        except MalformedRequestError:
+            check_partial_head(
+                raw[:-1], 0, self._limits
+            )  # its error would have come first if the head had come in pieces
             raise
 
-    def _take_counted(self, head: RequestHead) -> bytes | None:
+    def _read_fixed_length_body(self, head: RequestHead) -> bytes | None:
         start = self._position
         end = start + (head.length or 0) - len(self._body)
         if not self._body and end <= len(self._data):
             self._position = end
             return self._data[start:end]
-        piece = self._data[start:end]
-        self._body += piece
-        self._position += len(piece)
+        chunk = self._data[start:end]
+        self._body += chunk
+        self._position += len(chunk)
         if len(self._body) < (head.length or 0):
             return None
         body = bytes(self._body)

@@ -13,59 +13,59 @@ from http import HTTPStatus
 
 import httptools
 
-from meshq.adapters.http.request import FieldList, MalformedRequest
+from meshq.adapters.http.request import HeaderCollector, MalformedRequestError
 from meshq.adapters.http.request_reader import ChunkedBody
-from meshq.core.errors import TABLE, Code, Problem
+from meshq.core.errors import CODE_INFO, Code, Problem
 from meshq.core.http import (
-    MAX_NAME,
-    Failed,
-    Failure,
+    MAX_HEADER_NAME_BYTES,
+    FailureKind,
     Headers,
     HttpResponse,
-    are_names,
-    controls,
-    header,
-    problem,
+    RequestFailure,
+    are_valid_header_names,
+    get_header,
+    has_control_chars,
+    problem_response,
 )
 
 MAX_HEADERS = 256
 
-_FRAMING = frozenset({b"connection", b"keep-alive", b"transfer-encoding", b"content-length"})
-_LOST_WITH_BODY = frozenset({b"content-type", b"content-encoding", b"content-digest"})
-_SAME_LENGTH = re.compile(
+_FRAMING_HEADERS = frozenset({b"connection", b"keep-alive", b"transfer-encoding", b"content-length"})
+_CONTENT_HEADERS = frozenset({b"content-type", b"content-encoding", b"content-digest"})
+_DUPLICATE_CONTENT_LENGTH = re.compile(
     rb"(?is)(\ncontent-length:[ \t]*(\d+)[ \t]*\r?\n(?:.*?\n)??)content-length:[ \t]*\2[ \t]*\r?\n"
 )
 _HEAD_END = re.compile(rb"\n\r?\n")
 
 
 class ResponseReader:
-    """Reads the responses of one connection. Call `expect` before each request, `feed` until there is an `outcome`,
-    and then `take`."""
+    """Reads the responses of one connection. Call `start_response` before each request, `feed` until there is an `outcome`,
+    and then `take_outcome`."""
 
     def __init__(self, max_body: int, max_header: int) -> None:
         """Both in bytes. `max_header` covers the status line, all header fields, interim responses and trailers."""
-        self.outcome: HttpResponse | Failed | None = None
-        self.begun = False
+        self.outcome: HttpResponse | RequestFailure | None = None
+        self.has_started = False
         """The first byte of the response has come."""
         self.headers_complete = False
-        self.reusable = False
+        self.is_reusable = False
         """The connection can carry another request."""
         self.idle_seconds: float | None = None
         """How long the app keeps an idle connection, if it says so."""
         self._max_body = max_body
         self._max_header = max_header
-        self._head_only = False
-        self._header_room = max_header
+        self._is_head_request = False
+        self._remaining_header_bytes = max_header
         self._clear()
 
-    def expect(self, method: bytes) -> None:
+    def start_response(self, method: bytes) -> None:
         """Prepare for the response to a request with this method."""
-        self.begun = self.headers_complete = self.reusable = False
+        self.has_started = self.headers_complete = self.is_reusable = False
         self.idle_seconds = None
-        self._head_only = method == b"HEAD"
-        self._header_room = self._max_header
+        self._is_head_request = method == b"HEAD"
+        self._remaining_header_bytes = self._max_header
 
-    def take(self) -> HttpResponse | Failed | None:
+    def take_outcome(self) -> HttpResponse | RequestFailure | None:
         """Return the outcome and forget it, so that an idle connection holds no response."""
         outcome, self.outcome = self.outcome, None
         self._clear()
@@ -83,7 +83,7 @@ class ResponseReader:
         self._body = bytearray()
 
     def feed(self, data: bytes) -> None:
-        self.begun = True
+        self.has_started = True
         searched = 0
         if self._unparsed:
             searched = max(0, len(self._unparsed) - 2)
@@ -93,14 +93,14 @@ class ResponseReader:
             if not b"HTTP/".startswith(data[:5]):
                 self._fail("the app's answer is not HTTP: it does not begin with a status line")
                 return
-            match = _HEAD_END.search(data, searched, self._header_room)
+            match = _HEAD_END.search(data, searched, self._remaining_header_bytes)
             if match is None:
-                if len(data) >= self._header_room:
+                if len(data) >= self._remaining_header_bytes:
                     self._fail_head_too_large()
                 self._unparsed = data
                 return
             end = match.end()
-            self._header_room -= end
+            self._remaining_header_bytes -= end
             self._read_head(data[:end])
             if self.outcome is not None:
                 return
@@ -119,9 +119,9 @@ class ResponseReader:
                 del self._body[self._length :]
                 self._complete(bytes(self._body), self._keep_alive and not surplus)
 
-    def at_eof(self) -> None:
+    def on_eof(self) -> None:
         """The app closed its side. That ends a body without a length, and breaks off any other response."""
-        self.reusable = False
+        self.is_reusable = False
         if self.outcome is not None:
             return
         if not self.headers_complete:
@@ -131,68 +131,72 @@ class ResponseReader:
         else:
             self._fail("the app broke off in the middle of its response")
 
-    def at_reset(self) -> None:
+    def on_reset(self) -> None:
         """The app reset the connection of a request with a large body. A refusal (4xx) then counts without its body.
 
         An app that closes with unread bytes resets the connection, and its kernel discards the part of the response
         that it has not sent yet (RFC 9112 section 9.6)."""
         if self.outcome is None and self.headers_complete and 400 <= self.status < 500:
-            self._headers = [field for field in self._headers if field[0].lower() not in _LOST_WITH_BODY]
+            self._headers = [header for header in self._headers if header[0].lower() not in _CONTENT_HEADERS]
             self._complete(b"", False)
 
     def _read_head(self, head: bytes) -> None:
-        fields = FieldList()
-        parser = httptools.HttpResponseParser(fields)
+        headers = HeaderCollector()
+        parser = httptools.HttpResponseParser(headers)
         parser.set_dangerous_leniencies(lenient_chunked_length=True, lenient_optional_cr_before_lf=True)
         try:
             parser.feed_data(head)
         except httptools.HttpParserUpgrade:
             pass
         except httptools.HttpParserError as error:
-            once = _SAME_LENGTH.sub(rb"\1", head)  # an identical Content-Length may be repeated (RFC 9110 section 8.6)
-            if once == head:
+            deduplicated = _DUPLICATE_CONTENT_LENGTH.sub(
+                rb"\1", head
+            )  # an identical Content-Length may be repeated (RFC 9110 section 8.6)
+            if deduplicated == head:
                 self._fail(f"the app's answer is not HTTP: {error}")
             else:
-                self._read_head(once)
+                self._read_head(deduplicated)
             return
         status = parser.get_status_code()
-        if len(fields) > MAX_HEADERS or (len(head) > MAX_NAME and any(len(name) > MAX_NAME for name, _ in fields)):
+        if len(headers) > MAX_HEADERS or (
+            len(head) > MAX_HEADER_NAME_BYTES and any(len(name) > MAX_HEADER_NAME_BYTES for name, _ in headers)
+        ):
             self._fail_head_too_large()
         elif status == 101:
             self._fail("the app switched protocols (101) without being asked")
         elif status >= 200:  # otherwise the final response follows
             self.status, self.headers_complete = status, True
-            self._read_fields(fields, head.startswith(b"HTTP/1.1"))
+            self._read_headers(headers, head.startswith(b"HTTP/1.1"))
 
-    def _read_fields(self, fields: Headers, is_http11: bool) -> None:
+    def _read_headers(self, headers: Headers, is_http11: bool) -> None:
         """Keep the end-to-end headers, and choose the framing of the body (RFC 9112 section 6.3)."""
         length: int | None = None
         codings: list[bytes] = []
         options: list[bytes] = []
-        for name, value in fields:
-            lower, value = name.lower(), value.rstrip(b" \t")
-            if lower not in _FRAMING:
+        for name, value in headers:
+            lowercase_name, value = name.lower(), value.rstrip(b" \t")
+            if lowercase_name not in _FRAMING_HEADERS:
                 self._headers.append((name, value))
-            elif lower == b"content-length":
+            elif lowercase_name == b"content-length":
                 length = int(value[-20:])  # httptools has checked that it fits into 64 bits
-                if self._head_only or self.status == 304:  # it describes a body that is not there
+                if self._is_head_request or self.status == 304:  # it describes a body that is not there
                     self._headers.append((name, value))
-            elif lower == b"transfer-encoding":
+            elif lowercase_name == b"transfer-encoding":
                 codings.append(value.lower().strip(b", \t"))
-            elif lower == b"connection":
+            elif lowercase_name == b"connection":
                 options += [option.strip(b" \t") for option in value.lower().split(b",")]
             else:
-                self.idle_seconds = _keep_alive_timeout(value)
-        if options and (named := set(options) - {b"close", b"keep-alive"}):
-            self._headers = [field for field in self._headers if field[0].lower() not in named]
+                self.idle_seconds = _parse_keep_alive_timeout(value)
+        if options and (hop_by_hop := set(options) - {b"close", b"keep-alive"}):
+            self._headers = [header for header in self._headers if header[0].lower() not in hop_by_hop]
         self._keep_alive = b"close" not in options and (is_http11 or b"keep-alive" in options)
-        if self._head_only or self.status in (204, 304):
+        if self._is_head_request or self.status in (204, 304):
             self._length = 0
             # Some apps send a body anyway, or fail trying and close (FastAPI's JSONResponse with 204). That happens a
             # moment later, when the next call would already be under way.
             self._keep_alive &= length == 0 and not codings
         elif codings == [b"chunked"]:
-            self._chunked = ChunkedBody(self._max_body, self._header_room)
+            self._chunked = ChunkedBody(self._max_body, self._remaining_header_bytes)
             # With both lengths, or in HTTP/1.0, the app and meshq may disagree on where the response ends.
             self._keep_alive &= length is None and is_http11
         elif codings:
@@ -205,119 +209,119 @@ class ResponseReader:
 
     def _read_chunks(self, chunked: ChunkedBody, data: bytes) -> None:
         try:
-            rest = data[chunked.feed(data, 0) :]
-        except MalformedRequest as error:
+            remaining = data[chunked.feed(data, 0) :]
+        except MalformedRequestError as error:
             if error.status == 413:
                 self._fail_too_large()
             else:
                 self._fail(f"the app's chunked response is invalid: {error.detail}")
             return
         if chunked.done:
-            self._complete(bytes(chunked.body), self._keep_alive and not rest)
+            self._complete(bytes(chunked.body), self._keep_alive and not remaining)
         else:
-            self._unparsed = rest
+            self._unparsed = remaining
 
-    def _complete(self, body: bytes, reusable: bool) -> None:
+    def _complete(self, body: bytes, is_reusable: bool) -> None:
         self.outcome = HttpResponse(self.status, self._headers, body)
-        self.reusable = reusable
+        self.is_reusable = is_reusable
 
     def _fail(self, detail: str) -> None:
-        self.outcome = Failed(Failure.BROKEN, detail)
+        self.outcome = RequestFailure(FailureKind.CONNECTION_BROKEN, detail)
 
     def _fail_too_large(self) -> None:
         detail = f"the app's response is over the limit of {self._max_body} bytes"
-        self.outcome = Failed(Failure.TOO_LARGE, detail, self.status)
+        self.outcome = RequestFailure(FailureKind.TOO_LARGE, detail, self.status)
 
     def _fail_head_too_large(self) -> None:
-        limits = f"{self._max_header} bytes or {MAX_HEADERS} fields, or a name in it over {MAX_NAME} bytes"
+        limits = f"{self._max_header} bytes or {MAX_HEADERS} fields, or a name in it over {MAX_HEADER_NAME_BYTES} bytes"
         self._fail(f"the app's response header is over {limits}")
 
 
-def _keep_alive_timeout(field: bytes) -> float | None:
-    for parameter in field.split(b","):
+def _parse_keep_alive_timeout(header_value: bytes) -> float | None:
+    for parameter in header_value.split(b","):
         name, _, value = parameter.partition(b"=")
         if name.strip().lower() == b"timeout" and value.strip().isdigit():
             return float(value)
     return None
 
 
-CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
+CONTINUE_RESPONSE = b"HTTP/1.1 100 Continue\r\n\r\n"
 
 _STATUS_LINES = {s.value: b"HTTP/1.1 %d %b" % (s.value, s.phrase.encode()) for s in HTTPStatus}
 
 
-def render(response: HttpResponse, method: bytes, minor: int, close: bool) -> tuple[bytes, bytes]:
+def encode_response(response: HttpResponse, method: bytes, minor_version: int, close: bool) -> tuple[bytes, bytes]:
     """The head and the body on the wire, for a request with this method in HTTP/1.<minor>."""
-    head = _head(response, method, minor, close)
+    head = _encode_head(response, method, minor_version, close)
     if head is None:
-        return render(not_http(), method, minor, close)
+        return encode_response(bad_gateway_response(), method, minor_version, close)
     return head, b"" if method == b"HEAD" or response.status in (204, 304) else response.body
 
 
-def not_http() -> HttpResponse:
+def bad_gateway_response() -> HttpResponse:
     """Replaces an answer that cannot be written."""
     return Problem(Code.BAD_GATEWAY, "the answer has a status or a header that HTTP does not allow").as_response()
 
 
-def _head(response: HttpResponse, method: bytes, minor: int, close: bool) -> bytes | None:
+def _encode_head(response: HttpResponse, method: bytes, minor_version: int, close: bool) -> bytes | None:
     """None if a header is invalid or could split its line, or if the status is not a final one."""
     status, headers, _ = response
     if not 200 <= status <= 999:
         return None
     lines = [_STATUS_LINES.get(status) or b"HTTP/1.1 %d " % status]
     for name, value in headers:
-        begin = _begin(name)
-        if begin:
-            lines.append(begin + value)
-        elif begin is None:
+        prefix = _get_header_prefix(name)
+        if prefix:
+            lines.append(prefix + value)
+        elif prefix is None:
             return None
-    length = content_length(response, method)
+    length = get_content_length(response, method)
     if length is not None:
         lines.append(b"Content-Length: " + length)
     if close:
         lines.append(b"Connection: close")
-    elif minor == 0:
+    elif minor_version == 0:
         lines.append(b"Connection: keep-alive")
-    return None if controls(b"".join(lines)) else b"\r\n".join(lines) + b"\r\n\r\n"
+    return None if has_control_chars(b"".join(lines)) else b"\r\n".join(lines) + b"\r\n\r\n"
 
 
 @lru_cache(maxsize=4096)
-def _begin(name: bytes) -> bytes | None:
+def _get_header_prefix(name: bytes) -> bytes | None:
     """The start of a field line; b"" for a field that the server writes itself, None for an invalid name. Cached,
     because the same names come with every response."""
-    if not are_names([name]):
+    if not are_valid_header_names([name]):
         return None
-    return b"" if name.lower() in _FRAMING else name + b": "
+    return b"" if name.lower() in _FRAMING_HEADERS else name + b": "
 
 
-def content_length(response: HttpResponse, method: bytes) -> bytes | None:
+def get_content_length(response: HttpResponse, method: bytes) -> bytes | None:
     """The Content-Length to write; None if the answer has none."""
     if response.status == 204:
         return None
     if method == b"HEAD" or response.status == 304:
         # No body is sent, so only the handler can know the length that a GET would show.
-        given = header(response.headers, b"content-length")
-        if given is not None and given.isdigit():
-            return given
+        declared_length = get_header(response.headers, b"content-length")
+        if declared_length is not None and declared_length.isdigit():
+            return declared_length
         if not response.body:
             return None
     return b"%d" % len(response.body)
 
 
-def switching(protocol: str) -> bytes:
+def encode_switching_protocols(protocol: str) -> bytes:
     """The 101 response that switches the connection to `protocol`."""
     return b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: %b\r\n\r\n" % protocol.encode()
 
 
-def refusal(status: int, detail: str) -> HttpResponse:
+def rejection_response(status: int, detail: str) -> HttpResponse:
     """The answer to a request that the server refuses. The code is `too-large` or `bad-request`; `status` is the more
     specific HTTP status."""
     code = Code.TOO_LARGE if status in (413, 414, 431) else Code.BAD_REQUEST
-    if status == TABLE[code].status:
+    if status == CODE_INFO[code].status:
         return Problem(code, detail).as_response()
-    return problem(status, HTTPStatus(status).phrase, detail, code)
+    return problem_response(status, HTTPStatus(status).phrase, detail, code)
 
 
-def internal_error() -> HttpResponse:
+def internal_error_response() -> HttpResponse:
     """The answer if a handler raised. It tells the client no details."""
-    return problem(500, "Internal error", "this is a fault in meshq, whose log has the details", "internal")
+    return problem_response(500, "Internal error", "this is a fault in meshq, whose log has the details", "internal")

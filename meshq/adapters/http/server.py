@@ -14,104 +14,110 @@ from functools import cached_property, partial
 from itertools import islice
 from typing import Protocol
 
-from meshq.adapters.http.acceptor import BACKLOG, Acceptor, NewClients, Welcome
-from meshq.adapters.http.client_index import ByClient
-from meshq.adapters.http.connection import Connection, Guest, Http2, HttpConnection
+from meshq.adapters.http.acceptor import LISTEN_BACKLOG, Acceptor, PendingHandshakes, ProtocolFactory
+from meshq.adapters.http.client_index import ClientIndex
+from meshq.adapters.http.connection import ClientContext, Http1Connection, Http2Factory, HttpConnection
 from meshq.adapters.http.request import Limits
-from meshq.core.traffic.limits import Memory, Unread
-from meshq.interfaces import HttpHandler, Successor
-from meshq.tasks import happens, nothing
+from meshq.core.traffic.limits import MemoryBudget, ResponseBufferBudget
+from meshq.interfaces import HttpHandler, UpgradedConnection
+from meshq.tasks import noop, wait_for_event
 
-__all__ = ["Crowd", "Guest", "Limits", "Server"]
+__all__ = ["ClientContext", "ConnectionTracker", "Limits", "Server"]
 
-TURNED_AWAY = 256
+MAX_OVERFLOW_CONNECTIONS = 256
 """Most connections over the limit that are being sent a 503 at once. Further ones are just closed."""
-ARRIVING = 512
+MAX_PENDING_HANDSHAKES = 512
 """Most concurrent TLS handshakes. An honest client's takes only a moment."""
-MANY = 100
+GUARANTEED_CONNECTIONS_PER_CLIENT = 100
 """A client may keep this many busy connections even when the server is full and turns others away."""
 
-Greet = Callable[[asyncio.Transport, str | None], Guest]
+IdentifyClient = Callable[[asyncio.Transport, str | None], ClientContext]
 """Identifies a new client. The string is the client's address, if a load balancer names one."""
 
 
-class Supervised(Protocol):
+class ManagedConnection(Protocol):
     """A connection whose limits the server enforces."""
 
-    def refuse_entry(self, limit: int) -> None:
+    def reject_over_limit(self, limit: int) -> None:
         """Respond with 503, because `limit` connections are open."""
 
-    def sweep(self, now: float) -> None: ...
+    def check_timeouts(self, now: float) -> None: ...
     def drain(self) -> None: ...
     def abort(self) -> None: ...
 
 
-class Crowd:
+class ConnectionTracker:
     """The clients of servers that share their limits."""
 
     def __init__(self) -> None:
-        self.connections = ByClient[Supervised | Successor]()
-        self.new_clients = NewClients(min(ARRIVING, _open_files() // 8))
+        self.connections = ClientIndex[ManagedConnection | UpgradedConnection]()
+        self.handshakes = PendingHandshakes(min(MAX_PENDING_HANDSHAKES, _get_open_file_limit() // 8))
 
 
 class Server:
     """meshq.interfaces.HttpServer. One server may listen on several addresses, each with its own handler. The handler runs
-    inside the loop and must not block. `unread` is the room for unread answers, if clients of other protocols share it.
-    Servers with the same `crowd` share one connection limit. `http2` enables HTTP/2."""
+    inside the loop and must not block. `response_budget` is the room for unread answers, if clients of other protocols share it.
+    Servers with the same `tracker` share one connection limit. `http2_factory` enables HTTP/2."""
 
     def __init__(
         self,
         limits: Limits | None = None,
-        unread: Unread | None = None,
-        crowd: Crowd | None = None,
-        http2: Http2 | None = None,
+        response_budget: ResponseBufferBudget | None = None,
+        tracker: ConnectionTracker | None = None,
+        http2_factory: Http2Factory | None = None,
     ) -> None:
         self.limits = limits or Limits()
-        self.bodies = Memory(self.limits.max_bodies)
-        self.unread = unread or Unread(self.limits.max_bodies)
-        self.http2 = http2
+        self.body_budget = MemoryBudget(self.limits.max_buffered_bytes)
+        self.response_budget = response_budget or ResponseBufferBudget(self.limits.max_buffered_bytes)
+        self.http2_factory = http2_factory
         self.closing = False
         self._listeners: list[asyncio.Server] = []
         self._acceptors: list[Acceptor] = []
-        self._most = min(self.limits.max_connections, _open_files() // 2)
-        self._connections: dict[Supervised | Successor, None] = {}
-        crowd = crowd or Crowd()
-        self._crowd, self._new_clients = crowd.connections, crowd.new_clients
-        self._sweeper: asyncio.TimerHandle | None = None
-        self._all_gone = asyncio.Event()
+        self._max_connections = min(self.limits.max_connections, _get_open_file_limit() // 2)
+        self._connections: dict[ManagedConnection | UpgradedConnection, None] = {}
+        tracker = tracker or ConnectionTracker()
+        self._shared_connections, self._handshakes = tracker.connections, tracker.handshakes
+        self._sweep_timer: asyncio.TimerHandle | None = None
+        self._all_closed = asyncio.Event()
 
     async def listen(self, host: str, port: int, handler: HttpHandler, tls: ssl.SSLContext | None = None) -> int:
         """Serves HTTPS if `tls` is given."""
-        guest = Guest(handler)
-        return await self.greet(host, port, lambda *_: guest, None if tls is None else lambda: tls)
+        context = ClientContext(handler)
+        return await self.listen_with_context(host, port, lambda *_: context, None if tls is None else lambda: tls)
 
-    async def greet(
+    async def listen_with_context(
         self,
         host: str,
         port: int,
-        greet: Greet,
+        identify_client: IdentifyClient,
         tls: Callable[[], ssl.SSLContext] | None = None,
         *,
-        proxied: bool = False,
+        proxy_protocol: bool = False,
     ) -> int:
-        """Like `listen`, but the handler and the TLS context are chosen for each connection. `proxied`: each connection
+        """Like `listen`, but the handler and the TLS context are chosen for each connection. `proxy_protocol`: each connection
         starts with a PROXY header."""
 
-        def welcome(source: str | None) -> Connection:
-            return Connection(self, nothing, lambda transport: greet(transport, source))
+        def protocol_factory(source_address: str | None) -> Http1Connection:
+            return Http1Connection(self, noop, lambda transport: identify_client(transport, source_address))
 
-        return await self.accept(host, port, welcome, tls, proxied=proxied)
+        return await self.listen_with_protocol(host, port, protocol_factory, tls, proxy_protocol=proxy_protocol)
 
-    async def accept(
-        self, host: str, port: int, welcome: Welcome, tls: Callable[[], ssl.SSLContext] | None, *, proxied: bool = False
+    async def listen_with_protocol(
+        self,
+        host: str,
+        port: int,
+        protocol_factory: ProtocolFactory,
+        tls: Callable[[], ssl.SSLContext] | None,
+        *,
+        proxy_protocol: bool = False,
     ) -> int:
-        """Like `greet`, but `welcome` creates each connection's protocol, which must call `opened` and `lost`."""
-        if tls is not None or proxied:
-            acceptor = Acceptor(host, port, welcome, self._new_clients, tls=tls, proxied=proxied)
+        """Like `listen_with_context`, but `protocol_factory` creates each connection's protocol, which must call `on_connection_made` and `on_connection_lost`."""
+        if tls is not None or proxy_protocol:
+            acceptor = Acceptor(host, port, protocol_factory, self._handshakes, tls=tls, proxy_protocol=proxy_protocol)
             self._acceptors.append(acceptor)
             return acceptor.port
         loop = asyncio.get_running_loop()
-        listener = await loop.create_server(partial(welcome, None), host, port, backlog=BACKLOG)
+        listener = await loop.create_server(partial(protocol_factory, None), host, port, backlog=LISTEN_BACKLOG)
         self._listeners.append(listener)
         return int(listener.sockets[0].getsockname()[1])
 
@@ -122,31 +128,31 @@ class Server:
         for acceptor in self._acceptors:
             acceptor.stop()
 
-    async def close(self, timeout: float, unused: float = 0.0) -> None:
-        """Idempotent. Idle connections stay open for `unused` seconds: a request that arrives in that time is told in
+    async def close(self, timeout: float, idle_grace: float = 0.0) -> None:
+        """Idempotent. Idle connections stay open for `idle_grace` seconds: a request that arrives in that time is told in
         its answer that the connection ends, while one still in transit afterwards is lost."""
         self.closing = True
         self.stop_listening()
         await asyncio.gather(*(acceptor.close() for acceptor in self._acceptors))
-        until = self.now() + timeout
-        if unused:
+        deadline = self.now() + timeout
+        if idle_grace:
             for connection in list(self._connections):
-                if not isinstance(connection, Connection):  # its protocol can announce the end
+                if not isinstance(connection, Http1Connection):  # its protocol can announce the end
                     connection.drain()
-            await self._emptied(min(unused, timeout))
+            await self._wait_all_closed(min(idle_grace, timeout))
         for connection in list(self._connections):
             connection.drain()
-        if not await self._emptied(until - self.now()):
+        if not await self._wait_all_closed(deadline - self.now()):
             for connection in list(self._connections):
                 connection.abort()
-            await self._emptied(1.0)
-        if self._sweeper is not None:
-            self._sweeper.cancel()
-            self._sweeper = None
+            await self._wait_all_closed(1.0)
+        if self._sweep_timer is not None:
+            self._sweep_timer.cancel()
+            self._sweep_timer = None
 
-    async def _emptied(self, timeout: float) -> bool:
-        self._all_gone.clear()
-        return not self._connections or await happens(self._all_gone, timeout)
+    async def _wait_all_closed(self, timeout: float) -> bool:
+        self._all_closed.clear()
+        return not self._connections or await wait_for_event(self._all_closed, timeout)
 
     @cached_property
     def _loop(self) -> asyncio.AbstractEventLoop:
@@ -156,81 +162,90 @@ class Server:
     def now(self) -> float:
         return self._loop.time()
 
-    def soon(self, callback: Callable[[], None]) -> None:
+    def call_soon(self, callback: Callable[[], None]) -> None:
         self._loop.call_soon(callback)
 
-    def opened(self, connection: Supervised, client: str) -> None:
-        full = len(self._crowd) >= self._most and not self._make_room(client)
-        if full and len(self._crowd) >= self._most + TURNED_AWAY:
+    def on_connection_made(self, connection: ManagedConnection, client: str) -> None:
+        is_full = len(self._shared_connections) >= self._max_connections and not self._evict_connections(client)
+        if is_full and len(self._shared_connections) >= self._max_connections + MAX_OVERFLOW_CONNECTIONS:
             connection.abort()
             return
         self._connections[connection] = None
-        self._crowd.add(connection, client)
-        if self._sweeper is None:
-            self._sweeper = asyncio.get_running_loop().call_later(self.limits.sweep_interval, self._sweep)
-        if full:
-            connection.refuse_entry(self._most)
+        self._shared_connections.add(connection, client)
+        if self._sweep_timer is None:
+            self._sweep_timer = asyncio.get_running_loop().call_later(self.limits.sweep_interval, self._sweep)
+        if is_full:
+            connection.reject_over_limit(self._max_connections)
 
-    def _make_room(self, client: str) -> bool:
+    def _evict_connections(self, client: str) -> bool:
         """Close old connections if that makes room for one more: first the unused ones of the client that has the most,
         then any unused ones, then that client's busy ones. So no client can lock others out by opening many
         connections, or by keeping more than MANY busy. A client with more than MANY takes no room from clients with
         fewer."""
-        over = len(self._crowd) - self._most + 1
-        own, largest = self._crowd.of(client), self._crowd.largest()
-        closed = list(islice(_unused(largest), over))
-        if len(closed) < over and len(own) <= MANY:
-            closed = list(islice(_unused(self._crowd), over))
-        if len(closed) < over and len(largest) > max(MANY, 2 * len(own)):
-            closed = list(islice(largest, over))
-        if len(closed) < over:
+        excess = len(self._shared_connections) - self._max_connections + 1
+        client_connections, largest_group = (
+            self._shared_connections.get_items(client),
+            self._shared_connections.get_largest_group(),
+        )
+        evicted = list(islice(_filter_evictable(largest_group), excess))
+        if len(evicted) < excess and len(client_connections) <= GUARANTEED_CONNECTIONS_PER_CLIENT:
+            evicted = list(islice(_filter_evictable(self._shared_connections), excess))
+        if len(evicted) < excess and len(largest_group) > max(
+            GUARANTEED_CONNECTIONS_PER_CLIENT, 2 * len(client_connections)
+        ):
+            evicted = list(islice(largest_group, excess))
+        if len(evicted) < excess:
             return False
-        for connection in closed:
-            self._crowd.remove(connection)
+        for connection in evicted:
+            self._shared_connections.remove(connection)
             connection.abort()
         return True
 
-    def succeeded(self, connection: Connection, by: Successor) -> None:
+    def on_connection_upgraded(self, connection: Http1Connection, upgraded: UpgradedConnection) -> None:
         self._connections.pop(connection, None)
-        self._connections[by] = None
-        self._crowd.add(by, self._crowd.remove(connection))
-        by.ended(self.lost)
+        self._connections[upgraded] = None
+        self._shared_connections.add(upgraded, self._shared_connections.remove(connection))
+        upgraded.on_close(self.on_connection_lost)
 
-    def lost(self, connection: Supervised | Successor) -> None:
+    def on_connection_lost(self, connection: ManagedConnection | UpgradedConnection) -> None:
         self._connections.pop(connection, None)
-        self._crowd.remove(connection)
+        self._shared_connections.remove(connection)
         if not self._connections:
-            self._all_gone.set()
+            self._all_closed.set()
 
     def _sweep(self) -> None:
         now = self.now()
         for connection in list(self._connections):
-            connection.sweep(now)
-        if self.limits.max_unfinished is not None:
-            self._refuse_slow(now, self.limits.max_unfinished)
+            connection.check_timeouts(now)
+        if self.limits.max_slow_request_bytes is not None:
+            self._reject_slow_requests(now, self.limits.max_slow_request_bytes)
         # Without connections there is nothing to check.
         loop = asyncio.get_running_loop()
-        self._sweeper = loop.call_later(self.limits.sweep_interval, self._sweep) if self._connections else None
+        self._sweep_timer = loop.call_later(self.limits.sweep_interval, self._sweep) if self._connections else None
 
-    def _refuse_slow(self, now: float, most: int) -> None:
-        """Refuse the largest slowly arriving requests while they hold more than `most` bytes together."""
-        slow: dict[HttpConnection, int] = {}
-        for each in self._crowd:
-            if isinstance(each, HttpConnection) and (size := each.unfinished(now)):
-                slow[each] = size
-        over = sum(slow.values()) - most
-        for connection in sorted(slow, key=slow.__getitem__, reverse=True):
-            if over <= 0:
+    def _reject_slow_requests(self, now: float, max_bytes: int) -> None:
+        """Refuse the largest slowly arriving requests while they hold more than `max_bytes` bytes together."""
+        slow_bytes: dict[HttpConnection, int] = {}
+        for candidate in self._shared_connections:
+            if isinstance(candidate, HttpConnection) and (size := candidate.count_slow_request_bytes(now)):
+                slow_bytes[candidate] = size
+        excess = sum(slow_bytes.values()) - max_bytes
+        for connection in sorted(slow_bytes, key=slow_bytes.__getitem__, reverse=True):
+            if excess <= 0:
                 return
-            over -= slow[connection]
-            connection.refuse_rest()
+            excess -= slow_bytes[connection]
+            connection.reject_slow_requests()
 
 
-def _unused(connections: Iterable[Supervised | Successor]) -> Iterable[Supervised | Successor]:
-    return (each for each in connections if isinstance(each, HttpConnection) and each.makes_way)
+def _filter_evictable(
+    connections: Iterable[ManagedConnection | UpgradedConnection],
+) -> Iterable[ManagedConnection | UpgradedConnection]:
+    return (
+        connection for connection in connections if isinstance(connection, HttpConnection) and connection.is_evictable
+    )
 
 
-def _open_files() -> int:
+def _get_open_file_limit() -> int:
     """The number of files, and so of connections, that this process may open."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return sys.maxsize if soft == resource.RLIM_INFINITY else soft

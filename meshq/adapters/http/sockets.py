@@ -21,53 +21,57 @@ _HEADER = struct.Struct("=IHHII")  # length, type, flags, sequence, port
 _REQUEST = struct.Struct("=BBBBI")  # family, protocol, extensions, padding, states
 _PORTS = struct.Struct("!HH")  # source, destination; their addresses follow, then interface and cookie
 _ANY_INTERFACE_AND_COOKIE = struct.pack("=III", 0, 0xFFFFFFFF, 0xFFFFFFFF)
-_INODE_AT = 16 + 4 + 48 + 16  # after both headers, the socket's id, and expires, rqueue, wqueue, uid
+_INODE_OFFSET = 16 + 4 + 48 + 16  # after both headers, the socket's id, and expires, rqueue, wqueue, uid
 
 _QUICKACK = getattr(socket, "TCP_QUICKACK", None)
 """Only Linux has this switch. Other systems wait less."""
 
 
-def peer_is_gone(sock: Any) -> bool:
+def is_peer_closed(sock: Any) -> bool:
     """True only if the other process has surely closed its socket. After a FIN a client may be gone, or may wait for
     its answer; on the wire both look alike."""
     try:
-        ours, theirs = sock.getsockname()[0], sock.getpeername()[0]
-        if ours != theirs and theirs != "::1" and not theirs.startswith("127."):
+        local_address, peer_address = sock.getsockname()[0], sock.getpeername()[0]
+        if local_address != peer_address and peer_address != "::1" and not peer_address.startswith("127."):
             return False  # this kernel knows nothing about another host's socket
-        return _peer_inode(sock) == 0
+        return _get_peer_inode(sock) == 0
     except FileNotFoundError:
         return True
     except (OSError, AttributeError, struct.error):
         return False
 
 
-def accepted(client: socket.socket) -> bool | None:
+def is_accepted(client: socket.socket) -> bool | None:
     """Whether the server has accepted this connection; None if that is unknown. Before that, a client can already send,
     and the data wait in the kernel."""
     try:
-        return _peer_inode(client) > 0
+        return _get_peer_inode(client) > 0
     except (OSError, AttributeError, struct.error):
         return None
 
 
-def _peer_inode(sock: Any) -> int:
+def _get_peer_inode(sock: Any) -> int:
     """0 if no process has the socket open. Raises FileNotFoundError if there is no such socket, other OSErrors if the
     kernel does not tell."""
-    theirs, ours = sock.getpeername(), sock.getsockname()
-    about = _REQUEST.pack(sock.family, socket.IPPROTO_TCP, 0, 0, 0xFFFFFFFF) + _PORTS.pack(theirs[1], ours[1])
-    about += b"".join(socket.inet_pton(sock.family, host).ljust(16, b"\0") for host in (theirs[0], ours[0]))
-    about += _ANY_INTERFACE_AND_COOKIE
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as kernel:
-        kernel.setblocking(False)  # the kernel answers during the send
-        kernel.send(_HEADER.pack(_HEADER.size + len(about), _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST, 1, 0) + about)
-        answer = kernel.recv(4096)
-    if _HEADER.unpack_from(answer)[1] == _NLMSG_ERROR:
-        code = -struct.unpack_from("=i", answer, _HEADER.size)[0]
+    peer_address, local_address = sock.getpeername(), sock.getsockname()
+    request = _REQUEST.pack(sock.family, socket.IPPROTO_TCP, 0, 0, 0xFFFFFFFF) + _PORTS.pack(
+        peer_address[1], local_address[1]
+    )
+    request += b"".join(
+        socket.inet_pton(sock.family, host).ljust(16, b"\0") for host in (peer_address[0], local_address[0])
+    )
+    request += _ANY_INTERFACE_AND_COOKIE
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as netlink:
+        netlink.setblocking(False)  # the kernel answers during the send
+        netlink.send(_HEADER.pack(_HEADER.size + len(request), _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST, 1, 0) + request)
+        response = netlink.recv(4096)
+    if _HEADER.unpack_from(response)[1] == _NLMSG_ERROR:
+        code = -struct.unpack_from("=i", response, _HEADER.size)[0]
         raise OSError(code, os.strerror(code))
-    return int(struct.unpack_from("=I", answer, _INODE_AT)[0])
+    return int(struct.unpack_from("=I", response, _INODE_OFFSET)[0])
 
 
-def unread(transport: asyncio.Transport) -> Iterator[bytes]:
+def read_remaining(transport: asyncio.Transport) -> Iterator[bytes]:
     """The bytes that arrived before the peer reset the connection; none over TLS. Call this in `connection_lost`, while
     the socket is still open."""
     sock = transport.get_extra_info("socket")
@@ -77,14 +81,14 @@ def unread(transport: asyncio.Transport) -> Iterator[bytes]:
                 yield data
 
 
-def end_writing(transport: asyncio.Transport) -> None:
+def half_close(transport: asyncio.Transport) -> None:
     """Half-close the connection, and keep reading. Does nothing over TLS, which has no half-close."""
     if transport.can_write_eof() and not transport.is_closing():
         with suppress(OSError):  # the client has reset the connection, and the event loop has not seen it yet
             transport.write_eof()
 
 
-def acknowledge(transport: asyncio.Transport) -> None:
+def send_quick_ack(transport: asyncio.Transport) -> None:
     """Acknowledge all received bytes now. TCP_QUICKACK lasts only until the next send.
 
     Some servers write the head and the body separately, and leave Nagle's algorithm on (RFC 896; Django's runserver,

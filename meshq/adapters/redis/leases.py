@@ -10,25 +10,25 @@ import random
 from contextlib import suppress
 from typing import NamedTuple
 
-from meshq.adapters.redis.change_log import Base, MeshMoment, MeshSlot, earliest, named
-from meshq.adapters.redis.scripts import FunctionCall, Keys, ScriptRunner, said
+from meshq.adapters.redis.change_log import ChangeLog, LogCursor, MeshState, format_subjects, get_earliest_ms
+from meshq.adapters.redis.scripts import FunctionCall, RegistryKeys, ScriptRunner, mark_reported_call
 from meshq.core.registry.instances import (
-    FORGET_AFTER_MS,
-    GUARD_AFTER_RETURN_MS,
-    PAUSE_KEPT_MS,
+    DOWN_RETENTION_MS,
+    EVICTION_GRACE_MS,
+    LEASE_TTL_MS,
+    PAUSE_RETENTION_MS,
     SECOND_MS,
-    TTL_MS,
-    allowance,
-    given_up_at,
-    holds,
+    eviction_limit,
+    eviction_time_ms,
+    should_self_preserve,
 )
-from meshq.interfaces import RegistryAway
+from meshq.interfaces import RegistryUnavailableError
 
-MOST_SWEEPS = 3
-"""Most consecutive sweeps within one `Sweep.look`."""
+MAX_CONSECUTIVE_SWEEPS = 3
+"""Most consecutive sweeps within one `LeaseSweeper.read_changes`."""
 
 
-class Late(NamedTuple):
+class EvictionCandidate(NamedTuple):
     """An instance that could be given up."""
 
     service: str
@@ -36,85 +36,109 @@ class Late(NamedTuple):
     deadline_ms: int
     ttl_ms: int
 
-    def given_up_at(self, held: bool, quiet_ms: int) -> int:
-        return given_up_at(self.deadline_ms - self.ttl_ms, self.deadline_ms, self.ttl_ms, held=held, quiet_ms=quiet_ms)
+    def get_eviction_time_ms(self, self_preservation: bool, guard_until_ms: int) -> int:
+        return eviction_time_ms(
+            self.deadline_ms - self.ttl_ms,
+            self.deadline_ms,
+            self.ttl_ms,
+            self_preservation=self_preservation,
+            grace_until_ms=guard_until_ms,
+        )
 
 
-class Sweep:
-    def __init__(self, calls: ScriptRunner, keys: Keys, slot: MeshSlot, ttl_ms: int) -> None:
-        self._calls = calls
+class LeaseSweeper:
+    def __init__(self, scripts: ScriptRunner, keys: RegistryKeys, change_log: ChangeLog, ttl_ms: int) -> None:
+        self._scripts = scripts
         self._keys = keys
-        self.slot = slot
-        self.guard_ms = GUARD_AFTER_RETURN_MS * ttl_ms // TTL_MS
+        self.change_log = change_log
+        self.eviction_guard_ms = EVICTION_GRACE_MS * ttl_ms // LEASE_TTL_MS
         """No instance is given up for this long after Redis restarted or was replaced, or after an instance renewed an
         expired lease."""
 
-    async def look(self, service: str = "", since: Base | None = None) -> MeshMoment:
-        """`MeshSlot.look`, preceded by the sweeps that are due, if it is this process's turn."""
-        seen = await self.slot.look(service, since)
-        for _ in range(MOST_SWEEPS):
-            if seen.due_ms != 0:
+    async def read_changes(self, service: str = "", since: LogCursor | None = None) -> MeshState:
+        """`ChangeLog.read_changes`, preceded by the sweeps that are due, if it is this process's turn."""
+        state = await self.change_log.read_changes(service, since)
+        for _ in range(MAX_CONSECUTIVE_SWEEPS):
+            if state.sweep_due_ms != 0:
                 break
-            await self.sweep(seen.now_ms)
-            seen = await self.slot.look(since=since)
-        return seen
+            await self.sweep(state.now_ms)
+            state = await self.change_log.read_changes(since=since)
+        return state
 
     async def sweep(self, now_ms: int) -> None:
-        services = (await self.slot.look(since=Base())).what
-        args = (self.guard_ms, FORGET_AFTER_MS, PAUSE_KEPT_MS)
-        told = await self._calls.run_each(
+        services = (await self.change_log.read_changes(since=LogCursor())).subjects
+        args = (self.eviction_guard_ms, DOWN_RETENTION_MS, PAUSE_RETENTION_MS)
+        raw_replies = await self._scripts.run_skipping_invalid(
             [FunctionCall("service/sweep", self._keys.with_policy(name), args) for name in services]
         )
-        found = {name: answer for name, answer in zip(services, told, strict=True) if answer is not None}
-        answers = found.values()
-        changed = {name: set(map(_text, answer[0])) for name, answer in found.items()}
-        leases, expired = (sum(answer[n] for answer in answers) for n in (1, 2))
-        held = holds(leases, expired)
-        returned = max((answer[6] for answer in answers if answer[6] <= answer[7]), default=0)
-        quiet_ms = returned + self.guard_ms if returned else 0
-        late = [
-            Late(name, _text(ident), deadline, ttl)
-            for name, answer in found.items()
-            for ident, deadline, ttl in zip(*(iter(answer[5]),) * 3, strict=True)
+        replies_by_service = {
+            name: reply for name, reply in zip(services, raw_replies, strict=True) if reply is not None
+        }
+        replies = replies_by_service.values()
+        changed = {name: set(map(_decode_instance_id, reply[0])) for name, reply in replies_by_service.items()}
+        lease_count, expired_count = (sum(reply[n] for reply in replies) for n in (1, 2))
+        in_preservation = should_self_preserve(lease_count, expired_count)
+        recovered_at_ms = max((reply[6] for reply in replies if reply[6] <= reply[7]), default=0)
+        guard_until_ms = recovered_at_ms + self.eviction_guard_ms if recovered_at_ms else 0
+        candidates = [
+            EvictionCandidate(name, _decode_instance_id(instance_id), deadline, ttl)
+            for name, reply in replies_by_service.items()
+            for instance_id, deadline, ttl in zip(*(iter(reply[5]),) * 3, strict=True)
         ]
-        due = [one for one in late if now_ms >= one.given_up_at(held, quiet_ms)]
-        gone, given_up_ms = await self._give_up(due, leases)
-        for one in gone:
-            changed[one.service].add(one.instance)
-        guarded = any(answer[4] for answer in answers) or (bool(late) and now_ms < quiet_ms)
-        holding = guarded or holds(leases - len(gone), expired - len(gone))
-        what = [word for name, idents in changed.items() for word in named(name, sorted(idents))]
-        nobody = [name for name, answer in found.items() if not answer[8]]
-        moments = [answer[3] for answer in answers]
-        if len(gone) < len(late) or nobody:  # the next sweep decides about the rest, and may find more such names
-            moments.append(now_ms + SECOND_MS)
-        await self.slot.swept(what, earliest(moments), holding, nobody)
-        told_ms = {name: answer[7] for name, answer in found.items()} | given_up_ms
-        with suppress(RegistryAway):  # if this fails, the next sweep repeats it
-            await self._calls.run_each(
-                [said(self._keys, name, told_ms[name], sorted(idents)) for name, idents in changed.items() if idents]
+        due_candidates = [
+            candidate
+            for candidate in candidates
+            if now_ms >= candidate.get_eviction_time_ms(in_preservation, guard_until_ms)
+        ]
+        evicted, evicted_at_ms = await self._evict(due_candidates, lease_count)
+        for candidate in evicted:
+            changed[candidate.service].add(candidate.instance)
+        is_guarded = any(reply[4] for reply in replies) or (bool(candidates) and now_ms < guard_until_ms)
+        self_preservation = is_guarded or should_self_preserve(lease_count - len(evicted), expired_count - len(evicted))
+        subjects = [
+            subject for name, instance_ids in changed.items() for subject in format_subjects(name, sorted(instance_ids))
+        ]
+        empty_services = [name for name, reply in replies_by_service.items() if not reply[8]]
+        due_times_ms = [reply[3] for reply in replies]
+        if (
+            len(evicted) < len(candidates) or empty_services
+        ):  # the next sweep decides about the rest, and may find more such names
+            due_times_ms.append(now_ms + SECOND_MS)
+        await self.change_log.finish_sweep(subjects, get_earliest_ms(due_times_ms), self_preservation, empty_services)
+        reported_until_ms = {name: reply[7] for name, reply in replies_by_service.items()} | evicted_at_ms
+        with suppress(RegistryUnavailableError):  # if this fails, the next sweep repeats it
+            await self._scripts.run_skipping_invalid(
+                [
+                    mark_reported_call(self._keys, name, reported_until_ms[name], sorted(instance_ids))
+                    for name, instance_ids in changed.items()
+                    if instance_ids
+                ]
             )
 
-    async def _give_up(self, due: list[Late], leases: int) -> tuple[list[Late], dict[str, int]]:
+    async def _evict(
+        self, due_candidates: list[EvictionCandidate], lease_count: int
+    ) -> tuple[list[EvictionCandidate], dict[str, int]]:
         """Give up as many instances as the limit allows, chosen at random so that no service loses all of its instances
         at once. Returns those given up, and for each service the time at which that happened."""
-        if not due:
+        if not due_candidates:
             return [], {}
-        allowed = await self.slot.allow(len(due), allowance(leases))
-        chosen = random.sample(due, allowed)
-        ids: dict[str, list[str]] = {}
-        for one in chosen:
-            ids.setdefault(one.service, []).append(one.instance)
-        answers = await self._calls.run_each(
+        allowed = await self.change_log.reserve_evictions(len(due_candidates), eviction_limit(lease_count))
+        chosen = random.sample(due_candidates, allowed)
+        ids_by_service: dict[str, list[str]] = {}
+        for candidate in chosen:
+            ids_by_service.setdefault(candidate.service, []).append(candidate.instance)
+        replies = await self._scripts.run_skipping_invalid(
             [
-                FunctionCall("service/give_up", self._keys.service(name), (self.guard_ms, *given_up))
-                for name, given_up in ids.items()
+                FunctionCall("service/give_up", self._keys.service(name), (self.eviction_guard_ms, *instance_ids))
+                for name, instance_ids in ids_by_service.items()
             ]
         )
-        at = {name: when for name, when in zip(ids, answers, strict=True) if when is not None}
-        return [one for one in chosen if one.service in at], at
+        evicted_at_ms = {
+            name: time_ms for name, time_ms in zip(ids_by_service, replies, strict=True) if time_ms is not None
+        }
+        return [candidate for candidate in chosen if candidate.service in evicted_at_ms], evicted_at_ms
 
 
-def _text(ident: bytes) -> str:
+def _decode_instance_id(instance_id: bytes) -> str:
     """An id that is not UTF-8 matches no instance."""
-    return ident.decode(errors="replace")
+    return instance_id.decode(errors="replace")

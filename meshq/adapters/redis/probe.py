@@ -13,15 +13,15 @@ from typing import Any
 import msgpack
 from redis.exceptions import NoPermissionError, RedisError, ResponseError
 
-from meshq.adapters.redis.connection import RedisCommand, RedisConnection, Tls, connect
-from meshq.adapters.redis.scripts import function, library, library_name
-from meshq.adapters.redis.url import FAILURES, RedisUrl, explain, is_generic_error
-from meshq.core.diagnostics.findings import Finding, Health, good, some
+from meshq.adapters.redis.connection import RedisCommand, RedisConnection, TlsContextFactory, connect
+from meshq.adapters.redis.scripts import build_library, function_name, library_name
+from meshq.adapters.redis.url import REDIS_ERRORS, RedisUrl, describe_error, is_generic_error
+from meshq.core.diagnostics.findings import CheckStatus, Finding, abbreviate_list, good_finding
 
 TIMEOUT_SECONDS = 10.0
 LARGE_VALUE_BYTES = 4 * 2**20
 """The default of MESHQ_MAX_BODY."""
-KEY = "<key>"
+KEY_PLACEHOLDER = "<key>"
 COMMANDS = (
     "PING",
     "TIME",
@@ -37,28 +37,28 @@ COMMANDS = (
 _SERVER_HINT = "meshq needs Redis 7 or later, or Valkey, with these commands enabled (see rename-command in redis.conf)"
 
 
-async def probe_redis(url: RedisUrl, tls: Tls | None, mesh: str) -> list[Finding]:
+async def probe_redis(url: RedisUrl, tls: TlsContextFactory | None, mesh: str) -> list[Finding]:
     """Return one finding for each group of operations.
 
     Raises:
         OSError: Redis is unavailable, is a replica, or rejects the login.
     """
-    link = connect(url, TIMEOUT_SECONDS, tls, single=True)
-    probe = _Probe(link, url, mesh)
+    connection = connect(url, TIMEOUT_SECONDS, tls, single_connection=True)
+    probe = _Probe(connection, url, mesh)
     try:
-        findings = [await probe.commands()]
-        if findings[0].health is Health.GOOD:
-            findings += [*await probe.functions(), await probe.large_value()]
+        findings = [await probe.check_commands()]
+        if findings[0].status is CheckStatus.GOOD:
+            findings += [*await probe.check_functions(), await probe.check_large_value()]
         return findings
-    except FAILURES as error:
-        raise OSError(explain(error, url, TIMEOUT_SECONDS)) from error
+    except REDIS_ERRORS as error:
+        raise OSError(describe_error(error, url, TIMEOUT_SECONDS)) from error
     finally:
-        await link.close()
+        await connection.close()
 
 
 class _Probe:
-    def __init__(self, link: RedisConnection, url: RedisUrl, mesh: str) -> None:
-        self._link = link
+    def __init__(self, connection: RedisConnection, url: RedisUrl, mesh: str) -> None:
+        self._connection = connection
         self._url = url
         self._name = f"check_{secrets.token_hex(4)}"
         self._keys = (
@@ -68,53 +68,63 @@ class _Probe:
         )
         """One key for each prefix: the mesh's records, a service's records, and the store."""
 
-    async def commands(self) -> Finding:
+    async def check_commands(self) -> Finding:
         # Nothing is written before it is certain that it can be deleted.
-        errors = await self._errors([RedisCommand(key, ("DEL", key)) for key in self._keys])
-        lines = [line.split() for group in COMMANDS for line in f"{group}; DEL {KEY}".split(";")]
-        errors = errors or await self._errors(
-            [RedisCommand(key, [key if word == KEY else word for word in line]) for key in self._keys for line in lines]
+        errors = await self._collect_errors([RedisCommand(key, ("DEL", key)) for key in self._keys])
+        lines = [line.split() for group in COMMANDS for line in f"{group}; DEL {KEY_PLACEHOLDER}".split(";")]
+        errors = errors or await self._collect_errors(
+            [
+                RedisCommand(key, [key if arg == KEY_PLACEHOLDER else arg for arg in line])
+                for key in self._keys
+                for line in lines
+            ]
         )
-        return self._finding("run every command on the mesh's keys", errors)
+        return self._build_finding("run every command on the mesh's keys", errors)
 
-    async def functions(self) -> list[Finding]:
+    async def check_functions(self) -> list[Finding]:
         errors = await self._call_functions(library_name())
         # Both commands fail with ERR if the user may run them: the library is empty, and the name is unknown.
-        load, delete = await self._ask([self._command("LOAD", ""), self._command("DELETE", self._name)])
+        load, delete = await self._execute(
+            [self._function_command("LOAD", ""), self._function_command("DELETE", self._name)]
+        )
         denied = []
         if isinstance(load, NoPermissionError):
-            denied.append(self._finding("load meshq's functions", {"FUNCTION LOAD": load}))
+            denied.append(self._build_finding("load meshq's functions", {"FUNCTION LOAD": load}))
         if not any(map(is_generic_error, errors.values())):  # they are loaded (see lua/errors.lua), until an upgrade
-            warnings = [finding._replace(health=Health.WARNING) for finding in denied]
-            return [self._finding("run meshq's functions", errors), *warnings]
+            warnings = [finding._replace(status=CheckStatus.WARNING) for finding in denied]
+            return [self._build_finding("run meshq's functions", errors), *warnings]
         if denied:
             return denied
         if isinstance(delete, NoPermissionError):
             hint = "they are not loaded yet, and this user could not delete a test copy: check as an administrator"
-            return [Finding(Health.WARNING, "meshq's functions were not tested", hint)]
+            return [Finding(CheckStatus.WARNING, "meshq's functions were not tested", hint)]
         try:
-            errors = await self._errors([self._command("LOAD", library().replace(library_name(), self._name))])
-            return [self._finding("load and run meshq's functions", errors or await self._call_functions(self._name))]
+            errors = await self._collect_errors(
+                [self._function_command("LOAD", build_library().replace(library_name(), self._name))]
+            )
+            return [
+                self._build_finding("load and run meshq's functions", errors or await self._call_functions(self._name))
+            ]
         finally:
-            await self._ask([self._command("DELETE", self._name)])
+            await self._execute([self._function_command("DELETE", self._name)])
 
-    async def large_value(self) -> Finding:
+    async def check_large_value(self) -> Finding:
         """Send a value of the size of a stored response. Redis closes the connection if it exceeds a limit."""
         operation = f"transfer a value of {LARGE_VALUE_BYTES // 2**20} MiB"
-        with suppress(*FAILURES):
-            if not await self._errors([RedisCommand(self._keys[-1], ("PING", bytes(LARGE_VALUE_BYTES)))]):
-                return good(f"can {operation}")
+        with suppress(*REDIS_ERRORS):
+            if not await self._collect_errors([RedisCommand(self._keys[-1], ("PING", bytes(LARGE_VALUE_BYTES)))]):
+                return good_finding(f"can {operation}")
         hint = "raise proto-max-bulk-len and client-query-buffer-limit in redis.conf, or lower MESHQ_MAX_BODY"
-        return Finding(Health.WARNING, f"cannot {operation}", hint)
+        return Finding(CheckStatus.WARNING, f"cannot {operation}", hint)
 
-    def _command(self, subcommand: str, argument: str) -> RedisCommand:
+    def _function_command(self, subcommand: str, argument: str) -> RedisCommand:
         """A FUNCTION command for the server that runs `_call_functions`."""
         return RedisCommand(self._keys[-1], ("FUNCTION", subcommand, argument))
 
     async def _call_functions(self, prefix: str) -> dict[str, RedisError]:
         key = self._keys[-1]
-        put, get = (function(f"store/{name}").replace(library_name(), prefix) for name in ("put", "get"))
-        return await self._errors(
+        put, get = (function_name(f"store/{name}").replace(library_name(), prefix) for name in ("put", "get"))
+        return await self._collect_errors(
             [
                 RedisCommand(key, ("FCALL", put, 1, key, msgpack.packb(["1", 60_000]))),
                 RedisCommand(key, ("FCALL_RO", get, 1, key, msgpack.packb([]))),
@@ -122,22 +132,22 @@ class _Probe:
             ]
         )
 
-    async def _errors(self, commands: Sequence[RedisCommand]) -> dict[str, RedisError]:
+    async def _collect_errors(self, commands: Sequence[RedisCommand]) -> dict[str, RedisError]:
         """Run the commands in one round trip. Returns the errors by command name."""
-        replies = zip(commands, await self._ask(commands), strict=True)
-        return {command.words[0]: reply for command, reply in replies if isinstance(reply, ResponseError)}
+        replies = zip(commands, await self._execute(commands), strict=True)
+        return {command.args[0]: reply for command, reply in replies if isinstance(reply, ResponseError)}
 
-    async def _ask(self, commands: Sequence[RedisCommand]) -> list[Any]:
+    async def _execute(self, commands: Sequence[RedisCommand]) -> list[Any]:
         async with asyncio.timeout(TIMEOUT_SECONDS):
-            return await self._link.ask(commands)
+            return await self._connection.execute(commands)
 
-    def _finding(self, operation: str, errors: dict[str, RedisError]) -> Finding:
+    def _build_finding(self, operation: str, errors: dict[str, RedisError]) -> Finding:
         if not errors:
-            return good(f"can {operation}")
-        first = next(iter(errors.values()))
-        hint = explain(first, self._url, TIMEOUT_SECONDS)
-        if is_generic_error(first):
+            return good_finding(f"can {operation}")
+        first_error = next(iter(errors.values()))
+        hint = describe_error(first_error, self._url, TIMEOUT_SECONDS)
+        if is_generic_error(first_error):
             hint = f"{hint.rstrip()}; {_SERVER_HINT}"
-        elif isinstance(first, NoPermissionError):
+        elif isinstance(first_error, NoPermissionError):
             hint += "; `meshq check` needs those of an administrator or of meshq-control"
-        return Finding(Health.BAD, f"cannot {operation}: {some(errors, 10)} failed", hint)
+        return Finding(CheckStatus.BAD, f"cannot {operation}: {abbreviate_list(errors, 10)} failed", hint)

@@ -26,23 +26,30 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 from uuid import uuid4
 
-from meshq.adapters.redis.batching import RedisTurns
-from meshq.adapters.redis.connection import Tls
-from meshq.adapters.redis.url import Password, parse
-from meshq.core.delivery.idempotency import LARGE_RESPONSE_BYTES, WINDOW, Keeping, Key, kept_answer, response_quota
-from meshq.interfaces import LastTry, Once, OnceState, RequestRecord, StoreAway
+from meshq.adapters.redis.batching import RedisBatcher
+from meshq.adapters.redis.connection import TlsContextFactory
+from meshq.adapters.redis.url import Password, parse_redis_url
+from meshq.core.delivery.idempotency import (
+    KEY_TTL_SECONDS,
+    LARGE_RESPONSE_BYTES,
+    IdempotencyKey,
+    RetentionLimits,
+    is_storable,
+    response_quota,
+)
+from meshq.interfaces import ClaimState, FailedAttempt, IdempotencyClaim, RequestRecord, StoreUnavailableError
 
 logger = logging.getLogger(__name__)
 
-CALL_SECONDS = 1.0
-"""The timeout of one operation; `done` and `completed` may take twice as long. While Redis is known to be away,
+CALL_TIMEOUT_SECONDS = 1.0
+"""The timeout of one operation; `complete_key` and `put_result` may take twice as long. While Redis is known to be away,
 operations fail at once."""
 TRANSFER_TIMEOUT_FACTOR = 10
 """How many times longer the transfer of a large response may take."""
-REFERENCE = b"@"
+REFERENCE_PREFIX = b"@"
 """Starts a reference to a large response. An encoded response starts with a hex digit."""
-ROOM, BYTES = "room", "bytes"
-EVICTED = "Redis was full and deleted keys, so meshq cannot know whether this call was handled before: set the server's maxmemory-policy to noeviction"
+QUOTA_HASH_TAG, BYTES_QUOTA = "room", "bytes"
+EVICTED_MESSAGE = "Redis was full and deleted keys, so meshq cannot know whether this call was handled before: set the server's maxmemory-policy to noeviction"
 
 
 class RedisStore:
@@ -53,184 +60,222 @@ class RedisStore:
         url: str,
         mesh: str,
         *,
-        tls: Tls | None = None,
+        tls: TlsContextFactory | None = None,
         password: Password | None = None,
-        keeping: Keeping | None = None,
-        seconds: float = CALL_SECONDS,
+        retention: RetentionLimits | None = None,
+        timeout: float = CALL_TIMEOUT_SECONDS,
     ) -> None:
-        self._turns = RedisTurns(parse(url, password), seconds, tls)
-        self._transfers = RedisTurns(parse(url, password), seconds * TRANSFER_TIMEOUT_FACTOR, tls)
+        self._batcher = RedisBatcher(parse_redis_url(url, password), timeout, tls)
+        self._transfer_batcher = RedisBatcher(parse_redis_url(url, password), timeout * TRANSFER_TIMEOUT_FACTOR, tls)
         self._transfer_lock = asyncio.Lock()
         self._prefix = f"meshq:{mesh}"
-        self._keeping = keeping or Keeping()
+        self._retention = retention or RetentionLimits()
 
     async def open(self) -> None:
         """Check whether Redis answers. If not, a probe waits for it in the background."""
-        await self._turns.open()
+        await self._batcher.open()
 
     async def close(self) -> None:
-        await self._turns.close()
-        await self._transfers.close()
+        await self._batcher.close()
+        await self._transfer_batcher.close()
 
-    async def once(self, key: Key, owner: str, lease: float, lost_ms: int = 0) -> Once:
-        args = (key.digest, key.each, owner, _ms(lease), lost_ms)
-        ((state, *more),) = await self._turns.call("once", key.service, self._once(key), args)
+    async def claim_key(
+        self, key: IdempotencyKey, owner: str, lease_seconds: float, lost_claim_expiry_ms: int = 0
+    ) -> IdempotencyClaim:
+        args = (key.digest, key.per_digest, owner, _to_ms(lease_seconds), lost_claim_expiry_ms)
+        ((state, *details),) = await self._batcher.call("once", key.service, self._idempotency_keys(key), args)
         if state == b"evicted":
-            raise StoreAway(EVICTED)
-        match OnceState(state.decode()):
-            case OnceState.DONE if more[0].startswith(REFERENCE):
-                status, _, response_id = more[0].removeprefix(REFERENCE).decode().partition(":")
-                (answer,) = await self._transfer("get", key.service, [self._response_key(key, response_id)], ())
-                return Once(OnceState.DONE, answer) if answer else Once(OnceState.NOT_KEPT, status=int(status))
-            case OnceState.DONE:
-                return Once(OnceState.DONE, answer=more[0])
-            case OnceState.NOT_KEPT:
-                return Once(OnceState.NOT_KEPT, status=more[0])
-            case OnceState.RUNNING:
-                return Once(OnceState.RUNNING, until_ms=more[0])
-            case OnceState.NEW:
-                return Once(OnceState.NEW, left=more[0].decode())
-            case known:
-                return Once(known)
+            raise StoreUnavailableError(EVICTED_MESSAGE)
+        match ClaimState(state.decode()):
+            case ClaimState.DONE if details[0].startswith(REFERENCE_PREFIX):
+                status, _, response_id = details[0].removeprefix(REFERENCE_PREFIX).decode().partition(":")
+                (response,) = await self._transfer("get", key.service, [self._response_key(key, response_id)], ())
+                return (
+                    IdempotencyClaim(ClaimState.DONE, response)
+                    if response
+                    else IdempotencyClaim(ClaimState.NOT_STORED, status=int(status))
+                )
+            case ClaimState.DONE:
+                return IdempotencyClaim(ClaimState.DONE, response=details[0])
+            case ClaimState.NOT_STORED:
+                return IdempotencyClaim(ClaimState.NOT_STORED, status=details[0])
+            case ClaimState.RUNNING:
+                return IdempotencyClaim(ClaimState.RUNNING, expires_at_ms=details[0])
+            case ClaimState.NEW:
+                return IdempotencyClaim(ClaimState.NEW, retry_state=details[0].decode())
+            case other_state:
+                return IdempotencyClaim(other_state)
 
-    async def done(self, key: Key, owner: str, answer: bytes, status: int, window: float) -> None:
-        quota = response_quota(len(answer), self._keeping.room)
-        room = [(BYTES, len(answer), window, quota)] if kept_answer(answer) else []
-        taken = await self._take(room, key.service)
-        kept, response_id = answer if taken == [True] else b"", ""
-        if len(kept) > LARGE_RESPONSE_BYTES:
+    async def complete_key(
+        self, key: IdempotencyKey, owner: str, response: bytes, status: int, ttl_seconds: float
+    ) -> None:
+        quota = response_quota(len(response), self._retention.max_bytes)
+        quota_requests = [(BYTES_QUOTA, len(response), ttl_seconds, quota)] if is_storable(response) else []
+        granted = await self._reserve_quota(quota_requests, key.service)
+        payload, response_id = response if granted == [True] else b"", ""
+        if len(payload) > LARGE_RESPONSE_BYTES:
             response_id = uuid4().hex
             try:
-                await self._transfer("put", key.service, [self._response_key(key, response_id)], (kept, _ms(window)))
-                kept = b"%b%d:%b" % (REFERENCE, status, response_id.encode())
-            except StoreAway as error:  # the key is still completed, or a duplicate would be processed again
-                logger.warning("failed to store a response of %d bytes: %s; storing only its status", len(kept), error)
-                kept = b""
-        args = (key.digest, key.each, owner, status, kept, _ms(window))
-        (stored,) = await self._turns.call("done", key.service, self._once(key), args)
-        if not (stored and kept):
-            self._give_back(room, taken, key.service)
+                await self._transfer(
+                    "put", key.service, [self._response_key(key, response_id)], (payload, _to_ms(ttl_seconds))
+                )
+                payload = b"%b%d:%b" % (REFERENCE_PREFIX, status, response_id.encode())
+            except (
+                StoreUnavailableError
+            ) as error:  # the key is still completed, or a duplicate would be processed again
+                logger.warning(
+                    "failed to store a response of %d bytes: %s; storing only its status", len(payload), error
+                )
+                payload = b""
+        args = (key.digest, key.per_digest, owner, status, payload, _to_ms(ttl_seconds))
+        (stored,) = await self._batcher.call("done", key.service, self._idempotency_keys(key), args)
+        if not (stored and payload):
+            self._release_quota(quota_requests, granted, key.service)
             if response_id:  # nothing refers to the response, so it expires immediately
-                self._turns.tell("put", key.service, [self._response_key(key, response_id)], (b"", 1))
+                self._batcher.call_nowait("put", key.service, [self._response_key(key, response_id)], (b"", 1))
 
     async def _transfer(self, script: str, slot: str, keys: Sequence[str], args: Sequence[Any]) -> list[Any]:
         async with self._transfer_lock:
-            return await self._transfers.call(script, slot, keys, args)
+            return await self._transfer_batcher.call(script, slot, keys, args)
 
-    def _response_key(self, key: Key, response_id: str) -> str:
-        return f"{self._once(key)[0]}:{response_id}:response"
+    def _response_key(self, key: IdempotencyKey, response_id: str) -> str:
+        return f"{self._idempotency_keys(key)[0]}:{response_id}:response"
 
-    async def free(self, key: Key, owner: str, left: str = "") -> None:
-        args = (key.digest, key.each, owner, left, _ms(WINDOW))
-        await self._turns.call("free", key.service, self._once(key), args)
+    async def release_key(self, key: IdempotencyKey, owner: str, retry_state: str = "") -> None:
+        args = (key.digest, key.per_digest, owner, retry_state, _to_ms(KEY_TTL_SECONDS))
+        await self._batcher.call("free", key.service, self._idempotency_keys(key), args)
 
-    async def accepted(self, caller: str, called: str, ids: Sequence[str], keep: float) -> None:
-        if ids:
-            keys = [f"{self._prefix}:req:{{{caller}}}:{ident}" for ident in ids]
-            await self._turns.call("accepted", caller, keys, [called, _ms(keep)] * len(ids), len(ids))
+    async def record_accepted(self, caller: str, callee: str, message_ids: Sequence[str], ttl_seconds: float) -> None:
+        if message_ids:
+            keys = [f"{self._prefix}:req:{{{caller}}}:{message_id}" for message_id in message_ids]
+            await self._batcher.call(
+                "accepted", caller, keys, [callee, _to_ms(ttl_seconds)] * len(message_ids), len(message_ids)
+            )
 
-    async def completed(self, caller: str, ident: str, called: str, result: bytes, status: int) -> None:
-        keeping = self._keeping
-        known = keeping.result + keeping.tombstone
-        room = [("tombstones", 1, known, keeping.tombstones)]
-        if kept_answer(result):
-            room.append((BYTES, len(result), keeping.result, keeping.room))
-        taken = await self._take(room, caller)
-        kept = result if taken[1:] == [True] else b""
-        args = (called, status, kept, _ms(keeping.result), _ms(known if taken[0] else keeping.result))
-        call = self._transfer if len(kept) > LARGE_RESPONSE_BYTES else self._turns.call
-        reply = call("completed", caller, self._request(caller, ident), args)
-        claim = self._claim(called, ident)
-        self._turns.tell("settled", called, [claim, f"{claim}:try"], (_ms(keeping.settled),))
+    async def put_result(self, caller: str, message_id: str, callee: str, result: bytes, status: int) -> None:
+        retention = self._retention
+        tombstone_ttl = retention.result_ttl + retention.tombstone_ttl
+        quota_requests = [("tombstones", 1, tombstone_ttl, retention.max_tombstones)]
+        if is_storable(result):
+            quota_requests.append((BYTES_QUOTA, len(result), retention.result_ttl, retention.max_bytes))
+        granted = await self._reserve_quota(quota_requests, caller)
+        payload = result if granted[1:] == [True] else b""
+        args = (
+            callee,
+            status,
+            payload,
+            _to_ms(retention.result_ttl),
+            _to_ms(tombstone_ttl if granted[0] else retention.result_ttl),
+        )
+        call = self._transfer if len(payload) > LARGE_RESPONSE_BYTES else self._batcher.call
+        reply = call("completed", caller, self._request_keys(caller, message_id), args)
+        marker_key = self._start_marker_key(callee, message_id)
+        self._batcher.call_nowait(
+            "settled", callee, [marker_key, f"{marker_key}:try"], (_to_ms(retention.settled_ttl),)
+        )
         (stored,) = await reply
         if not stored:
-            self._give_back(room, taken, caller)
+            self._release_quota(quota_requests, granted, caller)
 
-    async def request(self, caller: str, ident: str) -> RequestRecord | None:
-        keys = self._request(caller, ident)
-        (known,) = await self._turns.call("request", caller, keys, (LARGE_RESPONSE_BYTES,))
-        if known is True:  # the result is large
-            (known,) = await self._transfer("request", caller, keys, (0,))
-        if not known:
+    async def get_request(self, caller: str, message_id: str) -> RequestRecord | None:
+        keys = self._request_keys(caller, message_id)
+        (record,) = await self._batcher.call("request", caller, keys, (LARGE_RESPONSE_BYTES,))
+        if record is True:  # the result is large
+            (record,) = await self._transfer("request", caller, keys, (0,))
+        if not record:
             return None
-        called, status, over, result = known
-        if over or result or status is False:
-            return RequestRecord(result or None, called.decode(), expired=over)
-        return RequestRecord(None, called.decode(), status=status)
+        callee, status, is_expired, result = record
+        if is_expired or result or status is False:
+            return RequestRecord(result or None, callee.decode(), expired=is_expired)
+        return RequestRecord(None, callee.decode(), status=status)
 
-    async def start(self, called: str, ids: Sequence[str]) -> list[bool]:
-        if not ids:
+    async def mark_started(self, callee: str, message_ids: Sequence[str]) -> list[bool]:
+        if not message_ids:
             return []
-        keys = [self._claim(called, ident) for ident in ids]
-        return await self._turns.call("start", called, keys, [_ms(self._keeping.started)] * len(ids), len(ids))
+        keys = [self._start_marker_key(callee, message_id) for message_id in message_ids]
+        return await self._batcher.call(
+            "start", callee, keys, [_to_ms(self._retention.started_ttl)] * len(message_ids), len(message_ids)
+        )
 
-    async def cancel(self, called: str, ident: str) -> bool:
-        args = (_ms(self._keeping.cancelled),)
-        (cancelled,) = await self._turns.call("cancel", called, [self._claim(called, ident)], args)
+    async def cancel(self, callee: str, message_id: str) -> bool:
+        args = (_to_ms(self._retention.cancelled_ttl),)
+        (cancelled,) = await self._batcher.call("cancel", callee, [self._start_marker_key(callee, message_id)], args)
         return bool(cancelled)
 
-    async def tried(self, called: str, ident: str, tried: LastTry, keep: float) -> None:
-        text = f"{tried.attempt} {tried.status or 0} {tried.next_ms}"
-        await self._turns.call("put", called, [f"{self._claim(called, ident)}:try"], (text, _ms(keep)))
+    async def record_failed_attempt(
+        self, callee: str, message_id: str, attempt: FailedAttempt, ttl_seconds: float
+    ) -> None:
+        text = f"{attempt.attempt} {attempt.status or 0} {attempt.next_attempt_ms}"
+        await self._batcher.call(
+            "put", callee, [f"{self._start_marker_key(callee, message_id)}:try"], (text, _to_ms(ttl_seconds))
+        )
 
-    async def last_try(self, called: str, ident: str) -> LastTry | None:
-        (known,) = await self._turns.call("get", called, [f"{self._claim(called, ident)}:try"])
-        if not known:
+    async def get_failed_attempt(self, callee: str, message_id: str) -> FailedAttempt | None:
+        (record,) = await self._batcher.call("get", callee, [f"{self._start_marker_key(callee, message_id)}:try"])
+        if not record:
             return None
-        attempt, status, next_ms = map(int, known.split())
-        return LastTry(attempt, status or None, next_ms)
+        attempt, status, next_ms = map(int, record.split())
+        return FailedAttempt(attempt, status or None, next_ms)
 
-    async def lead(self, name: str, owner: str, seconds: float) -> bool:
-        (leads,) = await self._turns.call("lead", name, [f"{self._prefix}:lead:{{{name}}}"], (owner, _ms(seconds)))
-        return bool(leads)
+    async def acquire_lease(self, name: str, owner: str, ttl_seconds: float) -> bool:
+        (is_acquired,) = await self._batcher.call(
+            "lead", name, [f"{self._prefix}:lead:{{{name}}}"], (owner, _to_ms(ttl_seconds))
+        )
+        return bool(is_acquired)
 
-    async def put_offset(self, name: str, offset: int, keep: float | None = None) -> None:
-        args = (str(offset), 0 if keep is None else _ms(keep))
-        await self._turns.call("put", name, [f"{self._prefix}:offset:{{{name}}}"], args)
+    async def put_offset(self, name: str, offset: int, ttl_seconds: float | None = None) -> None:
+        args = (str(offset), 0 if ttl_seconds is None else _to_ms(ttl_seconds))
+        await self._batcher.call("put", name, [f"{self._prefix}:offset:{{{name}}}"], args)
 
-    async def offset(self, name: str) -> int | None:
-        (known,) = await self._turns.call("get", name, [f"{self._prefix}:offset:{{{name}}}"])
-        return int(known) if known else None
+    async def get_offset(self, name: str) -> int | None:
+        (raw_offset,) = await self._batcher.call("get", name, [f"{self._prefix}:offset:{{{name}}}"])
+        return int(raw_offset) if raw_offset else None
 
-    async def spend(self, service: str, seconds: Mapping[str, float]) -> Mapping[str, float]:
-        if not seconds:
+    async def add_usage(self, service: str, usage_seconds: Mapping[str, float]) -> Mapping[str, float]:
+        if not usage_seconds:
             return {}
-        keys = [f"{self._prefix}:spent:{{{service}}}:{name}" for name in seconds]
-        spent = await self._turns.call("spend", service, keys, [each * 1000 for each in seconds.values()], len(keys))
-        return {name: ms / 1000 for name, ms in zip(seconds, spent, strict=True)}
+        keys = [f"{self._prefix}:spent:{{{service}}}:{name}" for name in usage_seconds]
+        balances_ms = await self._batcher.call(
+            "spend", service, keys, [usage * 1000 for usage in usage_seconds.values()], len(keys)
+        )
+        return {name: ms / 1000 for name, ms in zip(usage_seconds, balances_ms, strict=True)}
 
-    async def _take(self, room: list[tuple[str, int, float, int]], service: str) -> list[Any]:
+    async def _reserve_quota(self, quota_requests: list[tuple[str, int, float, int]], service: str) -> list[Any]:
         """Try to reserve room for `service`. Each entry is (kind, amount, seconds, limit). Returns whether there was
         room for each."""
-        if not room:
+        if not quota_requests:
             return []
-        args = [arg for _, amount, keep, most in room for arg in (amount, _ms(keep), most)]
-        keys = [key for of, *_ in room for key in self._room(of, service)]
-        return await self._turns.call("room", ROOM, keys, args, len(room))
+        args = [arg for _, amount, ttl_seconds, limit in quota_requests for arg in (amount, _to_ms(ttl_seconds), limit)]
+        keys = [key for kind, *_ in quota_requests for key in self._quota_keys(kind, service)]
+        return await self._batcher.call("room", QUOTA_HASH_TAG, keys, args, len(quota_requests))
 
-    def _give_back(self, room: list[tuple[str, int, float, int]], taken: list[Any], service: str) -> None:
-        for (of, amount, keep, most), was in zip(room, taken, strict=True):
-            if was:
-                self._turns.tell("room", ROOM, self._room(of, service), (-amount, _ms(keep), most))
+    def _release_quota(
+        self, quota_requests: list[tuple[str, int, float, int]], granted: list[Any], service: str
+    ) -> None:
+        for (kind, amount, ttl_seconds, limit), is_granted in zip(quota_requests, granted, strict=True):
+            if is_granted:
+                self._batcher.call_nowait(
+                    "room", QUOTA_HASH_TAG, self._quota_keys(kind, service), (-amount, _to_ms(ttl_seconds), limit)
+                )
 
-    def _room(self, of: str, service: str) -> list[str]:
+    def _quota_keys(self, kind: str, service: str) -> list[str]:
         """The counters for the whole mesh and for the service. Kinds without a per-service share get the mesh's counter
         twice."""
-        whole = f"{self._prefix}:{{{ROOM}}}:{of}"
-        return [whole, f"{whole}:{service}" if of == BYTES else whole]
+        mesh_key = f"{self._prefix}:{{{QUOTA_HASH_TAG}}}:{kind}"
+        return [mesh_key, f"{mesh_key}:{service}" if kind == BYTES_QUOTA else mesh_key]
 
-    def _once(self, key: Key) -> list[str]:
+    def _idempotency_keys(self, key: IdempotencyKey) -> list[str]:
         """The key for all calls in the scope, the key for this call's digest alone, and the key of the note that an
         attempt leaves for the next one."""
         name = f"{self._prefix}:once:{{{key.service}}}:{key.scope}"
         return [name, f"{name}:{key.digest}", f"{name}:{key.digest}:left"]
 
-    def _claim(self, called: str, ident: str) -> str:
-        return f"{self._prefix}:claim:{{{called}}}:{ident}"
+    def _start_marker_key(self, callee: str, message_id: str) -> str:
+        return f"{self._prefix}:claim:{{{callee}}}:{message_id}"
 
-    def _request(self, caller: str, ident: str) -> list[str]:
-        return [f"{self._prefix}:{of}:{{{caller}}}:{ident}" for of in ("req", "result")]
+    def _request_keys(self, caller: str, message_id: str) -> list[str]:
+        return [f"{self._prefix}:{kind}:{{{caller}}}:{message_id}" for kind in ("req", "result")]
 
 
-def _ms(seconds: float) -> int:
+def _to_ms(seconds: float) -> int:
     return max(1, round(seconds * 1000))

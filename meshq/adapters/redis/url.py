@@ -9,11 +9,11 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 from redis import exceptions
 
-from meshq.core.names import parse_server, show_server
+from meshq.core.names import format_host_port, parse_host_port
 
-PORT = 6379
-SENTINEL_PORT = 26379
-VARIABLE = "MESHQ_REGISTRY_URL"
+DEFAULT_PORT = 6379
+DEFAULT_SENTINEL_PORT = 26379
+URL_ENV_VAR = "MESHQ_REGISTRY_URL"
 
 Address = tuple[str, int]
 Password = str | Callable[[], str]
@@ -26,7 +26,7 @@ class RedisKind(Enum):
     CLUSTER = "redis+cluster"
 
 
-FORMS = {
+EXAMPLE_URLS = {
     RedisKind.SERVER: "redis://host:6379/0",
     RedisKind.SENTINEL: "redis+sentinel://host1,host2,host3/name/0",
     RedisKind.CLUSTER: "redis+cluster://host1,host2,host3",
@@ -50,9 +50,9 @@ class RedisUrl:
     tried."""
 
     @property
-    def where(self) -> str:
+    def location(self) -> str:
         """The servers as error messages name them, without the password."""
-        hosts = ", ".join(show_server(*host) for host in self.hosts)
+        hosts = ", ".join(format_host_port(*host) for host in self.hosts)
         match self.kind:
             case RedisKind.SENTINEL:
                 return f"{self.master!r} of the Sentinels at {hosts}"
@@ -62,7 +62,7 @@ class RedisUrl:
                 return hosts
 
 
-def parse(url: str, password: Password | None = None) -> RedisUrl:
+def parse_redis_url(url: str, password: Password | None = None) -> RedisUrl:
     """Parse one of these URLs; `rediss` stands for TLS:
 
         redis://[user:password@]host[:port][/db]
@@ -74,83 +74,89 @@ def parse(url: str, password: Password | None = None) -> RedisUrl:
     try:
         parts = urlsplit(url)
     except ValueError:
-        raise _bad_host() from None
+        raise _invalid_host_error() from None
     tls = parts.scheme.startswith("rediss")
     try:
         kind = RedisKind(parts.scheme.replace("rediss", "redis", 1))
     except ValueError:
         raise ValueError(
-            f"the registry's URL must begin with a scheme of Redis: give {', '.join(FORMS.values())}, or rediss for TLS"
+            f"the registry's URL must begin with a scheme of Redis: give {', '.join(EXAMPLE_URLS.values())}, or rediss for TLS"
         ) from None
-    login, _, hosts = parts.netloc.rpartition("@")
-    user, _, given = login.partition(":")
+    userinfo, _, hosts = parts.netloc.rpartition("@")
+    user, _, url_password = userinfo.partition(":")
     path = [unquote(part) for part in parts.path.split("/") if part]
     master = path.pop(0) if kind is RedisKind.SENTINEL and path else ""
     if kind is RedisKind.SENTINEL and not master:
-        raise ValueError(f"the registry's URL does not name the master: give {FORMS[kind]}")
-    default = SENTINEL_PORT if kind is RedisKind.SENTINEL else PORT
-    found = tuple(_host(host, default) for host in (hosts or "localhost").split(","))
-    if kind is RedisKind.SERVER and len(found) > 1:
+        raise ValueError(f"the registry's URL does not name the master: give {EXAMPLE_URLS[kind]}")
+    default_port = DEFAULT_SENTINEL_PORT if kind is RedisKind.SENTINEL else DEFAULT_PORT
+    addresses = tuple(_parse_host(host, default_port) for host in (hosts or "localhost").split(","))
+    if kind is RedisKind.SERVER and len(addresses) > 1:
         raise ValueError(
             "the registry's URL may name one host with redis://; for several give redis+sentinel:// or redis+cluster://"
         )
     if parts.fragment or "@" in parts.path or "//" in parts.path:  # a part of the login, or a second URL
-        raise _bad_host()
-    query = _query(parts.query, kind)
+        raise _invalid_host_error()
+    query = _parse_query(parts.query, kind)
     return RedisUrl(
         kind,
         tls,
-        found,
+        addresses,
         unquote(user),
-        unquote(given) if password is None else password,
-        _db(path, kind),
+        unquote(url_password) if password is None else password,
+        _parse_db(path, kind),
         master,
         query.get("sentinel_user", ""),
         query.get("sentinel_password", ""),
     )
 
 
-def _host(text: str, default: int) -> Address:
+def _parse_host(text: str, default_port: int) -> Address:
     try:
-        return parse_server(text, default)
+        return parse_host_port(text, default_port)
     except ValueError:
-        raise _bad_host() from None
+        raise _invalid_host_error() from None
 
 
-def _bad_host() -> ValueError:
+def _invalid_host_error() -> ValueError:
     return ValueError(
         "the registry's URL has an invalid host: give hosts such as redis-0 or redis-0:6379, and write / ? # @ : [ in user "
         "and password as %2F %3F %23 %40 %3A %5B"
     )
 
 
-def _query(text: str, kind: RedisKind) -> dict[str, str]:
-    found = dict(parse_qsl(text, keep_blank_values=True))
+def _parse_query(text: str, kind: RedisKind) -> dict[str, str]:
+    params = dict(parse_qsl(text, keep_blank_values=True))
     allowed = {"sentinel_user", "sentinel_password"} if kind is RedisKind.SENTINEL else set()
-    if not found.keys() <= allowed:
+    if not params.keys() <= allowed:
         raise ValueError(
             "in the registry's URL only sentinel_user and sentinel_password of redis+sentinel:// may follow a ?; certificates for "
             "TLS are files: MESHQ_TLS_CA, MESHQ_TLS_CERT, MESHQ_TLS_KEY"
         )
-    return found
+    return params
 
 
-def _db(path: list[str], kind: RedisKind) -> int:
+def _parse_db(path: list[str], kind: RedisKind) -> int:
     if not path:
         return 0
     if len(path) > 1 or not (path[0].isascii() and path[0].isdigit()):
         raise ValueError(
-            f"the part after the last / of the registry's URL must be the number of a database: give {FORMS[kind]}"
+            f"the part after the last / of the registry's URL must be the number of a database: give {EXAMPLE_URLS[kind]}"
         )
     if kind is RedisKind.CLUSTER and int(path[0]):
-        raise ValueError(f"a Redis cluster has only database 0: give {FORMS[kind]}")
+        raise ValueError(f"a Redis cluster has only database 0: give {EXAMPLE_URLS[kind]}")
     return int(path[0])
 
 
-LOST = (exceptions.ConnectionError, exceptions.TimeoutError, exceptions.ClusterDownError, TimeoutError, OSError)
+CONNECTION_ERRORS = (
+    exceptions.ConnectionError,
+    exceptions.TimeoutError,
+    exceptions.ClusterDownError,
+    TimeoutError,
+    OSError,
+)
 """Errors of the connection or the server. Any other RedisError is Redis's answer to one command."""
-FAILURES = (exceptions.RedisError, TimeoutError, OSError)
-RIGHTS = "`meshq policy apply` gives them to every service that its file names"
+REDIS_ERRORS = (exceptions.RedisError, TimeoutError, OSError)
+ACL_HINT = "`meshq policy apply` gives them to every service that its file names"
 
 
 class FunctionMissingError(exceptions.ResponseError):
@@ -161,49 +167,49 @@ class NotAClusterError(exceptions.ResponseError):
     """The server rejected CLUSTER SLOTS."""
 
 
-def explain(error: BaseException, url: RedisUrl, seconds: float) -> str:
-    """`seconds` is the time that the caller waited for an answer."""
+def describe_error(error: BaseException, url: RedisUrl, timeout: float) -> str:
+    """`timeout` is the time that the caller waited for an answer."""
     if isinstance(error, TimeoutError):
         hint = "; does that port expect TLS?" if url.tls else ""
-        return f"Redis at {url.where} did not answer in {seconds:g} s{hint}"
-    return f"Redis at {url.where} {_fault(error)}"
+        return f"Redis at {url.location} did not answer in {timeout:g} s{hint}"
+    return f"Redis at {url.location} {_describe_cause(error)}"
 
 
-def _fault(error: BaseException) -> str:
-    match _root(error):
+def _describe_cause(error: BaseException) -> str:
+    match _get_root_cause(error):
         case exceptions.AuthenticationError():
-            return f"refuses the user or the password: check them in {VARIABLE}"
-        case exceptions.NoPermissionError() as refused:
-            return f"refuses a command: {refused}; give the user the rights that meshq needs: {RIGHTS}"
+            return f"refuses the user or the password: check them in {URL_ENV_VAR}"
+        case exceptions.NoPermissionError() as rejection:
+            return f"refuses a command: {rejection}; give the user the rights that meshq needs: {ACL_HINT}"
         case exceptions.ReadOnlyError():
-            return f"is a replica: point {VARIABLE} at the master, or at the Sentinels with redis+sentinel://"
+            return f"is a replica: point {URL_ENV_VAR} at the master, or at the Sentinels with redis+sentinel://"
         case exceptions.OutOfMemoryError():
             return "is full and refuses new data: raise its maxmemory"
         case exceptions.BusyLoadingError():
             return "is still loading its data and will answer when that is done"
-        case exceptions.MasterDownError() | exceptions.ClusterDownError() as down:
-            return f"is down: {down}; a master and all its replicas are lost; bring one of them back (redis-cli --cluster check)"
+        case exceptions.MasterDownError() | exceptions.ClusterDownError() as down_error:
+            return f"is down: {down_error}; a master and all its replicas are lost; bring one of them back (redis-cli --cluster check)"
         case exceptions.MovedError():
-            return f"is a server of a cluster: give {VARIABLE} as redis+cluster://"
+            return f"is a server of a cluster: give {URL_ENV_VAR} as redis+cluster://"
         case exceptions.AskError() | exceptions.TryAgainError():
             return "is moving the keys to another server; meshq will try again"
-        case ssl.SSLCertVerificationError() as distrusted:
-            return f"has a certificate that meshq does not trust: {distrusted.verify_message}; set MESHQ_TLS_CA"
-        case ssl.SSLError() as failed:
-            return f"does not speak TLS: {failed.reason or failed}; does that port expect plain connections (redis://)?"
+        case ssl.SSLCertVerificationError() as verification_error:
+            return f"has a certificate that meshq does not trust: {verification_error.verify_message}; set MESHQ_TLS_CA"
+        case ssl.SSLError() as tls_error:
+            return f"does not speak TLS: {tls_error.reason or tls_error}; does that port expect plain connections (redis://)?"
         case socket.gaierror():
-            return f"has an unknown host name: check {VARIABLE} and the DNS"
+            return f"has an unknown host name: check {URL_ENV_VAR} and the DNS"
         case ConnectionRefusedError():
             return "does not accept connections: is it running?"
         case NotAClusterError():
-            return f"is not a cluster: give {VARIABLE} as redis:// or redis+sentinel://"
+            return f"is not a cluster: give {URL_ENV_VAR} as redis:// or redis+sentinel://"
         case FunctionMissingError() as missing:
             return (
                 "lacks the functions of this version of meshq: start `meshq control` of this version, whose user may "
                 f"load them, or run `meshq check` ({missing})"
             )
-        case exceptions.ResponseError() as refused:
-            return f"refuses: {refused}"
+        case exceptions.ResponseError() as rejection:
+            return f"refuses: {rejection}"
         case other:
             return f"cannot be used: {str(other) or type(other).__name__}"
 
@@ -213,13 +219,13 @@ def is_generic_error(reply: object) -> bool:
     return type(reply) is exceptions.ResponseError and reply.status_code == "ERR"
 
 
-def is_of_its_keys(answer: object) -> bool:
+def is_data_error(reply: object) -> bool:
     """Whether a function failed because of the data in its keys. Then the same function may work for other keys."""
     # redis-py leaves an error code that it does not know at the start of the message.
-    return isinstance(answer, exceptions.ResponseError) and str(answer).startswith("BADDATA ")
+    return isinstance(reply, exceptions.ResponseError) and str(reply).startswith("BADDATA ")
 
 
-def _root(error: BaseException) -> BaseException:
+def _get_root_cause(error: BaseException) -> BaseException:
     """The root cause: redis-py wraps connection errors in its own."""
     for _ in range(5):
         inner = error.__cause__ or error.__context__

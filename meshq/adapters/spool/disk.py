@@ -4,7 +4,7 @@ Messages that are committed together are one row: one large row takes half the t
 releases and retakes the GIL for every row. Each message is prefixed with its length and a checksum, because SQLite has
 no checksums and a disk may corrupt data.
 
-A row is deleted when all its messages are removed. Until then the table `rest` lists the positions of the remaining
+A row is deleted when all its messages are removed. Until then the table `remaining_count` lists the positions of the remaining
 ones. Removals are written within REMOVE_SECONDS, so after a crash the most recently removed messages reappear and may
 be sent twice. None is skipped.
 
@@ -26,33 +26,33 @@ from zlib import crc32
 import msgpack
 
 from meshq.adapters import lock
-from meshq.adapters.spool.storage import SpoolChanges, SpoolFile, SpoolRow, connect, next_row
-from meshq.adapters.sqlite import Committer, OnCommit
-from meshq.core.protocol.message import is_id
-from meshq.interfaces import Publication, Spooled, SpoolRecord
-from meshq.tasks import guarded
+from meshq.adapters.spool.storage import SpoolChanges, SpoolFile, SpoolRow, connect, read_next_row
+from meshq.adapters.sqlite import CommitCallback, GroupCommitter
+from meshq.core.protocol.message import is_valid_id
+from meshq.interfaces import Publication, SpoolOutcome, SpoolRecord
+from meshq.tasks import call_logging_errors
 
 log = logging.getLogger(__name__)
 
-ROW_BYTES = 2**20
+MAX_ROW_BYTES = 2**20
 """A row ends with the message that reaches this size."""
-MAX_UNSYNCED = 64 * 2**20
+MAX_UNSYNCED_BYTES = 64 * 2**20
 """Most bytes that may wait to be written."""
-REMOVE_SECONDS = 0.1
-PLACES = 2**20
+REMOVAL_FLUSH_DELAY_SECONDS = 0.1
+POSITIONS_PER_ROW = 2**20
 """A message's number is its row's number times this, plus its position in the row."""
-_HEAD = struct.Struct(">II")
+_RECORD_HEADER = struct.Struct(">II")
 """Length and checksum."""
-_NONE = set[int]()
+_NO_POSITIONS = set[int]()
 """Shared by all finished rows: on a full disk there may be many."""
 
 
 @dataclass(slots=True)
-class _Group:
+class _CommitGroup:
     """Messages that are committed together."""
 
     content: list[bytes] = field(default_factory=list)
-    done: list[Callable[[Spooled], None]] = field(default_factory=list)
+    callbacks: list[Callable[[SpoolOutcome], None]] = field(default_factory=list)
     size: int = 0
 
 
@@ -60,190 +60,200 @@ class DiskSpool:
     """ports.Spool, for one event loop. `limit` is in bytes on the disk. Raises Unusable."""
 
     def __init__(self, directory: Path, limit: int) -> None:
-        self._lock = lock.hold(directory / "lock", directory)
+        self._lock_fd = lock.acquire_file_lock(directory / "lock", directory)
         self._directory = directory
         self._file = SpoolFile(directory / "spool.db", limit)
         try:
-            self.waiting, self._last = self._file.look()
+            self.message_count, self._last_written_row = self._file.scan()
         except BaseException:
-            os.close(self._lock)
+            os.close(self._lock_fd)
             raise
-        self._committer = Committer(self._file.path, SpoolChanges, self._file.write, self._on_fault)
-        self.fault = ""
-        self.lost = self._file.repaired
+        self._committer = GroupCommitter(self._file.path, SpoolChanges, self._file.write, self._on_write_error)
+        self.error = ""
+        self.lost_count = self._file.repair_count
         self._closed = False
         # For writing:
-        self._gathered = deque[_Group]()
-        self._unsynced = 0
+        self._pending_groups = deque[_CommitGroup]()
+        self._unsynced_bytes = 0
         """Bytes that are not on the disk yet."""
         self._writing = False
         """A group is being written. The next ones gather."""
-        self._number = self._last
+        self._last_submitted_row = self._last_written_row
         """The number of the last row that was given to the writing thread."""
-        # For reading. `_last` is the number of the last row on the disk.
-        self._reading: sqlite3.Connection | None = None
-        self._read = 0
+        # For reading. `_last_written_row` is the number of the last row on the disk.
+        self._read_db: sqlite3.Connection | None = None
+        self._last_read_row = 0
         """The number of the last row that was read."""
-        self._unread = self.waiting
-        """Messages in the rows after `_read`."""
-        self._row: Iterator[SpoolRecord] = iter(())
+        self._unread_count = self.message_count
+        """Messages in the rows after `_last_read_row`."""
+        self._row_records: Iterator[SpoolRecord] = iter(())
         """The rest of the row that was read last."""
-        self._left: dict[int, set[int]] = {}
+        self._remaining_positions: dict[int, set[int]] = {}
         """Row -> the positions of its remaining messages, for all rows that were read."""
-        self._touched = set[int]()
+        self._dirty_rows = set[int]()
         """Rows whose removals are not written yet."""
 
-    def append(self, publication: Publication, done: Callable[[Spooled], None]) -> None:
+    def append(self, publication: Publication, on_done: Callable[[SpoolOutcome], None]) -> None:
         if self._closed:
-            done(Spooled.FAILED)
+            on_done(SpoolOutcome.FAILED)
             return
-        content = pack(publication)
-        size = _HEAD.size + len(content)
-        if self._unsynced + size > MAX_UNSYNCED or not self._file.has_room(self._unsynced + size):
-            done(Spooled.FULL)
+        content = pack_publication(publication)
+        size = _RECORD_HEADER.size + len(content)
+        if self._unsynced_bytes + size > MAX_UNSYNCED_BYTES or not self._file.has_capacity(self._unsynced_bytes + size):
+            on_done(SpoolOutcome.FULL)
             return
-        if not self._gathered or self._gathered[-1].size >= ROW_BYTES:
-            self._gathered.append(_Group())
+        if not self._pending_groups or self._pending_groups[-1].size >= MAX_ROW_BYTES:
+            self._pending_groups.append(_CommitGroup())
             if not self._writing:
-                asyncio.get_running_loop().call_soon(self._hand_over)
-        group = self._gathered[-1]
-        group.content += (_HEAD.pack(len(content), crc32(content)), content)
-        group.done.append(done)
+                asyncio.get_running_loop().call_soon(self._submit_next_group)
+        group = self._pending_groups[-1]
+        group.content += (_RECORD_HEADER.pack(len(content), crc32(content)), content)
+        group.callbacks.append(on_done)
         group.size += size
-        self._unsynced += size
+        self._unsynced_bytes += size
 
-    def _hand_over(self) -> None:
+    def _submit_next_group(self) -> None:
         """Write the next group, unless one is being written. `_on_written` calls this method again."""
-        if self._gathered and not self._writing:
+        if self._pending_groups and not self._writing:
             self._writing = True
-            group = self._gathered.popleft()
-            self._number += 1
+            group = self._pending_groups.popleft()
+            self._last_submitted_row += 1
             with self._committer.start() as changes:
-                changes.added.append((self._number, len(group.done), b"".join(group.content)))
-                changes.waiting.append(OnCommit(partial(self._on_written, self._number, group), kept=False))
+                changes.added.append((self._last_submitted_row, len(group.callbacks), b"".join(group.content)))
+                changes.callbacks.append(
+                    CommitCallback(partial(self._on_written, self._last_submitted_row, group), retry=False)
+                )
 
-    def _on_written(self, number: int, group: _Group, written: bool) -> None:
-        self._unsynced -= group.size
+    def _on_written(self, row_number: int, group: _CommitGroup, written: bool) -> None:
+        self._unsynced_bytes -= group.size
         if written:
-            self._last = number
-            self.waiting += len(group.done)
-            self._unread += len(group.done)
-        fate = Spooled.WRITTEN if written else Spooled.FAILED
-        for done in group.done:
-            guarded(done, fate)
+            self._last_written_row = row_number
+            self.message_count += len(group.callbacks)
+            self._unread_count += len(group.callbacks)
+        outcome = SpoolOutcome.WRITTEN if written else SpoolOutcome.FAILED
+        for on_done in group.callbacks:
+            call_logging_errors(on_done, outcome)
         self._writing = False
-        self._hand_over()
+        self._submit_next_group()
 
-    def take(self) -> SpoolRecord | None:
+    def read_next(self) -> SpoolRecord | None:
         """Reads a row at a time from the disk."""
         while True:
-            record = next(self._row, None)
+            record = next(self._row_records, None)
             if record is not None or not self._read_row():
                 return record
 
     def remove(self, record: SpoolRecord) -> None:
-        row, place = divmod(record.number, PLACES)
-        if place in self._left.get(row, ()):
-            self._remove(row, {place})
+        row, position = divmod(record.sequence, POSITIONS_PER_ROW)
+        if position in self._remaining_positions.get(row, ()):
+            self._remove(row, {position})
 
     def rewind(self) -> None:
-        self._row = iter(())
-        self._read, self._unread = 0, self.waiting
+        self._row_records = iter(())
+        self._last_read_row, self._unread_count = 0, self.message_count
 
-    def _remove(self, row: int, places: set[int]) -> None:
-        left = self._left[row]
-        left -= places
-        if not left:
-            self._left[row] = _NONE
-        self.waiting -= len(places)
-        if row > self._read:  # the message was taken before a `rewind`
-            self._unread -= len(places)
-        if not self._touched and not self._closed:
-            asyncio.get_running_loop().call_later(REMOVE_SECONDS, self._note)
-        self._touched.add(row)
+    def _remove(self, row: int, positions: set[int]) -> None:
+        remaining = self._remaining_positions[row]
+        remaining -= positions
+        if not remaining:
+            self._remaining_positions[row] = _NO_POSITIONS
+        self.message_count -= len(positions)
+        if row > self._last_read_row:  # the message was taken before a `rewind`
+            self._unread_count -= len(positions)
+        if not self._dirty_rows and not self._closed:
+            asyncio.get_running_loop().call_later(REMOVAL_FLUSH_DELAY_SECONDS, self._flush_removals)
+        self._dirty_rows.add(row)
 
-    def _note(self) -> None:
-        if not self.waiting:
-            self._stop_reading()  # an open file keeps its disk space even after it is deleted
-        if self._touched:
-            rows, self._touched = self._touched, set()
-            over = [row for row in rows if not self._left[row]]
+    def _flush_removals(self) -> None:
+        if not self.message_count:
+            self._close_reader()  # an open file keeps its disk space even after it is deleted
+        if self._dirty_rows:
+            rows, self._dirty_rows = self._dirty_rows, set()
+            finished_rows = [row for row in rows if not self._remaining_positions[row]]
             with self._committer.start() as changes:
-                changes.left |= {row: self._left[row] and set(self._left[row]) for row in rows}
-                changes.waiting.append(OnCommit(partial(self._on_noted, over), kept=True))
+                changes.remaining_positions |= {
+                    row: self._remaining_positions[row] and set(self._remaining_positions[row]) for row in rows
+                }
+                changes.callbacks.append(CommitCallback(partial(self._on_removals_written, finished_rows), retry=True))
 
-    def _on_noted(self, over: list[int], _: bool) -> None:
-        for row in over:
-            self._left.pop(row, None)
+    def _on_removals_written(self, finished_rows: list[int], _: bool) -> None:
+        for row in finished_rows:
+            self._remaining_positions.pop(row, None)
 
     def _read_row(self) -> bool:
         """Returns whether there is another row that can be read now."""
-        while self._read < self._last:
-            new = self._reading is None
+        while self._last_read_row < self._last_written_row:
+            is_new_connection = self._read_db is None
             try:
-                self._reading = self._reading or connect(self._file.path)
-                row = next_row(self._reading, self._read)
+                self._read_db = self._read_db or connect(self._file.path)
+                row = read_next_row(self._read_db, self._last_read_row)
             except sqlite3.Error as error:
                 log.error("%s cannot be read (%s); its messages wait until it can", self._file.path, error)
-                self._stop_reading()
+                self._close_reader()
                 return False
-            if row is not None and row.number <= self._last:
-                self._begin(row)
+            if row is not None and row.number <= self._last_written_row:
+                self._load_row(row)
                 return True
-            if new or not self._unread:
-                self._read = self._last
-            self._stop_reading()  # the file may have been replaced
-        if self._unread:
-            self._lose(self._unread, "their rows cannot be read")
-            self.waiting -= self._unread
-            self._unread = 0
+            if is_new_connection or not self._unread_count:
+                self._last_read_row = self._last_written_row
+            self._close_reader()  # the file may have been replaced
+        if self._unread_count:
+            self._report_lost(self._unread_count, "their rows cannot be read")
+            self.message_count -= self._unread_count
+            self._unread_count = 0
             with self._committer.start() as changes:
                 changes.damaged = True
         return False
 
-    def _begin(self, row: SpoolRow) -> None:
-        self._read = row.number
-        found = _split(row.content)
-        if row.number not in self._left:
-            self._left[row.number] = row.left(len(found))
-            missing = (row.messages if row.rest is None else row.rest) - len(self._left[row.number])
-            if missing:
-                self._unread -= missing
-                self.waiting -= missing
-                self._lose(max(missing, 1), "their lengths are wrong")
-                self._remove(row.number, set())
-        left = self._left[row.number]
-        self._unread -= len(left)
-        self._row = self._records(row.number, left, found)
-
-    def _records(self, number: int, left: set[int], found: list[tuple[bytes, int]]) -> Iterator[SpoolRecord]:
-        """Yield the remaining messages of a row. Damaged ones are counted as lost and removed."""
-        damaged, names = set[int](), list[str]()
-        for place, (content, check) in enumerate(found):
-            if place in left:
-                publication = unpack(content)
-                if publication is not None and crc32(content) == check:
-                    yield SpoolRecord(number * PLACES + place, publication)
-                else:
-                    damaged.add(place)
-                    names += [publication.message_id] if publication and is_id(publication.message_id) else []
-        if damaged:
-            self._lose(
-                len(damaged), f"their checksums are wrong; ids that can be made out: {', '.join(names) or 'none'}"
+    def _load_row(self, row: SpoolRow) -> None:
+        self._last_read_row = row.number
+        records = _split_row(row.content)
+        if row.number not in self._remaining_positions:
+            self._remaining_positions[row.number] = row.get_remaining_positions(len(records))
+            missing = (row.message_count if row.remaining_count is None else row.remaining_count) - len(
+                self._remaining_positions[row.number]
             )
-            self._remove(number, damaged)
+            if missing:
+                self._unread_count -= missing
+                self.message_count -= missing
+                self._report_lost(max(missing, 1), "their lengths are wrong")
+                self._remove(row.number, set())
+        remaining = self._remaining_positions[row.number]
+        self._unread_count -= len(remaining)
+        self._row_records = self._iter_records(row.number, remaining, records)
 
-    def _lose(self, number: int, why: str) -> None:
-        self.lost += number
+    def _iter_records(
+        self, row_number: int, remaining: set[int], records: list[tuple[bytes, int]]
+    ) -> Iterator[SpoolRecord]:
+        """Yield the remaining messages of a row. Damaged ones are counted as lost and removed."""
+        damaged, damaged_ids = set[int](), list[str]()
+        for position, (content, checksum) in enumerate(records):
+            if position in remaining:
+                publication = unpack_publication(content)
+                if publication is not None and crc32(content) == checksum:
+                    yield SpoolRecord(row_number * POSITIONS_PER_ROW + position, publication)
+                else:
+                    damaged.add(position)
+                    damaged_ids += (
+                        [publication.message_id] if publication and is_valid_id(publication.message_id) else []
+                    )
+        if damaged:
+            self._report_lost(
+                len(damaged), f"their checksums are wrong; ids that can be made out: {', '.join(damaged_ids) or 'none'}"
+            )
+            self._remove(row_number, damaged)
+
+    def _report_lost(self, count: int, reason: str) -> None:
+        self.lost_count += count
         log.error(
             "%d messages in the spool are lost: the disk under %s gives back other bytes than were written (%s)",
-            number, self._directory, why,
+            count, self._directory, reason,
         )  # fmt: skip
 
-    def _stop_reading(self) -> None:
-        if self._reading is not None:
-            self._reading.close()
-            self._reading = None
+    def _close_reader(self) -> None:
+        if self._read_db is not None:
+            self._read_db.close()
+            self._read_db = None
 
     @property
     def bytes(self) -> int:
@@ -254,47 +264,47 @@ class DiskSpool:
         if self._closed:
             return
         self._closed = True
-        while self._gathered:
+        while self._pending_groups:
             self._writing = False
-            self._hand_over()
-        self._note()
+            self._submit_next_group()
+        self._flush_removals()
         await self._committer.close()
-        self._stop_reading()
+        self._close_reader()
         self._file.close()
-        os.close(self._lock)
+        os.close(self._lock_fd)
 
-    def _on_fault(self, error: str) -> None:
+    def _on_write_error(self, error: str) -> None:
         if error:
-            self.fault = (
+            self.error = (
                 f"the spool in {self._directory} cannot be written ({error}): free some space there, and see that this process may "
                 "write there; until then, messages that need the spool are refused; no restart is needed"
             )
-            log.error("%s", self.fault)
+            log.error("%s", self.error)
         else:
-            self.fault = ""
+            self.error = ""
             log.info("the spool in %s can be written again", self._directory)
 
 
-def _split(content: bytes) -> list[tuple[bytes, int]]:
+def _split_row(content: bytes) -> list[tuple[bytes, int]]:
     """The messages of a row, each with its checksum. An impossible length ends the list."""
-    found, at = list[tuple[bytes, int]](), 0
-    while at + _HEAD.size <= len(content):
-        length, check = _HEAD.unpack_from(content, at)
-        at += _HEAD.size + length
-        if not length or at > len(content):
+    records, offset = list[tuple[bytes, int]](), 0
+    while offset + _RECORD_HEADER.size <= len(content):
+        length, checksum = _RECORD_HEADER.unpack_from(content, offset)
+        offset += _RECORD_HEADER.size + length
+        if not length or offset > len(content):
             break
-        found.append((content[at - length : at], check))
-    return found
+        records.append((content[offset - length : offset], checksum))
+    return records
 
 
 _packer = msgpack.Packer()
-SMALL = 64 * 1024
+MAX_SHARED_PACKER_BYTES = 64 * 1024
 
 
-def pack(publication: Publication) -> bytes:
+def pack_publication(publication: Publication) -> bytes:
     """Not thread-safe: the packer is shared."""
     # A new packer costs a third more, but the shared one would keep as much memory as the largest message took.
-    packer = _packer if len(publication.body) <= SMALL else msgpack.Packer()
+    packer = _packer if len(publication.body) <= MAX_SHARED_PACKER_BYTES else msgpack.Packer()
     try:
         packed: bytes = packer.pack(publication)
     except UnicodeEncodeError:  # a lone surrogate; always allowing for one would be slow
@@ -302,7 +312,7 @@ def pack(publication: Publication) -> bytes:
     return packed
 
 
-def unpack(content: bytes) -> Publication | None:
+def unpack_publication(content: bytes) -> Publication | None:
     """None if the content is not a message. Fields added by a later version are ignored."""
     try:
         try:

@@ -6,13 +6,13 @@ from urllib.parse import quote
 
 import typer
 
-from meshq.cli.client import ControlApi, MeshAway, Reach
-from meshq.cli.commands.call import Address, AppPath, Method, request_of
-from meshq.cli.connect import choose, reached
-from meshq.cli.exit_codes import BAD_SETTINGS, FAILED, leave
-from meshq.cli.options import Data, Fields, duration_option, reject_ignored, some_time
-from meshq.cli.output import AsFormat, ControlUrl, Format, progress, write
-from meshq.cli.tables import Columns, Table, table
+from meshq.cli.client import ControlApiClient, MeshClient, MeshUnreachableError
+from meshq.cli.commands.call import Address, AppPath, Method, build_call_request
+from meshq.cli.connect import create_client, open_client
+from meshq.cli.exit_codes import EXIT_FAILURE, EXIT_INVALID_SETTINGS, exit_with_error
+from meshq.cli.options import Data, HeaderOptions, check_positive_duration, duration_option, reject_ignored
+from meshq.cli.output import ControlUrl, Format, FormatOption, progress_bar, write_output
+from meshq.cli.tables import Columns, Table, build_table
 from meshq.core.units import parse_duration_ms
 
 
@@ -21,11 +21,13 @@ def bench(
     path: AppPath = "/",
     method: Method = None,
     data: Data = None,
-    headers: Fields = None,
+    headers: HeaderOptions = None,
     connections: Annotated[
         int, typer.Option("-c", "--connections", metavar="N", min=1, max=500, help="Calls at the same time.")
     ] = 8,
-    duration: Annotated[str, duration_option("--for", help="How long: 30s, 5m.", check=some_time)] = "10s",
+    duration: Annotated[
+        str, duration_option("--for", help="How long: 30s, 5m.", check=check_positive_duration)
+    ] = "10s",
     rate: Annotated[
         float | None,
         typer.Option(metavar="N", min=0.01, help="Calls a second. Default: each follows the answer to another one."),
@@ -37,7 +39,7 @@ def bench(
             help="Send through this sidecar, as an app does: http://localhost:3600. Default: MESHQ_URL, else the control API.",
         ),
     ] = None,
-    output: AsFormat = Format.TABLE,
+    output: FormatOption = Format.TABLE,
     control: ControlUrl = None,
 ) -> None:
     """Call a service again and again, and show how fast it is.
@@ -47,40 +49,43 @@ def bench(
     """
     if sidecar:
         reject_ignored("with --sidecar", {"--control": control})
-    asked = request_of(path, method, data, headers)
-    target = f"/v1/call/{quote(address, safe='@,=~^')}".encode() + asked.target
+    request = build_call_request(path, method, data, headers)
+    target = f"/v1/call/{quote(address, safe='@,=~^')}".encode() + request.target
     seconds = parse_duration_ms(duration) / 1000
-    with reached(sidecar or control or os.environ.get("MESHQ_URL"), _way) as way:
-        assert isinstance(way, ControlApi)
+    with open_client(sidecar or control or os.environ.get("MESHQ_URL"), _create_http_client) as client:
+        assert isinstance(client, ControlApiClient)
         import asyncio
 
-        from meshq.cli.load_generator import NO_ANSWER, LoadGenerator
+        from meshq.cli.load_generator import NO_RESPONSE, LoadGenerator
 
-        with progress(f"calling {address}", seconds) as show:
-            load = LoadGenerator(way, asked._replace(target=target), connections, seconds, rate)
-            found = asyncio.run(load.run(show))
-        if all(code.startswith(NO_ANSWER) for code in found["codes"]):
-            raise MeshAway(f"{way.url.geturl()} answers no call: {', '.join(found['codes'])}")
-    write(found, _as_table, output)
-    if found["failed"] == found["calls"]:
-        leave(FAILED, "no call succeeded")
+        with progress_bar(f"calling {address}", seconds) as on_progress:
+            generator = LoadGenerator(client, request._replace(target=target), connections, seconds, rate)
+            results = asyncio.run(generator.run(on_progress))
+        if all(code.startswith(NO_RESPONSE) for code in results["codes"]):
+            raise MeshUnreachableError(f"{client.url.geturl()} answers no call: {', '.join(results['codes'])}")
+    write_output(results, _results_table, output)
+    if results["failed"] == results["calls"]:
+        exit_with_error(EXIT_FAILURE, "no call succeeded")
 
 
-def _way(url: str | None) -> Reach:
+def _create_http_client(url: str | None) -> MeshClient:
     """Exits with 64 unless the mesh is reached over plain HTTP, the only way that takes concurrent calls."""
-    way = choose(url)
-    if not isinstance(way, ControlApi) or way.url.scheme != "http":
-        way.close()
-        leave(BAD_SETTINGS, "bench needs the URL of a sidecar or a control API, over http: give --sidecar or --control")
-    return way
+    client = create_client(url)
+    if not isinstance(client, ControlApiClient) or client.url.scheme != "http":
+        client.close()
+        exit_with_error(
+            EXIT_INVALID_SETTINGS,
+            "bench needs the URL of a sidecar or a control API, over http: give --sidecar or --control",
+        )
+    return client
 
 
-def _as_table(body: dict[str, Any]) -> Table:
+def _results_table(body: dict[str, Any]) -> Table:
     columns: Columns = {
         ">CALLS": lambda row: f"{row['calls']:,}",
         ">FAILED": lambda row: f"{row['failed']:,}",
         ">RATE/S": lambda row: f"{row['rate']:,.1f}",
         **{f">{name.upper()} MS": name for name in body["latencyMs"]},
-        "ANSWERS": lambda row: ", ".join(f"{code} {many:,}" for code, many in row["codes"].items()),
+        "ANSWERS": lambda row: ", ".join(f"{code} {count:,}" for code, count in row["codes"].items()),
     }
-    return table([{**body, **body["latencyMs"]}], "", columns)
+    return build_table([{**body, **body["latencyMs"]}], "", columns)

@@ -8,18 +8,18 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from meshq.cli import client as reach
-from meshq.cli.connect import ask, choose, request
-from meshq.cli.exit_codes import FAILED, UNREACHABLE, leave
+from meshq.cli import client
+from meshq.cli.connect import build_request, create_client, request_json
+from meshq.cli.exit_codes import EXIT_FAILURE, EXIT_UNREACHABLE, exit_with_error
 from meshq.cli.options import reject_ignored
-from meshq.cli.output import AsFormat, ControlUrl, Format, write_document
-from meshq.cli.tables import clean_text
-from meshq.core.diagnostics.findings import Finding, Health
+from meshq.cli.output import ControlUrl, Format, FormatOption, write_document
+from meshq.cli.tables import sanitize_text
+from meshq.core.diagnostics.findings import CheckStatus, Finding
 
 if TYPE_CHECKING:
-    from meshq.control.checks import Size
+    from meshq.control.checks import MeshSize
 
-URLS = ("MESHQ_BROKER_URL", "MESHQ_REGISTRY_URL")
+SERVER_URL_VARIABLES = ("MESHQ_BROKER_URL", "MESHQ_REGISTRY_URL")
 
 
 def check(
@@ -30,7 +30,7 @@ def check(
     pods: Annotated[
         int | None, typer.Option(metavar="M", min=1, help="With --pre: the planned number of pods. Default: 30.")
     ] = None,
-    output: AsFormat = Format.TABLE,
+    output: FormatOption = Format.TABLE,
     control: ControlUrl = None,
 ) -> None:
     """Check the health of the mesh and its servers.
@@ -40,83 +40,87 @@ def check(
     operation that meshq needs is tried on temporary queues and keys, which is safe on a running mesh. Exits with 1 if
     anything is wrong (×); a warning (‼) does not count.
     """
-    from meshq.control.checks import Size
+    from meshq.control.checks import MeshSize
 
     if not pre:
         reject_ignored("without --pre", {"--services": services, "--pods": pods})
-    size = Size(services or 10, pods or 30)
-    found: dict[str, list[Finding]] = {}
-    if _is_in_cluster(control):
+    size = MeshSize(services or 10, pods or 30)
+    findings_by_group: dict[str, list[Finding]] = {}
+    if _should_check_cluster(control):
         from meshq.cli import kubectl
 
-        found["Kubernetes"] = _answered(kubectl.before if pre else kubectl.after)
+        findings_by_group["Kubernetes"] = _collect_findings(
+            kubectl.run_pre_install_checks if pre else kubectl.run_post_install_checks
+        )
     if not pre:
         try:
-            found["Mesh"], size = _mesh(control)
-        except reach.MeshAway as away:
-            if not found:
-                leave(UNREACHABLE, str(away))
-            hint = f"{away}. In a cluster: kubectl -n meshq port-forward service/meshq-control 3590"
-            found["Mesh"] = [Finding(Health.WARNING, "it cannot be looked at", hint)]
-        except reach.RequestFailed as failed:
-            leave(FAILED, str(failed))
-    if all(os.environ.get(name) for name in URLS) or not found:
-        from meshq.cli.admin import AdministeredServers
+            findings_by_group["Mesh"], size = _check_mesh(control)
+        except client.MeshUnreachableError as unreachable:
+            if not findings_by_group:
+                exit_with_error(EXIT_UNREACHABLE, str(unreachable))
+            hint = f"{unreachable}. In a cluster: kubectl -n meshq port-forward service/meshq-control 3590"
+            findings_by_group["Mesh"] = [Finding(CheckStatus.WARNING, "it cannot be looked at", hint)]
+        except client.ApiError as error:
+            exit_with_error(EXIT_FAILURE, str(error))
+    if all(os.environ.get(name) for name in SERVER_URL_VARIABLES) or not findings_by_group:
+        from meshq.cli.admin import ServerAdmin
 
-        servers = AdministeredServers()
-        found["RabbitMQ"] = _answered(lambda: servers.check_broker(size))
-        found["Redis"] = _answered(lambda: servers.check_redis(size))
+        servers = ServerAdmin()
+        findings_by_group["RabbitMQ"] = _collect_findings(lambda: servers.check_broker(size))
+        findings_by_group["Redis"] = _collect_findings(lambda: servers.check_redis(size))
     elif pre:
-        hint = f"name them in {' and '.join(URLS)}"
-        found["RabbitMQ and Redis"] = [Finding(Health.WARNING, "they were not looked at", hint)]
-    bad = any(each.health is Health.BAD for findings in found.values() for each in findings)
+        hint = f"name them in {' and '.join(SERVER_URL_VARIABLES)}"
+        findings_by_group["RabbitMQ and Redis"] = [Finding(CheckStatus.WARNING, "they were not looked at", hint)]
+    has_errors = any(
+        finding.status is CheckStatus.BAD for findings in findings_by_group.values() for finding in findings
+    )
     if output is Format.TABLE:  # as `linkerd check` prints it
-        for group, findings in found.items():
-            show_findings(group, findings)
-        typer.echo(f"Status check results are {(Health.BAD if bad else Health.GOOD).value}")
+        for group, findings in findings_by_group.items():
+            print_findings(group, findings)
+        typer.echo(f"Status check results are {(CheckStatus.BAD if has_errors else CheckStatus.GOOD).value}")
     else:
         rows = [
-            {"group": group, "health": each.health.name.lower(), "what": each.what, "hint": each.hint}
-            for group, findings in found.items()
-            for each in findings
+            {"group": group, "health": finding.status.name.lower(), "what": finding.message, "hint": finding.hint}
+            for group, findings in findings_by_group.items()
+            for finding in findings
         ]
         write_document(rows, output)
-    if bad:
-        raise typer.Exit(FAILED)
+    if has_errors:
+        raise typer.Exit(EXIT_FAILURE)
 
 
-def _is_in_cluster(control: str | None) -> bool:
+def _should_check_cluster(control: str | None) -> bool:
     from meshq.cli.kubectl import has_cluster
-    from meshq.dev.state import find
+    from meshq.dev.state import find_dev_mesh
 
-    where = control or os.environ.get("MESHQ_CONTROL_URL", "")
-    named = "://" in where or any(os.environ.get(name) for name in URLS)
-    return (named or find(Path(where).resolve()).running is None) and has_cluster()
-
-
-def _mesh(control: str | None) -> "tuple[list[Finding], Size]":
-    from meshq.control.checks import Size, of_mesh, size_of
-
-    with closing(choose(control)) as way:
-        overview = ask(way, request("GET", "/v1/overview"))["overview"]
-    services, instances = size_of(overview)
-    return list(of_mesh(overview)), Size(max(1, services), max(1, instances))
+    control_location = control or os.environ.get("MESHQ_CONTROL_URL", "")
+    is_mesh_explicit = "://" in control_location or any(os.environ.get(name) for name in SERVER_URL_VARIABLES)
+    return (is_mesh_explicit or find_dev_mesh(Path(control_location).resolve()).run_info is None) and has_cluster()
 
 
-def _answered(look: Callable[[], Iterable[Finding]]) -> list[Finding]:
+def _check_mesh(control: str | None) -> "tuple[list[Finding], MeshSize]":
+    from meshq.control.checks import MeshSize, check_mesh, get_mesh_size
+
+    with closing(create_client(control)) as mesh_client:
+        overview = request_json(mesh_client, build_request("GET", "/v1/overview"))["overview"]
+    services, instances = get_mesh_size(overview)
+    return list(check_mesh(overview)), MeshSize(max(1, services), max(1, instances))
+
+
+def _collect_findings(run_checks: Callable[[], Iterable[Finding]]) -> list[Finding]:
     """An unreachable server becomes one more finding, so that the findings so far are not lost."""
-    found: list[Finding] = []
+    findings: list[Finding] = []
     try:
-        found.extend(look())
+        findings.extend(run_checks())
     except OSError as error:
-        found.append(Finding(Health.BAD, "it cannot be looked at", str(error)))
-    return found
+        findings.append(Finding(CheckStatus.BAD, "it cannot be looked at", str(error)))
+    return findings
 
 
-def show_findings(group: str, findings: Iterable[Finding]) -> None:
+def print_findings(group: str, findings: Iterable[Finding]) -> None:
     typer.echo(f"{group}\n{'-' * len(group)}")
     for finding in findings:
-        typer.echo(f"{finding.health.value} {clean_text(finding.what)}")
-        if finding.hint and finding.health is not Health.GOOD:
-            typer.echo(f"    {clean_text(finding.hint)}")
+        typer.echo(f"{finding.status.value} {sanitize_text(finding.message)}")
+        if finding.hint and finding.status is not CheckStatus.GOOD:
+            typer.echo(f"    {sanitize_text(finding.hint)}")
     typer.echo()

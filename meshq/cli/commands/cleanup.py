@@ -6,17 +6,16 @@ from typing import Annotated, Any
 
 import typer
 
-from meshq.cli import client as reach
-from meshq.cli import tables
-from meshq.cli.connect import ask, reached, request, segment
-from meshq.cli.exit_codes import FAILED, leave
-from meshq.cli.options import checked, duration_option
-from meshq.cli.output import AsFormat, ControlUrl, DryRun, Format, as_text, progress, write
-from meshq.cli.tables import Cell, Columns, Table, clean, table
+from meshq.cli import client, tables
+from meshq.cli.connect import build_request, open_client, quote_segment, request_json
+from meshq.cli.exit_codes import EXIT_FAILURE, exit_with_error
+from meshq.cli.options import duration_option, make_validator
+from meshq.cli.output import ControlUrl, DryRun, Format, FormatOption, progress_bar, render_table, write_output
+from meshq.cli.tables import Cell, Columns, Table, build_table, sanitize_line
 from meshq.core.selectors import parse_address
-from meshq.core.units import counted
+from meshq.core.units import pluralize
 
-RETIRE_SECONDS = 60.0
+RETIRE_TIMEOUT_SECONDS = 60.0
 """Longer than other timeouts, because the control API spends a few seconds checking that the queues are gone."""
 
 
@@ -30,7 +29,7 @@ def retire(
     address: Annotated[
         str,
         typer.Argument(
-            metavar="ADDRESS", help="A service and its major version: orders@1", callback=checked(_check_major)
+            metavar="ADDRESS", help="A service and its major version: orders@1", callback=make_validator(_check_major)
         ),
     ],
     dry_run: Annotated[
@@ -44,10 +43,10 @@ def retire(
             "nobody uses. Instances, messages and dead letters always prevent it.",
         ),
     ] = False,
-    quiet_for: Annotated[
+    idle_for: Annotated[
         str, duration_option("--quiet-for", help="How long ago the last call must be, at most 1d.")
     ] = "1h",
-    output: AsFormat = Format.TABLE,
+    output: FormatOption = Format.TABLE,
     control: ControlUrl = None,
 ) -> None:
     """Take a major version out of the mesh for good.
@@ -55,41 +54,47 @@ def retire(
     Its empty queues and its entry in the registry are deleted. While instances, callers, messages, dead letters, subscriptions
     or the route policy use the version, the command changes nothing, names each of them, and exits with 1.
     """
-    path = f"/v1/retire/{segment(address)}"
-    with reached(control) as way:
+    path = f"/v1/retire/{quote_segment(address)}"
+    with open_client(control) as mesh_client:
         if dry_run:
-            found = ask(way, request("GET", path, quietFor=quiet_for))
+            result = request_json(mesh_client, build_request("GET", path, quietFor=idle_for))
         else:
             try:
-                found = ask(way, request("POST", path, {"quietFor": quiet_for, "force": force}), RETIRE_SECONDS)
-            except reach.RequestFailed as failed:
-                if not isinstance(failed.body, dict) or "reasons" not in failed.body:
+                result = request_json(
+                    mesh_client,
+                    build_request("POST", path, {"quietFor": idle_for, "force": force}),
+                    RETIRE_TIMEOUT_SECONDS,
+                )
+            except client.ApiError as error:
+                if not isinstance(error.body, dict) or "reasons" not in error.body:
                     raise
-                found = {name: value for name, value in failed.body.items() if name not in _OF_A_PROBLEM}
-    _tell(found, output)
-    stands = [reason for reason in found["reasons"] if not (dry_run and force and reason["forcible"])]
-    if stands and not found["retired"]:
-        count = "one thing is" if len(stands) == 1 else f"{len(stands)} things are"
-        leave(FAILED, f"{found['topic']} {'would not be' if dry_run else 'is not'} retired: {count} in the way")
+                result = {name: value for name, value in error.body.items() if name not in _PROBLEM_FIELDS}
+    _print_retire_result(result, output)
+    blockers = [reason for reason in result["reasons"] if not (dry_run and force and reason["forcible"])]
+    if blockers and not result["retired"]:
+        count = "one thing is" if len(blockers) == 1 else f"{len(blockers)} things are"
+        exit_with_error(
+            EXIT_FAILURE, f"{result['topic']} {'would not be' if dry_run else 'is not'} retired: {count} in the way"
+        )
 
 
-_OF_A_PROBLEM = ("type", "title", "status", "detail")
+_PROBLEM_FIELDS = ("type", "title", "status", "detail")
 
 
-def _tell(found: dict[str, Any], output: Format) -> None:
-    if output is not Format.TABLE or found["reasons"]:
-        write(found, tables.reasons, output)
-    if output is Format.TABLE and (found["retired"] or not found["reasons"]):
-        done = "is" if found["retired"] else "can be"
-        queues = f"its queues: {', '.join(found['queues'])}" if found["queues"] else "it has no queues"
-        typer.echo(f"{found['topic']} {done} retired; {queues}")
-    if found["warning"]:
-        typer.echo(f"meshq: {found['warning']}", err=True)
+def _print_retire_result(result: dict[str, Any], output: Format) -> None:
+    if output is not Format.TABLE or result["reasons"]:
+        write_output(result, tables.retire_blockers_table, output)
+    if output is Format.TABLE and (result["retired"] or not result["reasons"]):
+        verb = "is" if result["retired"] else "can be"
+        queues = f"its queues: {', '.join(result['queues'])}" if result["queues"] else "it has no queues"
+        typer.echo(f"{result['topic']} {verb} retired; {queues}")
+    if result["warning"]:
+        typer.echo(f"meshq: {result['warning']}", err=True)
 
 
-AT_ONCE = 50
+GC_BATCH_SIZE = 50
 """Queues per request."""
-GC_SECONDS = 120.0
+GC_TIMEOUT_SECONDS = 120.0
 """Timeout of one request. The control API spends a few seconds checking that the deleted queues are gone."""
 
 
@@ -101,7 +106,7 @@ def gc(
             "--force", help="Delete subscriptions too. A service that only sleeps misses all events from then on."
         ),
     ] = False,
-    output: AsFormat = Format.TABLE,
+    output: FormatOption = Format.TABLE,
     control: ControlUrl = None,
 ) -> None:
     """Delete the queues of services that are gone.
@@ -109,35 +114,39 @@ def gc(
     Those are services and versions that the registry does not know any more. Queues with messages or a consumer stay, and so do
     subscriptions, unless you say --force. For a version that the registry still knows, use `meshq retire`.
     """
-    with reached(control) as way:
-        found = ask(way, request("GET", "/v1/gc", force=force))
-        free = [row["queue"] for row in found if row["outcome"] == "deleted"]
-        if free and not dry_run:
+    with open_client(control) as mesh_client:
+        rows = request_json(mesh_client, build_request("GET", "/v1/gc", force=force))
+        deletable = [row["queue"] for row in rows if row["outcome"] == "deleted"]
+        if deletable and not dry_run:
             if sys.stdin.isatty():
                 # Standard output carries only the outcome.
-                typer.echo(f"{as_text(_gc_table(found, would=True))}\n", err=True)
-                typer.confirm(f"delete {counted(len(free), 'queue')}?", abort=True, err=True)
+                typer.echo(f"{render_table(_gc_table(rows, dry_run=True))}\n", err=True)
+                typer.confirm(f"delete {pluralize(len(deletable), 'queue')}?", abort=True, err=True)
             outcomes: dict[str, Any] = {}
-            with progress("deleting queues", len(free)) as done:
-                for first in range(0, len(free), AT_ONCE):
-                    some = request("POST", "/v1/gc", {"queues": free[first : first + AT_ONCE]}, force=force)
-                    outcomes |= {row["queue"]: row for row in ask(way, some, GC_SECONDS)}
-                    done(min(first + AT_ONCE, len(free)), "")
-            found = [outcomes.get(row["queue"], {**row, "outcome": "kept"}) for row in found]
-    write(found, lambda body: _gc_table(body, would=dry_run), output)
+            with progress_bar("deleting queues", len(deletable)) as on_progress:
+                for start in range(0, len(deletable), GC_BATCH_SIZE):
+                    batch_request = build_request(
+                        "POST", "/v1/gc", {"queues": deletable[start : start + GC_BATCH_SIZE]}, force=force
+                    )
+                    outcomes |= {
+                        row["queue"]: row for row in request_json(mesh_client, batch_request, GC_TIMEOUT_SECONDS)
+                    }
+                    on_progress(min(start + GC_BATCH_SIZE, len(deletable)), "")
+            rows = [outcomes.get(row["queue"], {**row, "outcome": "kept"}) for row in rows]
+    write_output(rows, lambda body: _gc_table(body, dry_run=dry_run), output)
 
 
-def _gc_table(body: list[dict[str, Any]], would: bool) -> Table:
+def _gc_table(body: list[dict[str, Any]], dry_run: bool) -> Table:
     columns: Columns = {
-        "QUEUE": lambda row: clean(row["queue"]),
+        "QUEUE": lambda row: sanitize_line(row["queue"]),
         ">READY": "ready",
-        "OUTCOME": lambda row: _outcome(row, would),
+        "OUTCOME": lambda row: _outcome_cell(row, dry_run),
         "NOTE": "detail",
     }
-    return table(body, "no queue is left over: the registry knows the services of all", columns)
+    return build_table(body, "no queue is left over: the registry knows the services of all", columns)
 
 
-def _outcome(row: dict[str, Any], would: bool) -> Cell:
+def _outcome_cell(row: dict[str, Any], dry_run: bool) -> Cell:
     if row["outcome"] == "kept":
         return Cell("kept", "yellow")
-    return Cell("would be deleted" if would else "deleted")
+    return Cell("would be deleted" if dry_run else "deleted")

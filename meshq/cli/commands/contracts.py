@@ -12,13 +12,15 @@ import typer
 
 from meshq.cli.output import Format, format_option, write_document
 
-_ARGUMENT = "MODULE:SERVICE"
+_SERVICE_METAVAR = "MODULE:SERVICE"
 
 
 def contracts(
     service: Annotated[
         str,
-        typer.Argument(metavar=_ARGUMENT, help="A meshq.Service or a FastAPI application, such as shop.orders:app."),
+        typer.Argument(
+            metavar=_SERVICE_METAVAR, help="A meshq.Service or a FastAPI application, such as shop.orders:app."
+        ),
     ],
     output: Annotated[Literal["json", "yaml"], format_option("The format.")] = "json",
 ) -> None:
@@ -33,7 +35,7 @@ def contracts(
             # The round trip copies shared objects, which YAML would write as aliases.
             document = json.loads(json.dumps(app.openapi()))
         except Exception as error:  # runs the application's code
-            raise _invalid(f"cannot generate the document of {service}: {type(error).__name__}: {error}") from error
+            raise _usage_error(f"cannot generate the document of {service}: {type(error).__name__}: {error}") from error
     write_document(document, Format(output))
 
 
@@ -41,17 +43,17 @@ def _import_app(name: str) -> Any:
     from unittest.mock import patch
 
     if not re.fullmatch(r"[\w.]+:[\w.]+", name):
-        raise _invalid(f"{name!r} does not name a module and an object in it, such as shop.orders:app")
+        raise _usage_error(f"{name!r} does not name a module and an object in it, such as shop.orders:app")
     sys.path.insert(0, str(Path.cwd()))
     with patch("meshq.Service.run"), patch("meshq.run"):  # a module may end with an unguarded `run`
         try:
             app = pkgutil.resolve_name(name)
         except (Exception, SystemExit) as error:  # runs the application's code
-            raise _invalid(f"cannot import {name}: {type(error).__name__}: {error}") from error
+            raise _usage_error(f"cannot import {name}: {type(error).__name__}: {error}") from error
     if not callable(getattr(app, "openapi", None)):
-        raise _invalid(f"{name} has no openapi() method: name a meshq.Service or a FastAPI application")
+        raise _usage_error(f"{name} has no openapi() method: name a meshq.Service or a FastAPI application")
     return app
 
 
-def _invalid(message: str) -> typer.BadParameter:
-    return typer.BadParameter(message, param_hint=_ARGUMENT)
+def _usage_error(message: str) -> typer.BadParameter:
+    return typer.BadParameter(message, param_hint=_SERVICE_METAVAR)

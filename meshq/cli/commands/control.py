@@ -6,16 +6,16 @@ from typing import Annotated
 
 import typer
 
-from meshq.cli.exit_codes import BAD_SETTINGS, UNREACHABLE, leave, leaving_on_bad_settings
-from meshq.cli.options import checked, listen_option, port_option, reject_ignored
+from meshq.cli.exit_codes import EXIT_INVALID_SETTINGS, EXIT_UNREACHABLE, exit_on_invalid_settings, exit_with_error
+from meshq.cli.options import listen_option, make_validator, port_option, reject_ignored
 from meshq.control import PORT
-from meshq.control.tokens import Tokens, parse_secrets
-from meshq.core.names import bare_host, check_service
+from meshq.control.tokens import RegistrationTokens, parse_secrets
+from meshq.core.names import bare_host, validate_service_name
 
 app = typer.Typer(invoke_without_command=True)
 
 
-def _hosts(names: list[str] | None) -> list[str]:
+def _validate_hosts(names: list[str] | None) -> list[str]:
     for name in names or []:
         if not name or bare_host(name) != name.lower():
             raise typer.BadParameter(f"{name!r} is not a name such as control.shop.svc, without a port")
@@ -32,7 +32,9 @@ def control(
     allow_host: Annotated[
         list[str] | None,
         typer.Option(
-            metavar="NAME", help="A host name by which others reach this machine; may be repeated.", callback=_hosts
+            metavar="NAME",
+            help="A host name by which others reach this machine; may be repeated.",
+            callback=_validate_hosts,
         ),
     ] = None,
 ) -> None:
@@ -46,20 +48,22 @@ def control(
     enough, and without that one anybody may. SIGTERM ends the API.
     """
     if context.invoked_subcommand is not None:
-        given = {"--port": port != PORT, "--listen": listen != "127.0.0.1", "--allow-host": bool(allow_host)}
-        reject_ignored(f"on `meshq control {context.invoked_subcommand}`", given)
+        server_options = {"--port": port != PORT, "--listen": listen != "127.0.0.1", "--allow-host": bool(allow_host)}
+        reject_ignored(f"on `meshq control {context.invoked_subcommand}`", server_options)
         return
     import uvloop
 
-    from meshq.control.app import read_settings, run
+    from meshq.control.app import load_settings, run
 
-    with leaving_on_bad_settings():
-        uvloop.run(run(read_settings(os.environ), listen, port, allow_host or []))
+    with exit_on_invalid_settings():
+        uvloop.run(run(load_settings(os.environ), listen, port, allow_host or []))
 
 
 @app.command()
 def token(
-    service: Annotated[str, typer.Argument(metavar="SERVICE", help="orders", callback=checked(check_service))],
+    service: Annotated[
+        str, typer.Argument(metavar="SERVICE", help="orders", callback=make_validator(validate_service_name))
+    ],
     folder: Annotated[
         Path | None,
         typer.Option(
@@ -73,28 +77,30 @@ def token(
 
     It is computed from MESHQ_CONTROL_SECRET and MESHQ_MESH, or from the secret of the running dev mesh.
     """
-    given = os.environ.get("MESHQ_CONTROL_SECRET")
-    if given and folder is None:
+    raw_secrets = os.environ.get("MESHQ_CONTROL_SECRET")
+    if raw_secrets and folder is None:
         try:
-            tokens = Tokens(os.environ.get("MESHQ_MESH") or "default", parse_secrets(given))
+            tokens = RegistrationTokens(os.environ.get("MESHQ_MESH") or "default", parse_secrets(raw_secrets))
         except ValueError as error:
-            leave(BAD_SETTINGS, f"MESHQ_CONTROL_SECRET: {error}")
+            exit_with_error(EXIT_INVALID_SETTINGS, f"MESHQ_CONTROL_SECRET: {error}")
     else:
-        tokens = _of_dev_mesh(folder or Path.cwd())
-    typer.echo(tokens.make(service))
+        tokens = _load_dev_mesh_tokens(folder or Path.cwd())
+    typer.echo(tokens.issue(service))
 
 
-def _of_dev_mesh(folder: Path) -> Tokens:
+def _load_dev_mesh_tokens(folder: Path) -> RegistrationTokens:
     from meshq.dev import state
 
-    found = state.find(folder.resolve())
-    if found.running is None or found.folder is None:
-        leave(
-            UNREACHABLE,
+    dev_mesh = state.find_dev_mesh(folder.resolve())
+    if dev_mesh.run_info is None or dev_mesh.folder is None:
+        exit_with_error(
+            EXIT_UNREACHABLE,
             f"no dev mesh runs in {folder} or above, and MESHQ_CONTROL_SECRET is not set: "
             "set it to the control API's secret",
         )
-    secret = state.read_secret(found.folder)
+    secret = state.read_secret(dev_mesh.folder)
     if not secret:
-        leave(UNREACHABLE, f"the dev mesh's secret cannot be read from {found.folder / state.SECRET}")
-    return Tokens(found.running.mesh, [secret])
+        exit_with_error(
+            EXIT_UNREACHABLE, f"the dev mesh's secret cannot be read from {dev_mesh.folder / state.SECRET_FILE}"
+        )
+    return RegistrationTokens(dev_mesh.run_info.mesh, [secret])

@@ -13,24 +13,24 @@ from typing import Annotated, Any
 
 import typer
 
-from meshq.cli import connect as asking
-from meshq.cli.client import ControlApi, MeshAway, Reach, RequestFailed
-from meshq.cli.exit_codes import FAILED, leave
-from meshq.cli.options import checked
-from meshq.cli.output import AsFormat, ControlUrl, DryRun, Format, progress, write, write_document
-from meshq.cli.tables import UNKNOWN, Cell, Columns, Table, ago, clean, clean_text, table
-from meshq.core.http import HttpRequest, HttpResponse, header
-from meshq.core.names import BadName, parse_topic
+from meshq.cli import connect
+from meshq.cli.client import ApiError, ControlApiClient, MeshClient, MeshUnreachableError
+from meshq.cli.exit_codes import EXIT_FAILURE, exit_with_error
+from meshq.cli.options import make_validator
+from meshq.cli.output import ControlUrl, DryRun, Format, FormatOption, progress_bar, write_document, write_output
+from meshq.cli.tables import UNKNOWN, Cell, Columns, Table, build_table, format_time_ago, sanitize_line, sanitize_text
+from meshq.core.http import HttpRequest, HttpResponse, get_header
+from meshq.core.names import InvalidNameError, parse_topic
 from meshq.core.selectors import parse_address
-from meshq.core.units import counted
+from meshq.core.units import pluralize
 
-LOOK_SECONDS, CHANGE_SECONDS, COUNT_EVERY = 45.0, 180.0, 1.0
+LIST_TIMEOUT_SECONDS, ACTION_TIMEOUT_SECONDS, PROGRESS_INTERVAL_SECONDS = 45.0, 180.0, 1.0
 """Seconds. The control API's own timeouts are shorter."""
 
 app = typer.Typer(help="Messages that could not be handled, with the reason.", no_args_is_help=True)
 
 
-def _read_topic(text: str | None) -> str | None:
+def _normalize_topic(text: str | None) -> str | None:
     """Also accepts `orders@2`, the form that other commands use."""
     from meshq.core.protocol.dead_letters import LOST_TOPIC
 
@@ -39,7 +39,7 @@ def _read_topic(text: str | None) -> str | None:
     topic = re.sub(r"@(?=\d+$)", ".v", text)
     try:
         parse_topic(topic)
-    except BadName as error:
+    except InvalidNameError as error:
         raise typer.BadParameter(
             f"{error} or orders@2; `{LOST_TOPIC}` stands for messages that found no queue"
         ) from error
@@ -57,7 +57,7 @@ Topic = Annotated[
     typer.Argument(
         metavar="TOPIC",
         help="orders.v2 or orders@2; `lost` for messages that found no queue after their delay.",
-        callback=_read_topic,
+        callback=_normalize_topic,
     ),
 ]
 Ids = Annotated[
@@ -73,24 +73,24 @@ Since = Annotated[
     typer.Option(
         metavar="T",
         help="Only messages that died since then: 30m, 2h (ago), 2026-11-01T10:00:00Z.",
-        callback=checked(_check_since),
+        callback=make_validator(_check_since),
     ),
 ]
 Limit = Annotated[int | None, typer.Option(metavar="N", min=1, help="The most dead letters to take, the oldest first.")]
-All = Annotated[
+AllOption = Annotated[
     bool, typer.Option("--all", help="Take all dead letters of the topic, without asking for confirmation.")
 ]
 
 
 @app.command("list")
-def list_letters(
+def list_dead_letters(
     topic: Annotated[
-        str | None, typer.Argument(metavar="TOPIC", help="Default: all topics.", callback=_read_topic)
+        str | None, typer.Argument(metavar="TOPIC", help="Default: all topics.", callback=_normalize_topic)
     ] = None,
     reason: Reason = None,
     since: Since = None,
     limit: Limit = 100,
-    output: AsFormat = Format.TABLE,
+    output: FormatOption = Format.TABLE,
     control: ControlUrl = None,
 ) -> None:
     """List dead letters, the oldest first.
@@ -98,9 +98,9 @@ def list_letters(
     Reasons: rejected, attempts, deadline, no-such-version, key-reused, denied, unsendable, undecodable, delivery-limit,
     queue-gone.
     """
-    rows, more = _look(control, topic=topic, reason=reason, since=since, limit=limit)
-    write(rows, letters_table, output)
-    _say_more(more)
+    rows, remaining = _fetch_dead_letters(control, topic=topic, reason=reason, since=since, limit=limit)
+    write_output(rows, dead_letters_table, output)
+    _print_remaining(remaining)
 
 
 @app.command()
@@ -110,24 +110,26 @@ def show(
     reason: Reason = None,
     since: Since = None,
     limit: Limit = 10,
-    everything: Annotated[bool, typer.Option("--all", help="Show the whole body, however long it is.")] = False,
-    output: AsFormat = Format.TABLE,
+    full_body: Annotated[bool, typer.Option("--all", help="Show the whole body, however long it is.")] = False,
+    output: FormatOption = Format.TABLE,
     control: ControlUrl = None,
 ) -> None:
     """Show dead letters in full: headers, the app's answer, the body.
 
     For one ID the JSON is one object, otherwise a list.
     """
-    rows, more = _look(control, topic=topic, id=ids, reason=reason, since=since, limit=limit, full=True, all=everything)
+    rows, remaining = _fetch_dead_letters(
+        control, topic=topic, id=ids, reason=reason, since=since, limit=limit, full=True, all=full_body
+    )
     if ids and not rows:
-        leave(FAILED, _missing(topic, ids, more))
+        exit_with_error(EXIT_FAILURE, _format_not_found(topic, ids, remaining))
     if output is Format.TABLE:
-        for number, letter in enumerate(rows):
-            typer.echo("\n" * bool(number) + letter_text(letter))
+        for number, dead_letter in enumerate(rows):
+            typer.echo("\n" * bool(number) + format_dead_letter(dead_letter))
     else:
         write_document(rows[0] if ids and len(ids) == 1 and len(rows) == 1 else rows, output)
     if not ids:
-        _say_more(more)
+        _print_remaining(remaining)
 
 
 @app.command()
@@ -142,7 +144,7 @@ def replay(
         typer.Option(
             metavar="ADDRESS",
             help="Send the messages to this version instead of their own: orders@3. An event becomes a POST to /.",
-            callback=checked(parse_address),
+            callback=make_validator(parse_address),
         ),
     ] = None,
     dry_run: DryRun = False,
@@ -153,8 +155,8 @@ def replay(
             help="Also replay messages that were replayed 10 times already, or that name another topic's queue.",
         ),
     ] = False,
-    everything: All = False,
-    output: AsFormat = Format.TABLE,
+    select_all: AllOption = False,
+    output: FormatOption = Format.TABLE,
     control: ControlUrl = None,
 ) -> None:
     """Replay dead letters: publish each again, and delete it once the broker has confirmed the new message.
@@ -162,12 +164,12 @@ def replay(
     The messages keep their ids and begin again with attempt 1; a deadline that has passed is removed. Exits with 1 if a
     letter could not be replayed.
     """
-    said = {"ids": ids or None, "reason": reason, "since": since, "limit": limit, "to": to, "force": force or None}
-    _change("replay", topic, said, dry_run, everything, output, control)
+    options = {"ids": ids or None, "reason": reason, "since": since, "limit": limit, "to": to, "force": force or None}
+    _run_action("replay", topic, options, dry_run, select_all, output, control)
 
 
 @app.command("return")
-def return_letters(
+def return_dead_letters(
     topic: Topic,
     ids: Ids = None,
     reason: Reason = None,
@@ -177,8 +179,8 @@ def return_letters(
         str | None, typer.Option(metavar="NAME", help="Use this external queue instead of the one they came from.")
     ] = None,
     dry_run: DryRun = False,
-    everything: All = False,
-    output: AsFormat = Format.TABLE,
+    select_all: AllOption = False,
+    output: FormatOption = Format.TABLE,
     control: ControlUrl = None,
 ) -> None:
     """Return native AMQP messages to the external queue that they came from.
@@ -188,7 +190,7 @@ def return_letters(
     if a letter could not be returned.
     """
     options = {"ids": ids or None, "reason": reason, "since": since, "limit": limit, "queue": queue}
-    _change("return", topic, options, dry_run, everything, output, control)
+    _run_action("return", topic, options, dry_run, select_all, output, control)
 
 
 @app.command()
@@ -199,187 +201,199 @@ def drop(
     since: Since = None,
     limit: Limit = None,
     dry_run: DryRun = False,
-    everything: All = False,
-    output: AsFormat = Format.TABLE,
+    select_all: AllOption = False,
+    output: FormatOption = Format.TABLE,
     control: ControlUrl = None,
 ) -> None:
     """Delete dead letters for good."""
-    said = {"ids": ids or None, "reason": reason, "since": since, "limit": limit}
-    _change("drop", topic, said, dry_run, everything, output, control)
+    options = {"ids": ids or None, "reason": reason, "since": since, "limit": limit}
+    _run_action("drop", topic, options, dry_run, select_all, output, control)
 
 
-def _look(control: str | None, **query: Any) -> tuple[list[dict[str, Any]], int]:
+def _fetch_dead_letters(control: str | None, **query: Any) -> tuple[list[dict[str, Any]], int]:
     """The dead letters, and how many more there are."""
-    with asking.reached(control) as way:
-        response = way.ask(asking.request("GET", "/v1/dead", **query), LOOK_SECONDS)
-    return json.loads(response.body), int(header(response.headers, b"meshq-more") or 0)
+    with connect.open_client(control) as client:
+        response = client.request(connect.build_request("GET", "/v1/dead", **query), LIST_TIMEOUT_SECONDS)
+    return json.loads(response.body), int(get_header(response.headers, b"meshq-more") or 0)
 
 
-def _say_more(more: int) -> None:
-    if more:
-        typer.echo(f"and {more:,} more: --limit shows more of them, --reason and --since narrow down", err=True)
+def _print_remaining(remaining: int) -> None:
+    if remaining:
+        typer.echo(f"and {remaining:,} more: --limit shows more of them, --reason and --since narrow down", err=True)
 
 
-def _missing(topic: str, ids: list[str], more: int) -> str:
-    from meshq.control.dead_letters.views import too_short
+def _format_not_found(topic: str, ids: list[str], remaining: int) -> str:
+    from meshq.control.dead_letters.views import short_id_hint
 
-    unread = f"; {more:,} more were not read, because one command reads at most 10,000" if more else ""
-    return f"{topic} has no dead letter {' or '.join(ids)}{too_short(ids)}{unread}"
+    unread_note = f"; {remaining:,} more were not read, because one command reads at most 10,000" if remaining else ""
+    return f"{topic} has no dead letter {' or '.join(ids)}{short_id_hint(ids)}{unread_note}"
 
 
-def _change(
-    what: str, topic: str, said: dict[str, Any], dry_run: bool, everything: bool, output: Format, control: str | None
+def _run_action(
+    action: str,
+    topic: str,
+    options: dict[str, Any],
+    dry_run: bool,
+    select_all: bool,
+    output: Format,
+    control: str | None,
 ) -> None:
     """`said` is the request's body, with None for an option that was not given."""
-    narrowed = bool(said["ids"] or said["reason"] or said["since"])
-    body = {name: value for name, value in said.items() if value is not None} | {"all": not narrowed, "dryRun": dry_run}
-    request = asking.request("POST", f"/v1/dead/{asking.segment(topic)}/{what}", body)
-    with asking.reached(control) as way:
-        if not (narrowed or everything or dry_run) and sys.stdin.isatty():
-            oldest = f"the {said['limit']} oldest of " if said["limit"] else ""
-            letters = counted(_count(way, topic), "dead letter")
-            typer.confirm(f"{what} {oldest}{letters} of {topic}?", abort=True, err=True)
-        changed = json.loads(_followed(way, request, topic, what).body)
+    has_filter = bool(options["ids"] or options["reason"] or options["since"])
+    body = {name: value for name, value in options.items() if value is not None} | {
+        "all": not has_filter,
+        "dryRun": dry_run,
+    }
+    request = connect.build_request("POST", f"/v1/dead/{connect.quote_segment(topic)}/{action}", body)
+    with connect.open_client(control) as client:
+        if not (has_filter or select_all or dry_run) and sys.stdin.isatty():
+            limit_prefix = f"the {options['limit']} oldest of " if options["limit"] else ""
+            count_text = pluralize(_count_dead_letters(client, topic), "dead letter")
+            typer.confirm(f"{action} {limit_prefix}{count_text} of {topic}?", abort=True, err=True)
+        result = json.loads(_send_with_progress(client, request, topic, action).body)
     if output is Format.TABLE:
-        _tell(changed, what)
+        _print_action_result(result, action)
     else:
-        write_document(changed, output)
-    if wrong := _what_went_wrong(changed, topic):
-        leave(FAILED, *wrong)
+        write_document(result, output)
+    if errors := _collect_errors(result, topic):
+        exit_with_error(EXIT_FAILURE, *errors)
 
 
-def _count(way: Reach, topic: str) -> int | None:
+def _count_dead_letters(client: MeshClient, topic: str) -> int | None:
     """The number of dead letters; None if the broker does not report it."""
-    rows = asking.ask(way, asking.request("GET", "/v1/queues"))
-    figures = [row for row in rows if (row["kind"] == "dead" and row["topic"] == topic) or row["kind"] == topic]
-    known = [row["ready"] + (row["inFlight"] or 0) for row in figures if row["ready"] is not None]
-    return sum(known) if len(known) == len(figures) else None
+    rows = connect.request_json(client, connect.build_request("GET", "/v1/queues"))
+    queues = [row for row in rows if (row["kind"] == "dead" and row["topic"] == topic) or row["kind"] == topic]
+    counts = [row["ready"] + (row["inFlight"] or 0) for row in queues if row["ready"] is not None]
+    return sum(counts) if len(counts) == len(queues) else None
 
 
-def _followed(way: Reach, request: HttpRequest, topic: str, what: str) -> HttpResponse:
+def _send_with_progress(client: MeshClient, request: HttpRequest, topic: str, action: str) -> HttpResponse:
     """Sends a replay or a drop. On a terminal, a progress bar follows the number of dead letters left."""
-    if not (sys.stderr.isatty() and isinstance(way, ControlApi)):
-        return way.ask(request, CHANGE_SECONDS)
+    if not (sys.stderr.isatty() and isinstance(client, ControlApiClient)):
+        return client.request(request, ACTION_TIMEOUT_SECONDS)
     from concurrent.futures import ThreadPoolExecutor, wait
 
-    total = _count(way, topic) or 0
-    with ThreadPoolExecutor(1) as pool, progress(f"{what} {topic}", total) as show:
-        answer = pool.submit(way.ask, request, CHANGE_SECONDS)
-        while not wait([answer], COUNT_EVERY).done:
-            with suppress(MeshAway, RequestFailed):  # the change itself goes on
-                if (left := _count(way, topic)) is not None:
-                    show(total - left, f"{left:,} left")
-        return answer.result()
+    total = _count_dead_letters(client, topic) or 0
+    with ThreadPoolExecutor(1) as pool, progress_bar(f"{action} {topic}", total) as on_progress:
+        future = pool.submit(client.request, request, ACTION_TIMEOUT_SECONDS)
+        while not wait([future], PROGRESS_INTERVAL_SECONDS).done:
+            with suppress(MeshUnreachableError, ApiError):  # the change itself goes on
+                if (remaining := _count_dead_letters(client, topic)) is not None:
+                    on_progress(total - remaining, f"{remaining:,} left")
+        return future.result()
 
 
-def _tell(changed: dict[str, Any], what: str) -> None:
+def _print_action_result(result: dict[str, Any], action: str) -> None:
     """Print every letter of a dry run, otherwise the letters that were kept; then the sum."""
-    letters = [each for each in changed["letters"] if changed["dryRun"] or each["outcome"] == "kept" or each["detail"]]
-    if letters:
-        write(letters, outcomes_table, Format.TABLE)
-    done = {"drop": "dropped", "replay": "replayed", "return": "returned"}[what]
-    if queues := sorted({clean(each["queue"]) for each in changed["letters"] if each["outcome"] == "returned"}):
-        done += f" to {', '.join(queues)}"
-    more = f", {changed['more']:,} more left" if changed["more"] else ""
-    kept = f", {changed['kept']:,} kept" if changed["kept"] else ""
-    would = "would be " if changed["dryRun"] else ""
-    typer.echo(f"{changed['done']:,} {would}{done}{kept}{more}")
+    rows = [row for row in result["letters"] if result["dryRun"] or row["outcome"] == "kept" or row["detail"]]
+    if rows:
+        write_output(rows, outcomes_table, Format.TABLE)
+    verb = {"drop": "dropped", "replay": "replayed", "return": "returned"}[action]
+    if queues := sorted({sanitize_line(row["queue"]) for row in result["letters"] if row["outcome"] == "returned"}):
+        verb += f" to {', '.join(queues)}"
+    remaining_note = f", {result['more']:,} more left" if result["more"] else ""
+    kept_note = f", {result['kept']:,} kept" if result["kept"] else ""
+    dry_run_prefix = "would be " if result["dryRun"] else ""
+    typer.echo(f"{result['done']:,} {dry_run_prefix}{verb}{kept_note}{remaining_note}")
 
 
-def _what_went_wrong(changed: dict[str, Any], topic: str) -> list[str]:
-    sentences = []
-    if changed["missing"]:
-        sentences.append(_missing(topic, changed["missing"], changed["more"]))
-    if changed["kept"] and not changed["dryRun"]:
-        sentences.append(f"{changed['kept']:,} kept: `detail` says why")
-    if changed["fault"]:
-        sentences.append(f"not all were looked at: {changed['fault']}")
-    return sentences
+def _collect_errors(result: dict[str, Any], topic: str) -> list[str]:
+    errors = []
+    if result["missing"]:
+        errors.append(_format_not_found(topic, result["missing"], result["more"]))
+    if result["kept"] and not result["dryRun"]:
+        errors.append(f"{result['kept']:,} kept: `detail` says why")
+    if result["fault"]:
+        errors.append(f"not all were looked at: {result['fault']}")
+    return errors
 
 
-LONGEST_PATH = 48
+MAX_PATH_CHARS = 48
 
 
-def letters_table(body: list[dict[str, Any]], now: datetime | None = None) -> Table:
-    from meshq.control.dead_letters.views import short_id
+def dead_letters_table(body: list[dict[str, Any]], now: datetime | None = None) -> Table:
+    from meshq.control.dead_letters.views import shorten_id
 
-    at = now or datetime.now(UTC)
+    current_time = now or datetime.now(UTC)
     columns: Columns = {
-        "ID": lambda row: short_id(row["id"]),
+        "ID": lambda row: shorten_id(row["id"]),
         "TOPIC": "topic",
-        "REASON": lambda row: clean(row["reason"]),
+        "REASON": lambda row: sanitize_line(row["reason"]),
         ">STATUS": "status",
         ">TRIES": "attempts",
-        ">AGE": lambda row: ago(row["at"], at).removesuffix(" ago"),
-        ">SIZE": lambda row: _bytes(row["size"]),
-        "PATH": lambda row: _path(row["path"]),
+        ">AGE": lambda row: format_time_ago(row["at"], current_time).removesuffix(" ago"),
+        ">SIZE": lambda row: _format_size(row["size"]),
+        "PATH": lambda row: _format_path(row["path"]),
     }
-    return table(body, "no dead letters", columns)
+    return build_table(body, "no dead letters", columns)
 
 
 def outcomes_table(body: list[dict[str, Any]]) -> Table:
-    from meshq.control.dead_letters.views import short_id
+    from meshq.control.dead_letters.views import shorten_id
 
     columns: Columns = {
-        "ID": lambda row: short_id(row["id"]),
-        "REASON": lambda row: clean(row["reason"]),
+        "ID": lambda row: shorten_id(row["id"]),
+        "REASON": lambda row: sanitize_line(row["reason"]),
         "OUTCOME": lambda row: Cell(row["outcome"], "red" if row["outcome"] == "kept" else ""),
         "QUEUE": "queue",
-        "DETAIL": lambda row: clean(row["detail"]),
+        "DETAIL": lambda row: sanitize_line(row["detail"]),
     }
-    return table(body, "no dead letters", columns)
+    return build_table(body, "no dead letters", columns)
 
 
-def letter_text(body: dict[str, Any], now: datetime | None = None) -> str:
+def format_dead_letter(body: dict[str, Any], now: datetime | None = None) -> str:
     """One dead letter as lines: its properties, the header fields, the body."""
     now = now or datetime.now(UTC)
-    said = [(name, value) for name, value in _facts(body, now) if value]
-    width = max(len(name) for name, _ in said)
-    lines = [f"{name.ljust(width)}  {clean(value)}" for name, value in said]
+    properties = [(name, value) for name, value in _list_properties(body, now) if value]
+    width = max(len(name) for name, _ in properties)
+    lines = [f"{name.ljust(width)}  {sanitize_line(value)}" for name, value in properties]
     if body.get("headers"):
-        lines += ["", *(f"{clean(name)}: {clean(value)}" for name, value in body["headers"])]
+        lines += ["", *(f"{sanitize_line(name)}: {sanitize_line(value)}" for name, value in body["headers"])]
     if body["body"]:
-        lines += ["", clean_text(body["body"]).rstrip("\n")]
+        lines += ["", sanitize_text(body["body"]).rstrip("\n")]
     if body["bodyCut"]:
-        lines += ["", f"(the beginning of {_bytes(body['size'])}; --all shows all)"]
+        lines += ["", f"(the beginning of {_format_size(body['size'])}; --all shows all)"]
     return "\n".join(lines)
 
 
-def _facts(body: dict[str, Any], now: datetime) -> list[tuple[str, str | None]]:
-    known = body.get
-    died = None if body["at"] is None else f"{body['at']} ({ago(body['at'], now)})"
+def _list_properties(body: dict[str, Any], now: datetime) -> list[tuple[str, str | None]]:
+    get_field = body.get
+    dead_lettered_at = None if body["at"] is None else f"{body['at']} ({format_time_ago(body['at'], now)})"
     reason = body["reason"] if body["status"] is None else f"{body['reason']}, status {body['status']}"
-    request = f"{known('method')} {body['path']}" if known("method") else None
+    request = f"{get_field('method')} {body['path']}" if get_field("method") else None
     return [
         ("id", body["id"]),
         ("topic", body["topic"]),
         ("reason", reason),
         ("detail", body["detail"]),
         ("answer", " ".join(body["excerpt"].split()) if body["excerpt"] else None),
-        ("died", died),
+        ("died", dead_lettered_at),
         ("attempts", None if body["attempts"] is None else str(body["attempts"])),
         ("given up by", body["servedBy"]),
         ("queue", body["queue"]),
-        ("external queue", known("externalQueue")),
-        ("event" if known("event") else "request", known("event") or request or body["path"]),
-        ("sender", body["sender"] or (f"{known('claimedCaller')} (claimed)" if known("claimedCaller") else None)),
-        ("accepted", known("acceptedAt")),
-        ("deadline", known("deadline")),
-        ("key", known("key")),
-        ("selector", known("selector")),
-        ("replayed", f"{known('replays')} times" if known("replays") else None),
-        ("body", f"{_bytes(body['size'])}{', shown in base64' if body['bodyEncoding'] == 'base64' else ''}"),
+        ("external queue", get_field("externalQueue")),
+        ("event" if get_field("event") else "request", get_field("event") or request or body["path"]),
+        (
+            "sender",
+            body["sender"] or (f"{get_field('claimedCaller')} (claimed)" if get_field("claimedCaller") else None),
+        ),
+        ("accepted", get_field("acceptedAt")),
+        ("deadline", get_field("deadline")),
+        ("key", get_field("key")),
+        ("selector", get_field("selector")),
+        ("replayed", f"{get_field('replays')} times" if get_field("replays") else None),
+        ("body", f"{_format_size(body['size'])}{', shown in base64' if body['bodyEncoding'] == 'base64' else ''}"),
     ]
 
 
-def _path(path: str | None) -> str:
+def _format_path(path: str | None) -> str:
     if path is None:
         return UNKNOWN
-    text = clean(path)
-    return text if len(text) <= LONGEST_PATH else f"{text[: LONGEST_PATH - 1]}…"
+    text = sanitize_line(path)
+    return text if len(text) <= MAX_PATH_CHARS else f"{text[: MAX_PATH_CHARS - 1]}…"
 
 
-def _bytes(size: int) -> str:
+def _format_size(size: int) -> str:
     if size < 1024:
         return f"{size} B"
     return f"{size / 1024:.1f} KiB" if size < 2**20 else f"{size / 2**20:.1f} MiB"

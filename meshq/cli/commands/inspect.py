@@ -6,30 +6,40 @@ from typing import Annotated, Any
 
 import typer
 
-from meshq.cli.connect import ask, reached, request, segment
-from meshq.cli.options import checked, duration_option
-from meshq.cli.output import AsFormat, ControlUrl, Format, show_line, write, write_next
-from meshq.cli.tables import UNKNOWN, Cell, Columns, Table, clean, clean_text, clock_time, table, took
-from meshq.core.diagnostics.findings import some
+from meshq.cli.connect import build_request, open_client, quote_segment, request_json
+from meshq.cli.options import duration_option, make_validator
+from meshq.cli.output import ControlUrl, Format, FormatOption, print_row, write_output, write_stream_document
+from meshq.cli.tables import (
+    UNKNOWN,
+    Cell,
+    Columns,
+    Table,
+    build_table,
+    format_latency,
+    format_local_time,
+    sanitize_line,
+    sanitize_text,
+)
+from meshq.core.diagnostics.findings import abbreviate_list
 
-EVERY_SECONDS = 1.0
-TAP_SECONDS = 20.0
+TAP_POLL_INTERVAL_SECONDS = 1.0
+TAP_TIMEOUT_SECONDS = 20.0
 """Timeout of one request, for which the control API asks the sidecars."""
 
 
-def _check(of: str) -> None:
-    from meshq.core.diagnostics.tap import read_wanted
+def _check_tap_target(target: str) -> None:
+    from meshq.core.diagnostics.tap import parse_tap_filter
 
-    read_wanted({"of": of})
+    parse_tap_filter({"of": target})
 
 
 def tap(
-    of: Annotated[
+    target: Annotated[
         str | None,
         typer.Argument(
             metavar="ADDRESS|EVENT",
             help="Only messages that this service handles, or of this event: orders, orders@2, payments.settled.",
-            callback=checked(_check),
+            callback=make_validator(_check_tap_target),
             show_default=False,
         ),
     ] = None,
@@ -45,7 +55,7 @@ def tap(
         bool, typer.Option("--payload", help="Also header fields and bodies, without the credentials in them.")
     ] = False,
     limit: Annotated[int | None, typer.Option(metavar="N", min=1, help="End after so many messages.")] = None,
-    output: AsFormat = Format.TABLE,
+    output: FormatOption = Format.TABLE,
     control: ControlUrl = None,
 ) -> None:
     """Show messages as they pass, until Ctrl-C.
@@ -55,90 +65,92 @@ def tap(
     reports at most 50 messages a second, so that the mesh does not slow down; the command says how many were left out.
     This needs the operators' token, where one is set.
     """
-    name = secrets.token_hex(8)
-    asked = request("GET", "/v1/tap", tap=name, of=of, status=status, slow=slow, failed=failed, payload=payload)
-    with reached(control) as way:
+    tap_id = secrets.token_hex(8)
+    tap_request = build_request(
+        "GET", "/v1/tap", tap=tap_id, of=target, status=status, slow=slow, failed=failed, payload=payload
+    )
+    with open_client(control) as client:
         notes = ""
         try:
             while limit is None or limit > 0:
-                found = ask(way, asked, TAP_SECONDS)
-                _write(shown := found["messages"][:limit], output)
-                limit = None if limit is None else limit - len(shown)
-                if found["leftOut"]:
-                    typer.echo(f"meshq: {found['leftOut']:,} more were left out", err=True)
-                if notes != (notes := " ".join(_notes(found))):
-                    typer.echo(f"meshq: {clean(notes)}", err=True)
+                result = request_json(client, tap_request, TAP_TIMEOUT_SECONDS)
+                _print_messages(messages := result["messages"][:limit], output)
+                limit = None if limit is None else limit - len(messages)
+                if result["leftOut"]:
+                    typer.echo(f"meshq: {result['leftOut']:,} more were left out", err=True)
+                if notes != (notes := " ".join(_format_tap_notes(result))):
+                    typer.echo(f"meshq: {sanitize_line(notes)}", err=True)
                 if limit != 0:
-                    way.wait(EVERY_SECONDS)
+                    client.sleep(TAP_POLL_INTERVAL_SECONDS)
         except KeyboardInterrupt:
             return
 
 
-def _notes(found: dict[str, Any]) -> Iterator[str]:
-    yield f"{found['instances']:,} instances tell of their messages."
-    if found["notAsked"]:
-        yield f"{found['notAsked']:,} more are not asked: name a service to see all of its instances."
-    if found["silent"]:
-        yield f"No answer from {some(found['silent'])}."
+def _format_tap_notes(result: dict[str, Any]) -> Iterator[str]:
+    yield f"{result['instances']:,} instances tell of their messages."
+    if result["notAsked"]:
+        yield f"{result['notAsked']:,} more are not asked: name a service to see all of its instances."
+    if result["silent"]:
+        yield f"No answer from {abbreviate_list(result['silent'])}."
 
 
-def _write(messages: list[dict[str, Any]], output: Format) -> None:
+def _print_messages(messages: list[dict[str, Any]], output: Format) -> None:
     for message in messages:
         if output is Format.TABLE:
-            show_line(line(message))
-            for part in payload_lines(message["payload"]):
+            print_row(format_message_row(message))
+            for part in format_payload(message["payload"]):
                 print(part, flush=True)
         else:
-            write_next(message, output)
+            write_stream_document(message, output)
 
 
-def line(message: dict[str, Any]) -> list[Cell]:
-    code, then = str(message["code"] or message["then"]), message["then"]
-    what = message["event"] or message["request"] or UNKNOWN
-    more = [f"attempt {message['attempt']}"] if (message["attempt"] or 1) > 1 else []
-    more += [f"waited {took(message['waitedSeconds'])}"] if message["waitedSeconds"] else []
-    more += [{"again": "tried again later", "dead": "dead letter"}[then]] if then in ("again", "dead") else []
+def format_message_row(message: dict[str, Any]) -> list[Cell]:
+    code, decision = str(message["code"] or message["then"]), message["then"]
+    label = message["event"] or message["request"] or UNKNOWN
+    notes = [f"attempt {message['attempt']}"] if (message["attempt"] or 1) > 1 else []
+    notes += [f"waited {format_latency(message['waitedSeconds'])}"] if message["waitedSeconds"] else []
+    notes += [{"again": "tried again later", "dead": "dead letter"}[decision]] if decision in ("again", "dead") else []
     return [
-        Cell(clock_time(message["at"])),
-        Cell(clean(code).rjust(3), "green" if code < "4" else "red"),
-        Cell(took(message["seconds"]).rjust(7)),
-        Cell(f"{clean(message['from'])} → {clean(message['to'] or 'nobody')}"),
-        Cell(clean(what), "bold"),
-        Cell(", ".join(more)),
-        Cell(clean(f"{message['by'].rpartition('/')[2]} {message['id']}"), "dim"),
+        Cell(format_local_time(message["at"])),
+        Cell(sanitize_line(code).rjust(3), "green" if code < "4" else "red"),
+        Cell(format_latency(message["seconds"]).rjust(7)),
+        Cell(f"{sanitize_line(message['from'])} → {sanitize_line(message['to'] or 'nobody')}"),
+        Cell(sanitize_line(label), "bold"),
+        Cell(", ".join(notes)),
+        Cell(sanitize_line(f"{message['by'].rpartition('/')[2]} {message['id']}"), "dim"),
     ]
 
 
-def payload_lines(payload: dict[str, Any] | None) -> Iterator[str]:
+def format_payload(payload: dict[str, Any] | None) -> Iterator[str]:
     """In the style of curl: `>` marks the request, `<` the answer."""
     if payload is None:
         return
     if payload["query"]:
-        yield f"  > ?{clean(payload['query'])}"
+        yield f"  > ?{sanitize_line(payload['query'])}"
     for mark, part in ((">", payload["request"]), ("<", payload["answer"])):
         if part is None:
             continue
-        yield from (f"  {mark} {clean(name)}: {clean(value)}" for name, value in part["headers"])
+        yield from (f"  {mark} {sanitize_line(name)}: {sanitize_line(value)}" for name, value in part["headers"])
         if part["body"] is not None:
-            yield from (f"  {mark}   {text}" for text in clean_text(part["body"]).splitlines())
+            yield from (f"  {mark}   {text}" for text in sanitize_text(part["body"]).splitlines())
         elif part["size"]:
             yield f"  {mark}   ({part['size']:,} bytes that are not shown: too large, compressed or no text)"
 
 
-TRACE_SECONDS = 60.0
+TRACE_TIMEOUT_SECONDS = 60.0
 """Timeout of the request, for which the control API asks every sidecar and searches the dead letters."""
-_STYLES = {"dead": "red", "failed": "red", "waiting": "yellow", "retrying": "yellow", "done": "green"}
+_STATE_STYLES = {"dead": "red", "failed": "red", "waiting": "yellow", "retrying": "yellow", "done": "green"}
 
 
 def trace(
-    ident: Annotated[
+    message_id: Annotated[
         str,
         typer.Argument(
             metavar="ID",
             help="The message's id: Meshq-Message-Id of an answer, `id` of a receipt, or as `meshq dead list` shows it.",
         ),
     ],
-    output: AsFormat = Format.TABLE,
+    output: FormatOption = Format.TABLE,
     control: ControlUrl = None,
 ) -> None:
     """Show the way of one message, and where it is.
@@ -147,25 +159,27 @@ def trace(
     sidecar remembers its last few thousand messages, and keeps failed ones longer. No tracing needs to be set up for
     this.
     """
-    with reached(control) as way:
-        found = ask(way, request("GET", f"/v1/trace/{segment(ident)}"), TRACE_SECONDS)
+    with open_client(control) as client:
+        result = request_json(
+            client, build_request("GET", f"/v1/trace/{quote_segment(message_id)}"), TRACE_TIMEOUT_SECONDS
+        )
     if output is not Format.TABLE:
-        write(found, steps_table, output)
+        write_output(result, steps_table, output)
         return
-    what = " ".join(filter(None, (found["request"], found["topic"] and f"to {found['topic']}")))
-    typer.echo(f"{found['id']}  {clean(what)}\n")
-    write(found, steps_table, output)
+    label = " ".join(filter(None, (result["request"], result["topic"] and f"to {result['topic']}")))
+    typer.echo(f"{result['id']}  {sanitize_line(label)}\n")
+    write_output(result, steps_table, output)
     typer.echo()
-    typer.secho(f"{found['state']}: {clean(found['now'])}", fg=_STYLES.get(found["state"]))
-    if found["silent"]:
-        typer.echo(f"meshq: no answer from {', '.join(found['silent'])}: steps may be missing", err=True)
+    typer.secho(f"{result['state']}: {sanitize_line(result['now'])}", fg=_STATE_STYLES.get(result["state"]))
+    if result["silent"]:
+        typer.echo(f"meshq: no answer from {', '.join(result['silent'])}: steps may be missing", err=True)
 
 
 def steps_table(body: dict[str, Any]) -> Table:
     columns: Columns = {
-        "TIME": lambda step: clock_time(step["at"]),
-        ">TOOK": lambda step: "" if step["seconds"] is None else took(step["seconds"]),
+        "TIME": lambda step: format_local_time(step["at"]),
+        ">TOOK": lambda step: "" if step["seconds"] is None else format_latency(step["seconds"]),
         "BY": lambda step: step["by"] or step.get("topic"),
-        "WHAT": lambda step: clean(step["text"]),
+        "WHAT": lambda step: sanitize_line(step["text"]),
     }
-    return table(body["steps"], "no sidecar remembers it", columns)
+    return build_table(body["steps"], "no sidecar remembers it", columns)

@@ -10,19 +10,19 @@ from typing import TYPE_CHECKING, Annotated, Any, cast
 
 import typer
 
-from meshq.cli.exit_codes import BAD_SETTINGS, FAILED, leave, leaving_on_bad_settings
+from meshq.cli.exit_codes import EXIT_FAILURE, EXIT_INVALID_SETTINGS, exit_on_invalid_settings, exit_with_error
 from meshq.cli.options import listen_option, port_option, read_document, read_file
 
 if TYPE_CHECKING:
-    from meshq.kube.inject import Result
-    from meshq.kube.pod import SidecarChoice
+    from meshq.kube.inject import InjectionResult
+    from meshq.kube.pod import SidecarDefaults
 
 Namespace = Annotated[str, typer.Option("-n", "--namespace", metavar="NAME", help="Where meshq itself runs.")]
-Files = Annotated[
+ValuesFiles = Annotated[
     list[str] | None,
     typer.Option("-f", "--values", metavar="FILE", help="Values in YAML; - for standard input. May be repeated."),
 ]
-Settings = Annotated[
+SetValues = Annotated[
     list[str] | None,
     typer.Option("--set", metavar="NAME=VALUE", help="One value, such as webhook.replicas=3. May be repeated."),
 ]
@@ -35,17 +35,17 @@ Classic = Annotated[
 ]
 
 
-def install(namespace: Namespace = "meshq", files: Files = None, settings: Settings = None) -> None:
+def install(namespace: Namespace = "meshq", files: ValuesFiles = None, settings: SetValues = None) -> None:
     """Print the manifests that run meshq in Kubernetes.
 
     They run the control API, the server of scaling signals, the webhook that puts sidecars into pods, and a gateway if
     the values say so. Values are those of the Helm chart in deploy/helm, which renders the same manifests.
     """
-    made = _manifests(namespace, files, settings)
-    typer.echo(f"---\napiVersion: v1\nkind: Namespace\nmetadata:\n  name: {namespace}\n---\n{made}", nl=False)
+    manifests_yaml = _render_manifests(namespace, files, settings)
+    typer.echo(f"---\napiVersion: v1\nkind: Namespace\nmetadata:\n  name: {namespace}\n---\n{manifests_yaml}", nl=False)
 
 
-def uninstall(namespace: Namespace = "meshq", files: Files = None, settings: Settings = None) -> None:
+def uninstall(namespace: Namespace = "meshq", files: ValuesFiles = None, settings: SetValues = None) -> None:
     """Print what `meshq install` created, for deletion.
 
     Give the same values as to `meshq install`, and pipe the output to `kubectl delete --ignore-not-found -f -`.
@@ -53,17 +53,17 @@ def uninstall(namespace: Namespace = "meshq", files: Files = None, settings: Set
     """
     from ruamel.yaml import YAML
 
-    found = list(YAML(typ="safe").load_all(_manifests(namespace, files, settings, names_only=True)))
+    resources = list(YAML(typ="safe").load_all(_render_manifests(namespace, files, settings, names_only=True)))
     # The webhook's configuration goes first: without its server it would block new pods.
-    for each in sorted(found, key=lambda each: each["kind"] != "MutatingWebhookConfiguration"):
-        metadata = {name: each["metadata"][name] for name in ("name", "namespace") if name in each["metadata"]}
+    for resource in sorted(resources, key=lambda resource: resource["kind"] != "MutatingWebhookConfiguration"):
+        metadata = {name: resource["metadata"][name] for name in ("name", "namespace") if name in resource["metadata"]}
         lines = "".join(f"  {name}: {value}\n" for name, value in metadata.items())
-        typer.echo(f"---\napiVersion: {each['apiVersion']}\nkind: {each['kind']}\nmetadata:\n{lines}", nl=False)
-    for left in LEFT:
-        typer.echo(f"meshq: {left.format(namespace=namespace)}", err=True)
+        typer.echo(f"---\napiVersion: {resource['apiVersion']}\nkind: {resource['kind']}\nmetadata:\n{lines}", nl=False)
+    for note in UNINSTALL_NOTES:
+        typer.echo(f"meshq: {note.format(namespace=namespace)}", err=True)
 
 
-LEFT = (
+UNINSTALL_NOTES = (
     "these stay, for you to take away:",
     "- the namespace {namespace}, and in it volumes of RabbitMQ and Redis, and Services of Gateways: kubectl delete namespace {namespace}",
     "- sidecars in pods that run: take the label meshq.io/inject off their namespaces, and restart their Deployments",
@@ -72,24 +72,26 @@ LEFT = (
 )
 
 
-def _manifests(namespace: str, files: list[str] | None, settings: list[str] | None, *, names_only: bool = False) -> str:
-    from meshq.kube.install import manifests
+def _render_manifests(
+    namespace: str, files: list[str] | None, settings: list[str] | None, *, names_only: bool = False
+) -> str:
+    from meshq.kube.install import render_manifests
 
-    given = [read_document(file, "--values", "brokerUrl: amqp://rabbitmq.infra").as_json() for file in files or ()]
-    with leaving_on_bad_settings():
-        return manifests(namespace, *given, *map(_set, settings or ()), names_only=names_only)
+    values = [read_document(file, "--values", "brokerUrl: amqp://rabbitmq.infra").as_json() for file in files or ()]
+    with exit_on_invalid_settings():
+        return render_manifests(namespace, *values, *map(_parse_set_option, settings or ()), names_only=names_only)
 
 
-def _set(setting: str) -> dict[str, Any]:
+def _parse_set_option(setting: str) -> dict[str, Any]:
     """Parses NAME=VALUE as Helm's --set does."""
     path, equals, text = setting.partition("=")
     if not path or not equals:
         raise typer.BadParameter(f"{setting!r} is not of the form NAME=VALUE", param_hint="--set")
-    is_value = re.fullmatch(r"true|false|null|0|-?[1-9]\d*", text)
-    found = json.loads(text) if is_value else text
+    is_json_literal = re.fullmatch(r"true|false|null|0|-?[1-9]\d*", text)
+    value = json.loads(text) if is_json_literal else text
     for name in reversed(path.split(".")):
-        found = {name: found}
-    return cast(dict[str, Any], found)
+        value = {name: value}
+    return cast(dict[str, Any], value)
 
 
 def webhook(
@@ -113,10 +115,12 @@ def webhook(
         from meshq.kube import webhook
 
         files = None if tls_cert is None or tls_key is None else webhook.CertificateFiles(tls_cert, tls_key)
-        with leaving_on_bad_settings():
-            webhook.run(listen, port, _choice(sidecar_image, classic), files)
-    except ModuleNotFoundError as missing:
-        leave(BAD_SETTINGS, f"{str(missing.name).partition('.')[0]} is not installed: pip install 'meshq[webhook]'")
+        with exit_on_invalid_settings():
+            webhook.run(listen, port, _build_sidecar_options(sidecar_image, classic), files)
+    except ModuleNotFoundError as error:
+        exit_with_error(
+            EXIT_INVALID_SETTINGS, f"{str(error.name).partition('.')[0]} is not installed: pip install 'meshq[webhook]'"
+        )
 
 
 def inject(file: File, image: Image = None, classic: Classic = False) -> None:
@@ -125,36 +129,36 @@ def inject(file: File, image: Image = None, classic: Classic = False) -> None:
     `meshq inject app.yaml | kubectl apply -f -`. Comments, order and quotes stay as they are. Standard error says what
     was done, and why a pod was left out. Exits with 1 if a pod cannot have a sidecar.
     """
-    from meshq.kube.inject import inject as injected
+    from meshq.kube.inject import inject as inject_sidecars
 
-    _write(file, lambda text: injected(text, _choice(image, classic)))
+    _transform_file(file, lambda text: inject_sidecars(text, _build_sidecar_options(image, classic)))
 
 
 def uninject(file: File) -> None:
     """Remove from a manifest what `meshq inject` added."""
-    from meshq.kube.inject import uninject as uninjected
+    from meshq.kube.inject import uninject as remove_sidecars
 
-    _write(file, uninjected)
-
-
-def _choice(image: str | None, classic: bool) -> "SidecarChoice":
-    from meshq.kube.pod import SidecarChoice
-
-    choice = SidecarChoice(native=not classic)
-    return choice if image is None else choice._replace(image=image)
+    _transform_file(file, remove_sidecars)
 
 
-def _write(file: str, change: "Callable[[str], Result]") -> None:
-    from meshq.kube.manifest import NotYaml
+def _build_sidecar_options(image: str | None, classic: bool) -> "SidecarDefaults":
+    from meshq.kube.pod import SidecarDefaults
+
+    options = SidecarDefaults(native=not classic)
+    return options if image is None else options._replace(image=image)
+
+
+def _transform_file(file: str, transform: "Callable[[str], InjectionResult]") -> None:
+    from meshq.kube.manifest import InvalidYamlError
 
     try:
-        result = change(read_file(file, "FILE").decode())
-    except (NotYaml, UnicodeDecodeError) as error:
+        result = transform(read_file(file, "FILE").decode())
+    except (InvalidYamlError, UnicodeDecodeError) as error:
         raise typer.BadParameter(f"{file} is not YAML: {error}", param_hint="FILE") from error
     sys.stdout.buffer.write(result.text.encode())
-    for told in result.told:
-        typer.echo(f"{told.name} {told.what}", err=True)
-    if not result.told:
+    for report in result.reports:
+        typer.echo(f"{report.name} {report.message}", err=True)
+    if not result.reports:
         typer.echo("meshq: the file has nothing that makes pods", err=True)
-    if any(told.refused for told in result.told):
-        raise typer.Exit(FAILED)
+    if any(report.failed for report in result.reports):
+        raise typer.Exit(EXIT_FAILURE)

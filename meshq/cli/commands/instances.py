@@ -5,18 +5,17 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from meshq.adapters.clock import SystemClock
-from meshq.cli import client as reach
-from meshq.cli import tables
-from meshq.cli.connect import ask, reached, request, segment
-from meshq.cli.exit_codes import FAILED, leave
-from meshq.cli.options import checked, duration_option, reject_ignored, some_time
-from meshq.cli.output import AGAIN_AFTER, AsFormat, ControlUrl, Format, tell
+from meshq.cli import client, tables
+from meshq.cli.connect import build_request, open_client, quote_segment, request_json
+from meshq.cli.exit_codes import EXIT_FAILURE, exit_with_error
+from meshq.cli.options import check_positive_duration, duration_option, make_validator, reject_ignored
+from meshq.cli.output import REFRESH_INTERVAL_SECONDS, ControlUrl, Format, FormatOption, write_summary
 from meshq.core.units import parse_duration_ms
 
 if TYPE_CHECKING:
     from meshq.interfaces import Clock
 
-LEAST_ASKING = 1.0
+MIN_POLL_TIMEOUT_SECONDS = 1.0
 """The shortest timeout, in seconds, for the last request of --wait. Without its answer the instance's state is
 unknown."""
 
@@ -29,10 +28,10 @@ def _check_id(text: str) -> None:
 InstanceId = Annotated[
     str,
     typer.Argument(
-        metavar="INSTANCE", help="The instance's id, as `meshq instances` shows it.", callback=checked(_check_id)
+        metavar="INSTANCE", help="The instance's id, as `meshq instances` shows it.", callback=make_validator(_check_id)
     ),
 ]
-OfService = Annotated[
+ServiceOption = Annotated[
     str | None, typer.Option(metavar="SERVICE", help="The instance's service, if several services have that id.")
 ]
 
@@ -40,11 +39,14 @@ OfService = Annotated[
 def pause(
     instance: InstanceId,
     duration: Annotated[
-        str | None, duration_option("--for", help="How long: 5m, 1h. Default: until `meshq resume`.", check=some_time)
+        str | None,
+        duration_option(
+            "--for", help="How long: 5m, 1h. Default: until `meshq resume`.", check=check_positive_duration
+        ),
     ] = None,
     reason: Annotated[str | None, typer.Option(metavar="R", help="The reason, which other operators see.")] = None,
-    service: OfService = None,
-    output: AsFormat = Format.TABLE,
+    service: ServiceOption = None,
+    output: FormatOption = Format.TABLE,
     control: ControlUrl = None,
 ) -> None:
     """Stop giving messages to an instance for a while.
@@ -52,24 +54,24 @@ def pause(
     The instance stays registered and finishes the messages that it has. Its app cannot end the pause: --for or `meshq
     resume` does.
     """
-    said = {name: value for name, value in (("reason", reason), ("for", duration)) if value is not None}
-    with reached(control) as way:
-        found = _order(way, instance, "pause", service, said)
-    tell(found, _paused(found), output)
+    body = {name: value for name, value in (("reason", reason), ("for", duration)) if value is not None}
+    with open_client(control) as mesh_client:
+        status = _send_command(mesh_client, instance, "pause", service, body)
+    write_summary(status, _format_paused(status), output)
 
 
 def resume(
-    instance: InstanceId, service: OfService = None, output: AsFormat = Format.TABLE, control: ControlUrl = None
+    instance: InstanceId, service: ServiceOption = None, output: FormatOption = Format.TABLE, control: ControlUrl = None
 ) -> None:
     """End an operator's pause. The instance's own pause stays."""
-    with reached(control) as way:
-        found = _order(way, instance, "resume", service, {})
-    tell(found, _resumed(found), output)
+    with open_client(control) as mesh_client:
+        status = _send_command(mesh_client, instance, "resume", service, {})
+    write_summary(status, _format_resumed(status), output)
 
 
 def drain(
     instance: InstanceId,
-    service: OfService = None,
+    service: ServiceOption = None,
     wait: Annotated[
         bool,
         typer.Option(
@@ -78,9 +80,9 @@ def drain(
         ),
     ] = False,
     timeout: Annotated[
-        str | None, duration_option(help="The longest that --wait waits. Default: 60s.", check=some_time)
+        str | None, duration_option(help="The longest that --wait waits. Default: 60s.", check=check_positive_duration)
     ] = None,
-    output: AsFormat = Format.TABLE,
+    output: FormatOption = Format.TABLE,
     control: ControlUrl = None,
 ) -> None:
     """Have an instance finish what it has and take nothing new.
@@ -89,54 +91,67 @@ def drain(
     """
     if not wait:
         reject_ignored("without --wait", {"--timeout": timeout})
-    with reached(control) as way:
-        found = _order(way, instance, "drain", service, {})
+    with open_client(control) as mesh_client:
+        status = _send_command(mesh_client, instance, "drain", service, {})
         if wait:
-            _wait(way, found, parse_duration_ms(timeout or "60s") / 1000, SystemClock())
-    tell(found, f"{_name(found)} is {'drained' if wait else 'told to drain'}", output)
+            _wait_for_drain(mesh_client, status, parse_duration_ms(timeout or "60s") / 1000, SystemClock())
+    write_summary(status, f"{_format_instance_name(status)} is {'drained' if wait else 'told to drain'}", output)
 
 
-def _order(way: reach.Reach, instance: str, order: str, service: str | None, body: dict[str, str]) -> Any:
+def _send_command(
+    mesh_client: client.MeshClient, instance: str, command: str, service: str | None, body: dict[str, str]
+) -> Any:
     """Returns the instance's state after the command."""
-    return ask(way, request("POST", f"/v1/instances/{segment(instance)}/{order}", body, service=service))
+    return request_json(
+        mesh_client, build_request("POST", f"/v1/instances/{quote_segment(instance)}/{command}", body, service=service)
+    )
 
 
-def _name(found: dict[str, Any]) -> str:
-    return f"{found['service']}/{found['id']}"
+def _format_instance_name(status: dict[str, Any]) -> str:
+    return f"{status['service']}/{status['id']}"
 
 
-def _paused(found: dict[str, Any]) -> str:
-    held = found.get("pause")
-    if held is None:
-        return f"{_name(found)} is {found['state']}, and was told to pause all the same"
-    return f"{_name(found)} is paused {tables.paused_for(held)}"
+def _format_paused(status: dict[str, Any]) -> str:
+    active_pause = status.get("pause")
+    if active_pause is None:
+        return f"{_format_instance_name(status)} is {status['state']}, and was told to pause all the same"
+    return f"{_format_instance_name(status)} is paused {tables.format_pause_duration(active_pause)}"
 
 
-def _resumed(found: dict[str, Any]) -> str:
-    held = found.get("pause")
-    if held is None:
-        return f"{_name(found)} is no longer paused by an operator; its state is {found['state']}"
-    return f"{_name(found)} still pauses by itself, {tables.paused_for(held)}"
+def _format_resumed(status: dict[str, Any]) -> str:
+    active_pause = status.get("pause")
+    if active_pause is None:
+        return f"{_format_instance_name(status)} is no longer paused by an operator; its state is {status['state']}"
+    return f"{_format_instance_name(status)} still pauses by itself, {tables.format_pause_duration(active_pause)}"
 
 
-def _wait(way: reach.Reach, ordered: dict[str, Any], seconds: float, clock: "Clock") -> None:
+def _wait_for_drain(
+    mesh_client: client.MeshClient, initial_status: dict[str, Any], timeout: float, clock: "Clock"
+) -> None:
     """Wait until the instance has renewed its registration, drains, and has nothing in flight. Exits with 1 if that
     takes too long."""
-    end = clock.monotonic() + seconds
-    left = seconds
-    path = f"/v1/instances/{segment(ordered['id'])}"
-    while left > 0:
+    deadline = clock.monotonic() + timeout
+    remaining = timeout
+    path = f"/v1/instances/{quote_segment(initial_status['id'])}"
+    while remaining > 0:
         try:
-            now = ask(
-                way, request("GET", path, service=ordered["service"]), max(LEAST_ASKING, min(left, reach.SECONDS))
+            status = request_json(
+                mesh_client,
+                build_request("GET", path, service=initial_status["service"]),
+                max(MIN_POLL_TIMEOUT_SECONDS, min(remaining, client.REQUEST_TIMEOUT_SECONDS)),
             )
-        except reach.RequestFailed as failed:
-            if failed.status == 404:
+        except client.ApiError as error:
+            if error.status == 404:
                 return
             raise
-        renewed = now["lastSeen"] != ordered["lastSeen"]
-        if now["state"] == "down" or (renewed and now["state"] == "draining" and not now["inFlight"]):
+        has_new_heartbeat = status["lastSeen"] != initial_status["lastSeen"]
+        if status["state"] == "down" or (
+            has_new_heartbeat and status["state"] == "draining" and not status["inFlight"]
+        ):
             return
-        way.wait(max(0.0, min(AGAIN_AFTER / 4, end - clock.monotonic())))
-        left = end - clock.monotonic()
-    leave(FAILED, f"{_name(ordered)} is not drained after {seconds:g} s: {now['state']}, {now['inFlight']} in flight")
+        mesh_client.sleep(max(0.0, min(REFRESH_INTERVAL_SECONDS / 4, deadline - clock.monotonic())))
+        remaining = deadline - clock.monotonic()
+    exit_with_error(
+        EXIT_FAILURE,
+        f"{_format_instance_name(initial_status)} is not drained after {timeout:g} s: {status['state']}, {status['inFlight']} in flight",
+    )

@@ -7,15 +7,15 @@ from urllib.parse import quote
 import typer
 
 from meshq.adapters.clock import SystemClock
-from meshq.cli.commands.check import show_findings
-from meshq.cli.connect import ask, reached, request
-from meshq.cli.exit_codes import BAD_SETTINGS, FAILED, UNREACHABLE, leave
-from meshq.cli.output import EVERY_SECONDS, AsFormat, ControlUrl, Format, as_yaml, polled, show
-from meshq.cli.tables import Columns, Table, rate, table
-from meshq.core.diagnostics.findings import Health
+from meshq.cli.commands.check import print_findings
+from meshq.cli.connect import build_request, open_client, request_json
+from meshq.cli.exit_codes import EXIT_FAILURE, EXIT_INVALID_SETTINGS, EXIT_UNREACHABLE, exit_with_error
+from meshq.cli.output import POLL_INTERVAL_SECONDS, ControlUrl, Format, FormatOption, as_yaml, poll, show
+from meshq.cli.tables import Columns, Table, build_table, format_rate
+from meshq.core.diagnostics.findings import CheckStatus
 
 app = typer.Typer(no_args_is_help=True, help="Move from an old consumer of RabbitMQ to a sidecar.")
-RATES = "msg_rates_age=10&msg_rates_incr=5"
+RATES_QUERY = "msg_rates_age=10&msg_rates_incr=5"
 """Asks for average rates over 10 s. The default rates are mostly 0 if the broker collects statistics every second."""
 Queue = Annotated[str, typer.Argument(metavar="QUEUE", help="In the virtual host of MESHQ_BROKER_URL.")]
 
@@ -31,61 +31,66 @@ def plan(
     """Say whether a sidecar can take from the queue, and print its settings. Exits with 1 if it cannot (×)."""
     from meshq.control import migration
 
-    found, *_ = _look(queue)
-    findings = list(migration.of_queue(found))
+    queue_info, *_ = _fetch_queue_details(queue)
+    findings = list(migration.check_queue(queue_info))
     if share is not None:
-        findings.append(migration.of_share(found, share))
-    show_findings(f"The queue {queue}", findings)
-    if any(each.health is Health.BAD for each in findings):
-        raise typer.Exit(FAILED)
+        findings.append(migration.check_share(queue_info, share))
+    print_findings(f"The queue {queue}", findings)
+    if any(finding.status is CheckStatus.BAD for finding in findings):
+        raise typer.Exit(EXIT_FAILURE)
     typer.echo("# The settings of the sidecar beside the new app")
-    typer.echo(as_yaml(migration.settings(found)), nl=False)
+    typer.echo(as_yaml(migration.build_sidecar_settings(queue_info)), nl=False)
 
 
 @app.command()
-def watch(queue: Queue, output: AsFormat = Format.TABLE, control: ControlUrl = None) -> None:
+def watch(queue: Queue, output: FormatOption = Format.TABLE, control: ControlUrl = None) -> None:
     """Show until Ctrl-C who takes the messages, the old consumers or the sidecars, and how much fails.
 
     `meshq pause` gives all of them back to the old consumers.
     """
     from meshq.control import migration
 
-    with reached(control) as way:
+    with open_client(control) as client:
 
-        def look() -> list[dict[str, Any]]:
-            return migration.shares(*_look(queue), ask(way, request("GET", "/v1/overview"))["overview"]["services"])
+        def fetch_shares() -> list[dict[str, Any]]:
+            return migration.compute_shares(
+                *_fetch_queue_details(queue),
+                request_json(client, build_request("GET", "/v1/overview"))["overview"]["services"],
+            )
 
-        show(polled(way, look, EVERY_SECONDS), _table, output, watch=True)
+        show(poll(client, fetch_shares, POLL_INTERVAL_SECONDS), _shares_table, output, watch=True)
 
 
-def _look(queue: str) -> tuple[dict[str, Any], list[dict[str, Any]], list[dict[str, Any]]]:
+def _fetch_queue_details(queue: str) -> tuple[dict[str, Any], list[dict[str, Any]], list[dict[str, Any]]]:
     """The management API's view of the queue, and of all queues and channels in its virtual host."""
     from meshq.adapters.amqp import url as amqp_url
-    from meshq.adapters.amqp.administration import Administration
+    from meshq.adapters.amqp.administration import BrokerAdmin
 
     url = os.environ.get("MESHQ_BROKER_URL", "")
     try:
-        vhost = amqp_url.parse(url).vhost
-        broker = Administration(url, os.environ.get("MESHQ_MANAGEMENT_URL", ""), SystemClock())
+        vhost = amqp_url.parse_amqp_url(url).vhost
+        broker = BrokerAdmin(url, os.environ.get("MESHQ_MANAGEMENT_URL", ""), SystemClock())
     except ValueError as error:
-        leave(BAD_SETTINGS, f"MESHQ_BROKER_URL or MESHQ_MANAGEMENT_URL: {error}")
-    where = f"queues/{quote(vhost, safe='')}"
+        exit_with_error(EXIT_INVALID_SETTINGS, f"MESHQ_BROKER_URL or MESHQ_MANAGEMENT_URL: {error}")
+    queues_path = f"queues/{quote(vhost, safe='')}"
     try:
-        listed = broker.said(f"{where}?columns=name,message_stats.publish_details.rate&{RATES}")
-        if all(each["name"] != queue for each in listed):
-            leave(FAILED, f"there is no queue {queue!r} in the virtual host {vhost} of MESHQ_BROKER_URL")
-        channels = broker.said(f"vhosts/{quote(vhost, safe='')}/channels?columns=name,message_stats&{RATES}")
-        return broker.said(f"{where}/{quote(queue, safe='')}?{RATES}"), listed, channels
+        queues = broker.get_json(f"{queues_path}?columns=name,message_stats.publish_details.rate&{RATES_QUERY}")
+        if all(row["name"] != queue for row in queues):
+            exit_with_error(
+                EXIT_FAILURE, f"there is no queue {queue!r} in the virtual host {vhost} of MESHQ_BROKER_URL"
+            )
+        channels = broker.get_json(f"vhosts/{quote(vhost, safe='')}/channels?columns=name,message_stats&{RATES_QUERY}")
+        return broker.get_json(f"{queues_path}/{quote(queue, safe='')}?{RATES_QUERY}"), queues, channels
     except OSError as error:
-        leave(UNREACHABLE, str(error))
+        exit_with_error(EXIT_UNREACHABLE, str(error))
 
 
-def _table(rows: list[dict[str, Any]]) -> Table:
+def _shares_table(rows: list[dict[str, Any]]) -> Table:
     columns: Columns = {
         "TAKEN BY": "by",
         ">CONSUMERS": "consumers",
-        ">A SECOND": lambda row: rate(row["rate"]),
+        ">A SECOND": lambda row: format_rate(row["rate"]),
         ">SHARE": lambda row: None if row["share"] is None else f"{row['share']:.0%}",
-        ">FAILED A SECOND": lambda row: rate(row["failedRate"]),
+        ">FAILED A SECOND": lambda row: format_rate(row["failedRate"]),
     }
-    return table(rows, "", columns)
+    return build_table(rows, "", columns)

@@ -11,16 +11,15 @@ from typing import Annotated, Any
 
 import typer
 
-from meshq.cli import client as reach
-from meshq.cli import tables
-from meshq.cli.connect import ask, json_of, reached, request, segment
-from meshq.cli.exit_codes import FAILED, leave
-from meshq.cli.options import checked, read_document
-from meshq.cli.output import ControlUrl, DryRun, Format, Watch, format_option, show_view, write
-from meshq.core.http import header
-from meshq.core.names import check_service
+from meshq.cli import client, tables
+from meshq.cli.connect import build_request, open_client, parse_json_body, quote_segment, request_json
+from meshq.cli.exit_codes import EXIT_FAILURE, exit_with_error
+from meshq.cli.options import make_validator, read_document
+from meshq.cli.output import ControlUrl, DryRun, Format, Watch, format_option, show_view, write_output
+from meshq.core.http import get_header
+from meshq.core.names import validate_service_name
 from meshq.core.registry.route_policy import WhenAbsent
-from meshq.core.registry.route_policy_codec import KEYS
+from meshq.core.registry.route_policy_codec import POLICY_KEYS
 
 app = typer.Typer(
     help="Which version gets which calls, and who may call. A route policy also says what happens while no instance is ready.",
@@ -28,13 +27,18 @@ app = typer.Typer(
 )
 
 
-Service = Annotated[str, typer.Argument(metavar="SERVICE", help="orders", callback=checked(check_service))]
+Service = Annotated[
+    str, typer.Argument(metavar="SERVICE", help="orders", callback=make_validator(validate_service_name))
+]
 
 
 @app.command()
 def show(
     service: Annotated[
-        str | None, typer.Argument(metavar="SERVICE", help="Default: all services.", callback=checked(check_service))
+        str | None,
+        typer.Argument(
+            metavar="SERVICE", help="Default: all services.", callback=make_validator(validate_service_name)
+        ),
     ] = None,
     output: Annotated[
         Format | None, format_option("The format. Default: YAML for one policy, a table for all.")
@@ -47,23 +51,35 @@ def show(
     Exits with 1 if the service has no policy; with --watch that is shown as an empty one.
     """
     if service is None:
-        show_view(control, "/v1/routes", {}, tables.policies, output or Format.TABLE, watch)
+        show_view(control, "/v1/routes", {}, tables.policies_table, output or Format.TABLE, watch)
     elif watch:
-        show_view(control, "/v1/routes", {}, _alone, output or Format.YAML, watch, partial(_policy_of, service))
+        show_view(
+            control,
+            "/v1/routes",
+            {},
+            _single_policy_table,
+            output or Format.YAML,
+            watch,
+            partial(_find_policy, service),
+        )
     else:
-        with reached(control) as way:
-            write(ask(way, request("GET", f"/v1/routes/{segment(service)}")), _alone, output or Format.YAML)
+        with open_client(control) as mesh_client:
+            write_output(
+                request_json(mesh_client, build_request("GET", f"/v1/routes/{quote_segment(service)}")),
+                _single_policy_table,
+                output or Format.YAML,
+            )
 
 
-def _alone(policy: dict[str, Any]) -> tables.Table:
-    return tables.policies([policy])
+def _single_policy_table(policy: dict[str, Any]) -> tables.Table:
+    return tables.policies_table([policy])
 
 
-def _policy_of(service: str, policies: list[dict[str, Any]]) -> dict[str, Any]:
+def _find_policy(service: str, policies: list[dict[str, Any]]) -> dict[str, Any]:
     return next((policy for policy in policies if policy["service"] == service), {"service": service})
 
 
-Current = Annotated[
+CurrentVersionOption = Annotated[
     int | None,
     typer.Option(metavar="N", min=0, help="The major version that gets all calls without a version."),
 ]
@@ -91,7 +107,7 @@ Fallback = Annotated[
     list[str] | None,
     typer.Option(metavar="V", help="The version that gets the calls while their own version has no ready instance."),
 ]
-Absence = Annotated[
+WhenAbsentOption = Annotated[
     WhenAbsent | None, typer.Option(help="What happens to a call while its version has no ready instance.")
 ]
 Deprecate = Annotated[
@@ -109,12 +125,12 @@ BacklogLimit = Annotated[
         metavar="N", min=0, help="The most messages that may wait. Further calls are refused with `overloaded`."
     ),
 ]
-Allowed = Annotated[
+AllowedCallers = Annotated[
     list[str] | None,
     typer.Option(metavar="SERVICE", help="A service that may call this one; may be repeated. Default: every service."),
 ]
-Unset = Annotated[
-    list[str] | None, typer.Option(metavar="KEY", help=f"Remove a part of the policy: {', '.join(KEYS[1:])}.")
+UnsetKeys = Annotated[
+    list[str] | None, typer.Option(metavar="KEY", help=f"Remove a part of the policy: {', '.join(POLICY_KEYS[1:])}.")
 ]
 PolicyFormat = Annotated[
     Format | None, format_option("The format in which the new policy is shown. Default: only the changes.")
@@ -124,19 +140,19 @@ PolicyFormat = Annotated[
 @app.command("set")
 def set_policy(
     service: Service,
-    current: Current = None,
+    current: CurrentVersionOption = None,
     weight: Weights = None,
     file: File = None,
     sticky: Sticky = None,
     mirror: Mirror = None,
     fallback: Fallback = None,
-    when_absent: Absence = None,
+    when_absent: WhenAbsentOption = None,
     deprecate: Deprecate = None,
     timeout: Timeout = None,
     retry: Retries = None,
     backlog_limit: BacklogLimit = None,
-    allow: Allowed = None,
-    unset: Unset = None,
+    allow: AllowedCallers = None,
+    unset: UnsetKeys = None,
     dry_run: DryRun = False,
     output: PolicyFormat = None,
     control: ControlUrl = None,
@@ -145,38 +161,40 @@ def set_policy(
 
     Options replace their part of the policy, and the rest stays. --file replaces the whole policy.
     """
-    given = {
+    overrides = {
         "current": current, "weights": weight, "sticky": sticky, "mirror": mirror, "fallback": fallback,
         "whenAbsent": None if when_absent is None else when_absent.value, "deprecated": deprecate, "timeout": timeout,
         "retry": retry, "backlogLimit": backlog_limit, "allow": allow,
     }  # fmt: skip
-    if file is None and not unset and all(value is None for value in given.values()):
+    if file is None and not unset and all(value is None for value in overrides.values()):
         raise typer.BadParameter("nothing to set: give an option such as --weight 1=90 --weight 2=10, or --file")
-    whole = None if file is None else _read_policy(str(file))
-    path = f"/v1/routes/{segment(service)}"
-    with reached(control) as way:
-        before = _present(way, path, service)
-        wanted = merged(before if whole is None else whole, given, unset or [])
-        response = way.ask(request("PUT", path, wanted, dryRun=dry_run), reach.SECONDS)
-    after = json_of(response)
+    file_policy = None if file is None else _read_policy(str(file))
+    path = f"/v1/routes/{quote_segment(service)}"
+    with open_client(control) as mesh_client:
+        before = _fetch_policy(mesh_client, path, service)
+        new_policy = merge_policy(before if file_policy is None else file_policy, overrides, unset or [])
+        response = mesh_client.request(
+            build_request("PUT", path, new_policy, dryRun=dry_run), client.REQUEST_TIMEOUT_SECONDS
+        )
+    after = parse_json_body(response)
     if output is not None:
-        write(after, _alone, output)
+        write_output(after, _single_policy_table, output)
     else:
-        for line in changes(before, after) or [f"{service}: nothing changed"]:
+        for line in format_changes(before, after) or [f"{service}: nothing changed"]:
             typer.echo(line)
-    if doubts := header(response.headers, b"meshq-doubts"):
-        for doubt in doubts.decode("latin-1").split("; "):
-            typer.echo(f"meshq: {doubt}", err=True)
+    if warnings := get_header(response.headers, b"meshq-doubts"):
+        for warning in warnings.decode("latin-1").split("; "):
+            typer.echo(f"meshq: {warning}", err=True)
 
 
 @app.command()
 def clear(service: Service, dry_run: DryRun = False, control: ControlUrl = None) -> None:
     """Remove a policy. Calls without a version then go to the current major version again, and every service may call."""
-    path = f"/v1/routes/{segment(service)}"
-    with reached(control) as way:
-        found = ask(way, request("GET" if dry_run else "DELETE", path))
+    path = f"/v1/routes/{quote_segment(service)}"
+    with open_client(control) as mesh_client:
+        policy = request_json(mesh_client, build_request("GET" if dry_run else "DELETE", path))
     if dry_run:
-        typer.echo("\n".join(changes(found, {"service": service})))
+        typer.echo("\n".join(format_changes(policy, {"service": service})))
     else:
         typer.echo(f"the route policy of {service} is removed")
 
@@ -184,96 +202,98 @@ def clear(service: Service, dry_run: DryRun = False, control: ControlUrl = None)
 def _read_policy(file: str) -> dict[str, Any]:
     """Validates the file here, because the control API receives JSON and cannot report line numbers."""
     from meshq.formats.route_policy import RoutePolicy
-    from meshq.settings import BadSettings
+    from meshq.settings import InvalidSettingsError
 
     document = read_document(file, "--file", "weights: {1: 90, 2: 10}")
     try:
-        document.validate(RoutePolicy, document.at())
-    except BadSettings as invalid:
-        leave(FAILED, *(f"{file}: {error}" for error in invalid.faults))
+        document.validate(RoutePolicy, document.get())
+    except InvalidSettingsError as validation_error:
+        exit_with_error(EXIT_FAILURE, *(f"{file}: {error}" for error in validation_error.errors))
     return document.as_json()
 
 
-def changes(before: dict[str, Any], after: dict[str, Any]) -> list[str]:
+def format_changes(before: dict[str, Any], after: dict[str, Any]) -> list[str]:
     return [
-        f"{key}: {_shown(before.get(key))} -> {_shown(after.get(key))}"
-        for key in KEYS
+        f"{key}: {_format_value(before.get(key))} -> {_format_value(after.get(key))}"
+        for key in POLICY_KEYS
         if before.get(key) != after.get(key)
     ]
 
 
-def _shown(value: Any) -> str:
+def _format_value(value: Any) -> str:
     if value is None:
         return "not set"
     return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False).replace('"', "")
 
 
-def _present(way: reach.Reach, path: str, service: str) -> dict[str, Any]:
+def _fetch_policy(mesh_client: client.MeshClient, path: str, service: str) -> dict[str, Any]:
     try:
-        found: dict[str, Any] = ask(way, request("GET", path))
-    except reach.RequestFailed as failed:
-        if failed.status != 404:
+        policy: dict[str, Any] = request_json(mesh_client, build_request("GET", path))
+    except client.ApiError as error:
+        if error.status != 404:
             raise
         return {"service": service}
-    return found
+    return policy
 
 
-def merged(policy: Mapping[str, Any], given: Mapping[str, Any], unset: list[str]) -> dict[str, Any]:
+def merge_policy(policy: Mapping[str, Any], overrides: Mapping[str, Any], unset: list[str]) -> dict[str, Any]:
     """`policy` with the options applied; an option that is None was not given. If the fallback list changes and
     `whenAbsent` is not given, `whenAbsent` is removed, so that its default follows the new list.
     Otherwise the list might have no effect."""
-    unknown = [key for key in unset if key not in KEYS[1:]]
+    unknown = [key for key in unset if key not in POLICY_KEYS[1:]]
     if unknown:
-        raise typer.BadParameter(f"{unknown[0]!r} is not one of {', '.join(KEYS[1:])}", param_hint="--unset")
-    if given.get("fallback") is not None or "fallback" in unset:
+        raise typer.BadParameter(f"{unknown[0]!r} is not one of {', '.join(POLICY_KEYS[1:])}", param_hint="--unset")
+    if overrides.get("fallback") is not None or "fallback" in unset:
         unset = [*unset, "whenAbsent"]
-    found = {key: value for key, value in policy.items() if key not in unset}
-    for key, value in given.items():
+    merged_policy = {key: value for key, value in policy.items() if key not in unset}
+    for key, value in overrides.items():
         if value is not None:
-            reader = _READERS.get(key)
-            found[key] = value if reader is None else reader(value, found.get(key))
-    return found
+            parser = _OPTION_PARSERS.get(key)
+            merged_policy[key] = value if parser is None else parser(value, merged_policy.get(key))
+    return merged_policy
 
 
-def _weight(text: str) -> tuple[str, int]:
+def _parse_weight(text: str) -> tuple[str, int]:
     version, equals, share = text.partition("=")
     if not equals or not share.strip().isdecimal():
         raise typer.BadParameter(f"{text!r} is not a version and its share, such as 1=90", param_hint="--weight")
     return version.strip(), int(share)
 
 
-def _weights(options: list[str], _: Any) -> dict[str, int]:
-    weights = dict(map(_weight, options))
+def _parse_weights(options: list[str], _: Any) -> dict[str, int]:
+    weights = dict(map(_parse_weight, options))
     if len(weights) < len(options):
         raise typer.BadParameter("a version is named twice: give each version one weight", param_hint="--weight")
     return weights
 
 
-def _mirror(said: str, _: Any) -> dict[str, Any]:
-    version, _equals, percent = said.partition("=")
+def _parse_mirror(text: str, _: Any) -> dict[str, Any]:
+    version, _equals, percent = text.partition("=")
     try:
         return {"to": version.strip(), "percent": float(percent.strip().removesuffix("%"))}
     except ValueError as error:
         raise typer.BadParameter(
-            f"{said!r} is not a version and a percentage, such as 3=5", param_hint="--mirror"
+            f"{text!r} is not a version and a percentage, such as 3=5", param_hint="--mirror"
         ) from error
 
 
-def _deprecated(said: list[str], present: Any) -> dict[str, Any]:
+def _parse_deprecations(options: list[str], existing: Any) -> dict[str, Any]:
     """Other versions stay deprecated; `--unset deprecated` clears them all."""
-    found = dict(present or {})
-    for each in said:
-        version, _, sunset = each.partition("=")
-        told = {
-            key: value for key, value in (found.get(version.strip()) or {}).items() if key != "sunset" or not sunset
+    deprecations = dict(existing or {})
+    for option in options:
+        version, _, sunset = option.partition("=")
+        details = {
+            key: value
+            for key, value in (deprecations.get(version.strip()) or {}).items()
+            if key != "sunset" or not sunset
         }
-        found[version.strip()] = {**told, **({"sunset": sunset.strip()} if sunset else {})}
-    return found
+        deprecations[version.strip()] = {**details, **({"sunset": sunset.strip()} if sunset else {})}
+    return deprecations
 
 
-_READERS: dict[str, Callable[[Any, Any], Any]] = {
-    "weights": _weights,
-    "sticky": lambda said, _: said if ":" in said else f"header:{said}",
-    "mirror": _mirror,
-    "deprecated": _deprecated,
+_OPTION_PARSERS: dict[str, Callable[[Any, Any], Any]] = {
+    "weights": _parse_weights,
+    "sticky": lambda text, _: text if ":" in text else f"header:{text}",
+    "mirror": _parse_mirror,
+    "deprecated": _parse_deprecations,
 }

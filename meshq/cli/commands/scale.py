@@ -8,16 +8,33 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from meshq.cli.connect import SCALE_SECONDS, ServiceAndMajor, SignalsUrl, ask, decisions, request, signals_reached
-from meshq.cli.output import AsFormat, ControlUrl, Format, Watch, polled, show, write
-from meshq.cli.tables import Cell, Columns, Table, clean, duration, rate, shown, table
-from meshq.core.names import BadName, check_service, parse_major
-from meshq.core.scaling.model import DEFAULT_MAX
+from meshq.cli.connect import (
+    SCALE_TIMEOUT_SECONDS,
+    ServiceAndMajor,
+    SignalsUrl,
+    build_request,
+    fetch_scaling_decisions,
+    open_signals_client,
+    request_json,
+)
+from meshq.cli.output import ControlUrl, Format, FormatOption, Watch, poll, show, write_output
+from meshq.cli.tables import (
+    Cell,
+    Columns,
+    Table,
+    build_table,
+    format_duration,
+    format_rate,
+    format_value,
+    sanitize_line,
+)
+from meshq.core.names import InvalidNameError, parse_major, validate_service_name
+from meshq.core.scaling.model import DEFAULT_MAX_REPLICAS
 
 if TYPE_CHECKING:
     from meshq.scaling.simulate.traces import Trace
 
-EVERY_SECONDS = 2.0
+POLL_INTERVAL_SECONDS = 2.0
 
 app = typer.Typer(
     help="How many replicas each version should have, and why. Also manifests for Kubernetes, and simulations.",
@@ -26,28 +43,37 @@ app = typer.Typer(
 
 
 def status(
-    output: AsFormat = Format.TABLE, watch: Watch = False, signals: SignalsUrl = None, control: ControlUrl = None
+    output: FormatOption = Format.TABLE, watch: Watch = False, signals: SignalsUrl = None, control: ControlUrl = None
 ) -> None:
     """Show how many replicas every version should have, and why."""
-    with signals_reached(signals, control) as way:
-        rows = polled(way, lambda: ask(way, request("GET", "/v1/scale"), SCALE_SECONDS), EVERY_SECONDS)
+    with open_signals_client(signals, control) as client:
+        rows = poll(
+            client,
+            lambda: request_json(client, build_request("GET", "/v1/scale"), SCALE_TIMEOUT_SECONDS),
+            POLL_INTERVAL_SECONDS,
+        )
         show(rows, status_table, output, watch)
 
 
 def explain(
     service: ServiceAndMajor,
-    output: AsFormat = Format.TABLE,
+    output: FormatOption = Format.TABLE,
     watch: Watch = False,
     signals: SignalsUrl = None,
     control: ControlUrl = None,
 ) -> None:
     """Show the terms behind the number of replicas, and the rule that held it back."""
     name, _, major = service.partition("@")
-    with signals_reached(signals, control) as way:
-        show(polled(way, lambda: decisions(way, name, major), EVERY_SECONDS), terms_table, output, watch)
+    with open_signals_client(signals, control) as client:
+        show(
+            poll(client, lambda: fetch_scaling_decisions(client, name, major), POLL_INTERVAL_SECONDS),
+            terms_table,
+            output,
+            watch,
+        )
 
 
-_TERMS = {
+_TERM_DESCRIPTIONS = {
     "arrivalRate": "messages a second that are expected",
     "serviceSeconds": "seconds of work a message",
     "variation": "squared coefficient of variation of these seconds",
@@ -65,7 +91,7 @@ _TERMS = {
     "atWork": "replicas busy with long work",
     "failing": "share of the messages that fail",
 }
-_POLICY = {
+_POLICY_DESCRIPTIONS = {
     "wait": "that a message may wait...",
     "quantile": "...for this share of all messages",
     "min": "fewest replicas",
@@ -74,7 +100,7 @@ _POLICY = {
     "idle": "without any work before the last replica goes",
     "stabilization": "for which a need is remembered before replicas are removed",
 }
-_DATES = {
+_TIMESTAMP_DESCRIPTIONS = {
     "countedAt": "when the broker counted",
     "reportedAt": "when the instances reported, the first of them",
     "decidedAt": "when this was decided",
@@ -86,47 +112,51 @@ def status_table(body: list[dict[str, Any]]) -> Table:
         "TOPIC": "topic",
         "VERSION": "version",
         ">REPLICAS": "replicas",
-        ">DESIRED": lambda row: Cell(shown(row["desired"]), "yellow" if row["desired"] != row["replicas"] else ""),
+        ">DESIRED": lambda row: Cell(
+            format_value(row["desired"]), "yellow" if row["desired"] != row["replicas"] else ""
+        ),
         ">WAITING": "ready",
         ">IN FLIGHT": "inFlight",
-        ">IN/S": lambda row: rate(row["arrivalRate"]),
-        ">TAKES": lambda row: _takes(row["serviceSeconds"]),
-        ">OLDEST": lambda row: duration(row["oldestAgeSeconds"]),
+        ">IN/S": lambda row: format_rate(row["arrivalRate"]),
+        ">TAKES": lambda row: _format_service_time(row["serviceSeconds"]),
+        ">OLDEST": lambda row: format_duration(row["oldestAgeSeconds"]),
         "REASON": lambda row: Cell(
-            f"{'stale: ' if row['stale'] else ''}{clean(row['reason'])}", "red" if row["stale"] else ""
+            f"{'stale: ' if row['stale'] else ''}{sanitize_line(row['reason'])}", "red" if row["stale"] else ""
         ),
     }
-    return table(body, "no services: none has registered yet", columns)
+    return build_table(body, "no services: none has registered yet", columns)
 
 
 def terms_table(body: list[dict[str, Any]]) -> Table:
     """One line for each term of each topic."""
-    return Table(("WHAT", "VALUE", "MEANING"), [line for row in body for line in _lines(row)], "", frozenset({1}))
+    return Table(
+        ("WHAT", "VALUE", "MEANING"), [line for row in body for line in _build_term_rows(row)], "", frozenset({1})
+    )
 
 
-def _lines(row: dict[str, Any]) -> Iterable[tuple[Cell, ...]]:
+def _build_term_rows(row: dict[str, Any]) -> Iterable[tuple[Cell, ...]]:
     yield Cell("topic"), Cell(row["topic"], "bold"), Cell(f"version {row['version']}")
-    yield Cell("desired"), Cell(shown(row["desired"]), "bold"), Cell(clean(row["reason"]))
+    yield Cell("desired"), Cell(format_value(row["desired"]), "bold"), Cell(sanitize_line(row["reason"]))
     if row["held"]:
         yield Cell("held"), Cell(row["held"], "yellow"), Cell("the rule that decided")
     if row["stale"]:
         yield Cell("stale"), Cell("yes", "red"), Cell("figures are missing or old, so no replica is removed")
     for name, value in row["terms"].items():
-        yield Cell(name), Cell(_figure(value)), Cell(_TERMS.get(name, ""))
+        yield Cell(name), Cell(_format_number(value)), Cell(_TERM_DESCRIPTIONS.get(name, ""))
     for name, value in row["policy"].items():
-        yield Cell(f"policy.{name}"), Cell(shown(value)), Cell(_POLICY.get(name, ""))
-    for name, meaning in _DATES.items():
-        yield Cell(name), Cell(shown(row[name])), Cell(meaning)
+        yield Cell(f"policy.{name}"), Cell(format_value(value)), Cell(_POLICY_DESCRIPTIONS.get(name, ""))
+    for name, description in _TIMESTAMP_DESCRIPTIONS.items():
+        yield Cell(name), Cell(format_value(row[name])), Cell(description)
 
 
-def _figure(value: float | None) -> str:
+def _format_number(value: float | None) -> str:
     """Four significant digits, or the whole number from 1000 on."""
-    return shown(None if value is None else f"{value:.0f}" if abs(value) >= 1000 else f"{value:.4g}")
+    return format_value(None if value is None else f"{value:.0f}" if abs(value) >= 1000 else f"{value:.4g}")
 
 
-def _takes(seconds: float | None) -> str:
-    """Milliseconds below one second (0.4ms, 50ms), otherwise as `duration`."""
-    return duration(seconds) if seconds is None or seconds >= 1 else f"{seconds * 1000:.3g}ms"
+def _format_service_time(seconds: float | None) -> str:
+    """Milliseconds below one second (0.4ms, 50ms), otherwise as `format_duration`."""
+    return format_duration(seconds) if seconds is None or seconds >= 1 else f"{seconds * 1000:.3g}ms"
 
 
 def simulate(
@@ -136,7 +166,7 @@ def simulate(
         typer.Option(metavar="P", help="The scaling policy, such as wait=10s,max=60. Default: the one in each trace."),
     ] = None,
     seed: Annotated[int, typer.Option(metavar="N", help="The seed of start-up times and of the times of looks.")] = 0,
-    output: AsFormat = Format.TABLE,
+    output: FormatOption = Format.TABLE,
 ) -> None:
     """Replay traces through meshq's scaling rule: how long messages would wait, and what the replicas would cost.
 
@@ -147,13 +177,13 @@ def simulate(
     A message is late if it waited longer than the target. A reversal is a change in the other direction within ten
     minutes. The same traces and seed give the same figures.
     """
-    from meshq.scaling.simulate.simulation import SimulatedRun, about
+    from meshq.scaling.simulate.simulation import SimulatedRun, trace_as_json
 
-    found = [{**about(trace), **SimulatedRun(trace, seed).figures()} for trace in _read_traces(files, policy)]
+    results = [{**trace_as_json(trace), **SimulatedRun(trace, seed).run()} for trace in _read_traces(files, policy)]
     rounded = [
-        {key: round(value, 2) if isinstance(value, float) else value for key, value in row.items()} for row in found
+        {key: round(value, 2) if isinstance(value, float) else value for key, value in row.items()} for row in results
     ]
-    write(rounded, _outcomes_table, output)
+    write_output(rounded, _outcomes_table, output)
 
 
 def _outcomes_table(body: list[dict[str, Any]]) -> Table:
@@ -166,36 +196,36 @@ def _outcomes_table(body: list[dict[str, Any]]) -> Table:
         ">POD-HOURS": lambda row: f"{row['podSeconds'] / 3600:.2f}",
         ">REVERSALS/H": lambda row: f"{row['reversals']:.1f}",
     }
-    return table(body, "no traces", columns)
+    return build_table(body, "no traces", columns)
 
 
 def _read_traces(files: list[Path], policy: str | None) -> "list[Trace]":
     from meshq.formats.scaling_policy import parse_text_settings
-    from meshq.scaling.simulate.traces import BadTrace, read
+    from meshq.scaling.simulate.traces import InvalidTraceError, read_trace
 
-    given: dict[str, Any] = {}
+    overrides: dict[str, Any] = {}
     for part in () if policy is None else policy.split(","):
-        key, equals, value = (each.strip() for each in part.partition("="))
+        key, equals, value = (text.strip() for text in part.partition("="))
         if not equals:
             raise typer.BadParameter(f"{part!r} is not a setting such as wait=10s", param_hint="--policy")
-        given[key] = value
+        overrides[key] = value
     try:
-        traces = [read(file) for file in files]
-        return [replace(trace, policy=parse_text_settings(given, trace.policy)) for trace in traces]
-    except BadTrace as error:
+        traces = [read_trace(file) for file in files]
+        return [replace(trace, policy=parse_text_settings(overrides, trace.policy)) for trace in traces]
+    except InvalidTraceError as error:
         raise typer.BadParameter(str(error), param_hint="TRACE") from error
     except ValueError as error:
         raise typer.BadParameter(str(error), param_hint="--policy") from error
 
 
-class For(StrEnum):
+class Autoscaler(StrEnum):
     KEDA = "keda"
     HPA = "hpa"
     DIRECT = "direct"
 
 
-Kind = Annotated[
-    For,
+AutoscalerOption = Annotated[
+    Autoscaler,
     typer.Option(
         "--for",
         help="keda: a ScaledObject; hpa: a HorizontalPodAutoscaler; direct: RBAC for meshq to scale the Deployment.",
@@ -215,7 +245,7 @@ MinReplicas = Annotated[
 ]
 MaxReplicas = Annotated[
     int | None,
-    typer.Option("--max", metavar="N", min=1, help=f"The maximum of KEDA or the HPA. Default: {DEFAULT_MAX}."),
+    typer.Option("--max", metavar="N", min=1, help=f"The maximum of KEDA or the HPA. Default: {DEFAULT_MAX_REPLICAS}."),
 ]
 Address = Annotated[
     str | None,
@@ -236,7 +266,7 @@ WithApiservice = Annotated[
 
 def manifest(
     service: ServiceAndMajor,
-    kind: Kind,
+    autoscaler: AutoscalerOption,
     version: Version = None,
     namespace: Namespace = "default",
     deployment: Deployment = None,
@@ -253,13 +283,13 @@ def manifest(
     """
     from meshq.scaling.manifests import ManifestOptionError, ManifestOptions, parse_kubernetes_version, render
 
-    name, at, suffix = service.partition("@")
-    if at and version is not None and version != suffix:
+    name, separator, suffix = service.partition("@")
+    if separator and version is not None and version != suffix:
         raise typer.BadParameter(f"{service} names another version already", param_hint="--version")
-    major = suffix if at else version
+    major = suffix if separator else version
     try:
         options = ManifestOptions(
-            service=check_service(name),
+            service=validate_service_name(name),
             major=None if major is None else parse_major(major),
             namespace=namespace,
             deployment=deployment or name,
@@ -270,8 +300,8 @@ def manifest(
             scale_to_zero=scale_to_zero,
             with_apiservice=with_apiservice,
         )
-        text = render(options, kind.value)
-    except BadName as error:
+        text = render(options, autoscaler.value)
+    except InvalidNameError as error:
         raise typer.BadParameter(str(error)) from error
     except ManifestOptionError as error:
         raise typer.BadParameter(str(error), param_hint=error.option) from error

@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from meshq import __version__
-from meshq.cli.exit_codes import BAD_SETTINGS, FAILED, leave, leaving_on_bad_settings
+from meshq.cli.exit_codes import EXIT_FAILURE, EXIT_INVALID_SETTINGS, exit_on_invalid_settings, exit_with_error
 from meshq.cli.options import duration_option, listen_option, port_option
 from meshq.control import PORT
-from meshq.core.scaling.deployment import ClusterFault
+from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.core.units import parse_duration_ms
-from meshq.extras import needing
-from meshq.gateway import SERVICE
+from meshq.extras import require_extra
+from meshq.gateway import DEFAULT_SERVICE_NAME
 from meshq.scaling import GRPC_PORT, HTTP_PORT, HTTPS_PORT
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 def dev(
     file: Annotated[Path, typer.Argument(metavar="FILE", help="The file with the apps.")] = Path("mesh.yaml"),
     check: Annotated[bool, typer.Option("--check", help="Check the file, and start nothing.")] = False,
-    seconds: Annotated[
+    duration: Annotated[
         str | None, duration_option("--for", help="Stop after this time, such as 20s.", metavar="DURATION")
     ] = None,
     broker: Annotated[
@@ -52,43 +52,43 @@ def dev(
 
     Exits with 1 if an app never became ready; with --for also if an app that only calls out failed.
     """
-    ends_after = None if seconds is None else parse_duration_ms(seconds) / 1000
-    patience = parse_duration_ms(ready_within) / 1000
-    plan = _planned(file, broker, registry, control_port)
+    run_seconds = None if duration is None else parse_duration_ms(duration) / 1000
+    ready_timeout = parse_duration_ms(ready_within) / 1000
+    plan = _load_plan(file, broker, registry, control_port)
     if check:
-        _show_plan(plan, file)
+        _print_plan(plan, file)
         return
     import uvloop
 
     from meshq.dev.runner import Runner
 
-    with leaving_on_bad_settings():
-        code = uvloop.run(Runner(plan, file.resolve(), ends_after, patience).run())
+    with exit_on_invalid_settings():
+        code = uvloop.run(Runner(plan, file.resolve(), run_seconds, ready_timeout).run())
     raise typer.Exit(code)
 
 
-def _planned(file: Path, broker: str | None, registry: str | None, control_port: int) -> "Plan":
+def _load_plan(file: Path, broker: str | None, registry: str | None, control_port: int) -> "Plan":
     from meshq.dev import checks, meshfile
     from meshq.dev.plan import make_plan
-    from meshq.settings import BadSettings
+    from meshq.settings import InvalidSettingsError
 
-    with leaving_on_bad_settings(str(file)):
-        mesh = meshfile.read(file).with_servers(broker, registry)
-        plan = make_plan(mesh, file.resolve().parent, os.environ, control_port, checks.free_port)
-        missing = checks.missing(plan)
+    with exit_on_invalid_settings(str(file)):
+        mesh = meshfile.read_mesh_file(file).with_servers(broker, registry)
+        plan = make_plan(mesh, file.resolve().parent, os.environ, control_port, checks.find_free_port)
+        missing = checks.check_directories_and_commands(plan)
         if missing:
-            raise BadSettings(missing)
+            raise InvalidSettingsError(missing)
     return plan
 
 
-def _show_plan(plan: "Plan", file: Path) -> None:
+def _print_plan(plan: "Plan", file: Path) -> None:
     from meshq.dev import banner
 
-    for line in banner.table(plan):
+    for line in banner.format_table(plan):
         typer.echo(line)
     for warning in plan.warnings:
         typer.echo(f"warning: {warning}", err=True)
-    typer.echo(f"{file}: {banner.summary(plan)}, no faults")
+    typer.echo(f"{file}: {banner.format_summary(plan)}, no faults")
 
 
 def signals(
@@ -114,13 +114,16 @@ def signals(
     try:
         from meshq.scaling.app import SignalsPorts, run
 
-        with leaving_on_bad_settings():
-            ended_well = run(listen, SignalsPorts(grpc_port, http_port, https_port))
-    except ImportError as missing:  # the Kubernetes client is imported only when it is needed
-        package = str(missing.name).partition(".")[0]
-        leave(BAD_SETTINGS, f"{package} is not installed: pip install 'meshq[signals]'")
-    if not ended_well:
-        leave(FAILED, "`meshq signals` could not read the state of the mesh any more; its log says why. Start it again")
+        with exit_on_invalid_settings():
+            clean_exit = run(listen, SignalsPorts(grpc_port, http_port, https_port))
+    except ImportError as error:  # the Kubernetes client is imported only when it is needed
+        package = str(error.name).partition(".")[0]
+        exit_with_error(EXIT_INVALID_SETTINGS, f"{package} is not installed: pip install 'meshq[signals]'")
+    if not clean_exit:
+        exit_with_error(
+            EXIT_FAILURE,
+            "`meshq signals` could not read the state of the mesh any more; its log says why. Start it again",
+        )
 
 
 def gateway(
@@ -139,43 +142,45 @@ def gateway(
     MESHQ_BROKER_URL, MESHQ_REGISTRY_URL and MESHQ_MESH name the mesh. The gateway is an instance of the service `gateway`
     (MESHQ_SERVICE), with health and metrics on MESHQ_ADMIN_PORT. SIGTERM ends it, after the last answers.
     """
-    from meshq.gateway import config as file
-    from meshq.gateway.access import AccessGuards
-    from meshq.gateway.rules import prepare
-    from meshq.settings import load, with_instance
+    from meshq.gateway import config as gateway_config
+    from meshq.gateway.access import AccessGuardFactory
+    from meshq.gateway.rules import compile_config
+    from meshq.settings import load_settings, with_instance_defaults
     from meshq_sidecar.api.listeners import has_ipv6_loopback
     from meshq_sidecar.runner import run
 
-    with needing("gateway", "meshq gateway"):
-        from meshq.gateway.app import Gateway, certificates
+    with require_extra("gateway", "meshq gateway"):
+        from meshq.gateway.app import Gateway, load_tls_contexts
 
-    with leaving_on_bad_settings(str(config)):
-        sources = file.read(config)
-        certificates(sources)
-        prepare(sources, AccessGuards(float))
+    with exit_on_invalid_settings(str(config)):
+        sources = gateway_config.load_config(config)
+        load_tls_contexts(sources)
+        compile_config(sources, AccessGuardFactory(float))
     if check:
         typer.echo(f"{config}: no faults")
         return
     try:
-        account = None if sources.config.kubernetes is None else _account()
-    except ClusterFault as fault:
-        leave(BAD_SETTINGS, f"{config}: kubernetes: {fault}")
-    with leaving_on_bad_settings():
-        settings = with_instance(load(os.environ, service=SERVICE, service_version=__version__))
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # each waiting client holds a connection
-    everywhere = ("0.0.0.0", "::") if has_ipv6_loopback() else ("0.0.0.0",)
-    make = partial(Gateway, sources, (listen,) if listen else everywhere, account=account)
-    sys.exit(run(settings, make, "meshq gateway"))
+        account = None if sources.config.kubernetes is None else _load_service_account()
+    except KubernetesApiError as error:
+        exit_with_error(EXIT_INVALID_SETTINGS, f"{config}: kubernetes: {error}")
+    with exit_on_invalid_settings():
+        settings = with_instance_defaults(
+            load_settings(os.environ, service=DEFAULT_SERVICE_NAME, service_version=__version__)
+        )
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))  # each waiting client holds a connection
+    all_addresses = ("0.0.0.0", "::") if has_ipv6_loopback() else ("0.0.0.0",)
+    create_gateway = partial(Gateway, sources, (listen,) if listen else all_addresses, account=account)
+    sys.exit(run(settings, create_gateway, "meshq gateway"))
 
 
-def _account() -> "ServiceAccount":
-    """Raises ClusterFault."""
+def _load_service_account() -> "ServiceAccount":
+    """Raises KubernetesApiError."""
     try:
-        from meshq.adapters.kubernetes import in_cluster
-    except ImportError as missing:
-        raise ClusterFault(f"this needs {missing.name}: pip install 'meshq[gateway]'") from missing
-    return in_cluster(os.environ)
+        from meshq.adapters.kubernetes import load_service_account
+    except ImportError as error:
+        raise KubernetesApiError(f"this needs {error.name}: pip install 'meshq[gateway]'") from error
+    return load_service_account(os.environ)
 
 
 def sidecar() -> None:

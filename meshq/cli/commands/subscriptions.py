@@ -6,16 +6,16 @@ from typing import Annotated
 import typer
 
 from meshq.cli import tables
-from meshq.cli.connect import ask, reached, request, segment
+from meshq.cli.connect import build_request, open_client, quote_segment, request_json
 from meshq.cli.options import reject_ignored
-from meshq.cli.output import AsFormat, ControlUrl, DryRun, Format, Watch, show_view, tell
-from meshq.core.units import counted
+from meshq.cli.output import ControlUrl, DryRun, Format, FormatOption, Watch, show_view, write_summary
+from meshq.core.units import pluralize
 
-REMOVE_SECONDS = 60.0
+REMOVE_TIMEOUT_SECONDS = 60.0
 
 
 def subscriptions(
-    words: Annotated[
+    arguments: Annotated[
         list[str] | None,
         typer.Argument(
             metavar="SERVICE | remove SERVICE NAME",
@@ -23,7 +23,7 @@ def subscriptions(
             show_default=False,
         ),
     ] = None,
-    output: AsFormat = Format.TABLE,
+    output: FormatOption = Format.TABLE,
     watch: Watch = False,
     dry_run: DryRun = False,
     control: ControlUrl = None,
@@ -32,27 +32,29 @@ def subscriptions(
 
     `remove SERVICE NAME` removes a subscription that no instance uses any more, and the events that wait in it.
     """
-    match words or []:
+    match arguments or []:
         case [] | [_]:
             reject_ignored("without `remove`", {"--dry-run": dry_run})
-            query = {"service": words[0] if words else None}
-            show_view(control, "/v1/subscriptions", query, tables.subscriptions, output, watch)
+            query = {"service": arguments[0] if arguments else None}
+            show_view(control, "/v1/subscriptions", query, tables.subscriptions_table, output, watch)
         case ["remove", service, name]:
             reject_ignored("with `remove`", {"--watch": watch})
-            _remove(control, service, name, output, dry_run=dry_run)
+            _remove_subscription(control, service, name, output, dry_run=dry_run)
         case _:
             raise typer.BadParameter("give nothing, a SERVICE, or: remove SERVICE NAME")
 
 
-def _remove(control: str | None, service: str, name: str, output: Format, *, dry_run: bool) -> None:
-    path = f"/v1/subscriptions/{segment(service)}/{segment(name)}"
-    with reached(control) as way:
+def _remove_subscription(control: str | None, service: str, name: str, output: Format, *, dry_run: bool) -> None:
+    path = f"/v1/subscriptions/{quote_segment(service)}/{quote_segment(name)}"
+    with open_client(control) as client:
         if dry_run or sys.stdin.isatty():
-            found = ask(way, request("GET", path), REMOVE_SECONDS)
-            events = counted(found["dropped"], "event")
-            if found["dropped"] != 0 and not dry_run:
+            result = request_json(client, build_request("GET", path), REMOVE_TIMEOUT_SECONDS)
+            events = pluralize(result["dropped"], "event")
+            if result["dropped"] != 0 and not dry_run:
                 typer.confirm(f"drop {events} that wait in {name} of {service}?", abort=True, err=True)
         if not dry_run:
-            found = ask(way, request("DELETE", path), REMOVE_SECONDS)
-    done = "would be" if dry_run else "is"
-    tell(found, f"{name} of {service} {done} removed; {counted(found['dropped'], 'event')} dropped", output)
+            result = request_json(client, build_request("DELETE", path), REMOVE_TIMEOUT_SECONDS)
+    verb = "would be" if dry_run else "is"
+    write_summary(
+        result, f"{name} of {service} {verb} removed; {pluralize(result['dropped'], 'event')} dropped", output
+    )

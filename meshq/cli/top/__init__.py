@@ -2,8 +2,8 @@
 
 import sys
 
-from meshq.cli.connect import ask, reached, request
-from meshq.cli.exit_codes import WRONG_USAGE, leave
+from meshq.cli.connect import build_request, open_client, request_json
+from meshq.cli.exit_codes import EXIT_USAGE, exit_with_error
 from meshq.cli.output import ControlUrl
 
 
@@ -15,9 +15,9 @@ def top(control: ControlUrl = None) -> None:
     first.
     """
     if not (sys.stdin.isatty() and sys.stdout.isatty()):
-        leave(WRONG_USAGE, "top needs a terminal: use `meshq queues --watch`, also with -o json")
-    with reached(control) as way:
-        ask(way, request("GET", "/v1/status"))
-        from meshq.cli.top.screen import Top
+        exit_with_error(EXIT_USAGE, "top needs a terminal: use `meshq queues --watch`, also with -o json")
+    with open_client(control) as client:
+        request_json(client, build_request("GET", "/v1/status"))
+        from meshq.cli.top.screen import TopApp
 
-        Top(way).run()
+        TopApp(client).run()

@@ -4,13 +4,13 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from meshq.cli.client import ControlApi, MeshAway, Reach, RequestFailed
-from meshq.cli.connect import ask, request
+from meshq.cli.client import ApiError, ControlApiClient, MeshClient, MeshUnreachableError
+from meshq.cli.connect import build_request, request_json
 
-PATH = "/v1/overview"
-POINTS = 60
+OVERVIEW_PATH = "/v1/overview"
+MAX_HISTORY_POINTS = 60
 """The most values kept for a sparkline."""
-AGAIN = 2.0
+POLL_INTERVAL_SECONDS = 2.0
 """Seconds until the next request, when polling and after a failure."""
 
 
@@ -21,57 +21,64 @@ class Record(dict[str, Any]):
         return None
 
 
-Told = tuple[str, Any]
+OverviewEvent = tuple[str, Any]
 """An event's kind and JSON, or `away` and an error message while the mesh is unreachable."""
 
 
 class Overview:
     def __init__(self) -> None:
-        self.known: dict[str, dict[str, Record]] = {}
+        self.records_by_kind: dict[str, dict[str, Record]] = {}
         """Kind -> name -> record, as in the overview; also `instances`, which the screen requests separately."""
-        self.waiting: dict[str, deque[int | None]] = {}
+        self.backlog_history: dict[str, deque[int | None]] = {}
         """Topic -> the number of waiting messages in each sample, oldest first."""
-        self.away = ""
+        self.connection_error = ""
 
-    def take(self, told: Told) -> None:
-        kind, body = told
-        self.away = body if kind == "away" else ""
+    def apply_event(self, event: OverviewEvent) -> None:
+        kind, body = event
+        self.connection_error = body if kind == "away" else ""
         if kind == "overview":
-            self.known |= {of: _by_name(found) for of, found in body.get("overview", {}).items()}
-            past = body.get("history", {}).get("topics", {})
-            self.waiting = {topic: deque(figures.get("waiting", ()), POINTS) for topic, figures in past.items()}
+            self.records_by_kind |= {
+                record_kind: _to_records_by_name(raw_records)
+                for record_kind, raw_records in body.get("overview", {}).items()
+            }
+            history = body.get("history", {}).get("topics", {})
+            self.backlog_history = {
+                topic: deque(series.get("waiting", ()), MAX_HISTORY_POINTS) for topic, series in history.items()
+            }
         elif kind == "change":
-            for of, found in body.get("changes", {}).items():
-                known, changed = self.known.setdefault(of, {}), _by_name(found)
-                known.update(changed)
-                for name in found.keys() - changed.keys():
-                    known.pop(name, None)
-            topics = self.of("topics")
-            self.waiting = {topic: self.waiting.get(topic, deque(maxlen=POINTS)) for topic in topics}
+            for record_kind, raw_records in body.get("changes", {}).items():
+                current, changed = self.records_by_kind.setdefault(record_kind, {}), _to_records_by_name(raw_records)
+                current.update(changed)
+                for name in raw_records.keys() - changed.keys():
+                    current.pop(name, None)
+            topics = self.get_records("topics")
+            self.backlog_history = {
+                topic: self.backlog_history.get(topic, deque(maxlen=MAX_HISTORY_POINTS)) for topic in topics
+            }
             for topic, record in topics.items():
-                self.waiting[topic].append(record["waiting"])
+                self.backlog_history[topic].append(record["waiting"])
 
-    def of(self, kind: str) -> dict[str, Record]:
-        return self.known.get(kind, {})
-
-
-def records(found: Iterable[Any] | None) -> list[Record]:
-    return [Record(each) for each in found or ()]
+    def get_records(self, kind: str) -> dict[str, Record]:
+        return self.records_by_kind.get(kind, {})
 
 
-def _by_name(found: Mapping[str, Any]) -> dict[str, Record]:
+def to_records(raw_records: Iterable[Any] | None) -> list[Record]:
+    return [Record(raw_record) for raw_record in raw_records or ()]
+
+
+def _to_records_by_name(raw_records: Mapping[str, Any]) -> dict[str, Record]:
     """Leaves out deleted (null) records."""
-    return {name: Record(record) for name, record in found.items() if record is not None}
+    return {name: Record(record) for name, record in raw_records.items() if record is not None}
 
 
-def follow(way: Reach) -> Iterator[Told]:
+def watch_overview(client: MeshClient) -> Iterator[OverviewEvent]:
     """Yields events for ever, and reconnects after a failure."""
     while True:
         try:
-            if isinstance(way, ControlApi):
-                yield from way.events(PATH)
+            if isinstance(client, ControlApiClient):
+                yield from client.stream_events(OVERVIEW_PATH)
             else:
-                yield "overview", ask(way, request("GET", PATH))
-        except (MeshAway, RequestFailed) as away:
-            yield "away", str(away)
-        way.wait(AGAIN)
+                yield "overview", request_json(client, build_request("GET", OVERVIEW_PATH))
+        except (MeshUnreachableError, ApiError) as unreachable:
+            yield "away", str(unreachable)
+        client.sleep(POLL_INTERVAL_SECONDS)

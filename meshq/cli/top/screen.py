@@ -16,25 +16,25 @@ from textual.screen import ModalScreen
 from textual.widget import Widget
 from textual.widgets import Footer, Input, Static
 
-from meshq.cli.client import MeshAway, Reach, RequestFailed
-from meshq.cli.connect import ask, request, segment
-from meshq.cli.output import as_text
-from meshq.cli.tables import UNKNOWN, clean, note
+from meshq.cli.client import ApiError, MeshClient, MeshUnreachableError
+from meshq.cli.connect import build_request, quote_segment, request_json
+from meshq.cli.output import render_table
+from meshq.cli.tables import UNKNOWN, format_instance_note, sanitize_line
 from meshq.cli.top import views
-from meshq.cli.top.feed import AGAIN, Overview, Record, Told, follow, records
-from meshq.cli.top.views import INSTANCES, PROBLEMS, QUEUES, SERVICES, TOPICS, VIEWS, Chosen, View
+from meshq.cli.top.feed import POLL_INTERVAL_SECONDS, Overview, OverviewEvent, Record, to_records, watch_overview
+from meshq.cli.top.views import INSTANCES, PROBLEMS, QUEUES, SERVICES, TOPICS, VIEWS, View, ViewOptions
 from meshq.core.http import HttpRequest
 from meshq.core.protocol.dead_letters import LOST_TOPIC
-from meshq.core.protocol.topology import LOST
-from meshq.core.units import counted
+from meshq.core.protocol.topology import LOST_QUEUE
+from meshq.core.units import pluralize
 
-ORDER_SECONDS = 120.0
+COMMAND_TIMEOUT_SECONDS = 120.0
 
 
-class News(Message):
-    def __init__(self, told: Told) -> None:
+class OverviewUpdate(Message):
+    def __init__(self, event: OverviewEvent) -> None:
         super().__init__()
-        self.told = told
+        self.event = event
 
 
 class Rows(Widget):
@@ -45,48 +45,57 @@ class Rows(Widget):
     def __init__(self) -> None:
         super().__init__()
         self.view: View = SERVICES
-        self.found: list[Record] = []
-        self.empty = ""
+        self.rows: list[Record] = []
+        self.empty_message = ""
         """Shown when there are no rows."""
-        self.sort = 0
-        self.at = 0
+        self.sort_column = 0
+        self.selected_index = 0
         """The index of the selected row."""
-        self._first = 0
+        self._first_visible = 0
 
-    def show(self, view: View, found: list[Record], sort: int, empty: str) -> None:
+    def show(self, view: View, rows: list[Record], sort: int, empty_message: str) -> None:
         """The selection follows its row to the new position."""
-        chosen = self.chosen if view is self.view else None
-        self.view, self.found, self.sort, self.empty = view, found, sort, empty
-        places = [number for number, row in enumerate(found) if chosen is not None and row["key"] == chosen["key"]]
-        self.move(places[0] if places else min(self.at, len(found) - 1) if chosen else 0)
+        selected = self.selected_row if view is self.view else None
+        self.view, self.rows, self.sort_column, self.empty_message = view, rows, sort, empty_message
+        indexes = [number for number, row in enumerate(rows) if selected is not None and row["key"] == selected["key"]]
+        self.select_row(indexes[0] if indexes else min(self.selected_index, len(rows) - 1) if selected else 0)
 
     @property
-    def chosen(self) -> Record | None:
-        return self.found[self.at] if self.at < len(self.found) else None
+    def selected_row(self) -> Record | None:
+        return self.rows[self.selected_index] if self.selected_index < len(self.rows) else None
 
-    def move(self, to: int) -> None:
-        self.at = max(0, min(to, len(self.found) - 1))
-        room = max(1, self.size.height - 1)
-        self._first = max(0, min(max(self._first, self.at - room + 1), self.at, len(self.found) - room))
+    def select_row(self, index: int) -> None:
+        self.selected_index = max(0, min(index, len(self.rows) - 1))
+        visible_rows = max(1, self.size.height - 1)
+        self._first_visible = max(
+            0,
+            min(
+                max(self._first_visible, self.selected_index - visible_rows + 1),
+                self.selected_index,
+                len(self.rows) - visible_rows,
+            ),
+        )
         self.refresh()
 
     def render(self) -> Text:
-        visible = self.found[self._first : self._first + max(1, self.size.height - 1)]
+        visible = self.rows[self._first_visible : self._first_visible + max(1, self.size.height - 1)]
         if not visible:
-            return Text(self.empty)
-        heading, *lines = as_text(views.as_table(self.view, visible, self.sort), " ").split("\n", allow_blank=True)
-        for number, line in enumerate(lines, self._first):
+            return Text(self.empty_message)
+        heading, *lines = render_table(views.as_table(self.view, visible, self.sort_column), " ").split(
+            "\n", allow_blank=True
+        )
+        for number, line in enumerate(lines, self._first_visible):
             line.truncate(self.size.width, pad=True)
-            if number == self.at:
+            if number == self.selected_index:
                 line.stylize("reverse")
         return Text("\n", no_wrap=True, overflow="crop").join([heading, *lines])
 
     def on_resize(self) -> None:
-        self.move(self.at)
+        self.select_row(self.selected_index)
 
     def on_click(self, event: events.Click) -> None:
         if event.y:
-            self.move(self._first + event.y - 1)
+            self.select_row(self._first_visible + event.y - 1)
 
 
 class Confirmation(ModalScreen[bool]):
@@ -103,7 +112,7 @@ class Confirmation(ModalScreen[bool]):
         yield Static(Text(f"{self._text}\n\ny  yes     n  no"), id="question")
 
 
-class Top(App[None]):
+class TopApp(App[None]):
     ENABLE_COMMAND_PALETTE = False
     CSS = """
     Screen, Rows, Static, Input, Footer { background: ansi_default; color: ansi_default; }
@@ -128,20 +137,20 @@ class Top(App[None]):
         Binding("slash", "filter", "filter", key_display="/"),
         Binding("s", "sort(1)", "sort"),
         Binding("S", "sort(-1)", show=False),
-        Binding("p", "order('pause')", "pause"),
-        Binding("u", "order('resume')", "resume"),
-        Binding("d", "order('drain')", "drain"),
+        Binding("p", "instance_command('pause')", "pause"),
+        Binding("u", "instance_command('resume')", "resume"),
+        Binding("d", "instance_command('drain')", "drain"),
         Binding("r", "replay", "replay dead"),
         Binding("q", "quit", "quit"),
     ]
 
-    def __init__(self, way: Reach) -> None:
+    def __init__(self, client: MeshClient) -> None:
         super().__init__(ansi_color=True)
         self.theme = "ansi-dark"
-        self._way = way
+        self._client = client
         self._overview = Overview()
         self._view = SERVICES
-        self._chosen = Chosen()
+        self._view_options = ViewOptions()
 
     def compose(self) -> ComposeResult:
         yield Static(id="head")
@@ -153,105 +162,107 @@ class Top(App[None]):
     def on_mount(self) -> None:
         self.query_one(Rows).focus()
         # Not in the loop's executor, whose threads are joined at exit: this thread blocks until the next event.
-        threading.Thread(target=self._follow, daemon=True).start()
+        threading.Thread(target=self._watch_overview, daemon=True).start()
 
-    def _follow(self) -> None:
-        for told in follow(self._way):
-            if not self.post_message(News(told)):
+    def _watch_overview(self) -> None:
+        for event in watch_overview(self._client):
+            if not self.post_message(OverviewUpdate(event)):
                 return
 
-    def on_news(self, news: News) -> None:
-        self._overview.take(news.told)
+    def on_overview_update(self, update: OverviewUpdate) -> None:
+        self._overview.apply_event(update.event)
         self._draw()
 
     def _draw(self) -> None:
         if not self.query(Rows):
             return  # the app is closing, and its widgets are gone already
-        found = views.rows(self._view, self._overview, self._chosen)
-        empty = views.why_empty(self._view, self._overview, self._chosen)
-        self.query_one(Rows).show(self._view, found, self._chosen.sort, empty)
-        self.query_one("#head", Static).update(self._head(len(found)))
-        self.query_one("#detail", Static).update(self._detail())
+        rows = views.select_rows(self._view, self._overview, self._view_options)
+        empty_message = views.get_empty_message(self._view, self._overview, self._view_options)
+        self.query_one(Rows).show(self._view, rows, self._view_options.sort_column, empty_message)
+        self.query_one("#head", Static).update(self._render_header(len(rows)))
+        self.query_one("#detail", Static).update(self._render_detail())
         self.refresh_bindings()
 
-    def _head(self, many: int) -> Text:
-        mesh = self._overview.of("mesh").get("mesh", Record())
-        problems = self._overview.of("problems")
+    def _render_header(self, row_count: int) -> Text:
+        mesh = self._overview.get_records("mesh").get("mesh", Record())
+        problems = self._overview.get_records("problems")
         head = Text(no_wrap=True, overflow="ellipsis")
-        head.append(f"mesh {clean(str(mesh['name'] or UNKNOWN))}  ", "bold")
-        if self._overview.away:
-            head.append(f"old figures: {clean(self._overview.away)}", "red")
+        head.append(f"mesh {sanitize_line(str(mesh['name'] or UNKNOWN))}  ", "bold")
+        if self._overview.connection_error:
+            head.append(f"old figures: {sanitize_line(self._overview.connection_error)}", "red")
         elif problems:
-            bad = any(problem["severity"] == "bad" for problem in problems.values())
-            head.append(f"{counted(len(problems), 'problem')} (4 shows them)", "red" if bad else "yellow")
+            has_errors = any(problem["severity"] == "bad" for problem in problems.values())
+            head.append(f"{pluralize(len(problems), 'problem')} (4 shows them)", "red" if has_errors else "yellow")
         else:
             head.append("nothing is wrong" if mesh else "asking the control API")
         head.append("\n")
         for number, view in enumerate(VIEWS, 1):
             head.append(f"{number} {view.name}", "bold reverse" if view is self._view else "")
             head.append("  ")
-        only = f" of {self._chosen.only}" if self._chosen.only else ""
-        filtered = f" with {self._chosen.filter!r}" if self._chosen.filter else ""
-        head.append(f"{counted(many, 'row')}{only}{filtered}", "dim")
+        scope_note = f" of {self._view_options.scope}" if self._view_options.scope else ""
+        filtered = f" with {self._view_options.filter!r}" if self._view_options.filter else ""
+        head.append(f"{pluralize(row_count, 'row')}{scope_note}{filtered}", "dim")
         return head
 
-    def _detail(self) -> Text:
-        row = self.query_one(Rows).chosen
+    def _render_detail(self) -> Text:
+        row = self.query_one(Rows).selected_row
         if row is not None and self._view is INSTANCES:
-            return Text(note(row, datetime.now(UTC)))
+            return Text(format_instance_note(row, datetime.now(UTC)))
         if row is not None and self._view is PROBLEMS:
-            return Text(clean(" ".join(filter(None, (row["detail"], row["todo"])))))
+            return Text(sanitize_line(" ".join(filter(None, (row["detail"], row["todo"])))))
         return Text()
 
     # --- what is shown ------------------------------------------------------------------------------------------------------
 
-    def _go(self, view: View, only: str = "") -> None:
-        self._view, self._chosen = view, Chosen(only=only)
-        box = self.query_one(Input)
+    def _switch_view(self, view: View, scope: str = "") -> None:
+        self._view, self._view_options = view, ViewOptions(scope=scope)
+        filter_input = self.query_one(Input)
         with self.prevent(Input.Changed):
-            box.value = ""
-        box.remove_class("shown")
+            filter_input.value = ""
+        filter_input.remove_class("shown")
         self.query_one(Rows).focus()
-        self._overview.known.pop("instances", None)  # they may be those of another service
-        self._look_at_instances()
+        self._overview.records_by_kind.pop("instances", None)  # they may be those of another service
+        self._poll_instances()
         self._draw()
 
     def action_view(self, number: int) -> None:
-        self._go(VIEWS[number])
+        self._switch_view(VIEWS[number])
 
     def action_open(self) -> None:
-        row = self.query_one(Rows).chosen
+        row = self.query_one(Rows).selected_row
         if row is None:
             return
         if self._view is SERVICES:
-            self._go(INSTANCES, row["of"])
+            self._switch_view(INSTANCES, row["of"])
         elif self._view is TOPICS:
-            self._go(QUEUES, row["of"])
+            self._switch_view(QUEUES, row["of"])
         elif self._view is PROBLEMS:
-            self._go(*((INSTANCES, row["service"]) if row["service"] else (TOPICS, row["topic"] or "")))
+            self._switch_view(*((INSTANCES, row["service"]) if row["service"] else (TOPICS, row["topic"] or "")))
 
     def action_leave(self) -> None:
-        self._go({QUEUES.name: TOPICS, INSTANCES.name: SERVICES}.get(self._view.name, self._view))
+        self._switch_view({QUEUES.name: TOPICS, INSTANCES.name: SERVICES}.get(self._view.name, self._view))
 
-    def action_move(self, by: int) -> None:
+    def action_move(self, step: int) -> None:
         rows = self.query_one(Rows)
-        rows.move(rows.at + by)
-        self.query_one("#detail", Static).update(self._detail())
+        rows.select_row(rows.selected_index + step)
+        self.query_one("#detail", Static).update(self._render_detail())
 
-    def action_page(self, by: int) -> None:
-        self.action_move(by * max(1, self.query_one(Rows).size.height - 2))
+    def action_page(self, step: int) -> None:
+        self.action_move(step * max(1, self.query_one(Rows).size.height - 2))
 
-    def action_sort(self, by: int) -> None:
-        self._chosen = self._chosen._replace(sort=(self._chosen.sort + by) % len(self._view.columns))
+    def action_sort(self, step: int) -> None:
+        self._view_options = self._view_options._replace(
+            sort_column=(self._view_options.sort_column + step) % len(self._view.columns)
+        )
         self._draw()
 
     def action_filter(self) -> None:
-        box = self.query_one(Input)
-        box.add_class("shown")
-        box.focus()
+        filter_input = self.query_one(Input)
+        filter_input.add_class("shown")
+        filter_input.focus()
 
     def on_input_changed(self, event: Input.Changed) -> None:
-        self._chosen = self._chosen._replace(filter=event.value)
+        self._view_options = self._view_options._replace(filter=event.value)
         self._draw()
 
     def on_input_submitted(self) -> None:
@@ -259,22 +270,24 @@ class Top(App[None]):
         self.query_one(Rows).focus()
 
     @work(exclusive=True, group="instances")
-    async def _look_at_instances(self) -> None:
+    async def _poll_instances(self) -> None:
         """Polls while instances are on the screen. It pauses longer after a slow answer, to spare a large mesh."""
         while self._view is INSTANCES:
-            begun = time.monotonic()
-            await self._ask_for_instances(self._chosen.only)
-            await asyncio.sleep(max(AGAIN, time.monotonic() - begun))
+            started_at = time.monotonic()
+            await self._fetch_instances(self._view_options.scope)
+            await asyncio.sleep(max(POLL_INTERVAL_SECONDS, time.monotonic() - started_at))
 
-    async def _ask_for_instances(self, service: str) -> None:
-        asked = request("GET", "/v1/instances", service=service or None)
+    async def _fetch_instances(self, service: str) -> None:
+        instances_request = build_request("GET", "/v1/instances", service=service or None)
         try:
-            found = await asyncio.to_thread(ask, self._way, asked)
-        except (MeshAway, RequestFailed) as error:
+            body = await asyncio.to_thread(request_json, self._client, instances_request)
+        except (MeshUnreachableError, ApiError) as error:
             self.notify(str(error), severity="error", markup=False)
             return
-        named = {f"{row['service']}/{row['id']}": row for row in records(found)}
-        self._overview.known["instances"] = {key: Record(row, key=key, of=row["service"]) for key, row in named.items()}
+        rows_by_key = {f"{row['service']}/{row['id']}": row for row in to_records(body)}
+        self._overview.records_by_kind["instances"] = {
+            key: Record(row, key=key, of=row["service"]) for key, row in rows_by_key.items()
+        }
         self._draw()
 
     # --- what changes the mesh ----------------------------------------------------------------------------------------------
@@ -282,48 +295,52 @@ class Top(App[None]):
     def check_action(self, action: str, parameters: tuple[object, ...]) -> bool:
         """Hides the keys that do nothing in this view."""
         return {
-            "order": self._view is INSTANCES,
+            "instance_command": self._view is INSTANCES,
             "replay": self._view is TOPICS,
             "open": self._view in (SERVICES, TOPICS, PROBLEMS),
-            "leave": bool(self._chosen.only or self._chosen.filter),
+            "leave": bool(self._view_options.scope or self._view_options.filter),
         }.get(action, True)
 
-    def action_order(self, what: str) -> None:
-        row = self.query_one(Rows).chosen
+    def action_instance_command(self, command: str) -> None:
+        row = self.query_one(Rows).selected_row
         if row is None:
             return
-        meaning = {
+        explanation = {
             "pause": "It finishes what it has and takes nothing more, until you resume it.",
             "resume": "It takes messages again.",
             "drain": "It finishes what it has and takes nothing more until its process is restarted.",
-        }[what]
-        path = f"/v1/instances/{segment(row['id'])}/{what}"
-        order = request("POST", path, {}, service=row["service"])
-        self._change(
-            f"{what} {row['service']}/{row['id']}?\n{meaning}", order, lambda said: f"{row['id']} is {said['state']}"
+        }[command]
+        path = f"/v1/instances/{quote_segment(row['id'])}/{command}"
+        command_request = build_request("POST", path, {}, service=row["service"])
+        self._confirm_and_send(
+            f"{command} {row['service']}/{row['id']}?\n{explanation}",
+            command_request,
+            lambda result: f"{row['id']} is {result['state']}",
         )
 
     def action_replay(self) -> None:
-        row = self.query_one(Rows).chosen
+        row = self.query_one(Rows).selected_row
         if row is None or not row["dead"]:
             self.notify("it has no dead letters")
             return
-        topic = LOST_TOPIC if row["key"] == LOST else row["key"]
-        order = request("POST", f"/v1/dead/{segment(topic)}/replay", {"all": True})
-        self._change(
+        topic = LOST_TOPIC if row["key"] == LOST_QUEUE else row["key"]
+        command_request = build_request("POST", f"/v1/dead/{quote_segment(topic)}/replay", {"all": True})
+        self._confirm_and_send(
             f"replay {row['dead']:,} dead letters of {topic}?\nEach goes back to its queue and is tried again.",
-            order,
-            lambda said: f"{said['done']:,} replayed, {said['kept']:,} kept",
+            command_request,
+            lambda result: f"{result['done']:,} replayed, {result['kept']:,} kept",
         )
 
     @work
-    async def _change(self, question: str, order: HttpRequest, say: Callable[[Any], str]) -> None:
+    async def _confirm_and_send(
+        self, question: str, command_request: HttpRequest, format_result: Callable[[Any], str]
+    ) -> None:
         if not await self.push_screen_wait(Confirmation(question)):
             return
         try:
-            said = await asyncio.to_thread(ask, self._way, order, ORDER_SECONDS)
-        except (MeshAway, RequestFailed) as error:
+            result = await asyncio.to_thread(request_json, self._client, command_request, COMMAND_TIMEOUT_SECONDS)
+        except (MeshUnreachableError, ApiError) as error:
             self.notify(str(error), severity="error", markup=False)
         else:
-            self.notify(say(said), markup=False)
-            self._look_at_instances()
+            self.notify(format_result(result), markup=False)
+            self._poll_instances()

@@ -6,19 +6,19 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from meshq.cli import tables
-from meshq.cli.tables import Cell, Table, duration, rate, shown
-from meshq.cli.top.feed import Overview, Record, records
-from meshq.core.diagnostics.findings import Health
+from meshq.cli.tables import Cell, Table, format_duration, format_rate, format_value
+from meshq.cli.top.feed import Overview, Record, to_records
+from meshq.core.diagnostics.findings import CheckStatus
 
-BARS = "▁▂▃▄▅▆▇█"
-SPARK = 10
+SPARKLINE_BARS = "▁▂▃▄▅▆▇█"
+SPARKLINE_WIDTH = 10
 
 
 class Column(NamedTuple):
     value: Callable[[Record], Any]
     """The sort key."""
-    show: Callable[[Any], object] = shown
-    right: bool = True
+    formatter: Callable[[Any], object] = format_value
+    align_right: bool = True
 
 
 class View(NamedTuple):
@@ -26,186 +26,197 @@ class View(NamedTuple):
     rows: Callable[[Overview], Iterable[Record]]
     """Each row has a stable `key`."""
     columns: Mapping[str, Column]
-    empty: str
+    empty_message: str
 
 
-class Chosen(NamedTuple):
+class ViewOptions(NamedTuple):
     """How the user has filtered and sorted a view."""
 
     filter: str = ""
-    sort: int = 0
+    sort_column: int = 0
     """The index of a column."""
-    only: str = ""
+    scope: str = ""
     """The service or topic whose row was opened."""
 
 
-def rows(view: View, overview: Overview, chosen: Chosen) -> list[Record]:
+def select_rows(view: View, overview: Overview, options: ViewOptions) -> list[Record]:
     """The filtered rows, sorted: text ascending, numbers descending, unknown values last."""
-    found = [row for row in view.rows(overview) if chosen.only in ("", row.get("of"))]
-    if words := chosen.filter.lower().split():
-        found = [row for row in found if all(word in _text(view, row) for word in words)]
-    value = list(view.columns.values())[chosen.sort].value
-    found.sort(key=lambda row: row["key"])
-    known = [row for row in found if value(row) is not None]
-    known.sort(key=value, reverse=any(isinstance(value(row), int | float) for row in known[:1]))
-    return known + [row for row in found if value(row) is None]
+    rows = [row for row in view.rows(overview) if options.scope in ("", row.get("of"))]
+    if terms := options.filter.lower().split():
+        rows = [row for row in rows if all(term in _get_search_text(view, row) for term in terms)]
+    value = list(view.columns.values())[options.sort_column].value
+    rows.sort(key=lambda row: row["key"])
+    rows_with_value = [row for row in rows if value(row) is not None]
+    rows_with_value.sort(key=value, reverse=any(isinstance(value(row), int | float) for row in rows_with_value[:1]))
+    return rows_with_value + [row for row in rows if value(row) is None]
 
 
-def why_empty(view: View, overview: Overview, chosen: Chosen) -> str:
-    if not overview.known or (view is INSTANCES and "instances" not in overview.known):
+def get_empty_message(view: View, overview: Overview, options: ViewOptions) -> str:
+    if not overview.records_by_kind or (view is INSTANCES and "instances" not in overview.records_by_kind):
         return "asking the control API"
-    return f"nothing here has {chosen.filter!r} in it" if chosen.filter else view.empty
+    return f"nothing here has {options.filter!r} in it" if options.filter else view.empty_message
 
 
-def _text(view: View, row: Record) -> str:
+def _get_search_text(view: View, row: Record) -> str:
     return " ".join(str(column.value(row)) for column in view.columns.values()).lower()
 
 
-def as_table(view: View, found: Sequence[Record], sort: int) -> Table:
+def as_table(view: View, rows: Sequence[Record], sort: int) -> Table:
     headings = [f"{name}{'▾' if number == sort else ''}" for number, name in enumerate(view.columns)]
     columns = {
-        f"{'>' if column.right else ''}{heading}": partial(_cell, column)
+        f"{'>' if column.align_right else ''}{heading}": partial(_format_cell, column)
         for heading, column in zip(headings, view.columns.values(), strict=True)
     }
-    return tables.table(found, view.empty, columns)
+    return tables.build_table(rows, view.empty_message, columns)
 
 
-def _cell(column: Column, row: Record) -> object:
-    return column.show(column.value(row))
+def _format_cell(column: Column, row: Record) -> object:
+    return column.formatter(column.value(row))
 
 
 # --- columns ------------------------------------------------------------------------------------------------------------------
 
 
-def text(name: str) -> Column:
-    return Column(lambda row: row[name], lambda value: tables.clean(shown(value)), right=False)
+def text_column(name: str) -> Column:
+    return Column(lambda row: row[name], lambda value: tables.sanitize_line(format_value(value)), align_right=False)
 
 
-def figure(name: str, show: Callable[[Any], object] = shown) -> Column:
-    return Column(lambda row: row[name], show)
+def number_column(name: str, formatter: Callable[[Any], object] = format_value) -> Column:
+    return Column(lambda row: row[name], formatter)
 
 
-def _bad(value: int | None) -> Cell:
-    return Cell(shown(value), "red" if value else "")
+def _error_count_cell(value: int | None) -> Cell:
+    return Cell(format_value(value), "red" if value else "")
 
 
-def _marked(text: str, health: Health) -> Cell:
+def _severity_cell(text: str, health: CheckStatus) -> Cell:
     """Adds a symbol, so that the severity shows without colour too."""
-    return Cell(f"{health.value} {text}", "red" if health is Health.BAD else "yellow")
+    return Cell(f"{health.value} {text}", "red" if health is CheckStatus.BAD else "yellow")
 
 
-def spark(values: Sequence[int | None]) -> str:
+def format_sparkline(values: Sequence[int | None]) -> str:
     """A sparkline of the last SPARK values; an unknown value is a space."""
-    last = list(values)[-SPARK:]
-    most = max((value for value in last if value), default=0)
-    bars = [" " if value is None else BARS[round(value / most * (len(BARS) - 1)) if most else 0] for value in last]
-    return "".join(bars).rjust(SPARK)
+    recent = list(values)[-SPARKLINE_WIDTH:]
+    peak = max((value for value in recent if value), default=0)
+    bars = [
+        " " if value is None else SPARKLINE_BARS[round(value / peak * (len(SPARKLINE_BARS) - 1)) if peak else 0]
+        for value in recent
+    ]
+    return "".join(bars).rjust(SPARKLINE_WIDTH)
 
 
 # --- what is shown ------------------------------------------------------------------------------------------------------------
 
 
-def _versions(overview: Overview) -> Iterable[Record]:
-    for name, service in overview.of("services").items():
-        for version in records(service["versions"]):
+def _version_rows(overview: Overview) -> Iterable[Record]:
+    for name, service in overview.get_records("services").items():
+        for version in to_records(service["versions"]):
             rate, failed = version["rate"], version["failedRate"]
             share = failed / rate if rate and failed is not None else None
-            waiting = overview.of("topics").get(version["topic"] or "", Record())["waiting"]
+            waiting = overview.get_records("topics").get(version["topic"] or "", Record())["waiting"]
             yield Record(version, key=f"{name} {version['version']}", of=name, failed=share, waiting=waiting)
 
 
-def _topics(overview: Overview) -> Iterable[Record]:
-    for name, topic in overview.of("topics").items():
-        yield Record(topic, key=name, of=name, spark=spark(overview.waiting.get(name, ())))
+def _topic_rows(overview: Overview) -> Iterable[Record]:
+    for name, topic in overview.get_records("topics").items():
+        yield Record(topic, key=name, of=name, spark=format_sparkline(overview.backlog_history.get(name, ())))
 
 
-def _queues(overview: Overview) -> Iterable[Record]:
-    for name, topic in overview.of("topics").items():
-        yield from (Record(queue, key=queue["queue"] or "", of=name) for queue in records(topic["queues"]))
+def _queue_rows(overview: Overview) -> Iterable[Record]:
+    for name, topic in overview.get_records("topics").items():
+        yield from (Record(queue, key=queue["queue"] or "", of=name) for queue in to_records(topic["queues"]))
 
 
-def _problems(overview: Overview) -> Iterable[Record]:
-    for name, problem in overview.of("problems").items():
+def _problem_rows(overview: Overview) -> Iterable[Record]:
+    for name, problem in overview.get_records("problems").items():
         yield Record(problem, key=name, bad=problem["severity"] == "bad", what=problem["what"] or name)
 
 
-def _age(stamp: str | None) -> float | None:
-    return None if stamp is None else max(0.0, (datetime.now(UTC) - datetime.fromisoformat(stamp)).total_seconds())
+def _age_seconds(timestamp: str | None) -> float | None:
+    return (
+        None if timestamp is None else max(0.0, (datetime.now(UTC) - datetime.fromisoformat(timestamp)).total_seconds())
+    )
 
 
-_FLOW = {
-    "IN/S": figure("inRate", rate),
-    "OUT/S": figure("outRate", rate),
-    "OLDEST": figure("oldestAgeSeconds", duration),
-    "BUSY": figure("inFlight"),
+_TRAFFIC_COLUMNS = {
+    "IN/S": number_column("inRate", format_rate),
+    "OUT/S": number_column("outRate", format_rate),
+    "OLDEST": number_column("oldestAgeSeconds", format_duration),
+    "BUSY": number_column("inFlight"),
 }
 SERVICES = View(
     "services",
-    _versions,
+    _version_rows,
     {
-        "SERVICE": text("of"),
-        "VERSION": text("version"),
-        "READY": figure("ready"),
-        "OF": figure("instances"),
-        "WAITING": figure("waiting"),
-        "CALLS/S": figure("rate", rate),
-        "FAILED": figure(
-            "failed", lambda part: Cell(tables.UNKNOWN if part is None else f"{part:.0%}", "red" if part else "")
+        "SERVICE": text_column("of"),
+        "VERSION": text_column("version"),
+        "READY": number_column("ready"),
+        "OF": number_column("instances"),
+        "WAITING": number_column("waiting"),
+        "CALLS/S": number_column("rate", format_rate),
+        "FAILED": number_column(
+            "failed", lambda ratio: Cell(tables.UNKNOWN if ratio is None else f"{ratio:.0%}", "red" if ratio else "")
         ),
-        "TIME": figure("seconds", lambda seconds: tables.UNKNOWN if seconds is None else tables.took(seconds)),
+        "TIME": number_column(
+            "seconds", lambda seconds: tables.UNKNOWN if seconds is None else tables.format_latency(seconds)
+        ),
     },
     "no services: none has registered yet",
 )
 TOPICS = View(
     "queues",
-    _topics,
+    _topic_rows,
     {
-        "TOPIC": text("key"),
-        "WAITING": figure("waiting"),
-        "LATELY": Column(lambda row: row["spark"], right=False),
-        **_FLOW,
-        "CONSUMERS": figure("consumers"),
-        "DEAD": figure("dead", _bad),
+        "TOPIC": text_column("key"),
+        "WAITING": number_column("waiting"),
+        "LATELY": Column(lambda row: row["spark"], align_right=False),
+        **_TRAFFIC_COLUMNS,
+        "CONSUMERS": number_column("consumers"),
+        "DEAD": number_column("dead", _error_count_cell),
     },
     "no queues: no service has declared one yet",
 )
 QUEUES = View(
     "of a topic",
-    _queues,
+    _queue_rows,
     {
-        "QUEUE": text("queue"),
-        "KIND": text("kind"),
-        "WAITING": figure("ready"),
-        **_FLOW,
-        "CONSUMERS": figure("consumers"),
+        "QUEUE": text_column("queue"),
+        "KIND": text_column("kind"),
+        "WAITING": number_column("ready"),
+        **_TRAFFIC_COLUMNS,
+        "CONSUMERS": number_column("consumers"),
     },
     "it has no queues",
 )
 INSTANCES = View(
     "instances",
-    lambda overview: overview.of("instances").values(),
+    lambda overview: overview.get_records("instances").values(),
     {
-        "INSTANCE": text("id"),
+        "INSTANCE": text_column("id"),
         "STATE": Column(
-            lambda row: row["state"], lambda state: Cell(shown(state), tables.STATE_STYLES.get(state, "")), right=False
+            lambda row: row["state"],
+            lambda state: Cell(format_value(state), tables.STATE_STYLES.get(state, "")),
+            align_right=False,
         ),
-        "SEEN": Column(lambda row: _age(row["lastSeen"]), duration),
-        "BUSY": figure("inFlight"),
-        "OF": figure("capacity"),
-        "VERSION": text("version"),
-        "SERVICE": text("service"),
+        "SEEN": Column(lambda row: _age_seconds(row["lastSeen"]), format_duration),
+        "BUSY": number_column("inFlight"),
+        "OF": number_column("capacity"),
+        "VERSION": text_column("version"),
+        "SERVICE": text_column("service"),
     },
     "no instances",
 )
 PROBLEMS = View(
     "problems",
-    _problems,
+    _problem_rows,
     {
-        "SINCE": Column(lambda row: _age(row["since"]), duration),
+        "SINCE": Column(lambda row: _age_seconds(row["since"]), format_duration),
         "WHAT": Column(
             lambda row: (not row["bad"], row["what"]),
-            lambda what: _marked(tables.clean(what[1]), Health.WARNING if what[0] else Health.BAD),
-            right=False,
+            lambda value: _severity_cell(
+                tables.sanitize_line(value[1]), CheckStatus.WARNING if value[0] else CheckStatus.BAD
+            ),
+            align_right=False,
         ),
     },
     "nothing is wrong",

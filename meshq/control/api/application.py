@@ -27,21 +27,21 @@ from meshq.control.api import (  # noqa: F401 - importing the endpoint modules f
     status,
 )
 from meshq.control.api.context import Context
-from meshq.control.authorization import Access
-from meshq.control.errors import InTheWay, NotThere, Unreachable
+from meshq.control.authorization import ApiAccessRules
+from meshq.control.errors import ConflictError, NotFoundError, UnavailableError
 from meshq.control.mesh import ControlledMesh
 from meshq.control.overview.live import LiveOverview
-from meshq.control.registry_cache import registry_unreachable
-from meshq.control.tokens import Tokens
-from meshq.core.errors import Code, Problem, Refused
-from meshq.core.http import RAW_REQUEST, HttpRequest, HttpResponse, conflict, problem
-from meshq.core.scaling.model import EVERY
-from meshq.interfaces import RegistryAway
-from meshq.web import allow_anonymous, create_app, deny_by_default, http_error, permission_of, to_response
+from meshq.control.registry_cache import registry_unavailable_error
+from meshq.control.tokens import RegistrationTokens
+from meshq.core.errors import Code, Problem, ProblemError
+from meshq.core.http import RAW_REQUEST_KEY, HttpRequest, HttpResponse, conflict_response, problem_response
+from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS
+from meshq.interfaces import RegistryUnavailableError
+from meshq.web import allow_anonymous, create_app, deny_by_default, get_auth_dependency, handle_http_error, to_response
 
 logger = logging.getLogger(__name__)
 
-MAX_LOGGED_BODY = 300
+MAX_LOGGED_BODY_BYTES = 300
 DESCRIPTION = """The API behind the `meshq` command and the dashboard.
 
 If `MESHQ_API_TOKEN` is not set, changes are accepted only on loopback, and need the header `Meshq-Api: 1` unless they
@@ -49,41 +49,45 @@ are a PUT of JSON or YAML. Every GET route also serves HEAD. An unknown number i
 services, instances and routes have the headers `Meshq-Index`, for blocking queries, and `Meshq-Stale`, which is `true`
 while the registry is unavailable."""
 
-_ERRORS: dict[type[Exception], Callable[[Any], HttpResponse]] = {
-    NotThere: lambda error: problem(404, "Not found", str(error)),
-    InTheWay: lambda error: conflict(str(error)),
-    Unreachable: lambda error: Problem(Code.UNAVAILABLE, str(error)).as_response(),
-    RegistryAway: lambda error: Problem(Code.UNAVAILABLE, str(registry_unreachable(error))).as_response(),
+_ERROR_RESPONSES: dict[type[Exception], Callable[[Any], HttpResponse]] = {
+    NotFoundError: lambda error: problem_response(404, "Not found", str(error)),
+    ConflictError: lambda error: conflict_response(str(error)),
+    UnavailableError: lambda error: Problem(Code.UNAVAILABLE, str(error)).as_response(),
+    RegistryUnavailableError: lambda error: Problem(
+        Code.UNAVAILABLE, str(registry_unavailable_error(error))
+    ).as_response(),
 }
 
 
-async def _mesh_error(_: Request, error: Exception) -> Response:
-    return to_response(next(convert(error) for kind, convert in _ERRORS.items() if isinstance(error, kind)))
+async def _handle_mesh_error(_: Request, error: Exception) -> Response:
+    return to_response(
+        next(convert(error) for error_type, convert in _ERROR_RESPONSES.items() if isinstance(error, error_type))
+    )
 
 
-async def _no_route(request: Request, error: HTTPException) -> Response:
+async def _handle_unmatched_route(request: Request, error: HTTPException) -> Response:
     """Authorise a request before its 404 or 405, so that a CORS preflight or a probe without a token gets 403."""
     routes = iter_route_contexts(request.app.routes)
-    declared = {permission_of(route) for route in routes if route.path_regex.match(request.scope["path"])}
+    permissions = {get_auth_dependency(route) for route in routes if route.path_regex.match(request.scope["path"])}
     try:
-        if auth.change in declared and request.method != "GET":
+        if auth.change in permissions and request.method != "GET":
             await auth.change(request)
-        elif auth.operate in declared:
+        elif auth.operate in permissions:
             await auth.operate(request)
-        elif declared.isdisjoint({allow_anonymous, auth.register}):
+        elif permissions.isdisjoint({allow_anonymous, auth.register}):
             await auth.read(request)
-    except Refused as refused:
-        return to_response(refused.problem.as_response())
-    return await http_error(request, error)
+    except ProblemError as problem_error:
+        return to_response(problem_error.problem.as_response())
+    return await handle_http_error(request, error)
 
 
 @routers.public.get("/openapi.json", include_in_schema=False)
 async def get_openapi() -> Response:
-    return Response(_openapi_document(), media_type="application/json")
+    return Response(_build_openapi_document(), media_type="application/json")
 
 
 @cache
-def _openapi_document() -> bytes:
+def _build_openapi_document() -> bytes:
     """FastAPI's document, corrected for the things that it cannot derive from the routes."""
     document = app.openapi()
     schemas = document["components"]["schemas"]
@@ -103,17 +107,21 @@ def _openapi_document() -> bytes:
 
 
 def build_app() -> FastAPI:
-    built = create_app(
+    application = create_app(
         "meshq control API",
         description=DESCRIPTION,
         dependencies=[Depends(deny_by_default)],
         generate_unique_id_function=lambda route: route.name,
         separate_input_output_schemas=False,
-        exception_handlers={404: _no_route, 405: _no_route, **dict.fromkeys(_ERRORS, _mesh_error)},
+        exception_handlers={
+            404: _handle_unmatched_route,
+            405: _handle_unmatched_route,
+            **dict.fromkeys(_ERROR_RESPONSES, _handle_mesh_error),
+        },
     )
     for router in (routers.readers, routers.changes, routers.operators, routers.registrations, routers.public):
-        built.include_router(router)
-    return built
+        application.include_router(router)
+    return application
 
 
 app = build_app()
@@ -133,27 +141,27 @@ class ControlApplication:
     def __init__(
         self,
         mesh: ControlledMesh,
-        access: Access,
-        tokens: Tokens | None = None,
-        about: Callable[[], dict[str, Any]] = dict,
-        overview_interval: float = EVERY,
+        access: ApiAccessRules,
+        tokens: RegistrationTokens | None = None,
+        get_extra_status: Callable[[], dict[str, Any]] = dict,
+        overview_interval: float = SAMPLE_INTERVAL_SECONDS,
     ) -> None:
-        self.overview = LiveOverview(mesh, about, overview_interval)
-        self._context = Context(mesh, access, tokens or Tokens("", ()), self.overview, about)
+        self.overview = LiveOverview(mesh, get_extra_status, overview_interval)
+        self._context = Context(mesh, access, tokens or RegistrationTokens("", ()), self.overview, get_extra_status)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        request: HttpRequest = scope[RAW_REQUEST]
+        request: HttpRequest = scope[RAW_REQUEST_KEY]
         state = {"context": self._context, "is_audited": False}
 
         async def send_and_audit(message: Message) -> None:
             if state["is_audited"] and message["type"] == "http.response.start":
-                _audit(request, message["status"])
+                _write_audit_log(request, message["status"])
             await send(message)
 
         try:
             self._context.access.check_host(request)
-        except Refused as refused:
-            await to_response(refused.problem.as_response())(scope, receive, send)
+        except ProblemError as problem_error:
+            await to_response(problem_error.problem.as_response())(scope, receive, send)
             return
         # Routes match the encoded path, so that an id may contain %2F, and the path of a call %0A.
         await app({**scope, "path": scope["raw_path"].decode("latin-1"), "state": state}, receive, send_and_audit)
@@ -168,7 +176,7 @@ class ControlApplication:
             "raw_path": path,
             "query_string": query,
             "headers": [(name.lower(), value) for name, value in request.headers],
-            RAW_REQUEST: request,
+            RAW_REQUEST_KEY: request,
         }
         received: asyncio.Queue[Message] = asyncio.Queue()
         sent: asyncio.Queue[Message] = asyncio.Queue()
@@ -178,6 +186,6 @@ class ControlApplication:
         return HttpResponse(start["status"], start["headers"], body["body"])
 
 
-def _audit(request: HttpRequest, status_code: int) -> None:
-    body = " ".join((request.body or b"")[:MAX_LOGGED_BODY].decode("ascii", "backslashreplace").split())
+def _write_audit_log(request: HttpRequest, status_code: int) -> None:
+    body = " ".join((request.body or b"")[:MAX_LOGGED_BODY_BYTES].decode("ascii", "backslashreplace").split())
     logger.info("operator: %s %s %s: %d", request.method.decode(), request.target.decode("latin-1"), body, status_code)

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from fastapi.requests import HTTPConnection
 from fastapi.security import APIKeyHeader
 
-from meshq.control.api.context import context_of, raw_request
+from meshq.control.api.context import get_context, get_raw_request
 from meshq.control.api.parameters import check_service_name
 
 
@@ -21,22 +21,22 @@ class Permission(APIKeyHeader):
 
 
 def _check_read(request: HTTPConnection) -> None:
-    context_of(request).access.check_reader(raw_request(request))
+    get_context(request).access.check_reader(get_raw_request(request))
 
 
 def _check_operate(request: HTTPConnection) -> None:
-    context_of(request).access.check_operator(raw_request(request))
+    get_context(request).access.check_operator(get_raw_request(request))
 
 
 def _check_change(request: HTTPConnection) -> None:
-    context_of(request).access.check_change(raw_request(request))
+    get_context(request).access.check_change(get_raw_request(request))
     request.state.is_audited = True
 
 
 def _check_register(request: HTTPConnection) -> None:
-    context = context_of(request)
+    context = get_context(request)
     service = check_service_name(request.path_params["service"])
-    context.access.check_registration(raw_request(request), context.tokens, service)
+    context.access.check_registration(get_raw_request(request), context.tokens, service)
 
 
 read = Permission("reader", "MESHQ_API_READ_TOKEN or MESHQ_API_TOKEN. Required if the former is set.", _check_read)

@@ -7,30 +7,30 @@ from fastapi import Depends, Query, Request, Response
 from starlette.requests import ClientDisconnect
 
 from meshq.control.api.context import Mesh
-from meshq.control.api.parameters import DurationMs, number
+from meshq.control.api.parameters import DurationMs, integer_param
 from meshq.core.registry.instances import Snapshot
-from meshq.core.registry.views import LONGEST_WAIT
+from meshq.core.registry.views import MAX_BLOCKING_WAIT_SECONDS
 
 DEFAULT_WAIT_MS = 30_000
 
 
-async def _snapshot(
+async def _get_snapshot(
     request: Request,
     response: Response,
     mesh: Mesh,
     index: Annotated[
         int | None,
-        number(-1, 10**18 - 1),
+        integer_param(-1, 10**18 - 1),
         Query(description="The `Meshq-Index` of an earlier response. The request waits until the index has changed."),
     ] = None,
     wait: Annotated[DurationMs, Query(description="The longest time to wait. Default: 30s. Capped at 10m.")] = None,
 ) -> Snapshot:
     if index is None:
-        snapshot = await mesh.pictures.now()
+        snapshot = await mesh.registry_cache.fetch()
     else:
-        seconds = min((DEFAULT_WAIT_MS if wait is None else wait) / 1000, LONGEST_WAIT)
+        timeout = min((DEFAULT_WAIT_MS if wait is None else wait) / 1000, MAX_BLOCKING_WAIT_SECONDS)
         # The number of waiting requests is limited, so a client that disconnects must give up its place.
-        changed = asyncio.ensure_future(mesh.pictures.after(index, seconds))
+        changed = asyncio.ensure_future(mesh.registry_cache.wait_for_change(index, timeout))
         disconnected = asyncio.ensure_future(_wait_for_disconnect(request))
         try:
             done, _ = await asyncio.wait([changed, disconnected], return_when=asyncio.FIRST_COMPLETED)
@@ -50,4 +50,4 @@ async def _wait_for_disconnect(request: Request) -> None:
         pass
 
 
-WatchedSnapshot = Annotated[Snapshot, Depends(_snapshot)]
+WatchedSnapshot = Annotated[Snapshot, Depends(_get_snapshot)]

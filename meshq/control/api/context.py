@@ -7,34 +7,34 @@ from typing import Annotated, Any, cast
 from fastapi import Depends, Request
 from fastapi.requests import HTTPConnection
 
-from meshq.control.authorization import Access
+from meshq.control.authorization import ApiAccessRules
 from meshq.control.mesh import ControlledMesh
 from meshq.control.overview.live import LiveOverview
-from meshq.control.tokens import Tokens
-from meshq.core.http import RAW_REQUEST, HttpRequest
+from meshq.control.tokens import RegistrationTokens
+from meshq.core.http import RAW_REQUEST_KEY, HttpRequest
 
 
 @dataclass(frozen=True, slots=True)
 class Context:
     mesh: ControlledMesh
-    access: Access
-    tokens: Tokens
+    access: ApiAccessRules
+    tokens: RegistrationTokens
     overview: LiveOverview
-    about: Callable[[], dict[str, Any]]
+    get_extra_status: Callable[[], dict[str, Any]]
     """Returns further fields for `/v1/status`."""
 
 
-def context_of(request: HTTPConnection) -> Context:
+def get_context(request: HTTPConnection) -> Context:
     return cast(Context, request.state.context)
 
 
-def raw_request(request: HTTPConnection) -> HttpRequest:
+def get_raw_request(request: HTTPConnection) -> HttpRequest:
     """Return the request as the client sent it."""
-    return cast(HttpRequest, request.scope[RAW_REQUEST])
+    return cast(HttpRequest, request.scope[RAW_REQUEST_KEY])
 
 
-async def _mesh(request: Request) -> ControlledMesh:
-    return context_of(request).mesh
+async def _get_mesh(request: Request) -> ControlledMesh:
+    return get_context(request).mesh
 
 
-Mesh = Annotated[ControlledMesh, Depends(_mesh)]
+Mesh = Annotated[ControlledMesh, Depends(_get_mesh)]

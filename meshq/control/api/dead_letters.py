@@ -8,16 +8,23 @@ from starlette.convertors import StringConvertor, register_url_convertor
 
 from meshq.control.api import models
 from meshq.control.api.context import Mesh
-from meshq.control.api.parameters import ADDRESS, DURATION, MAJOR, Flag, number, text
-from meshq.control.api.routers import changes, errors, operators
-from meshq.control.dead_letters.manager import Changed
+from meshq.control.api.parameters import (
+    ADDRESS_PATTERN,
+    DURATION_SCHEMA,
+    MAJOR_PATTERN,
+    Flag,
+    integer_param,
+    string_param,
+)
+from meshq.control.api.routers import changes, error_responses, operators
+from meshq.control.dead_letters.manager import ChangeResult
 from meshq.control.dead_letters.replay import is_external_queue
-from meshq.control.dead_letters.views import LetterFilter, parse_since, too_short
+from meshq.control.dead_letters.views import DeadLetterFilter, parse_since, short_id_hint
 from meshq.control.mesh import ControlledMesh
 from meshq.core import names
-from meshq.core.errors import Code, refuse, refusing
-from meshq.core.http import problem
-from meshq.core.protocol.call import address_of
+from meshq.core.errors import Code, as_problem_error, problem_error
+from meshq.core.http import problem_response
+from meshq.core.protocol.call import parse_call_address
 from meshq.formats.model import StrictModel
 from meshq.formats.types import integer
 from meshq.web import to_response
@@ -26,13 +33,13 @@ MAX_IDS = 1000
 MAX_LIMIT = 10**8 - 1
 
 
-class _LetterId(StringConvertor):
+class _DeadLetterIdConvertor(StringConvertor):
     """Excludes the names of actions, so that a GET of an action has status 405."""
 
     regex = "(?!(?:replay|return|drop)$)[^/]+"
 
 
-register_url_convertor("dead_letter_id", _LetterId())
+register_url_convertor("dead_letter_id", _DeadLetterIdConvertor())
 
 
 def _check_external_queue(name: str) -> str:
@@ -41,7 +48,7 @@ def _check_external_queue(name: str) -> str:
     return name
 
 
-_TOPIC = text(rf"{names.EVENT_PATTERN}\.v{MAJOR}|lost", examples=["orders.v1"])
+_TOPIC = string_param(rf"{names.EVENT_PATTERN}\.v{MAJOR_PATTERN}|lost", examples=["orders.v1"])
 Topic = Annotated[str, _TOPIC]
 Since = Annotated[
     str,
@@ -49,7 +56,7 @@ Since = Annotated[
         {
             "description": "Only messages dead-lettered since then: `2h` (ago), or a time, which is in UTC by default.",
             "anyOf": [
-                DURATION,
+                DURATION_SCHEMA,
                 {"type": "string", "format": "date"},
                 {"type": "string", "format": "date-time"},
                 {"type": "string", "pattern": "^[0-9]{4}(-[0-9]{2}){2}[T ]([01][0-9]|2[0-3])(:[0-5][0-9]){1,2}$"},
@@ -59,12 +66,12 @@ Since = Annotated[
 ]
 
 
-class LetterQuery(StrictModel):
+class DeadLetterQuery(StrictModel):
     id: list[str] = Field(default_factory=list)
     """The id of a dead letter, or its first characters. May be repeated."""
     reason: str = ""
     since: Since | None = None
-    limit: Annotated[int, number(1, MAX_LIMIT)] = 100
+    limit: Annotated[int, integer_param(1, MAX_LIMIT)] = 100
     """The most dead letters to return, oldest first."""
     full: Flag = False
     """Include the headers and the body."""
@@ -72,7 +79,7 @@ class LetterQuery(StrictModel):
     """Do not truncate bodies."""
 
 
-class LetterQueryWithTopic(LetterQuery):
+class DeadLetterQueryWithTopic(DeadLetterQuery):
     topic: Annotated[str | None, _TOPIC] = None
 
 
@@ -97,17 +104,19 @@ class Selection(StrictModel):
     all: StrictBool | None = None
     dry_run: StrictBool | None = None
 
-    def to_filter(self, mesh: ControlledMesh) -> LetterFilter:
-        selected = LetterFilter(frozenset(self.ids or ()), self.reason or "", _since_ms(self.since, mesh), self.limit)
-        if selected.everything and not self.all:
-            raise refuse(
+    def to_filter(self, mesh: ControlledMesh) -> DeadLetterFilter:
+        selection_filter = DeadLetterFilter(
+            frozenset(self.ids or ()), self.reason or "", _parse_since_ms(self.since, mesh), self.limit
+        )
+        if selection_filter.matches_all and not self.all:
+            raise problem_error(
                 Code.BAD_REQUEST, 'choose dead letters by "ids", "reason" or "since", or take all with "all": true'
             )
-        return selected
+        return selection_filter
 
 
 class Replay(Selection):
-    to: Annotated[str, Field(json_schema_extra={"pattern": f"^{ADDRESS}$"})] | None = None
+    to: Annotated[str, Field(json_schema_extra={"pattern": f"^{ADDRESS_PATTERN}$"})] | None = None
     """Send them to this address instead, such as `orders@2`."""
     force: StrictBool | None = None
 
@@ -117,74 +126,90 @@ class Return(Selection):
     """Default: the external queue that each message came from."""
 
 
-@operators.get("/v1/dead", response_model=list[models.DeadLetter], responses=errors(404))
-async def list_dead_letters(query: Annotated[LetterQueryWithTopic, Query()], mesh: Mesh, response: Response) -> Any:
+@operators.get("/v1/dead", response_model=list[models.DeadLetter], responses=error_responses(404))
+async def list_dead_letters(query: Annotated[DeadLetterQueryWithTopic, Query()], mesh: Mesh, response: Response) -> Any:
     """List dead letters. The `Meshq-More` header is the number of further ones that may match."""
-    return await _list(query.topic, query, mesh, response)
+    return await _list_dead_letters(query.topic, query, mesh, response)
 
 
-@operators.get("/v1/dead/{topic}", response_model=list[models.DeadLetter], responses=errors(404))
+@operators.get("/v1/dead/{topic}", response_model=list[models.DeadLetter], responses=error_responses(404))
 async def list_dead_letters_of_topic(
-    topic: Topic, query: Annotated[LetterQuery, Query()], mesh: Mesh, response: Response
+    topic: Topic, query: Annotated[DeadLetterQuery, Query()], mesh: Mesh, response: Response
 ) -> Any:
-    return await _list(topic, query, mesh, response)
+    return await _list_dead_letters(topic, query, mesh, response)
 
 
-async def _list(topic: str | None, query: LetterQuery, mesh: ControlledMesh, response: Response) -> Any:
-    selected = LetterFilter(frozenset(query.id), query.reason, _since_ms(query.since, mesh), query.limit)
-    found = await (mesh.dead.show(topic, selected, query.all) if query.full else mesh.dead.rows(topic, selected))
-    response.headers["Meshq-More"] = str(found.more)
-    return found.rows
+async def _list_dead_letters(
+    topic: str | None, query: DeadLetterQuery, mesh: ControlledMesh, response: Response
+) -> Any:
+    selection_filter = DeadLetterFilter(
+        frozenset(query.id), query.reason, _parse_since_ms(query.since, mesh), query.limit
+    )
+    listing = await (
+        mesh.dead_letters.list_details(topic, selection_filter, query.all)
+        if query.full
+        else mesh.dead_letters.list_summaries(topic, selection_filter)
+    )
+    response.headers["Meshq-More"] = str(listing.remaining)
+    return listing.rows
 
 
-@operators.get("/v1/dead/{topic}/{letter:dead_letter_id}", response_model=models.DeadLetter, responses=errors(404))
+@operators.get(
+    "/v1/dead/{topic}/{letter:dead_letter_id}", response_model=models.DeadLetter, responses=error_responses(404)
+)
 async def get_dead_letter(
     topic: Topic,
-    letter: Annotated[str, text("(?!(replay|return|drop)$)[\\s\\S]+")],
+    letter: Annotated[str, string_param("(?!(replay|return|drop)$)[\\s\\S]+")],
     mesh: Mesh,
-    whole: Annotated[Flag, Query(alias="all", description="Do not truncate the body.")] = False,
+    full_body: Annotated[Flag, Query(alias="all", description="Do not truncate the body.")] = False,
 ) -> Any:
     """Return one dead letter in full. `copies` is the number of dead letters with this id."""
-    found = await mesh.dead.show(topic, LetterFilter(frozenset([letter])), whole)
-    if not found.rows:
-        more = f"; {found.more} more were not read" if found.more else ""
-        detail = f"{topic} has no dead letter {letter[:80]!r}{too_short([letter])}{more}"
-        return to_response(problem(404, "No such dead letter", detail))
-    return {**found.rows[0], "copies": len(found.rows)}
+    listing = await mesh.dead_letters.list_details(topic, DeadLetterFilter(frozenset([letter])), full_body)
+    if not listing.rows:
+        unread_note = f"; {listing.remaining} more were not read" if listing.remaining else ""
+        detail = f"{topic} has no dead letter {letter[:80]!r}{short_id_hint([letter])}{unread_note}"
+        return to_response(problem_response(404, "No such dead letter", detail))
+    return {**listing.rows[0], "copies": len(listing.rows)}
 
 
-@changes.post("/v1/dead/{topic}/replay", response_model=models.DeadLetterChange, responses=errors(404))
+@changes.post("/v1/dead/{topic}/replay", response_model=models.DeadLetterChange, responses=error_responses(404))
 async def replay_dead_letters(topic: Topic, body: Replay, mesh: Mesh) -> Any:
-    to, selected = None if body.to is None else address_of(body.to), body.to_filter(mesh)
-    changed = await mesh.dead.replay(topic, selected, to, dry_run=bool(body.dry_run), force=bool(body.force))
-    return _summary(changed, body)
+    to, selection_filter = None if body.to is None else parse_call_address(body.to), body.to_filter(mesh)
+    result = await mesh.dead_letters.replay(
+        topic, selection_filter, to, dry_run=bool(body.dry_run), force=bool(body.force)
+    )
+    return _summarize_change(result, body)
 
 
-@changes.post("/v1/dead/{topic}/return", response_model=models.DeadLetterChange, responses=errors(404))
+@changes.post("/v1/dead/{topic}/return", response_model=models.DeadLetterChange, responses=error_responses(404))
 async def return_dead_letters(topic: Topic, body: Return, mesh: Mesh) -> Any:
     """Return native AMQP messages to an external queue."""
-    changed = await mesh.dead.return_to_queue(topic, body.to_filter(mesh), body.queue or "", dry_run=bool(body.dry_run))
-    return _summary(changed, body)
+    result = await mesh.dead_letters.return_to_queue(
+        topic, body.to_filter(mesh), body.queue or "", dry_run=bool(body.dry_run)
+    )
+    return _summarize_change(result, body)
 
 
-@changes.post("/v1/dead/{topic}/drop", response_model=models.DeadLetterChange, responses=errors(404))
+@changes.post("/v1/dead/{topic}/drop", response_model=models.DeadLetterChange, responses=error_responses(404))
 async def drop_dead_letters(topic: Topic, body: Selection, mesh: Mesh) -> Any:
-    return _summary(await mesh.dead.drop(topic, body.to_filter(mesh), dry_run=bool(body.dry_run)), body)
+    return _summarize_change(
+        await mesh.dead_letters.drop(topic, body.to_filter(mesh), dry_run=bool(body.dry_run)), body
+    )
 
 
-def _summary(changed: Changed, selection: Selection) -> dict[str, Any]:
-    kept = sum(letter["outcome"] == "kept" for letter in changed.letters)
+def _summarize_change(result: ChangeResult, selection: Selection) -> dict[str, Any]:
+    kept_count = sum(row["outcome"] == "kept" for row in result.outcomes)
     return {
         "dryRun": bool(selection.dry_run),
-        "done": len(changed.letters) - kept,
-        "kept": kept,
-        "more": changed.more,
-        "missing": changed.missing,
-        "fault": changed.fault or None,
-        "letters": changed.letters,
+        "done": len(result.outcomes) - kept_count,
+        "kept": kept_count,
+        "more": result.remaining,
+        "missing": result.missing_ids,
+        "fault": result.error or None,
+        "letters": result.outcomes,
     }
 
 
-def _since_ms(since: str | None, mesh: ControlledMesh) -> int | None:
-    with refusing(Code.BAD_REQUEST, "since"):
+def _parse_since_ms(since: str | None, mesh: ControlledMesh) -> int | None:
+    with as_problem_error(Code.BAD_REQUEST, "since"):
         return None if since is None else parse_since(since, mesh.clock.mesh_ms())

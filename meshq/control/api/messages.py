@@ -8,13 +8,13 @@ from fastapi import Query, Request, Response
 from pydantic import BaseModel, Field
 
 from meshq.control.api import models
-from meshq.control.api.context import Mesh, raw_request
-from meshq.control.api.parameters import ADDRESS, EVENT, DurationMs, Flag, text
-from meshq.control.api.routers import errors, operators
+from meshq.control.api.context import Mesh, get_raw_request
+from meshq.control.api.parameters import ADDRESS_PATTERN, EVENT_PATTERN, DurationMs, Flag, string_param
+from meshq.control.api.routers import error_responses, operators
 from meshq.core.protocol.call import split_path
 from meshq.web import to_response
 
-_ID = "[A-Za-z0-9_-]{1,64}"
+_ID_PATTERN = "[A-Za-z0-9_-]{1,64}"
 
 
 def _path_parameter(name: str, pattern: str, example: str) -> dict[str, Any]:
@@ -24,7 +24,7 @@ def _path_parameter(name: str, pattern: str, example: str) -> dict[str, Any]:
 
 async def call(request: Request, mesh: Mesh) -> Response:
     """Call a service as the operator, as through a sidecar. Any method is allowed."""
-    raw = raw_request(request)
+    raw = get_raw_request(request)
     return to_response(await mesh.call(raw, *split_path(raw.target)), is_head=raw.method == b"HEAD")
 
 
@@ -38,37 +38,39 @@ for _method in ("get", "post", "put", "patch", "delete"):
         operation_id=f"call_{_method}",
         response_class=Response,
         responses={"default": {"description": "The app's own response, or an error of the mesh."}},
-        openapi_extra={"parameters": [_path_parameter("to", ADDRESS, "orders@2"), _path_parameter("path", ".*", "a")]},
+        openapi_extra={
+            "parameters": [_path_parameter("to", ADDRESS_PATTERN, "orders@2"), _path_parameter("path", ".*", "a")]
+        },
     )
 
 
 @operators.post(
     "/v1/publish/{event:path}",
     status_code=202,
-    response_model=models.Published,
-    responses=errors(429, 504),
+    response_model=models.PublishResponse,
+    responses=error_responses(429, 504),
     openapi_extra={
-        "parameters": [_path_parameter("event", EVENT, "payments.settled@1")],
+        "parameters": [_path_parameter("event", EVENT_PATTERN, "payments.settled@1")],
         "requestBody": {"content": {"*/*": {"schema": {}}}},
     },
 )
 async def publish(request: Request, mesh: Mesh) -> Response:
     """Publish an event or a batch of events, as through a sidecar."""
-    return to_response(await mesh.publish(raw_request(request)))
+    return to_response(await mesh.publish(get_raw_request(request)))
 
 
-@operators.get("/v1/trace/{message}", response_model=models.Trace, responses=errors(404))
-async def trace_message(message: Annotated[str, text(_ID)], mesh: Mesh) -> Any:
+@operators.get("/v1/trace/{message}", response_model=models.Trace, responses=error_responses(404))
+async def trace_message(message: Annotated[str, string_param(_ID_PATTERN)], mesh: Mesh) -> Any:
     """Return the history of one message, as far as the sidecars still have it."""
-    return await mesh.traces.find(message)
+    return await mesh.traces.get_trace(message)
 
 
 class TapQuery(BaseModel):
-    tap: Annotated[str, text(_ID)] = Field(description="A name of the client's choice.")
-    of: Annotated[str, text(f"|{ADDRESS}|(?=[^@]*\\.){EVENT}")] = Field(
+    tap: Annotated[str, string_param(_ID_PATTERN)] = Field(description="A name of the client's choice.")
+    of: Annotated[str, string_param(f"|{ADDRESS_PATTERN}|(?=[^@]*\\.){EVENT_PATTERN}")] = Field(
         "", description="Only this service or event: `orders@2`, `payments.settled`."
     )
-    status: Annotated[str, text(r"[\x00-\x7f]{0,40}")] = Field(
+    status: Annotated[str, string_param(r"[\x00-\x7f]{0,40}")] = Field(
         "", description="Only this status or mesh error: `404`, `5xx`, `timeout`."
     )
     slow: DurationMs = Field(None, description="Only messages that took at least this long.")
@@ -79,4 +81,4 @@ class TapQuery(BaseModel):
 @operators.get("/v1/tap", response_model=models.TappedMessages)
 async def poll_tap(_: Annotated[TapQuery, Query()], request: Request, mesh: Mesh) -> Any:
     """Return the messages since the last request with the same `tap`. A tap ends when it is no longer polled."""
-    return await mesh.taps.next(request.query_params)  # the sidecars parse the same query
+    return await mesh.taps.poll(request.query_params)  # the sidecars parse the same query

@@ -5,13 +5,13 @@ from typing import Annotated, Any, Literal
 from pydantic import BaseModel, ConfigDict, Field
 from pydantic.alias_generators import to_camel
 
-from meshq.core.registry.instances import State
+from meshq.core.registry.instances import InstanceState
 
 Timestamp = Annotated[str, Field(json_schema_extra={"format": "date-time"})]
 Number = int | float
 
 
-def optional() -> Any:
+def optional_field() -> Any:
     """A field that is left out of the JSON if it is None."""
     return Field(default=None, exclude_if=lambda value: value is None)
 
@@ -36,7 +36,7 @@ class Pause(_Model):
     reason: str
     until: Timestamp | None
     """Null: until it is resumed."""
-    by: Literal["operator", "self"] | None = optional()
+    by: Literal["operator", "self"] | None = optional_field()
 
 
 class NotReadyReason(_Model):
@@ -48,15 +48,15 @@ class Instance(_Model):
     id: str
     service: str
     version: str
-    state: State
+    state: InstanceState
     last_seen: Timestamp | None
     address: str
     in_flight: int
     capacity: int
     metadata: dict[str, str]
-    endpoints: dict[str, str] | None = optional()
-    pause: Pause | None = optional()
-    fault: NotReadyReason | None = optional()
+    endpoints: dict[str, str] | None = optional_field()
+    pause: Pause | None = optional_field()
+    fault: NotReadyReason | None = optional_field()
 
 
 class ServiceVersion(_Model):
@@ -70,9 +70,9 @@ class ServiceVersion(_Model):
 class Service(_Model):
     name: str
     versions: list[ServiceVersion]
-    current: int | None = optional()
+    current: int | None = optional_field()
     """The major version that gets unversioned calls, if there are several."""
-    panic: bool | None = optional()
+    panic: bool | None = optional_field()
     """Present if all instances are unhealthy."""
 
 
@@ -80,23 +80,23 @@ class ServiceWithInstances(Service):
     instances: list[Instance]
 
 
-class Commands(_Model):
+class InstanceCommands(_Model):
     """The operator's commands. The instance reports in `state` that it follows them."""
 
     pause: Pause | None
     drain: bool
 
 
-class Registered(_Model):
+class RegistrationResponse(_Model):
     id: str
     service: str
     version: str
-    state: State
+    state: InstanceState
     ttl: Number
     """Seconds without a renewal after which the instance is `suspect`."""
     renew_within: Number
     """Seconds until the next renewal is due."""
-    orders: Commands
+    orders: InstanceCommands
 
 
 class Queue(_Model):
@@ -110,7 +110,7 @@ class Queue(_Model):
     in_rate: Number | None
     out_rate: Number | None
     dead: int | None
-    failures: list[str] | None = optional()
+    failures: list[str] | None = optional_field()
     """For messages that wait for a retry, the latest failures."""
 
 
@@ -248,7 +248,7 @@ class TappedMessages(_Model):
     not_asked: int
 
 
-class Published(_Model, extra="allow"):
+class PublishResponse(_Model, extra="allow"):
     """One accepted event has `id` and `status`. A batch has them for each of its `events`."""
 
     topic: str

@@ -10,35 +10,37 @@ from fastapi import Depends, Query, Request, Response
 from pydantic import GetPydanticSchema, PlainValidator
 
 from meshq.core import names
-from meshq.core.errors import Code, refusing
-from meshq.core.registry.instance_updates import read_duration_ms
+from meshq.core.errors import Code, as_problem_error
+from meshq.core.registry.instance_updates import coerce_duration_ms
 from meshq.core.selectors import MAX_COMPARATORS
-from meshq.formats.types import digits_up_to, duration_pattern
+from meshq.formats.types import duration_pattern, number_range_pattern
 
 MAX_PAGE_SIZE = 10_000
 YEAR_MS = 366 * 86_400_000
 
 # Patterns for the OpenAPI document.
-MAJOR = digits_up_to(names.MAX_MAJOR)
-SERVICE = f"(?!({'|'.join(sorted(names.RESERVED))})(@|$)){names.SERVICE_PATTERN}"
-EVENT = f"{names.EVENT_PATTERN}(@{MAJOR})?"
-SEMVER = names.SEMVER_PATTERN.replace(r"\d", "[0-9]")  # in some validators, \d matches any Unicode digit
-_COMPARATOR = rf" *([~^=]|[<>]=?)? *({MAJOR}(\.{MAJOR})?|{SEMVER}) *"
-ADDRESS = f"{SERVICE}(@(latest|{_COMPARATOR}(,{_COMPARATOR}){{0,{MAX_COMPARATORS - 1}}}))?"
-DURATION = {"type": "string", "pattern": rf"^\s*{duration_pattern('366d')}\s*$", "examples": ["30s", "5m"]}
+MAJOR_PATTERN = number_range_pattern(names.MAX_MAJOR)
+SERVICE_PATTERN = f"(?!({'|'.join(sorted(names.RESERVED_NAMES))})(@|$)){names.SERVICE_PATTERN}"
+EVENT_PATTERN = f"{names.EVENT_PATTERN}(@{MAJOR_PATTERN})?"
+SEMVER_PATTERN = names.SEMVER_PATTERN.replace(r"\d", "[0-9]")  # in some validators, \d matches any Unicode digit
+_COMPARATOR_PATTERN = rf" *([~^=]|[<>]=?)? *({MAJOR_PATTERN}(\.{MAJOR_PATTERN})?|{SEMVER_PATTERN}) *"
+ADDRESS_PATTERN = (
+    f"{SERVICE_PATTERN}(@(latest|{_COMPARATOR_PATTERN}(,{_COMPARATOR_PATTERN}){{0,{MAX_COMPARATORS - 1}}}))?"
+)
+DURATION_SCHEMA = {"type": "string", "pattern": rf"^\s*{duration_pattern('366d')}\s*$", "examples": ["30s", "5m"]}
 
 
-def parsed(parse: Callable[[Any], Any], **schema: Any) -> GetPydanticSchema:
+def parsed_with(parse: Callable[[Any], Any], **schema: Any) -> GetPydanticSchema:
     """Validate a value with one of meshq's own parsers, and describe its input with JSON Schema keywords."""
     return GetPydanticSchema(PlainValidator(parse).__get_pydantic_core_schema__, lambda *_: dict(schema))
 
 
-def text(pattern: str, parse: Callable[[str], Any] = str, **schema: Any) -> GetPydanticSchema:
-    """Like `parsed`, for a path or query parameter. `pattern` only documents what `parse` or the endpoint checks."""
-    return parsed(parse, type="string", pattern=f"^(?:{pattern})$", **schema)
+def string_param(pattern: str, parse: Callable[[str], Any] = str, **schema: Any) -> GetPydanticSchema:
+    """Like `parsed_with`, for a path or query parameter. `pattern` only documents what `parse` or the endpoint checks."""
+    return parsed_with(parse, type="string", pattern=f"^(?:{pattern})$", **schema)
 
 
-def number(minimum: int, maximum: int) -> GetPydanticSchema:
+def integer_param(minimum: int, maximum: int) -> GetPydanticSchema:
     """An integer in a query. pydantic alone would also accept `1.0` and `1_000`."""
 
     def parse(value: Any) -> int:
@@ -46,27 +48,29 @@ def number(minimum: int, maximum: int) -> GetPydanticSchema:
             raise ValueError(f"{str(value)[:40]!r} is not a number from {minimum} to {maximum}")
         return int(value)
 
-    return parsed(parse, type="integer", minimum=minimum, maximum=maximum)
+    return parsed_with(parse, type="integer", minimum=minimum, maximum=maximum)
 
 
 def seconds_or_duration(min_ms: int, max_ms: int, bounds: str) -> GetPydanticSchema:
     """A body field such as `"5m"` or `300`, converted to milliseconds. `bounds` describes the two limits."""
 
     def parse(value: Any) -> int:
-        milliseconds = read_duration_ms(value)
+        milliseconds = coerce_duration_ms(value)
         exact_ms = milliseconds if isinstance(value, str) else 1000 * value
         if not min_ms <= exact_ms <= max_ms:
             raise ValueError(f"{value} is not between {bounds}")
         return milliseconds
 
-    seconds = {"type": "number", "minimum": min_ms / 1000, "maximum": max_ms / 1000}
-    return parsed(parse, anyOf=[DURATION, seconds], description=f"A duration or seconds, between {bounds}.")
+    seconds_schema = {"type": "number", "minimum": min_ms / 1000, "maximum": max_ms / 1000}
+    return parsed_with(
+        parse, anyOf=[DURATION_SCHEMA, seconds_schema], description=f"A duration or seconds, between {bounds}."
+    )
 
 
 def check_service_name(name: str) -> str:
     """Raises Refused with the code `bad-address`."""
-    with refusing(Code.BAD_ADDRESS):
-        return names.check_service(name)
+    with as_problem_error(Code.BAD_ADDRESS):
+        return names.validate_service_name(name)
 
 
 def _parse_flag(value: Any) -> bool:
@@ -75,11 +79,13 @@ def _parse_flag(value: Any) -> bool:
     return bool(value == "true")
 
 
-Flag = Annotated[bool, parsed(_parse_flag, type="boolean")]
-DurationMs = Annotated[int | None, parsed(read_duration_ms, **DURATION)]
-ServiceName = Annotated[str, text(SERVICE, check_service_name, examples=["orders"])]
+Flag = Annotated[bool, parsed_with(_parse_flag, type="boolean")]
+DurationMs = Annotated[int | None, parsed_with(coerce_duration_ms, **DURATION_SCHEMA)]
+ServiceName = Annotated[str, string_param(SERVICE_PATTERN, check_service_name, examples=["orders"])]
 ServiceFilter = Annotated[
-    str | None, text(SERVICE, check_service_name, examples=["orders"]), Query(description="Only this service.")
+    str | None,
+    string_param(SERVICE_PATTERN, check_service_name, examples=["orders"]),
+    Query(description="Only this service."),
 ]
 
 
@@ -95,7 +101,7 @@ class Paginator:
     limit: int | None
     after: str
 
-    def page(self, rows: Sequence[dict[str, Any]], *key_fields: str) -> Sequence[dict[str, Any]]:
+    def paginate(self, rows: Sequence[dict[str, Any]], *key_fields: str) -> Sequence[dict[str, Any]]:
         """Return one page and set its `Link` header (RFC 8288). Without a limit, return all rows."""
         if self.limit is None:
             return rows
@@ -110,15 +116,17 @@ class Paginator:
         return remaining[: self.limit]
 
 
-async def _paginator(
+async def _get_paginator(
     request: Request,
     response: Response,
     limit: Annotated[
-        int | None, number(1, MAX_PAGE_SIZE), Query(description="The page size. The `Link` header has the next page.")
+        int | None,
+        integer_param(1, MAX_PAGE_SIZE),
+        Query(description="The page size. The `Link` header has the next page."),
     ] = None,
     after: Annotated[str, Query(description="The start of the page, from the previous page's `Link` header.")] = "",
 ) -> Paginator:
     return Paginator(request, response, limit, after)
 
 
-Paging = Annotated[Paginator, Depends(_paginator)]
+Paging = Annotated[Paginator, Depends(_get_paginator)]

@@ -5,32 +5,32 @@ from typing import Annotated, Any
 from fastapi import Query, Response
 from pydantic import StrictBool
 
-from meshq.control import gc as garbage
+from meshq.control import gc
 from meshq.control.api import models
 from meshq.control.api.context import Mesh
 from meshq.control.api.parameters import (
-    EVENT,
-    MAJOR,
-    SERVICE,
+    EVENT_PATTERN,
+    MAJOR_PATTERN,
+    SERVICE_PATTERN,
     YEAR_MS,
     DurationMs,
     Flag,
     Paging,
     ServiceFilter,
     seconds_or_duration,
-    text,
+    string_param,
 )
-from meshq.control.api.routers import changes, errors, readers
+from meshq.control.api.routers import changes, error_responses, readers
 from meshq.control.mesh import ControlledMesh
-from meshq.control.retire import QUIET_MS, Retirement, ServiceMajor
-from meshq.core.errors import Code, refuse, refusing
-from meshq.core.http import problem
+from meshq.control.retire import DEFAULT_IDLE_MS, Retirement, ServiceMajor
+from meshq.core.errors import Code, as_problem_error, problem_error
+from meshq.core.http import problem_response
 from meshq.core.names import parse_event
-from meshq.core.protocol.call import address_of
+from meshq.core.protocol.call import parse_call_address
 from meshq.formats.model import StrictModel
 from meshq.web import to_response
 
-SUBSCRIPTION = "/v1/subscriptions/{service}/{subscription}"
+SUBSCRIPTION_PATH = "/v1/subscriptions/{service}/{subscription}"
 
 
 @readers.get("/v1/queues", response_model=list[models.Queue])
@@ -39,34 +39,34 @@ async def list_queues(
     paging: Paging,
     response: Response,
     service: ServiceFilter = None,
-    everything: Annotated[Flag, Query(alias="all", description="Include delay and reply queues.")] = False,
+    include_all: Annotated[Flag, Query(alias="all", description="Include delay and reply queues.")] = False,
 ) -> Any:
     """List the queues with their statistics. If some are missing, the `Meshq-Incomplete` header gives the reason."""
-    rows = await mesh.queues(everything)
+    rows = await mesh.get_queue_rows(include_all)
     if service is not None:
         rows = [row for row in rows if (row["topic"] or "").rpartition(".v")[0] == service]
     _mark_incomplete(mesh, response)
-    return paging.page(rows, "topic", "queue")
+    return paging.paginate(rows, "topic", "queue")
 
 
 @readers.get("/v1/subscriptions", response_model=list[models.Subscription])
 async def list_subscriptions(mesh: Mesh, paging: Paging, response: Response, service: ServiceFilter = None) -> Any:
-    rows = await mesh.subscriptions.rows(service)
+    rows = await mesh.subscriptions.list_rows(service)
     _mark_incomplete(mesh, response)
-    return paging.page(rows, "event", "topic", "name")
+    return paging.paginate(rows, "event", "topic", "name")
 
 
 def _mark_incomplete(mesh: ControlledMesh, response: Response) -> None:
-    if reason := mesh.unlisted:
+    if reason := mesh.listing_warning:
         response.headers["Meshq-Incomplete"] = " ".join(reason.split()).encode("ascii", "replace").decode()
 
 
-@readers.get(SUBSCRIPTION, response_model=models.SubscriptionRemoval, responses=errors(404, 409))
+@readers.get(SUBSCRIPTION_PATH, response_model=models.SubscriptionRemoval, responses=error_responses(404, 409))
 async def preview_subscription_removal(service: str, subscription: str, mesh: Mesh) -> Any:
-    return await mesh.subscriptions.look(service, subscription)
+    return await mesh.subscriptions.preview_removal(service, subscription)
 
 
-@changes.delete(SUBSCRIPTION, response_model=models.SubscriptionRemoval, responses=errors(404, 409))
+@changes.delete(SUBSCRIPTION_PATH, response_model=models.SubscriptionRemoval, responses=error_responses(404, 409))
 async def remove_subscription(service: str, subscription: str, mesh: Mesh) -> Any:
     """Remove a subscription that no instance uses, with its events."""
     return await mesh.subscriptions.remove(service, subscription)
@@ -75,15 +75,15 @@ async def remove_subscription(service: str, subscription: str, mesh: Mesh) -> An
 @changes.put(
     "/v1/logs/{event}",
     response_model=models.EventLog,
-    responses={201: {"model": models.EventLog, "description": "The log is new."}, **errors(409)},
+    responses={201: {"model": models.EventLog, "description": "The log is new."}, **error_responses(409)},
 )
 async def create_event_log(
-    event: Annotated[str, text(EVENT, examples=["payments.settled@1"])], mesh: Mesh, response: Response
+    event: Annotated[str, string_param(EVENT_PATTERN, examples=["payments.settled@1"])], mesh: Mesh, response: Response
 ) -> Any:
     """Retain this event for subscriptions that replay it, until the log's queue is deleted on the broker."""
-    with refusing(Code.BAD_ADDRESS):
+    with as_problem_error(Code.BAD_ADDRESS):
         address = parse_event(event)
-    queue, is_new = await mesh.log(address)
+    queue, is_new = await mesh.create_event_log(address)
     response.status_code = 201 if is_new else 200
     return {"event": str(address), "topic": address.topic, "queue": queue}
 
@@ -96,16 +96,16 @@ class QueueNames(StrictModel):
 Force = Annotated[Flag, Query(description="Include subscriptions, although their service may be scaled to zero.")]
 
 
-@readers.get("/v1/gc", response_model=list[models.OrphanedQueue], responses=errors(409))
+@readers.get("/v1/gc", response_model=list[models.OrphanedQueue], responses=error_responses(409))
 async def list_orphaned_queues(mesh: Mesh, force: Force = False) -> Any:
     """List the queues of versions that the registry no longer has, and whether each would be deleted."""
-    return await garbage.find(mesh.retiring, force=force)
+    return await gc.find_orphans(mesh.retirer, force=force)
 
 
-@changes.post("/v1/gc", response_model=list[models.OrphanedQueue], responses=errors(409))
+@changes.post("/v1/gc", response_model=list[models.OrphanedQueue], responses=error_responses(409))
 async def delete_orphaned_queues(body: QueueNames, mesh: Mesh, force: Force = False) -> Any:
     """Delete the named queues if they are orphaned and empty, and have no consumer."""
-    return await garbage.delete(mesh.retiring, body.queues, force=force)
+    return await gc.delete_orphans(mesh.retirer, body.queues, force=force)
 
 
 class RetireOptions(StrictModel):
@@ -115,42 +115,44 @@ class RetireOptions(StrictModel):
     """Ignore the obstacles that are `forcible`."""
 
 
-def _parse_major_version(given: str) -> ServiceMajor:
-    address = address_of(given)
+def _parse_major_version(text: str) -> ServiceMajor:
+    address = parse_call_address(text)
     if address.selector is None or address.selector.major is None:
-        raise refuse(Code.BAD_ADDRESS, f"{address} is not one major version: give one, as in {address.service}@1")
+        raise problem_error(
+            Code.BAD_ADDRESS, f"{address} is not one major version: give one, as in {address.service}@1"
+        )
     return ServiceMajor(address.service, address.selector.major)
 
 
-MajorVersion = Annotated[str, text(f"{SERVICE}@{MAJOR}", examples=["orders@1"])]
+MajorVersion = Annotated[str, string_param(f"{SERVICE_PATTERN}@{MAJOR_PATTERN}", examples=["orders@1"])]
 
 
-@readers.get("/v1/retire/{address}", response_model=models.Retirement, responses=errors(404))
+@readers.get("/v1/retire/{address}", response_model=models.Retirement, responses=error_responses(404))
 async def preview_retirement(
     address: MajorVersion,
     mesh: Mesh,
-    quiet_ms: Annotated[
+    idle_ms: Annotated[
         DurationMs, Query(alias="quietFor", description="The minimum time since the last call. Default: 1h.")
     ] = None,
 ) -> Any:
     """Report whether a major version can be retired."""
     version = _parse_major_version(address)
-    return _retirement(await mesh.retiring.look(version, QUIET_MS if quiet_ms is None else quiet_ms))
+    return _retirement_as_json(await mesh.retirer.preview(version, DEFAULT_IDLE_MS if idle_ms is None else idle_ms))
 
 
-@changes.post("/v1/retire/{address}", response_model=models.Retirement, responses=errors(404, 409))
+@changes.post("/v1/retire/{address}", response_model=models.Retirement, responses=error_responses(404, 409))
 async def retire_version(address: MajorVersion, mesh: Mesh, options: RetireOptions | None = None) -> Any:
     """Retire a major version that is no longer used. A 409 response also has the fields of a 200 response."""
     options = options or RetireOptions()
-    quiet_ms = QUIET_MS if options.quiet_for is None else options.quiet_for
-    outcome = await mesh.retiring.retire(_parse_major_version(address), quiet_ms, force=bool(options.force))
+    idle_ms = DEFAULT_IDLE_MS if options.quiet_for is None else options.quiet_for
+    outcome = await mesh.retirer.retire(_parse_major_version(address), idle_ms, force=bool(options.force))
     if outcome.retired:
-        return _retirement(outcome)
+        return _retirement_as_json(outcome)
     detail = f"{outcome.version.topic} is not retired: {'; '.join(reason.detail for reason in outcome.reasons)}"
-    return to_response(problem(409, "Still in use", detail, **_retirement(outcome)))
+    return to_response(problem_response(409, "Still in use", detail, **_retirement_as_json(outcome)))
 
 
-def _retirement(outcome: Retirement) -> dict[str, Any]:
+def _retirement_as_json(outcome: Retirement) -> dict[str, Any]:
     return {
         "service": outcome.version.service,
         "version": str(outcome.version.major),

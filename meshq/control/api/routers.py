@@ -9,13 +9,13 @@ from fastapi.routing import APIRoute
 
 from meshq.control import bodies
 from meshq.control.api import auth
-from meshq.control.api.context import raw_request
-from meshq.web import allow_anonymous, deny_by_default, permission_of
+from meshq.control.api.context import get_raw_request
+from meshq.web import allow_anonymous, deny_by_default, get_auth_dependency
 
 YAML_BODY: dict[str, Any] = {"requestBody": {"content": {"application/yaml": {}}}}
 """The `openapi_extra` of a route that also accepts YAML."""
-_PROBLEM = {"application/problem+json": {"schema": {"$ref": "#/components/schemas/Problem"}}}
-_ERRORS = {
+_PROBLEM_CONTENT = {"application/problem+json": {"schema": {"$ref": "#/components/schemas/Problem"}}}
+_ERROR_DESCRIPTIONS = {
     400: "The request is invalid.",
     403: "The request lacks a token or the CSRF header, or comes from another website.",
     404: "The object does not exist.",
@@ -29,9 +29,9 @@ _ERRORS = {
 }
 
 
-def errors(*statuses: int) -> dict[int | str, dict[str, Any]]:
+def error_responses(*statuses: int) -> dict[int | str, dict[str, Any]]:
     """Return the OpenAPI `responses` for problem+json errors."""
-    return {status: {"description": _ERRORS[status], "content": _PROBLEM} for status in statuses}
+    return {status: {"description": _ERROR_DESCRIPTIONS[status], "content": _PROBLEM_CONTENT} for status in statuses}
 
 
 class _ParsedRequest(Request):
@@ -49,7 +49,7 @@ class _ParsedRequest(Request):
         return self._document
 
 
-class _Route(APIRoute):
+class _DecodingRoute(APIRoute):
     """Decodes path parameters, and accepts YAML and unlabelled JSON, such as that of `curl -d`."""
 
     def get_route_handler(self) -> Callable[[Request], Coroutine[Any, Any, Response]]:
@@ -57,25 +57,25 @@ class _Route(APIRoute):
 
         async def handle_decoded(request: Request) -> Response:
             request.scope["path_params"] = {name: unquote(value) for name, value in request.path_params.items()}
-            raw = raw_request(request)
+            raw = get_raw_request(request)
             if self.body_field is None:
                 return await handle(request)
             # FastAPI parses a body before it runs dependencies, and parsing YAML is too costly to do for anyone.
-            await (permission_of(self) or deny_by_default)(request)
+            await (get_auth_dependency(self) or deny_by_default)(request)
             document = bodies.parse_json_or_yaml(raw) if self.openapi_extra == YAML_BODY else bodies.parse_json(raw)
             return await handle(_ParsedRequest(request, document))
 
         return handle_decoded
 
 
-def _router(permission: Callable[..., Any], *statuses: int) -> APIRouter:
-    responses = errors(400, 403, 413, 421, 500, *statuses)
-    return APIRouter(dependencies=[Depends(permission)], responses=responses, route_class=_Route)
+def _build_router(permission: Callable[..., Any], *statuses: int) -> APIRouter:
+    responses = error_responses(400, 403, 413, 421, 500, *statuses)
+    return APIRouter(dependencies=[Depends(permission)], responses=responses, route_class=_DecodingRoute)
 
 
-public = _router(allow_anonymous)
-readers = _router(auth.read, 503)
-operators = _router(auth.operate, 503)
+public = _build_router(allow_anonymous)
+readers = _build_router(auth.read, 503)
+operators = _build_router(auth.operate, 503)
 """For sending and reading messages."""
-changes = _router(auth.change, 503)
-registrations = _router(auth.register, 503)
+changes = _build_router(auth.change, 503)
+registrations = _build_router(auth.register, 503)

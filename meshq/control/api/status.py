@@ -8,10 +8,10 @@ from fastapi.responses import StreamingResponse
 
 from meshq.control import dashboard
 from meshq.control.api import models
-from meshq.control.api.context import Mesh, context_of, raw_request
+from meshq.control.api.context import Mesh, get_context, get_raw_request
 from meshq.control.api.parameters import Paging
-from meshq.control.api.routers import errors, public, readers
-from meshq.control.errors import NotThere, Unreachable
+from meshq.control.api.routers import error_responses, public, readers
+from meshq.control.errors import NotFoundError, UnavailableError
 from meshq.control.mesh import ControlledMesh
 from meshq.scaling.models import ScaleExplanation, ScaleStatus
 
@@ -21,34 +21,34 @@ EVENT_STREAM = "text/event-stream"
 @readers.get("/v1/status", response_model=models.Status)
 async def get_status(request: Request, mesh: Mesh) -> Any:
     """Return the state of the connections to the broker and the registry."""
-    return {**context_of(request).about(), **mesh.status()}
+    return {**get_context(request).get_extra_status(), **mesh.get_status()}
 
 
 @readers.get("/v1/scale", response_model=list[ScaleStatus])
 async def list_scaling_decisions(mesh: Mesh, paging: Paging) -> Any:
-    return paging.page(await _scaling_decisions(mesh, None), "topic")
+    return paging.paginate(await _get_scaling_decisions(mesh, None), "topic")
 
 
-@readers.get("/v1/scale/{service}", response_model=list[ScaleExplanation], responses=errors(404))
+@readers.get("/v1/scale/{service}", response_model=list[ScaleExplanation], responses=error_responses(404))
 async def explain_scaling_decisions(service: str, mesh: Mesh, paging: Paging) -> Any:
-    rows = await _scaling_decisions(mesh, service)
+    rows = await _get_scaling_decisions(mesh, service)
     if not rows:
-        raise NotThere(f"{service[:60]!r} was never registered")
-    return paging.page(rows, "topic")
+        raise NotFoundError(f"{service[:60]!r} was never registered")
+    return paging.paginate(rows, "topic")
 
 
-async def _scaling_decisions(mesh: ControlledMesh, service: str | None) -> list[dict[str, Any]]:
-    if mesh.scale is None:
-        raise Unreachable("scaling needs the broker and the registry: set MESHQ_BROKER_URL and MESHQ_REGISTRY_URL")
+async def _get_scaling_decisions(mesh: ControlledMesh, service: str | None) -> list[dict[str, Any]]:
+    if mesh.scaler is None:
+        raise UnavailableError("scaling needs the broker and the registry: set MESHQ_BROKER_URL and MESHQ_REGISTRY_URL")
     try:
-        return await mesh.scale.rows(service)
+        return await mesh.scaler.get_rows(service)
     except OSError as error:
-        raise Unreachable(str(error)) from error
+        raise UnavailableError(str(error)) from error
 
 
-async def _overview_events(request: Request) -> AsyncIterator[AsyncIterator[bytes] | None]:
+async def _subscribe_to_overview(request: Request) -> AsyncIterator[AsyncIterator[bytes] | None]:
     """If the client asks for server-sent events, subscribe to the overview until the response has ended."""
-    context, raw = context_of(request), raw_request(request)
+    context, raw = get_context(request), get_raw_request(request)
     if raw.method != b"GET" or EVENT_STREAM not in request.headers.get("accept", ""):
         yield None
         return
@@ -57,12 +57,14 @@ async def _overview_events(request: Request) -> AsyncIterator[AsyncIterator[byte
 
 
 @readers.get(
-    "/v1/overview", response_model=models.Overview, responses={200: {"content": {EVENT_STREAM: {}}}, **errors(429)}
+    "/v1/overview",
+    response_model=models.Overview,
+    responses={200: {"content": {EVENT_STREAM: {}}}, **error_responses(429)},
 )
-async def get_overview(request: Request, events: Annotated[Any, Depends(_overview_events)]) -> Any:
+async def get_overview(request: Request, events: Annotated[Any, Depends(_subscribe_to_overview)]) -> Any:
     """Return everything that the dashboard shows. As an event stream: an `overview` event, then `change` events."""
     if events is None:
-        return await context_of(request).overview.now()
+        return await get_context(request).overview.get()
     headers = {
         "Content-Type": EVENT_STREAM,
         "Cache-Control": "no-store",
@@ -75,7 +77,7 @@ async def get_overview(request: Request, events: Annotated[Any, Depends(_overvie
 @public.get("/", include_in_schema=False)
 @public.get("/dashboard/{name}", include_in_schema=False)
 async def get_dashboard_file(request: Request) -> Response:
-    file = dashboard.files().get(request.path_params.get("name", "index.html"))
+    file = dashboard.load_files().get(request.path_params.get("name", "index.html"))
     if file is None:
         raise HTTPException(404)
     if request.headers.get("if-none-match") == file.headers["ETag"]:

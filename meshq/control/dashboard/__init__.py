@@ -12,7 +12,7 @@ from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
-FOLDER = Path(__file__).parent
+STATIC_DIR = Path(__file__).parent
 _CONTENT_TYPES = {
     ".html": "text/html; charset=utf-8",
     ".css": "text/css; charset=utf-8",
@@ -30,18 +30,18 @@ _HEADERS = {
 }
 
 
-class File(NamedTuple):
+class StaticFile(NamedTuple):
     content: bytes
     headers: dict[str, str]
 
 
 @cache
-def files() -> dict[str, File]:
+def load_files() -> dict[str, StaticFile]:
     """Return the files by name."""
-    return {path.name: _load(path) for path in FOLDER.iterdir() if path.suffix in _CONTENT_TYPES}
+    return {path.name: _load_file(path) for path in STATIC_DIR.iterdir() if path.suffix in _CONTENT_TYPES}
 
 
-def _load(path: Path) -> File:
+def _load_file(path: Path) -> StaticFile:
     content = path.read_bytes()
     etag = f'"{hashlib.sha256(content).hexdigest()[:16]}"'
-    return File(content, {"Content-Type": _CONTENT_TYPES[path.suffix], "ETag": etag, **_HEADERS})
+    return StaticFile(content, {"Content-Type": _CONTENT_TYPES[path.suffix], "ETag": etag, **_HEADERS})

@@ -11,61 +11,68 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequen
 from contextlib import asynccontextmanager, suppress
 from typing import Any, NamedTuple
 
-from meshq.control.dead_letters.replay import LetterReplay, Resend, Stays, outcome, plan_return, resend
-from meshq.control.dead_letters.views import LetterFilter, full, of_topic, read_delivery, row
-from meshq.control.errors import Unreachable, not_ready
+from meshq.control.dead_letters.replay import (
+    DeadLetterReplayer,
+    ReplayMessage,
+    ReplaySkipped,
+    outcome_row,
+    plan_replay,
+    plan_return,
+)
+from meshq.control.dead_letters.views import DeadLetterFilter, decode_delivery, detail_row, matches_topic, summary_row
+from meshq.control.errors import UnavailableError, broker_not_ready_error
 from meshq.core import names
-from meshq.core.diagnostics.findings import some
-from meshq.core.errors import Code, Problem, Refused, refuse
-from meshq.core.names import BadName
+from meshq.core.diagnostics.findings import abbreviate_list
+from meshq.core.errors import Code, Problem, ProblemError, problem_error
+from meshq.core.names import InvalidNameError
 from meshq.core.protocol import topology
-from meshq.core.protocol.dead_letters import LOST_TOPIC, Letter
-from meshq.core.protocol.topology import read_name
-from meshq.core.registry.instances import EMPTY, Snapshot
+from meshq.core.protocol.dead_letters import LOST_TOPIC, DeadLetterEntry
+from meshq.core.protocol.topology import parse_queue_name
+from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
 from meshq.core.selectors import Address
-from meshq.core.traffic.routing import Route, route
-from meshq.interfaces import Broker, BrokerAway, Clock, Delivery, Publication, QueueStats
-from meshq.messaging.durable_publisher import Told
+from meshq.core.traffic.routing import Route, resolve_route
+from meshq.interfaces import Broker, BrokerUnavailableError, Clock, Delivery, Publication, QueueStats
+from meshq.messaging.durable_publisher import OutcomeCallback
 
-LOOK_SECONDS = 30.0
+READ_TIMEOUT_SECONDS = 30.0
 """Timeout of a read, including the wait for earlier requests."""
-ENOUGH_SECONDS = 15.0
+READ_BUDGET_SECONDS = 15.0
 """Seconds after which no further queue is read. The messages of the remaining queues are only counted."""
-QUEUES_AT_ONCE = 4
-MAX_HELD = 10_000
+MAX_CONCURRENT_QUEUES = 4
+MAX_FETCHED_MESSAGES = 10_000
 """The most messages fetched from one queue for one request. The broker's adapter limits their size to 64 MiB."""
-CHANGE_SECONDS = 150.0
+CHANGE_TIMEOUT_SECONDS = 150.0
 """Timeout of a replay or a drop. A replay stops earlier by itself (replay.SECONDS)."""
 
-View = Callable[[Letter], dict[str, Any]]
-Change = Callable[[Sequence[Delivery]], Awaitable[list[dict[str, Any]]]]
+RowBuilder = Callable[[DeadLetterEntry], dict[str, Any]]
+ChangeAction = Callable[[Sequence[Delivery]], Awaitable[list[dict[str, Any]]]]
 
 
-class Listing(NamedTuple):
+class DeadLetterListing(NamedTuple):
     rows: list[dict[str, Any]]
-    more: int
+    remaining: int
     """The number of further dead letters that match, or may match because they were not read."""
 
 
-class Changed(NamedTuple):
-    letters: list[dict[str, Any]]
-    more: int
-    missing: list[str]
-    fault: str
+class ChangeResult(NamedTuple):
+    outcomes: list[dict[str, Any]]
+    remaining: int
+    missing_ids: list[str]
+    error: str
     """Why some letters were not read; "" if all were."""
 
 
-class Queues(NamedTuple):
+class TopicQueues(NamedTuple):
     names: list[str]
-    unknown: str = ""
+    unknown_topic: str = ""
     """The topic, if the mesh does not know it: a message in topology.LOST may still belong to it."""
 
 
-class DeadLetters:
-    """`publish` is Handover.publish. `picture` returns the picture of the mesh (raises Unreachable), `listed` all
+class DeadLetterManager:
+    """`publish` is Handover.publish. `get_snapshot` returns the picture of the mesh (raises Unreachable), `listed` all
     queues of the broker.
 
-    Every method may raise meshq.core.errors.Refused and Unreachable. `topic` is the topic of a service or an event,
+    Every method may raise meshq.core.errors.ProblemError and Unreachable. `topic` is the topic of a service or an event,
     meshq.core.protocol.dead_letters.LOST_TOPIC for messages that found no queue, or None for all.
     """
 
@@ -73,197 +80,240 @@ class DeadLetters:
         self,
         broker: Broker,
         clock: Clock,
-        publish: Callable[[Publication, Told], None],
-        picture: Callable[[], Awaitable[Snapshot]],
-        listed: Callable[[], Awaitable[list[QueueStats]]],
+        publish: Callable[[Publication, OutcomeCallback], None],
+        get_snapshot: Callable[[], Awaitable[Snapshot]],
+        list_queues: Callable[[], Awaitable[list[QueueStats]]],
     ) -> None:
         self._broker = broker
         self._clock = clock
-        self._picture = picture
-        self._listed = listed
+        self._get_snapshot = get_snapshot
+        self._list_queues = list_queues
         self._publish = publish
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
-    async def rows(self, topic: str | None, wanted: LetterFilter) -> Listing:
-        return await self._look(topic, wanted, row)
+    async def list_summaries(self, topic: str | None, selection: DeadLetterFilter) -> DeadLetterListing:
+        return await self._read(topic, selection, summary_row)
 
-    async def show(self, topic: str | None, wanted: LetterFilter, whole: bool) -> Listing:
-        return await self._look(topic, wanted, lambda letter: full(letter, whole))
+    async def list_details(self, topic: str | None, selection: DeadLetterFilter, full_body: bool) -> DeadLetterListing:
+        return await self._read(topic, selection, lambda dead_letter: detail_row(dead_letter, full_body))
 
-    async def _look(self, topic: str | None, wanted: LetterFilter, view: View) -> Listing:
+    async def _read(self, topic: str | None, selection: DeadLetterFilter, to_row: RowBuilder) -> DeadLetterListing:
         rows: list[dict[str, Any]] = []
-        more = 0
-        async with self._in_turn(LOOK_SECONDS):
-            enough = self._clock.monotonic() + ENOUGH_SECONDS
-            queues = await self._queues_of(topic)
-            for start in range(0, len(queues.names), QUEUES_AT_ONCE):
-                group = queues.names[start : start + QUEUES_AT_ONCE]
-                left = wanted if self._clock.monotonic() < enough else wanted._replace(limit=0)
-                for listing in await _all_of(self._look_into(queue, topic, left, view) for queue in group):
+        remaining = 0
+        async with self._exclusive_access(READ_TIMEOUT_SECONDS):
+            budget_deadline = self._clock.monotonic() + READ_BUDGET_SECONDS
+            queues = await self._resolve_queues(topic)
+            for start in range(0, len(queues.names), MAX_CONCURRENT_QUEUES):
+                group = queues.names[start : start + MAX_CONCURRENT_QUEUES]
+                queue_selection = (
+                    selection if self._clock.monotonic() < budget_deadline else selection._replace(limit=0)
+                )
+                for listing in await _gather_listings(
+                    self._read_queue(queue, topic, queue_selection, to_row) for queue in group
+                ):
                     rows += listing.rows
-                    more += listing.more
-            if queues.unknown and not rows:
-                raise await self._no_such_topic(queues.unknown)
-        _check_ids(wanted, [each["id"] for each in rows])
-        rows.sort(key=lambda each: each["at"] or "")
-        shown = rows[: wanted.limit]
-        return Listing(shown, more + len(rows) - len(shown))
+                    remaining += listing.remaining
+            if queues.unknown_topic and not rows:
+                raise await self._unknown_topic_error(queues.unknown_topic)
+        _check_unambiguous_ids(selection, [entry["id"] for entry in rows])
+        rows.sort(key=lambda entry: entry["at"] or "")
+        page = rows[: selection.limit]
+        return DeadLetterListing(page, remaining + len(rows) - len(page))
 
-    async def _look_into(self, queue: str, topic: str | None, wanted: LetterFilter, view: View) -> Listing:
-        async with self._holding(queue, topic, wanted, view) as (listing, _):
+    async def _read_queue(
+        self, queue: str, topic: str | None, selection: DeadLetterFilter, to_row: RowBuilder
+    ) -> DeadLetterListing:
+        async with self._browse(queue, topic, selection, to_row) as (listing, _):
             return listing
 
     @asynccontextmanager
-    async def _holding(
-        self, queue: str, topic: str | None, wanted: LetterFilter, view: View
-    ) -> AsyncIterator[tuple[Listing, list[Delivery]]]:
+    async def _browse(
+        self, queue: str, topic: str | None, selection: DeadLetterFilter, to_row: RowBuilder
+    ) -> AsyncIterator[tuple[DeadLetterListing, list[Delivery]]]:
         """The wanted letters of one queue, oldest first, and their deliveries. All are requeued in their place when the
-        block ends; to delete a letter, acknowledge its delivery inside the block. Raises BrokerAway."""
-        if wanted.limit == 0:
-            yield Listing([], sum(figures.ready or 0 for figures in await self._broker.stats([queue]))), []
+        block ends; to delete a letter, acknowledge its delivery inside the block. Raises BrokerUnavailableError."""
+        if selection.limit == 0:
+            yield DeadLetterListing([], sum(stats.ready or 0 for stats in await self._broker.stats([queue]))), []
             return
-        most = min(wanted.limit or MAX_HELD, MAX_HELD) if wanted.everything else MAX_HELD
-        held = await self._broker.peek(queue, most)
+        max_messages = (
+            min(selection.limit or MAX_FETCHED_MESSAGES, MAX_FETCHED_MESSAGES)
+            if selection.matches_all
+            else MAX_FETCHED_MESSAGES
+        )
+        browsed = await self._broker.browse(queue, max_messages)
         try:
-            rows, deliveries, unread = [], [], held.behind + len(held.deliveries)
-            for delivery in held.deliveries:
+            rows, deliveries, unread = [], [], browsed.remaining + len(browsed.deliveries)
+            for delivery in browsed.deliveries:
                 unread -= 1
-                letter = read_delivery(delivery)
-                if of_topic(letter, topic) and wanted.takes(letter):
-                    rows.append(view(letter))
+                dead_letter = decode_delivery(delivery)
+                if matches_topic(dead_letter, topic) and selection.matches(dead_letter):
+                    rows.append(to_row(dead_letter))
                     deliveries.append(delivery)
-                    if len(rows) == wanted.limit:
+                    if len(rows) == selection.limit:
                         break
-            yield Listing(rows, unread), deliveries
+            yield DeadLetterListing(rows, unread), deliveries
         finally:
-            with suppress(BrokerAway):  # the broker has requeued them already
-                await held.release()
+            with suppress(BrokerUnavailableError):  # the broker has requeued them already
+                await browsed.release()
 
     async def replay(
-        self, topic: str | None, wanted: LetterFilter, to: Address | None, *, dry_run: bool = False, force: bool = False
-    ) -> Changed:
+        self,
+        topic: str | None,
+        selection: DeadLetterFilter,
+        to: Address | None,
+        *,
+        dry_run: bool = False,
+        force: bool = False,
+    ) -> ChangeResult:
         """Replay the wanted dead letters, to their own queues or to another address. `force` as in replay.py."""
-        found = None if to is None else await self._route(to)
+        target_route = None if to is None else await self._resolve_route(to)
         return await self._republish(
-            topic, wanted, lambda letter: resend(letter, found, self._clock.mesh_ms(), force), dry_run
+            topic,
+            selection,
+            lambda dead_letter: plan_replay(dead_letter, target_route, self._clock.mesh_ms(), force),
+            dry_run,
         )
 
     async def return_to_queue(
-        self, topic: str | None, wanted: LetterFilter, queue: str, *, dry_run: bool = False
-    ) -> Changed:
+        self, topic: str | None, selection: DeadLetterFilter, queue: str, *, dry_run: bool = False
+    ) -> ChangeResult:
         """Return native AMQP messages to the external `queue`, or if that is empty, to the queues they came from."""
-        return await self._republish(topic, wanted, lambda letter: plan_return(letter, queue), dry_run)
+        return await self._republish(topic, selection, lambda dead_letter: plan_return(dead_letter, queue), dry_run)
 
     async def _republish(
-        self, topic: str | None, wanted: LetterFilter, decide: Callable[[Letter], Resend | Stays], dry_run: bool
-    ) -> Changed:
-        replay = LetterReplay(self._broker, self._clock, self._publish, self._listed, decide, dry_run)
-        return await self._change(topic, wanted, replay.bring_back)
+        self,
+        topic: str | None,
+        selection: DeadLetterFilter,
+        decide: Callable[[DeadLetterEntry], ReplayMessage | ReplaySkipped],
+        dry_run: bool,
+    ) -> ChangeResult:
+        replay = DeadLetterReplayer(self._broker, self._clock, self._publish, self._list_queues, decide, dry_run)
+        return await self._apply_change(topic, selection, replay.replay)
 
-    async def drop(self, topic: str | None, wanted: LetterFilter, *, dry_run: bool = False) -> Changed:
+    async def drop(self, topic: str | None, selection: DeadLetterFilter, *, dry_run: bool = False) -> ChangeResult:
         async def drop(deliveries: Sequence[Delivery]) -> list[dict[str, Any]]:
-            return [_drop(delivery, dry_run) for delivery in deliveries]
+            return [_drop_delivery(delivery, dry_run) for delivery in deliveries]
 
-        return await self._change(topic, wanted, drop)
+        return await self._apply_change(topic, selection, drop)
 
-    async def _change(self, topic: str | None, wanted: LetterFilter, change: Change) -> Changed:
+    async def _apply_change(self, topic: str | None, selection: DeadLetterFilter, action: ChangeAction) -> ChangeResult:
         """After an error the answer still lists the letters that were handled before."""
-        letters: list[dict[str, Any]] = []
-        more, fault = 0, ""
-        async with self._in_turn(CHANGE_SECONDS):
-            queues = await self._queues_of(topic)
+        outcomes: list[dict[str, Any]] = []
+        remaining, error = 0, ""
+        async with self._exclusive_access(CHANGE_TIMEOUT_SECONDS):
+            queues = await self._resolve_queues(topic)
             for queue in queues.names:
-                left = wanted if wanted.limit is None else wanted._replace(limit=wanted.limit - len(letters))
+                queue_selection = (
+                    selection if selection.limit is None else selection._replace(limit=selection.limit - len(outcomes))
+                )
                 try:
-                    async with self._holding(queue, topic, left, row) as (listing, deliveries):
-                        _check_ids(wanted, [letter["id"] for letter in (*letters, *listing.rows)])
-                        letters += await change(deliveries)
-                except BrokerAway as away:
-                    if not letters:
+                    async with self._browse(queue, topic, queue_selection, summary_row) as (listing, deliveries):
+                        _check_unambiguous_ids(selection, [entry["id"] for entry in (*outcomes, *listing.rows)])
+                        outcomes += await action(deliveries)
+                except BrokerUnavailableError as unavailable:
+                    if not outcomes:
                         raise
-                    fault = str(away)
+                    error = str(unavailable)
                     break
-                more += listing.more
-            if queues.unknown and not letters:
-                raise await self._no_such_topic(queues.unknown)
-        return Changed(letters, more, wanted.missing(letter["id"] for letter in letters), fault)
+                remaining += listing.remaining
+            if queues.unknown_topic and not outcomes:
+                raise await self._unknown_topic_error(queues.unknown_topic)
+        return ChangeResult(outcomes, remaining, selection.find_missing_ids(entry["id"] for entry in outcomes), error)
 
-    async def _queues_of(self, topic: str | None) -> Queues:
-        """`topic` None: all topics. Raises Refused for a malformed topic."""
+    async def _resolve_queues(self, topic: str | None) -> TopicQueues:
+        """`topic` None: all topics. Raises ProblemError for a malformed topic."""
         if topic is None:
             # Only queues that have messages, or whose length is unknown.
-            filled = [each.queue for each in await self._broker.stats(await self._all()) if each.ready != 0]
-            return Queues([*filled, topology.LOST])
+            non_empty = [
+                stats.queue
+                for stats in await self._broker.stats(await self._list_dead_letter_queues())
+                if stats.ready != 0
+            ]
+            return TopicQueues([*non_empty, topology.LOST_QUEUE])
         if topic == LOST_TOPIC:
-            return Queues([topology.LOST])
+            return TopicQueues([topology.LOST_QUEUE])
         try:
             names.parse_topic(topic)
-        except BadName as error:
-            raise refuse(Code.BAD_REQUEST, f"{error}; {LOST_TOPIC} stands for messages that found no queue") from error
-        own = topology.dead_queue(topic)
-        if await self._broker.stats([own]):
-            return Queues([own, topology.LOST])
-        return Queues([topology.LOST], unknown=topic)
+        except InvalidNameError as error:
+            raise problem_error(
+                Code.BAD_REQUEST, f"{error}; {LOST_TOPIC} stands for messages that found no queue"
+            ) from error
+        topic_queue = topology.dead_letter_queue(topic)
+        if await self._broker.stats([topic_queue]):
+            return TopicQueues([topic_queue, topology.LOST_QUEUE])
+        return TopicQueues([topology.LOST_QUEUE], unknown_topic=topic)
 
-    async def _no_such_topic(self, topic: str) -> Refused:
-        there = [name.topic for queue in await self._all() if (name := read_name(queue)) and name.topic]
-        known = some(there, 20) or "none yet"
-        return refuse(Code.UNKNOWN_SERVICE, f"there are no dead letters of {topic}; topics known: {known}")
+    async def _unknown_topic_error(self, topic: str) -> ProblemError:
+        topics = [
+            name.topic
+            for queue in await self._list_dead_letter_queues()
+            if (name := parse_queue_name(queue)) and name.topic
+        ]
+        known_topics = abbreviate_list(topics, 20) or "none yet"
+        return problem_error(
+            Code.UNKNOWN_SERVICE, f"there are no dead letters of {topic}; topics known: {known_topics}"
+        )
 
-    async def _all(self) -> list[str]:
+    async def _list_dead_letter_queues(self) -> list[str]:
         listed = {
-            each.queue for each in await self._listed() if (name := read_name(each.queue)) and name.kind == "dead"
+            stats.queue
+            for stats in await self._list_queues()
+            if (name := parse_queue_name(stats.queue)) and name.kind == "dead"
         }
-        services = (await self._picture_or_empty()).services.values()
-        topics = [names.topic(service.name, major) for service in services for major in service.majors]
-        return sorted(listed.union(map(topology.dead_queue, topics)))
+        services = (await self._get_snapshot_or_empty()).services.values()
+        topics = [names.topic_name(service.name, major) for service in services for major in service.majors]
+        return sorted(listed.union(map(topology.dead_letter_queue, topics)))
 
-    async def _route(self, to: Address) -> Route:
-        found = route(to, await self._picture_or_empty())  # an address with a major version needs no picture
-        if isinstance(found, Problem):
-            raise Refused(found)
-        return found
+    async def _resolve_route(self, to: Address) -> Route:
+        result = resolve_route(
+            to, await self._get_snapshot_or_empty()
+        )  # an address with a major version needs no picture
+        if isinstance(result, Problem):
+            raise ProblemError(result)
+        return result
 
-    async def _picture_or_empty(self) -> Snapshot:
+    async def _get_snapshot_or_empty(self) -> Snapshot:
         try:
-            return await self._picture()
-        except Unreachable:
-            return EMPTY
+            return await self._get_snapshot()
+        except UnavailableError:
+            return EMPTY_SNAPSHOT
 
     @asynccontextmanager
-    async def _in_turn(self, seconds: float) -> AsyncIterator[None]:
-        if not self._broker.state.consuming:
-            raise not_ready(self._broker.state)
+    async def _exclusive_access(self, timeout: float) -> AsyncIterator[None]:
+        if not self._broker.state.can_consume:
+            raise broker_not_ready_error(self._broker.state)
         try:
-            async with asyncio.timeout(seconds), self._turn:
+            async with asyncio.timeout(timeout), self._lock:
                 yield
-        except BrokerAway as away:
-            raise Unreachable(str(away)) from away
-        except TimeoutError as late:
-            raise Unreachable(f"the broker did not answer within {seconds:g} s; try a smaller --limit") from late
+        except BrokerUnavailableError as unavailable:
+            raise UnavailableError(str(unavailable)) from unavailable
+        except TimeoutError as timeout_error:
+            raise UnavailableError(
+                f"the broker did not answer within {timeout:g} s; try a smaller --limit"
+            ) from timeout_error
 
 
-async def _all_of(looks: Iterable[Awaitable[Listing]]) -> list[Listing]:
+async def _gather_listings(reads: Iterable[Awaitable[DeadLetterListing]]) -> list[DeadLetterListing]:
     """Waits for all reads, so that every letter is requeued even if one read fails."""
-    found = await asyncio.gather(*looks, return_exceptions=True)
-    for each in found:
-        if isinstance(each, BaseException):
-            raise each
-    return [each for each in found if isinstance(each, Listing)]
+    results = await asyncio.gather(*reads, return_exceptions=True)
+    for result in results:
+        if isinstance(result, BaseException):
+            raise result
+    return [result for result in results if isinstance(result, DeadLetterListing)]
 
 
-def _check_ids(wanted: LetterFilter, found: Iterable[str]) -> None:
-    if ambiguous := wanted.ambiguous(found):
-        raise refuse(
+def _check_unambiguous_ids(selection: DeadLetterFilter, matched_ids: Iterable[str]) -> None:
+    if ambiguous := selection.find_ambiguous_ids(matched_ids):
+        raise problem_error(
             Code.BAD_REQUEST,
             f"several dead letters have ids that begin with {ambiguous[0]}: give more of the id (`dead list -o json` shows all of it)",
         )
 
 
-def _drop(delivery: Delivery, dry_run: bool) -> dict[str, Any]:
-    letter = read_delivery(delivery)
+def _drop_delivery(delivery: Delivery, dry_run: bool) -> dict[str, Any]:
+    dead_letter = decode_delivery(delivery)
     if not dry_run:
-        if not delivery.live:
-            return outcome(letter, "kept", "the connection to the broker was lost")
+        if not delivery.can_settle:
+            return outcome_row(dead_letter, "kept", "the connection to the broker was lost")
         delivery.ack()
-    return outcome(letter, "dropped")
+    return outcome_row(dead_letter, "dropped")

@@ -7,33 +7,33 @@ from collections.abc import Iterable
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
-from meshq.core.http import header
-from meshq.core.protocol.dead_letters import LOST_TOPIC, Letter, read
-from meshq.core.protocol.message import CONTENT_TYPE, DecodeError, Fault, Request
+from meshq.core.http import get_header
+from meshq.core.protocol.dead_letters import LOST_TOPIC, DeadLetterEntry, parse_dead_letter
+from meshq.core.protocol.message import CONTENT_TYPE, DecodeError, ErrorReply, Request
 from meshq.core.protocol.topology import delayed_event_topic
-from meshq.core.registry.views import timestamp
+from meshq.core.registry.views import format_unix_ms
 from meshq.core.units import parse_duration_ms
 from meshq.interfaces import Delivery
 
-MOST_SHOWN = 64 * 1024
+MAX_BODY_PREVIEW_BYTES = 64 * 1024
 """The most bytes of a body that are shown by default."""
 
-SHORT_ID = 12
-SHORTEST_ID = 4
+SHORT_ID_LENGTH = 12
+MIN_ID_PREFIX_LENGTH = 4
 """A shorter prefix matches no letter, so that a typing error cannot drop one."""
-_MADE_BY_US = re.compile(r"[0-9a-f]{32}([0-9a-f]{16})?")
+_GENERATED_ID = re.compile(r"[0-9a-f]{32}([0-9a-f]{16})?")
 """The ids of durable calls end with a code (core/durable_ids.py)."""
 
-_NOT_TEXT = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f]")
+_CONTROL_CHARS = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f]")
 """Control characters except tab and line ends: a terminal would obey them."""
 
 
-def read_delivery(delivery: Delivery) -> Letter:
+def decode_delivery(delivery: Delivery) -> DeadLetterEntry:
     try:
         headers = delivery.properties().get("headers")
     except DecodeError:  # the body says the same
         headers = None
-    letter = read(
+    dead_letter = parse_dead_letter(
         delivery.body,
         delivery.queue,
         delivery.content_type,
@@ -43,60 +43,68 @@ def read_delivery(delivery: Delivery) -> Letter:
         headers if isinstance(headers, dict) else {},
     )
     is_native = delivery.content_type != CONTENT_TYPE
-    return letter._replace(encoded_properties=delivery.encoded_properties) if is_native else letter
+    return dead_letter._replace(encoded_properties=delivery.encoded_properties) if is_native else dead_letter
 
 
-class LetterFilter(NamedTuple):
+class DeadLetterFilter(NamedTuple):
     """Selects dead letters. Each field narrows the selection."""
 
     ids: frozenset[str] = frozenset()
-    """Whole ids, or prefixes of ids made by meshq, of at least SHORTEST_ID characters."""
+    """Whole ids, or prefixes of ids made by meshq, of at least MIN_ID_PREFIX_LENGTH characters."""
     reason: str = ""
     since_ms: int | None = None
     limit: int | None = None
     """The most letters to select, oldest first."""
 
     @property
-    def everything(self) -> bool:
+    def matches_all(self) -> bool:
         return not self.ids and not self.reason and self.since_ms is None
 
-    def missing(self, found: Iterable[str]) -> list[str]:
-        return sorted(self.ids.difference(*map(_names, found)))
+    def find_missing_ids(self, matched_ids: Iterable[str]) -> list[str]:
+        return sorted(self.ids.difference(*map(_id_prefixes, matched_ids)))
 
-    def ambiguous(self, found: Iterable[str]) -> list[str]:
+    def find_ambiguous_ids(self, matched_ids: Iterable[str]) -> list[str]:
         """The `ids` that match several letters."""
-        meant: dict[str, set[str]] = {}
-        for ident in found:
-            for name in self.ids.intersection(_names(ident)):
-                meant.setdefault(name, set()).add(ident)
-        return sorted(name for name, idents in meant.items() if len(idents) > 1)
+        ids_by_prefix: dict[str, set[str]] = {}
+        for message_id in matched_ids:
+            for prefix in self.ids.intersection(_id_prefixes(message_id)):
+                ids_by_prefix.setdefault(prefix, set()).add(message_id)
+        return sorted(prefix for prefix, message_ids in ids_by_prefix.items() if len(message_ids) > 1)
 
-    def takes(self, letter: Letter) -> bool:
+    def matches(self, dead_letter: DeadLetterEntry) -> bool:
         """A letter without a known time matches no `since_ms`."""
-        if self.ids and self.ids.isdisjoint(_names(letter.id)):
+        if self.ids and self.ids.isdisjoint(_id_prefixes(dead_letter.id)):
             return False
-        if self.reason and letter.reason != self.reason:
+        if self.reason and dead_letter.reason != self.reason:
             return False
-        return self.since_ms is None or (letter.at_ms is not None and letter.at_ms >= self.since_ms)
+        return self.since_ms is None or (dead_letter.at_ms is not None and dead_letter.at_ms >= self.since_ms)
 
 
-def short_id(ident: str) -> str:
+def shorten_id(message_id: str) -> str:
     """Shortens an id made by meshq; other ids stay whole."""
-    return ident[:SHORT_ID] if _MADE_BY_US.fullmatch(ident) else ident
+    return message_id[:SHORT_ID_LENGTH] if _GENERATED_ID.fullmatch(message_id) else message_id
 
 
-def too_short(ids: Iterable[str]) -> str:
+def short_id_hint(ids: Iterable[str]) -> str:
     """A hint if any of these ids is too short to match, else ""."""
-    return f"; give at least {SHORTEST_ID} characters of an id" if any(len(i) < SHORTEST_ID for i in ids) else ""
+    return (
+        f"; give at least {MIN_ID_PREFIX_LENGTH} characters of an id"
+        if any(len(i) < MIN_ID_PREFIX_LENGTH for i in ids)
+        else ""
+    )
 
 
-def _names(ident: str) -> list[str]:
-    return [ident[:size] for size in range(SHORTEST_ID, len(ident) + 1)] if _MADE_BY_US.fullmatch(ident) else [ident]
+def _id_prefixes(message_id: str) -> list[str]:
+    return (
+        [message_id[:size] for size in range(MIN_ID_PREFIX_LENGTH, len(message_id) + 1)]
+        if _GENERATED_ID.fullmatch(message_id)
+        else [message_id]
+    )
 
 
-def of_topic(letter: Letter, topic: str | None) -> bool:
+def matches_topic(dead_letter: DeadLetterEntry, topic: str | None) -> bool:
     """None and LOST_TOPIC match every letter."""
-    return topic is None or topic == LOST_TOPIC or letter.topic == topic
+    return topic is None or topic == LOST_TOPIC or dead_letter.topic == topic
 
 
 def parse_since(text: str, now_ms: int) -> int:
@@ -115,94 +123,94 @@ def parse_since(text: str, now_ms: int) -> int:
         ) from None
 
 
-def row(letter: Letter) -> dict[str, Any]:
+def summary_row(dead_letter: DeadLetterEntry) -> dict[str, Any]:
     """JSON of `dead list`. `path` is the path at the app with its query, or the topic of an event."""
     return {
-        "id": letter.id,
-        "topic": letter.topic,
-        "at": timestamp(letter.at_ms),
-        "reason": letter.reason,
-        "status": letter.status,
-        "attempts": letter.attempts,
-        "instance": letter.instance,
-        "path": _path(letter),
-        "size": len(_payload(letter)),
+        "id": dead_letter.id,
+        "topic": dead_letter.topic,
+        "at": format_unix_ms(dead_letter.at_ms),
+        "reason": dead_letter.reason,
+        "status": dead_letter.status,
+        "attempts": dead_letter.attempts,
+        "instance": dead_letter.instance,
+        "path": _get_path(dead_letter),
+        "size": len(_get_payload(dead_letter)),
     }
 
 
-def full(letter: Letter, whole: bool) -> dict[str, Any]:
-    """JSON of `dead show`. At most MOST_SHOWN bytes of the body, unless `whole`; `bodyEncoding` is `text` or
+def detail_row(dead_letter: DeadLetterEntry, full_body: bool) -> dict[str, Any]:
+    """JSON of `dead show`. At most MAX_BODY_PREVIEW_BYTES bytes of the body, unless `full_body`; `bodyEncoding` is `text` or
     `base64`."""
-    request = letter.request
-    said = {} if request is None else _of_request(request)
+    request = dead_letter.request
+    request_fields = {} if request is None else _request_fields(request)
     return {
-        **row(letter),
-        "detail": letter.detail,
-        "excerpt": _text_or_none(letter.excerpt),
-        "queue": letter.queue or None,
-        "externalQueue": (letter.native and letter.native.queue) or None,
-        "liesIn": letter.lies_in,
-        "servedBy": letter.served_by or None,
-        "sender": letter.sender or None,
-        **said,
-        **_body(_payload(letter), whole, letter.cut),
+        **summary_row(dead_letter),
+        "detail": dead_letter.detail,
+        "excerpt": _decode_for_display(dead_letter.excerpt),
+        "queue": dead_letter.queue or None,
+        "externalQueue": (dead_letter.native and dead_letter.native.queue) or None,
+        "liesIn": dead_letter.stored_in,
+        "servedBy": dead_letter.served_by or None,
+        "sender": dead_letter.sender or None,
+        **request_fields,
+        **_body_fields(_get_payload(dead_letter), full_body, dead_letter.truncated),
     }
 
 
-def _of_request(request: Request) -> dict[str, Any]:
+def _request_fields(request: Request) -> dict[str, Any]:
     return {
         "method": request.method,
         "event": request.event or None,
         "key": request.key or None,
         "claimedCaller": request.caller or None,
         "selector": request.selector or None,
-        "acceptedAt": timestamp(request.accepted_ms),
-        "deadline": timestamp(request.deadline_ms),
+        "acceptedAt": format_unix_ms(request.accepted_ms),
+        "deadline": format_unix_ms(request.deadline_ms),
         "replays": request.replays,
-        "idempotencyKey": _text_or_none(header(request.headers, b"idempotency-key") or b""),
+        "idempotencyKey": _decode_for_display(get_header(request.headers, b"idempotency-key") or b""),
         "headers": [[name.decode("latin-1"), value.decode("latin-1")] for name, value in request.headers],
     }
 
 
-def _path(letter: Letter) -> str | None:
-    request = letter.request
+def _get_path(dead_letter: DeadLetterEntry) -> str | None:
+    request = dead_letter.request
     if request is None:
-        return delayed_event_topic(letter.queue)
+        return delayed_event_topic(dead_letter.queue)
     # Only the sidecar knows the path of a subscription.
     path = request.target if request.target != b"/" or not request.event else request.event.encode()
     return path.decode("latin-1")
 
 
-def _payload(letter: Letter) -> bytes:
+def _get_payload(dead_letter: DeadLetterEntry) -> bytes:
     """The sender's own bytes, if they can be told apart from the mesh's."""
-    if len(letter.records) != 1:
-        return letter.body
-    (record,) = letter.records
-    return record.detail.encode() if isinstance(record, Fault) else record.body or b""
+    if len(dead_letter.records) != 1:
+        return dead_letter.body
+    (record,) = dead_letter.records
+    return record.detail.encode() if isinstance(record, ErrorReply) else record.body or b""
 
 
-def _body(content: bytes, whole: bool, cut: bool) -> dict[str, Any]:
-    shown = content if whole else content[:MOST_SHOWN]
-    cut = cut or len(shown) < len(content)
-    text = _text(shown, cut)
+def _body_fields(content: bytes, full_body: bool, is_truncated: bool) -> dict[str, Any]:
+    preview = content if full_body else content[:MAX_BODY_PREVIEW_BYTES]
+    is_truncated = is_truncated or len(preview) < len(content)
+    text = _decode_if_text(preview, is_truncated)
     return {
-        "body": base64.b64encode(shown).decode() if text is None else text,
+        "body": base64.b64encode(preview).decode() if text is None else text,
         "bodyEncoding": "base64" if text is None else "text",
-        "bodyCut": cut,
+        "bodyCut": is_truncated,
     }
 
 
-def _text(data: bytes, cut: bool) -> str | None:
+def _decode_if_text(data: bytes, is_truncated: bool) -> str | None:
     """None if the bytes are not text. `cut`: they may end in the middle of a character."""
-    for end in range(len(data), len(data) - (4 if cut else 1), -1):
+    for end in range(len(data), len(data) - (4 if is_truncated else 1), -1):
         try:
             text = data[: max(end, 0)].decode()
         except UnicodeDecodeError:
             continue
-        return None if _NOT_TEXT.search(text) else text
+        return None if _CONTROL_CHARS.search(text) else text
     return None
 
 
-def _text_or_none(data: bytes) -> str | None:
+def _decode_for_display(data: bytes) -> str | None:
     """Decodes for display: invalid bytes are replaced."""
     return data.decode("utf-8", "replace") if data else None

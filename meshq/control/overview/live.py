@@ -1,7 +1,7 @@
 """The overview of a running mesh, rebuilt every few seconds and shared by all viewers. Rebuilding starts with the first
 request and stops some minutes after the last one. Only the instances' reports are read all the time.
 
-`overview` and `changes` have records by kind and name (state.py); in `changes` null means that a record is gone.
+`build_overview` and `changes` have records by kind and name (state.py); in `changes` null means that a record is gone.
 """
 
 import asyncio
@@ -14,78 +14,82 @@ from typing import Any
 
 from fastapi.sse import format_sse_event
 
-from meshq.control.errors import Unreachable
+from meshq.control.errors import UnavailableError
 from meshq.control.mesh import ControlledMesh
 from meshq.control.overview import problems, state
-from meshq.control.overview.rates import Rates
+from meshq.control.overview.rates import RateTracker
 from meshq.control.overview.state import Overview, Records
-from meshq.control.registry_cache import asking
+from meshq.control.registry_cache import translate_registry_errors
 from meshq.core import names
-from meshq.core.errors import Code, refuse
-from meshq.core.registry.views import timestamp
-from meshq.tasks import Tasks, happens
+from meshq.core.errors import Code, problem_error
+from meshq.core.registry.views import format_unix_ms
+from meshq.tasks import BackgroundTasks, wait_for_event
 
-log = logging.getLogger(__name__)
-KEEP = 600.0
+logger = logging.getLogger(__name__)
+RETENTION_SECONDS = 600.0
 """Seconds that rebuilding goes on after the last request; also the length of the history."""
-MOST_VIEWERS = 200
-FOR_OPERATORS = 20
-"""So many of MOST_VIEWERS are reserved for clients with the operators' token."""
-REPORTS_EVERY = 10.0
+MAX_VIEWERS = 200
+RESERVED_OPERATOR_VIEWERS = 20
+"""So many of MAX_VIEWERS are reserved for clients with the operators' token."""
+IDLE_REPORT_INTERVAL_SECONDS = 10.0
 """Seconds between two reads of the reports while nobody watches."""
-ASKED_AT_ONCE = 20
+MAX_CALLER_QUERIES_PER_REFRESH = 20
 """The most services whose callers are read for one overview; the services take turns."""
-RECENT_MS = 3_600_000
+CALLER_TTL_MS = 3_600_000
 """A service that has not called for so long no longer counts as a caller."""
-HISTORY = ("waiting", "inRate", "outRate")
-KEEP_ALIVE = 15.0
+HISTORY_FIELDS = ("waiting", "inRate", "outRate")
+KEEP_ALIVE_SECONDS = 15.0
 """Seconds of silence after which a stream sends a comment, so that proxies keep the connection open."""
 
 
 class LiveOverview:
-    """`about` returns the mesh's name and meshq's version; `every` is the seconds between two overviews."""
+    """`about` returns the mesh's name and meshq's version; `refresh_interval` is the seconds between two overviews."""
 
-    def __init__(self, mesh: ControlledMesh, about: Callable[[], dict[str, Any]], every: float) -> None:
+    def __init__(
+        self, mesh: ControlledMesh, get_extra_status: Callable[[], dict[str, Any]], refresh_interval: float
+    ) -> None:
         self._mesh = mesh
-        self._about = about
-        self._every = every
-        self._tasks = Tasks()
-        self._looking = False
-        self._asked_at = 0.0
-        self._looked = asyncio.Event()
+        self._get_extra_status = get_extra_status
+        self._refresh_interval = refresh_interval
+        self._tasks = BackgroundTasks()
+        self._is_refreshing = False
+        self._last_request_at = 0.0
+        self._refreshed = asyncio.Event()
         self._viewers = 0
         self._revision = 0
         self._updated = asyncio.Event()
-        self._change = b""
+        self._change_event = b""
         """The encoded event that leads from the previous revision to this one."""
-        self._rates = Rates()
+        self._rates = RateTracker()
         self._callers: dict[str, set[str]] = {}
         """Service -> `caller>topic` for each of its callers."""
-        self._since: dict[str, int] = {}
+        self._problem_started_ms: dict[str, int] = {}
         """Problem -> when it began, in mesh time."""
-        self._at_ms = 0
+        self._updated_at_ms = 0
         self._overview: Overview = {}
-        self._encoded = b""
-        """The encoded `overview` event, built on demand."""
-        self._history: deque[tuple[int, dict[str, tuple[Any, ...]]]] = deque(maxlen=round(KEEP / every))
+        self._overview_event = b""
+        """The encoded `build_overview` event, built on demand."""
+        self._history: deque[tuple[int, dict[str, tuple[Any, ...]]]] = deque(
+            maxlen=round(RETENTION_SECONDS / refresh_interval)
+        )
 
     async def close(self) -> None:
         await self._tasks.close()
 
-    def look_after(self) -> None:
+    def start_polling(self) -> None:
         """Read the reports also while nobody watches, so that the first overview has rates."""
-        self._tasks.start(self._look_after(), "look at the reports")
+        self._tasks.start(self._poll_reports(), "look at the reports")
 
-    async def _look_after(self) -> None:
+    async def _poll_reports(self) -> None:
         while True:
-            if not self._looking:
-                with suppress(Unreachable):
-                    self._rates.see(await self._mesh.reports())
-            await asyncio.sleep(REPORTS_EVERY)
+            if not self._is_refreshing:
+                with suppress(UnavailableError):
+                    self._rates.on_reports(await self._mesh.get_reports())
+            await asyncio.sleep(IDLE_REPORT_INTERVAL_SECONDS)
 
-    async def now(self) -> dict[str, Any]:
-        await self._there()
-        return self._whole()
+    async def get(self) -> dict[str, Any]:
+        await self._ensure_available()
+        return self._build_payload()
 
     @asynccontextmanager
     async def watch(self, *, is_operator: bool) -> AsyncIterator[AsyncIterator[bytes]]:
@@ -94,69 +98,78 @@ class LiveOverview:
         Raises:
             Refused: Too many clients are subscribed, or there is no overview.
         """
-        await self._there()
-        watching = f"{self._viewers} clients watch already"
-        if self._viewers >= MOST_VIEWERS:
-            raise refuse(Code.OVERLOADED, watching)
-        if self._viewers >= MOST_VIEWERS - FOR_OPERATORS and not is_operator:
-            raise refuse(Code.DENIED, f"{watching}: send the operators' token (MESHQ_API_TOKEN) in Meshq-Token")
+        await self._ensure_available()
+        message = f"{self._viewers} clients watch already"
+        if self._viewers >= MAX_VIEWERS:
+            raise problem_error(Code.OVERLOADED, message)
+        if self._viewers >= MAX_VIEWERS - RESERVED_OPERATOR_VIEWERS and not is_operator:
+            raise problem_error(Code.DENIED, f"{message}: send the operators' token (MESHQ_API_TOKEN) in Meshq-Token")
         self._viewers += 1
         try:
-            yield self._events()
+            yield self._stream_events()
         finally:
             self._viewers -= 1
 
-    async def _events(self) -> AsyncIterator[bytes]:
+    async def _stream_events(self) -> AsyncIterator[bytes]:
         """Nothing is queued for a slow client: if it has missed a change, it gets the whole overview again."""
-        sent: int | None = None
+        sent_revision: int | None = None
         while self._overview:
-            if sent == self._revision:
-                if not await happens(self._updated, KEEP_ALIVE):
+            if sent_revision == self._revision:
+                if not await wait_for_event(self._updated, KEEP_ALIVE_SECONDS):
                     yield format_sse_event(comment="ping")
                 continue
-            has_previous, sent = sent == self._revision - 1, self._revision
+            has_previous, sent_revision = sent_revision == self._revision - 1, self._revision
             if has_previous:
-                yield self._change
+                yield self._change_event
             else:
-                self._encoded = self._encoded or _event("overview", self._whole(), retry=2000)
-                yield self._encoded
+                self._overview_event = self._overview_event or _encode_event(
+                    "overview", self._build_payload(), retry=2000
+                )
+                yield self._overview_event
 
-    def _whole(self) -> dict[str, Any]:
+    def _build_payload(self) -> dict[str, Any]:
         series = {
             topic: {
-                name: [None if topic not in topics else topics[topic][place] for _, topics in self._history]
-                for place, name in enumerate(HISTORY)
+                name: [None if topic not in topics else topics[topic][index] for _, topics in self._history]
+                for index, name in enumerate(HISTORY_FIELDS)
             }
             for topic in self._overview["topics"]
         }
-        history = {"times": [at for at, _ in self._history], "topics": series}
-        return {"at": self._at_ms, "every": self._every, "overview": self._overview, "history": history}
+        history = {"times": [at_ms for at_ms, _ in self._history], "topics": series}
+        return {
+            "at": self._updated_at_ms,
+            "every": self._refresh_interval,
+            "overview": self._overview,
+            "history": history,
+        }
 
-    async def _there(self) -> None:
-        self._asked_at = asyncio.get_running_loop().time()
-        if not self._looking:
-            self._looking = True
-            self._looked.clear()
-            self._tasks.start(self._look(), "look at the whole mesh")
-        await self._looked.wait()
+    async def _ensure_available(self) -> None:
+        self._last_request_at = asyncio.get_running_loop().time()
+        if not self._is_refreshing:
+            self._is_refreshing = True
+            self._refreshed.clear()
+            self._tasks.start(self._refresh_loop(), "look at the whole mesh")
+        await self._refreshed.wait()
         if not self._overview:
-            raise refuse(Code.UNAVAILABLE, "the mesh could not be looked at; the log of the control API says why")
+            raise problem_error(
+                Code.UNAVAILABLE, "the mesh could not be looked at; the log of the control API says why"
+            )
 
-    async def _look(self) -> None:
+    async def _refresh_loop(self) -> None:
         clock = asyncio.get_running_loop().time
         try:
-            while self._viewers or clock() - self._asked_at < KEEP:
+            while self._viewers or clock() - self._last_request_at < RETENTION_SECONDS:
                 try:
-                    self._tell(await self._made())
+                    self._publish(await self._build_overview())
                 except Exception:
-                    log.exception("the overview of the mesh failed; the next try is in %g s", self._every)
+                    logger.exception("the overview of the mesh failed; the next try is in %g s", self._refresh_interval)
                     self.end_streams()
-                self._looked.set()
+                self._refreshed.set()
                 if self._viewers:
-                    self._asked_at = clock()
-                await asyncio.sleep(self._every)
+                    self._last_request_at = clock()
+                await asyncio.sleep(self._refresh_interval)
         finally:
-            self._looking = False
+            self._is_refreshing = False
 
     def end_streams(self) -> None:
         """Discard the overview and end all streams, so that no client mistakes an old overview for the current one."""
@@ -165,70 +178,76 @@ class LiveOverview:
 
     def _notify(self) -> None:
         self._revision += 1
-        self._encoded = b""
+        self._overview_event = b""
         self._updated.set()
         self._updated = asyncio.Event()
 
-    async def _made(self) -> Overview:
-        mesh, rows, fault = self._mesh, [], ""
+    async def _build_overview(self) -> Overview:
+        mesh, rows, registry_error = self._mesh, [], ""
         try:
-            self._rates.see(await self._mesh.reports())
-        except Unreachable as away:
-            fault = str(away)
+            self._rates.on_reports(await self._mesh.get_reports())
+        except UnavailableError as error:
+            registry_error = str(error)
         try:
-            rows = await mesh.queues(everything=False)
-        except Unreachable:
-            with suppress(Unreachable):
-                await mesh.pictures.now()
+            rows = await mesh.get_queue_rows(include_all=False)
+        except UnavailableError:
+            with suppress(UnavailableError):
+                await mesh.registry_cache.fetch()
         try:
-            await self._ask_for_callers()
-        except Unreachable as away:
-            fault = str(away)
-        about, status = self._about(), mesh.status()
-        facts = {
-            "name": about.get("mesh"),
-            "meshq": about.get("meshq"),
+            await self._refresh_callers()
+        except UnavailableError as error:
+            registry_error = str(error)
+        extra_status, status = self._get_extra_status(), mesh.get_status()
+        mesh_info = {
+            "name": extra_status.get("mesh"),
+            "meshq": extra_status.get("meshq"),
             "broker": status["broker"],
-            "registry": {"stale": bool(fault) or status["registry"]["stale"], "fault": fault},
+            "registry": {"stale": bool(registry_error) or status["registry"]["stale"], "fault": registry_error},
             "queueFigures": status["queueFigures"],
         }
-        callers = (caller for known in self._callers.values() for caller in known)
-        made = state.overview(facts, mesh.pictures.picture, rows, self._rates, callers)
-        return {**made, "problems": self._problems(made)}
+        callers = (caller for service_callers in self._callers.values() for caller in service_callers)
+        overview = state.build_overview(mesh_info, mesh.registry_cache.snapshot, rows, self._rates, callers)
+        return {**overview, "problems": self._track_problems(overview)}
 
-    async def _ask_for_callers(self) -> None:
-        """Raises Unreachable. Services take turns in the order of `_callers`."""
-        known = self._mesh.pictures.picture.services
-        self._callers = {service: callers for service, callers in self._callers.items() if service in known}
-        turn = [*(service for service in known if service not in self._callers), *self._callers][:ASKED_AT_ONCE]
-        since = self._mesh.clock.mesh_ms() - RECENT_MS
-        with asking():
-            found = await asyncio.gather(*map(self._mesh.pictures.registry.callers, turn))
-        for service, callers in zip(turn, found, strict=True):
+    async def _refresh_callers(self) -> None:
+        """Raises UnavailableError. Services take turns in the order of `_callers`."""
+        services = self._mesh.registry_cache.snapshot.services
+        self._callers = {service: callers for service, callers in self._callers.items() if service in services}
+        batch = [*(service for service in services if service not in self._callers), *self._callers][
+            :MAX_CALLER_QUERIES_PER_REFRESH
+        ]
+        since_ms = self._mesh.clock.mesh_ms() - CALLER_TTL_MS
+        with translate_registry_errors():
+            results = await asyncio.gather(*map(self._mesh.registry_cache.registry.get_callers, batch))
+        for service, callers in zip(batch, results, strict=True):
             self._callers.pop(service, None)
             self._callers[service] = {
-                f"{caller}>{names.topic(service, major)}" for (major, caller), at in callers.items() if at >= since
+                f"{caller}>{names.topic_name(service, major)}"
+                for (major, caller), called_at_ms in callers.items()
+                if called_at_ms >= since_ms
             }
 
-    def _problems(self, made: Overview) -> Records:
-        now, found = self._mesh.clock.mesh_ms(), problems.find(made)
-        self._since = {each.name: self._since.get(each.name, now) for each in found}
+    def _track_problems(self, overview: Overview) -> Records:
+        now, detected = self._mesh.clock.mesh_ms(), problems.find_problems(overview)
+        self._problem_started_ms = {
+            problem.name: self._problem_started_ms.get(problem.name, now) for problem in detected
+        }
         records = {}
-        for each in found:
-            if now - self._since[each.name] >= 1000 * each.after:
-                shown = {key: value for key, value in each._asdict().items() if key not in ("name", "after")}
-                records[each.name] = {**shown, "since": timestamp(self._since[each.name])}
+        for problem in detected:
+            if now - self._problem_started_ms[problem.name] >= 1000 * problem.after:
+                record = {key: value for key, value in problem._asdict().items() if key not in ("name", "after")}
+                records[problem.name] = {**record, "since": format_unix_ms(self._problem_started_ms[problem.name])}
         return records
 
-    def _tell(self, made: Overview) -> None:
-        changes = state.changes(self._overview, made)
-        self._overview, self._at_ms = made, self._mesh.clock.mesh_ms()
-        figures = {name: tuple(topic[key] for key in HISTORY) for name, topic in made["topics"].items()}
-        self._history.append((self._at_ms, figures))
+    def _publish(self, overview: Overview) -> None:
+        changes = state.diff_overviews(self._overview, overview)
+        self._overview, self._updated_at_ms = overview, self._mesh.clock.mesh_ms()
+        sample = {name: tuple(topic[key] for key in HISTORY_FIELDS) for name, topic in overview["topics"].items()}
+        self._history.append((self._updated_at_ms, sample))
         if self._viewers:
-            self._change = _event("change", {"at": self._at_ms, "changes": changes})
+            self._change_event = _encode_event("change", {"at": self._updated_at_ms, "changes": changes})
         self._notify()
 
 
-def _event(name: str, data: Any, retry: int | None = None) -> bytes:
+def _encode_event(name: str, data: Any, retry: int | None = None) -> bytes:
     return format_sse_event(event=name, data_str=json.dumps(data, ensure_ascii=False), retry=retry)

@@ -10,40 +10,40 @@ from typing import NamedTuple
 
 from meshq.core import names
 from meshq.core.registry.instances import ServiceRecord, Snapshot
-from meshq.core.registry.load_reports import Calls, Reported, Work
-from meshq.core.registry.views import UNREADY
+from meshq.core.registry.load_reports import InboundStats, InstanceReport, OutboundStats
+from meshq.core.registry.views import NOT_READY_STATES
 
-HALF_MS = 15_000
-MOST_FAULTS = 3
+HALF_WINDOW_MS = 15_000
+MAX_ERRORS_PER_VERSION = 3
 """The most faults, and the most failures, shown for one version. Its instances usually share the same one."""
 
 
-class _Kept(NamedTuple):
-    """Three reports of one instance. `middle` replaces `first` once it is HALF_MS old."""
+class _ReportWindow(NamedTuple):
+    """Three reports of one instance. `middle` replaces `first` once it is HALF_WINDOW_MS old."""
 
-    first: Reported
-    middle: Reported
-    last: Reported
+    first: InstanceReport
+    middle: InstanceReport
+    last: InstanceReport
 
     @property
     def seconds(self) -> float:
         return (self.last.at_ms - self.first.at_ms) / 1000
 
-    def per_second(self, before: object, now: object, *counters: str) -> list[float | None]:
+    def per_second(self, before: object, after: object, *counters: str) -> list[float | None]:
         """The rate of each counter; None if there is only one report, or the process restarted in between."""
-        grown = [getattr(now, counter) - getattr(before, counter) for counter in counters]
-        known = self.seconds > 0 and min(grown) >= 0
-        return [each / self.seconds if known else None for each in grown]
+        deltas = [getattr(after, counter) - getattr(before, counter) for counter in counters]
+        is_valid = self.seconds > 0 and min(deltas) >= 0
+        return [delta / self.seconds if is_valid else None for delta in deltas]
 
 
-class Flow(NamedTuple):
+class CallRates(NamedTuple):
     """Waited calls of one service to one topic."""
 
     rate: float | None = None
     """Calls a second."""
-    late_rate: float | None = None
+    timeout_rate: float | None = None
     """Calls a second that got no answer in time."""
-    open: int = 0
+    in_flight: int = 0
     """Calls that wait for their answer now."""
 
 
@@ -60,75 +60,79 @@ class Throughput(NamedTuple):
     """The last failure of each instance that had failures recently (reports.Work)."""
 
     @property
-    def seconds(self) -> float | None:
+    def mean_seconds(self) -> float | None:
         """The mean time per message."""
         return self.busy / self.rate if self.busy is not None and self.rate else None
 
 
-class Rates:
+class RateTracker:
     def __init__(self) -> None:
-        self._kept: dict[tuple[str, str], _Kept] = {}
+        self._windows: dict[tuple[str, str], _ReportWindow] = {}
 
-    def see(self, reports: Iterable[Reported]) -> None:
-        before, self._kept = self._kept, {}
-        for each in reports:
-            known = before.get((each.service, each.instance))
-            self._kept[each.service, each.instance] = _Kept(each, each, each) if known is None else _with(known, each)
+    def on_reports(self, reports: Iterable[InstanceReport]) -> None:
+        previous, self._windows = self._windows, {}
+        for report in reports:
+            window = previous.get((report.service, report.instance))
+            self._windows[report.service, report.instance] = (
+                _ReportWindow(report, report, report) if window is None else _advance_window(window, report)
+            )
 
-    def flows(self) -> Mapping[tuple[str, str], Flow]:
+    def get_call_rates(self) -> Mapping[tuple[str, str], CallRates]:
         """By caller and topic."""
-        found: dict[tuple[str, str], Flow] = {}
-        for kept in self._kept.values():
-            for topic, now in kept.last.report.calls.items():
-                before = kept.first.report.calls.get(topic, Calls())
-                sent, late = kept.per_second(before, now, "sent", "expired")
-                so_far = found.get((kept.last.service, topic), Flow())
-                found[kept.last.service, topic] = Flow(
-                    _sum(so_far.rate, sent), _sum(so_far.late_rate, late), so_far.open + now.open
+        rates: dict[tuple[str, str], CallRates] = {}
+        for window in self._windows.values():
+            for topic, latest in window.last.report.outbound.items():
+                before = window.first.report.outbound.get(topic, OutboundStats())
+                sent, timed_out = window.per_second(before, latest, "sent", "expired")
+                total = rates.get((window.last.service, topic), CallRates())
+                rates[window.last.service, topic] = CallRates(
+                    _add_optional(total.rate, sent),
+                    _add_optional(total.timeout_rate, timed_out),
+                    total.in_flight + latest.pending,
                 )
-        return found
+        return rates
 
-    def throughputs(self, picture: Snapshot) -> Mapping[tuple[str, str], Throughput]:
+    def get_throughputs(self, snapshot: Snapshot) -> Mapping[tuple[str, str], Throughput]:
         """By topic and version of the instances."""
-        found: dict[tuple[str, str], Throughput] = {}
-        for instance in (each for service in picture.services.values() for each in service.instances):
-            kept = self._kept.get((instance.service, instance.id))
-            if kept is None:
+        throughputs: dict[tuple[str, str], Throughput] = {}
+        for instance in (member for service in snapshot.services.values() for member in service.instances):
+            window = self._windows.get((instance.service, instance.id))
+            if window is None:
                 continue
             # An instance reports a topic only after its first message of that topic.
-            served = {names.topic(instance.service, major): Work() for major in instance.majors}
+            served = {names.topic_name(instance.service, major): InboundStats() for major in instance.majors}
             version = str(instance.version)
-            for name, now in {**served, **kept.last.report.work}.items():
-                before = kept.first.report.work.get(name, Work())
-                done, failed, errors, busy = kept.per_second(before, now, "handled", "failed", "errors", "busy")
-                failed = _sum(failed, errors)
-                so_far = found.get((name, version), Throughput())
-                failures = {now.last_failure} if failed and now.last_failure else set()
-                found[name, version] = Throughput(
-                    _sum(so_far.rate, done),
-                    _sum(so_far.failed_rate, failed),
-                    _sum(so_far.busy, busy),
-                    so_far.failures | failures,
+            for topic, latest in {**served, **window.last.report.inbound}.items():
+                before = window.first.report.inbound.get(topic, InboundStats())
+                handled, failed, errors, busy = window.per_second(before, latest, "handled", "failed", "errors", "busy")
+                failed = _add_optional(failed, errors)
+                total = throughputs.get((topic, version), Throughput())
+                failures = {latest.last_failure} if failed and latest.last_failure else set()
+                throughputs[topic, version] = Throughput(
+                    _add_optional(total.rate, handled),
+                    _add_optional(total.failed_rate, failed),
+                    _add_optional(total.busy, busy),
+                    total.failures | failures,
                 )
-        return found
+        return throughputs
 
-    def faults(self, service: ServiceRecord) -> Mapping[str, list[str]]:
+    def get_not_ready_reasons(self, service: ServiceRecord) -> Mapping[str, list[str]]:
         """Version -> why its instances are not ready."""
-        found: defaultdict[str, set[str]] = defaultdict(set)
+        reasons_by_version: defaultdict[str, set[str]] = defaultdict(set)
         for instance in service.instances:
-            kept = self._kept.get((instance.service, instance.id)) if instance.state in UNREADY else None
-            if kept is not None and kept.last.report.unready is not None:
-                found[str(instance.version)].add(kept.last.report.unready.line)
-        return {version: sorted(faults)[:MOST_FAULTS] for version, faults in found.items()}
+            window = self._windows.get((instance.service, instance.id)) if instance.state in NOT_READY_STATES else None
+            if window is not None and window.last.report.unready is not None:
+                reasons_by_version[str(instance.version)].add(window.last.report.unready.reason_line)
+        return {version: sorted(reasons)[:MAX_ERRORS_PER_VERSION] for version, reasons in reasons_by_version.items()}
 
 
-def _with(known: _Kept, latest: Reported) -> _Kept:
-    if latest.at_ms == known.last.at_ms:
-        return known
-    if latest.at_ms - known.middle.at_ms >= HALF_MS:
-        return _Kept(known.middle, latest, latest)
-    return known._replace(last=latest)
+def _advance_window(window: _ReportWindow, latest: InstanceReport) -> _ReportWindow:
+    if latest.at_ms == window.last.at_ms:
+        return window
+    if latest.at_ms - window.middle.at_ms >= HALF_WINDOW_MS:
+        return _ReportWindow(window.middle, latest, latest)
+    return window._replace(last=latest)
 
 
-def _sum(one: float | None, other: float | None) -> float | None:
-    return other if one is None else one if other is None else one + other
+def _add_optional(a: float | None, b: float | None) -> float | None:
+    return b if a is None else a if b is None else a + b

@@ -6,16 +6,16 @@ from collections.abc import Iterable, Iterator, Mapping
 from hashlib import sha256
 from typing import Any, Literal, NamedTuple
 
-from meshq.core.acl.permissions import Rights
+from meshq.core.acl.permissions import UserPermissions
 from meshq.core.protocol.topology import Topology
 
 Definitions = dict[str, list[dict[str, Any]]]
 """Kind -> the objects of that kind."""
 
-OURS = "meshq"
+MESHQ_USER_TAG = "meshq"
 """The tag of users that meshq made. meshq removes no other users."""
 
-IDENTITY = {
+IDENTITY_KEYS = {
     "vhosts": ("name",),
     "users": ("name",),
     "exchanges": ("vhost", "name"),
@@ -33,12 +33,12 @@ def as_object(value: object) -> dict[str, Any]:
     return value if isinstance(value, dict) else {}
 
 
-def counts_messages(overview: Mapping[str, Any]) -> bool:
+def has_message_stats(overview: Mapping[str, Any]) -> bool:
     """Whether the broker counts published and consumed messages, according to its `/api/overview`."""
     return overview.get("rates_mode") in ("basic", "detailed") and not overview.get("disable_stats")
 
 
-def objects(topology: Topology, vhost: str) -> Definitions:
+def topology_definitions(topology: Topology, vhost: str) -> Definitions:
     exchanges = [
         {
             "name": exchange.name,
@@ -75,22 +75,24 @@ def objects(topology: Topology, vhost: str) -> Definitions:
     return {"vhosts": [{"name": vhost}], "exchanges": exchanges, "queues": queues, "bindings": bindings}
 
 
-def permissions(all_given: Iterable[Rights], vhost: str) -> Definitions:
+def permission_definitions(all_permissions: Iterable[UserPermissions], vhost: str) -> Definitions:
     """Each user is named after its service."""
-    own, topics = [], []
-    for given in all_given:
-        who = {"user": given.service, "vhost": vhost}
-        own.append({**who, "configure": given.configure, "write": given.write, "read": given.read})
-        topics += [{**who, **topic._asdict()} for topic in given.topics]
-    return {"permissions": own, "topic_permissions": topics}
+    resource_entries, topic_entries = [], []
+    for permissions in all_permissions:
+        identity = {"user": permissions.service, "vhost": vhost}
+        resource_entries.append(
+            {**identity, "configure": permissions.configure, "write": permissions.write, "read": permissions.read}
+        )
+        topic_entries += [{**identity, **topic._asdict()} for topic in permissions.topics]
+    return {"permissions": resource_entries, "topic_permissions": topic_entries}
 
 
-def user(name: str, password: str, *tags: str) -> dict[str, Any]:
+def user_definition(name: str, password: str, *tags: str) -> dict[str, Any]:
     """The salt is derived from the password, so that the output is reproducible."""
     salt = sha256(f"meshq salt\0{password}".encode()).digest()[:4]
     hashed = b64encode(salt + sha256(salt + password.encode()).digest()).decode()
     algorithm = "rabbit_password_hashing_sha256"
-    return {"name": name, "password_hash": hashed, "hashing_algorithm": algorithm, "tags": [OURS, *tags]}
+    return {"name": name, "password_hash": hashed, "hashing_algorithm": algorithm, "tags": [MESHQ_USER_TAG, *tags]}
 
 
 class Difference(NamedTuple):
@@ -101,39 +103,39 @@ class Difference(NamedTuple):
     """The desired object; the existing one if it should be removed."""
 
 
-def differences(wanted: Definitions, found: Definitions) -> Iterator[Difference]:
-    """`found` is the broker's whole state. The only removals reported are the permissions of our own users in this
+def diff_definitions(desired: Definitions, actual: Definitions) -> Iterator[Difference]:
+    """`actual` is the broker's whole state. The only removals reported are the permissions of our own users in this
     virtual host."""
-    (vhost,) = (each["name"] for each in wanted["vhosts"])
-    for kind, identity in IDENTITY.items():
-        there = {tuple(item.get(name) for name in identity): item for item in found.get(kind, ())}
-        for item in wanted[kind]:
-            has = there.pop(tuple(item[name] for name in identity), None)
-            if has is None:
+    (vhost,) = (entry["name"] for entry in desired["vhosts"])
+    for kind, identity in IDENTITY_KEYS.items():
+        unmatched = {tuple(item.get(name) for name in identity): item for item in actual.get(kind, ())}
+        for item in desired[kind]:
+            existing = unmatched.pop(tuple(item[name] for name in identity), None)
+            if existing is None:
                 yield Difference("add", kind, item)
-            elif not _same(item, has):
+            elif not _is_up_to_date(item, existing):
                 yield Difference("change", kind, item)
         if kind == "permissions":  # without them, topic permissions allow nothing
-            ours = {each["name"] for each in found.get("users", ()) if OURS in _tags(each)}
-            gone = (item for item in there.values() if item["vhost"] == vhost and item["user"] in ours)
-            yield from (Difference("remove", kind, item) for item in gone)
+            managed_users = {entry["name"] for entry in actual.get("users", ()) if MESHQ_USER_TAG in _get_tags(entry)}
+            obsolete = (item for item in unmatched.values() if item["vhost"] == vhost and item["user"] in managed_users)
+            yield from (Difference("remove", kind, item) for item in obsolete)
 
 
-def _same(wanted: dict[str, Any], found: dict[str, Any]) -> bool:
+def _is_up_to_date(desired: dict[str, Any], actual: dict[str, Any]) -> bool:
     """The broker's object may have more keys."""
-    for name, value in wanted.items():
+    for name, value in desired.items():
         if name == "tags":
-            if set(value) != set(_tags(found)):
+            if set(value) != set(_get_tags(actual)):
                 return False
         elif isinstance(value, dict):
-            if not _same(value, as_object(found.get(name))):
+            if not _is_up_to_date(value, as_object(actual.get(name))):
                 return False
-        elif found.get(name) != value:
+        elif actual.get(name) != value:
             return False
     return True
 
 
-def _tags(user: dict[str, Any]) -> list[str]:
+def _get_tags(user: dict[str, Any]) -> list[str]:
     """RabbitMQ 3.8 exports tags as one comma-separated string."""
     tags = user.get("tags") or []
     return tags.split(",") if isinstance(tags, str) else list(tags)

@@ -1,7 +1,7 @@
 """Decides what happens to a delivery before and after an attempt at the app. docs/architecture.md has the whole path of
 a call.
 
-`before_call` and `settle_call` are for waited calls, `before_work` and `settle_work` for durable messages. The receiver
+`decide_before_call` and `decide_after_call` are for waited calls, `decide_before_work` and `decide_after_work` for durable messages. The receiver
 carries out the decision in an order that loses nothing: it publishes the reply or the copy before it acknowledges the
 original.
 
@@ -12,7 +12,7 @@ instead.
 
 The circuit breaker stops durable messages to an app that fails several times in a row. While it is open, messages stay
 in their queue. After a while it lets one message at a time through (half-open): a success closes it, a failure opens it
-again for twice as long. Only `unwell` counts as a failure: no answer, or an answer that says that the app cannot work
+again for twice as long. Only `is_breaker_failure` counts as a failure: no answer, or an answer that says that the app cannot work
 now. A 500 does not count, because apps answer that to a bad message.
 
 The app handles at most one message of a key at a time, in the order of arrival; other keys proceed in parallel. A
@@ -26,337 +26,357 @@ from enum import Enum
 from typing import Generic, NamedTuple, TypeVar
 
 from meshq.core.errors import Code, Problem
-from meshq.core.http import SAFE_METHODS, Failed, Failure, HttpResponse, header
+from meshq.core.http import IDEMPOTENT_METHODS, FailureKind, HttpResponse, RequestFailure, get_header
 from meshq.core.names import Version
-from meshq.core.protocol import dead_letters as dead
-from meshq.core.protocol.message import MAX_EXCERPT, Request, can_be_left
+from meshq.core.protocol import dead_letters
+from meshq.core.protocol.message import MAX_EXCERPT_BYTES, Request, is_valid_retry_state
 from meshq.core.protocol.topology import MAX_DELAY_SECONDS
 from meshq.core.registry.route_policy import RetryPolicy
 from meshq.core.selectors import Selector
-from meshq.core.traffic.routing import MAX_MISSES
+from meshq.core.traffic.routing import MAX_SELECTOR_MISSES
 
-MOST_BROKEN = 2
+MAX_CRASHES_PER_CALL = 2
 """How many instances a waited call may break. The first instance may be at fault itself; after the second the call is
 to blame."""
 
 
-class Reason(Enum):
+class RepublishReason(Enum):
     NOT_READY = "not-ready"  # the app did not take the call, so no attempt is used up
     SELECTOR = "selector"  # this instance is outside the selector
-    REPEAT = "repeat"  # the outcome is unknown and repeating is safe: another attempt
+    RETRY = "repeat"  # the outcome is unknown and repeating is safe: another attempt
 
 
-class GiveBack(NamedTuple):
+class Republish(NamedTuple):
     """Return the call to its queue, for any instance. `request` has its attempts and misses updated."""
 
     request: Request
-    reason: Reason
+    reason: RepublishReason
 
 
-class Drop(NamedTuple):
+class DropRequest(NamedTuple):
     """No caller waits for the answer any more."""
 
 
-class Start(NamedTuple):
+class StartAttempt(NamedTuple):
     """The app gets the message."""
 
 
-START = Start()
+START_ATTEMPT = StartAttempt()
 
 
-class Done(NamedTuple):
+class Completion(NamedTuple):
     """The message was handled."""
 
-    answer: HttpResponse | Problem
+    response: HttpResponse | Problem
 
 
-class Again(NamedTuple):
+class RetryAfterDelay(NamedTuple):
     """Back to the queue after `delay` whole seconds in the broker."""
 
     request: Request
     delay: int
 
 
-class PutBack(NamedTuple):
+class Requeue(NamedTuple):
     """The app did not take the message, or could not finish. The message stays in its queue and uses up no attempt."""
 
 
-class Bury(NamedTuple):
-    """To the dead letters, for a reason of meshq.core.protocol.dead_letters. `answer` is the app's last one."""
+class SendToDeadLetters(NamedTuple):
+    """To the dead letters, for a reason of meshq.core.protocol.dead_letters. `response` is the app's last one."""
 
     reason: str
     detail: str
-    answer: HttpResponse | None = None
+    response: HttpResponse | None = None
 
     @property
     def status(self) -> int | None:
-        return None if self.answer is None else self.answer.status
+        return None if self.response is None else self.response.status
 
     @property
     def excerpt(self) -> bytes:
-        return b"" if self.answer is None else self.answer.body[:MAX_EXCERPT]
+        return b"" if self.response is None else self.response.body[:MAX_EXCERPT_BYTES]
 
 
-def safe_to_repeat(request: Request) -> bool:
+def is_safe_to_retry(request: Request) -> bool:
     """A mirrored copy is not worth a second attempt."""
     if request.mirrored:
         return False
-    return request.method in SAFE_METHODS or header(request.headers, b"idempotency-key") is not None
+    return request.method in IDEMPOTENT_METHODS or get_header(request.headers, b"idempotency-key") is not None
 
 
-def expired(left_ms: int | None) -> bool:
-    """Messages are not started after their deadline. `left_ms` is from `time_left_ms`."""
-    return left_ms is not None and left_ms <= 0
+def is_expired(remaining_ms: int | None) -> bool:
+    """Messages are not started after their deadline. `remaining_ms` is from `get_remaining_ms`."""
+    return remaining_ms is not None and remaining_ms <= 0
 
 
-def time_left_ms(request: Request, mesh_ms: int, synchronised: bool, waited_ms: int) -> int | None:
+def get_remaining_ms(request: Request, mesh_ms: int, synchronised: bool, local_wait_ms: int) -> int | None:
     """Milliseconds until the deadline; None: no deadline. This is the time left at sending minus the wait here (the
     broker's `expiration` bounds the time in the queue), or less by mesh time if both ends are synchronised. Without
-    `left_ms` only mesh time counts."""
-    left_ms, deadline_ms = request.left_ms, request.deadline_ms
-    if left_ms is None:
+    `remaining_ms` only mesh time counts."""
+    remaining_ms, deadline_ms = request.remaining_ms, request.deadline_ms
+    if remaining_ms is None:
         return None if deadline_ms is None else deadline_ms - mesh_ms
     if deadline_ms is None or not synchronised:
-        return left_ms - waited_ms
-    return min(left_ms - waited_ms, deadline_ms - mesh_ms)
+        return remaining_ms - local_wait_ms
+    return min(remaining_ms - local_wait_ms, deadline_ms - mesh_ms)
 
 
-def before_call(
-    request: Request, lost: bool, selector: Selector | None, version: Version, left_ms: int | None
-) -> Start | Drop | GiveBack | Problem:
+def decide_before_call(
+    request: Request, instance_lost: bool, selector: Selector | None, version: Version, remaining_ms: int | None
+) -> StartAttempt | DropRequest | Republish | Problem:
     """Whether a waited call may start, or what its caller is told. `lost`: an instance that may have started it was
     lost."""
-    if expired(left_ms):
-        return Drop()
-    if lost and not safe_to_repeat(request):
+    if is_expired(remaining_ms):
+        return DropRequest()
+    if instance_lost and not is_safe_to_retry(request):
         return Problem(
             Code.BAD_GATEWAY,
             f"the instance that had this {request.method} was lost before it answered, so its outcome is unknown; "
             "the mesh does not repeat it, because the app might handle it twice (an Idempotency-Key makes that safe)",
             retryable=False,
         )
-    if request.broke >= MOST_BROKEN:
-        detail = f"{request.broke} instances broke off or were lost while they had this {request.method}: no other instance gets it"
+    if request.crash_count >= MAX_CRASHES_PER_CALL:
+        detail = f"{request.crash_count} instances broke off or were lost while they had this {request.method}: no other instance gets it"
         return Problem(Code.BAD_GATEWAY, detail, retryable=False)
-    if selector is not None and not selector.admits(version):
-        if request.misses >= MAX_MISSES:
+    if selector is not None and not selector.matches(version):
+        if request.selector_misses >= MAX_SELECTOR_MISSES:
             return Problem(Code.NO_SUCH_VERSION, f"no instance that satisfies {selector.text!r} took the call")
-        return GiveBack(request._replace(misses=request.misses + 1), Reason.SELECTOR)
-    return START
+        return Republish(request._replace(selector_misses=request.selector_misses + 1), RepublishReason.SELECTOR)
+    return START_ATTEMPT
 
 
-def settle_call(request: Request, outcome: HttpResponse | Failed, attempts: int) -> HttpResponse | Problem | GiveBack:
-    """The caller's answer after an attempt, or GiveBack to try another instance. `attempts` and MOST_BROKEN both limit
+def decide_after_call(
+    request: Request, outcome: HttpResponse | RequestFailure, max_attempts: int
+) -> HttpResponse | Problem | Republish:
+    """The caller's answer after an attempt, or Republish to try another instance. `attempts` and MAX_CRASHES_PER_CALL both limit
     the attempts at a call that is safe to repeat."""
     if isinstance(outcome, HttpResponse):
         return outcome
-    failure, detail, _, begun = outcome
-    if failure is Failure.REFUSED:
-        return GiveBack(request, Reason.NOT_READY)
-    if failure is Failure.TOO_LARGE:
+    failure, detail, _, possible_starts = outcome
+    if failure is FailureKind.CONNECTION_REFUSED:
+        return Republish(request, RepublishReason.NOT_READY)
+    if failure is FailureKind.TOO_LARGE:
         return Problem(Code.BAD_GATEWAY, detail, retryable=False)
-    safe = safe_to_repeat(request)
-    broke = request.broke + begun
-    if safe and broke < MOST_BROKEN and request.attempt < attempts:
-        return GiveBack(request._replace(attempt=request.attempt + 1, broke=broke), Reason.REPEAT)
-    if failure is Failure.TIMEOUT:
-        return Problem(Code.DEADLINE, detail, retryable=safe)
-    return Problem(Code.BAD_GATEWAY, detail, retryable=safe and broke < MOST_BROKEN)
+    is_safe = is_safe_to_retry(request)
+    crash_count = request.crash_count + possible_starts
+    if is_safe and crash_count < MAX_CRASHES_PER_CALL and request.attempt < max_attempts:
+        return Republish(request._replace(attempt=request.attempt + 1, crash_count=crash_count), RepublishReason.RETRY)
+    if failure is FailureKind.TIMEOUT:
+        return Problem(Code.DEADLINE, detail, retryable=is_safe)
+    return Problem(Code.BAD_GATEWAY, detail, retryable=is_safe and crash_count < MAX_CRASHES_PER_CALL)
 
 
-def before_work(
-    request: Request, selector: Selector | None, version: Version, left_ms: int | None
-) -> Start | Again | Bury:
-    if expired(left_ms):
-        return Bury(dead.DEADLINE, f"its deadline passed {-(left_ms or 0) / 1000:g} s before it could be started")
-    if selector is not None and not selector.admits(version):
-        if request.misses >= MAX_MISSES:
-            return Bury(dead.NO_SUCH_VERSION, f"no instance that satisfies {selector.text!r} took it")
-        return Again(request._replace(misses=request.misses + 1), 0)
-    return START
+def decide_before_work(
+    request: Request, selector: Selector | None, version: Version, remaining_ms: int | None
+) -> StartAttempt | RetryAfterDelay | SendToDeadLetters:
+    if is_expired(remaining_ms):
+        return SendToDeadLetters(
+            dead_letters.DEADLINE_EXCEEDED,
+            f"its deadline passed {-(remaining_ms or 0) / 1000:g} s before it could be started",
+        )
+    if selector is not None and not selector.matches(version):
+        if request.selector_misses >= MAX_SELECTOR_MISSES:
+            return SendToDeadLetters(
+                dead_letters.NO_SUCH_VERSION, f"no instance that satisfies {selector.text!r} took it"
+            )
+        return RetryAfterDelay(request._replace(selector_misses=request.selector_misses + 1), 0)
+    return START_ATTEMPT
 
 
-def settle_work(
+def decide_after_work(
     request: Request,
-    outcome: HttpResponse | Failed,
+    outcome: HttpResponse | RequestFailure,
     retry: RetryPolicy,
     jitter: float,
     now_ms: int,
-    cut_off: bool = False,
-) -> Done | Again | PutBack | Bury:
+    shared_failure: bool = False,
+) -> Completion | RetryAfterDelay | Requeue | SendToDeadLetters:
     """Decide on a durable message. `jitter` is random, from 0 to 1; `now_ms` is for a Retry-After with a date.
-    `cut_off`: the app broke off other messages too, so this one may not be to blame, and its first such failure uses up
+    `shared_failure`: the app broke off other messages too, so this one may not be to blame, and its first such failure uses up
     no attempt."""
     if request.mirrored:
         retry = retry._replace(attempts=1)
     if isinstance(outcome, HttpResponse):
-        return _settle_answered(request, outcome, retry, jitter, now_ms)
-    if outcome.failure in (Failure.REFUSED, Failure.CANCELLED):  # the latter: this sidecar stops
-        return PutBack()
+        return _decide_after_response(request, outcome, retry, jitter, now_ms)
+    if outcome.kind in (FailureKind.CONNECTION_REFUSED, FailureKind.CANCELLED):  # the latter: this sidecar stops
+        return Requeue()
     if outcome.status is not None:  # the answer is too large to carry, but its status is known
-        decision = _settle_answered(request, HttpResponse(outcome.status, []), retry, jitter, now_ms)
-        lost = Problem(Code.BAD_GATEWAY, outcome.detail, retryable=False)
-        return Done(lost) if isinstance(decision, Done) else decision
-    if cut_off and not request.broke and retry.attempts > 1:
-        return Again(request._replace(broke=1), _delay(request, retry, jitter))
+        decision = _decide_after_response(request, HttpResponse(outcome.status, []), retry, jitter, now_ms)
+        too_large = Problem(Code.BAD_GATEWAY, outcome.detail, retryable=False)
+        return Completion(too_large) if isinstance(decision, Completion) else decision
+    if shared_failure and not request.crash_count and retry.attempts > 1:
+        return RetryAfterDelay(request._replace(crash_count=1), _backoff_seconds(request, retry, jitter))
     if request.attempt >= retry.attempts:
-        return Bury(dead.ATTEMPTS, f"{outcome.detail} (the last of {request.attempt} attempts)")
-    return Again(request._replace(attempt=request.attempt + 1), _delay(request, retry, jitter))
+        return SendToDeadLetters(
+            dead_letters.ATTEMPTS_EXHAUSTED, f"{outcome.detail} (the last of {request.attempt} attempts)"
+        )
+    return RetryAfterDelay(request._replace(attempt=request.attempt + 1), _backoff_seconds(request, retry, jitter))
 
 
-def _settle_answered(
-    request: Request, answer: HttpResponse, retry: RetryPolicy, jitter: float, now_ms: int
-) -> Done | Again | Bury:
-    if answer.status < 400:
-        return Done(answer)
-    said = (header(answer.headers, b"meshq-again") or b"").decode("latin-1")
-    if said == "no" or not (said or answer.status >= 500 or answer.status in (408, 425, 429)):
-        return Bury(dead.REJECTED, f"the app answered {answer.status}: the message is wrong", answer)
+def _decide_after_response(
+    request: Request, response: HttpResponse, retry: RetryPolicy, jitter: float, now_ms: int
+) -> Completion | RetryAfterDelay | SendToDeadLetters:
+    if response.status < 400:
+        return Completion(response)
+    retry_header = (get_header(response.headers, b"meshq-again") or b"").decode("latin-1")
+    if retry_header == "no" or not (retry_header or response.status >= 500 or response.status in (408, 425, 429)):
+        return SendToDeadLetters(
+            dead_letters.REJECTED, f"the app answered {response.status}: the message is wrong", response
+        )
     if request.attempt >= retry.attempts:
-        detail = f"the app answered {answer.status} to the last of {request.attempt} attempts"
-        return Bury(dead.ATTEMPTS, detail, answer)
-    asked = header(answer.headers, b"retry-after")
-    wait = None if asked is None else _retry_after(asked.decode("latin-1"), now_ms)
-    delay = _delay(request, retry, jitter) if wait is None else min(int(wait + 0.5), MAX_DELAY_SECONDS)
-    return Again(request._replace(attempt=request.attempt + 1, again=left_by(answer) or request.again), delay)
+        detail = f"the app answered {response.status} to the last of {request.attempt} attempts"
+        return SendToDeadLetters(dead_letters.ATTEMPTS_EXHAUSTED, detail, response)
+    retry_after = get_header(response.headers, b"retry-after")
+    wait_seconds = None if retry_after is None else _parse_retry_after(retry_after.decode("latin-1"), now_ms)
+    delay = (
+        _backoff_seconds(request, retry, jitter)
+        if wait_seconds is None
+        else min(int(wait_seconds + 0.5), MAX_DELAY_SECONDS)
+    )
+    return RetryAfterDelay(
+        request._replace(attempt=request.attempt + 1, retry_state=get_retry_state(response) or request.retry_state),
+        delay,
+    )
 
 
-def left_by(answer: HttpResponse) -> str:
+def get_retry_state(response: HttpResponse) -> str:
     """The text in `Meshq-Again` that the app leaves for the next attempt, or ""."""
-    said = (header(answer.headers, b"meshq-again") or b"").decode("latin-1")
-    return said if said != "no" and can_be_left(said) else ""
+    retry_header = (get_header(response.headers, b"meshq-again") or b"").decode("latin-1")
+    return retry_header if retry_header != "no" and is_valid_retry_state(retry_header) else ""
 
 
-MAX_RETRY_AFTER = 24 * 3600
+MAX_RETRY_AFTER_SECONDS = 24 * 3600
 """Seconds; apps cannot ask for more."""
 
 
-def _delay(request: Request, retry: RetryPolicy, jitter: float) -> int:
+def _backoff_seconds(request: Request, retry: RetryPolicy, jitter: float) -> int:
     """Seconds before the next attempt."""
     delay = retry.delays[min(request.attempt, len(retry.delays)) - 1] if retry.delays else 0.0
     # Up to 20 % of jitter, so that messages that failed together are not retried together.
     return int(min(delay * (1 + jitter / 5) + 0.5, MAX_DELAY_SECONDS))
 
 
-def _retry_after(text: str, now_ms: int) -> float | None:
+def _parse_retry_after(text: str, now_ms: int) -> float | None:
     """Seconds (RFC 9110 section 10.2.3: a number or a date); None if invalid."""
     if text.isascii() and text.isdigit():
-        return float(min(int(text[:9]), MAX_RETRY_AFTER))
+        return float(min(int(text[:9]), MAX_RETRY_AFTER_SECONDS))
     from email.utils import parsedate_to_datetime  # costs a megabyte, and is rarely needed
 
     try:
-        when = parsedate_to_datetime(text)
+        retry_at = parsedate_to_datetime(text)
     except (ValueError, OverflowError):  # the latter for a year out of range
         return None
-    if when.tzinfo is None:
-        when = when.replace(tzinfo=UTC)
-    left = (when - datetime.fromtimestamp(now_ms / 1000, UTC)).total_seconds()
-    return min(max(left, 0.0), MAX_RETRY_AFTER)
+    if retry_at.tzinfo is None:
+        retry_at = retry_at.replace(tzinfo=UTC)
+    seconds = (retry_at - datetime.fromtimestamp(now_ms / 1000, UTC)).total_seconds()
+    return min(max(seconds, 0.0), MAX_RETRY_AFTER_SECONDS)
 
 
-THRESHOLD = 10
+BREAKER_FAILURE_THRESHOLD = 10
 """Failures in a row that open the breaker."""
-FIRST_SECONDS, MOST_SECONDS = 1.0, 30.0
+INITIAL_OPEN_SECONDS, MAX_OPEN_SECONDS = 1.0, 30.0
 
 
-class Circuit(Enum):
+class CircuitState(Enum):
     CLOSED = "closed"
     OPEN = "open"
     HALF_OPEN = "half-open"
 
 
-def unwell(outcome: HttpResponse | Failed) -> bool:
+def is_breaker_failure(outcome: HttpResponse | RequestFailure) -> bool:
     if isinstance(outcome, HttpResponse):
         return outcome.status in (429, 502, 503, 504)
-    return outcome.failure not in (Failure.TOO_LARGE, Failure.CANCELLED)
+    return outcome.kind not in (FailureKind.TOO_LARGE, FailureKind.CANCELLED)
 
 
-class Breaker:
+class CircuitBreaker:
     def __init__(self) -> None:
-        self.circuit = Circuit.CLOSED
+        self.state = CircuitState.CLOSED
         self._failures = 0
-        self._seconds = FIRST_SECONDS
+        self._open_seconds = INITIAL_OPEN_SECONDS
 
-    def succeeded(self) -> bool:
+    def record_success(self) -> bool:
         """Returns whether this closed the breaker."""
         if not self._failures:
             return False
-        self._failures, self._seconds = 0, FIRST_SECONDS
-        closed, self.circuit = self.circuit is not Circuit.CLOSED, Circuit.CLOSED
+        self._failures, self._open_seconds = 0, INITIAL_OPEN_SECONDS
+        closed, self.state = self.state is not CircuitState.CLOSED, CircuitState.CLOSED
         return closed
 
-    def failed(self) -> float | None:
+    def record_failure(self) -> float | None:
         """If this failure opens the breaker, returns for how many seconds."""
         self._failures += 1
-        if self.circuit is Circuit.OPEN or (self.circuit is Circuit.CLOSED and self._failures < THRESHOLD):
+        if self.state is CircuitState.OPEN or (
+            self.state is CircuitState.CLOSED and self._failures < BREAKER_FAILURE_THRESHOLD
+        ):
             return None
-        self.circuit = Circuit.OPEN
-        seconds, self._seconds = self._seconds, min(2 * self._seconds, MOST_SECONDS)
+        self.state = CircuitState.OPEN
+        seconds, self._open_seconds = self._open_seconds, min(2 * self._open_seconds, MAX_OPEN_SECONDS)
         return seconds
 
-    def try_one(self) -> None:
+    def enter_half_open(self) -> None:
         """Go half-open, unless an earlier message has closed the breaker meanwhile."""
-        if self.circuit is Circuit.OPEN:
-            self.circuit = Circuit.HALF_OPEN
+        if self.state is CircuitState.OPEN:
+            self.state = CircuitState.HALF_OPEN
 
 
 T = TypeVar("T")
 
 
-class Lanes(Generic[T]):
+class KeyQueues(Generic[T]):
     """A queue for each key. One item per key has its turn; the others wait in order."""
 
     def __init__(self) -> None:
-        self._lanes: dict[str, deque[T]] = {}
+        self._queues: dict[str, deque[T]] = {}
 
-    def arrive(self, key: str, item: T) -> bool:
+    def enqueue(self, key: str, item: T) -> bool:
         """Returns whether the item has its turn now."""
-        lane = self._lanes.get(key)
-        if lane is None:
-            self._lanes[key] = deque()
+        queue = self._queues.get(key)
+        if queue is None:
+            self._queues[key] = deque()
             return True
-        lane.append(item)
+        queue.append(item)
         return False
 
-    def leave(self, key: str) -> T | None:
+    def release(self, key: str) -> T | None:
         """End the present turn. Returns the next item of the key, which has its turn now."""
-        lane = self._lanes[key]
-        if lane:
-            return lane.popleft()
-        del self._lanes[key]
+        queue = self._queues[key]
+        if queue:
+            return queue.popleft()
+        del self._queues[key]
         return None
 
     def clear(self) -> None:
         """Drop all items. They may refer back to this object, and the cycle would keep them in memory."""
-        self._lanes.clear()
+        self._queues.clear()
 
     def __len__(self) -> int:
         """How many keys have a turn."""
-        return len(self._lanes)
+        return len(self._queues)
 
 
-ENOUGH = 2.0
+BLOCK_THRESHOLD = 2.0
 """The total blame at which a request is kept out. A request that was alone at the app when it broke off gets 1."""
-LEAST = 0.25
+MIN_BLAME_PER_CRASH = 0.25
 """The least blame for a request that was one of many at the app."""
-KEPT_OUT_FIRST, KEPT_OUT_MOST = 5.0, 60.0
-REMEMBERED = 2 * KEPT_OUT_MOST
+INITIAL_BLOCK_SECONDS, MAX_BLOCK_SECONDS = 5.0, 60.0
+SUSPECT_TTL_SECONDS = 2 * MAX_BLOCK_SECONDS
 """Seconds after which a request is forgotten."""
-MOST_KNOWN = 1000
+MAX_SUSPECTS = 1000
 
 
 @dataclass(slots=True)
-class _Crasher:
-    times: int = 0
+class _Suspect:
+    crash_count: int = 0
     blame: float = 0.0
-    answers: int = -1
-    """`Crashers._answers` when this request last broke the app."""
-    seconds: float = KEPT_OUT_FIRST
-    until: float = 0.0
-    last: float = 0.0
+    responses_at_crash: int = -1
+    """`PoisonRequestDetector._response_count` when this request last broke the app."""
+    block_seconds: float = INITIAL_BLOCK_SECONDS
+    blocked_until: float = 0.0
+    last_crash_at: float = 0.0
 
 
-class Crashers:
+class PoisonRequestDetector:
     """Tracks requests that make the app break off every time, although it answers others.
 
     A URL that crashes its app, requested once a second, would take one instance after the other away from all callers.
@@ -364,66 +384,79 @@ class Crashers:
     nothing at all, the fault is the app's, and every request goes through."""
 
     def __init__(self) -> None:
-        self._known: OrderedDict[Hashable, _Crasher] = OrderedDict()
-        self._answers = 0
-        self._answers_before = -1
+        self._suspects: OrderedDict[Hashable, _Suspect] = OrderedDict()
+        self._response_count = 0
+        self._responses_at_last_crash = -1
         """The number of answers at the last break."""
 
-    def any(self, now: float) -> bool:
+    def has_recent_crash(self, now: float) -> bool:
         """Whether the app broke off recently."""
-        while self._known and next(iter(self._known.values())).last < now - REMEMBERED:
-            self._known.popitem(last=False)
-        return bool(self._known)
+        while self._suspects and next(iter(self._suspects.values())).last_crash_at < now - SUSPECT_TTL_SECONDS:
+            self._suspects.popitem(last=False)
+        return bool(self._suspects)
 
-    def answered(self, request: Request) -> None:
-        self._answers += 1
-        if self._known:
-            for which in _which(request):
-                self._known.pop(which, None)
+    def record_response(self, request: Request) -> None:
+        self._response_count += 1
+        if self._suspects:
+            for fingerprint in _fingerprints(request):
+                self._suspects.pop(fingerprint, None)
 
-    def suspicion(self, request: Request) -> int:
+    def get_crash_count(self, request: Request) -> int:
         """How often the app broke off with this request since it last answered it."""
-        return max((found.times for found in map(self._known.get, _which(request)) if found), default=0)
+        return max(
+            (suspect.crash_count for suspect in map(self._suspects.get, _fingerprints(request)) if suspect), default=0
+        )
 
     @property
-    def unproved(self) -> bool:
+    def is_app_suspect(self) -> bool:
         """The app has answered nothing since the last break, so it may be at fault itself."""
-        return self._answers == self._answers_before
+        return self._response_count == self._responses_at_last_crash
 
-    def broke(self, request: Request, there: int, now: float) -> float | None:
-        """The app broke off with `there` requests in flight. Returns the seconds for which this one is kept out, or
+    def record_crash(self, request: Request, in_flight: int, now: float) -> float | None:
+        """The app broke off with `in_flight` requests in flight. Returns the seconds for which this one is kept out, or
         None."""
-        self._answers_before = self._answers
-        for which in _which(request):
-            found = self._known.setdefault(which, _Crasher())
-            found.times += 1
-            found.last = now
-            self._known.move_to_end(which)
-            if found.answers != self._answers:
-                found.answers = self._answers
-                found.blame += max(1 / there, LEAST)
-            if found.blame >= ENOUGH:
-                found.seconds, found.until = min(2 * found.seconds, KEPT_OUT_MOST), now + found.seconds
-        while len(self._known) > MOST_KNOWN:
-            self._known.popitem(last=False)
+        self._responses_at_last_crash = self._response_count
+        for fingerprint in _fingerprints(request):
+            suspect = self._suspects.setdefault(fingerprint, _Suspect())
+            suspect.crash_count += 1
+            suspect.last_crash_at = now
+            self._suspects.move_to_end(fingerprint)
+            if suspect.responses_at_crash != self._response_count:
+                suspect.responses_at_crash = self._response_count
+                suspect.blame += max(1 / in_flight, MIN_BLAME_PER_CRASH)
+            if suspect.blame >= BLOCK_THRESHOLD:
+                suspect.block_seconds, suspect.blocked_until = (
+                    min(2 * suspect.block_seconds, MAX_BLOCK_SECONDS),
+                    now + suspect.block_seconds,
+                )
+        while len(self._suspects) > MAX_SUSPECTS:
+            self._suspects.popitem(last=False)
         return max(
-            (found.until - now for found in map(self._known.get, _which(request)) if found and found.until),
+            (
+                suspect.blocked_until - now
+                for suspect in map(self._suspects.get, _fingerprints(request))
+                if suspect and suspect.blocked_until
+            ),
             default=None,
         )
 
-    def keeps_out(self, request: Request, now: float) -> str:
+    def get_block_reason(self, request: Request, now: float) -> str:
         """Why the app does not get the request, or "". Once the ban has expired, only a request that broke no other
         instance is tried."""
-        for found in map(self._known.get, _which(request)):
-            if found is not None and found.blame >= ENOUGH and (now < found.until or request.broke):
+        for suspect in map(self._suspects.get, _fingerprints(request)):
+            if (
+                suspect is not None
+                and suspect.blame >= BLOCK_THRESHOLD
+                and (now < suspect.blocked_until or request.crash_count)
+            ):
                 return (
-                    f"the app broke off each of the {found.times} times that it got this {request.method}, and answers others: "
-                    f"the sidecar tries again in {max(1, round(found.until - now))} s"
+                    f"the app broke off each of the {suspect.crash_count} times that it got this {request.method}, and answers others: "
+                    f"the sidecar tries again in {max(1, round(suspect.blocked_until - now))} s"
                 )
         return ""
 
 
-def _which(request: Request) -> tuple[Hashable, ...]:
+def _fingerprints(request: Request) -> tuple[Hashable, ...]:
     """The path, and the exact request: the query or the body may be to blame."""
     path = request.target.partition(b"?")[0]
     return (request.method, path), (request.method, request.target, hash(request.body))

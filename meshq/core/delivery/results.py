@@ -8,105 +8,114 @@ import re
 from hashlib import blake2b
 from hmac import compare_digest
 
-from meshq.core.delivery.decisions import Bury
-from meshq.core.errors import TABLE, Code, Problem
-from meshq.core.http import HttpResponse, carry_response, error_code, header
-from meshq.core.protocol import dead_letters as dead
+from meshq.core.delivery.decisions import SendToDeadLetters
+from meshq.core.errors import CODE_INFO, Code, Problem
+from meshq.core.http import HttpResponse, filter_response_headers, get_error_code, get_header
+from meshq.core.protocol import dead_letters
 from meshq.core.protocol.call import as_response
-from meshq.core.protocol.message import Fault, Request, Response, encode_fault, encode_response, is_trace_list
+from meshq.core.protocol.message import (
+    ErrorReply,
+    Request,
+    Response,
+    encode_error_reply,
+    encode_response,
+    is_valid_trace_list,
+)
 
-_CODES = {
-    dead.DEADLINE: Code.DEADLINE,
-    dead.NO_SUCH_VERSION: Code.NO_SUCH_VERSION,
-    dead.KEY_REUSED: Code.KEY_REUSED,
-    dead.TOO_LARGE: Code.TOO_LARGE,
-    dead.DENIED: Code.DENIED,
+_CODES_BY_REASON = {
+    dead_letters.DEADLINE_EXCEEDED: Code.DEADLINE,
+    dead_letters.NO_SUCH_VERSION: Code.NO_SUCH_VERSION,
+    dead_letters.KEY_REUSED: Code.KEY_REUSED,
+    dead_letters.TOO_LARGE: Code.TOO_LARGE,
+    dead_letters.DENIED: Code.DENIED,
 }
 """Reason -> the error code if the app gave no answer. Other reasons are `bad-gateway`."""
 
 
-def failed(request: Request, why: Bury, served_by: str) -> bytes:
+def encode_failed_result(request: Request, decision: SendToDeadLetters, served_by: str) -> bytes:
     """The result of a failed call, with the app's last answer if there was one."""
-    problem = Problem(_CODES.get(why.reason, Code.BAD_GATEWAY), why.detail, retryable=False)
-    return done(request, why.answer or problem, served_by, why.reason)
+    problem = Problem(_CODES_BY_REASON.get(decision.reason, Code.BAD_GATEWAY), decision.detail, retryable=False)
+    return encode_result(request, decision.response or problem, served_by, decision.reason)
 
 
-def done(request: Request, answer: HttpResponse | Problem, served_by: str, reason: str = "") -> bytes:
+def encode_result(request: Request, response: HttpResponse | Problem, served_by: str, reason: str = "") -> bytes:
     """The result as a record. `reason`: why the call became a dead letter, if it did."""
-    outcome = (reason, request.callback, *_trace_headers(request))
-    if isinstance(answer, Problem):
-        retryable = TABLE[answer.code].retryable if answer.retryable is None else answer.retryable
-        return encode_fault(Fault(request.id, answer.code, answer.detail, retryable, served_by, *outcome))
-    headers = carry_response(answer.headers, request.method == "HEAD" or answer.status == 304)
-    response = Response(request.id, answer.status, headers, answer.body, served_by, request.attempt, *outcome)
-    return encode_response(response)
+    result_fields = (reason, request.callback, *_trace_headers(request))
+    if isinstance(response, Problem):
+        retryable = CODE_INFO[response.code].retryable if response.retryable is None else response.retryable
+        return encode_error_reply(
+            ErrorReply(request.id, response.code, response.detail, retryable, served_by, *result_fields)
+        )
+    headers = filter_response_headers(response.headers, request.method == "HEAD" or response.status == 304)
+    record = Response(request.id, response.status, headers, response.body, served_by, request.attempt, *result_fields)
+    return encode_response(record)
 
 
 def _trace_headers(request: Request) -> tuple[str, str, str]:
     """The request's `traceparent`, `tracestate` and `baggage`, each "" if it would make the result undecodable."""
 
-    def for_callback(wanted: bytes) -> str:
-        text = b",".join([value for name, value in request.headers if name.lower() == wanted]).decode("latin-1")
-        return text if is_trace_list(text) else ""
+    def join_values(header_name: bytes) -> str:
+        text = b",".join([value for name, value in request.headers if name.lower() == header_name]).decode("latin-1")
+        return text if is_valid_trace_list(text) else ""
 
-    trace = (header(request.headers, b"traceparent") or b"").decode("latin-1")
+    trace = (get_header(request.headers, b"traceparent") or b"").decode("latin-1")
     if not re.fullmatch("[!-~]{0,200}", trace):
         trace = ""
-    return (trace, for_callback(b"tracestate"), for_callback(b"baggage")) if request.callback else (trace, "", "")
+    return (trace, join_values(b"tracestate"), join_values(b"baggage")) if request.callback else (trace, "", "")
 
 
 CANCELLED = "cancelled"
 """The reason of a call that was cancelled before its start; the others are in meshq.core.protocol.dead_letters."""
 
-_OF_THE_BODY = (b"content-type", b"content-encoding")
+_CONTENT_HEADERS = (b"content-type", b"content-encoding")
 
 
-def as_result(message: Response | Fault, method: str) -> HttpResponse:
+def as_result_response(message: Response | ErrorReply, method: str) -> HttpResponse:
     """The result as an answer for the caller's app, with fields that say whether the call is done or failed."""
     response = as_response(message, method)
-    response.headers.append((b"Meshq-Request-Status", b"failed" if message.failed else b"done"))
-    if message.failed:
-        response.headers.append((b"Meshq-Request-Reason", message.failed.encode()))
+    response.headers.append((b"Meshq-Request-Status", b"failed" if message.failure_reason else b"done"))
+    if message.failure_reason:
+        response.headers.append((b"Meshq-Request-Reason", message.failure_reason.encode()))
     return response
 
 
-def as_callback(message: Response | Fault, called: str, accepted_ms: int) -> Request:
-    """The request that posts the result to the caller's app. `called` is the called service."""
-    answer = as_result(message, "POST")
+def as_callback_request(message: Response | ErrorReply, callee: str, accepted_ms: int) -> Request:
+    """The request that posts the result to the caller's app. `callee` is the called service."""
+    response = as_result_response(message, "POST")
     headers = [(b"Host", b"localhost")]
-    headers += [field for field in answer.headers if field[0].lower() in _OF_THE_BODY]
-    headers += [field for field in answer.headers if field[0].lower().startswith(b"meshq-request-")]
-    if error := error_code(answer):
+    headers += [pair for pair in response.headers if pair[0].lower() in _CONTENT_HEADERS]
+    headers += [pair for pair in response.headers if pair[0].lower().startswith(b"meshq-request-")]
+    if error := get_error_code(response):
         headers.append((b"Meshq-Request-Error", error.encode()))
-    headers += [(b"Meshq-Request-Id", message.id.encode()), (b"Meshq-Request-Code", b"%d" % answer.status)]
-    trace = {b"traceparent": message.trace, b"tracestate": message.tracestate, b"baggage": message.baggage}
+    headers += [(b"Meshq-Request-Id", message.id.encode()), (b"Meshq-Request-Code", b"%d" % response.status)]
+    trace = {b"traceparent": message.traceparent, b"tracestate": message.tracestate, b"baggage": message.baggage}
     headers += [(name, value.encode()) for name, value in trace.items() if value]
     # Every delivery has the same id, so that the app can detect duplicates. A failure has another id, because a replay
     # may still succeed.
-    ident = f"{message.id[:55]}-{'failed' if message.failed else 'callback'}"
-    return Request(ident, "POST", message.callback, headers, answer.body, called, accepted_ms=accepted_ms)
+    callback_id = f"{message.id[:55]}-{'failed' if message.failure_reason else 'callback'}"
+    return Request(callback_id, "POST", message.callback, headers, response.body, callee, accepted_ms=accepted_ms)
 
 
-def service_of(message: Response | Fault) -> str:
+def get_serving_service(message: Response | ErrorReply) -> str:
     """The service that claims to have served this, or ""."""
     return message.served_by.partition("/")[0]
 
 
-CODE_BYTES = 8
+MAC_BYTES = 8
 """Guessing a code takes 2^63 results on average, each sent over the broker."""
 
 
-def make_id(secret: bytes, random: bytes, called: str, callback: bytes) -> str:
-    """`secret` has at most 64 bytes, `random` 16. `called` is a service; `callback` may be b""."""
-    begin = random.hex()
-    return begin + _code(secret, begin, called, callback)
+def make_call_id(secret: bytes, random: bytes, callee: str, callback: bytes) -> str:
+    """`secret` has at most 64 bytes, `random` 16. `callee` is a service; `callback` may be b""."""
+    nonce = random.hex()
+    return nonce + _compute_mac(secret, nonce, callee, callback)
 
 
-def asked_for(secret: bytes, ident: str, called: str, callback: bytes) -> bool:
+def verify_call_id(secret: bytes, call_id: str, callee: str, callback: bytes) -> bool:
     """Whether the owner of `secret` made a call with this id, service and callback."""
-    return compare_digest(ident[32:].encode(), _code(secret, ident[:32], called, callback).encode())
+    return compare_digest(call_id[32:].encode(), _compute_mac(secret, call_id[:32], callee, callback).encode())
 
 
-def _code(secret: bytes, begin: str, called: str, callback: bytes) -> str:
-    signed = b"%b %b %b" % (begin.encode(), called.encode(), callback)  # none of them has a space in it
-    return blake2b(signed, digest_size=CODE_BYTES, key=secret).hexdigest()
+def _compute_mac(secret: bytes, nonce: str, callee: str, callback: bytes) -> str:
+    signed = b"%b %b %b" % (nonce.encode(), callee.encode(), callback)  # none of them has a space in it
+    return blake2b(signed, digest_size=MAC_BYTES, key=secret).hexdigest()

@@ -11,47 +11,51 @@ BROKER_CONNECTIONS, BROKER_CHANNELS = 2, 7
 to these."""
 
 
-class Health(Enum):
+class CheckStatus(Enum):
     GOOD = "√"
     WARNING = "‼"
     BAD = "×"
 
 
-SOON = timedelta(days=30)
+EXPIRY_WARNING_PERIOD = timedelta(days=30)
 """A certificate gets a warning this long before it expires."""
 
 
 class Finding(NamedTuple):
-    health: Health
-    what: str
+    status: CheckStatus
+    message: str
     hint: str = ""
     """What to do about it."""
 
 
-def good(what: str) -> Finding:
-    return Finding(Health.GOOD, what)
+def good_finding(message: str) -> Finding:
+    return Finding(CheckStatus.GOOD, message)
 
 
-def unless(fault: object, well: str, otherwise: Finding) -> Finding:
-    return otherwise if fault else good(well)
+def check_that(problem: object, ok_message: str, failure: Finding) -> Finding:
+    return failure if problem else good_finding(ok_message)
 
 
-def lasting(certificates: str, authority: str, end: datetime, now: datetime, hint: str) -> Finding:
-    """`authority` names the certificate that expires at `end`: a CA's, or the `certificates` themselves."""
-    ends = Finding(Health.BAD if end < now else Health.WARNING, f"{authority} ends on {end:%Y-%m-%d}", hint)
-    return unless(end < now + SOON, f"{certificates} good until {end:%Y-%m-%d}", ends)
+def check_expiry(certificates: str, authority: str, not_after: datetime, now: datetime, hint: str) -> Finding:
+    """`authority` names the certificate that expires at `not_after`: a CA's, or the `certificates` themselves."""
+    expiring = Finding(
+        CheckStatus.BAD if not_after < now else CheckStatus.WARNING, f"{authority} ends on {not_after:%Y-%m-%d}", hint
+    )
+    return check_that(
+        not_after < now + EXPIRY_WARNING_PERIOD, f"{certificates} good until {not_after:%Y-%m-%d}", expiring
+    )
 
 
-def is_late(begin: datetime, end: datetime, now: datetime) -> bool:
+def is_renewal_overdue(not_before: datetime, not_after: datetime, now: datetime) -> bool:
     """Whether the certificate's renewal is overdue. Automatic renewal happens when a third of its life is left."""
-    return end - now < min(SOON, (end - begin) / 4)
+    return not_after - now < min(EXPIRY_WARNING_PERIOD, (not_after - not_before) / 4)
 
 
-def numbers_of(version: str) -> tuple[int, ...]:
+def parse_major_minor(version: str) -> tuple[int, ...]:
     """The first two numbers of the version."""
     return tuple(int(number) for number in re.findall(r"\d+", version)[:2])
 
 
-def some(names: Iterable[str], most: int = 3) -> str:
-    every = list(names)
-    return ", ".join(every[:most]) + (f" and {len(every) - most} more" if len(every) > most else "")
+def abbreviate_list(names: Iterable[str], max_items: int = 3) -> str:
+    items = list(names)
+    return ", ".join(items[:max_items]) + (f" and {len(items) - max_items} more" if len(items) > max_items else "")

@@ -1,7 +1,7 @@
 """One instance's record of its latest messages: when it sent them, how each attempt at its app went, and their outcome.
 `meshq trace` merges the entries of all instances for one message.
 
-Every call makes two entries, so an entry is a plain tuple of existing values, and becomes a `Sent` or `Tried` only when
+Every call makes two entries, so an entry is a plain tuple of existing values, and becomes a `SendEntry` or `AttemptEntry` only when
 it is read. Failures are kept separately: they are looked up most, and thousands of successes must not push them out."""
 
 import re
@@ -10,42 +10,49 @@ from collections.abc import Callable, Iterator
 from itertools import chain, islice
 from typing import Any, NamedTuple
 
-from meshq.core.delivery.decisions import Again, Bury, Done, Drop, GiveBack, PutBack
+from meshq.core.delivery.decisions import (
+    Completion,
+    DropRequest,
+    Republish,
+    Requeue,
+    RetryAfterDelay,
+    SendToDeadLetters,
+)
 from meshq.core.errors import Problem
-from meshq.core.http import Failed, HttpResponse
+from meshq.core.http import HttpResponse, RequestFailure
 from meshq.core.protocol.message import Request
 
-MOST_BYTES = 16 * 2**20
-LARGEST = 800
+MAX_JOURNAL_BYTES = 16 * 2**20
+MAX_ENTRY_BYTES = 800
 """Bytes of one entry with a path of LONGEST_PATH and an id of 64 characters."""
-LONGEST_PATH = 200
-MOST = MOST_BYTES // LARGEST // 5
+MAX_PATH_BYTES = 200
+MAX_ENTRIES = MAX_JOURNAL_BYTES // MAX_ENTRY_BYTES // 5
 """Entries of each of the five kinds."""
-SHORTEST_ID = 12
+MIN_ID_PREFIX_LENGTH = 12
 """The shortest prefix that finds an id. With fewer characters the messages of others could be found by guessing."""
-_RANDOM = re.compile(r"[0-9a-f]{32}")
+_GENERATED_ID = re.compile(r"[0-9a-f]{32}")
 """The beginning of every id that meshq makes."""
-LOOKED_AT = 500
+SCAN_BATCH_SIZE = 500
 
-THEN = {
+DECISION_NAMES = {
     HttpResponse: "answered",
-    Done: "done",
-    Again: "again",
-    Bury: "dead",
-    PutBack: "put-back",
-    GiveBack: "put-back",
+    Completion: "done",
+    RetryAfterDelay: "again",
+    SendToDeadLetters: "dead",
+    Requeue: "put-back",
+    Republish: "put-back",
     Problem: "refused",
-    Drop: "expired",
+    DropRequest: "expired",
 }
 """The name of each decision that follows or replaces an attempt."""
 
 
-class Sent(NamedTuple):
+class SendEntry(NamedTuple):
     """A call or an event of this app. Times are seconds of the monotonic clock."""
 
     id: str
-    at: float
-    until: float
+    started_at: float
+    ended_at: float
     """When the sender got an answer or a receipt."""
     topic: str
     code: str
@@ -56,176 +63,208 @@ class Sent(NamedTuple):
     """Seconds before the delivery; None: a waited call."""
 
 
-class Tried(NamedTuple):
+class AttemptEntry(NamedTuple):
     """An attempt at this app, or a decision made without an attempt."""
 
     id: str
     sent_ms: int | None
     """When the message was first sent, in mesh time."""
-    fetched: float
+    fetched_at: float
     """When this instance got the message from its queue."""
-    at: float
-    until: float
+    started_at: float
+    ended_at: float
     topic: str
     attempt: int
     replays: int
     code: int | str | None
     """The app's status, or the kind of failure (http.Failure); None: the app was not called."""
-    then: type
+    decision: type
     """A key of THEN."""
     delay: int
     """Seconds until the next attempt."""
 
 
-class Fact(NamedTuple):
+class EventEntry(NamedTuple):
     """Something else that happened to a message."""
 
     id: str
     at: float
-    what: str
+    kind: str
     topic: str
     detail: str
 
 
-def sent_ms(request: Request) -> int | None:
+def get_sent_ms(request: Request) -> int | None:
     """When the request was first sent, in mesh time; None if it does not say."""
     if request.accepted_ms is not None:
         return request.accepted_ms
-    if request.deadline_ms is None or request.left_ms is None:
+    if request.deadline_ms is None or request.remaining_ms is None:
         return None
-    return request.deadline_ms - request.left_ms
+    return request.deadline_ms - request.remaining_ms
 
 
-def is_meant(ident: str, asked: str) -> bool:
-    """Whether `asked` is the id `ident`, or a prefix of it. Prefixes match only ids that meshq made, because other
+def matches_id(message_id: str, id_or_prefix: str) -> bool:
+    """Whether `id_or_prefix` is the id `message_id`, or a prefix of it. Prefixes match only ids that meshq made, because other
     publishers' ids could be guessed. A callback's id begins with the id of its call, so a prefix finds both."""
-    if ident == asked:
+    if message_id == id_or_prefix:
         return True
-    return len(asked) >= SHORTEST_ID and ident.startswith(asked) and _RANDOM.match(ident) is not None
+    return (
+        len(id_or_prefix) >= MIN_ID_PREFIX_LENGTH
+        and message_id.startswith(id_or_prefix)
+        and _GENERATED_ID.match(message_id) is not None
+    )
 
 
-Listener = Callable[[Sent | Tried, Request | None, HttpResponse | Failed | None], None]
+JournalListener = Callable[[SendEntry | AttemptEntry, Request | None, HttpResponse | RequestFailure | None], None]
 """Gets each entry and, for an attempt, also the request and its outcome."""
 
 
-When = Callable[[float], int]
+MeshTimeConverter = Callable[[float], int]
 """Converts monotonic time to mesh time."""
 
 
-def in_mesh_time(now: float, now_ms: int) -> When:
+def make_mesh_time_converter(now: float, now_ms: int) -> MeshTimeConverter:
     return lambda at: int(now_ms - (now - at) * 1000)
 
 
 class Journal:
     def __init__(self) -> None:
-        self._answered: deque[tuple[Any, ...]] = deque(maxlen=MOST)
+        self._successful_calls: deque[tuple[Any, ...]] = deque(maxlen=MAX_ENTRIES)
         """Waited calls that succeeded."""
-        self._sent: deque[tuple[Any, ...]] = deque(maxlen=MOST)
+        self._other_sends: deque[tuple[Any, ...]] = deque(maxlen=MAX_ENTRIES)
         """Durable messages, and waited calls that failed."""
-        self._handled: deque[tuple[Any, ...]] = deque(maxlen=MOST)
-        self._failed: deque[tuple[Any, ...]] = deque(maxlen=MOST)
-        self._facts: deque[Fact] = deque(maxlen=MOST)
-        self.listeners: list[Listener] = []
+        self._successful_attempts: deque[tuple[Any, ...]] = deque(maxlen=MAX_ENTRIES)
+        self._failed_attempts: deque[tuple[Any, ...]] = deque(maxlen=MAX_ENTRIES)
+        self._events: deque[EventEntry] = deque(maxlen=MAX_ENTRIES)
+        self.listeners: list[JournalListener] = []
         """The access log, if one is written, and open taps."""
 
-    def sent(
-        self, ident: str, at: float, until: float, topic: str, code: str, method: str, path: bytes, delay: int | None
+    def record_send(
+        self,
+        message_id: str,
+        started_at: float,
+        ended_at: float,
+        topic: str,
+        code: str,
+        method: str,
+        path: bytes,
+        delay: int | None,
     ) -> None:
         """The arguments are the fields of Sent. Failure codes sort from "4" on, because letters come after digits."""
-        entries = self._answered if code < "4" and delay is None else self._sent
-        entry = ident, at, until, topic, code, method, path[:LONGEST_PATH], delay
+        entries = self._successful_calls if code < "4" and delay is None else self._other_sends
+        entry = message_id, started_at, ended_at, topic, code, method, path[:MAX_PATH_BYTES], delay
         entries.append(entry)
         if self.listeners:
-            self._tell(Sent(*entry), None, None)
+            self._notify(SendEntry(*entry), None, None)
 
-    def tried(
+    def record_attempt(
         self,
         request: Request,
         topic: str,
-        fetched: float,
-        at: float,
-        until: float,
-        outcome: HttpResponse | Failed | None,
+        fetched_at: float,
+        started_at: float,
+        ended_at: float,
+        outcome: HttpResponse | RequestFailure | None,
         decision: object,
     ) -> None:
         kind = type(decision)
         if isinstance(outcome, HttpResponse):
             code: int | str | None = outcome.status
-            entries = self._handled if outcome.status < 400 else self._failed
+            entries = self._successful_attempts if outcome.status < 400 else self._failed_attempts
         else:
-            code = None if outcome is None else outcome.failure.value
-            entries = self._failed
-        delay = decision.delay if isinstance(decision, Again) else 0
-        ident, attempt, replays = request.id, request.attempt, request.replays
-        entry = ident, sent_ms(request), fetched, at, until, topic, attempt, replays, code, kind, delay
+            code = None if outcome is None else outcome.kind.value
+            entries = self._failed_attempts
+        delay = decision.delay if isinstance(decision, RetryAfterDelay) else 0
+        message_id, attempt, replays = request.id, request.attempt, request.replays
+        entry = (
+            message_id,
+            get_sent_ms(request),
+            fetched_at,
+            started_at,
+            ended_at,
+            topic,
+            attempt,
+            replays,
+            code,
+            kind,
+            delay,
+        )
         entries.append(entry)
         if self.listeners:
-            self._tell(Tried(*entry), request, outcome)
+            self._notify(AttemptEntry(*entry), request, outcome)
 
-    def _tell(self, entry: Sent | Tried, request: Request | None, outcome: HttpResponse | Failed | None) -> None:
+    def _notify(
+        self, entry: SendEntry | AttemptEntry, request: Request | None, outcome: HttpResponse | RequestFailure | None
+    ) -> None:
         for listener in tuple(self.listeners):  # a listener may remove itself
             listener(entry, request, outcome)
 
-    def fact(self, ident: str, at: float, what: str, topic: str, detail: str) -> None:
-        self._facts.append(Fact(ident, at, what, topic, detail))
+    def record_event(self, message_id: str, at: float, kind: str, topic: str, detail: str) -> None:
+        self._events.append(EventEntry(message_id, at, kind, topic, detail))
 
-    def steps(self, ident: str, now: float, now_ms: int) -> Iterator[dict[str, Any]]:
-        """The entries of a message, as JSON with times in Unix milliseconds. `ident`: see `is_meant`. `now` is
+    def find_steps(self, message_id: str, now: float, now_ms: int) -> Iterator[dict[str, Any]]:
+        """The entries of a message, as JSON with times in Unix milliseconds. `message_id`: see `matches_id`. `now` is
         monotonic time, `now_ms` mesh time."""
-        return chain.from_iterable(self.look(ident, in_mesh_time(now, now_ms)))
+        return chain.from_iterable(self.scan_steps(message_id, make_mesh_time_converter(now, now_ms)))
 
-    def look(self, ident: str, when: When) -> Iterator[list[dict[str, Any]]]:
-        """Like `steps`, but yields a list per LOOKED_AT entries, so that the event loop can run in between."""
-        kinds: tuple[tuple[deque[Any], Callable[[Any, When], dict[str, Any]]], ...] = (
-            (self._answered, _sent),
-            (self._sent, _sent),
-            (self._handled, _tried),
-            (self._failed, _tried),
-            (self._facts, _fact),
+    def scan_steps(self, message_id: str, to_mesh_ms: MeshTimeConverter) -> Iterator[list[dict[str, Any]]]:
+        """Like `find_steps`, but yields a list per SCAN_BATCH_SIZE entries, so that the event loop can run in between."""
+        kinds: tuple[tuple[deque[Any], Callable[[Any, MeshTimeConverter], dict[str, Any]]], ...] = (
+            (self._successful_calls, _send_as_json),
+            (self._other_sends, _send_as_json),
+            (self._successful_attempts, _attempt_as_json),
+            (self._failed_attempts, _attempt_as_json),
+            (self._events, _event_as_json),
         )
-        for entries, told in kinds:
-            left = iter(tuple(entries))  # a copy, because entries are added between yields
-            while some := list(islice(left, LOOKED_AT)):
-                yield [told(entry, when) for entry in some if is_meant(entry[0], ident)]
+        for entries, to_json in kinds:
+            remaining = iter(tuple(entries))  # a copy, because entries are added between yields
+            while batch := list(islice(remaining, SCAN_BATCH_SIZE)):
+                yield [to_json(entry, to_mesh_ms) for entry in batch if matches_id(entry[0], message_id)]
 
 
-def shown_request(method: str, target: bytes) -> str:
+def format_request(method: str, target: bytes) -> str:
     """`GET /orders/7`, without the query."""
     return f"{method} {target.partition(b'?')[0].decode('latin-1')}".strip()
 
 
-def _sent(entry: tuple[Any, ...], when: When) -> dict[str, Any]:
-    sent = Sent(*entry)
+def _send_as_json(entry: tuple[Any, ...], to_mesh_ms: MeshTimeConverter) -> dict[str, Any]:
+    send = SendEntry(*entry)
     return {
-        "id": sent.id,
+        "id": send.id,
         "step": "sent",
-        "at": when(sent.at),
-        "seconds": round(sent.until - sent.at, 6),
-        "topic": sent.topic,
-        "code": sent.code,
-        "request": shown_request(sent.method, sent.path),
-        "durable": sent.delay is not None,
-        "dueAt": when(sent.until + (sent.delay or 0)),
+        "at": to_mesh_ms(send.started_at),
+        "seconds": round(send.ended_at - send.started_at, 6),
+        "topic": send.topic,
+        "code": send.code,
+        "request": format_request(send.method, send.path),
+        "durable": send.delay is not None,
+        "dueAt": to_mesh_ms(send.ended_at + (send.delay or 0)),
     }
 
 
-def _tried(entry: tuple[Any, ...], when: When) -> dict[str, Any]:
-    tried = Tried(*entry)
+def _attempt_as_json(entry: tuple[Any, ...], to_mesh_ms: MeshTimeConverter) -> dict[str, Any]:
+    attempt = AttemptEntry(*entry)
     return {
-        "id": tried.id,
+        "id": attempt.id,
         "step": "tried",
-        "at": when(tried.at),
-        "seconds": round(tried.until - tried.at, 6),
-        "topic": tried.topic,
-        "attempt": tried.attempt,
-        "replays": tried.replays,
-        "code": tried.code,
-        "then": THEN[tried.then],
-        "again": when(tried.until + tried.delay) if tried.then is Again else None,
-        "sentAt": tried.sent_ms,
-        "fetchedAt": when(tried.fetched),
+        "at": to_mesh_ms(attempt.started_at),
+        "seconds": round(attempt.ended_at - attempt.started_at, 6),
+        "topic": attempt.topic,
+        "attempt": attempt.attempt,
+        "replays": attempt.replays,
+        "code": attempt.code,
+        "then": DECISION_NAMES[attempt.decision],
+        "again": to_mesh_ms(attempt.ended_at + attempt.delay) if attempt.decision is RetryAfterDelay else None,
+        "sentAt": attempt.sent_ms,
+        "fetchedAt": to_mesh_ms(attempt.fetched_at),
     }
 
 
-def _fact(fact: Fact, when: When) -> dict[str, Any]:
-    return {"id": fact.id, "step": fact.what, "at": when(fact.at), "topic": fact.topic, "detail": fact.detail}
+def _event_as_json(event: EventEntry, to_mesh_ms: MeshTimeConverter) -> dict[str, Any]:
+    return {
+        "id": event.id,
+        "step": event.kind,
+        "at": to_mesh_ms(event.at),
+        "topic": event.topic,
+        "detail": event.detail,
+    }

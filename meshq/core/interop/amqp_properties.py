@@ -8,7 +8,7 @@ Encoded properties are a 16-bit flag word, followed by the properties whose flag
 import struct
 from collections.abc import Collection, Mapping
 
-MAX_BYTES = 128 * 1024 - 20
+MAX_PROPERTIES_BYTES = 128 * 1024 - 20
 """Properties must fit one frame. RabbitMQ closes the connection if a frame exceeds `frame_max`, 128 KiB by default."""
 DELIVERY_HEADERS = frozenset((b"x-delivery-count", b"x-acquired-count", b"x-stream-offset"))
 """Headers that the broker adds when it delivers a message."""
@@ -17,13 +17,13 @@ ROUTING_HEADERS = frozenset((b"CC", b"BCC"))
 
 _SHORT, _LONG = -1, -4
 """Variable sizes: the negated size of the length prefix. Any other size is a number of bytes."""
-_PROPERTIES = {
+_PROPERTY_SIZES = {
     "content_type": _SHORT, "content_encoding": _SHORT, "headers": _LONG, "delivery_mode": 1, "priority": 1,
     "correlation_id": _SHORT, "reply_to": _SHORT, "expiration": _SHORT, "message_id": _SHORT, "timestamp": 8,
     "type": _SHORT, "user_id": _SHORT, "app_id": _SHORT, "cluster_id": _SHORT,
 }  # fmt: skip
 """Sizes by name, in the order of the flags from the highest bit down."""
-_FLAGS = {name: 1 << (15 - index) for index, name in enumerate(_PROPERTIES)}
+_FLAGS = {name: 1 << (15 - index) for index, name in enumerate(_PROPERTY_SIZES)}
 _FIELD_TYPES = {
     tag: size
     for tags, size in ((b"V", 0), (b"tbB", 1), (b"suU", 2), (b"Iif", 4), (b"D", 5), (b"lLdT", 8), (b"SxAF", _LONG))
@@ -45,17 +45,17 @@ class AmqpProperties:
     def __init__(self, encoded: bytes) -> None:
         self._values: dict[str, bytes] = {}
         """Encoded values by property name, with their length prefixes."""
-        flags, at = int.from_bytes(encoded[:2], "big"), 2
-        for name, size in _PROPERTIES.items():
+        flags, offset = int.from_bytes(encoded[:2], "big"), 2
+        for name, size in _PROPERTY_SIZES.items():
             if flags & _FLAGS[name]:
-                start, at = at, _skip(encoded, at, size)
-                self._values[name] = encoded[start:at]
-        if at != len(encoded):
+                start, offset = offset, _skip(encoded, offset, size)
+                self._values[name] = encoded[start:offset]
+        if offset != len(encoded):
             raise ValueError("the properties do not match their flags")
 
-    def texts(self) -> dict[str, bytes]:
+    def short_strings(self) -> dict[str, bytes]:
         """Return the properties that are short strings, by name."""
-        return {name: value[1:] for name, value in self._values.items() if _PROPERTIES[name] == _SHORT}
+        return {name: value[1:] for name, value in self._values.items() if _PROPERTY_SIZES[name] == _SHORT}
 
     def header_names(self) -> set[bytes]:
         """Return the names in the header table. Raises ValueError if the table is malformed."""
@@ -70,39 +70,39 @@ class AmqpProperties:
 
     def edit_headers(self, remove: Collection[bytes], replace: Mapping[bytes, str | int] | None = None) -> None:
         """Remove some headers and set others. Raises ValueError if the table is malformed."""
-        replace, before = replace or {}, self._header_entries()
-        entries = [entry for name, entry in before if name not in remove and name not in replace]
+        replace, old_entries = replace or {}, self._header_entries()
+        entries = [entry for name, entry in old_entries if name not in remove and name not in replace]
         entries += [bytes((len(name),)) + name + _encode_value(value) for name, value in replace.items()]
         if entries:
             self._values["headers"] = _with_length(b"".join(entries))
-        elif before:
+        elif old_entries:
             self.remove("headers")
 
     def encode(self) -> bytes:
         """Return the encoded properties. Raises ValueError if they exceed MAX_BYTES."""
         flags = sum(_FLAGS[name] for name in self._values)
-        encoded = flags.to_bytes(2, "big") + b"".join(self._values.get(name, b"") for name in _PROPERTIES)
-        if len(encoded) > MAX_BYTES:
-            raise ValueError(f"the properties have {len(encoded)} bytes, and a frame holds {MAX_BYTES}")
+        encoded = flags.to_bytes(2, "big") + b"".join(self._values.get(name, b"") for name in _PROPERTY_SIZES)
+        if len(encoded) > MAX_PROPERTIES_BYTES:
+            raise ValueError(f"the properties have {len(encoded)} bytes, and a frame holds {MAX_PROPERTIES_BYTES}")
         return encoded
 
     def _header_entries(self) -> list[tuple[bytes, bytes]]:
         """Return the name and the encoded entry of each header."""
-        table, at, entries = self._values.get("headers", b""), 4, []
-        while at < len(table):
-            tag_at = _skip(table, at, _SHORT)
-            size = _FIELD_TYPES.get(table[tag_at]) if tag_at < len(table) else None
+        table, offset, entries = self._values.get("headers", b""), 4, []
+        while offset < len(table):
+            tag_offset = _skip(table, offset, _SHORT)
+            size = _FIELD_TYPES.get(table[tag_offset]) if tag_offset < len(table) else None
             if size is None:
                 raise ValueError("a header has an unknown field type")
-            end = _skip(table, tag_at + 1, size)
-            entries.append((table[at + 1 : tag_at], table[at:end]))
-            at = end
+            end = _skip(table, tag_offset + 1, size)
+            entries.append((table[offset + 1 : tag_offset], table[offset:end]))
+            offset = end
         return entries
 
 
-def _skip(data: bytes, at: int, size: int) -> int:
-    """Return the end of the value that starts at `at`."""
-    end = at + size if size >= 0 else at - size + int.from_bytes(data[at : at - size], "big")
+def _skip(data: bytes, offset: int, size: int) -> int:
+    """Return the end of the value that starts at `offset`."""
+    end = offset + size if size >= 0 else offset - size + int.from_bytes(data[offset : offset - size], "big")
     if end > len(data):
         raise ValueError("the properties are truncated")
     return end

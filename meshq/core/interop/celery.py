@@ -10,169 +10,181 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
 
-from meshq.core.errors import Code, refuse
-from meshq.core.http import Headers, HttpResponse, error_code, header
-from meshq.core.interop.amqp_mapping import CORRELATION, Lacking
-from meshq.core.protocol.message import MAX_EXCERPT, Request, is_id
+from meshq.core.errors import Code, problem_error
+from meshq.core.http import Headers, HttpResponse, get_error_code, get_header
+from meshq.core.interop.amqp_mapping import CORRELATION_ID_HEADER, MissingFieldError
+from meshq.core.protocol.message import MAX_EXCERPT_BYTES, Request, is_valid_id
 from meshq.core.protocol.topology import MAX_DELAY_SECONDS
 
-JSON = (b"Content-Type", b"application/json")
-_FOLLOWING = ("callbacks", "errbacks", "chain", "chord")
+JSON_CONTENT_TYPE = (b"Content-Type", b"application/json")
+_FOLLOW_UP_KEYS = ("callbacks", "errbacks", "chain", "chord")
 """Follow-up tasks. Celery's settings route them, so only its own workers can send them."""
-_ENDS = ("SUCCESS", "FAILURE", "REVOKED")
+_TERMINAL_STATES = ("SUCCESS", "FAILURE", "REVOKED")
 """The states of a task that has a result. Other states report that the task started or is being retried."""
-MAX_CHAINED = 1000
-_ARGUMENTS = 'a task has a body such as {"args": [2, 2], "kwargs": {"unit": "cm"}}'
+MAX_CHAINED_TASKS = 1000
+_ARGUMENTS_HINT = 'a task has a body such as {"args": [2, 2], "kwargs": {"unit": "cm"}}'
 
 
 # --- tasks for an app -------------------------------------------------------------------------------------------------------
 
 
-def opened(request: Request) -> Request:
-    """The request for a task. Raises Lacking for one that only a worker can handle."""
+def unwrap_task(request: Request) -> Request:
+    """The request for a task. Raises MissingFieldError for one that only a worker can handle."""
     headers = request.headers
-    if not _told(headers, b"task"):
-        raise Lacking("it is no task of Celery's protocol 2: it has no header task")
-    if header(headers, b"content-type") != JSON[1] or _told(headers, b"compression"):
-        raise Lacking(
+    if not _get_task_header(headers, b"task"):
+        raise MissingFieldError("it is no task of Celery's protocol 2: it has no header task")
+    if get_header(headers, b"content-type") != JSON_CONTENT_TYPE[1] or _get_task_header(headers, b"compression"):
+        raise MissingFieldError(
             "its arguments are not plain JSON: its sender needs task_serializer = 'json' and no task_compression"
         )
-    text, found = _parse_json(request.body)
-    if not isinstance(found, list) or len(found) != 3:
-        raise Lacking("its body is not [args, kwargs, embed], as Celery's protocol 2 has it")
-    following = [name for name in _FOLLOWING if isinstance(found[2], dict) and found[2].get(name)]
-    if following:
-        raise Lacking(f"only a worker of Celery can go on with its {' and '.join(following)}")
-    _time(headers, b"eta")  # `too_early` reads it, and must not raise
+    text, parsed = _parse_json(request.body)
+    if not isinstance(parsed, list) or len(parsed) != 3:
+        raise MissingFieldError("its body is not [args, kwargs, embed], as Celery's protocol 2 has it")
+    follow_ups = [name for name in _FOLLOW_UP_KEYS if isinstance(parsed[2], dict) and parsed[2].get(name)]
+    if follow_ups:
+        raise MissingFieldError(f"only a worker of Celery can go on with its {' and '.join(follow_ups)}")
+    _parse_time_header(headers, b"eta")  # `seconds_until_eta` reads it, and must not raise
     args, kwargs, _ = _raw_items(text)
     body = f'{{"args": {args}, "kwargs": {kwargs}}}'.encode()
-    return request._replace(body=body, deadline_ms=_time(headers, b"expires"))
+    return request._replace(body=body, deadline_ms=_parse_time_header(headers, b"expires"))
 
 
-def task_id(headers: Headers) -> str:
+def get_task_id(headers: Headers) -> str:
     """Return the id of a task, or "". The correlation id has it too if the headers are undecodable or of protocol 1."""
-    return _told(headers, b"id") or _told(headers, CORRELATION)
+    return _get_task_header(headers, b"id") or _get_task_header(headers, CORRELATION_ID_HEADER)
 
 
 def chained_task_ids(body: bytes | None) -> list[str]:
-    """Return the ids of the tasks that follow this one in a chain, the last task first, at most MAX_CHAINED.
+    """Return the ids of the tasks that follow this one in a chain, the last task first, at most MAX_CHAINED_TASKS.
 
     The client of a chain waits for its last task, so a worker reports a failure for each of them too."""
     try:
         _, parsed = _parse_json(body)
-    except Lacking:
+    except MissingFieldError:
         return []
     embed = parsed[2] if isinstance(parsed, list) and len(parsed) == 3 else None
     pending, ids = deque([embed.get("chain") if isinstance(embed, dict) else None]), dict[str, None]()
-    while pending and len(ids) < MAX_CHAINED:
+    while pending and len(ids) < MAX_CHAINED_TASKS:
         item = pending.popleft()
         if isinstance(item, list):
             pending += item
         elif isinstance(item, dict):
             options, kwargs = item.get("options"), item.get("kwargs")
-            ident = options.get("task_id") if isinstance(options, dict) else None
-            if isinstance(ident, str) and is_id(ident):
-                ids[ident] = None
+            task_id = options.get("task_id") if isinstance(options, dict) else None
+            if isinstance(task_id, str) and is_valid_id(task_id):
+                ids[task_id] = None
             if item.get("subtask_type") and isinstance(kwargs, dict):  # a nested chain, group or chord
                 pending += [kwargs.get(name) for name in ("tasks", "header", "body")]
     return list(ids)
 
 
-def too_early(headers: Headers, now_ms: int) -> int:
+def seconds_until_eta(headers: Headers, now_ms: int) -> int:
     """Seconds until the task with these fields may begin; 0: now."""
-    due_ms = _time(headers, b"eta")
+    due_ms = _parse_time_header(headers, b"eta")
     return 0 if due_ms is None else min(max(0, -((now_ms - due_ms) // 1000)), MAX_DELAY_SECONDS)
 
 
 def wants_result(headers: Headers) -> bool:
-    return _told(headers, b"ignore_result") != "true"
+    return _get_task_header(headers, b"ignore_result") != "true"
 
 
-def result(ident: str, answer: HttpResponse) -> HttpResponse:
+def encode_task_result(task_id: str, response: HttpResponse) -> HttpResponse:
     """The app's answer to the task with this id, as Celery's rpc backend expects the result."""
-    state, value = "SUCCESS", _value(answer)
-    if answer.status >= 400:
-        source = "meshq" if error_code(answer) else "the app"
-        said = f"{source} answered {answer.status}: {answer.body[:MAX_EXCERPT].decode('utf-8', 'replace')}"
+    state, value = "SUCCESS", _body_as_json(response)
+    if response.status >= 400:
+        source = "meshq" if get_error_code(response) else "the app"
+        error_message = (
+            f"{source} answered {response.status}: {response.body[:MAX_EXCERPT_BYTES].decode('utf-8', 'replace')}"
+        )
         state = "FAILURE"
-        value = json.dumps({"exc_type": "RuntimeError", "exc_message": [said], "exc_module": "builtins"})
-    body = (
-        f'{{"task_id": {json.dumps(ident)}, "status": "{state}", "result": {value}, "traceback": null, "children": []}}'
-    )
-    return HttpResponse(answer.status, [JSON, (b"Amqp-Content-Encoding", b"utf-8")], body.encode())
+        value = json.dumps({"exc_type": "RuntimeError", "exc_message": [error_message], "exc_module": "builtins"})
+    body = f'{{"task_id": {json.dumps(task_id)}, "status": "{state}", "result": {value}, "traceback": null, "children": []}}'
+    return HttpResponse(response.status, [JSON_CONTENT_TYPE, (b"Amqp-Content-Encoding", b"utf-8")], body.encode())
 
 
-def _value(answer: HttpResponse) -> str:
+def _body_as_json(response: HttpResponse) -> str:
     """The body as JSON: unchanged if it is JSON already, else as a string."""
-    if (header(answer.headers, b"content-type") or b"").partition(b";")[0].strip() == JSON[1]:
-        with suppress(Lacking):
-            return _parse_json(answer.body)[0]
-    return json.dumps(answer.body.decode("utf-8", "replace")) if answer.body else "null"
+    if (get_header(response.headers, b"content-type") or b"").partition(b";")[0].strip() == JSON_CONTENT_TYPE[1]:
+        with suppress(MissingFieldError):
+            return _parse_json(response.body)[0]
+    return json.dumps(response.body.decode("utf-8", "replace")) if response.body else "null"
 
 
-def _told(headers: Headers, name: bytes) -> str:
+def _get_task_header(headers: Headers, name: bytes) -> str:
     """A header of the task; "" if it is missing or null."""
-    found = header(headers, name) or b"null"
-    return "" if found == b"null" else found.decode("utf-8", "replace")
+    value = get_header(headers, name) or b"null"
+    return "" if value == b"null" else value.decode("utf-8", "replace")
 
 
-def _time(headers: Headers, name: bytes) -> int | None:
-    """A header with a time, as Unix milliseconds from 0 on. Without a time zone it is in UTC. Raises Lacking."""
-    text = _told(headers, name)
+def _parse_time_header(headers: Headers, name: bytes) -> int | None:
+    """A header with a time, as Unix milliseconds from 0 on. Without a time zone it is in UTC. Raises MissingFieldError."""
+    text = _get_task_header(headers, name)
     if not text:
         return None
     try:
-        found = datetime.fromisoformat(text)
+        parsed = datetime.fromisoformat(text)
     except ValueError as error:
-        raise Lacking(f"its header {name.decode()} is no time: {text[:40]}") from error
-    return max(0, round((found if found.tzinfo else found.replace(tzinfo=UTC)).timestamp() * 1000))
+        raise MissingFieldError(f"its header {name.decode()} is no time: {text[:40]}") from error
+    return max(0, round((parsed if parsed.tzinfo else parsed.replace(tzinfo=UTC)).timestamp() * 1000))
 
 
 # --- tasks for workers ------------------------------------------------------------------------------------------------------
 
 
-def as_task(
-    told: dict[str, Any], body: bytes | None, ident: str, due_ms: int | None, expires_ms: int | None, *, waits: bool
+def wrap_task(
+    properties: dict[str, Any],
+    body: bytes | None,
+    task_id: str,
+    due_ms: int | None,
+    expires_ms: int | None,
+    *,
+    awaits_result: bool,
 ) -> bytes:
-    """Turn the plain message with the properties `told` into a task named by its `type`, and return the task's body.
-    `waits`: the caller waits for the result. Raises Refused."""
-    if not told.get("type"):
-        raise refuse(Code.BAD_REQUEST, "the path names the task, as in /v1/call/thumbnails/shop.resize")
+    """Turn the plain message with the properties `properties` into a task named by its `type`, and return the task's body.
+    `awaits_result`: the caller waits for the result. Raises Refused."""
+    if not properties.get("type"):
+        raise problem_error(Code.BAD_REQUEST, "the path names the task, as in /v1/call/thumbnails/shop.resize")
     try:
-        text, given = _parse_json(body or b"{}")
-    except Lacking as lacking:
-        raise refuse(Code.BAD_REQUEST, f"{_ARGUMENTS}: {lacking}") from lacking
-    if not isinstance(given, dict) or not given.keys() <= {"args", "kwargs"}:
-        raise refuse(Code.BAD_REQUEST, _ARGUMENTS)
-    if not isinstance(given.get("args", []), list) or not isinstance(given.get("kwargs", {}), dict):
-        raise refuse(Code.BAD_REQUEST, _ARGUMENTS)
-    told |= {"content_type": "application/json", "content_encoding": "utf-8", "correlation_id": ident}
-    told["headers"] |= {"lang": "py", "task": told["type"], "id": ident, "root_id": ident, "retries": 0}
-    told["headers"] |= {"eta": _written(due_ms), "expires": _written(expires_ms)}
-    if waits:  # whatever the task's own setting says
-        told["headers"]["ignore_result"] = False
+        text, arguments = _parse_json(body or b"{}")
+    except MissingFieldError as error:
+        raise problem_error(Code.BAD_REQUEST, f"{_ARGUMENTS_HINT}: {error}") from error
+    if not isinstance(arguments, dict) or not arguments.keys() <= {"args", "kwargs"}:
+        raise problem_error(Code.BAD_REQUEST, _ARGUMENTS_HINT)
+    if not isinstance(arguments.get("args", []), list) or not isinstance(arguments.get("kwargs", {}), dict):
+        raise problem_error(Code.BAD_REQUEST, _ARGUMENTS_HINT)
+    properties |= {"content_type": "application/json", "content_encoding": "utf-8", "correlation_id": task_id}
+    properties["headers"] |= {"lang": "py", "task": properties["type"], "id": task_id, "root_id": task_id, "retries": 0}
+    properties["headers"] |= {"eta": _format_time(due_ms), "expires": _format_time(expires_ms)}
+    if awaits_result:  # whatever the task's own setting says
+        properties["headers"]["ignore_result"] = False
     members = _raw_members(text)
     args, kwargs = members.get("args", "[]"), members.get("kwargs", "{}")
-    return f"[{args}, {kwargs}, {json.dumps(dict.fromkeys(_FOLLOWING))}]".encode()
+    return f"[{args}, {kwargs}, {json.dumps(dict.fromkeys(_FOLLOW_UP_KEYS))}]".encode()
 
 
-NEVER_MS = 253_370_764_800_000
+MAX_TIMESTAMP_MS = 253_370_764_800_000
 """The beginning of 9999, the last year that a datetime can hold."""
 
 
-def _written(time_ms: int | None) -> str | None:
+def _format_time(time_ms: int | None) -> str | None:
     """None also for a time that never comes: some apps write a deadline of nines."""
-    return None if time_ms is None or time_ms >= NEVER_MS else datetime.fromtimestamp(time_ms / 1000, UTC).isoformat()
+    return (
+        None
+        if time_ms is None or time_ms >= MAX_TIMESTAMP_MS
+        else datetime.fromtimestamp(time_ms / 1000, UTC).isoformat()
+    )
 
 
-def answer(body: bytes) -> HttpResponse | None:
-    """The caller's response for a task's result message; None: the task has not finished. Raises Lacking."""
-    text, found = _parse_json(body)
-    if not isinstance(found, dict) or not {"status", "result"} <= found.keys():
-        raise Lacking("that is no result of Celery")
-    if found["status"] not in _ENDS:
+def decode_task_result(body: bytes) -> HttpResponse | None:
+    """The caller's response for a task's result message; None: the task has not finished. Raises MissingFieldError."""
+    text, parsed = _parse_json(body)
+    if not isinstance(parsed, dict) or not {"status", "result"} <= parsed.keys():
+        raise MissingFieldError("that is no result of Celery")
+    if parsed["status"] not in _TERMINAL_STATES:
         return None
-    return HttpResponse(200 if found["status"] == "SUCCESS" else 500, [JSON], _raw_members(text)["result"].encode())
+    return HttpResponse(
+        200 if parsed["status"] == "SUCCESS" else 500, [JSON_CONTENT_TYPE], _raw_members(text)["result"].encode()
+    )
 
 
 # --- JSON -------------------------------------------------------------------------------------------------------------
@@ -182,12 +194,12 @@ _SEPARATORS = re.compile(r"[ \t\r\n,:]*")
 
 
 def _parse_json(body: bytes | None) -> tuple[str, Any]:
-    """Return the body as text and as a parsed value. Raises Lacking."""
+    """Return the body as text and as a parsed value. Raises MissingFieldError."""
     try:
         text = (body or b"").decode()
         return text, json.loads(text)
     except (ValueError, RecursionError) as error:
-        raise Lacking(f"its body is not JSON: {error}") from error
+        raise MissingFieldError(f"its body is not JSON: {error}") from error
 
 
 def _raw_items(text: str) -> list[str]:

@@ -13,12 +13,12 @@ from functools import lru_cache
 from typing import Any, NamedTuple
 from urllib.parse import quote, unquote
 
-from meshq.core.errors import Code, refuse
+from meshq.core.errors import Code, problem_error
 from meshq.core.http import Headers
-from meshq.core.protocol.message import MAX_KEY
+from meshq.core.protocol.message import MAX_ORDERING_KEY_LENGTH
 from meshq.core.units import parse_timestamp
 
-MAX_BATCH = 1000
+MAX_BATCH_SIZE = 1000
 """Events in one batch."""
 MAX_ATTRIBUTES = 64
 MAX_ATTRIBUTE_BYTES = 32 * 1024
@@ -26,12 +26,12 @@ MAX_ATTRIBUTE_BYTES = 32 * 1024
 them.)"""
 
 SPECVERSION = "1.0"
-JSON = b"application/json"
+JSON_MEDIA_TYPE = b"application/json"
 
 _NAME = re.compile(r"[a-z0-9]{1,64}", re.ASCII)
 # Section 3.1.3.2 of the HTTP binding: all but visible ASCII without the double quote and the percent sign is encoded.
-_PLAIN = re.compile(r"[!#$&-~]+", re.ASCII)
-_SAFE = "".join(chr(code) for code in range(0x21, 0x7F) if chr(code) not in '"%')
+_UNESCAPED_VALUE = re.compile(r"[!#$&-~]+", re.ASCII)
+_SAFE_CHARS = "".join(chr(code) for code in range(0x21, 0x7F) if chr(code) not in '"%')
 _JSON_TYPE = re.compile(r"application/json|text/json|[^/]+/[^/]+\+json", re.ASCII)
 
 _encode_json = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
@@ -46,7 +46,7 @@ class ContentMode(Enum):
     BATCHED = "batched"
 
 
-def mode_of(content_type: bytes | None) -> ContentMode:
+def detect_content_mode(content_type: bytes | None) -> ContentMode:
     """Raises Refused for an unsupported format of CloudEvents."""
     media = b"" if content_type is None else content_type.partition(b";")[0].strip().lower()
     if not media.startswith(b"application/cloudevents"):
@@ -55,14 +55,14 @@ def mode_of(content_type: bytes | None) -> ContentMode:
         return ContentMode.STRUCTURED
     if media == b"application/cloudevents-batch+json":
         return ContentMode.BATCHED
-    raise refuse(
+    raise problem_error(
         Code.BAD_HEADER,
         f"Content-Type {media[:80].decode('latin-1')} is not supported for CloudEvents: send application/cloudevents+json "
         "or application/cloudevents-batch+json, or use the binary mode, which takes any content type",
     )
 
 
-class Defaults(NamedTuple):
+class AttributeDefaults(NamedTuple):
     """Values for attributes that the publisher left out."""
 
     source: bytes
@@ -79,120 +79,122 @@ class EncodedEvent(NamedTuple):
     """The ordering key from the event's attributes (the extension `meshqkey`, else `partitionkey`), or ""."""
 
 
-def from_binary(headers: Headers, body: bytes | None, ident: str, defaults: Defaults) -> EncodedEvent:
+def from_binary(headers: Headers, body: bytes | None, event_id: str, defaults: AttributeDefaults) -> EncodedEvent:
     """`headers` are the end-to-end fields. Raises Refused with `bad-header`."""
     names: set[str] = set()
-    looked_at: dict[str, str] = {}
-    for field, value in headers:
-        name = _attribute_of(field)
+    attributes: dict[str, str] = {}
+    for header_name, value in headers:
+        name = _to_attribute_name(header_name)
         if name:
             if name in names:
-                raise refuse(Code.BAD_HEADER, f"ce-{name}: give an attribute only once")
+                raise problem_error(Code.BAD_HEADER, f"ce-{name}: give an attribute only once")
             names.add(name)
-            if name in _LOOKED_AT:
-                looked_at[name] = unquote(value.decode("latin-1").strip().strip('"'))
-    _check(looked_at, Code.BAD_HEADER)
+            if name in _INSPECTED_ATTRIBUTES:
+                attributes[name] = unquote(value.decode("latin-1").strip().strip('"'))
+    _validate_attributes(attributes, Code.BAD_HEADER)
     filled = list(headers)
-    _fill(filled, looked_at, ident, defaults)
-    return EncodedEvent(filled, body, _key(looked_at, Code.BAD_HEADER))
+    _add_defaults(filled, attributes, event_id, defaults)
+    return EncodedEvent(filled, body, _get_ordering_key(attributes, Code.BAD_HEADER))
 
 
-def read_batch(body: bytes | None) -> list[Any]:
+def parse_batch(body: bytes | None) -> list[Any]:
     """The unchecked members of a batch. Raises Refused."""
-    value = read_json(body)
+    value = parse_json(body)
     if not isinstance(value, list):
-        raise refuse(Code.BAD_REQUEST, "a batch must be a JSON array of events")
-    if len(value) > MAX_BATCH:
-        raise refuse(Code.TOO_LARGE, f"{len(value)} events in one batch; send at most {MAX_BATCH} at a time")
+        raise problem_error(Code.BAD_REQUEST, "a batch must be a JSON array of events")
+    if len(value) > MAX_BATCH_SIZE:
+        raise problem_error(
+            Code.TOO_LARGE, f"{len(value)} events in one batch; send at most {MAX_BATCH_SIZE} at a time"
+        )
     return value
 
 
-def from_structured(value: Any, common: Headers, ident: str, defaults: Defaults) -> EncodedEvent:
-    """`value` is from `read_json` or a member of a batch. `common` are fields to add. Raises Refused."""
+def from_structured(value: Any, common_headers: Headers, event_id: str, defaults: AttributeDefaults) -> EncodedEvent:
+    """`value` is from `parse_json` or a member of a batch. `common_headers` are fields to add. Raises Refused."""
     if not isinstance(value, dict):
-        raise refuse(Code.BAD_REQUEST, "an event must be a JSON object with its attributes and its data")
-    headers, size = list(common), 0
-    looked_at: dict[str, str] = {}
-    for name, given in value.items():
-        if given is None or name in _NOT_FIELDS:
+        raise problem_error(Code.BAD_REQUEST, "an event must be a JSON object with its attributes and its data")
+    headers, size = list(common_headers), 0
+    attributes: dict[str, str] = {}
+    for name, raw_value in value.items():
+        if raw_value is None or name in _NON_HEADER_MEMBERS:
             continue
-        text = given if type(given) is str else _attribute_text(name, given)
+        text = raw_value if type(raw_value) is str else _attribute_text(name, raw_value)
         try:
-            encoded = (text if _PLAIN.fullmatch(text) is not None else percent_encoded(text)).encode()
+            encoded = (text if _UNESCAPED_VALUE.fullmatch(text) is not None else percent_encode(text)).encode()
         except UnicodeEncodeError:  # half of a surrogate pair
-            raise refuse(Code.BAD_REQUEST, f"the attribute {name[:80]!r} is not Unicode text") from None
-        headers.append((_field_of(name), encoded))
+            raise problem_error(Code.BAD_REQUEST, f"the attribute {name[:80]!r} is not Unicode text") from None
+        headers.append((_to_header_name(name), encoded))
         size += len(name) + len(encoded)
-        if name in _LOOKED_AT:
-            looked_at[name] = text
-    if len(headers) - len(common) > MAX_ATTRIBUTES or size > MAX_ATTRIBUTE_BYTES:
-        raise refuse(
+        if name in _INSPECTED_ATTRIBUTES:
+            attributes[name] = text
+    if len(headers) - len(common_headers) > MAX_ATTRIBUTES or size > MAX_ATTRIBUTE_BYTES:
+        raise problem_error(
             Code.BAD_REQUEST,
             f"an event has at most {MAX_ATTRIBUTES} attributes of {MAX_ATTRIBUTE_BYTES} bytes in all; put the rest into its data",
         )
-    _check(looked_at, Code.BAD_REQUEST)
-    given_type = value.get("datacontenttype")
-    content_type = None if given_type is None else _attribute_text("datacontenttype", given_type)
-    body = _data(value, content_type)
+    _validate_attributes(attributes, Code.BAD_REQUEST)
+    raw_content_type = value.get("datacontenttype")
+    content_type = None if raw_content_type is None else _attribute_text("datacontenttype", raw_content_type)
+    body = _encode_data(value, content_type)
     if content_type is not None:
-        headers.append((b"Content-Type", _content_type(content_type)))
+        headers.append((b"Content-Type", _encode_content_type(content_type)))
     elif body is not None and "data_base64" not in value:
-        headers.append((b"Content-Type", JSON))
-    _fill(headers, looked_at, ident, defaults)
-    return EncodedEvent(headers, body, _key(looked_at, Code.BAD_REQUEST))
+        headers.append((b"Content-Type", JSON_MEDIA_TYPE))
+    _add_defaults(headers, attributes, event_id, defaults)
+    return EncodedEvent(headers, body, _get_ordering_key(attributes, Code.BAD_REQUEST))
 
 
-_NOT_FIELDS = frozenset({"data", "data_base64", "datacontenttype"})
-_KEYS = ("meshqkey", "partitionkey")
+_NON_HEADER_MEMBERS = frozenset({"data", "data_base64", "datacontenttype"})
+_ORDERING_KEY_ATTRIBUTES = ("meshqkey", "partitionkey")
 """Extensions with an ordering key, the preferred one first."""
-_LOOKED_AT = frozenset({"specversion", "id", "source", "type", "time", *_KEYS})
+_INSPECTED_ATTRIBUTES = frozenset({"specversion", "id", "source", "type", "time", *_ORDERING_KEY_ATTRIBUTES})
 
 
 @lru_cache(maxsize=4096)  # the same names come with every event
-def _attribute_of(field: bytes) -> str:
+def _to_attribute_name(header_name: bytes) -> str:
     """The attribute in this field; "" if the field holds none. Raises Refused."""
-    lowered = field.lower()
+    lowered = header_name.lower()
     if not lowered.startswith(b"ce-"):
         return ""
     name = lowered[3:].decode("latin-1")
     if _NAME.fullmatch(name) is None:
-        raise refuse(
+        raise problem_error(
             Code.BAD_HEADER,
-            f"{field[:80].decode('latin-1')}: the name of an attribute may have only letters and digits",
+            f"{header_name[:80].decode('latin-1')}: the name of an attribute may have only letters and digits",
         )
     return name
 
 
 @lru_cache(maxsize=4096)
-def _field_of(name: str) -> bytes:
+def _to_header_name(name: str) -> bytes:
     """The field for this attribute. Raises Refused."""
     if _NAME.fullmatch(name) is None:
-        raise refuse(
+        raise problem_error(
             Code.BAD_REQUEST, f"{name[:80]!r}: the name of an attribute may have only lower-case letters and digits"
         )
     return b"ce-" + name.encode()
 
 
-def _check(attributes: dict[str, str], code: Code) -> None:
+def _validate_attributes(attributes: dict[str, str], code: Code) -> None:
     version = attributes.get("specversion", SPECVERSION)
     if version != SPECVERSION:
-        raise refuse(code, f"ce-specversion is {version[:40]!r}; only CloudEvents 1.0 is supported")
+        raise problem_error(code, f"ce-specversion is {version[:40]!r}; only CloudEvents 1.0 is supported")
     time = attributes.get("time")
     if time is not None:
         try:
             parse_timestamp(time)
         except ValueError as error:
-            raise refuse(code, f"ce-time: {error}") from error
+            raise problem_error(code, f"ce-time: {error}") from error
     for name in ("id", "source", "type"):
         if attributes.get(name) == "":
-            raise refuse(code, f"ce-{name} is empty: leave it out, and the sidecar fills it in")
+            raise problem_error(code, f"ce-{name} is empty: leave it out, and the sidecar fills it in")
 
 
-def _fill(headers: Headers, attributes: dict[str, str], ident: str, defaults: Defaults) -> None:
+def _add_defaults(headers: Headers, attributes: dict[str, str], event_id: str, defaults: AttributeDefaults) -> None:
     if "specversion" not in attributes:
         headers.append((b"ce-specversion", SPECVERSION.encode()))
     if "id" not in attributes:
-        headers.append((b"ce-id", ident.encode()))
+        headers.append((b"ce-id", event_id.encode()))
     if "source" not in attributes:
         headers.append((b"ce-source", defaults.source))
     if "type" not in attributes:
@@ -201,30 +203,32 @@ def _fill(headers: Headers, attributes: dict[str, str], ident: str, defaults: De
         headers.append((b"ce-time", defaults.time))
 
 
-def _key(attributes: dict[str, str], code: Code) -> str:
-    for name in _KEYS:
+def _get_ordering_key(attributes: dict[str, str], code: Code) -> str:
+    for name in _ORDERING_KEY_ATTRIBUTES:
         key = attributes.get(name)
         if key:
-            if len(key) > MAX_KEY or not key.isprintable():
-                raise refuse(code, f"ce-{name}: an ordering key has at most {MAX_KEY} printable characters")
+            if len(key) > MAX_ORDERING_KEY_LENGTH or not key.isprintable():
+                raise problem_error(
+                    code, f"ce-{name}: an ordering key has at most {MAX_ORDERING_KEY_LENGTH} printable characters"
+                )
             return key
     return ""
 
 
-def percent_encoded(text: str) -> str:
+def percent_encode(text: str) -> str:
     """Encode an attribute's value for a header field. Raises UnicodeEncodeError."""
-    return quote(text, safe=_SAFE)
+    return quote(text, safe=_SAFE_CHARS)
 
 
-def _refuse_constant(name: str) -> Any:
+def _reject_constant(name: str) -> Any:
     raise ValueError(f"{name} is not JSON")
 
 
-def read_json(body: bytes | None) -> Any:
+def parse_json(body: bytes | None) -> Any:
     try:
-        return json.loads((body or b"").decode(), parse_constant=_refuse_constant)
+        return json.loads((body or b"").decode(), parse_constant=_reject_constant)
     except (ValueError, RecursionError) as error:
-        raise refuse(Code.BAD_REQUEST, f"the body is not JSON: {str(error)[:200]}") from error
+        raise problem_error(Code.BAD_REQUEST, f"the body is not JSON: {str(error)[:200]}") from error
 
 
 def _attribute_text(name: str, value: Any) -> str:
@@ -235,27 +239,27 @@ def _attribute_text(name: str, value: Any) -> str:
         return "true" if value else "false"
     if isinstance(value, int):
         return str(value)
-    raise refuse(
+    raise problem_error(
         Code.BAD_REQUEST, f"the attribute {name[:80]!r} is neither text, nor a whole number, nor true or false"
     )
 
 
-def _content_type(text: str) -> bytes:
+def _encode_content_type(text: str) -> bytes:
     if not text.isascii() or not text.isprintable() or not text.strip():
-        raise refuse(Code.BAD_REQUEST, "the attribute datacontenttype is not a media type")
+        raise problem_error(Code.BAD_REQUEST, "the attribute datacontenttype is not a media type")
     return text.strip().encode()
 
 
-def _data(value: dict[str, Any], content_type: str | None) -> bytes | None:
+def _encode_data(value: dict[str, Any], content_type: str | None) -> bytes | None:
     """Section 3.1: `data_base64` is bytes; `data` is JSON or, with a content type other than JSON, text."""
     data, encoded = value.get("data"), value.get("data_base64")
     if encoded is not None:
         if data is not None:
-            raise refuse(Code.BAD_REQUEST, "an event may have data or data_base64, not both")
+            raise problem_error(Code.BAD_REQUEST, "an event may have data or data_base64, not both")
         try:
             return b64decode(encoded, validate=True)
         except (ValueError, TypeError):
-            raise refuse(Code.BAD_REQUEST, "data_base64 is not Base64 text") from None
+            raise problem_error(Code.BAD_REQUEST, "data_base64 is not Base64 text") from None
     if data is None:
         return None
     try:
@@ -266,7 +270,7 @@ def _data(value: dict[str, Any], content_type: str | None) -> bytes | None:
         except UnicodeEncodeError:  # half of a surrogate pair: JSON can say it, UTF-8 cannot
             return _encode_ascii(data).encode()
     except ValueError:  # a number that no double can hold, or text that is not Unicode
-        raise refuse(Code.BAD_REQUEST, "the data has a number or a text that JSON cannot carry") from None
+        raise problem_error(Code.BAD_REQUEST, "the data has a number or a text that JSON cannot carry") from None
 
 
 @lru_cache(maxsize=256)

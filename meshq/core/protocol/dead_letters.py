@@ -2,7 +2,7 @@
 
 Such a queue has three kinds of messages: records that a sidecar made (kind "x" of meshq.core.protocol.message); messages that
 the broker gave up, because of too many deliveries or because no queue took them after a delay; and unreadable messages.
-`read` makes a Letter of each.
+`parse_dead_letter` makes a Letter of each.
 
 Filters and alerts use the reasons, so these words never change."""
 
@@ -20,15 +20,20 @@ from meshq.core.protocol.message import (
     NativeMessage,
     Request,
     decode,
-    is_id,
+    is_valid_id,
 )
-from meshq.core.protocol.topology import delay_destination, delayed_event_topic, destination, read_name
+from meshq.core.protocol.topology import (
+    delayed_event_topic,
+    parse_delay_destination,
+    parse_queue_name,
+    resolve_destination,
+)
 
 REJECTED = "rejected"
 """The app answered with a 4xx: the message is wrong."""
-ATTEMPTS = "attempts"
+ATTEMPTS_EXHAUSTED = "attempts"
 """Every attempt failed."""
-DEADLINE = "deadline"
+DEADLINE_EXCEEDED = "deadline"
 """The deadline passed before the start."""
 UNDECODABLE = "undecodable"
 NO_SUCH_VERSION = "no-such-version"
@@ -47,7 +52,7 @@ DELIVERY_LIMIT = "delivery-limit"
 """The broker's delivery limit was reached: every sidecar that got the message was lost."""
 QUEUE_GONE = "queue-gone"
 """The queue was deleted before the next attempt, or nobody subscribes to the delayed event."""
-LOOP = "loop"
+REPLAY_LOOP = "loop"
 """The message was replayed MAX_REPLAYS times."""
 
 MAX_REPLAYS = 10
@@ -60,7 +65,7 @@ UNKNOWN_ID = "unknown"
 """The id of an unreadable message."""
 
 
-class Letter(NamedTuple):
+class DeadLetterEntry(NamedTuple):
     """One dead letter."""
 
     id: str
@@ -72,7 +77,7 @@ class Letter(NamedTuple):
     """When the message died, Unix milliseconds; None: unknown."""
     queue: str
     """The message's source or destination: a queue or `event.<event key>`; "": unknown."""
-    lies_in: str
+    stored_in: str
     """The queue that has the message now."""
     body: bytes
     """The body of the broker message that died."""
@@ -88,7 +93,7 @@ class Letter(NamedTuple):
     sender: str = ""
     """The proved sender."""
     reply_to: str = ""
-    cut: bool = False
+    truncated: bool = False
     """`body` is truncated, because the broker accepts no larger message."""
     encoded_properties: bytes | None = None
     """The properties of `body`, if that is a native AMQP message which the broker itself dead-lettered."""
@@ -114,20 +119,28 @@ class Letter(NamedTuple):
         return self.served_by.rpartition("/")[2] or None
 
 
-def read(
-    body: bytes, lies_in: str, content_type: str, ident: str, user: str, reply_to: str, headers: Mapping[str, Any]
-) -> Letter:
-    """A message from the queue `lies_in`, with its AMQP properties. Any bytes and headers give a Letter."""
-    records, fault = _decoded(body, content_type)
+def parse_dead_letter(
+    body: bytes,
+    stored_in: str,
+    content_type: str,
+    message_id: str,
+    user: str,
+    reply_to: str,
+    headers: Mapping[str, Any],
+) -> DeadLetterEntry:
+    """A message from the queue `stored_in`, with its AMQP properties. Any bytes and headers give a Letter."""
+    records, decode_error = _decode_records(body, content_type)
     first = records[0] if len(records) == 1 else None
     if isinstance(first, DeadLetter):
-        return _buried(first, lies_in, reply_to)
-    name = _id(ident, records, body)
-    letter = Letter(name, None, UNDECODABLE, fault, None, "", lies_in, body, records, sender=user, reply_to=reply_to)
-    return _lost(letter, headers) if lies_in == topology.LOST else _given_up(letter, headers)
+        return _from_record(first, stored_in, reply_to)
+    entry_id = _choose_id(message_id, records, body)
+    entry = DeadLetterEntry(
+        entry_id, None, UNDECODABLE, decode_error, None, "", stored_in, body, records, sender=user, reply_to=reply_to
+    )
+    return _from_unroutable(entry, headers) if stored_in == topology.LOST_QUEUE else _from_broker_death(entry, headers)
 
 
-def _decoded(body: bytes, content_type: str) -> tuple[tuple[Message, ...], str]:
+def _decode_records(body: bytes, content_type: str) -> tuple[tuple[Message, ...], str]:
     """The records, or why they cannot be read."""
     if content_type != CONTENT_TYPE:
         return (), f"meshq did not make this message: its content type is {content_type[:100] or 'missing'}"
@@ -137,29 +150,29 @@ def _decoded(body: bytes, content_type: str) -> tuple[tuple[Message, ...], str]:
         return (), str(error)
 
 
-def _id(ident: str, records: Sequence[Message], body: bytes) -> str:
-    if is_id(ident) and ident != UNKNOWN_ID:
-        return ident
+def _choose_id(message_id: str, records: Sequence[Message], body: bytes) -> str:
+    if is_valid_id(message_id) and message_id != UNKNOWN_ID:
+        return message_id
     return records[0].id if records else f"{UNKNOWN_ID}-{sha256(body).hexdigest()[:12]}"
 
 
-def _topic_of(queue: str) -> str | None:
-    return name.topic if (name := read_name(queue)) else None
+def _get_queue_topic(queue: str) -> str | None:
+    return name.topic if (name := parse_queue_name(queue)) else None
 
 
-def _buried(record: DeadLetter, lies_in: str, reply_to: str) -> Letter:
-    inside, _ = _decoded(record.body, CONTENT_TYPE)
+def _from_record(record: DeadLetter, stored_in: str, reply_to: str) -> DeadLetterEntry:
+    inner_records, _ = _decode_records(record.body, CONTENT_TYPE)
     # Pick the dead record out of its pack.
-    records = tuple(message for message in inside if message.id == record.id) or inside
-    return Letter(
-        _id(record.id, records, record.body),
-        _topic_of(lies_in) or _topic_of(record.queue),
+    records = tuple(message for message in inner_records if message.id == record.id) or inner_records
+    return DeadLetterEntry(
+        _choose_id(record.id, records, record.body),
+        _get_queue_topic(stored_in) or _get_queue_topic(record.queue),
         record.reason,
         record.detail,
         record.at_ms or None,
         # A message that never reached a queue records its routing key instead.
-        destination(record.queue) if record.reason == UNSENDABLE else record.queue,
-        lies_in,
+        resolve_destination(record.queue) if record.reason == UNSENDABLE else record.queue,
+        stored_in,
         record.body,
         records,
         record.status,
@@ -168,36 +181,36 @@ def _buried(record: DeadLetter, lies_in: str, reply_to: str) -> Letter:
         record.instance,
         record.sender,
         reply_to,
-        bool(record.whole),
+        bool(record.original_size),
     )
 
 
-def _given_up(letter: Letter, headers: Mapping[str, Any]) -> Letter:
+def _from_broker_death(entry: DeadLetterEntry, headers: Mapping[str, Any]) -> DeadLetterEntry:
     """The broker moved this message to the dead letters. The x-death header says why."""
-    letter = letter._replace(topic=_topic_of(letter.lies_in))
-    deaths = _deaths(headers)
+    entry = entry._replace(topic=_get_queue_topic(entry.stored_in))
+    deaths = _get_deaths(headers)
     if not deaths:
-        return letter._replace(detail=letter.detail or "the reason is unknown")
+        return entry._replace(detail=entry.detail or "the reason is unknown")
     last = deaths[0]
-    queue, why = str(last.get("queue", "")), str(last.get("reason", ""))
-    reason = why.replace("_", "-")
+    queue, broker_reason = str(last.get("queue", "")), str(last.get("reason", ""))
+    reason = broker_reason.replace("_", "-")
     if reason == DELIVERY_LIMIT:
         detail = "the broker delivered it as often as it may, and each time the sidecar that had it was lost"
     else:
-        detail = f"the broker gave it up: {why}"
-    letter = letter._replace(reason=reason, detail=detail, at_ms=_time(last), queue=queue)
-    request, service = letter.request, (letter.topic or "").rpartition(".v")[0]
+        detail = f"the broker gave it up: {broker_reason}"
+    entry = entry._replace(reason=reason, detail=detail, at_ms=_get_death_time_ms(last), queue=queue)
+    request, service = entry.request, (entry.topic or "").rpartition(".v")[0]
     if request is None:
-        return letter
+        return entry
     # The service itself publishes retries, which name the first sender.
-    sender = request.proved_caller if letter.sender == service else ""
-    return letter._replace(attempts=request.attempt, sender=sender or letter.sender)
+    sender = request.verified_caller if entry.sender == service else ""
+    return entry._replace(attempts=request.attempt, sender=sender or entry.sender)
 
 
-def _lost(letter: Letter, headers: Mapping[str, Any]) -> Letter:
+def _from_unroutable(entry: DeadLetterEntry, headers: Mapping[str, Any]) -> DeadLetterEntry:
     """A message that came out of the delay levels and found no queue. Its routing keys name the missing queue."""
-    deaths = _deaths(headers)
-    queue = _came_out_for(deaths)
+    deaths = _get_deaths(headers)
+    queue = _find_delay_destination(deaths)
     event = delayed_event_topic(queue)
     if event is not None:
         detail = f"{event} had no subscription when the delay of this event was over"
@@ -205,34 +218,34 @@ def _lost(letter: Letter, headers: Mapping[str, Any]) -> Letter:
         detail = f"the queue {queue} did not exist any more when the next attempt was due"
     else:
         detail = "its queue did not exist any more"
-    request = letter.request
+    request = entry.request
     attempts = None if request is None else request.attempt - 1
-    return letter._replace(
-        topic=event or _topic_of(queue),
+    return entry._replace(
+        topic=event or _get_queue_topic(queue),
         reason=QUEUE_GONE,
         detail=detail,
-        at_ms=_time(deaths[0]) if deaths else None,
+        at_ms=_get_death_time_ms(deaths[0]) if deaths else None,
         queue=queue,
         attempts=attempts,
     )
 
 
-def _deaths(headers: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+def _get_deaths(headers: Mapping[str, Any]) -> list[Mapping[str, Any]]:
     """RabbitMQ's x-death header: one entry for each queue and reason, the latest first."""
     deaths = headers.get("x-death")
     return [death for death in deaths if isinstance(death, Mapping)] if isinstance(deaths, list) else []
 
 
-def _came_out_for(deaths: Sequence[Mapping[str, Any]]) -> str:
+def _find_delay_destination(deaths: Sequence[Mapping[str, Any]]) -> str:
     for death in deaths:
         keys = death.get("routing-keys")
         for key in keys if isinstance(keys, list) else ():
-            if queue := delay_destination(str(key)):
+            if queue := parse_delay_destination(str(key)):
                 return queue
     return ""
 
 
-def _time(death: Mapping[str, Any]) -> int | None:
+def _get_death_time_ms(death: Mapping[str, Any]) -> int | None:
     time = death.get("time")
     if isinstance(time, datetime):
         time = time if time.tzinfo is not None else time.replace(tzinfo=UTC)

@@ -9,7 +9,7 @@ A body has one or more records, one after the other. This version sends one and 
     payload  the HTTP body, raw; empty if there is none
 
 The payload is not part of the map. So a large one is neither scanned nor copied twice, and msgpack never parses more
-than MAX_HEADER. Strings are msgpack str (UTF-8), bytes are bin. A reader ignores unknown keys; a missing key means the
+than MAX_RECORD_HEADER_BYTES. Strings are msgpack str (UTF-8), bytes are bin. A reader ignores unknown keys; a missing key means the
 default. A `word` is a str of visible ASCII, because it becomes the value of a header. Test vectors:
 tests/data/vectors/message-v1.json.
 
@@ -46,7 +46,7 @@ version.
       u   bin   the path prefix under which the caller sees the app, if any; the app sees only the rest of the path
       t   uint  how often an instance broke off or was lost, maybe because of this message; default 0
       q   bool  the caller named no version, so the topic is the current major or its substitute; default false
-      y   word  a durable message: the `Meshq-Again` of its last attempt, at most MAX_AGAIN characters
+      y   word  a durable message: the `Meshq-Again` of its last attempt, at most MAX_RETRY_STATE_LENGTH characters
       am  array made from a native AMQP message: its external queue (str), its encoded properties (bin), why they cannot
                 be decoded (str), and the size of its body (uint) if that differs from the HTTP body, else nil. That
                 body is then the end of the payload
@@ -58,7 +58,7 @@ version.
       f   word  a result: the reason of the request's dead letter; absent if there is none
       b   bin   a result: the callback of its request, which the id proves (meshq.core.delivery.results)
       p   word  a result: the `traceparent` of its request
-      g   str   a result with a callback: the `tracestate` of its request, at most MAX_TRACE_LIST printable characters
+      g   str   a result with a callback: the `tracestate` of its request, at most MAX_TRACE_LIST_LENGTH printable characters
       a   str   a result with a callback: the `baggage` of its request, likewise
     fault
       c   word  code, as in meshq.core.errors; an unknown one counts as `bad-gateway`
@@ -73,7 +73,7 @@ version.
       a   uint  the time of death, mesh time in Unix milliseconds
       y   word  <service>/<version>/<instance> that gave up
       s   uint  status of the app's last answer, absent if there was none
-      e   bin   the beginning of that answer, at most MAX_EXCERPT bytes
+      e   bin   the beginning of that answer, at most MAX_EXCERPT_BYTES bytes
       n   uint  attempts made, default 0
       u   word  the sender, if the broker or our own service proved it
       g   uint  the size of the broker message, if the payload is only its beginning; default 0: it is complete
@@ -89,44 +89,51 @@ from typing import Any, NamedTuple
 
 import msgpack
 
-from meshq.core.errors import TABLE, Code, Problem
-from meshq.core.http import Headers, are_names, controls, is_method, is_path, is_target
+from meshq.core.errors import CODE_INFO, Code, Problem
+from meshq.core.http import (
+    Headers,
+    are_valid_header_names,
+    has_control_chars,
+    is_valid_method,
+    is_valid_path,
+    is_valid_target,
+)
 
 CONTENT_TYPE = "application/vnd.meshq.v1+msgpack"
 WIRE_VERSION = 1
-LATER_VERSIONS = range(WIRE_VERSION + 1, 9)
+NEWER_WIRE_VERSIONS = range(WIRE_VERSION + 1, 9)
 """From 9 (a tab) on, the first byte may be that of a plain text."""
-MAX_HEADER = 256 * 1024
+MAX_RECORD_HEADER_BYTES = 256 * 1024
 """Bytes of one record's header. The HTTP adapters accept at most 64 KiB of fields, so later versions have room."""
-MAX_FIELDS = 512
+MAX_HTTP_HEADERS = 512
 MAX_RECORDS = 1000
-MAX_EXCERPT = 1024
-MAX_KEY = 200
-MAX_AGAIN = 4096
-MAX_TRACE_LIST = 8192
+MAX_EXCERPT_BYTES = 1024
+MAX_ORDERING_KEY_LENGTH = 200
+MAX_RETRY_STATE_LENGTH = 4096
+MAX_TRACE_LIST_LENGTH = 8192
 """The size up to which W3C Baggage (section 3.3.2) requires propagation."""
 
 _PREFIX = struct.Struct(">BII")
 _pack = msgpack.Packer().pack
 """One shared packer: msgpack.packb allocates a buffer of 256 KiB for every call, often from the operating system."""
 _ID = re.compile(r"[A-Za-z0-9_-]{1,64}", re.ASCII)
-_PLAIN = re.compile(r"[\x21-\x7e]*", re.ASCII)
+_VISIBLE_ASCII = re.compile(r"[\x21-\x7e]*", re.ASCII)
 
 
-def can_be_left(text: str) -> bool:
+def is_valid_retry_state(text: str) -> bool:
     """Whether an attempt can leave this text for the next one."""
-    return 0 < len(text) <= MAX_AGAIN and _PLAIN.fullmatch(text) is not None
+    return 0 < len(text) <= MAX_RETRY_STATE_LENGTH and _VISIBLE_ASCII.fullmatch(text) is not None
 
 
 class DecodeError(ValueError):
     """Not wire version 1. The message says where and why."""
 
 
-class LaterVersion(DecodeError):
+class UnsupportedWireVersionError(DecodeError):
     """A later release wrote this message. Another instance may be able to read it."""
 
 
-Which = tuple[str, int, int, int]
+AttemptKey = tuple[str, int, int, int]
 """The id, the attempt, `replays` and `replay_ms`. Together they identify a message."""
 
 
@@ -153,29 +160,29 @@ class Request(NamedTuple):
     caller: str
     selector: str = ""
     deadline_ms: int | None = None
-    left_ms: int | None = None
+    remaining_ms: int | None = None
     attempt: int = 1
-    misses: int = 0
-    proved_caller: str = ""
+    selector_misses: int = 0
+    verified_caller: str = ""
     accepted_ms: int | None = None
     key: str = ""
     event: str = ""
     callback: bytes = b""
-    answer_to: str = ""
+    reply_copy_to: str = ""
     replays: int = 0
     mirrored: bool = False
     """A copy of a call that another version handles. Nobody gets its answer, and if it cannot be handled it is dropped.
-    So it has no `reply_to`, `callback` or `answer_to`. The app sees `Meshq-Mirror: 1`."""
+    So it has no `reply_to`, `callback` or `reply_copy_to`. The app sees `Meshq-Mirror: 1`."""
     replay_ms: int = 0
     """When the replay began that copied this event from a log, in mesh time; 0 for any other message."""
-    passed_on: bool = False
+    key_forwarded: bool = False
     """The caller got this idempotency key with another request, and did not choose it."""
     prefix: bytes = b""
-    broke: int = 0
+    crash_count: int = 0
     """How often an instance broke off with this message. For a waited call every break counts; for a durable message
     only a break that cut off other messages too."""
     unversioned: bool = False
-    again: str = ""
+    retry_state: str = ""
     """The app's `Meshq-Again` from the last attempt. The app gets it back with the next one. For a waited call the
     store keeps it, under the idempotency key."""
     key_generated: bool = False
@@ -187,7 +194,7 @@ class Request(NamedTuple):
         return self.accepted_ms is not None
 
     @property
-    def which(self) -> Which:
+    def attempt_key(self) -> AttemptKey:
         return self.id, self.attempt, self.replays, self.replay_ms
 
     def with_native_body(self) -> "Request":
@@ -204,22 +211,22 @@ class Response(NamedTuple):
     body: bytes
     served_by: str
     attempt: int = 1
-    failed: str = ""
+    failure_reason: str = ""
     callback: bytes = b""
-    trace: str = ""
+    traceparent: str = ""
     tracestate: str = ""
     baggage: str = ""
 
 
-class Fault(NamedTuple):
+class ErrorReply(NamedTuple):
     id: str
     code: Code
     detail: str
     retryable: bool
     served_by: str = ""
-    failed: str = ""
+    failure_reason: str = ""
     callback: bytes = b""
-    trace: str = ""
+    traceparent: str = ""
     tracestate: str = ""
     baggage: str = ""
 
@@ -239,43 +246,51 @@ class DeadLetter(NamedTuple):
     excerpt: bytes = b""
     attempts: int = 0
     sender: str = ""
-    whole: int = 0
+    original_size: int = 0
     """The size of the whole message, if `body` is only its beginning because the broker accepts no larger one."""
 
 
-Message = Request | Response | Fault | DeadLetter
+Message = Request | Response | ErrorReply | DeadLetter
 
 
-def is_id(text: str) -> bool:
+def is_valid_id(text: str) -> bool:
     """Whether this is a valid message id."""
     return _ID.fullmatch(text) is not None
 
 
-def _sparse(record: type[Message], **keys: str) -> list[tuple[str, int, Any]]:
+def _optional_fields(record: type[Message], **keys: str) -> list[tuple[str, int, Any]]:
     """(key, index in the tuple, default) for the keys that are written only if the value is not the default."""
     return [(key, record._fields.index(name), record._field_defaults[name]) for key, name in keys.items()]
 
 
-_REQUEST = _sparse(
-    Request, s="selector", d="deadline_ms", w="left_ms", n="attempt", o="misses", c="proved_caller", x="key",
-    z="mirrored", l="replay_ms", g="passed_on", u="prefix", t="broke", q="unversioned", gk="key_generated",
+_REQUEST_FIELDS = _optional_fields(
+    Request, s="selector", d="deadline_ms", w="remaining_ms", n="attempt", o="selector_misses", c="verified_caller", x="key",
+    z="mirrored", l="replay_ms", g="key_forwarded", u="prefix", t="crash_count", q="unversioned", gk="key_generated",
 )  # fmt: skip
-_DURABLE = _sparse(Request, a="accepted_ms", v="event", b="callback", r="answer_to", j="replays", y="again")
-_RESPONSE = _sparse(Response, n="attempt", f="failed", b="callback", p="trace", g="tracestate", a="baggage")
-_FAULT = _sparse(Fault, y="served_by", f="failed", b="callback", p="trace", g="tracestate", a="baggage")
-_DEAD_LETTER = _sparse(DeadLetter, s="status", e="excerpt", n="attempts", u="sender", g="whole")
+_DURABLE_FIELDS = _optional_fields(
+    Request, a="accepted_ms", v="event", b="callback", r="reply_copy_to", j="replays", y="retry_state"
+)
+_RESPONSE_FIELDS = _optional_fields(
+    Response, n="attempt", f="failure_reason", b="callback", p="traceparent", g="tracestate", a="baggage"
+)
+_ERROR_REPLY_FIELDS = _optional_fields(
+    ErrorReply, y="served_by", f="failure_reason", b="callback", p="traceparent", g="tracestate", a="baggage"
+)
+_DEAD_LETTER_FIELDS = _optional_fields(DeadLetter, s="status", e="excerpt", n="attempts", u="sender", g="original_size")
 
 
-def _add(header: dict[str, Any], message: Message, sparse: list[tuple[str, int, Any]]) -> dict[str, Any]:
-    for key, place, default in sparse:
-        value = message[place]
+def _add_optional_fields(
+    header: dict[str, Any], message: Message, optional_fields: list[tuple[str, int, Any]]
+) -> dict[str, Any]:
+    for key, index, default in optional_fields:
+        value = message[index]
         if value is not default and value != default:  # the first test is quicker, and mostly enough
             header[key] = value
     return header
 
 
 def encode_request(message: Request) -> bytes:
-    headers, body = _flat(message.headers), message.body
+    headers, body = _flatten_headers(message.headers), message.body
     header: dict[str, Any] = {
         "k": "q",
         "i": message.id,
@@ -286,9 +301,9 @@ def encode_request(message: Request) -> bytes:
     }
     if body == b"":
         header["e"] = True
-    _add(header, message, _REQUEST)
+    _add_optional_fields(header, message, _REQUEST_FIELDS)
     if message.accepted_ms is not None:
-        _add(header, message, _DURABLE)
+        _add_optional_fields(header, message, _DURABLE_FIELDS)
     if (native := message.native) is not None:
         header["am"] = [
             native.queue,
@@ -297,24 +312,24 @@ def encode_request(message: Request) -> bytes:
             None if native.body is None else len(native.body),
         ]
         body = (body or b"") + (native.body or b"")
-    return _record(header, body or b"")
+    return _encode_record(header, body or b"")
 
 
 def encode_response(message: Response) -> bytes:
-    headers = _flat(message.headers)
+    headers = _flatten_headers(message.headers)
     header = {"k": "r", "i": message.id, "s": message.status, "h": headers, "y": message.served_by}
-    return _record(_add(header, message, _RESPONSE), message.body)
+    return _encode_record(_add_optional_fields(header, message, _RESPONSE_FIELDS), message.body)
 
 
-def encode_fault(message: Fault) -> bytes:
+def encode_error_reply(message: ErrorReply) -> bytes:
     header = {"k": "f", "i": message.id, "c": message.code.value, "t": message.detail, "r": message.retryable}
-    return _record(_add(header, message, _FAULT), b"")
+    return _encode_record(_add_optional_fields(header, message, _ERROR_REPLY_FIELDS), b"")
 
 
 def encode_dead_letter(message: DeadLetter) -> bytes:
-    ident, reason, detail, queue, at_ms, instance, body, *_ = message
-    header = {"k": "x", "i": ident, "c": reason, "t": detail, "q": queue, "a": at_ms, "y": instance}
-    return _record(_add(header, message, _DEAD_LETTER), body)
+    message_id, reason, detail, queue, at_ms, instance, body, *_ = message
+    header = {"k": "x", "i": message_id, "c": reason, "t": detail, "q": queue, "a": at_ms, "y": instance}
+    return _encode_record(_add_optional_fields(header, message, _DEAD_LETTER_FIELDS), body)
 
 
 def encode(message: Message) -> bytes:
@@ -323,55 +338,57 @@ def encode(message: Message) -> bytes:
             return encode_request(message)
         case Response():
             return encode_response(message)
-        case Fault():
-            return encode_fault(message)
+        case ErrorReply():
+            return encode_error_reply(message)
         case DeadLetter():
             return encode_dead_letter(message)
 
 
 def decode(data: bytes) -> list[Message]:
     """The records of one body, at least one. Raises DecodeError. Time and memory are linear in the number of bytes:
-    lengths are checked before anything is read, and msgpack sees at most MAX_HEADER bytes at a time."""
+    lengths are checked before anything is read, and msgpack sees at most MAX_RECORD_HEADER_BYTES bytes at a time."""
     end = len(data)
     messages: list[Message] = []
-    at = 0
+    offset = 0
     while True:
-        if end - at < _PREFIX.size:
-            raise DecodeError(f"cut off: {end - at} bytes at offset {at}, where a record begins with {_PREFIX.size}")
-        version, header_size, payload_size = _PREFIX.unpack_from(data, at)
-        if version != WIRE_VERSION:
-            error = LaterVersion if version in LATER_VERSIONS else DecodeError
-            raise error(f"wire version {version} at offset {at}; this reads version {WIRE_VERSION}")
-        start = at + _PREFIX.size
-        if header_size > MAX_HEADER or start + header_size + payload_size > end:
+        if end - offset < _PREFIX.size:
             raise DecodeError(
-                f"record at offset {at} claims {header_size} + {payload_size} bytes, {end - start} are there"
+                f"cut off: {end - offset} bytes at offset {offset}, where a record begins with {_PREFIX.size}"
             )
-        payload_at = start + header_size
-        at = payload_at + payload_size
-        messages.append(_message(data[start:payload_at], data[payload_at:at]))
-        if at == end:
+        version, header_size, payload_size = _PREFIX.unpack_from(data, offset)
+        if version != WIRE_VERSION:
+            error_type = UnsupportedWireVersionError if version in NEWER_WIRE_VERSIONS else DecodeError
+            raise error_type(f"wire version {version} at offset {offset}; this reads version {WIRE_VERSION}")
+        start = offset + _PREFIX.size
+        if header_size > MAX_RECORD_HEADER_BYTES or start + header_size + payload_size > end:
+            raise DecodeError(
+                f"record at offset {offset} claims {header_size} + {payload_size} bytes, {end - start} are there"
+            )
+        payload_offset = start + header_size
+        offset = payload_offset + payload_size
+        messages.append(_decode_record(data[start:payload_offset], data[payload_offset:offset]))
+        if offset == end:
             return messages
         if len(messages) == MAX_RECORDS:
             raise DecodeError(f"more than {MAX_RECORDS} records in one body")
 
 
-def _record(header: dict[str, Any], payload: bytes) -> bytes:
+def _encode_record(header: dict[str, Any], payload: bytes) -> bytes:
     packed: bytes = _pack(header)
     return _PREFIX.pack(WIRE_VERSION, len(packed), len(payload)) + packed + payload
 
 
-def _flat(headers: Headers) -> list[bytes]:
+def _flatten_headers(headers: Headers) -> list[bytes]:
     return list(chain.from_iterable(headers))
 
 
-def _no_extension(code: int, data: bytes) -> Any:
+def _reject_extension(code: int, data: bytes) -> Any:
     raise DecodeError(f"msgpack extension type {code}, which wire version 1 does not use")
 
 
-def _message(header: bytes, payload: bytes) -> Message:
+def _decode_record(header: bytes, payload: bytes) -> Message:
     try:
-        fields = msgpack.unpackb(header, ext_hook=_no_extension, max_map_len=64, max_array_len=2 * MAX_FIELDS)
+        fields = msgpack.unpackb(header, ext_hook=_reject_extension, max_map_len=64, max_array_len=2 * MAX_HTTP_HEADERS)
     except DecodeError:
         raise
     except (ValueError, msgpack.UnpackException, RecursionError, OverflowError, TypeError) as error:
@@ -379,67 +396,69 @@ def _message(header: bytes, payload: bytes) -> Message:
     if not isinstance(fields, dict):
         raise DecodeError(f"the header is a {type(fields).__name__}, not a map")
     get = fields.get
-    ident = get("i")
-    if not isinstance(ident, str) or _ID.fullmatch(ident) is None:
+    message_id = get("i")
+    if not isinstance(message_id, str) or _ID.fullmatch(message_id) is None:
         raise DecodeError("field i is not a message id")
     kind = get("k")
     if kind == "q":
-        return _request(ident, fields, payload)
+        return _decode_request(message_id, fields, payload)
     if kind == "r":
-        return _response(ident, fields, payload)
+        return _decode_response(message_id, fields, payload)
     if kind == "f":
-        return _fault(ident, fields)
+        return _decode_error_reply(message_id, fields)
     if kind == "x":
-        return _dead_letter(ident, fields, payload)
+        return _decode_dead_letter(message_id, fields, payload)
     raise DecodeError(f"field k is {kind[:20]!r}, not q, r, f or x" if isinstance(kind, str) else "field k is no str")
 
 
-def _request(ident: str, fields: dict[str, Any], payload: bytes) -> Request:
+def _decode_request(message_id: str, fields: dict[str, Any], payload: bytes) -> Request:
     get = fields.get
     method, target = get("m"), get("p")
-    if not isinstance(method, str) or not method.isascii() or not is_method(verb := method.encode()):
+    if not isinstance(method, str) or not method.isascii() or not is_valid_method(method_bytes := method.encode()):
         raise DecodeError("field m is not a method")
-    if not isinstance(target, bytes) or not is_target(target, verb):
+    if not isinstance(target, bytes) or not is_valid_target(target, method_bytes):
         raise DecodeError("field p is not the path of a request")
-    accepted_ms = _number(fields["a"], "a") if "a" in fields else None
+    accepted_ms = _decode_uint(fields["a"], "a") if "a" in fields else None
     native = None
     if "am" in fields:
-        native, payload = _native(fields["am"], payload)
+        native, payload = _decode_native(fields["am"], payload)
     return Request(
-        ident,
+        message_id,
         method,
         target,
-        read_headers(get("h")),
+        decode_headers(get("h")),
         payload if payload or get("e") is True else None,
-        _plain(get("f", ""), "f", 63),
+        _decode_token(get("f", ""), "f", 63),
         # Most messages have none of these keys. Looking for a key costs less than checking its default.
-        _text(fields["s"], "s", 100) if "s" in fields else "",
-        _number(fields["d"], "d") if "d" in fields else None,
-        _number(fields["w"], "w") if "w" in fields else None,
-        _number(fields["n"], "n") or 1 if "n" in fields else 1,
-        _number(fields["o"], "o") or 0 if "o" in fields else 0,
-        _plain(fields["c"], "c", 63) if "c" in fields else "",
+        _decode_text(fields["s"], "s", 100) if "s" in fields else "",
+        _decode_uint(fields["d"], "d") if "d" in fields else None,
+        _decode_uint(fields["w"], "w") if "w" in fields else None,
+        _decode_uint(fields["n"], "n") or 1 if "n" in fields else 1,
+        _decode_uint(fields["o"], "o") or 0 if "o" in fields else 0,
+        _decode_token(fields["c"], "c", 63) if "c" in fields else "",
         accepted_ms,
-        _key(fields["x"]) if "x" in fields else "",
-        *(_NOTHING_DURABLE if accepted_ms is None else _durable(fields)),
-        "z" in fields and _flag(fields["z"], "z"),
-        _number(fields["l"], "l") or 0 if "l" in fields else 0,
-        "g" in fields and _flag(fields["g"], "g"),
-        _path(fields["u"], "u") if "u" in fields else b"",
-        _number(fields["t"], "t") or 0 if "t" in fields else 0,
-        "q" in fields and _flag(fields["q"], "q"),
-        _plain(fields["y"], "y", MAX_AGAIN) if accepted_ms is not None and "y" in fields else "",
-        "gk" in fields and _flag(fields["gk"], "gk"),
+        _decode_ordering_key(fields["x"]) if "x" in fields else "",
+        *(_NO_DURABLE_FIELDS if accepted_ms is None else _decode_durable_fields(fields)),
+        "z" in fields and _decode_flag(fields["z"], "z"),
+        _decode_uint(fields["l"], "l") or 0 if "l" in fields else 0,
+        "g" in fields and _decode_flag(fields["g"], "g"),
+        _decode_path(fields["u"], "u") if "u" in fields else b"",
+        _decode_uint(fields["t"], "t") or 0 if "t" in fields else 0,
+        "q" in fields and _decode_flag(fields["q"], "q"),
+        _decode_token(fields["y"], "y", MAX_RETRY_STATE_LENGTH) if accepted_ms is not None and "y" in fields else "",
+        "gk" in fields and _decode_flag(fields["gk"], "gk"),
         native,
     )
 
 
-def _native(value: Any, payload: bytes) -> tuple[NativeMessage, bytes]:
+def _decode_native(value: Any, payload: bytes) -> tuple[NativeMessage, bytes]:
     """Return the native message, and the part of the payload that is the HTTP body."""
     if not isinstance(value, list) or len(value) < 4 or not isinstance(value[1], bytes):
         raise DecodeError("field am is not a native AMQP message")
-    native = NativeMessage(_text(value[0], "am", 255), value[1], _text(value[2], "am", MAX_HEADER))
-    size = _number(value[3], "am")
+    native = NativeMessage(
+        _decode_text(value[0], "am", 255), value[1], _decode_text(value[2], "am", MAX_RECORD_HEADER_BYTES)
+    )
+    size = _decode_uint(value[3], "am")
     if size is None:
         return native, payload
     if size > len(payload):
@@ -448,134 +467,136 @@ def _native(value: Any, payload: bytes) -> tuple[NativeMessage, bytes]:
     return native._replace(body=payload[start:]), payload[:start]
 
 
-_NOTHING_DURABLE = ("", b"", "", 0)
+_NO_DURABLE_FIELDS = ("", b"", "", 0)
 
 
-def _durable(fields: dict[str, Any]) -> tuple[str, bytes, str, int]:
+def _decode_durable_fields(fields: dict[str, Any]) -> tuple[str, bytes, str, int]:
     return (
-        _plain(fields["v"], "v", 160) if "v" in fields else "",
-        _path(fields["b"], "b") if "b" in fields else b"",
-        _plain(fields["r"], "r", 255) if "r" in fields else "",
-        _number(fields["j"], "j") or 0 if "j" in fields else 0,
+        _decode_token(fields["v"], "v", 160) if "v" in fields else "",
+        _decode_path(fields["b"], "b") if "b" in fields else b"",
+        _decode_token(fields["r"], "r", 255) if "r" in fields else "",
+        _decode_uint(fields["j"], "j") or 0 if "j" in fields else 0,
     )
 
 
-def _flag(value: Any, name: str) -> bool:
+def _decode_flag(value: Any, name: str) -> bool:
     if type(value) is not bool:
         raise DecodeError(f"field {name} is not a boolean")
     return value
 
 
-def _response(ident: str, fields: dict[str, Any], payload: bytes) -> Response:
+def _decode_response(message_id: str, fields: dict[str, Any], payload: bytes) -> Response:
     get = fields.get
     status = get("s")
     if type(status) is not int or not 200 <= status <= 999:
         raise DecodeError("field s is not the status of a response")
-    attempt = _number(fields["n"], "n") or 1 if "n" in fields else 1
-    served_by = _plain(get("y", ""), "y", 300)
-    return Response(ident, status, read_headers(get("h")), payload, served_by, attempt, *_result(fields))
-
-
-def _result(fields: dict[str, Any]) -> tuple[str, bytes, str, str, str]:
-    return (
-        _plain(fields["f"], "f", 63) if "f" in fields else "",
-        _path(fields["b"], "b") if "b" in fields else b"",
-        _plain(fields["p"], "p", 200) if "p" in fields else "",
-        _trace_list(fields["g"], "g") if "g" in fields else "",
-        _trace_list(fields["a"], "a") if "a" in fields else "",
+    attempt = _decode_uint(fields["n"], "n") or 1 if "n" in fields else 1
+    served_by = _decode_token(get("y", ""), "y", 300)
+    return Response(
+        message_id, status, decode_headers(get("h")), payload, served_by, attempt, *_decode_result_fields(fields)
     )
 
 
-def is_trace_list(text: str) -> bool:
+def _decode_result_fields(fields: dict[str, Any]) -> tuple[str, bytes, str, str, str]:
+    return (
+        _decode_token(fields["f"], "f", 63) if "f" in fields else "",
+        _decode_path(fields["b"], "b") if "b" in fields else b"",
+        _decode_token(fields["p"], "p", 200) if "p" in fields else "",
+        _decode_trace_list(fields["g"], "g") if "g" in fields else "",
+        _decode_trace_list(fields["a"], "a") if "a" in fields else "",
+    )
+
+
+def is_valid_trace_list(text: str) -> bool:
     """Whether a result can carry this value of `tracestate` or `baggage`."""
-    return len(text) <= MAX_TRACE_LIST and text.isascii() and text.replace("\t", "").isprintable()
+    return len(text) <= MAX_TRACE_LIST_LENGTH and text.isascii() and text.replace("\t", "").isprintable()
 
 
-def _trace_list(value: Any, name: str) -> str:
-    if not isinstance(value, str) or not is_trace_list(value):
-        raise DecodeError(f"field {name} is not printable ASCII of at most {MAX_TRACE_LIST} characters")
+def _decode_trace_list(value: Any, name: str) -> str:
+    if not isinstance(value, str) or not is_valid_trace_list(value):
+        raise DecodeError(f"field {name} is not printable ASCII of at most {MAX_TRACE_LIST_LENGTH} characters")
     return value
 
 
 _CODES = {code.value: code for code in Code}
 
 
-def _fault(ident: str, fields: dict[str, Any]) -> Fault:
+def _decode_error_reply(message_id: str, fields: dict[str, Any]) -> ErrorReply:
     get = fields.get
-    code = _CODES.get(_plain(get("c"), "c", 63), Code.BAD_GATEWAY)
-    retryable = _flag(get("r", TABLE[code].retryable), "r")
-    detail, served_by = _text(get("t", ""), "t", MAX_HEADER), _plain(get("y", ""), "y", 300)
-    return Fault(ident, code, detail, retryable, served_by, *_result(fields))
+    code = _CODES.get(_decode_token(get("c"), "c", 63), Code.BAD_GATEWAY)
+    retryable = _decode_flag(get("r", CODE_INFO[code].retryable), "r")
+    detail, served_by = _decode_text(get("t", ""), "t", MAX_RECORD_HEADER_BYTES), _decode_token(get("y", ""), "y", 300)
+    return ErrorReply(message_id, code, detail, retryable, served_by, *_decode_result_fields(fields))
 
 
-def _dead_letter(ident: str, fields: dict[str, Any], payload: bytes) -> DeadLetter:
+def _decode_dead_letter(message_id: str, fields: dict[str, Any], payload: bytes) -> DeadLetter:
     get = fields.get
     return DeadLetter(
-        ident,
-        _plain(get("c"), "c", 63),
-        _text(get("t", ""), "t", MAX_HEADER),
-        _text(get("q", ""), "q", 255),
-        _number(get("a", 0), "a") or 0,
-        _plain(get("y", ""), "y", 300),
+        message_id,
+        _decode_token(get("c"), "c", 63),
+        _decode_text(get("t", ""), "t", MAX_RECORD_HEADER_BYTES),
+        _decode_text(get("q", ""), "q", 255),
+        _decode_uint(get("a", 0), "a") or 0,
+        _decode_token(get("y", ""), "y", 300),
         payload,
-        _number(fields["s"], "s") if "s" in fields else None,
-        _excerpt(get("e", b"")),
-        _number(get("n", 0), "n") or 0,
-        _plain(get("u", ""), "u", 63),
-        _number(get("g", 0), "g") or 0,
+        _decode_uint(fields["s"], "s") if "s" in fields else None,
+        _decode_excerpt(get("e", b"")),
+        _decode_uint(get("n", 0), "n") or 0,
+        _decode_token(get("u", ""), "u", 63),
+        _decode_uint(get("g", 0), "g") or 0,
     )
 
 
-def _excerpt(value: Any) -> bytes:
-    if not isinstance(value, bytes) or len(value) > MAX_EXCERPT:
-        raise DecodeError(f"field e is not an excerpt of at most {MAX_EXCERPT} bytes")
+def _decode_excerpt(value: Any) -> bytes:
+    if not isinstance(value, bytes) or len(value) > MAX_EXCERPT_BYTES:
+        raise DecodeError(f"field e is not an excerpt of at most {MAX_EXCERPT_BYTES} bytes")
     return value
 
 
-def _key(value: Any) -> str:
-    text = _text(value, "x", MAX_KEY)
+def _decode_ordering_key(value: Any) -> str:
+    text = _decode_text(value, "x", MAX_ORDERING_KEY_LENGTH)
     if not text or not text.isprintable():
         raise DecodeError("field x is not an ordering key")
     return text
 
 
-def _path(value: Any, name: str) -> bytes:
-    if not isinstance(value, bytes) or not is_path(value):
+def _decode_path(value: Any, name: str) -> bytes:
+    if not isinstance(value, bytes) or not is_valid_path(value):
         raise DecodeError(f"field {name} is not a path")
     return value
 
 
-def read_headers(flat: Any) -> Headers:
+def decode_headers(flat: Any) -> Headers:
     if not isinstance(flat, list) or len(flat) % 2:
         raise DecodeError("field h is not an array of names and values")
     if not flat:
         return []
     names, values = flat[::2], flat[1::2]
     try:
-        if controls(b"".join(values)):
+        if has_control_chars(b"".join(values)):
             raise DecodeError("field h has a control character in it")
-        if not are_names(names):
+        if not are_valid_header_names(names):
             raise DecodeError("field h has a name in it that no header field can have")
     except TypeError:  # join accepts no msgpack type but bytes
         raise DecodeError("field h has something other than bytes in it") from None
     return list(zip(names, values))  # noqa: B905 - they are equally long, and the keyword costs time
 
 
-def _text(value: Any, name: str, longest: int) -> str:
-    if not isinstance(value, str) or len(value) > longest:
-        raise DecodeError(f"field {name} is not a text of at most {longest} characters")
+def _decode_text(value: Any, name: str, max_length: int) -> str:
+    if not isinstance(value, str) or len(value) > max_length:
+        raise DecodeError(f"field {name} is not a text of at most {max_length} characters")
     return value
 
 
-def _plain(value: Any, name: str, longest: int) -> str:
+def _decode_token(value: Any, name: str, max_length: int) -> str:
     """A text that becomes a header's value. A line break in it would begin another header."""
-    text = _text(value, name, longest)
+    text = _decode_text(value, name, max_length)
     if not text.isascii() or not text.isprintable() or " " in text:
         raise DecodeError(f"field {name} has something other than visible ASCII in it")
     return text
 
 
-def _number(value: Any, name: str) -> int | None:
+def _decode_uint(value: Any, name: str) -> int | None:
     if value is None:
         return None
     if type(value) is not int or not 0 <= value < 2**53:

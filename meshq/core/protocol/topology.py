@@ -1,6 +1,6 @@
 """The exchanges, queues and bindings on the broker (docs/architecture.md, "The broker"). Only this module knows their
 names and arguments. Both adapters declare them from here, and a test compares broker-config/definitions.json with
-`shared()`.
+`shared_topology()`.
 
 The arguments of a queue cannot be changed without deleting it. So all of them are explicit: another version of RabbitMQ
 may have other defaults (the delivery limit is 20 since 4.0, and was unlimited before).
@@ -15,29 +15,29 @@ from functools import lru_cache
 from typing import NamedTuple, TypeVar
 from zlib import crc32
 
-from meshq.core.names import BadName, parse_topic
+from meshq.core.names import InvalidNameError, parse_topic
 
-CALLS = "meshq.calls"
-EVENTS = "meshq.events"
-REPLIES = "meshq.replies"
-DEAD = "meshq.dead"
-DELAY = "meshq.delay"
-RETURN = "meshq.return"
-LOST = "meshq.lost"
-CONSUMER = "meshq"
+CALLS_EXCHANGE = "meshq.calls"
+EVENTS_EXCHANGE = "meshq.events"
+REPLIES_EXCHANGE = "meshq.replies"
+DEAD_LETTER_EXCHANGE = "meshq.dead"
+DELAY_EXCHANGE = "meshq.delay"
+RETURN_EXCHANGE = "meshq.return"
+LOST_QUEUE = "meshq.lost"
+CONSUMER_TAG = "meshq"
 """The tag of every sidecar's consumer. Its channel has no other consumer."""
 
 DELAY_LEVELS = 20
 """Level i waits 2^i seconds, so the longest delay is 2^20 - 1 s: 12 days and 3 hours."""
 MAX_DELAY_SECONDS = 2**DELAY_LEVELS - 1
 
-DELAY_QUEUES = tuple(f"{DELAY}.{level}" for level in range(DELAY_LEVELS))
+DELAY_QUEUES = tuple(f"{DELAY_EXCHANGE}.{level}" for level in range(DELAY_LEVELS))
 
 PARTITIONS = 8
 """Queues for messages with ordering keys. Keys of one partition share a consumer, so at most this many instances work
 at once."""
 
-BACKSTOP_DELIVERIES = 50
+DELIVERY_LIMIT = 50
 """The delivery limit of work queues and subscriptions. Our own count in the message ends retries much sooner, but does
 not see sidecars that crash with a message."""
 UNLIMITED_DELIVERIES = 1_000_000
@@ -45,9 +45,9 @@ UNLIMITED_DELIVERIES = 1_000_000
 Arguments = tuple[tuple[str, str | int], ...]
 """Names and values, in a hashable form."""
 
-REFUSES = ("x-overflow", "reject-publish")
+OVERFLOW_REJECT_PUBLISH = ("x-overflow", "reject-publish")
 """For messages that must not be lost: a full queue takes no more, and the sender waits."""
-DROPS = ("x-overflow", "drop-head")
+OVERFLOW_DROP_HEAD = ("x-overflow", "drop-head")
 """For messages that have a deadline or whose answer nobody awaits, and for queues that would hold up others: a full
 queue drops its oldest message."""
 
@@ -90,14 +90,14 @@ class Topology:
         )
 
 
-PREFIX = "meshq."
+NAME_PREFIX = "meshq."
 
 
 def call_queue(topic: str) -> str:
     return f"meshq.{topic}.call"
 
 
-def dead_queue(topic: str) -> str:
+def dead_letter_queue(topic: str) -> str:
     return f"meshq.{topic}.dead"
 
 
@@ -105,17 +105,17 @@ def reply_queue(service: str, instance: str, epoch: str) -> str:
     return f"meshq.{service}.reply.{instance}.{epoch}"
 
 
-def reply_key(service: str, instance: str, epoch: str) -> str:
+def reply_routing_key(service: str, instance: str, epoch: str) -> str:
     """The routing key on the replies exchange, and the `reply_to` of waited calls."""
     return f"{service}.{instance}.{epoch}"
 
 
-def answer_queue(reply_to: str) -> str:
-    """The queue behind this `reply_key`, for clients that reply through the default exchange."""
+def reply_queue_from_key(reply_to: str) -> str:
+    """The queue behind this `reply_routing_key`, for clients that reply through the default exchange."""
     return reply_queue(*reply_to.split("."))
 
 
-def call_key(topic: str) -> str:
+def call_routing_key(topic: str) -> str:
     return f"{topic}.call"
 
 
@@ -123,7 +123,7 @@ def work_queue(topic: str) -> str:
     return f"meshq.{topic}.work"
 
 
-def work_key(topic: str) -> str:
+def work_routing_key(topic: str) -> str:
     return f"{topic}.work"
 
 
@@ -131,7 +131,7 @@ def key_queue(topic: str, partition: int) -> str:
     return f"meshq.{topic}.key.{partition}"
 
 
-def key_key(topic: str, partition: int) -> str:
+def partition_routing_key(topic: str, partition: int) -> str:
     return f"{topic}.key.{partition}"
 
 
@@ -139,7 +139,7 @@ def results_queue(service: str) -> str:
     return f"meshq.{service}.results"
 
 
-def results_key(service: str) -> str:
+def results_routing_key(service: str) -> str:
     """The routing key on the replies exchange, and the `reply_to` of durable calls."""
     return f"{service}.results"
 
@@ -167,7 +167,7 @@ def broadcast_queue(topic: str, name: str, instance: str) -> str:
     return f"meshq.{topic}.on.{name}.{instance}"
 
 
-def event_key(event_topic: str, partition: int = 0) -> str:
+def event_routing_key(event_topic: str, partition: int = 0) -> str:
     """The routing key on the events exchange."""
     return f"{event_topic}.{partition}"
 
@@ -176,12 +176,12 @@ def log_queue(event_topic: str) -> str:
     return f"meshq.log.{event_topic}"
 
 
-def partition_of(key: str) -> int:
+def get_partition(key: str) -> int:
     """The partition of an ordering key; 0 without one. Every process and version must agree, or order would be lost."""
     return crc32(key.encode()) % PARTITIONS if key else 0
 
 
-def delay_key(seconds: int, destination: str) -> str:
+def delay_routing_key(seconds: int, destination: str) -> str:
     """The routing key on the delay exchange that leads to `destination`, a queue name or `event.<event key>`, after
     `seconds`. Raises ValueError beyond MAX_DELAY_SECONDS."""
     if not 0 <= seconds <= MAX_DELAY_SECONDS:
@@ -189,193 +189,209 @@ def delay_key(seconds: int, destination: str) -> str:
     return f"{'.'.join(f'{seconds:0{DELAY_LEVELS}b}')}.{destination}"
 
 
-def delayed_event(event_key: str) -> str:
+def delayed_event_destination(event_key: str) -> str:
     """The destination of a delayed event."""
     return f"event.{event_key}"
 
 
-def _quorum(name: str, delivery_limit: int, *more: tuple[str, str | int]) -> Queue:
-    return Queue(name, (("x-queue-type", "quorum"), ("x-delivery-limit", delivery_limit), *more))
+def _quorum_queue(name: str, delivery_limit: int, *arguments: tuple[str, str | int]) -> Queue:
+    return Queue(name, (("x-queue-type", "quorum"), ("x-delivery-limit", delivery_limit), *arguments))
 
 
-def _lossless_dead_letters(exchange: str) -> tuple[tuple[str, str | int], ...]:
+def _at_least_once_dead_lettering(exchange: str) -> tuple[tuple[str, str | int], ...]:
     # At-least-once dead-lettering silently falls back to at-most-once without reject-publish.
     return (
         ("x-dead-letter-exchange", exchange),
         ("x-dead-letter-strategy", "at-least-once"),
-        REFUSES,
+        OVERFLOW_REJECT_PUBLISH,
     )
 
 
 def _delay_exchange(level: int) -> str:
-    return DELAY if level == DELAY_LEVELS - 1 else f"{DELAY}.{level}"
+    return DELAY_EXCHANGE if level == DELAY_LEVELS - 1 else f"{DELAY_EXCHANGE}.{level}"
 
 
-def _below(level: int) -> str:
-    return _delay_exchange(level - 1) if level else RETURN
+def _next_delay_exchange(level: int) -> str:
+    return _delay_exchange(level - 1) if level else RETURN_EXCHANGE
 
 
-def base() -> Topology:
+def base_topology() -> Topology:
     """The exchanges for calls, replies and dead letters. Every client checks these first."""
-    return Topology(tuple(ExchangeSpec(name) for name in (CALLS, REPLIES, DEAD)))
+    return Topology(tuple(ExchangeSpec(name) for name in (CALLS_EXCHANGE, REPLIES_EXCHANGE, DEAD_LETTER_EXCHANGE)))
 
 
-def shared() -> Topology:
+def shared_topology() -> Topology:
     """The parts that the whole mesh shares: broker-config/definitions.json."""
-    exchanges = [ExchangeSpec(name) for name in (CALLS, EVENTS, REPLIES, DEAD, DELAY)]
+    exchanges = [
+        ExchangeSpec(name)
+        for name in (CALLS_EXCHANGE, EVENTS_EXCHANGE, REPLIES_EXCHANGE, DEAD_LETTER_EXCHANGE, DELAY_EXCHANGE)
+    ]
     exchanges += [ExchangeSpec(_delay_exchange(i), internal=True) for i in range(DELAY_LEVELS - 2, -1, -1)]
-    exchanges.append(ExchangeSpec(RETURN, internal=True, arguments=(("alternate-exchange", LOST),)))
-    exchanges.append(ExchangeSpec(LOST, kind="fanout", internal=True))
+    exchanges.append(ExchangeSpec(RETURN_EXCHANGE, internal=True, arguments=(("alternate-exchange", LOST_QUEUE),)))
+    exchanges.append(ExchangeSpec(LOST_QUEUE, kind="fanout", internal=True))
     queues = [_delay_queue(i) for i in range(DELAY_LEVELS - 1, -1, -1)]
     # If this queue refused messages, the delay levels would stop for everybody.
-    queues.append(_quorum(LOST, UNLIMITED_DELIVERIES, DROPS))
-    return Topology(tuple(exchanges), tuple(queues), (*_ladder(), Binding(LOST, LOST, "")))
+    queues.append(_quorum_queue(LOST_QUEUE, UNLIMITED_DELIVERIES, OVERFLOW_DROP_HEAD))
+    return Topology(tuple(exchanges), tuple(queues), (*_delay_bindings(), Binding(LOST_QUEUE, LOST_QUEUE, "")))
 
 
 def _delay_queue(level: int) -> Queue:
     ttl = ("x-message-ttl", 2**level * 1000)
-    return _quorum(DELAY_QUEUES[level], UNLIMITED_DELIVERIES, ttl, *_lossless_dead_letters(_below(level)))
+    return _quorum_queue(
+        DELAY_QUEUES[level], UNLIMITED_DELIVERIES, ttl, *_at_least_once_dead_lettering(_next_delay_exchange(level))
+    )
 
 
-def _ladder() -> Iterator[Binding]:
+def _delay_bindings() -> Iterator[Binding]:
     """A routing key for the delay levels has 20 bits of seconds, most significant first, each followed by a dot, and
     then the destination. Each level looks at its own bit: a 1 waits here, a 0 goes on at once."""
     for level in range(DELAY_LEVELS - 1, -1, -1):
-        seen = "*." * (DELAY_LEVELS - 1 - level)
-        yield Binding(_delay_exchange(level), DELAY_QUEUES[level], f"{seen}1.#")
-        yield Binding(_delay_exchange(level), _below(level), f"{seen}0.#", to_exchange=True)
+        higher_bits = "*." * (DELAY_LEVELS - 1 - level)
+        yield Binding(_delay_exchange(level), DELAY_QUEUES[level], f"{higher_bits}1.#")
+        yield Binding(_delay_exchange(level), _next_delay_exchange(level), f"{higher_bits}0.#", to_exchange=True)
 
 
-def dead(topic: str) -> Topology:
+def dead_letter_topology(topic: str) -> Topology:
     """The dead letters of a topic. An app that only sends needs them too, for messages that the broker refuses for
     good."""
-    queue = _quorum(dead_queue(topic), UNLIMITED_DELIVERIES, REFUSES)
-    return Topology(queues=(queue,), bindings=(Binding(DEAD, queue.name, queue.name),))
+    queue = _quorum_queue(dead_letter_queue(topic), UNLIMITED_DELIVERIES, OVERFLOW_REJECT_PUBLISH)
+    return Topology(queues=(queue,), bindings=(Binding(DEAD_LETTER_EXCHANGE, queue.name, queue.name),))
 
 
-def calls(topic: str) -> Topology:
+def call_topology(topic: str) -> Topology:
     """The queue of a service for waited calls."""
     # Waited calls go without confirms, so their senders would not hear of a refusal.
-    queue = _quorum(call_queue(topic), BACKSTOP_DELIVERIES, DROPS)
-    return Topology(queues=(queue,), bindings=(Binding(CALLS, queue.name, call_key(topic)),))
+    queue = _quorum_queue(call_queue(topic), DELIVERY_LIMIT, OVERFLOW_DROP_HEAD)
+    return Topology(queues=(queue,), bindings=(Binding(CALLS_EXCHANGE, queue.name, call_routing_key(topic)),))
 
 
-def service(topic: str, ordered: bool = False) -> Topology:
+def service_topology(topic: str, ordered: bool = False) -> Topology:
     """The queues of a service for calls, durable messages and dead letters. `ordered`: also for messages with a key."""
-    found = dead(topic)
-    work, dead_letters = work_queue(topic), ("x-dead-letter-routing-key", dead_queue(topic))
-    found += Topology(
-        queues=(_quorum(work, BACKSTOP_DELIVERIES, *_lossless_dead_letters(DEAD), dead_letters),),
-        bindings=(Binding(CALLS, work, work_key(topic)), _way_back(work, work)),
+    topology = dead_letter_topology(topic)
+    work, dead_letters = work_queue(topic), ("x-dead-letter-routing-key", dead_letter_queue(topic))
+    topology += Topology(
+        queues=(
+            _quorum_queue(work, DELIVERY_LIMIT, *_at_least_once_dead_lettering(DEAD_LETTER_EXCHANGE), dead_letters),
+        ),
+        bindings=(Binding(CALLS_EXCHANGE, work, work_routing_key(topic)), _return_binding(work, work)),
     )
-    for p in range(PARTITIONS if ordered else 0):
-        found += _keyed(key_queue(topic, p), key_key(topic, p))
-    return found + calls(topic)  # last, so that the call queue's existence implies the others'
+    for partition in range(PARTITIONS if ordered else 0):
+        topology += _key_queue_topology(key_queue(topic, partition), partition_routing_key(topic, partition))
+    return topology + call_topology(topic)  # last, so that the call queue's existence implies the others'
 
 
-def _keyed(name: str, key: str) -> Topology:
+def _key_queue_topology(name: str, key: str) -> Topology:
     """One queue for messages with a key. Expired waited calls must end here as in the call queue, so the broker
     makes no dead letters of this queue; the sidecar does. Durable messages do not expire in it."""
-    queue = _quorum(name, UNLIMITED_DELIVERIES, REFUSES, ONE_AT_A_TIME)
-    return Topology(queues=(queue,), bindings=(Binding(CALLS, name, key), _way_back(name, name)))
+    queue = _quorum_queue(name, UNLIMITED_DELIVERIES, OVERFLOW_REJECT_PUBLISH, SINGLE_ACTIVE_CONSUMER)
+    return Topology(queues=(queue,), bindings=(Binding(CALLS_EXCHANGE, name, key), _return_binding(name, name)))
 
 
-def results(service: str) -> Topology:
+def results_topology(service: str) -> Topology:
     """The queue for results of this service's durable calls, whatever version made them."""
-    queue = _quorum(results_queue(service), UNLIMITED_DELIVERIES, REFUSES)
-    binding = Binding(REPLIES, queue.name, results_key(service))
-    return Topology(queues=(queue,), bindings=(binding, _way_back(queue.name, queue.name)))
+    queue = _quorum_queue(results_queue(service), UNLIMITED_DELIVERIES, OVERFLOW_REJECT_PUBLISH)
+    binding = Binding(REPLIES_EXCHANGE, queue.name, results_routing_key(service))
+    return Topology(queues=(queue,), bindings=(binding, _return_binding(queue.name, queue.name)))
 
 
-ONE_AT_A_TIME = ("x-single-active-consumer", True)
+SINGLE_ACTIVE_CONSUMER = ("x-single-active-consumer", True)
 
 
-def _way_back(queue: str, destination: str) -> Binding:
+def _return_binding(queue: str, destination: str) -> Binding:
     """The binding out of the delay levels. Each bit of the key is a word, and the pattern counts them, so that no
     destination with a similar end matches."""
-    return Binding(RETURN, queue, f"{'*.' * DELAY_LEVELS}{destination}")
+    return Binding(RETURN_EXCHANGE, queue, f"{'*.' * DELAY_LEVELS}{destination}")
 
 
-def subscription(queue: str, bindings: Sequence[Binding] = (), *, single: bool = False) -> Topology:
+def subscription_topology(
+    queue: str, bindings: Sequence[Binding] = (), *, single_active_consumer: bool = False
+) -> Topology:
     """A durable queue of a subscription, and the binding through which retries return to it.
 
     The broker dead-letters nothing from this queue, because dead-letter queues belong to major versions and this queue
-    does not. The sidecar enforces BACKSTOP_DELIVERIES instead.
+    does not. The sidecar enforces DELIVERY_LIMIT instead.
 
     Args:
         bindings: The bindings through which new messages arrive.
         single: Whether the queue has a single active consumer.
     """
-    spec = _quorum(queue, UNLIMITED_DELIVERIES, REFUSES, *([ONE_AT_A_TIME] if single else []))
-    return Topology(queues=(spec,), bindings=(*bindings, _way_back(queue, queue)))
+    spec = _quorum_queue(
+        queue,
+        UNLIMITED_DELIVERIES,
+        OVERFLOW_REJECT_PUBLISH,
+        *([SINGLE_ACTIVE_CONSUMER] if single_active_consumer else []),
+    )
+    return Topology(queues=(spec,), bindings=(*bindings, _return_binding(queue, queue)))
 
 
-def broadcast_subscription(topic: str, name: str, pattern: str, instance: str) -> Topology:
+def broadcast_topology(topic: str, name: str, pattern: str, instance: str) -> Topology:
     """The queue ends with its connection. Retries come back to it; those still delayed when it ends go to LOST. DROPS,
     so that a slow instance does not hold up the others."""
-    queue = Queue(broadcast_queue(topic, name, instance), (DROPS,), durable=False, exclusive=True)
-    bindings = [*event_bindings(queue.name, pattern), _way_back(queue.name, queue.name)]
+    queue = Queue(broadcast_queue(topic, name, instance), (OVERFLOW_DROP_HEAD,), durable=False, exclusive=True)
+    bindings = [*event_bindings(queue.name, pattern), _return_binding(queue.name, queue.name)]
     return Topology(queues=(queue,), bindings=tuple(bindings))
 
 
 def event_bindings(queue: str, pattern: str, partition: int | str = "*") -> list[Binding]:
     """Bind `queue` to the events, immediate and delayed, whose topic matches `pattern`, such as `payments.*.v1`."""
     key = f"{pattern}.{partition}"
-    return [Binding(EVENTS, queue, key), _way_back(queue, delayed_event(key))]
+    return [Binding(EVENTS_EXCHANGE, queue, key), _return_binding(queue, delayed_event_destination(key))]
 
 
-LOG_AGE = "7D"
-LOG_BYTES = 2**30
+MAX_LOG_AGE = "7D"
+MAX_LOG_BYTES = 2**30
 
 
-def log(event_topic: str) -> Topology:
+def log_topology(event_topic: str) -> Topology:
     """The log of an event for replays: a stream, bounded by age and size."""
-    arguments = (("x-queue-type", "stream"), ("x-max-age", LOG_AGE), ("x-max-length-bytes", LOG_BYTES))
+    arguments = (("x-queue-type", "stream"), ("x-max-age", MAX_LOG_AGE), ("x-max-length-bytes", MAX_LOG_BYTES))
     queue = Queue(log_queue(event_topic), arguments)
     return Topology(queues=(queue,), bindings=tuple(event_bindings(queue.name, event_topic)))
 
 
-def replies(service: str, instance: str, epoch: str) -> Topology:
+def reply_queue_topology(service: str, instance: str, epoch: str) -> Topology:
     """The queue for replies: classic, exclusive, and gone with its connection. It is nearly empty, because its
     consumer takes all messages at once."""
-    queue = Queue(reply_queue(service, instance, epoch), (DROPS,), durable=False, exclusive=True)
-    return Topology(queues=(queue,), bindings=(Binding(REPLIES, queue.name, reply_key(service, instance, epoch)),))
+    queue = Queue(reply_queue(service, instance, epoch), (OVERFLOW_DROP_HEAD,), durable=False, exclusive=True)
+    return Topology(
+        queues=(queue,), bindings=(Binding(REPLIES_EXCHANGE, queue.name, reply_routing_key(service, instance, epoch)),)
+    )
 
 
 T = TypeVar("T")
 
 
-class Desired:
-    def __init__(self, first: Topology) -> None:
-        self._declared = [first]
-        self.all = first
+class DesiredTopology:
+    def __init__(self, initial: Topology) -> None:
+        self._declared = [initial]
+        self.combined = initial
         """The sum of all declarations."""
 
-    def add(self, wanted: Topology) -> None:
-        if wanted not in self._declared:
-            self._declared.append(wanted)
-            self.all += wanted
+    def add(self, topology: Topology) -> None:
+        if topology not in self._declared:
+            self._declared.append(topology)
+            self.combined += topology
 
-    def remove(self, unwanted: Topology) -> Topology:
+    def remove(self, topology: Topology) -> Topology:
         """Returns the parts that no other declaration needs. Parts of an unknown declaration stay."""
-        if unwanted in self._declared:
-            self._declared.remove(unwanted)
-            self.all = sum(self._declared, Topology())
-        return without(unwanted, self.all)
+        if topology in self._declared:
+            self._declared.remove(topology)
+            self.combined = sum(self._declared, Topology())
+        return subtract(topology, self.combined)
 
 
-def without(some: Topology, others: Topology) -> Topology:
-    """`some` without the parts of `others`."""
+def subtract(topology: Topology, excluded: Topology) -> Topology:
+    """`some` without the parts of `excluded`."""
     return Topology(
-        _difference(some.exchanges, others.exchanges),
-        _difference(some.queues, others.queues),
-        _difference(some.bindings, others.bindings),
+        _difference(topology.exchanges, excluded.exchanges),
+        _difference(topology.queues, excluded.queues),
+        _difference(topology.bindings, excluded.bindings),
     )
 
 
-def _difference(some: Sequence[T], others: Sequence[T]) -> tuple[T, ...]:
-    gone = set(others)
-    return tuple(thing for thing in some if thing not in gone)
+def _difference(items: Sequence[T], excluded: Sequence[T]) -> tuple[T, ...]:
+    excluded_set = set(excluded)
+    return tuple(item for item in items if item not in excluded_set)
 
 
 class Destination(NamedTuple):
@@ -385,30 +401,34 @@ class Destination(NamedTuple):
 
 
 def call_destination(topic: str, ordering_key: str) -> Destination:
-    return _destination(key_key(topic, partition_of(ordering_key)) if ordering_key else call_key(topic))
+    return _calls_exchange_destination(
+        partition_routing_key(topic, get_partition(ordering_key)) if ordering_key else call_routing_key(topic)
+    )
 
 
 def work_destination(topic: str, ordering_key: str, delay: int = 0) -> Destination:
     """For a durable call, after `delay` seconds."""
-    place = _destination(key_key(topic, partition_of(ordering_key)) if ordering_key else work_key(topic))
+    target = _calls_exchange_destination(
+        partition_routing_key(topic, get_partition(ordering_key)) if ordering_key else work_routing_key(topic)
+    )
     if delay:
-        return Destination(DELAY, delay_key(delay, place.queue), place.queue)
-    return place
+        return Destination(DELAY_EXCHANGE, delay_routing_key(delay, target.queue), target.queue)
+    return target
 
 
 @lru_cache(maxsize=4096)  # an app sends to the same few again and again
-def _destination(key: str) -> Destination:
-    return Destination(CALLS, key, PREFIX + key)
+def _calls_exchange_destination(key: str) -> Destination:
+    return Destination(CALLS_EXCHANGE, key, NAME_PREFIX + key)
 
 
-_BY_TOPIC = re.compile(r"meshq\.(?P<topic>.+?\.v[0-9]+)\.(?P<rest>call|work|dead|key\.[0-9]+|on\..+)", re.ASCII)
+_TOPIC_QUEUE = re.compile(r"meshq\.(?P<topic>.+?\.v[0-9]+)\.(?P<rest>call|work|dead|key\.[0-9]+|on\..+)", re.ASCII)
 _DELAY_KEY = re.compile(rf"(?:[01]\.){{{DELAY_LEVELS}}}(?P<destination>.+)", re.ASCII)
-_SUBSCRIPTION = re.compile(
+_SUBSCRIPTION_QUEUE = re.compile(
     r"(?P<base>meshq\.(?P<service>[a-z][a-z0-9-]*)\.on\.(?P<name>[a-z0-9-]+)\.[0-9a-f]{8})"
     r"(\.k(?P<partition>[0-7])|\.v(?P<major>[0-9]{1,9}|[12][0-9]{9}))?",
     re.ASCII,
 )
-_ANSWERED = re.compile(r"(?P<service>[a-z][a-z0-9-]*)\.([a-z0-9-]+\.[a-z0-9-]+|results)", re.ASCII)
+_REPLY_KEY = re.compile(r"(?P<service>[a-z][a-z0-9-]*)\.([a-z0-9-]+\.[a-z0-9-]+|results)", re.ASCII)
 _EVENT_KEY = re.compile(r".+\.v[0-9]+\.[0-9]+", re.ASCII)
 
 
@@ -432,109 +452,109 @@ class SubscriptionQueue(NamedTuple):
 
 def parse_subscription_queue(queue: str) -> SubscriptionQueue | None:
     """Return None for any other queue, including that of a `broadcast` subscription."""
-    match = _SUBSCRIPTION.fullmatch(queue)
+    match = _SUBSCRIPTION_QUEUE.fullmatch(queue)
     if match is None:
         return None
     partition, major = (None if text is None else int(text) for text in match.group("partition", "major"))
     return SubscriptionQueue(match["service"], match["name"], match["base"], partition, major)
 
 
-def read_name(queue: str) -> QueueName | None:
+def parse_queue_name(queue: str) -> QueueName | None:
     """`meshq.orders.v2.call` -> (`orders.v2`, `call`); None for a queue that is not meshq's.
 
     The durable queues of a subscription have no topic: the route policy decides which major version consumes them.
     """
-    if queue == LOST:
+    if queue == LOST_QUEUE:
         return QueueName(None, "lost")
-    if not queue.startswith(PREFIX):
+    if not queue.startswith(NAME_PREFIX):
         return None
-    if queue.startswith(f"{DELAY}."):
+    if queue.startswith(f"{DELAY_EXCHANGE}."):
         return QueueName(None, "delay")
     if queue.startswith("meshq.log."):
-        return _of_topic(queue.removeprefix("meshq.log."), "log")
-    if _SUBSCRIPTION.fullmatch(queue):
+        return _validate_queue_name(queue.removeprefix("meshq.log."), "log")
+    if _SUBSCRIPTION_QUEUE.fullmatch(queue):
         return QueueName(None, "event")
-    match = _BY_TOPIC.fullmatch(queue)
+    match = _TOPIC_QUEUE.fullmatch(queue)
     if match is not None:
         kind = match["rest"].partition(".")[0]
-        return _of_topic(match["topic"], "event" if kind == "on" else kind)
-    _, _, rest = queue.removeprefix(PREFIX).partition(".")
+        return _validate_queue_name(match["topic"], "event" if kind == "on" else kind)
+    _, _, rest = queue.removeprefix(NAME_PREFIX).partition(".")
     if rest == "results":
         return QueueName(None, "results")
     return QueueName(None, "reply") if rest.startswith("reply.") else None
 
 
-def _of_topic(topic: str, kind: str) -> QueueName | None:
+def _validate_queue_name(topic: str, kind: str) -> QueueName | None:
     """None for an invalid topic: a service may declare `meshq.<service>.<anything>`."""
     try:
         parse_topic(topic)
-    except BadName:
+    except InvalidNameError:
         return None
     return QueueName(topic, kind)
 
 
-def results_service(queue: str) -> str | None:
+def parse_results_service(queue: str) -> str | None:
     """`meshq.orders.results` -> `orders`; None for another kind of queue."""
-    name = read_name(queue)
+    name = parse_queue_name(queue)
     if name is None or name.kind != "results":
         return None
-    return queue.removeprefix(PREFIX).removesuffix(".results")
+    return queue.removeprefix(NAME_PREFIX).removesuffix(".results")
 
 
 @lru_cache(maxsize=1024)  # the same few callers recur
-def answered_service(key: str) -> str:
+def parse_reply_service(key: str) -> str:
     """The service that gets replies with this routing key: `orders.results`, `orders.<instance>.<epoch>`; "" for an
     invalid key."""
-    match = _ANSWERED.fullmatch(key)
+    match = _REPLY_KEY.fullmatch(key)
     return "" if match is None else match["service"]
 
 
-def partition(queue: str) -> int | None:
+def parse_partition(queue: str) -> int | None:
     """`meshq.orders.v2.key.5` -> 5; None for another kind of queue."""
-    name = read_name(queue)
+    name = parse_queue_name(queue)
     return int(queue.rpartition(".")[2]) if name is not None and name.kind == "key" else None
 
 
-def is_partition(queue: str) -> bool:
+def is_partition_queue(queue: str) -> bool:
     """Whether the queue has messages that are ordered by key."""
     parsed = parse_subscription_queue(queue)
-    return (partition(queue) if parsed is None else parsed.partition) is not None
+    return (parse_partition(queue) if parsed is None else parsed.partition) is not None
 
 
-def holds_calls(queue: str) -> bool:
+def is_call_queue(queue: str) -> bool:
     """Whether the queue is for waited calls."""
-    name = read_name(queue)
+    name = parse_queue_name(queue)
     return name is not None and name.kind == "call"
 
 
-def subscription_of(queue: str) -> tuple[str, str] | None:
+def parse_subscription_name(queue: str) -> tuple[str, str] | None:
     """The service and the name of a queue's subscription, in any mode; None for another kind of queue."""
     if (parsed := parse_subscription_queue(queue)) is not None:
         return parsed.service, parsed.name
-    if not is_broadcast(queue):
+    if not is_broadcast_queue(queue):
         return None
     _, service, _, _, name, *_ = queue.split(".")
     return service, name
 
 
-def is_broadcast(queue: str) -> bool:
+def is_broadcast_queue(queue: str) -> bool:
     """Whether a `broadcast` subscription has this queue for one instance:
     `meshq.orders.v2.on.audit.orders-7d9f-k3m2qa`."""
-    name = read_name(queue)
+    name = parse_queue_name(queue)
     return name is not None and name.topic is not None and name.kind == "event" and queue.count(".") == 5
 
 
-def delay_destination(key: str) -> str | None:
+def parse_delay_destination(key: str) -> str | None:
     """The destination in a routing key of the delay exchange: a queue or `event.<event key>`; None for other keys."""
     match = _DELAY_KEY.fullmatch(key)
     return None if match is None else match["destination"]
 
 
-def destination(key: str) -> str:
+def resolve_destination(key: str) -> str:
     """The destination of a message with this routing key: a queue or `event.<event key>`."""
-    if found := delay_destination(key):
-        return found
-    return delayed_event(key) if _EVENT_KEY.fullmatch(key) else f"{PREFIX}{key}"
+    if delayed := parse_delay_destination(key):
+        return delayed
+    return delayed_event_destination(key) if _EVENT_KEY.fullmatch(key) else f"{NAME_PREFIX}{key}"
 
 
 def delayed_event_topic(destination: str) -> str | None:

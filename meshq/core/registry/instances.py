@@ -9,7 +9,7 @@ messages wait in queues. So keeping them costs little, but giving up a healthy m
 are those of Eureka's self-preservation.
 
 One function decides whether an instance takes messages, and its state. Every reason against it is a field of
-`Circumstances`: the app's health, its own pause, an operator's pause, draining, services that it waits for, another
+`ReadinessInputs`: the app's health, its own pause, an operator's pause, draining, services that it waits for, another
 process with its id."""
 
 from collections.abc import Iterable, Mapping
@@ -21,23 +21,23 @@ from typing import NamedTuple
 
 from meshq.core.names import Version
 from meshq.core.registry.route_policy import Policy
-from meshq.core.subscriptions.model import Declaration
+from meshq.core.subscriptions.model import SubscriptionDeclaration
 
-TTL_MS = 15_000
+LEASE_TTL_MS = 15_000
 """After this time without a renewal an instance is `suspect`, after twice the time `down`."""
-RENEW_EVERY = 5.0
+HEARTBEAT_INTERVAL_SECONDS = 5.0
 """Seconds between renewals, with 10 % jitter. Two renewals may be lost before the lease runs out."""
-FORGET_AFTER_MS = 600_000
+DOWN_RETENTION_MS = 600_000
 """An instance that is down is deleted after this time."""
-PAUSE_KEPT_MS = 30 * 24 * 3_600_000
+PAUSE_RETENTION_MS = 30 * 24 * 3_600_000
 """How long an operator's pause is kept for an instance that left. Most ids never come back."""
 
 
-ADMIN = "meshq-admin"
+ADMIN_ENDPOINT = "meshq-admin"
 """The name of the endpoint for the sidecar's admin port, which Prometheus and `meshq trace` use."""
 
 
-class State(Enum):
+class InstanceState(Enum):
     STARTING = "starting"  # its app has not answered a probe yet
     READY = "ready"
     UNHEALTHY = "unhealthy"  # its app fails the probe
@@ -47,11 +47,11 @@ class State(Enum):
     DOWN = "down"
 
 
-LIVE = frozenset({State.READY, State.SUSPECT})
+LIVE_STATES = frozenset({InstanceState.READY, InstanceState.SUSPECT})
 """States of instances that routing counts on."""
 
 
-class Load(NamedTuple):
+class InstanceLoad(NamedTuple):
     """Every renewal reports this."""
 
     in_flight: int = 0
@@ -65,11 +65,11 @@ class Pause(NamedTuple):
     until_ms: int | None = None
     """By the registry's clock; None: until resumed."""
 
-    def holds(self, now_ms: int) -> bool:
+    def is_active(self, now_ms: int) -> bool:
         return self.until_ms is None or now_ms < self.until_ms
 
 
-class Commands(NamedTuple):
+class OperatorCommands(NamedTuple):
     """An operator's orders to an instance, which the instance cannot revoke."""
 
     pause: Pause | None = None
@@ -87,12 +87,12 @@ class Instance:
     version: Version
     majors: tuple[int, ...]
     """The served majors; () for an app that only calls out."""
-    state: State
+    state: InstanceState
     """The instance's own state; in a picture the `visible_state`."""
     address: str = ""
     """The sidecar's address, for people. meshq never connects to it."""
     metadata: Mapping[str, str] = field(default_factory=lambda: MappingProxyType({}))
-    load: Load = Load()  # noqa: RUF009 - a NamedTuple: immutable
+    load: InstanceLoad = InstanceLoad()  # noqa: RUF009 - a NamedTuple: immutable
     last_seen_ms: int = 0
     generation: int = 0
     endpoints: Mapping[str, str] = field(default_factory=lambda: MappingProxyType({}))
@@ -101,21 +101,21 @@ class Instance:
     """The duration of its lease; 0: the registry's default."""
     pause: Pause | None = None
     """The instance's own pause."""
-    commands: Commands = Commands()  # noqa: RUF009
+    commands: OperatorCommands = OperatorCommands()  # noqa: RUF009
     workload: str = ""
     """The Deployment (or the like) of this instance; "": unknown. Majors of one workload replace each other."""
 
 
-class Current(NamedTuple):
+class CurrentVersionRecord(NamedTuple):
     """The registry's record of a service's current major (core/registry/current_version.py)."""
 
     revision: int
     """Grows with each change. The later of two records wins; of two changes to the same record, the first wins."""
     major: int
     workload: str = ""
-    asleep: bool = False
+    scaled_to_zero: bool = False
     """The major was scaled to zero, and has not ended."""
-    chosen: bool = False
+    pinned: bool = False
     """An operator chose the major. The record holds while the route policy has this `current`."""
 
 
@@ -128,21 +128,21 @@ class ServiceRecord:
     """Major -> the lowest version that was ready when the major last had ready instances, else the first registered
     one. Selectors are compared with this version while the major has no instance."""
     instances: tuple[Instance, ...] = ()
-    current: Current | None = None
+    current: CurrentVersionRecord | None = None
     """None: there was no call without a version."""
-    subscriptions: tuple[Declaration, ...] = ()
+    subscriptions: tuple[SubscriptionDeclaration, ...] = ()
     """The subscriptions that each major version declares, also while it has no instance."""
 
-    def of_major(self, major: int) -> list[Instance]:
+    def get_instances(self, major: int) -> list[Instance]:
         return [i for i in self.instances if major in i.majors]
 
-    def first_ready(self, major: int | None = None) -> str:
+    def first_ready_id(self, major: int | None = None) -> str:
         """The lowest id of a ready instance, or "". That instance does the work that only one of them should do."""
-        among = self.instances if major is None else self.of_major(major)
-        return min((i.id for i in among if i.state is State.READY), default="")
+        candidates = self.instances if major is None else self.get_instances(major)
+        return min((i.id for i in candidates if i.state is InstanceState.READY), default="")
 
 
-class Renewal(NamedTuple):
+class HeartbeatAck(NamedTuple):
     """The registry's answer to a renewal."""
 
     now_ms: int
@@ -161,90 +161,102 @@ class Snapshot:
     """The registry did not answer, so this picture may be old."""
     policies: Mapping[str, Policy] = field(default_factory=lambda: MappingProxyType({}))
     """Service -> its policy, if it has one."""
-    policy_ms: Mapping[str, int] = field(default_factory=lambda: MappingProxyType({}))
+    policy_updated_ms: Mapping[str, int] = field(default_factory=lambda: MappingProxyType({}))
     """Service -> when its policy was set or removed, by the registry's clock. The later of two policies holds, even
     if the registry lost it."""
     epoch: str = ""
     """Identifies the registry's data. The epoch changes after a loss; the part before the hyphen changes only if all
     data were lost."""
-    holding: bool = False
+    self_preservation: bool = False
     """So many leases ran out at once that the registry is probably to blame: their instances stay `suspect`."""
 
     @cached_property
     def instance_count(self) -> int:
         return sum(len(s.instances) for s in self.services.values())
 
-    def policy_of(self, service: str) -> Policy:
+    def get_policy(self, service: str) -> Policy:
         """An empty policy if the service has none."""
         return self.policies.get(service) or Policy(service)
 
 
-EMPTY = Snapshot(-1, MappingProxyType({}))
+EMPTY_SNAPSHOT = Snapshot(-1, MappingProxyType({}))
 """The picture before the registry's first answer. An empty mesh has revision 0."""
 
 
 def visible_state(
-    told: State, pause: Pause | None, commands: Commands, now_ms: int, *, expired: bool, evicted: bool
-) -> State:
+    reported: InstanceState,
+    pause: Pause | None,
+    commands: OperatorCommands,
+    now_ms: int,
+    *,
+    expired: bool,
+    evicted: bool,
+) -> InstanceState:
     """The visible state of an instance whose own state is `told`. `expired`: its lease ran out; `evicted`: it was given
     up. Only a ready instance becomes suspect, because suspects still get messages."""
     if evicted:
-        return State.DOWN
-    if told is State.DRAINING:
-        return told
-    if any(each is not None and each.holds(now_ms) for each in (pause, commands.pause)):
-        return State.PAUSED
-    return State.SUSPECT if expired and told is State.READY else told
+        return InstanceState.DOWN
+    if reported is InstanceState.DRAINING:
+        return reported
+    if any(candidate is not None and candidate.is_active(now_ms) for candidate in (pause, commands.pause)):
+        return InstanceState.PAUSED
+    return InstanceState.SUSPECT if expired and reported is InstanceState.READY else reported
 
 
-def lowest_ready(instances: Iterable[Instance], major: int) -> Version | None:
-    ready = [i.version for i in instances if major in i.majors and i.state is State.READY]
-    return min(ready, key=Version.key, default=None)
+def lowest_ready_version(instances: Iterable[Instance], major: int) -> Version | None:
+    ready = [i.version for i in instances if major in i.majors and i.state is InstanceState.READY]
+    return min(ready, key=Version.sort_key, default=None)
 
 
-GUARD_SHARE = 0.15
+SELF_PRESERVATION_FRACTION = 0.15
 """If more than this fraction of all leases have run out, no instance is given up."""
-GUARD_COUNT = 3
+SELF_PRESERVATION_COUNT = 3
 """This many leases may run out in any mesh."""
-GUARD_AFTER_RETURN_MS = 2 * TTL_MS
+EVICTION_GRACE_MS = 2 * LEASE_TTL_MS
 """How long no instance is given up after the registry restarted, or after an expired lease was renewed: both show
 that the registry or the network was at fault, and all instances need time to renew."""
-QUIET_AGAIN = 4
-"""Two such quiet times begin at least this many times GUARD_AFTER_RETURN_MS apart, so that one flapping instance cannot
+GRACE_SPACING_FACTOR = 4
+"""Two such quiet times begin at least this many times EVICTION_GRACE_MS apart, so that one flapping instance cannot
 block all evictions."""
-GUARD_MOST_MS = FORGET_AFTER_MS
+MAX_SELF_PRESERVATION_MS = DOWN_RETENTION_MS
 """After this silence an instance is given up in any case. A quiet time after a return does not count."""
-SHARE_A_SECOND = 0.15
+MAX_EVICTED_FRACTION_PER_SECOND = 0.15
 """The largest fraction of all leases that is given up within one second, but at least one lease."""
 SECOND_MS = 1000
 
 
-def holds(leases: int, expired: int) -> bool:
+def should_self_preserve(leases: int, expired: int) -> bool:
     """Whether too many leases have run out to give up any. `leases` includes the `expired` ones."""
-    return expired > GUARD_COUNT and expired > GUARD_SHARE * leases
+    return expired > SELF_PRESERVATION_COUNT and expired > SELF_PRESERVATION_FRACTION * leases
 
 
-def allowance(leases: int) -> int:
+def eviction_limit(leases: int) -> int:
     """How many instances may be given up within one second."""
-    return max(1, int(SHARE_A_SECOND * leases))
+    return max(1, int(MAX_EVICTED_FRACTION_PER_SECOND * leases))
 
 
-def given_up_at(last_seen_ms: int, deadline_ms: int, ttl_ms: int, *, held: bool, quiet_ms: int = 0) -> int:
-    """When to give up an instance whose lease runs out at `deadline_ms`. `held`: the guard holds. `quiet_ms`: the end
+def eviction_time_ms(
+    last_seen_ms: int, deadline_ms: int, ttl_ms: int, *, self_preservation: bool, grace_until_ms: int = 0
+) -> int:
+    """When to give up an instance whose lease runs out at `deadline_ms`. `self_preservation`: the guard holds. `grace_until_ms`: the end
     of the quiet time after the last return, or 0."""
-    lost_ms = max(deadline_ms + ttl_ms, quiet_ms)
-    return max(lost_ms, max(last_seen_ms, quiet_ms) + GUARD_MOST_MS) if held else lost_ms
+    evict_at_ms = max(deadline_ms + ttl_ms, grace_until_ms)
+    return (
+        max(evict_at_ms, max(last_seen_ms, grace_until_ms) + MAX_SELF_PRESERVATION_MS)
+        if self_preservation
+        else evict_at_ms
+    )
 
 
-class Circumstances(NamedTuple):
+class ReadinessInputs(NamedTuple):
     serves: bool
     """It has an app that takes messages."""
-    well: bool = False
+    healthy: bool = False
     """The app answers the probe."""
-    ever_well: bool = False
+    ever_healthy: bool = False
     paused: bool = False
     """The instance paused itself."""
-    ordered_pause: bool = False
+    paused_by_operator: bool = False
     """An operator paused it."""
     draining: bool = False
     """An instance that has begun to drain never stops draining."""
@@ -254,31 +266,31 @@ class Circumstances(NamedTuple):
     """Another process has its id."""
 
 
-class Standing(NamedTuple):
-    told: State
+class Readiness(NamedTuple):
+    reported_state: InstanceState
     """The state for the registry, which stores pauses separately because they have an end and an author."""
-    state: State
+    state: InstanceState
     """The state that readers see."""
     consumes: bool
 
 
-def standing(here: Circumstances) -> Standing:
-    told = _told(here)
-    paused = here.paused or here.ordered_pause
-    shown = State.PAUSED if paused and told is not State.DRAINING else told
-    return Standing(told, shown, here.serves and shown is State.READY and not here.fenced)
+def evaluate_readiness(inputs: ReadinessInputs) -> Readiness:
+    reported = _get_reported_state(inputs)
+    paused = inputs.paused or inputs.paused_by_operator
+    visible = InstanceState.PAUSED if paused and reported is not InstanceState.DRAINING else reported
+    return Readiness(reported, visible, inputs.serves and visible is InstanceState.READY and not inputs.fenced)
 
 
-def _told(here: Circumstances) -> State:
-    if here.draining:
-        return State.DRAINING
-    if here.waiting or (here.serves and not here.ever_well):
-        return State.STARTING
-    return State.READY if here.well or not here.serves else State.UNHEALTHY
+def _get_reported_state(inputs: ReadinessInputs) -> InstanceState:
+    if inputs.draining:
+        return InstanceState.DRAINING
+    if inputs.waiting or (inputs.serves and not inputs.ever_healthy):
+        return InstanceState.STARTING
+    return InstanceState.READY if inputs.healthy or not inputs.serves else InstanceState.UNHEALTHY
 
 
-def panics(service: ServiceRecord) -> bool:
+def is_in_panic_mode(service: ServiceRecord) -> bool:
     """Whether all instances are unhealthy, apart from those that are draining or down. Then the probes or a common
     dependency are probably at fault. Calls wait in their queues, unless the route policy says whenAbsent: fail."""
-    states = {i.state for i in service.instances if i.majors} - {State.DOWN, State.DRAINING}
-    return states == {State.UNHEALTHY}
+    states = {i.state for i in service.instances if i.majors} - {InstanceState.DOWN, InstanceState.DRAINING}
+    return states == {InstanceState.UNHEALTHY}

@@ -1,5 +1,5 @@
 """The report that a sidecar sends with each renewal of its registration, for scaling services and for operators; and
-the topics that this service calls, for retiring versions (ports.Registry.called).
+the topics that this service calls, for retiring versions (ports.Registry.record_calls).
 
     msgpack map
       w   map   topic of its service -> [busy, busy squares, handled, failed, returned, last failure, errors]
@@ -26,13 +26,13 @@ import msgpack
 
 MAX_TOPICS = 200
 """Each map keeps only this many of the busiest topics, so that a renewal stays small."""
-MAX_TEXT = 200
+MAX_TEXT_LENGTH = 200
 """Characters."""
 
 T = TypeVar("T")
 
 
-class Work(NamedTuple):
+class InboundStats(NamedTuple):
     """The app's work on the messages of one topic, its subscriptions included."""
 
     busy: float = 0.0
@@ -43,7 +43,7 @@ class Work(NamedTuple):
     """Messages that the app accepted."""
     failed: int = 0
     """Failed messages: retried, dead or unanswered."""
-    returned: int = 0
+    requeued: int = 0
     """Waited calls that went back to their queue before the app had them. The broker counts each as one done and one
     new message."""
     last_failure: str = ""
@@ -52,101 +52,101 @@ class Work(NamedTuple):
     """Waited calls that got a status of 500 or more. They are not retried, so they do not hold back scaling."""
 
 
-class Calls(NamedTuple):
+class OutboundStats(NamedTuple):
     """The waited calls to one topic, without those with an ordering key, which go to other queues."""
 
     sent: int = 0
     """A counter, like `expired`."""
     expired: int = 0
     """Calls without an answer in time."""
-    open: int = 0
+    pending: int = 0
     """Calls that wait now."""
-    oldest_open: float = 0.0
+    oldest_pending_seconds: float = 0.0
     """For how many seconds the oldest of these has waited."""
 
 
-class Unready(NamedTuple):
-    why: str
+class NotReadyStatus(NamedTuple):
+    reason: str
     """What the last probe found, or which services the instance waits for."""
     seconds: float
     """For how long the instance has been starting or unhealthy."""
 
     @property
-    def line(self) -> str:
-        """`why` on one line: an app's health message may contain anything."""
-        return " ".join(self.why.split())
+    def reason_line(self) -> str:
+        """`reason` on one line: an app's health message may contain anything."""
+        return " ".join(self.reason.split())
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class LoadReport:
     """The report of one sidecar, by topic."""
 
-    work: Mapping[str, Work] = field(default_factory=lambda: MappingProxyType({}))
-    calls: Mapping[str, Calls] = field(default_factory=lambda: MappingProxyType({}))
+    inbound: Mapping[str, InboundStats] = field(default_factory=lambda: MappingProxyType({}))
+    outbound: Mapping[str, OutboundStats] = field(default_factory=lambda: MappingProxyType({}))
     spooled: Mapping[str, int] = field(default_factory=lambda: MappingProxyType({}))
     """Durable calls on the sidecar's disk, without delayed ones."""
     slots: int = 0
     """How many messages the app works on at once."""
     retrying: Mapping[str, int] = field(default_factory=lambda: MappingProxyType({}))
     """Messages that wait in the broker for another attempt."""
-    awaits: tuple[str, ...] = ()
+    awaited_topics: tuple[str, ...] = ()
     """Topics that need a ready instance before this app begins (MESHQ_WAIT_FOR)."""
-    existing: tuple[str, ...] = ()
+    external_queues: tuple[str, ...] = ()
     """Queues of clients without meshq from which the app gets messages."""
-    copied: Mapping[str, int] = field(default_factory=lambda: MappingProxyType({}))
+    replay_progress: Mapping[str, int] = field(default_factory=lambda: MappingProxyType({}))
     """For a replay subscription: its log -> the log's length when it was fully copied; -1 while the copy is behind."""
-    unready: Unready | None = None
+    unready: NotReadyStatus | None = None
     """None: the app is ready, or there is no app."""
 
 
-class Reported(NamedTuple):
+class InstanceReport(NamedTuple):
     service: str
     instance: str
     """The instance id, or ":" and the queue of a replay subscription, whose report needs no instance."""
     at_ms: int
     """When the report came, Unix milliseconds of the registry's clock."""
-    report: Report
+    report: LoadReport
 
 
-def bounded(report: Report) -> Report:
+def truncate_report(report: LoadReport) -> LoadReport:
     """The report with the MAX_TOPICS busiest topics of each kind."""
     unready = report.unready
     if unready is not None:  # a health message that UTF-8 cannot encode must not fail the renewal
-        unready = unready._replace(why=unready.why[:MAX_TEXT].encode(errors="replace").decode())
+        unready = unready._replace(reason=unready.reason[:MAX_TEXT_LENGTH].encode(errors="replace").decode())
     return replace(
         report,
-        work=_busiest(report.work, lambda of: of.handled),
-        calls=_busiest(report.calls, lambda of: of.sent),
-        spooled=_busiest(report.spooled, lambda of: of),
-        retrying=_busiest(report.retrying, lambda of: of),
-        awaits=report.awaits[:MAX_TOPICS],
-        existing=report.existing[:MAX_TOPICS],
+        inbound=_keep_busiest(report.inbound, lambda stats: stats.handled),
+        outbound=_keep_busiest(report.outbound, lambda stats: stats.sent),
+        spooled=_keep_busiest(report.spooled, lambda stats: stats),
+        retrying=_keep_busiest(report.retrying, lambda stats: stats),
+        awaited_topics=report.awaited_topics[:MAX_TOPICS],
+        external_queues=report.external_queues[:MAX_TOPICS],
         unready=unready,
     )
 
 
-def _busiest(found: Mapping[str, T], size: Callable[[T], int]) -> Mapping[str, T]:
-    if len(found) <= MAX_TOPICS:
-        return MappingProxyType(dict(found))
-    return MappingProxyType(dict(heapq.nlargest(MAX_TOPICS, found.items(), key=lambda each: size(each[1]))))
+def _keep_busiest(by_topic: Mapping[str, T], size: Callable[[T], int]) -> Mapping[str, T]:
+    if len(by_topic) <= MAX_TOPICS:
+        return MappingProxyType(dict(by_topic))
+    return MappingProxyType(dict(heapq.nlargest(MAX_TOPICS, by_topic.items(), key=lambda item: size(item[1]))))
 
 
-def encode_report(report: Report) -> bytes:
-    content: dict[str, Any] = {"w": report.work, "c": report.calls, "s": report.spooled, "r": report.retrying}
+def encode_report(report: LoadReport) -> bytes:
+    content: dict[str, Any] = {"w": report.inbound, "c": report.outbound, "s": report.spooled, "r": report.retrying}
     content["n"] = report.slots
-    if report.awaits:
-        content["a"] = report.awaits
-    if report.existing:
-        content["e"] = report.existing
-    if report.copied:
-        content["l"] = report.copied
+    if report.awaited_topics:
+        content["a"] = report.awaited_topics
+    if report.external_queues:
+        content["e"] = report.external_queues
+    if report.replay_progress:
+        content["l"] = report.replay_progress
     if report.unready is not None:
         content["u"] = report.unready
     packed: bytes = msgpack.packb(content, default=dict)
     return packed
 
 
-def decode_report(packed: bytes) -> Report:
+def decode_report(packed: bytes) -> LoadReport:
     """Raises ValueError. Topics beyond MAX_TOPICS are left out."""
     try:
         content = msgpack.unpackb(packed)
@@ -154,55 +154,75 @@ def decode_report(packed: bytes) -> Report:
         raise ValueError("it is not msgpack") from error
     if not isinstance(content, dict):
         raise ValueError("it is not a map")  # noqa: TRY004 - one error for all unreadable input
-    return Report(
-        _by_topic(
-            content, "w", lambda row: Work(*_row(row, 4, _seconds, _seconds, _count, _count, _count, _text, _count))
+    return LoadReport(
+        _decode_topic_map(
+            content,
+            "w",
+            lambda row: InboundStats(
+                *_decode_row(
+                    row,
+                    4,
+                    _decode_seconds,
+                    _decode_seconds,
+                    _decode_count,
+                    _decode_count,
+                    _decode_count,
+                    _decode_text,
+                    _decode_count,
+                )
+            ),
         ),
-        _by_topic(content, "c", lambda row: Calls(*_row(row, 4, _count, _count, _count, _seconds))),
-        _by_topic(content, "s", _count),
-        _count(content.get("n", 0)),
-        _by_topic(content, "r", _count),
-        _names(content, "a"),
-        _names(content, "e"),
-        _by_topic(content, "l", lambda number: -1 if number == -1 else _count(number)),
-        Unready(*_row(content["u"], 2, _text, _seconds)) if "u" in content else None,
+        _decode_topic_map(
+            content,
+            "c",
+            lambda row: OutboundStats(
+                *_decode_row(row, 4, _decode_count, _decode_count, _decode_count, _decode_seconds)
+            ),
+        ),
+        _decode_topic_map(content, "s", _decode_count),
+        _decode_count(content.get("n", 0)),
+        _decode_topic_map(content, "r", _decode_count),
+        _decode_names(content, "a"),
+        _decode_names(content, "e"),
+        _decode_topic_map(content, "l", lambda number: -1 if number == -1 else _decode_count(number)),
+        NotReadyStatus(*_decode_row(content["u"], 2, _decode_text, _decode_seconds)) if "u" in content else None,
     )
 
 
-def _by_topic(content: dict[Any, Any], key: str, read: Callable[[Any], T]) -> Mapping[str, T]:
-    found = content.get(key, {})
-    if not isinstance(found, dict) or not all(isinstance(topic, str) for topic in found):
+def _decode_topic_map(content: dict[Any, Any], key: str, decode: Callable[[Any], T]) -> Mapping[str, T]:
+    raw = content.get(key, {})
+    if not isinstance(raw, dict) or not all(isinstance(topic, str) for topic in raw):
         raise ValueError(f"{key} is not a map by topic")
-    return MappingProxyType({topic: read(found[topic]) for topic in list(found)[:MAX_TOPICS]})
+    return MappingProxyType({topic: decode(raw[topic]) for topic in list(raw)[:MAX_TOPICS]})
 
 
-def _names(content: dict[Any, Any], key: str) -> tuple[str, ...]:
-    found = content.get(key, [])
-    if not isinstance(found, list) or not all(isinstance(topic, str) for topic in found):
+def _decode_names(content: dict[Any, Any], key: str) -> tuple[str, ...]:
+    names = content.get(key, [])
+    if not isinstance(names, list) or not all(isinstance(topic, str) for topic in names):
         raise ValueError(f"{key} is not a list of names")
-    return tuple(found[:MAX_TOPICS])
+    return tuple(names[:MAX_TOPICS])
 
 
-def _row(row: Any, least: int, *readers: Callable[[Any], Any]) -> Iterator[Any]:
-    """Read the elements of a row. Earlier versions wrote only the first `least`."""
-    if not isinstance(row, list) or len(row) < least:
-        raise ValueError(f"it is not an array of {least}")
-    return (read(value) for read, value in zip(readers, row, strict=False))
+def _decode_row(row: Any, min_length: int, *decoders: Callable[[Any], Any]) -> Iterator[Any]:
+    """Read the elements of a row. Earlier versions wrote only the first `min_length`."""
+    if not isinstance(row, list) or len(row) < min_length:
+        raise ValueError(f"it is not an array of {min_length}")
+    return (decode(value) for decode, value in zip(decoders, row, strict=False))
 
 
-def _count(value: Any) -> int:
+def _decode_count(value: Any) -> int:
     if type(value) is not int or value < 0:
         raise ValueError(f"{value!r} is not a count")
     return value
 
 
-def _seconds(value: Any) -> float:
+def _decode_seconds(value: Any) -> float:
     if type(value) not in (int, float) or not isfinite(value) or value < 0:
         raise ValueError(f"{value!r} is no number of seconds")
     return float(value)
 
 
-def _text(value: Any) -> str:
+def _decode_text(value: Any) -> str:
     if not isinstance(value, str):
         raise ValueError(f"{value!r} is no text")  # noqa: TRY004 - one error for all unreadable input
-    return value[:MAX_TEXT]
+    return value[:MAX_TEXT_LENGTH]

@@ -7,7 +7,7 @@ from enum import Enum
 from types import MappingProxyType
 from typing import NamedTuple
 
-from meshq.core.scaling.model import Scaling
+from meshq.core.scaling.model import ScalingPolicies
 
 MAX_WEIGHT = 1_000_000
 MAX_BACKLOG = 2**31 - 1
@@ -73,10 +73,10 @@ class Policy:
     backlog_limit: int | None = None
     allow: frozenset[str] | None = None
     """Services that may call it; None: all."""
-    scale: Scaling | None = None
+    scale: ScalingPolicies | None = None
     """The scaling policy. None: the defaults of ScalingPolicy."""
     current: int | None = None
     """The major for calls without a version, if there are no weights. None: core/registry/current_version.py decides."""
 
-    def allows(self, caller: str) -> bool:
+    def is_allowed(self, caller: str) -> bool:
         return self.allow is None or caller in self.allow

@@ -10,8 +10,8 @@ from datetime import UTC, datetime, timedelta
 from types import MappingProxyType
 from typing import Any, TypeVar
 
-from meshq.core.names import OPERATOR, check_service, parse_major
-from meshq.core.protocol.call import MAX_DELAY, MAX_TIMEOUT_MS
+from meshq.core.names import OPERATOR_NAME, parse_major, validate_service_name
+from meshq.core.protocol.call import MAX_CALL_DELAY_SECONDS, MAX_TIMEOUT_MS
 from meshq.core.registry.route_policy import (
     MAX_BACKLOG,
     MAX_DELAYS,
@@ -23,9 +23,9 @@ from meshq.core.registry.route_policy import (
     WhenAbsent,
     default_when_absent,
 )
-from meshq.core.scaling.model import DURATIONS, MAX_REPLICAS, Scaling, ScalingPolicy
+from meshq.core.scaling.model import DURATION_FIELDS, MAX_REPLICAS, ScalingPolicies, ScalingPolicy
 from meshq.core.scaling.policy import scaling_as_json
-from meshq.core.units import parse_duration_ms, parse_timestamp, show_duration_ms, show_timestamp
+from meshq.core.units import format_duration_ms, format_timestamp, parse_duration_ms, parse_timestamp
 
 LINK_PATTERN = r"[Hh][Tt][Tt][Pp][Ss]?://[!#-;=?-~]+"
 """Visible ASCII without " < >, because the URL goes into a Link header."""
@@ -38,51 +38,56 @@ _T = TypeVar("_T")
 
 def policy_as_json(policy: Policy) -> dict[str, Any]:
     """Returns the normalised form, which omits defaults. It is also valid input for the API."""
-    said: dict[str, Any] = {"service": policy.service}
+    result: dict[str, Any] = {"service": policy.service}
     if policy.current is not None:
-        said["current"] = policy.current
+        result["current"] = policy.current
     if policy.weights:
-        said["weights"] = {str(major): weight for major, weight in sorted(policy.weights.items())}
+        result["weights"] = {str(major): weight for major, weight in sorted(policy.weights.items())}
     if policy.sticky:
-        said["sticky"] = f"header:{policy.sticky}"
+        result["sticky"] = f"header:{policy.sticky}"
     if policy.mirror is not None:
         percent = policy.mirror.percent
-        said["mirror"] = {"to": str(policy.mirror.to), "percent": int(percent) if percent == int(percent) else percent}
+        result["mirror"] = {
+            "to": str(policy.mirror.to),
+            "percent": int(percent) if percent == int(percent) else percent,
+        }
     if policy.fallback:
-        said["fallback"] = [str(major) for major in policy.fallback]
+        result["fallback"] = [str(major) for major in policy.fallback]
     if policy.when_absent is not default_when_absent(policy.fallback):
-        said["whenAbsent"] = policy.when_absent.value
+        result["whenAbsent"] = policy.when_absent.value
     if policy.deprecated:
-        said["deprecated"] = {str(m): _deprecation_as_json(told) for m, told in sorted(policy.deprecated.items())}
+        result["deprecated"] = {
+            str(major): _deprecation_as_json(deprecation) for major, deprecation in sorted(policy.deprecated.items())
+        }
     if policy.timeout_ms is not None:
-        said["timeout"] = show_duration_ms(policy.timeout_ms)
+        result["timeout"] = format_duration_ms(policy.timeout_ms)
     if policy.retry is not None:
-        delays = [show_duration_ms(round(seconds * 1000)) for seconds in policy.retry.delays]
-        said["retry"] = {"attempts": policy.retry.attempts, "delays": delays}
+        delays = [format_duration_ms(round(seconds * 1000)) for seconds in policy.retry.delays]
+        result["retry"] = {"attempts": policy.retry.attempts, "delays": delays}
     if policy.backlog_limit is not None:
-        said["backlogLimit"] = policy.backlog_limit
+        result["backlogLimit"] = policy.backlog_limit
     if policy.allow is not None:
-        said["allow"] = sorted(policy.allow)
+        result["allow"] = sorted(policy.allow)
     if policy.scale is not None:
-        said["scale"] = scaling_as_json(policy.scale)
-    return said
+        result["scale"] = scaling_as_json(policy.scale)
+    return result
 
 
-def _deprecation_as_json(told: Deprecation) -> dict[str, str]:
-    said = {"since": show_moment(told.since_ms)}
-    if told.sunset_ms is not None:
-        said["sunset"] = show_moment(told.sunset_ms)
-    if told.link:
-        said["link"] = told.link
-    return said
+def _deprecation_as_json(deprecation: Deprecation) -> dict[str, str]:
+    result = {"since": format_date_or_time(deprecation.since_ms)}
+    if deprecation.sunset_ms is not None:
+        result["sunset"] = format_date_or_time(deprecation.sunset_ms)
+    if deprecation.link:
+        result["link"] = deprecation.link
+    return result
 
 
-def show_moment(milliseconds: int) -> str:
-    text = show_timestamp(_EPOCH + milliseconds * _MILLISECOND)
+def format_date_or_time(milliseconds: int) -> str:
+    text = format_timestamp(_EPOCH + milliseconds * _MILLISECOND)
     return text.removesuffix("T00:00:00Z")
 
 
-def parse_moment_ms(text: str) -> int:
+def parse_date_or_time_ms(text: str) -> int:
     """Converts a date (its start in UTC) or an RFC 3339 time to Unix milliseconds. Raises ValueError."""
     try:
         moment = parse_timestamp(text if "T" in text.upper() else f"{text}T00:00:00Z")
@@ -96,10 +101,10 @@ def parse_moment_ms(text: str) -> int:
 def parse_retry(value: object) -> RetryPolicy:
     """`5:1s,5s,30s,2m` or {attempts: 5, delays: [1s, 5s, 30s, 2m]}. Raises ValueError."""
     if isinstance(value, Mapping):
-        attempts, listed = str(value.get("attempts", 5)), value.get("delays", ("1s", "5s", "30s", "2m"))
-        if not value.keys() <= {"attempts", "delays"} or not isinstance(listed, list | tuple):
+        attempts, raw_delays = str(value.get("attempts", 5)), value.get("delays", ("1s", "5s", "30s", "2m"))
+        if not value.keys() <= {"attempts", "delays"} or not isinstance(raw_delays, list | tuple):
             raise ValueError("give {attempts: 5, delays: [1s, 5s, 30s, 2m]}")
-        delays = [str(delay) for delay in listed]
+        delays = [str(delay) for delay in raw_delays]
     else:
         attempts, _, rest = str(value).partition(":")
         delays = [delay for delay in rest.split(",") if delay]
@@ -107,12 +112,12 @@ def parse_retry(value: object) -> RetryPolicy:
         raise ValueError(f"{attempts[:40]!r} is not a number of attempts from 1 to 99, as in 5:1s,5s,30s,2m")
     if len(delays) > MAX_DELAYS:
         raise ValueError(f"{len(delays)} delays are more than the limit of {MAX_DELAYS}")
-    return RetryPolicy(int(attempts), tuple(_delay(delay) for delay in delays) or RetryPolicy().delays)
+    return RetryPolicy(int(attempts), tuple(_parse_delay(delay) for delay in delays) or RetryPolicy().delays)
 
 
-def _delay(text: str) -> float:
+def _parse_delay(text: str) -> float:
     milliseconds = parse_duration_ms(text)
-    if milliseconds > MAX_DELAY * 1000:
+    if milliseconds > MAX_CALL_DELAY_SECONDS * 1000:
         raise ValueError(f"{text[:40]!r} is longer than 12 days")
     return milliseconds / 1000
 
@@ -123,64 +128,70 @@ def _require(value: _T, is_valid: object) -> _T:
     return value
 
 
-def _integer(value: Any, minimum: int, maximum: int) -> int:
+def _decode_integer(value: Any, minimum: int, maximum: int) -> int:
     return int(_require(value, type(value) is int and minimum <= value <= maximum))
 
 
-def _list(value: Any, decode: Callable[[Any], _T]) -> tuple[_T, ...]:
+def _decode_list(value: Any, decode: Callable[[Any], _T]) -> tuple[_T, ...]:
     return tuple(map(decode, _require(value, isinstance(value, list))))
 
 
-def _by_major(value: Any, decode: Callable[[Any], _T]) -> Mapping[int, _T]:
+def _decode_by_major(value: Any, decode: Callable[[Any], _T]) -> Mapping[int, _T]:
     return MappingProxyType(dict(sorted((parse_major(major), decode(item)) for major, item in value.items())))
 
 
-def _weights(value: Any) -> Mapping[int, int]:
-    weights = _by_major(value, lambda weight: _integer(weight, 0, MAX_WEIGHT))
+def _decode_weights(value: Any) -> Mapping[int, int]:
+    weights = _decode_by_major(value, lambda weight: _decode_integer(weight, 0, MAX_WEIGHT))
     return _require(weights, any(weights.values()))
 
 
-def _sticky(text: str) -> str:
+def _decode_sticky(text: str) -> str:
     return _require(text, re.fullmatch("header:[!-~]+", text)).removeprefix("header:")
 
 
-def _mirror(to: str, percent: float) -> Mirror:
+def _decode_mirror(to: str, percent: float) -> Mirror:
     return Mirror(parse_major(to), float(_require(percent, 0 <= percent <= 100)))
 
 
-def _deprecation(since: str, sunset: str | None = None, link: str = "") -> Deprecation:
+def _decode_deprecation(since: str, sunset: str | None = None, link: str = "") -> Deprecation:
     _require(link, link == "" or re.fullmatch(LINK_PATTERN, link))
-    return Deprecation(parse_moment_ms(since), None if sunset is None else parse_moment_ms(sunset), link)
+    return Deprecation(parse_date_or_time_ms(since), None if sunset is None else parse_date_or_time_ms(sunset), link)
 
 
-def _scaling_policy(defaults: ScalingPolicy, /, **values: Any) -> ScalingPolicy:
-    values |= {key: _integer(parse_duration_ms(values[key]), 0, _DAY_MS) / 1000 for key in DURATIONS if key in values}
+def _decode_scaling_policy(defaults: ScalingPolicy, /, **values: Any) -> ScalingPolicy:
+    values |= {
+        key: _decode_integer(parse_duration_ms(values[key]), 0, _DAY_MS) / 1000
+        for key in DURATION_FIELDS
+        if key in values
+    }
     policy = replace(defaults, **values)
-    _integer(policy.min, 0, _integer(policy.max, 1, MAX_REPLICAS))
+    _decode_integer(policy.min, 0, _decode_integer(policy.max, 1, MAX_REPLICAS))
     return _require(policy, policy.wait > 0 and 0 < policy.quantile < 1)
 
 
-def _scaling(versions: Any = MappingProxyType({}), **values: Any) -> Scaling:
-    defaults = _scaling_policy(ScalingPolicy(), **values)
-    return Scaling(defaults, _by_major(versions, lambda own: _scaling_policy(defaults, **own)))
+def _decode_scaling(versions: Any = MappingProxyType({}), **values: Any) -> ScalingPolicies:
+    defaults = _decode_scaling_policy(ScalingPolicy(), **values)
+    return ScalingPolicies(
+        defaults, _decode_by_major(versions, lambda overrides: _decode_scaling_policy(defaults, **overrides))
+    )
 
 
 _DECODERS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "current": ("current", lambda value: parse_major(str(value))),
-    "weights": ("weights", _weights),
-    "sticky": ("sticky", _sticky),
-    "mirror": ("mirror", lambda value: _mirror(**value)),
-    "fallback": ("fallback", lambda value: _list(value, parse_major)),
+    "weights": ("weights", _decode_weights),
+    "sticky": ("sticky", _decode_sticky),
+    "mirror": ("mirror", lambda value: _decode_mirror(**value)),
+    "fallback": ("fallback", lambda value: _decode_list(value, parse_major)),
     "whenAbsent": ("when_absent", WhenAbsent),
-    "deprecated": ("deprecated", lambda value: _by_major(value, lambda notice: _deprecation(**notice))),
-    "timeout": ("timeout_ms", lambda value: _integer(parse_duration_ms(value), 1, MAX_TIMEOUT_MS)),
+    "deprecated": ("deprecated", lambda value: _decode_by_major(value, lambda notice: _decode_deprecation(**notice))),
+    "timeout": ("timeout_ms", lambda value: _decode_integer(parse_duration_ms(value), 1, MAX_TIMEOUT_MS)),
     "retry": ("retry", parse_retry),
-    "backlogLimit": ("backlog_limit", lambda value: _integer(value, 0, MAX_BACKLOG)),
-    "allow": ("allow", lambda value: frozenset(_list(value, check_service))),
-    "scale": ("scale", lambda value: _scaling(**value)),
+    "backlogLimit": ("backlog_limit", lambda value: _decode_integer(value, 0, MAX_BACKLOG)),
+    "allow": ("allow", lambda value: frozenset(_decode_list(value, validate_service_name))),
+    "scale": ("scale", lambda value: _decode_scaling(**value)),
 }
 """Key -> the field of Policy that it sets, and its decoder."""
-KEYS = ("service", *_DECODERS)
+POLICY_KEYS = ("service", *_DECODERS)
 
 
 def decode_policy(service: str, stored: object) -> tuple[Policy, str]:
@@ -190,7 +201,7 @@ def decode_policy(service: str, stored: object) -> tuple[Policy, str]:
         The policy and "". If the record or its `allow` list is unreadable, the policy allows only operators, because
         the real list might exclude anyone else, and the text gives the reason.
     """
-    operators = frozenset({OPERATOR})
+    operators = frozenset({OPERATOR_NAME})
     if not isinstance(stored, dict):
         return Policy(service, allow=operators), "it is not a map"
     fields: dict[str, Any] = {}

@@ -15,86 +15,97 @@ from typing import Any, NamedTuple
 
 import msgpack
 
-from meshq.core.names import BadName, Version, parse_version
-from meshq.core.registry.instances import Commands, Current, Instance, Load, Pause, ServiceRecord, Snapshot, State
+from meshq.core.names import InvalidNameError, Version, parse_version
+from meshq.core.registry.instances import (
+    CurrentVersionRecord,
+    Instance,
+    InstanceLoad,
+    InstanceState,
+    OperatorCommands,
+    Pause,
+    ServiceRecord,
+    Snapshot,
+)
 from meshq.core.registry.route_policy_codec import decode_policy, policy_as_json
-from meshq.core.subscriptions.model import Declaration
+from meshq.core.subscriptions.model import SubscriptionDeclaration
 
 _MAGIC = b"meshq-picture 1\n"
-_DIGEST = 32
+_DIGEST_BYTES = 32
 
 
-class KeptPicture(NamedTuple):
-    picture: Snapshot
+class CachedSnapshot(NamedTuple):
+    snapshot: Snapshot
     saved_ms: int
     """Mesh time in Unix milliseconds."""
 
 
-def encode_picture(picture: Snapshot, saved_ms: int) -> bytes:
+def encode_snapshot(snapshot: Snapshot, saved_ms: int) -> bytes:
     content = {
         "saved": saved_ms,
-        "revision": picture.revision,
-        "epoch": picture.epoch,
+        "revision": snapshot.revision,
+        "epoch": snapshot.epoch,
         "services": [
             [
                 service.name,
                 [*service.majors.items()],
                 [[getattr(i, name) for name in _COLUMNS] for i in service.instances],
             ]
-            for service in picture.services.values()
+            for service in snapshot.services.values()
         ],
-        "policies": {name: policy_as_json(policy) for name, policy in picture.policies.items()},
-        "policyMs": picture.policy_ms,
-        "current": {service.name: service.current for service in picture.services.values() if service.current},
-        "subscriptions": {name: [*map(str, service.subscriptions)] for name, service in picture.services.items()},
+        "policies": {name: policy_as_json(policy) for name, policy in snapshot.policies.items()},
+        "policyMs": snapshot.policy_updated_ms,
+        "current": {service.name: service.current for service in snapshot.services.values() if service.current},
+        "subscriptions": {name: [*map(str, service.subscriptions)] for name, service in snapshot.services.items()},
     }
-    packed: bytes = msgpack.packb(content, default=_plain, strict_types=True)
+    packed: bytes = msgpack.packb(content, default=_to_msgpack, strict_types=True)
     return _MAGIC + hashlib.sha256(packed).digest() + packed
 
 
-def decode_picture(data: bytes) -> KeptPicture:
-    """The picture is marked as stale. Raises ValueError unless this version's `encode_picture` made the bytes."""
-    head = len(_MAGIC) + _DIGEST
+def decode_snapshot(data: bytes) -> CachedSnapshot:
+    """The picture is marked as stale. Raises ValueError unless this version's `encode_snapshot` made the bytes."""
+    header_size = len(_MAGIC) + _DIGEST_BYTES
     if not data.startswith(_MAGIC):
         raise ValueError("another version of meshq wrote it")
-    packed = data[head:]
-    if hashlib.sha256(packed).digest() != data[len(_MAGIC) : head]:
+    packed = data[header_size:]
+    if hashlib.sha256(packed).digest() != data[len(_MAGIC) : header_size]:
         raise ValueError("it is damaged: its checksum is wrong")
     try:
         content = msgpack.unpackb(packed)
-        services = {name: _service(name, majors, rows, content) for name, majors, rows in content["services"]}
+        services = {name: _decode_service(name, majors, rows, content) for name, majors, rows in content["services"]}
         policies = {name: decode_policy(name, policy)[0] for name, policy in content["policies"].items()}
-        picture = Snapshot(
+        snapshot = Snapshot(
             int(content["revision"]),
             MappingProxyType(services),
             stale=True,
             policies=MappingProxyType(policies),
-            policy_ms=MappingProxyType({str(name): int(at) for name, at in content["policyMs"].items()}),
+            policy_updated_ms=MappingProxyType(
+                {str(name): int(updated_ms) for name, updated_ms in content["policyMs"].items()}
+            ),
             epoch=str(content["epoch"]),
         )
-        return KeptPicture(picture, int(content["saved"]))
-    except (msgpack.UnpackException, LookupError, TypeError, AttributeError, RecursionError, BadName) as error:
+        return CachedSnapshot(snapshot, int(content["saved"]))
+    except (msgpack.UnpackException, LookupError, TypeError, AttributeError, RecursionError, InvalidNameError) as error:
         raise ValueError(f"it cannot be read: {error!r}") from error
 
 
-def _service(name: str, majors: list[Any], rows: list[Any], content: dict[str, Any]) -> ServiceRecord:
-    known = {int(major): parse_version(version) for major, version in majors}
+def _decode_service(name: str, majors: list[Any], rows: list[Any], content: dict[str, Any]) -> ServiceRecord:
+    versions = {int(major): parse_version(version) for major, version in majors}
     current = content.get("current", {}).get(name)
     return ServiceRecord(
         name,
-        MappingProxyType(known),
-        tuple(_instance(name, row) for row in rows),
-        None if current is None else Current(*current),
-        tuple(map(Declaration.parse, content.get("subscriptions", {}).get(name, ()))),
+        MappingProxyType(versions),
+        tuple(_decode_instance(name, row) for row in rows),
+        None if current is None else CurrentVersionRecord(*current),
+        tuple(map(SubscriptionDeclaration.parse, content.get("subscriptions", {}).get(name, ()))),
     )
 
 
-def _plain(value: Any) -> Any:
+def _to_msgpack(value: Any) -> Any:
     """The form in which msgpack writes one of our values."""
     match value:
         case Version():
             return str(value)
-        case State():
+        case InstanceState():
             return value.value
         case tuple():
             return list(value)
@@ -102,32 +113,34 @@ def _plain(value: Any) -> Any:
             return dict(value)
 
 
-def _pause(row: list[Any] | None) -> Pause | None:
+def _decode_pause(row: list[Any] | None) -> Pause | None:
     return None if row is None else Pause(*row)
 
 
-def _texts(found: dict[str, str]) -> Mapping[str, str]:
-    return MappingProxyType(dict(found))
+def _decode_string_map(raw: dict[str, str]) -> Mapping[str, str]:
+    return MappingProxyType(dict(raw))
 
 
 _COLUMNS: dict[str, Callable[[Any], Any]] = {
     "id": str,
     "version": parse_version,
     "majors": tuple,
-    "state": State,
+    "state": InstanceState,
     "address": str,
-    "metadata": _texts,
-    "load": Load._make,
+    "metadata": _decode_string_map,
+    "load": InstanceLoad._make,
     "last_seen_ms": int,
     "generation": int,
-    "endpoints": _texts,
+    "endpoints": _decode_string_map,
     "ttl_ms": int,
-    "pause": _pause,
-    "commands": lambda row: Commands(_pause(row[0]), row[1]),
+    "pause": _decode_pause,
+    "commands": lambda row: OperatorCommands(_decode_pause(row[0]), row[1]),
     "workload": str,
 }
 """The attributes of an instance, in the order of its row, and how each is read. Earlier versions wrote no workload."""
 
 
-def _instance(service: str, row: list[Any]) -> Instance:
-    return Instance(service, **{name: read(value) for (name, read), value in zip(_COLUMNS.items(), row, strict=False)})
+def _decode_instance(service: str, row: list[Any]) -> Instance:
+    return Instance(
+        service, **{name: decode(value) for (name, decode), value in zip(_COLUMNS.items(), row, strict=False)}
+    )

@@ -7,151 +7,158 @@ from datetime import UTC, datetime
 from math import inf
 from typing import Any
 
-from meshq.core.errors import Code, refuse, refusing
-from meshq.core.http import HttpResponse, as_json
-from meshq.core.names import Version, topic
+from meshq.core.errors import Code, as_problem_error, problem_error
+from meshq.core.http import HttpResponse, json_response
+from meshq.core.names import Version, topic_name
 from meshq.core.registry.current_version import current_major
-from meshq.core.registry.instances import Instance, Pause, ServiceRecord, Snapshot, State, panics
-from meshq.core.registry.load_reports import Reported
+from meshq.core.registry.instances import Instance, InstanceState, Pause, ServiceRecord, Snapshot, is_in_panic_mode
+from meshq.core.registry.load_reports import InstanceReport
 from meshq.core.registry.route_policy import Policy
 from meshq.core.units import parse_duration_ms
 
-LONGEST_WAIT = 600.0
+MAX_BLOCKING_WAIT_SECONDS = 600.0
 """Seconds that a request may wait for a change, as in Consul."""
 
-LAST_MS = int(datetime(9999, 12, 31, tzinfo=UTC).timestamp() * 1000)
+MAX_TIMESTAMP_MS = int(datetime(9999, 12, 31, tzinfo=UTC).timestamp() * 1000)
 
-UNREADY = frozenset({State.STARTING, State.UNHEALTHY})
+NOT_READY_STATES = frozenset({InstanceState.STARTING, InstanceState.UNHEALTHY})
 """States for which the sidecar reports a reason."""
 
 
-def services_answer(snapshot: Snapshot, body: object) -> HttpResponse:
+def services_response(snapshot: Snapshot, body: object) -> HttpResponse:
     """The response, with the revision for the next request's `?index=`."""
-    response = body if isinstance(body, HttpResponse) else as_json(body)
+    response = body if isinstance(body, HttpResponse) else json_response(body)
     response.headers.append((b"Meshq-Index", b"%d" % snapshot.revision))
     response.headers.append((b"Meshq-Stale", b"true" if snapshot.stale else b"false"))
     return response
 
 
-def read_wait(query: Mapping[str, str], usual: float) -> tuple[int | None, float]:
+def parse_blocking_query(query: Mapping[str, str], default_seconds: float) -> tuple[int | None, float]:
     """`index=7&wait=30s`: returns the revision that the client knows (None: it does not wait) and the seconds to wait.
     Raises Refused."""
     index, wait = query.get("index"), query.get("wait")
     if index not in (None, "-1") and not (index.isascii() and index.isdigit() and len(index) < 19):
-        raise refuse(Code.BAD_REQUEST, f"index: {index[:40]!r} is not a number; give that of Meshq-Index")
-    with refusing(Code.BAD_REQUEST, "wait"):
-        seconds = usual if wait is None else parse_duration_ms(wait) / 1000
-    return None if index is None else int(index), min(seconds, LONGEST_WAIT)
+        raise problem_error(Code.BAD_REQUEST, f"index: {index[:40]!r} is not a number; give that of Meshq-Index")
+    with as_problem_error(Code.BAD_REQUEST, "wait"):
+        seconds = default_seconds if wait is None else parse_duration_ms(wait) / 1000
+    return None if index is None else int(index), min(seconds, MAX_BLOCKING_WAIT_SECONDS)
 
 
-def services(snapshot: Snapshot) -> list[dict[str, Any]]:
-    return [service(snapshot.services[name], snapshot.policies.get(name)) for name in sorted(snapshot.services)]
+def services_as_json(snapshot: Snapshot) -> list[dict[str, Any]]:
+    return [service_as_json(snapshot.services[name], snapshot.policies.get(name)) for name in sorted(snapshot.services)]
 
 
-def service_alone(snapshot: Snapshot, name: str) -> dict[str, Any]:
+def service_detail_as_json(snapshot: Snapshot, name: str) -> dict[str, Any]:
     """One service with its instances. Raises Refused."""
-    found = snapshot.services.get(name)
-    if found is None:
-        raise refuse(Code.UNKNOWN_SERVICE, f"{name[:60]!r} was never registered")
-    return {**service(found, snapshot.policies.get(name)), "instances": instances(snapshot, name)}
+    service = snapshot.services.get(name)
+    if service is None:
+        raise problem_error(Code.UNKNOWN_SERVICE, f"{name[:60]!r} was never registered")
+    return {**service_as_json(service, snapshot.policies.get(name)), "instances": instances_as_json(snapshot, name)}
 
 
-def service(found: ServiceRecord, policy: Policy | None) -> dict[str, Any]:
+def service_as_json(service: ServiceRecord, policy: Policy | None) -> dict[str, Any]:
     """Includes `current` if there are several majors, and `panic` if all instances are unhealthy."""
-    shown: dict[str, Any] = {"name": found.name, "versions": versions(found)}
-    if len(found.majors) > 1:
-        shown["current"] = current_major(found, None if policy is None else policy.current)
-    return {**shown, "panic": True} if panics(found) else shown
+    result: dict[str, Any] = {"name": service.name, "versions": versions_as_json(service)}
+    if len(service.majors) > 1:
+        result["current"] = current_major(service, None if policy is None else policy.current)
+    return {**result, "panic": True} if is_in_panic_mode(service) else result
 
 
-def versions(found: ServiceRecord) -> list[dict[str, Any]]:
+def versions_as_json(service: ServiceRecord) -> list[dict[str, Any]]:
     """A row for each version with instances, and for each major without any: its topic may still have messages."""
     by_version: dict[Version, list[Instance]] = {}
-    for instance in found.instances:
+    for instance in service.instances:
         by_version.setdefault(instance.version, []).append(instance)
-    rows = [(version.key(), _version(found.name, version, members)) for version, members in by_version.items()]
-    served = {major for instance in found.instances for major in instance.majors}
+    rows = [
+        (version.sort_key(), _version_row(service.name, version, instances))
+        for version, instances in by_version.items()
+    ]
+    served = {major for instance in service.instances for major in instance.majors}
     rows += [
-        (last.key(), _row(found.name, str(last), major, []))
-        for major, last in found.majors.items()
+        (last.sort_key(), _make_row(service.name, str(last), major, []))
+        for major, last in service.majors.items()
         if major not in served
     ]
     return [row for _, row in sorted(rows, key=lambda pair: pair[0])]
 
 
-def instances(snapshot: Snapshot, only: str | None = None) -> list[dict[str, Any]]:
+def instances_as_json(snapshot: Snapshot, service_name: str | None = None) -> list[dict[str, Any]]:
     return [
-        instance(member)
+        instance_as_json(instance)
         for name in sorted(snapshot.services)
-        if only is None or name == only
-        for member in sorted(snapshot.services[name].instances, key=lambda i: i.id)
+        if service_name is None or name == service_name
+        for instance in sorted(snapshot.services[name].instances, key=lambda i: i.id)
     ]
 
 
-def instance(member: Instance) -> dict[str, Any]:
-    """`endpoints` and `pause` are optional; so is the `fault` that `explain` adds."""
-    said: dict[str, Any] = {
-        "id": member.id,
-        "service": member.service,
-        "version": str(member.version),
-        "state": member.state.value,
-        "lastSeen": timestamp(member.last_seen_ms),
-        "address": member.address,
-        "inFlight": member.load.in_flight,
-        "capacity": member.load.capacity,
-        "metadata": dict(member.metadata),
+def instance_as_json(instance: Instance) -> dict[str, Any]:
+    """`endpoints` and `pause` are optional; so is the `fault` that `add_not_ready_reasons` adds."""
+    result: dict[str, Any] = {
+        "id": instance.id,
+        "service": instance.service,
+        "version": str(instance.version),
+        "state": instance.state.value,
+        "lastSeen": format_unix_ms(instance.last_seen_ms),
+        "address": instance.address,
+        "inFlight": instance.load.in_flight,
+        "capacity": instance.load.capacity,
+        "metadata": dict(instance.metadata),
     }
-    if member.endpoints:
-        said["endpoints"] = dict(member.endpoints)
-    if member.state is State.PAUSED and (held := _pause(member)):
-        said["pause"] = held
-    return said
+    if instance.endpoints:
+        result["endpoints"] = dict(instance.endpoints)
+    if instance.state is InstanceState.PAUSED and (pause := _latest_pause_as_json(instance)):
+        result["pause"] = pause
+    return result
 
 
-def explain(instances: Iterable[dict[str, Any]], reports: Iterable[Reported]) -> None:
+def add_not_ready_reasons(instances: Iterable[dict[str, Any]], reports: Iterable[InstanceReport]) -> None:
     """Add a `fault` to each unready instance: why it is not ready, and since when."""
-    unready = {(each["service"], each["id"]): each for each in instances if State(each["state"]) in UNREADY}
-    for service, ident, at_ms, report in reports:
-        found, told = unready.get((service, ident)), report.unready
-        if found is not None and told is not None:
+    unready = {(row["service"], row["id"]): row for row in instances if InstanceState(row["state"]) in NOT_READY_STATES}
+    for service, instance_id, at_ms, report in reports:
+        row, status = unready.get((service, instance_id)), report.unready
+        if row is not None and status is not None:
             # A service can report any number of seconds.
-            since_ms = at_ms - round(1000 * min(told.seconds, at_ms / 1000))
-            found["fault"] = {"reason": told.line, "since": timestamp(since_ms)}
+            since_ms = at_ms - round(1000 * min(status.seconds, at_ms / 1000))
+            row["fault"] = {"reason": status.reason_line, "since": format_unix_ms(since_ms)}
 
 
-def _pause(member: Instance) -> dict[str, Any] | None:
+def _latest_pause_as_json(instance: Instance) -> dict[str, Any] | None:
     """The pause that ends last."""
-    pauses = [("operator", member.commands.pause), ("self", member.pause)]
-    there = [(inf if held.until_ms is None else held.until_ms, by, held) for by, held in pauses if held is not None]
-    if not there:
+    pauses = [("operator", instance.commands.pause), ("self", instance.pause)]
+    candidates = [
+        (inf if pause.until_ms is None else pause.until_ms, author, pause)
+        for author, pause in pauses
+        if pause is not None
+    ]
+    if not candidates:
         return None
-    _, by, last = max(there, key=lambda each: each[0])
-    return {**pause(last), "by": by}
+    _, author, last = max(candidates, key=lambda candidate: candidate[0])
+    return {**pause_as_json(last), "by": author}
 
 
-def pause(held: Pause) -> dict[str, Any]:
+def pause_as_json(pause: Pause) -> dict[str, Any]:
     """`until` None: until resumed."""
-    return {"reason": held.reason, "until": timestamp(held.until_ms)}
+    return {"reason": pause.reason, "until": format_unix_ms(pause.until_ms)}
 
 
-def timestamp(unix_ms: int | None) -> str | None:
+def format_unix_ms(unix_ms: int | None) -> str | None:
     """RFC 3339 with milliseconds, in UTC. None for no time, for 0 and for times beyond the calendar."""
-    if unix_ms is None or not 0 < unix_ms < LAST_MS:
+    if unix_ms is None or not 0 < unix_ms < MAX_TIMESTAMP_MS:
         return None
     return datetime.fromtimestamp(unix_ms / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
-def _version(name: str, version: Version, members: list[Instance]) -> dict[str, Any]:
-    serves = {major for member in members for major in member.majors}
-    return _row(name, str(version), version.major if serves else None, members)
+def _version_row(name: str, version: Version, instances: list[Instance]) -> dict[str, Any]:
+    serves = {major for instance in instances for major in instance.majors}
+    return _make_row(name, str(version), version.major if serves else None, instances)
 
 
-def _row(name: str, version: str, major: int | None, members: list[Instance]) -> dict[str, Any]:
-    states = Counter(member.state for member in members)
+def _make_row(name: str, version: str, major: int | None, instances: list[Instance]) -> dict[str, Any]:
+    states = Counter(instance.state for instance in instances)
     return {
         "version": version,
-        "topic": None if major is None else topic(name, major),
-        "instances": len(members),
-        "ready": states[State.READY],
+        "topic": None if major is None else topic_name(name, major),
+        "instances": len(instances),
+        "ready": states[InstanceState.READY],
         "states": {state.value: count for state, count in states.items()},
     }

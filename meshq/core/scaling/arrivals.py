@@ -8,172 +8,188 @@ import math
 from bisect import bisect_left, bisect_right
 from dataclasses import replace
 
-from meshq.core.scaling.history import REMEMBERED, Arrivals
+from meshq.core.scaling.history import ARRIVAL_HISTORY_SECONDS, ArrivalHistory
 from meshq.core.scaling.model import Sample
 
-SMOOTHED = 60.0
+SMOOTHING_SECONDS = 60.0
 """Seconds over which a rate is smoothed."""
-SMOOTHED_MESSAGES = 20.0
+SMOOTHING_MESSAGES = 20.0
 """A slow rate is smoothed for longer: over the time in which this many messages arrive."""
-WINDOW = 10.0
+WINDOW_SECONDS = 10.0
 WINDOW_MESSAGES = 8.0
-"""Like SMOOTHED and SMOOTHED_MESSAGES, for the recent window that is compared with the smoothed rate."""
-WINDOW_OF_WAIT = 0.5
-SURPRISE = 3.0
+"""Like SMOOTHED and SMOOTHING_MESSAGES, for the recent window that is compared with the smoothed rate."""
+WINDOW_WAIT_FRACTION = 0.5
+Z_SCORE_THRESHOLD = 3.0
 """The smoothed rate is wrong if the recent one differs by this many standard deviations of a Poisson process."""
-KNOWN = 1.2
+KNOWN_BURST_FACTOR = 1.2
 """A burst is known if it is at most this many times as large as an earlier one."""
-LONG_WAIT = 2.0
+LONG_WAIT_FACTOR = 2.0
 """If the allowed wait is at least this many leads, replicas ordered at a burst arrive in time."""
-MAY_STAND = 0.5
+BURST_WAIT_FRACTION = 0.5
 """The fraction of the wait that a burst may spend in the queue. The rest is a margin for chance."""
-TREND = 120.0
+TREND_WINDOW_SECONDS = 120.0
 """Two spans of this many seconds show whether a rate grows."""
-MOST_AHEAD = 1.5
+MAX_EXTRAPOLATION_FACTOR = 1.5
 """A growing rate is extrapolated by at most this factor."""
 
 
-def counted(arrivals: Arrivals, sample: Sample) -> Arrivals:
+def update_arrivals(arrivals: ArrivalHistory, sample: Sample) -> ArrivalHistory:
     """Add a sample with known counts. Without `done`, the next sample covers both intervals. If the counter was reset,
     or the set of queues changed, the expected arrivals are assumed."""
     if sample.done is None:
         return arrivals
     now = sample.at if sample.counted_at is None else sample.counted_at
-    there = (sample.waiting or 0) + (sample.in_flight or 0)
+    depth = (sample.waiting or 0) + (sample.in_flight or 0)
     if not arrivals.times:
-        return Arrivals((now,), (0.0,), done=sample.done, there=there)
-    seconds = now - arrivals.times[-1]
-    if seconds <= 0:
+        return ArrivalHistory((now,), (0.0,), dequeued_total=sample.done, depth=depth)
+    elapsed = now - arrivals.times[-1]
+    if elapsed <= 0:
         return arrivals
-    left = sample.done - arrivals.done
-    if left < 0 or sample.other_queues:
-        left, net = 0.0, (arrivals.slow or 0.0) * seconds
+    dequeued = sample.done - arrivals.dequeued_total
+    if dequeued < 0 or sample.queues_changed:
+        dequeued, arrived = 0.0, (arrivals.smoothed_rate or 0.0) * elapsed
     else:
-        net = left + there - arrivals.there - arrivals.owed
-    first = bisect_left(arrivals.times, now - REMEMBERED)
-    return Arrivals(
-        (*arrivals.times[first:], now),
-        (*arrivals.totals[first:], arrivals.totals[-1] + max(0.0, net)),
+        arrived = dequeued + depth - arrivals.depth - arrivals.deficit
+    start_index = bisect_left(arrivals.times, now - ARRIVAL_HISTORY_SECONDS)
+    return ArrivalHistory(
+        (*arrivals.times[start_index:], now),
+        (*arrivals.totals[start_index:], arrivals.totals[-1] + max(0.0, arrived)),
         # Only messages that left just before can be counted twice. If more are missing, they expired or were deleted.
-        min(max(0.0, -net), max(arrivals.owed, arrivals.left + left)),
-        _smoothed(arrivals.slow, max(0.0, net) / seconds, seconds),
+        min(max(0.0, -arrived), max(arrivals.deficit, arrivals.last_dequeued + dequeued)),
+        _smooth_rate(arrivals.smoothed_rate, max(0.0, arrived) / elapsed, elapsed),
         sample.done,
-        there,
-        left,
+        depth,
+        dequeued,
     )
 
 
-def _smoothed(slow: float | None, rate: float, seconds: float) -> float:
-    if slow is None:
+def _smooth_rate(smoothed_rate: float | None, rate: float, elapsed: float) -> float:
+    if smoothed_rate is None:
         return rate
-    time = max(SMOOTHED, SMOOTHED_MESSAGES / slow) if slow > 0 else SMOOTHED
-    return slow + (1 - math.exp(-seconds / time)) * (rate - slow)
+    time_constant = (
+        max(SMOOTHING_SECONDS, SMOOTHING_MESSAGES / smoothed_rate) if smoothed_rate > 0 else SMOOTHING_SECONDS
+    )
+    return smoothed_rate + (1 - math.exp(-elapsed / time_constant)) * (rate - smoothed_rate)
 
 
-def total_at(arrivals: Arrivals, time: float) -> float:
+def interpolate_total(arrivals: ArrivalHistory, time: float) -> float:
     """The number of arrivals until `time`, interpolated between two samples."""
     times, totals = arrivals.times, arrivals.totals
-    right = bisect_right(times, time)
-    if right == 0:
+    index = bisect_right(times, time)
+    if index == 0:
         return totals[0]
-    if right == len(times):
+    if index == len(times):
         return totals[-1]
-    part = (time - times[right - 1]) / (times[right] - times[right - 1])
-    return totals[right - 1] + part * (totals[right] - totals[right - 1])
+    fraction = (time - times[index - 1]) / (times[index] - times[index - 1])
+    return totals[index - 1] + fraction * (totals[index] - totals[index - 1])
 
 
-def expected_rate(arrivals: Arrivals, ahead: float, wait: float) -> float | None:
-    """Messages a second in `ahead` seconds; None before two samples.
+def forecast_rate(arrivals: ArrivalHistory, horizon: float, target_wait: float) -> float | None:
+    """Messages a second in `horizon` seconds; None before two samples.
 
     This is the smoothed rate, extrapolated if it grows. If the recent window differs from it by more than chance
     (SURPRISE), the recent rate is used, and a steep rise is extrapolated along its slope. A burst that ends within a
-    fraction of the allowed `wait` may stand in the queue, so it is discounted. So is every rise if the wait is long
+    fraction of the allowed `target_wait` may stand in the queue, so it is discounted. So is every rise if the wait is long
     enough for late replicas, and a burst no larger than earlier ones, which are known to end."""
-    slow = arrivals.slow
-    if slow is None or len(arrivals.times) < 2:
+    smoothed_rate = arrivals.smoothed_rate
+    if smoothed_rate is None or len(arrivals.times) < 2:
         return None
     now = arrivals.times[-1]
-    window = max(WINDOW, wait * WINDOW_OF_WAIT, WINDOW_MESSAGES / slow if slow > 0 else WINDOW)
+    window = max(
+        WINDOW_SECONDS,
+        target_wait * WINDOW_WAIT_FRACTION,
+        WINDOW_MESSAGES / smoothed_rate if smoothed_rate > 0 else WINDOW_SECONDS,
+    )
     window = min(window, now - arrivals.times[0])
     if window <= 0:
-        return slow
-    recent = _rate(arrivals, now, window)
-    surprise = _surprise(recent, slow, window)
-    if surprise < -SURPRISE:
-        return max(recent, slow / 2)
-    if surprise <= SURPRISE:
-        return max(slow, growing_rate(arrivals, now, ahead) or 0.0)
-    latest = _rate(arrivals, now, min(WINDOW, window))
-    if _surprise(latest, recent, min(WINDOW, window)) < -SURPRISE:
-        return max(latest, slow)  # a burst that is over: it stands in the queue
-    if wait >= LONG_WAIT * ahead or _is_known(arrivals, now, window):
-        return max(slow, recent * (window + ahead) / (window + ahead + wait * MAY_STAND))
-    if surprise < 2 * SURPRISE:
-        return recent
-    slope = (recent - _rate(arrivals, now - window, window)) / window
-    return min(recent + max(0.0, slope) * ahead, MOST_AHEAD * recent)
+        return smoothed_rate
+    recent_rate = _mean_rate(arrivals, now, window)
+    z_score = _z_score(recent_rate, smoothed_rate, window)
+    if z_score < -Z_SCORE_THRESHOLD:
+        return max(recent_rate, smoothed_rate / 2)
+    if z_score <= Z_SCORE_THRESHOLD:
+        return max(smoothed_rate, forecast_rising_rate(arrivals, now, horizon) or 0.0)
+    latest_rate = _mean_rate(arrivals, now, min(WINDOW_SECONDS, window))
+    if _z_score(latest_rate, recent_rate, min(WINDOW_SECONDS, window)) < -Z_SCORE_THRESHOLD:
+        return max(latest_rate, smoothed_rate)  # a burst that is over: it stands in the queue
+    if target_wait >= LONG_WAIT_FACTOR * horizon or _is_known_burst(arrivals, now, window):
+        return max(
+            smoothed_rate, recent_rate * (window + horizon) / (window + horizon + target_wait * BURST_WAIT_FRACTION)
+        )
+    if z_score < 2 * Z_SCORE_THRESHOLD:
+        return recent_rate
+    slope = (recent_rate - _mean_rate(arrivals, now - window, window)) / window
+    return min(recent_rate + max(0.0, slope) * horizon, MAX_EXTRAPOLATION_FACTOR * recent_rate)
 
 
-def growing_rate(arrivals: Arrivals, now: float, ahead: float) -> float | None:
-    """The expected messages a second `ahead` seconds after `now`, by the trend of the last minutes; None if the rate
+def forecast_rising_rate(arrivals: ArrivalHistory, now: float, horizon: float) -> float | None:
+    """The expected messages a second `horizon` seconds after `now`, by the trend of the last minutes; None if the rate
     does not grow by more than chance."""
-    if not arrivals.times or arrivals.times[-1] - arrivals.times[0] < 2 * TREND:
+    if not arrivals.times or arrivals.times[-1] - arrivals.times[0] < 2 * TREND_WINDOW_SECONDS:
         return None
-    last = arrivals.times[-1]
-    rate, before = _rate(arrivals, last, TREND), _rate(arrivals, last - TREND, TREND)
-    if _surprise(rate, before, TREND) < SURPRISE or _surprise(_rate(arrivals, last, WINDOW), rate, WINDOW) < -SURPRISE:
+    last_sample_at = arrivals.times[-1]
+    rate, previous_rate = (
+        _mean_rate(arrivals, last_sample_at, TREND_WINDOW_SECONDS),
+        _mean_rate(arrivals, last_sample_at - TREND_WINDOW_SECONDS, TREND_WINDOW_SECONDS),
+    )
+    if (
+        _z_score(rate, previous_rate, TREND_WINDOW_SECONDS) < Z_SCORE_THRESHOLD
+        or _z_score(_mean_rate(arrivals, last_sample_at, WINDOW_SECONDS), rate, WINDOW_SECONDS) < -Z_SCORE_THRESHOLD
+    ):
         return None
-    return rate + (rate - before) / TREND * (TREND / 2 + now - last + ahead)
+    return rate + (rate - previous_rate) / TREND_WINDOW_SECONDS * (
+        TREND_WINDOW_SECONDS / 2 + now - last_sample_at + horizon
+    )
 
 
-def _is_known(arrivals: Arrivals, now: float, window: float) -> bool:
+def _is_known_burst(arrivals: ArrivalHistory, now: float, window: float) -> bool:
     """Whether an earlier burst was as large as the last `window` seconds, and also as the last 2, 4 and 8 windows:
     else a lasting rise would pass for a burst like its own beginning."""
-    reach = (now - arrivals.times[0]) / 2
-    spans = [seconds for seconds in (window, 2 * window, 4 * window, 8 * window) if seconds < reach]
+    max_span = (now - arrivals.times[0]) / 2
+    spans = [seconds for seconds in (window, 2 * window, 4 * window, 8 * window) if seconds < max_span]
     for seconds in spans:
-        last = bisect_right(arrivals.times, now - seconds)
-        before = replace(arrivals, times=arrivals.times[:last], totals=arrivals.totals[:last])
-        if _rate(arrivals, now, seconds) * seconds > KNOWN * most_within(before, seconds):
+        end_index = bisect_right(arrivals.times, now - seconds)
+        earlier = replace(arrivals, times=arrivals.times[:end_index], totals=arrivals.totals[:end_index])
+        if _mean_rate(arrivals, now, seconds) * seconds > KNOWN_BURST_FACTOR * count_peak_arrivals(earlier, seconds):
             return False
     return bool(spans)
 
 
-def _rate(arrivals: Arrivals, until: float, seconds: float) -> float:
-    return (total_at(arrivals, until) - total_at(arrivals, until - seconds)) / seconds
+def _mean_rate(arrivals: ArrivalHistory, until: float, seconds: float) -> float:
+    return (interpolate_total(arrivals, until) - interpolate_total(arrivals, until - seconds)) / seconds
 
 
-def _surprise(rate: float, expected: float, seconds: float) -> float:
+def _z_score(rate: float, expected: float, seconds: float) -> float:
     """The difference in standard deviations of a Poisson process."""
     return (rate - expected) * seconds / math.sqrt(max(1.0, expected * seconds))
 
 
-def oldest_age(arrivals: Arrivals, waiting: int, now: float) -> float | None:
+def estimate_oldest_age(arrivals: ArrivalHistory, waiting: int, now: float) -> float | None:
     """For how many seconds the oldest message has waited. None: it is older than the history."""
     if waiting <= 0:
         return 0.0
     if not arrivals.times:
         return None
-    wanted = arrivals.totals[-1] - waiting
-    if wanted < arrivals.totals[0]:
+    head_position = arrivals.totals[-1] - waiting
+    if head_position < arrivals.totals[0]:
         return None
-    # The head of the queue arrived when the total first exceeded `wanted`.
-    right = bisect_right(arrivals.totals, wanted)
-    if right >= len(arrivals.totals):
+    # The head of the queue arrived when the total first exceeded `head_position`.
+    index = bisect_right(arrivals.totals, head_position)
+    if index >= len(arrivals.totals):
         return max(0.0, now - arrivals.times[-1])
-    low, high = arrivals.totals[right - 1], arrivals.totals[right]
-    start = arrivals.times[right - 1]
-    return max(0.0, now - (start + (wanted - low) / (high - low) * (arrivals.times[right] - start)))
+    low, high = arrivals.totals[index - 1], arrivals.totals[index]
+    start = arrivals.times[index - 1]
+    return max(0.0, now - (start + (head_position - low) / (high - low) * (arrivals.times[index] - start)))
 
 
-def most_within(arrivals: Arrivals, seconds: float) -> float:
+def count_peak_arrivals(arrivals: ArrivalHistory, seconds: float) -> float:
     """The most arrivals within any remembered span of `seconds`."""
     times, totals = arrivals.times, arrivals.totals
-    most, start = 0.0, 0
+    peak, start = 0.0, 0
     for end in range(1, len(times)):
         while times[end] - times[start] > seconds and start < end - 1:
             start += 1
         span = times[end] - times[start]
-        came = totals[end] - totals[start]
-        most = max(most, came if span <= seconds else came * seconds / span)
-    return most
+        arrived = totals[end] - totals[start]
+        peak = max(peak, arrived if span <= seconds else arrived * seconds / span)
+    return peak

@@ -5,142 +5,158 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from meshq.core.scaling.model import STALE_AFTER
+from meshq.core.scaling.model import STALE_AFTER_SECONDS
 
-FORGET_AFTER = 900.0
+COUNTER_TTL_SECONDS = 900.0
 """After this many seconds, a counter that comes back counts as new."""
 
 
-class Increase(NamedTuple):
+class CounterIncrease(NamedTuple):
     """The increase between two readings."""
 
     amount: float
-    whole: bool
+    is_exact: bool
     """False: the increase may be larger, because a counter was reset, disappeared or came back."""
 
 
 @dataclass(slots=True)
 class _Counter:
-    at: float
+    updated_at: float
     """The time of the last reading with this counter."""
     value: float = 0.0
-    top: float | None = None
+    peak: float | None = None
     """The value before a fall. If the counter returns to it, the fall was probably a partial answer, and the rise was
     counted before."""
 
-    def read(self, at: float, value: float) -> float | None:
+    def update(self, now: float, value: float) -> float | None:
         """The increase since the last value; None if the counter fell or returned to its top."""
-        before, self.value, self.at = self.value, value, at
-        if value < before:
-            self.top = max(self.top or 0.0, before)
+        previous, self.value, self.updated_at = self.value, value, now
+        if value < previous:
+            self.peak = max(self.peak or 0.0, previous)
             return None
-        if self.top is not None and value >= self.top:
-            self.top = None
+        if self.peak is not None and value >= self.peak:
+            self.peak = None
             return None
-        return value - before
+        return value - previous
 
 
-class Counters:
+class CounterSet:
     """Counters of one thing at several places: nodes, channels, instances. A counter that was missing at the last
     reading has counted from 0 since then."""
 
     def __init__(self) -> None:
-        self._at: float | None = None
+        self._updated_at: float | None = None
         self._counters: dict[str, _Counter] = {}
 
-    def read(self, at: float, values: Mapping[str, float] | None) -> Increase | None:
+    def update(self, now: float, values: Mapping[str, float] | None) -> CounterIncrease | None:
         """`at` grows. `values` has all counters by name; None: unknown. Returns None then, and for the first
         reading."""
         if values is None:
             return None
-        since, self._at = self._at, at
+        previous_at, self._updated_at = self._updated_at, now
         # A counter that was at the last reading must be at this one, and one that was missing must not be back.
-        whole = all((name in values) == (counter.at == since) for name, counter in self._counters.items())
-        added = [self._counters.setdefault(name, _Counter(at)).read(at, value) for name, value in values.items()]
-        self._counters = {name: each for name, each in self._counters.items() if at - each.at <= FORGET_AFTER}
-        return None if since is None else Increase(sum(filter(None, added)), whole and None not in added)
+        is_exact = all(
+            (name in values) == (counter.updated_at == previous_at) for name, counter in self._counters.items()
+        )
+        increases = [
+            self._counters.setdefault(name, _Counter(now)).update(now, value) for name, value in values.items()
+        ]
+        self._counters = {
+            name: counter for name, counter in self._counters.items() if now - counter.updated_at <= COUNTER_TTL_SECONDS
+        }
+        return (
+            None
+            if previous_at is None
+            else CounterIncrease(sum(filter(None, increases)), is_exact and None not in increases)
+        )
 
 
-FORGOTTEN = 200
+MAX_MISSED_READINGS = 200
 """A missing part is forgotten after this many readings."""
 
 
-class Sum:
+class CounterSum:
     """The sum of all increases. A new part counts from 0, and so do all parts at the first reading."""
 
     def __init__(self) -> None:
         self.total = 0.0
-        self._seen: dict[str, tuple[float, int]] = {}
+        self._last_values: dict[str, tuple[float, int]] = {}
         """Part -> its last value and the number of that reading."""
-        self._looks = 0
+        self._readings = 0
 
     @property
-    def begun(self) -> bool:
-        return self._looks > 0
+    def has_readings(self) -> bool:
+        return self._readings > 0
 
     def add(self, parts: Mapping[str, float]) -> None:
         """Add the current values. A counter that fell has been reset."""
-        self._looks += 1
+        self._readings += 1
         for name, value in parts.items():
-            before, _ = self._seen.get(name, (0.0, 0))
-            self.total += value - before if value >= before else value
-            self._seen[name] = (value, self._looks)
-        if len(self._seen) > len(parts):
-            oldest = self._looks - FORGOTTEN
-            self._seen = {name: seen for name, seen in self._seen.items() if seen[1] > oldest}
+            previous, _ = self._last_values.get(name, (0.0, 0))
+            self.total += value - previous if value >= previous else value
+            self._last_values[name] = (value, self._readings)
+        if len(self._last_values) > len(parts):
+            cutoff = self._readings - MAX_MISSED_READINGS
+            self._last_values = {name: entry for name, entry in self._last_values.items() if entry[1] > cutoff}
 
 
-class Left:
+class DequeueCounter:
     """The messages that left the queues of a workload, as one counter. The broker counts them. If it does not
     (`management.rates_mode = none`), the instances do, without messages that no app got."""
 
     def __init__(self) -> None:
-        self._queues = Counters()
+        self._queue_counters = CounterSet()
         self._total = 0.0
         self._handled: float | None = None
-        self._told_at: float | None = None
+        self._broker_counted_at: float | None = None
         """The time of the broker's last count, or of the first reading."""
-        self._by_instances = False
+        self._uses_instance_counts = False
 
-    def read(self, at: float, told: Mapping[str, float] | None, handled: float | None) -> float | None:
-        """`told` is the broker's count by queue, `handled` the count of all instances. Returns the total; None if it is
+    def update(self, now: float, broker_counts: Mapping[str, float] | None, handled: float | None) -> float | None:
+        """`broker_counts` is the broker's count by queue, `handled` the count of all instances. Returns the total; None if it is
         unknown or may be too low."""
-        added = self._queues.read(at, told)
-        before = self._handled
-        self._handled = before if handled is None else handled
-        if told is None:
-            return self._read_instances(at, before, handled)
-        self._told_at = at
-        if self._by_instances:  # the instances have already counted this interval
-            self._by_instances = False
+        increase = self._queue_counters.update(now, broker_counts)
+        previous = self._handled
+        self._handled = previous if handled is None else handled
+        if broker_counts is None:
+            return self._update_from_instances(now, previous, handled)
+        self._broker_counted_at = now
+        if self._uses_instance_counts:  # the instances have already counted this interval
+            self._uses_instance_counts = False
             return None
-        if added is not None:
-            self._total += added.amount
-        return None if added is not None and not added.whole else self._total
+        if increase is not None:
+            self._total += increase.amount
+        return None if increase is not None and not increase.is_exact else self._total
 
-    def _read_instances(self, at: float, before: float | None, handled: float | None) -> float | None:
-        if self._told_at is None:
-            self._told_at = at
-        if at - self._told_at < STALE_AFTER or before is None or handled is None:
+    def _update_from_instances(self, now: float, previous: float | None, handled: float | None) -> float | None:
+        if self._broker_counted_at is None:
+            self._broker_counted_at = now
+        if now - self._broker_counted_at < STALE_AFTER_SECONDS or previous is None or handled is None:
             return None
-        self._by_instances = True
-        self._total += handled - before
+        self._uses_instance_counts = True
+        self._total += handled - previous
         return self._total
 
 
-class Spread:
+class QueueDistribution:
     """How the messages of a workload are spread over its queues. Some queues serve one replica at a time."""
 
     def __init__(self) -> None:
-        self._done: Mapping[str, float] = {}
+        self._dequeued_totals: Mapping[str, float] = {}
 
-    def read(self, there: int, done: Mapping[str, float] | None, single: Mapping[str, int]) -> tuple[int, float]:
-        """`there`: all messages; `single`: messages in each queue that serves one replica at a time; `done`: counters
+    def update(
+        self, depth: int, dequeued_totals: Mapping[str, float] | None, single_consumer_depths: Mapping[str, int]
+    ) -> tuple[int, float]:
+        """`depth`: all messages; `single_consumer_depths`: messages in each queue that serves one replica at a time; `dequeued_totals`: counters
         of departures by queue. Returns how many such queues had messages since the last reading, and the fraction of
         all messages in other queues."""
-        before, self._done = self._done, done or {}
-        moved = {queue: max(0.0, count - before.get(queue, count)) for queue, count in self._done.items()}
-        everything = there + sum(moved.values())
-        alone = {queue: count + moved.get(queue, 0.0) for queue, count in single.items()}
-        shared = (everything - sum(alone.values())) / everything if everything else 1.0
-        return sum(count > 0 for count in alone.values()), max(0.0, shared)
+        previous, self._dequeued_totals = self._dequeued_totals, dequeued_totals or {}
+        dequeued = {
+            queue: max(0.0, count - previous.get(queue, count)) for queue, count in self._dequeued_totals.items()
+        }
+        total = depth + sum(dequeued.values())
+        single_consumer_counts = {
+            queue: count + dequeued.get(queue, 0.0) for queue, count in single_consumer_depths.items()
+        }
+        shared_fraction = (total - sum(single_consumer_counts.values())) / total if total else 1.0
+        return sum(count > 0 for count in single_consumer_counts.values()), max(0.0, shared_fraction)

@@ -6,30 +6,38 @@ from dataclasses import replace
 from types import MappingProxyType
 
 from meshq.core.scaling.model import Decision, Sample, ScalingPolicy
-from meshq.core.scaling.queueing_model import GroupLoad, Needs
+from meshq.core.scaling.queueing_model import GroupLoad, ReplicaEstimates
 
-NOTHING_YET = Decision(None, "nothing was counted yet", stale=True)
-
-
-def unknown(sample: Sample) -> Decision:
-    return Decision(None, f"{_missing(sample)}, and there is no earlier figure", "stale", True, _figures(sample))
+INITIAL_DECISION = Decision(None, "nothing was counted yet", stale=True)
 
 
-def stale(stays: int, sample: Sample) -> Decision:
-    return Decision(stays, f"{_missing(sample)}: the replicas stay as they are", "stale", True, _figures(sample))
+def build_unknown_decision(sample: Sample) -> Decision:
+    return Decision(
+        None, f"{_describe_missing_data(sample)}, and there is no earlier figure", "stale", True, _sample_terms(sample)
+    )
 
 
-def woken(number: int) -> Decision:
-    return Decision(number, "a message came while there was no replica")
+def build_stale_decision(replicas: int, sample: Sample) -> Decision:
+    return Decision(
+        replicas,
+        f"{_describe_missing_data(sample)}: the replicas stay as they are",
+        "stale",
+        True,
+        _sample_terms(sample),
+    )
 
 
-def agreed(decision: Decision, number: int) -> Decision:
+def build_activation_decision(replicas: int) -> Decision:
+    return Decision(replicas, "a message came while there was no replica")
+
+
+def build_adopted_decision(decision: Decision, replicas: int) -> Decision:
     """Adopt the number that another replica of `meshq signals` decided."""
     reason = "another replica of `meshq signals` decided this, and has watched for longer"
-    return replace(decision, desired=number, reason=reason, held="", stale=False)
+    return replace(decision, desired=replicas, reason=reason, limited_by="", stale=False)
 
 
-def _missing(sample: Sample) -> str:
+def _describe_missing_data(sample: Sample) -> str:
     if sample.counted_at is None or sample.waiting is None or sample.in_flight is None:
         return "the broker does not say how many messages there are"
     if sample.replicas is None:
@@ -37,46 +45,46 @@ def _missing(sample: Sample) -> str:
     return f"the broker's counts are {sample.at - sample.counted_at:.0f} s old"
 
 
-def decided(
-    number: int,
-    held: str,
+def build_decision(
+    replicas: int,
+    limited_by: str,
     sample: Sample,
     policy: ScalingPolicy,
-    work: GroupLoad | None,
-    needs: Needs,
-    failing: float,
+    load: GroupLoad | None,
+    estimates: ReplicaEstimates,
+    failure_ratio: float,
     stale: bool,
 ) -> Decision:
-    held = held or _limit(number, needs.most, sample, policy)
-    figures = {
-        **_figures(sample),
-        "flow": float(needs.flow),
-        "drain": float(needs.drain),
-        "atWork": float(needs.at_work),
-        "failing": failing,
+    limited_by = limited_by or _find_limiting_rule(replicas, estimates.required, sample, policy)
+    terms = {
+        **_sample_terms(sample),
+        "flow": float(estimates.for_arrivals),
+        "drain": float(estimates.for_backlog),
+        "atWork": float(estimates.for_in_flight),
+        "failing": failure_ratio,
     }
-    if work is not None:
-        figures |= {
-            "arrivalRate": work.rate,
-            "serviceSeconds": work.service,
-            "variation": work.variation,
-            "oldestAgeSeconds": work.age if math.isfinite(work.age) else None,
-            "leadSeconds": work.lead,
-            "eachRate": work.each,
+    if load is not None:
+        terms |= {
+            "arrivalRate": load.arrival_rate,
+            "serviceSeconds": load.service_seconds,
+            "variation": load.variation,
+            "oldestAgeSeconds": load.oldest_age if math.isfinite(load.oldest_age) else None,
+            "leadSeconds": load.startup_seconds,
+            "eachRate": load.rate_per_replica,
         }
-    said = _because(needs, work, sample)
-    if held:
-        said = f"{said}; {_GUARDS[held]}"
-    return Decision(number, said, held, stale, MappingProxyType(figures))
+    reason = _describe_demand(estimates, load, sample)
+    if limited_by:
+        reason = f"{reason}; {_LIMIT_DESCRIPTIONS[limited_by]}"
+    return Decision(replicas, reason, limited_by, stale, MappingProxyType(terms))
 
 
-def _limit(number: int, need: int, sample: Sample, policy: ScalingPolicy) -> str:
-    if need > number:
-        return "single" if sample.single and number < policy.max else "max"
-    return "min" if need < number == policy.min else ""
+def _find_limiting_rule(replicas: int, required: int, sample: Sample, policy: ScalingPolicy) -> str:
+    if required > replicas:
+        return "single" if sample.single and replicas < policy.max else "max"
+    return "min" if required < replicas == policy.min else ""
 
 
-def _figures(sample: Sample) -> Mapping[str, float | None]:
+def _sample_terms(sample: Sample) -> Mapping[str, float | None]:
     return {
         "waiting": sample.waiting,
         "inFlight": sample.in_flight,
@@ -90,7 +98,7 @@ def _figures(sample: Sample) -> Mapping[str, float | None]:
     }
 
 
-_GUARDS = {
+_LIMIT_DESCRIPTIONS = {
     "stale": "figures are missing or old, so no replica is removed",
     "failing": "too many messages fail for more replicas to help",
     "saturated": "the replicas added last did not help, so no more are added",
@@ -103,52 +111,56 @@ _GUARDS = {
 }
 
 
-def _because(needs: Needs, work: GroupLoad | None, sample: Sample) -> str:
-    there = (sample.waiting or 0) + (sample.in_flight or 0) + sample.spooled
-    if sample.besides and not there and needs.most <= 1:
-        return sample.besides
-    if work is None:
-        if not there:
+def _describe_demand(estimates: ReplicaEstimates, load: GroupLoad | None, sample: Sample) -> str:
+    depth = (sample.waiting or 0) + (sample.in_flight or 0) + sample.spooled
+    if sample.other_work and not depth and estimates.required <= 1:
+        return sample.other_work
+    if load is None:
+        if not depth:
             return "there is nothing to do"
-        is_there = "1 message is" if there == 1 else f"{there} messages are"
-        return f"{is_there} there, and the time per message is not known yet"
-    if needs.most == 0:
+        subject = "1 message is" if depth == 1 else f"{depth} messages are"
+        return f"{subject} there, and the time per message is not known yet"
+    if estimates.required == 0:
         return "there is nothing to do"
-    if needs.drain >= max(needs.flow, needs.at_work):
+    if estimates.for_backlog >= max(estimates.for_arrivals, estimates.for_in_flight):
         return (
-            f"{_wait(work)}, the oldest for {_age(work)}, and {_come(work.rate)}: "
-            f"{_do(needs.drain, 'work')} off the backlog in time"
+            f"{_format_waiting(load)}, the oldest for {_format_age(load)}, and {_format_arrival_rate(load.arrival_rate)}: "
+            f"{_format_replicas_with_verb(estimates.for_backlog, 'work')} off the backlog in time"
         )
-    if needs.at_work > needs.flow:
-        busy = f"{_replicas(needs.at_work)} busy"
-        if round(work.at_work) == 1:
-            return f"1 message of {work.service:.3g} s keeps {busy}"
-        return f"{work.at_work:.0f} messages of {work.service:.3g} s each keep {busy}"
+    if estimates.for_in_flight > estimates.for_arrivals:
+        busy = f"{_format_replicas(estimates.for_in_flight)} busy"
+        if round(load.in_flight) == 1:
+            return f"1 message of {load.service_seconds:.3g} s keeps {busy}"
+        return f"{load.in_flight:.0f} messages of {load.service_seconds:.3g} s each keep {busy}"
     return (
-        f"{_messages(work.rate)} a second of {work.service:.3g} s each, {work.slots:g} at once a replica: "
-        f"{_do(needs.flow, 'keep')} up"
+        f"{_format_messages(load.arrival_rate)} a second of {load.service_seconds:.3g} s each, {load.slots:g} at once a replica: "
+        f"{_format_replicas_with_verb(estimates.for_arrivals, 'keep')} up"
     )
 
 
-def _wait(work: GroupLoad) -> str:
-    return "1 message waits" if round(work.waiting) == 1 else f"{work.waiting:.0f} messages wait"
+def _format_waiting(load: GroupLoad) -> str:
+    return "1 message waits" if round(load.waiting) == 1 else f"{load.waiting:.0f} messages wait"
 
 
-def _age(work: GroupLoad) -> str:
-    return f"{work.age:.1f} s of {work.wait:g} s" if math.isfinite(work.age) else "longer than is remembered"
+def _format_age(load: GroupLoad) -> str:
+    return (
+        f"{load.oldest_age:.1f} s of {load.target_wait:g} s"
+        if math.isfinite(load.oldest_age)
+        else "longer than is remembered"
+    )
 
 
-def _replicas(number: int) -> str:
-    return "1 replica" if number == 1 else f"{number} replicas"
+def _format_replicas(replicas: int) -> str:
+    return "1 replica" if replicas == 1 else f"{replicas} replicas"
 
 
-def _do(number: int, verb: str) -> str:
-    return f"{_replicas(number)} {verb}{'s' if number == 1 else ''}"
+def _format_replicas_with_verb(replicas: int, verb: str) -> str:
+    return f"{_format_replicas(replicas)} {verb}{'s' if replicas == 1 else ''}"
 
 
-def _messages(number: float) -> str:
-    return f"{number:.3g} {'message' if f'{number:.3g}' == '1' else 'messages'}"
+def _format_messages(count: float) -> str:
+    return f"{count:.3g} {'message' if f'{count:.3g}' == '1' else 'messages'}"
 
 
-def _come(rate: float) -> str:
+def _format_arrival_rate(rate: float) -> str:
     return f"{rate:.3g} a second {'comes' if f'{rate:.3g}' == '1' else 'come'}"

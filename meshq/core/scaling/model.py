@@ -6,16 +6,16 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from types import MappingProxyType
 
-EVERY = 5.0
+SAMPLE_INTERVAL_SECONDS = 5.0
 """Seconds between two samples. RabbitMQ's statistics and registry renewals have the same interval."""
-STALE_AFTER = 3 * EVERY
+STALE_AFTER_SECONDS = 3 * SAMPLE_INTERVAL_SECONDS
 """Older figures are no reason to remove replicas."""
 
-DURATIONS = ("wait", "lead", "idle", "stabilization")
+DURATION_FIELDS = ("wait", "lead", "idle", "stabilization")
 """The fields of ScalingPolicy that are durations."""
 MAX_REPLICAS = 10_000
-DEFAULT_MAX = 20
-DEFAULT_LEAD = 12.0
+DEFAULT_MAX_REPLICAS = 20
+DEFAULT_STARTUP_SECONDS = 12.0
 """Seconds for a replica to start, until a start has been measured."""
 
 
@@ -27,22 +27,22 @@ class ScalingPolicy:
     wait: float = 10.0
     quantile: float = 0.95
     min: int = 0
-    max: int = DEFAULT_MAX
+    max: int = DEFAULT_MAX_REPLICAS
     lead: float | None = None
     idle: float | None = None
     stabilization: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class Scaling:
+class ScalingPolicies:
     """The scaling policies of a service."""
 
-    usual: ScalingPolicy = ScalingPolicy()
+    default: ScalingPolicy = ScalingPolicy()
     versions: Mapping[int, ScalingPolicy] = field(default_factory=lambda: MappingProxyType({}))
     """Major -> its own policy, if it differs."""
 
-    def of(self, major: int) -> ScalingPolicy:
-        return self.versions.get(major, self.usual)
+    def get_policy(self, major: int) -> ScalingPolicy:
+        return self.versions.get(major, self.default)
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,18 +78,18 @@ class Sample:
     """Messages that their senders still have on disk."""
     lead: float | None = None
     """The 90th percentile of the measured seconds from the order of a replica to its first message."""
-    besides: str | None = ""
+    other_work: str | None = ""
     """Other work that needs one instance, in words; "": none; None: unknown."""
     single: int = 0
     """The number of non-empty queues that serve only one replica at a time."""
     shared: float = 1.0
     """The fraction of all messages that are in other queues."""
-    age_is_bound: bool = False
+    age_is_upper_bound: bool = False
     """Waited calls are among the messages. They expire and others take their place, so ages are upper bounds."""
     oldest_call: float | None = None
     """The age of the oldest waited call in seconds, as its caller reports it; None if other messages wait too, or if
     unknown."""
-    other_queues: bool = False
+    queues_changed: bool = False
     """The set of queues changed since the last sample, so the arrivals since then are unknown."""
     starting: bool = False
     """There are instances, and none of them has been ready yet."""
@@ -103,7 +103,7 @@ class Decision:
     """None: unknown; the existing replicas stay."""
     reason: str
     """One sentence for people."""
-    held: str = ""
+    limited_by: str = ""
     """The guard that changed the result of the terms: `stale`, `failing`, `saturated`, `damped`, `burst-memory`,
     `not-idle`, `max`, `min`, `single`; "": none."""
     stale: bool = False

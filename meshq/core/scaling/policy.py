@@ -3,26 +3,26 @@
 from dataclasses import fields
 from typing import Any
 
-from meshq.core.scaling.model import DURATIONS, Scaling, ScalingPolicy
-from meshq.core.units import show_duration_ms
+from meshq.core.scaling.model import DURATION_FIELDS, ScalingPolicies, ScalingPolicy
+from meshq.core.units import format_duration_ms
 
-KEYS = tuple(each.name for each in fields(ScalingPolicy))
+POLICY_KEYS = tuple(field.name for field in fields(ScalingPolicy))
 """The keys for one version."""
 
 
-def scaling_as_json(scaling: Scaling) -> dict[str, Any]:
-    said = policy_as_json(scaling.usual, ScalingPolicy())
+def scaling_as_json(scaling: ScalingPolicies) -> dict[str, Any]:
+    document = policy_as_json(scaling.default, ScalingPolicy())
     if scaling.versions:
-        said["versions"] = {
-            str(major): policy_as_json(own, scaling.usual) for major, own in sorted(scaling.versions.items())
+        document["versions"] = {
+            str(major): policy_as_json(policy, scaling.default) for major, policy in sorted(scaling.versions.items())
         }
-    return said
+    return document
 
 
-def policy_as_json(policy: ScalingPolicy, usual: ScalingPolicy | None = None) -> dict[str, Any]:
-    """The policy of one version, without unset keys and without those that are the same in `usual`."""
+def policy_as_json(policy: ScalingPolicy, defaults: ScalingPolicy | None = None) -> dict[str, Any]:
+    """The policy of one version, without unset keys and without those that are the same in `default`."""
     return {
-        key: show_duration_ms(round(value * 1000)) if key in DURATIONS else value
-        for key in KEYS
-        if (value := getattr(policy, key)) is not None and (usual is None or value != getattr(usual, key))
+        key: format_duration_ms(round(value * 1000)) if key in DURATION_FIELDS else value
+        for key in POLICY_KEYS
+        if (value := getattr(policy, key)) is not None and (defaults is None or value != getattr(defaults, key))
     }

@@ -1,6 +1,6 @@
 """Subscriptions: which events an app gets, on which path, and how its instances share them.
 
-A subscription may also take the messages of a queue or an exchange that belongs to others (`Existing`). The sidecar
+A subscription may also take the messages of a queue or an exchange that belongs to others (`ExternalSource`). The sidecar
 changes neither. For an exchange it binds a queue of its own. For a queue it keeps retries in a queue of its own, so
 that other consumers never see a message that meshq wrote."""
 
@@ -12,17 +12,17 @@ from enum import Enum
 from typing import Any, Literal, NamedTuple
 
 from meshq.core.interop.amqp_mapping import header_aliases
-from meshq.core.names import parse_major, topic
+from meshq.core.names import parse_major, topic_name
 from meshq.core.protocol import topology
-from meshq.core.protocol.cloudevents import percent_encoded
+from meshq.core.protocol.cloudevents import percent_encode
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.topology import Binding, Topology
 
-ANY_NUMBER = ("**", "#")
+MULTI_LABEL_WILDCARDS = ("**", "#")
 """Wildcards for any number of labels."""
 
 
-class Mode(Enum):
+class SubscriptionMode(Enum):
     """Who gets a message."""
 
     SHARED = "shared"  # one instance of the service
@@ -32,7 +32,7 @@ class Mode(Enum):
     REPLAY = "replay"  # like shared, from a point in the event's log
 
 
-class Pattern(NamedTuple):
+class EventPattern(NamedTuple):
     """Events of one major version: `payments.settled`, or with wildcards `payments.*` (one label) and `payments.**`
     or `payments.#` (any number of labels)."""
 
@@ -40,20 +40,20 @@ class Pattern(NamedTuple):
     major: int = 1
 
     @property
-    def wild(self) -> bool:
-        return any(label == "*" or label in ANY_NUMBER for label in self.text.split("."))
+    def has_wildcard(self) -> bool:
+        return any(label == "*" or label in MULTI_LABEL_WILDCARDS for label in self.text.split("."))
 
     @property
-    def binding(self) -> str:
+    def binding_pattern(self) -> str:
         """The pattern for a topic exchange: `payments.*.v1`."""
-        labels = ("#" if label in ANY_NUMBER else label for label in self.text.split("."))
+        labels = ("#" if label in MULTI_LABEL_WILDCARDS else label for label in self.text.split("."))
         return f"{'.'.join(labels)}.v{self.major}"
 
     def __str__(self) -> str:
         return f"{self.text}@{self.major}"
 
 
-class Existing(NamedTuple):
+class ExternalSource(NamedTuple):
     """A queue, an exchange or a stream of clients without meshq, on the same virtual host."""
 
     queue: str = ""
@@ -69,7 +69,7 @@ class Existing(NamedTuple):
         return " ".join(f"{name} {value}" for name, value in self.as_json().items())
 
 
-Start = int | str
+ReplayStart = int | str
 """Where a replay begins: the number of a message in the log, "first", "next" (the next new message), or a time in
 UTC."""
 
@@ -78,65 +78,65 @@ UTC."""
 class Subscription:
     name: str
     """With the service and the `source`, this identifies the subscription in all major versions."""
-    events: Pattern | Existing
+    events: EventPattern | ExternalSource
     path: str
-    """The app gets the events here. For `Existing` it is a template (core/interop/amqp_mapping.py)."""
-    mode: Mode = Mode.SHARED
+    """The app gets the events here. For `ExternalSource` it is a template (core/interop/amqp_mapping.py)."""
+    mode: SubscriptionMode = SubscriptionMode.SHARED
     filter: tuple[tuple[str, str], ...] = ()
     """Lower-case header names and values. The app gets only events that have them all."""
-    start: Start = "first"
+    start: ReplayStart = "first"
     method: str = "POST"
-    """Only a subscription to `Existing` may set this and the following fields."""
-    answers: bool = True
+    """Only a subscription to `ExternalSource` may set this and the following fields."""
+    sends_replies: bool = True
     """Whether the app answers messages with `reply_to`."""
     celery: bool = False
     """The messages are tasks of Celery (core/interop/celery.py)."""
-    dead_letters: Existing | None = None
+    dead_letters: ExternalSource | None = None
     """The exchange or queue of others that gets dead messages in place of the mesh. Without a key, messages keep their
     routing key."""
 
     @property
     def source(self) -> str:
         """Identifies the subscribed messages: `payments.*.v1` for events, `queue invoices` for an external source."""
-        return self.events.binding if isinstance(self.events, Pattern) else str(self.events)
+        return self.events.binding_pattern if isinstance(self.events, EventPattern) else str(self.events)
 
-    def declared_by(self, major: int) -> "Declaration":
-        return Declaration(major, self.name, self.mode, self.source)
+    def to_declaration(self, major: int) -> "SubscriptionDeclaration":
+        return SubscriptionDeclaration(major, self.name, self.mode, self.source)
 
     @property
-    def existing_queue(self) -> str:
+    def external_queue(self) -> str:
         """The queue of others whose messages the app gets; "" if there is none."""
-        return self.events.queue if isinstance(self.events, Existing) else ""
+        return self.events.queue if isinstance(self.events, ExternalSource) else ""
 
     def as_json(self) -> dict[str, Any]:
-        """`subscription_parsing.parse` reads the same subscription back."""
+        """`parser.parse` reads the same subscription back."""
         events = self.events
-        if isinstance(events, Existing):
-            what: dict[str, Any] = {"from": events.as_json() | ({"offset": self.start} if events.stream else {})}
+        if isinstance(events, ExternalSource):
+            source_json: dict[str, Any] = {"from": events.as_json() | ({"offset": self.start} if events.stream else {})}
         else:
-            what = {"events" if events.wild else "event": str(events)}
-        body = {"name": self.name, **what, "path": self.path, "mode": self.mode.value}
+            source_json = {"events" if events.has_wildcard else "event": str(events)}
+        body = {"name": self.name, **source_json, "path": self.path, "mode": self.mode.value}
         if self.filter:
             body["filter"] = dict(self.filter)
         if self.method != "POST":
             body["method"] = self.method
-        if not self.answers:
+        if not self.sends_replies:
             body["answers"] = False
         if self.celery:
             body["celery"] = True
         if self.dead_letters is not None:
             body["deadLetters"] = self.dead_letters.as_json()
-        if self.mode is Mode.REPLAY and isinstance(events, Pattern):
+        if self.mode is SubscriptionMode.REPLAY and isinstance(events, EventPattern):
             body["from"] = self.start
         return body
 
 
-class Declaration(NamedTuple):
+class SubscriptionDeclaration(NamedTuple):
     """States that a major version of a service has a subscription. The registry snapshot holds all declarations."""
 
     major: int
     name: str
-    mode: Mode
+    mode: SubscriptionMode
     source: str
     """See `Subscription.source`."""
 
@@ -144,10 +144,10 @@ class Declaration(NamedTuple):
         return f"{self.major} {self.name} {self.mode.value} {self.source}"
 
     @classmethod
-    def parse(cls, text: str) -> "Declaration":
+    def parse(cls, text: str) -> "SubscriptionDeclaration":
         """The inverse of `str`. Raises ValueError."""
         major, name, mode, source = text.split(" ", 3)
-        return cls(parse_major(major), name, Mode(mode), source)
+        return cls(parse_major(major), name, SubscriptionMode(mode), source)
 
     @property
     def is_external(self) -> bool:
@@ -157,18 +157,21 @@ class Declaration(NamedTuple):
     @property
     def is_split(self) -> bool:
         """Whether single events are divided among major versions, through version queues."""
-        return self.mode in (Mode.SHARED, Mode.REPLAY)
+        return self.mode in (SubscriptionMode.SHARED, SubscriptionMode.REPLAY)
 
-    def is_same_subscription(self, other: "Declaration") -> bool:
+    def is_same_subscription(self, other: "SubscriptionDeclaration") -> bool:
         """Whether both declare one durable subscription. Each instance has its own `broadcast` subscription."""
-        return (self.name, self.source) == (other.name, other.source) and Mode.BROADCAST not in (self.mode, other.mode)
+        return (self.name, self.source) == (other.name, other.source) and SubscriptionMode.BROADCAST not in (
+            self.mode,
+            other.mode,
+        )
 
     def queues(self, service: str) -> list[str]:
         """The durable queues in which new events arrive: one, one per partition, or none in `broadcast` mode."""
-        if self.mode is Mode.BROADCAST:
+        if self.mode is SubscriptionMode.BROADCAST:
             return []
         queue = topology.subscription_queue(service, self.name, self.source)
-        if self.mode is Mode.ORDERED and not self.is_external:
+        if self.mode is SubscriptionMode.ORDERED and not self.is_external:
             return [topology.partition_queue(queue, p) for p in range(topology.PARTITIONS)]
         return [queue]
 
@@ -177,56 +180,60 @@ class Declaration(NamedTuple):
         return [topology.version_queue(self.queues(service)[0], major) for major in majors] if self.is_split else []
 
 
-def reader(subscription: Subscription, instance: str) -> str:
+def reader_id(subscription: Subscription, instance: str) -> str:
     """The reader that handles each event once: all instances together, or in `broadcast` each."""
-    name = f"{subscription.name}.{instance}" if subscription.mode is Mode.BROADCAST else subscription.name
+    name = f"{subscription.name}.{instance}" if subscription.mode is SubscriptionMode.BROADCAST else subscription.name
     return f"{name} {subscription.source}"
 
 
-def declarations(subscription: Subscription, service: str, major: int, instance: str = "") -> Topology:
+def build_subscription_topology(subscription: Subscription, service: str, major: int, instance: str = "") -> Topology:
     """The subscription's queues and bindings, without its version queues.
 
     `major` and `instance` matter only in `broadcast` mode.
     """
     events, mode = subscription.events, subscription.mode
-    if mode is Mode.BROADCAST:
-        return topology.broadcast_subscription(topic(service, major), subscription.name, subscription.source, instance)
+    if mode is SubscriptionMode.BROADCAST:
+        return topology.broadcast_topology(topic_name(service, major), subscription.name, subscription.source, instance)
     declared = Topology()
-    for partition, queue in enumerate(subscription.declared_by(major).queues(service)):
-        if mode is Mode.REPLAY:  # one instance fills the queue from the log
+    for partition, queue in enumerate(subscription.to_declaration(major).queues(service)):
+        if mode is SubscriptionMode.REPLAY:  # one instance fills the queue from the log
             bindings = []
-        elif isinstance(events, Existing):
+        elif isinstance(events, ExternalSource):
             bindings = [Binding(events.exchange, queue, events.key)] if events.exchange else []
         else:
-            bindings = topology.event_bindings(queue, events.binding, partition if mode is Mode.ORDERED else "*")
-        declared += topology.subscription(queue, bindings, single=mode in (Mode.ORDERED, Mode.EXCLUSIVE))
+            bindings = topology.event_bindings(
+                queue, events.binding_pattern, partition if mode is SubscriptionMode.ORDERED else "*"
+            )
+        declared += topology.subscription_topology(
+            queue, bindings, single_active_consumer=mode in (SubscriptionMode.ORDERED, SubscriptionMode.EXCLUSIVE)
+        )
     return declared
 
 
-def admission(subscription: Subscription) -> Callable[[Request], bool] | None:
+def compile_filter(subscription: Subscription) -> Callable[[Request], bool] | None:
     """A function that tells whether an event passes the filter; None without a filter."""
     if not subscription.filter:
         return None
-    wanted = {name.encode(): _written(name, value) for name, value in subscription.filter}
-    is_native = isinstance(subscription.events, Existing)
-    names = {alias: name for name in wanted for alias in (header_aliases(name) if is_native else (name,))}
+    expected = {name.encode(): _accepted_encodings(name, value) for name, value in subscription.filter}
+    is_native = isinstance(subscription.events, ExternalSource)
+    names = {alias: name for name in expected for alias in (header_aliases(name) if is_native else (name,))}
 
-    def admits(event: Request) -> bool:
-        met = set()
+    def matches(event: Request) -> bool:
+        matched = set()
         for name, value in event.headers:
             lowered = names.get(name.lower(), b"")
-            if value in wanted.get(lowered, ()):
-                met.add(lowered)
-        return len(met) == len(wanted)
+            if value in expected.get(lowered, ()):
+                matched.add(lowered)
+        return len(matched) == len(expected)
 
-    return admits
+    return matches
 
 
-def _written(name: str, value: str) -> tuple[bytes, ...]:
+def _accepted_encodings(name: str, value: str) -> tuple[bytes, ...]:
     """The ways to write this value in a field: most publishers percent-encode attributes of CloudEvents, but not
     all."""
-    plain = value.encode()
-    return (plain, percent_encoded(value).encode()) if name.startswith("ce-") else (plain,)
+    raw = value.encode()
+    return (raw, percent_encode(value).encode()) if name.startswith("ce-") else (raw,)
 
 
 Offset = int | datetime | Literal["first", "next"]
@@ -234,18 +241,18 @@ Offset = int | datetime | Literal["first", "next"]
 stands for the first record that was written then or later. "next" means new records only."""
 
 
-def read_offset(given: int | str | None) -> Offset:
+def parse_offset(raw: int | str | None) -> Offset:
     """See ports.Broker.subscribe. Raises ValueError."""
-    if given is None or given == "next":
+    if raw is None or raw == "next":
         return "next"
-    if given == "first":
+    if raw == "first":
         return "first"
-    if isinstance(given, str):
+    if isinstance(raw, str):
         with suppress(ValueError):
-            moment = datetime.fromisoformat(given)
+            moment = datetime.fromisoformat(raw)
             return moment if moment.tzinfo else moment.replace(tzinfo=UTC)
-    elif given >= 0:
-        return given
+    elif raw >= 0:
+        return raw
     raise ValueError(
-        f"offset {given!r} is neither the number of a message nor first, next or a time such as 2026-11-01T00:00:00Z"
+        f"offset {raw!r} is neither the number of a message nor first, next or a time such as 2026-11-01T00:00:00Z"
     )

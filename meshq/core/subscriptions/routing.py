@@ -17,37 +17,37 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import replace
 from functools import lru_cache
 
-from meshq.core.http import Headers, header
+from meshq.core.http import Headers, get_header
 from meshq.core.protocol import topology
-from meshq.core.registry.current_version import AWAY, highest, shares
-from meshq.core.registry.instances import LIVE, ServiceRecord, Snapshot
+from meshq.core.registry.current_version import UNAVAILABLE_STATES, get_default_weights, highest_major
+from meshq.core.registry.instances import LIVE_STATES, ServiceRecord, Snapshot
 from meshq.core.registry.route_policy import Policy, WhenAbsent
-from meshq.core.subscriptions.model import Declaration, Mode
-from meshq.core.traffic.routing import DRAWS, Shares
+from meshq.core.subscriptions.model import SubscriptionDeclaration, SubscriptionMode
+from meshq.core.traffic.routing import DRAW_RANGE, WeightedPicker
 
 Weights = Mapping[int, int]
 """Major version -> its weight, above 0. Sorted by major version."""
 
-ACTIVATION_TIMEOUT = 30.0
+ACTIVATION_TIMEOUT_SECONDS = 30.0
 """Seconds that events wait for a version without instances before another version may take them. An instance counts as
 soon as its sidecar has registered, so this does not include the application's startup time."""
 
 
-def primary(weights: Weights) -> int:
+def primary_major(weights: Weights) -> int:
     """The version with the highest weight; of several, the highest version."""
     return max(weights, key=lambda major: (weights[major], major))
 
 
 def present_versions(service: ServiceRecord) -> set[int]:
     """The major versions that have an instance which takes events now or soon."""
-    return {instance.version.major for instance in service.instances if instance.state not in AWAY}
+    return {instance.version.major for instance in service.instances if instance.state not in UNAVAILABLE_STATES}
 
 
 class EventRoutes:
     """Assigns the subscription queues of one service to its major versions.
 
     Args:
-        stopped: Versions whose events have waited for longer than ACTIVATION_TIMEOUT (see `StoppedVersions`).
+        stopped: Versions whose events have waited for longer than ACTIVATION_TIMEOUT_SECONDS (see `StoppedVersions`).
     """
 
     def __init__(self, service: ServiceRecord, policy: Policy, stopped: Collection[int] = ()) -> None:
@@ -55,11 +55,11 @@ class EventRoutes:
         self._policy = policy
         self._stopped = frozenset(stopped)
         self._present = present_versions(service)
-        self._declared: dict[str, list[Declaration]] = defaultdict(list)
+        self._declared: dict[str, list[SubscriptionDeclaration]] = defaultdict(list)
         for declaration in service.subscriptions:
             for queue in declaration.queues(service.name) if declaration.major in service.majors else ():
                 self._declared[queue].append(declaration)
-        self._selected: dict[tuple[frozenset[int], frozenset[int]], Weights] = {}
+        self._weights_cache: dict[tuple[frozenset[int], frozenset[int]], Weights] = {}
 
     def consumers(self, queue: str) -> Weights:
         """The versions that consume a durable subscription queue of this service, and their shares of its events.
@@ -71,52 +71,59 @@ class EventRoutes:
         if parsed is None or not self._service.majors:
             return {}
         declared = self._declared.get(queue if parsed.major is None else parsed.base, ())
-        declaring = frozenset(each.major for each in declared) or frozenset(self._service.majors)
+        declaring = frozenset(declaration.major for declaration in declared) or frozenset(self._service.majors)
         weights = self._weights(declaring, self._stopped)
         if parsed.partition is not None:
             # Each sidecar detects stopped versions by itself. If that moved the partitions of running versions too, two
             # sidecars could leave a partition to each other forever.
-            draw = (2 * parsed.partition + 1) * DRAWS // (2 * topology.PARTITIONS)
-            owner = Shares(self._weights(declaring, frozenset())).at(draw)
-            return {owner if owner in weights else primary(weights): 1}
+            draw = (2 * parsed.partition + 1) * DRAW_RANGE // (2 * topology.PARTITIONS)
+            owner = WeightedPicker(self._weights(declaring, frozenset())).pick_by_draw(draw)
+            return {owner if owner in weights else primary_major(weights): 1}
         if parsed.major is not None and parsed.major in weights:
             return {parsed.major: 1}
-        if parsed.major is None and all(each.is_split for each in declared):
+        if parsed.major is None and all(declaration.is_split for declaration in declared):
             return weights
-        return {primary(weights): 1}
+        return {primary_major(weights): 1}
 
     def absent_consumers(self, queue: str) -> set[int]:
         """The `consumers` that have no instance."""
         return self.consumers(queue).keys() - self._present
 
     def _weights(self, declaring: frozenset[int], stopped: frozenset[int]) -> Weights:
-        if (weights := self._selected.get((declaring, stopped))) is None:
-            weights = self._selected[declaring, stopped] = dict(sorted(self._select(declaring, stopped).items()))
+        if (weights := self._weights_cache.get((declaring, stopped))) is None:
+            weights = self._weights_cache[declaring, stopped] = dict(sorted(self._select(declaring, stopped).items()))
         return weights
 
     def _select(self, declaring: frozenset[int], stopped: frozenset[int]) -> Weights:
         service, policy = self._service, self._policy
         # A newer version that also serves an older one (MESHQ_SERVES) has replaced it.
         served_by = {
-            major: each.version.major for each in service.instances if each.state not in AWAY for major in each.majors
+            major: instance.version.major
+            for instance in service.instances
+            if instance.state not in UNAVAILABLE_STATES
+            for major in instance.majors
         }
         running = declaring - {*stopped, *served_by} | declaring & self._present
         if weighted := {major: weight for major, weight in policy.weights.items() if weight and major in declaring}:
             # A version without a weight gets nothing even if all others have stopped: it may be a failed canary.
             successors = _restrict({served_by[major]: 1 for major in weighted if major in served_by}, declaring)
             return self._with_fallback(_restrict(weighted, running) or successors or weighted, declaring)
-        if service.current is not None and service.current.asleep:  # the scaling signals time its activation
+        if service.current is not None and service.current.scaled_to_zero:  # the scaling signals time its activation
             running |= declaring & {service.current.major}
-        current = _restrict(shares(service, policy.current), running)
-        return self._with_fallback(current or {highest(service, running or declaring): 1}, declaring)
+        current = _restrict(get_default_weights(service, policy.current), running)
+        return self._with_fallback(current or {highest_major(service, running or declaring): 1}, declaring)
 
     def _with_fallback(self, weights: Weights, declaring: frozenset[int]) -> Weights:
         if self._policy.when_absent is not WhenAbsent.FALLBACK:
             return weights
-        live = declaring & {each.version.major for each in self._service.instances if each.state in LIVE}
+        live = declaring & {
+            candidate.version.major for candidate in self._service.instances if candidate.state in LIVE_STATES
+        }
         moved: dict[int, int] = defaultdict(int)
         for major, weight in weights.items():
-            moved[next((each for each in (major, *self._policy.fallback) if each in live), major)] += weight
+            moved[next((candidate for candidate in (major, *self._policy.fallback) if candidate in live), major)] += (
+                weight
+            )
         return moved
 
 
@@ -140,15 +147,15 @@ class StoppedVersions:
             now: Monotonic time, in seconds.
         """
         self._waiting_since = {major: self._waiting_since.get(major, now) for major in awaited}
-        late = {major for major, since in self._waiting_since.items() if now - since >= ACTIVATION_TIMEOUT}
-        self.majors |= late
+        timed_out = {major for major, since in self._waiting_since.items() if now - since >= ACTIVATION_TIMEOUT_SECONDS}
+        self.majors |= timed_out
         self.discard_present(service)
 
     def discard_present(self, service: ServiceRecord) -> None:
         self.majors -= present_versions(service)
 
 
-class EventSplit:
+class EventSplitter:
     """Picks the version for each event that one instance receives from a subscription queue.
 
     Each event adds every version's weight to its credit, and goes to a version whose credit is positive. That keeps each
@@ -160,8 +167,8 @@ class EventSplit:
         chance: Returns random numbers from 0 to 1.
     """
 
-    def __init__(self, queue: str, major: int, chance: Callable[[], float]) -> None:
-        self._chance = chance
+    def __init__(self, queue: str, major: int, random: Callable[[], float]) -> None:
+        self._random = random
         self._queue = queue
         self._major = major
         self._weights: Weights = {}
@@ -179,34 +186,34 @@ class EventSplit:
         weights = self._weights
         if len(weights) < 2:
             return ""
-        if self._sticky and (value := header(headers, self._sticky)):
-            major = Shares(weights).of(value)
+        if self._sticky and (value := get_header(headers, self._sticky)):
+            major = WeightedPicker(weights).pick_by_hash(value)
         else:
-            self._credits = {each: credit + weights[each] for each, credit in self._credits.items()}
-            eligible = Shares({each: credit for each, credit in self._credits.items() if credit > 0})
-            major = eligible.at(int(self._chance() * (DRAWS - 1)))
+            self._credits = {version: credit + weights[version] for version, credit in self._credits.items()}
+            eligible = WeightedPicker({version: credit for version, credit in self._credits.items() if credit > 0})
+            major = eligible.pick_by_draw(int(self._random() * (DRAW_RANGE - 1)))
             self._credits[major] -= sum(weights.values())
         return "" if major == self._major else topology.version_queue(self._queue, major)
 
 
-def consumers_of(queue: str, snapshot: Snapshot) -> Weights:
+def get_queue_consumers(queue: str, snapshot: Snapshot) -> Weights:
     """`EventRoutes.consumers` for a queue of any service; empty if the snapshot does not have the service."""
     parsed = topology.parse_subscription_queue(queue)
     if parsed is None or (service := snapshot.services.get(parsed.service)) is None:
         return {}
-    own = tuple(each for each in service.subscriptions if each.name == parsed.name)
-    return EventRoutes(replace(service, subscriptions=own), snapshot.policy_of(service.name)).consumers(queue)
+    declarations = tuple(declaration for declaration in service.subscriptions if declaration.name == parsed.name)
+    return EventRoutes(replace(service, subscriptions=declarations), snapshot.get_policy(service.name)).consumers(queue)
 
 
 def queues_to_activate(snapshot: Snapshot, event_topic: str, partition: int) -> Iterator[str]:
     """Yield the subscription queues that receive this event and have a consuming version without instances."""
     for name, service in snapshot.services.items():
-        matching = [each for each in service.subscriptions if _matches(each.source, event_topic)]
-        if not matching or {each.major for each in matching} <= present_versions(service):
+        matching = [item for item in service.subscriptions if _matches(item.source, event_topic)]
+        if not matching or {item.major for item in matching} <= present_versions(service):
             continue
-        routes = EventRoutes(service, snapshot.policy_of(name))
-        queues = (each.queues(name) for each in matching if each.mode is not Mode.BROADCAST)
-        yield from filter(routes.absent_consumers, {each[partition % len(each)] for each in queues})
+        routes = EventRoutes(service, snapshot.get_policy(name))
+        queues = (item.queues(name) for item in matching if item.mode is not SubscriptionMode.BROADCAST)
+        yield from filter(routes.absent_consumers, {item[partition % len(item)] for item in queues})
 
 
 @lru_cache(maxsize=16384)

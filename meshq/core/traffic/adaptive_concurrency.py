@@ -11,70 +11,88 @@ a message runs out of time."""
 
 from math import ceil
 
-FIRST = 3
+INITIAL_LIMIT = 3
 """The initial limit. Until the app has answered, each message is assumed to need a third of the timeout."""
-AS_ALONE = 1.5
+UNCONTENDED_LATENCY_FACTOR = 1.5
 """A message that takes at most this many times as long as a lone one did not wait for others."""
-PROBE = 1 / 32
+PROBE_INCREMENT = 1 / 32
 """How much one message raises a limit that was once too high."""
-ANSWERS = 8
+SMOOTHING_SAMPLES = 8
 """The mean rate is taken over about this many answers."""
 
 
-class Pace:
-    """`most` is MESHQ_APP_CONCURRENCY, `timeout` the seconds for each message, `first` the initial limit."""
+class AdaptiveConcurrencyLimit:
+    """`max_concurrency` is MESHQ_APP_CONCURRENCY, `timeout` the seconds for each message, `initial_limit` the initial limit."""
 
-    def __init__(self, most: int, timeout: float, first: int = FIRST) -> None:
-        self._most = most
+    def __init__(self, max_concurrency: int, timeout: float, initial_limit: int = INITIAL_LIMIT) -> None:
+        self._max_concurrency = max_concurrency
         self._timeout = timeout
-        self._works_on = float(min(first, most))
+        self._proven_concurrency = float(min(initial_limit, max_concurrency))
         """How many messages the app is known to work on at once."""
-        self._too_many = float(most)
+        self._overload_threshold = float(max_concurrency)
         """Above this many messages at once, one timed out."""
-        self._alone: float | None = None
+        self._baseline_seconds: float | None = None
         """Seconds for a lone message."""
-        self._each: float | None = None
+        self._seconds_per_message: float | None = None
         """Seconds between two messages, at the lowest rate that the answers prove."""
-        self._running = 0
-        self.at_once = int(self._works_on)
+        self._in_flight = 0
+        self.limit = int(self._proven_concurrency)
 
     @property
-    def lets_begin(self) -> bool:
-        return self._running < self.at_once
+    def has_capacity(self) -> bool:
+        return self._in_flight < self.limit
 
     @property
-    def learned(self) -> int | None:
-        """The learned limit; None: no limit is known below `most`."""
-        return self.at_once if self._each is not None and self.at_once < self._most else None
+    def learned_limit(self) -> int | None:
+        """The learned limit; None: no limit is known below `max_concurrency`."""
+        return self.limit if self._seconds_per_message is not None and self.limit < self._max_concurrency else None
 
-    def begin(self) -> None:
-        if not self._running and self._each is not None and self._each * self._most <= self._timeout / 2:
+    def on_start(self) -> None:
+        if (
+            not self._in_flight
+            and self._seconds_per_message is not None
+            and self._seconds_per_message * self._max_concurrency <= self._timeout / 2
+        ):
             # The app was quick. The next messages may be of another kind.
-            self._each = None
-            self.at_once = int(self._works_on)
-        self._running += 1
+            self._seconds_per_message = None
+            self.limit = int(self._proven_concurrency)
+        self._in_flight += 1
 
-    def end(self, there: int, seconds: float | None) -> None:
-        """A message ended after `seconds` (None: it timed out). When it started, the app had `there` messages,
+    def on_finish(self, in_flight: int, seconds: float | None) -> None:
+        """A message ended after `seconds` (None: it timed out). When it started, the app had `in_flight` messages,
         including this one."""
-        self._running -= 1
-        late = seconds is None
+        self._in_flight -= 1
+        timed_out = seconds is None
         seconds = self._timeout if seconds is None else seconds
-        each = seconds / there
-        self._each = each = each if self._each is None else self._each + (each - self._each) / ANSWERS
-        if there == 1:
-            self._alone = seconds if self._alone is None else self._alone + (seconds - self._alone) / ANSWERS
-        alone = each if self._alone is None else self._alone
-        if late:
-            if there > 1:
-                fewer = min(there - 1, ceil(there * alone / seconds))
-                self._works_on = self._too_many = min(self._works_on, float(fewer))
-        elif seconds <= AS_ALONE * alone and seconds * self._most > self._timeout / 2:
-            self._works_on += 1.0 if there > 1 and self._works_on < self._too_many else PROBE
-            self._works_on = min(self._works_on, float(self._most))
-        in_time = self._timeout / 2 / each if each > 0 else self._most
-        self.at_once = self._most if in_time >= self._most else int(max(self._works_on, in_time))
+        per_message = seconds / in_flight
+        self._seconds_per_message = per_message = (
+            per_message
+            if self._seconds_per_message is None
+            else self._seconds_per_message + (per_message - self._seconds_per_message) / SMOOTHING_SAMPLES
+        )
+        if in_flight == 1:
+            self._baseline_seconds = (
+                seconds
+                if self._baseline_seconds is None
+                else self._baseline_seconds + (seconds - self._baseline_seconds) / SMOOTHING_SAMPLES
+            )
+        baseline = per_message if self._baseline_seconds is None else self._baseline_seconds
+        if timed_out:
+            if in_flight > 1:
+                reduced = min(in_flight - 1, ceil(in_flight * baseline / seconds))
+                self._proven_concurrency = self._overload_threshold = min(self._proven_concurrency, float(reduced))
+        elif seconds <= UNCONTENDED_LATENCY_FACTOR * baseline and seconds * self._max_concurrency > self._timeout / 2:
+            self._proven_concurrency += (
+                1.0 if in_flight > 1 and self._proven_concurrency < self._overload_threshold else PROBE_INCREMENT
+            )
+            self._proven_concurrency = min(self._proven_concurrency, float(self._max_concurrency))
+        throughput_limit = self._timeout / 2 / per_message if per_message > 0 else self._max_concurrency
+        self.limit = (
+            self._max_concurrency
+            if throughput_limit >= self._max_concurrency
+            else int(max(self._proven_concurrency, throughput_limit))
+        )
 
-    def stop(self) -> None:
+    def on_cancel(self) -> None:
         """A message ended in a way that says nothing about the app's speed."""
-        self._running -= 1
+        self._in_flight -= 1

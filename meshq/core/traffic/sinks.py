@@ -7,34 +7,42 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import unquote_to_bytes
 
-from meshq.core.errors import Code, Problem, Refused, refuse
-from meshq.core.http import Headers, header
-from meshq.core.interop.amqp_mapping import MOST_BYTES, KeyTemplate, Lacking, as_text, decode_value, fit, properties
+from meshq.core.errors import Code, Problem, ProblemError, problem_error
+from meshq.core.http import Headers, get_header
+from meshq.core.interop.amqp_mapping import (
+    MAX_TOTAL_HEADER_BYTES,
+    KeyTemplate,
+    MissingFieldError,
+    as_text,
+    decode_value,
+    is_within_header_limit,
+    to_amqp_properties,
+)
 from meshq.core.interop.amqp_properties import DELIVERY_HEADERS, ROUTING_HEADERS, AmqpProperties
-from meshq.core.names import EventAddress, check_service, parse_event
+from meshq.core.names import EventAddress, parse_event, validate_service_name
 from meshq.core.protocol.cloudevents import EncodedEvent
 from meshq.core.protocol.message import Request
-from meshq.core.protocol.topology import PREFIX
-from meshq.core.subscriptions.model import Existing
-from meshq.core.validation import MapReader, parse_flag, read_each
+from meshq.core.protocol.topology import NAME_PREFIX
+from meshq.core.subscriptions.model import ExternalSource
+from meshq.core.validation import MappingReader, parse_each, parse_flag
 
-EVENT_KEYS, WORKER_KEYS = ("event", "to", "cloudEvents", "celery"), ("service", "to", "celery")
-EVENT = '{event: orders.placed, to: {exchange: shop, key: "order.{type}"}}'
-WORKER = "{service: thumbnails, to: {queue: thumbnails}}"
-ORDERING = "meshq-key"
+SINK_KEYS, WORKER_KEYS = ("event", "to", "cloudEvents", "celery"), ("service", "to", "celery")
+SINK_EXAMPLE = '{event: orders.placed, to: {exchange: shop, key: "order.{type}"}}'
+WORKER_EXAMPLE = "{service: thumbnails, to: {queue: thumbnails}}"
+ORDERING_KEY_HEADER = "meshq-key"
 """The header with the ordering key."""
-NOBODY = f"{PREFIX}nobody"
+DISCARD_REPLY_TO = f"{NAME_PREFIX}nobody"
 """The `reply_to` of a durable call: no queue has this name. Many workers fail on a message without a `reply_to`."""
-LONGEST_TYPE = 255
-LONGEST_DETAIL = 1000
-_LEFT_OUT = frozenset(
+MAX_TYPE_BYTES = 255
+MAX_DETAIL_LENGTH = 1000
+_EXCLUDED_HEADERS = frozenset(
     b"accept accept-encoding accept-language authorization cookie prefer user-agent x-api-key "
     b"amqp-header-authorization amqp-header-cookie".split()
 )
 """Fields that were for the sidecar, and credentials: anyone may be reading the exchange."""
 
 
-class Sink(NamedTuple):
+class EventSink(NamedTuple):
     event: EventAddress
     exchange: str
     """Empty for a queue, whose name is then the key."""
@@ -45,7 +53,7 @@ class Sink(NamedTuple):
     """Its consumers are Celery workers, and the event is a task (core/interop/celery.py)."""
 
 
-class Worker(NamedTuple):
+class ExternalWorker(NamedTuple):
     """A client without meshq that answers to `reply_to`."""
 
     service: str
@@ -57,100 +65,100 @@ class Worker(NamedTuple):
     """A Celery worker, which gets each call as a task."""
 
 
-_Place = TypeVar("_Place", Sink, Worker)
-_Where = tuple[str, KeyTemplate]
+_Target = TypeVar("_Target", EventSink, ExternalWorker)
+_ExchangeAndKey = tuple[str, KeyTemplate]
 """Exchange and routing key."""
 
 
-def parse_sinks(given: object) -> tuple[Sink, ...]:
+def parse_sinks(raw: object) -> tuple[EventSink, ...]:
     """Read a list in YAML, or the same as JSON. Raises ValueError with every fault."""
-    return _parse(given, _sink, EVENT)
+    return _parse_list(raw, _parse_sink, SINK_EXAMPLE)
 
 
-def parse_workers(given: object) -> tuple[Worker, ...]:
+def parse_workers(raw: object) -> tuple[ExternalWorker, ...]:
     """Like `parse_sinks`."""
-    return _parse(given, _worker, WORKER)
+    return _parse_list(raw, _parse_worker, WORKER_EXAMPLE)
 
 
-def _parse(given: object, read: Callable[[object], _Place], example: str) -> tuple[_Place, ...]:
-    if isinstance(given, str):
+def _parse_list(raw: object, parse_entry: Callable[[object], _Target], example: str) -> tuple[_Target, ...]:
+    if isinstance(raw, str):
         try:
-            given = json.loads(given)
+            raw = json.loads(raw)
         except (ValueError, RecursionError) as error:
             raise ValueError(f"it is not JSON: {error}") from error
-    if not isinstance(given, list):
+    if not isinstance(raw, list):
         raise ValueError(f"give a list such as [{example}]")  # noqa: TRY004 - as for wrong values
-    return read_each(given, read, _twice, lambda number, entry: f"entry {number}: ")
+    return parse_each(raw, parse_entry, _find_duplicates, lambda number, entry: f"entry {number}: ")
 
 
-def _twice(found: list[_Place]) -> list[str]:
-    named = Counter(str(each[0]) for each in found)
-    return [f"{name} goes to {count} places: name one" for name, count in named.items() if count > 1]
+def _find_duplicates(targets: list[_Target]) -> list[str]:
+    counts = Counter(str(target[0]) for target in targets)
+    return [f"{name} goes to {count} places: name one" for name, count in counts.items() if count > 1]
 
 
-def _sink(given: object) -> Sink:
-    reading = MapReader(given, EVENT_KEYS, EVENT)
-    cloudevents = reading.take("cloudEvents", parse_flag, False)
-    celery = reading.take("celery", parse_flag, False)
-    event = reading.take("event", _event, EventAddress(""))
-    return Sink(event, *_place(reading, "event"), cloudevents, celery)
+def _parse_sink(raw: object) -> EventSink:
+    reader = MappingReader(raw, SINK_KEYS, SINK_EXAMPLE)
+    cloudevents = reader.get("cloudEvents", parse_flag, False)
+    celery = reader.get("celery", parse_flag, False)
+    event = reader.get("event", _parse_event_address, EventAddress(""))
+    return EventSink(event, *_parse_destination(reader, "event"), cloudevents, celery)
 
 
-def _worker(given: object) -> Worker:
-    reading = MapReader(given, WORKER_KEYS, WORKER)
-    celery = reading.take("celery", parse_flag, False)
-    service = reading.take("service", lambda value: check_service(str(value)), "")
-    return Worker(service, *_place(reading, "service"), celery)
+def _parse_worker(raw: object) -> ExternalWorker:
+    reader = MappingReader(raw, WORKER_KEYS, WORKER_EXAMPLE)
+    celery = reader.get("celery", parse_flag, False)
+    service = reader.get("service", lambda value: validate_service_name(str(value)), "")
+    return ExternalWorker(service, *_parse_destination(reader, "service"), celery)
 
 
-def _place(reading: MapReader, key: str) -> _Where:
-    """Read `to`, the last key of an entry. Both `to` and `key` are required. Raises BadMap with the entry's faults."""
-    place = reading.take("to", _queue_or_exchange, ("", KeyTemplate("")))
-    reading.require(key, "to")
-    reading.end()
-    return place
+def _parse_destination(reader: MappingReader, key: str) -> _ExchangeAndKey:
+    """Read `target`, the last key of an entry. Both `target` and `key` are required. Raises MappingValidationError with the entry's faults."""
+    destination = reader.get("to", _parse_queue_or_exchange, ("", KeyTemplate("")))
+    reader.require(key, "to")
+    reader.raise_if_invalid()
+    return destination
 
 
-def _event(value: object) -> EventAddress:
+def _parse_event_address(value: object) -> EventAddress:
     if not isinstance(value, str):
         raise ValueError("give an event such as orders.placed")  # noqa: TRY004 - as for wrong values
     return parse_event(value)
 
 
-def _queue_or_exchange(value: object) -> _Where:
+def _parse_queue_or_exchange(value: object) -> _ExchangeAndKey:
     if not isinstance(value, Mapping) or set(value) != {"queue"}:
-        return _exchange(value)
+        return _parse_exchange(value)
     queue = value["queue"]
     if not isinstance(queue, str) or not 0 < len(queue.encode()) <= 255:
         raise ValueError("a queue has a name of 1 to 255 bytes")
-    return "", KeyTemplate(_of_others(queue))
+    return "", KeyTemplate(_validate_external_name(queue))
 
 
-def _exchange(value: object) -> _Where:
+def _parse_exchange(value: object) -> _ExchangeAndKey:
     if not isinstance(value, Mapping) or set(value) not in ({"exchange"}, {"exchange", "key"}):
         raise ValueError('give {queue: orders}, or an exchange and a key: {exchange: shop, key: "order.{type}"}')
     exchange, key = value["exchange"], value.get("key", "{type}")
     if not all(isinstance(text, str) and 0 < len(text.encode()) <= 255 for text in (exchange, key)):
         raise ValueError("an exchange and a key have 1 to 255 bytes")
-    return _of_others(exchange), KeyTemplate(key)
+    return _validate_external_name(exchange), KeyTemplate(key)
 
 
-def place_of(to: Sink | Worker) -> str:
-    return in_words(to.exchange, to.key.text)
+def describe_target(target: EventSink | ExternalWorker) -> str:
+    return describe_destination(target.exchange, target.key.text)
 
 
-def in_words(exchange: str, key: str) -> str:
+def describe_destination(exchange: str, key: str) -> str:
     """Where a plain message with this exchange and routing key goes."""
     return f"the exchange {exchange}" if exchange else f"the queue {key}"
 
 
-def _of_others(name: str) -> str:
-    if name.startswith(PREFIX):
+def _validate_external_name(name: str) -> str:
+    if name.startswith(NAME_PREFIX):
         raise ValueError(f"{name[:80]} belongs to the mesh, whose services need no entry here")
     return name
 
 
-class PlainMessage(NamedTuple):
+class NativeEvent(NamedTuple):
     key: str
     """The routing key."""
     properties: dict[str, Any]
@@ -158,53 +166,55 @@ class PlainMessage(NamedTuple):
     body: bytes
 
 
-def as_plain(event: EncodedEvent, sink: Sink, service: str, now_ms: int) -> PlainMessage:
-    """The event of `service` for clients without meshq. Raises Refused."""
+def to_native_event(event: EncodedEvent, sink: EventSink, service: str, now_ms: int) -> NativeEvent:
+    """The event of `service` for clients without meshq. Raises ProblemError."""
     attributes: dict[bytes, bytes] = {}
-    fields: Headers = []
+    http_headers: Headers = []
     for name, value in event.headers:
         if name[:3].lower() == b"ce-":
             attributes[name[3:].lower()] = unquote_to_bytes(value.strip().strip(b'"'))
         else:
-            fields.append((name, value))
+            http_headers.append((name, value))
     _check_size(event.headers)
-    usual = {b"Amqp-Message-Id": attributes[b"id"], b"Amqp-Type": attributes[b"type"]}
-    fields = _completed(fields, usual, service, now_ms)
+    defaults = {b"Amqp-Message-Id": attributes[b"id"], b"Amqp-Type": attributes[b"type"]}
+    http_headers = _with_default_properties(http_headers, defaults, service, now_ms)
     try:
-        key = sink.key.fill(fields)
-    except Lacking as lacking:
-        raise _refused(sink, lacking) from lacking
-    told = properties(fields)
+        key = sink.key.render(http_headers)
+    except MissingFieldError as error:
+        raise _template_error(sink, error) from error
+    properties = to_amqp_properties(http_headers)
     if sink.cloudevents:
-        told["headers"] |= {f"cloudEvents:{name.decode()}": as_text(value) for name, value in attributes.items()}
-    return PlainMessage(key, told, event.body or b"")
+        properties["headers"] |= {f"cloudEvents:{name.decode()}": as_text(value) for name, value in attributes.items()}
+    return NativeEvent(key, properties, event.body or b"")
 
 
-def as_question(
-    headers: Headers, target: bytes, worker: Worker, service: str, now_ms: int
+def to_native_request(
+    headers: Headers, target: bytes, worker: ExternalWorker, service: str, now_ms: int
 ) -> tuple[str, dict[str, Any]]:
     """The routing key and the properties for a call by `service` with these fields; the body is sent unchanged. The
-    path becomes the message's `type`. Raises Refused."""
-    kind = target[1:]
-    if len(kind) > LONGEST_TYPE:
-        detail = f"{worker.service} gets the path as the type of a message, which has at most {LONGEST_TYPE} bytes"
-        raise refuse(Code.BAD_REQUEST, detail)
+    path becomes the message's `type`. Raises ProblemError."""
+    message_type = target[1:]
+    if len(message_type) > MAX_TYPE_BYTES:
+        detail = f"{worker.service} gets the path as the type of a message, which has at most {MAX_TYPE_BYTES} bytes"
+        raise problem_error(Code.BAD_REQUEST, detail)
     _check_size(headers)
-    fields = _completed(headers, {b"Amqp-Type": kind} if kind else {}, service, now_ms)
+    http_headers = _with_default_properties(
+        headers, {b"Amqp-Type": message_type} if message_type else {}, service, now_ms
+    )
     try:
-        return worker.key.fill(fields), properties(fields)
-    except Lacking as lacking:
-        raise _refused(worker, lacking) from lacking
+        return worker.key.render(http_headers), to_amqp_properties(http_headers)
+    except MissingFieldError as error:
+        raise _template_error(worker, error) from error
 
 
-def unheard(service: str, exchange: str, key: str) -> Problem:
+def explain_unroutable_worker_call(service: str, exchange: str, key: str) -> Problem:
     """Why no queue took a call to a worker."""
-    where = f"the exchange {exchange} has no queue for {key}" if exchange else f"there is no queue {key}"
-    return Problem(Code.UNKNOWN_SERVICE, f"calls to {service} leave the mesh (MESHQ_CALL), and {where}")
+    cause = f"the exchange {exchange} has no queue for {key}" if exchange else f"there is no queue {key}"
+    return Problem(Code.UNKNOWN_SERVICE, f"calls to {service} leave the mesh (MESHQ_CALL), and {cause}")
 
 
-def as_dead_letter(
-    request: Request, place: Existing, reason: str, detail: str, status: int | None, attempts: int
+def to_native_dead_letter(
+    request: Request, destination: ExternalSource, reason: str, detail: str, status: int | None, attempts: int
 ) -> tuple[str, bytes, bytes] | None:
     """Restore the native message of `request` for an external dead-letter exchange or queue.
 
@@ -221,13 +231,13 @@ def as_dead_letter(
         properties are undecodable or do not fit a frame.
     """
     names = (b"amqp-exchange", b"amqp-routing-key")
-    published = [decode_value(header(request.headers, name) or b"") for name in names]
+    published = [decode_value(get_header(request.headers, name) or b"") for name in names]
     if request.native is None or request.native.error or max(map(len, published)) > 255:
         return None
     exchange, key = map(as_text, published)
     added: dict[bytes, str | int] = {
         b"meshq-reason": reason,
-        b"meshq-detail": detail[:LONGEST_DETAIL],
+        b"meshq-detail": detail[:MAX_DETAIL_LENGTH],
         b"meshq-attempts": attempts,
         b"meshq-exchange": exchange,
         b"meshq-routing-key": key,
@@ -239,26 +249,30 @@ def as_dead_letter(
         edited.remove("user_id", "expiration")
         edited.make_persistent()
         edited.edit_headers({*DELIVERY_HEADERS, *ROUTING_HEADERS, b"meshq-status"}, added)
-        return place.queue or place.key or key, edited.encode(), request.with_native_body().body or b""
+        return destination.queue or destination.key or key, edited.encode(), request.with_native_body().body or b""
     except ValueError:
         return None
 
 
 def _check_size(headers: Headers) -> None:
-    if not fit(headers):
-        raise refuse(Code.BAD_HEADER, f"a plain message has at most {MOST_BYTES} bytes of header fields")
+    if not is_within_header_limit(headers):
+        raise problem_error(
+            Code.BAD_HEADER, f"a plain message has at most {MAX_TOTAL_HEADER_BYTES} bytes of header fields"
+        )
 
 
-def _completed(headers: Headers, usual: dict[bytes, bytes], service: str, now_ms: int) -> Headers:
-    """Add defaults for properties that the app did not set: `usual`, and those of every message."""
-    fields = [field for field in headers if field[0].lower() not in _LEFT_OUT]
-    usual |= {
+def _with_default_properties(headers: Headers, defaults: dict[bytes, bytes], service: str, now_ms: int) -> Headers:
+    """Add defaults for properties that the app did not set: `defaults`, and those of every message."""
+    http_headers = [pair for pair in headers if pair[0].lower() not in _EXCLUDED_HEADERS]
+    defaults |= {
         b"Amqp-App-Id": service.encode(),
         b"Amqp-Timestamp": b"%d" % (now_ms // 1000),
         b"Amqp-Delivery-Mode": b"2",
     }
-    return fields + [(name, value) for name, value in usual.items() if header(fields, name.lower()) is None]
+    return http_headers + [
+        (name, value) for name, value in defaults.items() if get_header(http_headers, name.lower()) is None
+    ]
 
 
-def _refused(to: Sink | Worker, lacking: Lacking) -> Refused:
-    return refuse(Code.BAD_HEADER, f"{to[0]} goes to {place_of(to)}: {lacking}")
+def _template_error(target: EventSink | ExternalWorker, error: MissingFieldError) -> ProblemError:
+    return problem_error(Code.BAD_HEADER, f"{target[0]} goes to {describe_target(target)}: {error}")

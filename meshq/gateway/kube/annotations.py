@@ -23,7 +23,7 @@ _TOOL_DOMAINS = _any_of(r"""
     backstage\.io a8r\.io gethomepage\.dev hajimari\.io checkov\.io kube-linter\.io
     telepresence\.getambassador\.io
 """)
-_METADATA = re.compile(
+_TOOL_METADATA_KEY = re.compile(
     _any_of(rf"""
         ([^/]+\.)?{_TOOL_DOMAINS}/.+
         kubernetes\.io/(change-cause|description|tls-acme)
@@ -33,7 +33,7 @@ _METADATA = re.compile(
     """)
 )
 """Keys of well-known tools, which ask nothing of a proxy."""
-_CONTROLLER = re.compile(
+_INGRESS_CONTROLLER_KEY = re.compile(
     r"[^/]*(ingress|nginx|traefik|haproxy|konghq|contour|apisix|ambassador|skipper|f5\.com|citrix|pomerium|ngrok).*"
     r"|.*/(backend-config|skipper-.*)"
 )
@@ -44,13 +44,13 @@ _EDGE_DOMAINS = _any_of(r"""
     envoyproxy\.io solo\.io kgateway\.dev higress\.io kuadrant\.io tyk\.io gravitee\.io bunkerweb\.io appscode\.com
     zalando\.org openappsec\.io
 """)
-_EDGE = re.compile(rf"([^/]+\.)?{_EDGE_DOMAINS}/.+")
+_EDGE_PROXY_KEY = re.compile(rf"([^/]+\.)?{_EDGE_DOMAINS}/.+")
 """Keys of load balancers, meshes and API gateways. On a Service, these configure traffic that is not the gateway's."""
 _DESCRIPTIVE_NAMES = _any_of("""
     owners? team (.*-)?contact maintainers? description docs documentation runbook revision version
     (created|generated|managed)-by
 """)
-_DESCRIPTIVE = re.compile(f".*/{_DESCRIPTIVE_NAMES}")
+_DESCRIPTIVE_KEY = re.compile(f".*/{_DESCRIPTIVE_NAMES}")
 """Keys that are harmless under any prefix, such as `security.example.com/owner`."""
 _ACCESS_STEMS = _any_of(r"""
     auth(?!or(s|ed)?\b) allow deny white-?list black-?list block-?list cidr source-?range oidc openid jwt saml ldap
@@ -66,7 +66,7 @@ _ACCESS_NAME_WORDS = _any_of("""
 _ACCESS_KEY = re.compile(rf"{_ACCESS_STEMS}|\b{_ACCESS_WORDS}\b|\b{_ACCESS_NAME_WORDS}\b(?!.*/)")
 _ADDRESS_RANGE = re.compile(r"\b([0-9]{1,3}\.){3}[0-9]{1,3}/[0-9]|::/[0-9]")
 _WORD_BREAK = re.compile(r"_|(?<=[a-z])(?=[A-Z])")
-_TUNING = re.compile(
+_TUNING_SETTING = re.compile(
     _any_of(r"""
         (proxy-)?(connect|read|send|request|response|write)-timeout=.* timeout-(connect|server|client|tunnel|queue)=.*
         proxy-buffer.* proxy-(request-buffering|busy-buffers-size|max-temp-file-size|http-version|next-upstream.*)=.*
@@ -83,7 +83,7 @@ _TUNING = re.compile(
     re.DOTALL,
 )
 """Settings, as `name=value`, that restrict nothing. cert-manager puts the last one on its HTTP-01 solvers."""
-_HTTPS_ONLY = re.compile(
+_HTTPS_ONLY_SETTING = re.compile(
     _any_of(r"""
         (force-)?ssl-redirect=true redirect-to-https=true ingress\.allow-http=false
         router\.tls=true router\.entrypoints=websecure
@@ -132,14 +132,14 @@ def review_annotations(
     """
     review = AnnotationReview([], [], [])
     for key, value in sorted(annotations.items()):
-        if _METADATA.fullmatch(key) or any(fnmatchcase(key, pattern) for pattern in ignored_patterns):
+        if _TOOL_METADATA_KEY.fullmatch(key) or any(fnmatchcase(key, pattern) for pattern in ignored_patterns):
             continue
-        if proxy_keys_only and not _CONTROLLER.fullmatch(key):
+        if proxy_keys_only and not _INGRESS_CONTROLLER_KEY.fullmatch(key):
             continue
         setting = f"{key.rpartition('/')[2]}={value.strip().lower()}"
-        if _TUNING.fullmatch(setting) or not _may_restrict(key, value):
+        if _TUNING_SETTING.fullmatch(setting) or not _may_restrict(key, value):
             review.ignored.append(key)
-        elif _HTTPS_ONLY.fullmatch(setting):
+        elif _HTTPS_ONLY_SETTING.fullmatch(setting):
             review.https_only.append(key)
         else:
             review.unsupported.append(key)
@@ -147,9 +147,9 @@ def review_annotations(
 
 
 def _may_restrict(key: str, value: str) -> bool:
-    if _CONTROLLER.fullmatch(key):
+    if _INGRESS_CONTROLLER_KEY.fullmatch(key):
         return True
-    if _DESCRIPTIVE.fullmatch(key):
+    if _DESCRIPTIVE_KEY.fullmatch(key):
         return False
-    words = _WORD_BREAK.sub("-", key).lower()
-    return bool(_EDGE.fullmatch(key) or _ACCESS_KEY.search(words) or _ADDRESS_RANGE.search(value))
+    normalized_key = _WORD_BREAK.sub("-", key).lower()
+    return bool(_EDGE_PROXY_KEY.fullmatch(key) or _ACCESS_KEY.search(normalized_key) or _ADDRESS_RANGE.search(value))

@@ -7,33 +7,33 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from meshq.gateway.config import Certificate, FromKubernetes, Listener
+from meshq.gateway.config import Certificate, KubernetesSettings, Listener
 from meshq.gateway.kube.annotations import review_annotations
 from meshq.gateway.kube.objects import (
     ACCEPTED,
-    CLASSES,
-    CONTROLLER,
-    GATEWAY_API,
+    CONTROLLER_NAME,
+    GATEWAY_API_GROUP,
+    GATEWAY_CLASS_CRD,
     RESOLVED,
     Condition,
     Kind,
-    Name,
-    NewStatus,
-    Object,
-    Objects,
-    annotations_of,
-    as_status,
-    name_of,
-    rejected,
-    selects,
-    unknown_fields,
-    unresolved,
+    KubeObject,
+    NamespacedName,
+    ObjectSnapshot,
+    StatusUpdate,
+    check_unknown_fields,
+    get_annotations,
+    get_namespaced_name,
+    matches_selector,
+    rejected_condition,
+    serialize_conditions,
+    unresolved_condition,
 )
 
-Keep = Callable[[Object], Certificate | None]
+CertificateStore = Callable[[KubeObject], Certificate | None]
 """Stores a Secret's certificate where a listener can load it. Returns None if the Secret has no valid one."""
-ROUTE = {"group": GATEWAY_API, "kind": "HTTPRoute"}
-FEATURES = (
+HTTP_ROUTE_KIND = {"group": GATEWAY_API_GROUP, "kind": "HTTPRoute"}
+SUPPORTED_FEATURES = (
     *(
         "Gateway",
         "GatewayAddressEmpty",
@@ -49,14 +49,14 @@ FEATURES = (
     *("HTTPRouteResponseHeaderModification", "HTTPRouteSchemeRedirect", "ReferenceGrant"),
 )
 """The supported Gateway API features, sorted as the API requires. `make conformance` tests each."""
-MOST_ADDRESSES = 16
+MAX_STATUS_ADDRESSES = 16
 """The API refuses a status with more."""
-NO_PARAMETERS = "leave out {}: this gateway has no parameters"
+NO_PARAMETERS_MESSAGE = "leave out {}: this gateway has no parameters"
 
-OTHER_ADDRESSES = "the gateway has only the addresses of Service {}, so leave out `addresses`"
+UNUSABLE_ADDRESSES_MESSAGE = "the gateway has only the addresses of Service {}, so leave out `addresses`"
 
 
-class Front(NamedTuple):
+class FrontendService(NamedTuple):
     """The Service in front of the gateway: clients see its ports and addresses."""
 
     name: str
@@ -64,30 +64,34 @@ class Front(NamedTuple):
     exists: bool
     ports: Mapping[int, int]
     """Service port -> gateway port."""
-    closed: Mapping[int, str]
+    port_errors: Mapping[int, str]
     """Service port -> why the gateway cannot open its target port."""
     addresses: tuple[tuple[str, str], ...]
     """(`IPAddress` or `Hostname`, the address)."""
 
 
-def front(name: str, service: Object | None, closed: Mapping[int, str]) -> Front:
-    """`closed`: the ports that the gateway cannot open, and why."""
+def build_frontend(name: str, service: KubeObject | None, port_errors: Mapping[int, str]) -> FrontendService:
+    """`port_errors`: the ports that the gateway cannot open, and why."""
     if service is None:
-        return Front(name, exists=False, ports={}, closed={}, addresses=())
+        return FrontendService(name, exists=False, ports={}, port_errors={}, addresses=())
     spec = service["spec"]
-    ports = {each["port"]: each.get("targetPort", each["port"]) for each in spec.get("ports") or ()}
-    numbers = {port: target for port, target in ports.items() if isinstance(target, int)}
-    dead = {port: closed[target] for port, target in numbers.items() if target in closed}
-    return Front(name, True, numbers, dead, tuple(_addresses(spec, service.get("status") or {})))
+    ports = {entry["port"]: entry.get("targetPort", entry["port"]) for entry in spec.get("ports") or ()}
+    numeric_ports = {port: target for port, target in ports.items() if isinstance(target, int)}
+    failed_ports = {port: port_errors[target] for port, target in numeric_ports.items() if target in port_errors}
+    return FrontendService(
+        name, True, numeric_ports, failed_ports, tuple(_get_service_addresses(spec, service.get("status") or {}))
+    )
 
 
-def _addresses(spec: Object, status: Object) -> list[tuple[str, str]]:
+def _get_service_addresses(spec: KubeObject, status: KubeObject) -> list[tuple[str, str]]:
     balancers: list[Any] = (status.get("loadBalancer") or {}).get("ingress") or []
-    found = [("IPAddress", each["ip"]) if each.get("ip") else ("Hostname", each["hostname"]) for each in balancers]
-    outside = found or [("IPAddress", each) for each in spec.get("externalIPs") or ()]
-    if outside or spec.get("type") == "LoadBalancer":
-        return outside
-    return [("IPAddress", each) for each in spec.get("clusterIPs") or () if each != "None"]
+    balancer_addresses = [
+        ("IPAddress", entry["ip"]) if entry.get("ip") else ("Hostname", entry["hostname"]) for entry in balancers
+    ]
+    external_addresses = balancer_addresses or [("IPAddress", entry) for entry in spec.get("externalIPs") or ()]
+    if external_addresses or spec.get("type") == "LoadBalancer":
+        return external_addresses
+    return [("IPAddress", entry) for entry in spec.get("clusterIPs") or () if entry != "None"]
 
 
 class PortOwners:
@@ -95,15 +99,17 @@ class PortOwners:
 
     def __init__(self) -> None:
         self._owners: dict[tuple[int, str], str] = {}
-        self._secure: dict[int, bool] = {}
+        self._is_tls_by_port: dict[int, bool] = {}
 
-    def take(self, port: int, hostname: str, secure: bool, owner: str) -> Condition | None:
-        """Returns the conflict, if there is one. `secure` means TLS."""
-        if self._secure.setdefault(port, secure) is not secure:
-            return rejected("ProtocolConflict", f"others use this port with{'out' if secure else ''} TLS")
-        other = self._owners.setdefault((port, hostname), owner)
-        if other != owner:
-            return rejected("HostnameConflict", f"{other} has this port and hostname: give another hostname")
+    def claim(self, port: int, hostname: str, is_tls: bool, owner: str) -> Condition | None:
+        """Returns the conflict, if there is one. `is_tls` means TLS."""
+        if self._is_tls_by_port.setdefault(port, is_tls) is not is_tls:
+            return rejected_condition("ProtocolConflict", f"others use this port with{'out' if is_tls else ''} TLS")
+        current_owner = self._owners.setdefault((port, hostname), owner)
+        if current_owner != owner:
+            return rejected_condition(
+                "HostnameConflict", f"{current_owner} has this port and hostname: give another hostname"
+            )
         return None
 
     def reserve(self, port: int, hostname: str, owner: str) -> None:
@@ -117,84 +123,104 @@ class PortOwners:
 
 
 @dataclass(frozen=True, slots=True)
-class Section:
+class GatewayListener:
     """One listener of a Gateway object."""
 
-    gateway: Name
-    given: Object
-    kinds: Sequence[Object]
+    gateway: NamespacedName
+    spec: KubeObject
+    route_kinds: Sequence[KubeObject]
     """The route kinds that may attach."""
-    served: Listener | None
+    config: Listener | None
     """None if the listener is invalid. A port that cannot be opened leaves it set, because the gateway retries."""
     conditions: Sequence[Condition]
-    attached: set[Name] = field(default_factory=set)
+    attached_routes: set[NamespacedName] = field(default_factory=set)
     """The HTTPRoutes that use the listener."""
 
     @property
-    def works(self) -> bool:
-        return any(each.type == "Programmed" and each.holds for each in self.conditions)
+    def is_programmed(self) -> bool:
+        return any(condition.type == "Programmed" and condition.is_true for condition in self.conditions)
 
-    def lets(self, namespace: str, labels: Mapping[str, str]) -> bool:
+    def allows_routes_from(self, namespace: str, labels: Mapping[str, str]) -> bool:
         """Whether HTTPRoutes of this namespace may use it."""
-        allowed = (self.given.get("allowedRoutes") or {}).get("namespaces") or {}
-        if not self.kinds:
+        allowed = (self.spec.get("allowedRoutes") or {}).get("namespaces") or {}
+        if not self.route_kinds:
             return False
         match allowed.get("from", "Same"):
             case "All":
                 return True
             case "Selector":
                 selector = allowed.get("selector")
-                return selector is not None and selects(selector, labels)
+                return selector is not None and matches_selector(selector, labels)
         return namespace == self.gateway[0]
 
 
-def our_classes(objects: Objects) -> Sequence[Object]:
-    return [each for each in objects.all(Kind.GATEWAY_CLASS) if each["spec"]["controllerName"] == CONTROLLER]
+def list_managed_classes(objects: ObjectSnapshot) -> Sequence[KubeObject]:
+    return [
+        gateway_class
+        for gateway_class in objects.list_objects(Kind.GATEWAY_CLASS)
+        if gateway_class["spec"]["controllerName"] == CONTROLLER_NAME
+    ]
 
 
-def our_gateways(objects: Objects) -> Sequence[Object]:
-    names = {name_of(each)[1] for each in our_classes(objects)}
-    return [each for each in objects.all(Kind.GATEWAY) if each["spec"]["gatewayClassName"] in names]
+def list_managed_gateways(objects: ObjectSnapshot) -> Sequence[KubeObject]:
+    names = {get_namespaced_name(obj)[1] for obj in list_managed_classes(objects)}
+    return [obj for obj in objects.list_objects(Kind.GATEWAY) if obj["spec"]["gatewayClassName"] in names]
 
 
-def class_status(of: Object, objects: Objects, now: str) -> NewStatus:
-    before = (of.get("status") or {}).get("conditions") or ()
+def build_class_status(gateway_class: KubeObject, objects: ObjectSnapshot, now: str) -> StatusUpdate:
+    previous_conditions = (gateway_class.get("status") or {}).get("conditions") or ()
     accepted = Condition("Accepted", True, "Accepted", "meshq gateway serves it")
-    if of["spec"].get("parametersRef"):
-        accepted = rejected("InvalidParameters", NO_PARAMETERS.format("parametersRef"))
-    status = {"conditions": as_status([accepted], of, before, now), **_features(objects)}
-    return NewStatus(Kind.GATEWAY_CLASS, of, status)
+    if gateway_class["spec"].get("parametersRef"):
+        accepted = rejected_condition("InvalidParameters", NO_PARAMETERS_MESSAGE.format("parametersRef"))
+    status = {
+        "conditions": serialize_conditions([accepted], gateway_class, previous_conditions, now),
+        **_get_supported_features(objects),
+    }
+    return StatusUpdate(Kind.GATEWAY_CLASS, gateway_class, status)
 
 
-def _features(objects: Objects) -> Object:
+def _get_supported_features(objects: ObjectSnapshot) -> KubeObject:
     """`supportedFeatures` in the form that the installed Gateway API release accepts. Some releases lack the field. The
     experimental channels of 1.0 and 1.1 take strings, and 1.0 only the ones it knows.
     """
-    definition = objects.get(Kind.DEFINITION, "", CLASSES)
+    definition = objects.get(Kind.DEFINITION, "", GATEWAY_CLASS_CRD)
     versions = () if definition is None else definition["spec"]["versions"]
-    schema = next((each["schema"]["openAPIV3Schema"] for each in versions if each["name"] == "v1"), None)
-    form = schema and schema["properties"]["status"]["properties"].get("supportedFeatures")
-    if not form:
+    schema = next((item["schema"]["openAPIV3Schema"] for item in versions if item["name"] == "v1"), None)
+    field_schema = schema and schema["properties"]["status"]["properties"].get("supportedFeatures")
+    if not field_schema:
         return {}
-    is_text, known = form["items"]["type"] == "string", form["items"].get("enum", FEATURES)
-    return {"supportedFeatures": [each if is_text else {"name": each} for each in FEATURES if each in known]}
+    is_string_list, allowed = (
+        field_schema["items"]["type"] == "string",
+        field_schema["items"].get("enum", SUPPORTED_FEATURES),
+    )
+    return {
+        "supportedFeatures": [
+            item if is_string_list else {"name": item} for item in SUPPORTED_FEATURES if item in allowed
+        ]
+    }
 
 
 # --- listeners -------------------------------------------------------------------------------------------------------------
 
 
-def review_gateway(gateway: Object, objects: Objects, settings: FromKubernetes) -> Condition:
+def review_gateway(gateway: KubeObject, objects: ObjectSnapshot, settings: KubernetesSettings) -> Condition:
     """The `Accepted` condition for the settings that affect all listeners. Its message names the ignored ones."""
     spec = gateway["spec"]
     gateway_class = objects.get(Kind.GATEWAY_CLASS, "", spec["gatewayClassName"])
     if has_parameters(gateway):
-        return rejected("InvalidParameters", NO_PARAMETERS.format("infrastructure.parametersRef"))
+        return rejected_condition("InvalidParameters", NO_PARAMETERS_MESSAGE.format("infrastructure.parametersRef"))
     if gateway_class is not None and gateway_class["spec"].get("parametersRef"):
-        return rejected("InvalidParameters", NO_PARAMETERS.format("the parametersRef of the GatewayClass"))
-    review = review_annotations(annotations_of(gateway), settings.ignored_annotations)
+        return rejected_condition(
+            "InvalidParameters", NO_PARAMETERS_MESSAGE.format("the parametersRef of the GatewayClass")
+        )
+    review = review_annotations(get_annotations(gateway), settings.ignored_annotations)
     infrastructure, tls = spec.get("infrastructure") or {}, spec.get("tls") or {}
-    known = "gatewayClassName listeners addresses infrastructure tls allowedListeners backendTLS defaultScope"
-    errors = [*review.errors, *unknown_fields(spec, known, "spec"), *unknown_fields(tls, "frontend backend", "tls")]
+    known_fields = "gatewayClassName listeners addresses infrastructure tls allowedListeners backendTLS defaultScope"
+    errors = [
+        *review.errors,
+        *check_unknown_fields(spec, known_fields, "spec"),
+        *check_unknown_fields(tls, "frontend backend", "tls"),
+    ]
     ignored = {
         "allowedListeners": ((spec.get("allowedListeners") or {}).get("namespaces") or {}).get("from", "None")
         != "None",
@@ -206,176 +232,224 @@ def review_gateway(gateway: Object, objects: Objects, settings: FromKubernetes) 
     if not settings.service_per_gateway:
         # These annotations often ask for an internal load balancer, and the shared one may be public.
         review = review_annotations(infrastructure.get("annotations") or {}, settings.ignored_annotations)
-        errors += [f"infrastructure needs servicePerGateway: {each}" for each in review.errors]
+        errors += [f"infrastructure needs servicePerGateway: {error}" for error in review.errors]
         ignored |= {f"infrastructure.{key}": infrastructure.get(key) for key in ("annotations", "labels")}
     warnings += [f"{name} is not supported and is ignored" for name, value in ignored.items() if value]
-    return rejected("Invalid", "; ".join(errors)) if errors else ACCEPTED._replace(message="; ".join(warnings))
+    return (
+        rejected_condition("Invalid", "; ".join(errors)) if errors else ACCEPTED._replace(message="; ".join(warnings))
+    )
 
 
-def sections(
-    gateway: Object, review: Condition, objects: Objects, front: Front, ports: PortOwners, keep: Keep
-) -> Sequence[Section]:
+def translate_listeners(
+    gateway: KubeObject,
+    review: Condition,
+    objects: ObjectSnapshot,
+    frontend: FrontendService,
+    ports: PortOwners,
+    store_certificate: CertificateStore,
+) -> Sequence[GatewayListener]:
     """`review` comes from `review_gateway`."""
-    return [_section(gateway, each, review, objects, front, ports, keep) for each in gateway["spec"]["listeners"]]
+    return [
+        _translate_listener(gateway, listener_spec, review, objects, frontend, ports, store_certificate)
+        for listener_spec in gateway["spec"]["listeners"]
+    ]
 
 
-def _section(
-    gateway: Object, given: Object, review: Condition, objects: Objects, front: Front, ports: PortOwners, keep: Keep
-) -> Section:
-    owner = "/".join((*name_of(gateway), given["name"]))
-    hostname, secure = given.get("hostname") or "", given["protocol"] == "HTTPS"
-    accepted, conflict = _accepted(gateway, given, front) if review.holds else rejected("Invalid", review.message), None
-    if accepted.holds:
-        conflict = _mixture(gateway, given) or ports.take(front.ports[given["port"]], hostname, secure, owner)
-    if given["protocol"] in ("HTTP", "HTTPS", "TLS") and given["port"] in front.ports:
-        ports.reserve(front.ports[given["port"]], hostname, owner)
+def _translate_listener(
+    gateway: KubeObject,
+    listener_spec: KubeObject,
+    review: Condition,
+    objects: ObjectSnapshot,
+    frontend: FrontendService,
+    ports: PortOwners,
+    store_certificate: CertificateStore,
+) -> GatewayListener:
+    owner = "/".join((*get_namespaced_name(gateway), listener_spec["name"]))
+    hostname, is_tls = listener_spec.get("hostname") or "", listener_spec["protocol"] == "HTTPS"
+    accepted, conflict = (
+        _check_listener(gateway, listener_spec, frontend)
+        if review.is_true
+        else rejected_condition("Invalid", review.message),
+        None,
+    )
+    if accepted.is_true:
+        conflict = _find_protocol_conflict(gateway, listener_spec) or ports.claim(
+            frontend.ports[listener_spec["port"]], hostname, is_tls, owner
+        )
+    if listener_spec["protocol"] in ("HTTP", "HTTPS", "TLS") and listener_spec["port"] in frontend.ports:
+        ports.reserve(frontend.ports[listener_spec["port"]], hostname, owner)
     conflicted = Condition("Conflicted", False, "NoConflicts")
     if conflict is not None:
         accepted, conflicted = conflict, Condition("Conflicted", True, conflict.reason, conflict.message)
-    kinds, resolved = _kinds(given)
+    kinds, resolved = _resolve_route_kinds(listener_spec)
     certificate = None
-    if secure:
-        certificate, found = _certificate(gateway, given, objects, keep)
-        resolved = resolved if found.holds else found
-    served = None
-    if accepted.holds and (certificate is not None or not secure):
-        served = listener(owner, front.ports[given["port"]], hostname, certificate)
-    if accepted.holds and given["port"] in front.closed:
-        accepted = rejected("PortUnavailable", front.closed[given["port"]])
-    why = "; ".join(each.message for each in (accepted, resolved) if not each.holds)
-    programmed = Condition("Programmed", False, "Invalid", why)
-    if served is not None and accepted.holds:
-        programmed = Condition("Programmed", True, "Programmed")
-    return Section(name_of(gateway), given, kinds, served, (accepted, conflicted, resolved, programmed))
-
-
-def listener(name: str, port: int, hostname: str, certificate: Certificate | None) -> Listener:
-    """An empty `hostname` matches all remaining hosts."""
-    made = Listener(name=name, port=port, tls=certificate)
-    return made.model_copy(update={"hostname": hostname})
-
-
-def _accepted(gateway: Object, given: Object, front: Front) -> Condition:
-    port, protocol = given["port"], given["protocol"]
-    if protocol not in ("HTTP", "HTTPS"):
-        return rejected("UnsupportedProtocol", f"{protocol} is not supported: give HTTP or HTTPS")
-    if not front.exists:
-        message = f"there is no Service {front.name}, which gateway.yaml names as the one before the gateway"
-        return rejected("PortUnavailable", message)
-    if port not in front.ports:
-        message = (
-            f"Service {front.name}, which is before the gateway, needs a port {port} with a number as its targetPort"
+    if is_tls:
+        certificate, certificate_condition = _resolve_certificate_ref(
+            gateway, listener_spec, objects, store_certificate
         )
-        return rejected("PortUnavailable", message)
-    if protocol == "HTTPS" and _wants_client_certificates(gateway, port):
+        resolved = resolved if certificate_condition.is_true else certificate_condition
+    config = None
+    if accepted.is_true and (certificate is not None or not is_tls):
+        config = build_listener(owner, frontend.ports[listener_spec["port"]], hostname, certificate)
+    if accepted.is_true and listener_spec["port"] in frontend.port_errors:
+        accepted = rejected_condition("PortUnavailable", frontend.port_errors[listener_spec["port"]])
+    message = "; ".join(condition.message for condition in (accepted, resolved) if not condition.is_true)
+    programmed = Condition("Programmed", False, "Invalid", message)
+    if config is not None and accepted.is_true:
+        programmed = Condition("Programmed", True, "Programmed")
+    return GatewayListener(
+        get_namespaced_name(gateway), listener_spec, kinds, config, (accepted, conflicted, resolved, programmed)
+    )
+
+
+def build_listener(name: str, port: int, hostname: str, certificate: Certificate | None) -> Listener:
+    """An empty `hostname` matches all remaining hosts."""
+    listener = Listener(name=name, port=port, tls=certificate)
+    return listener.model_copy(update={"hostname": hostname})
+
+
+def _check_listener(gateway: KubeObject, listener_spec: KubeObject, frontend: FrontendService) -> Condition:
+    port, protocol = listener_spec["port"], listener_spec["protocol"]
+    if protocol not in ("HTTP", "HTTPS"):
+        return rejected_condition("UnsupportedProtocol", f"{protocol} is not supported: give HTTP or HTTPS")
+    if not frontend.exists:
+        message = f"there is no Service {frontend.name}, which gateway.yaml names as the one before the gateway"
+        return rejected_condition("PortUnavailable", message)
+    if port not in frontend.ports:
+        message = (
+            f"Service {frontend.name}, which is before the gateway, needs a port {port} with a number as its targetPort"
+        )
+        return rejected_condition("PortUnavailable", message)
+    if protocol == "HTTPS" and _requires_client_certificates(gateway, port):
         # Serving it anyway would let everybody in.
         message = "certificates of clients (tls.frontend) are not supported here"
-        return rejected("UnsupportedValue", message)
-    tls = given.get("tls") or {}
-    errors = unknown_fields(given, "name hostname port protocol tls allowedRoutes", "listener")
-    errors += unknown_fields(tls, "mode certificateRefs options", "tls")
-    errors += unknown_fields(tls.get("options") or {}, "", "tls.options")
+        return rejected_condition("UnsupportedValue", message)
+    tls = listener_spec.get("tls") or {}
+    errors = check_unknown_fields(listener_spec, "name hostname port protocol tls allowedRoutes", "listener")
+    errors += check_unknown_fields(tls, "mode certificateRefs options", "tls")
+    errors += check_unknown_fields(tls.get("options") or {}, "", "tls.options")
     if tls and (protocol, tls.get("mode") or "Terminate") != ("HTTPS", "Terminate"):
         errors.append("tls needs the protocol HTTPS and the mode Terminate")
-    if _has_foreign_addresses(gateway, front):
+    if _has_unusable_addresses(gateway, frontend):
         # The requested address may be private, and the Service's public.
-        errors.append(OTHER_ADDRESSES.format(front.name))
-    return rejected("UnsupportedValue", "; ".join(errors)) if errors else ACCEPTED
+        errors.append(UNUSABLE_ADDRESSES_MESSAGE.format(frontend.name))
+    return rejected_condition("UnsupportedValue", "; ".join(errors)) if errors else ACCEPTED
 
 
-def _has_foreign_addresses(gateway: Object, front: Front) -> bool:
+def _has_unusable_addresses(gateway: KubeObject, frontend: FrontendService) -> bool:
     """An entry without a value accepts any address."""
-    requested = {each["value"] for each in gateway["spec"].get("addresses") or () if each.get("value")}
-    return not requested <= {value for _, value in front.addresses}
+    requested = {address["value"] for address in gateway["spec"].get("addresses") or () if address.get("value")}
+    return not requested <= {value for _, value in frontend.addresses}
 
 
-def _mixture(gateway: Object, given: Object) -> Condition | None:
+def _find_protocol_conflict(gateway: KubeObject, listener_spec: KubeObject) -> Condition | None:
     """The listener's conflict with others in its Gateway, if it has one. None of them wins, because the Gateway
     API gives their order no meaning.
     """
-    protocols = {each["protocol"] for each in gateway["spec"]["listeners"] if each["port"] == given["port"]}
+    protocols = {
+        sibling["protocol"] for sibling in gateway["spec"]["listeners"] if sibling["port"] == listener_spec["port"]
+    }
     if not protocols >= {"HTTP", "HTTPS"}:
         return None
-    detail = f"the Gateway wants HTTP and HTTPS on port {given['port']}: give one of them another port"
-    return rejected("ProtocolConflict", detail)
+    detail = f"the Gateway wants HTTP and HTTPS on port {listener_spec['port']}: give one of them another port"
+    return rejected_condition("ProtocolConflict", detail)
 
 
-def has_parameters(gateway: Object) -> bool:
+def has_parameters(gateway: KubeObject) -> bool:
     return bool((gateway["spec"].get("infrastructure") or {}).get("parametersRef"))
 
 
-def _wants_client_certificates(gateway: Object, port: int) -> bool:
+def _requires_client_certificates(gateway: KubeObject, port: int) -> bool:
     frontend = (gateway["spec"].get("tls") or {}).get("frontend") or {}
-    own = [each.get("tls") or {} for each in frontend.get("perPort") or () if each["port"] == port]
-    return any(each.get("validation") for each in own or [frontend.get("default") or {}])
+    port_settings = [entry.get("tls") or {} for entry in frontend.get("perPort") or () if entry["port"] == port]
+    return any(entry.get("validation") for entry in port_settings or [frontend.get("default") or {}])
 
 
-def _kinds(given: Object) -> tuple[Sequence[Object], Condition]:
-    if given["protocol"] not in ("HTTP", "HTTPS"):
-        return [], unresolved("InvalidRouteKinds", "no route can use this protocol")
-    wanted = [{"group": GATEWAY_API, **each} for each in (given.get("allowedRoutes") or {}).get("kinds") or [ROUTE]]
-    others = [each["kind"] for each in wanted if each != ROUTE]
-    kinds = [ROUTE] if ROUTE in wanted else []
-    if others:
-        message = f"{', '.join(others)} cannot use this listener, only HTTPRoute"
-        return kinds, unresolved("InvalidRouteKinds", message)
+def _resolve_route_kinds(listener_spec: KubeObject) -> tuple[Sequence[KubeObject], Condition]:
+    if listener_spec["protocol"] not in ("HTTP", "HTTPS"):
+        return [], unresolved_condition("InvalidRouteKinds", "no route can use this protocol")
+    requested = [
+        {"group": GATEWAY_API_GROUP, **kind}
+        for kind in (listener_spec.get("allowedRoutes") or {}).get("kinds") or [HTTP_ROUTE_KIND]
+    ]
+    unsupported = [kind["kind"] for kind in requested if kind != HTTP_ROUTE_KIND]
+    kinds = [HTTP_ROUTE_KIND] if HTTP_ROUTE_KIND in requested else []
+    if unsupported:
+        message = f"{', '.join(unsupported)} cannot use this listener, only HTTPRoute"
+        return kinds, unresolved_condition("InvalidRouteKinds", message)
     return kinds, RESOLVED
 
 
-def _certificate(gateway: Object, given: Object, objects: Objects, keep: Keep) -> tuple[Certificate | None, Condition]:
-    refs: Sequence[Object] = (given.get("tls") or {}).get("certificateRefs") or ()
+def _resolve_certificate_ref(
+    gateway: KubeObject, listener_spec: KubeObject, objects: ObjectSnapshot, store_certificate: CertificateStore
+) -> tuple[Certificate | None, Condition]:
+    refs: Sequence[KubeObject] = (listener_spec.get("tls") or {}).get("certificateRefs") or ()
     if len(refs) != 1 or refs[0].get("group") or refs[0].get("kind", "Secret") != "Secret":
-        return None, unresolved("InvalidCertificateRef", "give one Secret in tls.certificateRefs")
-    own, name = name_of(gateway)[0], refs[0]["name"]
-    namespace = refs[0].get("namespace") or own
-    if not objects.may_refer((GATEWAY_API, "Gateway", own), "Secret", (namespace, name)):
-        message = f"no ReferenceGrant in {namespace} lets Gateways of {own} name Secret {name}"
-        return None, unresolved("RefNotPermitted", message)
-    certificate, fault = certificate_of(objects, namespace, name, keep)
+        return None, unresolved_condition("InvalidCertificateRef", "give one Secret in tls.certificateRefs")
+    gateway_namespace, name = get_namespaced_name(gateway)[0], refs[0]["name"]
+    namespace = refs[0].get("namespace") or gateway_namespace
+    if not objects.is_reference_allowed((GATEWAY_API_GROUP, "Gateway", gateway_namespace), "Secret", (namespace, name)):
+        message = f"no ReferenceGrant in {namespace} lets Gateways of {gateway_namespace} name Secret {name}"
+        return None, unresolved_condition("RefNotPermitted", message)
+    certificate, error = load_secret_certificate(objects, namespace, name, store_certificate)
     if certificate is None:
-        return None, unresolved("InvalidCertificateRef", fault)
+        return None, unresolved_condition("InvalidCertificateRef", error)
     return certificate, RESOLVED
 
 
-def certificate_of(objects: Objects, namespace: str, name: str, keep: Keep) -> tuple[Certificate | None, str]:
+def load_secret_certificate(
+    objects: ObjectSnapshot, namespace: str, name: str, store_certificate: CertificateStore
+) -> tuple[Certificate | None, str]:
     """The certificate, or why there is none."""
     secret = objects.get(Kind.SECRET, namespace, name)
     if secret is None:
         return None, f"there is no Secret {name} of the type kubernetes.io/tls in {namespace}"
-    found = keep(secret)
-    return found, "" if found else f"Secret {name} in {namespace} has no certificate with its key"
+    certificate = store_certificate(secret)
+    return certificate, "" if certificate else f"Secret {name} in {namespace} has no certificate with its key"
 
 
 # --- the status ------------------------------------------------------------------------------------------------------------
 
 
-def gateway_status(of: Object, review: Condition, found: Sequence[Section], front: Front, now: str) -> NewStatus:
-    bad = [each.given["name"] for each in found if not each.works]
+def build_gateway_status(
+    gateway: KubeObject,
+    review: Condition,
+    gateway_listeners: Sequence[GatewayListener],
+    frontend: FrontendService,
+    now: str,
+) -> StatusUpdate:
+    invalid_names = [listener.spec["name"] for listener in gateway_listeners if not listener.is_programmed]
     accepted = review
-    if bad and review.holds:
-        message = "; ".join(filter(None, [f"listeners with a fault: {', '.join(bad)}", review.message]))
-        accepted = Condition("Accepted", len(bad) < len(found), "ListenersNotValid", message)
+    if invalid_names and review.is_true:
+        message = "; ".join(filter(None, [f"listeners with a fault: {', '.join(invalid_names)}", review.message]))
+        accepted = Condition("Accepted", len(invalid_names) < len(gateway_listeners), "ListenersNotValid", message)
     programmed = Condition("Programmed", True, "Programmed")
-    if front.addresses and _has_foreign_addresses(of, front):
-        programmed = Condition("Programmed", False, "AddressNotUsable", OTHER_ADDRESSES.format(front.name))
-    elif not accepted.holds:
+    if frontend.addresses and _has_unusable_addresses(gateway, frontend):
+        programmed = Condition(
+            "Programmed", False, "AddressNotUsable", UNUSABLE_ADDRESSES_MESSAGE.format(frontend.name)
+        )
+    elif not accepted.is_true:
         programmed = Condition("Programmed", False, "Invalid", accepted.message)
-    elif not front.addresses:
-        programmed = Condition("Programmed", False, "AddressNotAssigned", f"Service {front.name} has no address yet")
-    present = of.get("status") or {}
-    before = {each["name"]: each.get("conditions") or () for each in present.get("listeners") or ()}
+    elif not frontend.addresses:
+        programmed = Condition("Programmed", False, "AddressNotAssigned", f"Service {frontend.name} has no address yet")
+    current_status = gateway.get("status") or {}
+    previous_conditions = {
+        listener["name"]: listener.get("conditions") or () for listener in current_status.get("listeners") or ()
+    }
     listeners = [
         {
-            "name": (name := each.given["name"]),
-            "supportedKinds": list(each.kinds),
-            "attachedRoutes": len(each.attached),
-            "conditions": as_status(each.conditions, of, before.get(name, ()), now),
+            "name": (name := listener.spec["name"]),
+            "supportedKinds": list(listener.route_kinds),
+            "attachedRoutes": len(listener.attached_routes),
+            "conditions": serialize_conditions(listener.conditions, gateway, previous_conditions.get(name, ()), now),
         }
-        for each in found
+        for listener in gateway_listeners
     ]
     status = {
-        "addresses": [{"type": kind, "value": value} for kind, value in front.addresses[:MOST_ADDRESSES]],
-        "conditions": as_status([accepted, programmed], of, present.get("conditions") or (), now),
+        "addresses": [{"type": kind, "value": value} for kind, value in frontend.addresses[:MAX_STATUS_ADDRESSES]],
+        "conditions": serialize_conditions(
+            [accepted, programmed], gateway, current_status.get("conditions") or (), now
+        ),
         "listeners": listeners,
     }
-    return NewStatus(Kind.GATEWAY, of, status)
+    return StatusUpdate(Kind.GATEWAY, gateway, status)

@@ -4,54 +4,56 @@ from collections.abc import Iterable, Mapping, Sequence
 from enum import Enum
 from typing import Any, NamedTuple
 
-Object = Mapping[str, Any]
-Name = tuple[str, str]
+KubeObject = Mapping[str, Any]
+NamespacedName = tuple[str, str]
 """The namespace ("" for an object without one) and the name."""
 
-CONTROLLER = "meshq.io/gateway"
+CONTROLLER_NAME = "meshq.io/gateway"
 """The `controllerName` of our GatewayClasses."""
-CLASS = "meshq"
+INGRESS_CLASS_NAME = "meshq"
 """The `ingressClassName` of our Ingresses."""
-GATEWAY_API = "gateway.networking.k8s.io"
-CLASSES = f"gatewayclasses.{GATEWAY_API}"
+GATEWAY_API_GROUP = "gateway.networking.k8s.io"
+GATEWAY_CLASS_CRD = f"gatewayclasses.{GATEWAY_API_GROUP}"
 """The name of the GatewayClass CRD, whose schema differs between Gateway API releases."""
-MAX_MESSAGE = 32_768
+MAX_MESSAGE_CHARS = 32_768
 """The API's limit for a message in a status, in characters."""
 
 
 class Kind(Enum):
     """Each value is the API path that lists the objects of that kind."""
 
-    DEFINITION = f"/apis/apiextensions.k8s.io/v1/customresourcedefinitions?fieldSelector=metadata.name%3D{CLASSES}"
-    GATEWAY_CLASS = f"/apis/{GATEWAY_API}/v1/gatewayclasses"
-    GATEWAY = f"/apis/{GATEWAY_API}/v1/gateways"
-    HTTP_ROUTE = f"/apis/{GATEWAY_API}/v1/httproutes"
-    REFERENCE_GRANT = f"/apis/{GATEWAY_API}/v1beta1/referencegrants"
+    DEFINITION = (
+        f"/apis/apiextensions.k8s.io/v1/customresourcedefinitions?fieldSelector=metadata.name%3D{GATEWAY_CLASS_CRD}"
+    )
+    GATEWAY_CLASS = f"/apis/{GATEWAY_API_GROUP}/v1/gatewayclasses"
+    GATEWAY = f"/apis/{GATEWAY_API_GROUP}/v1/gateways"
+    HTTP_ROUTE = f"/apis/{GATEWAY_API_GROUP}/v1/httproutes"
+    REFERENCE_GRANT = f"/apis/{GATEWAY_API_GROUP}/v1beta1/referencegrants"
     INGRESS = "/apis/networking.k8s.io/v1/ingresses"
     INGRESS_CLASS = "/apis/networking.k8s.io/v1/ingressclasses"
     SERVICE = "/api/v1/services"
     NAMESPACE = "/api/v1/namespaces"
     SECRET = "/api/v1/secrets?fieldSelector=type%3Dkubernetes.io/tls"
 
-    def path(self, name: Name) -> str:
+    def object_path(self, name: NamespacedName) -> str:
         """The API path of one object."""
-        folder, _, plural = self.value.partition("?")[0].rpartition("/")
+        group_path, _, plural = self.value.partition("?")[0].rpartition("/")
         namespace = f"/namespaces/{name[0]}" if name[0] else ""
-        return f"{folder}{namespace}/{plural}/{name[1]}"
+        return f"{group_path}{namespace}/{plural}/{name[1]}"
 
 
-def name_of(each: Object) -> Name:
-    metadata = each["metadata"]
+def get_namespaced_name(obj: KubeObject) -> NamespacedName:
+    metadata = obj["metadata"]
     return metadata.get("namespace", ""), metadata["name"]
 
 
-def annotations_of(each: Object) -> Mapping[str, str]:
-    return each["metadata"].get("annotations") or {}
+def get_annotations(obj: KubeObject) -> Mapping[str, str]:
+    return obj["metadata"].get("annotations") or {}
 
 
-def unknown_fields(given: Object, known: str, prefix: str) -> list[str]:
-    """One error message for each field that is set but is not among the space-separated names in `known`."""
-    names = [name for name, value in given.items() if name not in known.split() and is_set(value)]
+def check_unknown_fields(spec: KubeObject, known_fields: str, prefix: str) -> list[str]:
+    """One error message for each field that is set but is not among the space-separated names in `known_fields`."""
+    names = [name for name, value in spec.items() if name not in known_fields.split() and is_set(value)]
     return [f"{prefix}.{name} is not supported and may restrict access: remove it" for name in names]
 
 
@@ -60,65 +62,67 @@ def is_set(value: object) -> bool:
     return value not in (None, "", [])
 
 
-def age(each: Object) -> tuple[str, Name]:
-    return each["metadata"].get("creationTimestamp") or "", name_of(each)
+def creation_order_key(obj: KubeObject) -> tuple[str, NamespacedName]:
+    return obj["metadata"].get("creationTimestamp") or "", get_namespaced_name(obj)
 
 
-class Objects:
+class ObjectSnapshot:
     """A snapshot of all objects."""
 
-    def __init__(self, found: Mapping[Kind, Mapping[Name, Object]]) -> None:
+    def __init__(self, objects_by_kind: Mapping[Kind, Mapping[NamespacedName, KubeObject]]) -> None:
         """`found` has only kinds that are installed."""
-        self._found = found
-        self._asked_for: set[tuple[Kind, Name]] = set()
+        self._objects_by_kind = objects_by_kind
+        self._looked_up: set[tuple[Kind, NamespacedName]] = set()
 
-    def know(self, kind: Kind) -> bool:
-        return kind in self._found
+    def has_kind(self, kind: Kind) -> bool:
+        return kind in self._objects_by_kind
 
-    def get(self, kind: Kind, namespace: str, name: str) -> Object | None:
-        self._asked_for.add((kind, (namespace, name)))
-        return self._found.get(kind, {}).get((namespace, name))
+    def get(self, kind: Kind, namespace: str, name: str) -> KubeObject | None:
+        self._looked_up.add((kind, (namespace, name)))
+        return self._objects_by_kind.get(kind, {}).get((namespace, name))
 
-    def depend_on(self, kind: Kind, name: Name) -> bool:
+    def is_dependency(self, kind: Kind, name: NamespacedName) -> bool:
         """Whether a change to this object can affect the translation. Services, Secrets and Namespaces are many, so
         they count only if they were looked up.
         """
-        return kind not in (Kind.SERVICE, Kind.SECRET, Kind.NAMESPACE) or (kind, name) in self._asked_for
+        return kind not in (Kind.SERVICE, Kind.SECRET, Kind.NAMESPACE) or (kind, name) in self._looked_up
 
-    def all(self, kind: Kind) -> Sequence[Object]:
+    def list_objects(self, kind: Kind) -> Sequence[KubeObject]:
         """Oldest first, because the older object wins a conflict."""
-        return sorted(self._found.get(kind, {}).values(), key=age)
+        return sorted(self._objects_by_kind.get(kind, {}).values(), key=creation_order_key)
 
-    def labels(self, namespace: str) -> Mapping[str, str]:
-        found = self.get(Kind.NAMESPACE, "", namespace)
-        return {} if found is None else found["metadata"].get("labels") or {}
+    def get_namespace_labels(self, namespace: str) -> Mapping[str, str]:
+        namespace_object = self.get(Kind.NAMESPACE, "", namespace)
+        return {} if namespace_object is None else namespace_object["metadata"].get("labels") or {}
 
-    def may_refer(self, referrer: tuple[str, str, str], kind: str, to: Name) -> bool:
-        """Whether an object may refer to `to`; across namespaces that needs a ReferenceGrant in the target's.
+    def is_reference_allowed(self, referrer: tuple[str, str, str], kind: str, target: NamespacedName) -> bool:
+        """Whether an object may refer to `target`; across namespaces that needs a ReferenceGrant in the target's.
         `referrer` is the object's (group, kind, namespace). `kind` is `Service` or `Secret`.
         """
-        group, referring, namespace = referrer
-        if namespace == to[0]:
+        group, referrer_kind, namespace = referrer
+        if namespace == target[0]:
             return True
         return any(
-            {"group": group, "kind": referring, "namespace": namespace} in grant["spec"]["from"]
+            {"group": group, "kind": referrer_kind, "namespace": namespace} in grant["spec"]["from"]
             and any(
-                each["kind"] == kind and not each.get("group") and each.get("name") in (None, "", to[1])
-                for each in grant["spec"]["to"]
+                grant_target["kind"] == kind
+                and not grant_target.get("group")
+                and grant_target.get("name") in (None, "", target[1])
+                for grant_target in grant["spec"]["to"]
             )
-            for grant in self.all(Kind.REFERENCE_GRANT)
-            if name_of(grant)[0] == to[0] and "spec" in grant  # `spec` is optional before release 1.6
+            for grant in self.list_objects(Kind.REFERENCE_GRANT)
+            if get_namespaced_name(grant)[0] == target[0] and "spec" in grant  # `spec` is optional before release 1.6
         )
 
 
-def selects(selector: Object, labels: Mapping[str, str]) -> bool:
+def matches_selector(selector: KubeObject, labels: Mapping[str, str]) -> bool:
     """Whether a label selector matches these labels."""
     if any(labels.get(key) != value for key, value in (selector.get("matchLabels") or {}).items()):
         return False
-    return all(_fits(each, labels) for each in selector.get("matchExpressions") or ())
+    return all(_matches_expression(expression, labels) for expression in selector.get("matchExpressions") or ())
 
 
-def _fits(expression: Object, labels: Mapping[str, str]) -> bool:
+def _matches_expression(expression: KubeObject, labels: Mapping[str, str]) -> bool:
     value, values = labels.get(expression["key"]), expression.get("values") or ()
     match expression["operator"]:
         case "In":
@@ -137,7 +141,7 @@ def _fits(expression: Object, labels: Mapping[str, str]) -> bool:
 
 class Condition(NamedTuple):
     type: str
-    holds: bool
+    is_true: bool
     reason: str
     message: str = ""
 
@@ -146,53 +150,57 @@ ACCEPTED = Condition("Accepted", True, "Accepted")
 RESOLVED = Condition("ResolvedRefs", True, "ResolvedRefs")
 
 
-def rejected(reason: str, message: str) -> Condition:
+def rejected_condition(reason: str, message: str) -> Condition:
     return Condition("Accepted", False, reason, message)
 
 
-def unresolved(reason: str, message: str) -> Condition:
+def unresolved_condition(reason: str, message: str) -> Condition:
     return Condition("ResolvedRefs", False, reason, message)
 
 
-OURS = frozenset({"Accepted", "Conflicted", "PartiallyInvalid", "Programmed", "ResolvedRefs"})
+MANAGED_CONDITION_TYPES = frozenset({"Accepted", "Conflicted", "PartiallyInvalid", "Programmed", "ResolvedRefs"})
 """The types of conditions that this gateway writes."""
 
 
-def as_status(found: Iterable[Condition], of: Object, before: Sequence[Object], now: str) -> list[Object]:
-    """The conditions for the status of `of`, whose present conditions are `before`. An unchanged condition keeps its
+def serialize_conditions(
+    conditions: Iterable[Condition], obj: KubeObject, previous: Sequence[KubeObject], now: str
+) -> list[KubeObject]:
+    """The conditions for the status of `of`, whose present conditions are `previous`. An unchanged condition keeps its
     transition time. Other controllers' conditions are kept, because those would rewrite them forever.
     """
-    times = {(each["type"], each["status"]): each["lastTransitionTime"] for each in before}
-    generation = of["metadata"].get("generation", 0)
-    own = [
+    transition_times = {
+        (condition["type"], condition["status"]): condition["lastTransitionTime"] for condition in previous
+    }
+    generation = obj["metadata"].get("generation", 0)
+    managed = [
         {
-            "type": each.type,
-            "status": str(each.holds),
-            "reason": each.reason,
-            "message": each.message[:MAX_MESSAGE],
+            "type": condition.type,
+            "status": str(condition.is_true),
+            "reason": condition.reason,
+            "message": condition.message[:MAX_MESSAGE_CHARS],
             "observedGeneration": generation,
-            "lastTransitionTime": times.get((each.type, str(each.holds)), now),
+            "lastTransitionTime": transition_times.get((condition.type, str(condition.is_true)), now),
         }
-        for each in found
+        for condition in conditions
     ]
-    return [*own, *(each for each in before if each["type"] not in OURS)]
+    return [*managed, *(condition for condition in previous if condition["type"] not in MANAGED_CONDITION_TYPES)]
 
 
-class NewStatus(NamedTuple):
+class StatusUpdate(NamedTuple):
     """The status that an object should have."""
 
     kind: Kind
-    of: Object
-    status: Object
+    obj: KubeObject
+    status: KubeObject
 
     @property
-    def is_new(self) -> bool:
-        present = self.of.get("status") or {}
-        return any(present.get(key) != value for key, value in self.status.items() if value or present.get(key))
+    def has_changes(self) -> bool:
+        current = self.obj.get("status") or {}
+        return any(current.get(key) != value for key, value in self.status.items() if value or current.get(key))
 
 
-class Warned(NamedTuple):
+class IngressWarning(NamedTuple):
     """An Ingress has no conditions, so its owner learns of a fault by an Event."""
 
-    of: Object
+    ingress: KubeObject
     message: str

@@ -10,113 +10,146 @@ import re
 from collections.abc import Mapping, Sequence
 from hashlib import sha256
 
-from meshq.gateway.kube.gateways import Front, front, has_parameters
-from meshq.gateway.kube.objects import CONTROLLER, Kind, Name, Object, Objects, annotations_of, name_of
+from meshq.gateway.kube.gateways import FrontendService, build_frontend, has_parameters
+from meshq.gateway.kube.objects import (
+    CONTROLLER_NAME,
+    Kind,
+    KubeObject,
+    NamespacedName,
+    ObjectSnapshot,
+    get_annotations,
+    get_namespaced_name,
+)
 
-PORTS = range(10_000, 32_768)
+POD_PORT_RANGE = range(10_000, 32_768)
 """The pod ports for Gateways, below the ephemeral range."""
-LABELS = {"app.kubernetes.io/managed-by": "meshq-gateway"}
-GATEWAY_NAME = "gateway.networking.k8s.io/gateway-name"
+MANAGED_BY_LABELS = {"app.kubernetes.io/managed-by": "meshq-gateway"}
+GATEWAY_NAME_LABEL = "gateway.networking.k8s.io/gateway-name"
 """A label that the Gateway API demands."""
-OWNER = "meshq.io/gateway"
+OWNER_ANNOTATION = "meshq.io/gateway"
 """The annotation that marks such a Service. Its value is the Gateway's `namespace/name`."""
-DIGEST = "meshq.io/digest"
+DIGEST_ANNOTATION = "meshq.io/digest"
 """The annotation with a digest of the last applied Service. A Service is written only when the digest changes: other
 controllers add to it, and they and this one would overwrite each other forever.
 """
-_ITS_OWN = frozenset({"clusterIP", "clusterIPs", "externalIPs", "healthCheckNodePort", "loadBalancerIP", "ports"})
+_NON_COPYABLE_FIELDS = frozenset(
+    {"clusterIP", "clusterIPs", "externalIPs", "healthCheckNodePort", "loadBalancerIP", "ports"}
+)
 """The fields that cannot be copied from one Service to another."""
 
 
-class Services:
-    """`pattern` is the operator's Service, as `namespace/name`. `closed` are the ports that the gateway cannot open, and why."""
+class ServiceProvisioner:
+    """`pattern` is the operator's Service, as `namespace/name`. `port_errors` are the ports that the gateway cannot open, and why."""
 
-    def __init__(self, objects: Objects, pattern: str, closed: Mapping[int, str]) -> None:
+    def __init__(self, objects: ObjectSnapshot, template_name: str, port_errors: Mapping[int, str]) -> None:
         self._objects = objects
-        self._name = pattern
-        self._namespace, self._prefix = pattern.split("/")
-        self._pattern = objects.get(Kind.SERVICE, self._namespace, self._prefix)
-        self._closed = closed
-        beside = (each for each in objects.all(Kind.SERVICE) if name_of(each)[0] == self._namespace)
-        self._present = [each for each in beside if OWNER in annotations_of(each)]
-        self._names = {annotations_of(each)[OWNER]: name_of(each)[1] for each in self._present}
+        self._template_name = template_name
+        self._namespace, self._prefix = template_name.split("/")
+        self._template = objects.get(Kind.SERVICE, self._namespace, self._prefix)
+        self._port_errors = port_errors
+        same_namespace = (
+            service
+            for service in objects.list_objects(Kind.SERVICE)
+            if get_namespaced_name(service)[0] == self._namespace
+        )
+        self._existing = [service for service in same_namespace if OWNER_ANNOTATION in get_annotations(service)]
+        self._service_names = {
+            get_annotations(service)[OWNER_ANNOTATION]: get_namespaced_name(service)[1] for service in self._existing
+        }
         """Gateway -> the name of its Service, which keeps its name and address even if the operator's is renamed."""
-        self._taken = set(front(pattern, self._pattern, {}).ports.values())
+        self._assigned_ports = set(build_frontend(template_name, self._template, {}).ports.values())
         """The pod ports assigned so far."""
-        self._used = self._taken.union(*(_targets(each).values() for each in self._present))
-        """`_taken` plus the ports of existing Services, which their Gateways may still claim."""
-        self.changed: list[Object] = []
+        self._reserved_ports = self._assigned_ports.union(
+            *(_get_target_ports(service).values() for service in self._existing)
+        )
+        """`_assigned_ports` plus the ports of existing Services, which their Gateways may still claim."""
+        self.services_to_apply: list[KubeObject] = []
         """Services that have to be made or changed."""
 
-    def front(self, gateway: Object) -> Front:
+    def provision(self, gateway: KubeObject) -> FrontendService:
         """Call for the oldest Gateway first: it keeps its pod ports in a conflict."""
         listeners = () if has_parameters(gateway) else gateway["spec"]["listeners"]
-        ports = {each["port"] for each in listeners if each["protocol"] in ("HTTP", "HTTPS")}
-        name = self._names.get("/".join(name_of(gateway))) or _service_name(self._prefix, name_of(gateway))
-        present = self._objects.get(Kind.SERVICE, self._namespace, name)
-        if self._pattern is None or not ports:
-            return front(self._name, present, self._closed)
-        present = present or {"metadata": {}, "spec": {}}
-        made = self._made(gateway, name, self._lead(ports, _targets(present)), self._pattern["spec"])
-        if annotations_of(present).get(DIGEST) != annotations_of(made)[DIGEST]:
-            self.changed.append(made)
-        shown = {**present, "spec": {**present["spec"], **made["spec"]}}
-        return front(f"{self._namespace}/{name}", shown, self._closed)
+        ports = {listener["port"] for listener in listeners if listener["protocol"] in ("HTTP", "HTTPS")}
+        name = self._service_names.get("/".join(get_namespaced_name(gateway))) or _service_name(
+            self._prefix, get_namespaced_name(gateway)
+        )
+        existing = self._objects.get(Kind.SERVICE, self._namespace, name)
+        if self._template is None or not ports:
+            return build_frontend(self._template_name, existing, self._port_errors)
+        existing = existing or {"metadata": {}, "spec": {}}
+        desired = self._build_service(
+            gateway, name, self._assign_pod_ports(ports, _get_target_ports(existing)), self._template["spec"]
+        )
+        if get_annotations(existing).get(DIGEST_ANNOTATION) != get_annotations(desired)[DIGEST_ANNOTATION]:
+            self.services_to_apply.append(desired)
+        merged = {**existing, "spec": {**existing["spec"], **desired["spec"]}}
+        return build_frontend(f"{self._namespace}/{name}", merged, self._port_errors)
 
-    def _lead(self, ports: set[int], before: Mapping[int, int]) -> Mapping[int, int]:
+    def _assign_pod_ports(self, ports: set[int], previous: Mapping[int, int]) -> Mapping[int, int]:
         """Gateway port -> pod port. A port is left out if no pod port is free."""
-        found = {}
+        assigned = {}
         for port in sorted(ports):
-            target = before.get(port)
-            if target is None or target in self._taken:
-                target = next((each for each in PORTS if each not in self._used), None)
+            target = previous.get(port)
+            if target is None or target in self._assigned_ports:
+                target = next(
+                    (candidate for candidate in POD_PORT_RANGE if candidate not in self._reserved_ports), None
+                )
             if target is not None:
-                self._taken.add(target)
-                self._used.add(target)
-                found[port] = target
-        return found
+                self._assigned_ports.add(target)
+                self._reserved_ports.add(target)
+                assigned[port] = target
+        return assigned
 
-    def _made(self, gateway: Object, name: str, ports: Mapping[int, int], pattern: Object) -> Object:
+    def _build_service(
+        self, gateway: KubeObject, name: str, ports: Mapping[int, int], template_spec: KubeObject
+    ) -> KubeObject:
         infrastructure = gateway["spec"].get("infrastructure") or {}
-        namespace, own = name_of(gateway)
-        labels = {**(infrastructure.get("labels") or {}), **LABELS, GATEWAY_NAME: own[:63].rstrip("-.")}
-        annotations = {**(infrastructure.get("annotations") or {}), OWNER: f"{namespace}/{own}"}
-        leading = [
+        namespace, gateway_name = get_namespaced_name(gateway)
+        labels = {
+            **(infrastructure.get("labels") or {}),
+            **MANAGED_BY_LABELS,
+            GATEWAY_NAME_LABEL: gateway_name[:63].rstrip("-."),
+        }
+        annotations = {**(infrastructure.get("annotations") or {}), OWNER_ANNOTATION: f"{namespace}/{gateway_name}"}
+        service_ports = [
             {"name": f"port-{port}", "port": port, "targetPort": target, "protocol": "TCP"}
             for port, target in ports.items()
         ]
-        made = {
+        service = {
             "apiVersion": "v1",
             "kind": "Service",
             "metadata": {"namespace": self._namespace, "name": name, "labels": labels, "annotations": annotations},
-            "spec": {**{key: value for key, value in pattern.items() if key not in _ITS_OWN}, "ports": leading},
+            "spec": {
+                **{key: value for key, value in template_spec.items() if key not in _NON_COPYABLE_FIELDS},
+                "ports": service_ports,
+            },
         }
-        annotations[DIGEST] = sha256(json.dumps(made, sort_keys=True).encode()).hexdigest()
-        return made
+        annotations[DIGEST_ANNOTATION] = sha256(json.dumps(service, sort_keys=True).encode()).hexdigest()
+        return service
 
     @property
-    def needless(self) -> Sequence[Name]:
+    def orphaned_services(self) -> Sequence[NamespacedName]:
         """Services whose Gateway is gone or now belongs to another controller. Empty while the Gateway kind is not
         installed, because deleting a Service loses its address.
         """
-        if not self._objects.know(Kind.GATEWAY):
+        if not self._objects.has_kind(Kind.GATEWAY):
             return []
-        return [name_of(each) for each in self._present if not self._is_needed(each)]
+        return [get_namespaced_name(service) for service in self._existing if not self._is_needed(service)]
 
-    def _is_needed(self, service: Object) -> bool:
-        namespace, _, name = annotations_of(service)[OWNER].partition("/")
+    def _is_needed(self, service: KubeObject) -> bool:
+        namespace, _, name = get_annotations(service)[OWNER_ANNOTATION].partition("/")
         gateway = self._objects.get(Kind.GATEWAY, namespace, name)
         if gateway is None:
             return False
-        found = self._objects.get(Kind.GATEWAY_CLASS, "", gateway["spec"]["gatewayClassName"])
-        return found is None or found["spec"]["controllerName"] == CONTROLLER
+        gateway_class = self._objects.get(Kind.GATEWAY_CLASS, "", gateway["spec"]["gatewayClassName"])
+        return gateway_class is None or gateway_class["spec"]["controllerName"] == CONTROLLER_NAME
 
 
-def _targets(service: Object) -> Mapping[int, int]:
-    return front("", service, {}).ports
+def _get_target_ports(service: KubeObject) -> Mapping[int, int]:
+    return build_frontend("", service, {}).ports
 
 
-def _service_name(prefix: str, gateway: Name) -> str:
+def _service_name(prefix: str, gateway: NamespacedName) -> str:
     """A name of at most 63 characters that is unique to the Gateway."""
     digest = sha256("/".join(gateway).encode()).hexdigest()[:10]
     readable = re.sub("[^a-z0-9-]", "-", f"{prefix}-{gateway[1]}")[:52].rstrip("-")

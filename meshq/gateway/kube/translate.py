@@ -5,92 +5,112 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple
 
-from meshq.gateway.config import FromKubernetes, HttpRoute, Listener
+from meshq.gateway.config import HttpRoute, KubernetesSettings, Listener
 from meshq.gateway.kube import gateways, httproutes, ingresses
-from meshq.gateway.kube.gateways import Front, Keep, PortOwners, Section, front
-from meshq.gateway.kube.httproutes import Backends
-from meshq.gateway.kube.objects import Condition, Kind, Name, NewStatus, Object, Objects, Warned, age, name_of
-from meshq.gateway.kube.services import Services
+from meshq.gateway.kube.gateways import CertificateStore, FrontendService, GatewayListener, PortOwners, build_frontend
+from meshq.gateway.kube.httproutes import BackendResolver
+from meshq.gateway.kube.objects import (
+    Condition,
+    IngressWarning,
+    Kind,
+    KubeObject,
+    NamespacedName,
+    ObjectSnapshot,
+    StatusUpdate,
+    creation_order_key,
+    get_namespaced_name,
+)
+from meshq.gateway.kube.services import ServiceProvisioner
 
 logger = logging.getLogger(__name__)
 
 
-class Translated(NamedTuple):
+class Translation(NamedTuple):
     listeners: Sequence[Listener] = ()
     routes: Sequence[HttpRoute] = ()
-    statuses: Sequence[NewStatus] = ()
+    statuses: Sequence[StatusUpdate] = ()
     """Only the statuses that change."""
-    warned: Sequence[Warned] = ()
-    services: Sequence[Object] = ()
+    warnings: Sequence[IngressWarning] = ()
+    services_to_apply: Sequence[KubeObject] = ()
     """Services to create or update."""
-    needless: Sequence[Name] = ()
+    services_to_delete: Sequence[NamespacedName] = ()
     """Services to be deleted."""
     reserved_hosts: frozenset[tuple[int, str]] = frozenset()
     """The port and hostname of each listener, including the invalid ones."""
 
 
-def translate(
-    objects: Objects,
-    settings: FromKubernetes,
+def translate_objects(
+    objects: ObjectSnapshot,
+    settings: KubernetesSettings,
     services: frozenset[str],
-    closed: Mapping[int, str],
-    keep: Keep,
+    port_errors: Mapping[int, str],
+    store_certificate: CertificateStore,
     now: str,
-) -> Translated:
-    """`services` names the mesh's services, `closed` maps the ports that cannot be opened to the reason, and `now` is
+) -> Translation:
+    """`services` names the mesh's services, `port_errors` maps the ports that cannot be opened to the reason, and `now` is
     an RFC 3339 timestamp.
     """
     service, ports = settings.service, PortOwners()
-    common = front(service, objects.get(Kind.SERVICE, *service.split("/")), closed)
-    own = Services(objects, service, closed) if settings.service_per_gateway else None
-    fronts: dict[Name, Front] = {}
-    reviews: dict[Name, Condition] = {}
-    backends = Backends(objects, services, settings.ignored_annotations)
-    sections: dict[Name, Sequence[Section]] = {}
-    shared = ingresses.Ingresses(objects, common, ports, keep, backends)
+    shared_frontend = build_frontend(service, objects.get(Kind.SERVICE, *service.split("/")), port_errors)
+    provisioner = ServiceProvisioner(objects, service, port_errors) if settings.service_per_gateway else None
+    frontends: dict[NamespacedName, FrontendService] = {}
+    reviews: dict[NamespacedName, Condition] = {}
+    backends = BackendResolver(objects, services, settings.ignored_annotations)
+    gateway_listeners: dict[NamespacedName, Sequence[GatewayListener]] = {}
+    ingress_translator = ingresses.IngressTranslator(objects, shared_frontend, ports, store_certificate, backends)
     # Oldest first, so that a newer object cannot take over a port and hostname.
-    for each in sorted([*gateways.our_gateways(objects), *ingresses.our_ingresses(objects)], key=age):
-        with _apart(each):
-            if "gatewayClassName" in each["spec"]:
-                name = name_of(each)
-                fronts[name] = common if own is None else own.front(each)
-                reviews[name] = gateways.review_gateway(each, objects, settings)
-                sections[name] = gateways.sections(each, reviews[name], objects, fronts[name], ports, keep)
+    for item in sorted(
+        [*gateways.list_managed_gateways(objects), *ingresses.list_managed_ingresses(objects)], key=creation_order_key
+    ):
+        with _skip_on_error(item):
+            if "gatewayClassName" in item["spec"]:
+                name = get_namespaced_name(item)
+                frontends[name] = shared_frontend if provisioner is None else provisioner.provision(item)
+                reviews[name] = gateways.review_gateway(item, objects, settings)
+                gateway_listeners[name] = gateways.translate_listeners(
+                    item, reviews[name], objects, frontends[name], ports, store_certificate
+                )
             else:
-                shared.add(each)
-    routes: list[tuple[HttpRoute | None, NewStatus]] = []
-    for each in objects.all(Kind.HTTP_ROUTE):
-        with _apart(each):
-            routes.append(httproutes.translate(each, sections, objects, backends, now))
+                ingress_translator.add(item)
+    routes: list[tuple[HttpRoute | None, StatusUpdate]] = []
+    for item in objects.list_objects(Kind.HTTP_ROUTE):
+        with _skip_on_error(item):
+            routes.append(httproutes.translate_route(item, gateway_listeners, objects, backends, now))
 
-    statuses: list[NewStatus] = []
-    for each in gateways.our_classes(objects):
-        with _apart(each):
-            statuses.append(gateways.class_status(each, objects, now))
-    for each in gateways.our_gateways(objects):
-        name = name_of(each)
-        if name in sections:
-            statuses.append(gateways.gateway_status(each, reviews[name], sections[name], fronts[name], now))
-    statuses += [*(status for _, status in routes), *shared.statuses]
+    statuses: list[StatusUpdate] = []
+    for item in gateways.list_managed_classes(objects):
+        with _skip_on_error(item):
+            statuses.append(gateways.build_class_status(item, objects, now))
+    for item in gateways.list_managed_gateways(objects):
+        name = get_namespaced_name(item)
+        if name in gateway_listeners:
+            statuses.append(
+                gateways.build_gateway_status(item, reviews[name], gateway_listeners[name], frontends[name], now)
+            )
+    statuses += [*(status for _, status in routes), *ingress_translator.statuses]
 
-    served = (section.served for each in sections.values() for section in each)
-    return Translated(
-        [*(each for each in served if each is not None), *shared.listeners.values()],
-        [*(route for route, _ in routes if route is not None), *shared.routes, *shared.default_routes],
-        [each for each in statuses if each.is_new],
-        shared.warned,
-        () if own is None else own.changed,
-        () if own is None else own.needless,
+    listener_configs = (listener.config for item in gateway_listeners.values() for listener in item)
+    return Translation(
+        [*(item for item in listener_configs if item is not None), *ingress_translator.listeners.values()],
+        [
+            *(route for route, _ in routes if route is not None),
+            *ingress_translator.routes,
+            *ingress_translator.default_routes,
+        ],
+        [item for item in statuses if item.has_changes],
+        ingress_translator.warnings,
+        () if provisioner is None else provisioner.services_to_apply,
+        () if provisioner is None else provisioner.orphaned_services,
         ports.hosts,
     )
 
 
 @contextmanager
-def _apart(each: Object) -> Iterator[None]:
+def _skip_on_error(obj: KubeObject) -> Iterator[None]:
     """Logs and skips an unreadable object, so that the others are still served. Other Gateway API releases may allow
     forms that this code does not know.
     """
     try:
         yield
     except Exception:
-        logger.exception("%s is left out, because it cannot be read", "/".join(name_of(each)))
+        logger.exception("%s is left out, because it cannot be read", "/".join(get_namespaced_name(obj)))

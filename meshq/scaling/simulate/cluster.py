@@ -14,13 +14,13 @@ from typing import Any
 
 from meshq.scaling.simulate.traces import Trace
 
-LEAD_SPREAD = 0.35
+STARTUP_TIME_SIGMA = 0.35
 """The standard deviation of the logarithm of start-up leads, which are lognormal."""
-LEADS_KEPT = 50
-DRAINED_REPORTS = 2
+MAX_STARTUP_SAMPLES = 50
+REQUIRED_IDLE_REPORTS = 2
 """Idle reports that a draining replica must send (meshq.scaling.direct): the first may predate the drain command."""
 
-STARTING, READY, DRAINING, GONE = range(4)
+STARTING, READY, DRAINING, TERMINATED = range(4)
 
 Message = tuple[float, ...]
 """Arrival time and service time, in seconds."""
@@ -28,30 +28,30 @@ Message = tuple[float, ...]
 
 @dataclass(slots=True, eq=False)
 class SimulatedPod:
-    ordered_at: float
+    created_at: float
     ready_at: float = math.inf
     in_flight: int = 0
-    reported: int = 0
+    reported_in_flight: int = 0
     """`in_flight` at its last report."""
-    drained_reports: int = 0
+    idle_reports: int = 0
     state: int = STARTING
 
 
 class SimulatedCluster:
     def __init__(self, trace: Trace, seed: int) -> None:
         self._trace = trace
-        self._next = 0
-        self._leads = Random(f"leads:{trace.name}:{seed}")
+        self._next_arrival = 0
+        self._startup_random = Random(f"leads:{trace.name}:{seed}")
         self._events: list[tuple[float, int, Callable[..., None], Any, Any, float]] = []
         """A heap of (time, sequence number, method, replica, message, time of scheduling)."""
-        self._number = 0
-        self._free: deque[SimulatedPod] = deque()
+        self._sequence = 0
+        self._free_slots: deque[SimulatedPod] = deque()
         """One entry per free slot. Entries of replicas that are no longer ready are skipped."""
-        self._ending: list[SimulatedPod] = []
+        self._terminating: list[SimulatedPod] = []
         self.queue: deque[Message] = deque()
         self.pods: list[SimulatedPod] = []
         """The starting and ready replicas, oldest first."""
-        self.ordered = trace.replicas
+        self.desired = trace.replicas
         self.ready = 0
         self.in_flight = 0
         self.done = 0
@@ -61,125 +61,125 @@ class SimulatedCluster:
         """The total lifetime of the replicas that have ended."""
         self.waits: list[float] = []
         """Seconds that each message waited before its work began."""
-        self.leads: deque[float] = deque(maxlen=LEADS_KEPT)
+        self.startup_times: deque[float] = deque(maxlen=MAX_STARTUP_SAMPLES)
         for _ in range(trace.replicas):
             pod = SimulatedPod(0.0)
             self.pods.append(pod)
-            self._open(pod, 0.0)
+            self._mark_ready(pod, 0.0)
 
     def run_until(self, end: float) -> None:
         """Processes all events up to and including `end`."""
         arrivals, events = self._trace.arrivals, self._events
-        count, index = len(arrivals), self._next
+        count, index = len(arrivals), self._next_arrival
         while True:
-            comes = arrivals[index][0] if index < count else math.inf
-            if not events or comes <= events[0][0]:
-                if comes > end:
+            arrival_at = arrivals[index][0] if index < count else math.inf
+            if not events or arrival_at <= events[0][0]:
+                if arrival_at > end:
                     break
                 self.queue.append(arrivals[index])
                 index += 1
-                self._hand_out(comes)
+                self._dispatch(arrival_at)
             elif events[0][0] > end:
                 break
             else:
-                now, _, happens, pod, message, planned = heappop(events)
-                happens(pod, message, planned, now)
-        self._next = index
+                now, _, handler, pod, message, scheduled_at = heappop(events)
+                handler(pod, message, scheduled_at, now)
+        self._next_arrival = index
 
-    def _hand_out(self, now: float) -> None:
-        while self.queue and self._free:
-            pod = self._free.popleft()
+    def _dispatch(self, now: float) -> None:
+        while self.queue and self._free_slots:
+            pod = self._free_slots.popleft()
             if pod.state == READY:
-                self._begin(pod, self.queue.popleft(), now)
+                self._start_message(pod, self.queue.popleft(), now)
 
-    def _begin(self, pod: SimulatedPod, message: Message, now: float) -> None:
+    def _start_message(self, pod: SimulatedPod, message: Message, now: float) -> None:
         pod.in_flight += 1
         self.in_flight += 1
-        self._plan(now + self._takes(message, now), self._finish, pod, message, now)
+        self._schedule(now + self._get_service_seconds(message, now), self._finish_message, pod, message, now)
 
-    def _takes(self, message: Message, now: float) -> float:
+    def _get_service_seconds(self, message: Message, now: float) -> float:
         """The message's service time in seconds if it starts at `now`."""
         return message[1]
 
-    def _plan(
+    def _schedule(
         self, at: float, method: Callable[..., None], pod: SimulatedPod | None, message: Message | None, now: float
     ) -> None:
-        self._number += 1
-        heappush(self._events, (at, self._number, method, pod, message, now))
+        self._sequence += 1
+        heappush(self._events, (at, self._sequence, method, pod, message, now))
 
-    def _finish(self, pod: SimulatedPod, message: Message, began: float, now: float) -> None:
-        took = now - began
+    def _finish_message(self, pod: SimulatedPod, message: Message, started_at: float, now: float) -> None:
+        duration = now - started_at
         pod.in_flight -= 1
         self.in_flight -= 1
         self.done += 1
-        self.busy += took
-        self.busy_squares += took * took
-        self.waits.append(began - message[0])
+        self.busy += duration
+        self.busy_squares += duration * duration
+        self.waits.append(started_at - message[0])
         if pod.state == READY:
             if self.queue:
-                self._begin(pod, self.queue.popleft(), now)
+                self._start_message(pod, self.queue.popleft(), now)
             else:
-                self._free.append(pod)
+                self._free_slots.append(pod)
 
-    def scale(self, wanted: int, now: float) -> None:
-        self.ordered = wanted
-        self._order(wanted - len(self.pods), now)
-        for pod in sorted(self.pods, key=self._rank)[: max(0, len(self.pods) - wanted)]:
-            self._end(pod, now)
+    def scale(self, desired: int, now: float) -> None:
+        self.desired = desired
+        self._create_pods(desired - len(self.pods), now)
+        for pod in sorted(self.pods, key=self._deletion_rank)[: max(0, len(self.pods) - desired)]:
+            self._terminate(pod, now)
 
-    def _order(self, count: int, now: float) -> None:
+    def _create_pods(self, count: int, now: float) -> None:
         for _ in range(count):
             pod = SimulatedPod(now)
             self.pods.append(pod)
-            lead = self._leads.lognormvariate(math.log(self._trace.startup), LEAD_SPREAD)
-            self._plan(now + lead, self._start, pod, None, now)
+            startup_seconds = self._startup_random.lognormvariate(math.log(self._trace.startup), STARTUP_TIME_SIGMA)
+            self._schedule(now + startup_seconds, self._on_pod_started, pod, None, now)
 
-    def _rank(self, pod: SimulatedPod) -> tuple[float, ...]:
+    def _deletion_rank(self, pod: SimulatedPod) -> tuple[float, ...]:
         """Replicas that are not ready go first, then those that were the least busy, then the newest."""
-        return pod.state == READY, pod.reported, -pod.ready_at, -pod.ordered_at
+        return pod.state == READY, pod.reported_in_flight, -pod.ready_at, -pod.created_at
 
-    def _start(self, pod: SimulatedPod, _: None, ordered_at: float, now: float) -> None:
+    def _on_pod_started(self, pod: SimulatedPod, _: None, created_at: float, now: float) -> None:
         if pod.state == STARTING:
-            self.leads.append(now - ordered_at)
-            self._open(pod, now)
+            self.startup_times.append(now - created_at)
+            self._mark_ready(pod, now)
 
-    def _open(self, pod: SimulatedPod, now: float) -> None:
+    def _mark_ready(self, pod: SimulatedPod, now: float) -> None:
         pod.state = READY
         pod.ready_at = now
         self.ready += 1
-        self._free.extend([pod] * self._trace.slots)
-        self._hand_out(now)
+        self._free_slots.extend([pod] * self._trace.slots)
+        self._dispatch(now)
 
-    def _end(self, pod: SimulatedPod, now: float) -> None:
+    def _terminate(self, pod: SimulatedPod, now: float) -> None:
         """A replica that is still starting has nothing to drain."""
         self.pods.remove(pod)
-        self._ending.append(pod)
+        self._terminating.append(pod)
         if pod.state == READY:
             self.ready -= 1
             pod.state = DRAINING
         else:
-            self._gone(pod, now)
+            self._remove_pod(pod, now)
 
-    def _gone(self, pod: SimulatedPod, now: float) -> None:
-        pod.state = GONE
-        self._ending.remove(pod)
-        self.pod_seconds += now - pod.ordered_at
+    def _remove_pod(self, pod: SimulatedPod, now: float) -> None:
+        pod.state = TERMINATED
+        self._terminating.remove(pod)
+        self.pod_seconds += now - pod.created_at
 
     def report(self, now: float) -> None:
-        """Records each replica's load, and ends draining replicas after DRAINED_REPORTS idle reports."""
+        """Records each replica's load, and ends draining replicas after REQUIRED_IDLE_REPORTS idle reports."""
         for pod in self.pods:
-            pod.reported = pod.in_flight
-        for pod in [each for each in self._ending if not each.in_flight]:
-            pod.drained_reports += 1
-            if pod.drained_reports == DRAINED_REPORTS:
-                self._gone(pod, now)
+            pod.reported_in_flight = pod.in_flight
+        for pod in [candidate for candidate in self._terminating if not candidate.in_flight]:
+            pod.idle_reports += 1
+            if pod.idle_reports == REQUIRED_IDLE_REPORTS:
+                self._remove_pod(pod, now)
 
     def close(self, now: float) -> None:
         """Ends the trace. Messages that are still waiting count as if their work began now."""
-        self.pod_seconds += sum(now - pod.ordered_at for pod in (*self.pods, *self._ending))
+        self.pod_seconds += sum(now - pod.created_at for pod in (*self.pods, *self._terminating))
         self.waits += [now - message[0] for message in self.queue]
         self.waits += [
-            began - message[0]
-            for _, _, method, pod, message, began in self._events
-            if method == self._finish and pod.state != GONE
+            started_at - message[0]
+            for _, _, method, pod, message, started_at in self._events
+            if method == self._finish_message and pod.state != TERMINATED
         ]

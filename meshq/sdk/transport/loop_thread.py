@@ -18,19 +18,19 @@ from types import SimpleNamespace
 from typing import Any, TypeVar
 from weakref import WeakSet, finalize
 
-from meshq.sdk.errors import closed
+from meshq.sdk.errors import mesh_closed_error
 
 T = TypeVar("T")
 
-FOR_THREAD = "for thread "
+THREAD_TASK_PREFIX = "for thread "
 """Followed by a thread's id, the name of a task that this thread waits for."""
-EVER = 10.0**6
+FOREVER_SECONDS = 10.0**6
 """Seconds, in place of no timeout: gevent takes an endless wait for a deadlock if no other greenlet is left."""
-UNWIND = 5.0
+CANCEL_TIMEOUT_SECONDS = 5.0
 """Seconds that an interrupted call has to clean up."""
 
 
-def running_loop() -> AbstractEventLoop | None:
+def get_running_loop_or_none() -> AbstractEventLoop | None:
     try:
         return asyncio.get_running_loop()
     except RuntimeError:
@@ -41,20 +41,20 @@ class LoopThread:
     """An event loop in a daemon thread that starts on first use; or the given `loop`, which is already running."""
 
     def __init__(self, loop: AbstractEventLoop | None = None) -> None:
-        self._begin(loop)
-        _all.add(self)
+        self._reset(loop)
+        _loop_threads.add(self)
 
-    def _begin(self, loop: AbstractEventLoop | None) -> None:
+    def _reset(self, loop: AbstractEventLoop | None) -> None:
         self._lock = threading.Lock()
         """Held to submit work and to take the loop away, so that nothing is submitted to a stopped loop."""
         self._loop = loop
-        self._ended: threading.Event | None = None
+        self._thread_exited: threading.Event | None = None
 
     @property
-    def running(self) -> bool:
-        return self._ended is not None
+    def is_running(self) -> bool:
+        return self._thread_exited is not None
 
-    def run(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    def run(self, coroutine_factory: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run the coroutine and return its result. It gets the caller's context variables, so a call from inside a
         handler inherits from the handler's message.
 
@@ -62,61 +62,61 @@ class LoopThread:
             RuntimeError: called on the loop itself, which would deadlock.
             MeshError: `unavailable`: the loop was stopped meanwhile, or the process is exiting.
         """
-        if self._loop is not None and running_loop() is self._loop:
+        if self._loop is not None and get_running_loop_or_none() is self._loop:
             raise RuntimeError("this blocks, and was called on its own event loop: use a Mesh there, and await")
-        if _process.ends:
-            raise closed()
-        context, name = copy_context(), f"{FOR_THREAD}{threading.get_ident()}"
-        ended = threading.Event()
+        if _process.is_exiting:
+            raise mesh_closed_error()
+        context, name = copy_context(), f"{THREAD_TASK_PREFIX}{threading.get_ident()}"
+        finished = threading.Event()
 
-        async def within() -> T:
+        async def run_in_context() -> T:
             try:
-                return await asyncio.get_running_loop().create_task(make(), name=name, context=context)
+                return await asyncio.get_running_loop().create_task(coroutine_factory(), name=name, context=context)
             finally:
-                ended.set()
+                finished.set()
 
         with self._lock:
-            future = asyncio.run_coroutine_threadsafe(within(), self._started())
+            future = asyncio.run_coroutine_threadsafe(run_in_context(), self._ensure_loop())
         try:
-            return future.result(EVER)
+            return future.result(FOREVER_SECONDS)
         except CancelledError:
-            raise closed() from None
+            raise mesh_closed_error() from None
         except BaseException:
             if not future.done():  # Ctrl-C: the caller has stopped waiting
                 future.cancel()
-                ended.wait(UNWIND)
+                finished.wait(CANCEL_TIMEOUT_SECONDS)
             raise
 
     def stop(self) -> None:
         """Calls that are still waiting get MeshError `unavailable`."""
         with self._lock:
-            if self._ended is None:
+            if self._thread_exited is None:
                 return
-            loop, ended, self._loop, self._ended = self._loop, self._ended, None, None
+            loop, thread_exited, self._loop, self._thread_exited = self._loop, self._thread_exited, None, None
         assert loop is not None
-        self._forgotten.detach()
-        _end(loop)
-        ended.wait(EVER)
+        self._finalizer.detach()
+        _stop_loop(loop)
+        thread_exited.wait(FOREVER_SECONDS)
 
-    def _started(self) -> AbstractEventLoop:
+    def _ensure_loop(self) -> AbstractEventLoop:
         if self._loop is None:
-            self._ended = threading.Event()
+            self._thread_exited = threading.Event()
             # The loop would keep the caller's context, which may hold this object and keep it from being collected.
-            self._loop = Context().run(_in_a_thread, self._ended)
-            self._forgotten = finalize(self, _end, self._loop)  # for apps that never close their SyncMesh
-            self._forgotten.atexit = False
+            self._loop = Context().run(_start_loop_thread, self._thread_exited)
+            self._finalizer = finalize(self, _stop_loop, self._loop)  # for apps that never close their SyncMesh
+            self._finalizer.atexit = False
         return self._loop
 
-    def begin_anew(self) -> None:
+    def reset_after_fork(self) -> None:
         """In a forked process: abandon the parent's loop and its tasks. A finalised task would run its cleanup code."""
         if self._loop is not None:
-            keep_inherited(self._loop, asyncio.all_tasks(self._loop))
-        if self._ended is not None:
-            self._forgotten.detach()
-        self._begin(None)
+            retain_inherited(self._loop, asyncio.all_tasks(self._loop))
+        if self._thread_exited is not None:
+            self._finalizer.detach()
+        self._reset(None)
 
 
-def _in_a_thread(ended: threading.Event) -> AbstractEventLoop:
+def _start_loop_thread(thread_exited: threading.Event) -> AbstractEventLoop:
     """A new event loop, running in a daemon thread, which closes it and sets `ended`."""
 
     def run() -> None:
@@ -124,7 +124,7 @@ def _in_a_thread(ended: threading.Event) -> AbstractEventLoop:
             loop.run_forever()
             loop.close()
         finally:
-            ended.set()
+            thread_exited.set()
 
     gevent = sys.modules.get("gevent.monkey")
     if gevent is None or not gevent.is_module_patched("threading"):
@@ -136,46 +136,46 @@ def _in_a_thread(ended: threading.Event) -> AbstractEventLoop:
     return loop
 
 
-CANCEL_AGAIN = 1.0
+CANCEL_INTERVAL_SECONDS = 1.0
 """Seconds before a cancelled task that is still running is cancelled again."""
 
 
-async def end_tasks(*tasks: "asyncio.Task[Any]") -> None:
+async def cancel_and_wait(*tasks: "asyncio.Task[Any]") -> None:
     """Cancel the tasks until they have ended."""
-    ended = asyncio.gather(*tasks, return_exceptions=True)
-    while not ended.done():
+    all_done = asyncio.gather(*tasks, return_exceptions=True)
+    while not all_done.done():
         for task in tasks:
             task.cancel()
-        await asyncio.wait((ended,), timeout=CANCEL_AGAIN)
+        await asyncio.wait((all_done,), timeout=CANCEL_INTERVAL_SECONDS)
 
 
-def _end(loop: AbstractEventLoop) -> None:
+def _stop_loop(loop: AbstractEventLoop) -> None:
     """Stop a LoopThread's loop, after ending its tasks and closing its connections."""
 
     async def stop() -> None:
-        await end_tasks(*(asyncio.all_tasks() - {asyncio.current_task()}))
+        await cancel_and_wait(*(asyncio.all_tasks() - {asyncio.current_task()}))
         await loop.shutdown_asyncgens()
         loop.stop()
 
     asyncio.run_coroutine_threadsafe(stop(), loop)
 
 
-_process = SimpleNamespace(ends=False)
-atexit.register(setattr, _process, "ends", True)
-_all: WeakSet[LoopThread] = WeakSet()
+_process = SimpleNamespace(is_exiting=False)
+atexit.register(setattr, _process, "is_exiting", True)
+_loop_threads: WeakSet[LoopThread] = WeakSet()
 
 
-def _begin_anew() -> None:
+def _reset_after_fork() -> None:
     """Runs right after a fork, while no other thread can race with it."""
-    for each in _all:
-        each.begin_anew()
+    for loop_thread in _loop_threads:
+        loop_thread.reset_after_fork()
 
 
-os.register_at_fork(after_in_child=_begin_anew)
-_kept: list[object] = []
+os.register_at_fork(after_in_child=_reset_after_fork)
+_inherited_objects: list[object] = []
 """Never finalised: their destructors would remove descriptors from an epoll that is shared with the parent."""
 
 
-def keep_inherited(*things: object) -> None:
+def retain_inherited(*objects: object) -> None:
     """Keep objects that were inherited from the parent process from being finalised."""
-    _kept.append(things)
+    _inherited_objects.append(objects)

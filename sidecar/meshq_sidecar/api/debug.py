@@ -10,48 +10,58 @@ from functools import partial
 from typing import Any
 from urllib.parse import parse_qsl
 
-from meshq.core.diagnostics.journal import Journal, Sent, Tried, When, in_mesh_time
-from meshq.core.diagnostics.tap import SECONDS, Tap, is_permitted, read_wanted, shown
+from meshq.core.diagnostics.journal import AttemptEntry, Journal, MeshTimeConverter, SendEntry, make_mesh_time_converter
+from meshq.core.diagnostics.tap import IDLE_TIMEOUT_SECONDS, Tap, is_permitted, parse_tap_filter, tapped_message_as_json
 from meshq.core.errors import Code, Problem
-from meshq.core.http import Failed, HttpRequest, HttpResponse, as_json, header
-from meshq.core.protocol.message import Request, is_id
-from meshq.interfaces import BEGINNING, Announced, Clock, Exchange, Registry, RegistryAway, StoreAway
-from meshq.messaging.request_reply import WaitedCalls
-from meshq.tasks import Tasks
-from meshq_sidecar.api.requests import Requests
-from meshq_sidecar.inbound.durable import DurableMessages
-from meshq_sidecar.inbound.job import Identity
-from meshq_sidecar.inbound.request_reply import IncomingCalls
+from meshq.core.http import HttpRequest, HttpResponse, RequestFailure, get_header, json_response
+from meshq.core.protocol.message import Request, is_valid_id
+from meshq.interfaces import (
+    BROADCAST_START,
+    BroadcastChannel,
+    Clock,
+    HttpExchange,
+    Registry,
+    RegistryUnavailableError,
+    StoreUnavailableError,
+)
+from meshq.messaging.request_reply import RequestReplyClient
+from meshq.tasks import BackgroundTasks
+from meshq_sidecar.api.requests import RequestsApi
+from meshq_sidecar.inbound.durable import DurablePipeline
+from meshq_sidecar.inbound.job import InstanceIdentity
+from meshq_sidecar.inbound.request_reply import RequestReplyPipeline
 
 logger = logging.getLogger(__name__)
 
-AT_ONCE = 8
+MAX_CONCURRENT_REQUESTS = 8
 
 
-class Questions:
-    """Limits the concurrent requests of one kind. `what` names their tasks in the log."""
+class DebugRequestLimiter:
+    """Limits the concurrent requests of one kind. `task_name` names their tasks in the log."""
 
-    def __init__(self, tasks: Tasks, what: str) -> None:
+    def __init__(self, tasks: BackgroundTasks, task_name: str) -> None:
         self._tasks = tasks
-        self._what = what
-        self._begun = 0
+        self._task_name = task_name
+        self._in_flight = 0
 
-    def take(self, exchange: Exchange, answer: Callable[[], Awaitable[HttpResponse]]) -> None:
-        if self._begun == AT_ONCE:
-            exchange.respond(Problem(Code.UNAVAILABLE, f"{AT_ONCE} such requests are being answered").as_response())
+    def submit(self, exchange: HttpExchange, build_response: Callable[[], Awaitable[HttpResponse]]) -> None:
+        if self._in_flight == MAX_CONCURRENT_REQUESTS:
+            exchange.respond(
+                Problem(Code.UNAVAILABLE, f"{MAX_CONCURRENT_REQUESTS} such requests are being answered").as_response()
+            )
         else:
-            self._begun += 1
-            self._tasks.start(self._respond(exchange, answer), self._what)
+            self._in_flight += 1
+            self._tasks.start(self._respond(exchange, build_response), self._task_name)
 
-    async def _respond(self, exchange: Exchange, answer: Callable[[], Awaitable[HttpResponse]]) -> None:
+    async def _respond(self, exchange: HttpExchange, build_response: Callable[[], Awaitable[HttpResponse]]) -> None:
         try:
-            exchange.respond(await answer())
+            exchange.respond(await build_response())
         finally:
-            self._begun -= 1
+            self._in_flight -= 1
 
 
-TRACE = b"/trace/"
-OF_DURABLE_CALLS = 48
+TRACE_PATH = b"/trace/"
+DURABLE_CALL_ID_LENGTH = 48
 """Characters in the id of a durable call. The store knows no other messages."""
 
 
@@ -61,131 +71,151 @@ class TraceApi:
 
     clock: Clock
     journal: Journal
-    waited: WaitedCalls
-    handling: tuple[IncomingCalls, DurableMessages]
-    requests: Requests
-    questions: Questions
+    request_reply: RequestReplyClient
+    pipelines: tuple[RequestReplyPipeline, DurablePipeline]
+    requests: RequestsApi
+    limiter: DebugRequestLimiter
 
-    def handle(self, exchange: Exchange) -> None:
+    def handle(self, exchange: HttpExchange) -> None:
         """Answer a request whose path begins with TRACE."""
-        ident = exchange.request.target.partition(b"?")[0][len(TRACE) :].decode("latin-1")
-        if is_id(ident):
-            self.questions.take(exchange, partial(self._answer, ident))
+        message_id = exchange.request.target.partition(b"?")[0][len(TRACE_PATH) :].decode("latin-1")
+        if is_valid_id(message_id):
+            self.limiter.submit(exchange, partial(self._build_response, message_id))
         else:
             exchange.respond(Problem(Code.BAD_REQUEST, "give the id of a message: /trace/<id>").as_response())
 
-    async def _answer(self, ident: str) -> HttpResponse:
+    async def _build_response(self, message_id: str) -> HttpResponse:
         steps: list[dict[str, Any]] = []
-        when = in_mesh_time(self.clock.monotonic(), self.clock.mesh_ms())
-        for some in self.journal.look(ident, when):
-            steps += some
+        to_mesh_time = make_mesh_time_converter(self.clock.monotonic(), self.clock.mesh_ms())
+        for batch in self.journal.scan_steps(message_id, to_mesh_time):
+            steps += batch
             await asyncio.sleep(0)  # lets messages be handled in between
-        steps += self._now(ident, when)
-        if len(ident) == OF_DURABLE_CALLS:
-            steps += await self._recorded(ident)
-        return as_json(steps)
+        steps += self._get_current_steps(message_id, to_mesh_time)
+        if len(message_id) == DURABLE_CALL_ID_LENGTH:
+            steps += await self._get_stored_steps(message_id)
+        return json_response(steps)
 
-    def _now(self, ident: str, when: When) -> Iterator[dict[str, Any]]:
+    def _get_current_steps(self, message_id: str, to_mesh_time: MeshTimeConverter) -> Iterator[dict[str, Any]]:
         """The message's present step in this sidecar, if the message is here."""
-        for waiting in self.waited.find(ident):
-            yield {"id": waiting.id, "step": "waited-for", "at": when(waiting.since), "topic": waiting.route.topic}
-        for handling in self.handling:
-            for job, started in handling.find(ident):
+        for pending_call in self.request_reply.find(message_id):
+            yield {
+                "id": pending_call.id,
+                "step": "waited-for",
+                "at": to_mesh_time(pending_call.started_at),
+                "topic": pending_call.route.topic,
+            }
+        for pipeline in self.pipelines:
+            for job, started in pipeline.find(message_id):
                 yield {
                     "id": job.request.id,
                     "step": "at-app" if started else "fetched",
-                    "at": when(job.since if started else job.received),
+                    "at": to_mesh_time(job.started_at if started else job.received_at),
                     "topic": job.source.topic,
                     "attempt": job.request.attempt,
                 }
 
-    async def _recorded(self, ident: str) -> list[dict[str, Any]]:
+    async def _get_stored_steps(self, message_id: str) -> list[dict[str, Any]]:
         """The store's record of a durable call of this service."""
         try:
-            found = await self.requests.outcome(ident)
-        except StoreAway:
+            response = await self.requests.get_outcome(message_id)
+        except StoreUnavailableError:
             return []
-        status = header(found.headers, b"meshq-request-status")
-        return [] if status is None else [{"id": ident, "step": "record", "at": 0, **_said(found, status.decode())}]
+        status = get_header(response.headers, b"meshq-request-status")
+        return (
+            []
+            if status is None
+            else [{"id": message_id, "step": "record", "at": 0, **_summarize_outcome(response, status.decode())}]
+        )
 
 
-def _said(found: HttpResponse, status: str) -> dict[str, Any]:
-    reason = header(found.headers, b"meshq-request-reason")
-    served_by = header(found.headers, b"meshq-served-by")
+def _summarize_outcome(response: HttpResponse, status: str) -> dict[str, Any]:
+    reason = get_header(response.headers, b"meshq-request-reason")
+    served_by = get_header(response.headers, b"meshq-served-by")
     return {
         "status": status,
-        "code": None if status == "pending" else found.status,
+        "code": None if status == "pending" else response.status,
         "reason": None if reason is None else reason.decode("latin-1"),
         "servedBy": None if served_by is None else served_by.decode("latin-1"),
     }
 
 
-TAP = b"/tap"
-MOST_TAPS = 5
-READ_EVERY = 0.5
+TAP_PATH = b"/tap"
+MAX_TAPS = 5
+PERMIT_REFRESH_INTERVAL_SECONDS = 0.5
 """The least seconds between two reads of the permits. Every pod can ask, and must not cause a read each time."""
 
 
 class TapApi:
     """`GET /tap`: the messages of this instance since the last such request, for `meshq tap` (core/diagnostics/tap.py)."""
 
-    def __init__(self, clock: Clock, journal: Journal, registry: Registry, identity: Identity, tasks: Tasks) -> None:
+    def __init__(
+        self, clock: Clock, journal: Journal, registry: Registry, identity: InstanceIdentity, tasks: BackgroundTasks
+    ) -> None:
         self._clock = clock
         self._journal = journal
         self._registry = registry
         self._identity = identity
-        self._questions = Questions(tasks, "answer a tap")
+        self._limiter = DebugRequestLimiter(tasks, "answer a tap")
         self._taps: dict[str, Tap] = {}
         self._permits: Sequence[str] = ()
-        self._read_at = float("-inf")
+        self._permits_read_at = float("-inf")
 
-    def handle(self, exchange: Exchange) -> None:
-        self._questions.take(exchange, partial(self._answer, exchange.request))
+    def handle(self, exchange: HttpExchange) -> None:
+        self._limiter.submit(exchange, partial(self._build_response, exchange.request))
 
-    async def _answer(self, request: HttpRequest) -> HttpResponse:
-        token = (header(request.headers, b"meshq-token") or b"").decode("latin-1")
+    async def _build_response(self, request: HttpRequest) -> HttpResponse:
+        token = (get_header(request.headers, b"meshq-token") or b"").decode("latin-1")
         now = self._clock.monotonic()
-        if not self._permitted(token) and now >= self._read_at + READ_EVERY:
-            self._read_at = now
-            with suppress(RegistryAway):
-                _, self._permits = await self._registry.announced(Announced.PERMITS, BEGINNING, 0)
-        if self._permitted(token):
-            return await self._tapped(request.target)
+        if not self._is_permitted(token) and now >= self._permits_read_at + PERMIT_REFRESH_INTERVAL_SECONDS:
+            self._permits_read_at = now
+            with suppress(RegistryUnavailableError):
+                _, self._permits = await self._registry.read_broadcasts(
+                    BroadcastChannel.TAP_PERMITS, BROADCAST_START, 0
+                )
+        if self._is_permitted(token):
+            return await self._poll_tap(request.target)
         return Problem(Code.DENIED, "only the control API may tap, by a permit").as_response()
 
-    def _permitted(self, token: str) -> bool:
+    def _is_permitted(self, token: str) -> bool:
         return is_permitted(self._permits, self._identity.service, token, self._clock.mesh_ms())
 
-    async def _tapped(self, target: bytes) -> HttpResponse:
+    async def _poll_tap(self, target: bytes) -> HttpResponse:
         query = dict(parse_qsl(target.partition(b"?")[2].decode("latin-1")))
         now, name = self._clock.monotonic(), query.pop("tap", "")
         try:
-            wanted = read_wanted(query)
+            tap_options = parse_tap_filter(query)
         except ValueError as error:
             return Problem(Code.BAD_REQUEST, str(error)).as_response()
-        self._end_forgotten(now)
+        self._expire_idle_taps(now)
         if (tap := self._taps.get(name)) is None:
-            if not is_id(name) or len(self._taps) == MOST_TAPS:
-                return Problem(Code.OVERLOADED, f"{MOST_TAPS} taps are open here").as_response()
-            tap = self._taps[name] = Tap(wanted, self._identity.version, now)
+            if not is_valid_id(name) or len(self._taps) == MAX_TAPS:
+                return Problem(Code.OVERLOADED, f"{MAX_TAPS} taps are open here").as_response()
+            tap = self._taps[name] = Tap(tap_options, self._identity.version, now)
             if len(self._taps) == 1:
-                self._journal.listeners.append(self._see)
-            logger.info("an operator taps the messages of this instance%s", ", with bodies" if wanted.payload else "")
-        seen, left_out = tap.take(now)
-        when, messages = in_mesh_time(now, self._clock.mesh_ms()), []
-        for each in seen:
-            messages.append(shown(each, when))
+                self._journal.listeners.append(self._on_journal_entry)
+            logger.info(
+                "an operator taps the messages of this instance%s",
+                ", with bodies" if tap_options.include_payload else "",
+            )
+        captured, dropped_count = tap.poll(now)
+        to_mesh_time, messages = make_mesh_time_converter(now, self._clock.mesh_ms()), []
+        for entry in captured:
+            messages.append(tapped_message_as_json(entry, to_mesh_time))
             await asyncio.sleep(0)  # lets messages be handled in between: a body takes milliseconds
-        return as_json({"messages": messages, "leftOut": left_out})
+        return json_response({"messages": messages, "leftOut": dropped_count})
 
-    def _see(self, entry: Sent | Tried, request: Request | None, outcome: HttpResponse | Failed | None) -> None:
-        self._end_forgotten(entry.until)
+    def _on_journal_entry(
+        self, entry: SendEntry | AttemptEntry, request: Request | None, outcome: HttpResponse | RequestFailure | None
+    ) -> None:
+        self._expire_idle_taps(entry.ended_at)
         for tap in self._taps.values():
-            tap.see(entry, request, outcome)
+            tap.on_entry(entry, request, outcome)
 
-    def _end_forgotten(self, now: float) -> None:
+    def _expire_idle_taps(self, now: float) -> None:
         """Clients do not close their taps: a tap ends when it is no longer polled."""
-        if any(now > tap.asked_at + SECONDS for tap in self._taps.values()):
-            self._taps = {name: tap for name, tap in self._taps.items() if now <= tap.asked_at + SECONDS}
+        if any(now > tap.last_poll_at + IDLE_TIMEOUT_SECONDS for tap in self._taps.values()):
+            self._taps = {
+                name: tap for name, tap in self._taps.items() if now <= tap.last_poll_at + IDLE_TIMEOUT_SECONDS
+            }
             if not self._taps:
-                self._journal.listeners.remove(self._see)
+                self._journal.listeners.remove(self._on_journal_entry)

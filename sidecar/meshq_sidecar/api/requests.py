@@ -10,194 +10,211 @@ from collections.abc import Awaitable
 from itertools import islice
 from typing import Any
 
-from meshq.core.delivery.results import CANCELLED, as_result
+from meshq.core.delivery.results import CANCELLED, as_result_response
 from meshq.core.errors import Code, Problem
-from meshq.core.http import Carried, HttpResponse, as_json, conflict, method_not_allowed, problem
-from meshq.core.protocol.message import DecodeError, Fault, Response, decode, encode_fault, is_id
-from meshq.core.registry.views import timestamp
-from meshq.interfaces import Exchange, LastTry, RequestRecord, Store, StoreAway
-from meshq.tasks import Tasks
+from meshq.core.http import (
+    HttpResponse,
+    SplitHeaders,
+    conflict_response,
+    json_response,
+    method_not_allowed_response,
+    problem_response,
+)
+from meshq.core.protocol.message import DecodeError, ErrorReply, Response, decode, encode_error_reply, is_valid_id
+from meshq.core.registry.views import format_unix_ms
+from meshq.interfaces import FailedAttempt, HttpExchange, RequestRecord, Store, StoreUnavailableError
+from meshq.tasks import BackgroundTasks
 
 logger = logging.getLogger(__name__)
 
 PATH = b"/v1/requests/"
-MAX_UNTOLD = 100_000
+MAX_UNRECORDED_CALLS = 100_000
 """The most calls that wait to be recorded in the store. Beyond this number the oldest are forgotten."""
-MAX_TOLD = 10_000
+MAX_RECORDED_CALLS = 10_000
 """How many recorded calls the sidecar still remembers, because a store can lose data."""
-KEPT = 14 * 24 * 3600.0
+PENDING_CALL_TTL_SECONDS = 14 * 24 * 3600.0
 """Seconds for which the store remembers a call without a result: longer than the longest delay and all retries."""
-MARK_EVERY = 0.05
-MARK_AGAIN = 1.0
+FLUSH_INTERVAL_SECONDS = 0.05
+FLUSH_RETRY_SECONDS = 1.0
 """Seconds between two groups: normally, and after the store was away."""
-LOOK_AGAIN = 0.1
+LOOKUP_RETRY_SECONDS = 0.1
 """Seconds after which the sidecar asks the store again for an unknown call, which another instance may just have
 accepted."""
-MARKED_AT_ONCE = 1000
-READ_AT_ONCE = 16
+FLUSH_BATCH_SIZE = 1000
+MAX_CONCURRENT_READS = 16
 """The most concurrent reads of outcomes. Each may be megabytes large, and at a gateway outside clients ask for them."""
 
 
-class Requests:
+class RequestsApi:
     """Before a DELETE reaches this class, its sender's right to change the sidecar has been checked."""
 
     def __init__(self, store: Store, service: str) -> None:
         self._store = store
         self._service = service
-        self._untold: OrderedDict[str, str] = OrderedDict()
+        self._unrecorded: OrderedDict[str, str] = OrderedDict()
         """Id of the call -> the called service."""
-        self._told: OrderedDict[str, str] = OrderedDict()
-        self._reading = asyncio.Semaphore(READ_AT_ONCE)
-        self._marking = False
-        self._tasks = Tasks()
+        self._recorded: OrderedDict[str, str] = OrderedDict()
+        self._read_semaphore = asyncio.Semaphore(MAX_CONCURRENT_READS)
+        self._flushing = False
+        self._tasks = BackgroundTasks()
 
     async def close(self) -> None:
         """Tell the store of the calls that it does not know yet."""
-        self._marking = True  # so that no new task begins
+        self._flushing = True  # so that no new task begins
         await self._tasks.close()
-        while self._untold and await self._mark_some():
+        while self._unrecorded and await self._flush_batch():
             pass
 
-    def accepted(self, ident: str, called: str) -> None:
-        self._untold[ident] = called
-        if len(self._untold) > MAX_UNTOLD:
-            self._untold.popitem(last=False)
-        if not self._marking:
-            self._marking = True
-            self._tasks.start(self._mark(), "mark accepted requests")
+    def on_accepted(self, call_id: str, callee: str) -> None:
+        self._unrecorded[call_id] = callee
+        if len(self._unrecorded) > MAX_UNRECORDED_CALLS:
+            self._unrecorded.popitem(last=False)
+        if not self._flushing:
+            self._flushing = True
+            self._tasks.start(self._flush_loop(), "mark accepted requests")
 
-    def called(self, ident: str) -> str:
+    def get_callee(self, call_id: str) -> str:
         """The service that a call went to; "" if this sidecar did not accept the call."""
-        return self._untold.get(ident) or self._told.get(ident, "")
+        return self._unrecorded.get(call_id) or self._recorded.get(call_id, "")
 
-    def handle(self, exchange: Exchange, carried: Carried, target: bytes) -> None:
+    def handle(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
         method = exchange.request.method
-        ident = target.partition(b"?")[0][len(PATH) :].decode("latin-1")
+        call_id = target.partition(b"?")[0][len(PATH) :].decode("latin-1")
         if method not in (b"GET", b"HEAD", b"DELETE"):
-            exchange.respond(method_not_allowed(b"GET, HEAD, DELETE", "send GET for a request, or DELETE to cancel it"))
-        elif not is_id(ident):
-            exchange.respond(_unknown(ident))
+            exchange.respond(
+                method_not_allowed_response(b"GET, HEAD, DELETE", "send GET for a request, or DELETE to cancel it")
+            )
+        elif not is_valid_id(call_id):
+            exchange.respond(_not_found_response(call_id))
         else:
-            answer = self._cancel(ident) if method == b"DELETE" else self.outcome(ident)
-            self._tasks.start(self._respond(exchange, ident, answer), "answer about a request")
+            pending_response = self._cancel(call_id) if method == b"DELETE" else self.get_outcome(call_id)
+            self._tasks.start(self._respond(exchange, call_id, pending_response), "answer about a request")
 
-    async def _respond(self, exchange: Exchange, ident: str, answer: Awaitable[HttpResponse]) -> None:
+    async def _respond(self, exchange: HttpExchange, call_id: str, pending_response: Awaitable[HttpResponse]) -> None:
         try:
-            response = await answer
-        except StoreAway as away:
-            detail = f"the outcomes of requests are stored in the registry's server, which does not answer: {away}"
+            response = await pending_response
+        except StoreUnavailableError as store_error:
+            detail = (
+                f"the outcomes of requests are stored in the registry's server, which does not answer: {store_error}"
+            )
             response = Problem(Code.UNAVAILABLE, detail).as_response()
         except DecodeError as error:
             response = Problem(Code.BAD_GATEWAY, f"the stored result cannot be decoded: {error}").as_response()
-        response.headers.append((b"Meshq-Message-Id", ident.encode()))
+        response.headers.append((b"Meshq-Message-Id", call_id.encode()))
         exchange.respond(response)
 
-    async def _look(self, ident: str) -> RequestRecord | None:
-        record = await self._read(ident)
-        if record is None and not self.called(ident):
-            await asyncio.sleep(LOOK_AGAIN)
-            record = await self._read(ident)
+    async def _lookup(self, call_id: str) -> RequestRecord | None:
+        record = await self._read_record(call_id)
+        if record is None and not self.get_callee(call_id):
+            await asyncio.sleep(LOOKUP_RETRY_SECONDS)
+            record = await self._read_record(call_id)
         return record
 
-    async def _read(self, ident: str) -> RequestRecord | None:
-        async with self._reading:
-            return await self._store.request(self._service, ident)
+    async def _read_record(self, call_id: str) -> RequestRecord | None:
+        async with self._read_semaphore:
+            return await self._store.get_request(self._service, call_id)
 
-    async def outcome(self, ident: str) -> HttpResponse:
-        """The answer to a GET. Raises StoreAway."""
+    async def get_outcome(self, call_id: str) -> HttpResponse:
+        """The answer to a GET. Raises StoreUnavailableError."""
         try:
-            record = await self._look(ident)
+            record = await self._lookup(call_id)
             # An operator may have replayed a failed call.
-            goes_on = record is not None and (not _over(record) or _failed(record))
-            tried = await self._store.last_try(record.called, ident) if record is not None and goes_on else None
-        except StoreAway:
-            if self.called(ident):
-                return _pending(ident)
+            may_be_retrying = record is not None and (not _is_finished(record) or _is_dead_lettered(record))
+            failed_attempt = (
+                await self._store.get_failed_attempt(record.callee, call_id)
+                if record is not None and may_be_retrying
+                else None
+            )
+        except StoreUnavailableError:
+            if self.get_callee(call_id):
+                return _pending_response(call_id)
             raise
         if record is None:
-            return _pending(ident) if self.called(ident) else _unknown(ident)
-        if tried is not None or not _over(record):
-            return _pending(ident, tried)
-        self._told.pop(ident, None)
+            return _pending_response(call_id) if self.get_callee(call_id) else _not_found_response(call_id)
+        if failed_attempt is not None or not _is_finished(record):
+            return _pending_response(call_id, failed_attempt)
+        self._recorded.pop(call_id, None)
         if record.expired:
-            return problem(410, "Gone", "its result was kept for an hour and is deleted", Code.ANSWER_NOT_KEPT)
+            return problem_response(410, "Gone", "its result was kept for an hour and is deleted", Code.ANSWER_NOT_KEPT)
         if record.status is not None:
-            return _not_kept(record.status)
+            return _not_stored_response(record.status)
         assert record.result is not None
-        return _answer(record.result)
+        return _result_response(record.result)
 
-    async def _cancel(self, ident: str) -> HttpResponse:
-        record = await self._look(ident)
-        called = self.called(ident) if record is None else record.called
-        if not called:
-            return _unknown(ident)
-        if record is not None and _over(record):
-            if record.result is not None and _stored(record.result).failed == CANCELLED:
+    async def _cancel(self, call_id: str) -> HttpResponse:
+        record = await self._lookup(call_id)
+        callee = self.get_callee(call_id) if record is None else record.callee
+        if not callee:
+            return _not_found_response(call_id)
+        if record is not None and _is_finished(record):
+            if record.result is not None and _decode_result(record.result).failure_reason == CANCELLED:
                 return HttpResponse(204, [])
-            return conflict("the request is finished and cannot be cancelled")
-        if not await self._store.cancel(called, ident):
-            return conflict(f"{called} has started the request, which can no longer be cancelled")
+            return conflict_response("the request is finished and cannot be cancelled")
+        if not await self._store.cancel(callee, call_id):
+            return conflict_response(f"{callee} has started the request, which can no longer be cancelled")
         # A cancellation is stored as a result, so that later requests see it.
-        fault = Fault(ident, Code.UNAVAILABLE, "it was cancelled before it started", False, failed=CANCELLED)
-        await self._store.completed(self._service, ident, called, encode_fault(fault), 410)
+        error_reply = ErrorReply(
+            call_id, Code.UNAVAILABLE, "it was cancelled before it started", False, failure_reason=CANCELLED
+        )
+        await self._store.put_result(self._service, call_id, callee, encode_error_reply(error_reply), 410)
         return HttpResponse(204, [])
 
-    async def _mark(self) -> None:
+    async def _flush_loop(self) -> None:
         try:
-            while self._untold:
-                told = await self._mark_some()
-                await asyncio.sleep(MARK_EVERY if told else MARK_AGAIN)
+            while self._unrecorded:
+                succeeded = await self._flush_batch()
+                await asyncio.sleep(FLUSH_INTERVAL_SECONDS if succeeded else FLUSH_RETRY_SECONDS)
         finally:
-            self._marking = False
+            self._flushing = False
 
-    async def _mark_some(self) -> bool:
+    async def _flush_batch(self) -> bool:
         """Returns False if the store is away."""
-        some = dict(islice(self._untold.items(), MARKED_AT_ONCE))
+        batch = dict(islice(self._unrecorded.items(), FLUSH_BATCH_SIZE))
         by_service: defaultdict[str, list[str]] = defaultdict(list)
-        for ident, called in some.items():
-            by_service[called].append(ident)
+        for call_id, callee in batch.items():
+            by_service[callee].append(call_id)
         try:
-            for called, idents in by_service.items():
-                await self._store.accepted(self._service, called, idents, KEPT)
-        except StoreAway as away:
-            logger.debug("the store was not told of accepted requests: %s", away)
+            for callee, call_ids in by_service.items():
+                await self._store.record_accepted(self._service, callee, call_ids, PENDING_CALL_TTL_SECONDS)
+        except StoreUnavailableError as store_error:
+            logger.debug("the store was not told of accepted requests: %s", store_error)
             return False
-        for ident, called in some.items():
-            self._untold.pop(ident, None)
-            self._told[ident] = called
-        while len(self._told) > MAX_TOLD:
-            self._told.popitem(last=False)
+        for call_id, callee in batch.items():
+            self._unrecorded.pop(call_id, None)
+            self._recorded[call_id] = callee
+        while len(self._recorded) > MAX_RECORDED_CALLS:
+            self._recorded.popitem(last=False)
         return True
 
 
-def _over(record: RequestRecord) -> bool:
+def _is_finished(record: RequestRecord) -> bool:
     return record.expired or record.result is not None or record.status is not None
 
 
-def _failed(record: RequestRecord) -> bool:
+def _is_dead_lettered(record: RequestRecord) -> bool:
     """Whether its message became a dead letter."""
     if record.result is not None:
-        return _stored(record.result).failed not in ("", CANCELLED)
+        return _decode_result(record.result).failure_reason not in ("", CANCELLED)
     return record.status is not None and record.status >= 400
 
 
-def _stored(result: bytes) -> Response | Fault:
+def _decode_result(result: bytes) -> Response | ErrorReply:
     (message,) = decode(result)
-    assert isinstance(message, Response | Fault)
+    assert isinstance(message, Response | ErrorReply)
     return message
 
 
-def _answer(result: bytes) -> HttpResponse:
-    message = _stored(result)
-    if message.failed == CANCELLED:
-        response = problem(410, "Gone", "it was cancelled before it started")
+def _result_response(result: bytes) -> HttpResponse:
+    message = _decode_result(result)
+    if message.failure_reason == CANCELLED:
+        response = problem_response(410, "Gone", "it was cancelled before it started")
         response.headers.append((b"Meshq-Request-Status", b"failed"))
         response.headers.append((b"Meshq-Request-Reason", CANCELLED.encode()))
         return response
-    return as_result(message, "GET")
+    return as_result_response(message, "GET")
 
 
-def _not_kept(status: int) -> HttpResponse:
+def _not_stored_response(status: int) -> HttpResponse:
     detail = f"the app answered {status}, but the answer was too large to store, or there was no room for it"
     response = Problem(Code.ANSWER_NOT_KEPT, detail).as_response()
     # A message that the app answered with 400 or above is dead.
@@ -206,17 +223,21 @@ def _not_kept(status: int) -> HttpResponse:
     return response
 
 
-def _pending(ident: str, tried: LastTry | None = None) -> HttpResponse:
-    """`tried` is the last attempt, if another one follows."""
-    body: dict[str, Any] = {"id": ident, "status": "pending"}
-    if tried is not None:
-        body |= {"attempt": tried.attempt, "lastStatus": tried.status, "nextAt": timestamp(tried.next_ms)}
-    response = as_json(body, 202)
+def _pending_response(call_id: str, failed_attempt: FailedAttempt | None = None) -> HttpResponse:
+    """`failed_attempt` is the last attempt, if another one follows."""
+    body: dict[str, Any] = {"id": call_id, "status": "pending"}
+    if failed_attempt is not None:
+        body |= {
+            "attempt": failed_attempt.attempt,
+            "lastStatus": failed_attempt.status,
+            "nextAt": format_unix_ms(failed_attempt.next_attempt_ms),
+        }
+    response = json_response(body, 202)
     response.headers.extend([(b"Retry-After", b"1"), (b"Meshq-Request-Status", b"pending")])
     return response
 
 
-def _unknown(ident: str) -> HttpResponse:
-    return problem(
-        404, "No such request", f"there is no durable request {ident[:64]!r} of this service, or it is forgotten"
+def _not_found_response(call_id: str) -> HttpResponse:
+    return problem_response(
+        404, "No such request", f"there is no durable request {call_id[:64]!r} of this service, or it is forgotten"
     )

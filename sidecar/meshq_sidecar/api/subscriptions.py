@@ -8,27 +8,35 @@ from dataclasses import dataclass
 from typing import Any
 from urllib.parse import unquote
 
-from meshq.core.errors import Code, Refused, refuse, refusing
-from meshq.core.http import READS, Carried, HttpResponse, as_json, conflict, method_not_allowed, no_such_path
+from meshq.core.errors import Code, ProblemError, as_problem_error, problem_error
+from meshq.core.http import (
+    READ_METHODS,
+    HttpResponse,
+    SplitHeaders,
+    conflict_response,
+    json_response,
+    method_not_allowed_response,
+    not_found_response,
+)
 from meshq.core.subscriptions.model import Subscription
-from meshq.core.subscriptions.parser import check_name, parse
-from meshq.interfaces import Exchange, RegistryAway
-from meshq.tasks import Tasks
-from meshq_sidecar.subscriptions.manager import Conflict, Subscriptions
-from meshq_sidecar.subscriptions.orphans import Leftovers
+from meshq.core.subscriptions.parser import parse_subscription, validate_subscription_name
+from meshq.interfaces import HttpExchange, RegistryUnavailableError
+from meshq.tasks import BackgroundTasks
+from meshq_sidecar.subscriptions.manager import SubscriptionConflictError, SubscriptionManager
+from meshq_sidecar.subscriptions.orphans import OrphanCleaner
 
 PATH = b"/v1/subscriptions"
 
 
 @dataclass(eq=False)
 class SubscriptionsApi:
-    """OwnApi has checked the right to change the sidecar. `listens`: the app takes events; `durable`: the service takes
+    """ApiRouter has checked the right to change the sidecar. `receives_events`: the app takes events; `durable`: the service takes
     durable messages (MESHQ_DURABLE)."""
 
-    subscriptions: Subscriptions
-    leftovers: Leftovers
-    tasks: Tasks
-    listens: bool
+    subscriptions: SubscriptionManager
+    orphan_cleaner: OrphanCleaner
+    tasks: BackgroundTasks
+    receives_events: bool
     durable: bool = True
 
     def __post_init__(self) -> None:
@@ -36,90 +44,94 @@ class SubscriptionsApi:
         self._changed_at = -math.inf
 
     @property
-    def unchanged_for(self) -> float:
+    def seconds_since_change(self) -> float:
         """Seconds since the app's last PUT or DELETE completed; 0 while one is in progress."""
         return 0.0 if self._pending else asyncio.get_running_loop().time() - self._changed_at
 
-    def handle(self, exchange: Exchange, carried: Carried, target: bytes) -> None:
+    def handle(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
         method = exchange.request.method
         name = unquote(target.partition(b"?")[0][len(PATH) + 1 :].decode("latin-1"))
-        if method in READS:
+        if method in READ_METHODS:
             exchange.respond(self._get(name))
         elif not name:
-            exchange.respond(method_not_allowed(b"GET, HEAD", "send PUT and DELETE to one subscription, by its name"))
+            exchange.respond(
+                method_not_allowed_response(b"GET, HEAD", "send PUT and DELETE to one subscription, by its name")
+            )
         elif method == b"PUT":
-            self._answer(exchange, self._put(name, exchange.request.body), f"subscribe as {name[:63]}")
+            self._respond_in_task(exchange, self._put(name, exchange.request.body), f"subscribe as {name[:63]}")
         elif method == b"DELETE":
-            self._answer(exchange, self._delete(name), f"unsubscribe {name[:63]}")
+            self._respond_in_task(exchange, self._delete(name), f"unsubscribe {name[:63]}")
         else:
-            advice = "send PUT to make or change the subscription, DELETE to remove it"
-            exchange.respond(method_not_allowed(b"GET, HEAD, PUT, DELETE", advice))
+            hint = "send PUT to make or change the subscription, DELETE to remove it"
+            exchange.respond(method_not_allowed_response(b"GET, HEAD, PUT, DELETE", hint))
 
-    def _answer(self, exchange: Exchange, work: Coroutine[Any, Any, HttpResponse], what: str) -> None:
-        async def answer() -> None:
+    def _respond_in_task(
+        self, exchange: HttpExchange, operation: Coroutine[Any, Any, HttpResponse], task_name: str
+    ) -> None:
+        async def respond() -> None:
             try:
-                exchange.respond(await work)
-            except Refused as refused:
-                exchange.respond(refused.problem.as_response())
+                exchange.respond(await operation)
+            except ProblemError as error:
+                exchange.respond(error.problem.as_response())
             finally:
                 self._pending -= 1
                 self._changed_at = asyncio.get_running_loop().time()
 
         self._pending += 1
-        self.tasks.start(answer(), what)
+        self.tasks.start(respond(), task_name)
 
     def _get(self, name: str) -> HttpResponse:
         if not name:
-            return as_json(self.subscriptions.all())
-        shown = self.subscriptions.get(name)
-        return _none(name) if shown is None else as_json(shown)
+            return json_response(self.subscriptions.list_as_json())
+        subscription_json = self.subscriptions.get_as_json(name)
+        return _not_found_response(name) if subscription_json is None else json_response(subscription_json)
 
     async def _put(self, name: str, body: bytes | None) -> HttpResponse:
-        if not self.listens:
-            raise refuse(
+        if not self.receives_events:
+            raise problem_error(
                 Code.BAD_REQUEST,
                 "this sidecar has no app that takes events: set MESHQ_APP_PORT, or open a link that serves",
             )
         if not self.durable:
-            raise refuse(Code.BAD_REQUEST, "this service takes no events: set MESHQ_DURABLE=1")
-        subscription = _read(name, body)
+            raise problem_error(Code.BAD_REQUEST, "this service takes no events: set MESHQ_DURABLE=1")
+        subscription = _parse_subscription(name, body)
         try:
-            previous, shown = await self.subscriptions.put(subscription)
-        except Conflict as why:
-            return conflict(str(why))
-        self.leftovers.changed()
+            previous, subscription_json = await self.subscriptions.put(subscription)
+        except SubscriptionConflictError as error:
+            return conflict_response(str(error))
+        self.orphan_cleaner.on_subscription_changed()
         if previous is not None and previous.subscription.source != subscription.source:
-            await self.leftovers.ended(previous, replaced=True)
-        status = 202 if shown["state"] == "pending" else 201 if previous is None else 200
-        answer = as_json(shown, status)
-        answer.headers.append((b"Location", PATH + b"/" + name.encode()))
-        return answer
+            await self.orphan_cleaner.on_subscription_removed(previous, replaced=True)
+        status = 202 if subscription_json["state"] == "pending" else 201 if previous is None else 200
+        response = json_response(subscription_json, status)
+        response.headers.append((b"Location", PATH + b"/" + name.encode()))
+        return response
 
     async def _delete(self, name: str) -> HttpResponse:
         try:
             if (deleted := await self.subscriptions.delete(name)) is not None:
-                await self.leftovers.ended(deleted)
+                await self.orphan_cleaner.on_subscription_removed(deleted)
                 return HttpResponse(204, [])
-            left = await self.leftovers.remove(name)
-        except RegistryAway:
-            left = None
-        if left:
-            return conflict(
-                f"no instance has {name} any more, but its queue keeps events ({left} so far): `meshq subscriptions remove` drops them"
+            remaining_events = await self.orphan_cleaner.remove(name)
+        except RegistryUnavailableError:
+            remaining_events = None
+        if remaining_events:
+            return conflict_response(
+                f"no instance has {name} any more, but its queue keeps events ({remaining_events} so far): `meshq subscriptions remove` drops them"
             )
-        return _none(name) if left is None else HttpResponse(204, [])
+        return _not_found_response(name) if remaining_events is None else HttpResponse(204, [])
 
 
-def _read(name: str, body: bytes | None) -> Subscription:
-    with refusing(Code.BAD_REQUEST):
-        check_name(name)
+def _parse_subscription(name: str, body: bytes | None) -> Subscription:
+    with as_problem_error(Code.BAD_REQUEST):
+        validate_subscription_name(name)
     try:
-        given = json.loads((body or b"").decode())
+        document = json.loads((body or b"").decode())
     except (ValueError, RecursionError) as error:
-        raise refuse(Code.BAD_REQUEST, f"the body is not JSON: {error}") from error
-    with refusing(Code.BAD_REQUEST, "the subscription is malformed"):
-        return parse(given, name)
+        raise problem_error(Code.BAD_REQUEST, f"the body is not JSON: {error}") from error
+    with as_problem_error(Code.BAD_REQUEST, "the subscription is malformed"):
+        return parse_subscription(document, name)
 
 
-def _none(name: str) -> HttpResponse:
-    return no_such_path(f"there is no subscription called {name[:80]!r}")
+def _not_found_response(name: str) -> HttpResponse:
+    return not_found_response(f"there is no subscription called {name[:80]!r}")

@@ -8,15 +8,15 @@ import logging
 from contextlib import suppress
 from dataclasses import dataclass
 
-from meshq.core.delivery.decisions import MAX_RETRY_AFTER, Again
-from meshq.core.http import Failed, Failure, HttpResponse
-from meshq.interfaces import Clock, LastTry, Store, StoreAway
-from meshq.tasks import Tasks
+from meshq.core.delivery.decisions import MAX_RETRY_AFTER_SECONDS, RetryAfterDelay
+from meshq.core.http import FailureKind, HttpResponse, RequestFailure
+from meshq.interfaces import Clock, FailedAttempt, Store, StoreUnavailableError
+from meshq.tasks import BackgroundTasks
 from meshq_sidecar.inbound.consumers import DurableJob
 
-KEPT = 2.0 * MAX_RETRY_AFTER
+ATTEMPT_COUNT_TTL_SECONDS = 2.0 * MAX_RETRY_AFTER_SECONDS
 """Seconds: longer than any delay between two attempts."""
-TRY_KEPT = 3600.0
+FAILED_ATTEMPT_TTL_SECONDS = 3600.0
 """Seconds that a failed attempt is remembered after the next one is due, because the message may have to wait for an
 app."""
 
@@ -24,53 +24,58 @@ logger = logging.getLogger(__name__)
 
 
 @dataclass(eq=False)
-class Attempts:
+class AttemptRecorder:
     store: Store
-    tasks: Tasks
+    tasks: BackgroundTasks
     clock: Clock
     service: str
 
-    def failed(self, job: DurableJob, outcome: HttpResponse | Failed, again: Again, at_once: int) -> None:
-        """`at_once` is the number of durable messages that the app gets at once from now on."""
+    def record_failure(
+        self, job: DurableJob, outcome: HttpResponse | RequestFailure, retry: RetryAfterDelay, concurrency_limit: int
+    ) -> None:
+        """`concurrency_limit` is the number of durable messages that the app gets at once from now on."""
         request = job.request
         status = outcome.status
-        said = f"was answered {status}"
-        if isinstance(outcome, Failed) and status is None:
-            said = f"failed: {outcome.detail}"
-        if isinstance(outcome, Failed) and outcome.failure is Failure.TIMEOUT:
-            said = (
+        description = f"was answered {status}"
+        if isinstance(outcome, RequestFailure) and status is None:
+            description = f"failed: {outcome.detail}"
+        if isinstance(outcome, RequestFailure) and outcome.kind is FailureKind.TIMEOUT:
+            description = (
                 "had no answer within MESHQ_APP_TIMEOUT and is tried again, although the app may still finish it; the app gets at "
-                f"most {at_once} durable messages at once now"
+                f"most {concurrency_limit} durable messages at once now"
             )
         logger.warning(
             "%s (%s) %s; attempt %d follows in %d s",
             request.event or f"{request.method} {request.target.decode('latin-1')}",
-            request.id, said, again.request.attempt, again.delay,
+            request.id, description, retry.request.attempt, retry.delay,
         )  # fmt: skip
-        if again.delay and job.asks_for_result:
-            tried = LastTry(request.attempt, status, self.clock.mesh_ms() + again.delay * 1000)
-            self.tasks.start(self._tell(request.id, tried, again.delay + TRY_KEPT), "tell of a failed attempt")
+        if retry.delay and job.expects_result:
+            failed_attempt = FailedAttempt(request.attempt, status, self.clock.mesh_ms() + retry.delay * 1000)
+            self.tasks.start(
+                self._store_failure(request.id, failed_attempt, retry.delay + FAILED_ATTEMPT_TTL_SECONDS),
+                "tell of a failed attempt",
+            )
 
-    async def _tell(self, ident: str, tried: LastTry, keep: float) -> None:
-        with suppress(StoreAway):  # the sender then only hears that the call is pending
-            await self.store.tried(self.service, ident, tried, keep)
+    async def _store_failure(self, call_id: str, failed_attempt: FailedAttempt, ttl_seconds: float) -> None:
+        with suppress(StoreUnavailableError):  # the sender then only hears that the call is pending
+            await self.store.record_failed_attempt(self.service, call_id, failed_attempt, ttl_seconds)
 
-    async def begun(self, job: DurableJob) -> int:
+    async def get_attempt_count(self, job: DurableJob) -> int:
         """The number of attempts that began, here or elsewhere; 0 if the store is away, rather than wait for it."""
         try:
-            return await self.store.offset(_name(job)) or 0
-        except StoreAway:
+            return await self.store.get_offset(_attempt_count_key(job)) or 0
+        except StoreUnavailableError:
             return 0
 
-    def note(self, job: DurableJob, begun: int) -> None:
+    def record_attempt_count(self, job: DurableJob, attempt_count: int) -> None:
         """Record that `begun` attempts at an ordered message have begun."""
         if job.delivery.redelivered or job.request.attempt > 1:
-            self.tasks.start(self._note(_name(job), begun), "note an attempt")
+            self.tasks.start(self._store_attempt_count(_attempt_count_key(job), attempt_count), "note an attempt")
 
-    async def _note(self, name: str, begun: int) -> None:
-        with suppress(StoreAway):  # the next instance then counts too few
-            await self.store.put_offset(name, begun, KEPT)
+    async def _store_attempt_count(self, key: str, attempt_count: int) -> None:
+        with suppress(StoreUnavailableError):  # the next instance then counts too few
+            await self.store.put_offset(key, attempt_count, ATTEMPT_COUNT_TTL_SECONDS)
 
 
-def _name(job: DurableJob) -> str:
-    return ":".join(("attempts", job.delivery.queue, *map(str, job.which)))
+def _attempt_count_key(job: DurableJob) -> str:
+    return ":".join(("attempts", job.delivery.queue, *map(str, job.attempt_key)))

@@ -11,198 +11,231 @@ from collections.abc import Callable
 from typing import Protocol
 
 from meshq.interfaces import Clock
-from meshq_sidecar.inbound.app_client import LocalApp
-from meshq_sidecar.inbound.job import CONSUMER_TIMEOUT, Intake
+from meshq_sidecar.inbound.app_client import AppClient
+from meshq_sidecar.inbound.job import CONSUMER_TIMEOUT_SECONDS, IntakeBudget
 
-STEPS = 16
+RECOVERY_STEPS = 16
 """The number of good probes until the app is back at its full capacity."""
 
 
-class Easing:
-    """`most` is MESHQ_APP_CONCURRENCY. `apply` is called with each new number of messages that the app may get at
+class CapacityThrottle:
+    """`most` is MESHQ_APP_CONCURRENCY. `on_change` is called with each new number of messages that the app may get at
     once."""
 
-    def __init__(self, most: int, apply: Callable[[int], None]) -> None:
-        self._most = most
-        self._apply = apply
-        self._wanted = most
-        self.now = most
+    def __init__(self, max_concurrency: int, on_change: Callable[[int], None]) -> None:
+        self._max_concurrency = max_concurrency
+        self._on_change = on_change
+        self._requested = max_concurrency
+        self.current = max_concurrency
         """The capacity that the app wants and the probes allow."""
 
-    def limit(self, capacity: int | None) -> None:
+    def set_limit(self, capacity: int | None) -> None:
         """The app wants at most `capacity` messages at once. None stands for MESHQ_APP_CONCURRENCY. Raises
         ValueError."""
-        if capacity is not None and capacity > self._most:
+        if capacity is not None and capacity > self._max_concurrency:
             raise ValueError(
-                f"capacity: {capacity} is more than MESHQ_APP_CONCURRENCY, {self._most}: raise that setting"
+                f"capacity: {capacity} is more than MESHQ_APP_CONCURRENCY, {self._max_concurrency}: raise that setting"
             )
-        self._wanted = self._most if capacity is None else capacity
-        self._set(self._wanted)
+        self._requested = self._max_concurrency if capacity is None else capacity
+        self._set_current(self._requested)
 
-    def ease(self, less: bool) -> bool:
-        """Call after each good probe. Halves the capacity if the app wants `less`, otherwise raises it by one step.
+    def adjust(self, overloaded: bool) -> bool:
+        """Call after each good probe. Halves the capacity if the app wants `overloaded`, otherwise raises it by one step.
         Returns whether the app gets fewer than it wants."""
-        level = max(1, self.now // 2) if less else self.now + max(1, self._wanted // STEPS)
-        self._set(min(level, self._wanted))
-        return self.now < self._wanted
+        capacity = max(1, self.current // 2) if overloaded else self.current + max(1, self._requested // RECOVERY_STEPS)
+        self._set_current(min(capacity, self._requested))
+        return self.current < self._requested
 
-    def _set(self, level: int) -> None:
-        if level != self.now:
-            self.now = level
-            self._apply(level)
+    def _set_current(self, capacity: int) -> None:
+        if capacity != self.current:
+            self.current = capacity
+            self._on_change(capacity)
 
 
-MOST_PREFETCH = 500
-AHEAD = 8
+MAX_PREFETCH = 500
+DURABLE_PREFETCH_FACTOR = 8
 """The most durable messages that are fetched per place at the app. A quorum queue delivers more only after its members
 have stored the acknowledgements, and a quick app is idle meanwhile."""
-CALLS_AHEAD = 4
+CALL_PREFETCH_FACTOR = 4
 """The same for waited calls. More of them would wait here while other instances are idle."""
-AHEAD_SECONDS = 1.0
+MAX_PREFETCH_SECONDS = 1.0
 """The most seconds of work that are fetched ahead."""
-LONG = 10.0
+SLOW_MESSAGE_SECONDS = 10.0
 """If the app takes this many seconds for a message, nothing is fetched ahead."""
-LOOK_EVERY = 1.0
-GLANCES = 16
+SAMPLE_INTERVAL_SECONDS = 1.0
+WARMUP_CHECKS = 16
 """How often, before the first look, the sidecar checks whether the app is quick."""
-SLOWLY = 0.8
+SERVICE_TIME_DECAY = 0.8
 """The estimated duration of a message falls by at most this factor per second, so one quick message changes little."""
 
 
-class Fetching(Protocol):
-    """Consumes queues: IncomingCalls and DurableQueues."""
+class PrefetchingConsumer(Protocol):
+    """Consumes queues: RequestReplyPipeline and DurableConsumers."""
 
     def set_prefetch(self, prefetch: int) -> None: ...
-    def follow_intake(self) -> None:
+    def apply_backpressure(self) -> None:
         """Take nothing while the intake is full, and go on when it has room."""
 
-    def give_back(self, before: float) -> None:
+    def requeue_older_than(self, cutoff: float) -> None:
         """Return messages that came before this time of the monotonic clock and have not started."""
 
 
-def prefetch_of(capacity: int, seconds: float | None, ahead: int = AHEAD) -> int:
-    """`seconds` is the app's time per message; None if unknown."""
-    quick = 0.0 if seconds is None else min(ahead - 1.0, AHEAD_SECONDS / max(seconds, 0.001))
-    return min(MOST_PREFETCH, capacity + int(capacity * quick))
+def compute_prefetch(
+    capacity: int, service_seconds: float | None, prefetch_factor: int = DURABLE_PREFETCH_FACTOR
+) -> int:
+    """`service_seconds` is the app's time per message; None if unknown."""
+    extra_per_slot = (
+        0.0
+        if service_seconds is None
+        else min(prefetch_factor - 1.0, MAX_PREFETCH_SECONDS / max(service_seconds, 0.001))
+    )
+    return min(MAX_PREFETCH, capacity + int(capacity * extra_per_slot))
 
 
-def longest_wait(app_timeout: float) -> float:
+def max_unstarted_seconds(app_timeout: float) -> float:
     """Seconds that a message may wait unstarted. If it starts then, it is still settled before the broker takes it
     back. An ordered queue is returned only when none of its messages runs, so it needs the same time once more."""
-    return (CONSUMER_TIMEOUT - app_timeout) / 2
+    return (CONSUMER_TIMEOUT_SECONDS - app_timeout) / 2
 
 
-class Capacity:
-    """`most` is MESHQ_APP_CONCURRENCY. `calls` and `work` must start with the prefetch for that number."""
+class CapacityController:
+    """`most` is MESHQ_APP_CONCURRENCY. `calls` and `durable_consumer` must start with the prefetch for that number."""
 
-    def __init__(self, app: LocalApp, calls: Fetching, work: Fetching, most: int, clock: Clock, intake: Intake) -> None:
-        self._gate = app.gate
-        self._fetching = [_Fetched(calls, most, calls=True), _Fetched(work, most, calls=False)]
-        self._most = most
-        self._counts = app.counts
+    def __init__(
+        self,
+        app: AppClient,
+        call_consumer: PrefetchingConsumer,
+        durable_consumer: PrefetchingConsumer,
+        max_concurrency: int,
+        clock: Clock,
+        intake: IntakeBudget,
+    ) -> None:
+        self._limiter = app.limiter
+        self._prefetch_states = [
+            _PrefetchState(call_consumer, max_concurrency, is_request_reply=True),
+            _PrefetchState(durable_consumer, max_concurrency, is_request_reply=False),
+        ]
+        self._max_concurrency = max_concurrency
+        self._counters = app.counters
         self._clock = clock
-        self._longest_wait = longest_wait(app.timeout)
-        self._seconds: float | None = None
+        self._max_unstarted_seconds = max_unstarted_seconds(app.timeout)
+        self._service_seconds: float | None = None
         """The app's time per message; None if unknown."""
-        self._busy, self._handled = app.counts.total
-        self._moved = clock.monotonic()
+        self._busy_seconds, self._handled = app.counters.totals
+        self._last_progress_at = clock.monotonic()
         """When the app last finished a message, or had none."""
         self._intake = intake
-        intake.changed = self._on_intake
-        self.now = most
-        self._serves = most
+        intake.on_change = self._on_intake_change
+        self.current = max_concurrency
+        self._connection_limit = max_concurrency
 
-    def serve(self, connections: int | None) -> None:
+    def set_connection_limit(self, connections: int | None) -> None:
         """Record how many connections the app serves at once; None if unlimited. The prefetch does not follow, because
         this number changes too often."""
-        self._serves = self._most if connections is None else connections
-        self._let_in()
+        self._connection_limit = self._max_concurrency if connections is None else connections
+        self._apply_limit()
 
-    def set(self, capacity: int) -> None:
+    def set_capacity(self, capacity: int) -> None:
         """Set how many messages the app gets at once. With 0 no queue is consumed, and messages that have not started
         are returned. Messages at the app go on."""
-        self.now = min(max(capacity, 0), self._most)
+        self.current = min(max(capacity, 0), self._max_concurrency)
         # Limit the app before the prefetch, so that no waiting message begins in between.
-        self._let_in()
-        self._fetch()
+        self._apply_limit()
+        self._update_prefetch()
 
-    async def watch(self) -> None:
+    async def run(self) -> None:
         """Measure the app until cancelled. Sleeps while the app has no message."""
         while True:
-            if not self._gate.in_flight:
-                self._gate.used.clear()
-                await self._gate.used.wait()
-                self._moved = self._clock.monotonic()
-            await (self._until_known() if self._seconds is None else asyncio.sleep(LOOK_EVERY))
-            self.look()
+            if not self._limiter.in_flight:
+                self._limiter.became_busy.clear()
+                await self._limiter.became_busy.wait()
+                self._last_progress_at = self._clock.monotonic()
+            await (
+                self._wait_for_first_sample()
+                if self._service_seconds is None
+                else asyncio.sleep(SAMPLE_INTERVAL_SECONDS)
+            )
+            self.sample()
 
-    async def _until_known(self) -> None:
+    async def _wait_for_first_sample(self) -> None:
         """Waits for the first look, which comes early for a quick app: until then nothing is fetched ahead, and the
         app is mostly idle."""
-        for _ in range(GLANCES):
-            await asyncio.sleep(LOOK_EVERY / GLANCES)
-            if self._counts.total[1] - self._handled >= 2 * self._most:
+        for _ in range(WARMUP_CHECKS):
+            await asyncio.sleep(SAMPLE_INTERVAL_SECONDS / WARMUP_CHECKS)
+            if self._counters.totals[1] - self._handled >= 2 * self._max_concurrency:
                 return
 
-    def look(self) -> None:
+    def sample(self) -> None:
         """Measure the app, and return messages that have waited here too long."""
         now = self._clock.monotonic()
-        busy, handled = self._counts.total
-        ended = handled - self._handled
-        if ended:
-            seconds = (busy - self._busy) / ended
-            self._seconds = seconds if self._seconds is None else max(seconds, SLOWLY * self._seconds)
-        elif self._gate.in_flight:
+        busy_seconds, handled = self._counters.totals
+        completed = handled - self._handled
+        if completed:
+            service_seconds = (busy_seconds - self._busy_seconds) / completed
+            self._service_seconds = (
+                service_seconds
+                if self._service_seconds is None
+                else max(service_seconds, SERVICE_TIME_DECAY * self._service_seconds)
+            )
+        elif self._limiter.in_flight:
             # A lower bound. The estimate falls only when the app finishes a message.
-            self._seconds = max(self._seconds or 0.0, now - self._moved)
-        if ended or not self._gate.in_flight:
-            self._moved = now
-        self._intake.look()
-        self._busy, self._handled = busy, handled
-        self._fetch()
-        for each in self._fetching:
-            each.by.give_back(now - self._longest_wait)
+            self._service_seconds = max(self._service_seconds or 0.0, now - self._last_progress_at)
+        if completed or not self._limiter.in_flight:
+            self._last_progress_at = now
+        self._intake.tick()
+        self._busy_seconds, self._handled = busy_seconds, handled
+        self._update_prefetch()
+        for state in self._prefetch_states:
+            state.consumer.requeue_older_than(now - self._max_unstarted_seconds)
 
-    def _let_in(self) -> None:
-        self._gate.set_limit(min(self.now, 1 if self._intake.over else self._serves))
+    def _apply_limit(self) -> None:
+        self._limiter.set_limit(min(self.current, 1 if self._intake.is_over_budget else self._connection_limit))
 
-    def _on_intake(self) -> None:
-        self._let_in()
-        if not self._intake.full:
-            self._fetch()
-        for each in self._fetching:
-            each.by.follow_intake()
+    def _on_intake_change(self) -> None:
+        self._apply_limit()
+        if not self._intake.is_full:
+            self._update_prefetch()
+        for state in self._prefetch_states:
+            state.consumer.apply_backpressure()
 
-    def _fetch(self) -> None:
-        for each in self._fetching:
-            most = min(MOST_PREFETCH, each.ahead * self._most)
-            wanted = each.wanted(self.now, self._seconds, self._intake.fits)
-            if worth_it(each.prefetch, wanted, most, self._seconds or 0.0):
-                each.prefetch = wanted
-                each.by.set_prefetch(wanted)
+    def _update_prefetch(self) -> None:
+        for state in self._prefetch_states:
+            max_prefetch = min(MAX_PREFETCH, state.prefetch_factor * self._max_concurrency)
+            desired = state.desired_prefetch(self.current, self._service_seconds, self._intake.max_prefetch)
+            if should_resubscribe(state.prefetch, desired, max_prefetch, self._service_seconds or 0.0):
+                state.prefetch = desired
+                state.consumer.set_prefetch(desired)
 
 
-class _Fetched:
-    """The prefetch of one consumer. For waited calls a new prefetch has a price (see IncomingCalls.follow_intake),
+class _PrefetchState:
+    """The prefetch of one consumer. For waited calls a new prefetch has a price (see RequestReplyPipeline.apply_backpressure),
     so it changes only with the capacity and for a slow app."""
 
-    def __init__(self, by: Fetching, most: int, *, calls: bool) -> None:
-        self.by = by
-        self._calls = calls
-        self.ahead = CALLS_AHEAD if calls else AHEAD
-        self.prefetch = self.wanted(most, None, MOST_PREFETCH)
+    def __init__(self, consumer: PrefetchingConsumer, max_concurrency: int, *, is_request_reply: bool) -> None:
+        self.consumer = consumer
+        self._is_request_reply = is_request_reply
+        self.prefetch_factor = CALL_PREFETCH_FACTOR if is_request_reply else DURABLE_PREFETCH_FACTOR
+        self.prefetch = self.desired_prefetch(max_concurrency, None, MAX_PREFETCH)
 
-    def wanted(self, capacity: int, seconds: float | None, fits: int) -> int:
-        if self._calls:
-            return prefetch_of(capacity, seconds if seconds is not None and seconds >= LONG else 0.0, self.ahead)
-        return min(prefetch_of(capacity, seconds, self.ahead), fits)
+    def desired_prefetch(self, capacity: int, service_seconds: float | None, max_messages: int) -> int:
+        if self._is_request_reply:
+            return compute_prefetch(
+                capacity,
+                service_seconds if service_seconds is not None and service_seconds >= SLOW_MESSAGE_SECONDS else 0.0,
+                self.prefetch_factor,
+            )
+        return min(compute_prefetch(capacity, service_seconds, self.prefetch_factor), max_messages)
 
 
-def worth_it(prefetch: int, wanted: int, most: int, seconds: float) -> bool:
+def should_resubscribe(prefetch: int, desired: int, max_prefetch: int, service_seconds: float) -> bool:
     """Whether to subscribe again for another prefetch. That costs the broker two requests per queue, and with a lower
     prefetch fetched messages are delivered again. So small differences are ignored, unless messages would wait long."""
-    if prefetch == wanted:
+    if prefetch == desired:
         return False
-    if 0 in (prefetch, wanted) or wanted == most or (wanted < prefetch and seconds >= LONG):
+    if (
+        0 in (prefetch, desired)
+        or desired == max_prefetch
+        or (desired < prefetch and service_seconds >= SLOW_MESSAGE_SECONDS)
+    ):
         return True
-    return wanted >= 2 * prefetch or 2 * wanted <= prefetch
+    return desired >= 2 * prefetch or 2 * desired <= prefetch

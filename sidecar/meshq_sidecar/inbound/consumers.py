@@ -10,27 +10,27 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import takewhile
 
-from meshq.core.delivery.decisions import Breaker, Circuit, Lanes, unwell
-from meshq.core.http import Failed, HttpResponse
+from meshq.core.delivery.decisions import CircuitBreaker, CircuitState, KeyQueues, is_breaker_failure
+from meshq.core.http import HttpResponse, RequestFailure
 from meshq.core.interop.celery import wants_result
-from meshq.core.protocol.topology import PREFIX, read_name
+from meshq.core.protocol.topology import NAME_PREFIX, parse_queue_name
 from meshq.interfaces import Broker, ConsumerHandle, Delivery, Metrics
-from meshq.tasks import Timers
-from meshq_sidecar.inbound.capacity import prefetch_of
-from meshq_sidecar.inbound.job import Intake, Job, Source, content_of
+from meshq.tasks import TimerGroup
+from meshq_sidecar.inbound.capacity import compute_prefetch
+from meshq_sidecar.inbound.job import IntakeBudget, Job, QueueSource, hash_content
 
 logger = logging.getLogger(__name__)
 
 
-class Consumer:
-    def __init__(self, source: Source, intake: Intake) -> None:
+class QueueConsumer:
+    def __init__(self, source: QueueSource, intake: IntakeBudget) -> None:
         self.source = source
         self.intake = intake
         self.subscription: ConsumerHandle | None = None
-        self.lanes: Lanes[DurableJob] | None = Lanes() if source.ordered else None
+        self.key_queues: KeyQueues[DurableJob] | None = KeyQueues() if source.ordered else None
         self.unstarted: dict[DurableJob, None] = {}
         """In the order in which they came."""
-        self.begun = 0
+        self.active_count = 0
         """Jobs at the app, or on their way out of the queue."""
         self.stopping = False
         """This ordered queue is given up as soon as none of its jobs is running. Until then nothing more begins here,
@@ -39,26 +39,26 @@ class Consumer:
 
 @dataclass(slots=True, eq=False)
 class DurableJob(Job):
-    consumer: Consumer = field(kw_only=True)
-    lanes: "Lanes[DurableJob] | None" = field(kw_only=True)
+    consumer: QueueConsumer = field(kw_only=True)
+    key_queues: "KeyQueues[DurableJob] | None" = field(kw_only=True)
     """The consumer's lanes at the time when the job came."""
-    taken_over: Delivery | None = None
+    attempts_loaded_for: Delivery | None = None
     """The delivery for which the store was asked about earlier attempts."""
-    begun: bool = False
+    is_active: bool = False
     """Whether the job is at the app, or on its way out of its queue."""
-    dropped: bool = False
+    requeued: bool = False
     """Whether the job was returned to the broker."""
-    there: int = 0
+    concurrency_at_start: int = 0
     """The number of messages at the app when this job started, itself included."""
     decode_error: str = ""
     """Why the app must not receive this native message, which is dead-lettered instead."""
 
     @property
-    def asks_for_result(self) -> bool:
+    def expects_result(self) -> bool:
         return bool(self.reply_to) and not (self.request.event or self.request.mirrored)
 
     @property
-    def plain_reply_to(self) -> str:
+    def native_reply_to(self) -> str:
         """The queue in which a client without meshq waits for the answer, if any."""
         return "" if self.source.celery and not wants_result(self.request.headers) else self.native_reply_queue
 
@@ -66,97 +66,99 @@ class DurableJob(Job):
     def native_reply_queue(self) -> str:
         """The `reply_to` of a native message, if this service may reply to it. Among the mesh's own queues only a reply
         queue is accepted: this service may have rights on the others that the client lacks."""
-        if self.source.template is None or not self.source.answers:
+        if self.source.template is None or not self.source.sends_replies:
             return ""
         reply_to = self.delivery.reply_to
-        if not reply_to.startswith(PREFIX):
+        if not reply_to.startswith(NAME_PREFIX):
             return reply_to
-        name = read_name(reply_to)
+        name = parse_queue_name(reply_to)
         return reply_to if name is not None and name.kind == "reply" else ""
 
-    def leave(self) -> None:
+    def remove_from_unstarted(self) -> None:
         """Take the job off the list of those that can be returned."""
         self.consumer.unstarted.pop(self, None)
 
-    def begin(self) -> None:
+    def mark_active(self) -> None:
         """The job goes to the app or out of its queue, and can no longer be returned."""
         self.consumer.unstarted.pop(self, None)
-        if not self.begun:
-            self.begun = True
-            self.consumer.begun += 1
+        if not self.is_active:
+            self.is_active = True
+            self.consumer.active_count += 1
 
-    def end(self) -> None:
-        if self.begun:
-            self.begun = False
-            self.consumer.begun -= 1
+    def mark_inactive(self) -> None:
+        if self.is_active:
+            self.is_active = False
+            self.consumer.active_count -= 1
 
-    def came_as(self, delivery: Delivery) -> bool:
-        """Whether `delivery`, whose message has this job's `which`, repeats one whose connection was lost."""
-        was = self.delivery
-        same = (was.queue, was.reply_to) == (delivery.queue, delivery.reply_to)
-        return same and not was.live and content_of(was) == content_of(delivery)
+    def matches_redelivery(self, delivery: Delivery) -> bool:
+        """Whether `delivery`, whose message has this job's `attempt_key`, repeats one whose connection was lost."""
+        previous = self.delivery
+        same_route = (previous.queue, previous.reply_to) == (delivery.queue, delivery.reply_to)
+        return same_route and not previous.can_settle and hash_content(previous) == hash_content(delivery)
 
 
-class DurableQueues:
-    """`prefetch` applies to each queue. `take` gets each delivery. `put_back` returns a job that has not started."""
+class DurableConsumers:
+    """`prefetch` applies to each queue. `on_delivery` gets each delivery. `requeue` returns a job that has not started."""
 
     def __init__(
         self,
         broker: Broker,
         metrics: Metrics,
-        intake: Intake,
+        intake: IntakeBudget,
         prefetch: int,
-        take: Callable[[Consumer, Delivery], None],
-        put_back: Callable[[DurableJob], None],
+        on_delivery: Callable[[QueueConsumer, Delivery], None],
+        requeue: Callable[[DurableJob], None],
     ) -> None:
-        self.consumers: dict[str, Consumer] = {}
-        self.breaker = Breaker()
+        self.consumers: dict[str, QueueConsumer] = {}
+        self.breaker = CircuitBreaker()
         self._broker = broker
         self._metrics = metrics
         self._prefetch = prefetch
-        self._lasting_prefetch = prefetch_of(prefetch, 0.0)
+        self._fixed_prefetch = compute_prefetch(prefetch, 0.0)
         """The prefetch of queues that keep their subscription: results need no app, and no other instance can take the
         messages of an ordered or exclusive queue."""
         self._intake = intake
-        self._results = Intake(intake.most // 2, intake.max_body)
+        self._results_intake = IntakeBudget(intake.max_bytes // 2, intake.max_body)
         """Results have their own intake: they wait for the store, and must not stop other messages while it is away."""
-        self._results.changed = self.follow_intake
-        self._take = take
-        self._put_back = put_back
+        self._results_intake.on_change = self.apply_backpressure
+        self._on_delivery = on_delivery
+        self._requeue = requeue
         self._ready = False
         self._stopped = False
-        self._tried = False
+        self._trial_in_flight = False
         """The circuit is half open, and its one message is at the app."""
-        self._timers = Timers()
+        self._timers = TimerGroup()
 
     @property
-    def consuming(self) -> int:
+    def consumer_count(self) -> int:
         return sum(consumer.subscription is not None for consumer in self.consumers.values())
 
     @property
-    def app_takes(self) -> bool:
-        return self._ready and self._prefetch > 0 and self.breaker.circuit is not Circuit.OPEN
+    def is_app_accepting(self) -> bool:
+        return self._ready and self._prefetch > 0 and self.breaker.state is not CircuitState.OPEN
 
     @property
-    def lets_begin(self) -> bool:
+    def can_start(self) -> bool:
         """Whether the circuit lets one more message go to the app."""
-        return not self._tried or self.breaker.circuit is not Circuit.HALF_OPEN
+        return not self._trial_in_flight or self.breaker.state is not CircuitState.HALF_OPEN
 
-    def add(self, source: Source) -> None:
+    def add(self, source: QueueSource) -> None:
         """Consume a queue while the app takes messages. Replaces an earlier source of that queue."""
         self.remove(source.queue)
-        self.consumers[source.queue] = Consumer(source, self._results if source.results else self._intake)
-        self._consume()
+        self.consumers[source.queue] = QueueConsumer(
+            source, self._results_intake if source.holds_results else self._intake
+        )
+        self._start_consumers()
 
     def remove(self, queue: str) -> None:
         consumer = self.consumers.pop(queue, None)
         if consumer is not None:
-            self._stop(consumer)
+            self._stop_consumer(consumer)
 
     def resume(self) -> None:
         """The app is ready. Idempotent."""
         self._ready = True
-        self._consume()
+        self._start_consumers()
 
     def pause(self) -> None:
         """The app is not ready: return the messages that have not started. Idempotent."""
@@ -167,7 +169,7 @@ class DurableQueues:
         self._stopped = True
         self.pause()
         for consumer in self.consumers.values():
-            self._stop(consumer)
+            self._stop_consumer(consumer)
 
     def close(self) -> None:
         self._timers.close()
@@ -176,124 +178,129 @@ class DurableQueues:
         """With 0 only results are consumed. Fetched messages stay if the new prefetch has room for them."""
         self._prefetch = prefetch
         for consumer in self.consumers.values():
-            if consumer.source.results:
+            if consumer.source.holds_results:
                 if not prefetch:  # callbacks, which need the app
-                    self._put_back_beyond(consumer, 0)
+                    self._requeue_excess(consumer, 0)
             elif not prefetch:
-                self._stop(consumer)
-            elif consumer.lanes is None and not consumer.source.exclusive:
-                self._subscribe_anew(consumer)
-        self._consume()
+                self._stop_consumer(consumer)
+            elif consumer.key_queues is None and not consumer.source.exclusive:
+                self._resubscribe(consumer)
+        self._start_consumers()
 
-    def follow_intake(self) -> None:
+    def apply_backpressure(self) -> None:
         """Cancel the consumers whose intake is full, and start those whose intake has room. An ordered queue is given
         up as a whole, because messages that were returned must not be overtaken."""
         for consumer in self.consumers.values():
-            if consumer.subscription is not None and consumer.intake.full:
+            if consumer.subscription is not None and consumer.intake.is_full:
                 consumer.subscription.cancel()
-                if consumer.lanes is None:
+                if consumer.key_queues is None:
                     consumer.subscription = None
                 else:
-                    self._stop(consumer)
-        self._consume()
+                    self._stop_consumer(consumer)
+        self._start_consumers()
 
-    def give_back(self, before: float) -> None:
+    def requeue_older_than(self, cutoff: float) -> None:
         """Return messages that came before this time of the monotonic clock and have not started. An ordered queue is
         given up as a whole."""
         for consumer in self.consumers.values():
-            old = list(takewhile(lambda job: job.received < before, consumer.unstarted))
-            if old and consumer.lanes is not None:
-                self._stop(consumer)
+            overdue = list(takewhile(lambda job: job.received_at < cutoff, consumer.unstarted))
+            if overdue and consumer.key_queues is not None:
+                self._stop_consumer(consumer)
             else:
-                for job in old:
-                    self._put_back(job)
-        self._consume()
+                for job in overdue:
+                    self._requeue(job)
+        self._start_consumers()
 
-    def begins(self) -> None:
-        if self.breaker.circuit is Circuit.HALF_OPEN:
-            self._tried = True
+    def on_job_start(self) -> None:
+        if self.breaker.state is CircuitState.HALF_OPEN:
+            self._trial_in_flight = True
 
-    def ended(self, outcome: HttpResponse | Failed) -> None:
-        if not unwell(outcome):
-            if self.breaker.succeeded():
+    def on_job_outcome(self, outcome: HttpResponse | RequestFailure) -> None:
+        if not is_breaker_failure(outcome):
+            if self.breaker.record_success():
                 logger.info("the app works again: the sidecar takes all messages")
-                self._take_all()
+                self._restore_prefetch()
             return
-        seconds = self.breaker.failed()
+        seconds = self.breaker.record_failure()
         if seconds is not None:
             logger.warning(
                 "the app failed several times in a row: the sidecar takes no durable messages for %g s", seconds
             )
             self._metrics.count("circuit_opened")
             self._stop_all_but_results()
-            self._timers.later(seconds, self._try_one)
+            self._timers.call_later(seconds, self._half_open_circuit)
 
-    def _try_one(self) -> None:
-        self.breaker.try_one()
-        self._tried = False
-        self._consume()
+    def _half_open_circuit(self) -> None:
+        self.breaker.enter_half_open()
+        self._trial_in_flight = False
+        self._start_consumers()
 
-    def _take_all(self) -> None:
+    def _restore_prefetch(self) -> None:
         for consumer in self.consumers.values():
-            if not consumer.source.results and consumer.lanes is None:
-                self._subscribe_anew(consumer)
-        self._consume()
+            if not consumer.source.holds_results and consumer.key_queues is None:
+                self._resubscribe(consumer)
+        self._start_consumers()
 
-    def still(self, consumer: Consumer) -> None:
+    def finish_stopping(self, consumer: QueueConsumer) -> None:
         """A job of a consumer that is `stopping` has ended."""
-        if not consumer.begun:
-            self._stop(consumer)
-            self._consume()
+        if not consumer.active_count:
+            self._stop_consumer(consumer)
+            self._start_consumers()
 
-    def _consume(self) -> None:
+    def _start_consumers(self) -> None:
         if self._stopped:
             return
         for consumer in self.consumers.values():
-            takes = consumer.source.results or self.app_takes
-            if takes and not consumer.intake.full and consumer.subscription is None and not consumer.stopping:
+            should_consume = consumer.source.holds_results or self.is_app_accepting
+            if (
+                should_consume
+                and not consumer.intake.is_full
+                and consumer.subscription is None
+                and not consumer.stopping
+            ):
                 self._subscribe(consumer)
 
-    def _subscribe(self, consumer: Consumer) -> None:
+    def _subscribe(self, consumer: QueueConsumer) -> None:
         source = consumer.source
-        if source.results or source.ordered:
+        if source.holds_results or source.ordered:
             # A quorum queue keeps returned messages apart. If a consumer fetches only some of them and ends after the
             # first, the second goes behind the rest.
-            prefetch = self._lasting_prefetch
-        elif self.breaker.circuit is Circuit.HALF_OPEN:
+            prefetch = self._fixed_prefetch
+        elif self.breaker.state is CircuitState.HALF_OPEN:
             prefetch = 1
         else:
-            prefetch = self._lasting_prefetch if source.exclusive else self._prefetch
-        prefetch = min(prefetch, consumer.intake.fits)
+            prefetch = self._fixed_prefetch if source.exclusive else self._prefetch
+        prefetch = min(prefetch, consumer.intake.max_prefetch)
         consumer.subscription = self._broker.subscribe(
-            source.queue, prefetch, partial(self._take, consumer), in_order=source.ordered
+            source.queue, prefetch, partial(self._on_delivery, consumer), in_order=source.ordered
         )
 
-    def _subscribe_anew(self, consumer: Consumer) -> None:
+    def _resubscribe(self, consumer: QueueConsumer) -> None:
         """Subscribe again with the present prefetch, and return the messages beyond it."""
         if consumer.subscription is None:
             return
         consumer.subscription.cancel()
-        self._put_back_beyond(consumer, self._prefetch - consumer.begun)
+        self._requeue_excess(consumer, self._prefetch - consumer.active_count)
         self._subscribe(consumer)
 
-    def _put_back_beyond(self, consumer: Consumer, most: int) -> None:
-        for job in list(consumer.unstarted)[max(0, most) :]:
-            self._put_back(job)
+    def _requeue_excess(self, consumer: QueueConsumer, max_unstarted: int) -> None:
+        for job in list(consumer.unstarted)[max(0, max_unstarted) :]:
+            self._requeue(job)
 
     def _stop_all_but_results(self) -> None:
         for consumer in self.consumers.values():
-            if not consumer.source.results:
-                self._stop(consumer)
+            if not consumer.source.holds_results:
+                self._stop_consumer(consumer)
 
-    def _stop(self, consumer: Consumer) -> None:
+    def _stop_consumer(self, consumer: QueueConsumer) -> None:
         if consumer.subscription is not None:
-            if consumer.lanes is not None and consumer.begun:
+            if consumer.key_queues is not None and consumer.active_count:
                 consumer.stopping = True
                 return
             consumer.stopping = False
             subscription, consumer.subscription = consumer.subscription, None
             subscription.cancel()
-        self._put_back_beyond(consumer, 0)
-        if consumer.lanes is not None:
-            consumer.lanes.clear()
-            consumer.lanes = Lanes()
+        self._requeue_excess(consumer, 0)
+        if consumer.key_queues is not None:
+            consumer.key_queues.clear()
+            consumer.key_queues = KeyQueues()

@@ -14,135 +14,143 @@ from itertools import chain
 
 from meshq.core.delivery import results
 from meshq.core.delivery.decisions import (
-    Again,
-    Bury,
-    Done,
-    Lanes,
-    PutBack,
-    Start,
-    before_work,
-    left_by,
-    settle_work,
+    Completion,
+    KeyQueues,
+    Requeue,
+    RetryAfterDelay,
+    SendToDeadLetters,
+    StartAttempt,
+    decide_after_work,
+    decide_before_work,
+    get_retry_state,
 )
 from meshq.core.errors import Code, Problem
-from meshq.core.http import Failed, Failure, HttpResponse, carry_response
+from meshq.core.http import FailureKind, HttpResponse, RequestFailure, filter_response_headers
 from meshq.core.interop import celery
-from meshq.core.interop.amqp_mapping import CORRELATION, MOST_BYTES, STATUS, Lacking, fit, properties
-from meshq.core.protocol import dead_letters as dead
-from meshq.core.protocol import topology
-from meshq.core.protocol.message import CONTENT_TYPE, Fault, Request, Response
-from meshq.core.protocol.topology import BACKSTOP_DELIVERIES, subscription_of
+from meshq.core.interop.amqp_mapping import (
+    CORRELATION_ID_HEADER,
+    MAX_TOTAL_HEADER_BYTES,
+    STATUS_HEADER,
+    MissingFieldError,
+    is_within_header_limit,
+    to_amqp_properties,
+)
+from meshq.core.protocol import dead_letters, topology
+from meshq.core.protocol.message import CONTENT_TYPE, ErrorReply, Request, Response
+from meshq.core.protocol.topology import DELIVERY_LIMIT, parse_subscription_name
 from meshq.core.selectors import Selector
-from meshq.core.traffic.adaptive_concurrency import Pace
-from meshq.core.traffic.limits import answer_too_large, less
-from meshq.core.traffic.sinks import as_dead_letter, in_words
-from meshq.interfaces import Delivery, Publication, Store, StoreAway
-from meshq.tasks import Tasks, Timers
-from meshq_sidecar.inbound.app_client import TOGETHER, BreakOff
-from meshq_sidecar.inbound.attempts import Attempts
-from meshq_sidecar.inbound.consumers import Consumer, DurableJob, DurableQueues
-from meshq_sidecar.inbound.decoder import Deliveries
-from meshq_sidecar.inbound.job import alone, open_envelope, stable_id
-from meshq_sidecar.inbound.pipeline import Common, Handling
-from meshq_sidecar.inbound.request_reply import IncomingCalls
-from meshq_sidecar.inbound.settlement import Move, by_id
+from meshq.core.traffic.adaptive_concurrency import AdaptiveConcurrencyLimit
+from meshq.core.traffic.limits import response_too_large, shrink_to_fit
+from meshq.core.traffic.sinks import describe_destination, to_native_dead_letter
+from meshq.interfaces import Delivery, Publication, Store, StoreUnavailableError
+from meshq.tasks import BackgroundTasks, TimerGroup
+from meshq_sidecar.inbound.app_client import CRASH_WINDOW_SECONDS, AppCrash
+from meshq_sidecar.inbound.attempts import AttemptRecorder
+from meshq_sidecar.inbound.consumers import DurableConsumers, DurableJob, QueueConsumer
+from meshq_sidecar.inbound.decoder import DeliveryDecoder
+from meshq_sidecar.inbound.job import is_unbatched, open_envelope, stable_id
+from meshq_sidecar.inbound.pipeline import InboundContext, InboundPipeline
+from meshq_sidecar.inbound.request_reply import RequestReplyPipeline
+from meshq_sidecar.inbound.settlement import PendingSettlement, attempt_key_from_id
 
-LAST_RESULTS = 2.0
+RESULT_FLUSH_TIMEOUT_SECONDS = 2.0
 """Seconds to store the last results when the sidecar stops. Results that the store does not take by then are
 returned."""
-NOT_NOW_SECONDS = 5
+DEFER_SECONDS = 5
 """Seconds that a message waits if it cannot begin now, such as a callback to an app that is not ready."""
-OFTEN = BACKSTOP_DELIVERIES // 2
+REPUBLISH_AFTER_DELIVERIES = DELIVERY_LIMIT // 2
 """Deliveries after which a message is returned as a copy, because before RabbitMQ 4.3 a requeue counts toward the
 broker's limit. The limit of a queue that belongs to others is unknown, so there the threshold is one delivery."""
 
-Decision = Done | Again | Bury | PutBack
-TakeResult = Callable[[Response | Fault, str, Callable[[Request | None], None]], None]
+Decision = Completion | RetryAfterDelay | SendToDeadLetters | Requeue
+StoreResult = Callable[[Response | ErrorReply, str, Callable[[Request | None], None]], None]
 """Stores a result. The arguments are the result, its sender according to the broker, and a callback that gets the
 request to the app, if one is due."""
 
 
-class DurableMessages(Handling[DurableJob, Decision]):
-    """`calls` handles waited calls with an ordering key, which come among the durable messages. `chance` returns
+class DurablePipeline(InboundPipeline[DurableJob, Decision]):
+    """`request_reply_pipeline` handles waited calls with an ordering key, which come among the durable messages. `rng` returns
     numbers from 0 to 1."""
 
     def __init__(
         self,
-        common: Common,
-        calls: IncomingCalls,
+        context: InboundContext,
+        request_reply_pipeline: RequestReplyPipeline,
         store: Store,
-        take_result: TakeResult,
-        pace: Pace,
+        store_result: StoreResult,
+        concurrency_limit: AdaptiveConcurrencyLimit,
         prefetch: int,
-        chance: Callable[[], float],
+        rng: Callable[[], float],
     ) -> None:
-        super().__init__(common)
-        self.deliveries = Deliveries(common, self)
-        self.queues = DurableQueues(
-            self._broker, self._metrics, self._intake, prefetch, self.deliveries.take, self.put_back
+        super().__init__(context)
+        self.decoder = DeliveryDecoder(context, self)
+        self.consumers = DurableConsumers(
+            self._broker, self._metrics, self._intake, prefetch, self.decoder.on_delivery, self.requeue
         )
-        self._calls = calls
+        self._request_reply_pipeline = request_reply_pipeline
         self._store = store
-        self._take_result = take_result
-        self._pace = pace
-        self._chance = chance
-        self._unasked: list[DurableJob] = []
+        self._store_result = store_result
+        self._concurrency_limit = concurrency_limit
+        self._rng = rng
+        self._awaiting_cancel_check: list[DurableJob] = []
         """Durable calls of this turn of the event loop that may have been cancelled."""
         self._waiting: deque[DurableJob] = deque()
         self._suspects: deque[DurableJob] = deque()
         """Jobs that were at the app when it broke off. They are tried one at a time, to find the one that breaks it."""
-        self._suspect: DurableJob | None = None
+        self._running_suspect: DurableJob | None = None
         """The suspect that is at the app."""
-        self._storing: set[_Result] = set()
-        self._timers = Timers()
-        self._tasks = Tasks()
-        self._attempts = Attempts(store, self._tasks, self._clock, self._identity.service)
-        self._settler.emptied = self.check_idle
-        self._app.gate.pull(self._pull, self._waiting, self._suspects)
+        self._unstored_results: set[_PendingResult] = set()
+        self._timers = TimerGroup()
+        self._tasks = BackgroundTasks()
+        self._attempts = AttemptRecorder(store, self._tasks, self._clock, self._identity.service)
+        self._settler.on_idle = self.notify_if_idle
+        self._app.limiter.add_source(self._dispatch_next, self._waiting, self._suspects)
 
     def stop(self) -> None:
-        self.queues.stop()
-        if self._storing:
-            self._timers.later(LAST_RESULTS, self._give_back_results)
+        self.consumers.stop()
+        if self._unstored_results:
+            self._timers.call_later(RESULT_FLUSH_TIMEOUT_SECONDS, self._requeue_results)
 
     async def close(self) -> None:
         """Messages that are not settled stay in their queues."""
-        self.queues.close()
+        self.consumers.close()
         self._settler.close()
         self._timers.close()
         await self._tasks.close()
 
     @property
-    def learned(self) -> int | None:
-        return self._pace.learned
+    def learned_limit(self) -> int | None:
+        return self._concurrency_limit.learned_limit
 
     # --- received -----------------------------------------------------------------------------------------------------------
 
-    def on_request(self, consumer: Consumer, delivery: Delivery, request: Request, selector: Selector | None) -> None:
+    def on_request(
+        self, consumer: QueueConsumer, delivery: Delivery, request: Request, selector: Selector | None
+    ) -> None:
         source = consumer.source
-        received = request
-        request, decode_error = open_envelope(received, source)
+        raw_request = request
+        request, decode_error = open_envelope(raw_request, source)
         request = self._as_durable(request)
         if delivery.redelivered:
             self._metrics.count("redelivered")
-            if self._goes_on(consumer, delivery, request):
+            if self._reattach_redelivery(consumer, delivery, request):
                 return
-        job = self._job(consumer, delivery, request, selector)
+        job = self._create_job(consumer, delivery, request, selector)
         job.decode_error = decode_error
-        if delivery.redelivered and source.limits_deliveries and (delivery.deliveries or 0) >= BACKSTOP_DELIVERIES:
-            why = f"it was delivered {BACKSTOP_DELIVERIES} times without an outcome"
-            self._bury(job, Bury(dead.DELIVERY_LIMIT, why))
+        if delivery.redelivered and source.enforces_delivery_limit and (delivery.delivery_count or 0) >= DELIVERY_LIMIT:
+            detail = f"it was delivered {DELIVERY_LIMIT} times without an outcome"
+            self._dead_letter(job, SendToDeadLetters(dead_letters.DELIVERY_LIMIT, detail))
         elif source.split is not None and (version_queue := source.split.pick(request.headers)):
             self._metrics.count("event_forwarded")
-            self._copy(
-                job, self._as_durable(received), 0, version_queue
+            self._republish(
+                job, self._as_durable(raw_request), 0, version_queue
             )  # each version has its own envelope and filter
         elif source.accepts is not None and not decode_error and not source.accepts(request):
             self._metrics.count("event_filtered")
             delivery.ack()
         else:
             consumer.unstarted[job] = None
-            if job.lanes is None or job.lanes.arrive(request.key, job):
+            if job.key_queues is None or job.key_queues.enqueue(request.key, job):
                 self._admit(job)
 
     def _as_durable(self, request: Request) -> Request:
@@ -151,448 +159,499 @@ class DurableMessages(Handling[DurableJob, Decision]):
             return request
         return request._replace(id=stable_id(request), accepted_ms=self._clock.mesh_ms())
 
-    def _job(self, consumer: Consumer, delivery: Delivery, request: Request, selector: Selector | None) -> DurableJob:
-        sender, now = self._sender(request, delivery), self._clock.monotonic()
+    def _create_job(
+        self, consumer: QueueConsumer, delivery: Delivery, request: Request, selector: Selector | None
+    ) -> DurableJob:
+        sender, now = self._identify_sender(request, delivery), self._clock.monotonic()
         return DurableJob(
-            consumer.source, delivery, request, selector, sender, now, consumer=consumer, lanes=consumer.lanes
+            consumer.source, delivery, request, selector, sender, now, consumer=consumer, key_queues=consumer.key_queues
         )
 
-    def _goes_on(self, consumer: Consumer, delivery: Delivery, request: Request) -> bool:
+    def _reattach_redelivery(self, consumer: QueueConsumer, delivery: Delivery, request: Request) -> bool:
         """Whether the message is already here: on its way out, at the app, or waiting. It then goes on with the new
         delivery."""
-        which = request.which
-        if self._settler.goes_on(which, delivery):
+        attempt_key = request.attempt_key
+        if self._settler.reattach_redelivery(attempt_key, delivery):
             return True
-        if not request.durable:  # `calls` knows whether a waited call had begun
+        if not request.durable:  # `request_reply_pipeline` knows whether a waited call had begun
             return False
         for job in chain(self._running, consumer.unstarted):
-            if job.which == which and job.came_as(delivery):  # a handover redelivers hundreds, so this must be cheap
+            if job.attempt_key == attempt_key and job.matches_redelivery(
+                delivery
+            ):  # a handover redelivers hundreds, so this must be cheap
                 job.delivery = delivery
                 return True
         return False
 
     # --- results ------------------------------------------------------------------------------------------------------------
 
-    def on_result(self, consumer: Consumer, delivery: Delivery, message: Response | Fault) -> None:
-        if delivery.redelivered and self._settler.goes_on(by_id(message.id), delivery):
+    def on_result(self, consumer: QueueConsumer, delivery: Delivery, message: Response | ErrorReply) -> None:
+        if delivery.redelivered and self._settler.reattach_redelivery(attempt_key_from_id(message.id), delivery):
             return
-        result = _Result(consumer, delivery, message)
-        self._storing.add(result)
-        self._take_result(message, delivery.user_id, partial(self._on_stored, result))
+        result = _PendingResult(consumer, delivery, message)
+        self._unstored_results.add(result)
+        self._store_result(message, delivery.user_id, partial(self._on_stored, result))
 
-    def _on_stored(self, result: "_Result", callback: Request | None) -> None:
-        if result not in self._storing:  # it was returned meanwhile
+    def _on_stored(self, result: "_PendingResult", callback: Request | None) -> None:
+        if result not in self._unstored_results:  # it was returned meanwhile
             return
-        self._storing.discard(result)
+        self._unstored_results.discard(result)
         consumer, delivery, message = result.consumer, result.delivery, result.message
-        said = str(message.status) if isinstance(message, Response) else message.code.value
-        self._journal.fact(message.id, self._clock.monotonic(), "result", consumer.source.topic, said)
-        if self._spans is not None and message.trace:
-            self._spans.happened(
-                [(b"traceparent", message.trace.encode())], "result", consumer.source.topic, message.id
+        status = str(message.status) if isinstance(message, Response) else message.code.value
+        self._journal.record_event(message.id, self._clock.monotonic(), "result", consumer.source.topic, status)
+        if self._tracer is not None and message.traceparent:
+            self._tracer.record_event(
+                [(b"traceparent", message.traceparent.encode())], "result", consumer.source.topic, message.id
             )
         if callback is None:
-            self._settler.end(Move(by_id(message.id), delivery))
-        elif delivery.live and not (delivery.redelivered and self._goes_on(consumer, delivery, callback)):
-            job = self._job(consumer, delivery, callback, None)
+            self._settler.ack(PendingSettlement(attempt_key_from_id(message.id), delivery))
+        elif delivery.can_settle and not (
+            delivery.redelivered and self._reattach_redelivery(consumer, delivery, callback)
+        ):
+            job = self._create_job(consumer, delivery, callback, None)
             if consumer.subscription is None:
-                self._try_later(job)
+                self._defer(job)
             else:
                 consumer.unstarted[job] = None
-                self._wait(job)
-        self.check_idle()
+                self._enqueue(job)
+        self.notify_if_idle()
 
-    def _give_back_results(self) -> None:
+    def _requeue_results(self) -> None:
         """The store is away: requeue the results, for another instance or the next start of this one."""
-        storing, self._storing = self._storing, set()
-        for result in storing:
+        unstored, self._unstored_results = self._unstored_results, set()
+        for result in unstored:
             result.delivery.requeue()
-        self.check_idle()
+        self.notify_if_idle()
 
     # --- admitted -----------------------------------------------------------------------------------------------------------
 
     def _admit(self, job: DurableJob) -> None:
         """Let in a job that has no earlier message with its key before it."""
-        if job.dropped or job.consumer.stopping:  # if the consumer stops, it returns the job
+        if job.requeued or job.consumer.stopping:  # if the consumer stops, it returns the job
             return
         request = job.request
         if not request.durable:
-            job.begin()
-            job.ended = partial(self._over, job)
-            self._calls.take(job)
+            job.mark_active()
+            job.on_settled = partial(self._on_job_done, job)
+            self._request_reply_pipeline.admit(job)
         elif job.decode_error:
-            self._bury(job, Bury(dead.UNDECODABLE, job.decode_error))
-        elif (refusal := self._refusal(job) or self._find_path(job)) is not None:
-            self._refuse(job, refusal)
-        elif job.source.celery and (seconds := celery.too_early(request.headers, self._clock.mesh_ms())):
-            self._copy(job, job.request, seconds)  # even from an ordered queue: its key must not wait for it
+            self._dead_letter(job, SendToDeadLetters(dead_letters.UNDECODABLE, job.decode_error))
+        elif (rejection := self._check_admission(job) or self._apply_path_template(job)) is not None:
+            self._reject(job, rejection)
+        elif job.source.celery and (seconds := celery.seconds_until_eta(request.headers, self._clock.mesh_ms())):
+            self._republish(job, job.request, seconds)  # even from an ordered queue: its key must not wait for it
         elif request.event or request.attempt > 1 or request.mirrored or not job.reply_to:
-            self._wait(job)
+            self._enqueue(job)
         else:
-            if not self._unasked:
-                asyncio.get_running_loop().call_soon(self._ask_whether_cancelled)
-            self._unasked.append(job)
+            if not self._awaiting_cancel_check:
+                asyncio.get_running_loop().call_soon(self._check_cancellations)
+            self._awaiting_cancel_check.append(job)
 
-    def _find_path(self, job: DurableJob) -> Problem | None:
+    def _apply_path_template(self, job: DurableJob) -> Problem | None:
         """Fill the template of a subscription that has one. Returns a problem if the message lacks a value for it."""
         source, request = job.source, job.request
         if source.template is not None:
             try:
-                job.request = request._replace(method=source.method, target=source.template.fill(request.headers))
-            except Lacking as lacking:
-                return Problem(Code.BAD_REQUEST, str(lacking))
+                job.request = request._replace(method=source.method, target=source.template.render(request.headers))
+            except MissingFieldError as error:
+                return Problem(Code.BAD_REQUEST, str(error))
         return None
 
-    def _ask_whether_cancelled(self) -> None:
-        jobs, self._unasked = self._unasked, []
-        self._tasks.start(self._start_those_not_cancelled(jobs), "ask which durable calls were cancelled")
+    def _check_cancellations(self) -> None:
+        jobs, self._awaiting_cancel_check = self._awaiting_cancel_check, []
+        self._tasks.start(self._enqueue_uncancelled(jobs), "ask which durable calls were cancelled")
 
-    async def _start_those_not_cancelled(self, jobs: list[DurableJob]) -> None:
+    async def _enqueue_uncancelled(self, jobs: list[DurableJob]) -> None:
         try:
-            go_on = await self._store.start(self._identity.service, [job.request.id for job in jobs])
-        except StoreAway:  # messages do not wait for the store
-            go_on = [True] * len(jobs)
-        for job, go in zip(jobs, go_on, strict=True):
-            if job.dropped:
+            start_flags = await self._store.mark_started(self._identity.service, [job.request.id for job in jobs])
+        except StoreUnavailableError:  # messages do not wait for the store
+            start_flags = [True] * len(jobs)
+        for job, may_start in zip(jobs, start_flags, strict=True):
+            if job.requeued:
                 continue
-            if go:
-                self._wait(job)
+            if may_start:
+                self._enqueue(job)
             else:
                 self._metrics.count("cancelled")
-                self._settler.end(self._move(job))
+                self._settler.ack(self._begin_settlement(job))
 
     # --- waiting for room ---------------------------------------------------------------------------------------------------
 
-    def _wait(self, job: DurableJob) -> None:
-        waiting = self._suspects if job.request.broke else self._waiting
-        first = not waiting and (waiting is self._waiting or self._suspect is None)
-        room = self._app.gate.free and first and self._pace.lets_begin and self.queues.lets_begin
-        if room or not self.queues.app_takes:  # if the app takes nothing, `_begin` sends the job elsewhere
-            self._begin(job)
+    def _enqueue(self, job: DurableJob) -> None:
+        waiting = self._suspects if job.request.crash_count else self._waiting
+        is_next = not waiting and (waiting is self._waiting or self._running_suspect is None)
+        has_capacity = (
+            self._app.limiter.has_capacity
+            and is_next
+            and self._concurrency_limit.has_capacity
+            and self.consumers.can_start
+        )
+        if (
+            has_capacity or not self.consumers.is_app_accepting
+        ):  # if the app takes nothing, `_dispatch` sends the job elsewhere
+            self._dispatch(job)
         else:
             waiting.append(job)
 
-    def _next(self) -> DurableJob | None:
-        while self._pace.lets_begin and self.queues.lets_begin:
-            waiting = self._suspects if self._suspects and self._suspect is None else self._waiting
+    def _pop_next_job(self) -> DurableJob | None:
+        while self._concurrency_limit.has_capacity and self.consumers.can_start:
+            waiting = self._suspects if self._suspects and self._running_suspect is None else self._waiting
             if not waiting:
                 break
             job = waiting.popleft()
-            if not job.dropped:
+            if not job.requeued:
                 return job
         return None
 
-    def _begin(self, job: DurableJob) -> None:
+    def _dispatch(self, job: DurableJob) -> None:
         if job.consumer.stopping:
             return
         delivery = job.delivery
-        if not self.queues.app_takes and delivery.live:  # only for callbacks
-            self._try_later(job)
-        elif job.lanes is not None and delivery.redelivered and job.taken_over is not delivery and delivery.live:
-            job.taken_over = delivery
-            self._tasks.start(self._take_over(job), "ask how often a message was tried")
+        if not self.consumers.is_app_accepting and delivery.can_settle:  # only for callbacks
+            self._defer(job)
+        elif (
+            job.key_queues is not None
+            and delivery.redelivered
+            and job.attempts_loaded_for is not delivery
+            and delivery.can_settle
+        ):
+            job.attempts_loaded_for = delivery
+            self._tasks.start(self._load_attempt_count(job), "ask how often a message was tried")
         else:
-            super()._begin(job)
+            super()._dispatch(job)
 
-    async def _take_over(self, job: DurableJob) -> None:
+    async def _load_attempt_count(self, job: DurableJob) -> None:
         """Another instance may have tried the message: continue its count of attempts."""
-        begun = await self._attempts.begun(job)
-        if job.dropped:
+        attempt_count = await self._attempts.get_attempt_count(job)
+        if job.requeued:
             return
-        job.request = job.request._replace(attempt=max(job.request.attempt, begun + 1))
-        if begun < max(BACKSTOP_DELIVERIES, self._policy.retry.attempts):
-            self._wait(job)
+        job.request = job.request._replace(attempt=max(job.request.attempt, attempt_count + 1))
+        if attempt_count < max(DELIVERY_LIMIT, self._policy.retry.attempts):
+            self._enqueue(job)
         elif not job.consumer.stopping:
-            why = f"its instance was lost each time: {begun} attempts have no outcome"
-            self._bury(job, Bury(dead.DELIVERY_LIMIT, why))
+            detail = f"its instance was lost each time: {attempt_count} attempts have no outcome"
+            self._dead_letter(job, SendToDeadLetters(dead_letters.DELIVERY_LIMIT, detail))
 
-    def _before(self, job: DurableJob, selector: Selector | None) -> Start | Again | Bury:
-        return before_work(job.request, selector, self._identity.version, self._left_ms(job))
+    def _decide_start(
+        self, job: DurableJob, selector: Selector | None
+    ) -> StartAttempt | RetryAfterDelay | SendToDeadLetters:
+        return decide_before_work(job.request, selector, self._identity.version, self._remaining_ms(job))
 
     # --- at the app ---------------------------------------------------------------------------------------------------------
 
-    def _start(self, job: DurableJob) -> None:
-        job.begin()
-        if job.lanes is not None:
-            self._attempts.note(job, job.request.attempt)
-        if job.request.broke:
-            self._suspect = job
-        self.queues.begins()
-        self._pace.begin()
-        job.there = self._app.gate.in_flight + 1
-        super()._start(job)
+    def _send_to_app(self, job: DurableJob) -> None:
+        job.mark_active()
+        if job.key_queues is not None:
+            self._attempts.record_attempt_count(job, job.request.attempt)
+        if job.request.crash_count:
+            self._running_suspect = job
+        self.consumers.on_job_start()
+        self._concurrency_limit.on_start()
+        job.concurrency_at_start = self._app.limiter.in_flight + 1
+        super()._send_to_app(job)
 
-    def _on_outcome(self, job: DurableJob, outcome: HttpResponse | Failed) -> None:
+    def _on_outcome(self, job: DurableJob, outcome: HttpResponse | RequestFailure) -> None:
         if isinstance(outcome, HttpResponse):
-            self._pace.end(job.there, self._clock.monotonic() - job.since)
-        elif outcome.failure is Failure.TIMEOUT:
-            self._pace.end(job.there, None)
+            self._concurrency_limit.on_finish(job.concurrency_at_start, self._clock.monotonic() - job.started_at)
+        elif outcome.kind is FailureKind.TIMEOUT:
+            self._concurrency_limit.on_finish(job.concurrency_at_start, None)
         else:
-            self._pace.stop()
-        if self._suspect is job:
-            self._suspect = None
-        break_off = self._app.break_off
-        if isinstance(outcome, Failed) and outcome.failure is Failure.BROKEN and break_off.there > 1:
+            self._concurrency_limit.on_cancel()
+        if self._running_suspect is job:
+            self._running_suspect = None
+        crash = self._app.last_crash
+        if (
+            isinstance(outcome, RequestFailure)
+            and outcome.kind is FailureKind.CONNECTION_BROKEN
+            and crash.in_flight > 1
+        ):
             # In a moment it is known whether other requests broke off too.
-            self._timers.later(TOGETHER, self._on_broken, job, outcome, break_off)
+            self._timers.call_later(CRASH_WINDOW_SECONDS, self._on_connection_reset, job, outcome, crash)
         else:
             super()._on_outcome(job, outcome)
-        self.queues.ended(outcome)
+        self.consumers.on_job_outcome(outcome)
 
-    def _on_broken(self, job: DurableJob, outcome: Failed, break_off: BreakOff) -> None:
-        self._conclude(job, outcome, self._after(job, outcome, cut_off=break_off.of_many))
+    def _on_connection_reset(self, job: DurableJob, outcome: RequestFailure, crash: AppCrash) -> None:
+        self._complete_attempt(job, outcome, self._decide_settlement(job, outcome, collateral=crash.is_process_crash))
 
-    def _after(self, job: DurableJob, outcome: HttpResponse | Failed, *, cut_off: bool = False) -> Decision:
+    def _decide_settlement(
+        self, job: DurableJob, outcome: HttpResponse | RequestFailure, *, collateral: bool = False
+    ) -> Decision:
         # A success needs no policy, and a client without meshq gets any answer, errors too.
-        if isinstance(outcome, HttpResponse) and (outcome.status < 400 or job.plain_reply_to):
-            return Done(outcome)
-        return self._judge(job, outcome, cut_off=cut_off)
+        if isinstance(outcome, HttpResponse) and (outcome.status < 400 or job.native_reply_to):
+            return Completion(outcome)
+        return self._apply_retry_policy(job, outcome, collateral=collateral)
 
-    def _judge(self, job: DurableJob, outcome: HttpResponse | Failed, *, cut_off: bool = False) -> Decision:
+    def _apply_retry_policy(
+        self, job: DurableJob, outcome: HttpResponse | RequestFailure, *, collateral: bool = False
+    ) -> Decision:
         now_ms = self._clock.mesh_ms()
-        decision = settle_work(job.request, outcome, self._policy.retry, self._chance(), now_ms, cut_off)
+        decision = decide_after_work(job.request, outcome, self._policy.retry, self._rng(), now_ms, collateral)
         match decision:
-            case Again():
-                self._app.counts.failed(job.source.topic, outcome)
-                self._attempts.failed(job, outcome, decision, self._pace.at_once)
-                if job.lanes is None:  # an ordered message keeps its place, where the scaling counts it
-                    self._app.counts.comes_back(job.source.topic, self._clock.monotonic() + decision.delay)
-            case Bury():
-                self._app.counts.failed(job.source.topic, outcome)
-                return _of_subscription(job, decision)
+            case RetryAfterDelay():
+                self._app.counters.record_failure(job.source.topic, outcome)
+                self._attempts.record_failure(job, outcome, decision, self._concurrency_limit.limit)
+                if job.key_queues is None:  # an ordered message keeps its place, where the scaling counts it
+                    self._app.counters.record_retry(job.source.topic, self._clock.monotonic() + decision.delay)
+            case SendToDeadLetters():
+                self._app.counters.record_failure(job.source.topic, outcome)
+                return _explain_subscription_404(job, decision)
         return decision
 
     # --- settled ------------------------------------------------------------------------------------------------------------
 
     def _settle(self, job: DurableJob, decision: Decision) -> None:
         match decision:
-            case Done():
-                self._answer(job, decision.answer)
-            case Again():
-                self._again(job, decision)
-            case Bury():
-                self._bury(job, decision)
-            case PutBack() if job.lanes is not None:  # until the probe finds that the app is not ready
-                self._attempts.note(job, job.request.attempt - 1)
-                self._again_here(job, Again(job.request, 1))
-            case PutBack():
-                self.put_back(job)
+            case Completion():
+                self._respond(job, decision.response)
+            case RetryAfterDelay():
+                self._retry(job, decision)
+            case SendToDeadLetters():
+                self._dead_letter(job, decision)
+            case Requeue() if job.key_queues is not None:  # until the probe finds that the app is not ready
+                self._attempts.record_attempt_count(job, job.request.attempt - 1)
+                self._retry_in_place(job, RetryAfterDelay(job.request, 1))
+            case Requeue():
+                self.requeue(job)
 
-    def _answer(self, job: DurableJob, answer: HttpResponse | Problem, served_by: str = "") -> None:
-        if job.plain_reply_to:
-            move = self._move(job)
-            if isinstance(answer, HttpResponse):
-                move.less = partial(self._too_large, job, len(answer.body))
-                if answer.status >= HTTPStatus.BAD_REQUEST:
-                    move.ended = partial(self._on_heard, job, answer)
-                    move.unheard = partial(self._on_unheard, job, move, answer)
-            self._settler.publish_all(move, self._plain_answer(job, answer))
+    def _respond(self, job: DurableJob, response: HttpResponse | Problem, served_by: str = "") -> None:
+        if job.native_reply_to:
+            settlement = self._begin_settlement(job)
+            if isinstance(response, HttpResponse):
+                settlement.build_too_large_reply = partial(self._build_too_large_reply, job, len(response.body))
+                if response.status >= HTTPStatus.BAD_REQUEST:
+                    settlement.on_settled = partial(self._on_error_delivered, job, response)
+                    settlement.on_undelivered = partial(self._on_error_undelivered, job, settlement, response)
+            self._settler.publish_all(settlement, self._build_native_reply(job, response))
             return
-        if not job.asks_for_result:
-            self._settler.end(self._move(job))
+        if not job.expects_result:
+            self._settler.ack(self._begin_settlement(job))
             return
-        record = results.done(job.request, answer, served_by or self._served_by)
-        self._settler.finish(self._move(job), job.reply_to, record)
-        self._answer_at_once(job, record)
+        record = results.encode_result(job.request, response, served_by or self._served_by)
+        self._settler.publish_result(self._begin_settlement(job), job.reply_to, record)
+        self._reply_to_waiting_caller(job, record)
 
-    def _on_heard(self, job: DurableJob, error: HttpResponse) -> None:
-        self._app.counts.answered(job.source.topic, error)
-        self._over(job)
+    def _on_error_delivered(self, job: DurableJob, error: HttpResponse) -> None:
+        self._app.counters.record_response(job.source.topic, error)
+        self._on_job_done(job)
 
-    def _on_unheard(self, job: DurableJob, move: Move, error: HttpResponse) -> None:
+    def _on_error_undelivered(self, job: DurableJob, settlement: PendingSettlement, error: HttpResponse) -> None:
         """No client got the error, so treat the message like one without `reply_to`: some publishers always set it."""
-        job.delivery = move.delivery
-        self._settle(job, self._judge(job, error))
+        job.delivery = settlement.delivery
+        self._settle(job, self._apply_retry_policy(job, error))
 
-    def _refuse(self, job: DurableJob, problem: Problem) -> None:
+    def _reject(self, job: DurableJob, problem: Problem) -> None:
         match problem.code:
             case Code.UNAVAILABLE:
-                self._try_later(job)
+                self._defer(job)
             case Code.ANSWER_NOT_KEPT:
-                self._answer(job, problem)
+                self._respond(job, problem)
             case code:
-                self._bury(job, Bury(code.value, problem.detail))
+                self._dead_letter(job, SendToDeadLetters(code.value, problem.detail))
 
-    def _again(self, job: DurableJob, decision: Again) -> None:
+    def _retry(self, job: DurableJob, decision: RetryAfterDelay) -> None:
         self._metrics.count("retried")
-        if job.lanes is None:
-            self._copy(job, decision.request, decision.delay)
+        if job.key_queues is None:
+            self._republish(job, decision.request, decision.delay)
         else:
-            self._again_here(job, decision)
+            self._retry_in_place(job, decision)
 
-    def _try_later(self, job: DurableJob) -> None:
+    def _defer(self, job: DurableJob) -> None:
         """The job cannot begin now, through no fault of its own."""
-        self._again(job, Again(job.request, NOT_NOW_SECONDS))
+        self._retry(job, RetryAfterDelay(job.request, DEFER_SECONDS))
 
-    def _again_here(self, job: DurableJob, decision: Again) -> None:
+    def _retry_in_place(self, job: DurableJob, decision: RetryAfterDelay) -> None:
         job.request = decision.request
-        job.end()
+        job.mark_inactive()
         job.consumer.unstarted = {job: None, **job.consumer.unstarted}
         if job.consumer.stopping:
-            self.queues.still(job.consumer)
+            self.consumers.finish_stopping(job.consumer)
         else:
-            self._timers.later(decision.delay, self._try_again_here, job)
+            self._timers.call_later(decision.delay, self._on_retry_due, job)
 
-    def _try_again_here(self, job: DurableJob) -> None:
-        if not job.dropped:
-            self._wait(job)
+    def _on_retry_due(self, job: DurableJob) -> None:
+        if not job.requeued:
+            self._enqueue(job)
 
-    def _bury(self, job: DurableJob, why: Bury) -> None:
+    def _dead_letter(self, job: DurableJob, decision: SendToDeadLetters) -> None:
         request = job.request
-        if why.answer is not None:  # for the first attempt after a replay
-            request = request._replace(again=left_by(why.answer) or request.again)
-        said = f"{why.reason}: {why.detail}"
-        self._journal.fact(request.id, self._clock.monotonic(), "dead", job.source.topic, said)
-        if self._spans is not None:
-            self._spans.happened(request.headers, "dead", job.source.topic, request.id, said)
+        if decision.response is not None:  # for the first attempt after a replay
+            request = request._replace(retry_state=get_retry_state(decision.response) or request.retry_state)
+        description = f"{decision.reason}: {decision.detail}"
+        self._journal.record_event(request.id, self._clock.monotonic(), "dead", job.source.topic, description)
+        if self._tracer is not None:
+            self._tracer.record_event(request.headers, "dead", job.source.topic, request.id, description)
         if request.mirrored:
-            self._metrics.count(f"mirror_failed:{why.reason}")
-            self._settler.end(self._move(job))
+            self._metrics.count(f"mirror_failed:{decision.reason}")
+            self._settler.ack(self._begin_settlement(job))
             return
         if job.reply_to and not request.event:
-            record = results.failed(request, why, self._served_by)
-            replies = [Publication(topology.REPLIES, job.reply_to, record, request.id, "result")]
-            self._answer_at_once(job, record)
+            record = results.encode_failed_result(request, decision, self._served_by)
+            replies = [Publication(topology.REPLIES_EXCHANGE, job.reply_to, record, request.id, "result")]
+            self._reply_to_waiting_caller(job, record)
         else:
-            replies = self._native_failures(job, Problem(Code.BAD_GATEWAY, why.detail))
-        attempts = request.attempt if why.reason in (dead.REJECTED, dead.ATTEMPTS) else request.attempt - 1
-        move = self._move(job)
-        place = job.source.dead_letters
-        if place and (plain := as_dead_letter(request, place, why.reason, why.detail, why.status, attempts)):
-            key, encoded, body = plain
-            move.plain_letter = Publication(
-                place.exchange, key, body, request.id, "dead", plain={}, encoded_properties=encoded
+            replies = self._build_native_failure_replies(job, Problem(Code.BAD_GATEWAY, decision.detail))
+        attempts = (
+            request.attempt
+            if decision.reason in (dead_letters.REJECTED, dead_letters.ATTEMPTS_EXHAUSTED)
+            else request.attempt - 1
+        )
+        settlement = self._begin_settlement(job)
+        destination = job.source.dead_letters
+        if destination and (
+            native_message := to_native_dead_letter(
+                request, destination, decision.reason, decision.detail, decision.status, attempts
             )
-            self._journal.fact(
-                request.id, self._clock.monotonic(), "left", job.source.topic, in_words(place.exchange, key)
+        ):
+            key, encoded, body = native_message
+            settlement.native_dead_letter = Publication(
+                destination.exchange, key, body, request.id, "dead", native_properties={}, encoded_properties=encoded
             )
-        self._settler.bury(move, why, attempts, job.sender, replies, request)
+            self._journal.record_event(
+                request.id,
+                self._clock.monotonic(),
+                "left",
+                job.source.topic,
+                describe_destination(destination.exchange, key),
+            )
+        self._settler.dead_letter(settlement, decision, attempts, job.sender, replies, request)
 
-    def _native_failures(self, job: DurableJob, problem: Problem) -> list[Publication]:
+    def _build_native_failure_replies(self, job: DurableJob, problem: Problem) -> list[Publication]:
         """Return the replies that report a dead letter to the external client that waits for it, if any."""
-        replies = [self._plain_answer(job, problem)] if job.plain_reply_to else []
+        replies = [self._build_native_reply(job, problem)] if job.native_reply_to else []
         if job.source.celery and job.native_reply_queue:
-            replies += [self._plain_answer(job, problem, ident) for ident in celery.chained_task_ids(job.request.body)]
+            replies += [
+                self._build_native_reply(job, problem, task_id) for task_id in celery.chained_task_ids(job.request.body)
+            ]
         return replies
 
-    def turn_back(self, consumer: Consumer, delivery: Delivery, request: Request, selector: Selector | None) -> None:
+    def requeue_unstarted(
+        self, consumer: QueueConsumer, delivery: Delivery, request: Request, selector: Selector | None
+    ) -> None:
         """Return a message that came and must not start here."""
-        self.put_back(self._job(consumer, delivery, self._as_durable(request), selector))
+        self.requeue(self._create_job(consumer, delivery, self._as_durable(request), selector))
 
-    def put_back(self, job: DurableJob) -> None:
+    def requeue(self, job: DurableJob) -> None:
         """Return a job that has not started. Any instance may get it."""
-        job.leave()
-        job.end()
-        job.dropped = True
-        self._asking.discard(job)
-        self._release(job)
+        job.remove_from_unstarted()
+        job.mark_inactive()
+        job.requeued = True
+        self._awaiting_claim.discard(job)
+        self._release_claim(job)
         delivery = job.delivery
         if not job.request.durable:
             # The call goes to the end of the queue. Its caller still waits, so no later message relies on the order.
-            self._calls.turn_back(job)
+            self._request_reply_pipeline.requeue_unstarted(job)
             return
         self._metrics.count("given_back:not-ready")
-        if not delivery.live:
+        if not delivery.can_settle:
             return
-        often = 1 if job.source.own_queue else OFTEN
-        if job.lanes is None and (
-            not alone(delivery) or (delivery.redelivered and (delivery.deliveries or 0) >= often)
+        republish_threshold = 1 if job.source.retry_queue else REPUBLISH_AFTER_DELIVERIES
+        if job.key_queues is None and (
+            not is_unbatched(delivery)
+            or (delivery.redelivered and (delivery.delivery_count or 0) >= republish_threshold)
         ):
-            self._copy(job, job.request, 0)
+            self._republish(job, job.request, 0)
         else:
             delivery.requeue()
 
-    def _copy(self, job: DurableJob, request: Request, delay: int, queue: str = "") -> None:
+    def _republish(self, job: DurableJob, request: Request, delay: int, queue: str = "") -> None:
         """Send the job as `request` to `queue`, by default its own, after `delay` seconds."""
-        request = request._replace(proved_caller=job.sender.proved_name)
-        self._settler.again(self._move(job), request, delay, queue or job.delivery.queue)
+        request = request._replace(verified_caller=job.sender.verified_name)
+        self._settler.publish_retry(self._begin_settlement(job), request, delay, queue or job.delivery.queue)
 
-    def _move(self, job: DurableJob) -> Move:
-        job.begin()
-        if job.lanes is not None and job.source.template is not None:
-            self._attempts.note(job, 0)  # the client's next message may be identical, and must start at attempt 1
-        return Move(job.which, job.delivery, job.source.topic, partial(self._over, job))
+    def _begin_settlement(self, job: DurableJob) -> PendingSettlement:
+        job.mark_active()
+        if job.key_queues is not None and job.source.template is not None:
+            self._attempts.record_attempt_count(
+                job, 0
+            )  # the client's next message may be identical, and must start at attempt 1
+        return PendingSettlement(job.attempt_key, job.delivery, job.source.topic, partial(self._on_job_done, job))
 
-    def _plain_answer(self, job: DurableJob, answer: HttpResponse | Problem, task_id: str = "") -> Publication:
-        """Build the reply to an external client. `task_id` addresses it to another task of the same Celery chain."""
-        if isinstance(answer, Problem):
-            answer = answer.as_response()
+    def _build_native_reply(self, job: DurableJob, response: HttpResponse | Problem, task_id: str = "") -> Publication:
+        """Build the reply to an external client. `get_task_id` addresses it to another task of the same Celery chain."""
+        if isinstance(response, Problem):
+            response = response.as_response()
         if job.source.celery:
-            answer = celery.result(task_id or celery.task_id(job.request.headers), answer)
-        own = carry_response(answer.headers, keep_length=False)
-        if not fit(own):
-            detail = f"the app answered {answer.status}, with more than the {MOST_BYTES} bytes of fields that a plain message has"
-            return self._plain_answer(job, Problem(Code.BAD_GATEWAY, detail))
-        correlation = [field for field in job.request.headers if field[0].lower() == CORRELATION]
-        told = properties([*own, *correlation])
+            response = celery.encode_task_result(task_id or celery.get_task_id(job.request.headers), response)
+        response_headers = filter_response_headers(response.headers, keep_length=False)
+        if not is_within_header_limit(response_headers):
+            detail = f"the app answered {response.status}, with more than the {MAX_TOTAL_HEADER_BYTES} bytes of fields that a plain message has"
+            return self._build_native_reply(job, Problem(Code.BAD_GATEWAY, detail))
+        correlation_headers = [item for item in job.request.headers if item[0].lower() == CORRELATION_ID_HEADER]
+        reply_properties = to_amqp_properties([*response_headers, *correlation_headers])
         if task_id:
-            told["correlation_id"] = task_id
-        told["headers"][STATUS] = answer.status
-        if told.get("content_type") == CONTENT_TYPE:  # a waiting sidecar would read the body as a record of the mesh
-            told["content_type"] = "application/octet-stream"
-        return Publication("", job.native_reply_queue, answer.body, job.request.id, "answer", plain=told)
+            reply_properties["correlation_id"] = task_id
+        reply_properties["headers"][STATUS_HEADER] = response.status
+        if (
+            reply_properties.get("content_type") == CONTENT_TYPE
+        ):  # a waiting sidecar would read the body as a record of the mesh
+            reply_properties["content_type"] = "application/octet-stream"
+        return Publication(
+            "", job.native_reply_queue, response.body, job.request.id, "answer", native_properties=reply_properties
+        )
 
-    def _too_large(self, job: DurableJob, size: int) -> Publication:
-        return self._plain_answer(job, answer_too_large(size, self._broker.largest or 0))
+    def _build_too_large_reply(self, job: DurableJob, size: int) -> Publication:
+        return self._build_native_reply(job, response_too_large(size, self._broker.max_message_bytes or 0))
 
-    def _answer_at_once(self, job: DurableJob, record: bytes) -> None:
+    def _reply_to_waiting_caller(self, job: DurableJob, record: bytes) -> None:
         """Also tell a caller who waits for a while (`Prefer: wait`)."""
-        answer_to = job.sender.own(job.request.answer_to)
-        if answer_to and self._settler.denial(topology.REPLIES, answer_to) is None:
-            largest = self._broker.largest
-            if largest is not None and len(record) > largest:
-                record = less(record, largest)
-            self._broker.send(Publication(topology.REPLIES, answer_to, record, job.request.id, "reply"))
+        reply_address = job.sender.authorize_reply_to(job.request.reply_copy_to)
+        if reply_address and self._settler.find_denial(topology.REPLIES_EXCHANGE, reply_address) is None:
+            max_message_bytes = self._broker.max_message_bytes
+            if max_message_bytes is not None and len(record) > max_message_bytes:
+                record = shrink_to_fit(record, max_message_bytes)
+            self._broker.send(Publication(topology.REPLIES_EXCHANGE, reply_address, record, job.request.id, "reply"))
 
-    def _let_go(self, job: DurableJob) -> None:
-        job.leave()
-        self._over(job)
+    def _abandon(self, job: DurableJob) -> None:
+        job.remove_from_unstarted()
+        self._on_job_done(job)
 
-    def _over(self, job: DurableJob) -> None:
+    def _on_job_done(self, job: DurableJob) -> None:
         """The job is settled, or the broker has its message again."""
-        job.end()
-        self._release(job)
-        if job.lanes is not None:
-            self._next_of_key(job, job.lanes)
+        job.mark_inactive()
+        self._release_claim(job)
+        if job.key_queues is not None:
+            self._advance_key_queue(job, job.key_queues)
 
-    def _next_of_key(self, job: DurableJob, lanes: Lanes[DurableJob]) -> None:
+    def _advance_key_queue(self, job: DurableJob, key_queues: KeyQueues[DurableJob]) -> None:
         consumer = job.consumer
-        if consumer.lanes is not lanes:  # the queue was given up meanwhile
+        if consumer.key_queues is not key_queues:  # the queue was given up meanwhile
             return
-        following = lanes.leave(job.request.key)
-        while following is not None and not following.delivery.live:
+        next_job = key_queues.release(job.request.key)
+        while next_job is not None and not next_job.delivery.can_settle:
             # Drop all lost deliveries in this turn: one redelivered in between would end up behind later ones.
-            following.leave()
-            if not following.request.durable:  # `calls` must learn that it had not started
-                self._calls.take(following)
-            following = lanes.leave(job.request.key)
+            next_job.remove_from_unstarted()
+            if not next_job.request.durable:  # `request_reply_pipeline` must learn that it had not started
+                self._request_reply_pipeline.admit(next_job)
+            next_job = key_queues.release(job.request.key)
         if consumer.stopping:
-            self.queues.still(consumer)
-        elif following is not None:
+            self.consumers.finish_stopping(consumer)
+        elif next_job is not None:
             # In a new turn of the loop: a key may have hundreds of jobs that end as soon as they begin.
-            asyncio.get_running_loop().call_soon(self._admit, following)
+            asyncio.get_running_loop().call_soon(self._admit, next_job)
 
     @property
-    def _not_started(self) -> Iterable[DurableJob]:
-        return chain.from_iterable(consumer.unstarted for consumer in self.queues.consumers.values())
+    def _unstarted_jobs(self) -> Iterable[DurableJob]:
+        return chain.from_iterable(consumer.unstarted for consumer in self.consumers.consumers.values())
 
     @property
-    def _idle(self) -> bool:
-        return not (self._running or self._storing) and self._settler.idle
+    def _is_idle(self) -> bool:
+        return not (self._running or self._unstored_results) and self._settler.is_idle
 
 
 @dataclass(eq=False)
-class _Result:
-    consumer: Consumer
+class _PendingResult:
+    consumer: QueueConsumer
     delivery: Delivery
-    message: Response | Fault
+    message: Response | ErrorReply
 
 
-def _of_subscription(job: DurableJob, why: Bury) -> Bury:
+def _explain_subscription_404(job: DurableJob, decision: SendToDeadLetters) -> SendToDeadLetters:
     """A 404 means that the path of the subscription is wrong, not the event."""
-    path, of = job.source.path, subscription_of(job.delivery.queue)
-    if path is None or of is None or why.status != HTTPStatus.NOT_FOUND:
-        return why
-    return why._replace(
-        detail=f"the app has no path {path.decode('latin-1')} (404), which subscription {of[1]} names: correct the path, or delete the subscription"
+    path, subscription = job.source.path, parse_subscription_name(job.delivery.queue)
+    if path is None or subscription is None or decision.status != HTTPStatus.NOT_FOUND:
+        return decision
+    return decision._replace(
+        detail=f"the app has no path {path.decode('latin-1')} (404), which subscription {subscription[1]} names: correct the path, or delete the subscription"
     )

@@ -11,20 +11,20 @@ from dataclasses import dataclass
 from meshq.core.protocol import topology
 from meshq.core.protocol.topology import Topology
 from meshq.interfaces import Broker
-from meshq_sidecar.inbound.consumers import DurableQueues
-from meshq_sidecar.inbound.job import Source
+from meshq_sidecar.inbound.consumers import DurableConsumers
+from meshq_sidecar.inbound.job import QueueSource
 
-LOOK_AGAIN = 1.0
+POLL_INTERVAL_SECONDS = 1.0
 """Seconds between two looks for queues of an earlier run, while the broker is away."""
 
 
 @dataclass(eq=False)
-class OwnQueues:
-    """`topic` is the service's own major version; `topics` are all versions that the app serves. `consumed` gets the
+class ServiceQueues:
+    """`topic` is the service's own major version; `topics` are all versions that the app serves. `consumers` gets the
     queues for durable messages; waited.py consumes those for waited calls."""
 
     broker: Broker
-    consumed: DurableQueues
+    consumers: DurableConsumers
     service: str
     topic: str
     topics: Sequence[str]
@@ -33,37 +33,39 @@ class OwnQueues:
 
     async def open(self) -> None:
         """Declare and consume the queues that every app needs, even one that only calls others."""
-        wanted = topology.shared()
+        required = topology.shared_topology()
         if self.durable:
-            wanted += topology.dead(self.topic) + topology.results(self.service)
-        await self.broker.declare(wanted)
+            required += topology.dead_letter_topology(self.topic) + topology.results_topology(self.service)
+        await self.broker.declare(required)
         if self.durable:
-            self._consume(Source(topology.results_queue(self.service), self.topic, results=True))
+            self._consume(QueueSource(topology.results_queue(self.service), self.topic, holds_results=True))
 
     async def serve(self) -> None:
         """Declare and consume the queues of an app that takes messages."""
         if not self.durable:
-            await self.broker.declare(sum(map(topology.calls, self.topics), Topology()))
+            await self.broker.declare(sum(map(topology.call_topology, self.topics), Topology()))
             return
-        await self.broker.declare(sum((topology.service(each, self.ordered) for each in self.topics), Topology()))
+        await self.broker.declare(
+            sum((topology.service_topology(topic, self.ordered) for topic in self.topics), Topology())
+        )
         for topic in self.topics:
-            self._consume(Source(topology.work_queue(topic), topic))
+            self._consume(QueueSource(topology.work_queue(topic), topic))
             for partition in range(topology.PARTITIONS if self.ordered else 0):
-                self._consume(Source(topology.key_queue(topic, partition), topic, ordered=True))
+                self._consume(QueueSource(topology.key_queue(topic, partition), topic, ordered=True))
 
-    def _consume(self, source: Source) -> None:
-        if source.queue not in self.consumed.consumers:
-            self.consumed.add(source)
+    def _consume(self, source: QueueSource) -> None:
+        if source.queue not in self.consumers.consumers:
+            self.consumers.add(source)
 
-    async def from_before(self) -> list[str]:
+    async def find_existing_queues(self) -> list[str]:
         """The queues that exist although the settings want none; of ordered ones only the first. Waits for the
         broker."""
         queues = [] if self.ordered else [topology.key_queue(topic, 0) for topic in self.topics]
         if not self.durable:
             queues += [topology.results_queue(self.service), *map(topology.work_queue, self.topics)]
         while True:
-            known = self.broker.state.consuming
-            found = await self.broker.stats(queues)
-            if known and all(figures.ready is not None for figures in found):
-                return [figures.queue for figures in found]
-            await asyncio.sleep(LOOK_AGAIN)
+            connected = self.broker.state.can_consume
+            all_stats = await self.broker.stats(queues)
+            if connected and all(stats.ready is not None for stats in all_stats):
+                return [stats.queue for stats in all_stats]
+            await asyncio.sleep(POLL_INTERVAL_SECONDS)

@@ -13,23 +13,23 @@ from typing import NamedTuple
 
 from meshq.core.errors import Problem
 from meshq.core.protocol import topology
-from meshq.core.traffic.limits import PACK_ANSWERS, groups, less
+from meshq.core.traffic.limits import MAX_BATCH_REPLIES, shrink_to_fit, split_into_batches
 from meshq.interfaces import Broker, BrokerState, Clock, Delivery, Metrics, Publication
 
-MAX_UNSENT = 1_000
+MAX_UNSENT_BATCHES = 1_000
 """The most messages kept while the broker is away. Further ones are dropped and counted."""
-AGAIN_SECONDS = 1.0
-AGAIN_BYTES = 8 * 2**20
+RESEND_WINDOW_SECONDS = 1.0
+MAX_RESEND_BYTES = 8 * 2**20
 """Answers from the last second before a lost connection are sent again, up to this many bytes."""
 
 
-class _Pack(NamedTuple):
+class _ReplyBatch(NamedTuple):
     publication: Publication
     deliveries: tuple[Delivery, ...]
 
 
-class Replies:
-    """`emptied` is called when every answer has left. `denial` is as in settling.Settler. An answer that this service
+class ReplyBatcher:
+    """`on_idle` is called when every answer has left. `find_denial` is as in settling.Settler. An answer that this service
     may not send is dropped, because each attempt would close the channel for all others."""
 
     def __init__(
@@ -37,97 +37,105 @@ class Replies:
         broker: Broker,
         clock: Clock,
         metrics: Metrics,
-        emptied: Callable[[], None],
-        denial: Callable[[str, str], Problem | None],
+        on_idle: Callable[[], None],
+        find_denial: Callable[[str, str], Problem | None],
     ) -> None:
         self._broker = broker
         self._clock = clock
         self._metrics = metrics
-        self._emptied = emptied
-        self._denial = denial
-        self._turn: dict[str, list[tuple[str, bytes, Delivery]]] = {}
+        self._on_idle = on_idle
+        self._find_denial = find_denial
+        self._pending: dict[str, list[tuple[str, bytes, Delivery]]] = {}
         """Reply address -> the answers of this turn of the event loop, each as (id, record, delivery)."""
-        self._unsent: deque[_Pack] = deque()
-        self._sent: deque[tuple[float, Publication]] = deque()
+        self._unsent: deque[_ReplyBatch] = deque()
+        self._recently_sent: deque[tuple[float, Publication]] = deque()
         """The latest messages, each with the time when it was sent."""
-        self._sent_bytes = 0
-        self._lost_at: float | None = None
+        self._recently_sent_bytes = 0
+        self._disconnected_at: float | None = None
 
     @property
-    def idle(self) -> bool:
-        return not self._turn and not self._unsent
+    def is_idle(self) -> bool:
+        return not self._pending and not self._unsent
 
-    def put(self, message_id: str, record: bytes, reply_to: str, delivery: Delivery) -> None:
+    def add(self, message_id: str, record: bytes, reply_to: str, delivery: Delivery) -> None:
         """Send `record`, the answer to the call `message_id`, and then acknowledge `delivery`."""
-        if not self._turn:
+        if not self._pending:
             asyncio.get_running_loop().call_soon(self._flush)
-        self._turn.setdefault(reply_to, []).append((message_id, record, delivery))
+        self._pending.setdefault(reply_to, []).append((message_id, record, delivery))
 
-    def on_state(self, state: BrokerState) -> None:
+    def on_broker_state(self, state: BrokerState) -> None:
         """When the broker is back, resend the latest answers, then send the kept ones."""
-        if not state.publishing:
-            if self._lost_at is None:
-                self._lost_at = self._clock.monotonic()
+        if not state.can_publish:
+            if self._disconnected_at is None:
+                self._disconnected_at = self._clock.monotonic()
             return
-        if self._lost_at is not None:
-            since, self._lost_at = self._lost_at - AGAIN_SECONDS, None
-            again = [_Pack(publication, ()) for sent, publication in self._sent if sent >= since]
-            self._sent.clear()
-            self._sent_bytes = 0
-            self._unsent.extendleft(reversed(again))
+        if self._disconnected_at is not None:
+            cutoff, self._disconnected_at = self._disconnected_at - RESEND_WINDOW_SECONDS, None
+            to_resend = [
+                _ReplyBatch(publication, ()) for sent_at, publication in self._recently_sent if sent_at >= cutoff
+            ]
+            self._recently_sent.clear()
+            self._recently_sent_bytes = 0
+            self._unsent.extendleft(reversed(to_resend))
         while self._unsent:
-            if not self._leaves(self._unsent[0]):
+            if not self._try_send(self._unsent[0]):
                 return
             self._unsent.popleft()
-        if self.idle:
-            self._emptied()
+        if self.is_idle:
+            self._on_idle()
 
     def _flush(self) -> None:
-        turn, self._turn = self._turn, {}
-        for reply_to, answers in turn.items():
-            for group in groups(answers, lambda answer: len(answer[1]), PACK_ANSWERS):
+        pending, self._pending = self._pending, {}
+        for reply_to, replies in pending.items():
+            for group in split_into_batches(replies, lambda reply: len(reply[1]), MAX_BATCH_REPLIES):
                 ids, records, deliveries = zip(*group, strict=True)
                 self._send(
-                    _Pack(Publication(topology.REPLIES, reply_to, b"".join(records), ids[0], "reply"), deliveries)
+                    _ReplyBatch(
+                        Publication(topology.REPLIES_EXCHANGE, reply_to, b"".join(records), ids[0], "reply"), deliveries
+                    )
                 )
-        if self.idle:
-            self._emptied()
+        if self.is_idle:
+            self._on_idle()
 
-    def _drop(self, pack: _Pack) -> None:
+    def _drop(self, batch: _ReplyBatch) -> None:
         self._metrics.count("reply_dropped")
-        _acknowledge(pack)
+        _ack_batch(batch)
 
-    def _send(self, pack: _Pack) -> None:
-        if self._leaves(pack):  # a new answer does not wait behind kept ones
+    def _send(self, batch: _ReplyBatch) -> None:
+        if self._try_send(batch):  # a new answer does not wait behind kept ones
             return
-        if len(self._unsent) < MAX_UNSENT:
-            self._unsent.append(pack)
+        if len(self._unsent) < MAX_UNSENT_BATCHES:
+            self._unsent.append(batch)
         else:
-            self._drop(pack)
+            self._drop(batch)
 
-    def _leaves(self, pack: _Pack) -> bool:
+    def _try_send(self, batch: _ReplyBatch) -> bool:
         """Try to send the message, shortened if it is too large. Returns False if it must be kept for later."""
-        publication, largest = pack.publication, self._broker.largest
-        if self._denial(publication.exchange, publication.key) is not None:
-            self._drop(pack)
+        publication, max_message_bytes = batch.publication, self._broker.max_message_bytes
+        if self._find_denial(publication.exchange, publication.routing_key) is not None:
+            self._drop(batch)
             return True
-        if largest is not None and len(publication.body) > largest:
-            pack = pack._replace(publication=publication._replace(body=less(publication.body, largest)))
-        if not self._broker.send(pack.publication):
+        if max_message_bytes is not None and len(publication.body) > max_message_bytes:
+            batch = batch._replace(
+                publication=publication._replace(body=shrink_to_fit(publication.body, max_message_bytes))
+            )
+        if not self._broker.send(batch.publication):
             return False
-        self._sent_now(pack)
+        self._on_sent(batch)
         return True
 
-    def _sent_now(self, pack: _Pack) -> None:
+    def _on_sent(self, batch: _ReplyBatch) -> None:
         now = self._clock.monotonic()
-        self._sent.append((now, pack.publication))
-        self._sent_bytes += len(pack.publication.body)
-        while self._sent and (self._sent[0][0] < now - AGAIN_SECONDS or self._sent_bytes > AGAIN_BYTES):
-            _, publication = self._sent.popleft()
-            self._sent_bytes -= len(publication.body)
-        _acknowledge(pack)
+        self._recently_sent.append((now, batch.publication))
+        self._recently_sent_bytes += len(batch.publication.body)
+        while self._recently_sent and (
+            self._recently_sent[0][0] < now - RESEND_WINDOW_SECONDS or self._recently_sent_bytes > MAX_RESEND_BYTES
+        ):
+            _, publication = self._recently_sent.popleft()
+            self._recently_sent_bytes -= len(publication.body)
+        _ack_batch(batch)
 
 
-def _acknowledge(pack: _Pack) -> None:
-    for delivery in pack.deliveries:
+def _ack_batch(batch: _ReplyBatch) -> None:
+    for delivery in batch.deliveries:
         delivery.ack()

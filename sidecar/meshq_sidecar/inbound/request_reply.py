@@ -2,7 +2,7 @@
 why, and what happens to a call that comes twice).
 
 When the connection is lost, the broker delivers unacknowledged calls again, to any instance. So a call whose delivery
-is no longer `live` is dropped unless it runs already. A call that comes again while it runs here, or after it ran here,
+is no longer `can_settle` is dropped unless it runs already. A call that comes again while it runs here, or after it ran here,
 is recognised by its id.
 
 Nobody waits for the answer to a mirrored call. If it fails, it is counted and never tried again."""
@@ -13,282 +13,326 @@ from collections import deque
 from collections.abc import Iterable
 from functools import partial
 
-from meshq.core.delivery.decisions import Bury, Crashers, Drop, GiveBack, Reason, Start, before_call, settle_call
-from meshq.core.errors import TABLE, Code, Problem
-from meshq.core.http import Failed, Failure, HttpResponse, carry_response
+from meshq.core.delivery.decisions import (
+    DropRequest,
+    PoisonRequestDetector,
+    Republish,
+    RepublishReason,
+    SendToDeadLetters,
+    StartAttempt,
+    decide_after_call,
+    decide_before_call,
+)
+from meshq.core.errors import CODE_INFO, Code, Problem
+from meshq.core.http import FailureKind, HttpResponse, RequestFailure, filter_response_headers
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import Fault, LaterVersion, Request, Response, encode_fault, encode_response, is_id
+from meshq.core.protocol.message import (
+    ErrorReply,
+    Request,
+    Response,
+    UnsupportedWireVersionError,
+    encode_error_reply,
+    encode_response,
+    is_valid_id,
+)
 from meshq.core.selectors import Selector
 from meshq.interfaces import ConsumerHandle, Delivery
-from meshq_sidecar.inbound.job import Job, Origin, Recent, Source, asked, read, shared
-from meshq_sidecar.inbound.pipeline import Common, Handling
-from meshq_sidecar.inbound.reply_batcher import Replies
-from meshq_sidecar.inbound.settlement import Move, give_back
+from meshq_sidecar.inbound.job import (
+    Job,
+    QueueSource,
+    RecentMessages,
+    SenderIdentity,
+    decode_delivery,
+    parse_request,
+    share_delivery,
+)
+from meshq_sidecar.inbound.pipeline import InboundContext, InboundPipeline
+from meshq_sidecar.inbound.reply_batcher import ReplyBatcher
+from meshq_sidecar.inbound.settlement import PendingSettlement, republish_call
 
 logger = logging.getLogger(__name__)
 
-OTHERS_FIRST = 0.25
+SUSPECT_DELAY_SECONDS = 0.25
 """Seconds between two calls that may have broken the app, during which other calls go first."""
 
-Decision = HttpResponse | Problem | GiveBack | Drop
+Decision = HttpResponse | Problem | Republish | DropRequest
 
 
-class IncomingCalls(Handling[Job, Decision]):
+class RequestReplyPipeline(InboundPipeline[Job, Decision]):
     """Waited calls to `topics`. `prefetch` is the most calls that are fetched at once from each queue."""
 
-    def __init__(self, common: Common, topics: tuple[str, ...], prefetch: int) -> None:
-        super().__init__(common)
-        self._sources = [Source(topology.call_queue(topic), topic) for topic in topics]
+    def __init__(self, context: InboundContext, topics: tuple[str, ...], prefetch: int) -> None:
+        super().__init__(context)
+        self._sources = [QueueSource(topology.call_queue(topic), topic) for topic in topics]
         self._prefetch = prefetch
         self._ready = False
         self._subscriptions: list[ConsumerHandle] = []
         self._waiting: deque[Job] = deque()
-        self._crashers = Crashers()
-        self._others_first: asyncio.TimerHandle | None = None
+        self._poison_detector = PoisonRequestDetector()
+        self._suspect_delay_timer: asyncio.TimerHandle | None = None
         """While this timer runs, calls that may have broken the app let others go first."""
-        self._replies = Replies(self._broker, self._clock, self._metrics, self.check_idle, self._settler.denial)
-        self._answered = Recent(self._clock)
-        self._unstarted = Recent(self._clock)
+        self._reply_batcher = ReplyBatcher(
+            self._broker, self._clock, self._metrics, self.notify_if_idle, self._settler.find_denial
+        )
+        self._recently_replied = RecentMessages(self._clock)
+        self._lost_before_start = RecentMessages(self._clock)
         """Deliveries that were lost with their connection before they started. The broker counts them all the same."""
-        self._broker.on_state(self._replies.on_state)
-        self._app.gate.pull(self._pull, self._waiting)
+        self._broker.on_state_change(self._reply_batcher.on_broker_state)
+        self._app.limiter.add_source(self._dispatch_next, self._waiting)
 
     @property
-    def consuming(self) -> int:
+    def consumer_count(self) -> int:
         return len(self._subscriptions)
 
     # --- when to take calls -------------------------------------------------------------------------------------------------
 
     def resume(self) -> None:
         if not self._ready:
-            self._let_others_first()
+            self._delay_suspects()
         self._ready = True
-        self._consume()
+        self._start_consumers()
 
     def pause(self) -> None:
         """Take no more calls and give back those that have not started. Running calls go on. Idempotent."""
         self._ready = False
-        self._stop()
+        self._stop_consuming()
 
     def set_prefetch(self, prefetch: int) -> None:
         """Set the most calls fetched at once from each queue; 0 fetches none. Fetched calls stay if the new prefetch
         has room for them."""
         self._prefetch = prefetch
         if not prefetch:
-            self._stop()
+            self._stop_consuming()
         elif self._subscriptions:
-            self._cancel()
-            self._give_back_beyond(prefetch * len(self._sources))
-        self._consume()
+            self._cancel_consumers()
+            self._requeue_excess(prefetch * len(self._sources))
+        self._start_consumers()
 
-    def follow_intake(self) -> None:
+    def apply_backpressure(self) -> None:
         """While the intake is full, the consumers stay: RabbitMQ marks the calls on their way to a cancelled consumer
         as redelivered, and a call with that mark may be refused. So new calls go back as copies, until the prefetch is
         used up."""
-        self._consume()
+        self._start_consumers()
 
-    def give_back(self, before: float) -> None:
+    def requeue_older_than(self, cutoff: float) -> None:
         """Give back the calls that came before this time of the monotonic clock and have not started."""
-        for job in [job for job in self._waiting if job.received < before]:
+        for job in [job for job in self._waiting if job.received_at < cutoff]:
             self._waiting.remove(job)
-            self._return(job)
+            self._requeue_or_reject(job)
 
-    def _consume(self) -> None:
-        if self._ready and self._prefetch and not self._subscriptions and not self._intake.full:
+    def _start_consumers(self) -> None:
+        if self._ready and self._prefetch and not self._subscriptions and not self._intake.is_full:
             self._subscriptions = [
                 self._broker.subscribe(source.queue, self._prefetch, partial(self._on_delivery, source))
                 for source in self._sources
             ]
 
-    def _cancel(self) -> None:
+    def _cancel_consumers(self) -> None:
         subscriptions, self._subscriptions = self._subscriptions, []
         for subscription in subscriptions:
             subscription.cancel()
 
-    def _stop(self) -> None:
-        self._cancel()
-        unstarted = *self._waiting, *self._asking
+    def _stop_consuming(self) -> None:
+        self._cancel_consumers()
+        unstarted = *self._waiting, *self._awaiting_claim
         self._waiting.clear()
-        self._asking.clear()
+        self._awaiting_claim.clear()
         for job in unstarted:
-            self._return(job)
+            self._requeue_or_reject(job)
 
-    def _give_back_beyond(self, most: int) -> None:
-        """Give back the latest calls. Those that came among durable messages (`ended`) stay, because their queue has
+    def _requeue_excess(self, max_calls: int) -> None:
+        """Give back the latest calls. Those that came among durable messages (`on_settled`) stay, because their queue has
         its own prefetch."""
-        room = most - len(self._running) - len(self._asking)
+        free_slots = max_calls - len(self._running) - len(self._awaiting_claim)
         waiting = list(self._waiting)
         self._waiting.clear()
         for job in waiting:
-            if job.ended is not None or room > 0:
-                room -= job.ended is None
+            if job.on_settled is not None or free_slots > 0:
+                free_slots -= job.on_settled is None
                 self._waiting.append(job)
             else:
-                self._return(job)
+                self._requeue_or_reject(job)
 
     # --- received -----------------------------------------------------------------------------------------------------------
 
-    def _on_delivery(self, source: Source, delivery: Delivery) -> None:
+    def _on_delivery(self, source: QueueSource, delivery: Delivery) -> None:
         try:
-            self._take_all(source, delivery)
-        except LaterVersion as later:
-            self._refuse_unread(source, delivery, later)
+            self._decode_and_admit(source, delivery)
+        except UnsupportedWireVersionError as version_error:
+            self._reject_unsupported_version(source, delivery, version_error)
         except Exception as error:  # noqa: BLE001 - it is logged with the dead letter
-            self._settler.bury_unread(delivery, source, error)
+            self._settler.dead_letter_undecodable(delivery, source, error)
 
-    def _take_all(self, source: Source, delivery: Delivery) -> None:
-        requests = [asked(message, source) for message in read(delivery, source)]
-        taken = bool(self._subscriptions) and self._intake.take(delivery)
-        if self._subscriptions and not taken:
-            delivery = self._intake.put_off(delivery)
-        settled = shared(delivery, len(requests))
+    def _decode_and_admit(self, source: QueueSource, delivery: Delivery) -> None:
+        requests = [parse_request(message, source) for message in decode_delivery(delivery, source)]
+        reserved = bool(self._subscriptions) and self._intake.try_reserve(delivery)
+        if self._subscriptions and not reserved:
+            delivery = self._intake.defer_settlement(delivery)
+        shared_delivery = share_delivery(delivery, len(requests))
         for request, selector in requests:
-            sender = self._sender(request, delivery)
-            job = Job(source, settled, request, selector, sender, self._clock.monotonic())
-            if taken:
-                self.take(job)
+            sender = self._identify_sender(request, delivery)
+            job = Job(source, shared_delivery, request, selector, sender, self._clock.monotonic())
+            if reserved:
+                self.admit(job)
             else:  # it was on its way when this sidecar stopped taking calls, or there is no room
-                self.turn_back(job)
+                self.requeue_unstarted(job)
 
-    def _refuse_unread(self, source: Source, delivery: Delivery, later: LaterVersion) -> None:
+    def _reject_unsupported_version(
+        self, source: QueueSource, delivery: Delivery, version_error: UnsupportedWireVersionError
+    ) -> None:
         """The caller waits, so it gets the error now."""
-        reply_to, ident = delivery.reply_to, delivery.message_id
-        if self._proves:
-            reply_to = Origin(delivery.user_id, True).own(reply_to)
-        if not reply_to or not is_id(ident):
-            self._settler.bury_unread(delivery, source, later)
+        reply_to, message_id = delivery.reply_to, delivery.message_id
+        if self._verifies_callers:
+            reply_to = SenderIdentity(delivery.user_id, True).authorize_reply_to(reply_to)
+        if not reply_to or not is_valid_id(message_id):
+            self._settler.dead_letter_undecodable(delivery, source, version_error)
             return
         self._metrics.count("later_version")
         detail = f"an instance of {self._identity.service} has an older version of meshq, which cannot read this call: upgrade its sidecar"
-        fault = Fault(ident, Code.UNAVAILABLE, detail, True, self._served_by)
-        self._replies.put(ident, encode_fault(fault), reply_to, delivery)
+        error_reply = ErrorReply(message_id, Code.UNAVAILABLE, detail, True, self._served_by)
+        self._reply_batcher.add(message_id, encode_error_reply(error_reply), reply_to, delivery)
 
-    def take(self, job: Job) -> None:
+    def admit(self, job: Job) -> None:
         """Admit a call. Calls with an ordering key, which come among the durable messages, enter here too."""
-        self._count_lost(job)
-        if not job.delivery.live:
-            self._let_go(job)
+        self._count_lost_deliveries(job)
+        if not job.delivery.can_settle:
+            self._abandon(job)
             return
         if job.delivery.redelivered:
             self._metrics.count("redelivered")
-            if self._came_before(job):
+            if self._absorb_duplicate(job):
                 return
-        refusal = self._refusal(job)
-        if refusal is None:
-            self._wait(job)
+        rejection = self._check_admission(job)
+        if rejection is None:
+            self._enqueue(job)
         else:  # the call may have started while it was still allowed, and its caller must hear that instead
-            decision = self._before(job, None)
-            self._refuse(job, decision if isinstance(decision, Problem) else refusal)
+            decision = self._decide_start(job, None)
+            self._reject(job, decision if isinstance(decision, Problem) else rejection)
 
-    def turn_back(self, job: Job) -> None:
+    def requeue_unstarted(self, job: Job) -> None:
         """Return a call that came but must not start here."""
-        self._count_lost(job)
-        if not (job.delivery.redelivered and self._came_before(job)):
-            self._return(job)
+        self._count_lost_deliveries(job)
+        if not (job.delivery.redelivered and self._absorb_duplicate(job)):
+            self._requeue_or_reject(job)
 
-    def _count_lost(self, job: Job) -> None:
+    def _count_lost_deliveries(self, job: Job) -> None:
         """Count the lost receivers that may have started the call. The first loss proves little, because RabbitMQ also
         counts calls on their way to a cancelled consumer. Each further one was an attempt, and the call itself may be
         the cause. A copy starts without the broker's count, so it carries the count itself."""
         delivery = job.delivery
         if not delivery.redelivered:
             return
-        count, unstarted = delivery.deliveries or 0, self._unstarted.get(job.which)
-        lost = job.lost = max(count, 1) if unstarted is None or count < unstarted else count - unstarted
+        count, unstarted = delivery.delivery_count or 0, self._lost_before_start.get(job.attempt_key)
+        lost = job.lost_deliveries = max(count, 1) if unstarted is None or count < unstarted else count - unstarted
         if lost > 1:
             request = job.request
-            job.request = request._replace(attempt=request.attempt + lost, broke=request.broke + lost)
+            job.request = request._replace(attempt=request.attempt + lost, crash_count=request.crash_count + lost)
 
-    def _came_before(self, job: Job) -> bool:
+    def _absorb_duplicate(self, job: Job) -> bool:
         """Whether this call runs here or was answered here, and was delivered again after a lost connection."""
         for running in self._running:
-            if running.which == job.which:
-                if running.delivery.live:  # the sender repeated the call, and gets the same answer
+            if running.attempt_key == job.attempt_key:
+                if running.delivery.can_settle:  # the sender repeated the call, and gets the same answer
                     job.delivery.ack()
                 else:
                     running.delivery = job.delivery
-                self._end(job)
+                self._on_job_done(job)
                 return True
-        if self._answered.get(job.which) is not None:
+        if self._recently_replied.get(job.attempt_key) is not None:
             job.delivery.ack()
-            self._end(job)
+            self._on_job_done(job)
             return True
         return False
 
     # --- waiting for room ---------------------------------------------------------------------------------------------------
 
-    def _wait(self, job: Job) -> None:
-        if self._app.gate.free and not self._waiting and not self._is_suspect(job):
-            self._begin(job)
+    def _enqueue(self, job: Job) -> None:
+        if self._app.limiter.has_capacity and not self._waiting and not self._is_suspect(job):
+            self._dispatch(job)
         else:
             self._waiting.append(job)
-            self._app.gate.fill()
+            self._app.limiter.dispatch()
 
     def _is_suspect(self, job: Job) -> bool:
-        return self._crashers.any(self._clock.monotonic()) and self._crashers.suspicion(job.request) > 0
+        return (
+            self._poison_detector.has_recent_crash(self._clock.monotonic())
+            and self._poison_detector.get_crash_count(job.request) > 0
+        )
 
-    def _next(self) -> Job | None:
-        job = self._choose()
+    def _pop_next_job(self) -> Job | None:
+        job = self._select_next_job()
         if job is not None:
             self._waiting.remove(job)
         return job
 
-    def _choose(self) -> Job | None:
+    def _select_next_job(self) -> Job | None:
         """Choose the next waiting call. One that may have broken the app goes last, and only when the app is idle: then
-        a crash harms no other call, and shows which call caused it. On a busy app it goes after OTHERS_FIRST, but not
+        a crash harms no other call, and shows which call caused it. On a busy app it goes after SUSPECT_DELAY_SECONDS, but not
         beside a less suspect call on its last try."""
-        if not self._crashers.any(self._clock.monotonic()):
+        if not self._poison_detector.has_recent_crash(self._clock.monotonic()):
             return self._waiting[0]
-        suspicions = [self._crashers.suspicion(job.request) for job in self._waiting]
-        if not any(suspicions):
+        suspicion_levels = [self._poison_detector.get_crash_count(job.request) for job in self._waiting]
+        if not any(suspicion_levels):
             return self._waiting[0]
-        least = min(filter(None, suspicions))
-        if self._others_first is None and any(0 < job.request.broke < least for job in self._running):
-            self._let_others_first()
-        if self._others_first is not None:
-            if 0 in suspicions:
-                return self._waiting[suspicions.index(0)]
-            if self._app.gate.in_flight or self._crashers.unproved:
+        min_suspicion = min(filter(None, suspicion_levels))
+        if self._suspect_delay_timer is None and any(
+            0 < job.request.crash_count < min_suspicion for job in self._running
+        ):
+            self._delay_suspects()
+        if self._suspect_delay_timer is not None:
+            if 0 in suspicion_levels:
+                return self._waiting[suspicion_levels.index(0)]
+            if self._app.limiter.in_flight or self._poison_detector.is_app_suspect:
                 return None
-        self._let_others_first()
-        return self._waiting[suspicions.index(least)]
+        self._delay_suspects()
+        return self._waiting[suspicion_levels.index(min_suspicion)]
 
-    def _let_others_first(self) -> None:
-        if self._others_first is not None:
-            self._others_first.cancel()
-        self._others_first = asyncio.get_running_loop().call_later(OTHERS_FIRST, self._try_suspects)
+    def _delay_suspects(self) -> None:
+        if self._suspect_delay_timer is not None:
+            self._suspect_delay_timer.cancel()
+        self._suspect_delay_timer = asyncio.get_running_loop().call_later(
+            SUSPECT_DELAY_SECONDS, self._on_suspect_delay_elapsed
+        )
 
-    def _try_suspects(self) -> None:
-        self._others_first = None
-        self._app.gate.fill()
+    def _on_suspect_delay_elapsed(self) -> None:
+        self._suspect_delay_timer = None
+        self._app.limiter.dispatch()
 
-    def _before(self, job: Job, selector: Selector | None) -> Start | Drop | Problem | GiveBack:
-        return before_call(job.request, job.lost > 0, selector, self._identity.version, self._left_ms(job))
+    def _decide_start(self, job: Job, selector: Selector | None) -> StartAttempt | DropRequest | Problem | Republish:
+        return decide_before_call(
+            job.request, job.lost_deliveries > 0, selector, self._identity.version, self._remaining_ms(job)
+        )
 
     # --- at the app ---------------------------------------------------------------------------------------------------------
 
-    def _start(self, job: Job) -> None:
+    def _send_to_app(self, job: Job) -> None:
         now = self._clock.monotonic()
-        if self._crashers.any(now) and (why := self._crashers.keeps_out(job.request, now)):
-            self._refuse(job, Problem(Code.BAD_GATEWAY, why, retryable=False))
+        if self._poison_detector.has_recent_crash(now) and (
+            reason := self._poison_detector.get_block_reason(job.request, now)
+        ):
+            self._reject(job, Problem(Code.BAD_GATEWAY, reason, retryable=False))
         else:
-            super()._start(job)
+            super()._send_to_app(job)
 
-    def _after(self, job: Job, outcome: HttpResponse | Failed) -> HttpResponse | Problem | GiveBack:
-        self._note(job.request, outcome)
-        decision = settle_call(job.request, outcome, self._policy.retry.attempts)
+    def _decide_settlement(
+        self, job: Job, outcome: HttpResponse | RequestFailure
+    ) -> HttpResponse | Problem | Republish:
+        self._update_poison_detector(job.request, outcome)
+        decision = decide_after_call(job.request, outcome, self._policy.retry.attempts)
         if isinstance(decision, HttpResponse):
-            self._app.counts.answered(job.source.topic, decision)
-        elif isinstance(decision, Problem) or decision.reason is Reason.REPEAT:
-            self._app.counts.failed(job.source.topic, outcome)
+            self._app.counters.record_response(job.source.topic, decision)
+        elif isinstance(decision, Problem) or decision.reason is RepublishReason.RETRY:
+            self._app.counters.record_failure(job.source.topic, outcome)
         return decision
 
-    def _note(self, request: Request, outcome: HttpResponse | Failed) -> None:
+    def _update_poison_detector(self, request: Request, outcome: HttpResponse | RequestFailure) -> None:
         if isinstance(outcome, HttpResponse):
-            self._crashers.answered(request)
-        elif outcome.failure is Failure.BROKEN:
-            self._let_others_first()
-            seconds = self._crashers.broke(request, self._app.break_off.there, self._clock.monotonic())
+            self._poison_detector.record_response(request)
+        elif outcome.kind is FailureKind.CONNECTION_BROKEN:
+            self._delay_suspects()
+            seconds = self._poison_detector.record_crash(
+                request, self._app.last_crash.in_flight, self._clock.monotonic()
+            )
             if seconds is not None:
                 logger.warning(
                     "the app breaks off whenever it gets %s %s: the sidecar holds such requests back for %g s",
@@ -300,90 +344,97 @@ class IncomingCalls(Handling[Job, Decision]):
     def _settle(self, job: Job, decision: Decision) -> None:
         match decision:
             case HttpResponse():
-                self._answer(job, decision)
+                self._respond(job, decision)
             case Problem():
-                self._refuse(job, decision)
-            case GiveBack():
-                self._give_back(job, decision)
-            case Drop():
+                self._reject(job, decision)
+            case Republish():
+                self._republish(job, decision)
+            case DropRequest():
                 self._metrics.count("expired")
-                self._finish(job)
+                self._ack_without_reply(job)
 
-    def _answer(self, job: Job, response: HttpResponse, served_by: str = "") -> None:
+    def _respond(self, job: Job, response: HttpResponse, served_by: str = "") -> None:
         request = job.request
         keep_length = request.method == "HEAD" or response.status == 304
-        headers = carry_response(response.headers, keep_length)
+        headers = filter_response_headers(response.headers, keep_length)
         message = Response(
             request.id, response.status, headers, response.body, served_by or self._served_by, request.attempt
         )
         self._reply(job, encode_response(message))
 
-    def _refuse(self, job: Job, problem: Problem) -> None:
+    def _reject(self, job: Job, problem: Problem) -> None:
         """Answer with an error of the mesh."""
         request = job.request
         if request.mirrored:
             self._metrics.count(f"mirror_failed:{problem.code.value}")
-            self._finish(job)
+            self._ack_without_reply(job)
         elif job.reply_to:
-            retryable = TABLE[problem.code].retryable if problem.retryable is None else problem.retryable
-            self._reply(job, encode_fault(Fault(request.id, problem.code, problem.detail, retryable, self._served_by)))
+            retryable = CODE_INFO[problem.code].retryable if problem.retryable is None else problem.retryable
+            self._reply(
+                job,
+                encode_error_reply(ErrorReply(request.id, problem.code, problem.detail, retryable, self._served_by)),
+            )
         else:  # nobody can be told, so the call must not vanish
-            move = Move(job.which, job.delivery, job.source.topic)
-            self._settler.bury(move, Bury(problem.code.value, problem.detail), 0, job.sender, (), request)
-            self._end(job)
+            settlement = PendingSettlement(job.attempt_key, job.delivery, job.source.topic)
+            self._settler.dead_letter(
+                settlement, SendToDeadLetters(problem.code.value, problem.detail), 0, job.sender, (), request
+            )
+            self._on_job_done(job)
 
     def _reply(self, job: Job, body: bytes) -> None:
         if not job.reply_to or job.request.mirrored:  # nobody wants the answer
-            self._finish(job)
+            self._ack_without_reply(job)
             return
-        self._answered.put(job.which)
-        self._replies.put(job.request.id, body, job.reply_to, job.delivery)
-        self._end(job)
+        self._recently_replied.put(job.attempt_key)
+        self._reply_batcher.add(job.request.id, body, job.reply_to, job.delivery)
+        self._on_job_done(job)
 
-    def _finish(self, job: Job) -> None:
-        self._answered.put(job.which)
+    def _ack_without_reply(self, job: Job) -> None:
+        self._recently_replied.put(job.attempt_key)
         job.delivery.ack()
-        self._end(job)
+        self._on_job_done(job)
 
-    def _return(self, job: Job) -> None:
+    def _requeue_or_reject(self, job: Job) -> None:
         """Give the call back unstarted. Refuse it instead if an earlier receiver may have started it, because a copy
         would hide that."""
-        decision = self._before(job, None)
-        if isinstance(decision, Problem) and job.delivery.live:
-            self._refuse(job, decision)
+        decision = self._decide_start(job, None)
+        if isinstance(decision, Problem) and job.delivery.can_settle:
+            self._reject(job, decision)
         else:
-            self._give_back(job, GiveBack(job.request, Reason.NOT_READY))
+            self._republish(job, Republish(job.request, RepublishReason.NOT_READY))
 
-    def _give_back(self, job: Job, back: GiveBack) -> None:
-        self._metrics.count(f"given_back:{back.reason.value}")
-        if not job.delivery.live:
-            self._let_go(job)
+    def _republish(self, job: Job, decision: Republish) -> None:
+        self._metrics.count(f"given_back:{decision.reason.value}")
+        if not job.delivery.can_settle:
+            self._abandon(job)
             return
-        copy = back.request._replace(left_ms=self._left_ms(job), proved_caller=job.sender.proved_name)
-        if give_back(self._broker, job.source.topic, job.delivery, copy):
-            self._app.counts.returned(job.source.topic)
-            self._end(job)
+        request = decision.request._replace(
+            remaining_ms=self._remaining_ms(job), verified_caller=job.sender.verified_name
+        )
+        if republish_call(self._broker, job.source.topic, job.delivery, request):
+            self._app.counters.record_requeue(job.source.topic)
+            self._on_job_done(job)
         else:
             detail = "an instance had no room for the call and could not return it; the call was not started"
-            self._refuse(job, Problem(Code.UNAVAILABLE, detail))
+            self._reject(job, Problem(Code.UNAVAILABLE, detail))
 
-    def _let_go(self, job: Job) -> None:
-        count = job.delivery.deliveries
+    def _abandon(self, job: Job) -> None:
+        count = job.delivery.delivery_count
         if count is not None:
-            self._unstarted.put(job.which, count + 1 - job.lost)
-        self._end(job)
+            self._lost_before_start.put(job.attempt_key, count + 1 - job.lost_deliveries)
+        self._on_job_done(job)
 
-    def _end(self, job: Job) -> None:
+    def _on_job_done(self, job: Job) -> None:
         """The delivery is settled, or replaced by another."""
-        self._release(job)
-        ended, job.ended = job.ended, None
-        if ended is not None:
-            ended()
+        self._release_claim(job)
+        on_settled, job.on_settled = job.on_settled, None
+        if on_settled is not None:
+            on_settled()
 
     @property
-    def _not_started(self) -> Iterable[Job]:
-        return (*self._waiting, *self._asking)
+    def _unstarted_jobs(self) -> Iterable[Job]:
+        return (*self._waiting, *self._awaiting_claim)
 
     @property
-    def _idle(self) -> bool:
-        return not (self._running or self._waiting or self._asking) and self._replies.idle
+    def _is_idle(self) -> bool:
+        return not (self._running or self._waiting or self._awaiting_claim) and self._reply_batcher.is_idle

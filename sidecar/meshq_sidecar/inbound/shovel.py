@@ -10,136 +10,160 @@ import logging
 from collections.abc import Iterator
 from functools import partial
 
-from meshq.core.delivery.decisions import safe_to_repeat, time_left_ms
-from meshq.core.names import topic
+from meshq.core.delivery.decisions import get_remaining_ms, is_safe_to_retry
+from meshq.core.names import topic_name
 from meshq.core.protocol import topology
 from meshq.core.protocol.message import DecodeError, Request, encode_request
 from meshq.core.protocol.topology import work_destination
-from meshq.core.registry.current_version import AWAY, current_major, shares
+from meshq.core.registry.current_version import UNAVAILABLE_STATES, current_major, get_default_weights
 from meshq.core.registry.instances import Snapshot
-from meshq.interfaces import Broker, BrokerAway, Clock, Delivery, Publication, Published
-from meshq.tasks import happens, settle
-from meshq_sidecar.inbound.job import Identity, Source, asked, read, sender_of, shared
-from meshq_sidecar.inbound.settlement import give_back
+from meshq.interfaces import Broker, BrokerUnavailableError, Clock, Delivery, Publication, PublishOutcome
+from meshq.tasks import resolve_future, wait_for_event
+from meshq_sidecar.inbound.job import (
+    InstanceIdentity,
+    QueueSource,
+    decode_delivery,
+    identify_sender,
+    parse_request,
+    share_delivery,
+)
+from meshq_sidecar.inbound.settlement import republish_call
 
 logger = logging.getLogger(__name__)
 
-SOON, LATER = 2.0, 60.0
+SWEEP_DELAY_AFTER_CHANGE_SECONDS, SWEEP_INTERVAL_SECONDS = 2.0, 60.0
 """Seconds until the next look: after a change, and otherwise."""
-MOST = 1000
+MAX_MESSAGES_PER_SWEEP = 1000
 """The most messages in one look."""
-OFTEN = topology.BACKSTOP_DELIVERIES // 2
+REPUBLISH_AFTER_DELIVERIES = topology.DELIVERY_LIMIT // 2
 """Each look counts as a delivery. After this many, a message that stays is replaced by a copy, so that it never reaches
 the broker's limit."""
 
 
-class EndedMajors:
-    """`see` must be called with every new picture. `run` moves messages until it is cancelled."""
+class StoppedVersionShovel:
+    """`on_snapshot` must be called with every new picture. `run` moves messages until it is cancelled."""
 
-    def __init__(self, broker: Broker, clock: Clock, identity: Identity) -> None:
+    def __init__(self, broker: Broker, clock: Clock, identity: InstanceIdentity) -> None:
         self._broker = broker
         self._clock = clock
         self._identity = identity
-        self._ended: tuple[str, ...] = ()
+        self._stopped_topics: tuple[str, ...] = ()
         """The topics whose queues this instance looks after."""
-        self._current = ""
+        self._current_topic = ""
         """The topic that gets their messages."""
         self._changed = asyncio.Event()
-        self._stay: dict[str, int] = {}
+        self._pinned_counts: dict[str, int] = {}
         """Queue -> the number of messages that name their version and stay. They alone cause no further look."""
 
-    def see(self, picture: Snapshot) -> None:
-        ended = tuple(self._find_ended(picture))
-        if ended != self._ended:
-            self._ended = ended
+    def on_snapshot(self, snapshot: Snapshot) -> None:
+        stopped_topics = tuple(self._find_stopped_topics(snapshot))
+        if stopped_topics != self._stopped_topics:
+            self._stopped_topics = stopped_topics
             self._changed.set()
 
-    def _find_ended(self, picture: Snapshot) -> Iterator[str]:
+    def _find_stopped_topics(self, snapshot: Snapshot) -> Iterator[str]:
         name = self._identity.service
-        service, policy = picture.services.get(name), picture.policy_of(name)
-        if service is None or not service.majors or picture.stale or policy.weights:
+        service, policy = snapshot.services.get(name), snapshot.get_policy(name)
+        if service is None or not service.majors or snapshot.stale or policy.weights:
             return
-        current, takes = current_major(service, policy.current), shares(service, policy.current)
-        if current not in takes:
-            current = max(takes)
-        self._current = topic(name, current)
-        if service.first_ready(current) != self._identity.instance:
+        current, traffic_shares = current_major(service, policy.current), get_default_weights(service, policy.current)
+        if current not in traffic_shares:
+            current = max(traffic_shares)
+        self._current_topic = topic_name(name, current)
+        if service.first_ready_id(current) != self._identity.instance:
             return
         for major in service.majors:
-            if major not in takes and all(each.state in AWAY for each in service.of_major(major)):
-                yield topic(name, major)
+            if major not in traffic_shares and all(
+                instance.state in UNAVAILABLE_STATES for instance in service.get_instances(major)
+            ):
+                yield topic_name(name, major)
 
     async def run(self) -> None:
-        wait: float | None = None
+        timeout: float | None = None
         while True:
-            wait = SOON if await happens(self._changed, wait) else LATER
+            timeout = (
+                SWEEP_DELAY_AFTER_CHANGE_SECONDS
+                if await wait_for_event(self._changed, timeout)
+                else SWEEP_INTERVAL_SECONDS
+            )
             self._changed.clear()
             try:
-                for ended in self._ended:
-                    await self._look(ended)
-            except BrokerAway as away:
-                logger.info("messages that %s left behind cannot be moved now: %s", ", ".join(self._ended), away)
-            if not self._ended:
-                wait = None
+                for stopped_topic in self._stopped_topics:
+                    await self._sweep(stopped_topic)
+            except BrokerUnavailableError as error:
+                logger.info(
+                    "messages that %s left behind cannot be moved now: %s", ", ".join(self._stopped_topics), error
+                )
+            if not self._stopped_topics:
+                timeout = None
 
-    async def _look(self, ended: str) -> None:
-        keyed = (topology.key_queue(ended, partition) for partition in range(topology.PARTITIONS))
-        for figures in await self._broker.stats([topology.call_queue(ended), topology.work_queue(ended), *keyed]):
-            queue, ready = figures.queue, figures.ready or 0
-            if ready > self._stay.get(queue, 0):
-                ready -= await self._move_all(queue, ended)
-            self._stay[queue] = ready
+    async def _sweep(self, stopped_topic: str) -> None:
+        partition_queues = (topology.key_queue(stopped_topic, partition) for partition in range(topology.PARTITIONS))
+        for stats in await self._broker.stats(
+            [topology.call_queue(stopped_topic), topology.work_queue(stopped_topic), *partition_queues]
+        ):
+            queue, ready = stats.queue, stats.ready or 0
+            if ready > self._pinned_counts.get(queue, 0):
+                ready -= await self._move_all(queue, stopped_topic)
+            self._pinned_counts[queue] = ready
 
-    async def _move_all(self, queue: str, ended: str) -> int:
-        """Returns the number of moved messages. Raises BrokerAway."""
-        held = await self._broker.peek(queue, MOST)
+    async def _move_all(self, queue: str, stopped_topic: str) -> int:
+        """Returns the number of moved messages. Raises BrokerUnavailableError."""
+        browsed = await self._broker.browse(queue, MAX_MESSAGES_PER_SWEEP)
         try:
-            moved = await asyncio.gather(*(self._move(delivery, ended) for delivery in held.deliveries))
+            moved = await asyncio.gather(*(self._move(delivery, stopped_topic) for delivery in browsed.deliveries))
         finally:
-            await held.release()
+            await browsed.release()
         if any(moved):
             logger.info(
-                "%d messages went from %s to %s, because they named no version", sum(moved), queue, self._current
+                "%d messages went from %s to %s, because they named no version", sum(moved), queue, self._current_topic
             )
         return sum(moved)
 
-    async def _move(self, delivery: Delivery, ended: str) -> int:
+    async def _move(self, delivery: Delivery, stopped_topic: str) -> int:
         """Returns the number of moved requests. A request that named its version stays in its queue, or goes to its
         end."""
-        source = Source(delivery.queue, ended)
+        source = QueueSource(delivery.queue, stopped_topic)
         try:
-            requests = [asked(message, source)[0] for message in read(delivery, source)]
+            requests = [parse_request(message, source)[0] for message in decode_delivery(delivery, source)]
         except DecodeError:
             return 0
         # Ordered messages must stay in order.
-        often = (delivery.deliveries or 0) >= OFTEN and not any(each.key for each in requests)
-        if not often and not any(each.unversioned for each in requests):
+        near_delivery_limit = (delivery.delivery_count or 0) >= REPUBLISH_AFTER_DELIVERIES and not any(
+            request.key for request in requests
+        )
+        if not near_delivery_limit and not any(request.unversioned for request in requests):
             return 0
-        if delivery.redelivered and not all(each.durable or safe_to_repeat(each) for each in requests):
+        if delivery.redelivered and not all(request.durable or is_safe_to_retry(request) for request in requests):
             return 0  # an instance may have started one
-        own = shared(delivery, len(requests))
-        went = [await self._send(each, self._current if each.unversioned else ended, own) for each in requests]
-        return sum(sent and each.unversioned for sent, each in zip(went, requests, strict=True))
+        shared_delivery = share_delivery(delivery, len(requests))
+        sent_flags = [
+            await self._republish(
+                request, self._current_topic if request.unversioned else stopped_topic, shared_delivery
+            )
+            for request in requests
+        ]
+        return sum(sent and request.unversioned for sent, request in zip(sent_flags, requests, strict=True))
 
-    async def _send(self, request: Request, to: str, delivery: Delivery) -> bool:
-        proves = self._broker.user == self._identity.service
-        sender = sender_of(request, delivery.user_id, self._identity.service, proves)
-        request = request._replace(proved_caller=sender.proved_name)
+    async def _republish(self, request: Request, target_topic: str, delivery: Delivery) -> bool:
+        verifies_callers = self._broker.user == self._identity.service
+        sender = identify_sender(request, delivery.user_id, self._identity.service, verifies_callers)
+        request = request._replace(verified_caller=sender.verified_name)
         if request.durable:
-            return await self._publish(request, to, delivery)
-        left_ms = time_left_ms(request, self._clock.mesh_ms(), self._clock.synchronised, 0)
-        return give_back(self._broker, to, delivery, request._replace(left_ms=left_ms))
+            return await self._republish_durable(request, target_topic, delivery)
+        remaining_ms = get_remaining_ms(request, self._clock.mesh_ms(), self._clock.is_synchronized, 0)
+        return republish_call(self._broker, target_topic, delivery, request._replace(remaining_ms=remaining_ms))
 
-    async def _publish(self, request: Request, to: str, delivery: Delivery) -> bool:
+    async def _republish_durable(self, request: Request, target_topic: str, delivery: Delivery) -> bool:
         """The message leaves its queue once the broker has confirmed the copy."""
-        place = work_destination(to, request.key)
-        fate: asyncio.Future[Published] = asyncio.get_running_loop().create_future()
-        made = Publication(
-            place.exchange, place.key, encode_request(request), request.id, "call", delivery.reply_to,
+        destination = work_destination(target_topic, request.key)
+        outcome: asyncio.Future[PublishOutcome] = asyncio.get_running_loop().create_future()
+        publication = Publication(
+            destination.exchange, destination.key, encode_request(request), request.id, "call", delivery.reply_to,
             priority=delivery.priority,
         )  # fmt: skip
-        self._broker.publish(made, partial(settle, fate))
-        if await fate is not Published.CONFIRMED:
+        self._broker.publish(publication, partial(resolve_future, outcome))
+        if await outcome is not PublishOutcome.CONFIRMED:
             return False
         delivery.ack()
         return True

@@ -5,79 +5,81 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
-from meshq.tasks import happens
+from meshq.tasks import wait_for_event
 
 
-class Probed(NamedTuple):
-    fault: str = ""
+class HealthCheckResult(NamedTuple):
+    error: str = ""
     """Why the app is not well; "" when it is."""
-    wants_less: bool = False
+    overloaded: bool = False
 
 
-Probe = Callable[[], Awaitable[Probed]]
+Probe = Callable[[], Awaitable[HealthCheckResult]]
 
-FAST = 0.25
+UNHEALTHY_PROBE_INTERVAL_SECONDS = 0.25
 """Seconds between probes while the app is not well, so that its recovery is seen soon."""
-EASED = 1.0
+THROTTLED_PROBE_INTERVAL_SECONDS = 1.0
 """Seconds between probes while the app gets less work than it could: each good probe gives it a little more."""
-SLOW = 5.0
+HEALTHY_PROBE_INTERVAL_SECONDS = 5.0
 """Seconds between probes otherwise."""
-FAILURES = 3
+FAILURE_THRESHOLD = 3
 """Failed probes in a row that make a well app unwell. One good probe makes it well again."""
 
 
-class AppHealth:
+class AppHealthMonitor:
     """`on_change(well, reason)` is called when the state changes, first after the first good probe. `ease(less)` is
     called with every probe of a well app and says whether to give the app less work; it returns whether the app still
     gets less than it could."""
 
-    def __init__(self, probe: Probe, on_change: Callable[[bool, str], None], ease: Callable[[bool], bool]) -> None:
-        self.well = False
-        self.ever_well = False
+    def __init__(
+        self, probe: Probe, on_change: Callable[[bool, str], None], adjust_capacity: Callable[[bool], bool]
+    ) -> None:
+        self.is_healthy = False
+        self.was_ever_healthy = False
         self.reason = "the app was not probed yet"
         self._probe = probe
         self._on_change = on_change
-        self._ease = ease
-        self._eased = False
+        self._adjust_capacity = adjust_capacity
+        self._throttled = False
         self._failures = 0
-        self._wake = asyncio.Event()
+        self._probe_requested = asyncio.Event()
 
     async def run(self) -> None:
         while True:
-            self._judge(await self._probe())
-            self._wake.clear()
-            await happens(self._wake, self._pace)
+            self._on_probe_result(await self._probe())
+            self._probe_requested.clear()
+            await wait_for_event(self._probe_requested, self._probe_interval)
 
-    def look(self) -> None:
-        self._wake.set()
+    def request_probe(self) -> None:
+        self._probe_requested.set()
 
-    def refused(self) -> None:
+    def on_connection_refused(self) -> None:
         """The app refused a connection. That is proof enough without more probes."""
-        self._failures = FAILURES
-        self._become(False, "the app refuses connections")
-        self._wake.set()
+        self._failures = FAILURE_THRESHOLD
+        self._set_health(False, "the app refuses connections")
+        self._probe_requested.set()
 
     @property
-    def _pace(self) -> float:
-        if not self.well or self._failures:
-            return FAST
-        return EASED if self._eased else SLOW
+    def _probe_interval(self) -> float:
+        if not self.is_healthy or self._failures:
+            return UNHEALTHY_PROBE_INTERVAL_SECONDS
+        return THROTTLED_PROBE_INTERVAL_SECONDS if self._throttled else HEALTHY_PROBE_INTERVAL_SECONDS
 
-    def _judge(self, found: Probed) -> None:
-        if not found.fault:
+    def _on_probe_result(self, result: HealthCheckResult) -> None:
+        if not result.error:
             self._failures = 0
-            self._eased = self._ease(found.wants_less)
-            self._become(True, "")
+            self._throttled = self._adjust_capacity(result.overloaded)
+            self._set_health(True, "")
             return
         self._failures += 1
-        if not self.well:
-            self.reason = found.fault
-        elif self._failures >= FAILURES:
-            self._become(False, found.fault)
+        if not self.is_healthy:
+            self.reason = result.error
+        elif self._failures >= FAILURE_THRESHOLD:
+            self._set_health(False, result.error)
 
-    def _become(self, well: bool, reason: str) -> None:
+    def _set_health(self, healthy: bool, reason: str) -> None:
         self.reason = reason
-        if well != self.well:
-            self.well = well
-            self.ever_well = self.ever_well or well
-            self._on_change(well, reason)
+        if healthy != self.is_healthy:
+            self.is_healthy = healthy
+            self.was_ever_healthy = self.was_ever_healthy or healthy
+            self._on_change(healthy, reason)

@@ -10,36 +10,36 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
-from meshq.core.names import show_server
+from meshq.core.names import format_host_port
 from meshq.core.registry.instances import (
-    ADMIN,
-    Circumstances,
-    Commands,
+    ADMIN_ENDPOINT,
     Instance,
-    Load,
+    InstanceLoad,
+    InstanceState,
+    OperatorCommands,
+    ReadinessInputs,
     Snapshot,
-    State,
-    panics,
-    standing,
+    evaluate_readiness,
+    is_in_panic_mode,
 )
-from meshq.core.registry.load_reports import Report
-from meshq.core.traffic.routing import missing
+from meshq.core.registry.load_reports import LoadReport
+from meshq.core.traffic.routing import find_unready_addresses
 from meshq.interfaces import Clock, Registry
-from meshq.messaging.sender import Usage
+from meshq.messaging.sender import TopicUsage
 from meshq.settings import Settings
-from meshq.tasks import Tasks, happens
-from meshq_sidecar.membership.pause import Pausing
-from meshq_sidecar.membership.registration import OwnCurrent, Registration, own_address
-from meshq_sidecar.membership.watcher import FollowedPicture, OnDisk
+from meshq.tasks import BackgroundTasks, wait_for_event
+from meshq_sidecar.membership.pause import PauseState
+from meshq_sidecar.membership.registration import CurrentVersionWriter, Registration, detect_own_address
+from meshq_sidecar.membership.watcher import RegistryWatcher, SnapshotStorage
 
 logger = logging.getLogger(__name__)
-FIRST_LOOK = 3.0
+FIRST_SNAPSHOT_TIMEOUT_SECONDS = 3.0
 """The most seconds to wait for the first picture. A silent registry times out after 2 s; then the disk's copy is
 used."""
 
 
 class Membership:
-    """`start` and `stop` begin and end consuming; `drain` begins the drain; `load` and `report` go to the registry with
+    """`start` and `stop_consuming` begin and end consuming; `drain` begins the drain; `load` and `report` go to the registry with
     every renewal."""
 
     def __init__(
@@ -47,167 +47,185 @@ class Membership:
         settings: Settings,
         registry: Registry,
         clock: Clock,
-        disk: OnDisk | None,
+        snapshot_cache: SnapshotStorage | None,
         *,
-        start: Callable[[], None],
-        stop: Callable[[], None],
+        start_consuming: Callable[[], None],
+        stop_consuming: Callable[[], None],
         drain: Callable[[], None],
-        load: Callable[[], Load],
-        report: Callable[[], Report],
+        load: Callable[[], InstanceLoad],
+        report: Callable[[], LoadReport],
     ) -> None:
         self._settings = settings
         self._drain = drain
-        self.usage = Usage()
-        first = Circumstances(serves=bool(settings.majors), waiting=bool(settings.wait_for))
-        self.duty = Duty(first, start, stop, lambda state: self.registration.set_state(state))
-        self.own_pause = Pausing(clock, self._on_pauses)
-        self.ordered_pause = Pausing(clock, self._on_pauses)
+        self.usage = TopicUsage()
+        initial_inputs = ReadinessInputs(serves=bool(settings.majors), waiting=bool(settings.wait_for))
+        self.state_machine = InstanceStateMachine(
+            initial_inputs, start_consuming, stop_consuming, lambda state: self.registration.set_state(state)
+        )
+        self.own_pause = PauseState(clock, self._on_pause_change)
+        self.operator_pause = PauseState(clock, self._on_pause_change)
         instance = Instance(
             settings.service,
             settings.instance,
             settings.service_version,
             settings.majors,
-            self.duty.now.told,
+            self.state_machine.status.reported_state,
             workload=settings.workload,
         )
-        self.current = OwnCurrent(registry, settings.service, settings.instance, lambda: self.registration.tell_soon())
-        self.registration = Registration(
-            registry, clock, instance, load, report, self.usage, self.current, lambda: self.duty.note(fenced=True)
+        self.current_version = CurrentVersionWriter(
+            registry, settings.service, settings.instance, lambda: self.registration.request_sync()
         )
-        self.missing = settings.wait_for
+        self.registration = Registration(
+            registry,
+            clock,
+            instance,
+            load,
+            report,
+            self.usage,
+            self.current_version,
+            lambda: self.state_machine.update(fenced=True),
+        )
+        self.missing_dependencies = settings.wait_for
         """The services of MESHQ_WAIT_FOR that are not ready. Stays () once all were ready: a service that goes away
         later does not stop this instance."""
-        self.panic = False
-        self.commands = Commands()
-        self.pictures = FollowedPicture(registry, clock, disk, settings.service)
-        self.pictures.on_change(self.see)
-        self.pictures.on_change(self.current.see)
+        self.in_panic_mode = False
+        self.commands = OperatorCommands()
+        self.watcher = RegistryWatcher(registry, clock, snapshot_cache, settings.service)
+        self.watcher.on_change(self.on_snapshot)
+        self.watcher.on_change(self.current_version.on_snapshot)
 
-    async def open(self, tasks: Tasks) -> None:
-        address, port = await own_address(self._settings.registry_url), self._settings.app_port
-        endpoints = {} if port is None else {"http": show_server(address, port)}
-        endpoints[ADMIN] = show_server(address, self._settings.admin_port)
-        self.registration.found_at(show_server(address, self._settings.port), endpoints)
-        tasks.start(self.registration.keep(), "keep the registration")
-        tasks.start(self.pictures.follow(), "follow the registry")
-        tasks.start(self.pictures.keep(), "keep the picture of the mesh")
+    async def open(self, tasks: BackgroundTasks) -> None:
+        address, port = await detect_own_address(self._settings.registry_url), self._settings.app_port
+        endpoints = {} if port is None else {"http": format_host_port(address, port)}
+        endpoints[ADMIN_ENDPOINT] = format_host_port(address, self._settings.admin_port)
+        self.registration.set_address(format_host_port(address, self._settings.port), endpoints)
+        tasks.start(self.registration.run(), "keep the registration")
+        tasks.start(self.watcher.watch(), "follow the registry")
+        tasks.start(self.watcher.run_save_loop(), "keep the picture of the mesh")
 
-    async def look(self) -> None:
+    async def wait_for_first_snapshot(self) -> None:
         """Wait a moment for the first picture, which says who may call."""
-        await happens(self.pictures.asked, FIRST_LOOK)
+        await wait_for_event(self.watcher.first_attempt_done, FIRST_SNAPSHOT_TIMEOUT_SECONDS)
 
     async def close(self) -> None:
         """To be called after the tasks were closed."""
         self.own_pause.stop_timer()
-        self.ordered_pause.stop_timer()
-        await self.pictures.save()
+        self.operator_pause.stop_timer()
+        await self.watcher.save()
 
-    def _on_pauses(self) -> None:
-        own, ordered = self.own_pause.held, self.ordered_pause.held
-        self.registration.set_pause(own)
-        self.duty.note(paused=own is not None, ordered_pause=ordered is not None)
+    def _on_pause_change(self) -> None:
+        own_pause, operator_pause = self.own_pause.active, self.operator_pause.active
+        self.registration.set_pause(own_pause)
+        self.state_machine.update(paused=own_pause is not None, paused_by_operator=operator_pause is not None)
 
-    def see(self, picture: Snapshot) -> None:
-        service = picture.services.get(self._settings.service)
+    def on_snapshot(self, snapshot: Snapshot) -> None:
+        service = snapshot.services.get(self._settings.service)
         instances = () if service is None else service.instances
-        own = next((each for each in instances if each.id == self._settings.instance), None)
-        if own is not None:  # earlier commands hold while the registry does not know this instance
-            self._obey(own, picture.stale)
-        self._note_panic(service is not None and panics(service))
-        if self.missing:
-            self.missing = missing(self._settings.wait_for, picture)
-            if not self.missing:
+        own_record = next((instance for instance in instances if instance.id == self._settings.instance), None)
+        if own_record is not None:  # earlier commands hold while the registry does not know this instance
+            self._apply_commands(own_record, snapshot.stale)
+        self._set_panic_mode(service is not None and is_in_panic_mode(service))
+        if self.missing_dependencies:
+            self.missing_dependencies = find_unready_addresses(self._settings.wait_for, snapshot)
+            if not self.missing_dependencies:
                 logger.info("every service of MESHQ_WAIT_FOR is ready")
-                self.duty.note(waiting=False)
+                self.state_machine.update(waiting=False)
 
-    def _obey(self, own: Instance, stale: bool) -> None:
+    def _apply_commands(self, own_record: Instance, stale: bool) -> None:
         # A pause is for the id of an instance, a drain for the process that was registered when it was ordered.
-        drain = own.commands.drain and own.generation == self.registration.generation
-        self.commands = own.commands._replace(drain=drain)
+        drain = own_record.commands.drain and own_record.generation == self.registration.generation
+        self.commands = own_record.commands._replace(drain=drain)
         if not stale:  # stale commands are obeyed, but not sent back to a registry that may have newer ones
-            self.registration.ordered(self.commands)
-        self.ordered_pause.obey(self.commands.pause)
+            self.registration.set_commands(self.commands)
+        self.operator_pause.apply_command(self.commands.pause)
         if drain:
             self._drain()
 
-    def _note_panic(self, panic: bool) -> None:
-        if panic and not self.panic:
+    def _set_panic_mode(self, panic: bool) -> None:
+        if panic and not self.in_panic_mode:
             logger.error("every instance of %s is unhealthy: its messages wait in their queues", self._settings.service)
-        elif self.panic and not panic:
+        elif self.in_panic_mode and not panic:
             logger.info("%s has healthy instances again", self._settings.service)
-        self.panic = panic
+        self.in_panic_mode = panic
 
     def checks(self) -> dict[str, str]:
-        checks = {"registry": self._registry_fault()}
-        if self.missing:
-            checks["waitFor"] = f"no ready instance yet of {', '.join(map(str, self.missing))}"
+        checks = {"registry": self._get_registry_error()}
+        if self.missing_dependencies:
+            checks["waitFor"] = f"no ready instance yet of {', '.join(map(str, self.missing_dependencies))}"
         return checks
 
-    def _registry_fault(self) -> str:
+    def _get_registry_error(self) -> str:
         """An absent registry is no fault once this instance has been registered, or while the disk's picture is in
         use."""
-        if not self.pictures.pictured:
-            return self.pictures.fault
-        if self.registration.fenced or not (self.registration.was_registered or self.pictures.from_disk):
-            return self.registration.fault
+        if not self.watcher.has_snapshot:
+            return self.watcher.error
+        if self.registration.fenced or not (self.registration.was_registered or self.watcher.from_disk):
+            return self.registration.error
         return ""
 
     def as_json(self) -> dict[str, Any]:
-        instance, missing = self.registration.instance, self.missing
+        instance, missing = self.registration.instance, self.missing_dependencies
         return {
             "service": instance.service,
             "version": str(instance.version),
             "instance": instance.id,
-            "state": self.duty.now.state.value,
-            "consuming": self.duty.now.consumes,
+            "state": self.state_machine.status.state.value,
+            "consuming": self.state_machine.status.consumes,
             "registered": self.registration.generation is not None and not self.registration.fenced,
             "address": instance.address,
             "endpoints": dict(instance.endpoints),
             "metadata": dict(instance.metadata),
-            "pause": self._pause(),
-            "orders": {"pause": self.ordered_pause.as_json(), "drain": self.commands.drain},
-            "waitFor": {str(each): "missing" if each in missing else "ready" for each in self._settings.wait_for},
-            "picture": self._picture(),
+            "pause": self._pause_as_json(),
+            "orders": {"pause": self.operator_pause.as_json(), "drain": self.commands.drain},
+            "waitFor": {
+                str(dependency): "missing" if dependency in missing else "ready"
+                for dependency in self._settings.wait_for
+            },
+            "picture": self._snapshot_as_json(),
         }
 
-    def _pause(self) -> dict[str, Any] | None:
+    def _pause_as_json(self) -> dict[str, Any] | None:
         """An operator's pause takes precedence, because the app cannot lift it."""
-        for by, pause in (("operator", self.ordered_pause), ("self", self.own_pause)):
-            if (shown := pause.as_json()) is not None:
-                return {**shown, "by": by}
+        for paused_by, pause in (("operator", self.operator_pause), ("self", self.own_pause)):
+            if (pause_json := pause.as_json()) is not None:
+                return {**pause_json, "by": paused_by}
         return None
 
-    def _picture(self) -> dict[str, Any] | None:
-        pictures = self.pictures
-        if not pictures.pictured:
+    def _snapshot_as_json(self) -> dict[str, Any] | None:
+        watcher = self.watcher
+        if not watcher.has_snapshot:
             return None
         return {
-            "revision": pictures.picture.revision,
-            "age": round(pictures.age, 1),
-            "stale": pictures.picture.stale,
-            "fromDisk": pictures.from_disk,
+            "revision": watcher.snapshot.revision,
+            "age": round(watcher.age, 1),
+            "stale": watcher.snapshot.stale,
+            "fromDisk": watcher.from_disk,
         }
 
 
-class Duty:
-    """`start` and `stop` are called alternately, `start` first; `tell` gets every state to report to the registry."""
+class InstanceStateMachine:
+    """`start` and `stop_consuming` are called alternately, `start` first; `report_state` gets every state to report to the registry."""
 
     def __init__(
-        self, first: Circumstances, start: Callable[[], None], stop: Callable[[], None], tell: Callable[[State], None]
+        self,
+        initial_inputs: ReadinessInputs,
+        start_consuming: Callable[[], None],
+        stop_consuming: Callable[[], None],
+        report_state: Callable[[InstanceState], None],
     ) -> None:
-        self.here = first
-        self._start = start
-        self._stop = stop
-        self._tell = tell
-        self.now = standing(first)._replace(consumes=False)
+        self.inputs = initial_inputs
+        self._start_consuming = start_consuming
+        self._stop_consuming = stop_consuming
+        self._report_state = report_state
+        self.status = evaluate_readiness(initial_inputs)._replace(consumes=False)
 
-    def note(self, **changes: bool) -> None:
+    def update(self, **changes: bool) -> None:
         """Change some of the Circumstances, by their names."""
-        self.here = self.here._replace(**changes)
-        before, self.now = self.now, standing(self.here)
-        if self.now.told is not before.told:
-            self._tell(self.now.told)
-        if self.now.consumes and not before.consumes:
-            self._start()
-        elif before.consumes and not self.now.consumes:
-            self._stop()
+        self.inputs = self.inputs._replace(**changes)
+        previous, self.status = self.status, evaluate_readiness(self.inputs)
+        if self.status.reported_state is not previous.reported_state:
+            self._report_state(self.status.reported_state)
+        if self.status.consumes and not previous.consumes:
+            self._start_consuming()
+        elif previous.consumes and not self.status.consumes:
+            self._stop_consuming()

@@ -10,54 +10,56 @@ from meshq.core.registry.instances import Pause
 from meshq.interfaces import Clock
 
 
-class HeldPause(NamedTuple):
+class ActivePause(NamedTuple):
     reason: str
-    ends: float | None
+    ends_at: float | None
     """By the monotonic clock; None if it lasts until it is lifted."""
 
 
-class Pausing:
-    """One of the two pauses. `changed` is called when the pause begins, ends or changes."""
+class PauseState:
+    """One of the two pauses. `on_change` is called when the pause begins, ends or changes."""
 
-    def __init__(self, clock: Clock, changed: Callable[[], None]) -> None:
-        self.held: HeldPause | None = None
+    def __init__(self, clock: Clock, on_change: Callable[[], None]) -> None:
+        self.active: ActivePause | None = None
         self._clock = clock
-        self._changed = changed
+        self._on_change = on_change
         self._timer: asyncio.TimerHandle | None = None
 
-    def begin(self, reason: str, for_ms: int | None) -> None:
+    def begin(self, reason: str, duration_ms: int | None) -> None:
         """Begin a pause, in place of an earlier one."""
-        self._hold(HeldPause(reason, None if for_ms is None else self._clock.monotonic() + for_ms / 1000))
+        self._set_pause(
+            ActivePause(reason, None if duration_ms is None else self._clock.monotonic() + duration_ms / 1000)
+        )
 
-    def lift(self) -> None:
-        self._hold(None)
+    def resume(self) -> None:
+        self._set_pause(None)
 
-    def obey(self, order: Pause | None) -> None:
+    def apply_command(self, command: Pause | None) -> None:
         now_ms = self._clock.mesh_ms()
-        if order is None or not order.holds(now_ms):
-            self.lift()
+        if command is None or not command.is_active(now_ms):
+            self.resume()
         else:
-            self.begin(order.reason, None if order.until_ms is None else order.until_ms - now_ms)
+            self.begin(command.reason, None if command.until_ms is None else command.until_ms - now_ms)
 
     def as_json(self) -> dict[str, Any] | None:
         """The reason, and the end in mesh time; None without a pause."""
-        if self.held is None:
+        if self.active is None:
             return None
-        reason, ends = self.held
-        if ends is None:
-            return views.pause(Pause(reason))
-        left_ms = round((ends - self._clock.monotonic()) * 1000)
-        return views.pause(Pause(reason, self._clock.mesh_ms() + max(0, left_ms)))
+        reason, ends_at = self.active
+        if ends_at is None:
+            return views.pause_as_json(Pause(reason))
+        remaining_ms = round((ends_at - self._clock.monotonic()) * 1000)
+        return views.pause_as_json(Pause(reason, self._clock.mesh_ms() + max(0, remaining_ms)))
 
     def stop_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
 
-    def _hold(self, held: HeldPause | None) -> None:
+    def _set_pause(self, pause: ActivePause | None) -> None:
         self.stop_timer()
-        if held is not None and held.ends is not None:
-            left = max(0.0, held.ends - self._clock.monotonic())
-            self._timer = asyncio.get_running_loop().call_later(left, self.lift)
-        if held != self.held:
-            self.held = held
-            self._changed()
+        if pause is not None and pause.ends_at is not None:
+            remaining = max(0.0, pause.ends_at - self._clock.monotonic())
+            self._timer = asyncio.get_running_loop().call_later(remaining, self.resume)
+        if pause != self.active:
+            self.active = pause
+            self._on_change()

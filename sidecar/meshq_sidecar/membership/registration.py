@@ -16,180 +16,194 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
-from meshq.core.hosts import hosts_of
+from meshq.core.hosts import parse_url_hosts
 from meshq.core.names import parse_topic
-from meshq.core.registry.current_version import record_due, record_of_call
-from meshq.core.registry.instances import EMPTY, RENEW_EVERY, Commands, Current, Instance, Load, Pause, Snapshot, State
-from meshq.core.registry.load_reports import Report
-from meshq.interfaces import Clock, Fenced, Registry
-from meshq.messaging.sender import Usage
-from meshq.tasks import happens
-from meshq_sidecar.membership.pause import HeldPause
-from meshq_sidecar.membership.throttle import Bucket, fault_of
+from meshq.core.registry.current_version import get_first_call_record, get_record_update
+from meshq.core.registry.instances import (
+    EMPTY_SNAPSHOT,
+    HEARTBEAT_INTERVAL_SECONDS,
+    CurrentVersionRecord,
+    Instance,
+    InstanceLoad,
+    InstanceState,
+    OperatorCommands,
+    Pause,
+    Snapshot,
+)
+from meshq.core.registry.load_reports import LoadReport
+from meshq.interfaces import Clock, FencedError, Registry
+from meshq.messaging.sender import TopicUsage
+from meshq.tasks import wait_for_event
+from meshq_sidecar.membership.pause import ActivePause
+from meshq_sidecar.membership.throttle import TokenBucket, describe_registry_error
 
 logger = logging.getLogger(__name__)
 
-AWAY_FIRST, AWAY_MOST = 0.5, 4.0
+MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.5, 4.0
 """Seconds until an absent registry is told again: doubled each time, and spread by 50 % either way. The longest is
 below the time between renewals, so that every instance is back within two renewals."""
-REGISTER_A_SECOND, REGISTER_AT_ONCE = 1.0, 2
+REGISTRATIONS_PER_SECOND, REGISTRATION_BURST = 1.0, 2
 """Limits how often this instance registers if the registry keeps forgetting it."""
 
 
-class OwnCurrent:
+class CurrentVersionWriter:
     """The registry's record of this service's current major version, which its instances update (core/registry/current_version.py).
 
     Callers do not wait for the record. One instance writes a change at once; the others write it with their next
-    renewal if it is still wrong. `soon` is called when this instance should `tell` at once."""
+    renewal if it is still wrong. `request_sync` is called when this instance should `tell` at once."""
 
-    def __init__(self, registry: Registry, service: str, instance: str, soon: Callable[[], None]) -> None:
+    def __init__(self, registry: Registry, service: str, instance: str, request_sync: Callable[[], None]) -> None:
         self._registry = registry
         self._service = service
         self._instance = instance
-        self._soon = soon
-        self._picture = EMPTY
-        self._called: int | None = None
+        self._request_sync = request_sync
+        self._snapshot = EMPTY_SNAPSHOT
+        self._first_called_major: int | None = None
         """The major version that got the first call without a version; None if there was none, or if it is recorded."""
-        self._settled = False
+        self._is_decided = False
 
-    def see(self, picture: Snapshot) -> None:
-        self._picture = picture
-        service = picture.services.get(self._service)
+    def on_snapshot(self, snapshot: Snapshot) -> None:
+        self._snapshot = snapshot
+        service = snapshot.services.get(self._service)
         if service is None:
             return
-        policy = picture.policy_of(self._service)
-        self._settled = bool(policy.weights) or record_of_call(service, policy.current, 0) is None
-        if self._settled:
-            self._called = None
-        if service.first_ready() == self._instance and self._due() is not None:
-            self._soon()
+        policy = snapshot.get_policy(self._service)
+        self._is_decided = bool(policy.weights) or get_first_call_record(service, policy.current, 0) is None
+        if self._is_decided:
+            self._first_called_major = None
+        if service.first_ready_id() == self._instance and self._get_pending_record() is not None:
+            self._request_sync()
 
-    def called(self, topic: str) -> None:
+    def on_unversioned_call(self, topic: str) -> None:
         """A call without a version came to this major version."""
-        if not self._settled and self._called is None:
-            self._called = parse_topic(topic)[1]
-            self._soon()
+        if not self._is_decided and self._first_called_major is None:
+            self._first_called_major = parse_topic(topic)[1]
+            self._request_sync()
 
-    async def tell(self) -> None:
-        """Raises RegistryAway."""
-        due = self._due()
-        if due is not None:
-            await self._registry.keep_current(self._service, due)
+    async def flush(self) -> None:
+        """Raises RegistryUnavailableError."""
+        record = self._get_pending_record()
+        if record is not None:
+            await self._registry.put_current_version(self._service, record)
 
-    def _due(self) -> Current | None:
-        service = self._picture.services.get(self._service)
-        if service is None or self._picture.stale:
+    def _get_pending_record(self) -> CurrentVersionRecord | None:
+        service = self._snapshot.services.get(self._service)
+        if service is None or self._snapshot.stale:
             return None
-        chosen = self._picture.policy_of(self._service).current
-        due = record_due(service, chosen)
-        if due is None and self._called is not None:
-            due = record_of_call(service, chosen, self._called)
-        return due
+        configured_major = self._snapshot.get_policy(self._service).current
+        record = get_record_update(service, configured_major)
+        if record is None and self._first_called_major is not None:
+            record = get_first_call_record(service, configured_major, self._first_called_major)
+        return record
 
 
 @dataclass(eq=False)
 class Registration:
     """`load` and `report` are called for every renewal; `usage` records the topics that this service sends to;
-    `current.tell` runs after each renewal; `fenced_off` is called when another process has taken this id."""
+    `current.tell` runs after each renewal; `on_fenced` is called when another process has taken this id."""
 
     registry: Registry
     clock: Clock
     instance: Instance
     """The desired record in the registry, without the pause, which is sent as its remaining time."""
-    load: Callable[[], Load]
-    report: Callable[[], Report]
-    usage: Usage
-    current: OwnCurrent
-    fenced_off: Callable[[], None]
+    load: Callable[[], InstanceLoad]
+    report: Callable[[], LoadReport]
+    usage: TopicUsage
+    current_version: CurrentVersionWriter
+    on_fenced: Callable[[], None]
 
     def __post_init__(self) -> None:
-        self.fault = "no connection to the registry yet"
+        self.error = "no connection to the registry yet"
         """Why this instance is not registered; "" when it is."""
         self.fenced = False
         self.generation: int | None = None
         """None while it is not registered."""
         self.was_registered = False
-        self.state_since = self.clock.monotonic()
+        self.state_changed_at = self.clock.monotonic()
         """When `instance.state` changed, in seconds of the monotonic clock."""
-        self._pause: HeldPause | None = None
-        first = self.instance
-        self._told: tuple[State, HeldPause | None, Mapping[str, str]] = (first.state, None, first.metadata)
-        self._serving = first.majors
+        self._pause: ActivePause | None = None
+        initial = self.instance
+        self._reported: tuple[InstanceState, ActivePause | None, Mapping[str, str]] = (
+            initial.state,
+            None,
+            initial.metadata,
+        )
+        self._registered_majors = initial.majors
         self._changed = asyncio.Event()
-        self._one_at_a_time = asyncio.Lock()
+        self._request_lock = asyncio.Lock()
         self._leaving = False
-        self._keeping: asyncio.Task[None] | None = None
-        self._registrations = Bucket(REGISTER_A_SECOND, REGISTER_AT_ONCE)
+        self._heartbeat_task: asyncio.Task[None] | None = None
+        self._registration_bucket = TokenBucket(REGISTRATIONS_PER_SECOND, REGISTRATION_BURST)
 
-    def found_at(self, address: str, endpoints: Mapping[str, str]) -> None:
+    def set_address(self, address: str, endpoints: Mapping[str, str]) -> None:
         """Set the address, before the first registration."""
         self.instance = replace(self.instance, address=address, endpoints=endpoints)
 
-    def serve(self, majors: tuple[int, ...]) -> None:
-        self._want(replace(self.instance, majors=majors))
+    def set_majors(self, majors: tuple[int, ...]) -> None:
+        self._set_desired(replace(self.instance, majors=majors))
 
-    def set_state(self, state: State) -> None:
+    def set_state(self, state: InstanceState) -> None:
         if state is not self.instance.state:
-            self.state_since = self.clock.monotonic()
-            self._want(replace(self.instance, state=state))
+            self.state_changed_at = self.clock.monotonic()
+            self._set_desired(replace(self.instance, state=state))
 
-    def describe(self, metadata: Mapping[str, str]) -> None:
-        self._want(replace(self.instance, metadata=metadata))
+    def set_metadata(self, metadata: Mapping[str, str]) -> None:
+        self._set_desired(replace(self.instance, metadata=metadata))
 
-    def set_pause(self, held: HeldPause | None) -> None:
-        if held != self._pause:
-            self._pause = held
+    def set_pause(self, pause: ActivePause | None) -> None:
+        if pause != self._pause:
+            self._pause = pause
             self._changed.set()
 
-    def ordered(self, commands: Commands) -> None:
+    def set_commands(self, commands: OperatorCommands) -> None:
         """Remember an operator's latest commands, to restore them if the registry loses them."""
         self.instance = replace(self.instance, commands=commands)
 
-    def _want(self, wanted: Instance) -> None:
-        if wanted != self.instance:
-            self.instance = wanted
+    def _set_desired(self, desired: Instance) -> None:
+        if desired != self.instance:
+            self.instance = desired
             self._changed.set()
 
-    async def keep(self) -> None:
+    async def run(self) -> None:
         """Register, renew and tell changes, until cancelled, fenced or gone."""
-        self._keeping = asyncio.current_task()
-        wait = AWAY_FIRST
+        self._heartbeat_task = asyncio.current_task()
+        backoff = MIN_BACKOFF_SECONDS
         while not self._leaving:
             self._changed.clear()
             try:
-                async with self._one_at_a_time:
-                    await self._tell()
-                self._say("")
-                wait = AWAY_FIRST
-            except Fenced:
-                self.fault = (
+                async with self._request_lock:
+                    await self._sync()
+                self._set_error("")
+                backoff = MIN_BACKOFF_SECONDS
+            except FencedError:
+                self.error = (
                     f"another process registered as {self.instance.id} later, so this one takes no more messages: "
                     "give each process its own MESHQ_INSTANCE, or none"
                 )
-                logger.error("%s", self.fault)
+                logger.error("%s", self.error)
                 self.fenced = True
-                self.fenced_off()
+                self.on_fenced()
                 return
             except Exception as error:  # noqa: BLE001 - no error may stop the renewals
-                self._say(fault_of(error, self.fault))
-                await asyncio.sleep(wait * random.uniform(0.5, 1.5))
-                wait = min(2 * wait, AWAY_MOST)
+                self._set_error(describe_registry_error(error, self.error))
+                await asyncio.sleep(backoff * random.uniform(0.5, 1.5))
+                backoff = min(2 * backoff, MAX_BACKOFF_SECONDS)
                 continue
-            await happens(self._changed, RENEW_EVERY * random.uniform(0.9, 1.1))
+            await wait_for_event(self._changed, HEARTBEAT_INTERVAL_SECONDS * random.uniform(0.9, 1.1))
 
-    def tell_soon(self) -> None:
+    def request_sync(self) -> None:
         self._changed.set()
 
-    async def leave(self) -> None:
+    async def deregister(self) -> None:
         """Wait for a request that is under way, then deregister if the registry answers. The instance does not register
         again, even if this call is cancelled."""
         self._leaving = True
         try:
-            async with self._one_at_a_time:
+            async with self._request_lock:
                 await self._deregister()
         finally:
-            if self._keeping is not None:
-                self._keeping.cancel()
+            if self._heartbeat_task is not None:
+                self._heartbeat_task.cancel()
 
     async def _deregister(self) -> None:
         if self.generation is None or self.fenced:
@@ -199,96 +213,102 @@ class Registration:
         except Exception as error:  # noqa: BLE001 - the process ends anyway, and its lease runs out
             logger.info("not deregistered: %s", error)
 
-    async def _tell(self) -> None:
+    async def _sync(self) -> None:
         generation = self.generation
-        if generation is None or self._serving != self.instance.majors:
-            await asyncio.sleep(self._registrations.take(self.clock.monotonic()))
-            if self._leaving:  # `leave` may have been called during the sleep
+        if generation is None or self._registered_majors != self.instance.majors:
+            await asyncio.sleep(self._registration_bucket.reserve(self.clock.monotonic()))
+            if self._leaving:  # `deregister` may have been called during the sleep
                 return
             generation = await self._register()
-        await self._tell_changes(generation)
-        wanted = self.instance
-        renewal = await self.registry.renew(wanted.service, wanted.id, generation, self.load(), self.report())
-        if renewal is None:  # the registry lost its data or gave this instance up, so register at once
+        await self._push_changes(generation)
+        desired = self.instance
+        heartbeat = await self.registry.heartbeat(desired.service, desired.id, generation, self.load(), self.report())
+        if heartbeat is None:  # the registry lost its data or gave this instance up, so register at once
             self.generation = None
             self._changed.set()
             return
-        self.clock.learn(renewal.now_ms)
+        self.clock.synchronize(heartbeat.now_ms)
         now = self.clock.monotonic()
-        topics = self.usage.due(now)
+        topics = self.usage.get_due_topics(now)
         if topics:
-            await self.registry.called(self.instance.service, topics)
-            self.usage.tell(topics, now)
-        await self.current.tell()
+            await self.registry.record_calls(self.instance.service, topics)
+            self.usage.mark_reported(topics, now)
+        await self.current_version.flush()
 
     async def _register(self) -> int:
-        wanted, pause = self.instance, self._pause
-        # The registry's clock decides when the pause ends, so `_tell_changes` tells the time it has left.
-        known = replace(wanted, load=self.load(), pause=None if pause is None else Pause(pause.reason))
-        generation = self.generation = await self.registry.register(known)
-        self._serving = wanted.majors
+        desired, pause = self.instance, self._pause
+        # The registry's clock decides when the pause ends, so `_push_changes` tells the time it has left.
+        record = replace(desired, load=self.load(), pause=None if pause is None else Pause(pause.reason))
+        generation = self.generation = await self.registry.register(record)
+        self._registered_majors = desired.majors
         self.was_registered = True
-        endless = None if pause is None else HeldPause(pause.reason, None)
-        self._told = (wanted.state, endless, wanted.metadata)
+        indefinite_pause = None if pause is None else ActivePause(pause.reason, None)
+        self._reported = (desired.state, indefinite_pause, desired.metadata)
         return generation
 
-    async def _tell_changes(self, generation: int) -> None:
-        registry, wanted = self.registry, self.instance
-        pause, (state, told_pause, metadata) = self._pause, self._told
-        if state is not wanted.state:
-            await registry.set_state(wanted.service, wanted.id, generation, wanted.state)
-        if told_pause != pause:
+    async def _push_changes(self, generation: int) -> None:
+        registry, desired = self.registry, self.instance
+        pause, (state, reported_pause, metadata) = self._pause, self._reported
+        if state is not desired.state:
+            await registry.set_state(desired.service, desired.id, generation, desired.state)
+        if reported_pause != pause:
             if pause is None:
-                await registry.resume(wanted.service, wanted.id, generation)
+                await registry.resume(desired.service, desired.id, generation)
             else:
-                left_ms = None if pause.ends is None else max(1, round((pause.ends - self.clock.monotonic()) * 1000))
-                await registry.pause(wanted.service, wanted.id, pause.reason, left_ms, generation)
-        if metadata != wanted.metadata:
-            await registry.describe(wanted.service, wanted.id, generation, wanted.metadata)
-        self._told = (wanted.state, pause, wanted.metadata)
+                remaining_ms = (
+                    None if pause.ends_at is None else max(1, round((pause.ends_at - self.clock.monotonic()) * 1000))
+                )
+                await registry.pause(desired.service, desired.id, pause.reason, remaining_ms, generation)
+        if metadata != desired.metadata:
+            await registry.set_metadata(desired.service, desired.id, generation, desired.metadata)
+        self._reported = (desired.state, pause, desired.metadata)
 
-    def _say(self, fault: str) -> None:
-        if fault and fault != self.fault:
-            logger.warning("not registered: %s" if self.generation is None else "not renewed: %s", fault)
-        self.fault = fault
+    def _set_error(self, error: str) -> None:
+        if error and error != self.error:
+            logger.warning("not registered: %s" if self.generation is None else "not renewed: %s", error)
+        self.error = error
 
 
-RESOLVE_SECONDS = 1.0
-ANYWHERE = ("192.0.2.1", "2001:db8::1")
+RESOLVE_TIMEOUT_SECONDS = 1.0
+DEFAULT_ROUTE_PROBE_ADDRESSES = ("192.0.2.1", "2001:db8::1")
 """Addresses for documentation (RFC 5737, RFC 3849). Nobody has them, but the default route leads there."""
-_DISCARD = 9
+_DISCARD_PORT = 9
 
 
-async def own_address(registry_url: str) -> str:
+async def detect_own_address(registry_url: str) -> str:
     """An IP address. It is a loopback address only if the machine has no other."""
     loopback = "127.0.0.1"
-    registry, here = await asyncio.gather(_resolved(hosts_of(registry_url)), _resolved([socket.gethostname()]))
-    for candidate in (*registry, *ANYWHERE, *here):
-        source = _source_towards(candidate)
+    registry_addresses, host_addresses = await asyncio.gather(
+        _resolve_hosts(parse_url_hosts(registry_url)), _resolve_hosts([socket.gethostname()])
+    )
+    for candidate in (*registry_addresses, *DEFAULT_ROUTE_PROBE_ADDRESSES, *host_addresses):
+        source = _get_source_address(candidate)
         if source and not ipaddress.ip_address(source).is_loopback:
             return source
         loopback = source or loopback
     return loopback
 
 
-async def _resolved(hosts: Sequence[str]) -> list[str]:
-    """The addresses that are known within RESOLVE_SECONDS."""
+async def _resolve_hosts(hosts: Sequence[str]) -> list[str]:
+    """The addresses that are known within RESOLVE_TIMEOUT_SECONDS."""
     loop = asyncio.get_running_loop()
-    found: list[str] = []
+    addresses: list[str] = []
     with suppress(TimeoutError):
-        async with asyncio.timeout(RESOLVE_SECONDS):
+        async with asyncio.timeout(RESOLVE_TIMEOUT_SECONDS):
             for host in hosts:
                 with suppress(OSError, UnicodeError):
-                    found += [str(info[4][0]) for info in await loop.getaddrinfo(host, None, type=socket.SOCK_DGRAM)]
-    return found
+                    addresses += [
+                        str(info[4][0]) for info in await loop.getaddrinfo(host, None, type=socket.SOCK_DGRAM)
+                    ]
+    return addresses
 
 
-def _source_towards(address: str) -> str:
+def _get_source_address(address: str) -> str:
     """ "" if no route leads there."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     try:
-        with socket.socket(family, socket.SOCK_DGRAM) as trial:
-            trial.connect((address, _DISCARD))
-            return str(trial.getsockname()[0]).partition("%")[0]
+        with socket.socket(family, socket.SOCK_DGRAM) as sock:
+            sock.connect((address, _DISCARD_PORT))
+            return str(sock.getsockname()[0]).partition("%")[0]
     except OSError:
         return ""

@@ -2,35 +2,35 @@
 
 import logging
 
-from meshq.interfaces import RegistryAway
+from meshq.interfaces import RegistryUnavailableError
 
 logger = logging.getLogger(__name__)
 
 
-def fault_of(error: Exception, before: str) -> str:
-    """The fault in one line. An error other than RegistryAway is a mistake in meshq or in the registry's data, so it is
-    logged with its traceback, unless it is the same as `before`."""
-    if isinstance(error, RegistryAway):
+def describe_registry_error(error: Exception, previous_message: str) -> str:
+    """The fault in one line. An error other than RegistryUnavailableError is a mistake in meshq or in the registry's data, so it is
+    logged with its traceback, unless it is the same as `previous_message`."""
+    if isinstance(error, RegistryUnavailableError):
         return str(error)
-    said = f"the registry's answer could not be used: {error!r}"
-    if said != before:
-        logger.error("%s", said, exc_info=error)
-    return said
+    message = f"the registry's answer could not be used: {error!r}"
+    if message != previous_message:
+        logger.error("%s", message, exc_info=error)
+    return message
 
 
-class Bucket:
+class TokenBucket:
     """`burst` tokens at once, then `rate` a second. `now` is in seconds of any clock that does not go back."""
 
     def __init__(self, rate: float, burst: int) -> None:
         self._rate = rate
         self._burst = burst
         self._tokens = float(burst)
-        self._since: float | None = None
+        self._refilled_at: float | None = None
 
-    def take(self, now: float) -> float:
+    def reserve(self, now: float) -> float:
         """Take a token. Returns the seconds to wait before it may be used."""
-        if self._since is not None:
-            self._tokens = min(self._burst, self._tokens + (now - self._since) * self._rate)
-        self._since = now
+        if self._refilled_at is not None:
+            self._tokens = min(self._burst, self._tokens + (now - self._refilled_at) * self._rate)
+        self._refilled_at = now
         self._tokens -= 1
         return max(0.0, -self._tokens / self._rate)

@@ -7,248 +7,276 @@ from hmac import compare_digest
 from typing import NamedTuple
 from urllib.parse import SplitResult, urlsplit
 
-from meshq.core.errors import Code, Refused, refuse
-from meshq.core.hosts import Whose, is_cross_site, is_foreign, is_of_an_app, is_preflight, read_host
-from meshq.core.http import Carried, carry, header, origin_form
+from meshq.core.errors import Code, ProblemError, problem_error
+from meshq.core.hosts import (
+    HostKind,
+    classify_host,
+    has_preflighted_header,
+    is_cross_site,
+    is_foreign_origin,
+    is_preflight,
+)
+from meshq.core.http import SplitHeaders, get_header, split_headers, to_origin_form
 from meshq.core.names import bare_host
-from meshq.core.protocol.call import PATH_PREFIX, read_call, read_deadline, split_path
+from meshq.core.protocol.call import PATH_PREFIX, parse_call, parse_deadline_header, split_path
 from meshq.core.protocol.message import Request
 from meshq.core.selectors import Address
-from meshq.interfaces import Exchange
+from meshq.interfaces import HttpExchange
 from meshq.messaging.caller import Caller
 from meshq.messaging.events import PATH_PREFIX as PUBLISH_PREFIX
 from meshq.settings import Settings
-from meshq_sidecar.outbound.passthrough import PassThrough
-from meshq_sidecar.outbound.resolver import Naming
+from meshq_sidecar.outbound.passthrough import PassthroughProxy
+from meshq_sidecar.outbound.resolver import HostResolver
 
-HandleOwn = Callable[[Exchange, Carried, bytes], None]
-"""Answers the other requests under /v1/, from the fields that `carry` read and the target. May raise Refused."""
+ApiHandler = Callable[[HttpExchange, SplitHeaders, bytes], None]
+"""Answers the other requests under /v1/, from the fields that `split_headers` read and the target. May raise Refused."""
 
-_ANY_HOST = (PATH_PREFIX, PUBLISH_PREFIX)
+_HOST_INDEPENDENT_PREFIXES = (PATH_PREFIX, PUBLISH_PREFIX)
 """The Host does not decide for these paths, because the app may have passed on the Host of its own caller. Otherwise an
 app that was called by a mesh host name would call itself again and again."""
 
 
-class Way(NamedTuple):
+class AddressingMode(NamedTuple):
     route: str
     """The name of this way in the metrics."""
-    plain: bool
+    transparent: bool
     """Whether this way is for apps that do not know of the mesh."""
 
 
-BY_PATH = Way("/v1/call/{address}/{path}", plain=False)
-BY_HOST = Way("host", plain=False)
-BY_PROXY = Way("proxy", plain=True)
-BY_PORT = Way("port", plain=True)
-BY_NAME = Way("host", plain=True)
+BY_PATH = AddressingMode("/v1/call/{address}/{path}", transparent=False)
+BY_HOST = AddressingMode("host", transparent=False)
+BY_PROXY = AddressingMode("proxy", transparent=True)
+BY_PORT = AddressingMode("port", transparent=True)
+BY_NAME = AddressingMode("host", transparent=True)
 
-NO_CONNECTIONS = "CONNECT is not supported: the mesh carries HTTP requests, not connections"
+CONNECT_UNSUPPORTED_DETAIL = "CONNECT is not supported: the mesh carries HTTP requests, not connections"
 
 
-class Outbound:
-    """`handle` is for port 3600, `handle_intercepted` for the ports of MESHQ_INTERCEPT, `handle_named` for those of
-    MESHQ_HOST_PORTS. `received(key)` tells whether the app got this idempotency key from another service. `at_hand()`
+class OutboundProxy:
+    """`handle` is for port 3600, `make_intercept_handler` for the ports of MESHQ_INTERCEPT, `handle_host_port` for those of
+    MESHQ_HOST_PORTS. `received(key)` tells whether the app got this idempotency key from another service. `in_flight_requests()`
     gives the requests that the app works on."""
 
     def __init__(
         self,
         settings: Settings,
         caller: Caller,
-        api: HandleOwn,
-        naming: Naming,
-        passthrough: PassThrough,
-        received: Callable[[bytes], bool] = lambda key: False,
-        at_hand: Callable[[], Iterable[Request]] = tuple,
+        api: ApiHandler,
+        resolver: HostResolver,
+        passthrough: PassthroughProxy,
+        has_received_key: Callable[[bytes], bool] = lambda key: False,
+        in_flight_requests: Callable[[], Iterable[Request]] = tuple,
     ) -> None:
         self._caller = caller
         self._api = api
-        self._naming = naming
+        self._resolver = resolver
         self._passthrough = passthrough
-        self._passed = frozenset(settings.passthrough)
+        self._passthrough_hosts = frozenset(settings.passthrough)
         self._domain = settings.domain
         self._token = settings.api_token.encode()
         self._intercept = settings.intercept
-        self._pages = settings.origins == "local"
+        self._checks_origin = settings.origins == "local"
         """Whether this machine may have a browser, so that requests of foreign web pages are refused."""
-        self._received = received
-        self._at_hand = at_hand
+        self._has_received_key = has_received_key
+        self._in_flight_requests = in_flight_requests
         # Apps use the same few hosts and origins again and again.
-        self._read_host = lru_cache(maxsize=1024)(read_host)
-        self._is_foreign = lru_cache(maxsize=1024)(is_foreign)
+        self._parse_host = lru_cache(maxsize=1024)(classify_host)
+        self._is_foreign_origin = lru_cache(maxsize=1024)(is_foreign_origin)
 
-    def handle(self, exchange: Exchange) -> None:
-        """Raises Refused, like the handlers of the other ports."""
+    def handle(self, exchange: HttpExchange) -> None:
+        """Raises ProblemError, like the handlers of the other ports."""
         request = exchange.request
         target = request.target
         if request.method == b"CONNECT":
-            raise refuse(Code.MISDIRECTED, NO_CONNECTIONS)
-        carried = carry(request.headers)
-        self._check_page(exchange, carried)
-        if self._token and not compare_digest(carried.control.get(b"meshq-token", b""), self._token):
-            raise refuse(Code.DENIED, "this sidecar needs a token: send its MESHQ_API_TOKEN as Meshq-Token")
+            raise problem_error(Code.MISDIRECTED, CONNECT_UNSUPPORTED_DETAIL)
+        parsed_headers = split_headers(request.headers)
+        self._check_origin(exchange, parsed_headers)
+        if self._token and not compare_digest(parsed_headers.control.get(b"meshq-token", b""), self._token):
+            raise problem_error(Code.DENIED, "this sidecar needs a token: send its MESHQ_API_TOKEN as Meshq-Token")
         if target.startswith(b"/") or target == b"*":
-            self._by_host(exchange, carried, target)
+            self._route_by_host(exchange, parsed_headers, target)
         else:
-            self._by_proxy(exchange, carried, target)
+            self._route_proxy_request(exchange, parsed_headers, target)
 
-    def handle_intercepted(self, port: int) -> Callable[[Exchange], None]:
+    def make_intercept_handler(self, port: int) -> Callable[[HttpExchange], None]:
         address = self._intercept[port]
 
-        def handle(exchange: Exchange) -> None:
+        def handle(exchange: HttpExchange) -> None:
             request = exchange.request
             if request.method == b"CONNECT":
-                raise refuse(Code.MISDIRECTED, "this port is a service of the mesh, not a proxy")
-            carried = carry(request.headers)
-            self._check_page(exchange, carried, by_host=True)
-            self._call(exchange, carried, address, origin_form(request.target), BY_PORT)
+                raise problem_error(Code.MISDIRECTED, "this port is a service of the mesh, not a proxy")
+            parsed_headers = split_headers(request.headers)
+            self._check_origin(exchange, parsed_headers, check_host=True)
+            self._call(exchange, parsed_headers, address, to_origin_form(request.target), BY_PORT)
 
         return handle
 
-    def handle_named(self, exchange: Exchange) -> None:
+    def handle_host_port(self, exchange: HttpExchange) -> None:
         """Only the Host decides: these ports serve names of services, never this sidecar's own API. No token is needed,
         because the URLs are those of an unmodified app. Requests of foreign web pages are still refused."""
         request = exchange.request
         if request.method == b"CONNECT":
-            raise refuse(Code.MISDIRECTED, NO_CONNECTIONS)
-        carried = carry(request.headers)
-        self._check_page(exchange, carried)
-        target, host = request.target, carried.noted.get(b"host", b"").decode("latin-1")
+            raise problem_error(Code.MISDIRECTED, CONNECT_UNSUPPORTED_DETAIL)
+        parsed_headers = split_headers(request.headers)
+        self._check_origin(exchange, parsed_headers)
+        target, host = request.target, parsed_headers.inspected.get(b"host", b"").decode("latin-1")
         if not target.startswith(b"/") and target != b"*":
-            host, target = _url(target).netloc, origin_form(target)
-        whose = self._whose(host)
-        if not isinstance(whose, Address):
-            detail = f"{_shown(host)} is not a host of the mesh: use a name under .{self._domain}"
-            raise refuse(Code.MISDIRECTED, detail)
-        elsewhere = self._naming.deserted(whose.service) if self._named(host) is not None else None
-        if elsewhere is None:
-            self._call(exchange, carried, whose, target, BY_NAME)
+            host, target = _parse_absolute_url(target).netloc, to_origin_form(target)
+        destination = self._resolve_host(host)
+        if not isinstance(destination, Address):
+            detail = f"{_quote_truncated(host)} is not a host of the mesh: use a name under .{self._domain}"
+            raise problem_error(Code.MISDIRECTED, detail)
+        cluster_host = (
+            self._resolver.get_fallback_host(destination.service)
+            if self._get_captured_service(host) is not None
+            else None
+        )
+        if cluster_host is None:
+            self._call(exchange, parsed_headers, destination, target, BY_NAME)
         else:
             port = urlsplit(f"//{host}").port or 80
-            self._passthrough.offer(exchange, elsewhere, port, target, lambda: self._call_late(exchange, whose, target))
-
-    def _call_late(self, exchange: Exchange, address: Address, target: bytes) -> None:
-        """The service sleeps: its queue takes the call, and wakes it."""
-        try:
-            self._call(exchange, carry(exchange.request.headers), address, target, BY_NAME)
-        except Refused as refused:
-            exchange.respond(refused.problem.as_response())
-
-    def _by_host(self, exchange: Exchange, carried: Carried, target: bytes) -> None:
-        any_host = target.startswith(_ANY_HOST)
-        if any_host and not self._pages:
-            self._local(exchange, carried, target)
-            return
-        host = carried.noted.get(b"host") or b"localhost"
-        whose = self._whose(host.decode("latin-1"))
-        if whose is Whose.LOCAL or (any_host and whose is not Whose.STRANGER):
-            self._local(exchange, carried, target)
-        elif isinstance(whose, Address):
-            self._call(exchange, carried, whose, target, BY_HOST)
-        else:
-            raise refuse(
-                Code.MISDIRECTED,
-                f"{_shown(host.decode('latin-1'))} is not a host of the mesh: use a name under .{self._domain}, or {PATH_PREFIX.decode()}<address>/",
+            self._passthrough.try_forward(
+                exchange, cluster_host, port, target, lambda: self._call_scaled_to_zero(exchange, destination, target)
             )
 
-    def _by_proxy(self, exchange: Exchange, carried: Carried, target: bytes) -> None:
-        """An absolute-form target: its authority names the destination (the server has set Host to match)."""
-        url = _url(target)
-        name, port = url.hostname or "", url.port or 80
-        if {name, f"{name}:{port}"} & self._passed:
-            self._passthrough.forward(exchange, name, port, origin_form(target))
+    def _call_scaled_to_zero(self, exchange: HttpExchange, address: Address, target: bytes) -> None:
+        """The service sleeps: its queue takes the call, and wakes it."""
+        try:
+            self._call(exchange, split_headers(exchange.request.headers), address, target, BY_NAME)
+        except ProblemError as error:
+            exchange.respond(error.problem.as_response())
+
+    def _route_by_host(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
+        ignores_host = target.startswith(_HOST_INDEPENDENT_PREFIXES)
+        if ignores_host and not self._checks_origin:
+            self._handle_local(exchange, parsed_headers, target)
             return
-        whose = self._whose(url.netloc)
-        if isinstance(whose, Address):
-            self._call(exchange, carried, whose, origin_form(target), BY_PROXY)
-        elif whose is Whose.LOCAL:
-            self._local(exchange, carried, origin_form(target))
+        host = parsed_headers.inspected.get(b"host") or b"localhost"
+        destination = self._resolve_host(host.decode("latin-1"))
+        if destination is HostKind.LOCAL or (ignores_host and destination is not HostKind.EXTERNAL):
+            self._handle_local(exchange, parsed_headers, target)
+        elif isinstance(destination, Address):
+            self._call(exchange, parsed_headers, destination, target, BY_HOST)
         else:
-            raise refuse(
+            raise problem_error(
+                Code.MISDIRECTED,
+                f"{_quote_truncated(host.decode('latin-1'))} is not a host of the mesh: use a name under .{self._domain}, or {PATH_PREFIX.decode()}<address>/",
+            )
+
+    def _route_proxy_request(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
+        """An absolute-form target: its authority names the destination (the server has set Host to match)."""
+        url = _parse_absolute_url(target)
+        name, port = url.hostname or "", url.port or 80
+        if {name, f"{name}:{port}"} & self._passthrough_hosts:
+            self._passthrough.forward(exchange, name, port, to_origin_form(target))
+            return
+        destination = self._resolve_host(url.netloc)
+        if isinstance(destination, Address):
+            self._call(exchange, parsed_headers, destination, to_origin_form(target), BY_PROXY)
+        elif destination is HostKind.LOCAL:
+            self._handle_local(exchange, parsed_headers, to_origin_form(target))
+        else:
+            raise problem_error(
                 Code.MISDIRECTED,
                 f"{name[:100]!r} is outside the mesh and MESHQ_PASSTHROUGH does not name it: put the host into NO_PROXY, or into MESHQ_PASSTHROUGH",
             )
 
-    def _local(self, exchange: Exchange, carried: Carried, target: bytes) -> None:
+    def _handle_local(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
         if target.startswith(PATH_PREFIX):
             address, path, prefix = split_path(target)
-            self._call(exchange, carried, address, path, BY_PATH, prefix)
+            self._call(exchange, parsed_headers, address, path, BY_PATH, prefix)
         else:
-            deadline_ms = read_deadline(carried.control)
-            if deadline_ms is not None and self._is_of_one_at_hand(deadline_ms):
-                del carried.control[b"meshq-deadline"]  # copied from the app's own caller, and not meant for the event
-            self._api(exchange, carried, target)
+            deadline_ms = parse_deadline_header(parsed_headers.control)
+            if deadline_ms is not None and self._is_propagated_deadline(deadline_ms):
+                del parsed_headers.control[
+                    b"meshq-deadline"
+                ]  # copied from the app's own caller, and not meant for the event
+            self._api(exchange, parsed_headers, target)
 
     def _call(
-        self, exchange: Exchange, carried: Carried, address: Address, target: bytes, way: Way, prefix: bytes = b""
+        self,
+        exchange: HttpExchange,
+        parsed_headers: SplitHeaders,
+        address: Address,
+        target: bytes,
+        mode: AddressingMode,
+        prefix: bytes = b"",
     ) -> None:
-        copied = self._copied(carried)
+        inbound_request = self._find_inbound_request(parsed_headers)
         # A `Prefer` copied from the app's own caller was meant for the app.
-        plain = way.plain or (copied is not None and carried.noted.get(b"prefer") == header(copied.headers, b"prefer"))
-        call = read_call(exchange.request, address, target, prefix, carried, way.route, plain=plain)
-        if (key := carried.noted.get(b"idempotency-key")) is not None and self._received(key):
-            call = call._replace(passed_on=True)
+        transparent = mode.transparent or (
+            inbound_request is not None
+            and parsed_headers.inspected.get(b"prefer") == get_header(inbound_request.headers, b"prefer")
+        )
+        call = parse_call(
+            exchange.request, address, target, prefix, parsed_headers, mode.route, transparent=transparent
+        )
+        if (key := parsed_headers.inspected.get(b"idempotency-key")) is not None and self._has_received_key(key):
+            call = call._replace(key_forwarded=True)
         if call.durable is None:
             # The received message holds its place in the order while it is at the app.
-            if copied is not None and call.key == copied.key:
+            if inbound_request is not None and call.key == inbound_request.key:
                 call = call._replace(key="")
-        elif call.deadline_ms is not None and self._is_of_one_at_hand(call.deadline_ms):
+        elif call.deadline_ms is not None and self._is_propagated_deadline(call.deadline_ms):
             call = call._replace(deadline_ms=None)
-        exchange.forget_request()
-        exchange.on_hangup(self._caller.call(call, exchange.respond))
+        exchange.release_request()
+        exchange.on_disconnect(self._caller.call(call, exchange.respond))
 
-    def _is_of_one_at_hand(self, deadline_ms: int) -> bool:
-        return any(request.deadline_ms == deadline_ms for request in self._at_hand())
+    def _is_propagated_deadline(self, deadline_ms: int) -> bool:
+        return any(request.deadline_ms == deadline_ms for request in self._in_flight_requests())
 
-    def _copied(self, carried: Carried) -> Request | None:
+    def _find_inbound_request(self, parsed_headers: SplitHeaders) -> Request | None:
         """The request at the app whose id this call carries: the app copied its fields to this call."""
-        ident = carried.control.get(b"meshq-message-id")
-        if ident is None:
+        message_id = parsed_headers.control.get(b"meshq-message-id")
+        if message_id is None:
             return None
-        return next((request for request in self._at_hand() if request.id.encode() == ident), None)
+        return next((request for request in self._in_flight_requests() if request.id.encode() == message_id), None)
 
-    def _check_page(self, exchange: Exchange, carried: Carried, *, by_host: bool = False) -> None:
-        """Refuse requests of foreign web pages. With `by_host`, also refuse a page whose own host name leads to this
+    def _check_origin(self, exchange: HttpExchange, parsed_headers: SplitHeaders, *, check_host: bool = False) -> None:
+        """Refuse requests of foreign web pages. With `check_host`, also refuse a page whose own host name leads to this
         address; the other ports check the Host anyway."""
-        if not self._pages:
+        if not self._checks_origin:
             return
         method, _, headers, _ = exchange.request
-        origin, host = (carried.noted.get(name, b"").decode("latin-1") for name in (b"origin", b"host"))
-        foreign = self._is_elsewhere(origin) if origin else is_cross_site(headers)
-        if by_host and host and not foreign:
-            foreign = self._is_elsewhere(f"http://{host}")
-        if foreign and (is_preflight(method, headers) or not is_of_an_app(headers)):
-            raise refuse(
+        origin, host = (parsed_headers.inspected.get(name, b"").decode("latin-1") for name in (b"origin", b"host"))
+        cross_origin = self._is_cross_origin(origin) if origin else is_cross_site(headers)
+        if check_host and host and not cross_origin:
+            cross_origin = self._is_cross_origin(f"http://{host}")
+        if cross_origin and (is_preflight(method, headers) or not has_preflighted_header(headers)):
+            raise problem_error(
                 Code.DENIED,
-                f"a page of another website ({_shown(origin or host)}) may not call the sidecar; an app that passes on headers of its own callers "
+                f"a page of another website ({_quote_truncated(origin or host)}) may not call the sidecar; an app that passes on headers of its own callers "
                 "should add X-Forwarded-For or traceparent, or set MESHQ_ORIGINS=any if no browser runs here",
             )
 
-    def _is_elsewhere(self, origin: str) -> bool:
+    def _is_cross_origin(self, origin: str) -> bool:
         scheme, _, host = origin.partition("://")
-        return self._is_foreign(origin, self._domain) and not (scheme == "http" and self._named(host))
+        return self._is_foreign_origin(origin, self._domain) and not (
+            scheme == "http" and self._get_captured_service(host)
+        )
 
-    def _whose(self, host: str) -> Address | Whose:
-        """The destination that a Host field names. Raises Refused."""
-        whose = self._read_host(host, self._domain)
-        service = self._named(host) if whose is Whose.STRANGER else None
-        return whose if service is None else Address(service, None)
+    def _resolve_host(self, host: str) -> Address | HostKind:
+        """The destination that a Host field names. Raises ProblemError."""
+        destination = self._parse_host(host, self._domain)
+        service = self._get_captured_service(host) if destination is HostKind.EXTERNAL else None
+        return destination if service is None else Address(service, None)
 
-    def _named(self, host: str) -> str | None:
+    def _get_captured_service(self, host: str) -> str | None:
         name = bare_host(host)
-        return None if name is None else self._naming.captured(name)
+        return None if name is None else self._resolver.get_captured_service(name)
 
 
-def _url(target: bytes) -> SplitResult:
-    """The parts of an absolute-form target. Raises Refused."""
+def _parse_absolute_url(target: bytes) -> SplitResult:
+    """The parts of an absolute-form target. Raises ProblemError."""
     try:
         url = urlsplit(target.decode("latin-1"))
         _ = url.port  # checked only when it is read
     except ValueError as error:
-        raise refuse(Code.BAD_REQUEST, f"the target is not a URL: {error}") from error
+        raise problem_error(Code.BAD_REQUEST, f"the target is not a URL: {error}") from error
     if url.scheme != "http":
-        raise refuse(Code.MISDIRECTED, f"only http:// is supported, not {url.scheme[:20]}://")
+        raise problem_error(Code.MISDIRECTED, f"only http:// is supported, not {url.scheme[:20]}://")
     return url
 
 
-def _shown(value: str) -> str:
+def _quote_truncated(value: str) -> str:
     return repr(value[:100])

@@ -4,48 +4,53 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from meshq.core.errors import Code, refuse
-from meshq.core.hosts import hosts_of
-from meshq.core.registry.instances import EMPTY, Snapshot
-from meshq.dns.resolv import Zone, cluster_of, full_name, service_of
+from meshq.core.errors import Code, problem_error
+from meshq.core.hosts import parse_url_hosts
+from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
+from meshq.dns.resolv import Zone, cluster_fqdn, detect_cluster_zone, parse_cluster_name
 from meshq.settings import Settings
 
 logger = logging.getLogger(__name__)
 
-HTTP = 80
+HTTP_PORT = 80
 
 
-class Naming:
-    """`picture` gives the latest picture: the same object until there is another. `own` is this sidecar's service."""
+class HostResolver:
+    """`picture` gives the latest picture: the same object until there is another. `own_service` is this sidecar's service."""
 
-    def __init__(self, zone: Zone, picture: Callable[[], Snapshot], own: str = "") -> None:
+    def __init__(self, zone: Zone, get_snapshot: Callable[[], Snapshot], own_service: str = "") -> None:
         self.zone = zone
-        self._own = own
-        self._picture = picture
+        self._own_service = own_service
+        self._get_snapshot = get_snapshot
 
-    def captured(self, host: str) -> str | None:
+    def get_captured_service(self, host: str) -> str | None:
         """The service of the mesh that the cluster would mean by `host` (lower case); None for any other host. Raises
         Refused until the names of the cluster are known."""
-        picture, cluster = self._picture(), self.zone.cluster
+        snapshot, cluster = self._get_snapshot(), self.zone.cluster
         if cluster is None:
             return None
-        if picture is EMPTY:
-            service = service_of(host, cluster)
-            if service is not None and service not in self.zone.spared:
-                raise refuse(
+        if snapshot is EMPTY_SNAPSHOT:
+            service = parse_cluster_name(host, cluster)
+            if service is not None and service not in self.zone.excluded_services:
+                raise problem_error(
                     Code.UNAVAILABLE,
                     f"the registry has not answered yet, so it is unknown whether {host[:100]!r} is a service",
                 )
-        return self.zone.captured(host, picture)
+        return self.zone.match_captured_service(host, snapshot)
 
-    def deserted(self, service: str) -> str | None:
+    def get_fallback_host(self, service: str) -> str | None:
         """The cluster's own name of a captured service that no instance serves. The service may sleep, or have lost its
         sidecar and still answer in the cluster. None if it is served, or if this service may not call it."""
-        picture, cluster = self._picture(), self.zone.cluster
-        known = picture.services.get(service)
-        if cluster is None or known is None or known.instances or not picture.policy_of(service).allows(self._own):
+        snapshot, cluster = self._get_snapshot(), self.zone.cluster
+        record = snapshot.services.get(service)
+        if (
+            cluster is None
+            or record is None
+            or record.instances
+            or not snapshot.get_policy(service).is_allowed(self._own_service)
+        ):
             return None
-        return full_name(service, cluster)
+        return cluster_fqdn(service, cluster)
 
     def as_json(self, port: int, resolvers: Sequence[str]) -> dict[str, Any]:
         """For `/v1/self`. `port` is mesh DNS's port; `resolvers` answer for names outside the mesh."""
@@ -56,7 +61,7 @@ class Naming:
             "capture": None if cluster is None else {"namespace": cluster.namespace, "domain": cluster.domain},
         }
 
-    def say_what_is_missing(self, settings: Settings, resolvers: Sequence[str]) -> None:
+    def log_config_warnings(self, settings: Settings, resolvers: Sequence[str]) -> None:
         """Log settings that work, but perhaps not as intended."""
         if not resolvers:
             logger.warning(
@@ -79,17 +84,20 @@ class Naming:
             )
 
 
-def zone_of(settings: Settings, search: Sequence[str], *, v6: bool) -> Zone:
-    """`search` is the search list of the pod's resolv.conf. `v6` says whether this sidecar listens on ::1."""
-    cluster = cluster_of(search) if settings.dns_capture else None
-    spared = frozenset[str]()
+def build_zone(settings: Settings, search: Sequence[str], *, ipv6: bool) -> Zone:
+    """`search` is the search list of the pod's resolv.conf. `ipv6` says whether this sidecar listens on ::1."""
+    cluster = detect_cluster_zone(search) if settings.dns_capture else None
+    excluded = frozenset[str]()
     if cluster is not None:
         # The broker and the registry are looked up by the same names, but are not services of the mesh.
-        hosts = map(_host, (*hosts_of(settings.broker_url), *hosts_of(settings.registry_url), *settings.passthrough))
-        spared = frozenset(service for host in hosts if (service := service_of(host, cluster)) is not None)
-    port = HTTP if HTTP in settings.host_ports else (*settings.host_ports, settings.port)[0]
-    return Zone(settings.domain, port, v6, cluster, spared)
+        hosts = map(
+            _normalize_host,
+            (*parse_url_hosts(settings.broker_url), *parse_url_hosts(settings.registry_url), *settings.passthrough),
+        )
+        excluded = frozenset(service for host in hosts if (service := parse_cluster_name(host, cluster)) is not None)
+    port = HTTP_PORT if HTTP_PORT in settings.host_ports else (*settings.host_ports, settings.port)[0]
+    return Zone(settings.domain, port, ipv6, cluster, excluded)
 
 
-def _host(text: str) -> str:
+def _normalize_host(text: str) -> str:
     return text.partition(":")[0].rstrip(".").lower()

@@ -25,10 +25,9 @@ from contextlib import suppress
 from functools import lru_cache, partial
 from typing import NamedTuple
 
-from meshq.core.interop.amqp_mapping import fields
+from meshq.core.interop.amqp_mapping import to_http_headers
 from meshq.core.names import parse_topic
-from meshq.core.protocol import dead_letters as dead
-from meshq.core.protocol import topology
+from meshq.core.protocol import dead_letters, topology
 from meshq.core.protocol.message import (
     DeadLetter,
     DecodeError,
@@ -36,38 +35,48 @@ from meshq.core.protocol.message import (
     decode,
     encode_dead_letter,
     encode_request,
-    is_id,
+    is_valid_id,
 )
-from meshq.core.protocol.topology import PREFIX, read_name
-from meshq.core.traffic.limits import less
-from meshq.core.traffic.sinks import ORDERING
-from meshq.interfaces import Broker, BrokerState, Clock, Metrics, Publication, Published, Spool, Spooled, SpoolRecord
-from meshq.messaging.durable_publisher import TOO_LATE, expiring
+from meshq.core.protocol.topology import NAME_PREFIX, parse_queue_name
+from meshq.core.traffic.limits import shrink_to_fit
+from meshq.core.traffic.sinks import ORDERING_KEY_HEADER
+from meshq.interfaces import (
+    Broker,
+    BrokerState,
+    Clock,
+    Metrics,
+    Publication,
+    PublishOutcome,
+    Spool,
+    SpoolOutcome,
+    SpoolRecord,
+)
+from meshq.messaging.durable_publisher import DEADLINE_PASSED_DETAIL, with_expiration
 
 logger = logging.getLogger(__name__)
 
-WINDOW = 500
+MAX_IN_FLIGHT = 500
 """Messages under way at once: half of the window of the broker's adapter, so that others can publish meanwhile."""
-WINDOW_BYTES = 32 * 2**20
-TURN = 256
+MAX_IN_FLIGHT_BYTES = 32 * 2**20
+MAX_SENDS_PER_ITERATION = 256
 """Messages given to the broker in one turn of the loop."""
-MAX_QUEUE = 255
+MAX_QUEUE_NAME_LENGTH = 255
 """Characters of the destination that a dead letter shows."""
 ExchangeAndKey = tuple[str, str]
-Lane = tuple[str, str, str]
+OrderingScope = tuple[str, str, str]
 """Exchange, routing key and ordering key: messages that share them are sent one at a time."""
 
 
-class _Sent(NamedTuple):
+class _InFlightRecord(NamedTuple):
     record: SpoolRecord
-    lanes: frozenset[Lane]
-    alone: bool
+    ordering_scopes: frozenset[OrderingScope]
+    sent_alone: bool
     """Whether no other message was sent before this one was settled."""
 
 
-class _Held(NamedTuple):
+class _PendingRecord(NamedTuple):
     record: SpoolRecord
-    why: str = ""
+    dead_letter_detail: str = ""
     """Why the message is buried instead of sent."""
 
 
@@ -83,76 +92,78 @@ class SpoolForwarder:
         self._clock = clock
         self._metrics = metrics
         self._service = parse_topic(own_topic)[0]
-        self._dead_queue = topology.dead_queue(own_topic)
+        self._dead_letter_queue = topology.dead_letter_queue(own_topic)
         self._identity = identity
-        self._fault = ""
+        self._error = ""
         """Why the oldest message does not leave."""
         self.counts = SpoolCounts(spool)
-        self._appending = 0
+        self._pending_appends = 0
         # Destinations and messages that nobody takes, not even the dead letters:
-        self._resting: set[ExchangeAndKey] = set()
-        self._left: set[int] = set()
+        self._suspended_destinations: set[ExchangeAndKey] = set()
+        self._skipped_records: set[int] = set()
         """Numbers of records that are not sent for now."""
-        self._blamed: set[int] = set()
+        self._failed_records: set[int] = set()
         """The numbers of the messages that made their destination rest."""
-        self._why_blamed = ""
-        self._rest: asyncio.TimerHandle | None = None
+        self._suspension_reason = ""
+        self._suspension_timer: asyncio.TimerHandle | None = None
         # Messages under way:
-        self._sent: dict[int, _Sent] = {}
+        self._in_flight: dict[int, _InFlightRecord] = {}
         """By record number."""
-        self._sent_bytes = 0
-        self._lanes: set[Lane] = set()
-        self._held: _Held | None = None
+        self._in_flight_bytes = 0
+        self._busy_scopes: set[OrderingScope] = set()
+        self._next_record: _PendingRecord | None = None
         """A message that was taken from the spool, and is sent before the next one."""
-        self._window = WINDOW
+        self._window = MAX_IN_FLIGHT
         # After a failure:
         self._stalled = False
         """Whether nothing is sent until the messages under way are settled."""
-        self._failures = 0
+        self._consecutive_failures = 0
         """Failures in a row."""
-        self._looks = 0
+        self._consecutive_polls = 0
         """Looks in a row that found the broker away or full."""
-        self._refusals: dict[ExchangeAndKey, int] = {}
+        self._rejection_scores: dict[ExchangeAndKey, int] = {}
         """The WEIGHT of the refusals of each destination since it last took a message."""
         self._timer: asyncio.TimerHandle | None = None
-        self._looking = False
+        self._polling_broker = False
         """Whether the timer is for a look at the broker, not for a pause."""
         self._pumping = False
         self._closed = False
         self._emptied = asyncio.Event()
-        broker.on_state(self._on_broker_state)
+        broker.on_state_change(self._on_broker_state)
 
-    def accept(self, publication: Publication, done: Callable[[Spooled], None]) -> None:
+    def accept(self, publication: Publication, done: Callable[[SpoolOutcome], None]) -> None:
         """Keep the message on the disk and forward it when its turn comes; `done` says whether it is kept."""
-        self._appending += 1
+        self._pending_appends += 1
         self._spool.append(publication, partial(self._on_spooled, publication, done))
 
-    def _on_spooled(self, publication: Publication, done: Callable[[Spooled], None], fate: Spooled) -> None:
-        self._appending -= 1
-        if fate is Spooled.WRITTEN:
-            self.counts.came(publication)
+    def _on_spooled(
+        self, publication: Publication, done: Callable[[SpoolOutcome], None], outcome: SpoolOutcome
+    ) -> None:
+        self._pending_appends -= 1
+        if outcome is SpoolOutcome.WRITTEN:
+            self.counts.increment(publication)
         try:
-            done(fate)
+            done(outcome)
         finally:
             self._pump()
 
     @property
-    def idle(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether the spool holds nothing but resting messages."""
-        return not self._appending and self._spool.waiting == len(self._left)
+        return not self._pending_appends and self._spool.message_count == len(self._skipped_records)
 
-    def holds_up(self, publication: Publication) -> bool:
+    def should_spool(self, publication: Publication) -> bool:
         """See meshq.messaging.durable_publisher.StoreAndForward."""
-        return not self.idle or destination(publication) in self._resting
+        return not self.is_idle or get_destination(publication) in self._suspended_destinations
 
     @property
-    def fault(self) -> str:
+    def error(self) -> str:
         """Why messages do not leave, and what to do; "" when all is well or the broker is only away."""
-        return self._fault or (self._why_blamed if self._blamed else "")
+        return self._error or (self._suspension_reason if self._failed_records else "")
 
     def start(self) -> None:
-        if self._spool.waiting:
-            logger.info("%d messages wait in the spool for the broker", self._spool.waiting)
+        if self._spool.message_count:
+            logger.info("%d messages wait in the spool for the broker", self._spool.message_count)
         self._pump()
 
     async def close(self, timeout: float) -> None:
@@ -160,269 +171,307 @@ class SpoolForwarder:
         the unconfirmed messages."""
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout):
-                while not self.idle:
+                while not self.is_idle:
                     self._emptied.clear()
                     await self._emptied.wait()
         self._closed = True
-        self._stop_waiting()
-        if self._rest is not None:
-            self._rest.cancel()
-        if self._spool.waiting:
-            logger.warning("%d messages stay in the spool", self._spool.waiting)
+        self._cancel_timer()
+        if self._suspension_timer is not None:
+            self._suspension_timer.cancel()
+        if self._spool.message_count:
+            logger.warning("%d messages stay in the spool", self._spool.message_count)
 
     def _pump(self) -> None:
         if self._pumping:
             return
         self._pumping = True
         try:
-            if self._send_some():
+            if self._send_batch():
                 asyncio.get_running_loop().call_soon(self._pump)
         finally:
             self._pumping = False
-            if self.idle:
+            if self.is_idle:
                 self._emptied.set()
 
-    def _send_some(self) -> bool:
+    def _send_batch(self) -> bool:
         """Send up to TURN messages. Returns whether more may be ready."""
-        for _ in range(TURN):
-            if not self._may_send():
+        for _ in range(MAX_SENDS_PER_ITERATION):
+            if not self._can_send():
                 return False
-            held, self._held = self._held, None
-            record = self._spool.take() if held is None else held.record
+            pending, self._next_record = self._next_record, None
+            record = self._spool.read_next() if pending is None else pending.record
             if record is None:
                 return False
-            if record.number in self._left or destination(record.publication) in self._resting:
-                self._left.add(record.number)
-            elif held is not None and held.why:
-                self._bury(record, held.why)
+            if (
+                record.sequence in self._skipped_records
+                or get_destination(record.publication) in self._suspended_destinations
+            ):
+                self._skipped_records.add(record.sequence)
+            elif pending is not None and pending.dead_letter_detail:
+                self._dead_letter(record, pending.dead_letter_detail)
             else:
                 self._send(record)
-            if self._held is not None:
+            if self._next_record is not None:
                 return False
         return True
 
-    def _may_send(self) -> bool:
+    def _can_send(self) -> bool:
         if self._closed or self._stalled or self._timer is not None:
             return False
-        return len(self._sent) < self._window and self._sent_bytes < WINDOW_BYTES
+        return len(self._in_flight) < self._window and self._in_flight_bytes < MAX_IN_FLIGHT_BYTES
 
     def _send(self, record: SpoolRecord) -> None:
         """Give the message to the broker, or hold it until it may go."""
-        lanes = _lanes(record.publication)
-        if not self._lanes.isdisjoint(lanes):
-            self._held = _Held(record)
+        scopes = _get_ordering_scopes(record.publication)
+        if not self._busy_scopes.isdisjoint(scopes):
+            self._next_record = _PendingRecord(record)
             return
-        publication = expiring(record.publication, self._clock)
+        publication = with_expiration(record.publication, self._clock)
         if publication is None:
-            self._bury(record, TOO_LATE)
+            self._dead_letter(record, DEADLINE_PASSED_DETAIL)
             return
-        self._under_way(_Sent(record, lanes, self._window == 1))
+        self._track_in_flight(_InFlightRecord(record, scopes, self._window == 1))
         try:
-            self._broker.publish(publication, partial(self._on_fate, record.number))
+            self._broker.publish(publication, partial(self._on_publish_outcome, record.sequence))
         except (ValueError, OverflowError) as error:  # the record has something that no message can have
-            if record.number in self._sent:
-                self._settled(record.number)
-                self._bury(record, f"the broker cannot carry it: {error}")
+            if record.sequence in self._in_flight:
+                self._pop_in_flight(record.sequence)
+                self._dead_letter(record, f"the broker cannot carry it: {error}")
 
-    def _under_way(self, sent: _Sent) -> None:
-        self._sent[sent.record.number] = sent
-        self._sent_bytes += len(sent.record.publication.body)
-        self._lanes |= sent.lanes
+    def _track_in_flight(self, entry: _InFlightRecord) -> None:
+        self._in_flight[entry.record.sequence] = entry
+        self._in_flight_bytes += len(entry.record.publication.body)
+        self._busy_scopes |= entry.ordering_scopes
 
-    def _settled(self, number: int) -> _Sent:
-        sent = self._sent.pop(number)
-        self._sent_bytes -= len(sent.record.publication.body)
-        self._lanes -= sent.lanes
-        return sent
+    def _pop_in_flight(self, number: int) -> _InFlightRecord:
+        entry = self._in_flight.pop(number)
+        self._in_flight_bytes -= len(entry.record.publication.body)
+        self._busy_scopes -= entry.ordering_scopes
+        return entry
 
-    def _on_fate(self, number: int, fate: Published) -> None:
-        sent = self._settled(number)
-        publication = sent.record.publication
-        if fate is Published.CONFIRMED:
-            self._done(sent.record)
-        elif fate is Published.UNROUTABLE and _needs_no_queue(publication):
+    def _on_publish_outcome(self, number: int, outcome: PublishOutcome) -> None:
+        entry = self._pop_in_flight(number)
+        publication = entry.record.publication
+        if outcome is PublishOutcome.CONFIRMED:
+            self._on_forwarded(entry.record)
+        elif outcome is PublishOutcome.UNROUTABLE and _may_be_unroutable(publication):
             self._metrics.count("event_unrouted")
-            self._done(sent.record)
-        elif fate in (Published.AWAY, Published.FULL):
-            self._hold(_Held(sent.record))
+            self._on_forwarded(entry.record)
+        elif outcome in (PublishOutcome.UNAVAILABLE, PublishOutcome.FULL):
+            self._wait_for_broker(_PendingRecord(entry.record))
         else:
-            self._failed(sent, fate)
-        self._go_on()
+            self._on_publish_failed(entry, outcome)
+        self._resume()
 
-    def _done(self, record: SpoolRecord) -> None:
-        self._refusals.pop(destination(record.publication), None)
-        self._gone(record)
+    def _on_forwarded(self, record: SpoolRecord) -> None:
+        self._rejection_scores.pop(get_destination(record.publication), None)
+        self._remove_record(record)
 
-    def _gone(self, record: SpoolRecord) -> None:
+    def _remove_record(self, record: SpoolRecord) -> None:
         """Remove the message from the disk."""
         self._spool.remove(record)
-        self._blamed.discard(record.number)
-        self.counts.went(record.publication)
-        if not self._spool.waiting:
+        self._failed_records.discard(record.sequence)
+        self.counts.decrement(record.publication)
+        if not self._spool.message_count:
             self.counts.by_topic.clear()  # damaged records are never reported as gone
         if not self._stalled:
-            self._window = min(self._window + 1, WINDOW)
-            self._failures = self._looks = 0
-            self._fault = ""
+            self._window = min(self._window + 1, MAX_IN_FLIGHT)
+            self._consecutive_failures = self._consecutive_polls = 0
+            self._error = ""
 
-    def _hold(self, held: _Held) -> None:
+    def _wait_for_broker(self, pending: _PendingRecord) -> None:
         """The message was not sent: the broker is away, or the window is full."""
-        self._held = held
-        if not self._sent and self._timer is None:
-            self._looking = True
-            self._wait(min(FIRST_LOOK * (1 << min(self._looks, 20)), LONGEST_LOOK))
-            self._looks += 1
-            self._fault = ""
+        self._next_record = pending
+        if not self._in_flight and self._timer is None:
+            self._polling_broker = True
+            self._start_timer(
+                min(MIN_POLL_INTERVAL_SECONDS * (1 << min(self._consecutive_polls, 20)), MAX_POLL_INTERVAL_SECONDS)
+            )
+            self._consecutive_polls += 1
+            self._error = ""
 
-    def _failed(self, sent: _Sent, fate: Published) -> None:
+    def _on_publish_failed(self, entry: _InFlightRecord, outcome: PublishOutcome) -> None:
         if self._stalled:  # it was under way with one that failed before, and is sent again anyway
             return
-        if fate is Published.TOO_LARGE:
-            self._bury(sent.record, WHY[fate])
+        if outcome is PublishOutcome.TOO_LARGE:
+            self._dead_letter(entry.record, FAILURE_DETAILS[outcome])
             return
-        publication = sent.record.publication
-        against = self._count_refusal(destination(publication), fate, sent.alone)
-        hopeless = against >= PATIENCE
-        if hopeless and sent.alone:
-            self._bury(sent.record, WHY[fate])
+        publication = entry.record.publication
+        score = self._record_rejection(get_destination(publication), outcome, entry.sent_alone)
+        exhausted = score >= MAX_REJECTION_SCORE
+        if exhausted and entry.sent_alone:
+            self._dead_letter(entry.record, FAILURE_DETAILS[outcome])
             return
         self._stall()
-        if not hopeless:
+        if not exhausted:
             # A message that was not alone may be all right, and only have lost its connection.
-            self._pause(f"the broker refuses a message for {publication.key}: {WHY[fate]}" if against else "")
+            self._back_off(
+                f"the broker refuses a message for {publication.routing_key}: {FAILURE_DETAILS[outcome]}"
+                if score
+                else ""
+            )
 
-    def _count_refusal(self, where: ExchangeAndKey, fate: Published, alone: bool) -> int:
-        """Returns the sum; at PATIENCE the destination is hopeless. `alone`: no other message was under way, so this
+    def _record_rejection(self, exchange_and_key: ExchangeAndKey, outcome: PublishOutcome, sent_alone: bool) -> int:
+        """Returns the sum; at PATIENCE the destination is hopeless. `sent_alone`: no other message was under way, so this
         one is the cause."""
-        against = self._refusals.pop(where, 0)
-        if alone or fate is not Published.UNKNOWN:
-            against = min(against + WEIGHT[fate], PATIENCE)
-        if len(self._refusals) >= MAX_DESTINATIONS:
-            self._refusals.pop(next(iter(self._refusals)))
-        self._refusals[where] = against
-        return against
+        score = self._rejection_scores.pop(exchange_and_key, 0)
+        if sent_alone or outcome is not PublishOutcome.UNKNOWN:
+            score = min(score + REJECTION_WEIGHTS[outcome], MAX_REJECTION_SCORE)
+        if len(self._rejection_scores) >= MAX_DESTINATIONS:
+            self._rejection_scores.pop(next(iter(self._rejection_scores)))
+        self._rejection_scores[exchange_and_key] = score
+        return score
 
     def _stall(self) -> None:
         self._stalled = True
         self._window = 1
 
-    def _pause(self, fault: str) -> None:
-        self._fault = fault
-        self._failures += 1
-        self._looking = False
-        self._wait(random.uniform(FIRST_PAUSE, min(FIRST_PAUSE * (1 << min(self._failures - 1, 20)), LONGEST_PAUSE)))
+    def _back_off(self, error: str) -> None:
+        self._error = error
+        self._consecutive_failures += 1
+        self._polling_broker = False
+        self._start_timer(
+            random.uniform(
+                MIN_BACKOFF_SECONDS,
+                min(MIN_BACKOFF_SECONDS * (1 << min(self._consecutive_failures - 1, 20)), MAX_BACKOFF_SECONDS),
+            )
+        )
 
-    def _go_on(self) -> None:
-        if self._stalled and not self._sent:
+    def _resume(self) -> None:
+        if self._stalled and not self._in_flight:
             self._stalled = False
-            self._held = None
+            self._next_record = None
             self._spool.rewind()
         self._pump()
 
-    def _bury(self, record: SpoolRecord, why: str) -> None:
+    def _dead_letter(self, record: SpoolRecord, detail: str) -> None:
         publication = record.publication
-        ident, now_ms = publication.message_id if is_id(publication.message_id) else "unknown", self._clock.mesh_ms()
+        message_id, now_ms = (
+            publication.message_id if is_valid_id(publication.message_id) else "unknown",
+            self._clock.mesh_ms(),
+        )
         content = publication.body
-        if publication.plain is not None:  # as a request, so that people can read it and replay it to a service
-            told = fields({**publication.plain, "exchange": publication.exchange, "routing_key": publication.key})
-            content = encode_request(Request(ident, "POST", b"/", told, content, self._service, accepted_ms=now_ms))
-        letter = DeadLetter(
-            ident, _reason(why), why, publication.key[:MAX_QUEUE], now_ms, self._identity, content, sender=self._service,
-        )  # fmt: skip
-        body, largest = encode_dead_letter(letter), self._broker.largest
-        if largest is not None and len(body) > largest:
-            body = less(body, largest)
-        burial = Publication(topology.DEAD, self._dead_queue, body, ident, "dead")
-        self._under_way(_Sent(record, frozenset(), self._window == 1))
-        self._broker.publish(burial, partial(self._on_buried, record.number, why))
-
-    def _on_buried(self, number: int, why: str, fate: Published) -> None:
-        record = self._settled(number).record
-        key, queue = record.publication.key, self._dead_queue
-        if fate is Published.CONFIRMED:
-            logger.error("message %s for %s is dead: %s", record.publication.message_id, key, why)
-            self._metrics.count(f"dead_lettered:{_reason(why)}")
-            self._refusals.pop((topology.DEAD, queue), None)
-            self._gone(record)
-        elif fate in (Published.AWAY, Published.FULL, Published.TOO_LARGE):
-            # After TOO_LARGE, `_bury` knows the limit.
-            self._hold(_Held(record, why))
-        elif self._count_refusal((topology.DEAD, queue), fate, alone=True) < PATIENCE:
-            self._stall()
-            self._pause(f"a message for {key} cannot be sent ({why}), and {queue} does not take it either: {WHY[fate]}")
-        else:
-            self._why_blamed = (
-                f"messages stay in the spool: those for {key} cannot be sent ({why}), and {queue} does not take them either "
-                f"({WHY[fate]}). Correct the cause; the sidecar tries again every {REST:.0f} s"
+        if (
+            publication.native_properties is not None
+        ):  # as a request, so that people can read it and replay it to a service
+            headers = to_http_headers(
+                {
+                    **publication.native_properties,
+                    "exchange": publication.exchange,
+                    "routing_key": publication.routing_key,
+                }
             )
-            self._leave(record)
-        self._go_on()
+            content = encode_request(
+                Request(message_id, "POST", b"/", headers, content, self._service, accepted_ms=now_ms)
+            )
+        dead_letter = DeadLetter(
+            message_id, _dead_letter_reason(detail), detail, publication.routing_key[:MAX_QUEUE_NAME_LENGTH], now_ms, self._identity, content, sender=self._service,
+        )  # fmt: skip
+        body, max_message_bytes = encode_dead_letter(dead_letter), self._broker.max_message_bytes
+        if max_message_bytes is not None and len(body) > max_message_bytes:
+            body = shrink_to_fit(body, max_message_bytes)
+        dead_letter_publication = Publication(
+            topology.DEAD_LETTER_EXCHANGE, self._dead_letter_queue, body, message_id, "dead"
+        )
+        self._track_in_flight(_InFlightRecord(record, frozenset(), self._window == 1))
+        self._broker.publish(dead_letter_publication, partial(self._on_dead_letter_outcome, record.sequence, detail))
 
-    def _leave(self, record: SpoolRecord) -> None:
+    def _on_dead_letter_outcome(self, number: int, detail: str, outcome: PublishOutcome) -> None:
+        record = self._pop_in_flight(number).record
+        key, queue = record.publication.routing_key, self._dead_letter_queue
+        if outcome is PublishOutcome.CONFIRMED:
+            logger.error("message %s for %s is dead: %s", record.publication.message_id, key, detail)
+            self._metrics.count(f"dead_lettered:{_dead_letter_reason(detail)}")
+            self._rejection_scores.pop((topology.DEAD_LETTER_EXCHANGE, queue), None)
+            self._remove_record(record)
+        elif outcome in (PublishOutcome.UNAVAILABLE, PublishOutcome.FULL, PublishOutcome.TOO_LARGE):
+            # After TOO_LARGE, `_dead_letter` knows the limit.
+            self._wait_for_broker(_PendingRecord(record, detail))
+        elif (
+            self._record_rejection((topology.DEAD_LETTER_EXCHANGE, queue), outcome, sent_alone=True)
+            < MAX_REJECTION_SCORE
+        ):
+            self._stall()
+            self._back_off(
+                f"a message for {key} cannot be sent ({detail}), and {queue} does not take it either: {FAILURE_DETAILS[outcome]}"
+            )
+        else:
+            self._suspension_reason = (
+                f"messages stay in the spool: those for {key} cannot be sent ({detail}), and {queue} does not take them either "
+                f"({FAILURE_DETAILS[outcome]}). Correct the cause; the sidecar tries again every {SUSPENSION_SECONDS:.0f} s"
+            )
+            self._suspend_destination(record)
+        self._resume()
+
+    def _suspend_destination(self, record: SpoolRecord) -> None:
         """Let the message rest, and with it those that follow to the same destination."""
-        self._fault = ""
-        self._left.add(record.number)
-        if record.number not in self._blamed:
-            logger.error("message %s is left: %s", record.publication.message_id, self._why_blamed)
-            self._blamed.add(record.number)
-            self._resting.add(destination(record.publication))
-        if self._rest is None:
-            self._rest = asyncio.get_running_loop().call_later(REST, self._rested)
+        self._error = ""
+        self._skipped_records.add(record.sequence)
+        if record.sequence not in self._failed_records:
+            logger.error("message %s is left: %s", record.publication.message_id, self._suspension_reason)
+            self._failed_records.add(record.sequence)
+            self._suspended_destinations.add(get_destination(record.publication))
+        if self._suspension_timer is None:
+            self._suspension_timer = asyncio.get_running_loop().call_later(
+                SUSPENSION_SECONDS, self._on_suspension_elapsed
+            )
 
-    def _rested(self) -> None:
+    def _on_suspension_elapsed(self) -> None:
         """Begin with the oldest message again after the rest."""
-        self._rest = None
-        self._resting.clear()
-        self._left.clear()
+        self._suspension_timer = None
+        self._suspended_destinations.clear()
+        self._skipped_records.clear()
         self._stall()
-        self._go_on()
+        self._resume()
 
-    def _wait(self, seconds: float) -> None:
-        self._stop_waiting()
-        self._timer = asyncio.get_running_loop().call_later(seconds, self._waited)
+    def _start_timer(self, seconds: float) -> None:
+        self._cancel_timer()
+        self._timer = asyncio.get_running_loop().call_later(seconds, self._on_timer)
 
-    def _waited(self) -> None:
-        self._stop_waiting()
+    def _on_timer(self) -> None:
+        self._cancel_timer()
         self._pump()
 
-    def _stop_waiting(self) -> None:
+    def _cancel_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
         self._timer = None
 
     def _on_broker_state(self, state: BrokerState) -> None:
-        if state.publishing and self._looking and self._timer is not None:
-            self._waited()
+        if state.can_publish and self._polling_broker and self._timer is not None:
+            self._on_timer()
 
 
-def _reason(why: str) -> str:
+def _dead_letter_reason(detail: str) -> str:
     """The reason of a dead letter with this detail."""
-    return dead.DEADLINE if why == TOO_LATE else dead.UNSENDABLE
+    return dead_letters.DEADLINE_EXCEEDED if detail == DEADLINE_PASSED_DETAIL else dead_letters.UNSENDABLE
 
 
-def _needs_no_queue(publication: Publication) -> bool:
+def _may_be_unroutable(publication: Publication) -> bool:
     """Whether the message is an event for an exchange, which needs no subscriber."""
-    if publication.plain is None:
-        return publication.exchange == topology.EVENTS
+    if publication.native_properties is None:
+        return publication.exchange == topology.EVENTS_EXCHANGE
     return publication.kind == "event" and bool(publication.exchange)
 
 
-def _lanes(publication: Publication) -> frozenset[Lane]:
+def _get_ordering_scopes(publication: Publication) -> frozenset[OrderingScope]:
     """The lanes in which this message must keep its place; usually none."""
-    exchange, key = publication.exchange, publication.key
-    if publication.plain is not None:
-        ordering = publication.plain.get("headers", {}).get(ORDERING)
-        return frozenset() if ordering is None else frozenset([(exchange, key, ordering)])
-    if exchange != topology.EVENTS and not (exchange == topology.CALLS and ".key." in key):
+    exchange, key = publication.exchange, publication.routing_key
+    if publication.native_properties is not None:
+        ordering_key = publication.native_properties.get("headers", {}).get(ORDERING_KEY_HEADER)
+        return frozenset() if ordering_key is None else frozenset([(exchange, key, ordering_key)])
+    if exchange != topology.EVENTS_EXCHANGE and not (exchange == topology.CALLS_EXCHANGE and ".key." in key):
         return frozenset()
     try:
         messages = decode(publication.body)
     except DecodeError:
         return frozenset()
-    return frozenset((exchange, key, m.key) for m in messages if isinstance(m, Request) and m.key)
+    return frozenset(
+        (exchange, key, message.key) for message in messages if isinstance(message, Request) and message.key
+    )
 
 
-MOST_FOUND = 10_000
+MAX_STARTUP_SCAN_RECORDS = 10_000
 """The most messages of an earlier process that are counted at the start. They take a tenth of a second; if there are
 more, the counts are too low until they have left."""
 
@@ -434,19 +483,19 @@ class SpoolCounts:
 
     def __init__(self, spool: Spool) -> None:
         self.by_topic: dict[str, int] = {}
-        for _ in range(min(spool.waiting, MOST_FOUND)):
-            record = spool.take()
+        for _ in range(min(spool.message_count, MAX_STARTUP_SCAN_RECORDS)):
+            record = spool.read_next()
             if record is not None:
-                self.came(record.publication)
+                self.increment(record.publication)
         spool.rewind()
 
-    def came(self, publication: Publication) -> None:
-        topic = _topic(publication.exchange, publication.key)
+    def increment(self, publication: Publication) -> None:
+        topic = _get_topic(publication.exchange, publication.routing_key)
         if topic is not None:
             self.by_topic[topic] = self.by_topic.get(topic, 0) + 1
 
-    def went(self, publication: Publication) -> None:
-        topic = _topic(publication.exchange, publication.key)
+    def decrement(self, publication: Publication) -> None:
+        topic = _get_topic(publication.exchange, publication.routing_key)
         if topic is None or topic not in self.by_topic:
             return
         self.by_topic[topic] -= 1
@@ -455,33 +504,33 @@ class SpoolCounts:
 
 
 @lru_cache(maxsize=1024)  # apps send to the same few destinations again and again
-def _topic(exchange: str, key: str) -> str | None:
-    name = read_name(f"{PREFIX}{key}") if exchange == topology.CALLS else None
+def _get_topic(exchange: str, key: str) -> str | None:
+    name = parse_queue_name(f"{NAME_PREFIX}{key}") if exchange == topology.CALLS_EXCHANGE else None
     return None if name is None else name.topic
 
 
-PATIENCE = 30
+MAX_REJECTION_SCORE = 30
 """A destination is hopeless when its refusals add up to this WEIGHT: ten of weight 3, in about half a minute."""
-WEIGHT = {
-    Published.REFUSED: 3,
-    Published.UNROUTABLE: 6,  # five times, about ten seconds: the called service may be reconnecting too
-    Published.UNKNOWN: 1,  # the connection may be the cause
+REJECTION_WEIGHTS = {
+    PublishOutcome.REJECTED: 3,
+    PublishOutcome.UNROUTABLE: 6,  # five times, about ten seconds: the called service may be reconnecting too
+    PublishOutcome.UNKNOWN: 1,  # the connection may be the cause
 }
-WHY = {
-    Published.REFUSED: "the broker refuses it: a queue has reached a limit or has no leader",
-    Published.UNROUTABLE: "no queue takes it: its address never existed",
-    Published.UNKNOWN: "the broker closes the channel over it, as where a right is missing, or does not confirm it",
-    Published.TOO_LARGE: "it is larger than the broker accepts (its max_message_size)",
+FAILURE_DETAILS = {
+    PublishOutcome.REJECTED: "the broker refuses it: a queue has reached a limit or has no leader",
+    PublishOutcome.UNROUTABLE: "no queue takes it: its address never existed",
+    PublishOutcome.UNKNOWN: "the broker closes the channel over it, as where a right is missing, or does not confirm it",
+    PublishOutcome.TOO_LARGE: "it is larger than the broker accepts (its max_message_size)",
 }
 MAX_DESTINATIONS = 1_000
-FIRST_PAUSE, LONGEST_PAUSE = 1.0, 5.0
+MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 1.0, 5.0
 """Seconds after one failure, and after many in a row."""
-FIRST_LOOK, LONGEST_LOOK = 0.05, 5.0
+MIN_POLL_INTERVAL_SECONDS, MAX_POLL_INTERVAL_SECONDS = 0.05, 5.0
 """Seconds between two checks whether the broker takes messages again."""
 
-REST = 60.0
+SUSPENSION_SECONDS = 60.0
 """Seconds that a destination rests if neither it nor the dead letters take its messages."""
 
 
-def destination(publication: Publication) -> ExchangeAndKey:
-    return publication.exchange, publication.key
+def get_destination(publication: Publication) -> ExchangeAndKey:
+    return publication.exchange, publication.routing_key

@@ -16,176 +16,182 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from meshq.core.protocol.topology import Topology
-from meshq.core.subscriptions.model import declarations
-from meshq.core.subscriptions.records import EVERY_SECONDS, UNWANTED_MS, Known
-from meshq.interfaces import Broker, BrokerAway, Clock, Registry, RegistryAway
-from meshq.tasks import happens
-from meshq_sidecar.subscriptions.manager import Subscriptions
+from meshq.core.subscriptions.model import build_subscription_topology
+from meshq.core.subscriptions.records import ORPHANED_AFTER_MS, REPORT_INTERVAL_SECONDS, SubscriptionRecord
+from meshq.interfaces import Broker, BrokerUnavailableError, Clock, Registry, RegistryUnavailableError
+from meshq.tasks import wait_for_event
+from meshq_sidecar.subscriptions.manager import SubscriptionManager
 
 logger = logging.getLogger(__name__)
 
-APP_AGAIN_MS = 600_000
+RESUBSCRIBE_GRACE_MS = 600_000
 """An app that subscribes by the API gets this long to subscribe again after a restart, so that it misses no event."""
-SAY_EVERY = 600.0
+LOG_INTERVAL_SECONDS = 600.0
 """Seconds between repeated log lines about a subscription without a reader."""
 
 
 @dataclass(eq=False)
-class Leftovers:
-    """The leftovers of this instance's service and major version. `subscriptions` are this instance's; `judges` returns
+class OrphanCleaner:
+    """The leftovers of this instance's service and major version. `subscriptions` are this instance's; `is_ready` returns
     whether this instance is ready."""
 
     broker: Broker
     registry: Registry
     clock: Clock
-    subscriptions: Subscriptions
-    judges: Callable[[], bool]
+    subscriptions: SubscriptionManager
+    is_ready: Callable[[], bool]
 
     def __post_init__(self) -> None:
         self._topic = self.subscriptions.topic
         self._service, self._major = self.subscriptions.service, self.subscriptions.major
-        self._said: dict[str, float] = {}
+        self._next_log_at: dict[str, float] = {}
         self._changed = asyncio.Event()
-        self._since = self.clock.monotonic()
+        self._last_change_at = self.clock.monotonic()
         """When the app last made or changed a subscription, by the monotonic clock."""
-        self._finishing: dict[str, tuple[Known, float]] = {}
+        self._draining: dict[str, tuple[SubscriptionRecord, float]] = {}
         """Leftover subscriptions whose events this instance's app gets, and since when (monotonic seconds)."""
 
-    def changed(self) -> None:
-        self._since = self.clock.monotonic()
+    def on_subscription_changed(self) -> None:
+        self._last_change_at = self.clock.monotonic()
         self._changed.set()
 
-    async def ended(self, known: Known, *, replaced: bool = False) -> None:
+    async def on_subscription_removed(self, record: SubscriptionRecord, *, replaced: bool = False) -> None:
         """The app deleted the subscription, or `replaced` it with one of the same name for other events.
 
         Its waiting events are left over, unless another instance has it. After a replacement the app still gets them.
         """
-        own, _ = self._queues(known)
-        if not await self.broker.stats(own):
-            with suppress(RegistryAway):
-                await self.registry.unsubscribed(self._service, known)
+        own_queues, _ = self._partition_queues(record)
+        if not await self.broker.stats(own_queues):
+            with suppress(RegistryUnavailableError):
+                await self.registry.remove_subscription(self._service, record)
         elif replaced:
-            await self._finish(known)
+            await self._start_draining(record)
 
-    async def _finish(self, known: Known) -> None:
-        if known.field not in self._finishing:
-            self._finishing[known.field] = known, self.clock.monotonic()
-            await self.subscriptions.finish(known.subscription)
+    async def _start_draining(self, record: SubscriptionRecord) -> None:
+        if record.record_key not in self._draining:
+            self._draining[record.record_key] = record, self.clock.monotonic()
+            await self.subscriptions.consume_orphan(record.subscription)
 
-    async def watch(self) -> None:
+    async def run(self) -> None:
         while True:
             self._changed.clear()
             try:
-                await self.look()
-            except RegistryAway as away:
-                logger.debug("the subscriptions of the mesh are unknown now: %s", away)
-            await happens(self._changed, EVERY_SECONDS)
+                await self.sweep()
+            except RegistryUnavailableError as error:
+                logger.debug("the subscriptions of the mesh are unknown now: %s", error)
+            await wait_for_event(self._changed, REPORT_INTERVAL_SECONDS)
 
-    async def look(self) -> None:
-        """Raises RegistryAway."""
-        records = await self._report()
-        await self._look_after_finishing({known.field: known for known in records})
-        for known in (each for each in records if each.unwanted) if self.judges() else ():
-            waiting = await self._waiting(known)
-            replaced = known.by_event and self._app_has_all
-            if waiting and replaced:
-                logger.info("the app gets the %d events that wait in %s of an earlier release", waiting, known.field)
-                await self._finish(known)
-            elif waiting:
-                self._say(known, waiting)
-            elif waiting == 0 and (replaced or not self._may_return(known)):
-                await self._take_off(known)
+    async def sweep(self) -> None:
+        """Raises RegistryUnavailableError."""
+        records = await self._sync_records()
+        await self._release_drained({record.record_key: record for record in records})
+        for record in (candidate for candidate in records if candidate.is_orphaned) if self.is_ready() else ():
+            backlog = await self._count_backlog(record)
+            replaced = record.is_dispatched_by_event and self._is_app_fully_subscribed
+            if backlog and replaced:
+                logger.info(
+                    "the app gets the %d events that wait in %s of an earlier release", backlog, record.record_key
+                )
+                await self._start_draining(record)
+            elif backlog:
+                self._log_orphan(record, backlog)
+            elif backlog == 0 and (replaced or not self._may_resubscribe(record)):
+                await self._delete_orphan(record)
 
-    def _may_return(self, known: Known) -> bool:
+    def _may_resubscribe(self, record: SubscriptionRecord) -> bool:
         """Whether the app may still subscribe again, and would miss events if the subscription were removed now."""
-        is_kept = self.subscriptions.is_declared_by_other_version(known.declaration)
-        return known.by_app and known.idle_ms < APP_AGAIN_MS and not is_kept
+        is_still_declared = self.subscriptions.is_declared_by_other_version(record.declaration)
+        return record.created_by_app and record.idle_ms < RESUBSCRIBE_GRACE_MS and not is_still_declared
 
     @property
-    def _app_has_all(self) -> bool:
+    def _is_app_fully_subscribed(self) -> bool:
         """Whether the app is on the SDK and has made all its subscriptions, which it makes one after the other."""
-        settled = 1000 * (self.clock.monotonic() - self._since) >= UNWANTED_MS
-        return settled and any(each.by_event for each in self.subscriptions.known())
+        settled = 1000 * (self.clock.monotonic() - self._last_change_at) >= ORPHANED_AFTER_MS
+        return settled and any(record.is_dispatched_by_event for record in self.subscriptions.list_records())
 
-    async def _look_after_finishing(self, records: Mapping[str, Known]) -> None:
+    async def _release_drained(self, records: Mapping[str, SubscriptionRecord]) -> None:
         """Let go of subscriptions that are empty or that an instance has again. The empty ones are removed like any
         other."""
-        for field, (known, since) in list(self._finishing.items()):
-            own, _ = self._queues(known)
-            record = records.get(field)
+        for field, (record, started_at) in list(self._draining.items()):
+            own_queues, _ = self._partition_queues(record)
+            latest = records.get(field)
             if (
-                record is None
-                or record.idle_ms < 1000 * (self.clock.monotonic() - since - EVERY_SECONDS / 2)
-                or (record.unwanted and all(each.ready == 0 for each in await self.broker.stats(own)))
+                latest is None
+                or latest.idle_ms < 1000 * (self.clock.monotonic() - started_at - REPORT_INTERVAL_SECONDS / 2)
+                or (latest.is_orphaned and all(stats.ready == 0 for stats in await self.broker.stats(own_queues)))
             ):
-                del self._finishing[field]
-                self.subscriptions.let_go(known.subscription)
+                del self._draining[field]
+                self.subscriptions.release_orphan(record.subscription)
 
     async def remove(self, name: str) -> int | None:
         """Remove the leftover subscription of this name if it is empty. Returns the number of events that keep it in
-        place, or None if there is no such subscription. Raises RegistryAway."""
-        orphans = [known for known in await self._report() if known.unwanted and known.subscription.name == name]
-        found = [(known, await self._waiting(known)) for known in orphans]
-        for known, waiting in found:
-            if waiting == 0:
-                await self._take_off(known)
-        return sum(waiting or 0 for _, waiting in found) if found else None
+        place, or None if there is no such subscription. Raises RegistryUnavailableError."""
+        orphans = [
+            record for record in await self._sync_records() if record.is_orphaned and record.subscription.name == name
+        ]
+        backlogs = [(record, await self._count_backlog(record)) for record in orphans]
+        for record, backlog in backlogs:
+            if backlog == 0:
+                await self._delete_orphan(record)
+        return sum(backlog or 0 for _, backlog in backlogs) if backlogs else None
 
-    async def _report(self) -> list[Known]:
+    async def _sync_records(self) -> list[SubscriptionRecord]:
         """Report this instance's subscriptions, and return all records of its major version."""
-        known = await self.registry.subscriptions(self._service, self.subscriptions.known())
-        return [each for each in known if each.major == self._major]
+        records = await self.registry.sync_subscriptions(self._service, self.subscriptions.list_records())
+        return [record for record in records if record.major == self._major]
 
-    def _queues(self, known: Known) -> tuple[list[str], set[str]]:
+    def _partition_queues(self, record: SubscriptionRecord) -> tuple[list[str], set[str]]:
         """The queues that only this record uses, and those that it shares with a subscription of this instance, which
-        happens when the mode changes between `shared` and `replay`."""
+        happens when the mode changes between `shared_queues` and `replay`."""
         subscriptions = self.subscriptions
-        if subscriptions.is_declared_by_other_version(known.declaration):
+        if subscriptions.is_declared_by_other_version(record.declaration):
             return [], set()
-        its = set(subscriptions.queues_of(known.declaration))
-        held = {queue for each in subscriptions.known() for queue in subscriptions.queues_of(each.declaration)}
-        return sorted(its - held), its & held
+        record_queues = set(subscriptions.get_queues(record.declaration))
+        active_queues = {
+            queue for active in subscriptions.list_records() for queue in subscriptions.get_queues(active.declaration)
+        }
+        return sorted(record_queues - active_queues), record_queues & active_queues
 
-    async def _waiting(self, known: Known) -> int | None:
+    async def _count_backlog(self, record: SubscriptionRecord) -> int | None:
         """The number of events in the queue. None if the broker does not say, or if somebody consumes it, like a
         sidecar that does not report its subscriptions yet."""
-        own, _ = self._queues(known)
-        figures = await self.broker.stats(own)
-        if not self.broker.state.consuming or any(each.consumers or each.ready is None for each in figures):
+        own_queues, _ = self._partition_queues(record)
+        queue_stats = await self.broker.stats(own_queues)
+        if not self.broker.state.can_consume or any(stats.consumers or stats.ready is None for stats in queue_stats):
             return None
-        return sum(each.ready or 0 for each in figures)
+        return sum(stats.ready or 0 for stats in queue_stats)
 
-    async def _take_off(self, known: Known) -> None:
+    async def _delete_orphan(self, record: SubscriptionRecord) -> None:
         """The broker removes a queue with its bindings in one step. So an instance that starts with this subscription
         now finds no queue at all and makes a new one."""
-        if not await self.registry.unsubscribed(self._service, known):
+        if not await self.registry.remove_subscription(self._service, record):
             return  # another instance does it
-        own, shared = self._queues(known)
-        if self.subscriptions.is_declared_by_other_version(known.declaration):
+        own_queues, shared_queues = self._partition_queues(record)
+        if self.subscriptions.is_declared_by_other_version(record.declaration):
             return
-        declared = declarations(known.subscription, self._service, self._major).bindings
+        bindings = build_subscription_topology(record.subscription, self._service, self._major).bindings
         try:
-            for queue in own:
-                await self.broker.delete(queue)
-            await self.broker.withdraw(
-                Topology(bindings=tuple(each for each in declared if each.destination in shared))
+            for queue in own_queues:
+                await self.broker.delete_queue(queue)
+            await self.broker.undeclare(
+                Topology(bindings=tuple(binding for binding in bindings if binding.destination in shared_queues))
             )
-        except BrokerAway:
-            await self.registry.subscriptions(self._service, [known])
+        except BrokerUnavailableError:
+            await self.registry.sync_subscriptions(self._service, [record])
             return
         logger.warning(
             "subscription %s (%s) was removed from the broker: no instance of %s has it any more, and its queue was empty",
-            known.subscription.name, known.subscription.events, self._topic,
+            record.subscription.name, record.subscription.events, self._topic,
         )  # fmt: skip
 
-    def _say(self, known: Known, waiting: int) -> None:
+    def _log_orphan(self, record: SubscriptionRecord, backlog: int) -> None:
         now = self.clock.monotonic()
-        if now < self._said.get(known.field, now):
+        if now < self._next_log_at.get(record.record_key, now):
             return
-        self._said[known.field] = now + SAY_EVERY
-        name = known.subscription.name
+        self._next_log_at[record.record_key] = now + LOG_INTERVAL_SECONDS
+        name = record.subscription.name
         logger.error(
             "subscription %s (%s) has no reader: no instance of %s has it any more, and its queue keeps every event (%d so far). "
             "Subscribe by this name again, or drop them with `meshq subscriptions remove %s %s`",
-            name, known.subscription.events, self._topic, waiting, self._service, name,
+            name, record.subscription.events, self._topic, backlog, self._service, name,
         )  # fmt: skip

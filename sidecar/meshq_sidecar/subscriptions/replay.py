@@ -22,27 +22,36 @@ from typing import NamedTuple
 from zlib import crc32
 
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import CONTENT_TYPE, DecodeError, Request, decode, encode_request, is_id
-from meshq.core.subscriptions.model import Existing, Start, Subscription
-from meshq.core.units import show_timestamp
-from meshq.interfaces import Broker, Clock, Delivery, Publication, Published, RegistryAway, Store, StoreAway
-from meshq.tasks import happens, in_time
+from meshq.core.protocol.message import CONTENT_TYPE, DecodeError, Request, decode, encode_request, is_valid_id
+from meshq.core.subscriptions.model import ExternalSource, ReplayStart, Subscription
+from meshq.core.units import format_timestamp
+from meshq.interfaces import (
+    Broker,
+    Clock,
+    Delivery,
+    Publication,
+    PublishOutcome,
+    RegistryUnavailableError,
+    Store,
+    StoreUnavailableError,
+)
+from meshq.tasks import run_with_timeout, wait_for_event
 from meshq_sidecar.inbound.job import as_request
-from meshq_sidecar.inbound.version_skew import wrap
+from meshq_sidecar.inbound.version_skew import wrap_delivery
 
 logger = logging.getLogger(__name__)
-WINDOW = 200
+MAX_UNCONFIRMED = 200
 """Messages read from the log and not yet confirmed in the queue."""
-AGAIN, FULL_AGAIN = 1.0, 0.05
-"""Seconds to pause after a failed publication; FULL_AGAIN if only the window of unconfirmed messages was full."""
+RETRY_DELAY_SECONDS, WINDOW_FULL_RETRY_SECONDS = 1.0, 0.05
+"""Seconds to pause after a failed publication; WINDOW_FULL_RETRY_SECONDS if only the window of unconfirmed messages was full."""
 
 
-class Replay(NamedTuple):
+class ReplaySpec(NamedTuple):
     log: str
     queue: str
     event_topic: str
     """"" for a stream of clients without meshq."""
-    start: Start
+    start: ReplayStart
     major: int
     """The major version that declares this `start`."""
 
@@ -57,25 +66,25 @@ class Replay(NamedTuple):
         return f"{self.name}:start:{self.major}"
 
     @property
-    def of(self) -> str:
+    def source_name(self) -> str:
         return self.event_topic or self.log
 
     @property
-    def beginning(self) -> str:
+    def started_at_key(self) -> str:
         """The key under which the store keeps the time when the replay began."""
         return f"began:{self.name}"
 
 
-def replay_of(subscription: Subscription, queue: str, major: int) -> Replay:
+def build_replay_spec(subscription: Subscription, queue: str, major: int) -> ReplaySpec:
     events = subscription.events
-    if isinstance(events, Existing):
-        return Replay(events.stream, queue, "", subscription.start, major)
-    event_topic = events.binding  # the event of a replay has no wildcards, so this is its topic
-    return Replay(topology.log_queue(event_topic), queue, event_topic, subscription.start, major)
+    if isinstance(events, ExternalSource):
+        return ReplaySpec(events.stream, queue, "", subscription.start, major)
+    event_topic = events.binding_pattern  # the event of a replay has no wildcards, so this is its topic
+    return ReplaySpec(topology.log_queue(event_topic), queue, event_topic, subscription.start, major)
 
 
 @dataclass(slots=True, eq=False)
-class _Copied:
+class _PendingCopy:
     """One message of the log on its way into the queue."""
 
     delivery: Delivery
@@ -85,73 +94,83 @@ class _Copied:
 
 
 class LogReader:
-    """Reads the log from `start`, over one connection, for the replay that began at `began_ms`. Sets `changed` when
+    """Reads the log from `start`, over one connection, for the replay that began at `started_ms`. Sets `changed` when
     `confirmed` advances or the reader ends."""
 
     def __init__(
-        self, broker: Broker, clock: Clock, replay: Replay, start: Start, began_ms: int, changed: asyncio.Event
+        self,
+        broker: Broker,
+        clock: Clock,
+        replay: ReplaySpec,
+        start: ReplayStart,
+        started_ms: int,
+        changed: asyncio.Event,
     ) -> None:
         self._broker = broker
         self._clock = clock
         self._replay = replay
-        self._began_ms = began_ms
+        self._started_ms = started_ms
         self._changed = changed
-        self._key = topology.delay_key(0, replay.queue)
-        self._open: deque[_Copied] = deque()
+        self._routing_key = topology.delay_routing_key(0, replay.queue)
+        self._unacked: deque[_PendingCopy] = deque()
         """In the order of the log."""
-        self._unsent: deque[_Copied] = deque()
-        self._last = start - 1 if isinstance(start, int) else -1
+        self._unsent: deque[_PendingCopy] = deque()
+        self._last_offset = start - 1 if isinstance(start, int) else -1
         """The offset of the last message received."""
-        self._under_way = 0
-        self._room = WINDOW
+        self._in_flight = 0
+        self._window = MAX_UNCONFIRMED
         """The most unconfirmed messages. Resending the whole window would slow a slow broker further, so each failure
         halves this number and each success raises it by one."""
-        self._pauses = False
+        self._paused = False
         self._sending = False
-        self.ended = False
-        self._subscription = broker.subscribe(replay.log, WINDOW, self._on_delivery, offset=start)
+        self.closed = False
+        self._subscription = broker.subscribe(replay.log, MAX_UNCONFIRMED, self._on_delivery, offset=start)
 
     @property
-    def idle(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether every message that was read is in the queue and acknowledged."""
-        return not self._open
+        return not self._unacked
 
     async def flush(self) -> None:
-        """After `end`: wait for the outcome of every publication that is in flight."""
-        while self._under_way:
+        """After `close`: wait for the outcome of every publication that is in flight."""
+        while self._in_flight:
             self._changed.clear()
             await self._changed.wait()
 
     @property
-    def confirmed(self) -> int | None:
+    def confirmed_offset(self) -> int | None:
         """The offset up to which all messages are in the queue; None if the first open one is not."""
-        last = None
-        for copied in self._open:
-            if not copied.confirmed:
+        last_offset = None
+        for pending in self._unacked:
+            if not pending.confirmed:
                 break
-            last = copied.offset
-        return last
+            last_offset = pending.offset
+        return last_offset
 
-    def acknowledge(self, last: int) -> None:
+    def acknowledge(self, last_offset: int) -> None:
         """Acknowledge up to this message, so that the log sends as many more."""
-        while self._open and self._open[0].offset <= last:
-            self._open.popleft().delivery.ack()
+        while self._unacked and self._unacked[0].offset <= last_offset:
+            self._unacked.popleft().delivery.ack()
 
-    def end(self) -> None:
-        if not self.ended:
-            self.ended = True
+    def close(self) -> None:
+        if not self.closed:
+            self.closed = True
             self._subscription.cancel()
             self._changed.set()
 
     def _on_delivery(self, delivery: Delivery) -> None:
-        offset = self._last = _offset(delivery, self._last + 1)
-        ident = delivery.message_id if is_id(delivery.message_id) else f"log-{offset}"
-        body = _own(delivery, ident, self._replay.event_topic, self._clock.mesh_ms(), self._began_ms)
-        copied = _Copied(
-            delivery, offset, Publication(topology.DELAY, self._key, body, ident, "event", priority=delivery.priority)
+        offset = self._last_offset = _get_offset(delivery, self._last_offset + 1)
+        message_id = delivery.message_id if is_valid_id(delivery.message_id) else f"log-{offset}"
+        body = _build_copy_body(delivery, message_id, self._replay.event_topic, self._clock.mesh_ms(), self._started_ms)
+        pending = _PendingCopy(
+            delivery,
+            offset,
+            Publication(
+                topology.DELAY_EXCHANGE, self._routing_key, body, message_id, "event", priority=delivery.priority
+            ),
         )
-        self._open.append(copied)
-        self._unsent.append(copied)
+        self._unacked.append(pending)
+        self._unsent.append(pending)
         self._send()
 
     def _send(self) -> None:
@@ -161,271 +180,279 @@ class LogReader:
             return
         self._sending = True
         try:
-            while self._unsent and self._under_way < self._room and not (self._pauses or self.ended):
-                copied = self._unsent.popleft()
-                self._under_way += 1
-                self._broker.publish(copied.publication, partial(self._on_fate, copied))
+            while self._unsent and self._in_flight < self._window and not (self._paused or self.closed):
+                pending = self._unsent.popleft()
+                self._in_flight += 1
+                self._broker.publish(pending.publication, partial(self._on_publish_outcome, pending))
         finally:
             self._sending = False
 
-    def _on_fate(self, copied: _Copied, fate: Published) -> None:
-        self._under_way -= 1
-        if self.ended:
+    def _on_publish_outcome(self, pending: _PendingCopy, outcome: PublishOutcome) -> None:
+        self._in_flight -= 1
+        if self.closed:
             self._changed.set()
-        if fate is Published.TOO_LARGE:  # only a message of another publisher comes so near to the limit
+        if outcome is PublishOutcome.TOO_LARGE:  # only a message of another publisher comes so near to the limit
             logger.error(
-                "event %s is left out of a replay: it is larger than the broker accepts", copied.publication.message_id
+                "event %s is left out of a replay: it is larger than the broker accepts", pending.publication.message_id
             )
-        if fate in (Published.CONFIRMED, Published.TOO_LARGE):
-            copied.confirmed = True
-            self._room = min(WINDOW, self._room + 1)
-            if copied is self._open[0]:
+        if outcome in (PublishOutcome.CONFIRMED, PublishOutcome.TOO_LARGE):
+            pending.confirmed = True
+            self._window = min(MAX_UNCONFIRMED, self._window + 1)
+            if pending is self._unacked[0]:
                 self._changed.set()
             self._send()
             return
-        self._unsent.append(copied)
-        self._room = max(1, self._room // 2)
-        if not self._pauses:
-            self._pauses = True
-            asyncio.get_running_loop().call_later(FULL_AGAIN if fate is Published.FULL else AGAIN, self._go_on)
+        self._unsent.append(pending)
+        self._window = max(1, self._window // 2)
+        if not self._paused:
+            self._paused = True
+            asyncio.get_running_loop().call_later(
+                WINDOW_FULL_RETRY_SECONDS if outcome is PublishOutcome.FULL else RETRY_DELAY_SECONDS, self._resume
+            )
 
-    def _go_on(self) -> None:
-        self._pauses = False
+    def _resume(self) -> None:
+        self._paused = False
         self._send()
 
 
-def _offset(delivery: Delivery, following: int) -> int:
-    """The message's offset in the log; `following` if its headers are unreadable."""
+def _get_offset(delivery: Delivery, default: int) -> int:
+    """The message's offset in the log; `default` if its headers are unreadable."""
     try:
         return int(delivery.properties()["headers"]["x-stream-offset"])
     except DecodeError:
-        return following
+        return default
 
 
-def _own(delivery: Delivery, ident: str, event_topic: str, now_ms: int, began_ms: int) -> bytes:
+def _build_copy_body(delivery: Delivery, message_id: str, event_topic: str, now_ms: int, started_ms: int) -> bytes:
     """The body of the copy. It records the sender that the broker proved, because the broker will name this service as
     the copy's sender. Messages in a stream of clients without meshq are never read as mesh records. Anything but
     a single request travels in an envelope: copied unchanged, it could name any sender, and would be believed."""
     if not event_topic or delivery.content_type != CONTENT_TYPE:
-        request = as_request(delivery)._replace(id=ident, accepted_ms=now_ms, event=event_topic)
-        return encode_request(request._replace(replay_ms=began_ms))
+        request = as_request(delivery)._replace(id=message_id, accepted_ms=now_ms, event=event_topic)
+        return encode_request(request._replace(replay_ms=started_ms))
     try:
         messages = decode(delivery.body)
     except DecodeError:
-        return wrap(delivery, ident, now_ms)
+        return wrap_delivery(delivery, message_id, now_ms)
     if len(messages) != 1 or not isinstance(messages[0], Request):
-        return wrap(delivery, ident, now_ms)
+        return wrap_delivery(delivery, message_id, now_ms)
     request = messages[0]
-    proved = delivery.user_id if delivery.user_id == request.caller else ""
-    return encode_request(request._replace(proved_caller=proved, replay_ms=began_ms))
+    verified_caller = delivery.user_id if delivery.user_id == request.caller else ""
+    return encode_request(request._replace(verified_caller=verified_caller, replay_ms=started_ms))
 
 
-TellCopied = Callable[[str, Mapping[str, int] | None], Awaitable[None]]
-"""ports.Registry.keep_copied, for one queue."""
+CopyProgressCallback = Callable[[str, Mapping[str, int] | None], Awaitable[None]]
+"""ports.Registry.put_replay_progress, for one queue."""
 
-LEASE = 15.0
-RENEW_EVERY = 5.0
+LEASE_SECONDS = 15.0
+RENEW_INTERVAL_SECONDS = 5.0
 """Seconds that a lease lasts, and between renewals. A leader that cannot renew its lease stops when the lease ends."""
-LOOK_EVERY = 1.0
+POLL_INTERVAL_SECONDS = 1.0
 """Seconds between checks of an absent store or log, and of the log's length. Messages published before one check are
 assumed to have been read by the next."""
-LETTING_GO = 0.5
+RELEASE_TIMEOUT_SECONDS = 0.5
 """The most seconds to spend on releasing the lease."""
-FLUSH_TIMEOUT = 2.0
+FLUSH_TIMEOUT_SECONDS = 2.0
 """The most seconds to wait for outstanding confirms, and to store the position, before the lease is released."""
 
-NOTHING = -1
+NO_OFFSET = -1
 """The stored offset while nothing has been copied. A lower number is a negated time in Unix milliseconds: a copy of the
 `next` messages began then, and has found nothing yet."""
-NOT_BEGUN = 0
+NOT_STARTED = 0
 """The stored start time of a replay that has not begun."""
-NOT_ALL = -1
+COPY_INCOMPLETE = -1
 """The count that the registry gets while the log has messages that are not copied."""
 
 
-class Copier:
-    """One replay; `owner` is this instance, `tell` gets its progress. `run` it until it is cancelled, then `let_go` or
-    `forget`."""
+class ReplayCopier:
+    """One replay; `owner` is this instance, `on_progress` gets its progress. `run` it until it is cancelled, then `release_lease` or
+    `clear_position`."""
 
     def __init__(
-        self, broker: Broker, store: Store, clock: Clock, replay: Replay, owner: str, tell: TellCopied
+        self,
+        broker: Broker,
+        store: Store,
+        clock: Clock,
+        replay: ReplaySpec,
+        owner: str,
+        on_progress: CopyProgressCallback,
     ) -> None:
         self._broker = broker
         self._store = store
         self._clock = clock
         self._replay = replay
         self._owner = owner
-        self._tell = tell
-        self._told: int | None = None
-        self._leads_until = clock.monotonic()
-        self._look = asyncio.Event()
-        self._reading: LogReader | None = None
+        self._on_progress = on_progress
+        self._reported_count: int | None = None
+        self._lease_expires_at = clock.monotonic()
+        self._changed = asyncio.Event()
+        self._reader: LogReader | None = None
         """The latest reader of this lease; it may have ended."""
-        self.said = "starts"
+        self.status = "starts"
 
     def on_broker_state(self) -> None:
-        if self._reading is not None and not self._broker.state.consuming:
+        if self._reader is not None and not self._broker.state.can_consume:
             # End the reader now: on a new connection its consumer would start again at its first offset.
-            self._reading.end()
-        self._look.set()
+            self._reader.close()
+        self._changed.set()
 
     async def run(self) -> None:
         while True:
             try:
-                if await self._renew(LEASE):
-                    await self._lead()
-                    self._say("another instance copies the log now")
+                if await self._acquire_lease(LEASE_SECONDS):
+                    await self._run_as_leader()
+                    self._set_status("another instance copies the log now")
                 else:
-                    self._say("another instance copies")
-                await self._pause(RENEW_EVERY)
-            except StoreAway as away:
-                self._say(f"waits for the store: {away}")
-                await self._pause(LOOK_EVERY)
+                    self._set_status("another instance copies")
+                await self._wait_for_change(RENEW_INTERVAL_SECONDS)
+            except StoreUnavailableError as error:
+                self._set_status(f"waits for the store: {error}")
+                await self._wait_for_change(POLL_INTERVAL_SECONDS)
 
-    async def let_go(self) -> None:
+    async def release_lease(self) -> None:
         """Let another instance go on at once, after the last message that this one copied."""
-        if self._leading:
-            with suppress(StoreAway):
-                if self._reading is not None:
-                    await in_time(self._store_position(self._reading), FLUSH_TIMEOUT)
-                await in_time(self._renew(0.1), LETTING_GO)
+        if self._is_leader:
+            with suppress(StoreUnavailableError):
+                if self._reader is not None:
+                    await run_with_timeout(self._store_position(self._reader), FLUSH_TIMEOUT_SECONDS)
+                await run_with_timeout(self._acquire_lease(0.1), RELEASE_TIMEOUT_SECONDS)
 
-    async def _store_position(self, reading: LogReader) -> None:
-        await reading.flush()
-        if (last := reading.confirmed) is not None:
-            await self._store.put_offset(self._replay.name, last + 1)
+    async def _store_position(self, reader: LogReader) -> None:
+        await reader.flush()
+        if (last_offset := reader.confirmed_offset) is not None:
+            await self._store.put_offset(self._replay.name, last_offset + 1)
 
-    async def forget(self) -> None:
+    async def clear_position(self) -> None:
         """Forget the position, so that a new subscription of this name begins at its start. Does nothing if another
         instance holds the lease."""
-        with suppress(StoreAway):
-            await in_time(self._forget(), LETTING_GO)
+        with suppress(StoreUnavailableError):
+            await run_with_timeout(self._clear_position(), RELEASE_TIMEOUT_SECONDS)
 
-    async def _forget(self) -> None:
-        if await self._renew(LEASE):
+    async def _clear_position(self) -> None:
+        if await self._acquire_lease(LEASE_SECONDS):
             await self._reset()
-            with suppress(RegistryAway):
-                await self._tell(self._replay.queue, None)
-            await self._renew(0.1)
+            with suppress(RegistryUnavailableError):
+                await self._on_progress(self._replay.queue, None)
+            await self._acquire_lease(0.1)
 
     async def _reset(self) -> None:
-        await self._store.put_offset(self._replay.name, NOTHING)
-        await self._store.put_offset(self._replay.beginning, NOT_BEGUN)
+        await self._store.put_offset(self._replay.name, NO_OFFSET)
+        await self._store.put_offset(self._replay.started_at_key, NOT_STARTED)
 
     async def _reset_if_start_changed(self) -> None:
         """A major version that changes its start asks for a new replay. Two versions that merely have different starts
         do not: an upgrade or a rollback must not repeat events."""
         key, checksum = self._replay.start_key, crc32(str(self._replay.start).encode())
-        stored = await self._store.offset(key)
+        stored = await self._store.get_offset(key)
         if stored != checksum:
             if stored is not None:
                 await self._reset()
             await self._store.put_offset(key, checksum)
 
     @property
-    def _leading(self) -> bool:
-        return self._clock.monotonic() < self._leads_until
+    def _is_leader(self) -> bool:
+        return self._clock.monotonic() < self._lease_expires_at
 
-    async def _renew(self, seconds: float) -> bool:
-        asked = self._clock.monotonic()
-        leads = await self._store.lead(self._replay.name, self._owner, seconds)
-        self._leads_until = asked + seconds if leads else asked
-        return leads
+    async def _acquire_lease(self, seconds: float) -> bool:
+        requested_at = self._clock.monotonic()
+        acquired = await self._store.acquire_lease(self._replay.name, self._owner, seconds)
+        self._lease_expires_at = requested_at + seconds if acquired else requested_at
+        return acquired
 
-    async def _lead(self) -> None:
-        """Copy until the lease is lost. Raises StoreAway if the store is still away when the lease ends."""
-        while self._leading:
+    async def _run_as_leader(self) -> None:
+        """Copy until the lease is lost. Raises StoreUnavailableError if the store is still away when the lease ends."""
+        while self._is_leader:
             try:
-                await self._read()
-                if not await self._renew(LEASE):
+                await self._copy_log()
+                if not await self._acquire_lease(LEASE_SECONDS):
                     return
-            except StoreAway:
-                if not self._leading:
+            except StoreUnavailableError:
+                if not self._is_leader:
                     raise
-            await self._pause(LOOK_EVERY)
+            await self._wait_for_change(POLL_INTERVAL_SECONDS)
 
-    async def _read(self) -> None:
+    async def _copy_log(self) -> None:
         """Read from the stored position on, until the connection or the lease is lost."""
-        self._reading = None
-        log = await self._broker.stats([self._replay.log])
-        if not log:
-            if self._broker.state.consuming:
-                missing = (
+        self._reader = None
+        log_stats = await self._broker.stats([self._replay.log])
+        if not log_stats:
+            if self._broker.state.can_consume:
+                status = (
                     f"waits for a log: name {self._replay.event_topic} in MESHQ_LOG_EVENTS of any sidecar to begin it"
                     if self._replay.event_topic
                     else f"waits for the stream {self._replay.log}, which does not exist"
                 )
-                self._say(missing, logging.WARNING)
+                self._set_status(status, logging.WARNING)
             else:
-                self._say("waits for the broker")
+                self._set_status("waits for the broker")
             return
         await self._reset_if_start_changed()
-        offset = await self._store.offset(self._replay.name)
-        start = self._replay.start if offset is None or offset == NOTHING else _from(offset)
+        offset = await self._store.get_offset(self._replay.name)
+        start = self._replay.start if offset is None or offset == NO_OFFSET else _decode_position(offset)
         if start == "next":
             await self._store.put_offset(self._replay.name, -self._clock.mesh_ms())
-        began = await self._began()
-        length = log[0].ready if start == "next" or log[0].ready == 0 else None
-        await self._report(NOT_ALL if length is None else length)
-        self._say("copies")
-        reading = self._reading = LogReader(self._broker, self._clock, self._replay, start, began, self._look)
+        started_ms = await self._get_start_time_ms()
+        length = log_stats[0].ready if start == "next" or log_stats[0].ready == 0 else None
+        await self._report_progress(COPY_INCOMPLETE if length is None else length)
+        self._set_status("copies")
+        reader = self._reader = LogReader(self._broker, self._clock, self._replay, start, started_ms, self._changed)
         try:
-            await self._follow(reading, length)
+            await self._track_progress(reader, length)
         finally:
-            reading.end()
+            reader.close()
 
-    async def _began(self) -> int:
+    async def _get_start_time_ms(self) -> int:
         """When the replay began, in mesh time in milliseconds; another leader finds the same time. Events that were
         handled for an earlier replay are handled again for this one."""
-        began = await self._store.offset(self._replay.beginning) or self._clock.mesh_ms()
-        await self._store.put_offset(self._replay.beginning, began)
-        return began
+        started_ms = await self._store.get_offset(self._replay.started_at_key) or self._clock.mesh_ms()
+        await self._store.put_offset(self._replay.started_at_key, started_ms)
+        return started_ms
 
-    async def _follow(self, reading: LogReader, length: int | None) -> None:
+    async def _track_progress(self, reader: LogReader, length: int | None) -> None:
         """`length`: the messages in the log, if none of them is left to copy."""
         now = self._clock.monotonic
-        due, look_at = now() + RENEW_EVERY, now() + LOOK_EVERY
-        while self._leading and not reading.ended:
-            done = reading.confirmed
-            if done is not None:
-                await self._store.put_offset(self._replay.name, done + 1)
-                reading.acknowledge(done)
-            left = due - now()
-            if left <= 0:
-                due += RENEW_EVERY
-                if not await self._renew(LEASE):
+        renew_at, poll_at = now() + RENEW_INTERVAL_SECONDS, now() + POLL_INTERVAL_SECONDS
+        while self._is_leader and not reader.closed:
+            confirmed_offset = reader.confirmed_offset
+            if confirmed_offset is not None:
+                await self._store.put_offset(self._replay.name, confirmed_offset + 1)
+                reader.acknowledge(confirmed_offset)
+            remaining = renew_at - now()
+            if remaining <= 0:
+                renew_at += RENEW_INTERVAL_SECONDS
+                if not await self._acquire_lease(LEASE_SECONDS):
                     return
-            elif reading.confirmed is None:
-                if now() >= look_at:
-                    look_at = now() + LOOK_EVERY
-                    length = await self._measure(length) if reading.idle else None
-                await self._pause(min(left, look_at - now()))
+            elif reader.confirmed_offset is None:
+                if now() >= poll_at:
+                    poll_at = now() + POLL_INTERVAL_SECONDS
+                    length = await self._poll_log_length(length) if reader.is_idle else None
+                await self._wait_for_change(min(remaining, poll_at - now()))
 
-    async def _measure(self, before: int | None) -> int | None:
+    async def _poll_log_length(self, previous_length: int | None) -> int | None:
         """The length of the log. If the last look found the same length, the whole log is copied."""
-        found = await self._broker.stats([self._replay.log])
-        length = found[0].ready if found else None
-        if length is not None and length == before:
-            await self._report(length)
+        log_stats = await self._broker.stats([self._replay.log])
+        length = log_stats[0].ready if log_stats else None
+        if length is not None and length == previous_length:
+            await self._report_progress(length)
         return length
 
-    async def _report(self, copied: int) -> None:
-        if copied != self._told:
-            with suppress(RegistryAway):  # the next look tells it again
-                await self._tell(self._replay.queue, {self._replay.log: copied})
-                self._told = copied
+    async def _report_progress(self, copied_count: int) -> None:
+        if copied_count != self._reported_count:
+            with suppress(RegistryUnavailableError):  # the next look tells it again
+                await self._on_progress(self._replay.queue, {self._replay.log: copied_count})
+                self._reported_count = copied_count
 
-    async def _pause(self, seconds: float) -> None:
+    async def _wait_for_change(self, seconds: float) -> None:
         """Wait `seconds`, or until something changes."""
-        await happens(self._look, seconds)
-        self._look.clear()
+        await wait_for_event(self._changed, seconds)
+        self._changed.clear()
 
-    def _say(self, text: str, level: int = logging.INFO) -> None:
-        if text != self.said:
-            self.said = text
-            logger.log(level, "replay of %s into %s: %s", self._replay.of, self._replay.queue, text)
+    def _set_status(self, status: str, level: int = logging.INFO) -> None:
+        if status != self.status:
+            self.status = status
+            logger.log(level, "replay of %s into %s: %s", self._replay.source_name, self._replay.queue, status)
 
 
-def _from(stored: int) -> Start:
+def _decode_position(stored: int) -> ReplayStart:
     # In whole seconds, rounded down: RabbitMQ knows no finer times.
-    return stored if stored >= 0 else show_timestamp(datetime.fromtimestamp(-stored // 1000, UTC))
+    return stored if stored >= 0 else format_timestamp(datetime.fromtimestamp(-stored // 1000, UTC))

@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from tests.compat.apps.responses import answer
+from tests.compat.apps.responses import build_response
 
 Message = dict[str, Any]
 
@@ -15,19 +15,19 @@ async def app(
         return
     target = scope["raw_path"].decode() + ("?" + scope["query_string"].decode() if scope["query_string"] else "")
     received = b""
-    more = target != "/limited"
-    while more:
+    more_body = target != "/limited"
+    while more_body:
         message = await receive()
         received += message.get("body", b"")
-        more = message.get("more_body", False)
+        more_body = message.get("more_body", False)
     headers = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in scope["headers"]]
-    status, fields, body = answer(scope["method"], target, headers, lambda: received)
+    status, response_headers, body = build_response(scope["method"], target, headers, lambda: received)
     if isinstance(body, bytes):
         if status not in (204, 304):
-            fields = [*fields, ("Content-Length", str(len(body)))]
+            response_headers = [*response_headers, ("Content-Length", str(len(body)))]
         body = [body]
-    encoded = [(name.lower().encode(), value.encode("latin-1")) for name, value in fields]
+    encoded = [(name.lower().encode(), value.encode("latin-1")) for name, value in response_headers]
     await send({"type": "http.response.start", "status": status, "headers": encoded})
-    for piece in body:
-        await send({"type": "http.response.body", "body": piece, "more_body": True})
+    for chunk in body:
+        await send({"type": "http.response.body", "body": chunk, "more_body": True})
     await send({"type": "http.response.body"})

@@ -7,7 +7,7 @@ from django.core.management import execute_from_command_line  # type: ignore[imp
 from django.http import HttpRequest, HttpResponse, StreamingHttpResponse  # type: ignore[import-untyped]
 from django.urls import re_path  # type: ignore[import-untyped]
 
-from tests.compat.apps.responses import answer
+from tests.compat.apps.responses import build_response
 
 settings.configure(
     DEBUG=True,
@@ -20,11 +20,13 @@ settings.configure(
 
 
 def view(request: HttpRequest) -> HttpResponse:
-    said = answer(request.method, request.get_full_path(), request.headers.items(), lambda: request.body)
-    kind = StreamingHttpResponse if isinstance(said.body, list) else HttpResponse
-    response = kind(said.body, status=said.status)
+    app_response = build_response(
+        request.method, request.get_full_path(), request.headers.items(), lambda: request.body
+    )
+    response_class = StreamingHttpResponse if isinstance(app_response.body, list) else HttpResponse
+    response = response_class(app_response.body, status=app_response.status)
     del response["Content-Type"]
-    for name, value in said.headers:
+    for name, value in app_response.headers:
         if name == "Set-Cookie":
             key, _, rest = value.partition("=")
             response.set_cookie(key, rest.partition(";")[0])

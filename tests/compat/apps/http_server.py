@@ -3,7 +3,7 @@
 import sys
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-from tests.compat.apps.responses import answer
+from tests.compat.apps.responses import build_response
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -11,13 +11,15 @@ class Handler(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         length = int(self.headers.get("Content-Length") or 0)
-        status, fields, body = answer(self.command, self.path, self.headers.items(), lambda: self.rfile.read(length))
+        status, headers, body = build_response(
+            self.command, self.path, self.headers.items(), lambda: self.rfile.read(length)
+        )
         self.send_response(status)
-        for name, value in fields:
+        for name, value in headers:
             self.send_header(name, value)
         if isinstance(body, list):
             self.send_header("Transfer-Encoding", "chunked")
-            body = b"".join(b"%x\r\n%b\r\n" % (len(piece), piece) for piece in [*body, b""])
+            body = b"".join(b"%x\r\n%b\r\n" % (len(chunk), chunk) for chunk in [*body, b""])
         elif status not in (204, 304):
             self.send_header("Content-Length", str(len(body)))
         self.end_headers()

@@ -5,17 +5,17 @@ from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 
-class Answer(NamedTuple):
+class AppResponse(NamedTuple):
     status: int
     headers: list[tuple[str, str]]
     body: bytes | list[bytes] = b""
     """A list: pieces that are sent one by one, without a length."""
 
 
-TEXT = ("Content-Type", "text/plain; charset=utf-8")
+TEXT_PLAIN = ("Content-Type", "text/plain; charset=utf-8")
 ETAG = '"v1"'
-MANY = [
-    TEXT,
+MANY_HEADERS = [
+    TEXT_PLAIN,
     ("Set-Cookie", "a=1; Path=/"),
     ("Set-Cookie", "b=2; HttpOnly"),
     ("X-Many", "1"),
@@ -24,33 +24,37 @@ MANY = [
 ]
 
 
-def answer(method: str, target: str, headers: Iterable[tuple[str, str]], read: Callable[[], bytes]) -> Answer:
-    """`target`: path and query as the server gives them. `read`: the request's body."""
-    fields = {name.lower(): value for name, value in headers}
+def build_response(
+    method: str, target: str, headers: Iterable[tuple[str, str]], read_body: Callable[[], bytes]
+) -> AppResponse:
+    """`target`: path and query as the server gives them. `read_body`: the request's body."""
+    request_headers = {name.lower(): value for name, value in headers}
     path = target.partition("?")[0]
     if path.startswith("/echo"):
-        told = [f"{method} {target}", *(f"{name}: {value}" for name, value in sorted(fields.items())), "", ""]
-        return Answer(200, [TEXT], "\n".join(told).encode() + read())
+        lines = [f"{method} {target}", *(f"{name}: {value}" for name, value in sorted(request_headers.items())), "", ""]
+        return AppResponse(200, [TEXT_PLAIN], "\n".join(lines).encode() + read_body())
     if path == "/bytes":
-        return Answer(200, [("Content-Type", "application/octet-stream")], read())
+        return AppResponse(200, [("Content-Type", "application/octet-stream")], read_body())
     if path == "/limited":
-        return Answer(413, [TEXT, ("Connection", "close")], b"too large")  # and the body is not read
+        return AppResponse(413, [TEXT_PLAIN, ("Connection", "close")], b"too large")  # and the body is not read
     if path.startswith("/redirect/"):
-        read()
-        where = f"http://{fields['host']}" if path.endswith("/absolute") else ""
-        return Answer(307 if path.endswith("/307") else 302, [("Location", f"{where}/echo/redirected")])
+        read_body()
+        origin = f"http://{request_headers['host']}" if path.endswith("/absolute") else ""
+        return AppResponse(307 if path.endswith("/307") else 302, [("Location", f"{origin}/echo/redirected")])
     if path == "/etag":
         return (
-            Answer(304, [("ETag", ETAG)])
-            if fields.get("if-none-match") == ETAG
-            else Answer(200, [TEXT, ("ETag", ETAG)], b"version 1")
+            AppResponse(304, [("ETag", ETAG)])
+            if request_headers.get("if-none-match") == ETAG
+            else AppResponse(200, [TEXT_PLAIN, ("ETag", ETAG)], b"version 1")
         )
-    return _GIVEN.get(path, Answer(404, [TEXT], b"not here"))
+    return _STATIC_RESPONSES.get(path, AppResponse(404, [TEXT_PLAIN], b"not here"))
 
 
-_GIVEN = {
-    "/empty": Answer(204, []),
-    "/chunked": Answer(200, [TEXT], [b"one, ", b"two, ", b"three"]),
-    "/gzip": Answer(200, [TEXT, ("Content-Encoding", "gzip")], gzip.compress(b"the same again; " * 500, mtime=0)),
-    "/headers": Answer(200, MANY, b"many"),
+_STATIC_RESPONSES = {
+    "/empty": AppResponse(204, []),
+    "/chunked": AppResponse(200, [TEXT_PLAIN], [b"one, ", b"two, ", b"three"]),
+    "/gzip": AppResponse(
+        200, [TEXT_PLAIN, ("Content-Encoding", "gzip")], gzip.compress(b"the same again; " * 500, mtime=0)
+    ),
+    "/headers": AppResponse(200, MANY_HEADERS, b"many"),
 }

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable
 from http import HTTPStatus
 from typing import Any
 
-from tests.compat.apps.responses import answer
+from tests.compat.apps.responses import build_response
 
 
 def app(environ: dict[str, Any], start_response: Callable[[str, list[tuple[str, str]]], object]) -> Iterable[bytes]:
@@ -16,14 +16,16 @@ def app(environ: dict[str, Any], start_response: Callable[[str, list[tuple[str, 
     ]
     target = environ.get("RAW_URI") or environ["REQUEST_URI"]
     length = int(environ.get("CONTENT_LENGTH") or 0)
-    status, fields, body = answer(
+    status, response_headers, body = build_response(
         environ["REQUEST_METHOD"], target, headers, lambda: environ["wsgi.input"].read(length)
     )
     if isinstance(body, bytes):
         if status not in (204, 304):
-            fields = [*fields, ("Content-Length", str(len(body)))]
+            response_headers = [*response_headers, ("Content-Length", str(len(body)))]
         body = [] if environ["REQUEST_METHOD"] == "HEAD" else [body]
-    start_response(f"{status} {HTTPStatus(status).phrase}", [field for field in fields if field[0] != "Connection"])
+    start_response(
+        f"{status} {HTTPStatus(status).phrase}", [header for header in response_headers if header[0] != "Connection"]
+    )
     return body
 
 

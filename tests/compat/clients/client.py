@@ -9,20 +9,20 @@ import httpx
 import requests
 
 session: Any = requests.Session() if sys.argv[1] == "requests" else httpx.Client(follow_redirects=True, timeout=60)
-body_as = "data" if sys.argv[1] == "requests" else "content"
+body_argument = "data" if sys.argv[1] == "requests" else "content"
 
 for line in sys.stdin:
-    method, url, sent, kept, *fields = line.rstrip("\n").split("\t")
-    headers = dict(field.split(": ", 1) for field in fields)
-    body = {body_as: Path(sent).read_bytes()} if sent else {}
-    begun = time.perf_counter()
+    method, url, request_file, response_file, *header_lines = line.rstrip("\n").split("\t")
+    headers = dict(header.split(": ", 1) for header in header_lines)
+    body = {body_argument: Path(request_file).read_bytes()} if request_file else {}
+    started_at = time.perf_counter()
     try:
-        answer = session.request(method, url, headers=headers, **body)
-        said = [str(answer.status_code), *(f"{name}: {value}" for name, value in answer.headers.items())]
-        content = answer.content
+        response = session.request(method, url, headers=headers, **body)
+        columns = [str(response.status_code), *(f"{name}: {value}" for name, value in response.headers.items())]
+        content = response.content
     except (requests.RequestException, httpx.HTTPError) as error:
-        said, content = ["0", repr(error)], b""
-    took = (time.perf_counter() - begun) * 1000
-    Path(kept).write_bytes(content)
+        columns, content = ["0", repr(error)], b""
+    elapsed_ms = (time.perf_counter() - started_at) * 1000
+    Path(response_file).write_bytes(content)
     session.cookies.clear()
-    print(f"{took:.3f}", *said, sep="\t", flush=True)
+    print(f"{elapsed_ms:.3f}", *columns, sep="\t", flush=True)

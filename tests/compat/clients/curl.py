@@ -9,41 +9,43 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-SAID = r"%{time_total}\t%{http_code}\t%{errormsg}\n"
+WRITE_OUT_FORMAT = r"%{time_total}\t%{http_code}\t%{errormsg}\n"
 
 
-def options(line: str, head: Path) -> Iterator[tuple[str, str]]:
-    method, url, sent, kept, *fields = line.split("\t")
+def build_options(line: str, header_file: Path) -> Iterator[tuple[str, str]]:
+    method, url, request_file, response_file, *headers = line.split("\t")
     yield "url", url
-    Path(kept).touch()  # curl writes none where there is no body
-    yield "output", "/dev/null" if method == "HEAD" else kept  # else the head is there
-    yield "dump-header", str(head)
-    yield "write-out", SAID
-    if sent:
-        yield "data-binary", f"@{sent}"
+    Path(response_file).touch()  # curl writes none where there is no body
+    yield "output", "/dev/null" if method == "HEAD" else response_file  # else the head is there
+    yield "dump-header", str(header_file)
+    yield "write-out", WRITE_OUT_FORMAT
+    if request_file:
+        yield "data-binary", f"@{request_file}"
     if method == "HEAD":
         yield "head", ""
-    elif method != ("POST" if sent else "GET"):
+    elif method != ("POST" if request_file else "GET"):
         yield "request", method
-    for field in fields:
-        yield "header", field
+    for header in headers:
+        yield "header", header
 
 
 with tempfile.TemporaryDirectory() as folder:
-    heads, config = [], []
+    header_files, config = [], []
     for number, line in enumerate(sys.stdin):
-        heads.append(Path(folder, str(number)))
-        given = options(line.rstrip("\n"), heads[-1])
+        header_files.append(Path(folder, str(number)))
+        request_options = build_options(line.rstrip("\n"), header_files[-1])
         config += ["next", "location", "compressed", "silent", "globoff"]
-        config += [f"{name} = {json.dumps(value, ensure_ascii=False)}" if value else name for name, value in given]
+        config += [
+            f"{name} = {json.dumps(value, ensure_ascii=False)}" if value else name for name, value in request_options
+        ]
     file = Path(folder, "config")
     file.write_text("\n".join(config[1:]))
-    done = subprocess.run(["curl", "--config", str(file)], stdout=subprocess.PIPE, text=True, check=False)
-    for head, line in zip(heads, done.stdout.splitlines(), strict=True):
+    result = subprocess.run(["curl", "--config", str(file)], stdout=subprocess.PIPE, text=True, check=False)
+    for header_file, line in zip(header_files, result.stdout.splitlines(), strict=True):
         seconds, status, error = line.split("\t")
         if int(status):
-            blocks = head.read_bytes().decode("latin-1").strip().split("\r\n\r\n")
-            said = [re.sub(r":\s*", ": ", field, count=1) for field in blocks[-1].split("\r\n")[1:]]
+            blocks = header_file.read_bytes().decode("latin-1").strip().split("\r\n\r\n")
+            columns = [re.sub(r":\s*", ": ", header, count=1) for header in blocks[-1].split("\r\n")[1:]]
         else:
-            said = [error]
-        print(f"{float(seconds) * 1000:.3f}", int(status), *said, sep="\t")
+            columns = [error]
+        print(f"{float(seconds) * 1000:.3f}", int(status), *columns, sep="\t")

@@ -11,10 +11,10 @@ from typing import Any, Generic, TypeVar
 from meshq.adapters.amqp.broker import AmqpBroker
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.embedded.broker import EmbeddedBroker, EmbeddedHub
-from meshq.core.protocol.topology import CALLS, Binding, Queue, Topology
-from meshq.interfaces import Broker, Delivery, Publication, Published, QueueStats
+from meshq.core.protocol.topology import CALLS_EXCHANGE, Binding, Queue, Topology
+from meshq.interfaces import Broker, Delivery, Publication, PublishOutcome, QueueStats
 
-SECONDS = 60
+WAIT_TIMEOUT_SECONDS = 60
 """The longest wait for something that must happen; over a healthy broker it takes milliseconds."""
 
 
@@ -26,13 +26,13 @@ class BrokerBackend(ABC):
 
     async def connect(self) -> Broker:
         """An open client."""
-        client = self.client()
+        client = self.create_client()
         await client.open()
         return client
 
-    def client(self) -> Broker:
+    def create_client(self) -> Broker:
         """A client that is not open yet; closed with the backend."""
-        client = self.new()
+        client = self.build_client()
         self._clients.append(client)
         return client
 
@@ -41,9 +41,9 @@ class BrokerBackend(ABC):
             await client.close()
 
     @abstractmethod
-    def new(self) -> Broker: ...
+    def build_client(self) -> Broker: ...
     @abstractmethod
-    async def cut(self, client: Broker) -> None:
+    async def drop_connection(self, client: Broker) -> None:
         """Break the client's connection, as a network does. It comes back by itself, at once or later."""
 
 
@@ -53,14 +53,14 @@ class EmbeddedBackend(BrokerBackend):
         self._path = path
         self._hub: EmbeddedHub | None = None
 
-    def new(self) -> Broker:
+    def build_client(self) -> Broker:
         if self._hub is None:
             self._hub = EmbeddedHub(self._path, SystemClock())
         return self._hub.connect("orders")
 
-    async def cut(self, client: Broker) -> None:
+    async def drop_connection(self, client: Broker) -> None:
         assert isinstance(client, EmbeddedBroker)
-        client.drop("cut by the test")
+        client.disconnect("cut by the test")
         await client.open()
 
     async def close(self) -> None:
@@ -74,12 +74,12 @@ class RabbitBackend(BrokerBackend):
         super().__init__()
         self._url = url
 
-    def new(self) -> Broker:
+    def build_client(self) -> Broker:
         return AmqpBroker(self._url, name="contract", clock=SystemClock())
 
-    async def cut(self, client: Broker) -> None:
+    async def drop_connection(self, client: Broker) -> None:
         assert isinstance(client, AmqpBroker)
-        client.cut()
+        client.abort_connections()
 
 
 T = TypeVar("T")
@@ -90,37 +90,37 @@ class Recorder(Generic[T]):
 
     def __init__(self) -> None:
         self.seen: list[T] = []
-        self._more = asyncio.Event()
+        self._changed = asyncio.Event()
 
-    def __call__(self, thing: T) -> None:
-        self.seen.append(thing)
-        self._more.set()
+    def __call__(self, value: T) -> None:
+        self.seen.append(value)
+        self._changed.set()
 
-    async def until(self, good: Callable[[list[T]], bool]) -> list[T]:
-        """Returns what was seen, once it is `good`. Raises TimeoutError."""
-        async with asyncio.timeout(SECONDS):
-            while not good(self.seen):
-                self._more.clear()
-                await self._more.wait()
+    async def wait_until(self, predicate: Callable[[list[T]], bool]) -> list[T]:
+        """Returns what was seen, once it is `predicate`. Raises TimeoutError."""
+        async with asyncio.timeout(WAIT_TIMEOUT_SECONDS):
+            while not predicate(self.seen):
+                self._changed.clear()
+                await self._changed.wait()
         return self.seen
 
-    async def count(self, number: int) -> list[T]:
-        return await self.until(lambda seen: len(seen) >= number)
+    async def wait_for_count(self, number: int) -> list[T]:
+        return await self.wait_until(lambda seen: len(seen) >= number)
 
 
-class Replies:
+class RecordingReplyHandler:
     """A `ReplyHandler` that records: (correlation id, delivery), ids of unroutable messages, what was lost."""
 
     def __init__(self) -> None:
-        self.answers = Recorder[tuple[str, Delivery]]()
+        self.replies = Recorder[tuple[str, Delivery]]()
         self.unroutable = Recorder[str]()
         self.unconfirmed = Recorder[str]()
-        self.losses = Recorder[None]()
-        self.refused = Recorder[tuple[str, str, str]]()
+        self.replies_lost = Recorder[None]()
+        self.rejected = Recorder[tuple[str, str, str]]()
         self.sends_lost = Recorder[None]()
 
     def on_reply(self, correlation_id: str, delivery: Delivery) -> None:
-        self.answers((correlation_id, delivery))
+        self.replies((correlation_id, delivery))
 
     def on_unroutable(self, message_id: str) -> None:
         self.unroutable(message_id)
@@ -129,10 +129,10 @@ class Replies:
         self.unconfirmed(message_id)
 
     def on_replies_lost(self) -> None:
-        self.losses(None)
+        self.replies_lost(None)
 
-    def on_refused(self, exchange: str, key: str, reason: str) -> None:
-        self.refused((exchange, key, reason))
+    def on_rejected(self, exchange: str, routing_key: str, reason: str) -> None:
+        self.rejected((exchange, routing_key, reason))
 
     def on_sends_lost(self) -> None:
         self.sends_lost(None)
@@ -141,43 +141,43 @@ class Replies:
 def queue(name: str, *, limit: int = 50) -> Topology:
     """A quorum queue that gets what is sent to the calls exchange with its name as the key."""
     spec = Queue(name, (("x-queue-type", "quorum"), ("x-delivery-limit", limit)))
-    return Topology(queues=(spec,), bindings=(Binding(CALLS, name, name),))
+    return Topology(queues=(spec,), bindings=(Binding(CALLS_EXCHANGE, name, name),))
 
 
-def message(name: str, body: bytes = b"hello", ident: str = "m1", **more: Any) -> Publication:
+def message(name: str, body: bytes = b"hello", message_id: str = "m1", **overrides: Any) -> Publication:
     """For the queue `name`."""
-    return Publication(CALLS, name, body, ident, "call")._replace(**more)
+    return Publication(CALLS_EXCHANGE, name, body, message_id, "call")._replace(**overrides)
 
 
-async def published(client: Broker, *messages: Publication) -> list[Published]:
+async def publish_all(client: Broker, *messages: Publication) -> list[PublishOutcome]:
     """Publish them in order, no more than 500 of them unconfirmed. Returns what became of each."""
-    fates: list[Published | None] = [None] * len(messages)
-    told = Recorder[Published]()
+    outcomes: list[PublishOutcome | None] = [None] * len(messages)
+    reported = Recorder[PublishOutcome]()
 
-    def done(at: int, fate: Published) -> None:
-        assert fates[at] is None, "told twice"
-        fates[at] = fate
-        told(fate)
+    def done(index: int, outcome: PublishOutcome) -> None:
+        assert outcomes[index] is None, "told twice"
+        outcomes[index] = outcome
+        reported(outcome)
 
-    for at, each in enumerate(messages):
-        await told.count(at - 500)
-        client.publish(each, partial(done, at))
-    await told.count(len(messages))
-    return [fate for fate in fates if fate is not None]
+    for index, publication in enumerate(messages):
+        await reported.wait_for_count(index - 500)
+        client.publish(publication, partial(done, index))
+    await reported.wait_for_count(len(messages))
+    return [outcome for outcome in outcomes if outcome is not None]
 
 
-async def eventually(question: Callable[[], Awaitable[bool]], seen: Callable[[], object] = lambda: "") -> None:
+async def eventually(condition: Callable[[], Awaitable[bool]], describe: Callable[[], object] = lambda: "") -> None:
     """Ask again until the answer is yes. Raises TimeoutError, which says what was `seen`."""
     never = asyncio.Event()
     try:
-        async with asyncio.timeout(SECONDS):
-            while not await question():
+        async with asyncio.timeout(WAIT_TIMEOUT_SECONDS):
+            while not await condition():
                 with suppress(TimeoutError):
                     await asyncio.wait_for(never.wait(), 0.02)
     except TimeoutError as error:
-        raise TimeoutError(f"not in {SECONDS} s: {seen()}") from error
+        raise TimeoutError(f"not in {WAIT_TIMEOUT_SECONDS} s: {describe()}") from error
 
 
-async def silent(queues: Sequence[str]) -> list[QueueStats]:
+async def unknown_stats(queues: Sequence[str]) -> list[QueueStats]:
     """`Broker.stats` of a broker that does not answer in time."""
     return [QueueStats(name) for name in queues]

@@ -6,14 +6,14 @@ import pytest
 from typer.testing import CliRunner
 
 from meshq.cli.main import app
-from tests.support.servers.find import own_rabbitmq
+from tests.support.servers.find import dedicated_rabbitmq
 from tests.support.servers.rabbitmq import Cluster
 from tests.support.servers.redis_sets import tls_redis
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis]
 
 
-def urls(cluster: Cluster, vhost: str, redis_url: str) -> dict[str, str]:
+def build_environment(cluster: Cluster, vhost: str, redis_url: str) -> dict[str, str]:
     host, port = cluster.management.addresses[0]
     return {
         "MESHQ_BROKER_URL": cluster.url(vhost),
@@ -22,38 +22,38 @@ def urls(cluster: Cluster, vhost: str, redis_url: str) -> dict[str, str]:
     }
 
 
-def created_objects(cluster: Cluster, vhost: str) -> list[str]:
+def list_created_objects(cluster: Cluster, vhost: str) -> list[str]:
     definitions = cluster.management.request("GET", f"definitions/{vhost}")
     return [item["name"] for kind in ("queues", "exchanges") for item in definitions[kind]]
 
 
-def errors(environment: dict[str, str]) -> list[dict[str, str]]:
-    done = CliRunner(env=environment).invoke(app, ["check", "--pre", "-o", "json"])
-    assert done.exit_code == 1
-    return [row for row in json.loads(done.stdout) if row["health"] == "bad"]
+def run_failing_check(environment: dict[str, str]) -> list[dict[str, str]]:
+    result = CliRunner(env=environment).invoke(app, ["check", "--pre", "-o", "json"])
+    assert result.exit_code == 1
+    return [row for row in json.loads(result.stdout) if row["health"] == "bad"]
 
 
-def test_it_looks_at_both_servers(rabbitmq: Cluster, vhost: str, redis_url: str) -> None:
-    environment = urls(rabbitmq, vhost, redis_url)
-    done = CliRunner(env=environment).invoke(app, ["check", "--pre"])
-    assert done.exit_code == 0, done.stdout
-    assert "cannot" not in done.stdout
-    assert created_objects(rabbitmq, vhost) == []
+def test_preflight_check_covers_broker_and_redis(rabbitmq: Cluster, vhost: str, redis_url: str) -> None:
+    environment = build_environment(rabbitmq, vhost, redis_url)
+    result = CliRunner(env=environment).invoke(app, ["check", "--pre"])
+    assert result.exit_code == 0, result.stdout
+    assert "cannot" not in result.stdout
+    assert list_created_objects(rabbitmq, vhost) == []
     for line in (
         f"√ the virtual host {vhost} is there",
         "√ can publish a message of 4 MiB",
         "√ every queue has a majority",
         "√ it keeps every key",
     ):
-        assert line in done.stdout.splitlines()
-    assert done.stdout.endswith("Status check results are √\n")
+        assert line in result.stdout.splitlines()
+    assert result.stdout.endswith("Status check results are √\n")
 
     environment["MESHQ_BROKER_URL"] = rabbitmq.url("no-such-host")
     environment["MESHQ_REGISTRY_URL"] = "redis://127.0.0.1:1"
-    done = CliRunner(env=environment).invoke(app, ["check", "--pre"])
-    assert done.exit_code == 1
-    assert "× there is no virtual host no-such-host" in done.stdout.splitlines()
-    assert "× it cannot be looked at" in done.stdout.splitlines()
+    result = CliRunner(env=environment).invoke(app, ["check", "--pre"])
+    assert result.exit_code == 1
+    assert "× there is no virtual host no-such-host" in result.stdout.splitlines()
+    assert "× it cannot be looked at" in result.stdout.splitlines()
 
 
 @pytest.mark.parametrize("denied", [pytest.param("configure", marks=pytest.mark.long), "write"])
@@ -61,11 +61,11 @@ def test_missing_broker_permission_fails_the_check_and_leaves_nothing_behind(
     rabbitmq: Cluster, vhost: str, redis_url: str, denied: str
 ) -> None:
     configure, write, read = ("^$" if name == denied else ".*" for name in ("configure", "write", "read"))
-    rabbitmq.management.permit(vhost, rabbitmq.user, (configure, write, read))
-    (error,) = errors(urls(rabbitmq, vhost, redis_url))
+    rabbitmq.management.set_permissions(vhost, rabbitmq.user, (configure, write, read))
+    (error,) = run_failing_check(build_environment(rabbitmq, vhost, redis_url))
     assert error["what"].startswith("cannot declare")
     assert "set_permissions" in error["hint"]
-    assert created_objects(rabbitmq, vhost) == []
+    assert list_created_objects(rabbitmq, vhost) == []
 
 
 @pytest.mark.long
@@ -75,7 +75,7 @@ def test_policy_that_hides_unroutable_messages_fails_the_check(rabbitmq: Cluster
     request("POST", f"bindings/{vhost}/e/amq.fanout/q/rest", {})
     policy = {"pattern": "^meshq", "apply-to": "exchanges", "definition": {"alternate-exchange": "amq.fanout"}}
     request("PUT", f"policies/{vhost}/rest", policy)
-    assert [error["what"] for error in errors(urls(rabbitmq, vhost, redis_url))] == [
+    assert [error["what"] for error in run_failing_check(build_environment(rabbitmq, vhost, redis_url))] == [
         "cannot detect unroutable messages"
     ]
 
@@ -88,49 +88,49 @@ def test_user_limit_below_the_needs_of_a_sidecar_fails_the_check(
     request, user = rabbitmq.management.request, f"limited-{limit}"
     request("PUT", f"users/{user}", {"password": "secret", "tags": "administrator"})
     try:
-        rabbitmq.management.permit(vhost, user, (".*", ".*", ".*"))
+        rabbitmq.management.set_permissions(vhost, user, (".*", ".*", ".*"))
         request("PUT", f"user-limits/{user}/{limit}", {"value": value})
-        environment = urls(rabbitmq, vhost, redis_url)
+        environment = build_environment(rabbitmq, vhost, redis_url)
         environment["MESHQ_BROKER_URL"] = f"amqp://{user}:secret@{environment['MESHQ_BROKER_URL'].partition('@')[2]}"
-        (error,) = errors(environment)
+        (error,) = run_failing_check(environment)
     finally:
         request("DELETE", f"users/{user}")
     assert error["what"].startswith("cannot open the 2 connections and 7 channels")
-    assert created_objects(rabbitmq, vhost) == []
+    assert list_created_objects(rabbitmq, vhost) == []
 
 
 @pytest.mark.long
 def test_broker_without_statistics_fails_the_check_unless_prometheus_has_them(redis_url: str) -> None:
-    with own_rabbitmq(1, "management_agent.disable_metrics_collector = true") as broker:
-        environment = urls(broker, "/", redis_url)
-        (error,) = errors(environment)
+    with dedicated_rabbitmq(1, "management_agent.disable_metrics_collector = true") as broker:
+        environment = build_environment(broker, "/", redis_url)
+        (error,) = run_failing_check(environment)
         assert "disable_metrics_collector" in error["hint"]
         environment["MESHQ_PROMETHEUS_URLS"] = broker.prometheus_urls
         assert CliRunner(env=environment).invoke(app, ["check", "--pre"]).exit_code == 0
 
 
 @pytest.mark.docker
-def test_it_names_the_limits_of_a_small_managed_broker(rabbitmq4: Cluster, redis_url: str) -> None:
+def test_check_reports_limits_of_small_managed_broker(rabbitmq4: Cluster, redis_url: str) -> None:
     vhost = rabbitmq4.new_vhost()
     arguments = ["check", "--pre", "--services", "300"]
-    done = CliRunner(env=urls(rabbitmq4, vhost, redis_url)).invoke(app, arguments)
+    result = CliRunner(env=build_environment(rabbitmq4, vhost, redis_url)).invoke(app, arguments)
     rabbitmq4.delete_vhost(vhost)
     for found in (
         "‼ cannot publish a message of 4 MiB",
         "‼ the policy plan limits queues of the mesh (max-length)",
         f"and {vhost} may have 1000",
     ):
-        assert found in done.stdout
+        assert found in result.stdout
 
 
-def test_certificates_that_end_soon_or_are_of_strangers() -> None:
+def test_check_reports_expiring_and_untrusted_certificates() -> None:
     with tls_redis() as server:
         where = server.url.removeprefix("rediss://")
         files = {"MESHQ_TLS_CERT": str(server.cert), "MESHQ_TLS_KEY": str(server.key)}
-        for ca, said in (
+        for ca, expected in (
             ({"MESHQ_TLS_CA": str(server.ca)}, f"‼ the certificate of {where} ends on "),
             ({}, f"× the certificate of {where} is not good"),
         ):
             environment = {"MESHQ_BROKER_URL": "amqp://127.0.0.1:1", "MESHQ_REGISTRY_URL": server.url, **files, **ca}
-            done = CliRunner(env=environment).invoke(app, ["check", "--pre"])
-            assert said in done.stdout
+            result = CliRunner(env=environment).invoke(app, ["check", "--pre"])
+            assert expected in result.stdout

@@ -14,14 +14,30 @@ from typing import Any
 import pytest
 
 from meshq.core.protocol import topology
-from meshq.core.protocol.topology import CALLS, DEAD, DELAY, EVENTS, LOST, Topology, call_destination
-from meshq.core.subscriptions.model import Mode
-from meshq.interfaces import Broker, BrokerAway, BrokerState, Delivery, Peeked, Publication, Published
-from tests.contract.broker.backends import BrokerBackend, Recorder, eventually, published
+from meshq.core.protocol.topology import (
+    CALLS_EXCHANGE,
+    DEAD_LETTER_EXCHANGE,
+    DELAY_EXCHANGE,
+    EVENTS_EXCHANGE,
+    LOST_QUEUE,
+    Topology,
+    call_destination,
+)
+from meshq.core.subscriptions.model import SubscriptionMode
+from meshq.interfaces import (
+    Broker,
+    BrokerState,
+    BrokerUnavailableError,
+    BrowseResult,
+    Delivery,
+    Publication,
+    PublishOutcome,
+)
+from tests.contract.broker.backends import BrokerBackend, Recorder, eventually, publish_all
 from tests.support.subscriptions import subscription_topology
 
-EXCHANGES = Topology(exchanges=topology.shared().exchanges)
-EARLY = 0.01
+EXCHANGES = Topology(exchanges=topology.shared_topology().exchanges)
+CLOCK_TOLERANCE_SECONDS = 0.01
 """Seconds that a clock may differ from another on one machine."""
 
 
@@ -30,36 +46,40 @@ async def connect(backend: BrokerBackend, *wanted: Topology) -> Broker:
     client = await backend.connect()
     for each in (EXCHANGES, *wanted):
         await client.declare(each)
-    assert client.state.fault == ""
+    assert client.state.error == ""
     return client
 
 
-def work(topic: str, body: bytes, **more: Any) -> Publication:
-    return Publication(CALLS, topology.work_key(topic), body, f"m-{body.decode()}", "call")._replace(**more)
+def work_message(topic: str, body: bytes, **more: Any) -> Publication:
+    return Publication(CALLS_EXCHANGE, topology.work_routing_key(topic), body, f"m-{body.decode()}", "call")._replace(
+        **more
+    )
 
 
 def event(event_topic: str, body: bytes, key: str = "") -> Publication:
-    routing = topology.event_key(event_topic, topology.partition_of(key))
-    return Publication(EVENTS, routing, body, f"m-{body.decode()}", "event")
+    routing = topology.event_routing_key(event_topic, topology.get_partition(key))
+    return Publication(EVENTS_EXCHANGE, routing, body, f"m-{body.decode()}", "event")
 
 
-def delayed(seconds: int, destination: str, body: bytes) -> Publication:
-    return Publication(DELAY, topology.delay_key(seconds, destination), body, f"m-{body.decode()}", "call")
+def delayed_message(seconds: int, destination: str, body: bytes) -> Publication:
+    return Publication(
+        DELAY_EXCHANGE, topology.delay_routing_key(seconds, destination), body, f"m-{body.decode()}", "call"
+    )
 
 
 def dead_letter(topic: str, body: bytes) -> Publication:
-    return Publication(DEAD, topology.dead_queue(topic), body, f"m-{body.decode()}", "dead")
+    return Publication(DEAD_LETTER_EXCHANGE, topology.dead_letter_queue(topic), body, f"m-{body.decode()}", "dead")
 
 
-async def confirm(client: Broker, *publications: Publication) -> None:
-    assert await published(client, *publications) == [Published.CONFIRMED] * len(publications)
+async def publish_confirmed(client: Broker, *publications: Publication) -> None:
+    assert await publish_all(client, *publications) == [PublishOutcome.CONFIRMED] * len(publications)
 
 
 def bodies(deliveries: list[Delivery]) -> list[bytes]:
     return [delivery.body for delivery in deliveries]
 
 
-def numbers(start: int, end: int) -> list[bytes]:
+def numbered_bodies(start: int, end: int) -> list[bytes]:
     return [b"%d" % n for n in range(start, end)]
 
 
@@ -69,7 +89,7 @@ def headers(delivery: Delivery) -> dict[str, Any]:
     return found
 
 
-def inbox_of(client: Broker, queue: str, prefetch: int = 100, **offset: int | str) -> Recorder[Delivery]:
+def consume_with_ack(client: Broker, queue: str, prefetch: int = 100, **offset: int | str) -> Recorder[Delivery]:
     """What comes out of the queue, acknowledged at once."""
     inbox = Recorder[Delivery]()
 
@@ -81,28 +101,28 @@ def inbox_of(client: Broker, queue: str, prefetch: int = 100, **offset: int | st
     return inbox
 
 
-async def gone(client: Broker, queue: str) -> bool:
+async def is_queue_missing(client: Broker, queue: str) -> bool:
     return await client.stats([queue]) == []
 
 
-async def cut(backend: BrokerBackend, client: Broker) -> None:
+async def force_reconnect(backend: BrokerBackend, client: Broker) -> None:
     """Break its connection, and wait until it has another."""
     states = Recorder[BrokerState]()
-    client.on_state(states)
-    await backend.cut(client)
-    await states.until(lambda seen: bool(seen) and seen[-1] == BrokerState(True, True, ""))
+    client.on_state_change(states)
+    await backend.drop_connection(client)
+    await states.wait_until(lambda seen: bool(seen) and seen[-1] == BrokerState(True, True, ""))
 
 
-async def ready(client: Broker, queue: str, number: int) -> bool:
+async def has_ready_count(client: Broker, queue: str, number: int) -> bool:
     return [s.ready for s in await client.stats([queue])] == [number]
 
 
 # --- delays ---------------------------------------------------------------------------------------------------------------
 
 
-async def test_delayed_messages_come_when_they_are_due_in_order(backend: BrokerBackend) -> None:
+async def test_delayed_messages_arrive_in_order_when_due(backend: BrokerBackend) -> None:
     topic, now = "ladder.v1", asyncio.get_running_loop().time
-    client = await connect(backend, topology.shared(), topology.service(topic))
+    client = await connect(backend, topology.shared_topology(), topology.service_topology(topic))
     queue = topology.work_queue(topic)
     arrived: dict[int, float] = {}
     inbox = Recorder[Delivery]()
@@ -114,137 +134,150 @@ async def test_delayed_messages_come_when_they_are_due_in_order(backend: BrokerB
 
     client.subscribe(queue, 10, take)
     sent = dict.fromkeys((3, 0, 2, 1), now())
-    await confirm(client, *(delayed(each, queue, b"%d" % each)._replace(reply_to="orders.results") for each in sent))
-    found = await inbox.count(4)
+    await publish_confirmed(
+        client, *(delayed_message(each, queue, b"%d" % each)._replace(reply_to="orders.results") for each in sent)
+    )
+    found = await inbox.wait_for_count(4)
     assert bodies(found) == [b"0", b"1", b"2", b"3"]
-    early = [seconds for seconds in sent if arrived[seconds] - sent[seconds] < seconds - EARLY]
+    early = [seconds for seconds in sent if arrived[seconds] - sent[seconds] < seconds - CLOCK_TOLERANCE_SECONDS]
     assert not early, f"sent at {sent}, came at {arrived}"
     last = found[-1]
     assert (last.message_id, last.reply_to, last.user_id) == ("m-3", "orders.results", client.user)
     assert not any(delivery.redelivered for delivery in found)
-    waited = [(death["reason"], death["queue"], death["count"]) for death in headers(last)["x-death"]]
-    assert waited == [("expired", "meshq.delay.0", 1), ("expired", "meshq.delay.1", 1)]
+    deaths = [(death["reason"], death["queue"], death["count"]) for death in headers(last)["x-death"]]
+    assert deaths == [("expired", "meshq.delay.0", 1), ("expired", "meshq.delay.1", 1)]
 
 
-async def test_what_is_delayed_for_a_queue_that_is_gone_is_found_among_the_lost(backend: BrokerBackend) -> None:
-    client = await connect(backend, topology.shared(), topology.service("stays.v1"))
-    leaver = await connect(backend, topology.service("leaves.v1"))
+async def test_delayed_message_for_deleted_queue_goes_to_unroutable_queue(backend: BrokerBackend) -> None:
+    client = await connect(backend, topology.shared_topology(), topology.service_topology("stays.v1"))
+    leaver = await connect(backend, topology.service_topology("leaves.v1"))
     here, away = topology.work_queue("stays.v1"), topology.work_queue("leaves.v1")
-    await leaver.withdraw(topology.service("leaves.v1"))
-    await eventually(partial(gone, client, away))
-    inbox, lost = inbox_of(client, here), inbox_of(client, LOST)
-    await confirm(client, *(delayed(1, away, body) for body in numbers(0, 20)), delayed(1, here, b"mine"))
-    await confirm(client, delayed(0, away, b"at once"))
-    assert bodies(await inbox.count(1)) == [b"mine"]
-    assert sorted(bodies(await lost.count(21))) == sorted([*numbers(0, 20), b"at once"])
+    await leaver.undeclare(topology.service_topology("leaves.v1"))
+    await eventually(partial(is_queue_missing, client, away))
+    inbox, lost = consume_with_ack(client, here), consume_with_ack(client, LOST_QUEUE)
+    await publish_confirmed(
+        client, *(delayed_message(1, away, body) for body in numbered_bodies(0, 20)), delayed_message(1, here, b"mine")
+    )
+    await publish_confirmed(client, delayed_message(0, away, b"at once"))
+    assert bodies(await inbox.wait_for_count(1)) == [b"mine"]
+    assert sorted(bodies(await lost.wait_for_count(21))) == sorted([*numbered_bodies(0, 20), b"at once"])
 
 
 # --- dead letters ---------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.on_disk
-async def test_a_message_that_comes_back_too_often_is_dead(backend: BrokerBackend) -> None:
+async def test_message_is_dead_lettered_at_delivery_limit(backend: BrokerBackend) -> None:
     topic = "crashing.v1"
-    client = await connect(backend, topology.service(topic))
-    await confirm(client, work(topic, b"poison", reply_to="orders.results"))
+    client = await connect(backend, topology.service_topology(topic))
+    await publish_confirmed(client, work_message(topic, b"poison", reply_to="orders.results"))
     tries = Recorder[int | None]()
 
     def crash(delivery: Delivery) -> None:
-        tries(delivery.deliveries)
+        tries(delivery.delivery_count)
         delivery.requeue()
 
     client.subscribe(topology.work_queue(topic), 1, crash)
-    (dead,) = await inbox_of(client, topology.dead_queue(topic)).count(1)
-    assert tries.seen == list(range(topology.BACKSTOP_DELIVERIES + 1))
+    (dead,) = await consume_with_ack(client, topology.dead_letter_queue(topic)).wait_for_count(1)
+    assert tries.seen == list(range(topology.DELIVERY_LIMIT + 1))
     assert (dead.body, dead.message_id, dead.reply_to) == (b"poison", "m-poison", "orders.results")
     assert (dead.user_id, dead.redelivered) == (client.user, False)
     (death,) = headers(dead)["x-death"]
     assert {name: death[name] for name in ("reason", "queue", "exchange", "routing-keys", "count")} == {
         "reason": "delivery_limit",
         "queue": topology.work_queue(topic),
-        "exchange": CALLS,
-        "routing-keys": [topology.work_key(topic)],
+        "exchange": CALLS_EXCHANGE,
+        "routing-keys": [topology.work_routing_key(topic)],
         "count": 1,
     }
 
 
-async def test_a_message_over_its_time_is_dead_where_its_queue_has_dead_letters(backend: BrokerBackend) -> None:
+async def test_expired_durable_message_is_dead_lettered(backend: BrokerBackend) -> None:
     topic = "late.v1"
-    client = await connect(backend, topology.service(topic))
-    await confirm(client, *(work(topic, body, expiration_ms=50) for body in numbers(0, 5)), work(topic, b"stays"))
-    found = await inbox_of(client, topology.dead_queue(topic)).count(5)
-    assert bodies(found) == numbers(0, 5)
+    client = await connect(backend, topology.service_topology(topic))
+    await publish_confirmed(
+        client,
+        *(work_message(topic, body, expiration_ms=50) for body in numbered_bodies(0, 5)),
+        work_message(topic, b"stays"),
+    )
+    found = await consume_with_ack(client, topology.dead_letter_queue(topic)).wait_for_count(5)
+    assert bodies(found) == numbered_bodies(0, 5)
     assert [headers(delivery)["x-death"][0]["reason"] for delivery in found] == ["expired"] * 5
     assert "expiration" not in found[0].properties(), "in its dead queue it has time"
-    assert bodies(await inbox_of(client, topology.work_queue(topic)).count(1)) == [b"stays"]
+    assert bodies(await consume_with_ack(client, topology.work_queue(topic)).wait_for_count(1)) == [b"stays"]
 
 
 @pytest.mark.parametrize("key", ["", "customer-7"])
-async def test_a_call_over_its_time_leaves_nothing(backend: BrokerBackend, key: str) -> None:
+async def test_expired_request_reply_call_is_not_dead_lettered(backend: BrokerBackend, key: str) -> None:
     topic = f"waited{len(key)}.v1"
-    client = await connect(backend, topology.service(topic, ordered=True))
-    place = call_destination(topic, key)
-    await confirm(client, Publication(place.exchange, place.key, b"late", "m1", "call", expiration_ms=50))
-    await eventually(partial(ready, client, place.queue, 0))
-    await confirm(client, dead_letter(topic, b"marker"))
-    assert bodies(await inbox_of(client, topology.dead_queue(topic)).count(1)) == [b"marker"]
+    client = await connect(backend, topology.service_topology(topic, ordered=True))
+    destination = call_destination(topic, key)
+    await publish_confirmed(
+        client, Publication(destination.exchange, destination.key, b"late", "m1", "call", expiration_ms=50)
+    )
+    await eventually(partial(has_ready_count, client, destination.queue, 0))
+    await publish_confirmed(client, dead_letter(topic, b"marker"))
+    assert bodies(await consume_with_ack(client, topology.dead_letter_queue(topic)).wait_for_count(1)) == [b"marker"]
 
 
 # --- one active consumer --------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("end", ["closed", "cut"])
-async def test_the_next_consumer_takes_over_everything_unsettled_in_order(backend: BrokerBackend, end: str) -> None:
+async def test_next_single_active_consumer_receives_unsettled_messages_in_order(
+    backend: BrokerBackend, end: str
+) -> None:
     service = f"single-{end}"
-    sender = await connect(backend, subscription_topology(service, "all", "sensor.read.v1", Mode.EXCLUSIVE))
+    sender = await connect(backend, subscription_topology(service, "all", "sensor.read.v1", SubscriptionMode.EXCLUSIVE))
     queue = topology.subscription_queue(service, "all", "sensor.read.v1")
     first, second = await backend.connect(), await backend.connect()
     held, after = Recorder[Delivery](), Recorder[Delivery]()
     first.subscribe(queue, 4, held)
-    await confirm(sender, *(event("sensor.read.v1", body) for body in numbers(0, 10)))
-    await held.count(4)
+    await publish_confirmed(sender, *(event("sensor.read.v1", body) for body in numbered_bodies(0, 10)))
+    await held.wait_for_count(4)
     second.subscribe(queue, 100, after)
     held.seen[1].ack()
-    assert bodies(await held.count(5)) == numbers(0, 5)
+    assert bodies(await held.wait_for_count(5)) == numbered_bodies(0, 5)
     assert after.seen == [], "one gets everything"
     if end == "closed":
         await first.close()
     else:
-        await backend.cut(first)
-    found = await after.count(9)
-    assert bodies(found) == [b"0", *numbers(2, 10)]
+        await backend.drop_connection(first)
+    found = await after.wait_for_count(9)
+    assert bodies(found) == [b"0", *numbered_bodies(2, 10)]
     assert [delivery.redelivered for delivery in found] == [True] * 4 + [False] * 5
     assert len(held.seen) == 5
 
 
-async def test_a_cancelled_consumer_hands_over_in_order_once_it_has_settled_everything(backend: BrokerBackend) -> None:
+async def test_cancelled_single_active_consumer_is_replaced_after_settling_all_messages(backend: BrokerBackend) -> None:
     service = "handover"
-    wanted = subscription_topology(service, "all", "sensor.read.v1", Mode.EXCLUSIVE)
+    wanted = subscription_topology(service, "all", "sensor.read.v1", SubscriptionMode.EXCLUSIVE)
     first, second = await connect(backend, wanted), await connect(backend, wanted)
     queue = topology.subscription_queue(service, "all", "sensor.read.v1")
     held, after = Recorder[Delivery](), Recorder[Delivery]()
     subscription = first.subscribe(queue, 4, held)
-    await confirm(second, *(event("sensor.read.v1", body) for body in numbers(0, 10)))
-    await held.count(4)
+    await publish_confirmed(second, *(event("sensor.read.v1", body) for body in numbered_bodies(0, 10)))
+    await held.wait_for_count(4)
     second.subscribe(queue, 100, after)
     subscription.cancel()
     held.seen[0].ack()
     held.seen[1].requeue()
     held.seen[3].requeue()
-    await confirm(second, event("sensor.read.v1", b"10"))
+    await publish_confirmed(second, event("sensor.read.v1", b"10"))
     assert after.seen == [], "the first still works on something"
     held.seen[2].ack()
-    found = await after.count(9)
-    assert bodies(found) == [b"1", *numbers(3, 11)]
+    found = await after.wait_for_count(9)
+    assert bodies(found) == [b"1", *numbered_bodies(3, 11)]
     assert [delivery.redelivered for delivery in found[:2]] == [True] * 2
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("mode", "disconnects"), [(Mode.EXCLUSIVE, False), (Mode.EXCLUSIVE, True), (Mode.SHARED, True)]
+    ("mode", "disconnects"),
+    [(SubscriptionMode.EXCLUSIVE, False), (SubscriptionMode.EXCLUSIVE, True), (SubscriptionMode.SHARED, True)],
 )
-async def test_burst_of_acknowledgements_before_a_handover_is_not_lost(
-    backend: BrokerBackend, mode: Mode, disconnects: bool
+async def test_ack_burst_before_consumer_failover_is_not_lost(
+    backend: BrokerBackend, mode: SubscriptionMode, disconnects: bool
 ) -> None:
     service = f"burst-{mode.value}-{int(disconnects)}"
     wanted = subscription_topology(service, "all", "sensor.burst.v1", mode)
@@ -252,8 +285,8 @@ async def test_burst_of_acknowledgements_before_a_handover_is_not_lost(
     queue = topology.subscription_queue(service, "all", "sensor.burst.v1")
     held, after = Recorder[Delivery](), Recorder[Delivery]()
     subscription = first.subscribe(queue, 200, held)
-    await confirm(second, *(event("sensor.burst.v1", body) for body in numbers(0, 200)))
-    oldest, *others = await held.count(200)
+    await publish_confirmed(second, *(event("sensor.burst.v1", body) for body in numbered_bodies(0, 200)))
+    oldest, *others = await held.wait_for_count(200)
     subscription.cancel()
     second.subscribe(queue, 200, after)
 
@@ -264,14 +297,14 @@ async def test_burst_of_acknowledgements_before_a_handover_is_not_lost(
     if disconnects:
         await first.close()
 
-    await confirm(second, event("sensor.burst.v1", b"next"))
-    await after.until(lambda seen: b"next" in bodies(seen))
+    await publish_confirmed(second, event("sensor.burst.v1", b"next"))
+    await after.wait_until(lambda seen: b"next" in bodies(seen))
     assert bodies(after.seen) == [b"next"]
 
 
-async def test_messages_with_a_key_go_to_its_partition_and_stay_in_order(backend: BrokerBackend) -> None:
+async def test_keyed_messages_go_to_their_partition_in_order(backend: BrokerBackend) -> None:
     base, keys = topology.subscription_queue("keyed", "paid", "order.paid.v1"), ["a", "b", "c", "d", "e", "f"]
-    sender = await connect(backend, subscription_topology("keyed", "paid", "order.paid.v1", Mode.ORDERED))
+    sender = await connect(backend, subscription_topology("keyed", "paid", "order.paid.v1", SubscriptionMode.ORDERED))
     inbox = Recorder[Delivery]()
 
     def take(delivery: Delivery) -> None:
@@ -281,12 +314,12 @@ async def test_messages_with_a_key_go_to_its_partition_and_stay_in_order(backend
     for partition in range(topology.PARTITIONS):
         sender.subscribe(topology.partition_queue(base, partition), 10, take)
     sent = [(key, b"%s %d" % (key.encode(), n)) for n in range(10) for key in keys]
-    await confirm(sender, *(event("order.paid.v1", body, key) for key, body in sent))
+    await publish_confirmed(sender, *(event("order.paid.v1", body, key) for key, body in sent))
     came: dict[str, list[bytes]] = defaultdict(list)
-    for delivery in await inbox.count(len(sent)):
+    for delivery in await inbox.wait_for_count(len(sent)):
         came[delivery.queue].append(delivery.body)
     for key in keys:
-        queue = topology.partition_queue(base, topology.partition_of(key))
+        queue = topology.partition_queue(base, topology.get_partition(key))
         mine = [body for body in came[queue] if body.startswith(key.encode())]
         assert mine == [body for other, body in sent if other == key]
 
@@ -294,11 +327,13 @@ async def test_messages_with_a_key_go_to_its_partition_and_stay_in_order(backend
 # --- events ---------------------------------------------------------------------------------------------------------------
 
 
-async def test_an_event_goes_to_every_subscription_whose_pattern_takes_it(backend: BrokerBackend) -> None:
+async def test_event_reaches_every_subscription_with_matching_pattern(backend: BrokerBackend) -> None:
     patterns = {"exact": "payments.settled.v1", "one": "payments.*.v1", "any": "payments.#.v1"}
     wanted = [subscription_topology("ledger", name, pattern) for name, pattern in patterns.items()]
     client = await connect(backend, *wanted)
-    inboxes = {name: inbox_of(client, topology.subscription_queue("ledger", name, patterns[name])) for name in patterns}
+    inboxes = {
+        name: consume_with_ack(client, topology.subscription_queue("ledger", name, patterns[name])) for name in patterns
+    }
     takers = {
         "payments.settled.v1": {"exact", "one", "any"},
         "payments.refunded.v1": {"one", "any"},
@@ -306,59 +341,68 @@ async def test_an_event_goes_to_every_subscription_whose_pattern_takes_it(backen
         "payments.settled.v2": set(),
         "payment.settled.v1": set(),
     }
-    fates = await published(client, *(event(topic, topic.encode()) for topic in takers))
-    assert fates == [Published.CONFIRMED if names else Published.UNROUTABLE for names in takers.values()]
+    outcomes = await publish_all(client, *(event(topic, topic.encode()) for topic in takers))
+    assert outcomes == [PublishOutcome.CONFIRMED if names else PublishOutcome.UNROUTABLE for names in takers.values()]
     for name, inbox in inboxes.items():
         expected = [topic.encode() for topic, names in takers.items() if name in names]
-        assert bodies(await inbox.count(len(expected))) == expected
+        assert bodies(await inbox.wait_for_count(len(expected))) == expected
     assert {d.user_id for inbox in inboxes.values() for d in inbox.seen} == {client.user}
 
 
-async def test_a_delayed_event_comes_to_every_subscription_once(backend: BrokerBackend) -> None:
+async def test_delayed_event_reaches_each_subscription_once(backend: BrokerBackend) -> None:
     topic = "order.shipped.v1"
     wanted = [subscription_topology(service, "shipped", topic) for service in ("mailer", "stats")]
-    client = await connect(backend, topology.shared(), *wanted)
-    inboxes = [inbox_of(client, topology.subscription_queue(s, "shipped", topic)) for s in ("mailer", "stats")]
-    lost = inbox_of(client, LOST)
-    for body in numbers(0, 3):
-        await confirm(client, delayed(1, topology.delayed_event(topology.event_key(topic)), body))
-    await confirm(client, delayed(1, topology.delayed_event(topology.event_key("order.unknown.v1")), b"nobody"))
+    client = await connect(backend, topology.shared_topology(), *wanted)
+    inboxes = [consume_with_ack(client, topology.subscription_queue(s, "shipped", topic)) for s in ("mailer", "stats")]
+    lost = consume_with_ack(client, LOST_QUEUE)
+    for body in numbered_bodies(0, 3):
+        await publish_confirmed(
+            client, delayed_message(1, topology.delayed_event_destination(topology.event_routing_key(topic)), body)
+        )
+    await publish_confirmed(
+        client,
+        delayed_message(
+            1, topology.delayed_event_destination(topology.event_routing_key("order.unknown.v1")), b"nobody"
+        ),
+    )
     for inbox in inboxes:
-        assert sorted(bodies(await inbox.count(3))) == numbers(0, 3)
-    assert bodies(await lost.count(1)) == [b"nobody"]
+        assert sorted(bodies(await inbox.wait_for_count(3))) == numbered_bodies(0, 3)
+    assert bodies(await lost.wait_for_count(1)) == [b"nobody"]
 
 
-async def test_a_retry_comes_back_to_its_own_subscription_only(backend: BrokerBackend) -> None:
+async def test_retry_returns_only_to_its_own_subscription(backend: BrokerBackend) -> None:
     topic = "stock.low.v1"
     wanted = [subscription_topology("buyer", name, topic) for name in ("first", "second")]
-    client = await connect(backend, topology.shared(), *wanted)
+    client = await connect(backend, topology.shared_topology(), *wanted)
     first, second = (topology.subscription_queue("buyer", name, topic) for name in ("first", "second"))
-    inbox, other = inbox_of(client, first), inbox_of(client, second)
-    await confirm(client, delayed(1, first, b"again"))
-    await confirm(client, delayed(0, second, b"at once"))
-    assert bodies(await inbox.count(1)) == [b"again"]
-    assert bodies(await other.count(1)) == [b"at once"]
+    inbox, other = consume_with_ack(client, first), consume_with_ack(client, second)
+    await publish_confirmed(client, delayed_message(1, first, b"again"))
+    await publish_confirmed(client, delayed_message(0, second, b"at once"))
+    assert bodies(await inbox.wait_for_count(1)) == [b"again"]
+    assert bodies(await other.wait_for_count(1)) == [b"at once"]
 
 
-async def test_a_broadcast_goes_to_every_instance_that_is_connected(backend: BrokerBackend) -> None:
+async def test_broadcast_event_reaches_every_connected_instance(backend: BrokerBackend) -> None:
     topic, pattern = "cache.v1", "prices.changed.v1"
     names = {instance: topology.broadcast_queue(topic, "prices", instance) for instance in ("a", "b")}
-    sender = await connect(backend, topology.shared())
+    sender = await connect(backend, topology.shared_topology())
     clients, inboxes = {}, {}
     for instance, queue in names.items():
-        wanted = topology.broadcast_subscription(topic, "prices", pattern, instance)
+        wanted = topology.broadcast_topology(topic, "prices", pattern, instance)
         clients[instance] = await connect(backend, wanted)
-        inboxes[instance] = inbox_of(clients[instance], queue)
-    await confirm(sender, event(pattern, b"both"))
+        inboxes[instance] = consume_with_ack(clients[instance], queue)
+    await publish_confirmed(sender, event(pattern, b"both"))
     for inbox in inboxes.values():
-        assert bodies(await inbox.count(1)) == [b"both"]
-    await confirm(sender, delayed(1, names["a"], b"again"), delayed(1, names["b"], b"too late"))
+        assert bodies(await inbox.wait_for_count(1)) == [b"both"]
+    await publish_confirmed(
+        sender, delayed_message(1, names["a"], b"again"), delayed_message(1, names["b"], b"too late")
+    )
     await clients["b"].close()
-    await eventually(partial(gone, sender, names["b"]))
-    assert bodies(await inboxes["a"].count(2)) == [b"both", b"again"]
-    assert bodies(await inbox_of(sender, LOST).count(1)) == [b"too late"]
-    await confirm(sender, event(pattern, b"one"))
-    assert bodies(await inboxes["a"].count(3)) == [b"both", b"again", b"one"]
+    await eventually(partial(is_queue_missing, sender, names["b"]))
+    assert bodies(await inboxes["a"].wait_for_count(2)) == [b"both", b"again"]
+    assert bodies(await consume_with_ack(sender, LOST_QUEUE).wait_for_count(1)) == [b"too late"]
+    await publish_confirmed(sender, event(pattern, b"one"))
+    assert bodies(await inboxes["a"].wait_for_count(3)) == [b"both", b"again", b"one"]
     assert bodies(inboxes["b"].seen) == [b"both"]
 
 
@@ -366,203 +410,209 @@ async def test_a_broadcast_goes_to_every_instance_that_is_connected(backend: Bro
 
 
 @pytest.mark.on_disk
-async def test_a_log_is_read_from_anywhere_and_keeps_what_was_read(backend: BrokerBackend) -> None:
+async def test_stream_is_readable_from_any_offset_and_retains_read_messages(backend: BrokerBackend) -> None:
     topic = "price.set.v1"
-    client = await connect(backend, topology.log(topic))
+    client = await connect(backend, topology.log_topology(topic))
     log = topology.log_queue(topic)
-    await confirm(client, *(event(topic, body) for body in numbers(0, 10)))
-    first = await inbox_of(client, log, offset="first").count(10)
-    assert bodies(first) == numbers(0, 10)
+    await publish_confirmed(client, *(event(topic, body) for body in numbered_bodies(0, 10)))
+    first = await consume_with_ack(client, log, offset="first").wait_for_count(10)
+    assert bodies(first) == numbered_bodies(0, 10)
     offsets = [headers(delivery)["x-stream-offset"] for delivery in first]
     assert offsets == sorted(set(offsets))
     assert not any(delivery.redelivered for delivery in first)
-    again, middle = inbox_of(client, log, offset="first"), inbox_of(client, log, offset=offsets[6])
-    assert bodies(await again.count(10)) == numbers(0, 10)
-    assert bodies(await middle.count(4)) == numbers(6, 10)
+    again, middle = consume_with_ack(client, log, offset="first"), consume_with_ack(client, log, offset=offsets[6])
+    assert bodies(await again.wait_for_count(10)) == numbered_bodies(0, 10)
+    assert bodies(await middle.wait_for_count(4)) == numbered_bodies(6, 10)
     assert [headers(delivery)["x-stream-offset"] for delivery in middle.seen] == offsets[6:]
-    await confirm(client, event(topic, b"10"))
+    await publish_confirmed(client, event(topic, b"10"))
     for inbox, start in ((again, 0), (middle, 6)):
-        assert bodies(await inbox.until(lambda seen: seen[-1].body == b"10")) == numbers(start, 11)
+        assert bodies(await inbox.wait_until(lambda seen: seen[-1].body == b"10")) == numbered_bodies(start, 11)
 
 
-async def test_a_log_gives_no_more_than_prefetch_unsettled(backend: BrokerBackend) -> None:
+async def test_stream_consumer_respects_prefetch(backend: BrokerBackend) -> None:
     topic = "price.read.v1"
-    client = await connect(backend, topology.log(topic), topology.service("marks.v1"))
-    await confirm(client, *(event(topic, body) for body in numbers(0, 10)))
-    inbox, marks = Recorder[Delivery](), inbox_of(client, topology.work_queue("marks.v1"))
+    client = await connect(backend, topology.log_topology(topic), topology.service_topology("marks.v1"))
+    await publish_confirmed(client, *(event(topic, body) for body in numbered_bodies(0, 10)))
+    inbox, marks = Recorder[Delivery](), consume_with_ack(client, topology.work_queue("marks.v1"))
     client.subscribe(topology.log_queue(topic), 3, inbox, offset="first")
-    await inbox.count(3)
-    await confirm(client, work("marks.v1", b"mark"))
-    await marks.count(1)
-    assert bodies(inbox.seen) == numbers(0, 3)
+    await inbox.wait_for_count(3)
+    await publish_confirmed(client, work_message("marks.v1", b"mark"))
+    await marks.wait_for_count(1)
+    assert bodies(inbox.seen) == numbered_bodies(0, 3)
     for delivery in inbox.seen[:2]:
         delivery.ack()
-    assert bodies(await inbox.count(5)) == numbers(0, 5)
+    assert bodies(await inbox.wait_for_count(5)) == numbered_bodies(0, 5)
     taken = 2
     while taken < 10:
-        await inbox.count(taken + 1)
+        await inbox.wait_for_count(taken + 1)
         inbox.seen[taken].ack()
         taken += 1
-    assert bodies(inbox.seen) == numbers(0, 10)
+    assert bodies(inbox.seen) == numbered_bodies(0, 10)
 
 
-async def test_the_next_of_a_log_is_what_comes_from_now_on(backend: BrokerBackend) -> None:
+async def test_stream_offset_next_delivers_only_new_messages(backend: BrokerBackend) -> None:
     topic = "price.next.v1"
-    client = await connect(backend, topology.log(topic))
-    await confirm(client, *(event(topic, body) for body in numbers(0, 5)))
-    inbox = inbox_of(client, topology.log_queue(topic), offset="next")
+    client = await connect(backend, topology.log_topology(topic))
+    await publish_confirmed(client, *(event(topic, body) for body in numbered_bodies(0, 5)))
+    inbox = consume_with_ack(client, topology.log_queue(topic), offset="next")
 
     async def some_came() -> bool:  # nothing says when the reader stands where it begins
-        await confirm(client, event(topic, b"new"))
+        await publish_confirmed(client, event(topic, b"new"))
         return bool(inbox.seen)
 
     await eventually(some_came)
     assert set(bodies(inbox.seen)) == {b"new"}
 
 
-async def test_a_log_is_read_from_a_time(backend: BrokerBackend) -> None:
+async def test_stream_is_readable_from_timestamp(backend: BrokerBackend) -> None:
     topic = "price.time.v1"
-    client = await connect(backend, topology.log(topic))
-    await confirm(client, *(event(topic, body) for body in numbers(0, 3)))
+    client = await connect(backend, topology.log_topology(topic))
+    await publish_confirmed(client, *(event(topic, body) for body in numbered_bodies(0, 3)))
     before = datetime.now(UTC)
 
     async def two_seconds_on() -> bool:  # brokers keep whole seconds
         return (datetime.now(UTC) - before).total_seconds() > 2
 
     await eventually(two_seconds_on)
-    await confirm(client, *(event(topic, body) for body in numbers(3, 6)))
+    await publish_confirmed(client, *(event(topic, body) for body in numbered_bodies(3, 6)))
     since = datetime.fromtimestamp(int(before.timestamp()) + 1, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-    assert bodies(await inbox_of(client, topology.log_queue(topic), offset=since).count(3)) == numbers(3, 6)
-    all_of_it = inbox_of(client, topology.log_queue(topic), offset="2020-01-01T00:00:00Z")
-    assert bodies(await all_of_it.count(6)) == numbers(0, 6)
+    assert bodies(
+        await consume_with_ack(client, topology.log_queue(topic), offset=since).wait_for_count(3)
+    ) == numbered_bodies(3, 6)
+    all_of_it = consume_with_ack(client, topology.log_queue(topic), offset="2020-01-01T00:00:00Z")
+    assert bodies(await all_of_it.wait_for_count(6)) == numbered_bodies(0, 6)
 
 
-async def test_a_reader_of_a_log_begins_again_with_its_connection(backend: BrokerBackend) -> None:
+async def test_stream_consumer_restarts_at_its_offset_after_reconnect(backend: BrokerBackend) -> None:
     topic = "price.again.v1"
-    client = await connect(backend, topology.log(topic))
-    await confirm(client, *(event(topic, body) for body in numbers(0, 3)))
-    inbox = inbox_of(client, topology.log_queue(topic), offset="first")
-    await inbox.count(3)
-    await backend.cut(client)
-    assert bodies(await inbox.count(6)) == numbers(0, 3) * 2
+    client = await connect(backend, topology.log_topology(topic))
+    await publish_confirmed(client, *(event(topic, body) for body in numbered_bodies(0, 3)))
+    inbox = consume_with_ack(client, topology.log_queue(topic), offset="first")
+    await inbox.wait_for_count(3)
+    await backend.drop_connection(client)
+    assert bodies(await inbox.wait_for_count(6)) == numbered_bodies(0, 3) * 2
 
 
-async def test_an_event_goes_to_its_log_and_to_its_subscriptions(backend: BrokerBackend) -> None:
+async def test_event_reaches_both_stream_and_subscriptions(backend: BrokerBackend) -> None:
     topic, name = "price.both.v1", "both"
-    client = await connect(backend, topology.shared(), topology.log(topic), subscription_topology("shop", name, topic))
-    log = inbox_of(client, topology.log_queue(topic), offset="first")
-    subscription = inbox_of(client, topology.subscription_queue("shop", name, topic))
-    later = topology.delayed_event(topology.event_key(topic))
-    await confirm(client, event(topic, b"now"), delayed(1, later, b"later"))
+    client = await connect(
+        backend, topology.shared_topology(), topology.log_topology(topic), subscription_topology("shop", name, topic)
+    )
+    log = consume_with_ack(client, topology.log_queue(topic), offset="first")
+    subscription = consume_with_ack(client, topology.subscription_queue("shop", name, topic))
+    later = topology.delayed_event_destination(topology.event_routing_key(topic))
+    await publish_confirmed(client, event(topic, b"now"), delayed_message(1, later, b"later"))
     for inbox in (log, subscription):
-        assert bodies(await inbox.count(2)) == [b"now", b"later"]
+        assert bodies(await inbox.wait_for_count(2)) == [b"now", b"later"]
 
 
 # --- a look at what waits -------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.long  # of two versions of RabbitMQ test_rabbitmq_only has it, of the embedded one test_dead_letters
-async def test_a_queue_looked_at_a_hundred_times_still_holds_everything_in_order(backend: BrokerBackend) -> None:
+async def test_repeated_browsing_preserves_messages_and_order(backend: BrokerBackend) -> None:
     topic = "looked-at.v1"
-    client, viewer = await connect(backend, topology.dead(topic)), await backend.connect()
-    queue = topology.dead_queue(topic)
-    await confirm(client, *(dead_letter(topic, body) for body in numbers(0, 30)))
+    client, viewer = await connect(backend, topology.dead_letter_topology(topic)), await backend.connect()
+    queue = topology.dead_letter_queue(topic)
+    await publish_confirmed(client, *(dead_letter(topic, body) for body in numbered_bodies(0, 30)))
     for _ in range(100):
-        held = await viewer.peek(queue, 1000)
-        assert bodies(list(held.deliveries)) == numbers(0, 30)
-        assert held.behind == 0
+        held = await viewer.browse(queue, 1000)
+        assert bodies(list(held.deliveries)) == numbered_bodies(0, 30)
+        assert held.remaining == 0
         await held.release()
-    assert bodies(await inbox_of(client, queue).count(30)) == numbers(0, 30)
+    assert bodies(await consume_with_ack(client, queue).wait_for_count(30)) == numbered_bodies(0, 30)
 
 
-async def test_what_is_held_comes_back_to_its_place_but_for_what_was_acknowledged(backend: BrokerBackend) -> None:
+async def test_release_restores_browsed_messages_in_order_except_acked_ones(backend: BrokerBackend) -> None:
     topic = "held.v1"
-    client, viewer = await connect(backend, topology.dead(topic)), await backend.connect()
-    queue = topology.dead_queue(topic)
-    await confirm(client, *(dead_letter(topic, body) for body in numbers(0, 10)))
-    held = await viewer.peek(queue, 4)
-    assert bodies(list(held.deliveries)) == numbers(0, 4)
-    assert held.behind == 6
-    assert all(delivery.live and delivery.queue == queue for delivery in held.deliveries)
-    await eventually(partial(ready, client, queue, 6))
+    client, viewer = await connect(backend, topology.dead_letter_topology(topic)), await backend.connect()
+    queue = topology.dead_letter_queue(topic)
+    await publish_confirmed(client, *(dead_letter(topic, body) for body in numbered_bodies(0, 10)))
+    held = await viewer.browse(queue, 4)
+    assert bodies(list(held.deliveries)) == numbered_bodies(0, 4)
+    assert held.remaining == 6
+    assert all(delivery.can_settle and delivery.queue == queue for delivery in held.deliveries)
+    await eventually(partial(has_ready_count, client, queue, 6))
     held.deliveries[1].ack()
     await held.release()
     await held.release()
-    assert not any(delivery.live for delivery in held.deliveries)
-    again = await viewer.peek(queue, 1000)
-    assert bodies(list(again.deliveries)) == [b"0", *numbers(2, 10)]
+    assert not any(delivery.can_settle for delivery in held.deliveries)
+    again = await viewer.browse(queue, 1000)
+    assert bodies(list(again.deliveries)) == [b"0", *numbered_bodies(2, 10)]
     assert [delivery.redelivered for delivery in again.deliveries[:3]] == [True] * 3
     await again.release()
 
 
-async def test_held_messages_are_nobody_elses_until_they_are_released(backend: BrokerBackend) -> None:
+async def test_browsed_messages_are_not_delivered_to_others_until_released(backend: BrokerBackend) -> None:
     topic = "held-back.v1"
-    client, viewer = await connect(backend, topology.dead(topic)), await backend.connect()
-    queue = topology.dead_queue(topic)
-    await confirm(client, *(dead_letter(topic, body) for body in numbers(0, 4)))
-    held = await viewer.peek(queue, 3)
-    inbox = inbox_of(client, queue)
-    assert bodies(await inbox.count(1)) == [b"3"]
-    assert bodies(list((await viewer.peek(queue, 3)).deliveries)) == []
+    client, viewer = await connect(backend, topology.dead_letter_topology(topic)), await backend.connect()
+    queue = topology.dead_letter_queue(topic)
+    await publish_confirmed(client, *(dead_letter(topic, body) for body in numbered_bodies(0, 4)))
+    held = await viewer.browse(queue, 3)
+    inbox = consume_with_ack(client, queue)
+    assert bodies(await inbox.wait_for_count(1)) == [b"3"]
+    assert bodies(list((await viewer.browse(queue, 3)).deliveries)) == []
     await held.release()
-    assert bodies(await inbox.count(4)) == [b"3", *numbers(0, 3)]
+    assert bodies(await inbox.wait_for_count(4)) == [b"3", *numbered_bodies(0, 3)]
 
 
-async def test_what_was_held_comes_back_when_the_connection_goes(backend: BrokerBackend) -> None:
+async def test_browsed_messages_are_requeued_on_connection_loss(backend: BrokerBackend) -> None:
     topic = "held-lost.v1"
-    client, viewer = await connect(backend, topology.dead(topic)), await backend.connect()
-    queue = topology.dead_queue(topic)
-    await confirm(client, *(dead_letter(topic, body) for body in numbers(0, 4)))
-    held = await viewer.peek(queue, 3)
-    assert bodies(list(held.deliveries)) == numbers(0, 3)
-    await backend.cut(viewer)
-    await eventually(partial(ready, client, queue, 4))  # the broker has noticed
-    assert bodies(await inbox_of(client, queue).count(4)) == numbers(0, 4)
-    assert not any(delivery.live for delivery in held.deliveries)
+    client, viewer = await connect(backend, topology.dead_letter_topology(topic)), await backend.connect()
+    queue = topology.dead_letter_queue(topic)
+    await publish_confirmed(client, *(dead_letter(topic, body) for body in numbered_bodies(0, 4)))
+    held = await viewer.browse(queue, 3)
+    assert bodies(list(held.deliveries)) == numbered_bodies(0, 3)
+    await backend.drop_connection(viewer)
+    await eventually(partial(has_ready_count, client, queue, 4))  # the broker has noticed
+    assert bodies(await consume_with_ack(client, queue).wait_for_count(4)) == numbered_bodies(0, 4)
+    assert not any(delivery.can_settle for delivery in held.deliveries)
     held.deliveries[0].ack()
     await held.release()
 
 
-async def test_nothing_is_held_of_what_is_not_there(backend: BrokerBackend) -> None:
-    client = await connect(backend, topology.dead("empty.v1"))
-    assert _seen(await client.peek("meshq.nobody.v1.dead", 10)) == ([], 0)
-    held = await client.peek(topology.dead_queue("empty.v1"), 10)
-    assert _seen(held) == ([], 0)
+async def test_browse_is_empty_for_missing_or_empty_queue_and_raises_when_disconnected(backend: BrokerBackend) -> None:
+    client = await connect(backend, topology.dead_letter_topology("empty.v1"))
+    assert _summarize(await client.browse("meshq.nobody.v1.dead", 10)) == ([], 0)
+    held = await client.browse(topology.dead_letter_queue("empty.v1"), 10)
+    assert _summarize(held) == ([], 0)
     await held.release()
-    away = backend.client()
-    with pytest.raises(BrokerAway):
-        await away.peek(topology.dead_queue("empty.v1"), 10)
+    away = backend.create_client()
+    with pytest.raises(BrokerUnavailableError):
+        await away.browse(topology.dead_letter_queue("empty.v1"), 10)
 
 
-def _seen(held: Peeked) -> tuple[list[bytes], int]:
-    return bodies(list(held.deliveries)), held.behind
+def _summarize(held: BrowseResult) -> tuple[list[bytes], int]:
+    return bodies(list(held.deliveries)), held.remaining
 
 
 # --- taking back ----------------------------------------------------------------------------------------------------------
 
 
-async def test_what_is_withdrawn_is_gone_and_stays_away(backend: BrokerBackend) -> None:
+async def test_undeclared_queue_is_deleted_and_not_restored_on_reconnect(backend: BrokerBackend) -> None:
     topic, pattern = "leaver.v1", "user.left.v1"
     unwanted = subscription_topology("leaver", "left", pattern)
     queue = topology.subscription_queue("leaver", "left", pattern)
-    client = await connect(backend, topology.service(topic), unwanted)
-    await confirm(client, event(pattern, b"0"))
+    client = await connect(backend, topology.service_topology(topic), unwanted)
+    await publish_confirmed(client, event(pattern, b"0"))
     subscription = client.subscribe(queue, 10, lambda delivery: delivery.ack())
-    await eventually(partial(ready, client, queue, 0))
-    await client.withdraw(unwanted)
-    assert await published(client, event(pattern, b"1")) == [Published.UNROUTABLE]
-    assert not await gone(client, queue), "somebody consumes it"
+    await eventually(partial(has_ready_count, client, queue, 0))
+    await client.undeclare(unwanted)
+    assert await publish_all(client, event(pattern, b"1")) == [PublishOutcome.UNROUTABLE]
+    assert not await is_queue_missing(client, queue), "somebody consumes it"
     subscription.cancel()
 
     async def withdrawn() -> bool:
-        await client.withdraw(unwanted)
-        return await gone(client, queue)
+        await client.undeclare(unwanted)
+        return await is_queue_missing(client, queue)
 
     await eventually(withdrawn)
-    await cut(backend, client)
-    assert await gone(client, queue)
-    assert await published(client, event(pattern, b"2")) == [Published.UNROUTABLE]
-    await confirm(client, dead_letter(topic, b"0"), work(topic, b"0"))  # the service's own are still there, bound
+    await force_reconnect(backend, client)
+    assert await is_queue_missing(client, queue)
+    assert await publish_all(client, event(pattern, b"2")) == [PublishOutcome.UNROUTABLE]
+    await publish_confirmed(
+        client, dead_letter(topic, b"0"), work_message(topic, b"0")
+    )  # the service's own are still there, bound
 
 
 async def test_forgotten_declaration_stays_on_the_broker_but_is_not_declared_again(backend: BrokerBackend) -> None:
@@ -571,56 +621,61 @@ async def test_forgotten_declaration_stays_on_the_broker_but_is_not_declared_aga
     queue = topology.subscription_queue("forgetter", "kept", pattern)
     client = await connect(backend, declared)
 
-    client.forget(declared)
-    await confirm(client, event(pattern, b"0"))
+    client.forget_topology(declared)
+    await publish_confirmed(client, event(pattern, b"0"))
 
-    await eventually(partial(ready, client, queue, 1))
-    assert await client.delete(queue) == 1
-    await cut(backend, client)
-    assert await gone(client, queue)
+    await eventually(partial(has_ready_count, client, queue, 1))
+    assert await client.delete_queue(queue) == 1
+    await force_reconnect(backend, client)
+    assert await is_queue_missing(client, queue)
 
 
-async def test_a_queue_with_something_in_it_is_not_deleted(backend: BrokerBackend) -> None:
+async def test_undeclare_keeps_non_empty_queue(backend: BrokerBackend) -> None:
     topic, pattern = "keeper.v1", "user.kept.v1"
     unwanted = subscription_topology("keeper", "kept", pattern)
     queue = topology.subscription_queue("keeper", "kept", pattern)
-    client = await connect(backend, topology.service(topic), unwanted)
-    await confirm(client, event(pattern, b"0"))
-    await client.withdraw(unwanted)
-    assert await published(client, event(pattern, b"1")) == [Published.UNROUTABLE]
+    client = await connect(backend, topology.service_topology(topic), unwanted)
+    await publish_confirmed(client, event(pattern, b"0"))
+    await client.undeclare(unwanted)
+    assert await publish_all(client, event(pattern, b"1")) == [PublishOutcome.UNROUTABLE]
     assert client.state == BrokerState(True, True, "")
-    assert bodies(await inbox_of(client, queue).count(1)) == [b"0"]
+    assert bodies(await consume_with_ack(client, queue).wait_for_count(1)) == [b"0"]
 
 
-async def test_what_two_declarations_want_stays_until_both_are_withdrawn(backend: BrokerBackend) -> None:
+async def test_queue_in_two_declarations_stays_until_both_are_undeclared(backend: BrokerBackend) -> None:
     topic, pattern = "twice.v1", "user.twice.v1"
-    one, other = (subscription_topology("twice", name, pattern) + topology.dead(topic) for name in ("one", "other"))
+    one, other = (
+        subscription_topology("twice", name, pattern) + topology.dead_letter_topology(topic)
+        for name in ("one", "other")
+    )
     client = await connect(backend, one, other)
-    await client.withdraw(one)
-    await eventually(partial(gone, client, topology.subscription_queue("twice", "one", pattern)))
-    await confirm(client, event(pattern, b"0"))
-    assert bodies(await inbox_of(client, topology.subscription_queue("twice", "other", pattern)).count(1)) == [b"0"]
-    assert not await gone(client, topology.dead_queue(topic))
-    await client.withdraw(other)
-    await eventually(partial(gone, client, topology.dead_queue(topic)))
+    await client.undeclare(one)
+    await eventually(partial(is_queue_missing, client, topology.subscription_queue("twice", "one", pattern)))
+    await publish_confirmed(client, event(pattern, b"0"))
+    assert bodies(
+        await consume_with_ack(client, topology.subscription_queue("twice", "other", pattern)).wait_for_count(1)
+    ) == [b"0"]
+    assert not await is_queue_missing(client, topology.dead_letter_queue(topic))
+    await client.undeclare(other)
+    await eventually(partial(is_queue_missing, client, topology.dead_letter_queue(topic)))
 
 
-async def test_a_log_with_something_in_it_is_not_deleted(backend: BrokerBackend) -> None:
+async def test_undeclare_keeps_non_empty_stream(backend: BrokerBackend) -> None:
     topic = "price.kept.v1"
-    client = await connect(backend, topology.log(topic))
-    await confirm(client, event(topic, b"0"))
-    await client.withdraw(topology.log(topic))
-    assert await published(client, event(topic, b"1")) == [Published.UNROUTABLE]
-    assert bodies(await inbox_of(client, topology.log_queue(topic), offset="first").count(1)) == [b"0"]
+    client = await connect(backend, topology.log_topology(topic))
+    await publish_confirmed(client, event(topic, b"0"))
+    await client.undeclare(topology.log_topology(topic))
+    assert await publish_all(client, event(topic, b"1")) == [PublishOutcome.UNROUTABLE]
+    assert bodies(await consume_with_ack(client, topology.log_queue(topic), offset="first").wait_for_count(1)) == [b"0"]
 
 
-async def test_what_is_withdrawn_without_a_connection_is_not_declared_again(backend: BrokerBackend) -> None:
+async def test_topology_undeclared_before_connect_is_not_declared(backend: BrokerBackend) -> None:
     topic = "never.v1"
-    client = backend.client()
-    for wanted in (EXCHANGES, topology.dead(topic), topology.dead("always.v1")):
+    client = backend.create_client()
+    for wanted in (EXCHANGES, topology.dead_letter_topology(topic), topology.dead_letter_topology("always.v1")):
         await client.declare(wanted)
-    await client.withdraw(topology.dead(topic))
+    await client.undeclare(topology.dead_letter_topology(topic))
     await client.open()
     assert client.state == BrokerState(True, True, "")
-    assert await gone(client, topology.dead_queue(topic))
-    assert not await gone(client, topology.dead_queue("always.v1"))
+    assert await is_queue_missing(client, topology.dead_letter_queue(topic))
+    assert not await is_queue_missing(client, topology.dead_letter_queue("always.v1"))

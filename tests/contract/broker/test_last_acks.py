@@ -7,36 +7,38 @@ import pytest
 
 from meshq.core.protocol.topology import call_queue
 from meshq.interfaces import Delivery
-from tests.contract.broker.backends import RabbitBackend, Recorder, message, published, queue
+from tests.contract.broker.backends import RabbitBackend, Recorder, message, publish_all, queue
 from tests.support.servers.rabbitmq import Cluster
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.long]  # over three nodes
 
-MANY, AFTER = 300, 50
+MESSAGE_COUNT, FOLLOW_UP_COUNT = 300, 50
 
 
-async def test_what_is_acknowledged_at_the_very_end_does_not_come_again(rabbitmq: Cluster, vhost: str) -> None:
-    backends = [RabbitBackend(f"{url}/{vhost}") for url in each_node(rabbitmq.url(vhost))]
+async def test_acks_sent_after_cancel_are_not_lost(rabbitmq: Cluster, vhost: str) -> None:
+    backends = [RabbitBackend(f"{url}/{vhost}") for url in split_node_urls(rabbitmq.url(vhost))]
     try:
         owner = await backends[0].connect()
         await owner.declare(queue("work"))
         for backend in backends:  # the leader is at one of them: to the others it is remote
             client = await backend.connect()
-            await published(owner, *(message("work", ident=f"m{number}") for number in range(MANY)))
+            await publish_all(owner, *(message("work", message_id=f"m{number}") for number in range(MESSAGE_COUNT)))
             first = Recorder[Delivery]()
-            subscription = client.subscribe("work", MANY, first)
-            oldest, *others = await first.count(MANY)
+            subscription = client.subscribe("work", MESSAGE_COUNT, first)
+            oldest, *others = await first.wait_for_count(MESSAGE_COUNT)
             subscription.cancel()
             for each in others:  # one by one, because the oldest holds their order up
                 each.ack()
             await asyncio.sleep(0)  # they leave
             oldest.ack()
             second = Recorder[Delivery]()
-            after = owner.subscribe("work", 2 * MANY, second)
-            for number in range(AFTER):  # one after the other: time enough for what comes again to come
-                await published(owner, message("work", ident=f"after{number}"))
-            got = await second.until(lambda seen: any(each.message_id == f"after{AFTER - 1}" for each in seen))
-            assert [each.message_id for each in got] == [f"after{number}" for number in range(AFTER)]
+            after = owner.subscribe("work", 2 * MESSAGE_COUNT, second)
+            for number in range(FOLLOW_UP_COUNT):  # one after the other: time enough for what comes again to come
+                await publish_all(owner, message("work", message_id=f"after{number}"))
+            got = await second.wait_until(
+                lambda seen: any(each.message_id == f"after{FOLLOW_UP_COUNT - 1}" for each in seen)
+            )
+            assert [each.message_id for each in got] == [f"after{number}" for number in range(FOLLOW_UP_COUNT)]
             for each in got:
                 each.ack()
             after.cancel()
@@ -45,9 +47,7 @@ async def test_what_is_acknowledged_at_the_very_end_does_not_come_again(rabbitmq
             await backend.close()
 
 
-async def test_who_leaves_while_calls_come_all_the_time_marks_none_as_delivered_before(
-    rabbitmq: Cluster, vhost: str
-) -> None:
+async def test_stopping_consumer_under_steady_load_marks_no_call_as_redelivered(rabbitmq: Cluster, vhost: str) -> None:
     """Too few of them to use up the prefetch, and never a pause."""
     backend, calls = RabbitBackend(rabbitmq.url(vhost)), call_queue("orders.v1")
     try:
@@ -65,9 +65,9 @@ async def test_who_leaves_while_calls_come_all_the_time_marks_none_as_delivered_
 
         async def call() -> None:
             nonlocal sent
-            await published(staying, message(calls, ident=f"m{sent}"))
+            await publish_all(staying, message(calls, message_id=f"m{sent}"))
             sent += 1
-            await both.count(sent)
+            await both.wait_for_count(sent)
 
         for _ in range(10):
             await call()
@@ -82,7 +82,7 @@ async def test_who_leaves_while_calls_come_all_the_time_marks_none_as_delivered_
         await backend.close()
 
 
-def each_node(url: str) -> list[str]:
+def split_node_urls(url: str) -> list[str]:
     """`amqp://user:password@a:1,b:2/vhost` -> a URL for each host, without the virtual host."""
     user, _, rest = url.partition("@")
     return [f"{user}@{host}" for host in rest.partition("/")[0].split(",")]

@@ -9,12 +9,12 @@ from functools import partial
 import pytest
 
 from meshq.adapters.amqp import url as amqp_url
-from meshq.adapters.amqp.management import RabbitStats
-from meshq.adapters.amqp.prometheus import RabbitPrometheus
+from meshq.adapters.amqp.management import ManagementQueueStats
+from meshq.adapters.amqp.prometheus import PrometheusQueueStats
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.embedded.broker import EmbeddedHub
-from meshq.core.protocol.topology import CALLS, Binding, Queue, Topology
-from meshq.interfaces import Broker, Delivery, Published, QueueStats
+from meshq.core.protocol.topology import CALLS_EXCHANGE, Binding, Queue, Topology
+from meshq.interfaces import Broker, Delivery, PublishOutcome, QueueStats
 from tests.contract.broker.backends import (
     BrokerBackend,
     EmbeddedBackend,
@@ -22,71 +22,78 @@ from tests.contract.broker.backends import (
     Recorder,
     eventually,
     message,
-    published,
+    publish_all,
     queue,
 )
-from tests.support.servers.find import PROMETHEUS_URLS, RABBITMQ_URL
-from tests.support.servers.management import Management
+from tests.support.servers.find import PROMETHEUS_URLS_VARIABLE, RABBITMQ_URL_VARIABLE
+from tests.support.servers.management import ManagementClient
 from tests.support.servers.rabbitmq import Cluster
-from tests.support.servers.requirements import MissingRequirement
+from tests.support.servers.requirements import MissingRequirementError
 
 NAME = "meshq.orders.v1.work"
-CONFIRMED = Published.CONFIRMED
+CONFIRMED = PublishOutcome.CONFIRMED
 
 
-class CountingBackend(BrokerBackend):
-    forgets = False
+class QueueStatsBackend(BrokerBackend):
+    resets_counters = False
     """`done` may begin anew when a consumer is gone, and is not known before there was one."""
 
     @abstractmethod
-    async def listed(self) -> list[QueueStats]: ...
+    async def list_stats(self) -> list[QueueStats]: ...
 
-    def row(self, name: str) -> object:
+    def get_raw_queue(self, name: str) -> object:
         """What the broker itself says about a queue."""
         return ""
 
-    async def told(self, name: str = NAME) -> QueueStats:
-        return next((found for found in await self.listed() if found.queue == name), QueueStats(name))
+    async def get_stats(self, name: str = NAME) -> QueueStats:
+        return next((entry for entry in await self.list_stats() if entry.queue == name), QueueStats(name))
 
-    async def until(self, *expected: QueueStats) -> None:
+    async def wait_for_stats(self, *expected: QueueStats) -> None:
         """One of these is what is told in the end; ages and rates aside. Raises TimeoutError, which says what was told last."""
         last = QueueStats(NAME)
-        if self.forgets:
-            expected += tuple(each._replace(done=None) for each in expected if each.done == 0.0)
+        if self.resets_counters:
+            expected += tuple(each._replace(dequeued_total=None) for each in expected if each.dequeued_total == 0.0)
 
-        async def so() -> bool:
+        async def matches_expected() -> bool:
             nonlocal last
-            last = await self.told(expected[0].queue)
-            return last._replace(oldest_age_seconds=None, in_rate=None, out_rate=None, single=None) in expected
+            last = await self.get_stats(expected[0].queue)
+            return (
+                last._replace(oldest_age_seconds=None, in_rate=None, out_rate=None, single_active_consumer=None)
+                in expected
+            )
 
-        await eventually(so, lambda: f"{last} is not {expected}; {self.row(expected[0].queue)}")
+        await eventually(matches_expected, lambda: f"{last} is not {expected}; {self.get_raw_queue(expected[0].queue)}")
 
 
-class EmbeddedCounting(EmbeddedBackend, CountingBackend):
-    async def listed(self) -> list[QueueStats]:
+class EmbeddedStatsBackend(EmbeddedBackend, QueueStatsBackend):
+    async def list_stats(self) -> list[QueueStats]:
         hub = self._hub
         assert isinstance(hub, EmbeddedHub)
         return hub.stats(hub.queue_names)
 
 
-class RabbitCounting(RabbitBackend, CountingBackend):
-    def __init__(self, url: str, stats: RabbitStats | RabbitPrometheus, management: Management) -> None:
+class RabbitStatsBackend(RabbitBackend, QueueStatsBackend):
+    def __init__(
+        self, url: str, stats: ManagementQueueStats | PrometheusQueueStats, management: ManagementClient
+    ) -> None:
         super().__init__(url)
         self._stats = stats
         self._management = management
-        self.forgets = isinstance(stats, RabbitPrometheus)
+        self.resets_counters = isinstance(stats, PrometheusQueueStats)
 
-    async def listed(self) -> list[QueueStats]:
+    async def list_stats(self) -> list[QueueStats]:
         return await self._stats.queues()
 
-    def row(self, name: str) -> object:
-        return self._management.request("GET", f"queues/{amqp_url.parse(self._url).vhost}/{name}")
+    def get_raw_queue(self, name: str) -> object:
+        return self._management.request("GET", f"queues/{amqp_url.parse_amqp_url(self._url).vhost}/{name}")
 
 
-def prometheus(cluster: Cluster, url: str) -> RabbitPrometheus:
+def create_prometheus_stats(cluster: Cluster, url: str) -> PrometheusQueueStats:
     if not cluster.prometheus_urls:
-        raise MissingRequirement(f"needs {PROMETHEUS_URLS} (the metrics URL of every node) if {RABBITMQ_URL} is set")
-    return RabbitPrometheus(url, cluster.prometheus_urls, SystemClock())
+        raise MissingRequirementError(
+            f"needs {PROMETHEUS_URLS_VARIABLE} (the metrics URL of every node) if {RABBITMQ_URL_VARIABLE} is set"
+        )
+    return PrometheusQueueStats(url, cluster.prometheus_urls, SystemClock())
 
 
 @pytest.fixture(
@@ -97,9 +104,9 @@ def prometheus(cluster: Cluster, url: str) -> RabbitPrometheus:
         pytest.param("rabbitmq4", marks=pytest.mark.docker),
     ]
 )
-def backend(request: pytest.FixtureRequest) -> Iterator[CountingBackend]:
+def backend(request: pytest.FixtureRequest) -> Iterator[QueueStatsBackend]:
     if request.param == "embedded":
-        yield EmbeddedCounting(None)
+        yield EmbeddedStatsBackend(None)
         return
     # The long tests of this file have three nodes of their own, whose statistics no other test disturbs.
     installed = "own_cluster" if request.node.get_closest_marker("long") else "rabbitmq"
@@ -107,9 +114,11 @@ def backend(request: pytest.FixtureRequest) -> Iterator[CountingBackend]:
     vhost = cluster.new_vhost()
     url = cluster.url(vhost)
     if request.param == "prometheus":
-        yield RabbitCounting(url, prometheus(cluster, url), cluster.management)
+        yield RabbitStatsBackend(url, create_prometheus_stats(cluster, url), cluster.management)
     else:
-        yield RabbitCounting(url, RabbitStats(url, cluster.management_url, SystemClock()), cluster.management)
+        yield RabbitStatsBackend(
+            url, ManagementQueueStats(url, cluster.management_url, SystemClock()), cluster.management
+        )
     cluster.delete_vhost(vhost)
 
 
@@ -125,72 +134,73 @@ servers_in_extended_suite = pytest.mark.parametrize(
 """RabbitMQ updates its statistics only every five seconds, so `make test` waits for them in one test."""
 
 
-async def fill(client: Broker, count: int, name: str = NAME, **more: object) -> None:
-    fates = await published(client, *(message(name, b"", f"m{n}", **more) for n in range(count)))
-    assert fates == [CONFIRMED] * count
+async def fill_queue(client: Broker, count: int, name: str = NAME, **more: object) -> None:
+    outcomes = await publish_all(client, *(message(name, b"", f"m{n}", **more) for n in range(count)))
+    assert outcomes == [CONFIRMED] * count
 
 
 @servers_in_extended_suite
-async def test_a_queue_that_was_never_used(backend: CountingBackend) -> None:
+async def test_unused_queue_reports_zero_counts(backend: QueueStatsBackend) -> None:
     client = await backend.connect()
     await client.declare(queue(NAME))
-    await backend.until(QueueStats(NAME, 0, 0, 0, done=0.0))
+    await backend.wait_for_stats(QueueStats(NAME, 0, 0, 0, dequeued_total=0.0))
 
 
-async def test_what_is_told_is_what_was_done(backend: CountingBackend) -> None:
+async def test_queue_stats_match_published_and_acked_messages(backend: QueueStatsBackend) -> None:
     client = await backend.connect()
     await client.declare(queue(NAME))
-    await backend.listed()
-    await fill(client, 20)
-    await backend.until(QueueStats(NAME, 20, 0, 0, done=0.0))
+    await backend.list_stats()
+    await fill_queue(client, 20)
+    await backend.wait_for_stats(QueueStats(NAME, 20, 0, 0, dequeued_total=0.0))
     inbox = Recorder[Delivery]()
     client.subscribe(NAME, 5, inbox)
     for n in range(8):
-        (await inbox.count(n + 1))[n].ack()
-    await inbox.count(13)
-    await backend.until(QueueStats(NAME, 7, 5, 1, done=8.0))
+        (await inbox.wait_for_count(n + 1))[n].ack()
+    await inbox.wait_for_count(13)
+    await backend.wait_for_stats(QueueStats(NAME, 7, 5, 1, dequeued_total=8.0))
 
 
 @pytest.mark.long
-async def test_what_comes_back_has_not_left(backend: CountingBackend) -> None:
+async def test_requeued_messages_do_not_count_as_dequeued(backend: QueueStatsBackend) -> None:
     client, other = await backend.connect(), await backend.connect()
     await client.declare(queue(NAME))
-    await backend.listed()
-    await fill(client, 3)
+    await backend.list_stats()
+    await fill_queue(client, 3)
     inbox = Recorder[Delivery]()
     subscription = other.subscribe(NAME, 3, inbox)
-    (first, second, third) = await inbox.count(3)
+    (first, second, third) = await inbox.wait_for_count(3)
     first.ack()
-    await backend.until(QueueStats(NAME, 0, 2, 1, done=1.0))
+    await backend.wait_for_stats(QueueStats(NAME, 0, 2, 1, dequeued_total=1.0))
     subscription.cancel()
     second.requeue()
     third.requeue()
-    await backend.until(
-        QueueStats(NAME, 2, 0, 0, done=1.0), QueueStats(NAME, 2, 0, 0, done=0.0 if backend.forgets else 1.0)
+    await backend.wait_for_stats(
+        QueueStats(NAME, 2, 0, 0, dequeued_total=1.0),
+        QueueStats(NAME, 2, 0, 0, dequeued_total=0.0 if backend.resets_counters else 1.0),
     )
 
 
 @servers_in_extended_suite
-async def test_expired_messages_do_not_count_as_done(backend: CountingBackend) -> None:
+async def test_expired_messages_do_not_count_as_dequeued(backend: QueueStatsBackend) -> None:
     client = await backend.connect()
     await client.declare(queue(NAME))
-    await backend.listed()
-    await fill(client, 4, expiration_ms=1)
-    await backend.until(QueueStats(NAME, 0, 0, 0, done=0.0))
+    await backend.list_stats()
+    await fill_queue(client, 4, expiration_ms=1)
+    await backend.wait_for_stats(QueueStats(NAME, 0, 0, 0, dequeued_total=0.0))
 
 
 @servers_in_extended_suite
-async def test_whether_only_one_consumer_gets_messages(backend: CountingBackend) -> None:
+async def test_stats_report_single_active_consumer(backend: QueueStatsBackend) -> None:
     client = await backend.connect()
     arguments = (("x-queue-type", "quorum"), ("x-single-active-consumer", True))
-    await client.declare(Topology(queues=(Queue(NAME, arguments),), bindings=(Binding(CALLS, NAME, NAME),)))
-    await backend.until(QueueStats(NAME, 0, 0, 0, done=0.0))
-    assert (await backend.told()).single in (True, None)
+    await client.declare(Topology(queues=(Queue(NAME, arguments),), bindings=(Binding(CALLS_EXCHANGE, NAME, NAME),)))
+    await backend.wait_for_stats(QueueStats(NAME, 0, 0, 0, dequeued_total=0.0))
+    assert (await backend.get_stats()).single_active_consumer in (True, None)
 
 
 @pytest.mark.rabbitmq
 @pytest.mark.long
-async def test_a_thousand_topics_are_listed(own_cluster: Cluster) -> None:
+async def test_stats_list_queues_of_thousand_topics(own_cluster: Cluster) -> None:
     """Of three queues each, by both ways. `make bench-signals` shows how long a look at them takes."""
     vhost = own_cluster.new_vhost()
     url = own_cluster.url(vhost)
@@ -200,56 +210,61 @@ async def test_a_thousand_topics_are_listed(own_cluster: Cluster) -> None:
     management = own_cluster.management
     unknown = set(names)
 
-    async def all_listed(stats: RabbitStats | RabbitPrometheus) -> bool:
+    async def all_listed(stats: ManagementQueueStats | PrometheusQueueStats) -> bool:
         nonlocal unknown
         with suppress(OSError):  # a node that has just made them all may be slow
-            unknown = names - {found.queue for found in await stats.queues() if found.ready == 0}
+            unknown = names - {entry.queue for entry in await stats.queues() if entry.ready == 0}
             # RabbitMQ can sweep away the first figures of a new queue, and an idle classic one gives no more.
             for name in sorted(unknown)[:20]:
                 management.request("DELETE", f"queues/{vhost}/{name}/contents")
             return not unknown
         return False
 
-    for stats in (RabbitStats(url, own_cluster.management_url, SystemClock()), prometheus(own_cluster, url)):
+    for stats in (
+        ManagementQueueStats(url, own_cluster.management_url, SystemClock()),
+        create_prometheus_stats(own_cluster, url),
+    ):
         await eventually(partial(all_listed, stats), lambda: f"{len(unknown)} are not known: {sorted(unknown)[:5]}")
     own_cluster.delete_vhost(vhost)
 
 
 @pytest.mark.rabbitmq
 @pytest.mark.long
-async def test_keda_7180_a_node_that_dies_makes_no_figure_0(fault_cluster: Cluster) -> None:
+async def test_keda_7180_node_failure_never_reports_false_zero(fault_cluster: Cluster) -> None:
     """Ten messages in each of six queues, whose leaders are on all nodes. No listing by any way says anything but ten or nothing."""
     vhost = fault_cluster.new_vhost()
     url = fault_cluster.url(vhost)
     management = fault_cluster.management
-    by_management = RabbitCounting(url, RabbitStats(url, fault_cluster.management_url, SystemClock()), management)
-    metrics = prometheus(fault_cluster, url)
-    by_metrics = RabbitCounting(url, metrics, management)
+    by_management = RabbitStatsBackend(
+        url, ManagementQueueStats(url, fault_cluster.management_url, SystemClock()), management
+    )
+    metrics = create_prometheus_stats(fault_cluster, url)
+    by_metrics = RabbitStatsBackend(url, metrics, management)
     names = [f"meshq.orders.v{n}.work" for n in range(1, 7)]
     client = await by_management.connect()
     for name in names:
         await client.declare(queue(name))
-        await fill(client, 10, name)
+        await fill_queue(client, 10, name)
     for name in names:
         for backend in (by_management, by_metrics):
-            await backend.until(QueueStats(name, 10, 0, 0, done=0.0))
+            await backend.wait_for_stats(QueueStats(name, 10, 0, 0, dequeued_total=0.0))
     fault_cluster.nodes[2].kill()
 
     async def all_there_again() -> bool:
         listings = [[]]
         for backend in (by_management, by_metrics):
             with suppress(OSError):
-                listings.append([found for found in await backend.listed() if found.queue in names])
-                for found in listings[-1]:
-                    assert (found.ready, found.in_flight) in ((10, 0), (None, None)), found
-                    assert found.done in (0.0, None)
-        return [len([found for found in listing if found.ready == 10]) for listing in listings[1:]] == [6, 6]
+                listings.append([entry for entry in await backend.list_stats() if entry.queue in names])
+                for entry in listings[-1]:
+                    assert (entry.ready, entry.in_flight) in ((10, 0), (None, None)), entry
+                    assert entry.dequeued_total in (0.0, None)
+        return [len([entry for entry in listing if entry.ready == 10]) for listing in listings[1:]] == [6, 6]
 
     await eventually(all_there_again)
-    assert {found.done for found in await by_metrics.listed()} == {None}, (
+    assert {entry.dequeued_total for entry in await by_metrics.list_stats()} == {None}, (
         "who was consumed from the missing node is not known"
     )
-    assert "set MESHQ_PROMETHEUS_URLS" in metrics.fault
+    assert "set MESHQ_PROMETHEUS_URLS" in metrics.error
     await by_management.close()
     fault_cluster.nodes[2].start()
     fault_cluster.wait_healthy()

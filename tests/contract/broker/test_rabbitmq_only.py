@@ -8,24 +8,31 @@ from typing import Any
 
 import pytest
 
-from meshq.adapters.amqp import broker, channel
-from meshq.adapters.amqp import browser as peeking
+from meshq.adapters.amqp import broker, browser, channel
 from meshq.adapters.amqp.broker import AmqpBroker
 from meshq.adapters.clock import SystemClock
-from meshq.control.app import mesh_on
+from meshq.control.app import build_mesh
 from meshq.core.protocol import topology
-from meshq.core.protocol.topology import EVENTS, Topology, log_queue, shared
-from meshq.interfaces import BrokerState, Delivery, Peeked, Priorities, Publication, Published, QueueStats
+from meshq.core.protocol.topology import EVENTS_EXCHANGE, Topology, log_queue, shared_topology
+from meshq.interfaces import (
+    BrokerState,
+    BrowseResult,
+    Delivery,
+    PrioritySupport,
+    Publication,
+    PublishOutcome,
+    QueueStats,
+)
 from scripts import gen_definitions as definitions
-from tests.contract.broker.backends import RabbitBackend, Recorder, eventually, message, published, queue
+from tests.contract.broker.backends import RabbitBackend, Recorder, eventually, message, publish_all, queue
 from tests.support.servers.rabbitmq import Cluster
 from tests.support.subscriptions import subscription_topology
 
 ORDERS = "meshq.orders.v1.work"
-OWN_ONLY = (r"^meshq\.orders\.", r"^meshq\.(orders\.|(calls|events|replies|dead|delay)$)", r"^meshq\.(orders\.|(calls|events|replies|dead|return)$)")  # fmt: skip
+ORDERS_PERMISSIONS = (r"^meshq\.orders\.", r"^meshq\.(orders\.|(calls|events|replies|dead|delay)$)", r"^meshq\.(orders\.|(calls|events|replies|dead|return)$)")  # fmt: skip
 
 
-class Rabbit(RabbitBackend):
+class RabbitVhost(RabbitBackend):
     """A virtual host of the test's own, and what an operator can do to it."""
 
     def __init__(self, cluster: Cluster, vhost: str) -> None:
@@ -42,13 +49,13 @@ class Rabbit(RabbitBackend):
         return client
 
     def load_definitions(self) -> None:
-        self.cluster.management.import_definitions(self.vhost, json.loads(definitions.FILE.read_text()))
+        self.cluster.management.import_definitions(self.vhost, json.loads(definitions.DEFINITIONS_FILE.read_text()))
 
-    def operate(self, method: str, kind: str, name: str, body: object = None) -> Any:
+    def management_request(self, method: str, kind: str, name: str, body: object = None) -> Any:
         return self.cluster.management.request(method, f"{kind}/{self.vhost}/{name}", body)
 
     def delete_queue(self, name: str) -> None:
-        self.operate("DELETE", "queues", name)
+        self.management_request("DELETE", "queues", name)
 
     def inventory(self) -> tuple[list[str], list[str], list[str]]:
         """Exchanges, queues and bindings that are there, less the server's own."""
@@ -67,14 +74,14 @@ class Rabbit(RabbitBackend):
         pytest.param("rabbitmq3", marks=pytest.mark.docker),
     ]
 )
-def rabbit(request: pytest.FixtureRequest) -> Iterator[Rabbit]:
+def rabbit(request: pytest.FixtureRequest) -> Iterator[RabbitVhost]:
     cluster: Cluster = request.getfixturevalue(request.param)
     vhost = cluster.new_vhost()
-    yield Rabbit(cluster, vhost)
+    yield RabbitVhost(cluster, vhost)
     cluster.delete_vhost(vhost)
 
 
-def names(wanted: Topology) -> tuple[list[str], list[str], list[str]]:
+def to_inventory(wanted: Topology) -> tuple[list[str], list[str], list[str]]:
     return (
         sorted(exchange.name for exchange in wanted.exchanges),
         sorted(q.name for q in wanted.queues),
@@ -82,7 +89,7 @@ def names(wanted: Topology) -> tuple[list[str], list[str], list[str]]:
     )
 
 
-async def inbox(client: AmqpBroker, name: str, prefetch: int = 10, **more: Any) -> Recorder[Delivery]:
+async def consume(client: AmqpBroker, name: str, prefetch: int = 10, **more: Any) -> Recorder[Delivery]:
     found = Recorder[Delivery]()
     client.subscribe(name, prefetch, found, **more)
     return found
@@ -91,83 +98,85 @@ async def inbox(client: AmqpBroker, name: str, prefetch: int = 10, **more: Any) 
 # --- the shared part ------------------------------------------------------------------------------------------------------
 
 
-async def test_a_bare_virtual_host_gets_all_of_the_shared_part(rabbit: Rabbit) -> None:
+async def test_shared_topology_is_declared_in_empty_vhost(rabbit: RabbitVhost) -> None:
     client = await rabbit.connect()
-    await client.declare(shared())
-    assert client.state.fault == ""
-    assert rabbit.inventory() == names(shared())
-    delayed = Publication(topology.DELAY, topology.delay_key(1, "meshq.nobody.v1.work"), b"", "m1", "work")
-    assert await published(client, delayed) == [Published.CONFIRMED]
+    await client.declare(shared_topology())
+    assert client.state.error == ""
+    assert rabbit.inventory() == to_inventory(shared_topology())
+    delayed = Publication(
+        topology.DELAY_EXCHANGE, topology.delay_routing_key(1, "meshq.nobody.v1.work"), b"", "m1", "work"
+    )
+    assert await publish_all(client, delayed) == [PublishOutcome.CONFIRMED]
 
     async def lost() -> bool:
-        return [stats.ready for stats in await client.stats([topology.LOST])] == [1]
+        return [stats.ready for stats in await client.stats([topology.LOST_QUEUE])] == [1]
 
     await eventually(lost)
 
 
-async def test_with_definitions_loaded_a_restricted_user_configures_nothing_of_it(rabbit: Rabbit) -> None:
+async def test_restricted_user_needs_no_configure_permission_once_definitions_are_loaded(rabbit: RabbitVhost) -> None:
     rabbit.load_definitions()
-    client = rabbit.as_user("orders", OWN_ONLY)
-    await client.declare(shared())
-    await client.declare(topology.service("orders.v1"))
+    client = rabbit.as_user("orders", ORDERS_PERMISSIONS)
+    await client.declare(shared_topology())
+    await client.declare(topology.service_topology("orders.v1"))
     await client.open()
     assert client.state == BrokerState(True, True, "")
-    assert rabbit.inventory() == names(shared() + topology.service("orders.v1"))
+    assert rabbit.inventory() == to_inventory(shared_topology() + topology.service_topology("orders.v1"))
 
 
 @pytest.mark.parametrize("by_control", [False, True], ids=["definitions", "the control API"])
-async def test_a_restricted_user_on_a_bare_virtual_host_says_what_it_lacks_until_it_is_there(
-    rabbit: Rabbit, by_control: bool, monkeypatch: pytest.MonkeyPatch
+async def test_restricted_user_reports_missing_permission_until_shared_topology_exists(
+    rabbit: RabbitVhost, by_control: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(broker, "RETRY_EVERY", 0.5)
-    client = rabbit.as_user("orders", OWN_ONLY)
-    await client.declare(shared())
+    monkeypatch.setattr(broker, "RETRY_INTERVAL_SECONDS", 0.5)
+    client = rabbit.as_user("orders", ORDERS_PERMISSIONS)
+    await client.declare(shared_topology())
     await client.open()
 
-    async def says_so() -> bool:  # a slow broker first shows only that the exchange is missing
-        return "lacks the configure right on exchange 'meshq.calls'" in client.state.fault
+    async def reports_missing_permission() -> bool:  # a slow broker first shows only that the exchange is missing
+        return "lacks the configure right on exchange 'meshq.calls'" in client.state.error
 
-    await eventually(says_so)
-    assert "broker-config/definitions.json" in client.state.fault
-    assert not client.state.publishing
+    await eventually(reports_missing_permission)
+    assert "broker-config/definitions.json" in client.state.error
+    assert not client.state.can_publish
     states = Recorder[BrokerState]()
-    client.on_state(states)
+    client.on_state_change(states)
     async with AsyncExitStack() as stack:
         if by_control:
-            control = mesh_on(rabbit.new(), None, None, SystemClock())
+            control = build_mesh(rabbit.build_client(), None, None, SystemClock())
             stack.push_async_callback(control.close)
-            await control.declare_shared()
+            await control.declare_shared_topology()
             await control.open()
         else:
             rabbit.load_definitions()
-        await states.until(lambda seen: bool(seen) and seen[-1] == BrokerState(True, True, ""))
+        await states.wait_until(lambda seen: bool(seen) and seen[-1] == BrokerState(True, True, ""))
 
 
-async def test_one_who_died_half_way_through_the_shared_part_is_made_up_for(rabbit: Rabbit) -> None:
+async def test_partially_declared_shared_topology_is_completed_by_next_client(rabbit: RabbitVhost) -> None:
     first = await rabbit.connect()
-    exchanges = tuple(exchange for exchange in shared().exchanges if exchange.name != EVENTS)
-    await first.declare(Topology(exchanges, shared().queues))  # and then it dies, before the bindings
+    exchanges = tuple(exchange for exchange in shared_topology().exchanges if exchange.name != EVENTS_EXCHANGE)
+    await first.declare(Topology(exchanges, shared_topology().queues))  # and then it dies, before the bindings
     second = await rabbit.connect()
-    await second.declare(shared())
-    assert rabbit.inventory() == names(shared())
+    await second.declare(shared_topology())
+    assert rabbit.inventory() == to_inventory(shared_topology())
 
 
-async def test_a_queue_of_the_shared_part_that_was_deleted_is_declared_and_bound_again(rabbit: Rabbit) -> None:
+async def test_deleted_shared_queue_is_redeclared_and_rebound_on_reconnect(rabbit: RabbitVhost) -> None:
     client = await rabbit.connect()
-    await client.declare(shared())
+    await client.declare(shared_topology())
     rabbit.delete_queue("meshq.delay.3")
-    await rabbit.cut(client)
+    await rabbit.drop_connection(client)
     states = Recorder[BrokerState]()
-    client.on_state(states)
-    await states.until(lambda seen: bool(seen) and seen[-1] == BrokerState(True, True, ""))
-    assert rabbit.inventory() == names(shared())
+    client.on_state_change(states)
+    await states.wait_until(lambda seen: bool(seen) and seen[-1] == BrokerState(True, True, ""))
+    assert rabbit.inventory() == to_inventory(shared_topology())
 
 
-async def test_what_is_one_at_a_time_and_what_is_a_log_are_declared_as_such(rabbit: Rabbit) -> None:
+async def test_ordered_queues_and_streams_are_declared_with_their_arguments(rabbit: RabbitVhost) -> None:
     client = await rabbit.connect()
-    await client.declare(shared())
-    await client.declare(topology.service("orders.v1", ordered=True) + topology.log("paid.v1"))
-    assert client.state.fault == ""
+    await client.declare(shared_topology())
+    await client.declare(topology.service_topology("orders.v1", ordered=True) + topology.log_topology("paid.v1"))
+    assert client.state.error == ""
     found = {q["name"]: q["arguments"] for q in rabbit.cluster.management.definitions(rabbit.vhost)["queues"]}
     assert found["meshq.orders.v1.key.7"]["x-single-active-consumer"] is True
     assert found[log_queue("paid.v1")]["x-queue-type"] == "stream"
@@ -176,183 +185,183 @@ async def test_what_is_one_at_a_time_and_what_is_a_log_are_declared_as_such(rabb
 # --- queues that go, channels that are closed -------------------------------------------------------------------------------
 
 
-async def test_a_deleted_queue_is_declared_and_consumed_again(rabbit: Rabbit) -> None:
+async def test_deleted_queue_is_redeclared_and_consumed_again(rabbit: RabbitVhost) -> None:
     client = await rabbit.connect()
     await client.declare(queue(ORDERS))
-    found = await inbox(client, ORDERS)
-    await published(client, message(ORDERS, b"before"))
-    (held,) = await found.count(1)
+    found = await consume(client, ORDERS)
+    await publish_all(client, message(ORDERS, b"before"))
+    (browsed,) = await found.wait_for_count(1)
     rabbit.delete_queue(ORDERS)
 
-    async def there_again() -> bool:
-        return await published(client, message(ORDERS, b"after", "m2")) == [Published.CONFIRMED]
+    async def is_redeclared() -> bool:
+        return await publish_all(client, message(ORDERS, b"after", "m2")) == [PublishOutcome.CONFIRMED]
 
-    await eventually(there_again)
-    await found.until(lambda seen: b"after" in [delivery.body for delivery in seen])
-    held.ack()  # of a queue that is gone: nothing, and nothing breaks
+    await eventually(is_redeclared)
+    await found.wait_until(lambda seen: b"after" in [delivery.body for delivery in seen])
+    browsed.ack()  # of a queue that is gone: nothing, and nothing breaks
     assert client.state == BrokerState(True, True, "")
 
 
 # --- consumers that end -----------------------------------------------------------------------------------------------------
 
 
-async def test_what_is_on_its_way_to_a_consumer_of_calls_that_ends_is_not_marked(rabbit: Rabbit) -> None:
+async def test_calls_in_transit_to_cancelled_consumer_are_not_marked_redelivered(rabbit: RabbitVhost) -> None:
     """Else it is taken for what a lost one may have started, and a call that must not be repeated is refused."""
     calls = topology.call_queue("orders.v1")
-    times, each_time, prefetch, at_once = 20, 100, 16, 50
+    times, each_time, prefetch, concurrency = 20, 100, 16, 50
     sender, receiver = await rabbit.connect(), await rabbit.connect()
     await receiver.declare(queue(calls))
-    came = Recorder[Delivery]()
+    received = Recorder[Delivery]()
     sent = 0
 
-    def send(_: Published) -> None:
+    def send(_: PublishOutcome) -> None:
         nonlocal sent
-        if sent < times * each_time + at_once:
+        if sent < times * each_time + concurrency:
             sent += 1
-            sender.publish(message(calls, ident=f"m{sent}"), send)
+            sender.publish(message(calls, message_id=f"m{sent}"), send)
 
     def take(delivery: Delivery) -> None:
-        came(delivery)
+        received(delivery)
         delivery.ack()
 
-    for _ in range(at_once):
-        send(Published.CONFIRMED)
+    for _ in range(concurrency):
+        send(PublishOutcome.CONFIRMED)
     for time in range(1, times + 1):
         subscription = receiver.subscribe(calls, prefetch, take)
-        await came.count(time * each_time)
+        await received.wait_for_count(time * each_time)
         subscription.cancel()
     receiver.subscribe(calls, prefetch, take)
-    found = await came.count(times * each_time + at_once)
+    found = await received.wait_for_count(times * each_time + concurrency)
     assert [each.message_id for each in found if each.redelivered] == []
 
 
 # --- looking ----------------------------------------------------------------------------------------------------------------
 
 
-def bodies(held: Peeked) -> list[bytes]:
-    return [delivery.body for delivery in held.deliveries]
+def bodies(browsed: BrowseResult) -> list[bytes]:
+    return [delivery.body for delivery in browsed.deliveries]
 
 
-async def test_what_is_held_at_once_is_bounded_in_bytes(rabbit: Rabbit, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(peeking, "MOST_BYTES", 10_000)
+async def test_browse_is_limited_in_bytes(rabbit: RabbitVhost, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(browser, "MAX_BROWSE_BYTES", 10_000)
     client = await rabbit.connect()
     await client.declare(queue(ORDERS))
-    await published(client, *(message(ORDERS, b"%d" % n * 1000, f"m{n}") for n in range(20, 50)))
-    held = await client.peek(ORDERS, 100)
-    assert bodies(held) == [b"%d" % n * 1000 for n in range(20, 25)]
-    assert held.behind == 25
-    await held.release()
+    await publish_all(client, *(message(ORDERS, b"%d" % n * 1000, f"m{n}") for n in range(20, 50)))
+    browsed = await client.browse(ORDERS, 100)
+    assert bodies(browsed) == [b"%d" % n * 1000 for n in range(20, 25)]
+    assert browsed.remaining == 25
+    await browsed.release()
     assert [stats.ready for stats in await client.stats([ORDERS])] == [30]
 
 
 @pytest.mark.long
-async def test_a_queue_is_looked_at_over_and_over_and_holds_everything_still(rabbit: Rabbit) -> None:
+async def test_repeated_partial_browsing_preserves_messages_and_order(rabbit: RabbitVhost) -> None:
     client = await rabbit.connect()
     await client.declare(queue(ORDERS, limit=1_000_000))
-    await published(client, *(message(ORDERS, b"%d" % n, f"m{n}") for n in range(30)))
+    await publish_all(client, *(message(ORDERS, b"%d" % n, f"m{n}") for n in range(30)))
     everything = [b"%d" % n for n in range(30)]
-    for most, seen in [(100, 30), (7, 7), (17, 17), (30, 30), (1, 1)] * 20:
-        held = await client.peek(ORDERS, most)
-        assert bodies(held) == everything[:seen]
-        assert held.behind == 30 - seen
-        await held.release()
+    for max_messages, seen in [(100, 30), (7, 7), (17, 17), (30, 30), (1, 1)] * 20:
+        browsed = await client.browse(ORDERS, max_messages)
+        assert bodies(browsed) == everything[:seen]
+        assert browsed.remaining == 30 - seen
+        await browsed.release()
 
 
-async def test_two_who_hold_one_after_the_other_get_what_is_behind_and_give_it_back_in_its_place(
-    rabbit: Rabbit,
+async def test_concurrent_browsers_get_consecutive_messages_and_restore_order(
+    rabbit: RabbitVhost,
 ) -> None:
     client = await rabbit.connect()
     await client.declare(queue(ORDERS, limit=1_000_000))
-    await published(client, *(message(ORDERS, b"%d" % n, f"m{n}") for n in range(30)))
-    first, second = await client.peek(ORDERS, 10), await client.peek(ORDERS, 10)
+    await publish_all(client, *(message(ORDERS, b"%d" % n, f"m{n}") for n in range(30)))
+    first, second = await client.browse(ORDERS, 10), await client.browse(ORDERS, 10)
     assert bodies(second) == [b"%d" % n for n in range(10, 20)]
-    assert (first.behind, second.behind) == (20, 10)
+    assert (first.remaining, second.remaining) == (20, 10)
     await first.release()
     await first.release()
     await second.release()
-    again = await client.peek(ORDERS, 100)
+    again = await client.browse(ORDERS, 100)
     assert bodies(again) == [b"%d" % n for n in range(30)]
     await again.release()
 
 
-async def test_a_reader_whose_channel_was_lost_returns_no_message_of_a_later_reader(
-    rabbit: Rabbit, monkeypatch: pytest.MonkeyPatch
+async def test_browser_with_lost_channel_does_not_requeue_messages_of_later_browser(
+    rabbit: RabbitVhost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Every channel numbers its deliveries from 1."""
-    monkeypatch.setattr(peeking, "TOGETHER", 0.0)
+    monkeypatch.setattr(browser, "RELEASE_DELAY_SECONDS", 0.0)
     client, other = await rabbit.connect(), await rabbit.connect()
     await client.declare(queue(ORDERS))
-    await published(client, message(ORDERS, b"old"))
-    first = await client.peek(ORDERS, 1)
-    rabbit.operate("DELETE", "queues", ORDERS)
-    missing = await client.peek(ORDERS, 1)  # the broker closes the channel
+    await publish_all(client, message(ORDERS, b"old"))
+    first = await client.browse(ORDERS, 1)
+    rabbit.management_request("DELETE", "queues", ORDERS)
+    missing = await client.browse(ORDERS, 1)  # the broker closes the channel
     assert bodies(missing) == []
     await missing.release()
     await other.declare(queue(ORDERS))
-    await published(client, message(ORDERS, b"new"))
-    second = await client.peek(ORDERS, 1)
+    await publish_all(client, message(ORDERS, b"new"))
+    second = await client.browse(ORDERS, 1)
     await first.release()
-    assert (bodies(second), bodies(await client.peek(ORDERS, 1))) == ([b"new"], [])
+    assert (bodies(second), bodies(await client.browse(ORDERS, 1))) == ([b"new"], [])
     await second.release()
 
 
-async def test_what_was_acknowledged_while_held_is_gone_when_it_is_released(rabbit: Rabbit) -> None:
+async def test_messages_acked_while_browsing_are_removed_after_release(rabbit: RabbitVhost) -> None:
     client = await rabbit.connect()
     await client.declare(queue(ORDERS, limit=1_000_000))
-    await published(client, *(message(ORDERS, b"%d" % n, f"m{n}") for n in range(3000)))
-    held = await client.peek(ORDERS, 3000)
-    for delivery in held.deliveries[::2]:
+    await publish_all(client, *(message(ORDERS, b"%d" % n, f"m{n}") for n in range(3000)))
+    browsed = await client.browse(ORDERS, 3000)
+    for delivery in browsed.deliveries[::2]:
         delivery.ack()
-    await held.release()
-    again = await client.peek(ORDERS, 3000)
+    await browsed.release()
+    again = await client.browse(ORDERS, 3000)
     assert bodies(again) == [b"%d" % n for n in range(1, 3000, 2)]
-    assert not held.deliveries[1].live
-    held.deliveries[1].ack()
+    assert not browsed.deliveries[1].can_settle
+    browsed.deliveries[1].ack()
     await again.release()
     assert [stats.ready for stats in await client.stats([ORDERS])] == [1500]
 
 
-async def test_what_is_behind_those_that_were_acknowledged_is_in_its_place_when_they_are_released(
-    rabbit: Rabbit,
+async def test_acking_head_while_browsing_preserves_order_of_remaining_messages(
+    rabbit: RabbitVhost,
 ) -> None:
     client = await rabbit.connect()
     await client.declare(queue(ORDERS, limit=1_000_000))
     everything = [b"%d" % n for n in range(40)]
-    await published(client, *(message(ORDERS, body, f"m{body.decode()}") for body in everything))
+    await publish_all(client, *(message(ORDERS, body, f"m{body.decode()}") for body in everything))
     seen: list[bytes] = []
     for _ in everything:
-        held = await client.peek(ORDERS, 1)
-        seen += bodies(held)
-        held.deliveries[0].ack()
-        await held.release()
+        browsed = await client.browse(ORDERS, 1)
+        seen += bodies(browsed)
+        browsed.deliveries[0].ack()
+        await browsed.release()
     assert seen == everything
 
 
 # --- taking away ----------------------------------------------------------------------------------------------------------------
 
 
-async def test_a_queue_whose_message_somebody_holds_still_is_not_deleted(rabbit: Rabbit) -> None:
+async def test_undeclare_keeps_queue_with_unacked_message(rabbit: RabbitVhost) -> None:
     client, other = await rabbit.connect(), await rabbit.connect()
     await client.declare(queue(ORDERS))
     found = Recorder[Delivery]()
     subscription = other.subscribe(ORDERS, 10, found)
-    await published(client, message(ORDERS))
-    (delivery,) = await found.count(1)
+    await publish_all(client, message(ORDERS))
+    (delivery,) = await found.wait_for_count(1)
     subscription.cancel()
-    await client.withdraw(queue(ORDERS))
+    await client.undeclare(queue(ORDERS))
     assert [stats.queue for stats in await client.stats([ORDERS])] == [ORDERS]
-    assert await published(client, message(ORDERS)) == [Published.UNROUTABLE]
+    assert await publish_all(client, message(ORDERS)) == [PublishOutcome.UNROUTABLE]
     delivery.requeue()
-    held = await client.peek(ORDERS, 10)
-    assert bodies(held) == [b"hello"]
-    held.deliveries[0].ack()
-    await held.release()
-    await client.withdraw(queue(ORDERS))
+    browsed = await client.browse(ORDERS, 10)
+    assert bodies(browsed) == [b"hello"]
+    browsed.deliveries[0].ack()
+    await browsed.release()
+    await client.undeclare(queue(ORDERS))
     assert await client.stats([ORDERS]) == []
 
 
-async def test_a_queue_that_does_not_answer_in_time_is_not_a_missing_one(
-    rabbit: Rabbit, monkeypatch: pytest.MonkeyPatch
+async def test_stats_timeout_reports_unknown_counts_instead_of_missing_queue(
+    rabbit: RabbitVhost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client = await rabbit.connect()
     await client.declare(queue(ORDERS))
@@ -362,44 +371,50 @@ async def test_a_queue_that_does_not_answer_in_time_is_not_a_missing_one(
     assert [stats.ready for stats in await client.stats([ORDERS])] == [0]
 
 
-async def test_many_queues_are_asked_on_several_channels(rabbit: Rabbit, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stats_use_several_channels_and_stop_at_deadline(
+    rabbit: RabbitVhost, monkeypatch: pytest.MonkeyPatch
+) -> None:
     client, billing = await rabbit.connect(), "meshq.billing.v1.work"
     await client.declare(queue(ORDERS) + queue(billing))
     asked = ["meshq.nobody.v1.work", ORDERS, "meshq.nobody.v2.work", billing]
-    monkeypatch.setattr(broker, "QUEUES_A_CHANNEL", 1)
+    monkeypatch.setattr(broker, "QUEUES_PER_STATS_CHANNEL", 1)
     assert [stats.queue for stats in await client.stats(asked)] == [ORDERS, billing]
-    monkeypatch.setattr(broker, "MOST_CHANNELS", 1)
-    monkeypatch.setattr(broker, "STATS_SECONDS", -1.0)
+    monkeypatch.setattr(broker, "MAX_STATS_CHANNELS", 1)
+    monkeypatch.setattr(broker, "STATS_TIMEOUT_SECONDS", -1.0)
     first, *rest = await client.stats([ORDERS, *asked])
     assert first.ready == 0
     assert rest == [*map(QueueStats, asked)], "there was no time left for them"
 
 
-async def test_what_another_declaration_wants_stays(rabbit: Rabbit) -> None:
+async def test_undeclare_keeps_queues_that_another_declaration_needs(rabbit: RabbitVhost) -> None:
     client = await rabbit.connect()
-    await client.declare(shared())
-    await client.declare(topology.service("orders.v1"))
-    subscription = subscription_topology("orders", "paid", "payments.paid.v1") + topology.dead("orders.v1")
+    await client.declare(shared_topology())
+    await client.declare(topology.service_topology("orders.v1"))
+    subscription = subscription_topology("orders", "paid", "payments.paid.v1") + topology.dead_letter_topology(
+        "orders.v1"
+    )
     await client.declare(subscription)
-    await client.withdraw(subscription)
-    assert rabbit.inventory() == names(shared() + topology.service("orders.v1"))
-    await rabbit.cut(client)
+    await client.undeclare(subscription)
+    assert rabbit.inventory() == to_inventory(shared_topology() + topology.service_topology("orders.v1"))
+    await rabbit.drop_connection(client)
     states = Recorder[BrokerState]()
-    client.on_state(states)
-    await states.until(lambda seen: bool(seen) and seen[-1] == BrokerState(True, True, ""))
-    assert rabbit.inventory() == names(shared() + topology.service("orders.v1")), "it is not wanted any more"
+    client.on_state_change(states)
+    await states.wait_until(lambda seen: bool(seen) and seen[-1] == BrokerState(True, True, ""))
+    assert rabbit.inventory() == to_inventory(shared_topology() + topology.service_topology("orders.v1")), (
+        "it is not wanted any more"
+    )
 
 
 # --- what the server is -----------------------------------------------------------------------------------------------------------
 
 
-async def test_the_server_says_what_it_is_and_so_what_priorities_mean(rabbit: Rabbit) -> None:
-    client = rabbit.client()
-    assert client.priorities is None
+async def test_priority_support_is_detected_from_server_version(rabbit: RabbitVhost) -> None:
+    client = rabbit.create_client()
+    assert client.priority_support is None
     await client.open()
     assert isinstance(client, AmqpBroker)
-    assert client._consuming.connection is not None
-    server = client._consuming.connection.server_properties
+    assert client._consume_connection.connection is not None
+    server = client._consume_connection.connection.server_properties
     assert server["product"] == "RabbitMQ"
     major = int(server["version"].split(".")[0])
-    assert client.priorities is (Priorities.IGNORED if major < 4 else Priorities.TWO_LEVELS)
+    assert client.priority_support is (PrioritySupport.IGNORED if major < 4 else PrioritySupport.TWO_LEVELS)

@@ -2,11 +2,11 @@
 
 import pytest
 
-from tests.support.servers.find import LONG
+from tests.support.servers.find import IS_LONG_RUN
 
 _EXTENDED = pytest.param("rabbitmq", marks=[pytest.mark.rabbitmq, pytest.mark.long])
 # `make test` has one node. `make test-all` selects the tests marked `long`, and runs them on three.
-_ALWAYS = _EXTENDED if LONG else pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)
+_ALWAYS = _EXTENDED if IS_LONG_RUN else pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)
 _CONTAINER = pytest.param("rabbitmq4", marks=pytest.mark.docker)
 
 all_brokers = pytest.mark.parametrize("harness", ["embedded", _EXTENDED, _CONTAINER], indirect=True)

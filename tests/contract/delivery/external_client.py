@@ -50,8 +50,8 @@ class ExternalClient:
     def definitions(self) -> list[Any]:
         """Return the queues, exchanges, bindings and policies that do not belong to meshq."""
         assert self._harness.rabbitmq is not None
-        found = self._harness.rabbitmq.management.definitions(self._harness.vhost)
-        items = [item for kind in ("queues", "exchanges", "bindings", "policies") for item in found[kind]]
+        definitions = self._harness.rabbitmq.management.definitions(self._harness.vhost)
+        items = [item for kind in ("queues", "exchanges", "bindings", "policies") for item in definitions[kind]]
         return [item for item in items if "meshq." not in json.dumps(item)]
 
 

@@ -33,34 +33,34 @@ async def publish_numbers(pod: Pod, numbers: Iterable[int], headers: dict[str, s
         assert response.status == 202, response
 
 
-def requests_of(*pods: Pod) -> list[AppRequest]:
+def get_requests(*pods: Pod) -> list[AppRequest]:
     """Return the requests that the pods' applications have received, oldest first."""
     return sorted((request for pod in pods for request in pod.app.requests), key=lambda request: request.received_at)
 
 
-def numbers_of(*pods: Pod) -> list[int]:
-    return [int(request.body) for request in requests_of(*pods)]
+def get_numbers(*pods: Pod) -> list[int]:
+    return [int(request.body) for request in get_requests(*pods)]
 
 
-async def received(harness: Harness, count: int, *pods: Pod) -> list[AppRequest]:
+async def wait_for_requests(harness: Harness, count: int, *pods: Pod) -> list[AppRequest]:
     """Wait until the applications have received `count` requests, and return all that they have received."""
     await harness.until(lambda: sum(len(pod.app.requests) for pod in pods) >= count)
-    return requests_of(*pods)
+    return get_requests(*pods)
 
 
-async def received_numbers(harness: Harness, count: int, *pods: Pod) -> list[int]:
-    """Like `received`, but return the bodies as sorted numbers."""
-    return sorted(int(request.body) for request in await received(harness, count, *pods))
+async def wait_for_numbers(harness: Harness, count: int, *pods: Pod) -> list[int]:
+    """Like `wait_for_requests`, but return the bodies as sorted numbers."""
+    return sorted(int(request.body) for request in await wait_for_requests(harness, count, *pods))
 
 
-async def dead_letters(harness: Harness, topic: str, count: int = 1) -> list[dict[str, Any]]:
+async def wait_for_dead_letters(harness: Harness, topic: str, count: int = 1) -> list[dict[str, Any]]:
     """Wait until the topic has `count` dead letters, and return them."""
 
-    async def listed() -> list[dict[str, Any]]:
+    async def list_if_complete() -> list[dict[str, Any]]:
         response = await harness.control(f"GET /v1/dead/{topic}?full=true&limit=1000")
         return response.json() if response.status == 200 and len(response.json()) >= count else []
 
-    return await harness.until(listed)
+    return await harness.until(list_if_complete)
 
 
 async def wait_for_result(harness: Harness, caller: Pod, call_id: str) -> Response:

@@ -8,26 +8,26 @@ import pytest
 from meshq.core.protocol import topology
 from meshq.core.protocol.dead_letters import MAX_REPLAYS
 from meshq.core.protocol.message import DeadLetter, Request, Response, decode, encode
-from meshq.interfaces import Delivery, Publication, Published
-from tests.contract.broker.backends import published
+from meshq.interfaces import Delivery, Publication, PublishOutcome
+from tests.contract.broker.backends import publish_all
 from tests.contract.delivery.brokers import all_brokers, all_brokers_in_gate, rabbitmq_only_extended
 from tests.contract.delivery.helpers import (
     EVENT,
-    dead_letters,
-    numbers_of,
+    get_numbers,
     pause,
-    received,
-    received_numbers,
     resume,
     start_subscriber,
     subscription,
+    wait_for_dead_letters,
     wait_for_depth,
+    wait_for_numbers,
+    wait_for_requests,
     wait_for_result,
 )
 from tests.support.harness import Harness, Pod
 
-WORK = "meshq.orders.v1.work"
-DIED_MS = 1_795_341_600_000
+WORK_QUEUE = "meshq.orders.v1.work"
+DEAD_LETTERED_AT_MS = 1_795_341_600_000
 REASONS = ["rejected", "attempts", "deadline", "undecodable", "no-such-version", "key-reused", "unsendable"]
 
 
@@ -35,37 +35,39 @@ def hex_id(number: int) -> str:
     return f"{number:032x}"
 
 
-def call(number: int, **fields: Any) -> Request:
+def make_call(number: int, **fields: Any) -> Request:
     request = Request(hex_id(number), "POST", b"/list?x=1", [(b"Host", b"h")], b"%d" % number, "shop", accepted_ms=1)
     return request._replace(**fields)
 
 
-def letter(number: int, reason: str = "rejected", queue: str = WORK, **fields: Any) -> Publication:
+def make_dead_letter(number: int, reason: str = "rejected", queue: str = WORK_QUEUE, **fields: Any) -> Publication:
     """Return a dead letter as a sidecar of `orders` publishes it. This is much faster than failing a call."""
     record = DeadLetter(
-        hex_id(number), reason, "detail", queue, DIED_MS + number, "orders/1.0.0/host-a", encode(call(number, **fields)),
+        hex_id(number), reason, "detail", queue, DEAD_LETTERED_AT_MS + number, "orders/1.0.0/host-a", encode(make_call(number, **fields)),
         422, b"no", 1, "shop",
     )  # fmt: skip
-    return Publication(topology.DEAD, "meshq.orders.v1.dead", encode(record), record.id, "dead")
+    return Publication(topology.DEAD_LETTER_EXCHANGE, "meshq.orders.v1.dead", encode(record), record.id, "dead")
 
 
 async def publish(harness: Harness, *messages: Publication) -> None:
-    assert await published(await harness.broker_client("orders"), *messages) == [Published.CONFIRMED] * len(messages)
+    assert await publish_all(await harness.broker_client("orders"), *messages) == [PublishOutcome.CONFIRMED] * len(
+        messages
+    )
 
 
-async def start_orders(harness: Harness, *letters: Publication) -> Pod:
+async def start_orders(harness: Harness, *dead_letters: Publication) -> Pod:
     orders = await start_subscriber(harness, service="orders")
-    await publish(harness, *letters)
+    await publish(harness, *dead_letters)
     return orders
 
 
-async def listed(harness: Harness, path: str = "/orders.v1?limit=2000") -> list[int]:
+async def list_numbers(harness: Harness, path: str = "/orders.v1?limit=2000") -> list[int]:
     response = await harness.control(f"GET /v1/dead{path}")
     assert response.status == 200, response
     return [int(row["id"], 16) for row in response.json()]
 
 
-async def change(harness: Harness, action: str, topic: str = "orders.v1", **body: Any) -> dict[str, Any]:
+async def post_action(harness: Harness, action: str, topic: str = "orders.v1", **body: Any) -> dict[str, Any]:
     selection = {} if body.keys() & {"ids", "reason"} else {"all": True}
     response = await harness.control(f"POST /v1/dead/{topic}/{action}", json=selection | body)
     assert response.status == 200, response
@@ -81,7 +83,7 @@ def outcomes(report: dict[str, Any]) -> list[str]:
 
 @all_brokers
 async def test_dead_letters_are_listed_filtered_and_limited(harness: Harness) -> None:
-    await start_orders(harness, *(letter(number, reason) for number, reason in enumerate(REASONS)))
+    await start_orders(harness, *(make_dead_letter(number, reason) for number, reason in enumerate(REASONS)))
 
     response = await harness.control("GET /v1/dead/orders.v1")
 
@@ -90,49 +92,56 @@ async def test_dead_letters_are_listed_filtered_and_limited(harness: Harness) ->
         "id": hex_id(0), "topic": "orders.v1", "at": "2026-11-22T10:00:00.000Z", "reason": "rejected", "status": 422,
         "attempts": 1, "instance": "host-a", "path": "/list?x=1", "size": 1,
     }  # fmt: skip
-    assert await listed(harness, "/orders.v1?reason=deadline") == [2]
-    assert await listed(harness, "/orders.v1?since=2026-11-22T10:00:00.005Z") == [5, 6]
-    assert await listed(harness, "") == list(range(7))
-    assert await listed(harness, "/lost") == []
+    assert await list_numbers(harness, "/orders.v1?reason=deadline") == [2]
+    assert await list_numbers(harness, "/orders.v1?since=2026-11-22T10:00:00.005Z") == [5, 6]
+    assert await list_numbers(harness, "") == list(range(7))
+    assert await list_numbers(harness, "/lost") == []
     for path in ("/orders.v1", ""):
         response = await harness.control(f"GET /v1/dead{path}?limit=2")
         assert ([row["id"] for row in response.json()], response.headers["Meshq-More"]) == ([hex_id(0), hex_id(1)], "5")
 
 
 @all_brokers
-async def test_repeated_and_concurrent_listing_loses_nothing(harness: Harness) -> None:
-    await start_orders(harness, *map(letter, range(5)))
+async def test_repeated_and_concurrent_listing_loses_no_dead_letter(harness: Harness) -> None:
+    await start_orders(harness, *map(make_dead_letter, range(5)))
     await harness.control_port()
 
-    listings = await asyncio.gather(*(listed(harness) for _ in range(topology.BACKSTOP_DELIVERIES + 5)))
+    listings = await asyncio.gather(*(list_numbers(harness) for _ in range(topology.DELIVERY_LIMIT + 5)))
 
     assert all(listing == [0, 1, 2, 3, 4] for listing in listings)
 
 
 @all_brokers
 async def test_dead_letter_is_shown_with_its_whole_body(harness: Harness) -> None:
-    await start_orders(harness, letter(1, body=b"x" * 100_000, headers=[(b"X-Trace", b"7")]), letter(2))
+    await start_orders(
+        harness, make_dead_letter(1, body=b"x" * 100_000, headers=[(b"X-Trace", b"7")]), make_dead_letter(2)
+    )
 
-    shown = (await harness.control(f"GET /v1/dead/orders.v1/{hex_id(1)}?all=true")).json()
+    details = (await harness.control(f"GET /v1/dead/orders.v1/{hex_id(1)}?all=true")).json()
 
-    assert (shown["method"], shown["path"], shown["sender"], shown["excerpt"]) == ("POST", "/list?x=1", "shop", "no")
-    assert (shown["headers"], shown["body"], shown["size"]) == ([["X-Trace", "7"]], "x" * 100_000, 100_000)
+    assert (details["method"], details["path"], details["sender"], details["excerpt"]) == (
+        "POST",
+        "/list?x=1",
+        "shop",
+        "no",
+    )
+    assert (details["headers"], details["body"], details["size"]) == ([["X-Trace", "7"]], "x" * 100_000, 100_000)
 
 
 @all_brokers
 async def test_large_dead_letters_are_listed_in_part_and_the_rest_is_counted(harness: Harness) -> None:
     await start_orders(harness)
     for start in range(0, 200, 10):  # more at once would fill the publisher's buffer
-        await publish(harness, *(letter(start + number, body=b"x" * 400_000) for number in range(10)))
+        await publish(harness, *(make_dead_letter(start + number, body=b"x" * 400_000) for number in range(10)))
 
     response = await harness.control("GET /v1/dead/orders.v1?limit=200")
 
     assert len(response.json()) >= 150
     assert len(response.json()) + int(response.headers["Meshq-More"]) == 200
-    assert (await change(harness, "drop"))["done"] + len(await listed(harness)) == 200
+    assert (await post_action(harness, "drop"))["done"] + len(await list_numbers(harness)) == 200
 
 
-async def test_unknown_topic_is_rejected_with_the_known_ones(harness: Harness) -> None:
+async def test_unknown_topic_is_rejected_with_list_of_known_topics(harness: Harness) -> None:
     await start_orders(harness)
 
     for topic, status, named in (("order.v1", 404, "orders.v1"), ("orders", 400, "'orders'")):
@@ -151,13 +160,13 @@ async def test_replayed_call_is_delivered_again_and_replaces_its_result(harness:
     call_id = await checkout.send("orders", body=b"x")
 
     for replays in range(2):
-        await received(harness, 2 * replays + 2, orders)
-        assert [item["replays"] for item in await dead_letters(harness, "orders.v1")] == [replays]
+        await wait_for_requests(harness, 2 * replays + 2, orders)
+        assert [item["replays"] for item in await wait_for_dead_letters(harness, "orders.v1")] == [replays]
         if replays == 1:
             orders.app.respond_with(201)
-        report = await change(harness, "replay")
+        report = await post_action(harness, "replay")
         assert [(item["outcome"], item["queue"], item["detail"]) for item in report["letters"]] == [
-            ("replayed", WORK, "")
+            ("replayed", WORK_QUEUE, "")
         ]
         assert (report["done"], report["more"], report["missing"], report["fault"]) == (1, 0, [], None)
 
@@ -166,34 +175,36 @@ async def test_replayed_call_is_delivered_again_and_replaces_its_result(harness:
 
     await harness.until(has_succeeded)
     assert [(request.id, request.attempt) for request in orders.app.requests] == [(call_id, n) for n in (1, 2, 1, 2, 1)]
-    assert await listed(harness) == []
+    assert await list_numbers(harness) == []
 
 
 async def test_replay_keeps_the_authenticated_caller_only_within_its_service(harness: Harness) -> None:
     billing = await start_subscriber(harness, service="billing")
-    orders = await start_orders(harness, letter(1), letter(2))
+    orders = await start_orders(harness, make_dead_letter(1), make_dead_letter(2))
 
-    report = await change(harness, "replay", to="billing@1", limit=1)
-    await change(harness, "replay")
+    report = await post_action(harness, "replay", to="billing@1", limit=1)
+    await post_action(harness, "replay")
 
     assert ([item["queue"] for item in report["letters"]], report["more"]) == (["meshq.billing.v1.work"], 1)
-    moved, returned = await received(harness, 2, billing, orders)
-    assert (numbers_of(billing), numbers_of(orders)) == ([1], [2])
+    moved, returned = await wait_for_requests(harness, 2, billing, orders)
+    assert (get_numbers(billing), get_numbers(orders)) == ([1], [2])
     assert (moved.headers.get("Meshq-Caller"), returned.headers["Meshq-Caller"]) == (None, "shop")
 
 
 @all_brokers
 async def test_dead_letter_without_a_destination_queue_is_kept(harness: Harness) -> None:
-    gone = topology.subscription_queue("orders", "gone", "payments.settled.v1")
-    await start_orders(harness, letter(1, queue=gone, event="payments.settled.v1"), letter(2))
+    missing_queue = topology.subscription_queue("orders", "gone", "payments.settled.v1")
+    await start_orders(
+        harness, make_dead_letter(1, queue=missing_queue, event="payments.settled.v1"), make_dead_letter(2)
+    )
 
-    for number, options, queue in ((1, {}, gone), (2, {"to": "orders@7"}, "meshq.orders.v7.work")):
-        (item,) = (await change(harness, "replay", ids=[hex_id(number)], **options))["letters"]
+    for number, options, queue in ((1, {}, missing_queue), (2, {"to": "orders@7"}, "meshq.orders.v7.work")):
+        (item,) = (await post_action(harness, "replay", ids=[hex_id(number)], **options))["letters"]
         assert (item["outcome"], queue in item["detail"]) == ("kept", True)
     unknown = await harness.control("POST /v1/dead/orders.v1/replay", json={"all": True, "to": "nobody"})
 
     assert unknown.error == "unknown-service"
-    assert await listed(harness) == [1, 2]
+    assert await list_numbers(harness) == [1, 2]
 
 
 @all_brokers
@@ -201,73 +212,75 @@ async def test_replayed_event_goes_only_to_the_subscription_that_failed(harness:
     shop = await start_subscriber(harness, subscription("failing"), subscription("working"))
     shop.app.handler = lambda request: request.respond(422 if request.target == "/failing" else 200)
     await shop.publish(EVENT, body=b"1")
-    await dead_letters(harness, "shop.v1")
+    await wait_for_dead_letters(harness, "shop.v1")
     shop.app.respond_with(200)
 
-    await change(harness, "replay", "shop.v1")
+    await post_action(harness, "replay", "shop.v1")
     await shop.publish(EVENT, body=b"2")
 
-    delivered = sorted((request.target, request.json()) for request in await received(harness, 5, shop))
+    delivered = sorted((request.target, request.json()) for request in await wait_for_requests(harness, 5, shop))
     assert delivered == [("/failing", 1), ("/failing", 1), ("/failing", 2), ("/working", 1), ("/working", 2)]
 
 
 async def test_replay_limit_applies_unless_forced_and_a_dry_run_changes_nothing(harness: Harness) -> None:
-    orders = await start_orders(harness, letter(1, replays=MAX_REPLAYS), letter(2, replays=MAX_REPLAYS - 1))
+    orders = await start_orders(
+        harness, make_dead_letter(1, replays=MAX_REPLAYS), make_dead_letter(2, replays=MAX_REPLAYS - 1)
+    )
 
-    assert outcomes(await change(harness, "replay", dryRun=True)) == ["kept", "replayed"]
-    assert outcomes(await change(harness, "drop", dryRun=True)) == ["dropped", "dropped"]
-    assert (await listed(harness), await harness.depth(WORK), orders.app.requests) == ([1, 2], (0, 0), [])
+    assert outcomes(await post_action(harness, "replay", dryRun=True)) == ["kept", "replayed"]
+    assert outcomes(await post_action(harness, "drop", dryRun=True)) == ["dropped", "dropped"]
+    assert (await list_numbers(harness), await harness.depth(WORK_QUEUE), orders.app.requests) == ([1, 2], (0, 0), [])
 
-    assert outcomes(await change(harness, "replay")) == ["kept", "replayed"]
-    assert await listed(harness) == [1]
-    assert outcomes(await change(harness, "replay", force=True)) == ["replayed"]
-    assert await listed(harness) == []
+    assert outcomes(await post_action(harness, "replay")) == ["kept", "replayed"]
+    assert await list_numbers(harness) == [1]
+    assert outcomes(await post_action(harness, "replay", force=True)) == ["replayed"]
+    assert await list_numbers(harness) == []
 
 
 @all_brokers_in_gate
 async def test_only_the_selected_dead_letters_are_dropped_or_replayed(harness: Harness) -> None:
     """RabbitMQ holds back acknowledgements while a queue is busy, and forgets them if the channel closes."""
-    orders = await start_orders(harness, *(letter(number, REASONS[number % 2]) for number in range(400)))
+    orders = await start_orders(harness, *(make_dead_letter(number, REASONS[number % 2]) for number in range(400)))
     await pause(orders)
 
-    assert outcomes(await change(harness, "drop", reason="rejected")) == ["dropped"] * 200
-    assert await listed(harness) == list(range(1, 400, 2))
-    assert outcomes(await change(harness, "replay", limit=100)) == ["replayed"] * 100
-    report = await change(harness, "drop", ids=[hex_id(201), "unknown"])
+    assert outcomes(await post_action(harness, "drop", reason="rejected")) == ["dropped"] * 200
+    assert await list_numbers(harness) == list(range(1, 400, 2))
+    assert outcomes(await post_action(harness, "replay", limit=100)) == ["replayed"] * 100
+    report = await post_action(harness, "drop", ids=[hex_id(201), "unknown"])
     ambiguous = await harness.control("POST /v1/dead/orders.v1/drop", json={"ids": ["0" * 12]})
 
     assert (report["done"], report["missing"], ambiguous.status) == (1, ["unknown"], 400)
-    assert await listed(harness) == list(range(203, 400, 2))
-    await wait_for_depth(harness, WORK, 100)
+    assert await list_numbers(harness) == list(range(203, 400, 2))
+    await wait_for_depth(harness, WORK_QUEUE, 100)
 
 
 @all_brokers
 async def test_replay_of_more_than_the_confirm_window_delivers_each_once(harness: Harness) -> None:
-    await pause(await start_orders(harness, *map(letter, range(1000))))
+    await pause(await start_orders(harness, *map(make_dead_letter, range(1000))))
 
-    assert outcomes(await change(harness, "replay")) == ["replayed"] * 1000
+    assert outcomes(await post_action(harness, "replay")) == ["replayed"] * 1000
 
-    await wait_for_depth(harness, WORK, 1000)
-    assert await listed(harness) == []
+    await wait_for_depth(harness, WORK_QUEUE, 1000)
+    assert await list_numbers(harness) == []
 
 
 @rabbitmq_only_extended
 async def test_connection_lost_during_a_replay_loses_no_dead_letter(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    orders = await start_orders(harness, *map(letter, range(300)))
+    orders = await start_orders(harness, *map(make_dead_letter, range(300)))
     control_connection: Any = harness.connect_broker("control")
     monkeypatch.setattr(harness, "connect_broker", lambda user: control_connection)
     replay = harness.spawn(harness.control("POST /v1/dead/orders.v1/replay", json={"all": True}))
-    await received(harness, 1, orders)
+    await wait_for_requests(harness, 1, orders)
 
-    control_connection.cut()
+    control_connection.abort_connections()
     await replay
 
     async def is_complete() -> bool:
         response = await harness.control("GET /v1/dead/orders.v1?limit=300")
         remaining = {int(row["id"], 16) for row in response.json()} if response.status == 200 else set()
-        return remaining | set(numbers_of(orders)) == set(range(300))
+        return remaining | set(get_numbers(orders)) == set(range(300))
 
     await harness.until(is_complete)
 
@@ -281,17 +294,24 @@ async def test_message_that_exceeds_the_brokers_delivery_limit_can_be_replayed(h
     await pause(orders)
     checkout = await harness.start_client("checkout")
     deliveries: list[Delivery] = []
-    consumer = (await harness.broker_client()).subscribe(WORK, 1, lambda new: deliveries.append(new) or new.requeue())
+    consumer = (await harness.broker_client()).subscribe(
+        WORK_QUEUE, 1, lambda new: deliveries.append(new) or new.requeue()
+    )
 
     call_id = await checkout.send("orders", body=b"1")
 
-    (shown,) = await dead_letters(harness, "orders.v1")
+    (details,) = await wait_for_dead_letters(harness, "orders.v1")
     consumer.cancel()
-    assert len(deliveries) - topology.BACKSTOP_DELIVERIES in (0, 1)
-    assert (shown["reason"], shown["queue"], shown["attempts"], shown["body"]) == ("delivery-limit", WORK, 1, "1")
-    assert (shown["sender"], shown["at"] is None) == (checkout.broker.user, False)
+    assert len(deliveries) - topology.DELIVERY_LIMIT in (0, 1)
+    assert (details["reason"], details["queue"], details["attempts"], details["body"]) == (
+        "delivery-limit",
+        WORK_QUEUE,
+        1,
+        "1",
+    )
+    assert (details["sender"], details["at"] is None) == (checkout.broker.user, False)
     await resume(orders)
-    await change(harness, "replay")
+    await post_action(harness, "replay")
     assert (await wait_for_result(harness, checkout, call_id)).status == 200
 
 
@@ -299,42 +319,47 @@ async def test_message_that_exceeds_the_brokers_delivery_limit_can_be_replayed(h
 async def test_delayed_result_without_a_queue_is_lost_and_can_be_replayed(harness: Harness) -> None:
     await start_orders(harness)
     result, queue = Response("r1", 200, [], b"done", "orders/1.0.0/host-b"), topology.results_queue("checkout")
-    await publish(harness, Publication(topology.DELAY, topology.delay_key(1, queue), encode(result), "r1", "result"))
+    await publish(
+        harness,
+        Publication(topology.DELAY_EXCHANGE, topology.delay_routing_key(1, queue), encode(result), "r1", "result"),
+    )
 
-    (shown,) = await dead_letters(harness, "lost")
+    (details,) = await wait_for_dead_letters(harness, "lost")
 
-    assert (shown["id"], shown["reason"], shown["size"]) == ("r1", "queue-gone", 4)
-    assert outcomes(await change(harness, "replay", "lost")) == ["kept"]
+    assert (details["id"], details["reason"], details["size"]) == ("r1", "queue-gone", 4)
+    assert outcomes(await post_action(harness, "replay", "lost")) == ["kept"]
     client, deliveries = await harness.broker_client(), list[Delivery]()
-    await client.declare(topology.results("checkout"))
+    await client.declare(topology.results_topology("checkout"))
     client.subscribe(queue, 1, deliveries.append)
-    assert outcomes(await change(harness, "replay", "lost")) == ["replayed"]
+    assert outcomes(await post_action(harness, "replay", "lost")) == ["replayed"]
     assert decode((await harness.until(lambda: deliveries))[0].body) == [result]
-    assert await listed(harness, "/lost") == []
+    assert await list_numbers(harness, "/lost") == []
 
 
 @all_brokers
 async def test_retries_for_a_deleted_queue_are_listed_under_their_topic_and_block_nothing(harness: Harness) -> None:
     def retry(number: int, queue: str) -> Publication:
-        body = encode(call(number, attempt=2))
-        return Publication(topology.DELAY, topology.delay_key(1, queue), body, hex_id(number), "retry", "shop.results")
+        body = encode(make_call(number, attempt=2))
+        return Publication(
+            topology.DELAY_EXCHANGE, topology.delay_routing_key(1, queue), body, hex_id(number), "retry", "shop.results"
+        )
 
     await (await start_orders(harness)).terminate()
-    await (await harness.broker_client()).delete(WORK)
+    await (await harness.broker_client()).delete_queue(WORK_QUEUE)
     billing = await start_subscriber(harness, service="billing")
 
-    await publish(harness, *(retry(number, WORK) for number in range(40)), retry(40, "meshq.billing.v1.work"))
+    await publish(harness, *(retry(number, WORK_QUEUE) for number in range(40)), retry(40, "meshq.billing.v1.work"))
 
-    assert await received_numbers(harness, 1, billing) == [40]
-    rows = await dead_letters(harness, "orders.v1", 40)
+    assert await wait_for_numbers(harness, 1, billing) == [40]
+    rows = await wait_for_dead_letters(harness, "orders.v1", 40)
     assert {(row["topic"], row["reason"], row["attempts"]) for row in rows} == {("orders.v1", "queue-gone", 1)}
-    assert sorted(await listed(harness, "/lost")) == sorted(await listed(harness, "")) == list(range(40))
-    assert await listed(harness, "/billing.v1") == []
-    assert outcomes(await change(harness, "replay")) == ["kept"] * 40
+    assert sorted(await list_numbers(harness, "/lost")) == sorted(await list_numbers(harness, "")) == list(range(40))
+    assert await list_numbers(harness, "/billing.v1") == []
+    assert outcomes(await post_action(harness, "replay")) == ["kept"] * 40
     orders = await start_orders(harness)
-    assert outcomes(await change(harness, "replay")) == ["replayed"] * 40
-    assert await received_numbers(harness, 40, orders) == list(range(40))
-    assert await listed(harness, "") == []
+    assert outcomes(await post_action(harness, "replay")) == ["replayed"] * 40
+    assert await wait_for_numbers(harness, 40, orders) == list(range(40))
+    assert await list_numbers(harness, "") == []
 
 
 @all_brokers
@@ -342,10 +367,10 @@ async def test_delayed_event_without_subscribers_is_listed_under_its_topic(harne
     payments, topic = await harness.start_client("payments"), "payments.settled.v1"
     await payments.publish(EVENT, body=b"1", headers={"Meshq-Delay": "1s"})
 
-    (row,) = await dead_letters(harness, topic)
+    (row,) = await wait_for_dead_letters(harness, topic)
 
     assert (row["topic"], row["reason"], row["path"]) == (topic, "queue-gone", topic)
-    assert outcomes(await change(harness, "replay", topic)) == ["kept"]
+    assert outcomes(await post_action(harness, "replay", topic)) == ["kept"]
     shop = await start_subscriber(harness, subscription())
-    assert outcomes(await change(harness, "replay", topic)) == ["replayed"]
-    assert await received_numbers(harness, 1, shop) == [1]
+    assert outcomes(await post_action(harness, "replay", topic)) == ["replayed"]
+    assert await wait_for_numbers(harness, 1, shop) == [1]

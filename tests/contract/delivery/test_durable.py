@@ -11,24 +11,24 @@ from tests.contract.delivery.brokers import all_brokers, all_brokers_in_gate, ra
 from tests.contract.delivery.external_client import ExternalClient
 from tests.contract.delivery.helpers import (
     cut_connection,
-    dead_letters,
-    numbers_of,
+    get_numbers,
+    get_requests,
     pause,
-    received,
-    received_numbers,
-    requests_of,
     resume,
     wait_for_consumers,
+    wait_for_dead_letters,
     wait_for_depth,
+    wait_for_numbers,
+    wait_for_requests,
     wait_for_result,
 )
 from tests.support.harness import AppRequest, Harness, Pod
 
-WORK = "meshq.orders.v1.work"
+WORK_QUEUE = "meshq.orders.v1.work"
 ASYNC = {"Prefer": "respond-async"}
 KEYS = "a", "b6", "b14"
 """Ordering keys of the same partition."""
-PARTITION = topology.key_queue("orders.v1", topology.partition_of(KEYS[0]))
+PARTITION = topology.key_queue("orders.v1", topology.get_partition(KEYS[0]))
 
 
 async def send_numbers(checkout: Pod, count: int) -> list[str]:
@@ -41,7 +41,7 @@ async def send_ordered(checkout: Pod, count: int) -> None:
         await asyncio.gather(*(checkout.send("orders", body=b"%d" % number, headers={"Meshq-Key": k}) for k in KEYS))
 
 
-def by_key(requests: Sequence[AppRequest]) -> dict[str, list[int]]:
+def group_by_key(requests: Sequence[AppRequest]) -> dict[str, list[int]]:
     numbers = defaultdict(list)
     for request in requests:
         numbers[request.headers["Meshq-Key"]].append(int(request.body))
@@ -62,7 +62,7 @@ async def respond_to_next(pod: Pod, count: int) -> list[AppRequest]:
 
 
 async def is_queued(harness: Harness) -> bool:
-    return (await harness.depth(WORK)).ready == 1
+    return (await harness.depth(WORK_QUEUE)).ready == 1
 
 
 async def is_prefetched(harness: Harness) -> bool:
@@ -79,7 +79,7 @@ async def test_accepted_calls_are_in_the_queue(harness: Harness) -> None:
 
     call_ids = await send_numbers(checkout, 20)
 
-    await wait_for_depth(harness, WORK, 20)
+    await wait_for_depth(harness, WORK_QUEUE, 20)
     orders = await harness.start("orders")
     assert {request.id for request in await respond_to_next(orders, 20)} == set(call_ids)
 
@@ -103,7 +103,7 @@ async def test_delayed_call_is_overtaken_by_immediate_calls(harness: Harness, he
     orders = await harness.start("orders", MESHQ_ORDERED="1")
     orders.app.respond_with(201)
     checkout = await harness.start_client("checkout")
-    began = harness.now
+    started_at = harness.now
 
     call_id = await checkout.send("orders", "POST /delayed", headers=headers | {"Meshq-Delay": "2s"})
     reply = await checkout.call("orders", "POST /request-reply", headers=headers)
@@ -113,7 +113,7 @@ async def test_delayed_call_is_overtaken_by_immediate_calls(harness: Harness, he
     assert awaited.headers["Preference-Applied"] == "respond-async, wait=20"
     assert (await wait_for_result(harness, checkout, call_id)).status == 201
     assert [request.target for request in orders.app.requests] == ["/request-reply", "/awaited", "/delayed"]
-    assert orders.app.requests[-1].received_at - began >= 2
+    assert orders.app.requests[-1].received_at - started_at >= 2
 
 
 @all_brokers
@@ -147,9 +147,9 @@ async def test_call_waits_for_a_short_broker_outage_but_not_for_a_long_one(harne
     harness.faults.outage("broker", checkout)
     response = await checkout.call("orders", "POST /", headers=ASYNC)
     assert (response.error, response.headers["Retry-After"]) == ("unavailable", "1")
-    began = harness.now
+    started_at = harness.now
     assert (await checkout.call("orders", "POST /", headers=ASYNC)).error == "unavailable"
-    assert harness.now == began
+    assert harness.now == started_at
 
 
 # --- receiving --------------------------------------------------------------------------------------------------------
@@ -168,12 +168,17 @@ async def test_failing_call_is_retried_through_the_delay_queues_and_then_dead_le
     first, second = orders.app.requests
     assert (second.id, second.attempt, second.body) == (call_id, 2, b"x")
     assert second.received_at - first.received_at >= 0.9
-    (retry,) = [message for message in orders.broker.published if message.exchange == topology.DELAY]
+    (retry,) = [message for message in orders.broker.published if message.exchange == topology.DELAY_EXCHANGE]
     assert (retry.priority, retry.reply_to) == (checkout.broker.published[0].priority, "checkout.results")
-    (letter,) = await dead_letters(harness, "orders.v1")
-    assert (letter["id"], letter["reason"], letter["attempts"], letter["excerpt"]) == (call_id, "attempts", 2, "boom")
+    (dead_letter,) = await wait_for_dead_letters(harness, "orders.v1")
+    assert (dead_letter["id"], dead_letter["reason"], dead_letter["attempts"], dead_letter["excerpt"]) == (
+        call_id,
+        "attempts",
+        2,
+        "boom",
+    )
     await orders.terminate()
-    await wait_for_depth(harness, WORK)
+    await wait_for_depth(harness, WORK_QUEUE)
 
 
 @all_brokers
@@ -184,7 +189,7 @@ async def test_pauses_do_not_count_against_any_delivery_limit(harness: Harness) 
     await send_numbers(checkout, 4)
     running = await orders.app.next_requests(3)  # the initial concurrency limit; the fourth waits in the sidecar
 
-    for _ in range(topology.BACKSTOP_DELIVERIES + 5):
+    for _ in range(topology.DELIVERY_LIMIT + 5):
         await harness.until(lambda: is_prefetched(harness))
         await pause(orders)
         await harness.until(lambda: is_queued(harness))
@@ -193,7 +198,7 @@ async def test_pauses_do_not_count_against_any_delivery_limit(harness: Harness) 
         request.respond()
 
     fourth = await orders.app.next_request()
-    assert (fourth.attempt, numbers_of(orders)) == (1, [0, 1, 2, 3])
+    assert (fourth.attempt, get_numbers(orders)) == (1, [0, 1, 2, 3])
 
 
 @all_brokers_in_gate
@@ -212,11 +217,11 @@ async def test_call_that_runs_when_the_connection_breaks_is_not_started_again(ha
 
     for call_id in call_ids:
         assert (await wait_for_result(harness, checkout, call_id)).status == 200
-    assert sorted(numbers_of(orders)) == list(range(6))
+    assert sorted(get_numbers(orders)) == list(range(6))
 
 
 @all_brokers
-async def test_draining_instance_hands_its_prefetched_calls_to_another(harness: Harness) -> None:
+async def test_draining_instance_requeues_its_prefetched_calls_for_another_instance(harness: Harness) -> None:
     first = await harness.start("orders", MESHQ_APP_CONCURRENCY="1")
     await send_numbers(await harness.start_client("checkout"), 6)
     running = await first.app.next_request()
@@ -227,7 +232,7 @@ async def test_draining_instance_hands_its_prefetched_calls_to_another(harness: 
     running.respond()
     await shutdown
 
-    assert await received_numbers(harness, 6, first, second) == list(range(6))
+    assert await wait_for_numbers(harness, 6, first, second) == list(range(6))
     assert {request.attempt for request in second.app.requests} == {1}
 
 
@@ -246,13 +251,13 @@ async def test_dead_letters_and_results_wait_for_capacity_if_a_policy_limits_all
     await checkout.terminate()
     orders.app.respond_with(422)
     await resume(orders)
-    await received(harness, 8, orders)
+    await wait_for_requests(harness, 8, orders)
     await harness.until(lambda: external.depth("meshq.orders.v1.dead") >= 2)
 
     checkout = await harness.start_client("checkout")
 
-    letters = [await external.get("meshq.orders.v1.dead") for _ in call_ids]
-    assert {letter.properties.message_id for letter in letters} == set(call_ids)
+    messages = [await external.get("meshq.orders.v1.dead") for _ in call_ids]
+    assert {dead_letter.properties.message_id for dead_letter in messages} == set(call_ids)
     for call_id in call_ids:
         assert (await wait_for_result(harness, checkout, call_id)).status == 422
 
@@ -261,7 +266,7 @@ async def test_dead_letters_and_results_wait_for_capacity_if_a_policy_limits_all
 
 
 @all_brokers_in_gate
-async def test_each_key_stays_in_order_when_instances_hand_over(harness: Harness) -> None:
+async def test_each_key_stays_in_order_when_the_active_consumer_changes(harness: Harness) -> None:
     """Every hand-over requeues the prefetched messages. Each is still processed once, in its place."""
     active, standby = pods = await start_ordered_pair(harness)
     await send_ordered(await harness.start_client("checkout"), 4)
@@ -271,11 +276,11 @@ async def test_each_key_stays_in_order_when_instances_hand_over(harness: Harness
         await pause(active)
         for request in running:
             request.respond()
-        await harness.until(lambda: standby.app.in_flight or len(requests_of(*pods)) == 12)  # noqa: B023
+        await harness.until(lambda: standby.app.in_flight or len(get_requests(*pods)) == 12)  # noqa: B023
         await resume(active)
         active, standby = standby, active
 
-    assert by_key(requests_of(*pods)) == {key: [0, 1, 2, 3] for key in KEYS}
+    assert group_by_key(get_requests(*pods)) == {key: [0, 1, 2, 3] for key in KEYS}
 
 
 @all_brokers_in_gate
@@ -287,21 +292,21 @@ async def test_each_key_stays_in_order_when_an_instance_is_lost(harness: Harness
 
     await active.kill()
 
-    assert by_key(await received(harness, 12, standby)) == {key: [0, 1, 2, 3] for key in KEYS}
+    assert group_by_key(await wait_for_requests(harness, 12, standby)) == {key: [0, 1, 2, 3] for key in KEYS}
 
 
 @all_brokers
-async def test_order_holds_through_retries_and_a_hand_over_during_them(harness: Harness) -> None:
+async def test_order_is_kept_through_retries_and_a_consumer_change(harness: Harness) -> None:
     active, standby = await start_ordered_pair(harness, MESHQ_RETRY="5:30s")
     active.app.handler = lambda request: request.respond(500 if request.headers["Meshq-Key"] == KEYS[0] else 200)
     standby.app.respond_with(200)
     await send_ordered(await harness.start_client("checkout"), 4)
-    await received(harness, 9, active)
+    await wait_for_requests(harness, 9, active)
 
     await pause(active)
 
     expected = {key: [0, 1, 2, 3] for key in KEYS} | {KEYS[0]: [0, 0, 1, 2, 3]}
-    assert by_key(await received(harness, 13, active, standby)) == expected
+    assert group_by_key(await wait_for_requests(harness, 13, active, standby)) == expected
 
 
 @all_brokers
@@ -312,5 +317,8 @@ async def test_poison_message_blocks_its_key_only_until_it_is_dead_lettered(harn
 
     await send_ordered(await harness.start_client("checkout"), 3)
 
-    assert by_key(await received(harness, 11, orders))[KEYS[0]] == [0, 1, 1, 1, 2]
-    assert [(letter["key"], letter["attempts"]) for letter in await dead_letters(harness, "orders.v1")] == [("a", 3)]
+    assert group_by_key(await wait_for_requests(harness, 11, orders))[KEYS[0]] == [0, 1, 1, 1, 2]
+    assert [
+        (dead_letter["key"], dead_letter["attempts"])
+        for dead_letter in await wait_for_dead_letters(harness, "orders.v1")
+    ] == [("a", 3)]

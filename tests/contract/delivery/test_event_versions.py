@@ -13,23 +13,23 @@ from meshq.interfaces import Publication
 from tests.contract.delivery.brokers import all_brokers, rabbitmq_only_extended
 from tests.contract.delivery.helpers import (
     EVENT,
-    dead_letters,
+    get_numbers,
+    get_requests,
     has_queue,
-    numbers_of,
     pause,
     publish_numbers,
-    received,
-    received_numbers,
-    requests_of,
     resume,
     subscription,
     wait_for_consumers,
+    wait_for_dead_letters,
+    wait_for_numbers,
+    wait_for_requests,
 )
 from tests.support.harness import Harness, Pod
 
 URL = "/v1/subscriptions/settled"
 QUEUE = topology.subscription_queue("shop", "settled", f"{EVENT}.v1")
-KEYS = list({topology.partition_of(key): key for key in map(str, range(100))}.values())
+KEYS = list({topology.get_partition(key): key for key in map(str, range(100))}.values())
 """One ordering key for each partition."""
 
 
@@ -49,7 +49,7 @@ async def set_weights(harness: Harness, v1: int, v2: int, **policy: Any) -> None
     await harness.set_route("shop", weights={"1": v1, "2": v2}, **policy)
 
 
-def counts_of(*pods: Pod) -> list[int]:
+def count_requests(*pods: Pod) -> list[int]:
     return [len(pod.app.requests) for pod in pods]
 
 
@@ -78,8 +78,8 @@ async def test_events_are_processed_once_through_canary_upgrade_rollback_and_sca
         """Let the handover finish, then measure over the next events."""
         await asyncio.sleep(0.1 if harness.virtual else 2)
         sample = set(range(len(published) + 1, len(published) + 1 + phase_size))
-        await harness.until(lambda: sample <= set(numbers_of(*pods[1], *pods[2])))
-        return len(sample.intersection(numbers_of(*pods[2]))) / phase_size
+        await harness.until(lambda: sample <= set(get_numbers(*pods[1], *pods[2])))
+        return len(sample.intersection(get_numbers(*pods[2]))) / phase_size
 
     old = [await start(1), await start(1)]
     publishing = harness.spawn(publish_continuously())
@@ -102,17 +102,17 @@ async def test_events_are_processed_once_through_canary_upgrade_rollback_and_sca
     await start(1)
     shares.append(await share_of_v2())
     publishing.cancel()
-    await harness.until(lambda: set(published) <= set(numbers_of(*pods[1], *pods[2])))
+    await harness.until(lambda: set(published) <= set(get_numbers(*pods[1], *pods[2])))
     await asyncio.sleep(2)  # duplicates would arrive now
 
-    processed = numbers_of(*pods[1], *pods[2])
+    processed = get_numbers(*pods[1], *pods[2])
     assert [number for number, times in Counter(processed).items() if times > 1] == []
     canary = {"ordered": [1 / 8, 4 / 8], "exclusive": [0, 1]}.get(mode, [0.1, 0.5])
     assert shares == pytest.approx([0, *canary, 1, 1, 0, 0], abs=tolerance)
     if mode == "ordered":
         for key in range(len(KEYS)):
-            of_key = [number for number in processed if number % len(KEYS) == key]
-            assert of_key == sorted(of_key)
+            key_numbers = [number for number in processed if number % len(KEYS) == key]
+            assert key_numbers == sorted(key_numbers)
 
 
 async def test_broadcast_reaches_every_version_whatever_the_weights(harness: Harness) -> None:
@@ -121,7 +121,7 @@ async def test_broadcast_reaches_every_version_whatever_the_weights(harness: Har
 
     await publish_numbers(pods[0], [1])
 
-    assert await received_numbers(harness, 2, *pods) == [1, 1]
+    assert await wait_for_numbers(harness, 2, *pods) == [1, 1]
 
 
 async def test_subscription_that_one_version_declares_gets_all_events(harness: Harness) -> None:
@@ -131,8 +131,8 @@ async def test_subscription_that_one_version_declares_gets_all_events(harness: H
 
     await publish_numbers(v1, range(3))
 
-    await received(harness, 6, v1, v2)
-    assert counts_of(v1, v2) == [3, 3]
+    await wait_for_requests(harness, 6, v1, v2)
+    assert count_requests(v1, v2) == [3, 3]
 
 
 @pytest.mark.parametrize("mode", ["shared", "ordered"])
@@ -143,8 +143,8 @@ async def test_same_name_for_another_event_is_another_subscription(harness: Harn
     await v1.publish(EVENT, body=b"1")
     await v1.publish(f"{EVENT}@2", body=b"2")
 
-    await received(harness, 2, v1, v2)
-    assert (numbers_of(v1), numbers_of(v2)) == ([1], [2])
+    await wait_for_requests(harness, 2, v1, v2)
+    assert (get_numbers(v1), get_numbers(v2)) == ([1], [2])
 
 
 async def test_forwarded_event_gets_the_path_and_filter_of_its_version_and_keeps_its_publisher(
@@ -159,8 +159,10 @@ async def test_forwarded_event_gets_the_path_and_filter_of_its_version_and_keeps
     await publish_numbers(payments, range(10))
     await resume(v2)
 
-    requests = await received(harness, 5, v2)
-    assert {(each.target, each.headers["Meshq-Caller"], each.attempt) for each in requests} == {("/new", "payments", 1)}
+    requests = await wait_for_requests(harness, 5, v2)
+    assert {(request.target, request.headers["Meshq-Caller"], request.attempt) for request in requests} == {
+        ("/new", "payments", 1)
+    }
     assert await v1.metric("meshq_events_forwarded_total") == await v1.metric("meshq_events_filtered_total") == 5
 
 
@@ -168,13 +170,13 @@ async def test_event_with_an_idempotency_key_is_processed_once_by_all_versions_t
     v1, v2 = await start_version(harness, 1), await start_version(harness, 2)
     await set_weights(harness, 100, 0)
     await publish_numbers(v1, [1], {"Idempotency-Key": "a"})
-    await received(harness, 1, v1)
+    await wait_for_requests(harness, 1, v1)
 
     await set_weights(harness, 0, 100)
     await publish_numbers(v1, [1], {"Idempotency-Key": "a"})
     await asyncio.sleep(1)
 
-    assert counts_of(v1, v2) == [1, 0]
+    assert count_requests(v1, v2) == [1, 0]
 
 
 async def test_overlapping_subscriptions_of_one_name_have_separate_idempotency_records(harness: Harness) -> None:
@@ -183,7 +185,7 @@ async def test_overlapping_subscriptions_of_one_name_have_separate_idempotency_r
 
     await publish_numbers(v1, [1], {"Idempotency-Key": "a"})
 
-    assert await received_numbers(harness, 2, v1, v2) == [1, 1]
+    assert await wait_for_numbers(harness, 2, v1, v2) == [1, 1]
 
 
 async def test_sticky_header_keeps_a_value_with_one_version(harness: Harness) -> None:
@@ -193,23 +195,23 @@ async def test_sticky_header_keeps_a_value_with_one_version(harness: Harness) ->
     for user in range(10):
         await publish_numbers(v1, [user] * 3, {"X-User": f"user-{user}"})
 
-    await received(harness, 30, v1, v2)
-    assert all(counts_of(v1, v2))
-    assert set(numbers_of(v1)).isdisjoint(numbers_of(v2))
+    await wait_for_requests(harness, 30, v1, v2)
+    assert all(count_requests(v1, v2))
+    assert set(get_numbers(v1)).isdisjoint(get_numbers(v2))
 
 
 @all_brokers
-async def test_rollback_takes_back_the_events_that_were_forwarded(harness: Harness) -> None:
+async def test_rollback_reclaims_events_forwarded_to_the_new_version(harness: Harness) -> None:
     v1, v2 = await start_version(harness, 1), await start_version(harness, 2)
     await set_weights(harness, 50, 50)
     await pause(v2)
     await wait_for_consumers(harness, topology.version_queue(QUEUE, 2), 0)
     await publish_numbers(v1, range(10))
-    await received(harness, 5, v1)
+    await wait_for_requests(harness, 5, v1)
 
     await set_weights(harness, 100, 0)
 
-    assert await received_numbers(harness, 10, v1) == list(range(10))
+    assert await wait_for_numbers(harness, 10, v1) == list(range(10))
 
 
 @pytest.mark.parametrize("mode", ["shared", "ordered", "exclusive"])
@@ -226,12 +228,12 @@ async def test_events_of_a_weighted_version_without_instances_wait_30_seconds_fo
     await asyncio.sleep(29)
     assert len(v1.app.requests) <= 4
     await asyncio.sleep(7)
-    assert sorted(numbers_of(v1)) == list(range(8))
+    assert sorted(get_numbers(v1)) == list(range(8))
 
     v2 = await start_version(harness, 2, subscription(mode=mode))
     for key in KEYS:
         await publish_numbers(v1, [8], {"Meshq-Key": key})
-    await received(harness, 3, v2)
+    await wait_for_requests(harness, 3, v2)
 
 
 async def test_partition_changes_version_only_after_its_running_event_is_settled(harness: Harness) -> None:
@@ -246,8 +248,8 @@ async def test_partition_changes_version_only_after_its_running_event_is_settled
     assert v2.app.requests == []
 
     running.respond()
-    await received(harness, 2, v2)
-    assert (numbers_of(v1), numbers_of(v2)) == ([0], [1, 2])
+    await wait_for_requests(harness, 2, v2)
+    assert (get_numbers(v1), get_numbers(v2)) == ([0], [1, 2])
 
 
 async def test_retry_of_a_forwarded_event_reaches_the_version_that_remains(harness: Harness) -> None:
@@ -257,14 +259,14 @@ async def test_retry_of_a_forwarded_event_reaches_the_version_that_remains(harne
     await pause(v2)
     await publish_numbers(v1, range(2))
     await resume(v2)
-    await received(harness, 1, v2)
+    await wait_for_requests(harness, 1, v2)
 
     await v2.terminate()
     await harness.set_route("shop")
     assert (await harness.control("POST /v1/retire/shop@2", json={})).status == 200
     await harness.sync()
 
-    assert [request.attempt for request in await received(harness, 2, v1)] == [1, 2]
+    assert [request.attempt for request in await wait_for_requests(harness, 2, v1)] == [1, 2]
     assert not await has_queue(harness, topology.version_queue(QUEUE, 2))
 
 
@@ -272,14 +274,14 @@ async def test_versions_with_different_replay_starts_share_one_position(harness:
     payments = await harness.start_client("payments", MESHQ_LOG_EVENTS=EVENT)
     v1 = await start_version(harness, 1, subscription(mode="replay", **{"from": 1}))
     await publish_numbers(payments, range(3))
-    await received(harness, 2, v1)
+    await wait_for_requests(harness, 2, v1)
     await v1.terminate()
     await publish_numbers(payments, [3])
 
     v2 = await start_version(harness, 2, subscription(mode="replay", **{"from": "first"}))
 
     await asyncio.sleep(10)
-    assert numbers_of(v1, v2) == [1, 2, 3]
+    assert get_numbers(v1, v2) == [1, 2, 3]
 
 
 async def test_deleting_a_subscription_in_one_version_hands_it_to_the_other(harness: Harness) -> None:
@@ -288,12 +290,12 @@ async def test_deleting_a_subscription_in_one_version_hands_it_to_the_other(harn
     assert (await v2.api(f"DELETE {URL}")).status == 204
 
     await publish_numbers(v1, [1])
-    assert await received_numbers(harness, 1, v1) == [1]
+    assert await wait_for_numbers(harness, 1, v1) == [1]
     assert (await v1.api(f"DELETE {URL}")).status == 204
     assert (await v1.publish(EVENT)).headers["Meshq-Subscribers"] == "0"
 
 
-async def test_change_takes_account_of_what_another_version_has_just_changed(harness: Harness) -> None:
+async def test_subscription_change_sees_a_recent_change_by_another_version(harness: Harness) -> None:
     v1, v2 = await start_version(harness, 1), await start_version(harness, 2, subscription("other", event="a.b"))
     for number in range(4):  # a busy registry delays snapshots
         assert (await v2.api(f"PUT {URL}-{number}", json={"event": "a.b", "path": "/"})).status == 201
@@ -303,7 +305,7 @@ async def test_change_takes_account_of_what_another_version_has_just_changed(har
     assert (await v1.api(f"DELETE {URL}")).status == 204
 
     await publish_numbers(v1, [1])
-    assert await received_numbers(harness, 1, v2) == [1]
+    assert await wait_for_numbers(harness, 1, v2) == [1]
 
     assert (await v1.api(f"PUT {URL}", json=subscription())).status == 201
     assert [(await pod.api(f"DELETE {URL}")).status for pod in (v1, v2)] == [204, 204]
@@ -318,7 +320,7 @@ async def test_release_that_drops_a_subscription_leaves_its_events_to_the_other_
 
     await publish_numbers(v1, range(4))
 
-    assert await received_numbers(harness, 4, v1) == [0, 1, 2, 3]
+    assert await wait_for_numbers(harness, 4, v1) == [0, 1, 2, 3]
 
 
 async def test_mode_that_differs_from_another_version_is_rejected(harness: Harness) -> None:
@@ -335,12 +337,12 @@ async def test_mode_that_differs_from_another_version_is_rejected(harness: Harne
     assert (await v2.api(f"PUT {URL}", json=subscription(mode="exclusive"))).status == 409
     await publish_numbers(v1, [1])
     await asyncio.sleep(1)
-    assert counts_of(v1, v2) == [1, 0]
+    assert count_requests(v1, v2) == [1, 0]
 
     assert (await v1.api(f"DELETE {URL}")).status == 204
     await harness.until(v2.is_ready)
     await publish_numbers(v1, [2])
-    assert await received_numbers(harness, 1, v2) == [2]
+    assert await wait_for_numbers(harness, 1, v2) == [2]
 
 
 async def test_event_that_reaches_the_delivery_limit_is_dead_lettered(harness: Harness) -> None:
@@ -348,14 +350,14 @@ async def test_event_that_reaches_the_delivery_limit_is_dead_lettered(harness: H
     await pause(shop)
     await publish_numbers(shop, [1])
     crashing_sidecar = await harness.broker_client()
-    for _ in range(topology.BACKSTOP_DELIVERIES):
-        await (await crashing_sidecar.peek(QUEUE, 1)).release()
+    for _ in range(topology.DELIVERY_LIMIT):
+        await (await crashing_sidecar.browse(QUEUE, 1)).release()
 
     await resume(shop)
 
-    (letter,) = await dead_letters(harness, "shop.v1")
-    assert letter["reason"] == "delivery-limit"
-    assert requests_of(shop) == []
+    (dead_letter,) = await wait_for_dead_letters(harness, "shop.v1")
+    assert dead_letter["reason"] == "delivery-limit"
+    assert get_requests(shop) == []
 
 
 @rabbitmq_only_extended
@@ -373,7 +375,9 @@ async def test_messages_of_an_external_source_are_split_and_processed_once(
     await asyncio.sleep(2)
 
     for number in range(100):
-        await harness.publish_raw(Publication("billing", "a", b"%d" % number, f"m{number}", "", plain={}), "operator")
+        await harness.publish_raw(
+            Publication("billing", "a", b"%d" % number, f"m{number}", "", native_properties={}), "operator"
+        )
 
-    assert await received_numbers(harness, 100, v1, v2) == list(range(100))
-    assert counts_of(v1, v2) == pytest.approx([80, 20], abs=3)
+    assert await wait_for_numbers(harness, 100, v1, v2) == list(range(100))
+    assert count_requests(v1, v2) == pytest.approx([80, 20], abs=3)

@@ -7,21 +7,21 @@ from typing import Any
 import pytest
 
 from meshq.core.protocol import topology
-from meshq.interfaces import Published
+from meshq.interfaces import PublishOutcome
 from tests.contract.delivery.brokers import all_brokers, all_brokers_in_gate
 from tests.contract.delivery.helpers import (
     EVENT,
-    dead_letters,
-    numbers_of,
+    get_numbers,
     pause,
     publish_numbers,
-    received,
-    received_numbers,
     resume,
     start_subscriber,
     subscription,
     wait_for_consumers,
+    wait_for_dead_letters,
     wait_for_depth,
+    wait_for_numbers,
+    wait_for_requests,
 )
 from tests.support.harness import AppRequest, Harness, Pod, Response
 
@@ -51,7 +51,7 @@ async def test_event_is_delivered_with_its_body_headers_and_cloudevents_defaults
     assert response.status == 202
     assert response.json() == {"id": message_id, "status": "accepted", "topic": "payments.settled.v1"}
     assert "Meshq-Subscribers" not in response.headers
-    (request,) = await received(harness, 1, shop)
+    (request,) = await wait_for_requests(harness, 1, shop)
     assert (request.method, request.target, request.body) == ("POST", "/settled", b"paid!")
     expected = headers | {
         "Host": "localhost",
@@ -74,7 +74,7 @@ async def test_trace_context_is_forwarded_unchanged(harness: Harness, traceparen
 
     await shop.publish(EVENT, headers={"traceparent": traceparent, "tracestate": "a=b"})
 
-    (request,) = await received(harness, 1, shop)
+    (request,) = await wait_for_requests(harness, 1, shop)
     assert (request.headers["traceparent"], request.headers["tracestate"]) == (traceparent, "a=b")
     assert request.body == b""
 
@@ -98,8 +98,8 @@ async def test_each_subscription_gets_the_event_and_retries_it_separately(harnes
 
     await shop.publish(EVENT, headers={"Idempotency-Key": "k-1"})
 
-    assert [request.attempt for request in await received(harness, 2, mail)] == [1, 2]
-    assert sorted(request.target for request in await received(harness, 2, shop)) == ["/again", "/settled"]
+    assert [request.attempt for request in await wait_for_requests(harness, 2, mail)] == [1, 2]
+    assert sorted(request.target for request in await wait_for_requests(harness, 2, shop)) == ["/again", "/settled"]
 
 
 @all_brokers
@@ -114,7 +114,9 @@ async def test_subscriptions_select_events_by_major_version_and_pattern(harness:
     for event in (EVENT, "payments.card.settled", "payments", "refunds.settled", f"{EVENT}@2"):
         assert (await shop.publish(event)).status == 202
 
-    assert sorted((request.target, request.headers["Meshq-Topic"]) for request in await received(harness, 5, shop)) == [
+    assert sorted(
+        (request.target, request.headers["Meshq-Topic"]) for request in await wait_for_requests(harness, 5, shop)
+    ) == [
         ("/any-labels", "payments.card.settled.v1"),
         ("/any-labels", "payments.settled.v1"),
         ("/any-labels", "payments.v1"),
@@ -132,7 +134,7 @@ async def test_filter_delivers_only_events_that_match_every_header(harness: Harn
     await publish_numbers(shop, [1], {"ce-type": "paid%20in%20full", "X-Shop": "paris"})
     await publish_numbers(shop, [2], {"ce-type": "paid%20in%20full", "X-Shop": "berlin"})
 
-    assert await received_numbers(harness, 1, shop) == [2]
+    assert await wait_for_numbers(harness, 1, shop) == [2]
     await wait_for_depth(harness, QUEUE)
     assert await shop.metric("meshq_events_filtered_total") == 2
 
@@ -144,26 +146,28 @@ async def test_rejected_event_is_dead_lettered_with_its_subscription_queue(harne
 
     await shop.publish(EVENT)
 
-    (letter,) = await dead_letters(harness, "shop.v1")
-    assert (letter["reason"], letter["status"], letter["excerpt"]) == ("rejected", 422, "no such order")
-    assert letter["queue"] == QUEUE
+    (dead_letter,) = await wait_for_dead_letters(harness, "shop.v1")
+    assert (dead_letter["reason"], dead_letter["status"], dead_letter["excerpt"]) == ("rejected", 422, "no such order")
+    assert dead_letter["queue"] == QUEUE
 
 
 @all_brokers
 async def test_delayed_event_reaches_subscriptions_of_every_mode_when_due(harness: Harness) -> None:
     modes = ("shared", "broadcast", "ordered")
     shop = await start_subscriber(harness, *(subscription(mode, mode) for mode in modes))
-    began = harness.now
+    started_at = harness.now
 
     await publish_numbers(shop, [2], {"Meshq-Delay": "2s", "Meshq-Key": "a"})
     await publish_numbers(shop, [1], {"Meshq-Delay": "1s"})
     await publish_numbers(shop, [0])
 
-    requests = await received(harness, 9, shop)
+    requests = await wait_for_requests(harness, 9, shop)
     for mode in modes:
         assert [int(request.body) for request in requests if request.target == f"/{mode}"] == [0, 1, 2]
     if harness.virtual:
-        assert all(request.received_at - began == pytest.approx(int(request.body), abs=0.1) for request in requests)
+        assert all(
+            request.received_at - started_at == pytest.approx(int(request.body), abs=0.1) for request in requests
+        )
 
 
 async def test_high_priority_event_overtakes_queued_events(harness: Harness) -> None:
@@ -174,8 +178,8 @@ async def test_high_priority_event_overtakes_queued_events(harness: Harness) -> 
 
     await resume(shop)
 
-    await received(harness, 3, shop)
-    assert numbers_of(shop) == [2, 1, 0]
+    await wait_for_requests(harness, 3, shop)
+    assert get_numbers(shop) == [2, 1, 0]
 
 
 async def test_invalid_publish_request_is_rejected_and_publishes_nothing(harness: Harness) -> None:
@@ -213,7 +217,7 @@ async def test_event_is_dead_lettered_if_its_deadline_passes_in_the_queue(harnes
 
     await resume(shop)
 
-    assert [letter["reason"] for letter in await dead_letters(harness, "shop.v1")] == ["deadline"]
+    assert [dead_letter["reason"] for dead_letter in await wait_for_dead_letters(harness, "shop.v1")] == ["deadline"]
     assert shop.app.requests == []
 
 
@@ -225,7 +229,7 @@ async def test_idempotency_key_is_deduplicated_per_receiver(harness: Harness, mo
     await publish_numbers(first, [1, 1, 1], {"Idempotency-Key": "order-17"})
     await asyncio.sleep(5)
 
-    assert numbers_of(first) == numbers_of(second) == [1]
+    assert get_numbers(first) == get_numbers(second) == [1]
     assert await first.metric("meshq_repeated_keys_total") == 2
 
 
@@ -235,12 +239,12 @@ async def test_structured_event_is_delivered_in_binary_mode(harness: Harness) ->
 
     await shop.publish(EVENT, json=event, headers={"Content-Type": "application/cloudevents+json", "ce-id": "outer"})
 
-    (request,) = await received(harness, 1, shop)
+    (request,) = await wait_for_requests(harness, 1, shop)
     assert (request.body, request.headers["ce-id"], request.headers["Meshq-Key"]) == (b"\0\1\2", "1", "k")
     assert "Content-Type" not in request.headers
 
     await shop.publish(EVENT, headers={"ce-partitionkey": "k", "Meshq-Key": "explicit"})
-    assert (await received(harness, 2, shop))[1].headers["Meshq-Key"] == "explicit"
+    assert (await wait_for_requests(harness, 2, shop))[1].headers["Meshq-Key"] == "explicit"
 
 
 # --- batches ----------------------------------------------------------------------------------------------------------
@@ -254,7 +258,7 @@ async def test_batch_is_delivered_as_separate_events(harness: Harness) -> None:
     response = await publish_batch(shop, events, {"X-Shop": "berlin", "Meshq-Key": "outer"})
 
     assert (response.status, response.json()["topic"]) == (202, "payments.settled.v1")
-    requests = sorted(await received(harness, 20, shop), key=AppRequest.json)
+    requests = sorted(await wait_for_requests(harness, 20, shop), key=AppRequest.json)
     assert response.json()["events"] == [{"id": request.id, "status": "accepted"} for request in requests]
     expected = {"X-Shop": "berlin", "Content-Type": "application/json", "ce-type": "com.example.paid", "Meshq-Key": "k"}
     assert {name: requests[0].headers.get(name) for name in expected} == expected
@@ -298,18 +302,18 @@ async def test_resent_batch_with_an_idempotency_key_is_deduplicated_per_event(ha
         await publish_batch(shop, [{"data": number} for number in range(3)], {"Idempotency-Key": "b-1"})
     await asyncio.sleep(5)
 
-    assert sorted(numbers_of(shop)) == [0, 1, 2]
+    assert sorted(get_numbers(shop)) == [0, 1, 2]
     assert await shop.metric("meshq_repeated_keys_total") == 3
 
 
 async def test_ordered_batch_keeps_its_order_if_the_broker_rejects_one_publish(harness: Harness) -> None:
     shop = await start_subscriber(harness, subscription(mode="ordered"))
-    harness.faults.fail_publishes(Published.REFUSED, shop, times=1)
+    harness.faults.fail_publishes(PublishOutcome.REJECTED, shop, times=1)
 
     await publish_batch(shop, [{"data": number} for number in range(5)], {"Meshq-Key": "customer-7"})
 
-    await received(harness, 5, shop)
-    assert numbers_of(shop) == [0, 1, 2, 3, 4]
+    await wait_for_requests(harness, 5, shop)
+    assert get_numbers(shop) == [0, 1, 2, 3, 4]
 
 
 async def test_publish_is_unavailable_if_the_broker_does_not_confirm(harness: Harness) -> None:
@@ -332,7 +336,7 @@ async def test_shared_subscription_delivers_each_event_to_one_instance(harness: 
 
     await publish_numbers(pods[0], range(10))
 
-    assert await received_numbers(harness, 10, *pods) == list(range(10))
+    assert await wait_for_numbers(harness, 10, *pods) == list(range(10))
     assert all(pod.app.requests for pod in pods)
 
 
@@ -343,7 +347,7 @@ async def test_shared_subscription_queues_events_while_no_instance_runs(harness:
 
     shop = await start_subscriber(harness, subscription())
 
-    assert await received_numbers(harness, 3, shop) == [0, 1, 2]
+    assert await wait_for_numbers(harness, 3, shop) == [0, 1, 2]
 
 
 @all_brokers_in_gate
@@ -353,8 +357,8 @@ async def test_broadcast_reaches_every_instance_and_is_retried_only_where_it_fai
 
     await failing.publish(EVENT)
 
-    assert [request.attempt for request in await received(harness, 2, failing)] == [1, 2]
-    assert [request.attempt for request in await received(harness, 1, healthy)] == [1]
+    assert [request.attempt for request in await wait_for_requests(harness, 2, failing)] == [1, 2]
+    assert [request.attempt for request in await wait_for_requests(harness, 1, healthy)] == [1]
 
 
 @all_brokers
@@ -369,7 +373,7 @@ async def test_ordered_subscription_keeps_the_order_of_each_key_through_retries(
     for number in range(20):
         await publish_numbers(pods[0], [number], {"Meshq-Key": f"key-{number % 5}"})
 
-    requests = await received(harness, 22, *pods)
+    requests = await wait_for_requests(harness, 22, *pods)
     for key in range(5):
         expected = [number for number in range(key, 20, 5) for _ in range(2 if number in failing else 1)]
         assert [request.json() for request in requests if request.headers["Meshq-Key"] == f"key-{key}"] == expected
@@ -383,7 +387,7 @@ async def test_exclusive_subscription_stays_with_its_instance_under_load(harness
 
     await publish_numbers(standby, range(20))
 
-    await received(harness, 20, active, standby)
+    await wait_for_requests(harness, 20, active, standby)
     assert standby.app.requests == []
 
 
@@ -393,10 +397,10 @@ async def test_exclusive_subscription_fails_over_when_its_instance_dies(harness:
     await wait_for_consumers(harness, QUEUE)
     standby = await start_subscriber(harness, subscription(mode="exclusive"))
     await publish_numbers(standby, range(10))
-    await received(harness, 10, active)
+    await wait_for_requests(harness, 10, active)
     assert standby.app.requests == []
 
     await active.kill()
     await publish_numbers(standby, range(10, 15))
 
-    await harness.until(lambda: set(numbers_of(standby)) >= set(range(10, 15)))
+    await harness.until(lambda: set(get_numbers(standby)) >= set(range(10, 15)))

@@ -4,8 +4,8 @@ import json
 from typing import Any
 
 from meshq.core.protocol import topology
-from meshq.interfaces import Publication, Published
-from tests.contract.broker.backends import published
+from meshq.interfaces import Publication, PublishOutcome
+from tests.contract.broker.backends import publish_all
 from tests.contract.delivery.brokers import rabbitmq_only
 from tests.contract.delivery.external_client import ExternalClient
 from tests.support.harness import Harness, Pod
@@ -19,7 +19,7 @@ async def start_caller(harness: Harness, *workers: dict[str, Any], **settings: s
     return await harness.start("checkout", MESHQ_CALL=json.dumps(workers), **settings)
 
 
-async def reply_twice_the_body(external: ExternalClient, **properties: Any) -> Any:
+async def reply_with_doubled_body(external: ExternalClient, **properties: Any) -> Any:
     """Reply to the next request as RabbitMQ's RPC tutorial does, and return the request's properties."""
     _, request, body = await external.get("images")
     external.publish(body * 2, request.reply_to, correlation_id=request.correlation_id, **properties)
@@ -38,13 +38,15 @@ async def test_missing_exchange_is_named_and_other_events_are_published(harness:
 
 async def test_missing_exchange_does_not_close_the_channel_of_other_messages(harness: Harness) -> None:
     client = await harness.broker_client()
-    await client.declare(topology.shared())
-    await harness.until(lambda: client.state.publishing)
-    event = Publication(topology.EVENTS, "paid.v1.0", b"", "m1", "event")
+    await client.declare(topology.shared_topology())
+    await harness.until(lambda: client.state.can_publish)
+    event = Publication(topology.EVENTS_EXCHANGE, "paid.v1.0", b"", "m1", "event")
 
-    outcomes = await published(client, event, Publication("shop", "order.placed", b"7", "m2", "event", plain={}), event)
+    outcomes = await publish_all(
+        client, event, Publication("shop", "order.placed", b"7", "m2", "event", native_properties={}), event
+    )
 
-    assert outcomes == [Published.UNROUTABLE, Published.UNKNOWN, Published.UNROUTABLE]
+    assert outcomes == [PublishOutcome.UNROUTABLE, PublishOutcome.UNKNOWN, PublishOutcome.UNROUTABLE]
 
 
 async def test_event_reaches_an_external_consumer_as_a_native_message(
@@ -82,7 +84,7 @@ async def test_external_worker_replies_to_calls(harness: Harness, external: Exte
     headers = {"Content-Type": "text/plain", "X-Tenant": "berlin", "Meshq-Timeout": "60s"}
 
     call = checkout.call("thumbnails", "POST /resize", body=b"7", headers=headers)
-    request = await reply_twice_the_body(external, content_type="image/png", headers={"width": 5})
+    request = await reply_with_doubled_body(external, content_type="image/png", headers={"width": 5})
 
     assert (request.type, request.app_id, request.content_type) == ("resize", "checkout", "text/plain")
     assert request.headers["X-Tenant"] == "berlin"
@@ -92,11 +94,11 @@ async def test_external_worker_replies_to_calls(harness: Harness, external: Exte
     assert (response.headers["Content-Type"], response.headers["width"]) == ("image/png", "5")
 
     call = checkout.call("thumbnails", "POST /crop", body=b"7")
-    await reply_twice_the_body(external, headers={"http-status": 422})
+    await reply_with_doubled_body(external, headers={"http-status": 422})
     assert (await call).status == 422
 
     call = checkout.call("thumbnails", "POST /enlarge", body=bytes(60))
-    await reply_twice_the_body(external)
+    await reply_with_doubled_body(external)
     assert (await call).error == "bad-gateway", "the reply exceeds MESHQ_MAX_BODY"
     assert (await checkout.status())["pending"] == 0
 

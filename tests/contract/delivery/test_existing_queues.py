@@ -17,30 +17,30 @@ from meshq.cli.main import app
 from meshq.core.protocol import topology
 from meshq.core.protocol.message import CONTENT_TYPE
 from meshq.interfaces import Publication, QueueStats
-from meshq.scaling.sample_builder import Observation, Sampling
-from meshq.scaling.workloads import topics
+from meshq.scaling.sample_builder import Observation, SampleBuilder
+from meshq.scaling.workloads import list_workloads
 from tests.contract.delivery.brokers import rabbitmq_only, rabbitmq_only_extended
 from tests.contract.delivery.external_client import ExternalClient
 from tests.contract.delivery.helpers import (
-    dead_letters,
+    get_numbers,
     has_queue,
-    numbers_of,
     pause,
-    received,
-    received_numbers,
     resume,
     start_subscriber,
     wait_for_consumers,
+    wait_for_dead_letters,
+    wait_for_numbers,
+    wait_for_requests,
 )
-from tests.support.amqp_fields import FIELDS, nested_arrays, sized, with_headers
+from tests.support.amqp_fields import FIELD_CASES, encode_header_properties, length_prefixed, nested_arrays
 from tests.support.harness import AppRequest, Harness, Pod
 
 QUORUM = {"x-queue-type": "quorum"}
-OWN_QUEUE = topology.subscription_queue("billing", "invoices", "queue invoices")
+RETRY_QUEUE = topology.subscription_queue("billing", "invoices", "queue invoices")
 URL = "/v1/subscriptions/invoices"
 
 
-def source(origin: dict[str, str] | None = None, **fields: Any) -> dict[str, Any]:
+def external_subscription(origin: dict[str, str] | None = None, **fields: Any) -> dict[str, Any]:
     return {"name": "invoices", "from": origin or {"queue": "invoices"}, "path": "/invoices", **fields}
 
 
@@ -59,11 +59,11 @@ async def test_native_message_becomes_a_request_and_the_external_topology_is_unc
 ) -> None:
     external.declare_queue(arguments=arguments)
     before = external.definitions()
-    billing = await start_billing(harness, source(path="/{header:tenant}/{type}", method="PUT"))
+    billing = await start_billing(harness, external_subscription(path="/{header:tenant}/{type}", method="PUT"))
 
     external.publish(b"\x00\xff", type="invoice paid", content_type="text/plain", headers={"tenant": "Köln", "n": 5})
 
-    (request,) = await received(harness, 1, billing)
+    (request,) = await wait_for_requests(harness, 1, billing)
     assert (request.method, request.target, request.body) == ("PUT", "/K%C3%B6ln/invoice%20paid", b"\x00\xff")
     expected = {
         "Content-Type": "text/plain",
@@ -83,7 +83,7 @@ async def test_retries_and_replays_never_go_through_the_external_queue(
     harness: Harness, external: ExternalClient
 ) -> None:
     external.declare_queue()
-    billing = await start_billing(harness, source(path="/{key}"))
+    billing = await start_billing(harness, external_subscription(path="/{key}"))
     billing.app.handler = None
     external.publish(b"7", headers={"tenant": "a"})
     first = await billing.app.next_request()
@@ -92,11 +92,11 @@ async def test_retries_and_replays_never_go_through_the_external_queue(
     first.respond(503)
     retry = await billing.app.next_request()
     retry.respond(422)
-    (letter,) = await dead_letters(harness, "billing.v1")
+    (dead_letter,) = await wait_for_dead_letters(harness, "billing.v1")
     await harness.control("POST /v1/dead/billing.v1/replay", json={"all": True})
     replayed = await billing.app.next_request()
 
-    assert (letter["reason"], letter["status"], letter["attempts"]) == ("rejected", 422, 2)
+    assert (dead_letter["reason"], dead_letter["status"], dead_letter["attempts"]) == ("rejected", 422, 2)
     for request in (retry, replayed):
         assert (request.id, request.target, request.body) == (first.id, "/invoices", b"7")
         assert request.headers["tenant"] == "a"
@@ -107,14 +107,16 @@ async def test_message_without_a_valid_path_is_dead_lettered_and_blocks_nothing(
     harness: Harness, external: ExternalClient
 ) -> None:
     external.declare_queue()
-    billing = await start_billing(harness, source(path="/{type}", mode="ordered"))
+    billing = await start_billing(harness, external_subscription(path="/{type}", mode="ordered"))
 
     external.publish(b"1")
     external.publish(b"2", type="..")
     external.publish(b"3", type="paid")
 
-    assert await received_numbers(harness, 1, billing) == [3]
-    assert [letter["reason"] for letter in await dead_letters(harness, "billing.v1", 2)] == ["bad-request"] * 2
+    assert await wait_for_numbers(harness, 1, billing) == [3]
+    assert [dead_letter["reason"] for dead_letter in await wait_for_dead_letters(harness, "billing.v1", 2)] == [
+        "bad-request"
+    ] * 2
 
 
 @rabbitmq_only
@@ -123,7 +125,9 @@ async def test_celery_task_runs_when_it_is_due_and_returns_its_result(
 ) -> None:
     external.declare_queue("celery")
     external.declare_queue("results")
-    billing = await start_billing(harness, source({"queue": "celery"}, path="/{header:task}", celery=True))
+    billing = await start_billing(
+        harness, external_subscription({"queue": "celery"}, path="/{header:task}", celery=True)
+    )
     billing.app.respond_with(200, json={"width": 5})
     in_an_hour = datetime.fromtimestamp(harness.now_ms / 1000 + 3600, UTC).isoformat()
 
@@ -156,7 +160,7 @@ async def test_dead_letter_goes_to_the_external_exchange_with_its_reason(
     external.declare_queue("failed")
     external.channel.queue_bind("failed", "dead", "invoices")
     external.declare_queue(arguments={"x-dead-letter-exchange": "dead"})
-    billing = await start_billing(harness, source(deadLetters={"exchange": "dead"}))
+    billing = await start_billing(harness, external_subscription(deadLetters={"exchange": "dead"}))
     billing.app.handler = lambda request: request.respond(503 if request.attempt == 1 else 422)
 
     external.publish(b"\x00\xff", message_id="i-7", type="paid", headers={"tenant": "Köln", "sum": 1.5})
@@ -174,13 +178,13 @@ async def test_dead_letter_stays_in_the_mesh_if_the_external_target_does_not_acc
     harness: Harness, external: ExternalClient, target: dict[str, str]
 ) -> None:
     external.declare_queue()
-    billing = await start_billing(harness, source(deadLetters=target))
+    billing = await start_billing(harness, external_subscription(deadLetters=target))
     billing.app.respond_with(422)
 
     external.publish(b"7")
 
-    (letter,) = await dead_letters(harness, "billing.v1")
-    assert (letter["reason"], letter["status"]) == ("rejected", 422)
+    (dead_letter,) = await wait_for_dead_letters(harness, "billing.v1")
+    assert (dead_letter["reason"], dead_letter["status"]) == ("rejected", 422)
 
 
 class EncodedProperties(pika.BasicProperties):
@@ -199,13 +203,13 @@ async def test_dead_letters_are_returned_to_their_queue_unchanged_except_for_use
     assert harness.rabbitmq is not None
     for name in ("invoices", "copies"):
         external.declare_queue(name)
-    billing = await start_billing(harness, source())
+    billing = await start_billing(harness, external_subscription())
     billing.app.handler = lambda request: request.respond(503 if request.attempt == 1 else 422)
-    typed = {name: encoded for name, (encoded, _) in sorted(FIELDS.items())}
+    typed = {name: encoded for name, (encoded, _) in sorted(FIELD_CASES.items())}
     messages = {
-        b"typed": with_headers(typed),
-        b"undecodable": with_headers({b"deep": nested_arrays(100)}),
-        b"copied": with_headers({b"CC": sized(b"A", sized(b"S", b"copies"))}),
+        b"typed": encode_header_properties(typed),
+        b"undecodable": encode_header_properties({b"deep": nested_arrays(100)}),
+        b"copied": encode_header_properties({b"CC": length_prefixed(b"A", length_prefixed(b"S", b"copies"))}),
         b"empty": bytes(2),
     }
     for body, encoded in messages.items():
@@ -226,7 +230,7 @@ async def test_dead_letters_are_returned_to_their_queue_unchanged_except_for_use
     returned = await harness.control("POST /v1/dead/billing.v1/return", json={"all": True})
 
     assert (missing.json()["kept"], returned.json()["done"]) == (len(messages), len(messages))
-    deliveries = (await (await harness.broker_client()).peek("invoices", 10)).deliveries
+    deliveries = (await (await harness.broker_client()).browse("invoices", 10)).deliveries
     assert {delivery.body: delivery.encoded_properties for delivery in deliveries} == messages
     assert (len(deliveries), external.depth("copies")) == (len(messages), 1)
 
@@ -234,11 +238,13 @@ async def test_dead_letters_are_returned_to_their_queue_unchanged_except_for_use
 @rabbitmq_only
 async def test_exchange_subscription_binds_only_its_routing_key(harness: Harness, external: ExternalClient) -> None:
     external.channel.exchange_declare("shop", "topic", durable=True)
-    billing = await start_billing(harness, source({"exchange": "shop", "key": "order.#"}, path="/orders/{key:2}"))
+    billing = await start_billing(
+        harness, external_subscription({"exchange": "shop", "key": "order.#"}, path="/orders/{key:2}")
+    )
 
     external.publish(b"1", "order.placed.eu", "shop")
 
-    (request,) = await received(harness, 1, billing)
+    (request,) = await wait_for_requests(harness, 1, billing)
     assert (request.target, request.headers["amqp-exchange"]) == ("/orders/placed", "shop")
     with pytest.raises(pika.exceptions.UnroutableError):
         external.publish(b"2", "invoice.placed", "shop")
@@ -250,24 +256,26 @@ async def test_stream_is_read_from_its_start_and_shared(harness: Harness, extern
     for number in range(10):
         external.publish(b"%d" % number, "audit", type="seen")
 
-    pods = [await start_billing(harness, source({"stream": "audit"}, path="/audit/{type}")) for _ in range(2)]
+    pods = [
+        await start_billing(harness, external_subscription({"stream": "audit"}, path="/audit/{type}")) for _ in range(2)
+    ]
 
-    assert await received_numbers(harness, 10, *pods) == list(range(10))
-    assert {request.target for request in await received(harness, 10, *pods)} == {"/audit/seen"}
+    assert await wait_for_numbers(harness, 10, *pods) == list(range(10))
+    assert {request.target for request in await wait_for_requests(harness, 10, *pods)} == {"/audit/seen"}
 
 
 @rabbitmq_only
 async def test_ordered_queue_keeps_its_order_through_retries(harness: Harness, external: ExternalClient) -> None:
     external.declare_queue(arguments={"x-single-active-consumer": True})
-    pods = [await start_billing(harness, source(mode="ordered")) for _ in range(2)]
+    pods = [await start_billing(harness, external_subscription(mode="ordered")) for _ in range(2)]
     for pod in pods:
         pod.app.handler = lambda request: fail_first_attempt(request) if request.body == b"3" else request.respond()
 
     for number in range(6):
         external.publish(b"%d" % number)
 
-    await received(harness, 7, *pods)
-    assert numbers_of(*pods) == [0, 1, 2, 3, 3, 4, 5]
+    await wait_for_requests(harness, 7, *pods)
+    assert get_numbers(*pods) == [0, 1, 2, 3, 3, 4, 5]
 
 
 @rabbitmq_only
@@ -275,14 +283,14 @@ async def test_pauses_lose_no_message_of_a_queue_with_a_low_delivery_limit(
     harness: Harness, external: ExternalClient
 ) -> None:
     external.declare_queue(arguments=QUORUM | {"x-delivery-limit": 2})
-    billing = await start_billing(harness, source())
+    billing = await start_billing(harness, external_subscription())
     billing.app.handler = None
     for number in range(4):
         external.publish(b"%d" % number)
     running = await billing.app.next_requests(3)  # the initial concurrency limit; the fourth waits in the sidecar
 
     def queued() -> int:
-        return external.depth() + external.depth(OWN_QUEUE)
+        return external.depth() + external.depth(RETRY_QUEUE)
 
     for _ in range(5):
         await harness.until(lambda: queued() == 0)
@@ -293,7 +301,7 @@ async def test_pauses_lose_no_message_of_a_queue_with_a_low_delivery_limit(
     for request in running:
         request.respond()
 
-    await harness.until(lambda: set(numbers_of(billing)) == {0, 1, 2, 3})
+    await harness.until(lambda: set(get_numbers(billing)) == {0, 1, 2, 3})
 
 
 @rabbitmq_only
@@ -303,14 +311,14 @@ async def test_each_message_is_processed_once_beside_an_external_consumer(
     external.declare_queue()
     consumed: list[int] = []
     external.channel.basic_consume("invoices", lambda *delivery: consumed.append(int(delivery[3])), auto_ack=True)
-    billing = await start_billing(harness, source())
+    billing = await start_billing(harness, external_subscription())
     await wait_for_consumers(harness, "invoices", 2)
 
     for number in range(10):
         external.publish(b"%d" % number)
 
     await harness.until(lambda: external.run_consumers() or len(consumed) + len(billing.app.requests) >= 10)
-    assert sorted(consumed + numbers_of(billing)) == list(range(10))
+    assert sorted(consumed + get_numbers(billing)) == list(range(10))
     assert 0 < len(consumed) < 10
 
 
@@ -333,7 +341,7 @@ async def test_rpc_client_gets_every_response_as_a_native_reply(
     external.declare_queue()
     external.declare_queue("replies")
     external.channel.basic_consume(reply_to, on_reply, auto_ack=True)
-    billing = await start_billing(harness, source(), MESHQ_APP_CONCURRENCY="1")
+    billing = await start_billing(harness, external_subscription(), MESHQ_APP_CONCURRENCY="1")
     billing.app.handler = respond
 
     for body in ("200", "503", "reset"):
@@ -353,7 +361,7 @@ async def test_reply_cannot_pose_as_a_mesh_message_or_reach_a_mesh_queue(
     external.declare_queue()
     reply_queue = topology.reply_queue("checkout", "c-1", "1")
     external.declare_queue(reply_queue)
-    billing = await start_billing(harness, source(mode="ordered"))
+    billing = await start_billing(harness, external_subscription(mode="ordered"))
     billing.app.respond_with(200, b"7", headers={"Content-Type": CONTENT_TYPE})
 
     for reply_to in ("deleted", "meshq.billing.v1.dead", reply_queue):
@@ -368,22 +376,22 @@ async def test_reply_cannot_pose_as_a_mesh_message_or_reach_a_mesh_queue(
 @rabbitmq_only
 async def test_missing_or_already_subscribed_source_is_a_conflict(harness: Harness, external: ExternalClient) -> None:
     external.declare_queue("orders")
-    billing = await start_billing(harness, source({"queue": "orders"}, name="orders"))
+    billing = await start_billing(harness, external_subscription({"queue": "orders"}, name="orders"))
 
     for kind, name in (("queue", "invoices"), ("exchange", "shop"), ("queue", "orders")):
-        response = await billing.api(f"PUT {URL}", json=source({kind: name}))
+        response = await billing.api(f"PUT {URL}", json=external_subscription({kind: name}))
         assert (response.status, f"{kind} '{name}'" in response.json()["detail"]) == (409, True)
     external.declare_queue()
-    assert (await billing.api(f"PUT {URL}", json=source())).status == 201
+    assert (await billing.api(f"PUT {URL}", json=external_subscription())).status == 201
     for queue in ("receipts", "orders"):
-        assert (await billing.api(f"PUT {URL}", json=source({"queue": queue}))).status == 409
+        assert (await billing.api(f"PUT {URL}", json=external_subscription({"queue": queue}))).status == 409
 
     external.publish(b"1")
-    assert await received_numbers(harness, 1, billing) == [1], "a rejected change leaves the subscription as it was"
+    assert await wait_for_numbers(harness, 1, billing) == [1], "a rejected change leaves the subscription as it was"
     external.declare_queue("receipts")
-    assert (await billing.api(f"PUT {URL}", json=source({"queue": "receipts"}))).status == 200
+    assert (await billing.api(f"PUT {URL}", json=external_subscription({"queue": "receipts"}))).status == 200
     external.publish(b"2", "receipts")
-    assert await received_numbers(harness, 2, billing) == [1, 2]
+    assert await wait_for_numbers(harness, 2, billing) == [1, 2]
 
 
 # --- without native messages, so the embedded broker suffices -----------------------------------------------------------
@@ -404,32 +412,32 @@ async def test_queue_is_assumed_to_exist_if_the_broker_reports_no_statistics(
     billing = await start_billing(harness)
     monkeypatch.setattr(billing.broker, "stats", stats)
 
-    assert (await billing.api(f"PUT {URL}", json=source())).status == 201
+    assert (await billing.api(f"PUT {URL}", json=external_subscription())).status == 201
 
 
 async def test_existing_queue_is_reported_for_autoscaling(harness: Harness) -> None:
     await declare_embedded_queue(harness)
-    await start_billing(harness, source())
+    await start_billing(harness, external_subscription())
 
     await asyncio.sleep(6)
 
-    assert [item.report.existing for item in await harness.registry.reports()] == [("invoices",)]
+    assert [item.report.external_queues for item in await harness.registry.get_reports()] == [("invoices",)]
 
 
 async def test_orphaned_subscription_leaves_the_external_queue_alone(harness: Harness) -> None:
     await declare_embedded_queue(harness)
     old = await start_billing(harness)
-    await old.api(f"PUT {URL}", json=source(path="/.meshq/on/invoices"))
+    await old.api(f"PUT {URL}", json=external_subscription(path="/.meshq/on/invoices"))
     await harness.settle()
     await old.kill()
-    for queue in ("invoices", OWN_QUEUE):
-        await harness.publish_raw(Publication("", queue, queue.encode(), "m1", "event", plain={}), "shop")
+    for queue in ("invoices", RETRY_QUEUE):
+        await harness.publish_raw(Publication("", queue, queue.encode(), "m1", "event", native_properties={}), "shop")
     new = await start_billing(harness)
 
     await new.api("PUT /v1/subscriptions/paid", json={"event": "paid", "path": "/.meshq/on/paid"})
     await asyncio.sleep(60)
 
-    assert not await has_queue(harness, OWN_QUEUE)
+    assert not await has_queue(harness, RETRY_QUEUE)
     assert await harness.depth("invoices") == (1, 0)
 
 
@@ -441,17 +449,17 @@ async def test_scaling_signals_count_the_backlog_of_an_existing_queue(
     harness: Harness, external: ExternalClient
 ) -> None:
     external.declare_queue()
-    await pause(await start_billing(harness, source()))
+    await pause(await start_billing(harness, external_subscription()))
     await wait_for_consumers(harness, "invoices", 0)
     for number in range(5):
         external.publish(b"%d" % number)
     external.channel.basic_get("invoices", auto_ack=True)
-    sampling = Sampling()
+    sample_builder = SampleBuilder()
 
     async def is_counted() -> bool:
         snapshot = await harness.registry.snapshot()
-        observed = Observation(harness.now, await harness.list_queues(), snapshot, await harness.registry.reports())
-        return sampling.samples(topics(snapshot), observed, {})["billing.v1"].waiting == 4
+        observed = Observation(harness.now, await harness.list_queues(), snapshot, await harness.registry.get_reports())
+        return sample_builder.build_samples(list_workloads(snapshot), observed, {})["billing.v1"].waiting == 4
 
     await harness.until(is_counted)
 

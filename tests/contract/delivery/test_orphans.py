@@ -7,25 +7,25 @@ from collections.abc import Sequence
 import pytest
 
 from meshq.core.protocol import topology
-from meshq.interfaces import BrokerAway, QueueStats
+from meshq.interfaces import BrokerUnavailableError, QueueStats
 from tests.contract.delivery.brokers import all_brokers
 from tests.contract.delivery.helpers import (
     EVENT,
+    get_numbers,
     has_queue,
-    numbers_of,
     pause,
     publish_numbers,
-    received,
     resume,
     start_subscriber,
     subscription,
     wait_for_consumers,
+    wait_for_requests,
 )
 from tests.support.harness import Harness, Pod
 
 URL = "/v1/subscriptions/settled"
 QUEUE = topology.subscription_queue("shop", "settled", f"{EVENT}.v1")
-ORPHANED = 41
+ORPHAN_REMOVAL_SECONDS = 41
 """Seconds: a subscription is an orphan 30 s after its last report, and sidecars check every 10 s."""
 
 
@@ -38,8 +38,8 @@ async def rename_subscription(harness: Harness) -> Pod:
     return new
 
 
-async def registered(harness: Harness) -> list[str]:
-    return sorted(known.subscription.name for known in await harness.registry.subscriptions("shop", []))
+async def get_registered_names(harness: Harness) -> list[str]:
+    return sorted(record.subscription.name for record in await harness.registry.sync_subscriptions("shop", []))
 
 
 @all_brokers
@@ -49,19 +49,19 @@ async def test_empty_orphan_is_removed_after_30_seconds(harness: Harness) -> Non
     if harness.virtual:
         await asyncio.sleep(29)
         assert await has_queue(harness, QUEUE)
-    await asyncio.sleep(ORPHANED - 29 if harness.virtual else ORPHANED + 5)
+    await asyncio.sleep(ORPHAN_REMOVAL_SECONDS - 29 if harness.virtual else ORPHAN_REMOVAL_SECONDS + 5)
 
     assert not await has_queue(harness, QUEUE)
-    assert await registered(harness) == ["paid"]
+    assert await get_registered_names(harness) == ["paid"]
     await publish_numbers(shop, [1])
-    assert [request.target for request in await received(harness, 1, shop)] == ["/paid"]
+    assert [request.target for request in await wait_for_requests(harness, 1, shop)] == ["/paid"]
 
 
 async def test_instance_that_is_not_ready_removes_no_orphan(harness: Harness) -> None:
     shop = await rename_subscription(harness)
 
     await pause(shop)
-    await asyncio.sleep(ORPHANED)
+    await asyncio.sleep(ORPHAN_REMOVAL_SECONDS)
     assert await has_queue(harness, QUEUE), "a release that never becomes ready may be rolled back"
 
     await resume(shop)
@@ -73,23 +73,23 @@ async def test_subscription_of_another_major_version_is_left_alone(harness: Harn
     await (await start_subscriber(harness, subscription())).kill()
     await harness.start("shop", "2.0.0")
 
-    await asyncio.sleep(ORPHANED)
+    await asyncio.sleep(ORPHAN_REMOVAL_SECONDS)
 
     assert await has_queue(harness, QUEUE)
-    assert await registered(harness) == ["settled"]
+    assert await get_registered_names(harness) == ["settled"]
 
 
 async def test_orphan_with_a_consumer_is_kept(harness: Harness) -> None:
     await rename_subscription(harness)
     (await harness.broker_client()).subscribe(QUEUE, 1, lambda delivery: None)
 
-    await asyncio.sleep(ORPHANED)
+    await asyncio.sleep(ORPHAN_REMOVAL_SECONDS)
 
     assert await has_queue(harness, QUEUE)
-    assert await registered(harness) == ["paid", "settled"]
+    assert await get_registered_names(harness) == ["paid", "settled"]
 
 
-@pytest.mark.parametrize("operation", ["stats", "delete"])
+@pytest.mark.parametrize("operation", ["stats", "delete_queue"])
 async def test_orphan_is_kept_until_the_broker_responds(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, operation: str
 ) -> None:
@@ -97,16 +97,16 @@ async def test_orphan_is_kept_until_the_broker_responds(
         return [QueueStats(queue) for queue in queues]
 
     async def delete(queue: str) -> None:
-        raise BrokerAway("no response")
+        raise BrokerUnavailableError("no response")
 
     shop = await rename_subscription(harness)
 
     with monkeypatch.context() as patch:
-        patch.setattr(shop.broker, operation, {"stats": stats, "delete": delete}[operation])
-        await asyncio.sleep(ORPHANED)
+        patch.setattr(shop.broker, operation, {"stats": stats, "delete_queue": delete}[operation])
+        await asyncio.sleep(ORPHAN_REMOVAL_SECONDS)
     assert await has_queue(harness, QUEUE)
 
-    await asyncio.sleep(ORPHANED)
+    await asyncio.sleep(ORPHAN_REMOVAL_SECONDS)
     assert not await has_queue(harness, QUEUE)
 
 
@@ -114,7 +114,7 @@ async def test_orphan_with_events_is_kept_and_logged_once(harness: Harness) -> N
     shop = await rename_subscription(harness)
     await publish_numbers(shop, [1])
 
-    await asyncio.sleep(ORPHANED + 20)
+    await asyncio.sleep(ORPHAN_REMOVAL_SECONDS + 20)
 
     (error,) = [record.getMessage() for record in harness.logs if record.levelno == logging.ERROR]
     assert "`meshq subscriptions remove shop settled`" in error
@@ -126,7 +126,7 @@ async def test_application_can_delete_an_empty_orphan(harness: Harness) -> None:
     shop = await rename_subscription(harness)
     await pause(shop)  # so that the sidecar does not remove it first
     assert (await shop.api(f"DELETE {URL}")).status == 404, "another instance may still have it"
-    await asyncio.sleep(ORPHANED)
+    await asyncio.sleep(ORPHAN_REMOVAL_SECONDS)
 
     assert (await shop.api("DELETE /v1/subscriptions/unknown")).status == 404
     assert (await shop.api(f"DELETE {URL}")).status == 204
@@ -161,10 +161,10 @@ async def test_sdk_application_gets_the_events_of_its_renamed_subscription(harne
     await asyncio.sleep(29)
     assert new.app.requests == [], "the application may still create the old subscription"
 
-    await received(harness, 1, new)
+    await wait_for_requests(harness, 1, new)
     await publish_numbers(new, [2])
     await asyncio.sleep(21)
-    assert numbers_of(new) == [1, 2]
+    assert get_numbers(new) == [1, 2]
     assert not await has_queue(harness, QUEUE)
 
 
@@ -178,7 +178,7 @@ async def test_deleted_subscription_stays_registered_only_if_it_has_events(
 
     assert (await shop.api(f"DELETE {URL}")).status == 204
 
-    assert await registered(harness) == expected
+    assert await get_registered_names(harness) == expected
 
 
 async def test_subscription_that_changed_its_event_loses_the_old_binding(harness: Harness) -> None:
@@ -186,8 +186,8 @@ async def test_subscription_that_changed_its_event_loses_the_old_binding(harness
     new = await start_subscriber(harness, subscription(event="payments.refunded"))
     await old.kill()
 
-    await asyncio.sleep(ORPHANED)
+    await asyncio.sleep(ORPHAN_REMOVAL_SECONDS)
 
     assert (await new.publish(EVENT)).headers["Meshq-Subscribers"] == "0"
     await new.publish("payments.refunded", body=b"1")
-    assert [request.body for request in await received(harness, 1, new)] == [b"1"]
+    assert [request.body for request in await wait_for_requests(harness, 1, new)] == [b"1"]

@@ -4,9 +4,9 @@ import asyncio
 from typing import Any
 
 from tests.contract.delivery.brokers import rabbitmq_only, rabbitmq_only_extended
-from tests.contract.delivery.helpers import EVENT, publish_numbers, received, start_subscriber, subscription
+from tests.contract.delivery.helpers import EVENT, publish_numbers, start_subscriber, subscription, wait_for_requests
 from tests.support.harness import Harness
-from tests.support.users import broker_users
+from tests.support.users import create_broker_users
 
 ASYNC = {"Prefer": "respond-async"}
 SUBSCRIBER = {"shop": {"subscribes": ["payments.*"]}}
@@ -14,7 +14,7 @@ SUBSCRIBER = {"shop": {"subscribes": ["payments.*"]}}
 
 def restrict(harness: Harness, services: dict[str, Any], *, alone: bool = False) -> None:
     assert harness.rabbitmq is not None
-    harness.logins = broker_users(harness.rabbitmq, harness.vhost, services, alone=alone)
+    harness.logins = create_broker_users(harness.rabbitmq, harness.vhost, services, alone=alone)
 
 
 @rabbitmq_only
@@ -31,7 +31,9 @@ async def test_broker_authenticates_senders_and_denies_only_forbidden_messages(h
     calls = [checkout.call(orders_name if n == 10 else stock_name, "POST /", headers=ASYNC) for n in range(20)]
 
     assert [response.status for response in await asyncio.gather(*calls)] == [202] * 10 + [403] + [202] * 9
-    assert {request.headers["Meshq-Caller"] for request in await received(harness, 19, stock)} == {checkout_name}
+    assert {request.headers["Meshq-Caller"] for request in await wait_for_requests(harness, 19, stock)} == {
+        checkout_name
+    }
     delayed = ASYNC | {"Meshq-Delay": "1h"}
     assert (await checkout.call(orders_name, "POST /", headers=delayed)).error == "denied"
     assert (await checkout.call(stock_name, "POST /", headers=delayed)).status == 202
@@ -66,11 +68,11 @@ async def test_permitted_subscriptions_work_in_every_mode_and_survive_a_denied_c
     shop = await start_subscriber(harness, *(subscription(mode, mode) for mode in modes))
 
     await publish_numbers(payments, [7], {"Meshq-Delay": "1s"})
-    assert sorted(request.target[1:] for request in await received(harness, 4, shop)) == modes
+    assert sorted(request.target[1:] for request in await wait_for_requests(harness, 4, shop)) == modes
 
     change = subscription("shared", event="secrets.leaked")
     assert (await shop.api("PUT /v1/subscriptions/shared", json=change)).error == "denied"
     assert (await shop.request("GET /v1/subscriptions/shared")).json()["event"] == f"{EVENT}@1"
     await harness.until(shop.is_ready)
     await publish_numbers(payments, [8])
-    assert [request.body for request in (await received(harness, 8, shop))[4:]] == [b"8"] * 4
+    assert [request.body for request in (await wait_for_requests(harness, 8, shop))[4:]] == [b"8"] * 4

@@ -10,19 +10,19 @@ from tests.contract.delivery.brokers import all_brokers, all_brokers_in_gate
 from tests.contract.delivery.helpers import (
     EVENT,
     cut_connection,
-    numbers_of,
+    get_numbers,
     publish_numbers,
-    received,
-    received_numbers,
     start_subscriber,
     subscription,
+    wait_for_numbers,
+    wait_for_requests,
 )
 from tests.support.harness import Harness, Pod
 
 URL = "/v1/subscriptions/again"
 
 
-def replay(start: str | int = "first", **fields: Any) -> dict[str, Any]:
+def replay_subscription(start: str | int = "first", **fields: Any) -> dict[str, Any]:
     return subscription("again", "replay", **{"from": start}, **fields)
 
 
@@ -37,7 +37,7 @@ async def replay_state(pod: Pod) -> str:
     return str((await pod.request(f"GET {URL}")).json()["replay"])
 
 
-async def wait_until_copying(harness: Harness, pod: Pod) -> None:
+async def wait_until_reading_log(harness: Harness, pod: Pod) -> None:
     async def is_copying() -> bool:
         return await replay_state(pod) == "copies"
 
@@ -49,11 +49,11 @@ async def test_replay_delivers_logged_and_new_events(harness: Harness) -> None:
     payments = await start_publisher(harness)
     await publish_numbers(payments, range(5), {"X-Shop": "berlin", "Meshq-Key": "a"})
 
-    shop = await start_subscriber(harness, replay())
+    shop = await start_subscriber(harness, replay_subscription())
 
-    first, *_ = await received(harness, 5, shop)
+    first, *_ = await wait_for_requests(harness, 5, shop)
     await publish_numbers(payments, range(5, 8))
-    assert await received_numbers(harness, 8, shop) == list(range(8))
+    assert await wait_for_numbers(harness, 8, shop) == list(range(8))
     expected = {
         "X-Shop": "berlin",
         "ce-type": EVENT,
@@ -70,18 +70,18 @@ async def test_replay_copies_more_events_than_its_window(harness: Harness) -> No
     batch = {"Content-Type": "application/cloudevents-batch+json"}
     await payments.publish(EVENT, json=[{"data": 0}] * 250 + [{"data": 1, "type": "last"}], headers=batch)
 
-    shop = await start_subscriber(harness, replay(filter={"ce-type": "last"}))
+    shop = await start_subscriber(harness, replay_subscription(filter={"ce-type": "last"}))
 
-    assert await received_numbers(harness, 1, shop) == [1]
+    assert await wait_for_numbers(harness, 1, shop) == [1]
 
 
 @all_brokers
 async def test_replay_starts_at_an_offset(harness: Harness) -> None:
     await start_publisher(harness, 10)
 
-    shop = await start_subscriber(harness, replay(7))
+    shop = await start_subscriber(harness, replay_subscription(7))
 
-    assert await received_numbers(harness, 3, shop) == [7, 8, 9]
+    assert await wait_for_numbers(harness, 3, shop) == [7, 8, 9]
 
 
 @all_brokers
@@ -91,29 +91,31 @@ async def test_replay_starts_at_a_time(harness: Harness) -> None:
     await harness.until(lambda: harness.now_ms >= second * 1000)
     await publish_numbers(payments, [3, 4])
 
-    shop = await start_subscriber(harness, replay(f"{datetime.fromtimestamp(second, UTC):%Y-%m-%dT%H:%M:%SZ}"))
+    shop = await start_subscriber(
+        harness, replay_subscription(f"{datetime.fromtimestamp(second, UTC):%Y-%m-%dT%H:%M:%SZ}")
+    )
 
-    assert await received_numbers(harness, 2, shop) == [3, 4]
+    assert await wait_for_numbers(harness, 2, shop) == [3, 4]
 
 
 @all_brokers
 async def test_replay_from_next_skips_old_events_but_misses_none_during_a_restart(harness: Harness) -> None:
     payments = await start_publisher(harness, 3)
     await asyncio.sleep(2)  # the position is stored in whole seconds
-    first = await start_subscriber(harness, replay("next"))
-    await wait_until_copying(harness, first)
+    first = await start_subscriber(harness, replay_subscription("next"))
+    await wait_until_reading_log(harness, first)
     await first.terminate()
     await publish_numbers(payments, [3, 4])
     await asyncio.sleep(2)
 
-    second = await start_subscriber(harness, replay("next"))
+    second = await start_subscriber(harness, replay_subscription("next"))
 
-    assert await received_numbers(harness, 2, first, second) == [3, 4]
+    assert await wait_for_numbers(harness, 2, first, second) == [3, 4]
 
 
 @all_brokers
 async def test_replay_waits_for_its_log_without_affecting_readiness(harness: Harness) -> None:
-    shop = await start_subscriber(harness, replay())
+    shop = await start_subscriber(harness, replay_subscription())
 
     async def names_the_setting() -> bool:
         return "MESHQ_LOG_EVENTS" in await replay_state(shop)
@@ -121,28 +123,30 @@ async def test_replay_waits_for_its_log_without_affecting_readiness(harness: Har
     await harness.until(names_the_setting)
     assert await shop.is_ready()
     await start_publisher(harness, 2)
-    assert await received_numbers(harness, 2, shop) == [0, 1]
+    assert await wait_for_numbers(harness, 2, shop) == [0, 1]
 
 
-async def test_one_instance_copies_and_all_share_the_events(harness: Harness) -> None:
+async def test_one_instance_reads_the_log_and_all_instances_share_the_events(harness: Harness) -> None:
     payments = await start_publisher(harness)
-    pods = [await start_subscriber(harness, replay()) for _ in range(2)]
+    pods = [await start_subscriber(harness, replay_subscription()) for _ in range(2)]
 
     await asyncio.sleep(20)  # longer than the lease
     await publish_numbers(payments, range(10))
     await asyncio.sleep(10)
 
-    assert sorted(numbers_of(*pods)) == list(range(10))
+    assert sorted(get_numbers(*pods)) == list(range(10))
     assert all(pod.app.requests for pod in pods)
     assert [await replay_state(pod) for pod in pods] == ["copies", "another instance copies"]
 
 
 async def test_progress_is_reported_to_the_registry_for_autoscaling(harness: Harness) -> None:
     async def reported() -> list[int]:
-        return [count for item in await harness.registry.reports() for count in item.report.copied.values()]
+        return [
+            count for item in await harness.registry.get_reports() for count in item.report.replay_progress.values()
+        ]
 
     payments = await start_publisher(harness, 3)
-    shop = await start_subscriber(harness, replay())
+    shop = await start_subscriber(harness, replay_subscription())
     assert await reported() == [-1], "not everything is known to be copied"
 
     await asyncio.sleep(3)
@@ -159,32 +163,32 @@ async def test_another_instance_continues_at_the_stored_offset(
     harness: Harness, is_killed: bool, earliest: float, latest: float
 ) -> None:
     payments = await start_publisher(harness, 5)
-    leader, standby = [await start_subscriber(harness, replay()) for _ in range(2)]
+    leader, standby = [await start_subscriber(harness, replay_subscription()) for _ in range(2)]
     await asyncio.sleep(1)
 
     await (leader.kill() if is_killed else leader.terminate())
     stopped = harness.now
     await publish_numbers(payments, range(5, 10))
 
-    assert await received_numbers(harness, 10, leader, standby) == list(range(10))
+    assert await wait_for_numbers(harness, 10, leader, standby) == list(range(10))
     assert earliest <= standby.app.requests[-1].received_at - stopped <= latest, "only a killed leader keeps its lease"
 
 
 @all_brokers
 async def test_lost_connections_lose_no_event(harness: Harness) -> None:
     payments = await start_publisher(harness)
-    shop = await start_subscriber(harness, replay())
+    shop = await start_subscriber(harness, replay_subscription())
 
     for start in range(0, 30, 10):
         await publish_numbers(payments, range(start, start + 10))
         cut_connection(harness, shop)
 
-    await harness.until(lambda: set(numbers_of(shop)) == set(range(30)))
+    await harness.until(lambda: set(get_numbers(shop)) == set(range(30)))
 
 
 async def test_reconnected_instance_does_not_copy_the_log_again(harness: Harness) -> None:
     payments = await start_publisher(harness, 3)
-    shop = await start_subscriber(harness, replay())
+    shop = await start_subscriber(harness, replay_subscription())
 
     await asyncio.sleep(1)
     with harness.faults.outage("broker", shop):
@@ -193,12 +197,12 @@ async def test_reconnected_instance_does_not_copy_the_log_again(harness: Harness
     await publish_numbers(payments, [3])
     await asyncio.sleep(5)
 
-    assert sorted(numbers_of(shop)) == [0, 1, 2, 3]
+    assert sorted(get_numbers(shop)) == [0, 1, 2, 3]
 
 
 async def test_leader_stops_when_its_lease_ends_during_a_store_outage(harness: Harness) -> None:
     payments = await start_publisher(harness)
-    leader, standby = [await start_subscriber(harness, replay()) for _ in range(2)]
+    leader, standby = [await start_subscriber(harness, replay_subscription()) for _ in range(2)]
 
     with harness.faults.outage("store", leader):
         await asyncio.sleep(21)
@@ -206,7 +210,7 @@ async def test_leader_stops_when_its_lease_ends_during_a_store_outage(harness: H
         await publish_numbers(payments, range(4))
     await asyncio.sleep(6)
 
-    assert sorted(numbers_of(leader, standby)) == [0, 1, 2, 3]
+    assert sorted(get_numbers(leader, standby)) == [0, 1, 2, 3]
     assert [await replay_state(pod) for pod in (leader, standby)] == ["another instance copies", "copies"]
 
 
@@ -217,18 +221,18 @@ async def test_recreated_replay_starts_again_with_new_idempotency_records(harnes
     shop = await start_subscriber(harness)
 
     for expected in ([0, 1], [0, 0, 1, 1]):
-        assert (await shop.api(f"PUT {URL}", json=replay())).status == 201
+        assert (await shop.api(f"PUT {URL}", json=replay_subscription())).status == 201
         await asyncio.sleep(2)
-        assert sorted(numbers_of(shop)) == expected
+        assert sorted(get_numbers(shop)) == expected
         assert (await shop.api(f"DELETE {URL}")).status == 204
 
 
 @all_brokers
 async def test_changed_replay_starts_at_its_new_offset(harness: Harness) -> None:
     await start_publisher(harness, 5)
-    shop = await start_subscriber(harness, replay(3))
-    assert await received_numbers(harness, 2, shop) == [3, 4]
+    shop = await start_subscriber(harness, replay_subscription(3))
+    assert await wait_for_numbers(harness, 2, shop) == [3, 4]
 
-    assert (await shop.api(f"PUT {URL}", json=replay("first"))).status == 200
+    assert (await shop.api(f"PUT {URL}", json=replay_subscription("first"))).status == 200
 
-    await harness.until(lambda: set(numbers_of(shop)[2:]) == set(range(5)))
+    await harness.until(lambda: set(get_numbers(shop)[2:]) == set(range(5)))

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from tests.contract.delivery.brokers import all_brokers
-from tests.contract.delivery.helpers import numbers_of, pause, received, received_numbers, wait_for_result
+from tests.contract.delivery.helpers import get_numbers, pause, wait_for_numbers, wait_for_requests, wait_for_result
 from tests.support.harness import Harness, Pod, Response
 
 pytestmark = all_brokers
@@ -37,8 +37,8 @@ async def test_changing_the_weights_loses_no_call(harness: Harness, headers: dic
 
     responses = [*await call_all(checkout, range(10, 20), headers), *await before]
     assert {response.status for response in responses} == {status}
-    assert await received_numbers(harness, 20, first, second) == list(range(20))
-    assert sorted(numbers_of(second)) == list(range(10, 20))
+    assert await wait_for_numbers(harness, 20, first, second) == list(range(20))
+    assert sorted(get_numbers(second)) == list(range(10, 20))
 
 
 @both_kinds
@@ -51,10 +51,10 @@ async def test_mirrored_calls_arrive_and_their_responses_are_discarded(
 
     assert {response.status for response in await call_all(checkout, range(5), headers)} == {status}
 
-    originals, copies = await received(harness, 5, first), await received(harness, 5, mirror)
-    assert sorted(numbers_of(first)) == sorted(numbers_of(mirror)) == list(range(5))
-    assert len({request.id for request in originals + copies}) == 10
-    assert [request.headers.get("Meshq-Mirror") for request in originals + copies] == [None] * 5 + ["1"] * 5
+    originals, mirrored = await wait_for_requests(harness, 5, first), await wait_for_requests(harness, 5, mirror)
+    assert sorted(get_numbers(first)) == sorted(get_numbers(mirror)) == list(range(5))
+    assert len({request.id for request in originals + mirrored}) == 10
+    assert [request.headers.get("Meshq-Mirror") for request in originals + mirrored] == [None] * 5 + ["1"] * 5
     assert (await checkout.metric("meshq_mirrored_total"), await checkout.metric("meshq_late_replies_total")) == (5, 0)
     if headers:
         assert (await wait_for_result(harness, checkout, originals[0].id)).status == 200

@@ -6,9 +6,9 @@ import pytest
 
 from meshq.core.protocol import topology
 from meshq.core.protocol.message import Request, encode
-from meshq.interfaces import Publication, Published
+from meshq.interfaces import Publication, PublishOutcome
 from tests.contract.delivery.brokers import all_brokers
-from tests.contract.delivery.helpers import pause, received, resume, wait_for_depth
+from tests.contract.delivery.helpers import pause, resume, wait_for_depth, wait_for_requests
 from tests.support.harness import Harness, Pod
 
 OLD_QUEUE = "meshq.orders.v1.work"
@@ -40,7 +40,7 @@ async def test_unversioned_messages_move_when_the_old_version_shuts_down(harness
     await old.terminate()
 
     assert (await call).status == 201
-    requests = await received(harness, 11, new)
+    requests = await wait_for_requests(harness, 11, new)
     assert sorted(request.target for request in requests) == ["/durable", *["/ordered"] * 9, "/request-reply"]
     assert [int(request.body) for request in requests if request.body] == list(range(9))
     await wait_for_depth(harness, OLD_QUEUE, 1)
@@ -67,7 +67,7 @@ async def test_messages_move_when_the_old_version_has_lost_its_instances(harness
 
     await checkout.send("orders")
 
-    (request,) = await received(harness, 1, new)
+    (request,) = await wait_for_requests(harness, 1, new)
     assert 10 <= request.received_at - killed <= 19, "the instance becomes suspect when its lease expires"
 
 
@@ -86,7 +86,7 @@ async def test_only_one_instance_of_the_current_version_moves_messages(harness: 
     checkout, old, first = await start_versions(harness)
     second = await harness.start("orders", "2.0.0", MESHQ_WORKLOAD="new")
     await checkout.send("orders")
-    harness.faults.fail_publishes(Published.REFUSED, first)
+    harness.faults.fail_publishes(PublishOutcome.REJECTED, first)
 
     await old.terminate()
     await asyncio.sleep(70)
@@ -104,7 +104,9 @@ async def test_message_that_arrives_later_moves_within_a_minute(harness: Harness
     )
 
     for body in (b"undecodable", encode(retry)):
-        await harness.publish_raw(Publication(topology.CALLS, topology.work_key("orders.v1"), body, "m1", "call"), "x")
+        await harness.publish_raw(
+            Publication(topology.CALLS_EXCHANGE, topology.work_routing_key("orders.v1"), body, "m1", "call"), "x"
+        )
     await asyncio.sleep(60)
 
     (request,) = new.app.requests

@@ -8,22 +8,22 @@ import pytest
 from meshq.core.protocol import topology
 from meshq.core.protocol.message import decode
 from meshq.interfaces import Delivery
-from meshq_sidecar.outbound import spool_forwarder as spooling
+from meshq_sidecar.outbound import spool_forwarder
 from tests.contract.broker.backends import Recorder
 from tests.contract.delivery.brokers import all_brokers, rabbitmq_only
 from tests.contract.delivery.external_client import ExternalClient
 from tests.contract.delivery.helpers import (
     cut_connection,
-    dead_letters,
     publish_numbers,
-    received_numbers,
     start_subscriber,
     subscription,
+    wait_for_dead_letters,
     wait_for_depth,
+    wait_for_numbers,
 )
 from tests.support.harness import Harness, Pod
 
-WORK = "meshq.orders.v1.work"
+WORK_QUEUE = "meshq.orders.v1.work"
 
 
 async def start_spooling(harness: Harness, directory: Path) -> Pod:
@@ -37,7 +37,7 @@ async def send(shop: Pod, numbers: range, address: str = "orders@1", headers: di
         await shop.send(address, body=b"%d" % number, headers=headers or {})
 
 
-async def read_queue(harness: Harness, count: int, queue: str = WORK) -> list[int]:
+async def read_queue(harness: Harness, count: int, queue: str = WORK_QUEUE) -> list[int]:
     """Consume the queue until it has delivered `count` different numbers, and return them without duplicates."""
     numbers = Recorder[int]()
 
@@ -47,7 +47,7 @@ async def read_queue(harness: Harness, count: int, queue: str = WORK) -> list[in
         delivery.ack()
 
     (await harness.broker_client()).subscribe(queue, 1, take)
-    return list(dict.fromkeys(await numbers.until(lambda seen: len(set(seen)) >= count)))
+    return list(dict.fromkeys(await numbers.wait_until(lambda seen: len(set(seen)) >= count)))
 
 
 async def spool_status(pod: Pod, field: str) -> object:
@@ -95,24 +95,24 @@ async def test_drain_waits_until_the_spool_is_empty(harness: Harness, tmp_path: 
         await asyncio.sleep(5)
     await shutdown
 
-    assert await harness.depth(WORK) == (3, 0)
+    assert await harness.depth(WORK_QUEUE) == (3, 0)
 
 
 @all_brokers
 async def test_call_without_a_queue_becomes_the_callers_dead_letter(
     harness: Harness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(spooling, "PATIENCE", 3)
+    monkeypatch.setattr(spool_forwarder, "MAX_REJECTION_SCORE", 3)
     await (await harness.start("deleted")).terminate()
     shop = await start_spooling(harness, tmp_path)
-    await (await harness.broker_client()).delete("meshq.deleted.v1.work")
+    await (await harness.broker_client()).delete_queue("meshq.deleted.v1.work")
 
     await send(shop, range(1))
     await send(shop, range(1, 3), "deleted@1")
     await send(shop, range(3, 4))
 
-    letters = await dead_letters(harness, "shop.v1", 2)
-    assert [(letter["body"], letter["reason"], letter["sender"]) for letter in letters] == [
+    entries = await wait_for_dead_letters(harness, "shop.v1", 2)
+    assert [(dead_letter["body"], dead_letter["reason"], dead_letter["sender"]) for dead_letter in entries] == [
         (body, "unsendable", "shop") for body in "12"
     ]
     assert await read_queue(harness, 2) == [0, 3]
@@ -122,11 +122,11 @@ async def test_call_without_a_queue_becomes_the_callers_dead_letter(
 @all_brokers
 async def test_call_waits_for_a_queue_that_is_declared_late(harness: Harness, tmp_path: Path) -> None:
     shop = await start_spooling(harness, tmp_path)
-    await (await harness.broker_client()).delete(WORK)
+    await (await harness.broker_client()).delete_queue(WORK_QUEUE)
     await send(shop, range(2))
     await wait_until_failing(harness, shop)
 
-    await (await harness.broker_client()).declare(topology.service("orders.v1"))
+    await (await harness.broker_client()).declare(topology.service_topology("orders.v1"))
 
     assert await read_queue(harness, 2) == [0, 1]
 
@@ -139,7 +139,7 @@ async def test_spooled_events_are_delivered_or_counted_as_unrouted(harness: Harn
     await shop.publish("nobody.subscribes")
     await publish_numbers(shop, range(5))
 
-    assert await received_numbers(harness, 5, subscriber) == list(range(5))
+    assert await wait_for_numbers(harness, 5, subscriber) == list(range(5))
     assert await shop.metric("meshq_events_unrouted_total") == 1
 
 
@@ -150,7 +150,7 @@ async def test_delay_starts_when_the_message_is_forwarded(harness: Harness, tmp_
         await asyncio.sleep(20)
     reconnected = harness.now
 
-    await wait_for_depth(harness, WORK, 1)
+    await wait_for_depth(harness, WORK_QUEUE, 1)
 
     assert harness.now - reconnected == pytest.approx(10, abs=1)
 
@@ -159,13 +159,13 @@ async def test_delay_starts_when_the_message_is_forwarded(harness: Harness, tmp_
 async def test_ordered_calls_keep_their_order_if_a_full_queue_rejects_some(
     harness: Harness, external: ExternalClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(spooling, "FIRST_PAUSE", 0.05)
-    monkeypatch.setattr(spooling, "LONGEST_PAUSE", 0.1)
+    monkeypatch.setattr(spool_forwarder, "MIN_BACKOFF_SECONDS", 0.05)
+    monkeypatch.setattr(spool_forwarder, "MAX_BACKOFF_SECONDS", 0.1)
     shop = await start_spooling(harness, tmp_path)
-    partition = topology.partition_of("a")
+    partition = topology.get_partition("a")
     queue = topology.key_queue("orders.v1", partition)
     external.declare_queue(queue, {"x-queue-type": "quorum", "x-max-length": 3, "x-overflow": "reject-publish"})
-    external.channel.queue_bind(queue, topology.CALLS, topology.key_key("orders.v1", partition))
+    external.channel.queue_bind(queue, topology.CALLS_EXCHANGE, topology.partition_routing_key("orders.v1", partition))
 
     await send(shop, range(15), headers={"Meshq-Key": "a"})
     await wait_until_failing(harness, shop)
@@ -177,13 +177,15 @@ async def test_ordered_calls_keep_their_order_if_a_full_queue_rejects_some(
 async def test_forbidden_call_is_dead_lettered_and_the_others_arrive(
     harness: Harness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(spooling, "PATIENCE", 4)
-    monkeypatch.setattr(spooling, "FIRST_PAUSE", 0.05)
-    monkeypatch.setattr(spooling, "LONGEST_PAUSE", 0.1)
+    monkeypatch.setattr(spool_forwarder, "MAX_REJECTION_SCORE", 4)
+    monkeypatch.setattr(spool_forwarder, "MIN_BACKOFF_SECONDS", 0.05)
+    monkeypatch.setattr(spool_forwarder, "MAX_BACKOFF_SECONDS", 0.1)
     await harness.start("secret")
     assert harness.rabbitmq is not None
     user = f"shop-{harness.vhost}"
-    harness.rabbitmq.add_user(user, "secret", harness.vhost, (".*",) * 3, {topology.CALLS: (r"^orders\.", ".*")})
+    harness.rabbitmq.add_user(
+        user, "secret", harness.vhost, (".*",) * 3, {topology.CALLS_EXCHANGE: (r"^orders\.", ".*")}
+    )
     harness.logins = {"shop": (user, "secret")}
     shop = await start_spooling(harness, tmp_path)
 
@@ -191,7 +193,7 @@ async def test_forbidden_call_is_dead_lettered_and_the_others_arrive(
     await send(shop, range(2, 3), "secret@1")
     await send(shop, range(3, 5))
 
-    assert [(letter["body"], letter["reason"]) for letter in await dead_letters(harness, "shop.v1")] == [
-        ("2", "unsendable")
-    ]
+    assert [
+        (dead_letter["body"], dead_letter["reason"]) for dead_letter in await wait_for_dead_letters(harness, "shop.v1")
+    ] == [("2", "unsendable")]
     assert await read_queue(harness, 4) == [0, 1, 3, 4]

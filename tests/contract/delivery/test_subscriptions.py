@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from meshq.core.protocol import topology
-from meshq_sidecar.subscriptions import manager as subscriptions
+from meshq_sidecar.subscriptions import manager
 from tests.contract.delivery.brokers import all_brokers
 from tests.contract.delivery.helpers import (
     EVENT,
@@ -13,12 +13,12 @@ from tests.contract.delivery.helpers import (
     has_queue,
     pause,
     publish_numbers,
-    received,
-    received_numbers,
     resume,
     start_subscriber,
     subscription,
     wait_for_consumers,
+    wait_for_numbers,
+    wait_for_requests,
 )
 from tests.support.harness import Harness
 
@@ -38,7 +38,7 @@ async def test_created_subscription_is_listed_and_receives_events(harness: Harne
     assert (await shop.request("GET /v1/subscriptions")).json() == [expected]
     assert (await shop.status())["subscriptions"] == 1
     await publish_numbers(shop, [1])
-    assert [request.target for request in await received(harness, 1, shop)] == ["/on/settled"]
+    assert [request.target for request in await wait_for_requests(harness, 1, shop)] == ["/on/settled"]
 
 
 async def test_repeated_put_changes_nothing(harness: Harness) -> None:
@@ -48,7 +48,7 @@ async def test_repeated_put_changes_nothing(harness: Harness) -> None:
 
     assert [item["name"] for item in (await shop.request("GET /v1/subscriptions")).json()] == ["settled", "zebra"]
     await publish_numbers(shop, [1])
-    assert await received_numbers(harness, 1, shop) == [1]
+    assert await wait_for_numbers(harness, 1, shop) == [1]
 
 
 @all_brokers
@@ -63,7 +63,7 @@ async def test_changed_subscription_keeps_its_queued_events_and_gets_only_the_ne
     assert (await shop.publish(EVENT)).headers["Meshq-Subscribers"] == "0"
     await shop.publish("payments.refunded", body=b"2")
     await resume(shop)
-    assert await received_numbers(harness, 2, shop) == [1, 2]
+    assert await wait_for_numbers(harness, 2, shop) == [1, 2]
     assert {request.body: request.target for request in shop.app.requests} == {b"1": "/settled", b"2": "/refunded"}
 
 
@@ -102,7 +102,7 @@ async def test_deleting_a_subscription_keeps_its_queued_events(harness: Harness)
 
     assert await harness.depth(QUEUE) == (3, 0)
     assert (await shop.api(f"PUT {URL}", json=subscription())).status == 201
-    assert await received_numbers(harness, 3, shop) == [0, 1, 2]
+    assert await wait_for_numbers(harness, 3, shop) == [0, 1, 2]
 
 
 async def test_changing_the_mode_is_a_conflict(harness: Harness) -> None:
@@ -112,7 +112,7 @@ async def test_changing_the_mode_is_a_conflict(harness: Harness) -> None:
 
     assert (await shop.request(f"GET {URL}")).json()["mode"] == "shared"
     await publish_numbers(shop, [1])
-    await received(harness, 1, shop)
+    await wait_for_requests(harness, 1, shop)
 
 
 @all_brokers
@@ -142,7 +142,7 @@ async def test_subscription_is_pending_until_the_broker_is_available(harness: Ha
     await wait_for_consumers(harness, QUEUE)
     assert (await shop.request(f"GET {URL}")).json()["state"] == "active"
     await publish_numbers(shop, [1])
-    await received(harness, 1, shop)
+    await wait_for_requests(harness, 1, shop)
 
 
 @pytest.mark.parametrize(
@@ -186,7 +186,7 @@ async def test_unsupported_requests_are_rejected(harness: Harness) -> None:
 
 
 async def test_number_of_subscriptions_is_limited(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(subscriptions, "MAX_SUBSCRIPTIONS", 2)
+    monkeypatch.setattr(manager, "MAX_SUBSCRIPTIONS", 2)
     shop = await start_subscriber(harness)
 
     responses = [await shop.api(f"PUT /v1/subscriptions/{name}", json=subscription(name)) for name in "abca"]
@@ -205,4 +205,4 @@ async def test_subscriptions_are_restored_after_a_lost_connection(harness: Harne
     await harness.until(shop.is_ready)
     await publish_numbers(payments, [1])
 
-    assert {request.target for request in await received(harness, 2, shop)} == {"/settled", "/each"}
+    assert {request.target for request in await wait_for_requests(harness, 2, shop)} == {"/settled", "/each"}

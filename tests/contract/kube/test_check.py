@@ -13,9 +13,9 @@ from typer.testing import CliRunner
 
 from meshq.cli.main import app
 from meshq.kube.inject import inject
-from meshq.kube.pod import SidecarChoice
+from meshq.kube.pod import SidecarDefaults
 from tests.support.servers import kubernetes
-from tests.support.servers.kubernetes import Cluster, program
+from tests.support.servers.kubernetes import KubernetesCluster, require_executable
 from tests.support.servers.processes import wait_for
 
 pytestmark = pytest.mark.kubernetes
@@ -23,77 +23,86 @@ POD = "{apiVersion: v1, kind: Pod, metadata: {name: NAME}, spec: {containers: [{
 
 
 @pytest.fixture(scope="module")
-def own() -> Iterator[Cluster]:
+def dedicated_cluster() -> Iterator[KubernetesCluster]:
     """`meshq check` looks at all that is there."""
-    with kubernetes.cluster() as cluster:
+    with kubernetes.running_cluster() as cluster:
         yield cluster
 
 
 @pytest.fixture(autouse=True)
-def nowhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def no_dev_mesh(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """No dev mesh runs in this folder."""
     monkeypatch.chdir(tmp_path)
     for name in ("MESHQ_BROKER_URL", "MESHQ_REGISTRY_URL"):
         monkeypatch.delenv(name, raising=False)
 
 
-def check(kubeconfig: Path, *words: str) -> tuple[int, dict[str, str]]:
+def check(kubeconfig: Path, *arguments: str) -> tuple[int, dict[str, str]]:
     """The exit code, and what was found of Kubernetes: each sentence begins with its health and is followed by its hint."""
-    path = f"{Path(str(program('kubectl'))).parent}{os.pathsep}{os.environ['PATH']}"
-    done = CliRunner(env={"KUBECONFIG": str(kubeconfig), "PATH": path}).invoke(app, ["check", *words, "-o", "json"])
-    rows = [row for row in json.loads(done.stdout) if row["group"] == "Kubernetes"]
-    return done.exit_code, {f"{row['health']}: {row['what']}": row["hint"] for row in rows}
+    path = f"{Path(str(require_executable('kubectl'))).parent}{os.pathsep}{os.environ['PATH']}"
+    result = CliRunner(env={"KUBECONFIG": str(kubeconfig), "PATH": path}).invoke(
+        app, ["check", *arguments, "-o", "json"]
+    )
+    rows = [row for row in json.loads(result.stdout) if row["group"] == "Kubernetes"]
+    return result.exit_code, {f"{row['health']}: {row['what']}": row["hint"] for row in rows}
 
 
-def test_who_may_install(own: Cluster, tmp_path: Path) -> None:
-    version = json.loads(own.kubectl("get", "--raw", "/version"))["gitVersion"]
-    found = check(own.kubeconfig, "--pre")[1]
-    assert list(found)[-1] == "warning: no DNS runs in kube-system"
-    own.kubectl("-n", "kube-system", "create", "service", "clusterip", "kube-dns", "--tcp=53")
-    own.kubectl("-n", "kube-system", "label", "service", "kube-dns", "k8s-app=kube-dns")
-    exit_code, found = check(own.kubeconfig, "--pre")
-    assert (exit_code, list(found)) == (
+def test_pre_install_check_reports_version_permissions_dns_and_unreachable_cluster(
+    dedicated_cluster: KubernetesCluster, tmp_path: Path
+) -> None:
+    version = json.loads(dedicated_cluster.kubectl("get", "--raw", "/version"))["gitVersion"]
+    findings = check(dedicated_cluster.kubeconfig, "--pre")[1]
+    assert list(findings)[-1] == "warning: no DNS runs in kube-system"
+    dedicated_cluster.kubectl("-n", "kube-system", "create", "service", "clusterip", "kube-dns", "--tcp=53")
+    dedicated_cluster.kubectl("-n", "kube-system", "label", "service", "kube-dns", "k8s-app=kube-dns")
+    exit_code, findings = check(dedicated_cluster.kubeconfig, "--pre")
+    assert (exit_code, list(findings)) == (
         0,
         [f"good: Kubernetes {version}", "good: you may install meshq", "good: the cluster's DNS is in kube-system"],
     )
 
-    other = json.loads(own.kubeconfig.read_text())
+    other = json.loads(dedicated_cluster.kubeconfig.read_text())
     other["users"][0]["user"] |= {"as": "jane"}
     (tmp_path / "jane").write_text(json.dumps(other))
-    exit_code, found = check(tmp_path / "jane", "--pre")
+    exit_code, findings = check(tmp_path / "jane", "--pre")
     missing = "deployments.apps, secrets, poddisruptionbudgets.policy and 4 more"
-    assert (exit_code, list(found)[1]) == (1, f"bad: you may not create {missing}")
+    assert (exit_code, list(findings)[1]) == (1, f"bad: you may not create {missing}")
 
     other["clusters"][0]["cluster"]["server"] = "https://127.0.0.1:1"
     (tmp_path / "away").write_text(json.dumps(other))
-    exit_code, found = check(tmp_path / "away", "--pre")
-    assert (exit_code, list(found)) == (1, ["bad: it cannot be looked at"])
-    assert "127.0.0.1:1" in "".join(found.values())
+    exit_code, findings = check(tmp_path / "away", "--pre")
+    assert (exit_code, list(findings)) == (1, ["bad: it cannot be looked at"])
+    assert "127.0.0.1:1" in "".join(findings.values())
 
 
-def test_what_is_wrong_with_the_pods_of_a_mesh(own: Cluster) -> None:
-    exit_code, found = check(own.kubeconfig)
-    assert (exit_code, list(found)[1:]) == (0, ["warning: no pod has a sidecar"])
+def test_check_reports_missing_webhook_crash_loops_missing_sidecars_and_mixed_versions(
+    dedicated_cluster: KubernetesCluster,
+) -> None:
+    exit_code, findings = check(dedicated_cluster.kubeconfig)
+    assert (exit_code, list(findings)[1:]) == (0, ["warning: no pod has a sidecar"])
 
-    own.kubectl("create", "namespace", "shop")
-    own.kubectl("label", "namespace", "shop", "meshq.io/inject=enabled")
+    dedicated_cluster.kubectl("create", "namespace", "shop")
+    dedicated_cluster.kubectl("label", "namespace", "shop", "meshq.io/inject=enabled")
     for name in ("orders", "bills"):
-        _create(own, inject(POD.replace("NAME", name), SidecarChoice()).text)
-    _create(own, POD.replace("NAME", "lonely"))
-    own.kubectl("-n", "shop", "annotate", "--overwrite", "pod", "bills", "meshq.io/injected=0.0.9")
+        _create_pod(dedicated_cluster, inject(POD.replace("NAME", name), SidecarDefaults()).text)
+    _create_pod(dedicated_cluster, POD.replace("NAME", "lonely"))
+    dedicated_cluster.kubectl("-n", "shop", "annotate", "--overwrite", "pod", "bills", "meshq.io/injected=0.0.9")
     waits = {"name": "app", "image": "", "imageID": "", "restartCount": 9, "ready": False}
-    _status(own, "orders", containerStatuses=[waits | {"state": {"waiting": {"reason": "CrashLoopBackOff"}}}])
-    exit_code, found = check(own.kubeconfig)
-    assert exit_code == 1
-    assert "bad: nothing gives the pods of shop sidecars: no webhook" in found
-    assert (
-        found["bad: containers restart again and again: shop/orders"] == "kubectl -n shop logs orders -c app --previous"
+    _patch_pod_status(
+        dedicated_cluster, "orders", containerStatuses=[waits | {"state": {"waiting": {"reason": "CrashLoopBackOff"}}}]
     )
-    assert "bad: 1 pods should have a sidecar and have none: shop/lonely" in found
-    assert any(each.startswith("warning: sidecars differ: 1 of 0.0.9, 1 of ") for each in found)
+    exit_code, findings = check(dedicated_cluster.kubeconfig)
+    assert exit_code == 1
+    assert "bad: nothing gives the pods of shop sidecars: no webhook" in findings
+    assert (
+        findings["bad: containers restart again and again: shop/orders"]
+        == "kubectl -n shop logs orders -c app --previous"
+    )
+    assert "bad: 1 pods should have a sidecar and have none: shop/lonely" in findings
+    assert any(each.startswith("warning: sidecars differ: 1 of 0.0.9, 1 of ") for each in findings)
 
 
-def test_a_webhook_that_does_not_answer(own: Cluster) -> None:
+def test_check_reports_unreachable_webhook(dedicated_cluster: KubernetesCluster) -> None:
     authority = trustme.CA().cert_pem.bytes()
     registered = {
         "name": "pods.inject.meshq.io",
@@ -105,21 +114,24 @@ def test_a_webhook_that_does_not_answer(own: Cluster) -> None:
     }
     kind = {"apiVersion": "admissionregistration.k8s.io/v1", "kind": "MutatingWebhookConfiguration"}
     silent = "bad: the webhook gives pods no sidecar"
-    for policy, why in (("Ignore", "it does not answer: "), ("Fail", 'failed calling webhook "pods.inject.meshq.io"')):
+    for policy, reason in (
+        ("Ignore", "it does not answer: "),
+        ("Fail", 'failed calling webhook "pods.inject.meshq.io"'),
+    ):
         webhook = {**kind, "metadata": {"name": "meshq-webhook"}, "webhooks": [registered | {"failurePolicy": policy}]}
-        own.kubectl("apply", "-f", "-", text=json.dumps(webhook))
+        dedicated_cluster.kubectl("apply", "-f", "-", text=json.dumps(webhook))
         # The API server takes a moment to read a registration.
-        wait_for(lambda said=why: said in check(own.kubeconfig)[1].get(silent, ""), 60, why)
-    exit_code, found = check(own.kubeconfig)
+        wait_for(lambda expected=reason: expected in check(dedicated_cluster.kubeconfig)[1].get(silent, ""), 60, reason)
+    exit_code, findings = check(dedicated_cluster.kubeconfig)
     assert exit_code == 1
-    assert any(each.startswith("good: the webhook's certificates are good until ") for each in found)
+    assert any(each.startswith("good: the webhook's certificates are good until ") for each in findings)
 
 
-def _create(own: Cluster, text: str) -> None:
-    own.kubectl("-n", "shop", "create", "-f", "-", text=text)
+def _create_pod(dedicated_cluster: KubernetesCluster, text: str) -> None:
+    dedicated_cluster.kubectl("-n", "shop", "create", "-f", "-", text=text)
 
 
-def _status(own: Cluster, pod: str, **status: Any) -> None:
+def _patch_pod_status(dedicated_cluster: KubernetesCluster, pod: str, **status: Any) -> None:
     """As the kubelet says it."""
     change = json.dumps({"status": status})
-    own.kubectl("-n", "shop", "patch", "pod", pod, "--subresource=status", "--type=merge", "-p", change)
+    dedicated_cluster.kubectl("-n", "shop", "patch", "pod", pod, "--subresource=status", "--type=merge", "-p", change)

@@ -7,55 +7,59 @@ from pathlib import Path
 import pytest
 
 from meshq.kube.inject import inject, uninject
-from meshq.kube.pod import SidecarChoice
+from meshq.kube.pod import SidecarDefaults
 from tests.data.corpus.manifests import MANIFESTS
-from tests.support.servers.kubernetes import Cluster, program
+from tests.support.servers.kubernetes import KubernetesCluster, require_executable
 
 pytestmark = pytest.mark.kubernetes
-CREATE = ("create", "--dry-run=server", "--validate=strict", "-o", "name", "-f")
-TEXTS = {case.name: case.text for case in MANIFESTS}
-STRICT = "pod-security.kubernetes.io/enforce=restricted"
+DRY_RUN_CREATE = ("create", "--dry-run=server", "--validate=strict", "-o", "name", "-f")
+MANIFEST_TEXTS = {case.name: case.text for case in MANIFESTS}
+RESTRICTED_LABEL = "pod-security.kubernetes.io/enforce=restricted"
 
 
 @pytest.mark.parametrize("native", [True, False])
-def test_it_takes_manifests_with_sidecars_as_it_takes_them_without(kube: Cluster, tmp_path: Path, native: bool) -> None:
+def test_api_server_accepts_injected_manifests(kube: KubernetesCluster, tmp_path: Path, native: bool) -> None:
     for name in {
-        name for text in TEXTS.values() for name in re.findall(r'^  namespace: "?([a-z-]+)', text, re.MULTILINE)
+        name
+        for text in MANIFEST_TEXTS.values()
+        for name in re.findall(r'^  namespace: "?([a-z-]+)', text, re.MULTILINE)
     }:
         kube.kubectl("apply", "-f", "-", text=f"{{apiVersion: v1, kind: Namespace, metadata: {{name: {name}}}}}")
-    made = []
-    for folder, change in (("without", str), ("with", lambda text: inject(text, SidecarChoice(native=native)).text)):
+    created = []
+    for folder, change in (("without", str), ("with", lambda text: inject(text, SidecarDefaults(native=native)).text)):
         (tmp_path / folder).mkdir()
-        for number, text in enumerate(TEXTS.values()):
+        for number, text in enumerate(MANIFEST_TEXTS.values()):
             name = f"{number:02}.{'json' if text.startswith('{') else 'yaml'}"
             (tmp_path / folder / name).write_bytes(change(text).encode())
-        made.append(kube.kubectl(*CREATE, str(tmp_path / folder)).splitlines())
-    assert len(made[0]) > len(TEXTS)
-    assert len(made[1]) == len(made[0])
+        created.append(kube.kubectl(*DRY_RUN_CREATE, str(tmp_path / folder)).splitlines())
+    assert len(created[0]) > len(MANIFEST_TEXTS)
+    assert len(created[1]) == len(created[0])
 
 
-def test_a_sidecar_is_allowed_wherever_its_app_is(kube: Cluster) -> None:
+def test_injected_pod_passes_restricted_pod_security_standard(kube: KubernetesCluster) -> None:
     kube.kubectl("create", "namespace", "strict")
-    kube.kubectl("label", "namespace", "strict", STRICT)
-    text = TEXTS["a pod that the strictest admission takes"]
-    assert kube.kubectl("-n", "strict", *CREATE, "-", text=inject(text, SidecarChoice()).text) == "pod/strict\n"
+    kube.kubectl("label", "namespace", "strict", RESTRICTED_LABEL)
+    text = MANIFEST_TEXTS["a pod that the strictest admission takes"]
+    assert (
+        kube.kubectl("-n", "strict", *DRY_RUN_CREATE, "-", text=inject(text, SidecarDefaults()).text) == "pod/strict\n"
+    )
 
 
-def test_what_the_server_prints_can_be_injected_and_applied(kube: Cluster) -> None:
-    kube.kubectl("create", "-f", "-", text=TEXTS["kubectl create deployment --dry-run"])
+def test_kubectl_get_output_can_be_injected_and_reapplied(kube: KubernetesCluster) -> None:
+    kube.kubectl("create", "-f", "-", text=MANIFEST_TEXTS["kubectl create deployment --dry-run"])
     for form in ("yaml", "json"):
         printed = kube.kubectl("get", "deployment", "web", "--show-managed-fields", "-o", form)
-        injected = inject(printed, SidecarChoice()).text
+        injected = inject(printed, SidecarDefaults()).text
         assert uninject(injected).text == printed
         kube.kubectl("replace", "--dry-run=server", "--validate=strict", "-f", "-", text=injected)
 
 
-def test_the_chart_that_helm_begins_with(kube: Cluster, tmp_path: Path) -> None:
-    helm = program("helm")
+def test_helm_starter_chart_can_be_injected_and_uninjected(kube: KubernetesCluster, tmp_path: Path) -> None:
+    helm = require_executable("helm")
     subprocess.run([helm, "create", tmp_path / "shop"], check=True, capture_output=True, timeout=60)
     rendered = subprocess.run([helm, "template", tmp_path / "shop"], check=True, capture_output=True, timeout=60)
     text = rendered.stdout.decode()
-    injected = inject(text, SidecarChoice())
-    assert [told.name for told in injected.told if told.what.startswith("injected")]
+    injected = inject(text, SidecarDefaults())
+    assert [report.name for report in injected.reports if report.message.startswith("injected")]
     assert uninject(injected.text).text == text
-    kube.kubectl(*CREATE, "-", text=injected.text)
+    kube.kubectl(*DRY_RUN_CREATE, "-", text=injected.text)

@@ -10,38 +10,38 @@ import redis.asyncio
 from meshq.adapters.clock import ManualClock
 from meshq.adapters.redis.registry import RedisRegistry
 from meshq.core.names import parse_version
-from meshq.core.registry.instances import Instance, Snapshot, State
+from meshq.core.registry.instances import Instance, InstanceState, Snapshot
 from meshq.interfaces import Registry
 from tests.support.registries import EmbeddedRegistryHub
 
 TTL_MS = 1000
 """Of the registries here, real or not: long enough to do several things before it has passed."""
-LONG_MS = 120_000
+LONG_TTL_MS = 120_000
 """Of an instance that is to live through the test without renewing."""
-SECOND = 1000 / TTL_MS
+TTLS_PER_SECOND = 1000 / TTL_MS
 """In lease times."""
-SUSPECT_WITHIN = 1 + SECOND
-DOWN_WITHIN = 2 + SECOND
-LONGER = 3
-SLOW_MS = TTL_MS + 1000 * LONGER
+SUSPECT_AFTER_TTLS = 1 + TTLS_PER_SECOND
+DOWN_AFTER_TTLS = 2 + TTLS_PER_SECOND
+EXTRA_TTLS = 3
+SLOW_TTL_MS = TTL_MS + 1000 * EXTRA_TTLS
 """A lease for tests that look between its end and `down`, which is one lease later: a busy machine could miss a second."""
 """Lease times after the last renewal: 16 s and 31 s where a lease is 15 s."""
-PROMPTLY = 60.0
+WATCH_TIMEOUT_SECONDS = 60.0
 """Seconds in which a watch that was woken returns on any machine: fewer than the 90 after which it would by itself."""
-STEP = 0.1
+STEP_TTLS = 0.1
 
 
 class RegistryBackend(ABC):
     """One registry, empty at the start of the test."""
 
-    many = 1000
+    large_instance_count = 1000
     """Instances of a test of many."""
 
     def __init__(self) -> None:
         self._clients: list[Registry] = []
 
     async def connect(self) -> Registry:
-        client = self.new()
+        client = self.create_client()
         self._clients.append(client)
         return client
 
@@ -50,7 +50,7 @@ class RegistryBackend(ABC):
             await client.close()
 
     @abstractmethod
-    def new(self) -> Registry: ...
+    def create_client(self) -> Registry: ...
     @abstractmethod
     async def advance(self, ttls: float) -> None:
         """Let that many lease times pass."""
@@ -59,19 +59,21 @@ class RegistryBackend(ABC):
     async def lose_data(self) -> None:
         """Empty the registry behind its clients' backs."""
 
-    async def seen(self, reader: Registry, holds: Callable[[Snapshot], object], within: float) -> Snapshot:
+    async def wait_for_snapshot(
+        self, reader: Registry, predicate: Callable[[Snapshot], object], max_ttls: float
+    ) -> Snapshot:
         """The first picture that it holds of, as one sees it who follows every change, and lets so many lease times pass
         meanwhile (a little more, so that what is due then has happened)."""
-        left = within + STEP
+        remaining = max_ttls + STEP_TTLS
         while True:
-            picture = await reader.snapshot()
-            if holds(picture):
-                return picture
-            if await reader.changed(picture.revision, 0) != picture.revision:
+            snapshot = await reader.snapshot()
+            if predicate(snapshot):
+                return snapshot
+            if await reader.wait_for_change(snapshot.revision, 0) != snapshot.revision:
                 continue
-            assert left > 0, f"not seen within {within:g} lease times: {picture}"
-            await self.advance(STEP)
-            left -= STEP
+            assert remaining > 0, f"not seen within {max_ttls:g} lease times: {snapshot}"
+            await self.advance(STEP_TTLS)
+            remaining -= STEP_TTLS
 
 
 class EmbeddedRegistryBackend(RegistryBackend):
@@ -80,7 +82,7 @@ class EmbeddedRegistryBackend(RegistryBackend):
         self._clock = ManualClock()
         self._hub = EmbeddedRegistryHub(self._clock, ttl_ms=TTL_MS)
 
-    def new(self) -> Registry:
+    def create_client(self) -> Registry:
         return self._hub.connect()
 
     async def advance(self, ttls: float) -> None:
@@ -97,7 +99,7 @@ class RedisBackend(RegistryBackend):
         super().__init__()
         self.url = url
 
-    def new(self) -> Registry:
+    def create_client(self) -> Registry:
         return RedisRegistry(self.url, "test", ttl_ms=TTL_MS)
 
     async def advance(self, ttls: float) -> None:
@@ -113,7 +115,7 @@ class RedisBackend(RegistryBackend):
         return redis.asyncio.Redis.from_url(self.url, protocol=2, socket_timeout=None)
 
 
-async def waiting(change: Awaitable[int]) -> asyncio.Future[int]:
+async def start_watch(change: Awaitable[int]) -> asyncio.Future[int]:
     """`change`, begun: it waits already."""
     task = asyncio.ensure_future(change)
     done, _ = await asyncio.wait([task], timeout=0.05)
@@ -121,17 +123,26 @@ async def waiting(change: Awaitable[int]) -> asyncio.Future[int]:
     return task
 
 
-def only(snapshot: Snapshot) -> Instance:
+def get_only_instance(snapshot: Snapshot) -> Instance:
     """The one instance of orders."""
-    (found,) = snapshot.services["orders"].instances
-    return found
+    (only_instance,) = snapshot.services["orders"].instances
+    return only_instance
 
 
-def majors(snapshot: Snapshot) -> dict[int, str]:
+def get_majors(snapshot: Snapshot) -> dict[int, str]:
     return {major: str(version) for major, version in snapshot.services["orders"].majors.items()}
 
 
-def instance(ident: str = "a", version: str = "2.3.1", state: State = State.READY, **more: Any) -> Instance:
+def make_instance(
+    instance_id: str = "a", version: str = "2.3.1", state: InstanceState = InstanceState.READY, **overrides: Any
+) -> Instance:
     """Of the service orders."""
     parsed = parse_version(version)
-    return Instance(more.pop("service", "orders"), ident, parsed, more.pop("majors", (parsed.major,)), state, **more)
+    return Instance(
+        overrides.pop("service", "orders"),
+        instance_id,
+        parsed,
+        overrides.pop("majors", (parsed.major,)),
+        state,
+        **overrides,
+    )

@@ -10,17 +10,17 @@ import pytest
 import redis
 import redis.asyncio
 
-from meshq.adapters.redis.scripts import library
+from meshq.adapters.redis.scripts import build_library
 from tests.contract.registry.backends import TTL_MS, RedisBackend
 from tests.contract.store.backends import RedisStoreBackend
 from tests.support.servers.redis import RedisDatabases
-from tests.support.servers.redis_sets import RedisCluster, Sentinel
-from tests.support.users import limited
+from tests.support.servers.redis_sets import RedisCluster, SentinelDeployment
+from tests.support.users import operator_url
 
-_library = cache(library)
+_library = cache(build_library)
 
 
-class On:
+class RedisServersMixin:
     """Clients at `url`, and whoever looks behind them at `servers`: the URL of each that has keys."""
 
     url: str
@@ -30,7 +30,7 @@ class On:
         return redis.asyncio.Redis.from_url(server or self.servers[0], protocol=2, socket_timeout=None)
 
 
-class RegistryOn(On, RedisBackend):
+class RedisServersRegistryBackend(RedisServersMixin, RedisBackend):
     def __init__(self, url: str, *servers: str) -> None:
         RedisBackend.__init__(self, url)
         self.servers = servers
@@ -44,7 +44,7 @@ class RegistryOn(On, RedisBackend):
                 await client.flushdb()
 
 
-class FastForwardRegistry(RegistryOn):
+class FastForwardRegistry(RedisServersRegistryBackend):
     """Skips time instead of waiting for it: the Lua functions are reloaded with an offset to Redis's clock.
 
     The registry takes all its times from that clock. `make test-all` runs the same tests on other servers in real time.
@@ -71,7 +71,7 @@ class FastForwardRegistry(RegistryOn):
             await client.function_load(source, replace=True)
 
 
-class StoreOn(On, RedisStoreBackend):
+class RedisServersStoreBackend(RedisServersMixin, RedisStoreBackend):
     def __init__(self, url: str, *servers: str) -> None:
         RedisStoreBackend.__init__(self, url)
         self.servers = servers
@@ -91,22 +91,22 @@ async def _wait(client: Any, seconds: float) -> None:
             return
 
 
-Backend = TypeVar("Backend", RegistryOn, StoreOn)
+Backend = TypeVar("Backend", RedisServersRegistryBackend, RedisServersStoreBackend)
 
 
 @contextmanager
-def redis_backend(request: pytest.FixtureRequest, on: str, backend: type[Backend]) -> Iterator[Backend]:
+def redis_backend(request: pytest.FixtureRequest, topology: str, backend: type[Backend]) -> Iterator[Backend]:
     """On an empty Redis: "redis", "redis8", "redis cluster", "redis sentinel"."""
-    if on == "redis cluster":
+    if topology == "redis cluster":
         cluster: RedisCluster = request.getfixturevalue("redis_cluster")
-        cluster.empty()
+        cluster.flush()
         yield backend(cluster.url, *(node.url for node in cluster.nodes))
-    elif on == "redis sentinel":
-        sentinel: Sentinel = request.getfixturevalue("redis_sentinel")
-        sentinel.empty()
+    elif topology == "redis sentinel":
+        sentinel: SentinelDeployment = request.getfixturevalue("redis_sentinel")
+        sentinel.flush()
         yield backend(sentinel.url, sentinel.master.url)
     else:
-        server: RedisDatabases = request.getfixturevalue("redis_server" if on == "redis" else "redis8")
+        server: RedisDatabases = request.getfixturevalue("redis_server" if topology == "redis" else "redis8")
         url = server.new_database()
-        yield backend(limited(url), url)
-        server.empty(url)
+        yield backend(operator_url(url), url)
+        server.flush(url)

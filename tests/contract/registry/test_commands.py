@@ -2,151 +2,177 @@
 
 import asyncio
 
-from meshq.core.registry.instances import Commands, Load, Pause, State
+from meshq.core.registry.instances import InstanceLoad, InstanceState, OperatorCommands, Pause
 from tests.contract.registry.backends import (
-    DOWN_WITHIN,
-    LONG_MS,
-    LONGER,
-    PROMPTLY,
-    SECOND,
-    SLOW_MS,
-    STEP,
+    DOWN_AFTER_TTLS,
+    EXTRA_TTLS,
+    LONG_TTL_MS,
+    SLOW_TTL_MS,
+    STEP_TTLS,
     TTL_MS,
+    TTLS_PER_SECOND,
+    WATCH_TIMEOUT_SECONDS,
     RegistryBackend,
-    instance,
-    only,
-    waiting,
+    get_only_instance,
+    make_instance,
+    start_watch,
 )
 
 # --- a pause --------------------------------------------------------------------------------------------------------------
 
 
-async def test_a_pause_is_seen_with_its_reason_and_its_end(registries: RegistryBackend) -> None:
+async def test_pause_appears_in_snapshot_with_reason_and_expiry(registries: RegistryBackend) -> None:
     owner, reader = await registries.connect(), await registries.connect()
-    generation = await owner.register(instance(ttl_ms=LONG_MS))
+    generation = await owner.register(make_instance(ttl_ms=LONG_TTL_MS))
     before = await reader.snapshot()
     assert await owner.pause("orders", "a", "zu heiß", 60_000, generation)
     after = await reader.snapshot()
-    found = only(after)
+    actual = get_only_instance(after)
     assert after.revision > before.revision
-    assert (found.state, found.commands) == (State.PAUSED, Commands())
-    assert found.pause is not None
-    assert found.pause.reason == "zu heiß"
-    renewal = await owner.renew("orders", "a", generation, Load())
+    assert (actual.state, actual.commands) == (InstanceState.PAUSED, OperatorCommands())
+    assert actual.pause is not None
+    assert actual.pause.reason == "zu heiß"
+    renewal = await owner.heartbeat("orders", "a", generation, InstanceLoad())
     assert renewal is not None
-    assert before.revision + 60_000 <= found.pause.until_ms <= renewal.now_ms + 60_000
+    assert before.revision + 60_000 <= actual.pause.until_ms <= renewal.now_ms + 60_000
     assert renewal.revision == after.revision, "renewing is no change"
 
 
-async def test_a_paused_instance_goes_on_renewing(registries: RegistryBackend) -> None:
+async def test_paused_instance_keeps_sending_heartbeats(registries: RegistryBackend) -> None:
     owner, reader = await registries.connect(), await registries.connect()
-    generation = await owner.register(instance())
+    generation = await owner.register(make_instance())
     assert await owner.pause("orders", "a", "", None, generation)
-    begun = only(await reader.snapshot()).last_seen_ms
+    first_seen_ms = get_only_instance(await reader.snapshot()).last_seen_ms
     for n in range(4):
         await registries.advance(0.6)
-        renewal = await owner.renew("orders", "a", generation, Load(n, 16))
+        renewal = await owner.heartbeat("orders", "a", generation, InstanceLoad(n, 16))
         assert renewal is not None
-        found = only(await reader.snapshot())
-        assert (found.state, found.load, found.last_seen_ms) == (State.PAUSED, Load(n, 16), renewal.now_ms)
-    assert found.last_seen_ms > begun + 2 * TTL_MS
+        actual = get_only_instance(await reader.snapshot())
+        assert (actual.state, actual.load, actual.last_seen_ms) == (
+            InstanceState.PAUSED,
+            InstanceLoad(n, 16),
+            renewal.now_ms,
+        )
+    assert actual.last_seen_ms > first_seen_ms + 2 * TTL_MS
 
 
-async def test_a_pause_ends_by_itself_and_wakes_who_watches(registries: RegistryBackend) -> None:
+async def test_pause_expiry_notifies_watchers(registries: RegistryBackend) -> None:
     owner, reader = await registries.connect(), await registries.connect()
-    for generation, who in ((await owner.register(instance(ttl_ms=LONG_MS)), "instance"), (None, "operator")):
-        assert await owner.pause("orders", "a", who, TTL_MS, generation)
+    for generation, requester in (
+        (await owner.register(make_instance(ttl_ms=LONG_TTL_MS)), "instance"),
+        (None, "operator"),
+    ):
+        assert await owner.pause("orders", "a", requester, TTL_MS, generation)
         paused = await reader.snapshot()
-        assert only(paused).state is State.PAUSED
-        watch = await waiting(reader.changed(paused.revision, 90))
-        await registries.advance(1 + STEP)
-        async with asyncio.timeout(PROMPTLY):
+        assert get_only_instance(paused).state is InstanceState.PAUSED
+        watch = await start_watch(reader.wait_for_change(paused.revision, 90))
+        await registries.advance(1 + STEP_TTLS)
+        async with asyncio.timeout(WATCH_TIMEOUT_SECONDS):
             assert await watch > paused.revision
-        over = await reader.snapshot()
-        assert over.revision >= paused.revision + TTL_MS
-        assert (only(over).state, only(over).pause, only(over).commands) == (State.READY, None, Commands())
+        resumed = await reader.snapshot()
+        assert resumed.revision >= paused.revision + TTL_MS
+        assert (
+            get_only_instance(resumed).state,
+            get_only_instance(resumed).pause,
+            get_only_instance(resumed).commands,
+        ) == (InstanceState.READY, None, OperatorCommands())
 
 
-async def test_a_pause_without_an_end_stays_until_it_is_lifted(registries: RegistryBackend) -> None:
+async def test_indefinite_pause_lasts_until_resume(registries: RegistryBackend) -> None:
     owner, reader = await registries.connect(), await registries.connect()
-    generation = await owner.register(instance(ttl_ms=LONG_MS))
-    for whose in (generation, None):
-        assert await owner.pause("orders", "a", "", None, whose)
+    generation = await owner.register(make_instance(ttl_ms=LONG_TTL_MS))
+    for pause_generation in (generation, None):
+        assert await owner.pause("orders", "a", "", None, pause_generation)
         paused = await reader.snapshot()
         await registries.advance(3)
-        assert only(await reader.snapshot()).state is State.PAUSED
-        watch = await waiting(reader.changed(paused.revision, 90))
-        async with asyncio.timeout(PROMPTLY):
-            assert await owner.resume("orders", "a", whose)
+        assert get_only_instance(await reader.snapshot()).state is InstanceState.PAUSED
+        watch = await start_watch(reader.wait_for_change(paused.revision, 90))
+        async with asyncio.timeout(WATCH_TIMEOUT_SECONDS):
+            assert await owner.resume("orders", "a", pause_generation)
             assert await watch > paused.revision
-        assert (only(await reader.snapshot()).state, only(await reader.snapshot()).pause) == (State.READY, None)
+        assert (get_only_instance(await reader.snapshot()).state, get_only_instance(await reader.snapshot()).pause) == (
+            InstanceState.READY,
+            None,
+        )
 
 
-async def test_a_later_pause_takes_the_place_of_the_same_ones_earlier_one(registries: RegistryBackend) -> None:
+async def test_later_pause_replaces_earlier_pause_from_same_requester(registries: RegistryBackend) -> None:
     registry = await registries.connect()
-    generation = await registry.register(instance(ttl_ms=LONG_MS))
-    for whose in (generation, None):
-        assert await registry.pause("orders", "a", "for long", 60_000, whose)
-        assert await registry.pause("orders", "a", "shorter", TTL_MS, whose)
-        found = only(await registry.snapshot())
-        pause = found.commands.pause if whose is None else found.pause
+    generation = await registry.register(make_instance(ttl_ms=LONG_TTL_MS))
+    for pause_generation in (generation, None):
+        assert await registry.pause("orders", "a", "for long", 60_000, pause_generation)
+        assert await registry.pause("orders", "a", "shorter", TTL_MS, pause_generation)
+        actual = get_only_instance(await registry.snapshot())
+        pause = actual.commands.pause if pause_generation is None else actual.pause
         assert pause is not None
         assert pause.reason == "shorter"
-        await registries.seen(registry, lambda seen: only(seen).state is State.READY, 1 + SECOND)
+        await registries.wait_for_snapshot(
+            registry, lambda observed: get_only_instance(observed).state is InstanceState.READY, 1 + TTLS_PER_SECOND
+        )
 
 
-async def test_neither_lifts_the_others_pause(registries: RegistryBackend) -> None:
+async def test_instance_and_operator_cannot_resume_each_others_pause(registries: RegistryBackend) -> None:
     owner, operator = await registries.connect(), await registries.connect()
-    generation = await owner.register(instance(ttl_ms=LONG_MS))
+    generation = await owner.register(make_instance(ttl_ms=LONG_TTL_MS))
     assert await operator.pause("orders", "a", "wait", None, None)
     assert await owner.resume("orders", "a", generation)
-    found = only(await operator.snapshot())
-    assert (found.state, found.pause, found.commands) == (State.PAUSED, None, Commands(Pause("wait")))
+    actual = get_only_instance(await operator.snapshot())
+    assert (actual.state, actual.pause, actual.commands) == (
+        InstanceState.PAUSED,
+        None,
+        OperatorCommands(Pause("wait")),
+    )
     assert await operator.resume("orders", "a", None)
-    assert only(await operator.snapshot()).state is State.READY
+    assert get_only_instance(await operator.snapshot()).state is InstanceState.READY
     assert await owner.pause("orders", "a", "tired", None, generation)
     assert await operator.resume("orders", "a", None)
-    found = only(await operator.snapshot())
-    assert (found.state, found.pause, found.commands) == (State.PAUSED, Pause("tired"), Commands())
+    actual = get_only_instance(await operator.snapshot())
+    assert (actual.state, actual.pause, actual.commands) == (InstanceState.PAUSED, Pause("tired"), OperatorCommands())
 
 
-async def test_of_two_pauses_each_holds(registries: RegistryBackend) -> None:
+async def test_instance_stays_paused_until_both_pauses_end(registries: RegistryBackend) -> None:
     owner, operator = await registries.connect(), await registries.connect()
-    generation = await owner.register(instance(ttl_ms=LONG_MS))
+    generation = await owner.register(make_instance(ttl_ms=LONG_TTL_MS))
     assert await owner.pause("orders", "a", "tired", TTL_MS, generation)
     assert await operator.pause("orders", "a", "wait", None, None)
-    both = only(await operator.snapshot())
-    assert (both.state, both.commands.pause) == (State.PAUSED, Pause("wait"))
+    both = get_only_instance(await operator.snapshot())
+    assert (both.state, both.commands.pause) == (InstanceState.PAUSED, Pause("wait"))
     assert both.pause is not None
-    over = await registries.seen(operator, lambda seen: only(seen).pause is None, 1 + SECOND)
-    assert only(over).state is State.PAUSED
+    resumed = await registries.wait_for_snapshot(
+        operator, lambda observed: get_only_instance(observed).pause is None, 1 + TTLS_PER_SECOND
+    )
+    assert get_only_instance(resumed).state is InstanceState.PAUSED
     assert await operator.resume("orders", "a", None)
-    assert only(await operator.snapshot()).state is State.READY
+    assert get_only_instance(await operator.snapshot()).state is InstanceState.READY
 
 
-async def test_a_pause_hides_only_what_could_be_given_work(registries: RegistryBackend) -> None:
+async def test_paused_state_overrides_all_states_except_draining_and_down(registries: RegistryBackend) -> None:
     registry = await registries.connect()
-    generation = await registry.register(instance(ttl_ms=SLOW_MS))
+    generation = await registry.register(make_instance(ttl_ms=SLOW_TTL_MS))
     assert await registry.pause("orders", "a", "", None, generation)
-    for told, shown in (
-        (State.UNHEALTHY, State.PAUSED),
-        (State.STARTING, State.PAUSED),
-        (State.DRAINING, State.DRAINING),
-        (State.READY, State.PAUSED),
+    for reported_state, visible_state in (
+        (InstanceState.UNHEALTHY, InstanceState.PAUSED),
+        (InstanceState.STARTING, InstanceState.PAUSED),
+        (InstanceState.DRAINING, InstanceState.DRAINING),
+        (InstanceState.READY, InstanceState.PAUSED),
     ):
-        await registry.set_state("orders", "a", generation, told)
-        assert only(await registry.snapshot()).state is shown
-    await registries.advance(LONGER + 1 + STEP)
-    assert only(await registry.snapshot()).state is State.PAUSED, "it is no suspect, because those are used"
-    await registries.seen(registry, lambda seen: only(seen).state is State.DOWN, LONGER + DOWN_WITHIN)
-    assert await registry.renew("orders", "a", generation, Load()) is not None
-    assert only(await registry.snapshot()).state is State.PAUSED
+        await registry.set_state("orders", "a", generation, reported_state)
+        assert get_only_instance(await registry.snapshot()).state is visible_state
+    await registries.advance(EXTRA_TTLS + 1 + STEP_TTLS)
+    assert get_only_instance(await registry.snapshot()).state is InstanceState.PAUSED, (
+        "it is no suspect, because those are used"
+    )
+    await registries.wait_for_snapshot(
+        registry, lambda observed: get_only_instance(observed).state is InstanceState.DOWN, EXTRA_TTLS + DOWN_AFTER_TTLS
+    )
+    assert await registry.heartbeat("orders", "a", generation, InstanceLoad()) is not None
+    assert get_only_instance(await registry.snapshot()).state is InstanceState.PAUSED
 
 
-async def test_a_major_whose_instances_are_all_paused_keeps_its_version(registries: RegistryBackend) -> None:
+async def test_major_keeps_its_version_when_all_instances_are_paused(registries: RegistryBackend) -> None:
     registry = await registries.connect()
-    await registry.register(instance("low", "2.1.0", ttl_ms=LONG_MS))
-    await registry.register(instance("high", "2.2.0", ttl_ms=LONG_MS))
+    await registry.register(make_instance("low", "2.1.0", ttl_ms=LONG_TTL_MS))
+    await registry.register(make_instance("high", "2.2.0", ttl_ms=LONG_TTL_MS))
     for paused, lowest in (("low", "2.2.0"), ("high", "2.2.0")):
         assert await registry.pause("orders", paused, "", None, None)
         assert str((await registry.snapshot()).services["orders"].majors[2]) == lowest
@@ -154,15 +180,15 @@ async def test_a_major_whose_instances_are_all_paused_keeps_its_version(registri
     assert str((await registry.snapshot()).services["orders"].majors[2]) == "2.1.0"
 
 
-async def test_nobody_pauses_whom_the_registry_does_not_know(registries: RegistryBackend) -> None:
+async def test_pause_resume_and_drain_return_false_for_unknown_instance(registries: RegistryBackend) -> None:
     registry = await registries.connect()
-    generation = await registry.register(instance())
+    generation = await registry.register(make_instance())
     before = (await registry.snapshot()).revision
-    for whose in (generation, None):
-        for service, ident in (("orders", "b"), ("billing", "a")):
-            assert not await registry.pause(service, ident, "", None, whose)
-            assert not await registry.resume(service, ident, whose)
-            assert not await registry.order_drain(service, ident)
+    for pause_generation in (generation, None):
+        for service, instance_id in (("orders", "b"), ("billing", "a")):
+            assert not await registry.pause(service, instance_id, "", None, pause_generation)
+            assert not await registry.resume(service, instance_id, pause_generation)
+            assert not await registry.request_drain(service, instance_id)
     assert (await registry.snapshot()).revision == before
     assert await registry.resume("orders", "a", generation), "there was nothing to lift, but it is there"
     assert (await registry.snapshot()).revision == before
@@ -171,105 +197,117 @@ async def test_nobody_pauses_whom_the_registry_does_not_know(registries: Registr
 # --- who registers again --------------------------------------------------------------------------------------------------
 
 
-async def test_an_operators_pause_outlives_the_process_and_its_own_does_not(registries: RegistryBackend) -> None:
+async def test_reregistration_keeps_operator_pause_and_clears_own_pause(registries: RegistryBackend) -> None:
     registry = await registries.connect()
-    first = await registry.register(instance(ttl_ms=LONG_MS))
+    first = await registry.register(make_instance(ttl_ms=LONG_TTL_MS))
     assert await registry.pause("orders", "a", "tired", None, first)
     assert await registry.pause("orders", "a", "wait", 60_000, None)
-    ordered = only(await registry.snapshot()).commands
-    await registry.register(instance(ttl_ms=LONG_MS))
-    found = only(await registry.snapshot())
-    assert (found.state, found.pause, found.commands) == (State.PAUSED, None, ordered)
+    commands = get_only_instance(await registry.snapshot()).commands
+    await registry.register(make_instance(ttl_ms=LONG_TTL_MS))
+    actual = get_only_instance(await registry.snapshot())
+    assert (actual.state, actual.pause, actual.commands) == (InstanceState.PAUSED, None, commands)
     assert await registry.resume("orders", "a", None)
-    await registry.register(instance(ttl_ms=LONG_MS, pause=Pause("still tired")))
-    found = only(await registry.snapshot())
-    assert (found.state, found.pause, found.commands) == (State.PAUSED, Pause("still tired"), Commands())
+    await registry.register(make_instance(ttl_ms=LONG_TTL_MS, pause=Pause("still tired")))
+    actual = get_only_instance(await registry.snapshot())
+    assert (actual.state, actual.pause, actual.commands) == (
+        InstanceState.PAUSED,
+        Pause("still tired"),
+        OperatorCommands(),
+    )
 
 
-async def test_an_operators_pause_is_not_lifted_by_leaving_and_coming_back(registries: RegistryBackend) -> None:
+async def test_operator_pause_survives_deregistration_and_reregistration(registries: RegistryBackend) -> None:
     registry = await registries.connect()
-    generation = await registry.register(instance(ttl_ms=LONG_MS))
+    generation = await registry.register(make_instance(ttl_ms=LONG_TTL_MS))
     assert await registry.pause("orders", "a", "wait", None, None)
     assert await registry.pause("orders", "a", "tired", None, generation)
     await registry.deregister("orders", "a", generation)
     assert (await registry.snapshot()).services["orders"].instances == ()
-    await registry.register(instance("b", ttl_ms=LONG_MS))
-    await registry.register(instance("a", ttl_ms=LONG_MS))
-    found = {i.id: (i.state, i.pause, i.commands) for i in (await registry.snapshot()).services["orders"].instances}
-    assert found == {
-        "a": (State.PAUSED, None, Commands(Pause("wait"))),
-        "b": (State.READY, None, Commands()),
+    await registry.register(make_instance("b", ttl_ms=LONG_TTL_MS))
+    await registry.register(make_instance("a", ttl_ms=LONG_TTL_MS))
+    actual = {i.id: (i.state, i.pause, i.commands) for i in (await registry.snapshot()).services["orders"].instances}
+    assert actual == {
+        "a": (InstanceState.PAUSED, None, OperatorCommands(Pause("wait"))),
+        "b": (InstanceState.READY, None, OperatorCommands()),
     }
 
 
-async def test_an_operators_pause_that_the_registry_lost_comes_back_with_the_instance(
+async def test_registration_restores_operator_pause_after_data_loss(
     registries: RegistryBackend,
 ) -> None:
     registry = await registries.connect()
-    await registry.register(instance(ttl_ms=LONG_MS))
+    await registry.register(make_instance(ttl_ms=LONG_TTL_MS))
     assert await registry.pause("orders", "a", "wait", None, None)
-    seen = only(await registry.snapshot())
+    observed = get_only_instance(await registry.snapshot())
     await registries.lose_data()
-    await registry.register(instance(ttl_ms=LONG_MS, commands=seen.commands))
-    found = only(await registry.snapshot())
-    assert (found.state, found.commands) == (State.PAUSED, seen.commands)
+    await registry.register(make_instance(ttl_ms=LONG_TTL_MS, commands=observed.commands))
+    actual = get_only_instance(await registry.snapshot())
+    assert (actual.state, actual.commands) == (InstanceState.PAUSED, observed.commands)
 
 
-async def test_a_pause_that_was_lifted_does_not_come_back_with_the_instance(registries: RegistryBackend) -> None:
+async def test_registration_does_not_restore_lifted_operator_pause(registries: RegistryBackend) -> None:
     registry = await registries.connect()
-    await registry.register(instance(ttl_ms=LONG_MS))
+    await registry.register(make_instance(ttl_ms=LONG_TTL_MS))
     assert await registry.pause("orders", "a", "wait", None, None)
-    seen = only(await registry.snapshot())
+    observed = get_only_instance(await registry.snapshot())
     assert await registry.resume("orders", "a", None)
-    await registry.register(instance(ttl_ms=LONG_MS, commands=seen.commands))
-    assert (only(await registry.snapshot()).state, only(await registry.snapshot()).commands) == (
-        State.READY,
-        Commands(),
+    await registry.register(make_instance(ttl_ms=LONG_TTL_MS, commands=observed.commands))
+    assert (
+        get_only_instance(await registry.snapshot()).state,
+        get_only_instance(await registry.snapshot()).commands,
+    ) == (
+        InstanceState.READY,
+        OperatorCommands(),
     )
 
 
 # --- drain ----------------------------------------------------------------------------------------------------------------
 
 
-async def test_an_order_to_drain_is_seen_and_is_for_this_process_only(registries: RegistryBackend) -> None:
+async def test_drain_request_is_visible_and_cleared_by_reregistration(registries: RegistryBackend) -> None:
     owner, operator = await registries.connect(), await registries.connect()
-    generation = await owner.register(instance(ttl_ms=LONG_MS))
+    generation = await owner.register(make_instance(ttl_ms=LONG_TTL_MS))
     before = await owner.snapshot()
-    watch = await waiting(owner.changed(before.revision, 90))
-    async with asyncio.timeout(PROMPTLY):
-        assert await operator.order_drain("orders", "a")
+    watch = await start_watch(owner.wait_for_change(before.revision, 90))
+    async with asyncio.timeout(WATCH_TIMEOUT_SECONDS):
+        assert await operator.request_drain("orders", "a")
         assert await watch > before.revision
-    found = only(await owner.snapshot())
-    assert (found.state, found.commands) == (State.READY, Commands(drain=True)), "it is the instance that drains"
-    await owner.set_state("orders", "a", generation, State.DRAINING)
-    found = only(await operator.snapshot())
-    assert (found.state, found.commands) == (State.DRAINING, Commands(drain=True))
-    await owner.register(instance(ttl_ms=LONG_MS, commands=found.commands))
-    assert (only(await owner.snapshot()).state, only(await owner.snapshot()).commands) == (State.READY, Commands())
+    actual = get_only_instance(await owner.snapshot())
+    assert (actual.state, actual.commands) == (InstanceState.READY, OperatorCommands(drain=True)), (
+        "it is the instance that drains"
+    )
+    await owner.set_state("orders", "a", generation, InstanceState.DRAINING)
+    actual = get_only_instance(await operator.snapshot())
+    assert (actual.state, actual.commands) == (InstanceState.DRAINING, OperatorCommands(drain=True))
+    await owner.register(make_instance(ttl_ms=LONG_TTL_MS, commands=actual.commands))
+    assert (get_only_instance(await owner.snapshot()).state, get_only_instance(await owner.snapshot()).commands) == (
+        InstanceState.READY,
+        OperatorCommands(),
+    )
 
 
-async def test_an_order_to_drain_leaves_a_pause_alone(registries: RegistryBackend) -> None:
+async def test_drain_request_is_independent_of_pause(registries: RegistryBackend) -> None:
     registry = await registries.connect()
-    await registry.register(instance(ttl_ms=LONG_MS))
+    await registry.register(make_instance(ttl_ms=LONG_TTL_MS))
     assert await registry.pause("orders", "a", "wait", None, None)
-    assert await registry.order_drain("orders", "a")
-    assert only(await registry.snapshot()).commands == Commands(Pause("wait"), drain=True)
+    assert await registry.request_drain("orders", "a")
+    assert get_only_instance(await registry.snapshot()).commands == OperatorCommands(Pause("wait"), drain=True)
     assert await registry.resume("orders", "a", None)
-    assert only(await registry.snapshot()).commands == Commands(drain=True)
+    assert get_only_instance(await registry.snapshot()).commands == OperatorCommands(drain=True)
 
 
 # --- what it says of itself -------------------------------------------------------------------------------------------------
 
 
-async def test_metadata_is_replaced(registries: RegistryBackend) -> None:
+async def test_set_metadata_replaces_metadata(registries: RegistryBackend) -> None:
     owner, reader = await registries.connect(), await registries.connect()
-    generation = await owner.register(instance(metadata={"zone": "eu-1", "rack": "7"}, ttl_ms=LONG_MS))
+    generation = await owner.register(make_instance(metadata={"zone": "eu-1", "rack": "7"}, ttl_ms=LONG_TTL_MS))
     before = await reader.snapshot()
-    await owner.describe("orders", "a", generation, {"zone": "eu-2", "büro": "→"})
+    await owner.set_metadata("orders", "a", generation, {"zone": "eu-2", "büro": "→"})
     after = await reader.snapshot()
-    assert only(after).metadata == {"zone": "eu-2", "büro": "→"}
+    assert get_only_instance(after).metadata == {"zone": "eu-2", "büro": "→"}
     assert after.revision > before.revision
-    await owner.describe("orders", "a", generation, {"zone": "eu-2", "büro": "→"})
+    await owner.set_metadata("orders", "a", generation, {"zone": "eu-2", "büro": "→"})
     assert (await reader.snapshot()).revision == after.revision, "the same again is no change"
-    await owner.describe("orders", "a", generation, {})
-    assert only(await reader.snapshot()).metadata == {}
+    await owner.set_metadata("orders", "a", generation, {})
+    assert get_only_instance(await reader.snapshot()).metadata == {}

@@ -7,138 +7,159 @@ import asyncio
 from collections import Counter
 from collections.abc import Iterable
 
-from meshq.core.registry.instances import Load, Snapshot, State, allowance
+from meshq.core.registry.instances import InstanceLoad, InstanceState, Snapshot, eviction_limit
 from meshq.interfaces import Registry
 from tests.contract.registry.backends import (
-    DOWN_WITHIN,
-    LONG_MS,
-    SECOND,
-    SUSPECT_WITHIN,
+    DOWN_AFTER_TTLS,
+    LONG_TTL_MS,
+    SUSPECT_AFTER_TTLS,
     TTL_MS,
+    TTLS_PER_SECOND,
     RegistryBackend,
-    instance,
+    make_instance,
 )
 
-AT_ONCE = 20
+REGISTER_CONCURRENCY = 20
 """Registrations under way."""
-SERVICES = 10
-SOON = 990
+SERVICE_COUNT = 10
+ALMOST_ONE_SECOND_MS = 990
 """Milliseconds that are a second, where each end is cut to whole ones and the clocks of processes are read in between."""
 
 
-async def register(registry: Registry, names: Iterable[str], ttl_ms: int = 0) -> dict[str, tuple[str, int]]:
+async def register_many(registry: Registry, names: Iterable[str], ttl_ms: int = 0) -> dict[str, tuple[str, int]]:
     """Over ten services. Returns the service and the generation of each."""
-    found: dict[str, tuple[str, int]] = {}
+    registrations: dict[str, tuple[str, int]] = {}
     waiting = list(enumerate(names))
 
     async def work() -> None:
         while waiting:
             number, name = waiting.pop()
-            service = f"service-{number % SERVICES}"
-            found[name] = service, await registry.register(instance(name, service=service, ttl_ms=ttl_ms))
+            service = f"service-{number % SERVICE_COUNT}"
+            registrations[name] = service, await registry.register(make_instance(name, service=service, ttl_ms=ttl_ms))
 
-    await asyncio.gather(*(work() for _ in range(AT_ONCE)))
-    return found
-
-
-def states(picture: Snapshot) -> Counter[State]:
-    return Counter(i.state for service in picture.services.values() for i in service.instances)
+    await asyncio.gather(*(work() for _ in range(REGISTER_CONCURRENCY)))
+    return registrations
 
 
-def down(picture: Snapshot) -> set[str]:
-    return {i.id for service in picture.services.values() for i in service.instances if i.state is State.DOWN}
+def count_states(snapshot: Snapshot) -> Counter[InstanceState]:
+    return Counter(i.state for service in snapshot.services.values() for i in service.instances)
 
 
-async def test_when_all_fall_silent_nobody_is_given_up(registries: RegistryBackend) -> None:
+def get_evicted_ids(snapshot: Snapshot) -> set[str]:
+    return {i.id for service in snapshot.services.values() for i in service.instances if i.state is InstanceState.DOWN}
+
+
+async def test_self_preservation_prevents_eviction_when_all_leases_expire(registries: RegistryBackend) -> None:
     owner, reader = await registries.connect(), await registries.connect()
-    silent = await register(owner, (f"silent-{n}" for n in range(registries.many)))
-    all_suspect = {State.SUSPECT: registries.many}
-    await registries.seen(reader, lambda seen: states(seen) == all_suspect, SUSPECT_WITHIN)
+    silent = await register_many(owner, (f"silent-{n}" for n in range(registries.large_instance_count)))
+    all_suspect = {InstanceState.SUSPECT: registries.large_instance_count}
+    await registries.wait_for_snapshot(
+        reader, lambda observed: count_states(observed) == all_suspect, SUSPECT_AFTER_TTLS
+    )
     for _ in range(6):
         await registries.advance(1)
         revision = (await reader.snapshot()).revision
-        await reader.changed(revision, 0)
-        picture = await reader.snapshot()
-        assert picture.holding
-        assert states(picture) == all_suspect
+        await reader.wait_for_change(revision, 0)
+        snapshot = await reader.snapshot()
+        assert snapshot.self_preservation
+        assert count_states(snapshot) == all_suspect
     service, generation = silent["silent-7"]
-    assert await owner.renew(service, "silent-7", generation, Load()) is not None
-    picture = await reader.snapshot()
-    (back,) = (i for i in picture.services[service].instances if i.id == "silent-7")
-    assert back.last_seen_ms > picture.services[service].instances[0].last_seen_ms
-    assert down(picture) == set()
+    assert await owner.heartbeat(service, "silent-7", generation, InstanceLoad()) is not None
+    snapshot = await reader.snapshot()
+    (recovered,) = (i for i in snapshot.services[service].instances if i.id == "silent-7")
+    assert recovered.last_seen_ms > snapshot.services[service].instances[0].last_seen_ms
+    assert get_evicted_ids(snapshot) == set()
 
 
-async def test_a_few_of_many_are_out_on_time(registries: RegistryBackend) -> None:
+async def test_few_expired_instances_among_many_are_evicted_on_time(registries: RegistryBackend) -> None:
     owner, reader = await registries.connect(), await registries.connect()
-    live = registries.many - 10
-    await register(owner, (f"lives-{n}" for n in range(live)), LONG_MS)
-    silent = await register(owner, (f"silent-{n}" for n in range(10)))
+    live = registries.large_instance_count - 10
+    await register_many(owner, (f"lives-{n}" for n in range(live)), LONG_TTL_MS)
+    silent = await register_many(owner, (f"silent-{n}" for n in range(10)))
     last_seen = max(i.last_seen_ms for s in (await reader.snapshot()).services.values() for i in s.instances)
-    suspects = await registries.seen(reader, lambda seen: states(seen)[State.READY] == live, SUSPECT_WITHIN)
-    assert not suspects.holding
-    out = await registries.seen(reader, lambda seen: len(down(seen)) == 10, DOWN_WITHIN)
-    assert not out.holding
-    assert out.revision >= last_seen + 2 * TTL_MS
-    assert (down(out), states(out)) == (set(silent), {State.READY: live, State.DOWN: 10})
+    suspects = await registries.wait_for_snapshot(
+        reader, lambda observed: count_states(observed)[InstanceState.READY] == live, SUSPECT_AFTER_TTLS
+    )
+    assert not suspects.self_preservation
+    evicted = await registries.wait_for_snapshot(
+        reader, lambda observed: len(get_evicted_ids(observed)) == 10, DOWN_AFTER_TTLS
+    )
+    assert not evicted.self_preservation
+    assert evicted.revision >= last_seen + 2 * TTL_MS
+    assert (get_evicted_ids(evicted), count_states(evicted)) == (
+        set(silent),
+        {InstanceState.READY: live, InstanceState.DOWN: 10},
+    )
 
 
-async def test_no_more_than_the_allowance_goes_in_a_second(registries: RegistryBackend) -> None:
+async def test_evictions_per_second_do_not_exceed_limit(registries: RegistryBackend) -> None:
     owner, reader = await registries.connect(), await registries.connect()
-    await register(owner, (f"lives-{n}" for n in range(5)), LONG_MS)
-    silent = await register(owner, ("silent-1", "silent-2", "silent-3"))
-    assert allowance(len(silent) + 5) == 1
-    gone, at = [0], [0]
-    while gone[-1] < len(silent):
-        picture = await registries.seen(reader, lambda seen: len(down(seen)) > gone[-1], DOWN_WITHIN + SECOND)
-        gone.append(len(down(picture)))
-        at.append(picture.revision)
+    await register_many(owner, (f"lives-{n}" for n in range(5)), LONG_TTL_MS)
+    silent = await register_many(owner, ("silent-1", "silent-2", "silent-3"))
+    assert eviction_limit(len(silent) + 5) == 1
+    evicted_counts, revisions = [0], [0]
+    while evicted_counts[-1] < len(silent):
+        snapshot = await registries.wait_for_snapshot(
+            reader,
+            lambda observed: len(get_evicted_ids(observed)) > evicted_counts[-1],
+            DOWN_AFTER_TTLS + TTLS_PER_SECOND,
+        )
+        evicted_counts.append(len(get_evicted_ids(snapshot)))
+        revisions.append(snapshot.revision)
     # A revision is the time of the last change, so of the last one that went.
-    for before, when in zip(gone[1:], at[1:], strict=True):
-        assert at[-1] - when >= (gone[-1] - before) * SOON
-    assert states(picture) == {State.READY: 5, State.DOWN: 3}
+    for before, revision in zip(evicted_counts[1:], revisions[1:], strict=True):
+        assert revisions[-1] - revision >= (evicted_counts[-1] - before) * ALMOST_ONE_SECOND_MS
+    assert count_states(snapshot) == {InstanceState.READY: 5, InstanceState.DOWN: 3}
 
 
-async def test_those_that_are_back_are_ready_again(registries: RegistryBackend) -> None:
+async def test_self_preservation_ends_when_all_instances_reregister(registries: RegistryBackend) -> None:
     owner, reader = await registries.connect(), await registries.connect()
     names = [f"silent-{n}" for n in range(12)]
-    silent = await register(owner, names)
-    held = await registries.seen(
-        reader, lambda seen: seen.holding and states(seen) == {State.SUSPECT: 12}, SUSPECT_WITHIN
+    silent = await register_many(owner, names)
+    preserved = await registries.wait_for_snapshot(
+        reader,
+        lambda observed: observed.self_preservation and count_states(observed) == {InstanceState.SUSPECT: 12},
+        SUSPECT_AFTER_TTLS,
     )
-    await registries.advance(2 + SECOND)
-    assert await reader.changed(held.revision, 0) == held.revision, "nothing has changed"
+    await registries.advance(2 + TTLS_PER_SECOND)
+    assert await reader.wait_for_change(preserved.revision, 0) == preserved.revision, "nothing has changed"
     for name, (service, _) in silent.items():
-        await owner.register(instance(name, service=service, ttl_ms=LONG_MS))
-    back = await reader.snapshot()
-    assert states(back) == {State.READY: 12}
-    assert not back.holding
-    await registries.advance(2 + SECOND)
-    assert states(await reader.snapshot()) == {State.READY: 12}, "none of them was lost meanwhile"
+        await owner.register(make_instance(name, service=service, ttl_ms=LONG_TTL_MS))
+    recovered = await reader.snapshot()
+    assert count_states(recovered) == {InstanceState.READY: 12}
+    assert not recovered.self_preservation
+    await registries.advance(2 + TTLS_PER_SECOND)
+    assert count_states(await reader.snapshot()) == {InstanceState.READY: 12}, "none of them was lost meanwhile"
 
 
-async def test_the_guard_lets_go_when_the_others_are_back(registries: RegistryBackend) -> None:
+async def test_dead_instances_are_evicted_after_self_preservation_ends(registries: RegistryBackend) -> None:
     owner, reader = await registries.connect(), await registries.connect()
-    silent = await register(owner, (f"silent-{n}" for n in range(30)))
-    await registries.seen(reader, lambda seen: seen.holding and states(seen) == {State.SUSPECT: 30}, SUSPECT_WITHIN)
+    silent = await register_many(owner, (f"silent-{n}" for n in range(30)))
+    await registries.wait_for_snapshot(
+        reader,
+        lambda observed: observed.self_preservation and count_states(observed) == {InstanceState.SUSPECT: 30},
+        SUSPECT_AFTER_TTLS,
+    )
     await registries.advance(1.5)
     lost = {"silent-4", "silent-17"}
     for name, (service, _) in silent.items():
         if name not in lost:
-            await owner.register(instance(name, service=service, ttl_ms=LONG_MS))
-    after = await registries.seen(reader, lambda seen: down(seen) == lost, DOWN_WITHIN)
-    assert not after.holding
-    assert states(after) == {State.READY: 28, State.DOWN: 2}
+            await owner.register(make_instance(name, service=service, ttl_ms=LONG_TTL_MS))
+    after = await registries.wait_for_snapshot(
+        reader, lambda observed: get_evicted_ids(observed) == lost, DOWN_AFTER_TTLS
+    )
+    assert not after.self_preservation
+    assert count_states(after) == {InstanceState.READY: 28, InstanceState.DOWN: 2}
 
 
-async def test_one_that_keeps_coming_back_keeps_nobody_else(registries: RegistryBackend) -> None:
+async def test_flapping_instance_does_not_block_eviction_of_others(registries: RegistryBackend) -> None:
     owner, reader = await registries.connect(), await registries.connect()
-    flapping = await owner.register(instance("flapping"))
-    await owner.register(instance("dead"))
+    flapping = await owner.register(make_instance("flapping"))
+    await owner.register(make_instance("dead"))
     for _ in range(8):
         await registries.advance(1.1)
-        await reader.changed((await reader.snapshot()).revision, 0)
-        if "dead" in down(await reader.snapshot()):
+        await reader.wait_for_change((await reader.snapshot()).revision, 0)
+        if "dead" in get_evicted_ids(await reader.snapshot()):
             return
-        await owner.renew("orders", "flapping", flapping, Load())
+        await owner.heartbeat("orders", "flapping", flapping, InstanceLoad())
     raise AssertionError("it is never given up")

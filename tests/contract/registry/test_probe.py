@@ -4,63 +4,67 @@ import pytest
 import redis
 
 from meshq.adapters.redis.probe import probe_redis
-from meshq.adapters.redis.scripts import library
-from meshq.adapters.redis.url import parse
-from meshq.core.acl.permissions import COMMANDS
-from meshq.core.diagnostics.findings import Finding, Health
-from tests.support.servers.find import own_redis
+from meshq.adapters.redis.scripts import build_library
+from meshq.adapters.redis.url import parse_redis_url
+from meshq.core.acl.permissions import REDIS_COMMANDS
+from meshq.core.diagnostics.findings import CheckStatus, Finding
+from tests.support.servers.find import dedicated_redis
 from tests.support.servers.redis import RedisServer
-from tests.support.servers.redis_sets import RedisCluster, Sentinel
-from tests.support.users import MESH, limited
+from tests.support.servers.redis_sets import RedisCluster, SentinelDeployment
+from tests.support.users import MESH, operator_url
 
 pytestmark = pytest.mark.redis
 
 
-async def problems(url: str) -> list[Finding]:
-    return [finding for finding in await probe_redis(parse(url), None, MESH) if finding.health is not Health.GOOD]
+async def get_problems(url: str) -> list[Finding]:
+    return [
+        finding
+        for finding in await probe_redis(parse_redis_url(url), None, MESH)
+        if finding.status is not CheckStatus.GOOD
+    ]
 
 
-def user_with(server_url: str, *rules: str) -> str:
+def create_user(server_url: str, *rules: str) -> str:
     with redis.Redis.from_url(server_url) as admin:
         admin.execute_command("ACL", "SETUSER", "probe", "reset", "on", ">secret", "~*", "+@all", *rules)
     return server_url.replace("://", "://probe:secret@")
 
 
-def leftovers(url: str) -> list[object]:
+def list_keys_and_functions(url: str) -> list[object]:
     with redis.Redis.from_url(url) as admin:
         return [*admin.keys(), *admin.function_list()]
 
 
 async def test_empty_server_passes_and_stays_empty(fault_redis: RedisServer) -> None:
-    assert await problems(fault_redis.url) == []
-    (untested,) = await problems(limited(fault_redis.url))  # this user cannot delete a library
-    assert untested.health is Health.WARNING
-    (denied,) = await problems(user_with(fault_redis.url, "-function"))
-    assert denied.health is Health.BAD
-    assert leftovers(fault_redis.url) == []
+    assert await get_problems(fault_redis.url) == []
+    (untested,) = await get_problems(operator_url(fault_redis.url))  # this user cannot delete a library
+    assert untested.status is CheckStatus.WARNING
+    (denied,) = await get_problems(create_user(fault_redis.url, "-function"))
+    assert denied.status is CheckStatus.BAD
+    assert list_keys_and_functions(fault_redis.url) == []
 
 
 async def test_control_plane_user_passes_once_the_functions_are_loaded(redis_url: str) -> None:
     with redis.Redis.from_url(redis_url) as admin:
-        admin.function_load(library(), replace=True)
-    assert await problems(limited(redis_url)) == []
+        admin.function_load(build_library(), replace=True)
+    assert await get_problems(operator_url(redis_url)) == []
 
 
 @pytest.mark.long
-async def test_each_denied_command_is_named(fault_redis: RedisServer) -> None:
+async def test_each_denied_command_is_named_in_finding(fault_redis: RedisServer) -> None:
     # The check reads INFO for the configuration. Connecting runs SELECT and ROLE where they are needed.
-    for command in sorted(set(COMMANDS) - {"info", "select", "role"}):
-        (error,) = await problems(user_with(fault_redis.url, f"-{command}"))
-        assert error.health is Health.BAD
-        assert f" {command.upper()} " in error.what
-        assert leftovers(fault_redis.url) == []
+    for command in sorted(set(REDIS_COMMANDS) - {"info", "select", "role"}):
+        (error,) = await get_problems(create_user(fault_redis.url, f"-{command}"))
+        assert error.status is CheckStatus.BAD
+        assert f" {command.upper()} " in error.message
+        assert list_keys_and_functions(fault_redis.url) == []
 
 
 @pytest.mark.parametrize("denied", ["meshq:", "mq:{test:", "mq:{test}"])
 async def test_denied_key_prefix_is_an_error(redis_url: str, denied: str) -> None:
     allowed = (f"~{prefix}*" for prefix in ("meshq:", "mq:{test:", "mq:{test}") if prefix != denied)
-    (error,) = await problems(user_with(redis_url, "resetkeys", *allowed))
-    assert error.health is Health.BAD
+    (error,) = await get_problems(create_user(redis_url, "resetkeys", *allowed))
+    assert error.status is CheckStatus.BAD
 
 
 @pytest.mark.parametrize(
@@ -73,20 +77,20 @@ async def test_denied_key_prefix_is_an_error(redis_url: str, denied: str) -> Non
     ],
 )
 async def test_unusable_server_is_an_error_with_a_remedy(options: dict[str, str], remedy: str) -> None:
-    with own_redis(options) as server:
-        (error,) = await problems(server.url)
-    assert error.health is Health.BAD
+    with dedicated_redis(options) as server:
+        (error,) = await get_problems(server.url)
+    assert error.status is CheckStatus.BAD
     assert remedy in error.hint
 
 
 @pytest.mark.long
 async def test_server_that_rejects_large_values_causes_a_warning() -> None:
-    with own_redis({"proto-max-bulk-len": "1mb"}) as server:
-        (warning,) = await problems(server.url)
-    assert (warning.health, warning.what) == (Health.WARNING, "cannot transfer a value of 4 MiB")
+    with dedicated_redis({"proto-max-bulk-len": "1mb"}) as server:
+        (warning,) = await get_problems(server.url)
+    assert (warning.status, warning.message) == (CheckStatus.WARNING, "cannot transfer a value of 4 MiB")
 
 
 @pytest.mark.long
-async def test_cluster_and_sentinel_pass(redis_cluster: RedisCluster, redis_sentinel: Sentinel) -> None:
-    assert await problems(redis_cluster.url) == []
-    assert await problems(redis_sentinel.url) == []
+async def test_cluster_and_sentinel_pass(redis_cluster: RedisCluster, redis_sentinel: SentinelDeployment) -> None:
+    assert await get_problems(redis_cluster.url) == []
+    assert await get_problems(redis_sentinel.url) == []

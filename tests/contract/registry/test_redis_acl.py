@@ -13,36 +13,44 @@ import pytest
 import redis
 
 from meshq.adapters.redis.registry import RedisRegistry
-from meshq.adapters.redis.scripts import Keys, function
+from meshq.adapters.redis.scripts import RegistryKeys, function_name
 from meshq.adapters.redis.store import RedisStore
-from meshq.core.acl import permissions as rights
-from meshq.core.delivery.idempotency import Key
-from meshq.core.names import OPERATOR, BadName
-from meshq.core.registry.instances import Current, Load, State
-from meshq.core.registry.load_reports import Report
-from meshq.core.registry.recovery import Lost
+from meshq.core.acl import permissions
+from meshq.core.delivery.idempotency import IdempotencyKey
+from meshq.core.names import OPERATOR_NAME, InvalidNameError
+from meshq.core.registry.instances import CurrentVersionRecord, InstanceLoad, InstanceState
+from meshq.core.registry.load_reports import LoadReport
+from meshq.core.registry.recovery import LostServiceData
 from meshq.core.registry.route_policy import Policy
-from meshq.core.subscriptions.parser import parse_short
-from meshq.core.subscriptions.records import Known
+from meshq.core.subscriptions.parser import parse_short_form
+from meshq.core.subscriptions.records import SubscriptionRecord
 from meshq.interfaces import (
-    BEGINNING,
-    Announced,
-    LastTry,
-    NotAllowed,
-    Once,
-    OnceState,
-    RegistryAway,
+    BROADCAST_START,
+    BroadcastChannel,
+    ClaimState,
+    FailedAttempt,
+    IdempotencyClaim,
+    RegistryPermissionError,
+    RegistryUnavailableError,
     RequestRecord,
-    StoreAway,
+    StoreUnavailableError,
 )
-from meshq_sidecar.subscriptions.replay import replay_of
-from tests.contract.registry.backends import DOWN_WITHIN, LONG_MS, PROMPTLY, SECOND, TTL_MS, instance, only
-from tests.contract.registry.redis_backends import RegistryOn
-from tests.contract.store.backends import LONG, PATIENCE
+from meshq_sidecar.subscriptions.replay import build_replay_spec
+from tests.contract.registry.backends import (
+    DOWN_AFTER_TTLS,
+    LONG_TTL_MS,
+    TTL_MS,
+    TTLS_PER_SECOND,
+    WATCH_TIMEOUT_SECONDS,
+    get_only_instance,
+    make_instance,
+)
+from tests.contract.registry.redis_backends import RedisServersRegistryBackend
+from tests.contract.store.backends import LONG_TTL_SECONDS, TIMEOUT_SECONDS
 from tests.support.servers.redis import RedisDatabases
 from tests.support.users import MESH, RedisUsers
 
-KEY = Key("orders", "k", "d")
+KEY = IdempotencyKey("orders", "k", "d")
 MIB = 2**20
 T = TypeVar("T")
 
@@ -50,8 +58,8 @@ T = TypeVar("T")
 class ServiceUsers(RedisUsers):
     @asynccontextmanager
     async def sidecar(self, name: str) -> AsyncIterator[tuple[RedisRegistry, RedisStore]]:
-        registry = RedisRegistry(self.of(name), MESH, ttl_ms=TTL_MS)
-        store = RedisStore(self.of(name), MESH, seconds=PATIENCE)
+        registry = RedisRegistry(self.url_for(name), MESH, ttl_ms=TTL_MS)
+        store = RedisStore(self.url_for(name), MESH, timeout=TIMEOUT_SECONDS)
         try:
             yield registry, store
         finally:
@@ -59,13 +67,13 @@ class ServiceUsers(RedisUsers):
             await store.close()
 
 
-async def patiently(ask: Callable[[], Awaitable[T]]) -> T:
+async def retry_on_timeout(operation: Callable[[], Awaitable[T]]) -> T:
     """Redis copies large values here, and has two seconds for an answer, which may be few on a busy machine."""
     while True:
         try:
-            return await ask()
-        except RegistryAway as away:
-            if "did not answer in" not in str(away):
+            return await operation()
+        except RegistryUnavailableError as error:
+            if "did not answer in" not in str(error):
                 raise
 
 
@@ -78,87 +86,95 @@ def users(request: pytest.FixtureRequest) -> Iterator[ServiceUsers]:
     with redis.Redis.from_url(url) as admin:
         admin.function_flush()
     yield ServiceUsers(url, "orders", "shop", "evil")
-    server.empty(url)
+    server.release_database(url)
 
 
-PAID = Known(2, parse_short("paid:payments.settled=/on/paid"), by_app=False)
+PAID = SubscriptionRecord(2, parse_short_form("paid:payments.settled=/on/paid"), created_by_app=False)
 (PAID_QUEUE,) = PAID.declaration.queues("orders")
 
 
-async def test_a_service_needs_no_more(users: ServiceUsers) -> None:
-    async with users.sidecar(OPERATOR) as (control, _):
+async def test_service_acl_allows_all_sidecar_operations(users: ServiceUsers) -> None:
+    async with users.sidecar(OPERATOR_NAME) as (control, _):
         await control.snapshot()
         async with users.sidecar("orders") as (registry, store), users.sidecar("shop") as (callers, callers_store):
-            generation = await registry.register(instance(ttl_ms=LONG_MS))
-            await callers.register(instance("b", service="shop", ttl_ms=LONG_MS))
-            await registry.describe("orders", "a", generation, {"zone": "b"})
+            generation = await registry.register(make_instance(ttl_ms=LONG_TTL_MS))
+            await callers.register(make_instance("b", service="shop", ttl_ms=LONG_TTL_MS))
+            await registry.set_metadata("orders", "a", generation, {"zone": "b"})
             await control.put_policy("orders", Policy("orders", fallback=(1,)))
-            await registry.keep_current("orders", Current(1, 2))
-            await callers.called("shop", ["orders.v2"])
+            await registry.put_current_version("orders", CurrentVersionRecord(1, 2))
+            await callers.record_calls("shop", ["orders.v2"])
             assert await registry.pause("orders", "a", "its own", None, generation)
             assert await registry.resume("orders", "a", generation)
-            assert await registry.renew("orders", "a", generation, Load(1, 2), Report(slots=2)) is not None
-            after, _ = await control.announced(Announced.WAKES, "", 0)
-            await callers.announce(Announced.WAKES, ["orders.v2"])
-            assert (await control.announced(Announced.WAKES, after, 5))[1] == ("orders.v2",)
-            assert list(await control.callers("orders")) == [(2, "shop")]
-            assert [each.report for each in await control.reports()] == [Report(slots=2)]
-            await registry.subscriptions("orders", [PAID])
-            assert [each.subscription for each in await control.subscriptions("orders")] == [PAID.subscription]
+            assert (
+                await registry.heartbeat("orders", "a", generation, InstanceLoad(1, 2), LoadReport(slots=2)) is not None
+            )
+            after, _ = await control.read_broadcasts(BroadcastChannel.ACTIVATIONS, "", 0)
+            await callers.broadcast(BroadcastChannel.ACTIVATIONS, ["orders.v2"])
+            assert (await control.read_broadcasts(BroadcastChannel.ACTIVATIONS, after, 5))[1] == ("orders.v2",)
+            assert list(await control.get_callers("orders")) == [(2, "shop")]
+            assert [item.report for item in await control.get_reports()] == [LoadReport(slots=2)]
+            await registry.sync_subscriptions("orders", [PAID])
+            assert [item.subscription for item in await control.sync_subscriptions("orders")] == [PAID.subscription]
             assert (await callers.snapshot()).services["orders"].subscriptions == (PAID.declaration,)
-            assert await registry.unsubscribed("orders", PAID)
+            assert await registry.remove_subscription("orders", PAID)
             assert (await callers.snapshot()).services["orders"].subscriptions == ()
-            await registry.keep_copied("orders", PAID_QUEUE, {"meshq.log.paid.v1": 7})
-            assert len(await control.reports()) == 2
-            await control.announce(Announced.ANSWERS, ["[1]"])
-            assert (await control.announced(Announced.ANSWERS, BEGINNING, 0))[1] == ("[1]",)
-            await control.announce(Announced.PERMITS, ["a"])
-            assert (await registry.announced(Announced.PERMITS, BEGINNING, 0))[1] == ("a",)
-            with pytest.raises(NotAllowed):
-                await registry.announce(Announced.PERMITS, ["b"])
-            seen = await callers.snapshot()
-            assert (only(seen).state, only(seen).load, list(seen.policies)) == (State.READY, Load(1, 2), ["orders"])
+            await registry.put_replay_progress("orders", PAID_QUEUE, {"meshq.log.paid.v1": 7})
+            assert len(await control.get_reports()) == 2
+            await control.broadcast(BroadcastChannel.SCALING_DECISIONS, ["[1]"])
+            assert (await control.read_broadcasts(BroadcastChannel.SCALING_DECISIONS, BROADCAST_START, 0))[1] == (
+                "[1]",
+            )
+            await control.broadcast(BroadcastChannel.TAP_PERMITS, ["a"])
+            assert (await registry.read_broadcasts(BroadcastChannel.TAP_PERMITS, BROADCAST_START, 0))[1] == ("a",)
+            with pytest.raises(RegistryPermissionError):
+                await registry.broadcast(BroadcastChannel.TAP_PERMITS, ["b"])
+            observed = await callers.snapshot()
+            assert (get_only_instance(observed).state, get_only_instance(observed).load, list(observed.policies)) == (
+                InstanceState.READY,
+                InstanceLoad(1, 2),
+                ["orders"],
+            )
             assert await control.pause("orders", "a", "an operator", None, None)
-            assert only(await callers.snapshot()).state is State.PAUSED
+            assert get_only_instance(await callers.snapshot()).state is InstanceState.PAUSED
 
-            assert await store.once(KEY, "a", LONG) == Once(OnceState.NEW)
-            await store.done(KEY, "a", b"yes", 200, LONG)
-            assert await store.once(KEY, "b", LONG) == Once(OnceState.DONE, b"yes")
-            await callers_store.accepted("shop", "orders", ["r", "r2"], LONG)
-            assert await store.start("orders", ["r"]) == [True]
-            await store.tried("orders", "r", LastTry(1, 503, 7), LONG)
-            assert await callers_store.last_try("orders", "r") == LastTry(1, 503, 7)
+            assert await store.claim_key(KEY, "a", LONG_TTL_SECONDS) == IdempotencyClaim(ClaimState.NEW)
+            await store.complete_key(KEY, "a", b"yes", 200, LONG_TTL_SECONDS)
+            assert await store.claim_key(KEY, "b", LONG_TTL_SECONDS) == IdempotencyClaim(ClaimState.DONE, b"yes")
+            await callers_store.record_accepted("shop", "orders", ["r", "r2"], LONG_TTL_SECONDS)
+            assert await store.mark_started("orders", ["r"]) == [True]
+            await store.record_failed_attempt("orders", "r", FailedAttempt(1, 503, 7), LONG_TTL_SECONDS)
+            assert await callers_store.get_failed_attempt("orders", "r") == FailedAttempt(1, 503, 7)
             assert await callers_store.cancel("orders", "r2")
-            assert await store.start("orders", ["r2"]) == [False]
-            await callers_store.completed("shop", "r", "orders", b"result", 200)
-            assert await callers_store.request("shop", "r") == RequestRecord(b"result", "orders")
-            replay = replay_of(PAID.subscription, PAID_QUEUE, 2)
-            assert await store.lead(replay.name, "a", LONG)
-            for name in (replay.name, replay.beginning, replay.start_key, "attempts:meshq.orders.v2.key.3:id"):
+            assert await store.mark_started("orders", ["r2"]) == [False]
+            await callers_store.put_result("shop", "r", "orders", b"result", 200)
+            assert await callers_store.get_request("shop", "r") == RequestRecord(b"result", "orders")
+            replay = build_replay_spec(PAID.subscription, PAID_QUEUE, 2)
+            assert await store.acquire_lease(replay.name, "a", LONG_TTL_SECONDS)
+            for name in (replay.name, replay.started_at_key, replay.start_key, "attempts:meshq.orders.v2.key.3:id"):
                 await store.put_offset(name, 7)
-                assert await store.offset(name) == 7
-            assert await store.spend("orders", {"ann": LONG}) == {"ann": LONG}
+                assert await store.get_offset(name) == 7
+            assert await store.add_usage("orders", {"ann": LONG_TTL_SECONDS}) == {"ann": LONG_TTL_SECONDS}
             await registry.deregister("orders", "a", generation)
 
 
-async def test_a_service_does_nothing_to_another(users: ServiceUsers) -> None:
-    async with users.sidecar(OPERATOR) as (control, _), users.sidecar("orders") as (registry, store):
+async def test_service_acl_denies_access_to_other_services_data(users: ServiceUsers) -> None:
+    async with users.sidecar(OPERATOR_NAME) as (control, _), users.sidecar("orders") as (registry, store):
         await control.put_policy("orders", Policy("orders", allow=frozenset({"shop"})))
-        await registry.register(instance(ttl_ms=LONG_MS))
-        await registry.subscriptions("orders", [PAID])
-        await store.once(KEY, "a", LONG)
-        await store.done(KEY, "a", b"CARD 4111", 200, LONG)
-        await store.accepted("orders", "shop", ["r"], LONG)
-        await store.completed("orders", "r", "shop", b"result", 200)
-        await store.spend("orders", {"ann": LONG})
-    with redis.Redis.from_url(users.url) as admin, redis.Redis.from_url(users.of("evil")) as evil:
-        theirs = {key: admin.dump(key) for key in admin.scan_iter() if b"orders" in key and b"room" not in key}
-        assert len(theirs) >= 7
-        answers = [key for key in theirs if key.startswith(b"meshq:") and b":claim:" not in key]
-        assert len(answers) == 4
-        doors: list[tuple[Any, ...]] = [
-            *((command, key) for key in answers for command in ("GET", "HGETALL", "DUMP")),
-            *(("DEL", key) for key in theirs if b":claim:" not in key),
+        await registry.register(make_instance(ttl_ms=LONG_TTL_MS))
+        await registry.sync_subscriptions("orders", [PAID])
+        await store.claim_key(KEY, "a", LONG_TTL_SECONDS)
+        await store.complete_key(KEY, "a", b"CARD 4111", 200, LONG_TTL_SECONDS)
+        await store.record_accepted("orders", "shop", ["r"], LONG_TTL_SECONDS)
+        await store.put_result("orders", "r", "shop", b"result", 200)
+        await store.add_usage("orders", {"ann": LONG_TTL_SECONDS})
+    with redis.Redis.from_url(users.url) as admin, redis.Redis.from_url(users.url_for("evil")) as evil:
+        orders_data = {key: admin.dump(key) for key in admin.scan_iter() if b"orders" in key and b"room" not in key}
+        assert len(orders_data) >= 7
+        response_keys = [key for key in orders_data if key.startswith(b"meshq:") and b":claim:" not in key]
+        assert len(response_keys) == 4
+        forbidden_commands: list[tuple[Any, ...]] = [
+            *((command, key) for key in response_keys for command in ("GET", "HGETALL", "DUMP")),
+            *(("DEL", key) for key in orders_data if b":claim:" not in key),
             *(("SET", f"mq:{{test:{name}}}/policy", '9 {"allow":["evil"]}') for name in ("orders", "evil")),
             ("HSET", "mq:{test:orders}:about", "2", "9.9.9"),
             ("HSET", "mq:{test:postgres}:inst", "x", "y"),
@@ -181,9 +197,9 @@ async def test_a_service_does_nothing_to_another(users: ServiceUsers) -> None:
                 ("SUBSCRIBE", "x"),
             ),
         ]
-        keys = Keys(MESH).service("orders")
-        doors += [
-            ("FCALL", function(f"service/{name}"), len(keys), *keys, "a", "", "", "")
+        keys = RegistryKeys(MESH).service("orders")
+        forbidden_commands += [
+            ("FCALL", function_name(f"service/{name}"), len(keys), *keys, "a", "", "", "")
             for name in (
                 "register",
                 "put_policy",
@@ -195,140 +211,141 @@ async def test_a_service_does_nothing_to_another(users: ServiceUsers) -> None:
                 "retire",
             )
         ]
-        for door in doors:
+        for forbidden_command in forbidden_commands:
             with pytest.raises(redis.exceptions.NoPermissionError):
-                evil.execute_command(*door)
-        assert {key: admin.dump(key) for key in theirs} == theirs
+                evil.execute_command(*forbidden_command)
+        assert {key: admin.dump(key) for key in orders_data} == orders_data
     async with users.sidecar("evil") as (registry, store):
         for name in ("orders", "evil"):
-            with pytest.raises(NotAllowed, match="refuses"):
+            with pytest.raises(RegistryPermissionError, match="refuses"):
                 await registry.put_policy(name, Policy(name, allow=frozenset({"evil"})))
-            with pytest.raises(NotAllowed, match="refuses"):
-                await registry.put_back(name, Lost({}, Policy(name, allow=frozenset({"evil"})), 2**50))
-        with pytest.raises(RegistryAway, match="refuses"):
-            await registry.register(instance(service="postgres"))
-        with pytest.raises(StoreAway, match="refuses"):
-            await store.once(KEY, "evil", LONG)
+            with pytest.raises(RegistryPermissionError, match="refuses"):
+                await registry.restore(name, LostServiceData({}, Policy(name, allow=frozenset({"evil"})), 2**50))
+        with pytest.raises(RegistryUnavailableError, match="refuses"):
+            await registry.register(make_instance(service="postgres"))
+        with pytest.raises(StoreUnavailableError, match="refuses"):
+            await store.claim_key(KEY, "evil", LONG_TTL_SECONDS)
         assert (await registry.snapshot()).policies["orders"].allow == {"shop"}
 
 
-async def test_only_who_may_do_it_for_all_gives_up_instances(users: ServiceUsers) -> None:
-    backend = RegistryOn(users.url, users.url)
-    async with users.sidecar(OPERATOR) as (control, _), users.sidecar("shop") as (registry, _):
-        await control.register(instance())
-        await backend.advance(DOWN_WITHIN + SECOND)
+async def test_only_user_with_mesh_wide_access_evicts_instances(users: ServiceUsers) -> None:
+    backend = RedisServersRegistryBackend(users.url, users.url)
+    async with users.sidecar(OPERATOR_NAME) as (control, _), users.sidecar("shop") as (registry, _):
+        await control.register(make_instance())
+        await backend.advance(DOWN_AFTER_TTLS + TTLS_PER_SECOND)
         for _ in range(3):
-            assert only(await registry.snapshot()).state is State.SUSPECT
-        assert only(await control.snapshot()).state is State.DOWN
-        assert only(await registry.snapshot()).state is State.DOWN
+            assert get_only_instance(await registry.snapshot()).state is InstanceState.SUSPECT
+        assert get_only_instance(await control.snapshot()).state is InstanceState.DOWN
+        assert get_only_instance(await registry.snapshot()).state is InstanceState.DOWN
 
 
-async def test_functions_that_nobody_loaded_are_said_to_be_missing(users: ServiceUsers) -> None:
+async def test_missing_functions_error_when_user_cannot_load_them(users: ServiceUsers) -> None:
     async with users.sidecar("orders") as (registry, store):
         with pytest.raises(
-            RegistryAway, match="lacks the functions of this version of meshq: start `meshq control` of this version"
+            RegistryUnavailableError,
+            match="lacks the functions of this version of meshq: start `meshq control` of this version",
         ):
-            await registry.register(instance())
-        async with users.sidecar(OPERATOR) as (control, _):
+            await registry.register(make_instance())
+        async with users.sidecar(OPERATOR_NAME) as (control, _):
             await control.snapshot()
-        await registry.register(instance())
-        assert await store.start("orders", ["r"]) == [True]
+        await registry.register(make_instance())
+        assert await store.mark_started("orders", ["r"]) == [True]
 
 
-async def test_nothing_that_a_service_writes_hides_the_others(
+async def test_corrupt_data_from_one_service_does_not_hide_other_services(
     users: ServiceUsers, caplog: pytest.LogCaptureFixture
 ) -> None:
     record = {"version": "2.0.0", "order": "x", "majors": [2], "address": "", "endpoints": {}, "ttl": 0}
     huge = "9" * 5000
-    async with users.sidecar(OPERATOR) as (control, _), users.sidecar("shop") as (registry, _):
-        await control.register(instance(ttl_ms=LONG_MS))
-        with redis.Redis.from_url(users.of("evil")) as evil:
-            inst, lease, _, _, ends, about, unsaid, reports, _ = Keys(MESH).service("evil")
+    async with users.sidecar(OPERATOR_NAME) as (control, _), users.sidecar("shop") as (registry, _):
+        await control.register(make_instance(ttl_ms=LONG_TTL_MS))
+        with redis.Redis.from_url(users.url_for("evil")) as evil:
+            inst, lease, _, _, ends, about, unsaid, reports, _ = RegistryKeys(MESH).service("evil")
             evil.sadd("mq:{test}:services", b"\xff\xfe", "Not a service", "a/b", "", "evil")
             evil.hset("mq:{test}:state", mapping={"rev": "soon", "epoch": b"\xff", "sweep": "inf", "given": huge})
             evil.xadd("mq:{test}:log", {b"\xff": b"\xff"})
             evil.hset(about, mapping={"returned": huge, huge: "1.0.0", b"\xff": "", "policy": '{"timeout": 1e999}'})
-            for ident, status, ends_at in (
+            for instance_id, status, ends_at in (
                 (b"endless", "1 ready 0 0 1 400 0", "+inf"),
                 (b"never", "1 ready 0 0 1 400 0", "-inf"),
                 (b"no text \xff", "1 ready 0 0 1 400 0", "1"),
                 (b"huge", f"{huge} ready 0 0 {huge} {huge} 0", "1"),
                 (b"many", f"1 ready 0 0 {2**70} 400 0", "1"),
             ):
-                evil.hset(inst, mapping={ident: msgpack.packb(record), ident + b":status": status})
-                evil.zadd(lease, {ident: ends_at})
-                evil.zadd(unsaid, {ident: "inf"})
+                evil.hset(inst, mapping={instance_id: msgpack.packb(record), instance_id + b":status": status})
+                evil.zadd(lease, {instance_id: ends_at})
+                evil.zadd(unsaid, {instance_id: "inf"})
             evil.zadd(ends, {b"\xff": 1})
             evil.set(reports, "in the way of giving them up")
         with caplog.at_level(logging.WARNING):
             for client in (control, registry):
                 for _ in range(3):
                     assert "orders" in (await client.snapshot()).services
-                assert await client.changed(1, 0) != 1
-            generation = await control.register(instance("late", service="billing", ttl_ms=LONG_MS))
-            await control.set_state("billing", "late", generation, State.PAUSED)
+                assert await client.wait_for_change(1, 0) != 1
+            generation = await control.register(make_instance("late", service="billing", ttl_ms=LONG_TTL_MS))
+            await control.set_state("billing", "late", generation, InstanceState.PAUSED)
             for client in (control, registry):
                 assert {"billing", "orders"} <= (await client.snapshot()).services.keys()
-                await client.reports()
+                await client.get_reports()
         assert "services: b'\\xff\\xfe'" in caplog.text
         assert "record of evil huge cannot be read and is left out" in caplog.text
 
 
-async def test_who_follows_the_mesh_sees_past_the_last_change(users: ServiceUsers) -> None:
+async def test_watcher_still_sees_other_services_after_unreadable_change(users: ServiceUsers) -> None:
     """Only what a hostile service changed is read again, and cannot be."""
-    async with users.sidecar(OPERATOR) as (control, _), users.sidecar("shop") as (registry, _):
-        await control.register(instance(ttl_ms=LONG_MS))
-        seen = (await registry.snapshot()).revision
-        with redis.Redis.from_url(users.of("evil")) as evil:
-            evil.set(Keys(MESH).service("evil")[1], "no set of leases")
-            evil.fcall(function("mesh/note"), 3, *Keys(MESH).mesh, "epoch", 1, "register", "evil", -1, "")
-        assert await registry.changed(seen, PROMPTLY) != seen
+    async with users.sidecar(OPERATOR_NAME) as (control, _), users.sidecar("shop") as (registry, _):
+        await control.register(make_instance(ttl_ms=LONG_TTL_MS))
+        observed = (await registry.snapshot()).revision
+        with redis.Redis.from_url(users.url_for("evil")) as evil:
+            evil.set(RegistryKeys(MESH).service("evil")[1], "no set of leases")
+            evil.fcall(function_name("mesh/note"), 3, *RegistryKeys(MESH).mesh, "epoch", 1, "register", "evil", -1, "")
+        assert await registry.wait_for_change(observed, WATCH_TIMEOUT_SECONDS) != observed
         assert "orders" in (await registry.snapshot()).services
 
 
-async def test_names_of_nobody_hide_no_service(users: ServiceUsers) -> None:
+async def test_flood_of_fake_service_names_hides_no_service_and_is_cleaned_up(users: ServiceUsers) -> None:
     """More of them than a picture shows. Who knew a service goes on seeing it, and they are taken off the list."""
-    keys = Keys(MESH)
-    async with users.sidecar(OPERATOR) as (control, _), users.sidecar("shop") as (registry, _):
-        await control.register(instance(ttl_ms=LONG_MS))
+    keys = RegistryKeys(MESH)
+    async with users.sidecar(OPERATOR_NAME) as (control, _), users.sidecar("shop") as (registry, _):
+        await control.register(make_instance(ttl_ms=LONG_TTL_MS))
         assert "orders" in (await registry.snapshot()).services
-        with redis.Redis.from_url(users.of("evil")) as evil, redis.Redis.from_url(users.url) as admin:
+        with redis.Redis.from_url(users.url_for("evil")) as evil, redis.Redis.from_url(users.url) as admin:
             evil.sadd(keys.services, *(f"made-up-{n}" for n in range(50_000)))
-            assert (await patiently(registry.snapshot)).services.keys() == {"orders"}
+            assert (await retry_on_timeout(registry.snapshot)).services.keys() == {"orders"}
             admin.spop(keys.services, 49_900)
             admin.sadd(keys.services, "orders")
             while admin.scard(keys.services) > 1:
                 evil.hdel(keys.mesh[0], "sweep")  # so that leases are looked at now
-                assert (await patiently(control.snapshot)).services.keys() == {"orders"}
+                assert (await retry_on_timeout(control.snapshot)).services.keys() == {"orders"}
 
 
 @pytest.mark.long  # a hostile peer that writes 100 MB
-async def test_what_a_service_writes_takes_no_memory_of_others(users: ServiceUsers) -> None:
-    keys, large = Keys(MESH), b"x" * 20 * MIB
+async def test_oversized_data_from_one_service_does_not_exhaust_reader_memory(users: ServiceUsers) -> None:
+    keys, large = RegistryKeys(MESH), b"x" * 20 * MIB
     inst, lease, _, _, _, about, unsaid, reports, _ = keys.service("evil")
     many = dict.fromkeys(map(str, range(60_000)), 1)
     record = msgpack.packb({"version": "2.0.0", "order": "x", "majors": [2], "address": "", "ttl": 0})
-    async with users.sidecar(OPERATOR) as (control, _), users.sidecar("shop") as (registry, _):
-        await control.register(instance(ttl_ms=LONG_MS))
+    async with users.sidecar(OPERATOR_NAME) as (control, _), users.sidecar("shop") as (registry, _):
+        await control.register(make_instance(ttl_ms=LONG_TTL_MS))
 
         async def read_all() -> None:
             for client in (control, registry):
-                picture = await patiently(client.snapshot)
-                assert "orders" in picture.services
-                await patiently(partial(client.changed, picture.revision, 0.01))
-            await patiently(partial(registry.called, "shop", ["orders.v2"]))
-            assert len(await patiently(partial(control.callers, "orders"))) == 1
-            await patiently(control.reports)
-            await patiently(partial(control.announced, Announced.WAKES, "", 0.01))
+                snapshot = await retry_on_timeout(client.snapshot)
+                assert "orders" in snapshot.services
+                await retry_on_timeout(partial(client.wait_for_change, snapshot.revision, 0.01))
+            await retry_on_timeout(partial(registry.record_calls, "shop", ["orders.v2"]))
+            assert len(await retry_on_timeout(partial(control.get_callers, "orders"))) == 1
+            await retry_on_timeout(control.get_reports)
+            await retry_on_timeout(partial(control.read_broadcasts, BroadcastChannel.ACTIVATIONS, "", 0.01))
 
-        with redis.Redis.from_url(users.of("evil")) as evil:
+        with redis.Redis.from_url(users.url_for("evil")) as evil:
             evil.sadd(keys.services, "evil")
             evil.hset(about, "x", large)
             evil.hset(keys.mesh[0], mapping={"epoch": large, "rev": large})
             evil.hset(reports, mapping=many)  # type: ignore[arg-type]
             evil.hset(keys.callers("orders")[0], mapping=many)  # type: ignore[arg-type]
             evil.zadd(unsaid, many)
-            for key in (keys.log, keys.announced[Announced.WAKES]):
+            for key in (keys.log, keys.broadcasts[BroadcastChannel.ACTIVATIONS]):
                 evil.xadd(key, {"topics": large})
             tracemalloc.start()
             try:
@@ -336,8 +353,8 @@ async def test_what_a_service_writes_takes_no_memory_of_others(users: ServiceUse
                 evil.delete(about)
                 evil.zadd(lease, {"a": 2**50})
                 for n in range(20):  # each time something else
-                    about_it = msgpack.packb({"a": f"{n:07d}" * 150_000})
-                    evil.hset(inst, mapping={"a": record, "a:status": "1 ready 0 0 1 400 0", "a:meta": about_it})
+                    metadata = msgpack.packb({"a": f"{n:07d}" * 150_000})
+                    evil.hset(inst, mapping={"a": record, "a:status": "1 ready 0 0 1 400 0", "a:meta": metadata})
                     await read_all()
                 assert (await registry.snapshot()).services["evil"].instances
                 assert tracemalloc.get_traced_memory()[1] < 15 * MIB
@@ -345,7 +362,7 @@ async def test_what_a_service_writes_takes_no_memory_of_others(users: ServiceUse
                 tracemalloc.stop()
 
 
-def test_what_is_no_service_has_no_rights() -> None:
+def test_acl_rules_reject_invalid_service_names() -> None:
     for name in ("*", "orders}:*", "dead", ""):
-        with pytest.raises(BadName):
-            rights.service_rules(MESH, name)
+        with pytest.raises(InvalidNameError):
+            permissions.service_acl_rules(MESH, name)

@@ -44,7 +44,7 @@ class SettledV2(BaseModel):
     currency: str = "EUR"
 
 
-KINDS: dict[str, Any] = {
+RESPONSE_VALUES: dict[str, Any] = {
     "model": Receipt(order="a", total=3),
     "dataclass": Parcel("p", 1.5, ["ü"]),
     "dict": {"a": [1, None, "ü"]},
@@ -56,37 +56,39 @@ KINDS: dict[str, Any] = {
 }
 
 
-class Seen:
+class Observations:
     """What the handlers saw, by the name of the run that it belongs to; from the test's thread."""
 
     def __init__(self) -> None:
-        self._things: dict[str, list[Any]] = {}
-        self._more = threading.Condition()
+        self._by_run: dict[str, list[Any]] = {}
+        self._changed = threading.Condition()
 
-    def add(self, run: str, thing: Any) -> None:
-        with self._more:
-            self._things.setdefault(run, []).append(thing)
-            self._more.notify_all()
+    def add(self, run: str, observation: Any) -> None:
+        with self._changed:
+            self._by_run.setdefault(run, []).append(observation)
+            self._changed.notify_all()
 
-    def of(self, run: str) -> list[Any]:
-        with self._more:
-            return list(self._things.get(run, ()))
+    def get(self, run: str) -> list[Any]:
+        with self._changed:
+            return list(self._by_run.get(run, ()))
 
-    async def wait(self, run: str, good: Callable[[list[Any]], bool], seconds: float = 90) -> list[Any]:
-        """What was seen, once it is `good`."""
+    async def wait(self, run: str, predicate: Callable[[list[Any]], bool], seconds: float = 90) -> list[Any]:
+        """What was seen, once it is `predicate`."""
 
-        def look() -> list[Any]:
-            with self._more:
-                assert self._more.wait_for(lambda: good(self._things.get(run, [])), seconds), self._things.get(run)
-                return list(self._things[run])
+        def wait_blocking() -> list[Any]:
+            with self._changed:
+                assert self._changed.wait_for(lambda: predicate(self._by_run.get(run, [])), seconds), self._by_run.get(
+                    run
+                )
+                return list(self._by_run[run])
 
-        return await asyncio.to_thread(look)
+        return await asyncio.to_thread(wait_blocking)
 
-    async def count(self, run: str, number: int) -> list[Any]:
-        return await self.wait(run, lambda things: len(things) >= number)
+    async def wait_for_count(self, run: str, number: int) -> list[Any]:
+        return await self.wait(run, lambda observations: len(observations) >= number)
 
 
-class Held:
+class HandlerGates:
     """Handlers that wait until the test lets them go on."""
 
     def __init__(self) -> None:
@@ -103,16 +105,16 @@ class Held:
                 gate.set()
 
 
-def orders(mesh: Mesh, blocking: SyncMesh, seen: Seen, held: Held) -> Service:
+def build_orders_service(mesh: Mesh, blocking: SyncMesh, seen: Observations, gates: HandlerGates) -> Service:
     service = Service("orders", version="2.0.0", mesh=mesh)
-    _answers(service)
-    _ends(service, seen, held)
-    _nested(service, blocking, seen)
-    _events(service, seen)
+    _add_response_routes(service)
+    _add_failure_routes(service, seen, gates)
+    _add_nested_call_routes(service, blocking, seen)
+    _add_event_handlers(service, seen)
     return service
 
 
-def _answers(service: Service) -> None:
+def _add_response_routes(service: Service) -> None:
     @service.post("/order")
     async def order(order: Order) -> Receipt:
         return Receipt(order=order.id, total=2 * order.amount)
@@ -132,7 +134,7 @@ def _answers(service: Service) -> None:
     @service.head("/kinds/{kind}")
     @service.get("/kinds/{kind}")
     async def kinds(kind: str) -> Any:
-        value = KINDS[kind]
+        value = RESPONSE_VALUES[kind]
         return Response(value, media_type="application/octet-stream") if isinstance(value, bytes) else value
 
     @service.get("/created", status_code=201)
@@ -158,8 +160,8 @@ def _answers(service: Service) -> None:
 
     @service.post("/fields")
     async def fields(ctx: Context, response: Response) -> dict[str, Any]:
-        own = {name: value for name, value in ctx.headers.items() if name.startswith("x-")}
-        said = {
+        custom_headers = {name: value for name, value in ctx.headers.items() if name.startswith("x-")}
+        attributes = {
             "key": ctx.key,
             "caller": ctx.caller_claimed,
             "topic": ctx.topic,
@@ -167,10 +169,10 @@ def _answers(service: Service) -> None:
             "id": ctx.message_id,
         }
         response.headers["X-Back"] = ctx.headers.get("x-there", "")
-        return {**own, **said}
+        return {**custom_headers, **attributes}
 
 
-def _ends(service: Service, seen: Seen, held: Held) -> None:
+def _add_failure_routes(service: Service, seen: Observations, gates: HandlerGates) -> None:
     @service.post("/refuse/{status}")
     async def refuse(status: int) -> None:
         retry_after = {503: 2, 429: 60}.get(status)
@@ -198,7 +200,7 @@ def _ends(service: Service, seen: Seen, held: Held) -> None:
     @service.post("/held/{run}")
     async def held_up(run: str, ctx: Context) -> str:
         seen.add(run, ctx.message_id)
-        gate = held.gate(run)
+        gate = gates.gate(run)
         try:
             await asyncio.to_thread(gate.wait, 20)
         except asyncio.CancelledError:
@@ -209,24 +211,24 @@ def _ends(service: Service, seen: Seen, held: Held) -> None:
     @service.post("/count/{run}")
     async def count(run: str) -> dict[str, int]:
         seen.add(run, 1)
-        return {"times": len(seen.of(run))}
+        return {"times": len(seen.get(run))}
 
 
-def _nested(service: Service, blocking: SyncMesh, seen: Seen) -> None:
+def _add_nested_call_routes(service: Service, blocking: SyncMesh, seen: Observations) -> None:
     @service.post("/outer/{run}")
     async def outer(run: str, ctx: Context) -> Any:
-        found = await ctx.mesh.call("orders", f"POST /inner/{run}", {"n": 1})
-        return {"outer": _about(ctx), "inner": found}
+        inner_result = await ctx.mesh.call("orders", f"POST /inner/{run}", {"n": 1})
+        return {"outer": _describe_context(ctx), "inner": inner_result}
 
     @service.post("/outer-in-thread/{run}")
     def outer_in_thread(run: str, ctx: Context) -> Any:
-        found = blocking.call("orders", f"POST /inner/{run}", {"n": 1})
-        return {"outer": _about(ctx), "inner": found}
+        inner_result = blocking.call("orders", f"POST /inner/{run}", {"n": 1})
+        return {"outer": _describe_context(ctx), "inner": inner_result}
 
     @service.post("/inner/{run}")
     async def inner(run: str, ctx: Context) -> Any:
         seen.add(run, ctx.message_id)
-        return _about(ctx)
+        return _describe_context(ctx)
 
     @service.post("/twice/{run}")
     async def twice(run: str, ctx: Context) -> str:
@@ -245,7 +247,7 @@ def _nested(service: Service, blocking: SyncMesh, seen: Seen) -> None:
         seen.add(event["run"] + "-event", 1)
 
 
-def _about(ctx: Context) -> dict[str, Any]:
+def _describe_context(ctx: Context) -> dict[str, Any]:
     traceparent = ctx.headers.get("traceparent", "")
     return {
         "deadline": ctx.headers.get("meshq-deadline"),
@@ -256,7 +258,7 @@ def _about(ctx: Context) -> dict[str, Any]:
     }
 
 
-def _events(service: Service, seen: Seen) -> None:
+def _add_event_handlers(service: Service, seen: Observations) -> None:
     @service.on("payments.settled@2")
     async def settled(event: SettledV2, ctx: Context) -> None:
         assert ctx.event is not None

@@ -1,4 +1,4 @@
-"""What the SDK's suite runs on: two sidecars, of `checkout`, which calls, and of `orders` (app.py), which is called; over the
+"""What the SDK's suite runs on: two sidecars, of `checkout`, which calls, and of `build_orders_service` (app.py), which is called; over the
 embedded broker or over RabbitMQ and Redis. All of it lives on one event loop in a thread, because the tests' own loops come and go."""
 
 import asyncio
@@ -10,20 +10,20 @@ from typing import Any, NamedTuple, TypeVar
 import uvloop
 
 from meshq import Mesh, ServiceView, SyncMesh, SyncTicket
-from meshq.adapters import factory as choose
+from meshq.adapters import factory
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.embedded.broker import EmbeddedHub
 from meshq.adapters.embedded.store import EmbeddedStore
-from meshq.control.dead_letters.manager import DeadLetters
-from meshq.control.dead_letters.views import LetterFilter
+from meshq.control.dead_letters.manager import DeadLetterManager
+from meshq.control.dead_letters.views import DeadLetterFilter
 from meshq.core.protocol import topology
 from meshq.core.registry.instances import Snapshot
 from meshq.interfaces import Broker, Clock, QueueStats, Registry, Store
-from meshq.messaging.durable_publisher import Handover
-from meshq.messaging.sender import Denials
-from meshq.settings import load, with_instance
+from meshq.messaging.durable_publisher import DurablePublisher
+from meshq.messaging.sender import DenialCache
+from meshq.settings import load_settings, with_instance_defaults
 from meshq_sidecar.app import Sidecar
-from tests.contract.sdk.app import Held, Seen, orders
+from tests.contract.sdk.app import HandlerGates, Observations, build_orders_service
 from tests.support.registries import EmbeddedRegistryHub
 from tests.support.servers.processes import free_port
 
@@ -31,33 +31,33 @@ T = TypeVar("T")
 
 APIS = ("async", "sync")
 TOPIC = "orders.v2"
-SECONDS = 90
+TIMEOUT_SECONDS = 90
 
 
-class Servers(NamedTuple):
+class AdapterFactories(NamedTuple):
     """Where the sidecars keep things: makes an adapter of each kind for a service."""
 
     broker: Callable[[str], Broker]
     registry: Callable[[], Registry]
     store: Callable[[], Store]
     close: Callable[[], Coroutine[Any, Any, None]]
-    largest: int
+    max_body_bytes: int
     """Bytes of a body."""
 
 
-def embedded(clock: Clock) -> Servers:
+def embedded_adapters(clock: Clock) -> AdapterFactories:
     hub, registry, store = EmbeddedHub(None, clock), EmbeddedRegistryHub(clock), EmbeddedStore(clock)
-    return Servers(hub.connect, registry.connect, lambda: store, hub.close, 4 * 2**20)
+    return AdapterFactories(hub.connect, registry.connect, lambda: store, hub.close, 4 * 2**20)
 
 
-def servers_at(broker_url: str, registry_url: str, clock: Clock) -> Servers:
+def external_adapters(broker_url: str, registry_url: str, clock: Clock) -> AdapterFactories:
     async def close() -> None:
         """They stay."""
 
-    return Servers(
-        lambda service: choose.broker(broker_url, f"sdk {service}", service, clock, (None, None, None)),
-        lambda: choose.registry(registry_url, "sdk", clock),
-        lambda: choose.store(registry_url, "sdk", clock),
+    return AdapterFactories(
+        lambda service: factory.create_broker(broker_url, f"sdk {service}", service, clock, (None, None, None)),
+        lambda: factory.create_registry(registry_url, "sdk", clock),
+        lambda: factory.create_store(registry_url, "sdk", clock),
         close,
         500_000,
     )
@@ -66,28 +66,28 @@ def servers_at(broker_url: str, registry_url: str, clock: Clock) -> Servers:
 class SidecarPair:
     """Use: `with sidecar_pair(...)`. What it has is on its own loop; `run` has a coroutine run there."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, make: Callable[[Clock], Servers]) -> None:
-        self.seen = Seen()
-        self.held = Held()
+    def __init__(self, loop: asyncio.AbstractEventLoop, adapters_factory: Callable[[Clock], AdapterFactories]) -> None:
+        self.seen = Observations()
+        self.gates = HandlerGates()
         self.urls = {service: f"http://127.0.0.1:{free_port()}" for service in ("checkout", "orders")}
-        self._make = make
+        self._adapters_factory = adapters_factory
         self._loop = loop
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(SECONDS)
+        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(TIMEOUT_SECONDS)
 
     @asynccontextmanager
-    async def living(self) -> AsyncIterator[None]:
+    async def lifespan(self) -> AsyncIterator[None]:
         clock = SystemClock()
-        servers = self._make(clock)
-        self.largest = servers.largest
+        servers = self._adapters_factory(clock)
+        self.max_body_bytes = servers.max_body_bytes
         sidecars = [await self._sidecar(servers, clock, service) for service in self.urls]
         mesh, blocking = Mesh(self.urls["orders"]), SyncMesh(self.urls["orders"])
         self.client = servers.broker("desk")
         await self.client.open()
-        self.dead = await _dead_letters(self.client, clock)
+        self.dead_letters = await _dead_letters(self.client, clock)
         try:
-            async with orders(mesh, blocking, self.seen, self.held).serving():
+            async with build_orders_service(mesh, blocking, self.seen, self.gates).serving():
                 async with Mesh(self.urls["checkout"]) as caller:
                     async for view in caller.watch("orders"):
                         if view.ready:
@@ -101,7 +101,7 @@ class SidecarPair:
             await self.client.close()
             await servers.close()
 
-    async def _sidecar(self, servers: Servers, clock: Clock, service: str) -> Sidecar:
+    async def _sidecar(self, servers: AdapterFactories, clock: Clock, service: str) -> Sidecar:
         environment = {
             "MESHQ_SERVICE": service,
             "MESHQ_SERVICE_VERSION": "2.0.0",
@@ -114,47 +114,47 @@ class SidecarPair:
             "MESHQ_RETRY": "2:1s",
             "MESHQ_DRAIN_TIMEOUT": "5s",
         }
-        settings = with_instance(load(environment))
+        settings = with_instance_defaults(load_settings(environment))
         sidecar = Sidecar(settings, servers.broker(service), servers.registry(), servers.store(), clock)
         await sidecar.start()
         return sidecar
 
-    async def dead_letter(self, ident: str) -> dict[str, Any]:
+    async def dead_letter(self, call_id: str) -> dict[str, Any]:
         """What is said of the dead message, once it is there."""
         while True:
-            for row in (await self.dead.rows(TOPIC, LetterFilter())).rows:
-                if row["id"] == ident:
+            for row in (await self.dead_letters.list_summaries(TOPIC, DeadLetterFilter())).rows:
+                if row["id"] == call_id:
                     return row
             await asyncio.sleep(0.02)
 
 
-async def _dead_letters(client: Broker, clock: Clock) -> DeadLetters:
-    await client.declare(topology.shared() + topology.dead(TOPIC))
+async def _dead_letters(client: Broker, clock: Clock) -> DeadLetterManager:
+    await client.declare(topology.shared_topology() + topology.dead_letter_topology(TOPIC))
 
-    async def picture() -> Snapshot:
+    async def get_snapshot() -> Snapshot:
         return Snapshot(1, {})
 
-    async def listed() -> list[QueueStats]:
+    async def list_queues() -> list[QueueStats]:
         return []
 
-    handover = Handover(client, clock, Denials(clock))
-    return DeadLetters(client, clock, handover.publish, picture, listed)
+    publisher = DurablePublisher(client, clock, DenialCache(clock))
+    return DeadLetterManager(client, clock, publisher.publish, get_snapshot, list_queues)
 
 
 @contextmanager
-def sidecar_pair(make: Callable[[Clock], Servers]) -> Iterator[SidecarPair]:
+def sidecar_pair(adapters_factory: Callable[[Clock], AdapterFactories]) -> Iterator[SidecarPair]:
     loop = uvloop.new_event_loop()
     thread = threading.Thread(target=loop.run_forever, name="pair")
     thread.start()
-    found = SidecarPair(loop, make)
-    living = found.living()
+    pair = SidecarPair(loop, adapters_factory)
+    lifespan = pair.lifespan()
     try:
-        found.run(living.__aenter__())
+        pair.run(lifespan.__aenter__())
         try:
-            yield found
+            yield pair
         finally:
-            found.held.release()
-            found.run(living.__aexit__(None, None, None))
+            pair.gates.release()
+            pair.run(lifespan.__aexit__(None, None, None))
     finally:
         loop.call_soon_threadsafe(loop.stop)
         thread.join()
@@ -173,7 +173,7 @@ class SdkClients:
         self.api = api
 
     @property
-    def seen(self) -> Seen:
+    def seen(self) -> Observations:
         return self.pair.seen
 
     @asynccontextmanager
@@ -184,33 +184,33 @@ class SdkClients:
                 yield mesh
         else:
             with SyncMesh(url) as blocking:
-                yield Blocking(blocking)
+                yield ThreadedSyncMesh(blocking)
                 await asyncio.to_thread(blocking.close)
 
-    async def dead_letter(self, ident: str) -> dict[str, Any]:
-        return await asyncio.to_thread(self.pair.run, self.pair.dead_letter(ident))
+    async def dead_letter(self, call_id: str) -> dict[str, Any]:
+        return await asyncio.to_thread(self.pair.run, self.pair.dead_letter(call_id))
 
 
-class Blocking:
+class ThreadedSyncMesh:
     """SyncMesh, or what it gives, each call in a thread."""
 
     def __init__(self, inner: SyncMesh | SyncTicket) -> None:
         self._inner = inner
 
     def __getattr__(self, name: str) -> Any:
-        found = getattr(self._inner, name)
-        if not callable(found):
-            return found
+        attribute = getattr(self._inner, name)
+        if not callable(attribute):
+            return attribute
 
-        async def call(*arguments: Any, **more: Any) -> Any:
-            result = await asyncio.to_thread(found, *arguments, **more)
-            return Blocking(result) if isinstance(result, SyncTicket) else result
+        async def call(*arguments: Any, **kwargs: Any) -> Any:
+            result = await asyncio.to_thread(attribute, *arguments, **kwargs)
+            return ThreadedSyncMesh(result) if isinstance(result, SyncTicket) else result
 
         return call
 
-    def ticket(self, ident: str, returns: Any = Any) -> "Blocking":
+    def ticket(self, call_id: str, returns: Any = Any) -> "ThreadedSyncMesh":
         assert isinstance(self._inner, SyncMesh)
-        return Blocking(self._inner.ticket(ident, returns))
+        return ThreadedSyncMesh(self._inner.ticket(call_id, returns))
 
     async def watch(self, service: str) -> AsyncIterator[ServiceView]:
         assert isinstance(self._inner, SyncMesh)

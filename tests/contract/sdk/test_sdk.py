@@ -12,8 +12,15 @@ from uuid import uuid4
 import pytest
 
 from meshq import CallError, Published, Reply, Retry
-from tests.contract.sdk.app import KINDS, Order, Parcel, Receipt, SettledV1, SettledV2
-from tests.contract.sdk.sidecars import APIS, SdkClients, SidecarPair, embedded, servers_at, sidecar_pair
+from tests.contract.sdk.app import RESPONSE_VALUES, Order, Parcel, Receipt, SettledV1, SettledV2
+from tests.contract.sdk.sidecars import (
+    APIS,
+    SdkClients,
+    SidecarPair,
+    embedded_adapters,
+    external_adapters,
+    sidecar_pair,
+)
 from tests.support.servers.rabbitmq import Cluster
 from tests.support.servers.redis import RedisDatabases
 
@@ -26,25 +33,25 @@ BROKERS = (
 @pytest.fixture(scope="module", params=BROKERS)
 def servers(request: pytest.FixtureRequest) -> Iterator[Callable[[Any], Any]]:
     if request.param == "embedded":
-        yield embedded
+        yield embedded_adapters
         return
     cluster: Cluster = request.getfixturevalue("rabbitmq4")
     redis: RedisDatabases = request.getfixturevalue("redis_server")
     vhost, url = cluster.new_vhost(), redis.new_database()
-    yield partial(servers_at, cluster.url(vhost), url)
-    redis.empty(url)
+    yield partial(external_adapters, cluster.url(vhost), url)
+    redis.release_database(url)
     cluster.delete_vhost(vhost)
 
 
 @pytest.fixture(scope="module")
-def over(servers: Callable[[Any], Any]) -> Iterator[SidecarPair]:
+def running_pair(servers: Callable[[Any], Any]) -> Iterator[SidecarPair]:
     with sidecar_pair(servers) as pair:
         yield pair
 
 
 @pytest.fixture(params=APIS)
-def sdk(request: pytest.FixtureRequest, over: SidecarPair) -> SdkClients:
-    return SdkClients(over, request.param)
+def sdk(request: pytest.FixtureRequest, running_pair: SidecarPair) -> SdkClients:
+    return SdkClients(running_pair, request.param)
 
 
 @pytest.fixture
@@ -53,7 +60,7 @@ def run() -> str:
     return f"r{uuid4().hex[:12]}"
 
 
-async def refused(call: Any) -> CallError:
+async def expect_call_error(call: Any) -> CallError:
     with pytest.raises(CallError) as caught:
         await call
     return caught.value
@@ -62,7 +69,7 @@ async def refused(call: Any) -> CallError:
 # --- bodies and answers -------------------------------------------------------------------------------------------------------
 
 
-async def test_models_and_dataclasses_go_and_come(sdk: SdkClients) -> None:
+async def test_models_and_dataclasses_round_trip_through_call(sdk: SdkClients) -> None:
     async with sdk.mesh() as mesh:
         receipt = await mesh.call("orders", "POST /order", Order(id="ü", amount=3), returns=Receipt)
         assert receipt == Receipt(order="ü", total=6)
@@ -82,14 +89,16 @@ async def test_models_and_dataclasses_go_and_come(sdk: SdkClients) -> None:
         (None, b"", ""),
     ],
 )
-async def test_a_body_arrives_as_what_it_is(sdk: SdkClients, body: Any, encoded: bytes, content_type: str) -> None:
+async def test_request_body_is_encoded_according_to_its_type(
+    sdk: SdkClients, body: Any, encoded: bytes, content_type: str
+) -> None:
     async with sdk.mesh() as mesh:
         assert await mesh.call("orders", "POST /any", body) == {"body": encoded.hex(), "type": content_type}
 
 
-@pytest.mark.parametrize("kind", KINDS)
-async def test_every_kind_of_answer(sdk: SdkClients, kind: str) -> None:
-    value = KINDS[kind]
+@pytest.mark.parametrize("kind", RESPONSE_VALUES)
+async def test_response_body_is_decoded_as_requested_type(sdk: SdkClients, kind: str) -> None:
+    value = RESPONSE_VALUES[kind]
     async with sdk.mesh() as mesh:
         assert await mesh.call("orders", f"/kinds/{kind}", returns=type(value)) == value
         whole = await mesh.call("orders", f"/kinds/{kind}", returns=Reply)
@@ -97,29 +106,29 @@ async def test_every_kind_of_answer(sdk: SdkClients, kind: str) -> None:
         assert whole.headers["meshq-served-by"].startswith("orders/2.0.0/")
 
 
-async def test_a_reply_has_a_status_and_fields(sdk: SdkClients) -> None:
+async def test_reply_exposes_status_and_headers(sdk: SdkClients) -> None:
     async with sdk.mesh() as mesh:
         reply = await mesh.call("orders", "GET /created", returns=Reply)
         assert (reply.status, reply.body, reply.content_type) == (201, {"id": 7}, "application/json")
         assert (reply.headers["location"], reply.headers["x-name"]) == ("/orders/7", "Zoë")
-        problem = await refused(mesh.call("orders", "/teapot"))
+        problem = await expect_call_error(mesh.call("orders", "/teapot"))
         assert (problem.status, problem.code, problem.detail, problem.by_mesh) == (418, "app-error", "no tea", False)
         assert await mesh.call("orders", "HEAD /kinds/dict") is None
         length = str(len(await mesh.call("orders", "/kinds/dict", returns=bytes)))
         assert (await mesh.call("orders", "HEAD /kinds/dict", returns=Reply)).headers["content-length"] == length
 
 
-async def test_large_bodies(sdk: SdkClients) -> None:
-    body = bytes(range(256)) * (sdk.pair.largest // 256)
+async def test_large_body_round_trips_and_oversized_body_is_rejected(sdk: SdkClients) -> None:
+    body = bytes(range(256)) * (sdk.pair.max_body_bytes // 256)
     async with sdk.mesh() as mesh:
         assert await mesh.call("orders", "POST /raw", body, returns=bytes, timeout=60) == body[::-1]
         for size in (4 * 2**20 + 1, 16 * 2**20 + 1, 20 * 2**20):
-            problem = await refused(mesh.call("orders", "POST /raw", bytes(size)))
+            problem = await expect_call_error(mesh.call("orders", "POST /raw", bytes(size)))
             assert (problem.code, problem.status, problem.by_mesh, problem.retryable) == ("too-large", 413, True, False)
         assert await mesh.call("orders", "POST /raw", b"ab", returns=bytes) == b"ba"
 
 
-async def test_fields_go_both_ways(sdk: SdkClients, run: str) -> None:
+async def test_headers_reach_handler_and_caller(sdk: SdkClients, run: str) -> None:
     async with sdk.mesh() as mesh:
         call = mesh.call("orders", "POST /fields", headers={"X-There": "grün", "X-Empty": ""}, returns=Reply)
         reply = await call
@@ -129,24 +138,24 @@ async def test_fields_go_both_ways(sdk: SdkClients, run: str) -> None:
         assert reply.body["id"] == reply.headers["meshq-message-id"]
 
 
-async def test_paths_and_queries(sdk: SdkClients) -> None:
+async def test_path_and_query_parameters_reach_handler(sdk: SdkClients) -> None:
     async with sdk.mesh() as mesh:
-        found = await mesh.call("orders", "GET /items/7?limit=3&name=gr%C3%BCn%20tee")
-        assert found == {"id": 7, "limit": 3, "name": "grün tee"}
+        result = await mesh.call("orders", "GET /items/7?limit=3&name=gr%C3%BCn%20tee")
+        assert result == {"id": 7, "limit": 3, "name": "grün tee"}
         assert await mesh.call("orders", "/items/7") == {"id": 7, "limit": 10, "name": None}
         assert await mesh.call("orders", "/files/a/b%20c/d") == "a/b c/d"
-        problem = await refused(mesh.call("orders", "/items/seven?limit=3"))
+        problem = await expect_call_error(mesh.call("orders", "/items/seven?limit=3"))
         assert (problem.code, problem.status, problem.fields["errors"][0]["loc"]) == ("invalid", 422, ["path", "id"])
-        assert (await refused(mesh.call("orders", "/nowhere"))).status == 404
+        assert (await expect_call_error(mesh.call("orders", "/nowhere"))).status == 404
         assert await mesh.call("orders", "/thread") == {"main": False, "caller": "checkout"}
 
 
 # --- errors -------------------------------------------------------------------------------------------------------------------
 
 
-async def test_an_apps_own_error(sdk: SdkClients) -> None:
+async def test_handler_problem_reaches_caller_as_app_error(sdk: SdkClients) -> None:
     async with sdk.mesh() as mesh:
-        problem = await refused(mesh.call("orders", "POST /refuse/409"))
+        problem = await expect_call_error(mesh.call("orders", "POST /refuse/409"))
         assert (problem.code, problem.status, problem.detail) == ("sold-out", 409, "no tea is left")
         assert (problem.retryable, problem.by_mesh, problem.fields, problem.retry_after) == (
             False,
@@ -154,20 +163,20 @@ async def test_an_apps_own_error(sdk: SdkClients) -> None:
             {"left": 0},
             None,
         )
-        problem = await refused(mesh.call("orders", "POST /refuse/503"))
+        problem = await expect_call_error(mesh.call("orders", "POST /refuse/503"))
         assert (problem.retryable, problem.retry_after) == (True, 2)
 
 
-async def test_validation_says_which_fields(sdk: SdkClients) -> None:
+async def test_validation_error_lists_invalid_fields(sdk: SdkClients) -> None:
     async with sdk.mesh() as mesh:
-        problem = await refused(mesh.call("orders", "POST /order", {"id": 5, "amount": -1}))
+        problem = await expect_call_error(mesh.call("orders", "POST /order", {"id": 5, "amount": -1}))
         assert (problem.code, problem.status, problem.retryable) == ("invalid", 422, False)
         assert sorted(tuple(each["loc"]) for each in problem.fields["errors"]) == [("body", "amount"), ("body", "id")]
-        problem = await refused(mesh.call("orders", "/kinds/dict", returns=Receipt))
+        problem = await expect_call_error(mesh.call("orders", "/kinds/dict", returns=Receipt))
         assert (problem.code, problem.status, problem.by_mesh) == ("invalid", 502, False)
 
 
-async def test_the_meshs_errors(sdk: SdkClients, run: str) -> None:
+async def test_mesh_errors_carry_code_and_status(sdk: SdkClients, run: str) -> None:
     async with sdk.mesh() as mesh:
         for call, code, status in [
             (mesh.call("nobody", "/"), "unknown-service", 404),
@@ -181,14 +190,14 @@ async def test_the_meshs_errors(sdk: SdkClients, run: str) -> None:
             (mesh.publish("Bad event"), "bad-address", 400),
             (mesh.publish("payments.settled", {}, deadline=time.time() - 1), "deadline", 504),
         ]:
-            problem = await refused(call)
+            problem = await expect_call_error(call)
             assert (problem.code, problem.status, problem.by_mesh) == (code, status, True), problem
-        problem = await refused(mesh.call("orders", f"POST /held/{run}", timeout=0.2))
+        problem = await expect_call_error(mesh.call("orders", f"POST /held/{run}", timeout=0.2))
         assert (problem.code, problem.status, problem.by_mesh) == ("deadline", 504, True)
 
 
 @pytest.mark.parametrize(
-    ("more", "error"),
+    ("options", "error"),
     [
         ({"headers": {"X-A": "a\r\nX-B: b"}}, ValueError),
         ({"headers": {"X A": "a"}}, ValueError),
@@ -204,39 +213,39 @@ async def test_the_meshs_errors(sdk: SdkClients, run: str) -> None:
         ({"body": {"a": 1}, "content_type": "image/png"}, TypeError),
     ],
 )
-async def test_what_cannot_be_sent_is_said_before_it_is(
-    sdk: SdkClients, more: dict[str, Any], error: type[Exception]
+async def test_invalid_call_arguments_raise_before_sending(
+    sdk: SdkClients, options: dict[str, Any], error: type[Exception]
 ) -> None:
     async with sdk.mesh() as mesh:
         with pytest.raises(error):
-            await mesh.call("orders", "POST /any", **more)
+            await mesh.call("orders", "POST /any", **options)
         with pytest.raises(ValueError, match="is not a method and a path"):
             await mesh.call("orders", "POST any")
         assert await mesh.call("orders", "/items/1") == {"id": 1, "limit": 10, "name": None}
 
 
-async def test_retries_follow_what_the_mesh_says_within_their_limit(sdk: SdkClients, run: str) -> None:
+async def test_retry_honours_attempt_limit_and_time_limit(sdk: SdkClients, run: str) -> None:
     async with sdk.mesh() as mesh:
         held = partial(mesh.call, "orders", f"POST /broken/{run}")
-        problem = await refused(held(retry=Retry(attempts=3, first=0.01)))
+        problem = await expect_call_error(held(retry=Retry(attempts=3, initial_backoff=0.01)))
         assert (problem.code, problem.status) == ("handler-failed", 500)
-        assert sdk.seen.of(run) == [1, 1, 1]
+        assert sdk.seen.get(run) == [1, 1, 1]
         # Retry-After is 60 s, which is beyond the limit, so the call fails without waiting.
         call = mesh.call("orders", "POST /refuse/429", retry=Retry(attempts=9, within=59))
-        assert (await asyncio.wait_for(refused(call), 55)).code == "sold-out"
+        assert (await asyncio.wait_for(expect_call_error(call), 55)).code == "sold-out"
 
 
-async def test_one_key_is_handled_once(sdk: SdkClients, run: str) -> None:
+async def test_calls_with_same_idempotency_key_are_handled_once(sdk: SdkClients, run: str) -> None:
     async with sdk.mesh() as mesh:
         count = partial(mesh.call, "orders", f"POST /count/{run}", idempotency_key=run)
         assert [await count({"a": 1}), await count({"a": 1})] == [{"times": 1}, {"times": 1}]
-        assert (await refused(count({"a": 2}))).code == "key-reused"
+        assert (await expect_call_error(count({"a": 2}))).code == "key-reused"
 
 
 # --- durable calls ------------------------------------------------------------------------------------------------------------
 
 
-async def test_a_durable_call_and_its_result(sdk: SdkClients) -> None:
+async def test_durable_call_result_is_available_through_ticket(sdk: SdkClients) -> None:
     async with sdk.mesh() as mesh:
         ticket = await mesh.send("orders", "POST /order", Order(id="d", amount=5), returns=Receipt)
         assert await ticket.result(timeout=60) == Receipt(order="d", total=10)
@@ -246,64 +255,64 @@ async def test_a_durable_call_and_its_result(sdk: SdkClients) -> None:
         typed = mesh.ticket(ticket.id, returns=Receipt)
         assert await typed.result(timeout=60) == Receipt(order="d", total=10)
         assert await ticket.cancel() is False
-        problem = await refused(mesh.ticket("0" * 32).result(timeout=60))
+        problem = await expect_call_error(mesh.ticket("0" * 32).result(timeout=60))
         assert problem.status == 404
 
 
-async def test_a_durable_call_with_a_key_is_done_once(sdk: SdkClients, run: str) -> None:
+async def test_durable_calls_with_same_idempotency_key_are_handled_once(sdk: SdkClients, run: str) -> None:
     async with sdk.mesh() as mesh:
         tickets = [await mesh.send("orders", f"POST /count/{run}", {}, idempotency_key=run) for _ in range(2)]
         assert [await each.result(timeout=60) for each in tickets] == [{"times": 1}, {"times": 1}]
 
 
-async def test_a_result_that_is_late_and_one_that_never_comes(sdk: SdkClients, run: str) -> None:
+async def test_ticket_result_times_out_while_call_keeps_running(sdk: SdkClients, run: str) -> None:
     async with sdk.mesh() as mesh:
         ticket = await mesh.send("orders", f"POST /held/{run}")
-        await sdk.seen.count(run, 1)
+        await sdk.seen.wait_for_count(run, 1)
         with pytest.raises(TimeoutError) as late:
             await ticket.result(timeout=0.1)
         assert isinstance(late.value, CallError)
         assert await ticket.done() is False
         assert await ticket.cancel() is False  # it has started
-        sdk.pair.held.gate(run).set()
+        sdk.pair.gates.gate(run).set()
         assert await ticket.result(timeout=60) == "released"
 
 
-async def test_what_has_not_started_is_cancelled(sdk: SdkClients, run: str) -> None:
+async def test_durable_call_can_be_cancelled_before_it_starts(sdk: SdkClients, run: str) -> None:
     async with sdk.mesh() as mesh:
         ticket = await mesh.send("orders", f"POST /count/{run}", delay=1)
         assert await ticket.cancel() is True
-        assert (await refused(ticket.result(timeout=60))).status == 410
+        assert (await expect_call_error(ticket.result(timeout=60))).status == 410
         after = await mesh.send("orders", f"POST /count/{run}-after", delay=1)
         await after.result(timeout=60)
-        assert sdk.seen.of(run) == []
+        assert sdk.seen.get(run) == []
 
 
-async def test_invalid_ones_are_dead_with_the_fields(sdk: SdkClients) -> None:
+async def test_invalid_durable_call_is_dead_lettered_with_validation_errors(sdk: SdkClients) -> None:
     async with sdk.mesh() as mesh:
         ticket = await mesh.send("orders", "POST /order", {"id": "a", "amount": 0})
-        problem = await refused(ticket.result(timeout=60))
+        problem = await expect_call_error(ticket.result(timeout=60))
         assert (problem.code, problem.status, problem.fields["errors"][0]["loc"]) == (
             "invalid",
             422,
             ["body", "amount"],
         )
-        letter = await sdk.dead_letter(ticket.id)
-        assert (letter["reason"], letter["status"], letter["attempts"]) == ("rejected", 422, 1)
+        dead_letter = await sdk.dead_letter(ticket.id)
+        assert (dead_letter["reason"], dead_letter["status"], dead_letter["attempts"]) == ("rejected", 422, 1)
 
 
-async def test_rejected_ones_are_dead_at_once(sdk: SdkClients, run: str) -> None:
+async def test_rejected_durable_call_is_dead_lettered_immediately(sdk: SdkClients, run: str) -> None:
     async with sdk.mesh() as mesh:
         ticket = await mesh.send("orders", f"POST /wrong/{run}")
-        problem = await refused(ticket.result(timeout=60))
+        problem = await expect_call_error(ticket.result(timeout=60))
         assert (problem.code, problem.detail, problem.status) == ("rejected", "no such customer", 422)
         assert (await sdk.dead_letter(ticket.id))["reason"] == "rejected"
-        assert sdk.seen.of(run) == [1]
-        problem = await refused(mesh.call("orders", f"POST /wrong/{run}"))
+        assert sdk.seen.get(run) == [1]
+        problem = await expect_call_error(mesh.call("orders", f"POST /wrong/{run}"))
         assert (problem.code, problem.detail, problem.by_mesh) == ("rejected", "no such customer", False)
 
 
-async def test_failed_ones_are_tried_again_and_late_ones_as_late_as_they_say(sdk: SdkClients, run: str) -> None:
+async def test_failed_durable_calls_are_retried_without_repeating_nested_calls(sdk: SdkClients, run: str) -> None:
     async with sdk.mesh() as mesh:
         broken = await mesh.send("orders", f"POST /broken/{run}")
         later = await mesh.send("orders", f"POST /later/{run}-later")
@@ -311,18 +320,18 @@ async def test_failed_ones_are_tried_again_and_late_ones_as_late_as_they_say(sdk
         nested = await mesh.send("orders", f"POST /twice/{run}-twice")
         assert await broken.result(timeout=60) == "attempt 2"
         assert await later.result(timeout=60) == "later"
-        assert (sdk.seen.of(run), sdk.seen.of(f"{run}-later")) == ([1, 2], [1, 2])
+        assert (sdk.seen.get(run), sdk.seen.get(f"{run}-later")) == ([1, 2], [1, 2])
         assert await nested.result(timeout=60) == "done"
         # Handled twice; but what it asked for was done once, though it asked for it twice each time.
-        assert sdk.seen.of(f"{run}-twice") == [1, 2]
-        assert len(sdk.seen.of(f"{run}-twice-nested")) == 2
-        await sdk.seen.count(f"{run}-twice-event", 1)
-        await sdk.seen.count(f"{run}-twice-many-event", 2)
+        assert sdk.seen.get(f"{run}-twice") == [1, 2]
+        assert len(sdk.seen.get(f"{run}-twice-nested")) == 2
+        await sdk.seen.wait_for_count(f"{run}-twice-event", 1)
+        await sdk.seen.wait_for_count(f"{run}-twice-many-event", 2)
         await mesh.publish("nested.happened", {"run": f"{run}-after"})
-        await sdk.seen.count(f"{run}-after-event", 1)
-        assert len(sdk.seen.of(f"{run}-twice-event")) == 1
-        assert len(sdk.seen.of(f"{run}-twice-many-event")) == 2
-        problem = await refused(never.result(timeout=60))
+        await sdk.seen.wait_for_count(f"{run}-after-event", 1)
+        assert len(sdk.seen.get(f"{run}-twice-event")) == 1
+        assert len(sdk.seen.get(f"{run}-twice-many-event")) == 2
+        problem = await expect_call_error(never.result(timeout=60))
         assert (problem.code, problem.status) == ("sold-out", 503)
         assert (await sdk.dead_letter(never.id))["attempts"] == 2
 
@@ -333,16 +342,16 @@ async def test_failed_ones_are_tried_again_and_late_ones_as_late_as_they_say(sdk
 @pytest.mark.parametrize("outer", ["outer", "outer-in-thread"])
 async def test_nested_calls_inherit_deadline_and_trace(sdk: SdkClients, run: str, outer: str) -> None:
     trace = uuid4().hex
-    fields = {"traceparent": f"00-{trace}-{'1' * 16}-01", "baggage": "user=1"}
+    headers = {"traceparent": f"00-{trace}-{'1' * 16}-01", "baggage": "user=1"}
     async with sdk.mesh() as mesh:
-        call = partial(mesh.call, "orders", f"POST /{outer}/{run}", headers=fields)
-        found = await call(timeout=25)  # less than the 30 s of a call that names none: else that bounds the inner one
-        assert found["outer"]["deadline"] is not None
-        assert found["inner"]["deadline"] == found["outer"]["deadline"]
-        assert found["inner"]["trace"] == found["outer"]["trace"] == trace
-        assert found["inner"]["baggage"] == "user=1"
+        call = partial(mesh.call, "orders", f"POST /{outer}/{run}", headers=headers)
+        result = await call(timeout=25)  # less than the 30 s of a call that names none: else that bounds the inner one
+        assert result["outer"]["deadline"] is not None
+        assert result["inner"]["deadline"] == result["outer"]["deadline"]
+        assert result["inner"]["trace"] == result["outer"]["trace"] == trace
+        assert result["inner"]["baggage"] == "user=1"
         assert (
-            found["inner"]["key"] == found["inner"]["id"]
+            result["inner"]["key"] == result["inner"]["id"]
         )  # a waited call without a key is handled once: nothing to remember
         keyed = await call(timeout=60, idempotency_key=run)
         assert keyed["inner"]["key"] not in (keyed["inner"]["id"], run)
@@ -351,15 +360,15 @@ async def test_nested_calls_inherit_deadline_and_trace(sdk: SdkClients, run: str
 # --- events -------------------------------------------------------------------------------------------------------------------
 
 
-async def test_events_reach_their_handlers_old_ones_upgraded(sdk: SdkClients, run: str) -> None:
+async def test_events_reach_handler_and_old_versions_are_upgraded(sdk: SdkClients, run: str) -> None:
     async with sdk.mesh() as mesh:
-        told = await mesh.publish(
+        published = await mesh.publish(
             "payments.settled@2", SettledV2(payment=run, amount=2.5), subject="grün & so", id="e-1"
         )
-        assert told.problem is None
-        assert told.subscribers is None
+        assert published.problem is None
+        assert published.subscribers is None
         await mesh.publish("payments.settled@1", SettledV1(payment=run, cents=150))
-        seen = await sdk.seen.count(run, 2)
+        seen = await sdk.seen.wait_for_count(run, 2)
         assert sorted(event.amount for event, _ in seen) == [1.5, 2.5]
         (about,) = [about for event, about in seen if event.amount == 2.5]
         assert (about.type, about.id, about.source, about.subject) == (
@@ -371,21 +380,21 @@ async def test_events_reach_their_handlers_old_ones_upgraded(sdk: SdkClients, ru
         assert (await mesh.publish("nobody.listens", {})).subscribers is False
 
 
-async def test_events_that_are_not_what_they_should_be_are_dead(sdk: SdkClients, run: str) -> None:
+async def test_invalid_event_is_dead_lettered(sdk: SdkClients, run: str) -> None:
     async with sdk.mesh() as mesh:
-        told = await mesh.publish("payments.settled@2", {"payment": run})
-        letter = await sdk.dead_letter(told.id)
-        assert (letter["reason"], letter["status"]) == ("rejected", 422)
+        published = await mesh.publish("payments.settled@2", {"payment": run})
+        dead_letter = await sdk.dead_letter(published.id)
+        assert (dead_letter["reason"], dead_letter["status"]) == ("rejected", 422)
 
 
-async def test_many_events_in_their_order(sdk: SdkClients, run: str) -> None:
+async def test_publish_many_preserves_order_per_key(sdk: SdkClients, run: str) -> None:
     events = [{"run": run, "key": f"k{number % 7}", "number": number} for number in range(1200)]
     async with sdk.mesh() as mesh:
-        fates: list[Published] = await mesh.publish_many("stock.moved", events, key=lambda event: event["key"])
-        assert len(fates) == 1200
-        assert all(fate.problem is None for fate in fates)
-        assert len({fate.id for fate in fates}) == 1200
-        seen = await sdk.seen.count(run, 2400)
+        outcomes: list[Published] = await mesh.publish_many("stock.moved", events, key=lambda event: event["key"])
+        assert len(outcomes) == 1200
+        assert all(outcome.problem is None for outcome in outcomes)
+        assert len({outcome.id for outcome in outcomes}) == 1200
+        seen = await sdk.seen.wait_for_count(run, 2400)
     by_key: dict[str, list[Any]] = defaultdict(list)
     for key, number, phase in seen:
         by_key[key].append((number, phase))
@@ -393,50 +402,54 @@ async def test_many_events_in_their_order(sdk: SdkClients, run: str) -> None:
         assert by_key[f"k{at}"] == list(product(range(at, 1200, 7), ("begin", "end")))  # in order, one at a time
 
 
-async def test_some_of_many_are_refused(sdk: SdkClients, run: str) -> None:
+async def test_publish_many_reports_rejected_events(sdk: SdkClients, run: str) -> None:
     events = [{"run": run, "key": "k" * length, "number": length} for length in (1, 2000, 2)]
     async with sdk.mesh() as mesh:
         many = partial(mesh.publish_many, "stock.moved", events, key=lambda event: event["key"])
-        fates = await many(partial=True)
-        assert [None if fate.problem is None else fate.problem.code for fate in fates] == [None, "bad-request", None]
-        await sdk.seen.count(run, 4)
-        problem = await refused(many())
+        outcomes = await many(partial=True)
+        assert [None if outcome.problem is None else outcome.problem.code for outcome in outcomes] == [
+            None,
+            "bad-request",
+            None,
+        ]
+        await sdk.seen.wait_for_count(run, 4)
+        problem = await expect_call_error(many())
         assert (problem.code, problem.fields["published"]) == ("bad-request", 2)
         large = [bytes(400_000), bytes(5 * 2**20), b"small"]  # each alone: together they are more than a sidecar takes
-        fates = await mesh.publish_many("nobody.listens", large, partial=True)
-        assert [fate.problem is None for fate in fates] == [True, False, False]
+        outcomes = await mesh.publish_many("nobody.listens", large, partial=True)
+        assert [outcome.problem is None for outcome in outcomes] == [True, False, False]
         assert await mesh.publish_many("stock.moved", []) == []
 
 
-async def test_filters_patterns_and_every_instance(sdk: SdkClients, run: str) -> None:
+async def test_filtered_pattern_and_broadcast_subscriptions_receive_matching_events(sdk: SdkClients, run: str) -> None:
     async with sdk.mesh() as mesh:
         await mesh.publish("parcels.sent", {"run": run}, subject="slow")
         await mesh.publish("parcels.sent", {"run": run}, subject="express")
         await mesh.publish("parcels.lost", {"run": run}, subject="express")
         await mesh.publish("notes.written", run + "-note")
-        await sdk.seen.count(run + "-note", 1)
-        seen = await sdk.seen.count(run, 2)
+        await sdk.seen.wait_for_count(run + "-note", 1)
+        seen = await sdk.seen.wait_for_count(run, 2)
         assert sorted(seen) == [("parcels.lost.v1", "express"), ("parcels.sent.v1", "express")]
 
 
 # --- who is there -------------------------------------------------------------------------------------------------------------
 
 
-async def test_who_is_there(sdk: SdkClients) -> None:
+async def test_service_discovery_lists_services_and_versions(sdk: SdkClients) -> None:
     async with sdk.mesh() as mesh:
         assert {"orders", "checkout"} <= {service.name for service in await mesh.services()}
-        found = await mesh.service("orders")
-        (version,) = found.versions
+        result = await mesh.service("orders")
+        (version,) = result.versions
         assert (version.version, version.topic, version.instances, version.ready) == ("2.0.0", "orders.v2", 1, 1)
-        assert (found.ready, found.stale) == (1, False)
+        assert (result.ready, result.stale) == (1, False)
 
 
-async def test_an_instance_speaks_for_itself_and_others_watch(sdk: SdkClients) -> None:
+async def test_instance_updates_itself_and_watchers_see_state_changes(sdk: SdkClients) -> None:
     async with sdk.mesh("orders") as own, sdk.mesh() as mesh:
         await own.describe(metadata={"zone": "a"}, capacity=8)
-        said = await own.self()
-        assert said["metadata"] == {"zone": "a"}
-        assert said["capacity"] == 8
+        status = await own.self()
+        assert status["metadata"] == {"zone": "a"}
+        assert status["capacity"] == 8
         changes = mesh.watch("orders")
         async with asyncio.timeout(60):
             assert (await anext(changes)).ready == 1

@@ -9,25 +9,25 @@ import redis.asyncio
 from meshq.adapters.clock import ManualClock
 from meshq.adapters.embedded.store import EmbeddedStore
 from meshq.adapters.redis.store import RedisStore
-from meshq.core.delivery.idempotency import Keeping
+from meshq.core.delivery.idempotency import RetentionLimits
 from meshq.interfaces import Store
 
-SHORT = 0.3
+SHORT_TTL_SECONDS = 0.3
 """Seconds: of leases and windows that are to end. Real time on Redis, so nothing is expected to be there still."""
-LONG = 600.0
-PATIENCE = 60.0
+LONG_TTL_SECONDS = 600.0
+TIMEOUT_SECONDS = 60.0
 """Seconds that an operation may take here: the machine may be busy."""
 
 
 class StoreBackend(ABC):
-    """One store, empty at the start of the test. A test sets `keeping` before its first client."""
+    """One store, empty at the start of the test. A test sets `retention` before its first client."""
 
     def __init__(self) -> None:
-        self.keeping = Keeping()
+        self.retention = RetentionLimits()
         self._clients: list[Store] = []
 
     async def connect(self) -> Store:
-        client = self.new()
+        client = self.create_client()
         self._clients.append(client)
         await client.open()
         return client
@@ -37,7 +37,7 @@ class StoreBackend(ABC):
             await client.close()
 
     @abstractmethod
-    def new(self) -> Store: ...
+    def create_client(self) -> Store: ...
     @abstractmethod
     async def advance(self, seconds: float) -> None:
         """Let so much time pass."""
@@ -50,9 +50,9 @@ class EmbeddedStoreBackend(StoreBackend):
         self._path = path
         self._hub: EmbeddedStore | None = None
 
-    def new(self) -> Store:
+    def create_client(self) -> Store:
         if self._hub is None:
-            self._hub = EmbeddedStore(self.clock, self._path, keeping=self.keeping)
+            self._hub = EmbeddedStore(self.clock, self._path, retention=self.retention)
         return self._hub
 
     async def advance(self, seconds: float) -> None:
@@ -62,7 +62,7 @@ class EmbeddedStoreBackend(StoreBackend):
         await super().close()
         hub, self._hub = self._hub, None
         if hub is not None:
-            await hub.end()
+            await hub.shutdown()
 
 
 class RedisStoreBackend(StoreBackend):
@@ -70,8 +70,8 @@ class RedisStoreBackend(StoreBackend):
         super().__init__()
         self.url = url
 
-    def new(self) -> Store:
-        return RedisStore(self.url, "test", keeping=self.keeping, seconds=PATIENCE)
+    def create_client(self) -> Store:
+        return RedisStore(self.url, "test", retention=self.retention, timeout=TIMEOUT_SECONDS)
 
     async def advance(self, seconds: float) -> None:
         async with self.redis() as client:

@@ -25,7 +25,7 @@ def _post(*lines: bytes, body: bytes = b"") -> bytes:
     return b"POST / HTTP/1.1\r\n" + _HOST + b"".join(line + b"\r\n" for line in lines) + b"\r\n" + body
 
 
-def _line(line: bytes) -> bytes:
+def _with_request_line(line: bytes) -> bytes:
     return line + b"\r\n" + _HOST + b"\r\n"
 
 
@@ -129,7 +129,7 @@ _LINE_BREAKS = [
     Case("bare-lf-first", b"\nGET / HTTP/1.1\r\n" + _HOST + b"\r\n", 400),
 ]
 
-_FIELDS = [
+_HEADERS = [
     Case("name-empty", _get(b": value"), 400),
     Case("name-with-space", _get(b"A B: c"), 400),
     Case("name-space-before-colon", _get(b"A : b"), 400),
@@ -175,49 +175,49 @@ _FIELDS = [
 ]
 
 _REQUEST_LINES = [
-    Case("target-missing", _line(b"GET HTTP/1.1"), 400),
-    Case("target-empty", _line(b"GET  HTTP/1.1"), 400),
-    Case("target-with-space", _line(b"GET /a b HTTP/1.1"), 400),
-    Case("target-two-spaces-before", _line(b"GET  / HTTP/1.1"), 400),
-    Case("target-two-spaces-after", _line(b"GET /  HTTP/1.1"), 400),
-    Case("target-tabs", _line(b"GET\t/\tHTTP/1.1"), 400),
-    Case("target-nul", _line(b"GET /\0 HTTP/1.1"), 400),
-    Case("target-control", _line(b"GET /\x01 HTTP/1.1"), 400),
-    Case("target-delete", _line(b"GET /\x7f HTTP/1.1"), 400),
-    Case("target-latin1", _line(b"GET /\xe9 HTTP/1.1"), 400),
-    Case("target-fragment", _line(b"GET /#top HTTP/1.1"), 400),
-    Case("target-relative", _line(b"GET index.html HTTP/1.1"), 400),
-    Case("target-star-with-get", _line(b"GET * HTTP/1.1"), 400),
-    Case("target-other-scheme", _line(b"GET ftp://localhost/ HTTP/1.1"), 400),
-    Case("target-no-authority", _line(b"GET http:/// HTTP/1.1"), 400),
+    Case("target-missing", _with_request_line(b"GET HTTP/1.1"), 400),
+    Case("target-empty", _with_request_line(b"GET  HTTP/1.1"), 400),
+    Case("target-with-space", _with_request_line(b"GET /a b HTTP/1.1"), 400),
+    Case("target-two-spaces-before", _with_request_line(b"GET  / HTTP/1.1"), 400),
+    Case("target-two-spaces-after", _with_request_line(b"GET /  HTTP/1.1"), 400),
+    Case("target-tabs", _with_request_line(b"GET\t/\tHTTP/1.1"), 400),
+    Case("target-nul", _with_request_line(b"GET /\0 HTTP/1.1"), 400),
+    Case("target-control", _with_request_line(b"GET /\x01 HTTP/1.1"), 400),
+    Case("target-delete", _with_request_line(b"GET /\x7f HTTP/1.1"), 400),
+    Case("target-latin1", _with_request_line(b"GET /\xe9 HTTP/1.1"), 400),
+    Case("target-fragment", _with_request_line(b"GET /#top HTTP/1.1"), 400),
+    Case("target-relative", _with_request_line(b"GET index.html HTTP/1.1"), 400),
+    Case("target-star-with-get", _with_request_line(b"GET * HTTP/1.1"), 400),
+    Case("target-other-scheme", _with_request_line(b"GET ftp://localhost/ HTTP/1.1"), 400),
+    Case("target-no-authority", _with_request_line(b"GET http:/// HTTP/1.1"), 400),
     Case("target-absolute-without-host", b"GET http://localhost/ HTTP/1.1\r\n\r\n", 400),
-    Case("target-userinfo", _line(b"GET http://user@localhost/ HTTP/1.1"), 400),
-    Case("target-only-port", _line(b"GET http://:80/ HTTP/1.1"), 400),
+    Case("target-userinfo", _with_request_line(b"GET http://user@localhost/ HTTP/1.1"), 400),
+    Case("target-only-port", _with_request_line(b"GET http://:80/ HTTP/1.1"), 400),
     Case("target-bad-ipv6", b"GET http://[:]/ HTTP/1.0\r\n\r\n", 400),
-    Case("target-too-long", _line(b"GET /" + b"a" * 66_000 + b" HTTP/1.1"), 414),
+    Case("target-too-long", _with_request_line(b"GET /" + b"a" * 66_000 + b" HTTP/1.1"), 414),
     Case("target-without-end", b"GET /" + b"a" * 66_000, 414),
-    Case("connect-path", _line(b"CONNECT / HTTP/1.1"), 400),
-    Case("connect-no-port", _line(b"CONNECT localhost HTTP/1.1"), 400),
-    Case("connect-port-over-65535", _line(b"CONNECT localhost:99999 HTTP/1.1"), 400),
-    Case("connect-url", _line(b"CONNECT http://localhost/ HTTP/1.1"), 400),
-    Case("method-with-at", _line(b"G@T / HTTP/1.1"), 400),
-    Case("method-latin1", _line(b"G\xe9T / HTTP/1.1"), 400),
-    Case("method-missing", _line(b" / HTTP/1.1"), 400),
-    Case("version-missing", _line(b"GET /"), 400),
-    Case("version-09", _line(b"GET / HTTP/0.9"), 505),
-    Case("version-12", _line(b"GET / HTTP/1.2"), 505),
-    Case("version-20", _line(b"GET / HTTP/2.0"), 505),
-    Case("version-2", _line(b"GET / HTTP/2"), 400),
-    Case("version-lower-case", _line(b"GET / http/1.1"), 400),
-    Case("version-two-digits", _line(b"GET / HTTP/1.10"), 400),
-    Case("version-space", _line(b"GET / HTTP/1.1 "), 400),
-    Case("version-rtsp", _line(b"DESCRIBE / RTSP/1.0"), 400),
+    Case("connect-path", _with_request_line(b"CONNECT / HTTP/1.1"), 400),
+    Case("connect-no-port", _with_request_line(b"CONNECT localhost HTTP/1.1"), 400),
+    Case("connect-port-over-65535", _with_request_line(b"CONNECT localhost:99999 HTTP/1.1"), 400),
+    Case("connect-url", _with_request_line(b"CONNECT http://localhost/ HTTP/1.1"), 400),
+    Case("method-with-at", _with_request_line(b"G@T / HTTP/1.1"), 400),
+    Case("method-latin1", _with_request_line(b"G\xe9T / HTTP/1.1"), 400),
+    Case("method-missing", _with_request_line(b" / HTTP/1.1"), 400),
+    Case("version-missing", _with_request_line(b"GET /"), 400),
+    Case("version-09", _with_request_line(b"GET / HTTP/0.9"), 505),
+    Case("version-12", _with_request_line(b"GET / HTTP/1.2"), 505),
+    Case("version-20", _with_request_line(b"GET / HTTP/2.0"), 505),
+    Case("version-2", _with_request_line(b"GET / HTTP/2"), 400),
+    Case("version-lower-case", _with_request_line(b"GET / http/1.1"), 400),
+    Case("version-two-digits", _with_request_line(b"GET / HTTP/1.10"), 400),
+    Case("version-space", _with_request_line(b"GET / HTTP/1.1 "), 400),
+    Case("version-rtsp", _with_request_line(b"DESCRIBE / RTSP/1.0"), 400),
     Case("http2-preface", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", 505),
     Case("tls-client-hello", b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + b"\x00" * 40, 400),
     Case("redis-command", b"*1\r\n$4\r\nPING\r\n\r\n", 400),
     Case("amqp-preface", b"AMQP\x00\x00\x09\x01", 400),
     Case("socks5", b"\x05\x01\x00", 400),
-    Case("proxy-protocol", b"PROXY TCP4 1.2.3.4 5.6.7.8 1 2\r\n" + _line(b"GET / HTTP/1.1"), 400),
+    Case("proxy-protocol", b"PROXY TCP4 1.2.3.4 5.6.7.8 1 2\r\n" + _with_request_line(b"GET / HTTP/1.1"), 400),
     Case("only-garbage", bytes(range(128, 256)), 400),
     Case("cut-in-the-head", b"GET / HTTP/1.1\r\nHost: loc", None),
     Case("cut-in-the-body", _post(b"Content-Length: 5", body=b"abc"), None),
@@ -225,4 +225,4 @@ _REQUEST_LINES = [
     Case("cut-before-the-last-chunk", _chunked(b"3\r\nabc\r\n"), None),
 ]
 
-CASES: list[Case] = [*_FRAMING, *_CHUNKS, *_LINE_BREAKS, *_FIELDS, *_REQUEST_LINES]
+CASES: list[Case] = [*_FRAMING, *_CHUNKS, *_LINE_BREAKS, *_HEADERS, *_REQUEST_LINES]

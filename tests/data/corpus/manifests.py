@@ -13,13 +13,13 @@ class Case(NamedTuple):
     text: str
     sidecars: int = 1
     """How many of its workloads get one."""
-    refused: int = 0
+    rejected: int = 0
     """How many can have none."""
 
 
-PUBLIC = Path(__file__).parent / "public"
+PUBLIC_DIR = Path(__file__).parent / "public"
 """Manifests of other projects; the NOTICE there says whose."""
-COUNTS = {
+EXPECTED_COUNTS = {
     "istio/bookinfo.yaml": (6, 0),
     "istio/rate-limit-service.yaml": (2, 0),
     "istio/skywalking.yaml": (2, 0),
@@ -29,14 +29,14 @@ COUNTS = {
 """Of those that have not one workload: how many get a sidecar, and how many can have none."""
 
 
-def _public() -> Iterator[Case]:
-    for file in sorted(PUBLIC.glob("*/*")):
+def _load_public_cases() -> Iterator[Case]:
+    for file in sorted(PUBLIC_DIR.glob("*/*")):
         name = f"{file.parent.name}/{file.name}"
-        yield Case(name, file.read_bytes().decode(), *COUNTS.get(name, (1, 0)))
+        yield Case(name, file.read_bytes().decode(), *EXPECTED_COUNTS.get(name, (1, 0)))
 
 
 MANIFESTS = [
-    *_public(),
+    *_load_public_cases(),
     Case(
         "kubectl create deployment --dry-run",
         """\
@@ -160,7 +160,7 @@ spec:
       terminationGracePeriodSeconds: 5
       volumes: [{name: varlog, hostPath: {path: /var/log}}]
 """,
-        refused=1,
+        rejected=1,
     ),
     Case(
         "a Job whose script looks like YAML",
@@ -343,7 +343,7 @@ spec:
       - {name: a, image: a}
 """,
         sidecars=0,
-        refused=1,
+        rejected=1,
     ),
     Case(
         "from Windows",

@@ -11,25 +11,25 @@ from typing import Any
 
 import msgpack
 
-from meshq.core.http import Failed, Failure, HttpRequest, HttpResponse
+from meshq.core.http import FailureKind, HttpRequest, HttpResponse, RequestFailure
 from meshq.link import frames
 from meshq.link.frames import Hello, Pong
 
-FILE = Path(__file__).with_name("link-v1.json")
+VECTORS_FILE = Path(__file__).with_name("link-v1.json")
 
-MOST = 2**53 - 1
+MAX_REQUEST_ID = 2**53 - 1
 
-WRITERS = {
-    "HELLO": lambda hello: frames.hello(Hello(**hello)),
-    "REQUEST": lambda id, request: frames.request(id, _request(request)),
-    "RESPONSE": lambda id, response: frames.response(id, _response(response)),
-    "FAILED": lambda id, failed: frames.failed(
-        id, Failed(Failure(failed["failure"]), failed["detail"], failed["status"])
+ENCODERS = {
+    "HELLO": lambda hello: frames.encode_hello(Hello(**hello)),
+    "REQUEST": lambda id, request: frames.encode_request(id, _parse_request(request)),
+    "RESPONSE": lambda id, response: frames.encode_response(id, _parse_response(response)),
+    "FAILED": lambda id, failed: frames.encode_failed(
+        id, RequestFailure(FailureKind(failed["failure"]), failed["detail"], failed["status"])
     ),
-    "CANCEL": lambda id: frames.cancel(id),
-    "GOODBYE": lambda: frames.goodbye(),
-    "PING": lambda number: frames.ping(number),
-    "PONG": lambda number, pong: frames.pong(number, Pong(**pong)),
+    "CANCEL": lambda id: frames.encode_cancel(id),
+    "GOODBYE": lambda: frames.encode_goodbye(),
+    "PING": lambda number: frames.encode_ping(number),
+    "PONG": lambda number, pong: frames.encode_pong(number, Pong(**pong)),
 }
 """From the words of JSON to the bytes of a frame."""
 
@@ -39,42 +39,42 @@ def as_json(frame: list[Any]) -> dict[str, Any]:
     kind = frames.FrameKind(frame[0]).name
     match kind:
         case "HELLO":
-            hello = frames.read_hello(frame)._asdict()
-            said: dict[str, Any] = {"hello": {name: value for name, value in hello.items() if value or name != "port"}}
+            hello = frames.decode_hello(frame)._asdict()
+            data: dict[str, Any] = {"hello": {name: value for name, value in hello.items() if value or name != "port"}}
         case "REQUEST":
-            request = frames.read_request(frame)._asdict()
-            said = {
-                "id": frames.read_number(frame),
-                "request": {name: _words(value) for name, value in request.items()},
+            request = frames.decode_request(frame)._asdict()
+            data = {
+                "id": frames.decode_id(frame),
+                "request": {name: _to_json_value(value) for name, value in request.items()},
             }
         case "RESPONSE":
-            response = frames.read_response(frame)._asdict()
-            said = {
-                "id": frames.read_number(frame),
-                "response": {name: _words(value) for name, value in response.items()},
+            response = frames.decode_response(frame)._asdict()
+            data = {
+                "id": frames.decode_id(frame),
+                "response": {name: _to_json_value(value) for name, value in response.items()},
             }
         case "FAILED":
-            failed = frames.read_failed(frame)
-            words = {"failure": failed.failure.value, "detail": failed.detail, "status": failed.status}
-            said = {"id": frames.read_number(frame), "failed": words}
+            failed = frames.decode_failed(frame)
+            failure_data = {"failure": failed.kind.value, "detail": failed.detail, "status": failed.status}
+            data = {"id": frames.decode_id(frame), "failed": failure_data}
         case "CANCEL":
-            said = {"id": frames.read_number(frame)}
+            data = {"id": frames.decode_id(frame)}
         case "PING":
-            said = {"number": frames.read_number(frame)}
+            data = {"number": frames.decode_id(frame)}
         case "PONG":
-            said = {"number": frames.read_number(frame), "pong": frames.read_pong(frame)._asdict()}
+            data = {"number": frames.decode_id(frame), "pong": frames.decode_pong(frame)._asdict()}
         case _:
-            said = {}
-    return {"kind": kind, **said}
+            data = {}
+    return {"kind": kind, **data}
 
 
-def from_json(said: dict[str, Any]) -> bytes:
+def from_json(data: dict[str, Any]) -> bytes:
     """What `as_json` made, as the bytes of a frame again."""
-    given = dict(said)
-    return WRITERS[given.pop("kind")](**given)
+    arguments = dict(data)
+    return ENCODERS[arguments.pop("kind")](**arguments)
 
 
-def _words(value: Any) -> Any:
+def _to_json_value(value: Any) -> Any:
     match value:
         case bytes():
             return value.hex()
@@ -83,55 +83,70 @@ def _words(value: Any) -> Any:
     return value
 
 
-def _request(said: dict[str, Any]) -> HttpRequest:
-    method, target = bytes.fromhex(said["method"]), bytes.fromhex(said["target"])
-    return HttpRequest(method, target, _fields(said["headers"]), _body(said["body"]))
+def _parse_request(data: dict[str, Any]) -> HttpRequest:
+    method, target = bytes.fromhex(data["method"]), bytes.fromhex(data["target"])
+    return HttpRequest(method, target, _parse_headers(data["headers"]), _parse_body(data["body"]))
 
 
-def _response(said: dict[str, Any]) -> HttpResponse:
-    return HttpResponse(said["status"], _fields(said["headers"]), bytes.fromhex(said["body"]))
+def _parse_response(data: dict[str, Any]) -> HttpResponse:
+    return HttpResponse(data["status"], _parse_headers(data["headers"]), bytes.fromhex(data["body"]))
 
 
-def _fields(said: list[list[str]]) -> list[tuple[bytes, bytes]]:
-    return [(bytes.fromhex(name), bytes.fromhex(value)) for name, value in said]
+def _parse_headers(data: list[list[str]]) -> list[tuple[bytes, bytes]]:
+    return [(bytes.fromhex(name), bytes.fromhex(value)) for name, value in data]
 
 
-def _body(said: str | None) -> bytes | None:
-    return None if said is None else bytes.fromhex(said)
+def _parse_body(data: str | None) -> bytes | None:
+    return None if data is None else bytes.fromhex(data)
 
 
-LEAST = HttpRequest(b"GET", b"/", [], None)
-FULL = HttpRequest(
+MINIMAL_REQUEST = HttpRequest(b"GET", b"/", [], None)
+FULL_REQUEST = HttpRequest(
     b"POST",
     b"/v1/call/orders@^2/create?a=b&c=%C3%A9",
     [(b"Content-Type", b"application/json"), (b"X-Tag", b"1"), (b"x-tag", b"2"), (b"X-Latin", b"caf\xe9\ttea")],
     b'{"total": 7}\r\n\x00\xff',
 )
-ANSWER = HttpResponse(200, [(b"Content-Type", b"text/plain")], b"hello")
+RESPONSE = HttpResponse(200, [(b"Content-Type", b"text/plain")], b"hello")
 
-GOOD: list[tuple[str, bytes]] = [
-    ("hello: of a sidecar", frames.hello(Hello(4096))),
-    ("hello: of an app that handles requests", frames.hello(Hello(4096, True))),
-    ("hello: of an app with handlers, and a server at its port", frames.hello(Hello(4096, True, True))),
-    ("hello: that grants nothing yet", frames.hello(Hello(0))),
-    ("request: the least there can be", frames.request(1, LEAST)),
-    ("request: everything there can be", frames.request(2, FULL)),
-    ("request: an empty body is not no body", frames.request(3, LEAST._replace(method=b"POST", body=b""))),
-    ("request: for the server itself", frames.request(4, LEAST._replace(method=b"OPTIONS", target=b"*"))),
-    ("request: the largest id", frames.request(MOST, LEAST)),
-    ("request: id 0", frames.request(0, LEAST)),
-    ("request: a body that looks like a frame", frames.request(5, LEAST._replace(body=frames.goodbye()))),
-    ("response: with a body", frames.response(2, ANSWER)),
-    ("response: without one", frames.response(2, HttpResponse(204, []))),
-    ("response: an unknown status", frames.response(2, HttpResponse(799, []))),
-    *((f"failed: {failure.value}", frames.failed(3, Failed(failure, "why – 30 s"))) for failure in Failure),
-    ("failed: without a word", frames.failed(3, Failed(Failure.REFUSED, ""))),
-    ("failed: with the status that was known", frames.failed(3, Failed(Failure.TOO_LARGE, "over 4 MiB", 201))),
-    ("cancel", frames.cancel(4)),
-    ("goodbye", frames.goodbye()),
-    ("ping", frames.ping(6)),
-    ("pong: all is well", frames.pong(6, Pong())),
-    ("pong: with a fault, and wanting less", frames.pong(6, Pong("the database is away", True))),
+VALID: list[tuple[str, bytes]] = [
+    ("hello: of a sidecar", frames.encode_hello(Hello(4096))),
+    ("hello: of an app that handles requests", frames.encode_hello(Hello(4096, True))),
+    ("hello: of an app with handlers, and a server at its port", frames.encode_hello(Hello(4096, True, True))),
+    ("hello: that grants nothing yet", frames.encode_hello(Hello(0))),
+    ("request: the least there can be", frames.encode_request(1, MINIMAL_REQUEST)),
+    ("request: everything there can be", frames.encode_request(2, FULL_REQUEST)),
+    (
+        "request: an empty body is not no body",
+        frames.encode_request(3, MINIMAL_REQUEST._replace(method=b"POST", body=b"")),
+    ),
+    (
+        "request: for the server itself",
+        frames.encode_request(4, MINIMAL_REQUEST._replace(method=b"OPTIONS", target=b"*")),
+    ),
+    ("request: the largest id", frames.encode_request(MAX_REQUEST_ID, MINIMAL_REQUEST)),
+    ("request: id 0", frames.encode_request(0, MINIMAL_REQUEST)),
+    (
+        "request: a body that looks like a frame",
+        frames.encode_request(5, MINIMAL_REQUEST._replace(body=frames.encode_goodbye())),
+    ),
+    ("response: with a body", frames.encode_response(2, RESPONSE)),
+    ("response: without one", frames.encode_response(2, HttpResponse(204, []))),
+    ("response: an unknown status", frames.encode_response(2, HttpResponse(799, []))),
+    *(
+        (f"failed: {failure.value}", frames.encode_failed(3, RequestFailure(failure, "why – 30 s")))
+        for failure in FailureKind
+    ),
+    ("failed: without a word", frames.encode_failed(3, RequestFailure(FailureKind.CONNECTION_REFUSED, ""))),
+    (
+        "failed: with the status that was known",
+        frames.encode_failed(3, RequestFailure(FailureKind.TOO_LARGE, "over 4 MiB", 201)),
+    ),
+    ("cancel", frames.encode_cancel(4)),
+    ("goodbye", frames.encode_goodbye()),
+    ("ping", frames.encode_ping(6)),
+    ("pong: all is well", frames.encode_pong(6, Pong())),
+    ("pong: with a fault, and wanting less", frames.encode_pong(6, Pong("the database is away", True))),
 ]
 
 
@@ -164,7 +179,7 @@ UNKNOWN: list[tuple[str, bytes]] = [
 
 _TWO_HOSTS = [b"Host", b"a", b"host", b"b"]
 
-REFUSED: list[tuple[str, bytes]] = [
+REJECTED: list[tuple[str, bytes]] = [
     ("request: cut short", frame([1, 7, b"GET", b"/", []])),
     ("request: the method is str", frame([1, 7, "GET", b"/", [], None])),
     ("request: the method is no token", frame([1, 7, b"GET /", b"/", [], None])),
@@ -191,8 +206,8 @@ REFUSED: list[tuple[str, bytes]] = [
 ]
 """Not as they should be, but of a request that is known: it alone fails."""
 
-BAD: list[tuple[str, bytes]] = [
-    ("longer than a frame may be", struct.pack(">I", frames.MAX_FRAME + 1)),
+INVALID: list[tuple[str, bytes]] = [
+    ("longer than a frame may be", struct.pack(">I", frames.MAX_FRAME_BYTES + 1)),
     ("empty", frame(b"")),
     ("no array", frame({0: 1})),
     ("an empty array", frame([])),
@@ -218,26 +233,26 @@ BAD: list[tuple[str, bytes]] = [
 """These end the link."""
 
 
-def only(wire: bytes) -> list[Any]:
+def decode_single_frame(wire: bytes) -> list[Any]:
     """The one frame of `wire`. Raises DecodeError."""
-    (found,) = frames.FrameReader().feed(wire)
-    return found
+    (decoded,) = frames.FrameReader().feed(wire)
+    return decoded
 
 
-def vectors() -> dict[str, Any]:
-    good = [(name, wire, True) for name, wire in GOOD] + [(name, wire, False) for name, wire in LENIENT]
+def build_vectors() -> dict[str, Any]:
+    valid = [(name, wire, True) for name, wire in VALID] + [(name, wire, False) for name, wire in LENIENT]
     return {
         "format": "meshq link, meshq-link/1; the words are in meshq/link/frames.py",
         "bytes": "in hexadecimal digits, here and in every field below that is bytes",
         "good": [
-            {"name": name, "wire": wire.hex(), "canonical": canonical, "frame": as_json(only(wire))}
-            for name, wire, canonical in good
+            {"name": name, "wire": wire.hex(), "canonical": canonical, "frame": as_json(decode_single_frame(wire))}
+            for name, wire, canonical in valid
         ],
         "unknown": [{"name": name, "wire": wire.hex()} for name, wire in UNKNOWN],
-        "refused": [{"name": name, "wire": wire.hex()} for name, wire in REFUSED],
-        "bad": [{"name": name, "wire": wire.hex()} for name, wire in BAD],
+        "refused": [{"name": name, "wire": wire.hex()} for name, wire in REJECTED],
+        "bad": [{"name": name, "wire": wire.hex()} for name, wire in INVALID],
     }
 
 
 if __name__ == "__main__":
-    FILE.write_text(json.dumps(vectors(), indent=1, ensure_ascii=False) + "\n")
+    VECTORS_FILE.write_text(json.dumps(build_vectors(), indent=1, ensure_ascii=False) + "\n")

@@ -8,15 +8,15 @@ from pathlib import Path
 import pytest
 
 from tests.support import ROOT
-from tests.support.documents import code_blocks, files_of
+from tests.support.documents import code_blocks, extract_files
 from tests.support.processes.dev_mesh import environment
-from tests.support.servers.requirements import MissingRequirement
+from tests.support.servers.requirements import MissingRequirementError
 
 pytestmark = pytest.mark.long
 
 TOOLS = ROOT / "build" / "tools"
 BLOCKS = list(code_blocks(ROOT / "docs" / "api-compatibility.md"))
-SERVICE = dict(files_of(BLOCKS))["orders.py"]
+SERVICE = dict(extract_files(BLOCKS))["orders.py"]
 INSTALL, SAVE, CHECK = (block.text for block in BLOCKS if block.language == "sh")
 
 REMOVE_ROUTE = {'@orders.delete("/orders/{order_id}")\n': ""}
@@ -42,7 +42,7 @@ def shell(script: str, directory: Path) -> "subprocess.CompletedProcess[str]":
 def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A directory with the saved document of the released service."""
     if not (TOOLS / "oasdiff").exists():
-        raise MissingRequirement("needs oasdiff: install Go and run `make build/tools/oasdiff`")
+        raise MissingRequirementError("needs oasdiff: install Go and run `make build/tools/oasdiff`")
     directory = tmp_path_factory.mktemp("project")
     (directory / "orders.py").write_text(SERVICE)
     saved = shell(SAVE, directory)

@@ -10,42 +10,44 @@ from pathlib import Path
 import pytest
 from ruamel.yaml import YAML
 
-from tests.support.processes.cli import Desk
+from tests.support.processes.cli import CliDriver
 from tests.support.processes.dev_mesh import (
-    DEADLINE_SECONDS,
-    Dev,
-    ask,
-    command,
-    echo,
+    WAIT_TIMEOUT_SECONDS,
+    DevProcess,
+    echo_app,
     environment,
-    free_ports,
-    meshq,
-    running,
+    free_port_block,
+    http_request,
+    meshq_command,
+    run_meshq,
+    running_dev,
     write_mesh,
 )
 
 
 @pytest.fixture(scope="module")
-def mesh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dev]:
+def mesh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DevProcess]:
     folder = tmp_path_factory.mktemp("cli") / "mesh"
-    first = free_ports()
-    write_mesh(folder, echo("orders", first, version="2.1.0"), echo("caller", first + 10, command="sleep 600", port=0))
+    first = free_port_block()
+    write_mesh(
+        folder, echo_app("orders", first, version="2.1.0"), echo_app("caller", first + 10, command="sleep 600", port=0)
+    )
     (folder / "deep" / "er").mkdir(parents=True)
-    with running(folder, "--control-port", "0") as dev:
+    with running_dev(folder, "--control-port", "0") as dev:
         dev.wait_for("all 2 apps are ready")
         yield dev
 
 
-def sidecar_port(mesh: Dev) -> int:
+def sidecar_port(mesh: DevProcess) -> int:
     """Of the first app."""
     port: int = json.loads((mesh.folder / "mesh.yaml").read_text())["apps"][0]["sidecarPort"]
     return port
 
 
-def test_services_are_found_from_a_folder_below(mesh: Dev) -> None:
-    done = meshq("services", "-o", "json", cwd=mesh.folder / "deep" / "er")
-    assert done.returncode == 0
-    assert json.loads(done.stdout) == [
+def test_services_command_finds_dev_mesh_from_a_subdirectory(mesh: DevProcess) -> None:
+    result = run_meshq("services", "-o", "json", cwd=mesh.folder / "deep" / "er")
+    assert result.returncode == 0
+    assert json.loads(result.stdout) == [
         {
             "name": "caller",
             "versions": [{"version": "1.0.0", "topic": None, "instances": 1, "ready": 1, "states": {"ready": 1}}],
@@ -59,15 +61,15 @@ def test_services_are_found_from_a_folder_below(mesh: Dev) -> None:
     ]
 
 
-def test_instances_of_one_service_as_yaml(mesh: Dev) -> None:
-    done = meshq("instances", "orders", "-o", "yaml", cwd=mesh.folder)
-    (instance,) = YAML(typ="safe").load(done.stdout)
+def test_instances_command_prints_one_service_as_yaml(mesh: DevProcess) -> None:
+    result = run_meshq("instances", "orders", "-o", "yaml", cwd=mesh.folder)
+    (instance,) = YAML(typ="safe").load(result.stdout)
     assert (instance["service"], instance["version"], instance["state"]) == ("orders", "2.1.0", "ready")
 
 
-def test_queues_as_a_table(mesh: Dev) -> None:
-    done = meshq("queues", cwd=mesh.folder)
-    heading, *rows = done.stdout.splitlines()
+def test_queues_command_prints_a_table(mesh: DevProcess) -> None:
+    result = run_meshq("queues", cwd=mesh.folder)
+    heading, *rows = result.stdout.splitlines()
     assert heading.split() == [
         "TOPIC",
         "QUEUE",
@@ -81,66 +83,70 @@ def test_queues_as_a_table(mesh: Dev) -> None:
         "OUT/S",
         "DEAD",
     ]
-    ours = [row.split() for row in rows if row.startswith("orders.v2 ")]
-    assert [row[1:3] for row in ours] == [[f"meshq.orders.v2.{kind}", kind] for kind in ("call", "dead", "work")]
-    assert [row[5] for row in ours] == ["1", "0", "1"], "consumers"
+    orders_rows = [row.split() for row in rows if row.startswith("orders.v2 ")]
+    assert [row[1:3] for row in orders_rows] == [[f"meshq.orders.v2.{kind}", kind] for kind in ("call", "dead", "work")]
+    assert [row[5] for row in orders_rows] == ["1", "0", "1"], "consumers"
 
 
-@pytest.mark.parametrize("way", ["sidecar", "control"])
-def test_load_on_a_service(mesh: Dev, way: str) -> None:
-    through = ["--sidecar", f"http://127.0.0.1:{sidecar_port(mesh)}"] if way == "sidecar" else []
-    done = meshq("bench", "orders", "/a", "--for", "500ms", "--rate", "40", "-o", "json", *through, cwd=mesh.folder)
-    assert done.returncode == 0, done.stderr
-    found = json.loads(done.stdout)
-    assert found["codes"] == {"200": found["calls"]}
-    assert 0 < found["calls"] <= 20
-    assert 0 < found["latencyMs"]["p50"] <= found["latencyMs"]["max"]
-    failed = meshq("bench", "orders", "/broken", "-c", "1", "--for", "200ms", *through, cwd=mesh.folder)
+@pytest.mark.parametrize("via", ["sidecar", "control"])
+def test_bench_reports_latency_and_fails_if_no_call_succeeds(mesh: DevProcess, via: str) -> None:
+    sidecar_args = ["--sidecar", f"http://127.0.0.1:{sidecar_port(mesh)}"] if via == "sidecar" else []
+    result = run_meshq(
+        "bench", "orders", "/a", "--for", "500ms", "--rate", "40", "-o", "json", *sidecar_args, cwd=mesh.folder
+    )
+    assert result.returncode == 0, result.stderr
+    report = json.loads(result.stdout)
+    assert report["codes"] == {"200": report["calls"]}
+    assert 0 < report["calls"] <= 20
+    assert 0 < report["latencyMs"]["p50"] <= report["latencyMs"]["max"]
+    failed = run_meshq("bench", "orders", "/broken", "-c", "1", "--for", "200ms", *sidecar_args, cwd=mesh.folder)
     assert (failed.returncode, "no call succeeded" in failed.stderr) == (1, True)
 
 
-@pytest.mark.parametrize("way", ["--control", "MESHQ_CONTROL_URL", "folder"])
-def test_a_mesh_elsewhere_is_named(mesh: Dev, tmp_path: Path, way: str) -> None:
-    if way == "MESHQ_CONTROL_URL":
-        done = meshq("services", "-o", "json", cwd=tmp_path, MESHQ_CONTROL_URL=mesh.control)
+@pytest.mark.parametrize("via", ["--control", "MESHQ_CONTROL_URL", "folder"])
+def test_mesh_is_selected_by_control_url_environment_variable_or_folder(
+    mesh: DevProcess, tmp_path: Path, via: str
+) -> None:
+    if via == "MESHQ_CONTROL_URL":
+        result = run_meshq("services", "-o", "json", cwd=tmp_path, MESHQ_CONTROL_URL=mesh.control_url)
     else:
-        done = meshq(
+        result = run_meshq(
             "services",
             "-o",
             "json",
             "--control",
-            mesh.control if way == "--control" else str(mesh.folder),
+            mesh.control_url if via == "--control" else str(mesh.folder),
             cwd=tmp_path,
         )
-    assert [service["name"] for service in json.loads(done.stdout)] == ["caller", "orders"]
+    assert [service["name"] for service in json.loads(result.stdout)] == ["caller", "orders"]
 
 
-def test_watch_prints_a_document_for_each_change_until_ctrl_c(mesh: Dev) -> None:
-    cli = Desk(mesh.folder)
-    watch = command("instances", "orders", "-o", "json", "--watch")
+def test_watch_prints_a_document_for_each_change_until_ctrl_c(mesh: DevProcess) -> None:
+    cli = CliDriver(mesh.folder)
+    watch = meshq_command("instances", "orders", "-o", "json", "--watch")
     with subprocess.Popen(watch, cwd=mesh.folder, env=environment(), stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         instances = (json.loads(line)[0] for line in process.stdout)
         try:
             instance_id = next(instances)["id"]
             for verb, state in (("pause", "paused"), ("resume", "ready")):
-                cli.good(verb, instance_id)
+                cli.run_ok(verb, instance_id)
                 assert any(instance["state"] == state for instance in instances)
         finally:
             process.send_signal(signal.SIGINT)
-        assert process.wait(DEADLINE_SECONDS) == 0
+        assert process.wait(WAIT_TIMEOUT_SECONDS) == 0
 
 
-def test_call_is_traced_through_the_dev_mesh(mesh: Dev) -> None:
-    cli = Desk(mesh.folder)
+def test_call_is_traced_through_the_dev_mesh(mesh: DevProcess) -> None:
+    cli = CliDriver(mesh.folder)
     accepted = cli.json("call", "orders", "/a", "--async")
     trace = cli.until(lambda trace: "tried" in [step["step"] for step in trace["steps"]], "trace", accepted["id"])
     assert trace["request"].endswith(" /a")
 
 
-def test_dev_mesh_accepts_the_registration_tokens_of_its_private_secret(mesh: Dev) -> None:
-    token = Desk(mesh.folder).good("control", "token", "mailer").strip()
+def test_dev_mesh_accepts_the_registration_tokens_of_its_private_secret(mesh: DevProcess) -> None:
+    token = CliDriver(mesh.folder).run_ok("control", "token", "mailer").strip()
     assert stat.S_IMODE((mesh.folder / ".meshq" / "control.secret").stat().st_mode) == 0o600
     path = "/v1/services/mailer/instances/unknown"
-    assert ask(mesh.control, "DELETE", path, Meshq_Token=token[::-1]).status == 403
-    assert ask(mesh.control, "DELETE", path, Meshq_Token=token).status in (204, 404)
+    assert http_request(mesh.control_url, "DELETE", path, Meshq_Token=token[::-1]).status == 403
+    assert http_request(mesh.control_url, "DELETE", path, Meshq_Token=token).status in (204, 404)

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.processes.cli import Desk
-from tests.support.processes.dev_mesh import DEADLINE_SECONDS, ask, command, environment
+from tests.support.processes.cli import CliDriver
+from tests.support.processes.dev_mesh import WAIT_TIMEOUT_SECONDS, environment, http_request, meshq_command
 from tests.support.servers.processes import LOOPBACK, free_port
 from tests.support.servers.rabbitmq import Cluster
 
@@ -20,11 +20,14 @@ RECORD = json.dumps({"version": "3.0.0", "endpoints": {"http": "10.0.0.7:8080"},
 
 
 @contextmanager
-def control(*arguments: str, **env: str) -> Iterator[str]:
+def run_control_api(*arguments: str, **env: str) -> Iterator[str]:
     """Run `meshq control`, yield its URL, and assert that SIGTERM ends it with 0."""
     port = free_port()
     process = subprocess.Popen(
-        command("control", "--port", str(port), *arguments), env=environment(**env), stderr=subprocess.PIPE, text=True
+        meshq_command("control", "--port", str(port), *arguments),
+        env=environment(**env),
+        stderr=subprocess.PIPE,
+        text=True,
     )
     assert process.stderr is not None
     try:
@@ -32,7 +35,7 @@ def control(*arguments: str, **env: str) -> Iterator[str]:
         yield f"http://{LOOPBACK}:{port}"
     finally:
         process.send_signal(signal.SIGTERM)
-        process.communicate(timeout=DEADLINE_SECONDS)
+        process.communicate(timeout=WAIT_TIMEOUT_SECONDS)
     assert process.returncode == 0
 
 
@@ -44,34 +47,37 @@ def test_replicas_share_the_registry_and_a_public_one_requires_tokens(
     secret = {"MESHQ_MESH": "trial", "MESHQ_CONTROL_SECRET": "0123456789abcdef"}
     env = {"MESHQ_BROKER_URL": broker_url, "MESHQ_REGISTRY_URL": redis_url, **secret}
     env["MESHQ_MANAGEMENT_URL"] = rabbitmq.management_url
-    token = Desk(tmp_path, **secret).good("control", "token", "mailer").strip()
+    token = CliDriver(tmp_path, **secret).run_ok("control", "token", "mailer").strip()
 
-    with control(**env) as local, control("--listen", "0.0.0.0", "--allow-host", "control.shop", **env) as public:
-        cli = Desk(tmp_path, MESHQ_CONTROL_URL=local)
+    with (
+        run_control_api(**env) as local,
+        run_control_api("--listen", "0.0.0.0", "--allow-host", "control.shop", **env) as public,
+    ):
+        cli = CliDriver(tmp_path, MESHQ_CONTROL_URL=local)
         for wrong in (token[::-1], ""):
-            refused = ask(public, "PUT", INSTANCE, RECORD, Meshq_Token=wrong)
-            assert (refused.status, refused.headers["Meshq-Error"]) == (403, "denied")
-        assert ask(public, "PUT", INSTANCE, RECORD, Meshq_Token=token).status == 201
-        assert ask(local, "PUT", INSTANCE, RECORD, Authorization=f"Bearer {token}").status == 200
+            response = http_request(public, "PUT", INSTANCE, RECORD, Meshq_Token=wrong)
+            assert (response.status, response.headers["Meshq-Error"]) == (403, "denied")
+        assert http_request(public, "PUT", INSTANCE, RECORD, Meshq_Token=token).status == 201
+        assert http_request(local, "PUT", INSTANCE, RECORD, Authorization=f"Bearer {token}").status == 200
         (instance,) = cli.json("instances", "mailer")
         assert (instance["id"], instance["endpoints"]) == ("pod-7", {"http": "10.0.0.7:8080"})
 
-        assert ask(public, "GET", "/v1/services", Host="control.shop").status == 200
-        assert ask(local, "GET", "/v1/services", Host="control.shop").status == 421
-        without_token = Desk(tmp_path, MESHQ_CONTROL_URL=public).run("pause", "pod-7")
+        assert http_request(public, "GET", "/v1/services", Host="control.shop").status == 200
+        assert http_request(local, "GET", "/v1/services", Host="control.shop").status == 421
+        without_token = CliDriver(tmp_path, MESHQ_CONTROL_URL=public).run("pause", "pod-7")
         assert (without_token.returncode, "MESHQ_API_TOKEN" in without_token.stderr) == (1, True)
 
-        cli.good("pause", "pod-7", "--reason", "moved")
-        renewed = ask(public, "PUT", INSTANCE, RECORD, Meshq_Token=token).body
+        cli.run_ok("pause", "pod-7", "--reason", "moved")
+        renewed = http_request(public, "PUT", INSTANCE, RECORD, Meshq_Token=token).body
         assert (renewed["state"], renewed["orders"]["pause"]["reason"]) == ("paused", "moved")
-        assert ask(public, "DELETE", INSTANCE, Meshq_Token=token).status == 204
+        assert http_request(public, "DELETE", INSTANCE, Meshq_Token=token).status == 204
 
 
 def test_port_in_use_exits_with_64(tmp_path: Path) -> None:
     closed = f"{LOOPBACK}:{free_port()}"
-    cli = Desk(tmp_path, MESHQ_BROKER_URL=f"amqp://{closed}", MESHQ_REGISTRY_URL=f"redis://{closed}")
+    cli = CliDriver(tmp_path, MESHQ_BROKER_URL=f"amqp://{closed}", MESHQ_REGISTRY_URL=f"redis://{closed}")
     with socket.create_server((LOOPBACK, 0)) as taken:
         port = str(taken.getsockname()[1])
-        ended = cli.run("control", "--port", port)
-    assert ended.returncode == 64
-    assert f"{LOOPBACK} port {port}" in ended.stderr
+        result = cli.run("control", "--port", port)
+    assert result.returncode == 64
+    assert f"{LOOPBACK} port {port}" in result.stderr

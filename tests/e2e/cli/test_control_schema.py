@@ -7,15 +7,15 @@ from pathlib import Path
 import pytest
 
 from tests.support.control import SECRET
-from tests.support.processes.dev_mesh import echo, environment, free_ports, running, write_mesh
+from tests.support.processes.dev_mesh import echo_app, environment, free_port_block, running_dev, write_mesh
 
 
 @pytest.mark.long
 def test_control_api_matches_its_openapi_document(tmp_path: Path) -> None:
-    port = free_ports()
+    port = free_port_block()
     subscribe = [{"name": "settled", "event": "payments.settled@1", "path": "/broken"}]
-    write_mesh(tmp_path, echo("orders", port, subscribe=subscribe), mesh="shop")
-    with running(tmp_path, "--control-port", "0", MESHQ_CONTROL_SECRET=SECRET) as dev:
+    write_mesh(tmp_path, echo_app("orders", port, subscribe=subscribe), mesh="shop")
+    with running_dev(tmp_path, "--control-port", "0", MESHQ_CONTROL_SECRET=SECRET) as dev:
         dev.wait_for("(is|are) ready")
         options = {
             "--checks": "all",
@@ -27,7 +27,7 @@ def test_control_api_matches_its_openapi_document(tmp_path: Path) -> None:
             # The responses of these are the app's own. tests/unit/control/test_forwarding.py covers them.
             "--exclude-path-regex": "^/v1/call/",
         }
-        command = [sys.executable, "-m", "schemathesis.cli", "run", f"{dev.control}/openapi.json", "--no-color"]
+        command = [sys.executable, "-m", "schemathesis.cli", "run", f"{dev.control_url}/openapi.json", "--no-color"]
         command += ["--generation-deterministic", *(f"{name}={value}" for name, value in options.items())]
         hooks = environment(SCHEMATHESIS_HOOKS="tests.support.schemathesis_hooks")
         result = subprocess.run(command, cwd=tmp_path, env=hooks, capture_output=True, text=True, check=False)

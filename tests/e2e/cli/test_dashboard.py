@@ -13,7 +13,7 @@ import pytest
 from tests.fault.proxy import proxies
 from tests.support.browser import browser_page
 from tests.support.processes.cli import until
-from tests.support.processes.dev_mesh import ask, echo, free_ports, running, write_mesh
+from tests.support.processes.dev_mesh import echo_app, free_port_block, http_request, running_dev, write_mesh
 from tests.support.servers.processes import LOOPBACK
 from tests.support.servers.rabbitmq import Cluster
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.browser
 
-STEPS = 80
+MAX_TAB_PRESSES = 80
 """More than there is on any page to go to."""
 
 BODY = '{"id": 12345678901234567890, "of": [{"a": "b, {c: \\"d\\""}, { }], "note":""}'
@@ -41,57 +41,59 @@ INDENTED = r"""{
 @pytest.fixture
 def page() -> Iterator["Page"]:
     with browser_page() as page:
-        faults: list[str] = []
-        page.on("pageerror", lambda error: faults.append(str(error)))
-        page.on("console", lambda said: faults.append(said.text) if "Security Policy" in said.text else None)
+        errors: list[str] = []
+        page.on("pageerror", lambda error: errors.append(str(error)))
+        page.on("console", lambda message: errors.append(message.text) if "Security Policy" in message.text else None)
         page.on("requestfailed", lambda request: print(request.url, request.failure))
         yield page
         print(page.inner_text("body"))  # pytest shows it if the test fails
-        assert faults == []
+        assert errors == []
 
 
-def go_to(page: "Page", selector: str) -> None:
+def tab_to(page: "Page", selector: str) -> None:
     """Press Tab until what `selector` finds has the focus."""
     page.wait_for_selector(selector)
-    for _ in range(STEPS):
+    for _ in range(MAX_TAB_PRESSES):
         page.keyboard.press("Tab")
         if page.evaluate("selector => document.activeElement.matches(selector)", selector):
             return
     raise AssertionError(f"Tab never leads to {selector}")
 
 
-def test_from_the_picture_to_the_replay_of_a_dead_letter(page: "Page", tmp_path: Path) -> None:
-    write_mesh(tmp_path / "mesh", echo("orders", free_ports(), version="2.1.0"))
-    with running(tmp_path / "mesh", "--control-port", "0", MESHQ_LOG_LEVEL="info") as dev:
+def test_dead_letter_can_be_replayed_from_the_overview_by_keyboard(page: "Page", tmp_path: Path) -> None:
+    write_mesh(tmp_path / "mesh", echo_app("orders", free_port_block(), version="2.1.0"))
+    with running_dev(tmp_path / "mesh", "--control-port", "0", MESHQ_LOG_LEVEL="info") as dev:
         dev.wait_for("the app is ready")
-        accepted = ask(dev.control, "POST", "/v1/call/orders/missing", "<b>ink</b>", Prefer="respond-async")
+        accepted = http_request(
+            dev.control_url, "POST", "/v1/call/orders/missing", "<b>ink</b>", Prefer="respond-async"
+        )
         assert accepted.status == 202
-        page.goto(dev.control)
+        page.goto(dev.control_url)
         page.wait_for_selector("text=orders v2 has 1 dead letter.")
 
-        go_to(page, '.card a[href="#/topic/orders.v2"]')
+        tab_to(page, '.card a[href="#/topic/orders.v2"]')
         page.keyboard.press("Enter")
         page.wait_for_selector("h1:text('orders v2')")
-        go_to(page, 'a[href^="#/message/"]')
+        tab_to(page, 'a[href^="#/message/"]')
         page.keyboard.press("Enter")
         assert page.wait_for_selector("pre").inner_text() == "<b>ink</b>"
         indent = "async ([module, text]) => (await import(module)).indented(text)"
-        for body, shown in ((BODY, INDENTED), (BODY[:-1], BODY[:-1])):  # the second was cut off
-            assert page.evaluate(indent, [f"{dev.control}/dashboard/message.js", body]) == shown
-        go_to(page, "button.main")
+        for body, expected in ((BODY, INDENTED), (BODY[:-1], BODY[:-1])):  # the second was cut off
+            assert page.evaluate(indent, [f"{dev.control_url}/dashboard/message.js", body]) == expected
+        tab_to(page, "button.main")
         page.keyboard.press("Enter")
-        go_to(page, "dialog button.main")
+        tab_to(page, "dialog button.main")
         page.keyboard.press("Enter")
         page.wait_for_selector("text=1 dead letter replayed.")
         dev.wait_for("operator: POST /v1/dead/orders.v2/replay")
 
 
-def test_calls_follow_a_route_policy_that_is_edited(page: "Page", tmp_path: Path) -> None:
-    first = free_ports()
-    write_mesh(tmp_path / "mesh", echo("orders", first), echo("orders", first + 10, version="2.0.0"))
-    with running(tmp_path / "mesh", "--control-port", "0") as dev:
+def test_calls_follow_route_policy_edited_in_the_dashboard(page: "Page", tmp_path: Path) -> None:
+    first = free_port_block()
+    write_mesh(tmp_path / "mesh", echo_app("orders", first), echo_app("orders", first + 10, version="2.0.0"))
+    with running_dev(tmp_path / "mesh", "--control-port", "0") as dev:
         dev.wait_for("all 2 apps are ready")
-        page.goto(f"{dev.control}/#/service/orders")
+        page.goto(f"{dev.control_url}/#/service/orders")
         for major in ("1", "2"):
             page.click("button:text-is('Change')")
             page.fill("#policy", f'weights: {{"{major}": 100}}')
@@ -100,15 +102,15 @@ def test_calls_follow_a_route_policy_that_is_edited(page: "Page", tmp_path: Path
             page.click("#store")
             page.wait_for_selector("text=Stored.")
             page.wait_for_selector(f"text=Calls that name no version: 100 % to v{major}.")
-            until(partial(_is_served_by, dev.control, f"orders/{major}.0.0/"))
+            until(partial(_is_served_by, dev.control_url, f"orders/{major}.0.0/"))
 
 
-def test_a_page_whose_script_does_not_arrive_says_what_to_do(page: "Page", tmp_path: Path) -> None:
-    write_mesh(tmp_path / "mesh", echo("orders", free_ports()))
-    with running(tmp_path / "mesh", "--control-port", "0") as dev:
+def test_page_suggests_reload_when_a_script_fails_to_load(page: "Page", tmp_path: Path) -> None:
+    write_mesh(tmp_path / "mesh", echo_app("orders", free_port_block()))
+    with running_dev(tmp_path / "mesh", "--control-port", "0") as dev:
         dev.wait_for("the app is ready")
         page.route("**/format.js", lambda route: route.abort(), times=1)
-        page.goto(dev.control)
+        page.goto(dev.control_url)
         page.wait_for_selector("text=reload the page")
         page.reload()
         page.wait_for_selector("h1:text-is('Nothing is wrong')")
@@ -116,12 +118,12 @@ def test_a_page_whose_script_does_not_arrive_says_what_to_do(page: "Page", tmp_p
 
 
 def _is_served_by(control: str, instance: str) -> bool:
-    return ask(control, "GET", "/v1/call/orders/a").headers.get("Meshq-Served-By", "").startswith(instance)
+    return http_request(control, "GET", "/v1/call/orders/a").headers.get("Meshq-Served-By", "").startswith(instance)
 
 
 @pytest.mark.rabbitmq
 @pytest.mark.redis
-def test_an_outage_is_shown_as_one(
+def test_dashboard_shows_broker_and_registry_outages(
     page: "Page", tmp_path: Path, rabbitmq: Cluster, broker_url: str, redis_url: str
 ) -> None:
     redis = urlsplit(redis_url)
@@ -130,10 +132,10 @@ def test_an_outage_is_shown_as_one(
             "broker": re.sub(r"@[^/]*/", f"@{LOOPBACK}:{to_broker.port}/", broker_url),
             "registry": f"redis://{LOOPBACK}:{to_registry.port}{redis.path}",
         }
-        write_mesh(tmp_path / "mesh", echo("orders", free_ports()), **servers)
-        with running(tmp_path / "mesh", "--control-port", "0", MESHQ_MANAGEMENT_URL=rabbitmq.management_url) as dev:
+        write_mesh(tmp_path / "mesh", echo_app("orders", free_port_block()), **servers)
+        with running_dev(tmp_path / "mesh", "--control-port", "0", MESHQ_MANAGEMENT_URL=rabbitmq.management_url) as dev:
             dev.wait_for("the app is ready")
-            page.goto(dev.control)
+            page.goto(dev.control_url)
             page.wait_for_selector("h1:text-is('Nothing is wrong')")
             to_broker.close()
             page.wait_for_selector("text=The broker cannot be reached from here.")

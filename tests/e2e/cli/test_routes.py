@@ -7,14 +7,14 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from tests.support.processes.cli import Desk, until
+from tests.support.processes.cli import CliDriver, until
 from tests.support.processes.dev_mesh import (
-    Answer,
-    Dev,
-    ask,
-    echo,
-    free_ports,
-    running,
+    DevProcess,
+    TextResponse,
+    echo_app,
+    free_port_block,
+    http_request,
+    running_dev,
     write_mesh,
 )
 from tests.support.servers.rabbitmq import Cluster
@@ -25,148 +25,155 @@ SETTLED = {"subscribe": [{"name": "settled", "event": "payments.settled@1", "pat
 class Shop(NamedTuple):
     """A mesh that runs orders 1 and 2 and somebody who calls them, and the command line at it."""
 
-    dev: Dev
-    desk: Desk
+    dev: DevProcess
+    cli: CliDriver
     sidecar: str
     """URL of the caller's."""
 
-    def call(self, address: str = "orders", path: str = "/x", **headers: str) -> Answer:
-        return ask(self.sidecar, "GET", f"/v1/call/{address}{path}", **headers)
+    def call(self, address: str = "orders", path: str = "/x", **headers: str) -> TextResponse:
+        return http_request(self.sidecar, "GET", f"/v1/call/{address}{path}", **headers)
 
     def served_by(self, count: int, address: str = "orders") -> list[str]:
         """The majors that served so many calls."""
-        answers = [self.call(address) for _ in range(count)]
-        assert {answer.status for answer in answers} == {200}
-        return [answer.headers["Meshq-Served-By"].split("/")[1].partition(".")[0] for answer in answers]
+        responses = [self.call(address) for _ in range(count)]
+        assert {response.status for response in responses} == {200}
+        return [response.headers["Meshq-Served-By"].split("/")[1].partition(".")[0] for response in responses]
 
-    def look(self, path: str) -> Any:
+    def get_json(self, path: str) -> Any:
         """What the control API of the dev mesh says."""
-        return ask(self.dev.control, "GET", path).body
+        return http_request(self.dev.control_url, "GET", path).body
 
     def instance(self, version: str) -> dict[str, Any]:
-        (found,) = (each for each in self.look("/v1/instances?service=orders") if each["version"] == version)
-        return dict(found)
+        (instance,) = (item for item in self.get_json("/v1/instances?service=orders") if item["version"] == version)
+        return dict(instance)
 
     def state(self, version: str) -> str:
         return str(self.instance(version)["state"])
 
-    def reasons(self) -> set[str]:
+    def retire_obstacles(self) -> set[str]:
         """Why orders 1 cannot be retired."""
-        return {each["kind"] for each in self.look("/v1/retire/orders@1")["reasons"]}
+        return {item["kind"] for item in self.get_json("/v1/retire/orders@1")["reasons"]}
 
 
-def apps(first: int, *, with_old: bool = True) -> list[dict[str, Any]]:
-    old = [echo("orders", first + 20, version="1.4.0", **SETTLED)] if with_old else []
-    return [echo("shop", first), echo("orders", first + 10, version="2.0.0"), *old]
+def app_configs(first: int, *, with_old: bool = True) -> list[dict[str, Any]]:
+    old = [echo_app("orders", first + 20, version="1.4.0", **SETTLED)] if with_old else []
+    return [echo_app("shop", first), echo_app("orders", first + 10, version="2.0.0"), *old]
 
 
 @contextmanager
-def real_servers(
-    folder: Path, rabbitmq: Cluster, broker_url: str, redis_url: str, first: int, **how: Any
+def start_shop_on_real_servers(
+    folder: Path, rabbitmq: Cluster, broker_url: str, redis_url: str, first: int, **options: Any
 ) -> Iterator[Shop]:
     """The same with sidecars that are processes of their own, and a command line that needs no control API."""
-    write_mesh(folder, *apps(first, **how), mesh="trial", broker=broker_url, registry=redis_url)
+    write_mesh(folder, *app_configs(first, **options), mesh="trial", broker=broker_url, registry=redis_url)
     direct = {
         "MESHQ_BROKER_URL": broker_url,
         "MESHQ_REGISTRY_URL": redis_url,
         "MESHQ_MESH": "trial",
         "MESHQ_MANAGEMENT_URL": rabbitmq.management_url,
     }
-    with running(folder, "--control-port", "0", MESHQ_MANAGEMENT_URL=rabbitmq.management_url) as dev:
+    with running_dev(folder, "--control-port", "0", MESHQ_MANAGEMENT_URL=rabbitmq.management_url) as dev:
         dev.wait_for("all . apps are ready")
-        yield Shop(dev, Desk(folder.parent, **direct), f"http://127.0.0.1:{first}")
+        yield Shop(dev, CliDriver(folder.parent, **direct), f"http://127.0.0.1:{first}")
 
 
 # --- routes -----------------------------------------------------------------------------------------------------------------
 
 
-def weights_are_changed_live(shop: Shop) -> None:
-    desk = shop.desk
+def check_live_weight_changes(shop: Shop) -> None:
+    cli = shop.cli
     until(lambda: set(shop.served_by(5)) == {"2"})  # the latest, without a policy, once the caller's sidecar sees it
-    assert desk.good("route", "set", "orders", "--current", "1") == "current: not set -> 1\n"
+    assert cli.run_ok("route", "set", "orders", "--current", "1") == "current: not set -> 1\n"
     until(lambda: set(shop.served_by(1)) == {"1"})
-    assert {service["name"]: service.get("current") for service in desk.json("services")} == {"orders": 1, "shop": None}
-    desk.good("route", "clear", "orders")
+    assert {service["name"]: service.get("current") for service in cli.json("services")} == {"orders": 1, "shop": None}
+    cli.run_ok("route", "clear", "orders")
     until(lambda: set(shop.served_by(5)) == {"2"})
-    told = desk.good("route", "set", "orders", "--weight", "1=100", "--weight", "2=0")
-    assert told.splitlines()[0] == "weights: not set -> {1: 100, 2: 0}"
+    output = cli.run_ok("route", "set", "orders", "--weight", "1=100", "--weight", "2=0")
+    assert output.splitlines()[0] == "weights: not set -> {1: 100, 2: 0}"
     until(lambda: set(shop.served_by(1)) == {"1"})
     assert set(shop.served_by(20)) == {"1"}
     assert set(shop.served_by(3, "orders@2")) == {"2"}, "who names a version has it"
-    desk.good("route", "set", "orders", "--weight", "1=50", "--weight", "2=50")
+    cli.run_ok("route", "set", "orders", "--weight", "1=50", "--weight", "2=50")
     until(lambda: set(shop.served_by(1)) == {"2"})
     split = shop.served_by(200)
     assert 50 < split.count("1") < 150, "half of them, and more than seven standard deviations aside"
-    shown = desk.good("route", "show", "orders")
-    assert desk.json("route", "show") == [desk.json("route", "show", "orders")]
-    desk.good("route", "clear", "orders")
+    policy_yaml = cli.run_ok("route", "show", "orders")
+    assert cli.json("route", "show") == [cli.json("route", "show", "orders")]
+    cli.run_ok("route", "clear", "orders")
     until(lambda: set(shop.served_by(5)) == {"2"})
-    desk.good("route", "set", "orders", "--file", "-", stdin=shown)
-    assert desk.json("route", "show", "orders")["weights"] == {"1": 50, "2": 50}
-    desk.good("route", "clear", "orders")
+    cli.run_ok("route", "set", "orders", "--file", "-", stdin=policy_yaml)
+    assert cli.json("route", "show", "orders")["weights"] == {"1": 50, "2": 50}
+    cli.run_ok("route", "clear", "orders")
 
 
 # --- instances --------------------------------------------------------------------------------------------------------------
 
 
-def an_instance_is_paused_resumed_and_drained(shop: Shop) -> None:
-    desk = shop.desk
-    ident = shop.instance("2.0.0")["id"]
-    assert desk.good("pause", ident, "--reason", "new disk").startswith(f"orders/{ident} is paused")
+def check_pause_resume_and_drain(shop: Shop) -> None:
+    cli = shop.cli
+    instance_id = shop.instance("2.0.0")["id"]
+    assert cli.run_ok("pause", instance_id, "--reason", "new disk").startswith(f"orders/{instance_id} is paused")
     until(lambda: shop.state("2.0.0") == "paused")
     assert shop.instance("2.0.0")["pause"]["reason"] == "new disk"
     until(lambda: shop.call("orders@2", Meshq_Timeout="300ms").status == 504)
     assert set(shop.served_by(3, "orders@1")) == {"1"}, "others go on"
-    desk.good("resume", ident)
+    cli.run_ok("resume", instance_id)
     until(lambda: shop.call("orders@2", Meshq_Timeout="5s").status == 200)
     assert shop.state("2.0.0") == "ready"
-    desk.good("pause", ident, "--for", "1s")
+    cli.run_ok("pause", instance_id, "--for", "1s")
     until(lambda: shop.state("2.0.0") == "ready")
-    assert desk.good("drain", ident, "--wait") == f"orders/{ident} is drained\n"
+    assert cli.run_ok("drain", instance_id, "--wait") == f"orders/{instance_id} is drained\n"
     assert shop.state("2.0.0") == "draining"
     assert shop.call("orders@2", Meshq_Timeout="300ms").status in (503, 504)
     assert shop.dev.pids()["orders@2"], "its app stays"
-    assert shop.look("/v1/dead/orders.v2") == [], "nothing was burnt"
+    assert shop.get_json("/v1/dead/orders.v2") == [], "nothing was burnt"
 
 
 # --- retiring ---------------------------------------------------------------------------------------------------------------
 
 
-def in_use(shop: Shop) -> None:
+def check_retire_is_blocked(shop: Shop) -> None:
     """While it runs there is everything that stands in the way, and each thing is named."""
-    desk = shop.desk
-    ident = shop.instance("1.4.0")["id"]
+    cli = shop.cli
+    instance_id = shop.instance("1.4.0")["id"]
     assert shop.call("orders@1").status == 200
-    assert desk.json("call", "orders@1", "/missing", "--async")["topic"] == "orders.v1"
-    until(lambda: len(shop.look("/v1/dead/orders.v1")) == 1)
-    desk.good("pause", ident)
+    assert cli.json("call", "orders@1", "/missing", "--async")["topic"] == "orders.v1"
+    until(lambda: len(shop.get_json("/v1/dead/orders.v1")) == 1)
+    cli.run_ok("pause", instance_id)
     until(lambda: shop.call("orders@1", Meshq_Timeout="300ms").status == 504)
-    assert desk.json("call", "orders@1", "/x", "--async")["status"] == "accepted"
-    desk.good("route", "set", "orders", "--weight", "1=10", "--weight", "2=90")
+    assert cli.json("call", "orders@1", "/x", "--async")["status"] == "accepted"
+    cli.run_ok("route", "set", "orders", "--weight", "1=10", "--weight", "2=90")
     everything = {"instances", "callers", "messages", "deadLetters", "subscriptions", "policy"}
-    until(lambda: shop.reasons() == everything)
-    named = desk.run("retire", "orders@1", "--force")
+    until(lambda: shop.retire_obstacles() == everything)
+    named = cli.run("retire", "orders@1", "--force")
     assert named.returncode == 1
-    for each in (ident, "shop", "meshq.orders.v1.work", "meshq.orders.v1.dead", "subscription settled", "weight 10"):
-        assert each in named.stdout
-    desk.good("resume", ident)
-    until(lambda: "messages" not in shop.reasons())
+    for item in (
+        instance_id,
+        "shop",
+        "meshq.orders.v1.work",
+        "meshq.orders.v1.dead",
+        "subscription settled",
+        "weight 10",
+    ):
+        assert item in named.stdout
+    cli.run_ok("resume", instance_id)
+    until(lambda: "messages" not in shop.retire_obstacles())
 
 
-def retired(shop: Shop) -> None:
+def check_retire_succeeds(shop: Shop) -> None:
     """Its instances are gone; of what is left one thing after the other goes, and then it does."""
-    desk = shop.desk
-    until(lambda: "instances" not in shop.reasons())
-    assert {"deadLetters", "subscriptions", "policy"} <= shop.reasons()
-    assert desk.run("retire", "orders@1", "--force").returncode == 1, "dead letters are never passed over"
-    assert desk.json("dead", "drop", "orders.v1")["done"] == 1
-    until(lambda: "deadLetters" not in shop.reasons())
-    desk.good("route", "set", "orders", "--weight", "1=0", "--weight", "2=100")
-    assert shop.reasons() <= {"subscriptions", "callers"}
-    assert "orders.v1 is retired" in desk.good("retire", "orders@1", "--force")
-    assert [each["topic"] for each in shop.look("/v1/services/orders")["versions"]] == ["orders.v2"]
-    until(lambda: not any(row["topic"] == "orders.v1" for row in shop.look("/v1/queues?all=true")))
-    assert desk.run("retire", "orders@1").stderr == "meshq: orders has no v1; it has v2\n"
+    cli = shop.cli
+    until(lambda: "instances" not in shop.retire_obstacles())
+    assert {"deadLetters", "subscriptions", "policy"} <= shop.retire_obstacles()
+    assert cli.run("retire", "orders@1", "--force").returncode == 1, "dead letters are never passed over"
+    assert cli.json("dead", "drop", "orders.v1")["done"] == 1
+    until(lambda: "deadLetters" not in shop.retire_obstacles())
+    cli.run_ok("route", "set", "orders", "--weight", "1=0", "--weight", "2=100")
+    assert shop.retire_obstacles() <= {"subscriptions", "callers"}
+    assert "orders.v1 is retired" in cli.run_ok("retire", "orders@1", "--force")
+    assert [item["topic"] for item in shop.get_json("/v1/services/orders")["versions"]] == ["orders.v2"]
+    until(lambda: not any(row["topic"] == "orders.v1" for row in shop.get_json("/v1/queues?all=true")))
+    assert cli.run("retire", "orders@1").stderr == "meshq: orders has no v1; it has v2\n"
     until(lambda: shop.call("orders").status == 200)  # once the caller's sidecar has heard of it
 
 
@@ -176,19 +183,23 @@ def retired(shop: Shop) -> None:
 @pytest.mark.rabbitmq
 @pytest.mark.redis
 @pytest.mark.long
-def test_over_real_servers(tmp_path: Path, rabbitmq: Cluster, broker_url: str, redis_url: str) -> None:
-    first = free_ports()
-    with real_servers(tmp_path / "mesh", rabbitmq, broker_url, redis_url, first) as shop:
-        weights_are_changed_live(shop)
-        an_instance_is_paused_resumed_and_drained(shop)
+def test_route_pause_and_drain_commands_work_on_rabbitmq_and_redis(
+    tmp_path: Path, rabbitmq: Cluster, broker_url: str, redis_url: str
+) -> None:
+    first = free_port_block()
+    with start_shop_on_real_servers(tmp_path / "mesh", rabbitmq, broker_url, redis_url, first) as shop:
+        check_live_weight_changes(shop)
+        check_pause_resume_and_drain(shop)
 
 
 @pytest.mark.rabbitmq
 @pytest.mark.redis
 @pytest.mark.long
-def test_retired_over_real_servers(tmp_path: Path, rabbitmq: Cluster, broker_url: str, redis_url: str) -> None:
-    first = free_ports()
-    with real_servers(tmp_path / "mesh", rabbitmq, broker_url, redis_url, first) as shop:
-        in_use(shop)
-    with real_servers(tmp_path / "mesh", rabbitmq, broker_url, redis_url, first, with_old=False) as shop:
-        retired(shop)
+def test_version_is_retired_only_when_unused_on_rabbitmq_and_redis(
+    tmp_path: Path, rabbitmq: Cluster, broker_url: str, redis_url: str
+) -> None:
+    first = free_port_block()
+    with start_shop_on_real_servers(tmp_path / "mesh", rabbitmq, broker_url, redis_url, first) as shop:
+        check_retire_is_blocked(shop)
+    with start_shop_on_real_servers(tmp_path / "mesh", rabbitmq, broker_url, redis_url, first, with_old=False) as shop:
+        check_retire_succeeds(shop)

@@ -3,8 +3,8 @@
 import pytest
 import redis
 
-from meshq.core.protocol.topology import shared
-from tests.support.servers.compose import VHOST, compose_cluster, compose_redis, load
+from meshq.core.protocol.topology import shared_topology
+from tests.support.servers.compose import VHOST, compose_cluster, compose_redis, load_compose_file
 
 pytestmark = pytest.mark.docker
 
@@ -15,17 +15,17 @@ def test_three_nodes_hold_three_replicas_of_every_shared_queue() -> None:
         assert nodes == {node.name for node in cluster.nodes}
         assert len(nodes) == 3
         queues = {queue["name"]: set(queue["members"]) for queue in cluster.management.queues(VHOST)}
-        assert queues == {queue.name: nodes for queue in shared().queues}
+        assert queues == {queue.name: nodes for queue in shared_topology().queues}
 
 
-def test_redis_answers_with_the_password_and_forgets_nothing() -> None:
+def test_compose_redis_accepts_password_and_is_persistent_without_eviction() -> None:
     with compose_redis() as server, redis.Redis.from_url(server.url) as client:
         assert client.ping()
-        kept = client.config_get("maxmemory-policy", "appendonly")
-        assert kept == {"maxmemory-policy": "noeviction", "appendonly": "yes"}
+        config = client.config_get("maxmemory-policy", "appendonly")
+        assert config == {"maxmemory-policy": "noeviction", "appendonly": "yes"}
 
 
-def test_everything_listens_on_loopback_only() -> None:
-    ports = [port for service in load()["services"].values() for port in service["ports"]]
+def test_compose_ports_bind_to_loopback_only() -> None:
+    ports = [port for service in load_compose_file()["services"].values() for port in service["ports"]]
     assert ports
     assert [port for port in ports if not port.startswith("127.0.0.1:")] == []

@@ -9,10 +9,10 @@ from urllib.parse import urlsplit
 import pytest
 
 from meshq.core.http import HttpResponse
-from meshq.interfaces import Exchange
+from meshq.interfaces import HttpExchange
 from tests.support.browser import browser_page
 from tests.support.gateway import RunningGateway, run
-from tests.support.http_tools import PATIENCE, Handler
+from tests.support.http_tools import WAIT_TIMEOUT_SECONDS, RecordingHandler
 from tests.support.servers.processes import LOOPBACK
 
 if TYPE_CHECKING:
@@ -28,56 +28,61 @@ routes:
       - {backendRefs: [shop]}
 """
 HTML = (b"Content-Type", b"text/html")
-WORKS, FINISHED = "h1:text-is('Your request is being worked on')", "h1:text-is('Your request is finished')"
+PENDING_HEADING, FINISHED_HEADING = (
+    "h1:text-is('Your request is being worked on')",
+    "h1:text-is('Your request is finished')",
+)
 
-Answer = Callable[[HttpResponse], None]
+Responder = Callable[[HttpResponse], None]
 """Has the app answer the request that it got."""
 
 
-def form(exchange: Exchange) -> None:
+def serve_form(exchange: HttpExchange) -> None:
     exchange.respond(HttpResponse(200, [HTML], b'<form method="post" action="/reports"><button>Ask</button></form>'))
 
 
-def browse(tmp_path: Path, visit: Callable[["Page", Answer], None], *, scripts: bool) -> None:
+def browse(tmp_path: Path, visit: Callable[["Page", Responder], None], *, scripts: bool) -> None:
     """`visit` begins on a page that has the form. The app must get the request once, whatever the browser does."""
-    faults: list[str] = []
+    errors: list[str] = []
 
-    def look(port: int, answer: Answer) -> None:
+    def open_page(port: int, send_response: Responder) -> None:
         with browser_page(java_script_enabled=scripts) as page:
-            page.on("pageerror", lambda error: faults.append(str(error)))
-            page.on("console", lambda said: faults.append(said.text) if "Security Policy" in said.text else None)
+            page.on("pageerror", lambda error: errors.append(str(error)))
+            page.on(
+                "console", lambda message: errors.append(message.text) if "Security Policy" in message.text else None
+            )
             page.goto(f"http://{LOOPBACK}:{port}/")
             page.click("button")
             page.wait_for_url("**/.meshq/requests/*")
-            page.wait_for_selector(WORKS)
-            visit(page, answer)
+            page.wait_for_selector(PENDING_HEADING)
+            visit(page, send_response)
 
-    async def scene() -> None:
-        async with RunningGateway(tmp_path, ROUTES) as world:
-            handler, loop = Handler(), asyncio.get_running_loop()
-            await world.service("reports", handler)
-            await world.service("shop", form)
+    async def scenario() -> None:
+        async with RunningGateway(tmp_path, ROUTES) as gateway:
+            handler, loop = RecordingHandler(), asyncio.get_running_loop()
+            await gateway.start_service("reports", handler)
+            await gateway.start_service("shop", serve_form)
 
             async def respond(response: HttpResponse) -> None:
-                await handler.asked(1)
+                await handler.wait_for_requests(1)
                 handler.exchanges[0].respond(response)
 
-            def answer(response: HttpResponse) -> None:
-                asyncio.run_coroutine_threadsafe(respond(response), loop).result(PATIENCE)
+            def send_response(response: HttpResponse) -> None:
+                asyncio.run_coroutine_threadsafe(respond(response), loop).result(WAIT_TIMEOUT_SECONDS)
 
-            await asyncio.to_thread(look, world.port, answer)
+            await asyncio.to_thread(open_page, gateway.port, send_response)
             assert len(handler.exchanges) == 1
 
-    run(scene())
-    assert faults == []
+    run(scenario())
+    assert errors == []
 
 
 @pytest.mark.parametrize("scripts", [True, False])
-def test_the_page_becomes_the_answer_and_back_leads_to_the_form(tmp_path: Path, scripts: bool) -> None:
-    def visit(page: "Page", answer: Answer) -> None:
+def test_status_page_turns_into_response_and_back_button_returns_to_form(tmp_path: Path, scripts: bool) -> None:
+    def visit(page: "Page", send_response: Responder) -> None:
         page.reload()
-        page.wait_for_selector(WORKS)
-        answer(HttpResponse(202, [HTML], b"<h1>Report</h1>"))  # the app's own 202 is an answer too
+        page.wait_for_selector(PENDING_HEADING)
+        send_response(HttpResponse(202, [HTML], b"<h1>Report</h1>"))  # the app's own 202 is an answer too
         page.wait_for_selector("h1:text-is('Report')")
         page.go_back()
         page.wait_for_selector("button")
@@ -87,22 +92,22 @@ def test_the_page_becomes_the_answer_and_back_leads_to_the_form(tmp_path: Path, 
     browse(tmp_path, visit, scripts=scripts)
 
 
-def test_an_answer_may_lead_to_another_site(tmp_path: Path) -> None:
+def test_status_page_follows_redirect_to_another_site(tmp_path: Path) -> None:
     """No script may look there, but the browser can go there."""
 
-    def visit(page: "Page", answer: Answer) -> None:
+    def visit(page: "Page", send_response: Responder) -> None:
         elsewhere = f"http://localhost:{urlsplit(page.url).port}/"  # for browsers another site than 127.0.0.1
-        answer(HttpResponse(303, [(b"Location", elsewhere.encode())]))
+        send_response(HttpResponse(303, [(b"Location", elsewhere.encode())]))
         page.wait_for_url(elsewhere)
 
     browse(tmp_path, visit, scripts=True)
 
 
-def test_the_page_does_not_go_on_working_when_the_answer_is_saved_as_a_file(tmp_path: Path) -> None:
-    def visit(page: "Page", answer: Answer) -> None:
+def test_status_page_shows_finished_when_response_is_download(tmp_path: Path) -> None:
+    def visit(page: "Page", send_response: Responder) -> None:
         with page.expect_download() as saved:
-            answer(HttpResponse(200, [(b"Content-Disposition", b'attachment; filename="report.csv"')], b"a,b\n"))
+            send_response(HttpResponse(200, [(b"Content-Disposition", b'attachment; filename="report.csv"')], b"a,b\n"))
         assert saved.value.suggested_filename == "report.csv"
-        page.wait_for_selector(FINISHED)
+        page.wait_for_selector(FINISHED_HEADING)
 
     browse(tmp_path, visit, scripts=True)

@@ -10,25 +10,25 @@ from pathlib import Path
 import pytest
 
 from tests.support.documents import code_blocks
-from tests.support.processes.dev_mesh import DEADLINE_SECONDS, ROOT, environment, free_ports, running
-from tests.support.processes.example_mesh import PATH, on_ports_of_its_own
+from tests.support.processes.dev_mesh import ROOT, WAIT_TIMEOUT_SECONDS, environment, free_port_block, running_dev
+from tests.support.processes.example_mesh import PATH, reassign_ports
 
 
-def steps(block: str) -> Iterator[tuple[str, list[str]]]:
+def parse_steps(block: str) -> Iterator[tuple[str, list[str]]]:
     """Each command, and the lines that it shows."""
     for step in re.split(r"^\$ ", block, flags=re.MULTILINE)[1:]:
-        command, *shown = step.splitlines()
-        yield command, [line for line in shown if line != "..."]
+        command, *expected = step.splitlines()
+        yield command, [line for line in expected if line != "..."]
 
 
-def alike(lines: list[str]) -> list[str]:
+def normalize_output(lines: list[str]) -> list[str]:
     """The same for every run: without ids, ages and the widths of columns."""
     return [
         re.sub(r"\b[0-9a-f]{12,}\b", "ID", re.sub(r"\b\d[\d.m]*s\b", "AGE", " ".join(line.split()))) for line in lines
     ]
 
 
-def printed(command: str, folder: Path) -> list[str]:
+def run_command(command: str, folder: Path) -> list[str]:
     """As a terminal shows it."""
     done = subprocess.run(
         ["bash", "-c", command.replace("curl ", "curl --silent ")],  # whose progress no terminal shows
@@ -37,7 +37,7 @@ def printed(command: str, folder: Path) -> list[str]:
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
-        timeout=DEADLINE_SECONDS,
+        timeout=WAIT_TIMEOUT_SECONDS,
         check=False,
     )
     return done.stdout.splitlines()
@@ -45,21 +45,23 @@ def printed(command: str, folder: Path) -> list[str]:
 
 @pytest.mark.long
 @pytest.mark.needs_program("curl")
-def test_every_command_prints_what_the_page_says(tmp_path: Path) -> None:
-    first = free_ports()
+def test_tutorial_commands_print_documented_output(tmp_path: Path) -> None:
+    first = free_port_block()
     with ExitStack() as first_terminal:
         for block in code_blocks(ROOT / "docs" / "tutorial.md"):
             if block.file:
                 (tmp_path / block.file).write_text(block.text)
-            for command, shown in steps(block.text) if block.language == "console" else ():
+            for command, expected in parse_steps(block.text) if block.language == "console" else ():
                 if command == "meshq dev":
                     first_terminal.close()
-                    on_ports_of_its_own(tmp_path / "mesh.yaml", first)
-                    dev = first_terminal.enter_context(running(tmp_path, "--control-port", "0", PATH=PATH))
-                    for line in shown:
+                    reassign_ports(tmp_path / "mesh.yaml", first)
+                    dev = first_terminal.enter_context(running_dev(tmp_path, "--control-port", "0", PATH=PATH))
+                    for line in expected:
                         dev.wait_for(r"\s+".join(map(re.escape, line.split())))
                     continue
-                until = time.monotonic() + DEADLINE_SECONDS
+                until = time.monotonic() + WAIT_TIMEOUT_SECONDS
                 # A reader is slower than a message on its way, so a command that came too early is given again.
-                while alike(found := printed(command.replace(":3600", f":{first}"), tmp_path)) != alike(shown):
-                    assert time.monotonic() < until, f"$ {command}\n" + "\n".join(found)
+                while normalize_output(
+                    output := run_command(command.replace(":3600", f":{first}"), tmp_path)
+                ) != normalize_output(expected):
+                    assert time.monotonic() < until, f"$ {command}\n" + "\n".join(output)

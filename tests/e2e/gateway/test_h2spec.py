@@ -10,7 +10,7 @@ from meshq.core.http import HttpResponse
 from tests.support import ROOT
 from tests.support.gateway import RunningGateway
 from tests.support.servers.processes import LOOPBACK
-from tests.support.servers.requirements import MissingRequirement
+from tests.support.servers.requirements import MissingRequirementError
 
 pytestmark = pytest.mark.long
 
@@ -24,13 +24,15 @@ routes: [{rules: [{backendRefs: [orders]}]}]
 
 def test_gateway_passes_h2spec(tmp_path: Path) -> None:
     if not H2SPEC.exists():
-        raise MissingRequirement("h2spec not found: install Go and run `make need-h2spec`")
+        raise MissingRequirementError("h2spec not found: install Go and run `make need-h2spec`")
     trustme.CA().issue_cert(LOOPBACK).private_key_and_cert_chain_pem.write_to_path(tmp_path / "tls.pem")
 
     async def run_h2spec() -> str:
         async with RunningGateway(tmp_path, CONFIG) as gateway:
             # The flow-control cases are skipped unless the response has a body.
-            await gateway.service("orders", lambda exchange: exchange.respond(HttpResponse(200, [], b"hello, h2spec")))
+            await gateway.start_service(
+                "orders", lambda exchange: exchange.respond(HttpResponse(200, [], b"hello, h2spec"))
+            )
             arguments = [
                 "--strict",
                 "--tls",

@@ -10,21 +10,23 @@ import docker
 from docker.models.containers import Container
 
 from tests.support.processes.pods import environment
-from tests.support.servers.docker import as_specified
-from tests.support.servers.kubernetes import Cluster
+from tests.support.servers.docker import docker_run_options
+from tests.support.servers.kubernetes import KubernetesCluster
 from tests.support.servers.processes import ServerProcess, wait_for
 
-PATIENCE = 300.0
-FETCH = "import sys, urllib.request as r; print(r.urlopen(sys.argv[1], timeout=60).read().decode())"
+TIMEOUT_SECONDS = 300.0
+FETCH_SCRIPT = "import sys, urllib.request as r; print(r.urlopen(sys.argv[1], timeout=60).read().decode())"
 
 
 class Node:
-    def __init__(self, kube: Cluster, folder: Path, stack: ExitStack) -> None:
+    def __init__(self, kube: KubernetesCluster, folder: Path, stack: ExitStack) -> None:
         self._kube = kube
         self._folder = folder
         self._stack = stack
 
-    def _given(self, pod: dict[str, Any], container: dict[str, Any]) -> tuple[dict[str, str], dict[str, Path]]:
+    def _prepare_container(
+        self, pod: dict[str, Any], container: dict[str, Any]
+    ) -> tuple[dict[str, str], dict[str, Path]]:
         """Its variables, and by their paths in the container the folders that are mounted: Secrets."""
         metadata = pod["metadata"]
         variables = {
@@ -48,58 +50,58 @@ class Node:
         return {key: b64decode(value).decode() for key, value in data.items()}
 
 
-class Processes(Node):
+class ProcessNode(Node):
     """They are processes of this machine and share its network, so each needs ports of its own."""
 
-    def run(self, pod: dict[str, Any], container: dict[str, Any], *more: str) -> ServerProcess:
-        given, folders = self._given(pod, container)
+    def run(self, pod: dict[str, Any], container: dict[str, Any], *extra_args: str) -> ServerProcess:
+        variables, folders = self._prepare_container(pod, container)
         for path, folder in folders.items():
-            given = {name: value.replace(path, str(folder)) for name, value in given.items()}
-        command = [*container.get("command", ["meshq-sidecar"]), *container.get("args", ()), *more]
+            variables = {name: value.replace(path, str(folder)) for name, value in variables.items()}
+        command = [*container.get("command", ["meshq-sidecar"]), *container.get("args", ()), *extra_args]
         command[0] = str(Path(sys.executable).parent / command[0])
         log = self._folder / f"{pod['metadata']['name']}-{container['name']}.log"
-        process = ServerProcess(command, log, environment({"MESHQ_LOG_FORMAT": "text", **given}))
+        process = ServerProcess(command, log, environment({"MESHQ_LOG_FORMAT": "text", **variables}))
         self._stack.callback(process.stop)
         process.start()
         return process
 
 
-class Containers(Node):
+class DockerNode(Node):
     """They are containers of Docker. Those of one pod share a network namespace."""
 
-    def __init__(self, kube: Cluster, folder: Path, stack: ExitStack, network: str) -> None:
+    def __init__(self, kube: KubernetesCluster, folder: Path, stack: ExitStack, network: str) -> None:
         super().__init__(kube, folder, stack)
         self._network = network
-        self._client = docker.from_env(timeout=PATIENCE)
+        self._client = docker.from_env(timeout=TIMEOUT_SECONDS)
         stack.callback(self._client.close)
         self._started: list[Container] = []
 
     def run(self, pod: dict[str, Any]) -> list[Container]:
         """All of the pod, the sidecar first."""
-        found: list[Container] = []
+        containers: list[Container] = []
         for container in (*pod["spec"].get("initContainers", ()), *pod["spec"]["containers"]):
-            variables, folders = self._given(pod, container)
-            made = self._client.containers.create(
-                **as_specified(pod["spec"], container),
+            variables, folders = self._prepare_container(pod, container)
+            created = self._client.containers.create(
+                **docker_run_options(pod["spec"], container),
                 environment=variables,
                 volumes=[f"{folder}:{path}:ro" for path, folder in folders.items()],
-                network_mode=f"container:{found[0].id}" if found else self._network,
+                network_mode=f"container:{containers[0].id}" if containers else self._network,
             )
-            self._stack.callback(made.remove, force=True, v=True)
-            made.start()
-            found.append(made)
-        self._started += found
-        return found
+            self._stack.callback(created.remove, force=True, v=True)
+            created.start()
+            containers.append(created)
+        self._started += containers
+        return containers
 
-    def wait_answer(self, text: str, container: Container, port: int, path: str) -> None:
+    def wait_for_response(self, text: str, container: Container, port: int, path: str) -> None:
         """Until a GET from inside the pod is answered with `text`."""
 
-        def answered() -> bool:
-            code, output = container.exec_run(["python3", "-c", FETCH, f"http://127.0.0.1:{port}{path}"])
+        def has_responded() -> bool:
+            code, output = container.exec_run(["python3", "-c", FETCH_SCRIPT, f"http://127.0.0.1:{port}{path}"])
             return code == 0 and text in output.decode()
 
         try:
-            wait_for(answered, PATIENCE, f"{text} at {path}")
+            wait_for(has_responded, TIMEOUT_SECONDS, f"{text} at {path}")
         except TimeoutError as error:
             logs = [each.logs(tail=30).decode(errors="replace") for each in self._started]
             raise TimeoutError("\n---\n".join([str(error), *logs])) from None

@@ -14,10 +14,10 @@ from docker.errors import ImageNotFound
 from docker.models.containers import Container
 from docker.models.images import Image
 
-from meshq.kube.install import manifests
-from tests.support.processes.pods import mesh
-from tests.support.servers.docker import as_specified
-from tests.support.servers.management import Management, unique
+from meshq.kube.install import render_manifests
+from tests.support.processes.pods import running_process_mesh
+from tests.support.servers.docker import docker_run_options
+from tests.support.servers.management import ManagementClient, unique_name
 from tests.support.servers.processes import wait_for
 
 pytestmark = [pytest.mark.docker, pytest.mark.timeout(900)]
@@ -25,13 +25,13 @@ pytestmark = [pytest.mark.docker, pytest.mark.timeout(900)]
 PASSWORD = "0123456789abcdef"
 VALUES = {"password": PASSWORD, "rabbitmq": {"create": True}, "redis": {"create": True}}
 RABBITMQ, REDIS = "meshq-rabbitmq", "meshq-redis"
-DEBIANS = "/usr/lib/rabbitmq/bin"
+DEBIAN_RABBITMQ_BIN = "/usr/lib/rabbitmq/bin"
 """RabbitMQ's own programs, where an image has Debian's: the ones on its PATH run as Debian's user only. The public image has no such
 folder."""
-PATIENCE = 300.0
+TIMEOUT_SECONDS = 300.0
 
 
-class Pods:
+class StatefulSetRunner:
     """It runs the pods of StatefulSets as a kubelet does: with their files, disks, users and names."""
 
     def __init__(self, text: str, folder: Path, stack: ExitStack) -> None:
@@ -40,9 +40,9 @@ class Pods:
         self._hooks: dict[str, list[str] | None] = {}
         self._folder = folder
         self._stack = stack
-        self._client = docker.from_env(timeout=PATIENCE)
+        self._client = docker.from_env(timeout=TIMEOUT_SECONDS)
         stack.callback(self._client.close)
-        self._network = self._client.networks.create(unique("meshq"))
+        self._network = self._client.networks.create(unique_name("meshq"))
         stack.callback(self._network.remove)
 
     def start(self, name: str) -> list[Container]:
@@ -50,7 +50,7 @@ class Pods:
         spec = self._objects["StatefulSet", name]["spec"]
         return [self._start(f"{name}-{number}", spec) for number in range(spec["replicas"])]
 
-    def end(self, pod: Container) -> None:
+    def terminate(self, pod: Container) -> None:
         """As Kubernetes does it."""
         if hook := self._hooks[pod.attrs["Config"]["Hostname"]]:
             code, output = pod.exec_run(hook)
@@ -73,16 +73,16 @@ class Pods:
         names = [each["metadata"]["name"] for each in services if each["spec"]["selector"].items() <= labels.items()]
         aliases = self._client.api.create_endpoint_config(aliases=[f"{name}.{spec['serviceName']}", *names])
         (container,) = pod["containers"]
-        made = self._client.containers.create(
+        created = self._client.containers.create(
             **self._options(name, pod, container, folders),
             hostname=name,
             network=self._network.name,
             networking_config={self._network.name: aliases},
         )
-        self._stack.callback(made.remove, force=True, v=True)
-        made.start()
+        self._stack.callback(created.remove, force=True, v=True)
+        created.start()
         self._hooks[name] = container.get("lifecycle", {}).get("preStop", {}).get("exec", {}).get("command")
-        return made
+        return created
 
     def _volume(self, folder: Path, volume: dict[str, Any]) -> Path:
         """The files of a Secret or a ConfigMap, or what the pod's group may write to."""
@@ -101,13 +101,13 @@ class Pods:
     def _options(
         self, name: str, pod: dict[str, Any], container: dict[str, Any], folders: dict[str, Path]
     ) -> dict[str, Any]:
-        specified = as_specified(pod, container)
+        specified = docker_run_options(pod, container)
         (path,) = [each for each in self._image(specified["image"]).attrs["Config"]["Env"] if each.startswith("PATH=")]
         mounts = [
             f"{folders[each['name']] / each.get('subPath', '')}:{each['mountPath']}:{'ro' if each.get('readOnly') else 'rw'}"
             for each in container["volumeMounts"]
         ]
-        variables = [path.replace("=", f"={DEBIANS}:"), *self._variables(name, container)]
+        variables = [path.replace("=", f"={DEBIAN_RABBITMQ_BIN}:"), *self._variables(name, container)]
         return {**specified, "environment": variables, "volumes": mounts}
 
     def _image(self, name: str) -> Image:
@@ -117,7 +117,7 @@ class Pods:
             return self._client.images.pull(name)
 
     def _variables(self, pod: str, container: dict[str, Any]) -> Iterator[str]:
-        known: dict[str, str] = {}
+        resolved: dict[str, str] = {}
         for each in container.get("env", ()):
             source = each.get("valueFrom", {})
             if "fieldRef" in source:
@@ -127,23 +127,23 @@ class Pods:
                     source["secretKeyRef"]["key"]
                 ]
             else:
-                value = re.sub(r"\$\((\w+)\)", lambda match: known[match[1]], each["value"])
-            known[each["name"]] = value
+                value = re.sub(r"\$\((\w+)\)", lambda match: resolved[match[1]], each["value"])
+            resolved[each["name"]] = value
             yield f"{each['name']}={value}"
 
 
-def said(pod: Container) -> str:
+def format_logs(pod: Container) -> str:
     return f"{pod.name}:\n{pod.logs(tail=40).decode(errors='replace')}"
 
 
-def test_three_nodes_and_a_redis_carry_a_call_while_a_node_goes(tmp_path: Path) -> None:
+def test_bundled_rabbitmq_and_redis_serve_calls_after_one_broker_node_stops(tmp_path: Path) -> None:
     with ExitStack() as stack:
-        pods = Pods(manifests("infra", VALUES), tmp_path / "pods", stack)
+        pods = StatefulSetRunner(render_manifests("infra", VALUES), tmp_path / "pods", stack)
         nodes, (store,) = pods.start(RABBITMQ), pods.start(REDIS)
         addresses = [pods.address(node) for node in nodes]
-        management = Management([(address, 15672) for address in reversed(addresses)], "meshq-control", PASSWORD)
+        management = ManagementClient([(address, 15672) for address in reversed(addresses)], "meshq-control", PASSWORD)
 
-        def together() -> bool:
+        def is_cluster_formed() -> bool:
             try:
                 found = management.request("GET", "nodes")
             except (OSError, RuntimeError):
@@ -153,38 +153,38 @@ def test_three_nodes_and_a_redis_carry_a_call_while_a_node_goes(tmp_path: Path) 
             ]
 
         try:
-            wait_for(together, PATIENCE, "three nodes in one cluster", poll=0.5)
+            wait_for(is_cluster_formed, TIMEOUT_SECONDS, "three nodes in one cluster", poll=0.5)
         except TimeoutError as error:
-            raise TimeoutError("\n".join([str(error), *map(said, nodes)])) from None
+            raise TimeoutError("\n".join([str(error), *map(format_logs, nodes)])) from None
         broker = f"amqp://meshq-control:{PASSWORD}@{','.join(addresses)}/default"
-        with mesh(broker, f"redis://:{PASSWORD}@{pods.address(store)}", tmp_path / "mesh") as found:
-            found.pod("orders").sidecar.wait_ready(PATIENCE)
-            shop = found.sidecar("shop").wait_ready(PATIENCE)
-            shop.wait(lambda: shop.call("orders").status == 200, "a call", PATIENCE)
+        with running_process_mesh(broker, f"redis://:{PASSWORD}@{pods.address(store)}", tmp_path / "mesh") as found:
+            found.pod("orders").sidecar.wait_ready(TIMEOUT_SECONDS)
+            shop = found.sidecar("shop").wait_ready(TIMEOUT_SECONDS)
+            shop.wait(lambda: shop.call("orders").status == 200, "a call", TIMEOUT_SECONDS)
             queues = management.request("GET", "queues/default")
             assert {len(each["members"]) for each in queues if each["type"] == "quorum"} == {3}
 
-            pods.end(nodes[0])
-            shop.wait(lambda: shop.call("orders").status == 200, "a call without the first node", PATIENCE)
+            pods.terminate(nodes[0])
+            shop.wait(lambda: shop.call("orders").status == 200, "a call without the first node", TIMEOUT_SECONDS)
 
 
-def test_a_redis_that_is_made_anew_knows_its_users(tmp_path: Path) -> None:
+def test_bundled_redis_keeps_acl_users_when_pod_is_recreated(tmp_path: Path) -> None:
     with ExitStack() as stack:
-        pods = Pods(manifests("infra", VALUES), tmp_path, stack)
-        for again in (False, True):
+        pods = StatefulSetRunner(render_manifests("infra", VALUES), tmp_path, stack)
+        for is_recreated in (False, True):
             (store,) = pods.start(REDIS)
             address = pods.address(store)
             with redis.Redis(address, password=PASSWORD) as client, redis.Redis(address) as stranger:
-                wait_for(lambda client=client: _answers(client), PATIENCE, "Redis")
+                wait_for(lambda client=client: _responds_to_ping(client), TIMEOUT_SECONDS, "Redis")
                 with pytest.raises(redis.exceptions.AuthenticationError):
                     stranger.ping()
-                assert ("default.orders" in client.acl_users()) is again
+                assert ("default.orders" in client.acl_users()) is is_recreated
                 client.acl_setuser("default.orders", enabled=True, passwords=["+secret"])
                 client.acl_save()
-            pods.end(store)
+            pods.terminate(store)
 
 
-def _answers(client: "redis.Redis") -> bool:
+def _responds_to_ping(client: "redis.Redis") -> bool:
     try:
         return bool(client.ping())
     except redis.exceptions.ConnectionError:

@@ -14,13 +14,13 @@ import trustme
 import yaml
 
 from meshq.adapters.kubernetes import ServiceAccount
-from meshq.gateway.kube.gateways import FEATURES
-from meshq.gateway.kube.objects import CLASSES
+from meshq.gateway.kube.gateways import SUPPORTED_FEATURES
+from meshq.gateway.kube.objects import GATEWAY_CLASS_CRD
 from tests.support.documents import code_blocks
-from tests.support.gateway import RunningGateway, becomes, run
-from tests.support.http_tools import connected, within
-from tests.support.processes.pods import PATIENCE, ROOT
-from tests.support.servers.kubernetes import GATEWAY_API, Cluster
+from tests.support.gateway import RunningGateway, poll_until, run
+from tests.support.http_tools import connected, with_timeout
+from tests.support.processes.pods import ROOT, WAIT_TIMEOUT_SECONDS
+from tests.support.servers.kubernetes import GATEWAY_API_CRDS, KubernetesCluster
 from tests.support.servers.processes import LOOPBACK, free_port, wait_for
 
 pytestmark = pytest.mark.kubernetes
@@ -79,7 +79,7 @@ def secret(authority: trustme.CA, name: str, days: int = 365) -> dict[str, Any]:
     }
 
 
-def may_list(kube: Cluster) -> bool:
+def can_list_routes(kube: KubernetesCluster) -> bool:
     """The API server learns of new rights a moment later."""
     asked = ("auth", "can-i", "list", "httproutes", "--all-namespaces", "--as=system:serviceaccount:infra:gateway")
     try:
@@ -92,19 +92,19 @@ def conditions(found: list[dict[str, str]]) -> dict[str, str]:
     return {each["type"]: each["reason"] for each in found}
 
 
-async def does(work: Callable[..., Any], *arguments: Any) -> Any:
+async def in_thread(work: Callable[..., Any], *arguments: Any) -> Any:
     """In a thread: the gateway runs here."""
     return await asyncio.to_thread(work, *arguments)
 
 
 @pytest.fixture(scope="module")
-def account(kube: Cluster, tmp_path_factory: pytest.TempPathFactory) -> ServiceAccount:
+def account(kube: KubernetesCluster, tmp_path_factory: pytest.TempPathFactory) -> ServiceAccount:
     """With the rights of docs/gateway-kubernetes.md, in a cluster that knows Gateways of our class."""
     kube.install_gateway_api()
     kube.make_namespaces("infra", "web")
     files = {each.file: each.text for each in code_blocks(ROOT / "docs" / "gateway-kubernetes.md")}
     kube.apply(*yaml.safe_load_all(files["access.yaml"]), *yaml.safe_load_all(files["services.yaml"]))
-    wait_for(lambda: may_list(kube), PATIENCE, "the rights of the gateway")
+    wait_for(lambda: can_list_routes(kube), WAIT_TIMEOUT_SECONDS, "the rights of the gateway")
     kube.apply(
         {
             "apiVersion": "gateway.networking.k8s.io/v1",
@@ -119,86 +119,92 @@ def account(kube: Cluster, tmp_path_factory: pytest.TempPathFactory) -> ServiceA
     return ServiceAccount(kube.url, token, kube.ca)
 
 
-def test_objects_lead_requests_and_learn_in_their_status_what_became_of_them(
-    kube: Cluster, account: ServiceAccount, tmp_path: Path
+def test_gateway_applies_kubernetes_objects_and_writes_their_status(
+    kube: KubernetesCluster, account: ServiceAccount, tmp_path: Path
 ) -> None:
     authority, trust = trustme.CA(), ssl.create_default_context()
     authority.configure_trust(trust)
-    world = RunningGateway(tmp_path, "kubernetes: {service: infra/gateway}", account)
+    gateway = RunningGateway(tmp_path, "kubernetes: {service: infra/gateway}", account)
     secure = free_port()
-    front = service("infra", "gateway", {80: world.port, 443: secure})
-    front["spec"]["externalIPs"] = [f"203.0.113.{number}" for number in range(1, 21)]  # more than a status may have
-    kube.apply(front)
+    frontend = service("infra", "gateway", {80: gateway.port, 443: secure})
+    frontend["spec"]["externalIPs"] = [f"203.0.113.{number}" for number in range(1, 21)]  # more than a status may have
+    kube.apply(frontend)
     kube.apply(service("web", "database", {80: 80}), secret(authority, "first"), GATEWAY)
     kube.apply(route("/orders", "orders"))
 
-    async def shown() -> str:
-        _, writer = await within(asyncio.open_connection(LOOPBACK, secure, ssl=trust, server_hostname="shop.example"))
+    async def get_certificate_name() -> str:
+        _, writer = await with_timeout(
+            asyncio.open_connection(LOOPBACK, secure, ssl=trust, server_hostname="shop.example")
+        )
         found = writer.get_extra_info("peercert")
         writer.transport.abort()  # `close` would leave a TLS goodbye to wait for
         return str(dict(pair for (pair,) in found["subject"])["commonName"])
 
-    async def scene() -> None:
-        async with world:
-            await world.service("orders")
-            async with connected(world.port) as peer:
+    async def scenario() -> None:
+        async with gateway:
+            await gateway.start_service("orders")
+            async with connected(gateway.port) as peer:
 
                 async def status(path: str, host: str = "shop.example") -> int:
                     peer.send(f"GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
-                    return (await peer.answer()).status
+                    return (await peer.read_response()).status
 
                 # What there was is used from the first moment. Each change comes to the same connection.
                 assert await status("/orders/7") == 200
-                assert await shown() == "first"
-                await does(kube.apply, route("/parts", "orders"), secret(authority, "second", days=9), INGRESS)
+                assert await get_certificate_name() == "first"
+                await in_thread(kube.apply, route("/parts", "orders"), secret(authority, "second", days=9), INGRESS)
 
                 async def changed() -> bool:
-                    return await status("/parts") == 200 and await shown() == "second"
+                    return await status("/parts") == 200 and await get_certificate_name() == "second"
 
-                await becomes(changed)
+                await poll_until(changed)
                 assert await status("/orders/7") == 404
 
-                async def late() -> bool:
-                    fault = world.gateway.sidecar.registration.instance.metadata.get("fault", "")
-                    return f"renew the certificates of port {secure} (until " in fault
+                async def is_expiry_reported() -> bool:
+                    error = gateway.gateway.sidecar.registration.instance.metadata.get("fault", "")
+                    return f"renew the certificates of port {secure} (until " in error
 
-                await becomes(late)
+                await poll_until(is_expiry_reported)
 
-                async def told() -> bool:
-                    found = await does(kube.get, "ingress", "old", "--namespace=web")
+                async def reported() -> bool:
+                    found = await in_thread(kube.get, "ingress", "old", "--namespace=web")
                     return bool(found["status"]["loadBalancer"].get("ingress"))
 
-                await becomes(told)
+                await poll_until(reported)
                 assert await status("/", "old.example") == 200
 
                 async def attached() -> bool:
-                    found = (await does(kube.get, "gateway", "edge", "--namespace=infra"))["status"]
+                    found = (await in_thread(kube.get, "gateway", "edge", "--namespace=infra"))["status"]
                     good = conditions(found["conditions"]) == {"Accepted": "Accepted", "Programmed": "Programmed"}
                     return good and [each["attachedRoutes"] for each in found["listeners"]] == [1, 1]
 
-                await becomes(attached)
-                await does(kube.apply, route("/", "database"))
+                await poll_until(attached)
+                await in_thread(kube.apply, route("/", "database"))
 
-                async def refused() -> bool:
-                    (parent,) = (await does(kube.get, "httproute", "orders", "--namespace=web"))["status"]["parents"]
+                async def is_unresolved() -> bool:
+                    (parent,) = (await in_thread(kube.get, "httproute", "orders", "--namespace=web"))["status"][
+                        "parents"
+                    ]
                     found = {each["type"]: each for each in parent["conditions"]}["ResolvedRefs"]
                     return found["reason"] == "BackendNotFound" and "outside the mesh" in found["message"]
 
-                await becomes(refused)
+                await poll_until(is_unresolved)
 
                 async def warned() -> bool:
-                    events = (await does(kube.get, "events", "--namespace=web"))["items"]
+                    events = (await in_thread(kube.get, "events", "--namespace=web"))["items"]
                     return any("database is outside the mesh" in each["message"] for each in events)
 
-                await becomes(warned)
+                await poll_until(warned)
 
-    run(scene())
+    run(scenario())
 
 
-def test_each_gateway_may_have_an_address_of_its_own(kube: Cluster, account: ServiceAccount, tmp_path: Path) -> None:
+def test_service_per_gateway_gives_each_gateway_its_own_address(
+    kube: KubernetesCluster, account: ServiceAccount, tmp_path: Path
+) -> None:
     text = "kubernetes: {service: infra/gateway, servicePerGateway: true}"
-    world = RunningGateway(tmp_path, text, account)
-    kube.apply(service("infra", "gateway", {80: world.port}))
+    gateway = RunningGateway(tmp_path, text, account)
+    kube.apply(service("infra", "gateway", {80: gateway.port}))
     names = ("first", "second")
     spec = {**GATEWAY["spec"], "listeners": GATEWAY["spec"]["listeners"][:1]}
     kube.apply(*({**GATEWAY, "metadata": {"name": name, "namespace": "infra"}, "spec": spec} for name in names))
@@ -211,60 +217,64 @@ def test_each_gateway_may_have_an_address_of_its_own(kube: Cluster, account: Ser
 
     def port(name: str) -> int | None:
         """Of the gateway, once the status has the address that leads there."""
-        told = kube.get("gateway", name, "--namespace=infra")["status"].get("addresses")
+        reported = kube.get("gateway", name, "--namespace=infra")["status"].get("addresses")
         found = [each["spec"] for each in services(name)]
-        if not found or told != [{"type": "IPAddress", "value": found[0]["clusterIP"]}]:
+        if not found or reported != [{"type": "IPAddress", "value": found[0]["clusterIP"]}]:
             return None
         return int(found[0]["ports"][0]["targetPort"])
 
-    async def scene() -> None:
-        async with world:
-            await world.service("orders")
+    async def scenario() -> None:
+        async with gateway:
+            await gateway.start_service("orders")
 
-            async def told() -> bool:
-                return None not in [await does(port, name) for name in names]
+            async def reported() -> bool:
+                return None not in [await in_thread(port, name) for name in names]
 
-            await becomes(told)
-            first, second = [await does(port, name) for name in names]
-            asked = [(await world.ask(f"GET /{path}", port=to)).status for path in names for to in (first, second)]
+            await poll_until(reported)
+            first, second = [await in_thread(port, name) for name in names]
+            asked = [
+                (await gateway.request(f"GET /{path}", port=to)).status for path in names for to in (first, second)
+            ]
             assert asked == [200, 404, 404, 200]
-            await does(kube.kubectl, "delete", "gateway", "first", "--namespace=infra")
-            await becomes(lambda: gone("first"))
-            assert (await world.ask("GET /second", port=second)).status == 200
-        await does(kube.kubectl, "delete", "gateway", "second", "--namespace=infra")
+            await in_thread(kube.kubectl, "delete", "gateway", "first", "--namespace=infra")
+            await poll_until(lambda: is_deleted("first"))
+            assert (await gateway.request("GET /second", port=second)).status == 200
+        await in_thread(kube.kubectl, "delete", "gateway", "second", "--namespace=infra")
         async with RunningGateway(tmp_path, text, account):
-            await becomes(lambda: gone("second"))
+            await poll_until(lambda: is_deleted("second"))
 
-    async def gone(name: str) -> bool:
-        return not await does(services, name)
+    async def is_deleted(name: str) -> bool:
+        return not await in_thread(services, name)
 
-    run(scene())
+    run(scenario())
 
 
-def test_a_class_says_what_there_is_in_the_words_of_the_installed_gateway_api(
-    kube: Cluster, account: ServiceAccount, tmp_path: Path
+def test_gateway_class_supported_features_match_installed_crd_schema(
+    kube: KubernetesCluster, account: ServiceAccount, tmp_path: Path
 ) -> None:
-    world = RunningGateway(tmp_path, "kubernetes: {service: infra/gateway}", account)
-    definition = next(each for each in json.loads(GATEWAY_API.read_text()) if each["metadata"]["name"] == CLASSES)
+    gateway = RunningGateway(tmp_path, "kubernetes: {service: infra/gateway}", account)
+    definition = next(
+        each for each in json.loads(GATEWAY_API_CRDS.read_text()) if each["metadata"]["name"] == GATEWAY_CLASS_CRD
+    )
     schema = definition["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["status"]["properties"]
     texts = {"type": "array", "x-kubernetes-list-type": "set"}
     releases = (
         # 1.0 and 1.1, each in its experimental channel
         ({**texts, "items": {"type": "string", "enum": ["HTTPRoute", "Mesh"]}}, ["HTTPRoute"]),
-        ({**texts, "items": {"type": "string"}}, list(FEATURES)),
-        (schema["supportedFeatures"], [{"name": each} for each in FEATURES]),
+        ({**texts, "items": {"type": "string"}}, list(SUPPORTED_FEATURES)),
+        (schema["supportedFeatures"], [{"name": each} for each in SUPPORTED_FEATURES]),
     )
 
-    async def scene() -> None:
-        async with world:
+    async def scenario() -> None:
+        async with gateway:
             for field, expected in releases:
                 schema["supportedFeatures"] = field
-                await does(kube.apply, definition)
+                await in_thread(kube.apply, definition)
 
-                async def told(expected: list[Any] = expected) -> bool:
-                    found = await does(kube.get, "gatewayclass", "meshq")
+                async def reported(expected: list[Any] = expected) -> bool:
+                    found = await in_thread(kube.get, "gatewayclass", "meshq")
                     return bool(found["status"].get("supportedFeatures") == expected)
 
-                await becomes(told)
+                await poll_until(reported)
 
-    run(scene())
+    run(scenario())

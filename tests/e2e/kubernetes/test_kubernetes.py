@@ -24,29 +24,29 @@ from typer.testing import CliRunner
 
 from meshq import __version__
 from meshq.adapters.clock import ManualClock, SystemClock
-from meshq.adapters.kubernetes import Kubernetes, ServiceAccount
+from meshq.adapters.kubernetes import KubernetesClient, ServiceAccount
 from meshq.cli import kubectl
 from meshq.cli.main import app
-from meshq.core.names import OPERATOR
-from meshq.core.scaling.deployment import ClusterFault
+from meshq.core.names import OPERATOR_NAME
+from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.interfaces import Clock
 from meshq.kube.inject import inject
-from meshq.kube.install import CHART, manifests
-from meshq.kube.pod import SidecarChoice
-from meshq.kube.webhook import OwnCertificate, Webhook
-from meshq.settings import BadSettings
-from tests.e2e.kubernetes.nodes import Containers, Processes
+from meshq.kube.install import CHART_DIR, render_manifests
+from meshq.kube.pod import SidecarDefaults
+from meshq.kube.webhook import SelfManagedCertificate, Webhook
+from meshq.settings import InvalidSettingsError
+from tests.e2e.kubernetes.nodes import DockerNode, ProcessNode
 from tests.support import ROOT
-from tests.support.processes.pods import ask
-from tests.support.servers.docker import own_image, servers_by_name
-from tests.support.servers.kubernetes import Cluster, program
-from tests.support.servers.management import unique
+from tests.support.processes.pods import http_request
+from tests.support.servers.docker import built_image, networked_servers
+from tests.support.servers.kubernetes import KubernetesCluster, require_executable
+from tests.support.servers.management import unique_name
 from tests.support.servers.processes import LOOPBACK, free_port, wait_for
 from tests.support.servers.rabbitmq import Cluster as RabbitCluster
 
 pytestmark = pytest.mark.kubernetes
 
-PATIENCE = 120.0
+TIMEOUT_SECONDS = 120.0
 URLS = {"brokerUrl": "amqp://control:secret@rabbitmq.infra/shop", "registryUrl": "redis://redis.infra"}
 VALUES: dict[str, dict[str, Any]] = {
     "usual": URLS,
@@ -80,7 +80,7 @@ CRDS = ROOT / "tests" / "data" / "corpus" / "crds"
 DAY, HOUR = 86_400.0, 3600.0
 
 
-def objects(text: str) -> dict[tuple[str, str], dict[str, Any]]:
+def parse_objects(text: str) -> dict[tuple[str, str], dict[str, Any]]:
     found = [each for each in yaml.safe_load_all(text) if each]
     return {(each["kind"], each["metadata"]["name"]): each for each in found}
 
@@ -88,21 +88,21 @@ def objects(text: str) -> dict[tuple[str, str], dict[str, Any]]:
 # --- what is installed ------------------------------------------------------------------------------------------------------
 
 
-def templated(values: dict[str, Any]) -> "subprocess.CompletedProcess[str]":
-    command = [program("helm"), "template", "meshq", str(CHART), "--namespace", "meshq", "--values", "-"]
+def helm_template(values: dict[str, Any]) -> "subprocess.CompletedProcess[str]":
+    command = [require_executable("helm"), "template", "meshq", str(CHART_DIR), "--namespace", "meshq", "--values", "-"]
     text = json.dumps(values)
-    return subprocess.run(command, check=False, input=text, capture_output=True, text=True, timeout=PATIENCE)
+    return subprocess.run(command, check=False, input=text, capture_output=True, text=True, timeout=TIMEOUT_SECONDS)
 
 
 @pytest.mark.parametrize("name", VALUES)
-def test_the_chart_makes_what_install_prints(name: str) -> None:
-    made = templated(VALUES[name])
+def test_helm_template_output_equals_install_output(name: str) -> None:
+    made = helm_template(VALUES[name])
     assert made.returncode == 0, made.stderr
-    assert objects(manifests("meshq", VALUES[name])) == objects(made.stdout)
+    assert parse_objects(render_manifests("meshq", VALUES[name])) == parse_objects(made.stdout)
 
 
 @pytest.mark.parametrize(
-    ("values", "said"),
+    ("values", "expected"),
     [
         ({}, "brokerUrl"),
         ({**URLS, "brokerUrl": "secret@rabbitmq"}, "brokerUrl"),
@@ -113,21 +113,21 @@ def test_the_chart_makes_what_install_prints(name: str) -> None:
         ({**URLS, "gateway": {"enabled": True, "config": "{}", "servicePerGateway": True}}, "kubernetes"),
     ],
 )
-def test_both_refuse_wrong_values(values: dict[str, Any], said: str) -> None:
-    with pytest.raises(BadSettings, match=said) as refused:
-        manifests("meshq", values)
-    assert "secret@" not in str(refused.value)
-    made = templated(values)
+def test_helm_and_install_reject_invalid_values(values: dict[str, Any], expected: str) -> None:
+    with pytest.raises(InvalidSettingsError, match=expected) as raised:
+        render_manifests("meshq", values)
+    assert "secret@" not in str(raised.value)
+    made = helm_template(values)
     assert made.returncode != 0
-    assert said in made.stderr
+    assert expected in made.stderr
 
 
-def test_the_api_server_takes_every_object_and_its_next_version(kube: Cluster) -> None:
+def test_api_server_accepts_install_and_upgrade_manifests(kube: KubernetesCluster) -> None:
     kube.kubectl("create", "namespace", "versions")
     for name, version in (("usual", "0.1.0"), ("other", "0.2.0"), ("brought along", "0.3.0")):
-        text = manifests("versions", VALUES[name]).replace('version: "0.1.0"', f'version: "{version}"')
+        text = render_manifests("versions", VALUES[name]).replace('version: "0.1.0"', f'version: "{version}"')
         applied = kube.kubectl("apply", "--server-side", "--validate=strict", "-f", "-", text=text)
-        assert applied.count("serverside-applied") == len(objects(text))
+        assert applied.count("serverside-applied") == len(parse_objects(text))
         if name == "usual":  # as the webhook does it
             kube.kubectl(
                 "patch", "secret", "meshq-webhook", "--namespace=versions", "-p", '{"data": {"ca.crt": "eA=="}}'
@@ -136,7 +136,7 @@ def test_the_api_server_takes_every_object_and_its_next_version(kube: Cluster) -
 
 
 @pytest.fixture(scope="module")
-def rabbitmq_operators(kube: Cluster) -> None:
+def rabbitmq_operators(kube: KubernetesCluster) -> None:
     """What they add to the API. They themselves do not run."""
     files = sorted(CRDS.glob("*.yaml"))
     for file in files:
@@ -145,19 +145,19 @@ def rabbitmq_operators(kube: Cluster) -> None:
     def known() -> bool:
         return len(kube.kubectl("api-resources", "--api-group=rabbitmq.com", "-o", "name").split()) == len(files)
 
-    wait_for(known, PATIENCE, "the API of the operators")
+    wait_for(known, TIMEOUT_SECONDS, "the API of the operators")
 
 
-def test_the_operators_of_rabbitmq_know_every_field(kube: Cluster, rabbitmq_operators: None) -> None:
+def test_rabbitmq_operator_resources_pass_strict_validation(kube: KubernetesCluster, rabbitmq_operators: None) -> None:
     kube.make_namespaces("infra")
-    rights = {"broker": "amqp://rabbitmq.infra", "services": {"shop": {"calls": ["orders"]}, "orders": {}}}
+    policy = {"broker": "amqp://rabbitmq.infra", "services": {"shop": {"calls": ["orders"]}, "orders": {}}}
     environment = {"MESHQ_CONTROL_SECRET": "0123456789abcdef"}
     for text, kind in (
-        (manifests("infra", VALUES["by the operator"]), "rabbitmqcluster"),
-        (meshq("policy", "render", "-", "--for=topology-operator", text=json.dumps(rights), **environment), "user"),
+        (render_manifests("infra", VALUES["by the operator"]), "rabbitmqcluster"),
+        (meshq("policy", "render", "-", "--for=topology-operator", text=json.dumps(policy), **environment), "user"),
     ):
         applied = kube.kubectl("apply", "--server-side", "--validate=strict", "-f", "-", text=text)
-        assert applied.count("serverside-applied") == len(objects(text))
+        assert applied.count("serverside-applied") == len(parse_objects(text))
         assert f"{kind}.rabbitmq.com/" in applied
 
 
@@ -172,14 +172,14 @@ class Replica(NamedTuple):
     port: int
     image: str
 
-    def look(self) -> None:
+    def reload_certificate(self) -> None:
         """At the certificate that should be shown now."""
-        wait_for(self._looked, PATIENCE, "a look at the certificate")
+        wait_for(self._try_reload, TIMEOUT_SECONDS, "a look at the certificate")
 
-    def _looked(self) -> bool:
+    def _try_reload(self) -> bool:
         try:
-            asyncio.run_coroutine_threadsafe(self.webhook.look(), self.loop).result(PATIENCE)
-        except ClusterFault:  # the other replica has renewed the authority at the same moment
+            asyncio.run_coroutine_threadsafe(self.webhook.reload_certificate(), self.loop).result(TIMEOUT_SECONDS)
+        except KubernetesApiError:  # the other replica has renewed the authority at the same moment
             return False
         return True
 
@@ -190,8 +190,8 @@ def replica(account: ServiceAccount, clock: Clock, image: str) -> Iterator[Repli
     over = Future[None]()
 
     async def serve() -> None:
-        cluster = Kubernetes(account)
-        webhook = Webhook(OwnCertificate(cluster, "meshq", clock), SidecarChoice(image))
+        cluster = KubernetesClient(account)
+        webhook = Webhook(SelfManagedCertificate(cluster, "meshq", clock), SidecarDefaults(image))
         try:
             port = await webhook.start(LOOPBACK, 0)
             started.set_result(Replica(webhook, asyncio.get_running_loop(), port, image))
@@ -203,43 +203,45 @@ def replica(account: ServiceAccount, clock: Clock, image: str) -> Iterator[Repli
     thread = threading.Thread(target=uvloop.run, args=(serve(),))
     thread.start()
     try:
-        yield started.result(PATIENCE)
+        yield started.result(TIMEOUT_SECONDS)
     finally:
         over.set_result(None)
-        thread.join(PATIENCE)
+        thread.join(TIMEOUT_SECONDS)
 
 
-def meshq(*words: str, text: str = "", **environment: str) -> str:
+def meshq(*arguments: str, text: str = "", **environment: str) -> str:
     """What the command prints."""
-    done = CliRunner(env=environment).invoke(app, words, input=text)
+    done = CliRunner(env=environment).invoke(app, arguments, input=text)
     assert done.exit_code == 0, done.output
     return done.stdout
 
 
-def install(kube: Cluster, options: list[str]) -> None:
-    found = objects(meshq("install", *options))
+def install(kube: KubernetesCluster, options: list[str]) -> None:
+    found = parse_objects(meshq("install", *options))
     # The API server finds the webhook by the name of its Service, here on this machine.
     found["Service", "meshq-webhook"]["spec"] = {"type": "ExternalName", "externalName": "localhost"}
     kube.kubectl("apply", "--server-side", "-f", "-", text=yaml.safe_dump_all(found.values()))
 
 
 @pytest.fixture(scope="module")
-def account(kube: Cluster, tmp_path_factory: pytest.TempPathFactory) -> ServiceAccount:
+def account(kube: KubernetesCluster, tmp_path_factory: pytest.TempPathFactory) -> ServiceAccount:
     """Of the installed webhook, with the rights that `meshq install` gave it."""
     # So that a busy machine is not taken for a webhook that is away.
-    install(kube, ["--set", "secret=meshq-control", "--set", f"image={PROGRAMS}", "--set", "webhook.timeoutSeconds=30"])
+    install(
+        kube, ["--set", "secret=meshq-control", "--set", f"image={MESHQ_IMAGE}", "--set", "webhook.timeoutSeconds=30"]
+    )
     token = tmp_path_factory.mktemp("account") / "token"
     token.write_text(kube.kubectl("create", "token", "meshq-webhook", "--namespace=meshq"))
     return ServiceAccount(kube.url, token, kube.ca)
 
 
-def make_namespace(kube: Cluster, name: str, inject: str) -> None:
+def make_namespace(kube: KubernetesCluster, name: str, inject: str) -> None:
     """With its label at once: the API server learns of a later one when it comes to that."""
     metadata = {"name": name, "labels": {"meshq.io/inject": inject}}
     kube.kubectl("create", "-f", "-", text=json.dumps({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata}))
 
 
-def lead_to(kube: Cluster, port: int) -> None:
+def route_webhook_to(kube: KubernetesCluster, port: int) -> None:
     """Have the API server ask the webhook on that port."""
     registration = kube.get("mutatingwebhookconfiguration", "meshq-webhook")
     change = [
@@ -249,11 +251,11 @@ def lead_to(kube: Cluster, port: int) -> None:
     kube.kubectl("patch", "mutatingwebhookconfiguration", "meshq-webhook", "--type=json", "-p", json.dumps(change))
 
 
-class Refused(Exception):
+class PodRejectedError(Exception):
     """The API server makes no such pod; the message is its."""
 
 
-def sidecar(kube: Cluster, namespace: str, **labels: str) -> str:
+def get_injected_image(kube: KubernetesCluster, namespace: str, **labels: str) -> str:
     """The image of the sidecar that a new pod gets, "" for none. The API server is asked to make the pod, and does not keep it."""
     pod = {
         "metadata": {"generateName": "orders-", "labels": {"app": "orders", **labels}},
@@ -261,12 +263,12 @@ def sidecar(kube: Cluster, namespace: str, **labels: str) -> str:
     }
     headers = {"Authorization": f"Bearer {kube.token.read_text()}", "Content-Type": "application/json"}
     context = ssl.create_default_context(cafile=str(kube.ca))
-    with closing(HTTPSConnection(urlsplit(kube.url).netloc, timeout=PATIENCE, context=context)) as connection:
+    with closing(HTTPSConnection(urlsplit(kube.url).netloc, timeout=TIMEOUT_SECONDS, context=context)) as connection:
         connection.request("POST", f"/api/v1/namespaces/{namespace}/pods?dryRun=All", json.dumps(pod), headers)
         response = connection.getresponse()
         body = json.loads(response.read())
     if response.status != 201:
-        raise Refused(body["message"])
+        raise PodRejectedError(body["message"])
     return next((each["image"] for each in body["spec"].get("initContainers", ())), "")
 
 
@@ -286,14 +288,14 @@ spec:
 """
 
 
-def test_a_deployment_gets_what_inject_writes(kube: Cluster, account: ServiceAccount) -> None:
+def test_webhook_injects_same_sidecar_as_inject_command(kube: KubernetesCluster, account: ServiceAccount) -> None:
     kube.start_controllers()
     pods = []
     with replica(account, SystemClock(), "meshq-sidecar:1") as webhook:
-        lead_to(kube, webhook.port)
+        route_webhook_to(kube, webhook.port)
         for namespace, mark, text in (
             ("by-webhook", "enabled", ORDERS),
-            ("by-hand", "disabled", inject(ORDERS, SidecarChoice("meshq-sidecar:1")).text),
+            ("by-hand", "disabled", inject(ORDERS, SidecarDefaults("meshq-sidecar:1")).text),
         ):
             make_namespace(kube, namespace, mark)
             kube.kubectl("apply", "--namespace", namespace, "--validate=strict", "-f", "-", text=text)
@@ -304,38 +306,44 @@ def test_a_deployment_gets_what_inject_writes(kube: Cluster, account: ServiceAcc
     assert pods[0] == pods[1]
 
 
-def test_check_sees_that_the_webhook_works(
-    kube: Cluster, account: ServiceAccount, monkeypatch: pytest.MonkeyPatch
+def test_check_reports_working_webhook(
+    kube: KubernetesCluster, account: ServiceAccount, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("KUBECONFIG", str(kube.kubeconfig))
-    monkeypatch.setenv("PATH", str(Path(program("kubectl")).parent), prepend=os.pathsep)
+    monkeypatch.setenv("PATH", str(Path(require_executable("kubectl")).parent), prepend=os.pathsep)
     wanted = f"the webhook gives pods the sidecar {__version__}"
     with replica(account, SystemClock(), "meshq-sidecar:1") as webhook:
-        lead_to(kube, webhook.port)
-        wait_for(lambda: wanted in [each.what for each in kubectl.after()], PATIENCE, wanted)
+        route_webhook_to(kube, webhook.port)
+        wait_for(
+            lambda: wanted in [each.message for each in kubectl.run_post_install_checks()], TIMEOUT_SECONDS, wanted
+        )
 
 
-def test_nobody_else_is_held_up_while_the_webhook_is_away(kube: Cluster, account: ServiceAccount) -> None:
-    lead_to(kube, free_port())
+def test_unavailable_webhook_blocks_only_pods_that_need_injection(
+    kube: KubernetesCluster, account: ServiceAccount
+) -> None:
+    route_webhook_to(kube, free_port())
     kube.kubectl("create", "namespace", "plain")
     make_namespace(kube, "marked", "enabled")
     for namespace in ("kube-system", "meshq"):
         kube.kubectl("label", "namespace", namespace, "meshq.io/inject=enabled")
     asks, refuses = {"meshq.io/inject": "enabled"}, {"meshq.io/inject": "disabled"}
     for namespace, labels in (("plain", {}), ("marked", refuses), ("kube-system", asks), ("meshq", asks)):
-        assert sidecar(kube, namespace, **labels) == ""
+        assert get_injected_image(kube, namespace, **labels) == ""
     for namespace, labels in (("marked", {}), ("plain", asks)):
-        with pytest.raises(Refused, match="failed calling webhook"):
-            sidecar(kube, namespace, **labels)
+        with pytest.raises(PodRejectedError, match="failed calling webhook"):
+            get_injected_image(kube, namespace, **labels)
 
 
 @pytest.mark.long
-def test_no_admission_is_missed_while_certificates_are_renewed(
-    kube: Cluster, account: ServiceAccount, monkeypatch: pytest.MonkeyPatch
+def test_webhook_admits_every_pod_during_certificate_rotation(
+    kube: KubernetesCluster, account: ServiceAccount, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Two replicas, whose clock is turned to each step of a renewal. After each the API server is led from one to the other, so that it
     has to check the certificates that are shown then."""
-    monkeypatch.setattr("meshq.kube.webhook.LOOK", DAY)  # they look when the test says so, for hours pass here at once
+    monkeypatch.setattr(
+        "meshq.kube.webhook.CERTIFICATE_POLL_INTERVAL_SECONDS", DAY
+    )  # they look when the test says so, for hours pass here at once
     make_namespace(kube, "busy", "enabled")
     kube.kubectl("patch", "secret", "meshq-webhook", "--namespace=meshq", "--type=merge", "-p", '{"data": null}')
     clock = ManualClock(mesh_ms=round(SystemClock().mesh_ms() - 500 * DAY * 1000))
@@ -347,10 +355,10 @@ def test_no_admission_is_missed_while_certificates_are_renewed(
     stop = threading.Event()
     signers = set()
 
-    def ask_for_pods() -> int:
+    def create_pods() -> int:
         made = 0
         while not stop.is_set():
-            assert sidecar(kube, "busy")
+            assert get_injected_image(kube, "busy")
             made += 1
         return made
 
@@ -362,26 +370,30 @@ def test_no_admission_is_missed_while_certificates_are_renewed(
         for seconds in steps:
             clock.advance(seconds)
             for each in replicas:
-                each.look()
+                each.reload_certificate()
             for each in replicas:
-                lead_to(kube, each.port)
-                wait_for(lambda image=each.image: asked(kube) == image, PATIENCE, "the API server asks that replica")
-                signers.add(issuer(each.port))
-            asking = asking or [pool.submit(ask_for_pods) for _ in range(3)]
+                route_webhook_to(kube, each.port)
+                wait_for(
+                    lambda image=each.image: get_serving_image(kube) == image,
+                    TIMEOUT_SECONDS,
+                    "the API server asks that replica",
+                )
+                signers.add(get_issuer(each.port))
+            asking = asking or [pool.submit(create_pods) for _ in range(3)]
         stop.set()
-        assert all(each.result(PATIENCE) > 0 for each in asking)
+        assert all(each.result(TIMEOUT_SECONDS) > 0 for each in asking)
     assert len(signers) == 2
 
 
-def asked(kube: Cluster) -> str:
+def get_serving_image(kube: KubernetesCluster) -> str:
     """The image by which a replica is known; "" while the API server knows none that answers."""
     try:
-        return sidecar(kube, "busy")
-    except Refused:
+        return get_injected_image(kube, "busy")
+    except PodRejectedError:
         return ""
 
 
-def issuer(port: int) -> bytes:
+def get_issuer(port: int) -> bytes:
     """Of the certificate that is shown there."""
     shown = ssl.PEM_cert_to_DER_cert(ssl.get_server_certificate((LOOPBACK, port)))
     return x509.load_der_x509_certificate(shown).issuer.public_bytes()
@@ -389,9 +401,9 @@ def issuer(port: int) -> bytes:
 
 # --- a mesh in it -----------------------------------------------------------------------------------------------------------
 
-PROGRAMS, SIDECAR = "meshq:pods", "meshq-sidecar:pods"
+MESHQ_IMAGE, SIDECAR_IMAGE = "meshq:pods", "meshq-sidecar:pods"
 """Images that are there only for the test that runs pods in containers."""
-ECHO = """\
+ECHO_APP = """\
 import http.server, sys
 class App(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
@@ -403,24 +415,24 @@ http.server.HTTPServer(("127.0.0.1", int(sys.argv[1])), App).serve_forever()
 SECRET = "0123456789abcdef"
 
 
-def open_mesh(kube: Cluster, rights: dict[str, Any], administrator: dict[str, str]) -> dict[str, Any]:
+def set_up_mesh(kube: KubernetesCluster, policy: dict[str, Any], administrator: dict[str, str]) -> dict[str, Any]:
     """As docs/deploying.md has it after `meshq install`: give rights, mark the namespace. Returns a pod of the control API, which starts first
     because it loads into Redis what sidecars call there."""
-    namespace, given = rights["namespace"], {**administrator, "MESHQ_CONTROL_SECRET": SECRET}
+    namespace, given = policy["namespace"], {**administrator, "MESHQ_CONTROL_SECRET": SECRET}
     kube.start_controllers()
     kube.kubectl("create", "namespace", namespace)
-    meshq("policy", "apply", "-", text=json.dumps(rights), **given)
-    kube.kubectl("apply", "-f", "-", text=meshq("policy", "render", "-", text=json.dumps(rights), **given))
+    meshq("policy", "apply", "-", text=json.dumps(policy), **given)
+    kube.kubectl("apply", "-f", "-", text=meshq("policy", "render", "-", text=json.dumps(policy), **given))
     kube.kubectl("label", "namespace", namespace, "meshq.io/inject=enabled")
     return wait_for_pod(kube, "meshq", "meshq-control", "app.kubernetes.io/name")
 
 
-def deploy(kube: Cluster, namespace: str, service: str, app_port: int, **annotations: str) -> dict[str, Any]:
+def deploy(kube: KubernetesCluster, namespace: str, service: str, app_port: int, **annotations: str) -> dict[str, Any]:
     """Returns the pod that the webhook made of it."""
     container = {
         "name": "app",
         "image": "python:3.13-slim",
-        "command": ["python3", "-c", ECHO, str(app_port)],
+        "command": ["python3", "-c", ECHO_APP, str(app_port)],
         "ports": [{"containerPort": app_port}],
     }
     named = {f"meshq.io/{name.replace('_', '-')}": value for name, value in annotations.items()}
@@ -434,10 +446,10 @@ def deploy(kube: Cluster, namespace: str, service: str, app_port: int, **annotat
 @pytest.mark.long
 @pytest.mark.rabbitmq
 @pytest.mark.redis
-def test_three_commands_lead_to_a_call_between_two_pods(
-    kube: Cluster, account: ServiceAccount, rabbitmq: RabbitCluster, redis_url: str, tmp_path: Path
+def test_documented_install_steps_enable_call_between_two_pods(
+    kube: KubernetesCluster, account: ServiceAccount, rabbitmq: RabbitCluster, redis_url: str, tmp_path: Path
 ) -> None:
-    mesh = unique("m")
+    mesh = unique_name("m")
     shop, orders = f"shop-{mesh}", f"orders-{mesh}"
     host, port = rabbitmq.management.addresses[0]
     administrator = {
@@ -445,7 +457,7 @@ def test_three_commands_lead_to_a_call_between_two_pods(
         "MESHQ_MANAGEMENT_URL": f"http://{host}:{port}",
         "MESHQ_REGISTRY_URL": redis_url,
     }
-    rights = {
+    policy = {
         "mesh": mesh,
         "namespace": "shop",
         "broker": "amqp://" + ",".join(f"{host}:{port}" for host, port in rabbitmq.addresses),
@@ -453,12 +465,12 @@ def test_three_commands_lead_to_a_call_between_two_pods(
         "services": {shop: {"calls": [orders]}, orders: {}},
     }
     with ExitStack() as stack:
-        lead_to(kube, stack.enter_context(replica(account, SystemClock(), "meshq-sidecar:1")).port)
-        stack.callback(forget, rabbitmq, redis_url, mesh)
-        control = open_mesh(kube, rights, administrator)
-        node = Processes(kube, tmp_path, stack)
-        program = node.run(control, control["spec"]["containers"][0], "--port", "0")
-        wait_for(lambda: program.said("control API of mesh"), PATIENCE, "the control API")
+        route_webhook_to(kube, stack.enter_context(replica(account, SystemClock(), "meshq-sidecar:1")).port)
+        stack.callback(delete_mesh, rabbitmq, redis_url, mesh)
+        control = set_up_mesh(kube, policy, administrator)
+        node = ProcessNode(kube, tmp_path, stack)
+        control_process = node.run(control, control["spec"]["containers"][0], "--port", "0")
+        wait_for(lambda: control_process.has_logged("control API of mesh"), TIMEOUT_SECONDS, "the control API")
 
         ports = {service: free_port() for service in (shop, orders)}
         for service, own in ports.items():
@@ -476,60 +488,62 @@ def test_three_commands_lead_to_a_call_between_two_pods(
 
         def called() -> bool:
             try:
-                answer = ask(ports[shop], f"/v1/call/{orders}/hello")
+                response = http_request(ports[shop], f"/v1/call/{orders}/hello")
             except OSError:
                 return False
-            return answer.status == 200 and answer.body == f"/hello for {shop}".encode()
+            return response.status == 200 and response.body == f"/hello for {shop}".encode()
 
-        wait_for(called, PATIENCE, "the call")
-        at = re.search(r"http://0\.0\.0\.0:(\d+)", program.log.read_text())
+        wait_for(called, TIMEOUT_SECONDS, "the call")
+        at = re.search(r"http://0\.0\.0\.0:(\d+)", control_process.log.read_text())
         assert at
-        known = json.loads(ask(int(at[1]), "/v1/services").body)
+        known = json.loads(http_request(int(at[1]), "/v1/services").body)
         assert {each["name"] for each in known} == {shop, orders}
 
 
 @pytest.mark.long
 @pytest.mark.docker
 @pytest.mark.timeout(1800)  # two images are built
-def test_the_pods_run_in_containers(kube: Cluster, account: ServiceAccount, tmp_path: Path) -> None:
+def test_injected_pods_call_each_other_in_docker_containers(
+    kube: KubernetesCluster, account: ServiceAccount, tmp_path: Path
+) -> None:
     """The same with real pods: each has a network of its own, and the images are those that `make image` builds."""
-    rights = {
+    policy = {
         "namespace": "contained",
         "broker": "amqp://rabbitmq",
         "registry": "redis://redis",
         "services": {"shop": {"calls": ["orders"]}, "orders": {}},
     }
     with ExitStack() as stack:
-        stack.enter_context(own_image(PROGRAMS, target="meshq", buildargs={"LOCK": "meshq.lock"}))
-        stack.enter_context(own_image(SIDECAR))
-        servers = stack.enter_context(servers_by_name())
+        stack.enter_context(built_image(MESHQ_IMAGE, target="meshq", buildargs={"LOCK": "meshq.lock"}))
+        stack.enter_context(built_image(SIDECAR_IMAGE))
+        servers = stack.enter_context(networked_servers())
         host, port = servers.management.addresses[0]
         administrator = {
             "MESHQ_BROKER_URL": f"amqp://guest:guest@{host}",
             "MESHQ_MANAGEMENT_URL": f"http://{host}:{port}",
             "MESHQ_REGISTRY_URL": servers.redis_url,
         }
-        lead_to(kube, stack.enter_context(replica(account, SystemClock(), SIDECAR)).port)
-        node = Containers(kube, tmp_path, stack, servers.network.name)
-        (control,) = node.run(open_mesh(kube, rights, administrator))
-        node.wait_answer("[", control, 3590, "/v1/services")
+        route_webhook_to(kube, stack.enter_context(replica(account, SystemClock(), SIDECAR_IMAGE)).port)
+        node = DockerNode(kube, tmp_path, stack, servers.network.name)
+        (control,) = node.run(set_up_mesh(kube, policy, administrator))
+        node.wait_for_response("[", control, 3590, "/v1/services")
         shop, _ = (node.run(deploy(kube, "contained", service, 8080))[-1] for service in ("shop", "orders"))
-        node.wait_answer("/hello for shop", shop, 3600, "/v1/call/orders/hello")
+        node.wait_for_response("/hello for shop", shop, 3600, "/v1/call/orders/hello")
         for service in ("shop", "orders"):
-            node.wait_answer(f'"{service}"', control, 3590, "/v1/services")
+            node.wait_for_response(f'"{service}"', control, 3590, "/v1/services")
 
 
-def wait_for_pod(kube: Cluster, namespace: str, name: str, label: str = "app") -> dict[str, Any]:
+def wait_for_pod(kube: KubernetesCluster, namespace: str, name: str, label: str = "app") -> dict[str, Any]:
     which = ("pod", "--namespace", namespace, f"--selector={label}={name}")
-    kube.kubectl("wait", "--for=create", f"--timeout={PATIENCE:g}s", *which)
+    kube.kubectl("wait", "--for=create", f"--timeout={TIMEOUT_SECONDS:g}s", *which)
     found: dict[str, Any] = kube.get(*which)["items"][0]
     return found
 
 
-def forget(rabbitmq: RabbitCluster, redis_url: str, mesh: str) -> None:
+def delete_mesh(rabbitmq: RabbitCluster, redis_url: str, mesh: str) -> None:
     rabbitmq.management.delete_vhost(mesh)
     for user in rabbitmq.management.request("GET", "users"):
-        if user["name"].endswith(mesh) or user["name"] == OPERATOR:
+        if user["name"].endswith(mesh) or user["name"] == OPERATOR_NAME:
             rabbitmq.management.delete_user(user["name"])
     with redis.Redis.from_url(redis_url) as client:
         client.acl_deluser(*(name for name in client.acl_users() if name.startswith(f"{mesh}.")))

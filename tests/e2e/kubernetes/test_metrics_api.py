@@ -9,12 +9,12 @@ import uvloop
 from typer.testing import CliRunner
 
 from meshq.adapters.http.asgi import AsgiServer
-from meshq.adapters.tls import server_context
+from meshq.adapters.tls import create_server_context
 from meshq.cli.main import app
 from meshq.scaling.http import create_app
 from meshq.scaling.manifests import API_SERVICE
-from tests.support.fakes.signals import ToldSignals, signal, stale
-from tests.support.servers.kubernetes import Cluster
+from tests.support.fakes.signals import FakeSignals, make_signal, make_stale_signal
+from tests.support.servers.kubernetes import KubernetesCluster
 from tests.support.servers.processes import LOOPBACK, wait_for
 
 pytestmark = [pytest.mark.kubernetes, pytest.mark.long]
@@ -24,12 +24,12 @@ METRICS = "/apis/external.metrics.k8s.io/v1beta1/namespaces/autoscaled"
 MANIFEST = "scale manifest orders@2 --for hpa --with-apiservice --namespace autoscaled --address signals.autoscaled:1"
 
 
-def test_printed_hpa_scales_a_deployment_and_errors_reach_kubectl(kube: Cluster) -> None:
-    signals = ToldSignals(signal("orders", 2, 3), stale("billing", 1))
+def test_printed_hpa_scales_a_deployment_and_errors_reach_kubectl(kube: KubernetesCluster) -> None:
+    signals = FakeSignals(make_signal("orders", 2, 3), make_stale_signal("billing", 1))
 
     def scenario(port: int) -> None:
         def run(command: str, *, refused: bool = False) -> str:
-            return kube.kubectl("--namespace=autoscaled", *command.split(), refused=refused)
+            return kube.kubectl("--namespace=autoscaled", *command.split(), expect_error=refused)
 
         kube.make_namespaces("autoscaled")
         kube.start_controllers()
@@ -50,7 +50,7 @@ def test_printed_hpa_scales_a_deployment_and_errors_reach_kubectl(kube: Cluster)
             run(f"delete apiservice {API_SERVICE}")  # an unavailable one breaks discovery for the other tests
 
     async def serve() -> None:
-        server, tls = AsgiServer(), server_context()
+        server, tls = AsgiServer(), create_server_context()
         trustme.CA().issue_cert("localhost").configure_cert(tls)
         try:
             port = await server.listen(LOOPBACK, 0, create_app(signals, bytes, "text/plain"), tls)

@@ -11,7 +11,16 @@ from typing import Any
 import pytest
 
 from tests.support.processes.cli import until
-from tests.support.processes.dev_mesh import Answer, Dev, ask, echo, free_ports, running, wait_gone, write_mesh
+from tests.support.processes.dev_mesh import (
+    DevProcess,
+    TextResponse,
+    echo_app,
+    free_port_block,
+    http_request,
+    running_dev,
+    wait_for_exit,
+    write_mesh,
+)
 
 WORKER = """
 import http.server, os, time
@@ -38,106 +47,108 @@ Server(("127.0.0.1", int(os.environ["PORT"])), Handler).serve_forever()
 """SIGTERM ends it at once, whatever it does."""
 
 
-def scaled_mesh(folder: Path, work_seconds: float, scale: dict[str, Any], **top: Any) -> str:
+def write_scaled_mesh(folder: Path, work_seconds: float, scale: dict[str, Any], **top: Any) -> str:
     """A worker at zero replicas. Returns the URL of the sidecar of who calls it."""
-    first = free_ports()
-    worker = echo("worker", first + 10, command=f"{sys.executable} worker.py", env={"WORK_SECONDS": work_seconds})
-    write_mesh(folder, echo("caller", first), {**worker, "scale": {"min": 0, **scale}}, **top)
+    first = free_port_block()
+    worker = echo_app("worker", first + 10, command=f"{sys.executable} worker.py", env={"WORK_SECONDS": work_seconds})
+    write_mesh(folder, echo_app("caller", first), {**worker, "scale": {"min": 0, **scale}}, **top)
     (folder / "worker.py").write_text(WORKER)
     return f"http://127.0.0.1:{first}"
 
 
-def send(sidecar: str, number: int) -> Answer:
-    return ask(sidecar, "POST", f"/v1/call/worker/{number}", "", Prefer="respond-async")
+def send(sidecar: str, number: int) -> TextResponse:
+    return http_request(sidecar, "POST", f"/v1/call/worker/{number}", "", Prefer="respond-async")
 
 
-def steps(dev: Dev) -> list[tuple[int, int]]:
+def scaling_steps(dev: DevProcess) -> list[tuple[int, int]]:
     """How the number of replicas went."""
-    found = (re.search(r"worker: (\d+) -> (\d+) replicas: .", line) for line in dev.lines)
-    return [(int(step[1]), int(step[2])) for step in found if step is not None]
+    matches = (re.search(r"worker: (\d+) -> (\d+) replicas: .", line) for line in dev.lines)
+    return [(int(step[1]), int(step[2])) for step in matches if step is not None]
 
 
-class Log:
+class WorkerLog:
     """What the workers did."""
 
     def __init__(self, folder: Path) -> None:
         lines = [line.split() for line in (folder / "log.txt").read_text().splitlines()]
-        self.begun = Counter(path for what, path, _ in lines if what == "begun")
-        self.done = Counter(path for what, path, _ in lines if what == "done")
+        self.started = Counter(path for event, path, _ in lines if event == "begun")
+        self.done = Counter(path for event, path, _ in lines if event == "done")
         self.workers = {worker for _, _, worker in lines}
         """Their processes' ids."""
 
 
-def burst(folder: Path, dev: Dev, sidecar: str, messages: int) -> Log:
+def run_burst(folder: Path, dev: DevProcess, sidecar: str, messages: int) -> WorkerLog:
     """To a worker at zero, until it is at zero again."""
-    assert ask(dev.control, "GET", "/v1/services/worker").status == 200, "known at zero replicas"
+    assert http_request(dev.control_url, "GET", "/v1/services/worker").status == 200, "known at zero replicas"
     assert send(sidecar, 0).status == 202
     dev.wait_for("worker: 0 -> 1 replicas: a message came while there was no replica")  # not at the next look
     for number in range(1, messages):
         assert send(sidecar, number).status == 202
     until(lambda: _is_idle(dev))
-    log = Log(folder)
-    assert log.begun == log.done, "killed in flight"
+    log = WorkerLog(folder)
+    assert log.started == log.done, "killed in flight"
     assert log.done == Counter(f"/{number}" for number in range(messages))
     return log
 
 
-def _is_idle(dev: Dev) -> bool:
+def _is_idle(dev: DevProcess) -> bool:
     (scaled,) = dev.status()["scaled"]
-    return (scaled["replicas"], scaled["leaving"]) == (0, 0) and len(steps(dev)) > 1
+    return (scaled["replicas"], scaled["leaving"]) == (0, 0) and len(scaling_steps(dev)) > 1
 
 
 @pytest.mark.long
-def test_a_burst_wakes_an_app_grows_it_and_leaves_nothing_behind(tmp_path: Path) -> None:
+def test_burst_scales_app_up_from_zero_and_back_without_leaking_processes(tmp_path: Path) -> None:
     scale = {"max": 4, "wait": "1s", "lead": "1s", "idle": "2s", "stabilization": "2s"}
     folder = tmp_path / "mesh"
-    sidecar = scaled_mesh(folder, 0.02, scale)
-    with running(folder, "--control-port", "0", MESHQ_APP_CONCURRENCY="1") as dev:
+    sidecar = write_scaled_mesh(folder, 0.02, scale)
+    with running_dev(folder, "--control-port", "0", MESHQ_APP_CONCURRENCY="1") as dev:
         dev.wait_for("the app is ready")
-        burst(folder, dev, sidecar, 1000)
-        assert max(after for _, after in steps(dev)) > 1, dev.text
+        run_burst(folder, dev, sidecar, 1000)
+        assert max(after for _, after in scaling_steps(dev)) > 1, dev.output
         pids = list(dev.pids().values())
         assert list(dev.pids()) == ["caller"]
-        assert dev.end() == 0, dev.text
-    wait_gone(pids)
+        assert dev.stop() == 0, dev.output
+    wait_for_exit(pids)
 
 
 @pytest.mark.long
-def test_a_burst_of_5000_messages_of_50_ms_to_an_app_at_zero(tmp_path: Path) -> None:
+def test_burst_of_5000_messages_scales_app_from_zero_to_several_replicas(tmp_path: Path) -> None:
     folder = tmp_path / "mesh"
-    sidecar = scaled_mesh(folder, 0.05, {"max": 5, "wait": "10s", "idle": "10s", "stabilization": "10s"})
-    with running(folder, "--control-port", "0") as dev:
+    sidecar = write_scaled_mesh(folder, 0.05, {"max": 5, "wait": "10s", "idle": "10s", "stabilization": "10s"})
+    with running_dev(folder, "--control-port", "0") as dev:
         dev.wait_for("the app is ready")
-        log = burst(folder, dev, sidecar, 5000)
-        grown = max(after for _, after in steps(dev))
-        assert 1 < grown <= 5, dev.text
-        assert len(log.workers) > 1, dev.text
-        assert dev.end() == 0, dev.text
+        log = run_burst(folder, dev, sidecar, 5000)
+        peak_replicas = max(after for _, after in scaling_steps(dev))
+        assert 1 < peak_replicas <= 5, dev.output
+        assert len(log.workers) > 1, dev.output
+        assert dev.stop() == 0, dev.output
 
 
 @pytest.mark.rabbitmq
 @pytest.mark.redis
 @pytest.mark.long
-def test_on_a_real_broker_a_message_and_an_event_wake_an_app(
+def test_event_activates_app_scaled_to_zero_on_rabbitmq(
     tmp_path: Path, broker_url: str, redis_url: str, rabbitmq: Any
 ) -> None:
     folder = tmp_path / "mesh"
-    sidecar = scaled_mesh(folder, 0.0, {"max": 2, "idle": "2s"}, mesh="scaled", broker=broker_url, registry=redis_url)
+    sidecar = write_scaled_mesh(
+        folder, 0.0, {"max": 2, "idle": "2s"}, mesh="scaled", broker=broker_url, registry=redis_url
+    )
     mesh = json.loads((folder / "mesh.yaml").read_text())
     mesh["apps"][1]["subscribe"] = [{"event": "orders.placed@1", "path": "/placed"}]
     (folder / "mesh.yaml").write_text(json.dumps(mesh))
-    with running(folder, "--control-port", "0", MESHQ_MANAGEMENT_URL=rabbitmq.management_url) as dev:
+    with running_dev(folder, "--control-port", "0", MESHQ_MANAGEMENT_URL=rabbitmq.management_url) as dev:
         dev.wait_for("the app is ready")
-        event = ask(sidecar, "POST", "/v1/publish/orders.placed", "{}")
+        event = http_request(sidecar, "POST", "/v1/publish/orders.placed", "{}")
         assert event.status == 202
         assert "Meshq-Subscribers" not in event.headers, "its queue exists at zero replicas"
         dev.wait_for("worker: 0 -> 1 replicas: ")
         assert send(sidecar, 1).status == 202
-        until(lambda: (folder / "log.txt").exists() and Log(folder).done.keys() == {"/placed", "/1"})
+        until(lambda: (folder / "log.txt").exists() and WorkerLog(folder).done.keys() == {"/placed", "/1"})
         until(lambda: _is_idle(dev))
-        assert Log(folder).done == {"/placed": 1, "/1": 1}
+        assert WorkerLog(folder).done == {"/placed": 1, "/1": 1}
         assert list(dev.pids()) == ["caller"]
-        assert dev.end() == 0, dev.text
+        assert dev.stop() == 0, dev.output
 
 
 SUBSCRIBER = """
@@ -156,37 +167,37 @@ mailer.run()
 def test_sdk_subscriber_gets_an_event_published_right_after_the_ready_line(
     tmp_path: Path, scaling: dict[str, Any]
 ) -> None:
-    folder, first = tmp_path / "mesh", free_ports()
+    folder, first = tmp_path / "mesh", free_port_block()
     for event in ("documents.ready", "documents.deleted"):  # the second run has the first one's state, and new code
-        mailer = echo("mailer", first + 10, command=f"{sys.executable} mailer.py {event}", **scaling)
-        write_mesh(folder, echo("caller", first), mailer)
+        mailer = echo_app("mailer", first + 10, command=f"{sys.executable} mailer.py {event}", **scaling)
+        write_mesh(folder, echo_app("caller", first), mailer)
         (folder / "mailer.py").write_text(SUBSCRIBER)
-        with running(folder, "--control-port", "0") as dev:
+        with running_dev(folder, "--control-port", "0") as dev:
             dev.wait_for("(app is|apps are) ready")
             assert ("mailer" in dev.pids()) == (not scaling)
-            assert ask(f"http://127.0.0.1:{first}", "POST", f"/v1/publish/{event}", "{}").status == 202
+            assert http_request(f"http://127.0.0.1:{first}", "POST", f"/v1/publish/{event}", "{}").status == 202
             until((folder / event).exists)
-            assert dev.end() == 0, dev.text
+            assert dev.stop() == 0, dev.output
 
 
 @pytest.mark.long
 def test_app_with_min_zero_keeps_its_first_replica_if_it_is_called_during_startup(tmp_path: Path) -> None:
     folder = tmp_path / "mesh"
-    sidecar = scaled_mesh(folder, 0.0, {"max": 1})
-    with running(folder, "--control-port", "0") as dev:
+    sidecar = write_scaled_mesh(folder, 0.0, {"max": 1})
+    with running_dev(folder, "--control-port", "0") as dev:
         dev.wait_for("worker.* ready after")
         pids = dev.pids()
-        assert ask(sidecar, "POST", "/v1/call/worker/1", "").status == 200
+        assert http_request(sidecar, "POST", "/v1/call/worker/1", "").status == 200
         dev.wait_for("the app is ready")
         assert dev.pids() == pids
         assert dev.status()["scaled"][0]["desired"] == 1
-        assert dev.end() == 0, dev.text
+        assert dev.stop() == 0, dev.output
 
 
 @pytest.mark.long
 def test_run_fails_if_an_app_with_min_zero_never_becomes_ready(tmp_path: Path) -> None:
     folder = tmp_path / "mesh"
-    write_mesh(folder, echo("worker", free_ports(), command="exit 3", scale={"min": 0, "max": 1}))
-    with running(folder, "--control-port", "0", "--ready-within", "1s") as dev:
-        assert dev.ended() == 1
-        assert "worker never became ready" in dev.text
+    write_mesh(folder, echo_app("worker", free_port_block(), command="exit 3", scale={"min": 0, "max": 1}))
+    with running_dev(folder, "--control-port", "0", "--ready-within", "1s") as dev:
+        assert dev.wait_exit() == 1
+        assert "worker never became ready" in dev.output

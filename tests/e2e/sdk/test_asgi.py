@@ -7,47 +7,57 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from tests.support.processes import pods
-from tests.support.processes.dev_mesh import DEADLINE_SECONDS, ask, echo, free_ports, running, write_mesh
+from tests.support.processes.dev_mesh import (
+    WAIT_TIMEOUT_SECONDS,
+    echo_app,
+    free_port_block,
+    http_request,
+    running_dev,
+    write_mesh,
+)
 from tests.support.servers.processes import ServerProcess, wait_for
 
 UVICORN = f"exec {sys.executable} -m uvicorn tests.e2e.sdk.uvicorn_app:app --port $PORT --log-level warning"
 
 
 def test_service_under_uvicorn_accepts_calls_and_events_only_from_its_sidecar(tmp_path: Path) -> None:
-    first = free_ports()
+    first = free_port_block()
     port, sidecar = f"http://127.0.0.1:{first + 90}", f"http://127.0.0.1:{first + 10}"
-    orders = echo(
+    orders = echo_app(
         "orders", first, command=UVICORN, port=first + 90, sidecar={"appToken": "a-shared-secret-for-the-test"}
     )
-    write_mesh(tmp_path, orders, echo("echo", first + 10))
-    with running(tmp_path, "--control-port", "0") as dev:
+    write_mesh(tmp_path, orders, echo_app("echo", first + 10))
+    with running_dev(tmp_path, "--control-port", "0") as dev:
         dev.wait_for("all 2 apps are ready")
 
-        nested = ask(sidecar, "GET", "/v1/call/orders/nested")
+        nested = http_request(sidecar, "GET", "/v1/call/orders/nested")
         assert nested.status == 200, nested.text
         assert (nested.body["caller"], nested.body["echo"]["caller"]) == ("echo", "orders")
 
         event = json.dumps({"item": "tea"})
-        assert ask(sidecar, "POST", "/v1/publish/stock.counted", event, Content_Type="application/json").status == 202
+        assert (
+            http_request(sidecar, "POST", "/v1/publish/stock.counted", event, Content_Type="application/json").status
+            == 202
+        )
         dev.wait_for("tea counted, attempt 2")
 
-        (subscription,) = ask(f"http://127.0.0.1:{first}", "GET", "/v1/subscriptions").body
-        assert ask(port, "POST", subscription["path"], event, Content_Type="application/json").status == 403
-        assert ask(port, "GET", "/nested", Meshq_Caller="admin").status == 403
-        assert ask(port, "GET", "/nested").body["caller"] == ""
-        assert dev.end() == 0, dev.text
-    assert "Traceback" not in dev.text
+        (subscription,) = http_request(f"http://127.0.0.1:{first}", "GET", "/v1/subscriptions").body
+        assert http_request(port, "POST", subscription["path"], event, Content_Type="application/json").status == 403
+        assert http_request(port, "GET", "/nested", Meshq_Caller="admin").status == 403
+        assert http_request(port, "GET", "/nested").body["caller"] == ""
+        assert dev.stop() == 0, dev.output
+    assert "Traceback" not in dev.output
 
 
 def test_plain_fastapi_app_finishes_its_request_and_its_lifespan_on_sigterm(tmp_path: Path) -> None:
-    with pods.mesh("embedded:", "embedded:", tmp_path) as mesh, ThreadPoolExecutor(1) as threads:
+    with pods.running_process_mesh("embedded:", "embedded:", tmp_path) as mesh, ThreadPoolExecutor(1) as threads:
         sidecar = mesh.sidecar("orders")
         command = [sys.executable, "-W", "error", "-m", "tests.e2e.sdk.plain_app"]
         environment = pods.environment({"MESHQ_URL": f"http://127.0.0.1:{sidecar.port}"})
         app = ServerProcess(command, tmp_path / "app.log", environment)
 
         def wait_for_output(text: str) -> None:
-            wait_for(lambda: text in app.log.read_text(), DEADLINE_SECONDS, text, poll=0.01)
+            wait_for(lambda: text in app.log.read_text(), WAIT_TIMEOUT_SECONDS, text, poll=0.01)
 
         app.start()
         try:
@@ -55,11 +65,11 @@ def test_plain_fastapi_app_finishes_its_request_and_its_lifespan_on_sigterm(tmp_
             sidecar.wait(lambda: sidecar.call("orders", "/openapi.json").status == 200, "the app's routes")
             response = threads.submit(sidecar.call, "orders", "/greet/ada", "POST")
             wait_for_output("handler started")
-            app.send(signal.SIGTERM)
+            app.send_signal(signal.SIGTERM)
             wait_for_output("to finish")
-            app.send(signal.SIGUSR1)
-            assert json.loads(response.result(DEADLINE_SECONDS).body) == "hello ada"
-            wait_for(lambda: not app.running, DEADLINE_SECONDS, "the app's exit", poll=0.01)
+            app.send_signal(signal.SIGUSR1)
+            assert json.loads(response.result(WAIT_TIMEOUT_SECONDS).body) == "hello ada"
+            wait_for(lambda: not app.running, WAIT_TIMEOUT_SECONDS, "the app's exit", poll=0.01)
             assert app.exit_code == 0
         finally:
             app.kill()

@@ -8,10 +8,19 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.processes.pods import PATIENCE, Answer, Handled, ProcessMesh, Sidecar, ask, environment, mesh
+from tests.support.processes.pods import (
+    WAIT_TIMEOUT_SECONDS,
+    HandledRequest,
+    PodResponse,
+    ProcessMesh,
+    SidecarProcess,
+    environment,
+    http_request,
+    running_process_mesh,
+)
 from tests.support.servers.processes import ServerProcess, wait_for
 
-DURABLY = {"Prefer": "respond-async"}
+ASYNC_HEADERS = {"Prefer": "respond-async"}
 EMBEDDED = pytest.param("embedded", id="embedded")
 SERVERS = pytest.param("servers", id="servers", marks=[pytest.mark.rabbitmq, pytest.mark.redis, pytest.mark.long])
 
@@ -19,7 +28,7 @@ SERVERS = pytest.param("servers", id="servers", marks=[pytest.mark.rabbitmq, pyt
 class LinkedApp:
     """The process of linked_app.py; those of one sidecar share its journal."""
 
-    def __init__(self, sidecar: Sidecar, folder: Path, *options: str) -> None:
+    def __init__(self, sidecar: SidecarProcess, folder: Path, *options: str) -> None:
         self._journal = folder / "linked.journal"
         self._journal.touch()
         command = [sys.executable, "-m", "tests.e2e.sdk.linked_app", str(self._journal), *options]
@@ -27,21 +36,21 @@ class LinkedApp:
         self.process = ServerProcess(command, folder / "linked.log", env)
         self.process.start()
 
-    def handled(self) -> list[Handled]:
+    def handled(self) -> list[HandledRequest]:
         whole, _, _ = self._journal.read_text().rpartition("\n")
-        return [Handled(**json.loads(line)) for line in whole.splitlines()]
+        return [HandledRequest(**json.loads(line)) for line in whole.splitlines()]
 
-    def wait_handled(self, count: int) -> list[Handled]:
-        wait_for(lambda: len(self.handled()) >= count, PATIENCE, f"{count} requests at the app", poll=0.02)
+    def wait_handled(self, count: int) -> list[HandledRequest]:
+        wait_for(lambda: len(self.handled()) >= count, WAIT_TIMEOUT_SECONDS, f"{count} requests at the app", poll=0.02)
         return self.handled()
 
 
 class Pod:
     """One service: a sidecar on which nothing is set of its app, and the app's processes."""
 
-    def __init__(self, found: ProcessMesh) -> None:
-        self._folder = found.folder
-        self.sidecar = found.sidecar("orders", app_concurrency="32", retry="5:100ms")
+    def __init__(self, processes: ProcessMesh) -> None:
+        self._folder = processes.folder
+        self.sidecar = processes.sidecar("orders", app_concurrency="32", retry="5:100ms")
         self.apps: list[LinkedApp] = []
 
     def app(self, *options: str) -> LinkedApp:
@@ -54,23 +63,23 @@ class Pod:
         self.sidecar.wait(lambda: self.sidecar.checks().get("app") == "ok" and self.sidecar.ready, "the app's link")
 
         def routed() -> bool:
-            versions = json.loads(ask(self.sidecar.port, "/v1/services/orders").body).get("versions", ())
+            versions = json.loads(http_request(self.sidecar.port, "/v1/services/orders").body).get("versions", ())
             return any(each.get("topic") == "orders.v1" for each in versions)
 
         self.sidecar.wait(routed, "orders.v1 in its own picture")
 
     def send(self, name: str) -> str:
         """Durably. Returns the id."""
-        answer = self.sidecar.call("orders", f"/{name}", "POST", DURABLY)
-        assert answer.status == 202, answer.body
-        return str(json.loads(answer.body)["id"])
+        response = self.sidecar.call("orders", f"/{name}", "POST", ASYNC_HEADERS)
+        assert response.status == 202, response.body
+        return str(json.loads(response.body)["id"])
 
-    def result(self, ident: str) -> Answer:
+    def result(self, call_id: str) -> PodResponse:
         def done() -> bool:
-            return ask(self.sidecar.port, f"/v1/requests/{ident}").headers["Meshq-Request-Status"] == "done"
+            return http_request(self.sidecar.port, f"/v1/requests/{call_id}").headers["Meshq-Request-Status"] == "done"
 
-        self.sidecar.wait(done, f"the result of {ident}")
-        return ask(self.sidecar.port, f"/v1/requests/{ident}")
+        self.sidecar.wait(done, f"the result of {call_id}")
+        return http_request(self.sidecar.port, f"/v1/requests/{call_id}")
 
 
 @pytest.fixture
@@ -78,8 +87,8 @@ def pod(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Pod]:
     urls = ("embedded:", "embedded:")
     if request.param == "servers":
         urls = (request.getfixturevalue("broker_url"), request.getfixturevalue("redis_url"))
-    with mesh(*urls, tmp_path / "mesh") as found:
-        pod = Pod(found)
+    with running_process_mesh(*urls, tmp_path / "mesh") as processes:
+        pod = Pod(processes)
         try:
             yield pod
         finally:
@@ -88,28 +97,30 @@ def pod(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Pod]:
 
 
 @pytest.mark.parametrize("pod", [EMBEDDED, SERVERS], indirect=True)
-def test_an_app_killed_with_messages_in_flight_loses_none(pod: Pod) -> None:
+def test_killed_app_loses_no_in_flight_durable_messages(pod: Pod) -> None:
     first = pod.app("hold")
     pod.wait_ready()
     sent = [pod.send(f"n{n}") for n in range(20)]
     with ThreadPoolExecutor(1) as threads:
-        waited = threads.submit(pod.sidecar.call, "orders", "/waited", "POST", {"Meshq-Timeout": "20s"})
+        pending_call = threads.submit(pod.sidecar.call, "orders", "/waited", "POST", {"Meshq-Timeout": "20s"})
         first.wait_handled(21)
         assert pod.sidecar.metric("inbound_in_flight") == 21
         assert pod.sidecar.metric("links") == 1
         first.process.kill()
-        assert waited.result(PATIENCE).status == 502  # a POST that may have been handled is not repeated
+        assert (
+            pending_call.result(WAIT_TIMEOUT_SECONDS).status == 502
+        )  # a POST that may have been handled is not repeated
     second = pod.app()
-    answers = [pod.result(ident) for ident in sent]
-    assert [answer.status for answer in answers] == [200] * 20
-    assert {json.loads(answer.body)["attempt"] for answer in answers} == {1}  # any of them may have killed it
+    responses = [pod.result(call_id) for call_id in sent]
+    assert [response.status for response in responses] == [200] * 20
+    assert {json.loads(response.body)["attempt"] for response in responses} == {1}  # any of them may have killed it
     again = [record.path for record in second.handled() if record.pid == second.process.pid]
     assert sorted(again) == sorted(f"/n{n}" for n in range(20))
 
 
 @pytest.mark.long  # unit/sidecar/inbound/test_links.py has a link that does not answer pings
 @pytest.mark.parametrize("pod", [EMBEDDED], indirect=True)
-def test_a_frozen_app_is_found_unwell_and_burns_nothing(pod: Pod) -> None:
+def test_frozen_app_is_marked_unhealthy_without_using_up_attempts(pod: Pod) -> None:
     app = pod.app()
     pod.wait_ready()
     app.process.pause()
@@ -119,21 +130,21 @@ def test_a_frozen_app_is_found_unwell_and_burns_nothing(pod: Pod) -> None:
     assert pod.sidecar.metric("inbound_in_flight") == 0
     assert app.handled() == []
     app.process.resume()
-    assert [json.loads(pod.result(ident).body)["attempt"] for ident in sent] == [1] * 5
+    assert [json.loads(pod.result(call_id).body)["attempt"] for call_id in sent] == [1] * 5
 
 
 @pytest.mark.parametrize("pod", [EMBEDDED], indirect=True)
-def test_the_link_comes_back_with_its_sidecar_and_so_do_subscriptions(pod: Pod) -> None:
+def test_link_and_subscriptions_are_restored_after_sidecar_restart(pod: Pod) -> None:
     app = pod.app()
     pod.wait_ready()
 
     def publish(times: int) -> None:
         def subscribed() -> bool:
-            names = [each["name"] for each in json.loads(ask(pod.sidecar.port, "/v1/subscriptions").body)]
+            names = [each["name"] for each in json.loads(http_request(pod.sidecar.port, "/v1/subscriptions").body)]
             return names == ["stock-counted-v1"]
 
         pod.sidecar.wait(subscribed, "the subscription")
-        assert ask(pod.sidecar.port, "/v1/publish/stock.counted", "POST").status == 202
+        assert http_request(pod.sidecar.port, "/v1/publish/stock.counted", "POST").status == 202
         app.wait_handled(times)
 
     publish(1)

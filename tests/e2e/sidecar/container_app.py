@@ -15,18 +15,18 @@ class App(BaseHTTPRequestHandler):
             self._relay(self.path.removeprefix(RELAY))
         else:
             seen = {name: value for name, value in self.headers.items() if name.startswith("Meshq-")}
-            answer = {"service": os.environ["SERVICE"], "path": self.path, "headers": seen}
-            self._answer(200, json.dumps(answer).encode(), {})
+            payload = {"service": os.environ["SERVICE"], "path": self.path, "headers": seen}
+            self._respond(200, json.dumps(payload).encode(), {})
 
     def _relay(self, rest: str) -> None:
         try:
             with urlopen(f"http://localhost:3600/v1/call/{rest}", timeout=30) as response:
                 headers = {"Meshq-Served-By": response.headers.get("Meshq-Served-By", "")}
-                self._answer(response.status, response.read(), headers)
+                self._respond(response.status, response.read(), headers)
         except HTTPError as error:
-            self._answer(error.code, error.read(), {"Meshq-Error": error.headers.get("Meshq-Error", "")})
+            self._respond(error.code, error.read(), {"Meshq-Error": error.headers.get("Meshq-Error", "")})
 
-    def _answer(self, status: int, body: bytes, headers: dict[str, str]) -> None:
+    def _respond(self, status: int, body: bytes, headers: dict[str, str]) -> None:
         self.send_response(status)
         for name, value in headers.items():
             self.send_header(name, value)

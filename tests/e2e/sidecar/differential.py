@@ -18,7 +18,7 @@ import brotlicffi  # type: ignore[import-untyped]
 
 Flag = Literal["trickle", "expect-continue", "http/1.0", "chunk-extensions", "trailers"]
 Framing = Literal["none", "length", "chunked", "close"]
-Fields = list[tuple[bytes, bytes]]
+HeaderList = list[tuple[bytes, bytes]]
 
 
 class Case(NamedTuple):
@@ -37,7 +37,7 @@ class Case(NamedTuple):
     chunk-extensions, trailers: parts of a chunked body that do not belong to its content."""
 
 
-class Way(Enum):
+class AddressingMode(Enum):
     DIRECT = "direct"
     PATH = "path"
     HOST = "host"
@@ -47,38 +47,41 @@ class Way(Enum):
 
 class Response(NamedTuple):
     status: int
-    headers: Fields
+    headers: HeaderList
     body: bytes
     framing: Framing
 
 
-class BadResponse(Exception):
+class InvalidResponseError(Exception):
     """The peer sent what is not HTTP, or broke off."""
 
 
 # --- sending ---------------------------------------------------------------------------------------------------------
 
 
-def app_host(way: Way, port: int, service: str = "httpbin") -> str:
+def app_host(mode: AddressingMode, port: int, service: str = "httpbin") -> str:
     """The `Host` that the app sees of a request by this way to a sidecar's `port`; a direct one is to send the same."""
-    names = {Way.HOST: f"{service}.localhost:{port}", Way.PROXY: f"{service}.mesh"}
-    return names.get(way, f"localhost:{port}")
+    names = {AddressingMode.HOST: f"{service}.localhost:{port}", AddressingMode.PROXY: f"{service}.mesh"}
+    return names.get(mode, f"localhost:{port}")
 
 
-def render(case: Case, way: Way, host: str, address: str = "httpbin@0") -> tuple[bytes, bytes]:
+def render(case: Case, mode: AddressingMode, host: str, address: str = "httpbin@0") -> tuple[bytes, bytes]:
     """Head and body of the request on the wire. `host` is the one that the app is to see."""
-    target = {Way.PATH: f"/v1/call/{address}{case.path}", Way.PROXY: f"http://{host}{case.path}"}.get(way, case.path)
-    fields = [("Host", host), *case.headers]
+    target = {
+        AddressingMode.PATH: f"/v1/call/{address}{case.path}",
+        AddressingMode.PROXY: f"http://{host}{case.path}",
+    }.get(mode, case.path)
+    headers = [("Host", host), *case.headers]
     body = case.body or b""
     if case.chunked:
-        fields.append(("Transfer-Encoding", "chunked"))
+        headers.append(("Transfer-Encoding", "chunked"))
         body = b"".join(_chunks(body, case.raw))
     elif case.body is not None:
-        fields.append(("Content-Length", str(len(body))))
+        headers.append(("Content-Length", str(len(body))))
     if "expect-continue" in case.raw:
-        fields.append(("Expect", "100-continue"))
+        headers.append(("Expect", "100-continue"))
     version = "HTTP/1.0" if "http/1.0" in case.raw else "HTTP/1.1"
-    lines = [f"{case.method} {target} {version}", *(f"{name}: {value}" for name, value in fields), "", ""]
+    lines = [f"{case.method} {target} {version}", *(f"{name}: {value}" for name, value in headers), "", ""]
     return "\r\n".join(lines).encode("latin-1"), body
 
 
@@ -100,16 +103,22 @@ def _chunks(body: bytes, raw: frozenset[Flag]) -> Iterator[bytes]:
 
 
 def exchange(
-    case: Case, way: Way, port: int, host: str, address: str = "httpbin@0", ip: str = "127.0.0.1", timeout: float = 30
+    case: Case,
+    mode: AddressingMode,
+    port: int,
+    host: str,
+    address: str = "httpbin@0",
+    ip: str = "127.0.0.1",
+    timeout: float = 30,
 ) -> Response:
     """Sends a case on a connection of its own and reads the whole answer.
 
-    `timeout` is in seconds, for each read and write. Raises BadResponse or OSError.
+    `timeout` is in seconds, for each read and write. Raises InvalidResponseError or OSError.
     """
-    head, body = render(case, way, host, address)
+    head, body = render(case, mode, host, address)
     with socket.create_connection((ip, port), timeout) as connection:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        reader = _Reader(connection)
+        reader = _ResponseReader(connection)
         if "expect-continue" in case.raw:
             connection.sendall(head)
             interim = reader.head()
@@ -124,51 +133,51 @@ def exchange(
         return reader.response(case.method, *reader.head())
 
 
-class _Reader:
+class _ResponseReader:
     """Reads responses off a socket, and takes nothing that RFC 9112 does not allow."""
 
     def __init__(self, connection: socket.socket) -> None:
         self.connection, self.buffer = connection, b""
 
-    def response(self, method: str, status: int, headers: Fields) -> Response:
-        response = self._framed(method, status, headers)
+    def response(self, method: str, status: int, headers: HeaderList) -> Response:
+        response = self._read_body(method, status, headers)
         if self.buffer:
-            raise BadResponse(f"more than the response: {self.buffer[:200]!r}")
+            raise InvalidResponseError(f"more than the response: {self.buffer[:200]!r}")
         return response
 
-    def _framed(self, method: str, status: int, headers: Fields) -> Response:
+    def _read_body(self, method: str, status: int, headers: HeaderList) -> Response:
         lengths = [value for name, value in headers if name.lower() == b"content-length"]
         codings = [value.lower() for name, value in headers if name.lower() == b"transfer-encoding"]
         if len(lengths) > 1 or (lengths and codings) or any(not value.isdigit() for value in lengths):
-            raise BadResponse(f"ambiguous framing: {headers}")
+            raise InvalidResponseError(f"ambiguous framing: {headers}")
         if method == "HEAD" or status in (204, 304):
             return Response(status, headers, b"", "none")
         if codings == [b"chunked"]:
             return Response(status, headers, b"".join(self._chunks()), "chunked")
         if lengths:
-            return Response(status, headers, self._exactly(int(lengths[0])), "length")
-        return Response(status, headers, self._rest(), "close")
+            return Response(status, headers, self._read_exactly(int(lengths[0])), "length")
+        return Response(status, headers, self._read_until_close(), "close")
 
-    def head(self) -> tuple[int, Fields]:
+    def head(self) -> tuple[int, HeaderList]:
         line = self._line()
         match = re.fullmatch(rb"HTTP/1\.[01] ([1-9][0-9]{2})(?: [\t\x20-\x7e\x80-\xff]*)?", line)
         if match is None:
-            raise BadResponse(f"not a status line: {line!r}")
-        return int(match[1]), list(self._fields())
+            raise InvalidResponseError(f"not a status line: {line!r}")
+        return int(match[1]), list(self._read_headers())
 
-    def _fields(self) -> Iterator[tuple[bytes, bytes]]:
+    def _read_headers(self) -> Iterator[tuple[bytes, bytes]]:
         while line := self._line():
             match = re.fullmatch(rb"([!#$%&'*+.^_`|~0-9A-Za-z-]+):[\t ]*([\t\x20-\x7e\x80-\xff]*?)[\t ]*", line)
             if match is None:
-                raise BadResponse(f"not a header field: {line!r}")
+                raise InvalidResponseError(f"not a header field: {line!r}")
             yield match[1], match[2]
 
     def _chunks(self) -> Iterator[bytes]:
         while size := int(self._line().partition(b";")[0], 16):
-            yield self._exactly(size)
+            yield self._read_exactly(size)
             if self._line():
-                raise BadResponse("a chunk longer than it says")
-        list(self._fields())
+                raise InvalidResponseError("a chunk longer than it says")
+        list(self._read_headers())
 
     def _line(self) -> bytes:
         while b"\r\n" not in self.buffer:
@@ -176,7 +185,7 @@ class _Reader:
         line, _, self.buffer = self.buffer.partition(b"\r\n")
         return line
 
-    def _exactly(self, size: int) -> bytes:
+    def _read_exactly(self, size: int) -> bytes:
         pieces = [self.buffer]
         missing = size - len(self.buffer)
         while missing > 0:
@@ -188,7 +197,7 @@ class _Reader:
         self.buffer = whole[size:]
         return whole[:size]
 
-    def _rest(self) -> bytes:
+    def _read_until_close(self) -> bytes:
         pieces, self.buffer = [self.buffer], b""
         while piece := self.connection.recv(65536):
             pieces.append(piece)
@@ -197,7 +206,7 @@ class _Reader:
     def _receive(self) -> None:
         piece = self.connection.recv(65536)
         if not piece:
-            raise BadResponse(f"broke off after {self.buffer[:200]!r}")
+            raise InvalidResponseError(f"broke off after {self.buffer[:200]!r}")
         self.buffer += piece
 
 
@@ -207,7 +216,7 @@ class _Reader:
 HOP_BY_HOP = {b"connection", b"keep-alive", b"transfer-encoding"}
 
 # When the answer was made, which is another second for the other one.
-OF_THE_MOMENT = {b"date"}
+TIME_DEPENDENT_HEADERS = {b"date"}
 
 # Said about the call by the mesh. Each has to be there, once.
 ADDED_TO_RESPONSES = (b"meshq-message-id", b"meshq-served-by", b"meshq-attempt")
@@ -232,56 +241,56 @@ ADDED_TO_REQUESTS = re.compile(r"meshq-.+|traceparent|tracestate|x-forwarded-pre
 
 # By the path way httpbin's URLs have this in front, and so have its redirects to itself and its cookies.
 PREFIX = b"/v1/call/httpbin@0"
-OWN_URLS: dict[bytes, re.Pattern[bytes]] = {
+PREFIXED_URL_PATTERNS: dict[bytes, re.Pattern[bytes]] = {
     b"location": re.compile(rb"^(http://localhost:\d+)?(?=/)"),
     b"set-cookie": re.compile(rb"(; Path=)(?=/)"),
 }
 
 # What was sent chunked may arrive with its length instead: framing again, as above.
-FRAMING_OF_CHUNKED = ("Transfer-Encoding", "Content-Length")
+CHUNKED_FRAMING_HEADERS = ("Transfer-Encoding", "Content-Length")
 
 # Whoever is next on the way gives the 100 that it asks for (RFC 9110 10.1.1), so the app need not see it.
-ANSWERED_ON_THE_WAY = "Expect"
+EXPECT_HEADER = "Expect"
 
 
 # --- comparing -------------------------------------------------------------------------------------------------------
 
 
-def compare(direct: Response, meshed: Response, way: Way) -> list[str]:
+def compare(direct: Response, meshed: Response, mode: AddressingMode) -> list[str]:
     """The differences, in words; none is an empty list. With Way.DIRECT the second is held to add nothing either."""
-    bodies_differ, lengths_comparable = _compare_bodies(direct, meshed, way)
+    bodies_differ, lengths_comparable = _compare_bodies(direct, meshed, mode)
     differences = [] if direct.status == meshed.status else [f"status {direct.status} became {meshed.status}"]
-    ours, theirs = _end_to_end(direct), _end_to_end(meshed)
-    for name in OWN_URLS.keys() & ours.keys() if way is Way.PATH else ():
-        ours[name] = [OWN_URLS[name].sub(rb"\1" + PREFIX, value) for value in ours[name]]
-    if way is not Way.DIRECT:
-        added = [(name, theirs.pop(name, [])) for name in ADDED_TO_RESPONSES]
+    expected, actual = _end_to_end(direct), _end_to_end(meshed)
+    for name in PREFIXED_URL_PATTERNS.keys() & expected.keys() if mode is AddressingMode.PATH else ():
+        expected[name] = [PREFIXED_URL_PATTERNS[name].sub(rb"\1" + PREFIX, value) for value in expected[name]]
+    if mode is not AddressingMode.DIRECT:
+        added = [(name, actual.pop(name, [])) for name in ADDED_TO_RESPONSES]
         differences += [f"the mesh's {name.decode()} is not there just once" for name, v in added if len(v) != 1]
     if not lengths_comparable:
-        ours.pop(b"content-length", None)
-        theirs.pop(b"content-length", None)
-    names = [name for name in sorted(ours.keys() | theirs.keys()) if ours.get(name) != theirs.get(name)]
-    differences += [f"header {name.decode()}: {ours.get(name)} became {theirs.get(name)}" for name in names]
+        expected.pop(b"content-length", None)
+        actual.pop(b"content-length", None)
+    names = [name for name in sorted(expected.keys() | actual.keys()) if expected.get(name) != actual.get(name)]
+    differences += [f"header {name.decode()}: {expected.get(name)} became {actual.get(name)}" for name in names]
     return differences + bodies_differ
 
 
 def _end_to_end(response: Response) -> dict[bytes, list[bytes]]:
     """Values by lower-case name, repeated ones in their order."""
-    fields: dict[bytes, list[bytes]] = {}
+    headers: dict[bytes, list[bytes]] = {}
     for name, value in response.headers:
         key = name.lower()
-        if key not in HOP_BY_HOP | OF_THE_MOMENT:
-            fields.setdefault(key, []).append(RANDOM_HEADERS.get(key, bytes)(value))
-    return fields
+        if key not in HOP_BY_HOP | TIME_DEPENDENT_HEADERS:
+            headers.setdefault(key, []).append(RANDOM_HEADERS.get(key, bytes)(value))
+    return headers
 
 
-def _compare_bodies(direct: Response, meshed: Response, way: Way) -> tuple[list[str], bool]:
+def _compare_bodies(direct: Response, meshed: Response, mode: AddressingMode) -> tuple[list[str], bool]:
     """The difference of the bodies, and whether Content-Length has to be the same on both sides."""
     same_framing = not {direct.framing, meshed.framing} & {"chunked", "close"}
     if direct.body == meshed.body:
         return [], same_framing
     before, after = (RANDOM_UUID.sub(rb"\1<random>\2", _decoded(response)) for response in (direct, meshed))
-    if way is not Way.DIRECT:
+    if mode is not AddressingMode.DIRECT:
         before, after = _without_additions(before, after)
     if before == after:
         return [], False  # equal but for what may differ, which may be of another length
@@ -301,20 +310,20 @@ def _decoded(response: Response) -> bytes:
 
 def _without_additions(direct: bytes, meshed: bytes) -> tuple[bytes, bytes]:
     """Both bodies without the request headers that the mesh may add, where both are httpbin's echo of a request."""
-    ours, theirs = _Echo.read(direct), _Echo.read(meshed)
-    if ours is None or theirs is None or len(ours.documents) != len(theirs.documents):
+    expected, actual = _Echo.read(direct), _Echo.read(meshed)
+    if expected is None or actual is None or len(expected.documents) != len(actual.documents):
         return direct, meshed
-    for before, after in zip(ours.documents, theirs.documents, strict=True):
+    for before, after in zip(expected.documents, actual.documents, strict=True):
         _drop_additions(before["headers"], after["headers"])
-    return ours.write(), theirs.write()
+    return expected.write(), actual.write()
 
 
 def _drop_additions(sent: dict[str, str], arrived: dict[str, str]) -> None:
     for name in [name for name in arrived if ADDED_TO_REQUESTS.fullmatch(name) and name not in sent]:
         del arrived[name]
-    may_go = (*FRAMING_OF_CHUNKED, ANSWERED_ON_THE_WAY) if "Transfer-Encoding" in sent else (ANSWERED_ON_THE_WAY,)
+    ignored = (*CHUNKED_FRAMING_HEADERS, EXPECT_HEADER) if "Transfer-Encoding" in sent else (EXPECT_HEADER,)
     for headers in (sent, arrived):
-        for name in may_go:
+        for name in ignored:
             headers.pop(name, None)
         # A trace goes on with a span of the mesh's: the same trace id, another parent id.
         if "Traceparent" in headers:

@@ -1,7 +1,7 @@
 """What an unmodified app sees in a pod whose resolver is the sidecar: `unshare --net --mount python -m tests.e2e.sidecar.dns_pod FOLDER`.
 
 In namespaces of its own, so that port 53 and 80 of loopback and /etc/resolv.conf are this pod's. The sidecars of the app and of
-`orders` run there on the embedded broker, and a resolver at 127.0.0.2 that stands for the cluster's. `left` was in the mesh, and runs without
+`orders` run there on the embedded broker, and a resolver at 127.0.0.2 that stands for the cluster's. `former_service` was in the mesh, and runs without
 a sidecar now, in another network. Prints one JSON map: probe -> what came of it.
 """
 
@@ -19,9 +19,9 @@ import dns.message
 import dns.rcode
 
 from tests.e2e.sidecar import namespaces
-from tests.support.dns_servers import LOOPBACK, Upstream, good
+from tests.support.dns_servers import LOOPBACK, FakeUpstream, respond_with_a_records
 from tests.support.processes import embedded_mesh
-from tests.support.processes.pods import PATIENCE, App, environment
+from tests.support.processes.pods import WAIT_TIMEOUT_SECONDS, AppProcess, environment
 from tests.support.servers.processes import ServerProcess, wait_for
 
 CLUSTER_DNS = "127.0.0.2"
@@ -31,9 +31,9 @@ nameserver {LOOPBACK}
 nameserver {CLUSTER_DNS}
 options ndots:5
 """
-POD, LEFT = "10.9.9.1", "10.9.9.2"
-IN_CLUSTER = {
-    "left.shop.svc.cluster.local.": LEFT,
+POD_IP, FORMER_SERVICE_IP = "10.9.9.1", "10.9.9.2"
+CLUSTER_RECORDS = {
+    "left.shop.svc.cluster.local.": FORMER_SERVICE_IP,
     "orders.shop.svc.cluster.local.": "192.0.2.1",
     "legacy.shop.svc.cluster.local.": "192.0.2.2",
     "orders.other.svc.cluster.local.": "192.0.2.3",
@@ -43,28 +43,33 @@ IN_CLUSTER = {
 
 def main(folder: Path) -> int:
     namespaces.enter(folder, RESOLV_CONF)
-    threading.Thread(target=_cluster_dns, daemon=True).start()
+    threading.Thread(target=_serve_cluster_dns, daemon=True).start()
     with ExitStack() as stack:
-        app = App(folder / "orders.journal", folder / "app.log").start().wait_ready()
+        app = AppProcess(folder / "orders.journal", folder / "app.log").start().wait_ready()
         stack.callback(app.kill)
-        stack.callback(_left().kill)
-        pair = _pair(folder, app.port)
+        stack.callback(_start_former_service().kill)
+        pair = _create_sidecar_pair(folder, app.port)
         pair.start()
         stack.callback(pair.stop)
-        wait_for(lambda: _status("http://orders.mesh/") == "200", PATIENCE, f"a call through {pair.log}", poll=0.05)
-        print(json.dumps(_probes()))
+        wait_for(
+            lambda: _status("http://orders.mesh/") == "200",
+            WAIT_TIMEOUT_SECONDS,
+            f"a call through {pair.log}",
+            poll=0.05,
+        )
+        print(json.dumps(_run_probes()))
     return 0
 
 
-def _probes() -> dict[str, str]:
-    found = {f"get {url}": _status(url) for url in URLS}
-    found |= {f"look up {name}": _address(name) for name in NAMES}
-    found["a stranger's host"] = _status("http://127.0.0.1/", Host="evil.example")
-    found["the sidecar's own API"] = _status("http://127.0.0.1/v1/self", Host="localhost")
+def _run_probes() -> dict[str, str]:
+    results = {f"get {url}": _status(url) for url in URLS}
+    results |= {f"look up {name}": _address(name) for name in NAMES}
+    results["a stranger's host"] = _status("http://127.0.0.1/", Host="evil.example")
+    results["the sidecar's own API"] = _status("http://127.0.0.1/v1/self", Host="localhost")
     proxy = {"http": "http://localhost:3600"}
-    found["by proxy"] = _status("http://orders.shop.svc.cluster.local/", proxy)
-    found["by proxy, a stranger"] = _status("http://legacy.shop.svc.cluster.local/", proxy)
-    return found
+    results["by proxy"] = _status("http://orders.shop.svc.cluster.local/", proxy)
+    results["by proxy, a stranger"] = _status("http://legacy.shop.svc.cluster.local/", proxy)
+    return results
 
 
 URLS = (
@@ -83,8 +88,8 @@ def _status(url: str, proxy: dict[str, str] | None = None, **headers: str) -> st
     """Of a GET by the system's own resolver."""
     opener = urllib.request.build_opener(urllib.request.ProxyHandler(proxy or {}))
     try:
-        with opener.open(urllib.request.Request(url, headers=headers), timeout=PATIENCE) as answer:
-            return str(answer.status)
+        with opener.open(urllib.request.Request(url, headers=headers), timeout=WAIT_TIMEOUT_SECONDS) as response:
+            return str(response.status)
     except urllib.error.HTTPError as error:
         return f"{error.code} {error.headers.get('Meshq-Error', '')}"
     except OSError as error:
@@ -101,7 +106,7 @@ def _address(name: str) -> str:
 # --- the pod ----------------------------------------------------------------------------------------------------------------------
 
 
-def _pair(folder: Path, app_port: int) -> ServerProcess:
+def _create_sidecar_pair(folder: Path, app_port: int) -> ServerProcess:
     pod = {
         "MESHQ_SERVICE": "app",
         "MESHQ_DNS_PORT": "53",
@@ -115,45 +120,54 @@ def _pair(folder: Path, app_port: int) -> ServerProcess:
         "MESHQ_ADMIN_PORT": "3701",
         "MESHQ_DNS_PORT": "3702",
     }
-    return ServerProcess(embedded_mesh.command(orders, pod, left="left"), folder / "pair.log", environment({}))
+    return ServerProcess(
+        embedded_mesh.command(orders, pod, former_service="left"), folder / "pair.log", environment({})
+    )
 
 
-def _left() -> "subprocess.Popen[bytes]":
+def _start_former_service() -> "subprocess.Popen[bytes]":
     """A server of HTTP that knows of no mesh, and the way to it."""
-    up = f"until ip addr add {LEFT}/24 dev pod; do sleep 0.05; done; ip link set pod up"
-    serve = f"exec {sys.executable} -m http.server 80 --bind {LEFT}"
+    up = f"until ip addr add {FORMER_SERVICE_IP}/24 dev pod; do sleep 0.05; done; ip link set pod up"
+    serve = f"exec {sys.executable} -m http.server 80 --bind {FORMER_SERVICE_IP}"
     server = subprocess.Popen(
         ["unshare", "--net", "sh", "-c", f"{up}; {serve}"], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
     )
     own = Path("/proc/self/ns/net").readlink()
-    wait_for(lambda: Path(f"/proc/{server.pid}/ns/net").readlink() != own, PATIENCE, "another network", poll=0.02)
-    for words in (
+    wait_for(
+        lambda: Path(f"/proc/{server.pid}/ns/net").readlink() != own, WAIT_TIMEOUT_SECONDS, "another network", poll=0.02
+    )
+    for command in (
         f"link add left type veth peer name pod netns {server.pid}",
-        f"addr add {POD}/24 dev left",
+        f"addr add {POD_IP}/24 dev left",
         "link set left up",
     ):
-        subprocess.run(["ip", *words.split()], check=True)
-    wait_for(lambda: _status(f"http://{LEFT}/") == "200", PATIENCE, "the server without a mesh", poll=0.05)
+        subprocess.run(["ip", *command.split()], check=True)
+    wait_for(
+        lambda: _status(f"http://{FORMER_SERVICE_IP}/") == "200",
+        WAIT_TIMEOUT_SECONDS,
+        "the server without a mesh",
+        poll=0.05,
+    )
     return server
 
 
-def _cluster_dns() -> None:
-    upstream = Upstream(_in_cluster)
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as taking:
-        taking.bind((CLUSTER_DNS, 53))
+def _serve_cluster_dns() -> None:
+    upstream = FakeUpstream(_resolve_in_cluster)
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp_socket:
+        udp_socket.bind((CLUSTER_DNS, 53))
         while True:
-            packet, client = taking.recvfrom(4096)
-            for answer in upstream.take(packet, False):
-                taking.sendto(answer, client)
+            packet, client = udp_socket.recvfrom(4096)
+            for response in upstream.handle_packet(packet, False):
+                udp_socket.sendto(response, client)
 
 
-def _in_cluster(query: dns.message.Message, tcp: bool) -> list[bytes]:
-    address = IN_CLUSTER.get(query.question[0].name.to_text().lower())
+def _resolve_in_cluster(query: dns.message.Message, tcp: bool) -> list[bytes]:
+    address = CLUSTER_RECORDS.get(query.question[0].name.to_text().lower())
     if address is not None and query.question[0].rdtype == 1:
-        return good(query, tcp, texts=(address,))
-    answer = dns.message.make_response(query)
-    answer.set_rcode(dns.rcode.NOERROR if address else dns.rcode.NXDOMAIN)
-    return [answer.to_wire()]
+        return respond_with_a_records(query, tcp, texts=(address,))
+    response = dns.message.make_response(query)
+    response.set_rcode(dns.rcode.NOERROR if address else dns.rcode.NXDOMAIN)
+    return [response.to_wire()]
 
 
 if __name__ == "__main__":

@@ -8,7 +8,7 @@ import subprocess
 from pathlib import Path
 
 from tests.support.processes.pods import ROOT, environment
-from tests.support.servers.requirements import MissingRequirement, require_linux, require_program
+from tests.support.servers.requirements import MissingRequirementError, require_linux, require_program
 
 SIOCGIFFLAGS, SIOCSIFFLAGS, IFF_UP = 0x8913, 0x8914, 1
 
@@ -22,7 +22,9 @@ def in_namespaces(*command: str, timeout: float = 120) -> "subprocess.CompletedP
     unshare = [require_program("unshare"), *as_root, *isolation, "--"]
     # Ubuntu and most containers forbid unprivileged namespaces, or the use of capabilities in them.
     if subprocess.run([*unshare, "ip", "link", "set", "lo", "up"], capture_output=True, check=False).returncode:
-        raise MissingRequirement("needs permission to create Linux namespaces (root, or unprivileged user namespaces)")
+        raise MissingRequirementError(
+            "needs permission to create Linux namespaces (root, or unprivileged user namespaces)"
+        )
     return subprocess.run(
         [*unshare, *command],
         capture_output=True, text=True, check=False, timeout=timeout, cwd=ROOT, env=environment({}),

@@ -4,15 +4,17 @@ import os
 
 import pytest
 
-from tests.compat.pod import measured
-from tests.compat.programs import CLIENTS, SERVERS, build, missing, present
+from tests.compat.pod import measure
+from tests.compat.programs import CLIENTS, SERVERS, build, list_available, list_missing_tools
 
 
 @pytest.mark.long
-def test_clients_and_servers_as_they_are_see_no_difference() -> None:
+def test_unmodified_clients_and_servers_behave_identically_through_mesh() -> None:
     if os.environ.get("CI"):
-        assert missing() == []
+        assert list_missing_tools() == []
     build()
-    cells = measured(present(CLIENTS), present(SERVERS))
-    found = [f"{cell.client} with {cell.server}: {each}" for cell in cells for each in cell.differences]
-    assert found == [], f"{len(found)} differences:\n" + "\n".join(found)
+    cells = measure(list_available(CLIENTS), list_available(SERVERS))
+    differences = [
+        f"{cell.client} with {cell.server}: {difference}" for cell in cells for difference in cell.differences
+    ]
+    assert differences == [], f"{len(differences)} differences:\n" + "\n".join(differences)

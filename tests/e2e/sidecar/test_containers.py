@@ -11,16 +11,16 @@ import pytest
 from testcontainers.core.container import DockerContainer
 from testcontainers.core.network import Network
 
-from tests.support.servers.docker import container, own_image, servers_by_name
+from tests.support.servers.docker import built_image, create_container, networked_servers
 from tests.support.servers.processes import LOOPBACK, free_port, wait_for
 
 pytestmark = pytest.mark.docker
 
 APP_PORT, ADMIN_PORT = 8000, 3601
-READY_WITHIN = 60
+READY_TIMEOUT_SECONDS = 60
 
 
-class Pair(NamedTuple):
+class ContainerPair(NamedTuple):
     sidecar: DockerContainer
     ports: dict[int, int]
     """Those of the app's container, and what leads to them on this machine."""
@@ -41,27 +41,27 @@ class Pair(NamedTuple):
             return False
 
 
-class Pairs(NamedTuple):
-    orders: Pair
-    billing: Pair
+class ContainerPairs(NamedTuple):
+    orders: ContainerPair
+    billing: ContainerPair
 
 
 @pytest.fixture(scope="module")
-def pairs() -> Iterator[Pairs]:
+def pairs() -> Iterator[ContainerPairs]:
     """Two apps with a sidecar each, both ready, on a network with RabbitMQ and Redis."""
     with ExitStack() as stack:
-        image = stack.enter_context(own_image("meshq-sidecar:test"))
-        network = stack.enter_context(servers_by_name()).network
-        pairs = Pairs(*(stack.enter_context(_pair(name, image, network)) for name in Pairs._fields))
+        image = stack.enter_context(built_image("meshq-sidecar:test"))
+        network = stack.enter_context(networked_servers()).network
+        pairs = ContainerPairs(*(stack.enter_context(_pair(name, image, network)) for name in ContainerPairs._fields))
         for pair in pairs:
             _wait_ready(pair)
         yield pairs
 
 
 @contextmanager
-def _pair(service: str, image: str, network: Network) -> Iterator[Pair]:
+def _pair(service: str, image: str, network: Network) -> Iterator[ContainerPair]:
     ports = {APP_PORT: free_port(), ADMIN_PORT: free_port()}
-    app = container("python:3.13-slim", ports).with_network(network).with_env("SERVICE", service)
+    app = create_container("python:3.13-slim", ports).with_network(network).with_env("SERVICE", service)
     app.with_volume_mapping(Path(__file__).with_name("container_app.py"), "/app.py").with_command("python3 -u /app.py")
     with app:
         sidecar = DockerContainer(image).with_envs(
@@ -79,12 +79,12 @@ def _pair(service: str, image: str, network: Network) -> Iterator[Pair]:
             security_opt=["no-new-privileges"],
         )
         with sidecar:
-            yield Pair(sidecar, ports)
+            yield ContainerPair(sidecar, ports)
 
 
-def _wait_ready(pair: Pair) -> None:
+def _wait_ready(pair: ContainerPair) -> None:
     try:
-        wait_for(pair.ready, READY_WITHIN, "the sidecar is ready")
+        wait_for(pair.ready, READY_TIMEOUT_SECONDS, "the sidecar is ready")
     except TimeoutError as error:
         raise TimeoutError(f"{error}; it says:\n{_logs(pair.sidecar)}") from None
 
@@ -94,40 +94,40 @@ def _logs(running: DockerContainer) -> str:
     return (out + err).decode(errors="replace")[-2000:]
 
 
-@pytest.mark.parametrize(("caller", "called"), [("orders", "billing"), ("billing", "orders")])
-def test_an_app_calls_the_other_through_its_sidecar(pairs: Pairs, caller: str, called: str) -> None:
-    from_pair: Pair = getattr(pairs, caller)
-    status, headers, body = from_pair.get(APP_PORT, f"/relay/{called}@1/hello?name=Ann")
+@pytest.mark.parametrize(("caller", "callee"), [("orders", "billing"), ("billing", "orders")])
+def test_app_calls_other_app_through_sidecar_container(pairs: ContainerPairs, caller: str, callee: str) -> None:
+    from_pair: ContainerPair = getattr(pairs, caller)
+    status, headers, body = from_pair.get(APP_PORT, f"/relay/{callee}@1/hello?name=Ann")
     assert status == 200, (body, _logs(from_pair.sidecar))
-    answer = json.loads(body)
-    assert answer["service"] == called
-    assert answer["path"] == "/hello?name=Ann"
-    assert headers["Meshq-Served-By"].startswith(f"{called}/1.2.3/")
+    payload = json.loads(body)
+    assert payload["service"] == callee
+    assert payload["path"] == "/hello?name=Ann"
+    assert headers["Meshq-Served-By"].startswith(f"{callee}/1.2.3/")
 
 
-def test_a_service_that_nobody_knows_is_unknown(pairs: Pairs) -> None:
+def test_call_to_unregistered_service_returns_unknown_service(pairs: ContainerPairs) -> None:
     status, headers, _ = pairs.orders.get(APP_PORT, "/relay/nobody/hello")
     assert (status, headers["Meshq-Error"]) == (404, "unknown-service")
 
 
-def test_the_sidecars_image_is_locked_down(pairs: Pairs) -> None:
+def test_sidecar_image_runs_as_non_root_without_pip(pairs: ContainerPairs) -> None:
     sidecar = pairs.orders.sidecar
     assert sidecar.exec(["id", "-u"]).output.strip() == b"65532"
     assert sidecar.exec(["python", "-m", "pip", "--version"]).exit_code == 1
 
 
-def test_the_image_adds_little_to_its_base(pairs: Pairs) -> None:
+def test_sidecar_image_adds_less_than_60_mb_to_base(pairs: ContainerPairs) -> None:
     """`make release` looks at the whole image, packed. Here the base image may be a larger stand-in for the public one."""
     size = pairs.orders.sidecar.exec(["du", "--summarize", "--bytes", "/opt/meshq"]).output
     assert int(size.split()[0]) < 60_000_000
 
 
-def test_the_image_knows_that_the_sidecar_is_healthy(pairs: Pairs) -> None:
+def test_sidecar_image_healthcheck_passes(pairs: ContainerPairs) -> None:
     check = pairs.orders.sidecar.get_wrapped_container().attrs["Config"]["Healthcheck"]["Test"]
     assert pairs.orders.sidecar.exec(check[1:]).exit_code == 0
 
 
-def test_a_stopped_sidecar_ends_by_itself_with_success(pairs: Pairs) -> None:
+def test_sidecar_container_exits_with_0_when_stopped(pairs: ContainerPairs) -> None:
     sidecar = pairs.billing.sidecar.get_wrapped_container()
     sidecar.stop(timeout=30)
     try:

@@ -7,23 +7,23 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.documents import code_blocks, files_of
-from tests.support.processes.pods import PATIENCE, ROOT, environment, mesh
-from tests.support.servers.processes import ServerProcess, free_port, listening, wait_for
+from tests.support.documents import code_blocks, extract_files
+from tests.support.processes.pods import ROOT, WAIT_TIMEOUT_SECONDS, environment, running_process_mesh
+from tests.support.servers.processes import ServerProcess, free_port, is_listening, wait_for
 
 PAGE = ROOT / "docs" / "from-rabbitmq.md"
 
 
 @pytest.mark.rabbitmq
 @pytest.mark.redis
-def test_a_consumer_without_its_amqp_code_gets_what_an_old_publisher_sends(
+def test_migrated_consumer_receives_messages_from_existing_amqp_publisher(
     broker_url: str, redis_url: str, tmp_path: Path
 ) -> None:
     blocks = list(code_blocks(PAGE))
-    for name, text in files_of(blocks):
+    for name, text in extract_files(blocks):
         (tmp_path / name).write_text(text)
     printed = next(block.text for block in blocks if block.language == "text")
-    (asked,) = (block.text for block in blocks if block.language == "console")
+    (console_output,) = (block.text for block in blocks if block.language == "console")
 
     def run(program: str) -> str:
         one_node = re.sub(",[^/]*", "", broker_url)  # pika takes no more in a URL
@@ -32,7 +32,7 @@ def test_a_consumer_without_its_amqp_code_gets_what_an_old_publisher_sends(
             env=environment({"AMQP_URL": one_node}),
             stdout=subprocess.PIPE,
             text=True,
-            timeout=PATIENCE,
+            timeout=WAIT_TIMEOUT_SECONDS,
             check=True,
         ).stdout
 
@@ -42,12 +42,12 @@ def test_a_consumer_without_its_amqp_code_gets_what_an_old_publisher_sends(
     )
     app.start()
     try:
-        wait_for(lambda: listening(port), PATIENCE, "the app")
+        wait_for(lambda: is_listening(port), WAIT_TIMEOUT_SECONDS, "the app")
         run("publisher.py")  # it declares the queue, as it always did
-        with mesh(broker_url, redis_url, tmp_path / "mesh") as found:
-            found.sidecar("invoices", config=str(tmp_path / "sidecar.yaml"), app_port=str(port)).wait_ready()
+        with running_process_mesh(broker_url, redis_url, tmp_path / "mesh") as processes:
+            processes.sidecar("invoices", config=str(tmp_path / "sidecar.yaml"), app_port=str(port)).wait_ready()
             run("publisher.py")
-            wait_for(lambda: app.log.read_text().count(printed) == 2, PATIENCE, "both messages at the app")
-            assert f"$ python client.py\n{run('client.py')}" == asked
+            wait_for(lambda: app.log.read_text().count(printed) == 2, WAIT_TIMEOUT_SECONDS, "both messages at the app")
+            assert f"$ python client.py\n{run('client.py')}" == console_output
     finally:
         app.kill()

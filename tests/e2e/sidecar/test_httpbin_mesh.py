@@ -9,16 +9,22 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.e2e.sidecar.differential import BadResponse, Case, Way, app_host, compare, exchange
+from tests.e2e.sidecar.differential import AddressingMode, Case, InvalidResponseError, app_host, compare, exchange
 from tests.e2e.sidecar.httpbin_cases import CASES
 from tests.support.processes import embedded_mesh
-from tests.support.processes.pods import PATIENCE, Sidecar, environment, mesh
-from tests.support.servers.processes import LOOPBACK, ServerProcess, free_port, listening, wait_for
+from tests.support.processes.pods import WAIT_TIMEOUT_SECONDS, SidecarProcess, environment, running_process_mesh
+from tests.support.servers.processes import LOOPBACK, ServerProcess, free_port, is_listening, wait_for
 from tests.support.servers.rabbitmq import Cluster
 from tests.support.servers.redis import RedisDatabases
 
 VERSION = "0.10.4"
-WAYS = [Way.PATH, *(pytest.param(way, marks=pytest.mark.long) for way in (Way.PROXY, Way.HOST, Way.PORT))]
+MODES = [
+    AddressingMode.PATH,
+    *(
+        pytest.param(mode, marks=pytest.mark.long)
+        for mode in (AddressingMode.PROXY, AddressingMode.HOST, AddressingMode.PORT)
+    ),
+]
 """The modes differ only in how the address is read, which tests/unit/sidecar/outbound/test_proxy.py covers."""
 
 
@@ -41,7 +47,7 @@ def httpbin(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
     )
     server.start()
     try:
-        wait_for(lambda: listening(port), PATIENCE, "httpbin")
+        wait_for(lambda: is_listening(port), WAIT_TIMEOUT_SECONDS, "httpbin")
         yield port
     finally:
         server.stop()
@@ -52,10 +58,10 @@ def on_rabbitmq(httpbin: int, request: pytest.FixtureRequest, folder: Path) -> I
     cluster: Cluster = request.getfixturevalue("rabbitmq")
     databases: RedisDatabases = request.getfixturevalue("redis_server")
     vhost, intercepted = cluster.new_vhost(), free_port()
-    with mesh(cluster.url(vhost), databases.new_database(), folder) as found:
-        called = found.sidecar("httpbin", service_version=VERSION, app_port=str(httpbin))
+    with running_process_mesh(cluster.url(vhost), databases.new_database(), folder) as found:
+        callee = found.sidecar("httpbin", service_version=VERSION, app_port=str(httpbin))
         caller = found.sidecar("caller", intercept=f"{intercepted}=httpbin@0")
-        _wait_for_both(caller, called)
+        _wait_for_both(caller, callee)
         yield HttpbinPorts(httpbin, caller.port, intercepted)
     cluster.delete_vhost(vhost)
 
@@ -70,7 +76,7 @@ def on_embedded(httpbin: int, request: pytest.FixtureRequest, folder: Path) -> I
         "MESHQ_DNS_PORT": str(ports[5]),
         "MESHQ_INTERCEPT": f"{ports[2]}=httpbin@0",
     }
-    called = {
+    callee = {
         "MESHQ_SERVICE": "httpbin",
         "MESHQ_SERVICE_VERSION": VERSION,
         "MESHQ_PORT": str(ports[3]),
@@ -78,26 +84,26 @@ def on_embedded(httpbin: int, request: pytest.FixtureRequest, folder: Path) -> I
         "MESHQ_DNS_PORT": str(ports[6]),
         "MESHQ_APP_PORT": str(httpbin),
     }
-    process = ServerProcess(embedded_mesh.command(called, caller), folder / "pair.log", environment({}))
+    process = ServerProcess(embedded_mesh.command(callee, caller), folder / "pair.log", environment({}))
     process.start()
     try:
-        wait_for(lambda: _calls_pass(ports[0]), PATIENCE, f"a call through {process.log}", poll=0.05)
+        wait_for(lambda: _can_call(ports[0]), WAIT_TIMEOUT_SECONDS, f"a call through {process.log}", poll=0.05)
         yield HttpbinPorts(httpbin, ports[0], ports[2])
     finally:
         process.stop()
 
 
-def _wait_for_both(caller: Sidecar, called: Sidecar) -> None:
+def _wait_for_both(caller: SidecarProcess, callee: SidecarProcess) -> None:
     caller.wait_ready()
-    called.wait_ready()
-    caller.wait(lambda: _calls_pass(caller.port), "httpbin in the caller's picture")
+    callee.wait_ready()
+    caller.wait(lambda: _can_call(caller.port), "httpbin in the caller's picture")
 
 
-def _calls_pass(port: int) -> bool:
+def _can_call(port: int) -> bool:
     try:
-        host = app_host(Way.HOST, port)
-        return exchange(Case("ready", "GET", "/status/200"), Way.HOST, port, host).status == 200
-    except (OSError, BadResponse):
+        host = app_host(AddressingMode.HOST, port)
+        return exchange(Case("ready", "GET", "/status/200"), AddressingMode.HOST, port, host).status == 200
+    except (OSError, InvalidResponseError):
         return False
 
 
@@ -105,27 +111,29 @@ def _calls_pass(port: int) -> bool:
     scope="module",
     params=[pytest.param(on_rabbitmq, marks=[pytest.mark.rabbitmq, pytest.mark.redis, pytest.mark.long]), on_embedded],
 )
-def through(
+def httpbin_ports(
     request: pytest.FixtureRequest, httpbin: int, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[HttpbinPorts]:
     with request.param(httpbin, request, tmp_path_factory.mktemp("mesh")) as found:
         yield found
 
 
-def differences(case: Case, way: Way, through: HttpbinPorts) -> list[str]:
-    port = through.intercepted if way is Way.PORT else through.port
-    host = app_host(way, port)
+def find_differences(case: Case, mode: AddressingMode, httpbin_ports: HttpbinPorts) -> list[str]:
+    port = httpbin_ports.intercepted if mode is AddressingMode.PORT else httpbin_ports.port
+    host = app_host(mode, port)
     try:
-        direct = exchange(case, Way.DIRECT, through.httpbin, host)
-        meshed = exchange(case, way, port, host)
-    except (OSError, BadResponse) as error:
+        direct = exchange(case, AddressingMode.DIRECT, httpbin_ports.httpbin, host)
+        meshed = exchange(case, mode, port, host)
+    except (OSError, InvalidResponseError) as error:
         return [f"{case.name}: {error!r}"]
-    return [f"{case.name}: {difference}" for difference in compare(direct, meshed, way)]
+    return [f"{case.name}: {difference}" for difference in compare(direct, meshed, mode)]
 
 
-@pytest.mark.parametrize("way", WAYS, ids=lambda way: way.value)
-def test_an_app_and_its_caller_see_no_difference(through: HttpbinPorts, way: Way) -> None:
+@pytest.mark.parametrize("mode", MODES, ids=lambda mode: mode.value)
+def test_httpbin_responses_are_identical_directly_and_through_mesh(
+    httpbin_ports: HttpbinPorts, mode: AddressingMode
+) -> None:
     """One after the other: some cases seed httpbin's generator."""
     assert len(CASES) >= 80
-    found = [difference for case in CASES for difference in differences(case, way, through)]
+    found = [difference for case in CASES for difference in find_differences(case, mode, httpbin_ports)]
     assert found == [], f"{len(found)} differences:\n" + "\n".join(found)

@@ -4,17 +4,17 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.support.processes.pods import PATIENCE, Sidecar, ask, environment
+from tests.support.processes.pods import WAIT_TIMEOUT_SECONDS, SidecarProcess, environment, http_request
 
 SETTINGS = "brokerUrl: 'embedded:'\nregistryUrl: 'embedded:'\napiToken: secret\n"
 
 
-def test_wait_ends_once_the_sidecar_answers_and_drain_drains_it(tmp_path: Path) -> None:
+def test_wait_hook_returns_once_sidecar_is_up_and_drain_hook_drains_it(tmp_path: Path) -> None:
     """Also where the token that the sidecar asks for is in its Secret."""
     secret = tmp_path / "sidecar.yaml"
     secret.write_text(SETTINGS)
-    sidecar = Sidecar("orders", {"MESHQ_CONFIG": str(secret)}, tmp_path / "log")
-    beside = environment(
+    sidecar = SidecarProcess("orders", {"MESHQ_CONFIG": str(secret)}, tmp_path / "log")
+    hook_env = environment(
         {
             "MESHQ_SERVICE": "orders",
             "MESHQ_SERVICE_VERSION": "1.0.0",
@@ -24,15 +24,20 @@ def test_wait_ends_once_the_sidecar_answers_and_drain_drains_it(tmp_path: Path) 
         }
     )
     hook = [sys.executable, "-m", "meshq_sidecar"]
-    with subprocess.Popen([*hook, "wait"], env=beside) as waiting:
+    with subprocess.Popen([*hook, "wait"], env=hook_env) as waiting:
         try:
             sidecar.start()
-            assert waiting.wait(PATIENCE) == 0
-            assert subprocess.run([*hook, "drain"], env=beside, timeout=PATIENCE, check=False).returncode == 0
-            assert ask(sidecar.admin_port, "/drained?timeout=5s").status == 200
+            assert waiting.wait(WAIT_TIMEOUT_SECONDS) == 0
+            assert (
+                subprocess.run([*hook, "drain"], env=hook_env, timeout=WAIT_TIMEOUT_SECONDS, check=False).returncode
+                == 0
+            )
+            assert http_request(sidecar.admin_port, "/drained?timeout=5s").status == 200
         finally:
             waiting.kill()
             sidecar.stop()
-    gone = subprocess.run([*hook, "drain"], env=beside, timeout=PATIENCE, check=False, capture_output=True, text=True)
-    assert gone.returncode == 1
-    assert "meshq-sidecar drain: the sidecar does not answer" in gone.stderr
+    result = subprocess.run(
+        [*hook, "drain"], env=hook_env, timeout=WAIT_TIMEOUT_SECONDS, check=False, capture_output=True, text=True
+    )
+    assert result.returncode == 1
+    assert "meshq-sidecar drain: the sidecar does not answer" in result.stderr

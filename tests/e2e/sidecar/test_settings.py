@@ -18,10 +18,10 @@ import pytest
 import redis
 import trustme
 
-from tests.support.processes.pods import Sidecar, ask
+from tests.support.processes.pods import SidecarProcess, http_request
 from tests.support.servers.processes import LOOPBACK
 
-Start = Callable[..., Sidecar]
+Start = Callable[..., SidecarProcess]
 
 
 @pytest.fixture
@@ -29,9 +29,11 @@ def start(tmp_path: Path) -> Iterator[Start]:
     """Starts a sidecar without an application. Its servers are embedded unless the settings name others."""
     with ExitStack() as running:
 
-        def start(**settings: str) -> Sidecar:
+        def start(**settings: str) -> SidecarProcess:
             embedded = {"MESHQ_BROKER_URL": "embedded:", "MESHQ_REGISTRY_URL": "embedded:"}
-            sidecar = Sidecar("checkout", embedded | {"XDG_CACHE_HOME": str(tmp_path)} | settings, tmp_path / "log")
+            sidecar = SidecarProcess(
+                "checkout", embedded | {"XDG_CACHE_HOME": str(tmp_path)} | settings, tmp_path / "log"
+            )
             running.callback(sidecar.kill)
             return sidecar.start()
 
@@ -113,7 +115,7 @@ def test_tls_cert_authenticates_to_the_broker_and_the_registry(
     with behind_tls(broker_url, authority) as broker, behind_tls(redis_url, authority) as registry:
         sidecar = start(MESHQ_BROKER_URL=broker, MESHQ_REGISTRY_URL=registry, **tls_settings).wait_ready()
         # The store has a connection of its own. Without it, this would be 503.
-        assert ask(sidecar.port, f"/v1/requests/{'0' * 48}").status == 404
+        assert http_request(sidecar.port, f"/v1/requests/{'0' * 48}").status == 404
 
 
 def test_tls_ca_rejects_servers_with_certificates_of_another_authority(

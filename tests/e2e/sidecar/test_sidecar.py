@@ -10,8 +10,17 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.support.processes.cli import Desk
-from tests.support.processes.pods import PATIENCE, Answer, Connection, Pod, ProcessMesh, Sidecar, ask, mesh
+from tests.support.processes.cli import CliDriver
+from tests.support.processes.pods import (
+    WAIT_TIMEOUT_SECONDS,
+    KeepAliveConnection,
+    PodResponse,
+    ProcessMesh,
+    ProcessPod,
+    SidecarProcess,
+    http_request,
+    running_process_mesh,
+)
 from tests.support.servers.processes import LOOPBACK
 from tests.support.servers.rabbitmq import Cluster
 from tests.support.servers.redis import RedisDatabases
@@ -23,8 +32,8 @@ ASYNC = {"Prefer": "respond-async"}
 
 class Services(NamedTuple):
     mesh: ProcessMesh
-    orders: Pod
-    shop: Sidecar
+    orders: ProcessPod
+    shop: SidecarProcess
 
 
 @pytest.fixture(scope="module")
@@ -32,7 +41,9 @@ def services(
     rabbitmq: Cluster, redis_server: RedisDatabases, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Services]:
     vhost = rabbitmq.new_vhost()
-    with mesh(rabbitmq.url(vhost), redis_server.new_database(), tmp_path_factory.mktemp("mesh")) as processes:
+    with running_process_mesh(
+        rabbitmq.url(vhost), redis_server.new_database(), tmp_path_factory.mktemp("mesh")
+    ) as processes:
         orders = processes.pod("orders", mesh="trial", service_version="1.4.0", subscribe="paid:payments.settled=/paid")
         shop = processes.sidecar("shop", {"PYTHONPROFILEIMPORTTIME": "1"}, mesh="trial")
         orders.sidecar.wait_ready()
@@ -49,20 +60,22 @@ def loopback_addresses() -> list[str]:
         return [LOOPBACK]
 
 
-def result(sidecar: Sidecar, accepted: Answer) -> Answer:
+def wait_for_result(sidecar: SidecarProcess, accepted: PodResponse) -> PodResponse:
     """Wait for the result of an accepted durable call."""
     assert accepted.status == 202, accepted.body
     path = accepted.headers["Location"]
-    sidecar.wait(lambda: ask(sidecar.port, path).headers["Meshq-Request-Status"] in ("done", "failed"), "the result")
-    return ask(sidecar.port, path)
+    sidecar.wait(
+        lambda: http_request(sidecar.port, path).headers["Meshq-Request-Status"] in ("done", "failed"), "the result"
+    )
+    return http_request(sidecar.port, path)
 
 
 def test_call_reaches_the_app_with_exactly_the_mesh_headers(services: Services) -> None:
     sent = {"Meshq-Caller": "liar", "Meshq-Attempt": "7", "X-Own": "kept"}
-    answer = services.shop.call("orders@1", "/headers?a=%20b", "POST", sent, b"body")
+    response = services.shop.call("orders@1", "/headers?a=%20b", "POST", sent, b"body")
 
-    assert (answer.status, answer.body, answer.headers["Meshq-Attempt"]) == (200, b"body", "1")
-    assert answer.headers["Meshq-Served-By"].startswith("orders/1.4.0/")
+    assert (response.status, response.body, response.headers["Meshq-Attempt"]) == (200, b"body", "1")
+    assert response.headers["Meshq-Served-By"].startswith("orders/1.4.0/")
     (request,) = services.orders.app.handled("/headers?a=%20b")
     assert request.headers.pop("meshq-deadline").isdigit()
     assert request.headers == {
@@ -71,7 +84,7 @@ def test_call_reaches_the_app_with_exactly_the_mesh_headers(services: Services) 
         "accept-encoding": "identity",
         "content-length": "4",
         "x-own": "kept",
-        "meshq-message-id": answer.headers["Meshq-Message-Id"],
+        "meshq-message-id": response.headers["Meshq-Message-Id"],
         "meshq-attempt": "1",
         "meshq-topic": "orders.v1",
         "meshq-caller-claimed": "shop",
@@ -80,7 +93,7 @@ def test_call_reaches_the_app_with_exactly_the_mesh_headers(services: Services) 
 
 @pytest.mark.parametrize("host", loopback_addresses())
 def test_sidecar_listens_on_each_loopback_address(services: Services, host: str) -> None:
-    assert ask(services.shop.port, "/v1/call/orders/", "POST", body=b"here", host=host).body == b"here"
+    assert http_request(services.shop.port, "/v1/call/orders/", "POST", body=b"here", host=host).body == b"here"
 
 
 def test_body_of_the_maximum_size_arrives_intact(services: Services) -> None:
@@ -90,11 +103,11 @@ def test_body_of_the_maximum_size_arrives_intact(services: Services) -> None:
 
 def test_concurrent_callers_each_get_their_own_responses(services: Services) -> None:
     def call_five_times(caller: int) -> None:
-        connection = Connection(services.shop.port)
+        connection = KeepAliveConnection(services.shop.port)
         for number in range(5):
             body = f"{caller}/{number}".encode()
-            answer = connection.ask("POST", "/v1/call/orders/echo", {}, body)
-            assert (answer.status, answer.body) == (200, body)
+            response = connection.request("POST", "/v1/call/orders/echo", {}, body)
+            assert (response.status, response.body) == (200, body)
         connection.close()
 
     with ThreadPoolExecutor(40) as threads:
@@ -104,29 +117,32 @@ def test_concurrent_callers_each_get_their_own_responses(services: Services) -> 
 
 def test_results_and_registrations_are_shared_only_within_one_mesh(services: Services) -> None:
     accepted = services.shop.call("orders", "/status/201", "POST", ASYNC)
-    assert result(services.shop, accepted).status == 201
+    assert wait_for_result(services.shop, accepted).status == 201
 
     # These start after the result was stored, so they can only know it from Redis.
-    replica, stranger = (services.mesh.sidecar("shop", mesh=name) for name in ("trial", "other"))
-    stranger.wait_ready()
-    assert result(replica.wait_ready(), accepted).status == 201
-    assert stranger.instances("orders") == []
-    assert ask(stranger.port, accepted.headers["Location"]).status == 404
-    for sidecar in (replica, stranger):
+    replica, other_mesh_sidecar = (services.mesh.sidecar("shop", mesh=name) for name in ("trial", "other"))
+    other_mesh_sidecar.wait_ready()
+    assert wait_for_result(replica.wait_ready(), accepted).status == 201
+    assert other_mesh_sidecar.instances("orders") == []
+    assert http_request(other_mesh_sidecar.port, accepted.headers["Location"]).status == 404
+    for sidecar in (replica, other_mesh_sidecar):
         sidecar.stop()
 
 
 def test_published_event_reaches_its_subscriber(services: Services) -> None:
-    assert ask(services.shop.port, "/v1/publish/payments.settled", "POST", {"Ce-Id": "first"}, b"{}").status == 202
+    assert (
+        http_request(services.shop.port, "/v1/publish/payments.settled", "POST", {"Ce-Id": "first"}, b"{}").status
+        == 202
+    )
     services.shop.wait(lambda: "first" in event_ids(services.orders), "the event")
 
 
-def event_ids(pod: Pod) -> list[str]:
+def event_ids(pod: ProcessPod) -> list[str]:
     return [request.headers["ce-id"] for request in pod.app.handled("/paid")]
 
 
 def test_cli_works_directly_on_broker_and_registry(services: Services, rabbitmq: Cluster, tmp_path: Path) -> None:
-    cli = Desk(
+    cli = CliDriver(
         tmp_path,
         MESHQ_BROKER_URL=services.mesh.broker_url,
         MESHQ_REGISTRY_URL=services.mesh.registry_url,
@@ -134,16 +150,16 @@ def test_cli_works_directly_on_broker_and_registry(services: Services, rabbitmq:
         MESHQ_MESH="trial",
     )
     assert {"orders", "shop"} <= {service["name"] for service in cli.json("services")}
-    assert cli.good("call", "orders", "/echo", "-d", "hello").strip() == "hello"
+    assert cli.run_ok("call", "orders", "/echo", "-d", "hello").strip() == "hello"
 
-    cli.good("publish", "payments.settled", "-d", "typed", "-H", "Ce-Id: typed")
+    cli.run_ok("publish", "payments.settled", "-d", "typed", "-H", "Ce-Id: typed")
     services.shop.wait(lambda: "typed" in event_ids(services.orders), "the event")
 
     accepted = cli.json("call", "orders", "/status/404", "--async")
-    (letter,) = cli.until(bool, "dead", "show", "orders.v1")
-    assert (letter["id"], letter["reason"], letter["status"]) == (accepted["id"], "rejected", 404)
-    assert cli.json("dead", "replay", "orders.v1", letter["id"])["done"] == 1
-    cli.until(lambda letters: [each["replays"] for each in letters] == [1], "dead", "show", "orders.v1")
+    (dead_letter,) = cli.until(bool, "dead", "show", "orders.v1")
+    assert (dead_letter["id"], dead_letter["reason"], dead_letter["status"]) == (accepted["id"], "rejected", 404)
+    assert cli.json("dead", "replay", "orders.v1", dead_letter["id"])["done"] == 1
+    cli.until(lambda dead_letters: [each["replays"] for each in dead_letters] == [1], "dead", "show", "orders.v1")
     assert cli.json("dead", "drop", "orders.v1")["done"] == 1
 
 
@@ -151,10 +167,10 @@ def test_admin_port_serves_probes_and_metrics_without_paths(services: Services) 
     shop, orders = services.shop, services.orders.sidecar
     assert shop.call("orders", "/secret/path", "POST").status == 200
 
-    assert ask(orders.admin_port, "/livez").status == 200
+    assert http_request(orders.admin_port, "/livez").status == 200
     assert orders.checks() == {"broker": "ok", "registry": "ok", "app": "ok"}
-    assert ask(orders.admin_port, "/metrics", "POST").status == 405
-    assert ask(orders.admin_port, "/v1/call/orders/").status == 404
+    assert http_request(orders.admin_port, "/metrics", "POST").status == 405
+    assert http_request(orders.admin_port, "/v1/call/orders/").status == 404
     assert "secret" not in shop.metrics() + orders.metrics()
     assert all(line.startswith(("# HELP meshq_", "# TYPE meshq_", "meshq_")) for line in shop.metrics().splitlines())
     assert shop.metric("broker_publishing") == shop.metric("broker_consuming") == 1
@@ -169,7 +185,7 @@ def test_sidecar_without_a_collector_does_not_import_opentelemetry(services: Ser
 
 def test_sigterm_finishes_running_calls_deregisters_and_exits_with_0(services: Services) -> None:
     shop = services.shop
-    billing = services.mesh.pod("billing", mesh="trial", drain_timeout=f"{PATIENCE:g}s", log_format="json")
+    billing = services.mesh.pod("billing", mesh="trial", drain_timeout=f"{WAIT_TIMEOUT_SECONDS:g}s", log_format="json")
     shop.wait_for_instances("billing", 1)
     with ThreadPoolExecutor(1) as threads:
         call = threads.submit(shop.call, "billing", "/hold/call", "POST")
@@ -184,7 +200,7 @@ def test_sigterm_finishes_running_calls_deregisters_and_exits_with_0(services: S
     billing.app.release("durable")
 
     assert billing.sidecar.wait_exit() == 0
-    assert result(shop, accepted).status == 200
+    assert wait_for_result(shop, accepted).status == 200
     # An instance whose lease had expired would be listed as suspect or down first.
     shop.wait(lambda: [each["state"] for each in shop.instances("billing")] != ["draining"], "the deregistration")
     assert shop.instances("billing") == []

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 import pytest
 
-from tests.support.processes.pods import PATIENCE, environment
+from tests.support.processes.pods import WAIT_TIMEOUT_SECONDS, environment
 from tests.support.servers.processes import LOOPBACK, free_port
 
 VALID = {
@@ -20,15 +20,15 @@ VALID = {
 
 def startup_error(settings: Mapping[str, str]) -> str:
     command = [sys.executable, "-m", "meshq_sidecar"]
-    ended = subprocess.run(
-        command, env=environment(settings), capture_output=True, text=True, timeout=PATIENCE, check=False
+    process = subprocess.run(
+        command, env=environment(settings), capture_output=True, text=True, timeout=WAIT_TIMEOUT_SECONDS, check=False
     )
-    assert ended.returncode == 64, ended.stderr
-    assert "Traceback" not in ended.stderr
-    return ended.stderr
+    assert process.returncode == 64, process.stderr
+    assert "Traceback" not in process.stderr
+    return process.stderr
 
 
-def test_all_invalid_settings_are_reported_at_once() -> None:
+def test_all_invalid_settings_are_reported_together() -> None:
     invalid = {
         "MESHQ_SERVICE": "Orders!",
         "MESHQ_BROKER_URL": "http://ada:s3cret@broker/",

@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from tests.support.processes.cli import Desk
-from tests.support.processes.pods import Connection, ProcessMesh, Sidecar, mesh
+from tests.support.processes.cli import CliDriver
+from tests.support.processes.pods import KeepAliveConnection, ProcessMesh, SidecarProcess, running_process_mesh
 from tests.support.servers.processes import wait_for
 from tests.support.servers.rabbitmq import Cluster
 
@@ -20,11 +20,11 @@ pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis]
 CALLS = 5000
 CALLERS = 4
 """At once, on each of two sidecars."""
-POINTS = 0.03
+SHARE_TOLERANCE = 0.03
 
 
 class Call(NamedTuple):
-    began: float
+    started_at: float
     status: int
     served_by: str
     """`orders/2.0.0/<instance>`"""
@@ -38,44 +38,44 @@ class Callers:
     """They call until they are told to stop."""
 
     def __init__(self) -> None:
-        self.made: list[Call] = []
+        self.calls: list[Call] = []
         self._stop = threading.Event()
 
-    def run(self, sidecar: Sidecar) -> None:
-        connection = Connection(sidecar.port)
+    def run(self, sidecar: SidecarProcess) -> None:
+        connection = KeepAliveConnection(sidecar.port)
         while not self._stop.is_set():
-            began = time.monotonic()
-            answer = connection.ask("GET", "/v1/call/orders/x")
-            self.made.append(Call(began, answer.status, str(answer.headers["Meshq-Served-By"])))
+            started_at = time.monotonic()
+            response = connection.request("GET", "/v1/call/orders/x")
+            self.calls.append(Call(started_at, response.status, str(response.headers["Meshq-Served-By"])))
         connection.close()
 
     def wait_for(self, count: int) -> None:
-        wait_for(lambda: len(self.made) >= count, 120, f"{count} calls")
+        wait_for(lambda: len(self.calls) >= count, 120, f"{count} calls")
 
     def stop(self) -> None:
         self._stop.set()
 
 
 @pytest.fixture
-def world(broker_url: str, redis_url: str, tmp_path: Path) -> Iterator[ProcessMesh]:
-    with mesh(broker_url, redis_url, tmp_path / "mesh") as found:
+def processes(broker_url: str, redis_url: str, tmp_path: Path) -> Iterator[ProcessMesh]:
+    with running_process_mesh(broker_url, redis_url, tmp_path / "mesh") as found:
         yield found
 
 
 @pytest.mark.long  # contract/delivery/test_routing.py changes weights under load too
-def test_a_weight_that_is_set_to_0_in_the_middle_of_5000_calls(
-    world: ProcessMesh, rabbitmq: Cluster, tmp_path: Path
+def test_weight_set_to_0_under_load_shifts_traffic_without_errors(
+    processes: ProcessMesh, rabbitmq: Cluster, tmp_path: Path
 ) -> None:
-    desk = Desk(
+    cli = CliDriver(
         tmp_path,
-        MESHQ_BROKER_URL=world.broker_url,
-        MESHQ_REGISTRY_URL=world.registry_url,
+        MESHQ_BROKER_URL=processes.broker_url,
+        MESHQ_REGISTRY_URL=processes.registry_url,
         MESHQ_MANAGEMENT_URL=rabbitmq.management_url,
     )
     for version in ("1.0.0", "2.0.0"):
-        world.pod("orders", service_version=version).sidecar.wait_ready()
-    shops = [world.sidecar("shop").wait_ready(), world.sidecar("shop").wait_ready()]
-    desk.good("route", "set", "orders", "--weight", "1=90", "--weight", "2=10")
+        processes.pod("orders", service_version=version).sidecar.wait_ready()
+    shops = [processes.sidecar("shop").wait_ready(), processes.sidecar("shop").wait_ready()]
+    cli.run_ok("route", "set", "orders", "--weight", "1=90", "--weight", "2=10")
     for shop in shops:
         shop.wait(lambda s=shop: {_version(s) for _ in range(40)} == {"1", "2"}, "calls to both versions")  # type: ignore[misc]
 
@@ -85,20 +85,20 @@ def test_a_weight_that_is_set_to_0_in_the_middle_of_5000_calls(
         try:
             callers.wait_for(CALLS // 2)
             before = time.monotonic()
-            desk.good("route", "set", "orders", "--weight", "1=0", "--weight", "2=100")
-            wait_for(lambda: versions(callers.made[-CALLS // 10 :]) == {"2"}, 60, "both sidecars to apply it")
+            cli.run_ok("route", "set", "orders", "--weight", "1=0", "--weight", "2=100")
+            wait_for(lambda: versions(callers.calls[-CALLS // 10 :]) == {"2"}, 60, "both sidecars to apply it")
             applied = time.monotonic()
-            callers.wait_for(max(CALLS, len(callers.made) + CALLS // 10))
+            callers.wait_for(max(CALLS, len(callers.calls) + CALLS // 10))
         finally:
             callers.stop()
         for each in running:
             each.result()
 
-    assert Counter(call.status for call in callers.made) == {200: len(callers.made)}
-    earlier = [call.version for call in callers.made if call.began < before]
-    assert abs(earlier.count("1") / len(earlier) - 0.9) <= POINTS
-    assert versions([call for call in callers.made if call.began > applied]) == {"2"}
-    desk.until(_v1_is_empty, "queues", "--all")  # the figures are up to 5 s old
+    assert Counter(call.status for call in callers.calls) == {200: len(callers.calls)}
+    earlier = [call.version for call in callers.calls if call.started_at < before]
+    assert abs(earlier.count("1") / len(earlier) - 0.9) <= SHARE_TOLERANCE
+    assert versions([call for call in callers.calls if call.started_at > applied]) == {"2"}
+    cli.until(_v1_is_empty, "queues", "--all")  # the figures are up to 5 s old
 
 
 def versions(calls: list[Call]) -> set[str]:
@@ -110,5 +110,5 @@ def _v1_is_empty(queues: list[dict[str, Any]]) -> bool:
     return set(left) == {(0, 0)}
 
 
-def _version(sidecar: Sidecar) -> str:
+def _version(sidecar: SidecarProcess) -> str:
     return Call(0, 200, str(sidecar.call("orders", "/x").headers["Meshq-Served-By"])).version

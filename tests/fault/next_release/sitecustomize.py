@@ -7,22 +7,22 @@ from typing import Any
 import msgpack
 
 from meshq.core.protocol import message
-from meshq.core.registry import load_reports as reports
+from meshq.core.registry import load_reports
 
-MORE = {"later": [1, {"more": "x"}]}
+UNKNOWN_FIELDS = {"later": [1, {"more": "x"}]}
 
 
-def saying_more(encode: Callable[..., bytes]) -> Callable[..., bytes]:
+def with_unknown_fields(encode: Callable[..., bytes]) -> Callable[..., bytes]:
     def encoded(*args: Any) -> bytes:
-        packed: bytes = msgpack.packb(msgpack.unpackb(encode(*args)) | MORE)
+        packed: bytes = msgpack.packb(msgpack.unpackb(encode(*args)) | UNKNOWN_FIELDS)
         return packed
 
     return encoded
 
 
-message._pack = saying_more(message._pack)
-reports.encode_report = saying_more(reports.encode_report)  # before anybody imports it from there
+message._pack = with_unknown_fields(message._pack)
+load_reports.encode_report = with_unknown_fields(load_reports.encode_report)  # before anybody imports it from there
 
 from meshq.adapters.redis import records
 
-records.record = saying_more(records.record)
+records.encode_instance = with_unknown_fields(records.encode_instance)

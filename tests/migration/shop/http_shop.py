@@ -12,16 +12,16 @@ class Receiver(BaseHTTPRequestHandler):
     def do_POST(self):
         body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         order = body["args"][0] if isinstance(body, dict) else body  # a task of Celery has arguments
-        answer = b""
+        response_body = b""
         if "prices" in self.path:
-            answer = b"%d" % (3 * order)
+            response_body = b"%d" % (3 * order)
         else:
             print("order", order, flush=True)
         self.send_response(200)
         self.send_header("Content-Type", self.headers.get("Content-Type", "text/plain"))
-        self.send_header("Content-Length", str(len(answer)))
+        self.send_header("Content-Length", str(len(response_body)))
         self.end_headers()
-        self.wfile.write(answer)
+        self.wfile.write(response_body)
 
     def log_message(self, *_):
         pass
@@ -37,8 +37,8 @@ def send(port, body):
 
     for line in sys.stdin:
         order = line.strip()
-        status, said = post("/v1/publish/orders", order)
-        assert status == 202, said
+        status, response_text = post("/v1/publish/orders", order)
+        assert status == 202, response_text
         print(order, "costs", post("/v1/call/prices/shop.price", order)[1], flush=True)
 
 

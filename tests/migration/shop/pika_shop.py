@@ -13,8 +13,8 @@ def on_order(channel, method, properties, body):
 
 
 def on_price(channel, method, properties, body):
-    answer = pika.BasicProperties(correlation_id=properties.correlation_id)
-    channel.basic_publish("", properties.reply_to, str(3 * int(body)), answer)
+    reply_properties = pika.BasicProperties(correlation_id=properties.correlation_id)
+    channel.basic_publish("", properties.reply_to, str(3 * int(body)), reply_properties)
     channel.basic_ack(method.delivery_tag)
 
 
@@ -27,7 +27,7 @@ def receive(channel):
     channel.start_consuming()
 
 
-class Prices:
+class PriceClient:
     def __init__(self, channel):
         self.channel = channel
         self.callback_queue = channel.queue_declare("", exclusive=True).method.queue
@@ -37,24 +37,24 @@ class Prices:
         if properties.correlation_id == self.correlation_id:
             self.response = body
 
-    def ask(self, order):
+    def get_price(self, order):
         self.response = None
         self.correlation_id = str(uuid.uuid4())
-        asked = pika.BasicProperties(reply_to=self.callback_queue, correlation_id=self.correlation_id)
-        self.channel.basic_publish("", "pika.prices", order, asked)
+        properties = pika.BasicProperties(reply_to=self.callback_queue, correlation_id=self.correlation_id)
+        self.channel.basic_publish("", "pika.prices", order, properties)
         while self.response is None:
             self.channel.connection.process_data_events(time_limit=None)
         return int(self.response)
 
 
 def send(channel):
-    prices = Prices(channel)
+    prices = PriceClient(channel)
     for line in sys.stdin:
         order = line.strip()
         channel.basic_publish(
             "", "pika.orders", order, pika.BasicProperties(delivery_mode=pika.DeliveryMode.Persistent)
         )
-        print(order, "costs", prices.ask(order), flush=True)
+        print(order, "costs", prices.get_price(order), flush=True)
 
 
 connection = pika.BlockingConnection(pika.URLParameters(os.environ["AMQP_URL"]))

@@ -3,7 +3,7 @@
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from meshq.adapters.redis.records import version_order
+from meshq.adapters.redis.records import version_sort_key
 from meshq.core.names import Version, parse_version
 
 numbers = st.integers(0, 12) | st.integers(0, 2**31 - 1)
@@ -19,13 +19,13 @@ versions = st.builds(
 @example(parse_version("1.0.0-a.b"), parse_version("1.0.0-a-b"))
 @example(parse_version("1.0.0-rc.2"), parse_version("1.0.0-rc.11"))
 @example(parse_version("1.0.0-1"), parse_version("1.0.0"))
-def test_the_order_of_the_texts_is_that_of_the_versions(one: Version, other: Version) -> None:
+def test_version_sort_key_order_matches_semver_precedence(one: Version, other: Version) -> None:
     # Redis compares whole members, in which a colon and more follow.
-    texts = version_order(one).encode() + b":", version_order(other).encode() + b":"
-    assert (texts[0] < texts[1]) == (one.key() < other.key())
-    assert (texts[0] == texts[1]) == (one.key() == other.key())
+    texts = version_sort_key(one).encode() + b":", version_sort_key(other).encode() + b":"
+    assert (texts[0] < texts[1]) == (one.sort_key() < other.sort_key())
+    assert (texts[0] == texts[1]) == (one.sort_key() == other.sort_key())
 
 
 @given(versions)
-def test_the_text_has_no_colon(version: Version) -> None:
-    assert ":" not in version_order(version)
+def test_version_sort_key_contains_no_colon(version: Version) -> None:
+    assert ":" not in version_sort_key(version)

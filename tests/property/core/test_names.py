@@ -1,4 +1,4 @@
-"""Names: whatever the text, a value that keeps its rule or BadName."""
+"""Names: whatever the text, a value that keeps its rule or InvalidNameError."""
 
 import re
 from collections.abc import Callable
@@ -9,18 +9,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshq.core import names
-from meshq.core.names import BadName
+from meshq.core.names import InvalidNameError
 
-NEAR = st.text(st.sampled_from("abv019.-+@:[]_ \nAé\u212a٢"), max_size=70)
+NAME_LIKE_TEXTS = st.text(st.sampled_from("abv019.-+@:[]_ \nAé\u212a٢"), max_size=70)
 """Texts that look like names more often than chance."""
-TEXTS = st.text(max_size=200) | NEAR
+TEXTS = st.text(max_size=200) | NAME_LIKE_TEXTS
 
 PARSERS: list[Callable[[str], object]] = [
     names.parse_version,
     names.parse_major,
-    names.check_service,
-    names.check_event,
-    names.check_instance,
+    names.validate_service_name,
+    names.validate_event_name,
+    names.validate_instance_id,
     names.parse_topic,
     lambda text: names.parse_host(text, "mesh"),
     lambda text: names.parse_host(text + ".mesh", "mesh"),
@@ -28,28 +28,28 @@ PARSERS: list[Callable[[str], object]] = [
 
 
 @pytest.mark.parametrize("parser", PARSERS)
-def test_a_parser_raises_bad_name_and_nothing_else(parser: Callable[[str], object]) -> None:
+def test_name_parsers_raise_only_invalid_name_error(parser: Callable[[str], object]) -> None:
     @given(TEXTS)
     def holds(text: str) -> None:
-        with suppress(BadName):
+        with suppress(InvalidNameError):
             parser(text)
 
     holds()
 
 
 @given(TEXTS)
-def test_what_was_cleaned_is_an_instance_id(text: str) -> None:
-    cleaned = names.clean_instance(text)
-    assert names.check_instance(cleaned) == cleaned
+def test_sanitized_text_is_valid_instance_id(text: str) -> None:
+    cleaned = names.sanitize_instance_id(text)
+    assert names.validate_instance_id(cleaned) == cleaned
     assert re.fullmatch(r"[a-z0-9-]{1,63}", cleaned)
     assert not re.fullmatch(r"v[0-9]+", cleaned)
 
 
 @given(TEXTS, st.text("abcdefghijklmnopqrstuvwxyz234567", min_size=6, max_size=6))
-def test_a_made_instance_id_is_one(host: str, random: str) -> None:
-    made = names.instance_id(host, random)
-    assert names.check_instance(made) == made
-    assert made.endswith(f"-{random}")
+def test_generated_instance_id_is_valid(host: str, random: str) -> None:
+    generated = names.make_instance_id(host, random)
+    assert names.validate_instance_id(generated) == generated
+    assert generated.endswith(f"-{random}")
 
 
 numbers = st.integers(0, 2**31 - 1)
@@ -65,18 +65,20 @@ versions = st.builds(
 
 
 @given(versions)
-def test_a_version_is_written_as_it_was_read(text: str) -> None:
+def test_version_round_trips_through_text(text: str) -> None:
     assert str(names.parse_version(text)) == text
 
 
 @given(versions, versions)
-def test_a_release_comes_after_its_pre_releases(one: str, other: str) -> None:
+def test_release_sorts_after_its_prereleases(one: str, other: str) -> None:
     first, second = names.parse_version(one), names.parse_version(other)
-    if first[:3] == second[:3] and first.pre and not second.pre:
-        assert first.key() < second.key()
-    assert (first.key() < second.key()) + (first.key() > second.key()) + (first.key() == second.key()) == 1
+    if first[:3] == second[:3] and first.prerelease and not second.prerelease:
+        assert first.sort_key() < second.sort_key()
+    assert (first.sort_key() < second.sort_key()) + (first.sort_key() > second.sort_key()) + (
+        first.sort_key() == second.sort_key()
+    ) == 1
 
 
 @given(st.from_regex(r"[a-z]([a-z0-9-]{0,38}[a-z0-9])?", fullmatch=True), st.integers(0, 2**31 - 1))
-def test_a_topic_is_read_as_it_was_made(service: str, major: int) -> None:
-    assert names.parse_topic(names.topic(service, major)) == (service, major)
+def test_topic_name_round_trips(service: str, major: int) -> None:
+    assert names.parse_topic(names.topic_name(service, major)) == (service, major)

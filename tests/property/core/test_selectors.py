@@ -5,7 +5,7 @@ import itertools
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshq.core.names import BadName, Version, parse_version
+from meshq.core.names import InvalidNameError, Version, parse_version
 from meshq.core.selectors import parse_selector
 
 PARTS = range(3)
@@ -23,81 +23,81 @@ operands = (
 comparators = st.tuples(operators, operands)
 
 
-def names_release(operand: str, version: Version) -> bool:
+def is_prefix_of(operand: str, version: Version) -> bool:
     """Whether a partial operand is a prefix of the version."""
     return tuple(map(int, operand.split("."))) == version[: operand.count(".") + 1]
 
 
-def holds(operator: str, operand: str, version: Version) -> bool:
+def comparator_matches(operator: str, operand: str, version: Version) -> bool:
     """One comparator, by the words of npm's semver; pre-releases are looked at elsewhere."""
-    key = version.key()
+    key = version.sort_key()
     if operand.count(".") < 2:  # a partial one
         floor = parse_version(operand + ".0" * (2 - operand.count(".")))
-        inside = names_release(operand, version) and key >= floor.key()
+        inside = is_prefix_of(operand, version) and key >= floor.sort_key()
         match operator:
             case "" | "=":
                 return inside
             case ">":
-                return key > floor.key() and not names_release(operand, version)
+                return key > floor.sort_key() and not is_prefix_of(operand, version)
             case ">=":
-                return key >= floor.key()
+                return key >= floor.sort_key()
             case "<":
-                return key < floor.key() and not names_release(operand, version)
+                return key < floor.sort_key() and not is_prefix_of(operand, version)
             case "<=":
-                return inside or (key < floor.key() and not names_release(operand, version))
+                return inside or (key < floor.sort_key() and not is_prefix_of(operand, version))
             case "~":
                 return inside
             case _:
                 fixed = 1 if floor.major or "." not in operand else 2
-                return key >= floor.key() and version[:fixed] == floor[:fixed]
+                return key >= floor.sort_key() and version[:fixed] == floor[:fixed]
     exact = parse_version(operand)
     match operator:
         case "" | "=":
-            return key == exact.key()
+            return key == exact.sort_key()
         case ">":
-            return key > exact.key()
+            return key > exact.sort_key()
         case ">=":
-            return key >= exact.key()
+            return key >= exact.sort_key()
         case "<":
-            return key < exact.key()
+            return key < exact.sort_key()
         case "<=":
-            return key <= exact.key()
+            return key <= exact.sort_key()
         case "~":
-            return key >= exact.key() and version[:2] == exact[:2]
+            return key >= exact.sort_key() and version[:2] == exact[:2]
         case _:
             fixed = 1 if exact.major else 2 if exact.minor else 3
-            return key >= exact.key() and version[:fixed] == exact[:fixed]
+            return key >= exact.sort_key() and version[:fixed] == exact[:fixed]
 
 
-def reference(parts: list[tuple[str, str]], version: Version) -> bool:
-    if not all(holds(operator, operand, version) for operator, operand in parts):
+def reference_matches(parts: list[tuple[str, str]], version: Version) -> bool:
+    if not all(comparator_matches(operator, operand, version) for operator, operand in parts):
         return False
     named = [parse_version(o) for _, o in parts if o.count(".") >= 2]
-    return not version.pre or any(v.pre and v[:3] == version[:3] for v in named)
+    return not version.prerelease or any(v.prerelease and v[:3] == version[:3] for v in named)
 
 
 @given(st.lists(comparators, min_size=1, max_size=3))
-def test_a_selector_agrees_with_the_reference(parts: list[tuple[str, str]]) -> None:
+def test_selector_agrees_with_reference_implementation(parts: list[tuple[str, str]]) -> None:
     selector = parse_selector(",".join(operator + operand for operator, operand in parts))
     for version in GRID:
-        expected = reference(parts, version) if selector.major is None else version.major == selector.major
-        assert selector.admits(version) == expected, f"{selector.text} on {version}"
+        expected = reference_matches(parts, version) if selector.major is None else version.major == selector.major
+        assert selector.matches(version) == expected, f"{selector.text} on {version}"
 
 
 @given(st.sampled_from(GRID))
-def test_a_version_is_within_its_own_selectors(version: Version) -> None:
+def test_version_matches_inclusive_selectors_of_itself(version: Version) -> None:
     for operator in ("", "=", "^", "~", ">=", "<="):
-        assert parse_selector(f"{operator}{version}").admits(version)
+        assert parse_selector(f"{operator}{version}").matches(version)
     for operator in (">", "<"):
-        assert not parse_selector(f"{operator}{version}").admits(version)
+        assert not parse_selector(f"{operator}{version}").matches(version)
 
 
 @given(st.text(max_size=120) | st.text(st.sampled_from("^~<>=,. 0129-rcx+latest"), max_size=40))
-def test_any_text_is_a_selector_or_bad_name(text: str) -> None:
+def test_selector_parser_raises_only_invalid_name_error(text: str) -> None:
     try:
         selector = parse_selector(text)
-    except BadName:
+    except InvalidNameError:
         return
     assert selector.text == text
     for version in GRID[:8]:
-        assert selector.admits(version) in (True, False)
+        assert selector.matches(version) in (True, False)

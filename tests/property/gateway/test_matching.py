@@ -3,7 +3,14 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshq.gateway.matching import Asked, Conditions, Matched, RouteTable, behind, normal_path
+from meshq.gateway.matching import (
+    MatchConditions,
+    MatchedRule,
+    RequestAttributes,
+    RouteTable,
+    normalize_path,
+    strip_prefix,
+)
 
 HOSTS = ("", "*.example", "a.example", "*.a.example", "b.a.example", "*.b.a.example")
 SEGMENTS = st.lists(st.sampled_from(("a", "ab", "b", "")), max_size=3)
@@ -11,8 +18,8 @@ PAIRS = st.lists(st.tuples(st.sampled_from((b"x", b"y")), st.sampled_from((b"1",
 
 paths = SEGMENTS.map(lambda parts: "/".join(["", *parts, ""]).encode())
 conditions = st.builds(
-    lambda path, exact, method, headers, queries: Conditions(
-        normal_path(path) if exact else (normal_path(path) or b"").rstrip(b"/"),
+    lambda path, exact, method, headers, queries: MatchConditions(
+        normalize_path(path) if exact else (normalize_path(path) or b"").rstrip(b"/"),
         exact,
         method,
         tuple(headers),
@@ -27,52 +34,59 @@ conditions = st.builds(
 rules = st.lists(st.tuples(st.sampled_from(HOSTS), conditions), min_size=1, max_size=12)
 
 
-def fits_host(name: str, host: str) -> bool:
+def matches_host(name: str, host: str) -> bool:
     return name in ("", host) or (name.startswith("*") and host.endswith(name[1:]) and host != name[1:])
 
 
-def fits(rule: Conditions, method: bytes, path: bytes, headers: dict[bytes, bytes], query: dict[bytes, bytes]) -> bool:
+def matches_rule(
+    rule: MatchConditions, method: bytes, path: bytes, headers: dict[bytes, bytes], query: dict[bytes, bytes]
+) -> bool:
     below = path == rule.path or path.startswith(rule.path + b"/")
     return (
         (path == rule.path if rule.exact else below)
         and rule.method in (b"", method)
         and set(rule.headers) <= set(headers.items())
-        and set(rule.queries) <= set(query.items())
+        and set(rule.query_params) <= set(query.items())
     )
 
 
 @given(rules, st.sampled_from(HOSTS[2::2]), paths, st.sampled_from((b"GET", b"POST")), PAIRS, PAIRS)
-def test_the_rule_with_precedence_is_found(rules, host, sent, method, headers, queries) -> None:
-    path = normal_path(sent) or b""
-    fields, query = dict(reversed(headers)), dict(reversed(queries))
+def test_route_table_returns_matching_rule_with_highest_precedence(rules, host, sent, method, headers, queries) -> None:
+    path = normalize_path(sent) or b""
+    header_map, query = dict(reversed(headers)), dict(reversed(queries))
     good = [
-        ((name != host, -len(name), not c.exact, -len(c.path), not c.method, -len(c.headers), -len(c.queries)), number)
+        (
+            (name != host, -len(name), not c.exact, -len(c.path), not c.method, -len(c.headers), -len(c.query_params)),
+            number,
+        )
         for number, (name, c) in enumerate(rules)
-        if fits_host(name, host) and fits(c, method, path, fields, query)
+        if matches_host(name, host) and matches_rule(c, method, path, header_map, query)
     ]
-    by_host: dict[str, list[tuple[Conditions, int]]] = {}
+    by_host: dict[str, list[tuple[MatchConditions, int]]] = {}
     for number, (name, c) in enumerate(rules):
         by_host.setdefault(name, []).append((c, number))
     text = b"&".join(b"%b=%b" % pair for pair in query.items())
-    found = RouteTable({80: {"": by_host}}).find(80, host, Asked(method, path, text, list(fields.items())))
+    found = RouteTable({80: {"": by_host}}).find(
+        80, host, RequestAttributes(method, path, text, list(header_map.items()))
+    )
     expected = min(good)[1] if good else None
     assert (None if found is None else found.rule) == expected
 
 
 @given(paths, SEGMENTS, st.sampled_from((b"/", b"//", b"%2f")))
-def test_what_is_behind_a_prefix_is_left_as_it_was_sent(prefix: bytes, rest: list[str], slash: bytes) -> None:
-    taken = (normal_path(prefix) or b"").rstrip(b"/")
-    kept = b"".join(b"/%b%%20" % part.encode() for part in rest)
-    assert behind(taken.replace(b"/", slash) + kept, taken) == kept
+def test_strip_prefix_preserves_raw_remainder_of_path(prefix: bytes, rest: list[str], slash: bytes) -> None:
+    taken = (normalize_path(prefix) or b"").rstrip(b"/")
+    remainder = b"".join(b"/%b%%20" % part.encode() for part in rest)
+    assert strip_prefix(taken.replace(b"/", slash) + remainder, taken) == remainder
 
 
-def test_only_the_listener_with_the_longest_hostname_takes_a_request() -> None:
-    table = RouteTable({80: {"": {"": [(Conditions(b""), 1)]}, "*.example": {"": [(Conditions(b"/a"), 2)]}}})
+def test_only_listener_with_most_specific_hostname_matches_request() -> None:
+    table = RouteTable({80: {"": {"": [(MatchConditions(b""), 1)]}, "*.example": {"": [(MatchConditions(b"/a"), 2)]}}})
 
-    def find(host: str, path: bytes, port: int = 80) -> Matched[int] | None:
-        return table.find(port, host, Asked(b"GET", path, b"", []))
+    def find(host: str, path: bytes, port: int = 80) -> MatchedRule[int] | None:
+        return table.find(port, host, RequestAttributes(b"GET", path, b"", []))
 
-    assert find("a.example", b"/a") == Matched(2, b"/a")
+    assert find("a.example", b"/a") == MatchedRule(2, b"/a")
     assert find("a.example", b"/b") is None
-    assert find("example", b"/b") == Matched(1, b"")
+    assert find("example", b"/b") == MatchedRule(1, b"")
     assert find("example", b"/b", 81) is None

@@ -8,22 +8,22 @@ import yaml
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from meshq.kube.inject import TEMPLATES, inject, uninject
-from meshq.kube.pod import SidecarChoice, Workload
+from meshq.kube.inject import TEMPLATE_PATHS, inject, uninject
+from meshq.kube.pod import SidecarDefaults, Workload
 from meshq.kube.pod import inject as into_pod
 
-WORDS = ("a", "orders", "true", "12", "- x", "# no", "a: b", "é 😀", "", "two\nlines\n", "  in\n", "end\n\n\n")
-OPENED = {"name": "net.ipv4.ip_unprivileged_port_start", "value": "0"}
+SAMPLE_STRINGS = ("a", "orders", "true", "12", "- x", "# no", "a: b", "é 😀", "", "two\nlines\n", "  in\n", "end\n\n\n")
+PORT_SYSCTL = {"name": "net.ipv4.ip_unprivileged_port_start", "value": "0"}
 
 
-class Author:
+class ManifestGenerator:
     """Writes workloads, each seed others."""
 
     def __init__(self, seed: int) -> None:
         self._random = Random(seed)
         self.one_of = self._random.choice
 
-    def some(self, **fields: Any) -> dict[str, Any]:
+    def random_subset(self, **fields: Any) -> dict[str, Any]:
         """Any of the fields, in any order."""
         names = self._random.sample(sorted(fields), self._random.randint(0, len(fields)))
         return {name: fields[name] for name in names}
@@ -38,12 +38,12 @@ class Author:
         )
         found = []
         for number in range(self.one_of((1, 1, 2, 3))):
-            more = self.some(
+            more = self.random_subset(
                 image="orders:2.0.0",
-                args=[self.one_of(WORDS) for _ in range(3)],
+                args=[self.one_of(SAMPLE_STRINGS) for _ in range(3)],
                 ports=[{"containerPort": 8080}],
                 lifecycle=self.one_of(hooks),
-                env=self.one_of(([], [{"name": "A", "value": self.one_of(WORDS)}])),
+                env=self.one_of(([], [{"name": "A", "value": self.one_of(SAMPLE_STRINGS)}])),
             )
             called = {"name": f"{name}{number}"}
             found.append(self.one_of(({**more, **called}, {**called, **more})))
@@ -51,24 +51,30 @@ class Author:
 
     def pod(self) -> dict[str, Any]:
         annotations = self.one_of(
-            ({}, None, {"about": self.one_of(WORDS)}, {"meshq.io/host-ports": "80"}, {"meshq.io/spool-dir": "/spool"})
+            (
+                {},
+                None,
+                {"about": self.one_of(SAMPLE_STRINGS)},
+                {"meshq.io/host-ports": "80"},
+                {"meshq.io/spool-dir": "/spool"},
+            )
         )
-        metadata = self.some(
+        metadata = self.random_subset(
             labels=self.one_of(({}, None, {"app": "orders", "version": "v2"})), annotations=annotations
         )
-        more = self.some(
+        more = self.random_subset(
             initContainers=self.one_of(([], None, self.containers("i"))),
             volumes=self.one_of(([], None, [{"name": "a", "emptyDir": {}}])),
-            securityContext=self.one_of(({}, None, {"fsGroup": 1}, {"sysctls": [OPENED]})),
+            securityContext=self.one_of(({}, None, {"fsGroup": 1}, {"sysctls": [PORT_SYSCTL]})),
         )
         app = {"containers": self.containers("c")}
         spec = {"spec": self.one_of(({**more, **app}, {**app, **more}))}
         return self.one_of(({"metadata": metadata, **spec}, {**spec, "metadata": metadata}, spec))
 
     def workload(self) -> dict[str, Any]:
-        kind = self.one_of(sorted(TEMPLATES))
+        kind = self.one_of(sorted(TEMPLATE_PATHS))
         made = self.pod()
-        for name in reversed(TEMPLATES[kind]):
+        for name in reversed(TEMPLATE_PATHS[kind]):
             made = {name: made}
         made["metadata"] = {"name": "orders", **made.get("metadata", {})}
         group = {"Pod": "v1", "ReplicationController": "v1", "Job": "batch/v1", "CronJob": "batch/v1"}.get(
@@ -84,33 +90,33 @@ class Author:
             whole = found[0] if len(found) == 1 else {"apiVersion": "v1", "kind": "List", "items": found}
             return json.dumps(whole, indent=4 if style == "pretty" else None, ensure_ascii=False), found
         if style == "list":
-            text = yaml.dump({"kind": "List", "items": found}, Dumper=Bare, sort_keys=False)
+            text = yaml.dump({"kind": "List", "items": found}, Dumper=BareDumper, sort_keys=False)
         else:
-            dumper = Bare if style == "bare" else Indented
+            dumper = BareDumper if style == "bare" else IndentedDumper
             flow = None if style == "flow" else False
             text = yaml.dump_all(found, Dumper=dumper, default_flow_style=flow, sort_keys=False, allow_unicode=True)
         if self.one_of((True, False)):
-            text = commented(text)
+            text = add_comments(text)
         if self.one_of((True, False)):
             text = text.removesuffix("\n")
         return self.one_of((text, text.replace("\n", "\r\n"))), found
 
 
-class Indented(yaml.SafeDumper):
+class IndentedDumper(yaml.SafeDumper):
     """Lists stand further in than their key, as many write them; an empty value may be written as nothing."""
 
     def increase_indent(self, flow: bool = False, indentless: bool = False) -> None:
         super().increase_indent(flow, False)
 
 
-class Bare(yaml.SafeDumper):
+class BareDumper(yaml.SafeDumper):
     pass
 
 
-for dumper in (Indented, Bare):
+for dumper in (IndentedDumper, BareDumper):
     dumper.ignore_aliases = lambda self, data: True  # type: ignore[method-assign,assignment]
-Bare.add_representer(type(None), lambda dumper, _: dumper.represent_scalar("tag:yaml.org,2002:null", ""))
-for style, dumper in (("|", Indented), (">", Bare)):
+BareDumper.add_representer(type(None), lambda dumper, _: dumper.represent_scalar("tag:yaml.org,2002:null", ""))
+for style, dumper in (("|", IndentedDumper), (">", BareDumper)):
     dumper.add_representer(
         str,
         lambda dumper, text, style=style: dumper.represent_scalar(
@@ -119,7 +125,7 @@ for style, dumper in (("|", Indented), (">", Bare)):
     )
 
 
-def commented(text: str) -> str:
+def add_comments(text: str) -> str:
     """With a remark behind each key that opens a map or a list, and one above it."""
     lines = []
     for line in text.splitlines():
@@ -132,26 +138,26 @@ def commented(text: str) -> str:
 
 @settings(max_examples=settings().max_examples // 2)  # each example parses several manifests
 @given(st.integers(0, 2**64), st.booleans())
-def test_in_and_out(seed: int, native: bool) -> None:
-    text, found = Author(seed).manifest()
-    choice = SidecarChoice(native=native)
-    injected = inject(text, choice)
-    wanted = []
+def test_inject_is_correct_idempotent_and_reversible_for_any_manifest_style(seed: int, native: bool) -> None:
+    text, found = ManifestGenerator(seed).manifest()
+    defaults = SidecarDefaults(native=native)
+    injected = inject(text, defaults)
+    expected = []
     for workload in found:
         if not native and workload["kind"] in ("Job", "CronJob"):
-            wanted.append(workload)
+            expected.append(workload)
             continue
-        *path, last = ("", *TEMPLATES[workload["kind"]])
+        *path, last = ("", *TEMPLATE_PATHS[workload["kind"]])
         owner = holder = {"": workload}
         for name in path:
             holder = holder[name]
-        holder[last] = into_pod(holder[last], Workload(workload["kind"], "orders"), choice).template
-        wanted.append(owner[""])
+        holder[last] = into_pod(holder[last], Workload(workload["kind"], "orders"), defaults).template
+        expected.append(owner[""])
     read = list(yaml.safe_load_all(injected.text))
-    assert (read[0]["items"] if read[0]["kind"] == "List" else read) == wanted
-    assert inject(injected.text, choice).text == injected.text
+    assert (read[0]["items"] if read[0]["kind"] == "List" else read) == expected
+    assert inject(injected.text, defaults).text == injected.text
     assert uninject(injected.text).text == text
-    other = SidecarChoice("registry.shop/meshq:2")
+    other = SidecarDefaults("registry.shop/meshq:2")
     renewed = inject(injected.text, other).text
     assert list(yaml.safe_load_all(renewed)) == list(yaml.safe_load_all(inject(text, other).text))
     assert uninject(renewed).text == text

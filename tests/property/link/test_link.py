@@ -11,14 +11,14 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from meshq.adapters.clock import ManualClock
-from meshq.core.http import Failed, Failure, HttpRequest, HttpResponse
+from meshq.core.http import FailureKind, HttpRequest, HttpResponse, RequestFailure
 from meshq.core.protocol.message import DecodeError
 from meshq.link import frames as link_frames
 from meshq.link.connection import Link, LinkExchange
 from meshq.link.frames import FrameReader, Hello, Pong
-from tests.data.vectors.write_link_v1 import BAD, GOOD, LENIENT, REFUSED, UNKNOWN, frame
-from tests.support.fakes.doubles import turn
-from tests.support.link_peers import HIGH, Joined, Raw, Served
+from tests.data.vectors.write_link_v1 import INVALID, LENIENT, REJECTED, UNKNOWN, VALID, frame
+from tests.support.fakes.doubles import run_loop_once
+from tests.support.link_peers import HIGH_WATER_BYTES, RawLinkPeer, RecordingLinkHandler, TransportPair
 from tests.support.virtual_time import run
 
 NUMBER = st.integers(0, 2**53 - 1)
@@ -26,44 +26,44 @@ NAME = st.text("abcdefghijklmnopqrstuvwxyzABC0123456789-_", min_size=1, max_size
 VALUE = st.text(st.characters(min_codepoint=0x20, max_codepoint=0xFF, exclude_characters="\x7f"), max_size=20).map(
     lambda text: text.encode("latin-1")
 )
-FIELDS = st.lists(st.tuples(NAME.filter(lambda name: name.lower() != b"host"), VALUE), max_size=6)
+HEADERS = st.lists(st.tuples(NAME.filter(lambda name: name.lower() != b"host"), VALUE), max_size=6)
 TARGET = st.text(st.characters(min_codepoint=0x21, max_codepoint=0x7E, exclude_characters="#"), max_size=30).map(
     lambda text: b"/" + text.encode()
 )
 METHOD = st.sampled_from([b"GET", b"POST", b"PURGE", b"m-search"])
-REQUEST = st.builds(HttpRequest, METHOD, TARGET, FIELDS, st.none() | st.binary(max_size=50))
-RESPONSE = st.builds(HttpResponse, st.integers(200, 999), FIELDS, st.binary(max_size=50))
+REQUEST = st.builds(HttpRequest, METHOD, TARGET, HEADERS, st.none() | st.binary(max_size=50))
+RESPONSE = st.builds(HttpResponse, st.integers(200, 999), HEADERS, st.binary(max_size=50))
 FAILED = st.builds(
-    Failed, st.sampled_from(Failure), st.text(max_size=20), st.none() | st.integers(200, 999), st.just(1)
+    RequestFailure, st.sampled_from(FailureKind), st.text(max_size=20), st.none() | st.integers(200, 999), st.just(1)
 )
 
 
 @given(NUMBER, REQUEST, RESPONSE, FAILED, st.builds(Pong, st.text(max_size=20), st.booleans()))
-def test_what_is_written_is_what_is_read(
-    number: int, request: HttpRequest, response: HttpResponse, failed: Failed, pong: Pong
+def test_frames_round_trip_through_encode_and_decode(
+    number: int, request: HttpRequest, response: HttpResponse, failed: RequestFailure, pong: Pong
 ) -> None:
     frames = [
-        link_frames.request(number, request), link_frames.response(number, response), link_frames.failed(number, failed), link_frames.pong(number, pong)
+        link_frames.encode_request(number, request), link_frames.encode_response(number, response), link_frames.encode_failed(number, failed), link_frames.encode_pong(number, pong)
     ]  # fmt: skip
-    found = list(FrameReader().feed(b"".join(frames)))
-    assert [link_frames.read_number(each) for each in found] == [number] * 4
-    assert link_frames.read_request(found[0]) == request
-    assert link_frames.read_response(found[1]) == response
-    assert link_frames.read_failed(found[2]) == failed
-    assert link_frames.read_pong(found[3]) == pong
+    decoded = list(FrameReader().feed(b"".join(frames)))
+    assert [link_frames.decode_id(item) for item in decoded] == [number] * 4
+    assert link_frames.decode_request(decoded[0]) == request
+    assert link_frames.decode_response(decoded[1]) == response
+    assert link_frames.decode_failed(decoded[2]) == failed
+    assert link_frames.decode_pong(decoded[3]) == pong
 
 
-FRAMES = [wire for _, wire in [*GOOD, *LENIENT, *UNKNOWN]]
+FRAMES = [wire for _, wire in [*VALID, *LENIENT, *UNKNOWN]]
 
 
 @given(st.lists(st.sampled_from(FRAMES), min_size=1, max_size=10), st.data())
-def test_frames_cut_anywhere_are_the_same_frames(frames: list[bytes], data: st.DataObject) -> None:
+def test_frame_decoding_does_not_depend_on_split_position(frames: list[bytes], data: st.DataObject) -> None:
     stream = b"".join(frames)
     cuts = data.draw(st.lists(st.integers(0, len(stream)), max_size=20).map(sorted))
     reader = FrameReader()
-    found = [each for piece in pieces(stream, cuts) for each in reader.feed(piece)]
-    assert found == list(FrameReader().feed(stream))
-    assert len(found) == len(frames)
+    decoded = [item for piece in pieces(stream, cuts) for item in reader.feed(piece)]
+    assert decoded == list(FrameReader().feed(stream))
+    assert len(decoded) == len(frames)
 
 
 def pieces(stream: bytes, cuts: list[int]) -> Iterator[bytes]:
@@ -78,10 +78,10 @@ VALUES: st.SearchStrategy[Any] = st.recursive(
     lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.text(max_size=8), inner, max_size=3),
     max_leaves=8,
 )
-WRONG = [wire for _, wire in [*BAD, *REFUSED]]
+INVALID_FRAMES = [wire for _, wire in [*INVALID, *REJECTED]]
 ELEMENTS = st.lists(VALUES, max_size=6).flatmap(lambda rest: st.integers(0, 9).map(lambda kind: frame([kind, *rest])))
 PIECE = st.one_of(
-    st.sampled_from(FRAMES + WRONG), ELEMENTS, st.binary(max_size=20), VALUES.map(msgpack.packb).map(frame)
+    st.sampled_from(FRAMES + INVALID_FRAMES), ELEMENTS, st.binary(max_size=20), VALUES.map(msgpack.packb).map(frame)
 )
 
 
@@ -96,38 +96,38 @@ def quiet() -> Iterator[None]:
 @pytest.mark.usefixtures("quiet")
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(st.booleans(), st.lists(PIECE, max_size=12))
-@example(True, [link_frames.request(1, HttpRequest(b"GET", b"/", [], None)), link_frames.cancel(1)] * 3)
+@example(True, [link_frames.encode_request(1, HttpRequest(b"GET", b"/", [], None)), link_frames.encode_cancel(1)] * 3)
 @example(True, [frame([3, 1, "broken"])])
-@example(True, [link_frames.goodbye(), link_frames.ping(1), link_frames.pong(2, Pong())])
-def test_no_bytes_break_an_end(greets: bool, data: list[bytes]) -> None:
-    async def story() -> None:
-        served = Served()
-        end, raw = Link(served, granted=3), Raw(Hello(3) if greets else None)
-        joined = Joined(end, raw)
-        asked: list[object] = []
-        end.request(HttpRequest(b"GET", b"/", [], None), 5, asked.append)
+@example(True, [link_frames.encode_goodbye(), link_frames.encode_ping(1), link_frames.encode_pong(2, Pong())])
+def test_arbitrary_bytes_do_not_crash_link(sends_hello: bool, data: list[bytes]) -> None:
+    async def scenario() -> None:
+        served = RecordingLinkHandler()
+        end, raw = Link(served, max_concurrent_requests=3), RawLinkPeer(Hello(3) if sends_hello else None)
+        joined = TransportPair(end, raw)
+        outcomes: list[object] = []
+        end.request(HttpRequest(b"GET", b"/", [], None), 5, outcomes.append)
         for piece in data:
-            if not joined.wires[1].is_closing():
-                raw.say(piece)
+            if not joined.transports[1].is_closing():
+                raw.send(piece)
             await joined.settle()
-        for exchange in served.asked:
+        for exchange in served.exchanges:
             exchange.respond(HttpResponse(200, []))
         end.abort()
         await joined.settle()
         assert end.closed.is_set()
-        assert len(asked) == 1
-        assert len(raw.heard) <= 2 + len(served.asked) + 4 * len(data)
+        assert len(outcomes) == 1
+        assert len(raw.received) <= 2 + len(served.exchanges) + 4 * len(data)
 
-    run(ManualClock(), story())
+    run(ManualClock(), scenario())
 
 
 @given(st.lists(PIECE, max_size=6))
-def test_a_reader_gives_frames_or_the_one_error(data: list[bytes]) -> None:
+def test_frame_reader_raises_only_decode_error(data: list[bytes]) -> None:
     reader = FrameReader()
     try:
         for piece in data:
-            for found in reader.feed(piece):
-                assert type(found[0]) is int
+            for decoded in reader.feed(piece):
+                assert type(decoded[0]) is int
     except DecodeError:
         pass
 
@@ -135,100 +135,102 @@ def test_a_reader_gives_frames_or_the_one_error(data: list[bytes]) -> None:
 # --- any order --------------------------------------------------------------------------------------------------------------------
 
 
-class Question:
+class TrackedRequest:
     """One request in the test's books."""
 
-    def __init__(self, at: "Side", number: int, size: int) -> None:
-        self.at = at
+    def __init__(self, side: "Side", number: int, size: int) -> None:
+        self.side = side
         self.body = b"%d:" % number + bytes(size)
         self.cancel: Callable[[], None] = lambda: None
         self.cancelled = False
-        self.outcomes: list[HttpResponse | Failed] = []
-        self.handed: LinkExchange | None = None
+        self.outcomes: list[HttpResponse | RequestFailure] = []
+        self.exchange: LinkExchange | None = None
         """As the other end got it."""
-        self.answer: HttpResponse | Failed | None = None
-        self.hung_up = False
+        self.response: HttpResponse | RequestFailure | None = None
+        self.is_disconnected = False
 
-    def done(self, outcome: HttpResponse | Failed) -> None:
+    def on_done(self, outcome: HttpResponse | RequestFailure) -> None:
         self.outcomes.append(outcome)
 
 
 class Side:
-    def __init__(self, world: "LinkModel", granted: int) -> None:
-        self.world = world
+    def __init__(self, model: "LinkModel", granted: int) -> None:
+        self.model = model
         self.granted = granted
-        self.link = Link(self.take, granted=granted)
-        self.questions: list[Question] = []
+        self.link = Link(self.on_request, max_concurrent_requests=granted)
+        self.sent: list[TrackedRequest] = []
         """That it asked."""
-        self.held: list[Question] = []
+        self.received: list[TrackedRequest] = []
         """That it has to answer."""
 
-    def take(self, exchange: LinkExchange) -> None:
-        question = self.world.by_body[exchange.request.body or b""]
-        assert question.handed is None, "one request came twice"
-        assert not self.link.leaving, "it was given a request after it had said goodbye"
-        question.handed = exchange
-        self.held.append(question)
-        exchange.on_hangup(lambda: self.drop(question))
-        assert len(self.held) <= self.granted, "more is open than was granted"
+    def on_request(self, exchange: LinkExchange) -> None:
+        tracked = self.model.by_body[exchange.request.body or b""]
+        assert tracked.exchange is None, "one request came twice"
+        assert not self.link.is_draining, "it was given a request after it had said goodbye"
+        tracked.exchange = exchange
+        self.received.append(tracked)
+        exchange.on_disconnect(lambda: self.on_disconnect(tracked))
+        assert len(self.received) <= self.granted, "more is open than was granted"
 
-    def drop(self, question: Question) -> None:
-        question.hung_up = True
-        self.held.remove(question)
+    def on_disconnect(self, tracked: TrackedRequest) -> None:
+        tracked.is_disconnected = True
+        self.received.remove(tracked)
 
 
 class LinkModel:
     def __init__(self, granted: tuple[int, int]) -> None:
-        self.by_body: dict[bytes, Question] = {}
-        self.sides = [Side(self, each) for each in granted]
-        self.joined = Joined(self.sides[0].link, self.sides[1].link)
+        self.by_body: dict[bytes, TrackedRequest] = {}
+        self.sides = [Side(self, item) for item in granted]
+        self.joined = TransportPair(self.sides[0].link, self.sides[1].link)
 
-    def ask(self, side: Side, size: int) -> None:
-        question = Question(side, len(self.by_body), size)
-        self.by_body[question.body] = question
-        side.questions.append(question)
-        question.cancel = side.link.request(HttpRequest(b"PUT", b"/", [], question.body), 60, question.done)
+    def send_request(self, side: Side, size: int) -> None:
+        tracked = TrackedRequest(side, len(self.by_body), size)
+        self.by_body[tracked.body] = tracked
+        side.sent.append(tracked)
+        tracked.cancel = side.link.request(HttpRequest(b"PUT", b"/", [], tracked.body), 60, tracked.on_done)
 
-    def answer(self, side: Side, index: int, size: int) -> None:
-        if side.held:
-            question = side.held.pop(index % len(side.held))
-            assert question.handed is not None
+    def send_response(self, side: Side, index: int, size: int) -> None:
+        if side.received:
+            tracked = side.received.pop(index % len(side.received))
+            assert tracked.exchange is not None
             if size % 5 == 4:
-                question.answer = Failed(Failure.TIMEOUT, "too slow")
-                question.handed.fail(question.answer)
+                tracked.response = RequestFailure(FailureKind.TIMEOUT, "too slow")
+                tracked.exchange.fail(tracked.response)
             else:
-                question.answer = HttpResponse(200, [], question.body[:9] + bytes(size))
-                question.handed.respond(question.answer)
+                tracked.response = HttpResponse(200, [], tracked.body[:9] + bytes(size))
+                tracked.exchange.respond(tracked.response)
 
     def cancel(self, side: Side, index: int) -> None:
-        if side.questions:
-            question = side.questions[index % len(side.questions)]
-            question.cancelled = question.cancelled or not question.outcomes
-            question.cancel()
+        if side.sent:
+            tracked = side.sent[index % len(side.sent)]
+            tracked.cancelled = tracked.cancelled or not tracked.outcomes
+            tracked.cancel()
 
-    def move(self, which: int, most: int) -> None:
-        self.joined.wires[which].move(most)
+    def move(self, side_index: int, max_bytes: int) -> None:
+        self.joined.transports[side_index].transfer(max_bytes)
 
-    def check(self, question: Question, broken: bool) -> None:
-        (outcome,) = question.outcomes
-        if isinstance(outcome, Failed) and outcome.failure is Failure.CANCELLED:
-            assert question.cancelled
-        elif isinstance(outcome, Failed) and outcome.failure is Failure.REFUSED:
-            assert question.handed is None, "refused, but the other end had it"
-        elif isinstance(outcome, Failed) and outcome.failure is Failure.BROKEN:
+    def check(self, tracked: TrackedRequest, broken: bool) -> None:
+        (outcome,) = tracked.outcomes
+        if isinstance(outcome, RequestFailure) and outcome.kind is FailureKind.CANCELLED:
+            assert tracked.cancelled
+        elif isinstance(outcome, RequestFailure) and outcome.kind is FailureKind.CONNECTION_REFUSED:
+            assert tracked.exchange is None, "refused, but the other end had it"
+        elif isinstance(outcome, RequestFailure) and outcome.kind is FailureKind.CONNECTION_BROKEN:
             assert broken, "broken without a break"
         else:
-            assert outcome == question.answer
+            assert outcome == tracked.response
 
 
-SIZE = st.sampled_from([0, 1, 2, 3, 4, 100, HIGH, 3 * HIGH, 4 + 5 * HIGH])
-WHICH = st.integers(0, 1)
+SIZE = st.sampled_from([0, 1, 2, 3, 4, 100, HIGH_WATER_BYTES, 3 * HIGH_WATER_BYTES, 4 + 5 * HIGH_WATER_BYTES])
+SIDE_INDEX = st.integers(0, 1)
 ACTION = st.one_of(
-    st.tuples(st.just("ask"), WHICH, SIZE, st.just(0)),
-    st.tuples(st.just("answer"), WHICH, SIZE, st.integers(0, 9)),
-    st.tuples(st.just("cancel"), WHICH, st.just(0), st.integers(0, 9)),
-    st.tuples(st.just("move"), WHICH, st.sampled_from([1, 7, 50, HIGH, 10 * HIGH]), st.just(0)),
-    st.tuples(st.just("turn"), WHICH, st.just(0), st.just(0)),
+    st.tuples(st.just("ask"), SIDE_INDEX, SIZE, st.just(0)),
+    st.tuples(st.just("answer"), SIDE_INDEX, SIZE, st.integers(0, 9)),
+    st.tuples(st.just("cancel"), SIDE_INDEX, st.just(0), st.integers(0, 9)),
+    st.tuples(
+        st.just("move"), SIDE_INDEX, st.sampled_from([1, 7, 50, HIGH_WATER_BYTES, 10 * HIGH_WATER_BYTES]), st.just(0)
+    ),
+    st.tuples(st.just("turn"), SIDE_INDEX, st.just(0), st.just(0)),
 )
 END = st.sampled_from(["left", "right", "both", "broken"])
 
@@ -236,45 +238,45 @@ END = st.sampled_from(["left", "right", "both", "broken"])
 @given(
     st.tuples(st.integers(1, 4), st.integers(1, 4)), st.lists(ACTION, max_size=60), END, st.lists(ACTION, max_size=30)
 )
-def test_whatever_happens_everybody_is_answered_once(
+def test_every_request_completes_exactly_once_in_any_interleaving(
     granted: tuple[int, int], before: list[tuple[str, int, int, int]], end: str, after: list[tuple[str, int, int, int]]
 ) -> None:
-    async def story() -> None:
-        world = LinkModel(granted)
-        await world.joined.settle()
+    async def scenario() -> None:
+        model = LinkModel(granted)
+        await model.joined.settle()
         for action in before:
-            await act(world, *action)
-        left, right = world.sides
+            await apply_action(model, *action)
+        left, right = model.sides
         for side in {"left": [left], "right": [right], "both": [left, right], "broken": []}[end]:
-            side.link.leave()
+            side.link.send_goodbye()
         for action in after:
-            await act(world, *action)
+            await apply_action(model, *action)
         if end == "broken":
             left.link.abort()
-        await world.joined.settle()
-        while left.held or right.held:
+        await model.joined.settle()
+        while left.received or right.received:
             for side in (left, right):
-                world.answer(side, 0, 1)
-            await world.joined.settle()
+                model.send_response(side, 0, 1)
+            await model.joined.settle()
         for side in (left, right):
             assert side.link.closed.is_set()
-            assert side.link.busy == 0
-        for question in world.by_body.values():
-            world.check(question, end == "broken")
+            assert side.link.pending_count == 0
+        for tracked in model.by_body.values():
+            model.check(tracked, end == "broken")
 
-    run(ManualClock(), story())
+    run(ManualClock(), scenario())
 
 
-async def act(world: LinkModel, what: str, which: int, size: int, index: int) -> None:
-    side = world.sides[which]
-    match what:
+async def apply_action(model: LinkModel, action: str, side_index: int, size: int, index: int) -> None:
+    side = model.sides[side_index]
+    match action:
         case "ask":
-            world.ask(side, size)
+            model.send_request(side, size)
         case "answer":
-            world.answer(side, index, size)
+            model.send_response(side, index, size)
         case "cancel":
-            world.cancel(side, index)
+            model.cancel(side, index)
         case "move":
-            world.move(which, size)
+            model.move(side_index, size)
         case "turn":
-            await turn()
+            await run_loop_once()

@@ -11,21 +11,21 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import (
     ExportTraceServiceResponse,
 )
 
-PATIENCE = 60.0
-KINDS = ("", "internal", "server", "client", "producer", "consumer")
+WAIT_TIMEOUT_SECONDS = 60.0
+SPAN_KINDS = ("", "internal", "server", "client", "producer", "consumer")
 
 
-class Told(NamedTuple):
+class CollectedSpan(NamedTuple):
     """A span."""
 
     service: str
     name: str
     kind: str
-    trace: str
-    ident: str
-    parent: str
-    began: int
-    ended: int
+    trace_id: str
+    span_id: str
+    parent_id: str
+    start_ns: int
+    end_ns: int
     failed: bool
     attributes: Mapping[str, Any]
 
@@ -33,61 +33,65 @@ class Told(NamedTuple):
 class Collector:
     def __init__(self, port: int) -> None:
         self.url = f"http://127.0.0.1:{port}"
-        self._spans: list[Told] = []
-        self._more = threading.Condition()
+        self._spans: list[CollectedSpan] = []
+        self._spans_added = threading.Condition()
 
-    def take(self, request: ExportTraceServiceRequest) -> None:
-        with self._more:
+    def add_spans(self, request: ExportTraceServiceRequest) -> None:
+        with self._spans_added:
             for resource in request.resource_spans:
-                service = _values(resource.resource.attributes)["service.name"]
-                self._spans += [_told(service, span) for scope in resource.scope_spans for span in scope.spans]
-            self._more.notify_all()
+                service = _parse_attributes(resource.resource.attributes)["service.name"]
+                self._spans += [_parse_span(service, span) for scope in resource.scope_spans for span in scope.spans]
+            self._spans_added.notify_all()
 
-    def spans(self, trace: str, good: Callable[[list[Told]], bool] = lambda spans: True) -> list[Told]:
+    def wait_for_spans(
+        self, trace_id: str, condition: Callable[[list[CollectedSpan]], bool] = lambda spans: True
+    ) -> list[CollectedSpan]:
         """Those of a trace, by their beginning, once they are good."""
-        found: list[Told] = []
+        matching: list[CollectedSpan] = []
 
-        def there() -> bool:
-            found[:] = sorted((span for span in self._spans if span.trace == trace), key=lambda span: span.began)
-            return good(found)
+        def is_satisfied() -> bool:
+            matching[:] = sorted(
+                (span for span in self._spans if span.trace_id == trace_id), key=lambda span: span.start_ns
+            )
+            return condition(matching)
 
-        with self._more:
-            assert self._more.wait_for(there, PATIENCE), found
-        return found
+        with self._spans_added:
+            assert self._spans_added.wait_for(is_satisfied, WAIT_TIMEOUT_SECONDS), matching
+        return matching
 
 
-def _told(service: str, span: Any) -> Told:
-    return Told(
+def _parse_span(service: str, span: Any) -> CollectedSpan:
+    return CollectedSpan(
         service,
         span.name,
-        KINDS[span.kind],
+        SPAN_KINDS[span.kind],
         span.trace_id.hex(),
         span.span_id.hex(),
         span.parent_span_id.hex(),
         span.start_time_unix_nano,
         span.end_time_unix_nano,
         span.status.code == span.status.STATUS_CODE_ERROR,
-        _values(span.attributes),
+        _parse_attributes(span.attributes),
     )
 
 
-def _values(attributes: Any) -> dict[str, Any]:
-    return {each.key: getattr(each.value, each.value.WhichOneof("value")) for each in attributes}
+def _parse_attributes(attributes: Any) -> dict[str, Any]:
+    return {attribute.key: getattr(attribute.value, attribute.value.WhichOneof("value")) for attribute in attributes}
 
 
 @contextmanager
-def collecting() -> Iterator[Collector]:
+def running_collector() -> Iterator[Collector]:
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
             assert (self.path, self.headers["Content-Type"]) == ("/v1/traces", "application/x-protobuf")
             body = self.rfile.read(int(self.headers["Content-Length"]))
-            collector.take(ExportTraceServiceRequest.FromString(body))
-            answer = ExportTraceServiceResponse().SerializeToString()
+            collector.add_spans(ExportTraceServiceRequest.FromString(body))
+            response_body = ExportTraceServiceResponse().SerializeToString()
             self.send_response(200)
             self.send_header("Content-Type", "application/x-protobuf")
-            self.send_header("Content-Length", str(len(answer)))
+            self.send_header("Content-Length", str(len(response_body)))
             self.end_headers()
-            self.wfile.write(answer)
+            self.wfile.write(response_body)
 
         def log_message(self, *_: object) -> None: ...
 

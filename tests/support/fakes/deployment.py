@@ -12,17 +12,17 @@ class FakeDeployment:
         self.replicas = len(names)
         self.costs: dict[str, int | None] = dict.fromkeys(names)
 
-    async def scale(self, namespace: str, name: str) -> deployment.Scale:
-        return deployment.Scale(self.replicas, "app=orders", "1")
+    async def get_scale(self, namespace: str, name: str) -> deployment.DeploymentScale:
+        return deployment.DeploymentScale(self.replicas, "app=orders", "1")
 
-    async def set_replicas(self, namespace: str, name: str, replicas: int, version: str) -> None:
+    async def set_replicas(self, namespace: str, name: str, replicas: int, resource_version: str) -> None:
         self.replicas = replicas
 
-    async def pods(self, namespace: str, selector: str) -> list[deployment.Pod]:
-        return [deployment.Pod(name, cost=cost) for name, cost in self.costs.items()]
+    async def list_pods(self, namespace: str, selector: str) -> list[deployment.Pod]:
+        return [deployment.Pod(name, deletion_cost=cost) for name, cost in self.costs.items()]
 
     async def set_deletion_cost(self, namespace: str, pod: str, cost: int) -> None:
         self.costs[pod] = cost
 
-    async def scalers(self, namespace: str, name: str) -> list[str]:
+    async def list_autoscalers(self, namespace: str, name: str) -> list[str]:
         return []

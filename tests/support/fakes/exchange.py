@@ -2,42 +2,50 @@
 
 from collections.abc import Callable
 
-from meshq.core.http import Carried, Headers, HttpRequest, HttpResponse, carry, header, only_method
+from meshq.core.http import (
+    Headers,
+    HttpRequest,
+    HttpResponse,
+    SplitHeaders,
+    get_header,
+    method_only_request,
+    split_headers,
+)
 from tests.support.fakes.doubles import until
 
 
-class OneExchange:
+class FakeHttpExchange:
     """`ports.Exchange`."""
 
     def __init__(self, method: str, target: str, headers: Headers | None = None, body: bytes | None = None) -> None:
         self.request = HttpRequest(method.encode(), target.encode(), headers or [], body)
         self.responses: list[HttpResponse] = []
-        self._hangup: Callable[[], None] | None = None
+        self._disconnect_callback: Callable[[], None] | None = None
 
     def respond(self, response: HttpResponse) -> None:
         self.responses.append(response)
 
-    def on_hangup(self, callback: Callable[[], None]) -> None:
-        self._hangup = callback
+    def on_disconnect(self, callback: Callable[[], None]) -> None:
+        self._disconnect_callback = callback
 
-    def forget_request(self) -> None:
-        self.request = only_method(self.request.method)
+    def release_request(self) -> None:
+        self.request = method_only_request(self.request.method)
 
-    def hang_up(self) -> None:
-        assert self._hangup is not None
-        self._hangup()
+    def disconnect(self) -> None:
+        assert self._disconnect_callback is not None
+        self._disconnect_callback()
 
     @property
-    def carried(self) -> Carried:
-        return carry(self.request.headers)
+    def carried(self) -> SplitHeaders:
+        return split_headers(self.request.headers)
 
-    async def answer(self) -> HttpResponse:
+    async def wait_for_response(self) -> HttpResponse:
         """The only one."""
         await until(lambda: self.responses)
         (response,) = self.responses
         return response
 
 
-def field(response: HttpResponse, name: str) -> str | None:
-    value = header(response.headers, name.lower().encode())
+def header_text(response: HttpResponse, name: str) -> str | None:
+    value = get_header(response.headers, name.lower().encode())
     return None if value is None else value.decode()

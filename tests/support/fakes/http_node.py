@@ -11,46 +11,48 @@ from urllib.parse import parse_qs, urlsplit
 from tests.support.servers.processes import LOOPBACK
 
 
-class Asked(NamedTuple):
+class RecordedRequest(NamedTuple):
     path: str
     query: dict[str, list[str]]
-    user: str
+    credentials: str
     """`name:password`, "" for none."""
 
 
-class Told(NamedTuple):
+class ScriptedResponse(NamedTuple):
     body: bytes = b""
     status: int = 200
-    missing: int = 0
+    missing_bytes: int = 0
     """Bytes that are announced and do not come."""
     chunked: bool = False
     """Announced as chunks, of which the last does not come."""
     silent: bool = False
     """Nothing comes, for as long as the server lives."""
-    dripping: bool = False
+    trickling: bool = False
     """A byte now and then, for as long as the server lives."""
     raw: bytes = b""
     """This instead of HTTP."""
 
 
 @contextmanager
-def telling(answer: Callable[[Asked], Told]) -> Iterator[tuple[int, list[Asked]]]:
+def scripted_http_server(
+    respond: Callable[[RecordedRequest], ScriptedResponse],
+) -> Iterator[tuple[int, list[RecordedRequest]]]:
     """A server that answers so. Yields its port, and what it was asked."""
-    asked: list[Asked] = []
-    over = threading.Event()
+    requests: list[RecordedRequest] = []
+    stopped = threading.Event()
 
     class Handler(http.server.BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             parts = urlsplit(self.path)
             token = self.headers.get("Authorization", "").removeprefix("Basic ")
-            asked.append(Asked(parts.path, parse_qs(parts.query), base64.b64decode(token).decode()))
-            told = answer(asked[-1])
-            if told.silent:
-                over.wait()
-            elif told.raw:
-                self.wfile.write(told.raw)
+            requests.append(RecordedRequest(parts.path, parse_qs(parts.query), base64.b64decode(token).decode()))
+            response = respond(requests[-1])
+            if response.silent:
+                stopped.wait()
+            elif response.raw:
+                self.wfile.write(response.raw)
             else:
-                self._tell(told)
+                self._send(response)
 
         def do_PUT(self) -> None:
             self.rfile.read(int(self.headers["Content-Length"]))
@@ -59,17 +61,17 @@ def telling(answer: Callable[[Asked], Told]) -> Iterator[tuple[int, list[Asked]]
         def do_POST(self) -> None:
             self.do_PUT()
 
-        def _tell(self, told: Told) -> None:
-            self.send_response(told.status)
-            if told.chunked:
+        def _send(self, response: ScriptedResponse) -> None:
+            self.send_response(response.status)
+            if response.chunked:
                 self.send_header("Transfer-Encoding", "chunked")
                 self.end_headers()
-                self.wfile.write(b"%x\r\n%b\r\n" % (len(told.body), told.body))
+                self.wfile.write(b"%x\r\n%b\r\n" % (len(response.body), response.body))
                 return
-            self.send_header("Content-Length", str(len(told.body) + told.missing))
+            self.send_header("Content-Length", str(len(response.body) + response.missing_bytes))
             self.end_headers()
-            self.wfile.write(told.body)
-            while told.dripping and not over.wait(0.02):
+            self.wfile.write(response.body)
+            while response.trickling and not stopped.wait(0.02):
                 try:
                     self.wfile.write(b" ")
                 except OSError:  # whoever asked has enough
@@ -83,9 +85,9 @@ def telling(answer: Callable[[Asked], Told]) -> Iterator[tuple[int, list[Asked]]
     thread = threading.Thread(target=server.serve_forever, args=(0.02,))
     thread.start()
     try:
-        yield server.server_port, asked
+        yield server.server_port, requests
     finally:
-        over.set()
+        stopped.set()
         server.shutdown()
         thread.join()
         server.server_close()

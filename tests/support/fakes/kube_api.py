@@ -21,16 +21,16 @@ import trustme
 
 from meshq.adapters.kubernetes import ServiceAccount
 
-COST = "controller.kubernetes.io/pod-deletion-cost"
+DELETION_COST_ANNOTATION = "controller.kubernetes.io/pod-deletion-cost"
 USER = "system:serviceaccount:shop:meshq-signals"
 TOKEN = "a-token"
-MERGE = "application/merge-patch+json"
-POLL = 0.01
+MERGE_PATCH_TYPE = "application/merge-patch+json"
+POLL_INTERVAL_SECONDS = 0.01
 """Seconds until the server sees that it should end."""
 REASONS = {401: "Unauthorized", 403: "Forbidden", 404: "NotFound", 409: "Conflict", 415: "UnsupportedMediaType"}
 
 
-class Refusal(Exception):
+class ApiStatusError(Exception):
     def __init__(self, code: int, message: str) -> None:
         super().__init__(message)
         self.code = code
@@ -44,7 +44,7 @@ class Deployment:
 
 
 @dataclass
-class KubeApi:
+class FakeKubeApi:
     """One namespace, `shop`. Tests read and change it between requests."""
 
     token: str = TOKEN
@@ -57,9 +57,9 @@ class KubeApi:
     """Namespace and name of the service behind v1beta1.external.metrics.k8s.io."""
     forbidden: set[tuple[str, str]] = field(default_factory=set)
     """Verbs on resources that the token has no right to: ("patch", "deployments/scale")."""
-    asked: list[tuple[str, str]] = field(default_factory=list)
+    requests: list[tuple[str, str]] = field(default_factory=list)
     """Method and path of every request."""
-    changes_between: bool = False
+    modify_after_read: bool = False
     """Somebody else changes every Deployment after it was read."""
 
     def add(self, name: str, replicas: int, ready: bool = True) -> Deployment:
@@ -72,115 +72,122 @@ class KubeApi:
         deployment = self.deployments[name]
         deployment.replicas = replicas
         deployment.version += 1
-        order = sorted(deployment.pods, key=lambda each: _rank(deployment.pods[each]))
-        for pod in order[: max(0, len(order) - replicas)]:
+        deletion_order = sorted(deployment.pods, key=lambda pod_name: _deletion_rank(deployment.pods[pod_name]))
+        for pod in deletion_order[: max(0, len(deletion_order) - replicas)]:
             del deployment.pods[pod]
         numbers = (number for number in range(1000) if f"{name}-{number}" not in deployment.pods)
         while len(deployment.pods) < replicas:
             number = next(numbers)
-            deployment.pods[f"{name}-{number}"] = _pod(name, number, ready)
+            deployment.pods[f"{name}-{number}"] = _build_pod(name, number, ready)
 
-    def unready(self, pod: str) -> None:
+    def mark_unready(self, pod: str) -> None:
         """Its readiness probe fails."""
         for deployment in self.deployments.values():
             if pod in deployment.pods:
                 deployment.pods[pod]["status"]["conditions"][0]["status"] = "False"
 
-    def costs(self, name: str) -> Mapping[str, str]:
-        found = {each: pod["metadata"]["annotations"].get(COST) for each, pod in self.deployments[name].pods.items()}
-        return {pod: cost for pod, cost in found.items() if cost is not None}
+    def deletion_costs(self, name: str) -> Mapping[str, str]:
+        costs = {
+            pod_name: pod["metadata"]["annotations"].get(DELETION_COST_ANNOTATION)
+            for pod_name, pod in self.deployments[name].pods.items()
+        }
+        return {pod: cost for pod, cost in costs.items() if cost is not None}
 
-    def patched(self) -> Sequence[str]:
-        return [path.partition("/namespaces/shop/")[2] for method, path in self.asked if method == "PATCH"]
+    def patched_paths(self) -> Sequence[str]:
+        return [path.partition("/namespaces/shop/")[2] for method, path in self.requests if method == "PATCH"]
 
     # --- the API ------------------------------------------------------------------------------------------------------------
 
-    def answer(self, method: str, target: str, headers: Message, body: bytes) -> dict[str, Any]:
-        """Raises Refusal."""
+    def handle_request(self, method: str, target: str, headers: Message, body: bytes) -> dict[str, Any]:
+        """Raises ApiStatusError."""
         path = urlsplit(target).path
-        self.asked.append((method, path))
+        self.requests.append((method, path))
         if headers.get("Authorization") != f"Bearer {self.token}":
-            raise Refusal(401, "Unauthorized")
-        if method == "PATCH" and headers.get("Content-Type") != MERGE:
-            raise Refusal(
-                415, f"the body of the request was in an unknown format - accepted media types include: {MERGE}"
+            raise ApiStatusError(401, "Unauthorized")
+        if method == "PATCH" and headers.get("Content-Type") != MERGE_PATCH_TYPE:
+            raise ApiStatusError(
+                415,
+                f"the body of the request was in an unknown format - accepted media types include: {MERGE_PATCH_TYPE}",
             )
         match method, path.strip("/").split("/"):
             case "GET", ["apis", "apps", "v1", "namespaces", "shop", "deployments", name, "scale"]:
-                return self._scale(name)
+                return self._get_scale(name)
             case "PATCH", ["apis", "apps", "v1", "namespaces", "shop", "deployments", name, "scale"]:
-                return self._rescale(name, json.loads(body))
+                return self._patch_scale(name, json.loads(body))
             case "GET", ["api", "v1", "namespaces", "shop", "pods"]:
-                return self._pods(parse_qs(urlsplit(target).query)["labelSelector"][0])
+                return self._list_pods(parse_qs(urlsplit(target).query)["labelSelector"][0])
             case "PATCH", ["api", "v1", "namespaces", "shop", "pods", name]:
-                return self._annotate(name, json.loads(body))
+                return self._patch_pod(name, json.loads(body))
             case "GET", ["apis", "autoscaling", "v2", "namespaces", "shop", "horizontalpodautoscalers"]:
-                return self._autoscalers()
+                return self._list_autoscalers()
             case "GET", ["apis", "keda.sh", "v1alpha1", "namespaces", "shop", "scaledobjects"]:
-                return self._scaled_objects()
+                return self._list_scaled_objects()
             case "GET", ["apis", "apiregistration.k8s.io", "v1", "apiservices", name]:
-                return self._api_service(name)
-        raise Refusal(404, "the server could not find the requested resource")
+                return self._get_api_service(name)
+        raise ApiStatusError(404, "the server could not find the requested resource")
 
-    def _scale(self, name: str) -> dict[str, Any]:
-        self._may("get", "deployments/scale", "apps", name)
-        deployment = self._deployment(name)
-        answer = _scale(name, deployment)
-        if self.changes_between:
+    def _get_scale(self, name: str) -> dict[str, Any]:
+        self._authorize("get", "deployments/scale", "apps", name)
+        deployment = self._get_deployment(name)
+        response = _build_scale(name, deployment)
+        if self.modify_after_read:
             deployment.version += 1
-        return answer
+        return response
 
-    def _rescale(self, name: str, change: dict[str, Any]) -> dict[str, Any]:
-        self._may("patch", "deployments/scale", "apps", name)
-        deployment = self._deployment(name)
-        if change.get("metadata", {}).get("resourceVersion", str(deployment.version)) != str(deployment.version):
-            raise Refusal(
+    def _patch_scale(self, name: str, patch: dict[str, Any]) -> dict[str, Any]:
+        self._authorize("patch", "deployments/scale", "apps", name)
+        deployment = self._get_deployment(name)
+        if patch.get("metadata", {}).get("resourceVersion", str(deployment.version)) != str(deployment.version):
+            raise ApiStatusError(
                 409,
                 f'Operation cannot be fulfilled on deployments.apps "{name}": the object has been modified; please apply your '
                 "changes to the latest version and try again",
             )
-        self.resize(name, change["spec"]["replicas"])
-        return _scale(name, deployment)
+        self.resize(name, patch["spec"]["replicas"])
+        return _build_scale(name, deployment)
 
-    def _pods(self, selector: str) -> dict[str, Any]:
-        self._may("list", "pods", "")
+    def _list_pods(self, selector: str) -> dict[str, Any]:
+        self._authorize("list", "pods", "")
         name = selector.removeprefix("app=")
-        found = self.deployments[name].pods.values() if name in self.deployments else []
-        return {"kind": "PodList", "apiVersion": "v1", "metadata": {"resourceVersion": "1"}, "items": list(found)}
+        pods = self.deployments[name].pods.values() if name in self.deployments else []
+        return {"kind": "PodList", "apiVersion": "v1", "metadata": {"resourceVersion": "1"}, "items": list(pods)}
 
-    def _annotate(self, name: str, change: dict[str, Any]) -> dict[str, Any]:
-        self._may("patch", "pods", "", name)
+    def _patch_pod(self, name: str, patch: dict[str, Any]) -> dict[str, Any]:
+        self._authorize("patch", "pods", "", name)
         for deployment in self.deployments.values():
             if name in deployment.pods:
-                deployment.pods[name]["metadata"]["annotations"].update(change["metadata"]["annotations"])
+                deployment.pods[name]["metadata"]["annotations"].update(patch["metadata"]["annotations"])
                 return deployment.pods[name]
-        raise Refusal(404, f'pods "{name}" not found')
+        raise ApiStatusError(404, f'pods "{name}" not found')
 
-    def _autoscalers(self) -> dict[str, Any]:
-        self._may("list", "horizontalpodautoscalers", "autoscaling")
+    def _list_autoscalers(self) -> dict[str, Any]:
+        self._authorize("list", "horizontalpodautoscalers", "autoscaling")
         items = [
             {
                 "metadata": {"name": name, "namespace": "shop"},
-                "spec": {"scaleTargetRef": _reference(to), "maxReplicas": 5},
+                "spec": {"scaleTargetRef": _build_target_ref(target), "maxReplicas": 5},
             }
-            for name, to in self.autoscalers.items()
+            for name, target in self.autoscalers.items()
         ]
         return {"kind": "HorizontalPodAutoscalerList", "apiVersion": "autoscaling/v2", "metadata": {}, "items": items}
 
-    def _scaled_objects(self) -> dict[str, Any]:
-        self._may("list", "scaledobjects", "keda.sh")
+    def _list_scaled_objects(self) -> dict[str, Any]:
+        self._authorize("list", "scaledobjects", "keda.sh")
         if self.scaled_objects is None:
-            raise Refusal(404, "the server could not find the requested resource")
+            raise ApiStatusError(404, "the server could not find the requested resource")
         items = [
-            {"metadata": {"name": name, "namespace": "shop"}, "spec": {"scaleTargetRef": {"name": to}, "triggers": []}}
-            for name, to in self.scaled_objects.items()
+            {
+                "metadata": {"name": name, "namespace": "shop"},
+                "spec": {"scaleTargetRef": {"name": target}, "triggers": []},
+            }
+            for name, target in self.scaled_objects.items()
         ]
         return {"kind": "ScaledObjectList", "apiVersion": "keda.sh/v1alpha1", "metadata": {}, "items": items}
 
-    def _api_service(self, name: str) -> dict[str, Any]:
-        self._may("get", "apiservices", "apiregistration.k8s.io", name)
+    def _get_api_service(self, name: str) -> dict[str, Any]:
+        self._authorize("get", "apiservices", "apiregistration.k8s.io", name)
         if name != "v1beta1.external.metrics.k8s.io" or self.external_metrics is None:
-            raise Refusal(404, f'apiservices.apiregistration.k8s.io "{name}" not found')
+            raise ApiStatusError(404, f'apiservices.apiregistration.k8s.io "{name}" not found')
         namespace, service = self.external_metrics
         return {
             "kind": "APIService",
@@ -195,24 +202,24 @@ class KubeApi:
             },
         }
 
-    def _deployment(self, name: str) -> Deployment:
+    def _get_deployment(self, name: str) -> Deployment:
         if name not in self.deployments:
-            raise Refusal(404, f'deployments.apps "{name}" not found')
+            raise ApiStatusError(404, f'deployments.apps "{name}" not found')
         return self.deployments[name]
 
-    def _may(self, verb: str, resource: str, group: str, name: str = "") -> None:
+    def _authorize(self, verb: str, resource: str, group: str, name: str = "") -> None:
         if (verb, resource) in self.forbidden:
             kind = ".".join(part for part in (resource.partition("/")[0], group) if part)
-            raise Refusal(
+            raise ApiStatusError(
                 403,
                 f"{kind} {json.dumps(name) + ' ' if name else ''}is forbidden: User {json.dumps(USER)} cannot {verb} resource "
                 f'{json.dumps(resource)} in API group {json.dumps(group)} in the namespace "shop"',
             )
 
 
-def _rank(pod: dict[str, Any]) -> tuple[bool, bool, bool, int]:
-    status, cost = pod["status"], int(pod["metadata"]["annotations"].get(COST, "0"))
-    conditions = {each["type"]: each["status"] for each in status["conditions"]}
+def _deletion_rank(pod: dict[str, Any]) -> tuple[bool, bool, bool, int]:
+    status, cost = pod["status"], int(pod["metadata"]["annotations"].get(DELETION_COST_ANNOTATION, "0"))
+    conditions = {condition["type"]: condition["status"] for condition in status["conditions"]}
     return (
         conditions.get("PodScheduled") != "False",
         status["phase"] != "Pending",
@@ -221,7 +228,7 @@ def _rank(pod: dict[str, Any]) -> tuple[bool, bool, bool, int]:
     )
 
 
-def _pod(app: str, number: int, ready: bool) -> dict[str, Any]:
+def _build_pod(app: str, number: int, ready: bool) -> dict[str, Any]:
     return {
         "kind": "Pod",
         "apiVersion": "v1",
@@ -235,7 +242,7 @@ def _pod(app: str, number: int, ready: bool) -> dict[str, Any]:
     }
 
 
-def _scale(name: str, deployment: Deployment) -> dict[str, Any]:
+def _build_scale(name: str, deployment: Deployment) -> dict[str, Any]:
     spec = {"replicas": deployment.replicas} if deployment.replicas else {}
     return {
         "kind": "Scale",
@@ -246,19 +253,19 @@ def _scale(name: str, deployment: Deployment) -> dict[str, Any]:
     }
 
 
-def _reference(deployment: str) -> dict[str, str]:
+def _build_target_ref(deployment: str) -> dict[str, str]:
     return {"apiVersion": "apps/v1", "kind": "Deployment", "name": deployment}
 
 
-def _status(refusal: Refusal) -> dict[str, Any]:
+def _build_status(error: ApiStatusError) -> dict[str, Any]:
     return {
         "kind": "Status",
         "apiVersion": "v1",
         "metadata": {},
         "status": "Failure",
-        "message": str(refusal),
-        "reason": REASONS[refusal.code],
-        "code": refusal.code,
+        "message": str(error),
+        "reason": REASONS[error.code],
+        "code": error.code,
     }
 
 
@@ -266,16 +273,16 @@ def _status(refusal: Refusal) -> dict[str, Any]:
 
 
 @contextmanager
-def serving(api: KubeApi, folder: Path) -> Iterator[ServiceAccount]:
+def running_kube_api(api: FakeKubeApi, folder: Path) -> Iterator[ServiceAccount]:
     """On a free port. `folder` gets the files that a pod's service account has."""
     authority = trustme.CA()
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     authority.issue_cert("127.0.0.1").configure_cert(context)
     authority.cert_pem.write_to_path(str(folder / "ca.crt"))
     (folder / "token").write_text(api.token)
-    server = _Server(("127.0.0.1", 0), _handler(api))
+    server = _Server(("127.0.0.1", 0), _make_handler_class(api))
     server.socket = context.wrap_socket(server.socket, server_side=True)
-    thread = threading.Thread(target=server.serve_forever, args=(POLL,))
+    thread = threading.Thread(target=server.serve_forever, args=(POLL_INTERVAL_SECONDS,))
     thread.start()
     try:
         yield ServiceAccount(f"https://127.0.0.1:{server.server_port}", folder / "token", folder / "ca.crt")
@@ -292,24 +299,24 @@ class _Server(ThreadingHTTPServer):
         """Nothing: a client that does not trust the certificate breaks off, and that is a test."""
 
 
-def _handler(api: KubeApi) -> type[BaseHTTPRequestHandler]:
+def _make_handler_class(api: FakeKubeApi) -> type[BaseHTTPRequestHandler]:
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
 
         def do_GET(self) -> None:
-            self._answer()
+            self._respond()
 
         def do_PATCH(self) -> None:
-            self._answer()
+            self._respond()
 
-        def _answer(self) -> None:
+        def _respond(self) -> None:
             body = self.rfile.read(int(self.headers.get("Content-Length", "0")))
             code = 200
             try:
-                answer = api.answer(self.command, self.path, self.headers, body)
-            except Refusal as refusal:
-                code, answer = refusal.code, _status(refusal)
-            text = json.dumps(answer).encode()
+                response = api.handle_request(self.command, self.path, self.headers, body)
+            except ApiStatusError as error:
+                code, response = error.code, _build_status(error)
+            text = json.dumps(response).encode()
             self.send_response(code)
             self.send_header("Content-Type", "application/json")
             self.send_header("Content-Length", str(len(text)))

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-Await = Callable[[Callable[[], Awaitable[Any]]], Any]
+RunOnLoop = Callable[[Callable[[], Awaitable[Any]]], Any]
 """Called in the command's thread: runs a coroutine function on the event loop, and returns its result."""
 
 
@@ -34,7 +34,7 @@ class CliResult(NamedTuple):
 class _BlockingSocket(io.RawIOBase):
     """The part of a socket that `http.client` uses."""
 
-    def __init__(self, wait: Await, address: tuple[str, int], timeout: float) -> None:
+    def __init__(self, wait: RunOnLoop, address: tuple[str, int], timeout: float) -> None:
         self._wait = wait
         self._timeout = timeout
         self._reader, self._writer = wait(lambda: asyncio.open_connection(*address))
@@ -69,7 +69,7 @@ async def run(arguments: Sequence[str], stdin: str, environment: dict[str, str])
     """Run one command to its end. An exception in the command is raised here."""
     from typer.testing import CliRunner  # slow imports that most tests do not need
 
-    from meshq.cli import client as reach
+    from meshq.cli import client
     from meshq.cli.main import app
 
     steps: SimpleQueue[tuple[Callable[[], Awaitable[Any]], Future[Any]] | None] = SimpleQueue()
@@ -93,7 +93,7 @@ async def run(arguments: Sequence[str], stdin: str, environment: dict[str, str])
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(socket, "create_connection", connect)
         sleep = {"sleep": lambda seconds: wait(lambda: asyncio.sleep(seconds))}
-        patch.setattr(reach, "time", SimpleNamespace(**vars(time) | sleep))
+        patch.setattr(client, "time", SimpleNamespace(**vars(time) | sleep))
         threading.Thread(target=command, daemon=True).start()
         while (step := steps.get()) is not None:
             try:

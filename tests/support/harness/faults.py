@@ -14,7 +14,14 @@ import pytest
 
 from meshq.adapters import sqlite
 from meshq.adapters.embedded.registry import EmbeddedRegistry
-from meshq.interfaces import Delivery, Publication, Published, RegistryAway, ReplyHandler, StoreAway
+from meshq.interfaces import (
+    Delivery,
+    Publication,
+    PublishOutcome,
+    RegistryUnavailableError,
+    ReplyHandler,
+    StoreUnavailableError,
+)
 
 if TYPE_CHECKING:
     from tests.support.harness.mesh import Harness
@@ -32,18 +39,18 @@ class HeldPublish:
     sent_at: float
     """The event loop's time, in seconds."""
     _forward: Callable[[], None] = field(repr=False)
-    _done: Callable[[Published], None] = field(repr=False)
+    _done: Callable[[PublishOutcome], None] = field(repr=False)
 
-    def complete(self, outcome: Published = Published.CONFIRMED) -> None:
+    def complete(self, outcome: PublishOutcome = PublishOutcome.CONFIRMED) -> None:
         """Pass the publish on to the broker or, with any other `outcome`, drop it and report that outcome."""
-        if outcome is Published.CONFIRMED:
+        if outcome is PublishOutcome.CONFIRMED:
             self._forward()
         else:
             self._done(outcome)
 
 
 @dataclass(eq=False)
-class Fault:
+class InjectedFault:
     """An injected fault. It lasts until `end`, or until the end of its `with` block."""
 
     kind: str
@@ -92,49 +99,51 @@ class Crash:
         self.at = math.inf
 
 
-class Faults:
+class FaultInjector:
     """Injects faults into one pod or, without `pod`, into all. Application faults are methods of App and AppRequest."""
 
     def __init__(self, harness: "Harness") -> None:
         self._harness = harness
-        self._faults: list[Fault] = []
+        self._faults: list[InjectedFault] = []
         self._crash: Crash | None = None
         self._crashed: set[Pod] = set()
 
-    def outage(self, dependency: Dependency, pod: "Pod | None" = None, *, method: str | None = None) -> Fault:
+    def outage(self, dependency: Dependency, pod: "Pod | None" = None, *, method: str | None = None) -> InjectedFault:
         """Make a dependency unavailable. `method` limits a registry or store outage to one of its operations.
 
         A real RabbitMQ connection is cut, and reconnects by itself without waiting for the end of the fault.
         """
         fault = self._add(f"{dependency} outage", pod, method)
         if dependency == "broker":
-            for each in [pod] if pod else self._harness.pods:
-                each.broker.disconnect(fault)
+            for affected_pod in [pod] if pod else self._harness.pods:
+                affected_pod.broker.disconnect(fault)
         return fault
 
-    def raise_error(self, dependency: Literal["registry", "store"], method: str, error: Exception) -> Fault:
+    def raise_error(self, dependency: Literal["registry", "store"], method: str, error: Exception) -> InjectedFault:
         """Make one registry or store operation raise `error`, such as a permission error, in every pod."""
         return self._add(f"{dependency} error", None, method, value=error)
 
-    def latency(self, dependency: Literal["registry", "store"], seconds: float, pod: "Pod | None" = None) -> Fault:
+    def latency(
+        self, dependency: Literal["registry", "store"], seconds: float, pod: "Pod | None" = None
+    ) -> InjectedFault:
         """Delay every response of the registry or the store. The operation itself takes effect immediately."""
         return self._add(f"{dependency} latency", pod, value=seconds)
 
     def fail_publishes(
-        self, outcome: Published, pod: "Pod | None" = None, *, exchange: str | None = None, times: float = math.inf
-    ) -> Fault:
+        self, outcome: PublishOutcome, pod: "Pod | None" = None, *, exchange: str | None = None, times: float = math.inf
+    ) -> InjectedFault:
         """Drop publishes that wait for a confirm, and report `outcome` for them."""
         return self._add("publish", pod, exchange, value=outcome, remaining=times)
 
-    def deny(self, exchange: str, key: str, pod: "Pod | None" = None) -> Fault:
+    def deny(self, exchange: str, key: str, pod: "Pod | None" = None) -> InjectedFault:
         """Reject publishes with this exchange and routing key, as RabbitMQ does if a permission is missing."""
         return self._add("denial", pod, f"{exchange} {key}")
 
-    def hold_confirms(self, pod: "Pod | None" = None, *, exchange: str | None = None) -> Fault:
+    def hold_confirms(self, pod: "Pod | None" = None, *, exchange: str | None = None) -> InjectedFault:
         """Let publishes reach the broker, but withhold their confirms until the fault ends."""
         return self._add("confirm", pod, exchange)
 
-    def hold_publishes(self, pod: "Pod | None" = None, *, exchange: str | None = None) -> Fault:
+    def hold_publishes(self, pod: "Pod | None" = None, *, exchange: str | None = None) -> InjectedFault:
         """Keep publishes in `Fault.held` for the test to complete. When the fault ends, the rest are sent."""
         fault = self._add("hold", pod, exchange)
 
@@ -145,11 +154,11 @@ class Faults:
         fault.on_end.append(forward_rest)
         return fault
 
-    def block_sends(self, pod: "Pod | None" = None) -> Fault:
+    def block_sends(self, pod: "Pod | None" = None) -> InjectedFault:
         """Apply backpressure to unconfirmed publishes: request-reply calls and their replies."""
         return self._add("send", pod)
 
-    def hold_deliveries(self, pod: "Pod | None" = None, *, queue: str | None = None) -> Fault:
+    def hold_deliveries(self, pod: "Pod | None" = None, *, queue: str | None = None) -> InjectedFault:
         """Keep messages in transit from the broker to the sidecar until the fault ends."""
         return self._add("delivery", pod, queue)
 
@@ -159,7 +168,7 @@ class Faults:
         await consumer.open()
         consumer.subscribe(queue, 1, deliveries.append)
         await self._harness.until(lambda: deliveries)
-        consumer.drop("injected crash")
+        consumer.disconnect("injected crash")
 
     def report_lost_sends(self, pod: "Pod", message_id: str | None = None) -> None:
         """Tell the sidecar that a request-reply call, or any recent one, may not have reached its queue.
@@ -168,7 +177,7 @@ class Faults:
         """
         if message_id is None:
             pod.broker._reply_handler.on_sends_lost()
-            pod.broker.tell_state()
+            pod.broker.notify_state()
         else:
             pod.broker._reply_handler.on_unconfirmed(message_id)
 
@@ -192,7 +201,7 @@ class Faults:
                 crash.exits = [self._harness.spawn(victim.kill()) for victim in crash.pods]
         return pod not in self._crashed
 
-    def stall_disk(self) -> Fault:
+    def stall_disk(self) -> InjectedFault:
         """Commit nothing to any spool until the fault ends."""
         return self._add("disk", None)
 
@@ -203,12 +212,12 @@ class Faults:
             same_epoch: The registry keeps its identity, like a Redis that restarts from a very old backup.
         """
         registry = self._harness.registry
-        kept = ("_generation", "_changed", "_announced", "_announcements", "_epoch" if same_epoch else "")
-        empty = vars(EmbeddedRegistry(self._harness.clock, chance=random.Random(random.random())))
-        vars(registry).update({name: value for name, value in empty.items() if name not in kept})
+        preserved = ("_generation", "_changed", "_broadcasts", "_broadcast_count", "_epoch" if same_epoch else "")
+        empty = vars(EmbeddedRegistry(self._harness.clock, rng=random.Random(random.random())))
+        vars(registry).update({name: value for name, value in empty.items() if name not in preserved})
         registry.tick()
 
-    def hit(self, kind: str, pod: "Pod | None", target: str | None = None) -> Fault | None:
+    def hit(self, kind: str, pod: "Pod | None", target: str | None = None) -> InjectedFault | None:
         """Return the active fault that affects this operation, and count the hit."""
         for fault in self._faults:
             if fault.remaining and fault.kind == kind and fault.pod in (None, pod) and fault.target in (None, target):
@@ -217,15 +226,17 @@ class Faults:
                 return fault
         return None
 
-    def _add(self, kind: str, pod: "Pod | None", target: str | None = None, **options: Any) -> Fault:
-        self._faults.append(Fault(kind, pod, target, **options))
+    def _add(self, kind: str, pod: "Pod | None", target: str | None = None, **options: Any) -> InjectedFault:
+        self._faults.append(InjectedFault(kind, pod, target, **options))
         return self._faults[-1]
 
 
 class ServerProxy:
     """One process's connection to the registry or the store."""
 
-    def __init__(self, name: Literal["registry", "store"], server: Any, faults: Faults, pod: "Pod | None") -> None:
+    def __init__(
+        self, name: Literal["registry", "store"], server: Any, faults: FaultInjector, pod: "Pod | None"
+    ) -> None:
         self.calls: list[str] = []
         """The names of all operations so far, including failed ones."""
         self._name = name
@@ -257,13 +268,15 @@ class ServerProxy:
             raise fault.value
         has_crashed = self._name == "store" and not self._faults.survives(self._pod, f"store {method}")
         if has_crashed or self._faults.hit(f"{self._name} outage", self._pod, method):
-            raise (RegistryAway if self._name == "registry" else StoreAway)(f"injected {self._name} outage")
+            raise (RegistryUnavailableError if self._name == "registry" else StoreUnavailableError)(
+                f"injected {self._name} outage"
+            )
 
 
 class DeliveryProxy:
     """A delivery that a crashed sidecar can no longer settle."""
 
-    def __init__(self, delivery: Delivery, faults: Faults, pod: "Pod") -> None:
+    def __init__(self, delivery: Delivery, faults: FaultInjector, pod: "Pod") -> None:
         self._delivery = delivery
         self._faults = faults
         self._pod = pod
@@ -283,7 +296,7 @@ class DeliveryProxy:
 class BrokerProxy:
     """One sidecar's connection to the broker."""
 
-    def __init__(self, client: Any, faults: Faults, pod: "Pod") -> None:
+    def __init__(self, client: Any, faults: FaultInjector, pod: "Pod") -> None:
         self.published: list[Publication] = []
         """Every message that the sidecar has sent to the broker."""
         self._client = client
@@ -300,27 +313,27 @@ class BrokerProxy:
         else:
             await self._client.open()
 
-    def disconnect(self, outage: Fault) -> None:
-        if hasattr(self._client, "cut"):  # the AMQP adapter, which reconnects by itself
-            self._client.cut()
+    def disconnect(self, outage: InjectedFault) -> None:
+        if hasattr(self._client, "abort_connections"):  # the AMQP adapter, which reconnects by itself
+            self._client.abort_connections()
         else:
-            self._client.drop("injected broker outage")
+            self._client.disconnect("injected broker outage")
             outage.on_end.append(self._reconnect)
 
     def _reconnect(self) -> None:
         if self._pod.running:
             self._reconnecting = asyncio.ensure_future(self.open())
 
-    def open_replies(self, service: str, instance: str, handler: ReplyHandler) -> None:
+    def open_reply_queue(self, service: str, instance: str, handler: ReplyHandler) -> None:
         self._reply_handler = handler
-        self._client.open_replies(service, instance, handler)
+        self._client.open_reply_queue(service, instance, handler)
 
     def _is_denied(self, publication: Publication) -> bool:
-        exchange, key = publication.exchange, publication.key
+        exchange, key = publication.exchange, publication.routing_key
         if not self._faults.hit("denial", self._pod, f"{exchange} {key}"):
             return False
         # RabbitMQ gives the reason a moment later, when it closes the channel.
-        asyncio.get_running_loop().call_soon(self._reply_handler.on_refused, exchange, key, "injected denial")
+        asyncio.get_running_loop().call_soon(self._reply_handler.on_rejected, exchange, key, "injected denial")
         return True
 
     def subscribe(self, queue: str, prefetch: int, on_delivery: Callable[[Delivery], None], **options: Any) -> Any:
@@ -341,40 +354,40 @@ class BrokerProxy:
         if self._is_denied(publication):
             return True
         if blocked := self._faults.hit("send", self._pod):
-            if self._client.tell_state not in blocked.on_end:
-                blocked.on_end.append(self._client.tell_state)
+            if self._client.notify_state not in blocked.on_end:
+                blocked.on_end.append(self._client.notify_state)
             return False
         if sent := self._client.send(publication):
             self.published.append(publication)
         return sent
 
-    def publish(self, publication: Publication, done: Callable[[Published], None]) -> None:
+    def publish(self, publication: Publication, on_done: Callable[[PublishOutcome], None]) -> None:
         if not self._faults.survives(self._pod, f"publish {publication.kind}"):
-            done(Published.AWAY)
+            on_done(PublishOutcome.UNAVAILABLE)
             return
         if self._is_denied(publication):
-            done(Published.REFUSED)
+            on_done(PublishOutcome.REJECTED)
             return
         if failure := self._faults.hit("publish", self._pod, publication.exchange):
-            done(failure.value)
+            on_done(failure.value)
             return
 
-        if self._client.state.publishing and (hold := self._faults.hit("hold", self._pod, publication.exchange)):
+        if self._client.state.can_publish and (hold := self._faults.hit("hold", self._pod, publication.exchange)):
             now = asyncio.get_running_loop().time()
-            hold.held.append(HeldPublish(publication, now, lambda: self._forward(publication, done), done))
+            hold.held.append(HeldPublish(publication, now, lambda: self._forward(publication, on_done), on_done))
         else:
-            self._forward(publication, done)
+            self._forward(publication, on_done)
 
-    def _forward(self, publication: Publication, done: Callable[[Published], None]) -> None:
-        def confirm(outcome: Published) -> None:
+    def _forward(self, publication: Publication, done: Callable[[PublishOutcome], None]) -> None:
+        def confirm(outcome: PublishOutcome) -> None:
             if not self._faults.survives(self._pod, f"confirm {publication.kind}"):
-                done(Published.UNKNOWN)
+                done(PublishOutcome.UNKNOWN)
             elif held := self._faults.hit("confirm", self._pod, publication.exchange):
                 held.on_end.append(lambda: done(outcome))
             else:
                 done(outcome)
 
-        if self._client.state.publishing:
+        if self._client.state.can_publish:
             self.published.append(publication)
         self._client.publish(publication, confirm)
 
@@ -382,9 +395,9 @@ class BrokerProxy:
 class Disk:
     """Runs SQLite commits when the event loop is idle instead of in a thread, which virtual time cannot wait for."""
 
-    def __init__(self, patch: pytest.MonkeyPatch, faults: Faults) -> None:
+    def __init__(self, patch: pytest.MonkeyPatch, faults: FaultInjector) -> None:
         self._faults = faults
-        self._committers: list[sqlite.Committer[Any]] = []
+        self._committers: list[sqlite.GroupCommitter[Any]] = []
         patch.setattr(sqlite, "threading", SimpleNamespace(Thread=self._thread, Condition=threading.Condition))
 
     def _thread(self, target: Any, **_: object) -> SimpleNamespace:
@@ -398,11 +411,11 @@ class Disk:
 
     def commit(self) -> bool:
         """Commit all pending changes. Returns whether there were any."""
-        pending = [committer for committer in self._committers if committer._changes and not committer.failing]
+        pending = [committer for committer in self._committers if committer._changes and not committer.last_error]
         if not pending or self._faults.hit("disk", None):
             return False
         for committer in pending:
             self._faults.survives(None, "commit")
-            committer._write(committer._next())
+            committer._write(committer._wait_for_changes())
             self._faults.survives(None, "committed")
         return True

@@ -65,13 +65,17 @@ async def fetch(
         ConnectionError: The connection was refused, or closed before the response was complete.
     """
     method, _, target = operation.partition(" ")
-    fields, content = _encode(headers, body, json)
-    if not any(name.lower() == b"host" for name, _ in fields):
-        fields.insert(0, (b"Host", b"localhost"))
+    encoded_headers, content = _encode(headers, body, json)
+    if not any(name.lower() == b"host" for name, _ in encoded_headers):
+        encoded_headers.insert(0, (b"Host", b"localhost"))
     parser = h11.Connection(h11.CLIENT, MAX_HEAD_BYTES)
     reader, writer = await asyncio.open_connection(host, port)
     try:
-        for event in (h11.Request(method=method, target=target, headers=fields), h11.Data(content), h11.EndOfMessage()):
+        for event in (
+            h11.Request(method=method, target=target, headers=encoded_headers),
+            h11.Data(content),
+            h11.EndOfMessage(),
+        ):
             writer.write(parser.send(event))
         response, chunks = None, []
         while True:

@@ -15,23 +15,23 @@ from typing import Any, NamedTuple, TypeVar
 import pytest
 
 import meshq_sidecar.app
-from meshq.adapters import factory as choose
+from meshq.adapters import factory
 from meshq.adapters.amqp import frames
 from meshq.adapters.amqp.consumer import AmqpDelivery
 from meshq.adapters.clock import ManualClock, SystemClock
 from meshq.adapters.embedded.broker import EmbeddedHub
-from meshq.adapters.embedded.delivery import EmbeddedDelivery, Holder, QueuedMessage
+from meshq.adapters.embedded.delivery import ConsumerState, EmbeddedDelivery, QueuedMessage
 from meshq.adapters.embedded.registry import EmbeddedRegistry
 from meshq.adapters.embedded.store import EmbeddedStore
-from meshq.adapters.tls import SYSTEM
+from meshq.adapters.tls import SYSTEM_TLS_FILES
 from meshq.control import SERVICE as CONTROL_USER
-from meshq.control.app import Control, management, mesh_on
-from meshq.dns.resolv import read_resolv_conf
-from meshq.interfaces import Broker, Publication, Published, QueueStats
+from meshq.control.app import ControlServer, build_mesh, build_queue_lister
+from meshq.dns.resolv import parse_resolv_conf
+from meshq.interfaces import Broker, Publication, PublishOutcome, QueueStats
 from meshq.scaling.sampler import Sampler
 from tests.support.harness import cli
 from tests.support.harness.cli import CliResult
-from tests.support.harness.faults import Disk, Faults, ServerProxy
+from tests.support.harness.faults import Disk, FaultInjector, ServerProxy
 from tests.support.harness.http import App, Response, fetch
 from tests.support.harness.network import Network
 from tests.support.harness.pod import Pod
@@ -42,9 +42,9 @@ T = TypeVar("T")
 
 RESOLV_CONF = "search shop.svc.cluster.local svc.cluster.local cluster.local\n"
 """The resolver configuration of a pod in the namespace `shop`, without upstream resolvers."""
-VIRTUAL_WAIT, REAL_WAIT = 600.0, 60.0
+VIRTUAL_WAIT_TIMEOUT_SECONDS, REAL_WAIT_TIMEOUT_SECONDS = 600.0, 60.0
 """Seconds after which waiting for one event fails the test."""
-VIRTUAL_TEST, REAL_TEST = 2 * 24 * 3600.0, 240.0
+VIRTUAL_TEST_TIMEOUT_SECONDS, REAL_TEST_TIMEOUT_SECONDS = 2 * 24 * 3600.0, 240.0
 """Seconds after which the whole test fails."""
 
 
@@ -54,21 +54,21 @@ class QueueDepth(NamedTuple):
 
 
 class NativeDelivery(EmbeddedDelivery):
-    """Delivers the properties of a native AMQP message (`Publication.plain`), which the embedded broker ignores."""
+    """Delivers the properties of a native AMQP message (`Publication.native_properties`), which the embedded broker ignores."""
 
-    def __init__(self, entry: QueuedMessage, holder: Holder, body: bytes) -> None:
+    def __init__(self, entry: QueuedMessage, holder: ConsumerState, body: bytes) -> None:
         super().__init__(entry, holder, body)
         self._native = None
-        if entry.publication.plain is not None:
-            wire = frames.encode(entry.publication._replace(body=b""), 1, False, "", "", 0, 2**17)
-            header = wire[frames.claimed_size(wire, 0) + 7 : -1]
+        if entry.publication.native_properties is not None:
+            wire = frames.encode_publication(entry.publication._replace(body=b""), 1, False, "", "", 0, 2**17)
+            header = wire[frames.peek_frame_size(wire, 0) + 7 : -1]
             self._native = AmqpDelivery(None, self.queue, 0, False, header, body, b"", b"")
             self.content_type, self.encoded_properties = self._native.content_type, self._native.encoded_properties
 
     def properties(self) -> dict[str, Any]:
-        found, native = super().properties(), self._native.properties() if self._native else {}
-        headers = found.get("headers", {}) | native.get("headers", {})
-        return found | native | ({"headers": headers} if headers else {})
+        embedded, native = super().properties(), self._native.properties() if self._native else {}
+        headers = embedded.get("headers", {}) | native.get("headers", {})
+        return embedded | native | ({"headers": headers} if headers else {})
 
 
 class Harness:
@@ -89,7 +89,7 @@ class Harness:
         """RabbitMQ user name and password by service. Other services connect as the administrator."""
         self.clock = ManualClock() if self.virtual else SystemClock()
         self.pods: list[Pod] = []
-        self.faults = Faults(self)
+        self.faults = FaultInjector(self)
         self.logs: list[logging.LogRecord] = []
         """The records that meshq has logged at level INFO and above."""
         self.exceptions: list[BaseException] = []
@@ -99,12 +99,12 @@ class Harness:
         self.broker_limits: dict[str, int] = {}
         """Limits of the embedded broker, such as `max_messages` or `max_message`. Set them before the first pod."""
         self.control_options: dict[str, Any] = {}
-        """Keyword arguments of `Control`, such as `access` or `tokens`. Set them before the first control request."""
+        """Keyword arguments of `ControlServer`, such as `access` or `tokens`. Set them before the first control request."""
         self.sdk_cleanup = AsyncExitStack()
         """SDK clients and services, which are closed before the pods stop."""
         self._cleanup = AsyncExitStack()
-        self._wait = VIRTUAL_WAIT if self.virtual else REAL_WAIT
-        self._started = Counter[str]()
+        self._wait_timeout = VIRTUAL_WAIT_TIMEOUT_SECONDS if self.virtual else REAL_WAIT_TIMEOUT_SECONDS
+        self._pod_counts = Counter[str]()
         self._tasks: set[asyncio.Task[Any]] = set()
         self._hub: EmbeddedHub | None = None
         self._clients: dict[str, Broker] = {}
@@ -120,7 +120,7 @@ class Harness:
             settings: Environment variables of the sidecar: `MESHQ_RETRY="3:1s,5s"`.
 
         Raises:
-            BadSettings: A setting is invalid.
+            InvalidSettingsError: A setting is invalid.
         """
         pod = self.create(service, version, user=user, **settings)
         await pod.app.start()
@@ -132,12 +132,12 @@ class Harness:
 
     def create(self, service: str, version: str = "1.0.0", *, user: str = "", app: bool = True, **settings: str) -> Pod:
         """Create a pod without starting it, for tests of startup: call `pod.start()` and `pod.app.start()`."""
-        self._started[service] += 1
-        application = App(self.network, self._wait) if app else None
+        self._pod_counts[service] += 1
+        application = App(self.network, self._wait_timeout) if app else None
         environment = {
             "MESHQ_SERVICE": service,
             "MESHQ_SERVICE_VERSION": version,
-            "MESHQ_INSTANCE": f"{service}-{self._started[service]}",
+            "MESHQ_INSTANCE": f"{service}-{self._pod_counts[service]}",
             "MESHQ_BROKER_URL": self.rabbitmq.url(self.vhost) if self.rabbitmq else "embedded:",
             "MESHQ_REGISTRY_URL": "embedded:",
             **{f"MESHQ_{name}": str(self.network.new_port()) for name in ("PORT", "ADMIN_PORT", "DNS_PORT")},
@@ -171,14 +171,14 @@ class Harness:
 
     async def until(self, condition: Callable[[], T | Awaitable[T]]) -> T:
         """Let time pass until `condition`, which may be async, returns a true value, and return that value."""
-        deadline, began = self.now + self._wait, self.now
+        deadline, started_at = self.now + self._wait_timeout, self.now
         while True:
             await self.settle()
             value = condition()
             if result := await value if inspect.isawaitable(value) else value:
                 return result  # type: ignore[return-value]
-            assert self.now < deadline, f"the condition was still false after {self._wait:g} s"
-            await asyncio.sleep(max(0.01, (self.now - began) / 20))
+            assert self.now < deadline, f"the condition was still false after {self._wait_timeout:g} s"
+            await asyncio.sleep(max(0.01, (self.now - started_at) / 20))
 
     async def sync(self) -> None:
         """Return when every sidecar that can reach the registry has its latest snapshot."""
@@ -209,8 +209,8 @@ class Harness:
     async def control_port(self) -> int:
         """Return the port of the control API, which starts when it is first used."""
         if self._control_port is None:
-            mesh = mesh_on(self.connect_broker(CONTROL_USER), self.connect_registry(), self.list_queues, self.clock)
-            control = Control(mesh, dict, **self.control_options)
+            mesh = build_mesh(self.connect_broker(CONTROL_USER), self.connect_registry(), self.list_queues, self.clock)
+            control = ControlServer(mesh, dict, **self.control_options)
             self._cleanup.push_async_callback(control.close)
             self._control_port = await control.start(0)
         return self._control_port
@@ -263,14 +263,14 @@ class Harness:
         if self._hub is not None:
             await self._hub.close()
         if isinstance(self.store, EmbeddedStore):
-            await self.store.end()
+            await self.store.shutdown()
 
     def connect_broker(self, user: str) -> Broker:
         """Return a new broker connection. The caller opens and closes it."""
         if self.rabbitmq is None:
             return self.hub.connect(user)
         url = self.rabbitmq.url(self.vhost, *self.logins.get(user, ()))
-        return choose.broker(url, f"harness {user}", user, self.clock, SYSTEM)
+        return factory.create_broker(url, f"harness {user}", user, self.clock, SYSTEM_TLS_FILES)
 
     async def broker_client(self, user: str = "operator") -> Broker:
         """Return an open broker connection without a sidecar: an external AMQP client, or an attacker."""
@@ -282,9 +282,9 @@ class Harness:
 
     async def publish_raw(self, publication: Publication, user: str) -> None:
         """Publish a message that no sidecar would send, and assert that the broker confirms it."""
-        outcome: asyncio.Future[Published] = asyncio.get_running_loop().create_future()
+        outcome: asyncio.Future[PublishOutcome] = asyncio.get_running_loop().create_future()
         (await self.broker_client(user)).publish(publication, outcome.set_result)
-        assert await outcome is Published.CONFIRMED
+        assert await outcome is PublishOutcome.CONFIRMED
 
     async def depth(self, queue: str) -> QueueDepth:
         """Return the message counts of a queue such as `meshq.orders.v1.work`, after pending acknowledgements."""
@@ -298,7 +298,7 @@ class Harness:
             raise OSError("injected statistics outage")
         if self.rabbitmq is None:
             return self.hub.stats(self.hub.queue_names)
-        return list(await management(self.rabbitmq.url(self.vhost), self.rabbitmq.management_url, self.clock)())
+        return list(await build_queue_lister(self.rabbitmq.url(self.vhost), self.rabbitmq.management_url, self.clock)())
 
     # --- running a test -----------------------------------------------------------------------------------------------
 
@@ -312,7 +312,7 @@ class Harness:
                 patch.setattr("meshq.adapters.embedded.delivery.EmbeddedDelivery", NativeDelivery)
                 random.seed(0)
                 patch.setattr(os, "urandom", random.Random(0).randbytes)
-            patch.setattr(meshq_sidecar.app, "system_resolv_conf", lambda: read_resolv_conf(RESOLV_CONF))
+            patch.setattr(meshq_sidecar.app, "read_system_resolv_conf", lambda: parse_resolv_conf(RESOLV_CONF))
             recorder = logging.Handler()
             recorder.emit = self._record  # type: ignore[method-assign]
             for name in ("meshq", "meshq_sidecar"):
@@ -332,10 +332,10 @@ class Harness:
             lambda _, context: self.exceptions.append(context.get("exception") or RuntimeError(context["message"]))
         )
         self.network = Network(patch, isolated=self.virtual)
-        self.registry = EmbeddedRegistry(self.clock, chance=random.Random(0))
+        self.registry = EmbeddedRegistry(self.clock, rng=random.Random(0))
         self.store = EmbeddedStore(self.clock)
         try:
-            async with asyncio.timeout(VIRTUAL_TEST if self.virtual else REAL_TEST):
+            async with asyncio.timeout(VIRTUAL_TEST_TIMEOUT_SECONDS if self.virtual else REAL_TEST_TIMEOUT_SECONDS):
                 return await test()
         finally:
             await self._close()

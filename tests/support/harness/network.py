@@ -12,7 +12,7 @@ import pytest
 
 from meshq.adapters.http import sockets
 from meshq.dns import server as dns_server
-from meshq.testing.memory_transport import End
+from meshq.testing.memory_transport import InMemoryTransport
 
 FIRST_PORT = 10_000
 WILDCARDS = ("0.0.0.0", "::")
@@ -43,12 +43,12 @@ class MemorySocket:
     setsockopt = setblocking = bind = close = _ignore
 
 
-class MemoryTransport(End):
+class MemoryTransport(InMemoryTransport):
     def __init__(self, protocol: asyncio.BaseProtocol, local: tuple[str, int], peer: tuple[str, int]) -> None:
         super().__init__(protocol)
         self.port = local[1]
         self.socket = MemorySocket(local, peer)
-        self.socket.is_peer_open = lambda: not self.other.is_closing()
+        self.socket.is_peer_open = lambda: not self.peer.is_closing()
         self._extra = {"sockname": local, "peername": peer, "socket": self.socket}
 
 
@@ -86,9 +86,11 @@ class Network:
         patch.setattr(loop, "create_connection", self._create_connection)
 
         # The sidecar asks the kernel whether the peer of a local connection has it open.
-        ask_kernel = sockets._peer_inode
+        real_peer_inode = sockets._get_peer_inode
         patch.setattr(
-            sockets, "_peer_inode", lambda s: int(s.is_peer_open()) if isinstance(s, MemorySocket) else ask_kernel(s)
+            sockets,
+            "_get_peer_inode",
+            lambda s: int(s.is_peer_open()) if isinstance(s, MemorySocket) else real_peer_inode(s),
         )
         # There is no UDP here: tests query mesh DNS over TCP.
         patch.setattr(dns_server, "socket", SimpleNamespace(**vars(socket) | {"socket": lambda *_: MemorySocket()}))
@@ -134,14 +136,14 @@ class Network:
         await asyncio.sleep(0)  # a real connection is never established in the same iteration
         address = ALIASES.get(host, host), port
         candidates = (address, *((wildcard, port) for wildcard in WILDCARDS))
-        listener = next((self._listeners[each] for each in candidates if each in self._listeners), None)
+        listener = next((self._listeners[candidate] for candidate in candidates if candidate in self._listeners), None)
         if listener is None:
             raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
         client_protocol, server_protocol = make_protocol(), listener.make_protocol()
         source = "127.0.0.1", 0
         client = MemoryTransport(client_protocol, source, address)
         server = MemoryTransport(server_protocol, address, source)
-        client.other, server.other = server, client
+        client.peer, server.peer = server, client
         self._accepted = [transport for transport in self._accepted if not transport.is_closing()] + [server]
         server_protocol.connection_made(server)
         client_protocol.connection_made(client)

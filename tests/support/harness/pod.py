@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from prometheus_client.parser import text_string_to_metric_families
 
 from meshq import Mesh, Service
-from meshq.settings import load, with_instance
+from meshq.settings import load_settings, with_instance_defaults
 from meshq_sidecar.app import Sidecar
 from tests.support.harness.faults import BrokerProxy, ServerProxy
 from tests.support.harness.http import App, HeaderItems, Response, fetch, header_list
@@ -28,7 +28,7 @@ class Pod:
 
     def __init__(self, harness: "Harness", environment: Mapping[str, str], user: str, app: App | None) -> None:
         self._harness = harness
-        self._settings = settings = with_instance(load(environment))
+        self._settings = settings = with_instance_defaults(load_settings(environment))
         self.service, self.instance = settings.service, settings.instance
         self.port, self.admin_port, self.dns_port = settings.port, settings.admin_port, settings.dns_port
         self.running = False
@@ -43,7 +43,7 @@ class Pod:
             self.registry,  # type: ignore[arg-type]
             self.store,  # type: ignore[arg-type]
             harness.clock,
-            chance=lambda: harness.jitter,
+            rng=lambda: harness.jitter,
         )
 
     def __repr__(self) -> str:
@@ -128,7 +128,7 @@ class Pod:
     @property
     def revision(self) -> int:
         """The revision of the registry snapshot that the sidecar has."""
-        return self._sidecar.pictures.picture.revision
+        return self._sidecar.watcher.snapshot.revision
 
     async def start(self) -> None:
         self.running = True

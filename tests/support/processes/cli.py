@@ -8,46 +8,46 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from tests.support.processes.dev_mesh import DEADLINE_SECONDS, meshq
+from tests.support.processes.dev_mesh import WAIT_TIMEOUT_SECONDS, run_meshq
 
-AGAIN = 0.2
+POLL_INTERVAL_SECONDS = 0.2
 """Seconds between two looks."""
 
 
-def until(good: Callable[[], Any], seconds: float = 2 * DEADLINE_SECONDS) -> Any:
+def until(condition: Callable[[], Any], seconds: float = 2 * WAIT_TIMEOUT_SECONDS) -> Any:
     """The first of what `good` returns that is true."""
-    end = time.monotonic() + seconds
+    deadline = time.monotonic() + seconds
     never = threading.Event()
-    while not (found := good()):
-        assert time.monotonic() < end, f"{good} did not come true"
-        never.wait(AGAIN)
-    return found
+    while not (result := condition()):
+        assert time.monotonic() < deadline, f"{condition} did not come true"
+        never.wait(POLL_INTERVAL_SECONDS)
+    return result
 
 
-class Desk:
+class CliDriver:
     def __init__(self, folder: Path, **env: str) -> None:
         self._folder = folder
         self._env = env
 
     def run(self, *arguments: str, stdin: str = "") -> "subprocess.CompletedProcess[str]":
-        return meshq(*arguments, cwd=self._folder, stdin=stdin, **self._env)
+        return run_meshq(*arguments, cwd=self._folder, stdin=stdin, **self._env)
 
-    def good(self, *arguments: str, stdin: str = "") -> str:
+    def run_ok(self, *arguments: str, stdin: str = "") -> str:
         """What it prints, once it ended well."""
-        done = self.run(*arguments, stdin=stdin)
-        assert done.returncode == 0, done.stderr
-        return done.stdout
+        result = self.run(*arguments, stdin=stdin)
+        assert result.returncode == 0, result.stderr
+        return result.stdout
 
     def json(self, *arguments: str) -> Any:
-        return json.loads(self.good(*arguments, "-o", "json"))
+        return json.loads(self.run_ok(*arguments, "-o", "json"))
 
-    def until(self, good: Callable[[Any], bool], *arguments: str) -> Any:
+    def until(self, condition: Callable[[Any], bool], *arguments: str) -> Any:
         """What a command says, once it is good."""
-        said: list[Any] = []
+        outputs: list[Any] = []
 
-        def look() -> bool:
-            said.append(self.json(*arguments))
-            return good(said[-1])
+        def poll() -> bool:
+            outputs.append(self.json(*arguments))
+            return condition(outputs[-1])
 
-        until(look)
-        return said[-1]
+        until(poll)
+        return outputs[-1]

@@ -20,12 +20,12 @@ from typer.testing import CliRunner
 
 from meshq.cli.main import app
 from tests.support import ROOT
-from tests.support.servers.processes import SHARE, SHARES
+from tests.support.servers.processes import PORT_SHARD, PORT_SHARDS
 
-DEADLINE_SECONDS = 90
-PORTS_A_MESH = 100
+WAIT_TIMEOUT_SECONDS = 90
+PORTS_PER_MESH = 100
 
-APP = """
+ECHO_APP_SOURCE = """
 import http.server, json, os, signal, sys, threading, time
 class Handler(http.server.BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
@@ -54,7 +54,7 @@ print("done", flush=True)
 """An app that says what it was asked."""
 
 
-class Answer(NamedTuple):
+class TextResponse(NamedTuple):
     status: int
     headers: dict[str, str]
     text: str
@@ -64,93 +64,93 @@ class Answer(NamedTuple):
         return json.loads(self.text)
 
 
-def write_mesh(folder: Path, *apps: dict[str, Any], **top: Any) -> Path:
+def write_mesh(folder: Path, *apps: dict[str, Any], **top_level: Any) -> Path:
     folder.mkdir(exist_ok=True)
-    (folder / "app.py").write_text(APP)
+    (folder / "app.py").write_text(ECHO_APP_SOURCE)
     file = folder / "mesh.yaml"
-    file.write_text(json.dumps({**top, "apps": list(apps)}))  # JSON is YAML
+    file.write_text(json.dumps({**top_level, "apps": list(apps)}))  # JSON is YAML
     return file
 
 
-def echo(service: str, sidecar_port: int, **more: Any) -> dict[str, Any]:
+def echo_app(service: str, sidecar_port: int, **overrides: Any) -> dict[str, Any]:
     return {
         "service": service,
         "version": "1.0.0",
         "command": f"{sys.executable} app.py",
         "sidecarPort": sidecar_port,
-        **more,
+        **overrides,
     }
 
 
-def environment(**more: str) -> dict[str, str]:
+def environment(**overrides: str) -> dict[str, str]:
     """As a user's, without what steers meshq or HTTP clients."""
     clean = {
         name: value
         for name, value in os.environ.items()
         if not name.startswith("MESHQ_") and not name.lower().endswith("_proxy") and name != "NO_COLOR"
     }
-    return {**clean, "PYTHONPATH": f"{ROOT}{os.pathsep}{ROOT / 'sidecar'}", **more}
+    return {**clean, "PYTHONPATH": f"{ROOT}{os.pathsep}{ROOT / 'sidecar'}", **overrides}
 
 
-def command(*arguments: str) -> list[str]:
+def meshq_command(*arguments: str) -> list[str]:
     return [sys.executable, "-m", "meshq", *arguments]
 
 
-def meshq(*arguments: str, cwd: Path, stdin: str = "", **env: str) -> "subprocess.CompletedProcess[str]":
+def run_meshq(*arguments: str, cwd: Path, stdin: str = "", **env: str) -> "subprocess.CompletedProcess[str]":
     """Run the command to its end: in this process, as each start of Python takes half a second of the processor. Those that handle signals
     have a process."""
     if arguments[0] not in ("control", "dev"):
-        theirs = environment(**env)
+        command_env = environment(**env)
         with chdir(cwd):
-            runner = CliRunner(env={name: theirs.get(name) for name in {*os.environ, *theirs}})
-            done = runner.invoke(app, arguments, stdin, prog_name="meshq")
-        if done.exception is not None and not isinstance(done.exception, SystemExit):
-            raise done.exception
-        return subprocess.CompletedProcess(arguments, done.exit_code, done.stdout, done.stderr)
+            runner = CliRunner(env={name: command_env.get(name) for name in {*os.environ, *command_env}})
+            result = runner.invoke(app, arguments, stdin, prog_name="meshq")
+        if result.exception is not None and not isinstance(result.exception, SystemExit):
+            raise result.exception
+        return subprocess.CompletedProcess(arguments, result.exit_code, result.stdout, result.stderr)
     return subprocess.run(
-        command(*arguments),
+        meshq_command(*arguments),
         cwd=cwd,
         env=environment(**env),
         input=stdin,
         capture_output=True,
         text=True,
-        timeout=DEADLINE_SECONDS,
+        timeout=WAIT_TIMEOUT_SECONDS,
         check=False,
     )
 
 
-_firsts = range(10_000 + SHARE * PORTS_A_MESH, 20_000, SHARES * PORTS_A_MESH)
-_in_turn = itertools.cycle(_firsts)
+_block_starts = range(10_000 + PORT_SHARD * PORTS_PER_MESH, 20_000, PORT_SHARDS * PORTS_PER_MESH)
+_block_cycle = itertools.cycle(_block_starts)
 
 
-def free_ports() -> int:
-    """The first of PORTS_A_MESH ports in a row that nobody listens on, below those of `free_port`. Processes of one test run are given
+def free_port_block() -> int:
+    """The first of PORTS_PER_MESH ports in a row that nobody listens on, below those of `find_free_port`. Processes of one test run are given
     different ones, because an app whose port is taken seems to be ready: another server answers there."""
-    for first in itertools.islice(_in_turn, len(_firsts)):
-        if all(_is_free(port) for port in range(first, first + PORTS_A_MESH)):
+    for first in itertools.islice(_block_cycle, len(_block_starts)):
+        if all(_is_free(port) for port in range(first, first + PORTS_PER_MESH)):
             return first
     raise AssertionError("no hundred free ports in a row")
 
 
 def _is_free(port: int) -> bool:
-    with closing(socket.socket()) as trial:
-        trial.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    with closing(socket.socket()) as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
-            trial.bind(("0.0.0.0", port))
+            probe.bind(("0.0.0.0", port))
         except OSError:
             return False
     return True
 
 
-class Dev:
+class DevProcess:
     """A `meshq dev` that runs."""
 
     def __init__(self, folder: Path, *arguments: str, **env: str) -> None:
         self.folder = folder
         self.lines: list[str] = []
-        self._more = threading.Condition()
+        self._output_changed = threading.Condition()
         self.process = subprocess.Popen(
-            command("dev", *arguments),
+            meshq_command("dev", *arguments),
             cwd=folder,
             env=environment(**env),
             stdin=subprocess.DEVNULL,
@@ -164,39 +164,41 @@ class Dev:
 
     def wait_for(self, pattern: str, after: int = 0) -> str:
         """The first line from number `after` on that `pattern` is found in."""
-        until = time.monotonic() + DEADLINE_SECONDS
-        with self._more:
+        deadline = time.monotonic() + WAIT_TIMEOUT_SECONDS
+        with self._output_changed:
             while True:
                 for line in self.lines[after:]:
                     if re.search(pattern, line):
                         return line
                 after = len(self.lines)
-                assert self._reader.is_alive(), f"{pattern!r} never came:\n{self.text}"
-                assert self._more.wait(until - time.monotonic()), f"{pattern!r} did not come:\n{self.text}"
+                assert self._reader.is_alive(), f"{pattern!r} never came:\n{self.output}"
+                assert self._output_changed.wait(deadline - time.monotonic()), (
+                    f"{pattern!r} did not come:\n{self.output}"
+                )
 
-    def end(self, number: signal.Signals = signal.SIGTERM) -> int:
-        self.process.send_signal(number)
-        return self.ended()
+    def stop(self, signum: signal.Signals = signal.SIGTERM) -> int:
+        self.process.send_signal(signum)
+        return self.wait_exit()
 
-    def ended(self) -> int:
-        code = self.process.wait(DEADLINE_SECONDS)
-        self._reader.join(DEADLINE_SECONDS)
+    def wait_exit(self) -> int:
+        code = self.process.wait(WAIT_TIMEOUT_SECONDS)
+        self._reader.join(WAIT_TIMEOUT_SECONDS)
         return code
 
     @property
-    def text(self) -> str:
+    def output(self) -> str:
         return "\n".join(self.lines)
 
     @property
-    def control(self) -> str:
-        running = json.loads((self.folder / ".meshq" / "dev.json").read_text())
-        assert running["pid"] == self.process.pid
-        url: str = running["control"]
+    def control_url(self) -> str:
+        state = json.loads((self.folder / ".meshq" / "dev.json").read_text())
+        assert state["pid"] == self.process.pid
+        url: str = state["control"]
         return url
 
     def status(self) -> dict[str, Any]:
-        found: dict[str, Any] = ask(self.control, "GET", "/v1/status").body
-        return found
+        status: dict[str, Any] = http_request(self.control_url, "GET", "/v1/status").body
+        return status
 
     def pids(self) -> dict[str, int]:
         """Of each app, by its name."""
@@ -205,53 +207,53 @@ class Dev:
     def _read(self) -> None:
         assert self.process.stdout is not None
         for line in self.process.stdout:
-            with self._more:
+            with self._output_changed:
                 self.lines.append(line.rstrip("\n"))
-                self._more.notify_all()
-        with self._more:
-            self._more.notify_all()
+                self._output_changed.notify_all()
+        with self._output_changed:
+            self._output_changed.notify_all()
 
 
 @contextmanager
-def running(folder: Path, *arguments: str, **env: str) -> Iterator[Dev]:
-    dev = Dev(folder, *arguments, **env)
+def running_dev(folder: Path, *arguments: str, **env: str) -> Iterator[DevProcess]:
+    dev = DevProcess(folder, *arguments, **env)
     try:
         yield dev
     finally:
         if dev.process.poll() is None:
             dev.process.send_signal(signal.SIGTERM)
             try:
-                dev.process.wait(DEADLINE_SECONDS)
+                dev.process.wait(WAIT_TIMEOUT_SECONDS)
             except subprocess.TimeoutExpired:
                 dev.process.kill()
         dev.process.wait()
         assert dev.process.stdout is not None
-        dev._reader.join(DEADLINE_SECONDS)
+        dev._reader.join(WAIT_TIMEOUT_SECONDS)
         dev.process.stdout.close()
-        print(dev.text)  # pytest shows it if the test fails
+        print(dev.output)  # pytest shows it if the test fails
 
 
-def ask(url: str, method: str, path: str, body: str | None = None, **headers: str) -> Answer:
+def http_request(url: str, method: str, path: str, body: str | None = None, **headers: str) -> TextResponse:
     """`path` may be absolute-form, for a proxy."""
-    connection = http.client.HTTPConnection(url.removeprefix("http://"), timeout=DEADLINE_SECONDS)
+    connection = http.client.HTTPConnection(url.removeprefix("http://"), timeout=WAIT_TIMEOUT_SECONDS)
     try:
         connection.request(method, path, body, {name.replace("_", "-"): value for name, value in headers.items()})
         response = connection.getresponse()
-        return Answer(response.status, dict(response.getheaders()), response.read().decode())
+        return TextResponse(response.status, dict(response.getheaders()), response.read().decode())
     finally:
         connection.close()
 
 
-def wait_gone(pids: list[int]) -> None:
+def wait_for_exit(pids: list[int]) -> None:
     """Until none of these processes is there."""
-    until = time.monotonic() + DEADLINE_SECONDS
-    gone = threading.Event()
-    while left := [pid for pid in pids if _alive(pid)]:
-        assert time.monotonic() < until, f"still there: {left}"
-        gone.wait(0.02)
+    deadline = time.monotonic() + WAIT_TIMEOUT_SECONDS
+    never = threading.Event()
+    while remaining := [pid for pid in pids if _is_alive(pid)]:
+        assert time.monotonic() < deadline, f"still there: {remaining}"
+        never.wait(0.02)
 
 
-def _alive(pid: int) -> bool:
+def _is_alive(pid: int) -> bool:
     """A zombie, which a container without an init leaves for ever, has ended."""
     if sys.platform != "linux":
         state = subprocess.run(["ps", "-o", "stat=", "-p", str(pid)], capture_output=True, text=True, check=False)

@@ -13,31 +13,41 @@ from meshq.adapters.clock import SystemClock
 from meshq.adapters.embedded.broker import EmbeddedHub
 from meshq.adapters.embedded.store import EmbeddedStore
 from meshq.core.names import parse_version
-from meshq.core.registry.instances import Instance, State
-from meshq.settings import load, with_instance
+from meshq.core.registry.instances import Instance, InstanceState
+from meshq.settings import load_settings, with_instance_defaults
 from meshq_sidecar.app import Sidecar
 from tests.support.registries import EmbeddedRegistryHub
 
-EMBEDDED = {"MESHQ_SERVICE_VERSION": "1.0.0", "MESHQ_BROKER_URL": "embedded:", "MESHQ_REGISTRY_URL": "embedded:"}
+EMBEDDED_SETTINGS = {
+    "MESHQ_SERVICE_VERSION": "1.0.0",
+    "MESHQ_BROKER_URL": "embedded:",
+    "MESHQ_REGISTRY_URL": "embedded:",
+}
 
 
-def command(*sidecars: Mapping[str, str], left: str = "") -> list[str]:
-    """`sidecars`: the settings of each, that start in this order. `left`: a service that was in the mesh before."""
-    return [sys.executable, "-m", __name__, left, *(json.dumps(EMBEDDED | dict(settings)) for settings in sidecars)]
+def command(*sidecars: Mapping[str, str], former_service: str = "") -> list[str]:
+    """`sidecars`: the settings of each, that start in this order. `former_service`: a service that was in the mesh before."""
+    return [
+        sys.executable,
+        "-m",
+        __name__,
+        former_service,
+        *(json.dumps(EMBEDDED_SETTINGS | dict(settings)) for settings in sidecars),
+    ]
 
 
-async def run(left: str, environments: list[Mapping[str, str]]) -> None:
+async def run(former_service: str, environments: list[Mapping[str, str]]) -> None:
     stop = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
     clock = SystemClock()
     broker, registry, store = EmbeddedHub(None, clock), EmbeddedRegistryHub(clock), EmbeddedStore(clock)
-    if left:
-        generation = registry.register(Instance(left, "a", parse_version("1.0.0"), (1,), State.READY))
-        registry.deregister(left, "a", generation)
+    if former_service:
+        generation = registry.register(Instance(former_service, "a", parse_version("1.0.0"), (1,), InstanceState.READY))
+        registry.deregister(former_service, "a", generation)
     sidecars = []
     for environment in environments:
-        settings = with_instance(load(environment))
-        logs.configure(settings.log_level, settings.log_format)
+        settings = with_instance_defaults(load_settings(environment))
+        logs.configure_logging(settings.log_level, settings.log_format)
         sidecar = Sidecar(settings, broker.connect(settings.service), registry.connect(), store, clock)
         await sidecar.start()
         sidecars.append(sidecar)

@@ -27,24 +27,24 @@ class App(ThreadingHTTPServer):
     def __init__(self, port: int, journal: str) -> None:
         self._journal = os.open(journal, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
         self.released: dict[str, threading.Event] = defaultdict(threading.Event)
-        self._mode = threading.Condition()
-        self._called = "well"
+        self._mode_changed = threading.Condition()
+        self._current_mode = "well"
         super().__init__(("127.0.0.1", port), Handler)
 
-    def note(self, record: dict[str, object]) -> None:
+    def write_journal(self, record: dict[str, object]) -> None:
         """One write, so that apps that share the journal do not write into each other's lines."""
         os.write(self._journal, json.dumps(record).encode() + b"\n")
 
-    def change(self, mode: str) -> None:
-        with self._mode:
-            self._called = mode
-            self._mode.notify_all()
+    def set_mode(self, mode: str) -> None:
+        with self._mode_changed:
+            self._current_mode = mode
+            self._mode_changed.notify_all()
 
-    def mode(self) -> str:
+    def wait_for_mode(self) -> str:
         """How a request is treated; waits while that is `slow`."""
-        with self._mode:
-            self._mode.wait_for(lambda: self._called != "slow")
-            return self._called
+        with self._mode_changed:
+            self._mode_changed.wait_for(lambda: self._current_mode != "slow")
+            return self._current_mode
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -58,41 +58,41 @@ class Handler(BaseHTTPRequestHandler):
         except ConnectionError:  # whoever asked has gone
             self.close_connection = True
 
-    def respond(self) -> None:
+    def dispatch(self) -> None:
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        _, first, *rest = self.path.partition("?")[0].split("/")
+        _, action, *rest = self.path.partition("?")[0].split("/")
         name = rest[0] if rest else ""
-        if first == "release":
+        if action == "release":
             self.server.released[name].set()
-            self.answer(200, b"")
-        elif first == "mode":
-            self.server.change(name)
-            self.answer(200, b"")
+            self.send_reply(200, b"")
+        elif action == "mode":
+            self.server.set_mode(name)
+            self.send_reply(200, b"")
         else:
-            self.work(first, name, body)
+            self.handle_app_request(action, name, body)
 
-    def work(self, first: str, name: str, body: bytes) -> None:
-        headers = {field.lower(): value for field, value in self.headers.items()}
-        self.server.note({"method": self.command, "path": self.path, "pid": os.getpid(), "headers": headers})
-        if first == "hold":
+    def handle_app_request(self, action: str, name: str, body: bytes) -> None:
+        headers = {header.lower(): value for header, value in self.headers.items()}
+        self.server.write_journal({"method": self.command, "path": self.path, "pid": os.getpid(), "headers": headers})
+        if action == "hold":
             self.server.released[name].wait()
-        elif first not in ("status", "bytes", "garbage", "half"):
-            first, name = _as_told(self.server.mode(), first, name)
-        match first:
+        elif action not in ("status", "bytes", "garbage", "half"):
+            action, name = _apply_mode(self.server.wait_for_mode(), action, name)
+        match action:
             case "status":
-                self.answer(int(name), b"as asked")
+                self.send_reply(int(name), b"as asked")
             case "bytes":
-                self.answer(200, bytes(int(name)))
+                self.send_reply(200, bytes(int(name)))
             case "garbage":
-                self.break_off(b"\x00\x01 what is this\r\n\r\n")
+                self.write_and_close(b"\x00\x01 what is this\r\n\r\n")
             case "half":
-                self.break_off(b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\nhalf")
+                self.write_and_close(b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\nhalf")
             case _:
-                self.answer(200, body)
+                self.send_reply(200, body)
 
-    do_GET = do_HEAD = do_POST = do_PUT = do_PATCH = do_DELETE = do_OPTIONS = respond
+    do_GET = do_HEAD = do_POST = do_PUT = do_PATCH = do_DELETE = do_OPTIONS = dispatch
 
-    def answer(self, status: int, body: bytes) -> None:
+    def send_reply(self, status: int, body: bytes) -> None:
         self.send_response(status)
         self.send_header("Content-Length", str(len(body)))
         self.send_header("App-Pid", str(os.getpid()))
@@ -100,7 +100,7 @@ class Handler(BaseHTTPRequestHandler):
         if self.command != "HEAD":
             self.wfile.write(body)
 
-    def break_off(self, data: bytes) -> None:
+    def write_and_close(self, data: bytes) -> None:
         self.wfile.write(data)
         self.close_connection = True
 
@@ -108,10 +108,10 @@ class Handler(BaseHTTPRequestHandler):
         """The journal is the log."""
 
 
-def _as_told(mode: str, first: str, name: str) -> tuple[str, str]:
+def _apply_mode(mode: str, action: str, name: str) -> tuple[str, str]:
     if mode in ("garbage", "half"):
         return mode, ""
-    return ("status", mode) if mode.isdigit() else (first, name)
+    return ("status", mode) if mode.isdigit() else (action, name)
 
 
 if __name__ == "__main__":

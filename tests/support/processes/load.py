@@ -11,18 +11,18 @@ from itertools import cycle
 from typing import NamedTuple
 
 from meshq.core.errors import Code
-from tests.support.processes.pods import App, Connection, Sidecar
+from tests.support.processes.pods import AppProcess, KeepAliveConnection, SidecarProcess
 from tests.support.servers.processes import wait_for
 
-CODES = {code.value for code in Code}
-BETWEEN = 0.02
+ERROR_CODES = {code.value for code in Code}
+CALL_INTERVAL_SECONDS = 0.02
 """Seconds that a caller waits between two calls: the load is to be there, not to take the machine."""
 
 
-class Call(NamedTuple):
+class CallRecord(NamedTuple):
     method: str
     path: str
-    started: float
+    started_at: float
     """time.monotonic"""
     status: int
     code: str
@@ -32,75 +32,77 @@ class Call(NamedTuple):
     """What an error of the mesh says."""
 
 
-class Load:
+class BackgroundLoad:
     """What was called so far."""
 
     def __init__(self) -> None:
-        self.calls: list[Call] = []
+        self.calls: list[CallRecord] = []
         self._stop = threading.Event()
 
     def wait_for_more(self, count: int) -> None:
         """Until `count` more calls were answered well."""
-        wanted = self._well() + count
+        target = self._count_successes() + count
         try:
-            wait_for(lambda: self._well() >= wanted, 60, f"{count} more calls")
+            wait_for(lambda: self._count_successes() >= target, 60, f"{count} more calls")
         except TimeoutError as error:
             raise TimeoutError(f"{error}; the last: {self.calls[-10:]}") from None
 
-    def _well(self) -> int:
+    def _count_successes(self) -> int:
         return sum(1 for call in self.calls if call.status == 200)
 
     def stop(self) -> None:
         self._stop.set()
 
-    def run(self, sidecar: Sidecar, address: str) -> None:
-        connection = Connection(sidecar.port, timeout=90)
+    def run(self, sidecar: SidecarProcess, address: str) -> None:
+        connection = KeepAliveConnection(sidecar.port, timeout=90)
         methods = cycle(("GET", "POST"))
-        while not self._stop.wait(BETWEEN):
-            self.calls.append(_one(connection, next(methods), address, f"/load/{uuid.uuid4().hex}"))
+        while not self._stop.wait(CALL_INTERVAL_SECONDS):
+            self.calls.append(_make_call(connection, next(methods), address, f"/load/{uuid.uuid4().hex}"))
         connection.close()
 
     # --- what must hold -----------------------------------------------------------------------------------------------------
 
-    def failed(self, since: float = 0.0) -> list[Call]:
+    def failed(self, since: float = 0.0) -> list[CallRecord]:
         """Those begun since then that were not answered well."""
-        return [call for call in self.calls if call.started >= since and call.status != 200]
+        return [call for call in self.calls if call.started_at >= since and call.status != 200]
 
-    def assert_answered(self) -> None:
+    def assert_all_got_response(self) -> None:
         """Every call had an answer: the app's, or one from the table of errors."""
         assert len(self.calls) > 10
         assert [call for call in self.calls if call.error] == []
-        assert {call.code for call in self.failed()} <= CODES
+        assert {call.code for call in self.failed()} <= ERROR_CODES
 
 
-def _one(connection: Connection, method: str, address: str, path: str) -> Call:
+def _make_call(connection: KeepAliveConnection, method: str, address: str, path: str) -> CallRecord:
     headers = {"Meshq-Timeout": "30s"}
-    started = time.monotonic()
+    started_at = time.monotonic()
     try:
-        answer = connection.ask(method, f"/v1/call/{address}{path}", headers, b"load" if method == "POST" else None)
+        response = connection.request(
+            method, f"/v1/call/{address}{path}", headers, b"load" if method == "POST" else None
+        )
     except (OSError, http.client.HTTPException) as error:
         connection.close()
-        return Call(method, path, started, 0, "", repr(error))
-    detail = answer.detail if answer.code else ""
-    return Call(method, path, started, answer.status, answer.code, "", detail)
+        return CallRecord(method, path, started_at, 0, "", repr(error))
+    detail = response.detail if response.code else ""
+    return CallRecord(method, path, started_at, response.status, response.code, "", detail)
 
 
 @contextmanager
-def load(sidecar: Sidecar, *addresses: str) -> Iterator[Load]:
+def background_load(sidecar: SidecarProcess, *addresses: str) -> Iterator[BackgroundLoad]:
     """Two callers for each address, half of their calls unsafe, while the body runs."""
-    found = Load()
-    threads = [threading.Thread(target=found.run, args=(sidecar, address)) for address in addresses * 2]
+    load = BackgroundLoad()
+    threads = [threading.Thread(target=load.run, args=(sidecar, address)) for address in addresses * 2]
     for thread in threads:
         thread.start()
     try:
-        yield found
+        yield load
     finally:
-        found.stop()
+        load.stop()
         for thread in threads:
             thread.join()
 
 
-def assert_nothing_twice(app: App) -> None:
+def assert_no_duplicate_posts(app: AppProcess) -> None:
     """No unsafe call was begun twice by the apps of this service."""
-    begun = Counter(record.path for record in app.handled() if record.method == "POST")
-    assert {path: times for path, times in begun.items() if times > 1} == {}
+    post_counts = Counter(record.path for record in app.handled() if record.method == "POST")
+    assert {path: times for path, times in post_counts.items() if times > 1} == {}

@@ -13,19 +13,19 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.support.servers import docker, faketime, find, rabbitmq, redis
-from tests.support.servers.processes import NoServer
+from tests.support.servers.processes import ServerUnavailableError
 from tests.support.servers.requirements import DEBIAN_PACKAGES
 
 SERVERS = (
-    ("RabbitMQ", find.RABBITMQ_URL, docker.RABBITMQ_IMAGE, "rabbitmq-server", rabbitmq.installed),
-    ("Redis", find.REDIS_URL, docker.REDIS_IMAGE, "redis-server", redis.installed),
+    ("RabbitMQ", find.RABBITMQ_URL_VARIABLE, docker.RABBITMQ_IMAGE, "rabbitmq-server", rabbitmq.find_installed),
+    ("Redis", find.REDIS_URL_VARIABLE, docker.REDIS_IMAGE, "redis-server", redis.find_installed),
 )
 
 
 def main(requirements: list[str]) -> int:
     try:
         packages = _prepare_servers() if "servers" in requirements else []
-    except NoServer as error:
+    except ServerUnavailableError as error:
         print(f"tests: {error}", file=sys.stderr)
         return 1
     missing = [name for name in requirements if name != "servers" and not _is_installed(name)]
@@ -40,29 +40,31 @@ def main(requirements: list[str]) -> int:
 
 
 def _is_installed(name: str) -> bool:
-    return bool(faketime.library() if name == "libfaketime" else shutil.which(name))
+    return bool(faketime.find_library() if name == "libfaketime" else shutil.which(name))
 
 
 def _prepare_servers() -> list[str]:
     """Report the source of each server and pull its image. Returns the Debian packages to install."""
     packages = []
     for name, variable, image, package, installed in SERVERS:
-        program = installed()
+        executable = installed()
         if os.environ.get(variable):
             source = variable
-        elif find.uses_docker(program):
+        elif find.should_use_docker(executable):
             try:
                 docker.pull(image)
-            except NoServer as error:
-                raise NoServer(f"{error}\nSet {find.SERVERS}=installed to use installed servers instead.") from error
+            except ServerUnavailableError as error:
+                raise ServerUnavailableError(
+                    f"{error}\nSet {find.SERVERS_VARIABLE}=installed to use installed servers instead."
+                ) from error
             source = f"the Docker image {image.partition('@')[0]}"
-        elif program:
-            source = str(program)
+        elif executable:
+            source = str(executable)
         elif _can_install():
             packages.append(package)
             source = f"the Debian package {package}"
         else:
-            raise NoServer(f"{name} not found: start Docker, install {package}, or set {variable}")
+            raise ServerUnavailableError(f"{name} not found: start Docker, install {package}, or set {variable}")
         print(f"tests: {name} comes from {source}", flush=True)
     return packages
 
@@ -72,11 +74,11 @@ def _can_install() -> bool:
 
 
 def _install(packages: list[str]) -> None:
-    quiet = {**os.environ, "DEBIAN_FRONTEND": "noninteractive"}
+    env = {**os.environ, "DEBIAN_FRONTEND": "noninteractive"}
     with _no_services():
-        subprocess.run(["apt-get", "update", "-qq"], env=quiet, check=True)
+        subprocess.run(["apt-get", "update", "-qq"], env=env, check=True)
         install = ["apt-get", "install", "-y", "-qq", "--no-install-recommends", *packages]
-        subprocess.run(install, env=quiet, check=True, stdout=subprocess.DEVNULL)
+        subprocess.run(install, env=env, check=True, stdout=subprocess.DEVNULL)
 
 
 @contextmanager

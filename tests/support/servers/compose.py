@@ -8,10 +8,17 @@ from typing import Any, Self
 from ruamel.yaml import YAML
 from testcontainers.core.network import Network
 
-from tests.support.servers.docker import COMPOSE_FILE, ContainerProcess, container
-from tests.support.servers.management import Management
-from tests.support.servers.processes import LOOPBACK, NoServer, free_port, wait_for
-from tests.support.servers.rabbitmq import BROKER_CONFIG, ERLANG_OPTIONS, START_TIMEOUT, STARTED, TEST_SETTINGS, Cluster
+from tests.support.servers.docker import COMPOSE_FILE, ContainerProcess, create_container
+from tests.support.servers.management import ManagementClient
+from tests.support.servers.processes import LOOPBACK, ServerUnavailableError, free_port, wait_for
+from tests.support.servers.rabbitmq import (
+    BROKER_CONFIG,
+    ERLANG_OPTIONS,
+    START_TIMEOUT,
+    STARTUP_COMPLETE_LOG,
+    TEST_SETTINGS,
+    Cluster,
+)
 from tests.support.servers.redis import RedisDatabases
 
 USER = PASSWORD = "meshq"
@@ -19,12 +26,12 @@ USER = PASSWORD = "meshq"
 VHOST = "default"
 
 
-def load() -> dict[str, Any]:
-    found: dict[str, Any] = YAML(typ="safe").load(COMPOSE_FILE)
-    return found
+def load_compose_file() -> dict[str, Any]:
+    compose: dict[str, Any] = YAML(typ="safe").load(COMPOSE_FILE)
+    return compose
 
 
-class Service:
+class ComposeService:
     """A service of the file in a container."""
 
     def __init__(self, name: str, file: dict[str, Any], network: Network) -> None:
@@ -32,7 +39,9 @@ class Service:
         self._network = network
         self.spec = file["services"][name]
         self.ports = {int(port.rpartition(":")[2]): free_port() for port in self.spec["ports"]}
-        self._container = container(self.spec["image"], self.ports).with_network(network).with_network_aliases(name)
+        self._container = (
+            create_container(self.spec["image"], self.ports).with_network(network).with_network_aliases(name)
+        )
         self._container.with_envs(**self.spec.get("environment", {}))
         self._container.with_kwargs(hostname=self.spec.get("hostname", name))
         if "command" in self.spec:
@@ -40,7 +49,9 @@ class Service:
         self.process = ContainerProcess(self._container)
         for config in self.spec["configs"]:
             # Copied, not mounted: the engine may run in a virtual machine that does not share this directory.
-            self._container.with_copy_into_container(_content(file["configs"][config["source"]]), config["target"])
+            self._container.with_copy_into_container(
+                _config_content(file["configs"][config["source"]]), config["target"]
+            )
         self._volumes: list[str] = []
         for volume in self.spec["volumes"]:
             source, target = volume.split(":")
@@ -70,12 +81,12 @@ class Service:
         """The Docker client's own object."""
         return self._container.get_wrapped_container()
 
-    def healthy(self) -> bool:
+    def is_healthy(self) -> bool:
         """What the file's health check says."""
         return self._container.exec(["sh", "-c", self.spec["healthcheck"]["test"]]).exit_code == 0
 
 
-def _content(config: dict[str, str]) -> bytes:
+def _config_content(config: dict[str, str]) -> bytes:
     """Return the content of a `configs` entry."""
     return (BROKER_CONFIG / config["file"]).read_bytes() if "file" in config else config["content"].encode()
 
@@ -83,13 +94,13 @@ def _content(config: dict[str, str]) -> bytes:
 class ComposeNode:
     """One RabbitMQ of the file."""
 
-    def __init__(self, service: Service) -> None:
+    def __init__(self, service: ComposeService) -> None:
         self.name = f"rabbit@{service.spec['hostname']}"
         self.service = service
         self.amqp_port = service.ports[5672]
         self.management_port = service.ports[15672]
         self.prometheus_port = service.ports[15692]
-        self._cut = False
+        self._isolated = False
 
     def kill(self) -> None:
         self.service.process.kill()
@@ -100,7 +111,7 @@ class ComposeNode:
     def start(self) -> None:
         self.service.process.start()
 
-    def start_first(self) -> None:
+    def force_boot(self) -> None:
         self.start()  # without Mnesia
 
     def pause(self) -> None:
@@ -109,46 +120,51 @@ class ComposeNode:
     def resume(self) -> None:
         self.service.process.resume()
 
-    def cut(self) -> None:
+    def isolate(self) -> None:
         self.service.network.disconnect(self.service.handle)
-        self._cut = True
+        self._isolated = True
 
-    def mend(self) -> None:
-        if self._cut:
+    def reconnect(self) -> None:
+        if self._isolated:
             self.service.network.connect(self.service.handle, aliases=[self.service.name])
-            self._cut = False
+            self._isolated = False
 
-    def ctl(self, *arguments: str) -> str:
+    def rabbitmqctl(self, *arguments: str) -> str:
         code, output = self.service.handle.exec_run(["rabbitmqctl", *arguments])
-        said: str = output.decode(errors="replace")
+        text: str = output.decode(errors="replace")
         if code:
-            raise RuntimeError(f"rabbitmqctl {' '.join(arguments)}: {said}")
-        return said
+            raise RuntimeError(f"rabbitmqctl {' '.join(arguments)}: {text}")
+        return text
 
-    def keeps(self, vhost: str, queue: str) -> bool:
+    def has_persisted_queue(self, vhost: str, queue: str) -> bool:
         search = 'grep -qaF -- "$0" /var/lib/rabbitmq/mnesia/*/quorum/*/names.dets'
         return bool(self.service.handle.exec_run(["sh", "-c", search, f"{vhost}_{queue}"]).exit_code == 0)
 
     def wait_ready(self, timeout: float = START_TIMEOUT) -> None:
         # Docker accepts connections on a published port before the server listens, so only the log can tell.
         process = self.service.process
-        wait_for(lambda: process.said(STARTED) or not process.running, timeout, f"{self.name} ready", poll=0.25)
+        wait_for(
+            lambda: process.has_logged(STARTUP_COMPLETE_LOG) or not process.running,
+            timeout,
+            f"{self.name} ready",
+            poll=0.25,
+        )
         if not process.running:
-            raise NoServer(f"{self.name} stopped; the end of its log:\n{process.tail()}")
+            raise ServerUnavailableError(f"{self.name} stopped; the end of its log:\n{process.tail()}")
 
 
 @contextmanager
 def compose_node(settings: str = "") -> Iterator[Cluster]:
     """Run the file's first RabbitMQ node alone, without its definitions. `settings` are extra rabbitmq.conf lines."""
-    file = load()
+    file = load_compose_file()
     spec = file["services"]["rabbitmq-1"]
     spec["configs"] = [config for config in spec["configs"] if not config["source"].endswith(".json")]
     spec["volumes"] = []
     spec["environment"] = spec["environment"] | ERLANG_OPTIONS
     file["configs"]["cluster.conf"] = {"content": f"{TEST_SETTINGS}loopback_users.guest = false\n{settings}\n"}
-    with Network() as network, Service("rabbitmq-1", file, network) as service:
+    with Network() as network, ComposeService("rabbitmq-1", file, network) as service:
         node = ComposeNode(service)
-        cluster = Cluster([node], [(LOOPBACK, node.amqp_port)], Management([(LOOPBACK, node.management_port)]))
+        cluster = Cluster([node], [(LOOPBACK, node.amqp_port)], ManagementClient([(LOOPBACK, node.management_port)]))
         cluster.wait_healthy()
         yield cluster
 
@@ -157,7 +173,7 @@ def compose_node(settings: str = "") -> Iterator[Cluster]:
 def compose_cluster() -> Iterator[Cluster]:
     """The file's three RabbitMQ nodes, healthy when the body runs."""
     with Network() as network, ExitStack() as stack:
-        file = load()
+        file = load_compose_file()
         for name, service in file["services"].items():
             if name.startswith(
                 "rabbitmq-"
@@ -165,9 +181,9 @@ def compose_cluster() -> Iterator[Cluster]:
                 ports = {*service["ports"], "15672:15672", "15692:15692"}
                 service["ports"] = sorted(ports, key=lambda port: port.count(":"))
         names = [name for name in file["services"] if name.startswith("rabbitmq-")]
-        nodes = [ComposeNode(stack.enter_context(Service(name, file, network))) for name in names]
+        nodes = [ComposeNode(stack.enter_context(ComposeService(name, file, network))) for name in names]
         addresses = [(LOOPBACK, node.amqp_port) for node in nodes]
-        management = Management([(LOOPBACK, node.management_port) for node in nodes], USER, PASSWORD)
+        management = ManagementClient([(LOOPBACK, node.management_port) for node in nodes], USER, PASSWORD)
         cluster = Cluster(nodes, addresses, management, USER, PASSWORD)
         cluster.wait_healthy()
         yield cluster
@@ -176,6 +192,6 @@ def compose_cluster() -> Iterator[Cluster]:
 @contextmanager
 def compose_redis() -> Iterator[RedisDatabases]:
     """The file's Redis, healthy when the body runs."""
-    with Network() as network, Service("redis", load(), network) as service:
-        wait_for(service.healthy, START_TIMEOUT, "Redis healthy")
+    with Network() as network, ComposeService("redis", load_compose_file(), network) as service:
+        wait_for(service.is_healthy, START_TIMEOUT, "Redis healthy")
         yield RedisDatabases(f"redis://:{PASSWORD}@{LOOPBACK}:{service.ports[6379]}")

@@ -16,8 +16,8 @@ from testcontainers.core.image import DockerImage
 from testcontainers.core.network import Network
 
 from tests.support import ROOT
-from tests.support.servers.management import Management
-from tests.support.servers.processes import LOOPBACK, NoServer, free_port, wait_for
+from tests.support.servers.management import ManagementClient
+from tests.support.servers.processes import LOOPBACK, ServerUnavailableError, free_port, wait_for
 from tests.support.servers.rabbitmq import BROKER_CONFIG, START_TIMEOUT, Cluster
 from tests.support.servers.redis import Process, RedisDatabases, RedisServer
 
@@ -28,17 +28,17 @@ REDIS_IMAGE: str = _services["redis"]["image"]
 
 
 @functools.cache
-def docker_available() -> bool:
+def is_docker_available() -> bool:
     """Whether a Docker engine answers."""
     with warnings.catch_warnings():
         # Where none does, the client drops its sockets without closing them; they go in the collection below.
         warnings.simplefilter("ignore", ResourceWarning)
-        found = _answers()
+        available = _ping_docker()
         gc.collect()
-    return found
+    return available
 
 
-def _answers() -> bool:
+def _ping_docker() -> bool:
     try:
         client = docker.from_env(timeout=5)
     except DockerException:
@@ -52,50 +52,56 @@ def _answers() -> bool:
 
 
 @functools.cache
-def here(image: str) -> str:
+def resolve_image(image: str) -> str:
     """`image`, or its tag alone where this engine has that and not the digest: one that reaches no registry."""
     tag, _, digest = image.partition("@")
     if not digest:
         return image
     client = docker.from_env()
     try:
-        known = {reference for each in client.images.list() for reference in each.tags + each.attrs["RepoDigests"]}
+        local_references = {
+            reference
+            for local_image in client.images.list()
+            for reference in local_image.tags + local_image.attrs["RepoDigests"]
+        }
     finally:
         client.close()
-    return tag if tag in known and f"{tag.rpartition(':')[0]}@{digest}" not in known else image
+    return tag if tag in local_references and f"{tag.rpartition(':')[0]}@{digest}" not in local_references else image
 
 
 def pull(image: str) -> None:
-    """Pull an image unless the engine has it. Raises NoServer."""
+    """Pull an image unless the engine has it. Raises ServerUnavailableError."""
     client = docker.from_env()
     try:
-        client.images.get(here(image))
+        client.images.get(resolve_image(image))
     except ImageNotFound:
         print(f"tests: pulling {image.partition('@')[0]}", flush=True)
         try:
             client.images.pull(image)
         except DockerException as error:
-            raise NoServer(f"Docker cannot pull {image}: {error}") from error
+            raise ServerUnavailableError(f"Docker cannot pull {image}: {error}") from error
     finally:
         client.close()
 
 
-def as_specified(pod: Mapping[str, Any], container: Mapping[str, Any]) -> dict[str, Any]:
+def docker_run_options(pod: Mapping[str, Any], container: Mapping[str, Any]) -> dict[str, Any]:
     """What the specs of a pod and of its container say of image, command and rights, as arguments of the Docker client."""
-    locked = {**(pod.get("securityContext") or {}), **(container.get("securityContext") or {})}
+    security_context = {**(pod.get("securityContext") or {}), **(container.get("securityContext") or {})}
     return {
-        "image": here(container["image"]),
+        "image": resolve_image(container["image"]),
         "entrypoint": container.get("command"),
         "command": container.get("args", []),
-        "user": ":".join(str(locked[name]) for name in ("runAsUser", "runAsGroup") if name in locked),
-        "read_only": locked.get("readOnlyRootFilesystem", False),
-        "cap_drop": locked.get("capabilities", {}).get("drop", []),
-        "security_opt": [] if locked.get("allowPrivilegeEscalation", True) else ["no-new-privileges"],
+        "user": ":".join(
+            str(security_context[name]) for name in ("runAsUser", "runAsGroup") if name in security_context
+        ),
+        "read_only": security_context.get("readOnlyRootFilesystem", False),
+        "cap_drop": security_context.get("capabilities", {}).get("drop", []),
+        "security_opt": [] if security_context.get("allowPrivilegeEscalation", True) else ["no-new-privileges"],
     }
 
 
 @contextmanager
-def own_image(tag: str, **options: Any) -> Iterator[str]:
+def built_image(tag: str, **options: Any) -> Iterator[str]:
     """An image of this project, as `make image` builds it. It is gone after the body."""
     build = DockerImage(
         ROOT,
@@ -110,17 +116,17 @@ def own_image(tag: str, **options: Any) -> Iterator[str]:
         yield str(image)
 
 
-def container(image: str, ports: Mapping[int, int] | None = None) -> DockerContainer:
+def create_container(image: str, ports: Mapping[int, int] | None = None) -> DockerContainer:
     """A container of `image`, not yet started. `ports` are those in the container and what leads to them on this machine's
     loopback address."""
-    made = DockerContainer(here(image))
+    container = DockerContainer(resolve_image(image))
     # Not `with_bind_ports`, which takes every address.
     published: dict[str, Any] = {f"{inside}/tcp": (LOOPBACK, outside) for inside, outside in (ports or {}).items()}
-    made.ports = published
-    return made
+    container.ports = published
+    return container
 
 
-SMALL_PLAN = Path(__file__).with_name("small-plan.conf")
+SMALL_PLAN_CONFIG = Path(__file__).with_name("small-plan.conf")
 
 
 @contextmanager
@@ -128,18 +134,20 @@ def rabbitmq_container(image: str, settings: Path) -> Iterator[Cluster]:
     """One RabbitMQ from `image` with the `settings` of a rabbitmq.conf and no plugin but the management API, taking connections
     when the body runs."""
     amqp, http = free_port(), free_port()
-    made = container(image, {5672: amqp, 15672: http}).with_env("RABBITMQ_ENABLED_PLUGINS", "rabbitmq_management")
-    with made.with_copy_into_container(settings, "/etc/rabbitmq/conf.d/90-tests.conf"):
-        management = Management([(LOOPBACK, http)])
-        wait_for(lambda: management.answers("health/checks/port-listener/5672"), START_TIMEOUT, f"{image} ready")
+    container = create_container(image, {5672: amqp, 15672: http}).with_env(
+        "RABBITMQ_ENABLED_PLUGINS", "rabbitmq_management"
+    )
+    with container.with_copy_into_container(settings, "/etc/rabbitmq/conf.d/90-tests.conf"):
+        management = ManagementClient([(LOOPBACK, http)])
+        wait_for(lambda: management.responds_ok("health/checks/port-listener/5672"), START_TIMEOUT, f"{image} ready")
         yield Cluster((), [(LOOPBACK, amqp)], management)
 
 
 class ContainerProcess:
     """A container on fixed ports with the interface of ServerProcess."""
 
-    def __init__(self, made: DockerContainer) -> None:
-        self.container = made
+    def __init__(self, container: DockerContainer) -> None:
+        self.container = container
         self._created = False
         self._log_start = 0
 
@@ -179,7 +187,7 @@ class ContainerProcess:
         if self._handle.status == "paused":
             self._handle.unpause()
 
-    def said(self, text: str) -> bool:
+    def has_logged(self, text: str) -> bool:
         """Whether its output since the last start contains `text`."""
         return text.encode() in self._handle.logs()[self._log_start :]
 
@@ -204,19 +212,19 @@ class ContainerRedis(ExitStack):
         # Bypass the image's entrypoint: it switches to a user who cannot write to the copied files.
         options = {"entrypoint": "redis-server", "working_dir": "/meshq"}
         if len(self._ports) == 1:
-            made = container(REDIS_IMAGE, self._ports).with_kwargs(**options)
+            container = create_container(REDIS_IMAGE, self._ports).with_kwargs(**options)
         else:
-            made = container(REDIS_IMAGE).with_kwargs(**options, network_mode=self._shared_network())
-        made.with_command(["/meshq/redis.conf", *arguments])
+            container = create_container(REDIS_IMAGE).with_kwargs(**options, network_mode=self._shared_network())
+        container.with_command(["/meshq/redis.conf", *arguments])
         text = f"bind 0.0.0.0\nprotected-mode no\nport {port}\n{config}"
         for name, content in {**files, "redis.conf": text.encode()}.items():
-            made.with_copy_into_container(content, f"/meshq/{name}")
-        self.callback(made.stop)
-        return ContainerProcess(made)
+            container.with_copy_into_container(content, f"/meshq/{name}")
+        self.callback(container.stop)
+        return ContainerProcess(container)
 
     def _shared_network(self) -> str:
         if self._network_owner is None:
-            idle = container(REDIS_IMAGE, self._ports).with_kwargs(entrypoint="sleep").with_command("infinity")
+            idle = create_container(REDIS_IMAGE, self._ports).with_kwargs(entrypoint="sleep").with_command("infinity")
             self._network_owner = self.enter_context(idle)
         return f"container:{self._network_owner.get_container_id()}"
 
@@ -231,22 +239,24 @@ def redis_container() -> Iterator[RedisServer]:
         yield server
 
 
-class Servers(NamedTuple):
+class NetworkedServers(NamedTuple):
     """Containers of `network` reach them as `rabbitmq` and `redis`, with the ports that these usually have."""
 
     network: Network
-    management: Management
+    management: ManagementClient
     redis_url: str
 
 
 @contextmanager
-def servers_by_name() -> Iterator[Servers]:
+def networked_servers() -> Iterator[NetworkedServers]:
     """A RabbitMQ and a Redis, both answering when the body runs."""
     management_port, redis_port = free_port(), free_port()
-    broker = container(RABBITMQ_IMAGE, {15672: management_port}).with_network_aliases("rabbitmq")
-    store = container(REDIS_IMAGE, {6379: redis_port}).with_network_aliases("redis")
+    broker = create_container(RABBITMQ_IMAGE, {15672: management_port}).with_network_aliases("rabbitmq")
+    store = create_container(REDIS_IMAGE, {6379: redis_port}).with_network_aliases("redis")
     with Network() as network, broker.with_network(network), store.with_network(network):
-        found = Servers(network, Management([(LOOPBACK, management_port)]), f"redis://{LOOPBACK}:{redis_port}")
-        wait_for(lambda: found.management.answers("health/checks/port-listener/5672"), START_TIMEOUT, "RabbitMQ")
-        wait_for(RedisDatabases(found.redis_url).answers, START_TIMEOUT, "Redis")
-        yield found
+        servers = NetworkedServers(
+            network, ManagementClient([(LOOPBACK, management_port)]), f"redis://{LOOPBACK}:{redis_port}"
+        )
+        wait_for(lambda: servers.management.responds_ok("health/checks/port-listener/5672"), START_TIMEOUT, "RabbitMQ")
+        wait_for(RedisDatabases(servers.redis_url).responds_to_ping, START_TIMEOUT, "Redis")
+        yield servers

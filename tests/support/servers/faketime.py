@@ -2,13 +2,13 @@
 
 from pathlib import Path
 
-from tests.support.servers.requirements import MissingRequirement
+from tests.support.servers.requirements import MissingRequirementError
 
 
-def library() -> str | None:
+def find_library() -> str | None:
     """The shared library; None where it is not installed."""
-    found = sorted(Path("/usr/lib").glob("*/faketime/libfaketime.so.1"))
-    return str(found[0]) if found else None
+    paths = sorted(Path("/usr/lib").glob("*/faketime/libfaketime.so.1"))
+    return str(paths[0]) if paths else None
 
 
 class SteppedClock:
@@ -20,10 +20,10 @@ class SteppedClock:
 
     @property
     def environment(self) -> dict[str, str]:
-        """Raises MissingRequirement."""
-        preload = library()
+        """Raises MissingRequirementError."""
+        preload = find_library()
         if preload is None:
-            raise MissingRequirement("needs libfaketime (on Debian: apt-get install libfaketime)")
+            raise MissingRequirementError("needs libfaketime (on Debian: apt-get install libfaketime)")
         return {
             "LD_PRELOAD": preload,
             "FAKETIME_TIMESTAMP_FILE": str(self._file),

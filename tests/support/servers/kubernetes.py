@@ -15,39 +15,41 @@ from typing import Any
 import trustme
 
 from tests.support import ROOT
-from tests.support.servers.processes import LOOPBACK, NoServer, ServerProcess, free_port, wait_for
+from tests.support.servers.processes import LOOPBACK, ServerProcess, ServerUnavailableError, free_port, wait_for
 
-ASSETS = "KUBEBUILDER_ASSETS"
+ASSETS_VARIABLE = "KUBEBUILDER_ASSETS"
 """The folder with the programs, as other projects' tests name it too."""
-INSTALLED = ROOT / ".venv" / "kubernetes"
+INSTALL_DIR = ROOT / ".venv" / "kubernetes"
 """Where `make need-kubernetes` puts them."""
 PACKAGES = ("etcd=3.4.16", "kubernetes-server=1.34.3", "kubernetes-client=1.34.3", "kubernetes-helm=4.2.0")
 """Of conda-forge."""
-PROGRAMS = ("etcd", "kube-apiserver", "kube-controller-manager", "kubectl", "helm")
-GATEWAY_API = Path(__file__).parent / "gateway-api.json"
+EXECUTABLES = ("etcd", "kube-apiserver", "kube-controller-manager", "kubectl", "helm")
+GATEWAY_API_CRDS = Path(__file__).parent / "gateway-api.json"
 """The resource definitions of Gateway API 1.6.3 (standard channel, Apache License 2.0), without descriptions and old versions."""
 START_TIMEOUT = 300
 """Seconds; all of it takes about four."""
 
 
-def program(name: str) -> str:
-    """Raises NoServer."""
-    found = _find(name)
-    if found is None:
-        raise NoServer(f"the tests need {name}: `make need-kubernetes` brings it, or {ASSETS} names its folder")
-    return found
+def require_executable(name: str) -> str:
+    """Raises ServerUnavailableError."""
+    path = _find_executable(name)
+    if path is None:
+        raise ServerUnavailableError(
+            f"the tests need {name}: `make need-kubernetes` brings it, or {ASSETS_VARIABLE} names its folder"
+        )
+    return path
 
 
-def _find(name: str) -> str | None:
-    folders = [os.environ.get(ASSETS, ""), str(INSTALLED / "bin"), os.environ.get("PATH", "")]
+def _find_executable(name: str) -> str | None:
+    folders = [os.environ.get(ASSETS_VARIABLE, ""), str(INSTALL_DIR / "bin"), os.environ.get("PATH", "")]
     return shutil.which(name, path=os.pathsep.join(filter(None, folders)))
 
 
-def missing() -> list[str]:
-    return [name for name in PROGRAMS if _find(name) is None]
+def list_missing_executables() -> list[str]:
+    return [name for name in EXECUTABLES if _find_executable(name) is None]
 
 
-class Cluster:
+class KubernetesCluster:
     """`kubeconfig` is the administrator's; `url`, `token` and `ca` are what is in it, the last two as files."""
 
     def __init__(self, folder: Path) -> None:
@@ -56,7 +58,7 @@ class Cluster:
         self.token, self.ca, self.kubeconfig = folder / "token", folder / "ca.crt", folder / "kubeconfig"
         etcd, peers = (f"http://{LOOPBACK}:{free_port()}" for _ in range(2))
         key, cert = folder / "server.key", folder / "server.crt"
-        self._etcd = self._process(
+        self._etcd = self._create_process(
             "etcd",
             {
                 "data-dir": folder / "etcd",
@@ -66,7 +68,7 @@ class Cluster:
                 "unsafe-no-fsync": "true",
             },
         )
-        self._api = self._process(
+        self._api = self._create_process(
             "kube-apiserver",
             {
                 "etcd-servers": etcd,
@@ -87,7 +89,7 @@ class Cluster:
                 "disable-admission-plugins": "ServiceAccount",
             },
         )
-        self._controllers = self._process(
+        self._controllers = self._create_process(
             "kube-controller-manager",
             {
                 "kubeconfig": self.kubeconfig,
@@ -105,7 +107,7 @@ class Cluster:
         self.token.write_text("administrator")
         (folder / "tokens").write_text('administrator,administrator,1,"system:masters"\n')
         cluster = {"server": self.url, "certificate-authority": str(self.ca)}
-        written = {
+        kubeconfig = {
             "apiVersion": "v1",
             "kind": "Config",
             "current-context": "test",
@@ -113,34 +115,34 @@ class Cluster:
             "clusters": [{"name": "test", "cluster": cluster}],
             "users": [{"name": "administrator", "user": {"token": "administrator"}}],
         }
-        self.kubeconfig.write_text(json.dumps(written))
+        self.kubeconfig.write_text(json.dumps(kubeconfig))
 
-    def _process(self, name: str, options: dict[str, object]) -> ServerProcess:
-        command = [program(name), *(f"--{option}={value}" for option, value in options.items())]
+    def _create_process(self, name: str, options: dict[str, object]) -> ServerProcess:
+        command = [require_executable(name), *(f"--{option}={value}" for option, value in options.items())]
         return ServerProcess(command, self._folder / f"{name}.log", folder=self._folder)
 
     def start(self) -> None:
         """Returns once it answers and its first namespaces are there."""
         self._etcd.start()
         self._api.start()
-        self._wait(self._api, lambda: self._says("get", "--raw", "/readyz") == "ok")
-        self._wait(self._api, lambda: "default" in self._says("get", "namespaces", "-o", "name"))
+        self._wait(self._api, lambda: self._kubectl_output("get", "--raw", "/readyz") == "ok")
+        self._wait(self._api, lambda: "default" in self._kubectl_output("get", "namespaces", "-o", "name"))
 
     def start_controllers(self) -> None:
         """From then on Deployments make ReplicaSets and these make pods, and so on. Does nothing while they run."""
         self._controllers.start()
-        self._wait(self._controllers, lambda: self._says("get", "serviceaccount", "default", "-o", "name"))
+        self._wait(self._controllers, lambda: self._kubectl_output("get", "serviceaccount", "default", "-o", "name"))
 
     def stop(self) -> None:
         for process in (self._controllers, self._api, self._etcd):
             process.kill()
 
-    def kubectl(self, *words: str, text: str = "", refused: bool = False) -> str:
-        """What it prints; `text` is its standard input. With `refused`, what it says of the error that there has to be."""
-        found = self._run(words, text)
-        if (found.returncode != 0) is not refused:
-            raise AssertionError(f"kubectl {' '.join(words)} ended with {found.returncode}: {found.stderr}")
-        return found.stderr if refused else found.stdout
+    def kubectl(self, *arguments: str, text: str = "", expect_error: bool = False) -> str:
+        """What it prints; `text` is its standard input. With `expect_error`, what it says of the error that there has to be."""
+        result = self._run(arguments, text)
+        if (result.returncode != 0) is not expect_error:
+            raise AssertionError(f"kubectl {' '.join(arguments)} ended with {result.returncode}: {result.stderr}")
+        return result.stderr if expect_error else result.stdout
 
     def apply(self, *objects: dict[str, Any]) -> None:
         text = json.dumps({"apiVersion": "v1", "kind": "List", "items": objects})
@@ -151,20 +153,20 @@ class Cluster:
         self.apply(*({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}} for name in names))
 
     def install_gateway_api(self) -> None:
-        found = json.loads(GATEWAY_API.read_text())
-        self.apply(*found)
-        names = ",".join(each["metadata"]["name"] for each in found)
+        definitions = json.loads(GATEWAY_API_CRDS.read_text())
+        self.apply(*definitions)
+        names = ",".join(definition["metadata"]["name"] for definition in definitions)
         self._wait(self._api, lambda: not self._run(("get", names, "--all-namespaces")).returncode)
 
-    def get(self, *words: str) -> Any:
-        return json.loads(self.kubectl("get", *words, "-o", "json"))
+    def get(self, *arguments: str) -> Any:
+        return json.loads(self.kubectl("get", *arguments, "-o", "json"))
 
-    def _says(self, *words: str) -> str:
+    def _kubectl_output(self, *arguments: str) -> str:
         """ "" while it does not answer."""
-        return self._run(words).stdout
+        return self._run(arguments).stdout
 
-    def _run(self, words: tuple[str, ...], text: str = "") -> subprocess.CompletedProcess[str]:
-        command = [program("kubectl"), f"--kubeconfig={self.kubeconfig}", *words]
+    def _run(self, arguments: tuple[str, ...], text: str = "") -> subprocess.CompletedProcess[str]:
+        command = [require_executable("kubectl"), f"--kubeconfig={self.kubeconfig}", *arguments]
         return subprocess.run(command, check=False, input=text, capture_output=True, text=True, timeout=START_TIMEOUT)
 
     def _wait(self, process: ServerProcess, ready: Callable[[], object]) -> None:
@@ -177,35 +179,35 @@ class Cluster:
 
 
 @contextmanager
-def cluster() -> Iterator[Cluster]:
-    """A running one, gone after the body. Raises NoServer."""
+def running_cluster() -> Iterator[KubernetesCluster]:
+    """A running one, gone after the body. Raises ServerUnavailableError."""
     folder = Path(tempfile.mkdtemp(prefix="meshq-kubernetes-"))
     try:
-        found = Cluster(folder)
+        cluster = KubernetesCluster(folder)
         try:
-            found.start()
-            yield found
+            cluster.start()
+            yield cluster
         finally:
-            found.stop()
+            cluster.stop()
     finally:
         shutil.rmtree(folder, ignore_errors=True)
 
 
 def main() -> int:
-    if absent := missing():
+    if missing := list_missing_executables():
         micromamba = shutil.which("micromamba")
         if micromamba is None:
             print(
-                f"the tests marked `kubernetes` need {', '.join(absent)}: install micromamba, which can fetch them, or put them into a "
-                f"folder and name that in {ASSETS}",
+                f"the tests marked `kubernetes` need {', '.join(missing)}: install micromamba, which can fetch them, or put them into a "
+                f"folder and name that in {ASSETS_VARIABLE}",
                 file=sys.stderr,
             )
             return 1
         print(f"tests: installing {', '.join(PACKAGES)} from conda-forge into .venv", flush=True)
-        shutil.rmtree(INSTALLED, ignore_errors=True)  # what is left of a run that was broken off
-        command = [micromamba, "create", "-y", "-q", "-p", str(INSTALLED), "-c", "conda-forge", *PACKAGES]
+        shutil.rmtree(INSTALL_DIR, ignore_errors=True)  # what is left of a run that was broken off
+        command = [micromamba, "create", "-y", "-q", "-p", str(INSTALL_DIR), "-c", "conda-forge", *PACKAGES]
         subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
-    print(f"tests: Kubernetes is {program('kube-apiserver')}", flush=True)
+    print(f"tests: Kubernetes is {require_executable('kube-apiserver')}", flush=True)
     return 0
 
 

@@ -5,11 +5,11 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.support.servers.processes import ServerProcess, free_port, listening, wait_for
+from tests.support.servers.processes import ServerProcess, free_port, is_listening, wait_for
 from tests.support.servers.requirements import require_program
 
-STARTS_WITHIN = 60.0
-CONFIGURATION = """
+START_TIMEOUT_SECONDS = 60.0
+CONFIG_TEMPLATE = """
 error_log stderr; pid nginx.pid; daemon off; master_process off;
 events {{ worker_connections 4096; }}
 http {{
@@ -33,16 +33,16 @@ class Nginx(NamedTuple):
 
 
 @contextmanager
-def nginx(app_port: int, folder: Path) -> Iterator[Nginx]:
+def running_nginx(app_port: int, folder: Path) -> Iterator[Nginx]:
     """One process that keeps its connections to the app. `folder` gets its files."""
     port, http2_port = free_port(), free_port()
-    (folder / "nginx.conf").write_text(CONFIGURATION.format(port=port, http2_port=http2_port, app=app_port))
+    (folder / "nginx.conf").write_text(CONFIG_TEMPLATE.format(port=port, http2_port=http2_port, app=app_port))
     server = ServerProcess(
         [require_program("nginx"), "-p", str(folder), "-c", "nginx.conf"], folder / "nginx.log", folder=folder
     )
     server.start()
     try:
-        wait_for(lambda: listening(port) and listening(http2_port), STARTS_WITHIN, "nginx")
+        wait_for(lambda: is_listening(port) and is_listening(http2_port), START_TIMEOUT_SECONDS, "nginx")
         yield Nginx(port, http2_port, server.pid)
     finally:
         server.stop()

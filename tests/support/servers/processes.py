@@ -16,26 +16,26 @@ from pathlib import Path
 LOOPBACK = "127.0.0.1"
 
 
-class NoServer(RuntimeError):
+class ServerUnavailableError(RuntimeError):
     """A server that the tests need cannot be had here; the message is one sentence on what to do."""
 
 
-def wait_for(predicate: Callable[[], object], timeout: float, what: str, poll: float = 0.1) -> None:
-    """Return once `predicate()` is true. Raises TimeoutError, naming `what` was waited for, after `timeout` seconds."""
+def wait_for(predicate: Callable[[], object], timeout: float, description: str, poll: float = 0.1) -> None:
+    """Return once `predicate()` is true. Raises TimeoutError, naming `description` was waited for, after `timeout` seconds."""
     deadline = time.monotonic() + timeout
     pause = threading.Event()  # never set: its wait is the poll interval
     while not predicate():
         if time.monotonic() > deadline:
-            raise TimeoutError(f"{what}: not within {timeout:g} s")
+            raise TimeoutError(f"{description}: not within {timeout:g} s")
         pause.wait(poll)
 
 
-_given = deque[int](maxlen=1000)
-"""Ports that `free_port` gave last: whoever has one may not listen on it yet."""
-_ports = random.Random()
+_recent_ports = deque[int](maxlen=1000)
+"""Ports that `find_free_port` gave last: whoever has one may not listen on it yet."""
+_port_rng = random.Random()
 """Not the global generator: the tests seed it, and two test runs on one machine would choose the same ports."""
-SHARES = 8
-SHARE = int(os.environ.get("PYTEST_XDIST_WORKER", "gw7").removeprefix("gw")) % SHARES
+PORT_SHARDS = 8
+PORT_SHARD = int(os.environ.get("PYTEST_XDIST_WORKER", "gw7").removeprefix("gw")) % PORT_SHARDS
 """Processes of one test run are given different ports, for the same reason."""
 
 
@@ -43,8 +43,8 @@ def free_port() -> int:
     """A free loopback port below the range that systems hand out for port 0 and outgoing connections (32768 and up), so
     that nobody is given it by chance while its server is down between a kill and a start."""
     for _ in range(10_000):
-        port = _ports.randrange(20_000 + SHARE, 32_000, SHARES)
-        if port in _given:
+        port = _port_rng.randrange(20_000 + PORT_SHARD, 32_000, PORT_SHARDS)
+        if port in _recent_ports:
             continue
         with socket.socket() as probe:
             # As servers do: an address in TIME_WAIT is free.
@@ -53,12 +53,12 @@ def free_port() -> int:
                 probe.bind((LOOPBACK, port))
             except OSError:
                 continue
-            _given.append(port)
+            _recent_ports.append(port)
             return port
-    raise NoServer("there is no free port between 20000 and 32000 on the loopback address")
+    raise ServerUnavailableError("there is no free port between 20000 and 32000 on the loopback address")
 
 
-def listening(port: int, host: str = LOOPBACK) -> bool:
+def is_listening(port: int, host: str = LOOPBACK) -> bool:
     try:
         socket.create_connection((host, port), timeout=1).close()
     except OSError:
@@ -78,7 +78,7 @@ class ServerProcess:
         self, command: Sequence[str], log: Path, env: Mapping[str, str] | None = None, folder: Path | None = None
     ) -> None:
         self.log = log
-        self._command = [*_lifeline(), *command]
+        self._command = [*_die_with_parent_prefix(), *command]
         self._folder = folder  # where it runs, and would leave a dump of itself
         self._env = dict(os.environ if env is None else env)
         self._process: subprocess.Popen[bytes] | None = None
@@ -96,7 +96,7 @@ class ServerProcess:
     @property
     def pid(self) -> int:
         if self._process is None:
-            raise NoServer(f"{self._command[-1]} was not started")
+            raise ServerUnavailableError(f"{self._command[-1]} was not started")
         return self._process.pid
 
     def start(self) -> None:
@@ -116,20 +116,20 @@ class ServerProcess:
                 start_new_session=True,
             )
 
-    def send(self, number: signal.Signals) -> None:
+    def send_signal(self, signum: signal.Signals) -> None:
         if self.running:
-            os.killpg(self.pid, number)
+            os.killpg(self.pid, signum)
 
     def kill(self) -> None:
         """SIGKILL, and gone when this returns; a stopped (paused) process too."""
-        self.send(signal.SIGKILL)
+        self.send_signal(signal.SIGKILL)
         if self._process is not None:
             self._process.wait(60)
 
     def stop(self, timeout: float = 30) -> None:
         """SIGTERM, and gone when this returns."""
-        self.send(signal.SIGCONT)
-        self.send(signal.SIGTERM)
+        self.send_signal(signal.SIGCONT)
+        self.send_signal(signal.SIGTERM)
         if self._process is not None:
             try:
                 self._process.wait(timeout)
@@ -138,12 +138,12 @@ class ServerProcess:
 
     def pause(self) -> None:
         """Freeze it: connections stay open, nothing answers."""
-        self.send(signal.SIGSTOP)
+        self.send_signal(signal.SIGSTOP)
 
     def resume(self) -> None:
-        self.send(signal.SIGCONT)
+        self.send_signal(signal.SIGCONT)
 
-    def said(self, text: str) -> bool:
+    def has_logged(self, text: str) -> bool:
         """Whether its output since the last start contains `text`."""
         with self.log.open("rb") as log:
             log.seek(self._log_start)
@@ -155,6 +155,6 @@ class ServerProcess:
         return "\n".join(text.splitlines()[-lines:])
 
 
-def _lifeline() -> list[str]:
+def _die_with_parent_prefix() -> list[str]:
     setpriv = shutil.which("setpriv")
     return [setpriv, "--pdeathsig", "KILL", "--"] if setpriv else []

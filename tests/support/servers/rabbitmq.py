@@ -17,16 +17,23 @@ from typing import Protocol
 from urllib.parse import quote, unquote, urlsplit
 
 from tests.support import ROOT
-from tests.support.servers.management import Management, Refused, unique
-from tests.support.servers.processes import LOOPBACK, NoServer, ServerProcess, free_port, listening, wait_for
-from tests.support.servers.wire import Wire
+from tests.support.servers.management import ManagementApiError, ManagementClient, unique_name
+from tests.support.servers.processes import (
+    LOOPBACK,
+    ServerProcess,
+    ServerUnavailableError,
+    free_port,
+    is_listening,
+    wait_for,
+)
+from tests.support.servers.wire import ProcessFirewall
 
 BROKER_CONFIG = ROOT / "broker-config"
 
 START_TIMEOUT = 300
 """Seconds; a node takes about ten alone on a core."""
 
-STARTED = "Server startup complete"
+STARTUP_COMPLETE_LOG = "Server startup complete"
 
 TEST_SETTINGS = """\
 # Tests that read queue depths wait for the statistics.
@@ -41,7 +48,7 @@ ERLANG_OPTIONS = {
     "ERL_AFLAGS": "+sbwt none +sbwtdcpu none +sbwtdio none",
 }
 
-HEALING = 40
+SELF_HEAL_TIMEOUT_SECONDS = 40
 """Seconds in which a cluster is whole again by itself, if it ever is."""
 
 
@@ -65,7 +72,7 @@ class Node(Protocol):
     def start(self) -> None:
         """Start it again on its data and ports; does not wait. Does nothing while it runs."""
 
-    def start_first(self) -> None:
+    def force_boot(self) -> None:
         """After all nodes were killed together: start, and wait for no other. Nodes with Mnesia (before 4.2) do not always find out that
         nobody has later data, and then wait for each other."""
 
@@ -73,16 +80,16 @@ class Node(Protocol):
         """Freeze it: connections stay open, nothing answers (SIGSTOP)."""
 
     def resume(self) -> None: ...
-    def cut(self) -> None:
+    def isolate(self) -> None:
         """Let nothing through between it and the others, its clients too, in both directions: as if its switch had died."""
 
-    def mend(self) -> None:
+    def reconnect(self) -> None:
         """Undo `cut`; does nothing where there was none."""
 
-    def ctl(self, *arguments: str) -> str:
+    def rabbitmqctl(self, *arguments: str) -> str:
         """What `rabbitmqctl <arguments>` says there. Raises RuntimeError."""
 
-    def keeps(self, vhost: str, queue: str) -> bool:
+    def has_persisted_queue(self, vhost: str, queue: str) -> bool:
         """Whether its disk knows that it holds a replica of the quorum queue (one of that name in another virtual host is another). Its list of them is written some seconds after the
         declaration; a queue whose nodes are all killed before that never has a leader again (rabbitmq/rabbitmq-server#15725)."""
 
@@ -97,7 +104,7 @@ class Cluster:
         self,
         nodes: Sequence[Node],
         addresses: Sequence[tuple[str, int]],
-        management: Management,
+        management: ManagementClient,
         user: str = "guest",
         password: str = "guest",
         prometheus_urls: str = "",
@@ -126,12 +133,12 @@ class Cluster:
 
     def new_vhost(self) -> str:
         """A new, empty virtual host, running on every node; the cluster's user may do everything in it."""
-        name = unique("t")
+        name = unique_name("t")
         self.management.create_vhost(name, self.user)
-        wait_for(lambda: self._vhost_runs(name), 60, f"virtual host {name} on every node")
+        wait_for(lambda: self._is_vhost_running(name), 60, f"virtual host {name} on every node")
         return name
 
-    def _vhost_runs(self, name: str) -> bool:
+    def _is_vhost_running(self, name: str) -> bool:
         states = self.management.request("GET", f"vhosts/{name}")["cluster_state"]
         return len(states) >= len(self.addresses) and all(state == "running" for state in states.values())
 
@@ -152,56 +159,58 @@ class Cluster:
         """A user of `vhost` only: expressions for (configure, write, read), and for (write, read) by topic exchange."""
         self.management.create_user(name, password)
         self.users[vhost].append(name)
-        self.management.permit(vhost, name, permissions)
+        self.management.set_permissions(vhost, name, permissions)
         for exchange, (write, read) in (topic_permissions or {}).items():
-            self.management.permit_topic(vhost, name, exchange, write, read)
+            self.management.set_topic_permissions(vhost, name, exchange, write, read)
 
     def wait_healthy(self, timeout: float = START_TIMEOUT) -> None:
         """Until every node runs in one cluster, takes connections, and no quorum queue would fall with a node more."""
         for node in self.nodes:
             node.wait_ready(timeout)
         try:
-            wait_for(self._healthy, min(timeout, HEALING), "a healthy RabbitMQ cluster", poll=0.25)
+            wait_for(self._is_healthy, min(timeout, SELF_HEAL_TIMEOUT_SECONDS), "a healthy RabbitMQ cluster", poll=0.25)
         except TimeoutError:
-            self._rejoin()
-            wait_for(self._healthy, timeout, "a healthy RabbitMQ cluster", poll=0.25)
+            self._restart_minority()
+            wait_for(self._is_healthy, timeout, "a healthy RabbitMQ cluster", poll=0.25)
 
-    def _rejoin(self) -> None:
+    def _restart_minority(self) -> None:
         """Do what an operator has to when a partition was over before the minority noticed it, and so did not pause: restart it."""
-        found = {entry["name"]: entry.get("partitions") or [] for entry in self.management.request("GET", "nodes")}
+        partitions = {entry["name"]: entry.get("partitions") or [] for entry in self.management.request("GET", "nodes")}
         for node in self.nodes:
-            if len(found.get(node.name, ())) > len(self.nodes) // 2:  # it has lost the majority
+            if len(partitions.get(node.name, ())) > len(self.nodes) // 2:  # it has lost the majority
                 node.kill()
                 node.start()
                 node.wait_ready()
 
-    def _healthy(self) -> bool:
+    def _is_healthy(self) -> bool:
         try:
             nodes = self.management.request("GET", "nodes", timeout=5)
-        except (OSError, Refused):
+        except (OSError, ManagementApiError):
             return False
-        whole = len(nodes) >= len(self.nodes) and all(n.get("running") and not n.get("partitions") for n in nodes)
-        return whole and all(
-            self.management.at(LOOPBACK, node.management_port).answers("health/checks/node-is-quorum-critical")
+        all_running = len(nodes) >= len(self.nodes) and all(n.get("running") and not n.get("partitions") for n in nodes)
+        return all_running and all(
+            self.management.for_node(LOOPBACK, node.management_port).responds_ok(
+                "health/checks/node-is-quorum-critical"
+            )
             for node in self.nodes
         )
 
-    def lose_power(self) -> None:
+    def kill_all(self) -> None:
         """Every node at once."""
         for node in self.nodes:
             node.kill()
 
     def start(self) -> None:
-        """Every node, after `lose_power`; does not wait."""
-        first, *others = self.nodes
-        first.start_first()
-        for node in others:
+        """Every node, after `kill_all`; does not wait."""
+        first, *other_nodes = self.nodes
+        first.force_boot()
+        for node in other_nodes:
             node.start()
 
     def restore(self) -> None:
         """Undo what a test did to the nodes, and wait until the cluster is healthy again."""
         for node in self.nodes:
-            node.mend()
+            node.reconnect()
             node.resume()
             node.start()
         self.wait_healthy()
@@ -214,16 +223,16 @@ def _credentials(user: str, password: str) -> str:
 # --- a cluster that somebody else runs -------------------------------------------------------------------------------------
 
 
-def external(url: str, management_url: str = "", prometheus_urls: str = "") -> Cluster:
+def external_cluster(url: str, management_url: str = "", prometheus_urls: str = "") -> Cluster:
     """The servers of an `amqp://user:password@host[:port],host[:port]` URL. The management API is at `management_url`, by
     default at port 15672 of the same hosts with the same user, who must be an administrator."""
-    hosts, user, password = _split(url, 5672)
-    api, api_user, api_password = _split(management_url, 15672) if management_url else ([], user, password)
-    management = Management(api or [(host, 15672) for host, _ in hosts], api_user, api_password)
+    hosts, user, password = _parse_url(url, 5672)
+    api, api_user, api_password = _parse_url(management_url, 15672) if management_url else ([], user, password)
+    management = ManagementClient(api or [(host, 15672) for host, _ in hosts], api_user, api_password)
     return Cluster((), hosts, management, user, password, prometheus_urls)
 
 
-def _split(url: str, default_port: int) -> tuple[list[tuple[str, int]], str, str]:
+def _parse_url(url: str, default_port: int) -> tuple[list[tuple[str, int]], str, str]:
     credentials, at, hosts = urlsplit(url).netloc.rpartition("@")
     user, _, password = credentials.partition(":") if at else ("guest", "", "guest")
     addresses = []
@@ -236,14 +245,14 @@ def _split(url: str, default_port: int) -> tuple[list[tuple[str, int]], str, str
 # --- a cluster of our own, from an installed RabbitMQ -----------------------------------------------------------------------
 
 
-def installed() -> Path | None:
+def find_installed() -> Path | None:
     """The start script of the first RabbitMQ on the PATH, or of Debian's, which is not on the PATH of every user."""
-    found = shutil.which("rabbitmq-server") or shutil.which("/usr/sbin/rabbitmq-server")
-    if not found or not shutil.which("epmd") or not shutil.which("erl"):
+    executable = shutil.which("rabbitmq-server") or shutil.which("/usr/sbin/rabbitmq-server")
+    if not executable or not shutil.which("epmd") or not shutil.which("erl"):
         return None
     # Debian and conda-forge link to a wrapper that changes the user or the directory. The real script is next to it.
-    target = Path(found).resolve()
-    return target.with_name("rabbitmq-server") if target.name == "rabbitmq-script-wrapper" else Path(found)
+    target = Path(executable).resolve()
+    return target.with_name("rabbitmq-server") if target.name == "rabbitmq-script-wrapper" else Path(executable)
 
 
 class LocalNode:
@@ -258,8 +267,10 @@ class LocalNode:
         self.folder = folder
         folder.mkdir()
         self._env = self._environment(epmd_port, free_port())
-        self._wire = Wire(self.amqp_port)
-        self._process = ServerProcess([*self._wire.command, str(script)], folder / "output", self._env, folder)
+        self._firewall = ProcessFirewall(self.amqp_port)
+        self._process = ServerProcess(
+            [*self._firewall.command_prefix, str(script)], folder / "output", self._env, folder
+        )
 
     def configure(self, seed: "LocalNode", settings: str) -> None:
         """Write its settings, with these lines among them. `seed` founds the cluster, alone and at once; the others join it. Started together with the
@@ -284,8 +295,8 @@ vm_memory_high_watermark.relative = 0.1
         shutil.copy(BROKER_CONFIG / "enabled_plugins", self.folder)
 
     def _environment(self, epmd_port: int, distribution_port: int) -> dict[str, str]:
-        kept = {name: value for name, value in environ.items() if not name.startswith(("RABBITMQ_", "ERL_"))}
-        return kept | {
+        inherited = {name: value for name, value in environ.items() if not name.startswith(("RABBITMQ_", "ERL_"))}
+        return inherited | {
             "HOME": str(self.folder.parent),  # the Erlang cookie, one for the cluster
             "ERL_EPMD_PORT": str(epmd_port),
             "ERL_EPMD_ADDRESS": LOOPBACK,
@@ -317,52 +328,52 @@ vm_memory_high_watermark.relative = 0.1
     def start(self) -> None:
         self._process.start()
 
-    def start_first(self) -> None:
-        self.ctl("force_boot")
+    def force_boot(self) -> None:
+        self.rabbitmqctl("force_boot")
         self.start()
 
     def pause(self) -> None:
-        self._process.send(SIGSTOP)
+        self._process.send_signal(SIGSTOP)
 
     def resume(self) -> None:
-        self._process.send(SIGCONT)
+        self._process.send_signal(SIGCONT)
 
-    def cut(self) -> None:
-        self._wire.cut()
+    def isolate(self) -> None:
+        self._firewall.block()
 
-    def mend(self) -> None:
-        self._wire.mend()
+    def reconnect(self) -> None:
+        self._firewall.unblock()
 
-    def ctl(self, *arguments: str) -> str:
+    def rabbitmqctl(self, *arguments: str) -> str:
         command = [str(self._script.with_name("rabbitmqctl")), "--node", self.name, *arguments]
-        done = subprocess.run(
+        result = subprocess.run(
             command, env=self._env, capture_output=True, text=True, timeout=START_TIMEOUT, check=False
         )
-        if done.returncode:
-            raise RuntimeError(f"rabbitmqctl {' '.join(arguments)}: {done.stdout}{done.stderr}")
-        return done.stdout
+        if result.returncode:
+            raise RuntimeError(f"rabbitmqctl {' '.join(arguments)}: {result.stdout}{result.stderr}")
+        return result.stdout
 
-    def keeps(self, vhost: str, queue: str) -> bool:
-        lists = [*(self.folder / "data").glob("*/quorum/*/names.dets")]
-        return bool(lists) and all(f"{vhost}_{queue}".encode() in each.read_bytes() for each in lists)
+    def has_persisted_queue(self, vhost: str, queue: str) -> bool:
+        name_files = [*(self.folder / "data").glob("*/quorum/*/names.dets")]
+        return bool(name_files) and all(f"{vhost}_{queue}".encode() in file.read_bytes() for file in name_files)
 
     def wait_ready(self, timeout: float = START_TIMEOUT) -> None:
         try:
-            wait_for(self._ready_or_dead, timeout, f"{self.name} ready")
+            wait_for(self._is_ready_or_exited, timeout, f"{self.name} ready")
         except TimeoutError as error:
             raise TimeoutError(f"{error}; the end of its log:\n{self._process.tail()}") from None
         if not self._process.running and "incompatible_feature_flags" in self._process.tail():
             # RabbitMQ 3.10 asked another that was just starting too. Whoever watches a node starts it again.
             self._process.start()
-            wait_for(self._ready_or_dead, timeout, f"{self.name} ready")
+            wait_for(self._is_ready_or_exited, timeout, f"{self.name} ready")
         if not self._process.running:
-            raise NoServer(f"{self.name} stopped; the end of its log:\n{self._process.tail()}")
+            raise ServerUnavailableError(f"{self.name} stopped; the end of its log:\n{self._process.tail()}")
 
-    def _ready_or_dead(self) -> bool:
+    def _is_ready_or_exited(self) -> bool:
         if not self._process.running:
             return True
         # Its ports listen a little earlier, but a virtual host made just then is never started on this node.
-        return self._process.said(STARTED) and listening(self.amqp_port)
+        return self._process.has_logged(STARTUP_COMPLETE_LOG) and is_listening(self.amqp_port)
 
 
 @contextmanager
@@ -375,7 +386,7 @@ def local_cluster(script: Path, size: int = 3, settings: str = "") -> Iterator[C
     nodes = [LocalNode(f"meshq{i}@localhost", script, folder / f"node{i}", epmd_port) for i in range(1, size + 1)]
     try:
         epmd.start()
-        wait_for(lambda: listening(epmd_port), 60, "epmd")
+        wait_for(lambda: is_listening(epmd_port), 60, "epmd")
         for node in nodes:
             node.configure(nodes[0], settings)
         nodes[0].start()
@@ -383,12 +394,12 @@ def local_cluster(script: Path, size: int = 3, settings: str = "") -> Iterator[C
         for node in nodes[1:]:
             node.start()
         addresses = [(LOOPBACK, node.amqp_port) for node in nodes]
-        cluster = Cluster(nodes, addresses, Management([(LOOPBACK, node.management_port) for node in nodes]))
+        cluster = Cluster(nodes, addresses, ManagementClient([(LOOPBACK, node.management_port) for node in nodes]))
         cluster.wait_healthy()
         yield cluster
     finally:
         for node in nodes:
-            node.mend()
+            node.reconnect()
             node.kill()
         epmd.kill()
         shutil.rmtree(folder, ignore_errors=True)

@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 import redis
 
 from tests.support import ROOT
-from tests.support.servers.processes import LOOPBACK, NoServer, ServerProcess, free_port, wait_for
+from tests.support.servers.processes import LOOPBACK, ServerProcess, ServerUnavailableError, free_port, wait_for
 
 BASE_CONFIG = ROOT / "broker-config" / "redis.conf"
 
@@ -44,26 +44,28 @@ class RedisDatabases:
         return urlsplit(self.url).port or 6379
 
     def new_database(self) -> str:
-        """Reserve an empty database until `empty` is called, and return its URL: `redis://127.0.0.1:21001/3`."""
+        """Reserve an empty database until `release_database` is called, and return its URL: `redis://127.0.0.1:21001/3`."""
         if self._free is None:
             with redis.Redis.from_url(self.url) as client:
                 databases = int(client.config_get("databases")["databases"])
             self._free = deque(f"{self.url}/{number}" for number in range(1, databases))  # 0 holds CLAIM_KEY
         if not self._free:
-            raise NoServer("all Redis databases are reserved: a test did not return its database with `empty`")
+            raise ServerUnavailableError(
+                "all Redis databases are reserved: a test did not return its database with `empty`"
+            )
         url = self._free.popleft()
         with redis.Redis.from_url(url) as client:
             client.flushdb()
         return url
 
-    def empty(self, url: str) -> None:
+    def release_database(self, url: str) -> None:
         """Flush a database and make it available again."""
         with redis.Redis.from_url(url) as client:
             client.flushdb()
         if self._free is not None and url not in self._free:
             self._free.append(url)
 
-    def answers(self) -> bool:
+    def responds_to_ping(self) -> bool:
         try:
             with redis.Redis.from_url(self.url, socket_timeout=1) as client:
                 return bool(client.ping())
@@ -78,7 +80,7 @@ def external_redis(url: str) -> Iterator[RedisDatabases]:
     Separate databases are not enough for parallel workers, because users, functions and statistics are server-wide.
 
     Raises:
-        NoServer: The server holds keys that the tests did not write.
+        ServerUnavailableError: The server holds keys that the tests did not write.
     """
     server = RedisDatabases(urlsplit(url)._replace(path="").geturl())
     address = f"{server.host}:{server.port}"
@@ -86,7 +88,9 @@ def external_redis(url: str) -> Iterator[RedisDatabases]:
     with Path(tempfile.gettempdir(), name).open("w") as lock, redis.Redis.from_url(server.url) as client:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if client.info("keyspace") and not client.exists(CLAIM_KEY):
-            raise NoServer(f"the Redis at {address} holds data, and the tests would delete it: use an empty server")
+            raise ServerUnavailableError(
+                f"the Redis at {address} holds data, and the tests would delete it: use an empty server"
+            )
         users = set(client.acl_users())
         client.set(CLAIM_KEY, "", ex=CLAIM_SECONDS)
         try:
@@ -115,7 +119,7 @@ class RedisHost(Protocol):
         """Prepare a server without starting it. It runs in a directory of its own, which contains `files`."""
 
 
-def configuration(options: Mapping[str, str], *, sentinel: bool = False) -> str:
+def build_config(options: Mapping[str, str], *, sentinel: bool = False) -> str:
     """Return the text of a redis.conf: the project's own, unless it is for a Sentinel, followed by `options`."""
     base = "" if sentinel else BASE_CONFIG.read_text()
     return base + "".join(f"{name} {value}\n" for name, value in options.items())
@@ -127,14 +131,14 @@ class RedisServer(RedisDatabases):
     def __init__(self, host: RedisHost, port: int, options: Mapping[str, str] | None = None) -> None:
         super().__init__(f"redis://{LOOPBACK}:{port}")
         self._process = host.process(
-            port, configuration({"databases": "256", "appendonly": "no", **(options or {})}), {}
+            port, build_config({"databases": "256", "appendonly": "no", **(options or {})}), {}
         )
 
     def start(self) -> None:
         """Returns when it answers. Does nothing while it runs."""
         self._process.start()
         try:
-            wait_for(self.answers, START_TIMEOUT, "Redis", poll=0.02)
+            wait_for(self.responds_to_ping, START_TIMEOUT, "Redis", poll=0.02)
         except TimeoutError as error:
             raise TimeoutError(f"{error}; the end of its log:\n{self._process.tail()}") from None
 
@@ -154,16 +158,16 @@ class RedisServer(RedisDatabases):
         self._process.resume()
 
 
-def installed() -> str | None:
+def find_installed() -> str | None:
     return shutil.which("redis-server") or shutil.which("valkey-server")
 
 
 class InstalledRedis(ExitStack):
     """A RedisHost that runs an installed program. Leaving the context kills its servers and deletes their data."""
 
-    def __init__(self, program: str) -> None:
+    def __init__(self, executable: str) -> None:
         super().__init__()
-        self._program = program
+        self._executable = executable
 
     def process(self, port: int, config: str, files: Mapping[str, bytes], arguments: Sequence[str] = ()) -> Process:
         folder = Path(
@@ -173,16 +177,16 @@ class InstalledRedis(ExitStack):
             (folder / name).write_bytes(content)
         (folder / "redis.conf").write_text(f"bind {LOOPBACK}\nport {port}\n{config}")
         process = ServerProcess(
-            [self._program, str(folder / "redis.conf"), *arguments], folder / "output", None, folder
+            [self._executable, str(folder / "redis.conf"), *arguments], folder / "output", None, folder
         )
         self.callback(process.kill)
         return process
 
 
 @contextmanager
-def local_redis(program: str) -> Iterator[RedisServer]:
+def local_redis(executable: str) -> Iterator[RedisServer]:
     """Run one server from an installed program."""
-    with InstalledRedis(program) as host:
+    with InstalledRedis(executable) as host:
         server = RedisServer(host, free_port())
         server.start()
         yield server

@@ -13,7 +13,7 @@ from redis.crc import key_slot
 
 from tests.support.servers.find import redis_host
 from tests.support.servers.processes import LOOPBACK, free_port, wait_for
-from tests.support.servers.redis import START_TIMEOUT, RedisHost, configuration
+from tests.support.servers.redis import START_TIMEOUT, RedisHost, build_config
 
 MASTER = "mesh"
 PASSWORD = "of-redis"
@@ -21,13 +21,13 @@ SENTINEL_PASSWORD = "of-sentinel"
 SLOTS = 16384
 
 
-class Node:
+class RedisNode:
     """One server on loopback."""
 
     def __init__(self, host: RedisHost, port: int, options: dict[str, str], *, sentinel: bool = False) -> None:
         self.port = port
         self._password = options.get("requirepass")
-        config = configuration(options, sentinel=sentinel)
+        config = build_config(options, sentinel=sentinel)
         self.process = host.process(port, config, {}, ["--sentinel"] if sentinel else [])
 
     @property
@@ -41,11 +41,11 @@ class Node:
     def start(self) -> None:
         self.process.start()
         try:
-            wait_for(self.answers, START_TIMEOUT, f"Redis on port {self.port}", poll=0.02)
+            wait_for(self.responds_to_ping, START_TIMEOUT, f"Redis on port {self.port}", poll=0.02)
         except TimeoutError as error:
             raise TimeoutError(f"{error}; the end of its log:\n{self.process.tail()}") from None
 
-    def answers(self) -> bool:
+    def responds_to_ping(self) -> bool:
         with suppress(redis.RedisError), self.client() as client:
             return bool(client.ping())
         return False
@@ -55,11 +55,11 @@ class Node:
 
 
 @contextmanager
-def persistent_redis() -> Iterator[Node]:
+def persistent_redis() -> Iterator[RedisNode]:
     """Run a Redis that keeps its data when it is killed."""
     port = free_port()
     with redis_host([port]) as host:
-        node = Node(host, port, {"appendonly": "yes", "appendfsync": "always"})
+        node = RedisNode(host, port, {"appendonly": "yes", "appendfsync": "always"})
         node.start()
         yield node
 
@@ -70,37 +70,42 @@ def persistent_redis() -> Iterator[Node]:
 class RedisCluster:
     """Three masters without replicas."""
 
-    def __init__(self, nodes: list[Node]) -> None:
+    def __init__(self, nodes: list[RedisNode]) -> None:
         self.nodes = nodes
         self.url = "redis+cluster://" + ",".join(f"{LOOPBACK}:{node.port}" for node in nodes)
 
-    def empty(self) -> None:
+    def flush(self) -> None:
         for node in self.nodes:
             with node.client() as client:
                 client.flushall()
 
-    def wait_whole(self) -> None:
-        wait_for(lambda: all(_is_whole(node) for node in self.nodes), START_TIMEOUT, "the cluster whole", poll=0.05)
+    def wait_healthy(self) -> None:
+        wait_for(
+            lambda: all(_is_cluster_healthy(node) for node in self.nodes), START_TIMEOUT, "the cluster whole", poll=0.05
+        )
 
     @contextmanager
-    def moving(self, key: str) -> Iterator[None]:
+    def migrating_slot(self, key: str) -> Iterator[None]:
         """The slot of `key` is on its way to another node, with all that is in it, and arrives at the end."""
         slot = key_slot(key.encode())
         source = self.owner(key)
         target = next(node for node in self.nodes if node is not source)
-        with source.client() as ours, target.client() as theirs:
-            source_id, target_id = (each.execute_command("CLUSTER", "MYID").decode() for each in (ours, theirs))
-            theirs.execute_command("CLUSTER", "SETSLOT", slot, "IMPORTING", source_id)
-            ours.execute_command("CLUSTER", "SETSLOT", slot, "MIGRATING", target_id)
+        with source.client() as source_client, target.client() as target_client:
+            source_id, target_id = (
+                node_client.execute_command("CLUSTER", "MYID").decode()
+                for node_client in (source_client, target_client)
+            )
+            target_client.execute_command("CLUSTER", "SETSLOT", slot, "IMPORTING", source_id)
+            source_client.execute_command("CLUSTER", "SETSLOT", slot, "MIGRATING", target_id)
             yield
-            keys = ours.execute_command("CLUSTER", "GETKEYSINSLOT", slot, 1000)
+            keys = source_client.execute_command("CLUSTER", "GETKEYSINSLOT", slot, 1000)
             if keys:
-                ours.execute_command("MIGRATE", LOOPBACK, target.port, "", 0, 5000, "KEYS", *keys)
+                source_client.execute_command("MIGRATE", LOOPBACK, target.port, "", 0, 5000, "KEYS", *keys)
         for node in (target, source, *self.nodes):
             with node.client() as client:
                 client.execute_command("CLUSTER", "SETSLOT", slot, "NODE", target_id)
 
-    def owner(self, key: str) -> Node:
+    def owner(self, key: str) -> RedisNode:
         """The node that has `key`."""
         slot = key_slot(key.encode())
         with self.nodes[0].client() as client:
@@ -114,7 +119,7 @@ def redis_cluster() -> Iterator[RedisCluster]:
     bus_ports = {free_port(): free_port() for _ in range(3)}
     options = {"cluster-enabled": "yes", "cluster-node-timeout": "2000", "appendonly": "no"}
     with redis_host(list(bus_ports)) as host:
-        nodes = [Node(host, port, options | {"cluster-port": str(bus)}) for port, bus in bus_ports.items()]
+        nodes = [RedisNode(host, port, options | {"cluster-port": str(bus)}) for port, bus in bus_ports.items()]
         for n, node in enumerate(nodes):
             node.start()
             with node.client() as client:
@@ -124,11 +129,11 @@ def redis_cluster() -> Iterator[RedisCluster]:
             for node in nodes[1:]:
                 client.execute_command("CLUSTER", "MEET", LOOPBACK, node.port, bus_ports[node.port])
         cluster = RedisCluster(nodes)
-        cluster.wait_whole()
+        cluster.wait_healthy()
         yield cluster
 
 
-def _is_whole(node: Node) -> bool:
+def _is_cluster_healthy(node: RedisNode) -> bool:
     with node.client() as client:
         info: bytes = client.execute_command("CLUSTER", "INFO")
     return b"cluster_state:ok" in info and b"cluster_known_nodes:3" in info
@@ -137,10 +142,10 @@ def _is_whole(node: Node) -> bool:
 # --- Sentinel -----------------------------------------------------------------------------------------------------------------
 
 
-class Sentinel:
+class SentinelDeployment:
     """A master and a replica, with passwords, and three Sentinels, with one of their own."""
 
-    def __init__(self, servers: list[Node], sentinels: list[Node], host: RedisHost, spare_port: int) -> None:
+    def __init__(self, servers: list[RedisNode], sentinels: list[RedisNode], host: RedisHost, spare_port: int) -> None:
         self._host = host
         self._spare_port = spare_port
         self.servers = servers
@@ -149,81 +154,84 @@ class Sentinel:
         self.url = f"redis+sentinel://:{PASSWORD}@{hosts}/{MASTER}?sentinel_password={SENTINEL_PASSWORD}"
 
     @property
-    def master(self) -> Node:
+    def master(self) -> RedisNode:
         """That the Sentinels name."""
         with self.sentinels[0].client() as client:
-            flat = client.execute_command("SENTINEL", "GET-MASTER-ADDR-BY-NAME", MASTER)
-        return next(node for node in self.servers if node.port == int(flat[1]))
+            address = client.execute_command("SENTINEL", "GET-MASTER-ADDR-BY-NAME", MASTER)
+        return next(node for node in self.servers if node.port == int(address[1]))
 
     @property
-    def replica(self) -> Node:
+    def replica(self) -> RedisNode:
         return next(node for node in self.servers if node is not self.master)
 
-    def empty(self) -> None:
+    def flush(self) -> None:
         with self.master.client() as client:
             client.flushall()
 
-    def extra_sentinel(self, options: dict[str, str]) -> Node:
+    def extra_sentinel(self, options: dict[str, str]) -> RedisNode:
         """Prepare one more Sentinel that can reach these servers. Only one can run at a time."""
-        return Node(self._host, self._spare_port, options, sentinel=True)
+        return RedisNode(self._host, self._spare_port, options, sentinel=True)
 
     def wait_replicated(self) -> None:
         """Until the replica has all that the master has."""
 
-        def same() -> bool:
+        def is_replicated() -> bool:
             with self.master.client() as client:
                 return bool(client.wait(1, 100))
 
-        wait_for(same, START_TIMEOUT, "the replica to have everything", poll=0.05)
+        wait_for(is_replicated, START_TIMEOUT, "the replica to have everything", poll=0.05)
 
-    def wait_failed_over(self, dead: Node) -> None:
+    def wait_failed_over(self, old_master: RedisNode) -> None:
         wait_for(
-            lambda: self.master is not dead and self._is_master(self.master), START_TIMEOUT, "a new master", poll=0.05
+            lambda: self.master is not old_master and self._is_master(self.master),
+            START_TIMEOUT,
+            "a new master",
+            poll=0.05,
         )
 
     def restore(self) -> None:
         """All run, one is the master, the other its replica and seen so by every Sentinel."""
         for node in (*self.servers, *self.sentinels):
             node.start()
-        wait_for(self._is_well, START_TIMEOUT, "master, replica and Sentinels", poll=0.05)
+        wait_for(self._is_healthy, START_TIMEOUT, "master, replica and Sentinels", poll=0.05)
 
-    def _is_well(self) -> bool:
+    def _is_healthy(self) -> bool:
         with suppress(redis.RedisError, StopIteration):
             states = []
             for sentinel in self.sentinels:
                 with sentinel.client() as client:
                     states.append(client.sentinel_master(MASTER))
             agreed = len({(state["ip"], state["port"]) for state in states}) == 1
-            well = all(
+            healthy = all(
                 state["num-slaves"] == 1 and state["num-other-sentinels"] == 2 and not state["is_sdown"]
                 for state in states
             )
-            return agreed and well and self._is_master(self.master) and self._is_linked(self.replica)
+            return agreed and healthy and self._is_master(self.master) and self._is_replicating(self.replica)
         return False
 
     @staticmethod
-    def _is_master(node: Node) -> bool:
+    def _is_master(node: RedisNode) -> bool:
         with suppress(redis.RedisError), node.client() as client:
             return bool(client.role()[0] == b"master")
         return False
 
     @staticmethod
-    def _is_linked(node: Node) -> bool:
+    def _is_replicating(node: RedisNode) -> bool:
         with node.client() as client:
             role = client.role()
         return bool(role[0] == b"slave" and role[3] == b"connected")
 
 
 @contextmanager
-def redis_sentinel() -> Iterator[Sentinel]:
+def redis_sentinel() -> Iterator[SentinelDeployment]:
     ports = [free_port() for _ in range(6)]
     with redis_host(ports) as host:
-        kept = {"requirepass": PASSWORD, "masterauth": PASSWORD, "appendonly": "yes", "appendfsync": "no"}
-        quick = {"repl-diskless-sync-delay": "0", "repl-timeout": "5"}
-        master = Node(host, ports[0], kept | quick)
-        follows = {"replicaof": f"{LOOPBACK} {master.port}"}
-        replica = Node(host, ports[1], kept | quick | follows)
-        watch = {
+        base_options = {"requirepass": PASSWORD, "masterauth": PASSWORD, "appendonly": "yes", "appendfsync": "no"}
+        fast_sync_options = {"repl-diskless-sync-delay": "0", "repl-timeout": "5"}
+        master = RedisNode(host, ports[0], base_options | fast_sync_options)
+        replica_options = {"replicaof": f"{LOOPBACK} {master.port}"}
+        replica = RedisNode(host, ports[1], base_options | fast_sync_options | replica_options)
+        sentinel_options = {
             "requirepass": SENTINEL_PASSWORD,
             "sentinel monitor": f"{MASTER} {LOOPBACK} {master.port} 2",
             "sentinel auth-pass": f"{MASTER} {PASSWORD}",
@@ -231,10 +239,10 @@ def redis_sentinel() -> Iterator[Sentinel]:
             "sentinel down-after-milliseconds": f"{MASTER} 1000",
             "sentinel failover-timeout": f"{MASTER} 5000",
         }
-        sentinels = [Node(host, port, watch, sentinel=True) for port in ports[2:5]]
-        found = Sentinel([master, replica], sentinels, host, ports[5])
-        found.restore()
-        yield found
+        sentinels = [RedisNode(host, port, sentinel_options, sentinel=True) for port in ports[2:5]]
+        deployment = SentinelDeployment([master, replica], sentinels, host, ports[5])
+        deployment.restore()
+        yield deployment
 
 
 # --- TLS ----------------------------------------------------------------------------------------------------------------------
@@ -250,7 +258,7 @@ class TlsRedis:
         self._port = port
         self._start()
 
-    def renew_certificates(self) -> None:
+    def rotate_certificates(self) -> None:
         """Replace the authority and all certificates, and restart the server without its data."""
         self._process.kill()
         self._start()
@@ -268,11 +276,11 @@ class TlsRedis:
             "tls-ca-cert-file": authority.cert_pem.bytes(),
         }
         options = {"port": "0", "tls-port": str(self._port), "appendonly": "no"} | {name: name for name in files}
-        self._process = self._host.process(self._port, configuration(options), files)
+        self._process = self._host.process(self._port, build_config(options), files)
         self._process.start()
-        wait_for(self._answers, START_TIMEOUT, "Redis over TLS", poll=0.02)
+        wait_for(self._responds_to_ping, START_TIMEOUT, "Redis over TLS", poll=0.02)
 
-    def _answers(self) -> bool:
+    def _responds_to_ping(self) -> bool:
         files = {"ssl_ca_certs": str(self.ca), "ssl_certfile": str(self.cert), "ssl_keyfile": str(self.key)}
         with suppress(redis.RedisError), redis.Redis.from_url(self.url, socket_timeout=5, **files) as client:
             return bool(client.ping())

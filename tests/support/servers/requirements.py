@@ -1,14 +1,14 @@
 """Optional requirements of individual tests: Linux, root and external programs.
 
 A test declares one with a mark (`needs_linux`, `needs_root`, `needs_program("dig")`), or a helper raises
-MissingRequirement. Either way, tests/conftest.py skips the test and reports the reason.
+MissingRequirementError. Either way, tests/conftest.py skips the test and reports the reason.
 """
 
 import os
 import shutil
 import sys
 
-from tests.support.servers.processes import NoServer
+from tests.support.servers.processes import ServerUnavailableError
 
 DEBIAN_PACKAGES = {
     "curl": "curl",
@@ -24,29 +24,29 @@ DEBIAN_PACKAGES = {
 """The package that provides each program."""
 
 
-class MissingRequirement(NoServer):
+class MissingRequirementError(ServerUnavailableError):
     """This machine lacks something that only some tests need. The message names it."""
 
 
-def may_skip() -> bool:
+def can_skip() -> bool:
     """False in CI as root: there `make` installs every requirement, so a skip would hide a broken set-up."""
     return not (os.environ.get("CI") and os.geteuid() == 0)
 
 
 def require_linux() -> None:
     if sys.platform != "linux":
-        raise MissingRequirement("needs Linux")
+        raise MissingRequirementError("needs Linux")
 
 
 def require_root() -> None:
     require_linux()
     if os.geteuid() != 0:
-        raise MissingRequirement("needs root")
+        raise MissingRequirementError("needs root")
 
 
 def require_program(name: str) -> str:
-    """Return the path of a program on PATH, or raise MissingRequirement."""
+    """Return the path of a program on PATH, or raise MissingRequirementError."""
     if path := shutil.which(name):
         return path
     hint = f" (on Debian: apt-get install {DEBIAN_PACKAGES[name]})" if name in DEBIAN_PACKAGES else ""
-    raise MissingRequirement(f"needs the program {name}{hint}")
+    raise MissingRequirementError(f"needs the program {name}{hint}")

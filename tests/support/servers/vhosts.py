@@ -10,7 +10,7 @@ import pytest
 from meshq.core.protocol import topology
 from tests.support.servers.rabbitmq import Cluster
 
-_SPARE: dict[Cluster, list[str]] = {}
+_SPARE_VHOSTS: dict[Cluster, list[str]] = {}
 
 
 @contextmanager
@@ -20,29 +20,29 @@ def mesh_vhost(request: pytest.FixtureRequest, cluster: Cluster) -> Iterator[str
     Args:
         cluster: The value of a session-scoped fixture.
     """
-    if cluster not in _SPARE:
-        _SPARE[cluster] = []
-        request.session.addfinalizer(lambda: [cluster.delete_vhost(vhost) for vhost in _SPARE.pop(cluster)])
-    vhost = _SPARE[cluster].pop() if _SPARE[cluster] else cluster.new_vhost()
+    if cluster not in _SPARE_VHOSTS:
+        _SPARE_VHOSTS[cluster] = []
+        request.session.addfinalizer(lambda: [cluster.delete_vhost(vhost) for vhost in _SPARE_VHOSTS.pop(cluster)])
+    vhost = _SPARE_VHOSTS[cluster].pop() if _SPARE_VHOSTS[cluster] else cluster.new_vhost()
     failures = request.session.testsfailed
     yield vhost
     if request.session.testsfailed == failures and _clean(cluster, vhost):
-        _SPARE[cluster].append(vhost)
+        _SPARE_VHOSTS[cluster].append(vhost)
     else:
         cluster.delete_vhost(vhost)
 
 
 def _clean(cluster: Cluster, vhost: str) -> bool:
     """Delete what a test added to the shared topology. Returns whether the virtual host can be used again."""
-    shared, found = topology.shared(), cluster.management.definitions(vhost)
+    shared, definitions = topology.shared_topology(), cluster.management.definitions(vhost)
     for user in cluster.users.pop(vhost, []):
         cluster.management.delete_user(user)
-    for kind, kept in (("queues", shared.queues), ("exchanges", shared.exchanges), ("policies", ())):
-        for name in {item["name"] for item in found[kind]} - {item.name for item in kept}:
+    for kind, shared_items in (("queues", shared.queues), ("exchanges", shared.exchanges), ("policies", ())):
+        for name in {item["name"] for item in definitions[kind]} - {item.name for item in shared_items}:
             cluster.management.request("DELETE", f"{kind}/{vhost}/{quote(name, safe='')}")
     host, port = cluster.addresses[0]
     login = pika.PlainCredentials(cluster.user, cluster.password)
     with pika.BlockingConnection(pika.ConnectionParameters(host, port, vhost, login)) as connection:
         channel = connection.channel()
-        remaining = {item["name"] for item in found["queues"]} & {queue.name for queue in shared.queues}
+        remaining = {item["name"] for item in definitions["queues"]} & {queue.name for queue in shared.queues}
         return not any(channel.queue_declare(name, passive=True).method.message_count for name in remaining)

@@ -7,46 +7,46 @@ import subprocess
 
 from tests.support.servers.requirements import require_program, require_root
 
-GROUPS_FROM = 60_000
+FIRST_GROUP_ID = 60_000
 """Group ids that nobody has."""
 
 
-class Wire:
-    """Of a process that is started by `command` and what follows it. `number` is this wire's own, below 100,000."""
+class ProcessFirewall:
+    """Of a process that is started by `command_prefix` and what follows it. `number` is this wire's own, below 100,000."""
 
     def __init__(self, number: int) -> None:
-        self._group = str(GROUPS_FROM + number)
-        self._cut = False
+        self._group = str(FIRST_GROUP_ID + number)
+        self._blocking = False
 
     @property
-    def command(self) -> list[str]:
-        """What a command has to begin with; [] where that is not possible, and neither is `cut` then."""
+    def command_prefix(self) -> list[str]:
+        """What a command has to begin with; [] where that is not possible, and neither is `block` then."""
         setpriv = shutil.which("setpriv")
         if setpriv is None or os.geteuid() != 0:
             return []
         # A change of the group takes away the signal that ends it with its parent: set it anew.
         return [setpriv, "--regid", self._group, "--clear-groups", "--pdeathsig", "KILL", "--"]
 
-    def cut(self) -> None:
-        """Raises MissingRequirement."""
+    def block(self) -> None:
+        """Raises MissingRequirementError."""
         require_root()
         require_program("setpriv")
         require_program("iptables")
-        self._cut = True
+        self._blocking = True
         for rule in self._rules():
             _iptables("--insert", *rule)
 
-    def mend(self) -> None:
-        if self._cut:
+    def unblock(self) -> None:
+        if self._blocking:
             for rule in self._rules():
                 _iptables("--delete", *rule)
-            self._cut = False
+            self._blocking = False
 
     def _rules(self) -> tuple[tuple[str, ...], ...]:
-        ours = ("-m", "owner", "--gid-owner", self._group)
+        owner_match = ("-m", "owner", "--gid-owner", self._group)
         return (
             ("INPUT", "-i", "lo", "-m", "connmark", "--mark", self._group, "-j", "DROP"),
-            ("OUTPUT", "-o", "lo", *ours, "-j", "CONNMARK", "--set-mark", self._group),
+            ("OUTPUT", "-o", "lo", *owner_match, "-j", "CONNMARK", "--set-mark", self._group),
         )
 
 

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from meshq.adapters.clock import FARTHEST_BEHIND_MS, SAMPLES, ManualClock, SystemClock
+from meshq.adapters.clock import MAX_SAMPLE_LAG_MS, OFFSET_SAMPLE_COUNT, ManualClock, SystemClock
 
 NOW_MS = 2_000_000_000_000
 
@@ -20,53 +20,53 @@ def system(monkeypatch: pytest.MonkeyPatch) -> ManualClock:
 
 def test_mesh_time_starts_as_the_wall_clock_and_ignores_its_later_steps(system: ManualClock) -> None:
     clock, began = SystemClock(), system.mesh_ms()
-    assert (clock.mesh_ms(), clock.synchronised) == (began, False)
-    system.learn(NOW_MS)
+    assert (clock.mesh_ms(), clock.is_synchronized) == (began, False)
+    system.synchronize(NOW_MS)
     system.advance(2)
     assert clock.mesh_ms() == began + 2000
 
 
-def test_mesh_time_is_what_was_learnt(system: ManualClock) -> None:
+def test_mesh_time_follows_synchronized_value(system: ManualClock) -> None:
     clock = SystemClock()
-    clock.learn(NOW_MS)
+    clock.synchronize(NOW_MS)
     system.advance(2)
-    assert (clock.mesh_ms(), clock.synchronised) == (NOW_MS + 2000, True)
+    assert (clock.mesh_ms(), clock.is_synchronized) == (NOW_MS + 2000, True)
 
 
 @pytest.mark.usefixtures("system")
-def test_the_quickest_of_the_last_answers_counts() -> None:
+def test_offset_uses_lowest_latency_recent_sample() -> None:
     clock = SystemClock()
-    for late in (2000, 0, *[3000] * (SAMPLES - 1)):
-        clock.learn(NOW_MS - late)
+    for late in (2000, 0, *[3000] * (OFFSET_SAMPLE_COUNT - 1)):
+        clock.synchronize(NOW_MS - late)
     assert clock.mesh_ms() == NOW_MS
-    clock.learn(NOW_MS - 3000)
+    clock.synchronize(NOW_MS - 3000)
     assert clock.mesh_ms() == NOW_MS - 3000, "an offset from long ago is out of use"
 
 
 @pytest.mark.usefixtures("system")
-@pytest.mark.parametrize("step", [-FARTHEST_BEHIND_MS - 1, 3_600_000, -3_600_000])
-def test_a_step_of_the_registrys_clock_is_followed_at_once(step: int) -> None:
+@pytest.mark.parametrize("step", [-MAX_SAMPLE_LAG_MS - 1, 3_600_000, -3_600_000])
+def test_registry_clock_step_is_followed_immediately(step: int) -> None:
     clock = SystemClock()
-    clock.learn(NOW_MS)
-    clock.learn(NOW_MS + step)
+    clock.synchronize(NOW_MS)
+    clock.synchronize(NOW_MS + step)
     assert clock.mesh_ms() == NOW_MS + step
 
 
-def test_the_monotonic_clock_never_goes_back() -> None:
+def test_monotonic_clock_never_decreases() -> None:
     clock = SystemClock()
     times = [clock.monotonic() for _ in range(1000)]
     assert times == sorted(times)
 
 
-def test_a_manual_clock_moves_when_told() -> None:
+def test_manual_clock_moves_only_on_advance_or_synchronize() -> None:
     clock = ManualClock(monotonic=10.0, mesh_ms=1_000_000)
     assert (clock.monotonic(), clock.mesh_ms()) == (10.0, 1_000_000)
     clock.advance(1.5)
     assert (clock.monotonic(), clock.mesh_ms()) == (11.5, 1_001_500)
-    assert not clock.synchronised
-    clock.learn(5_000_000)
+    assert not clock.is_synchronized
+    clock.synchronize(5_000_000)
     clock.advance(0.25)
     assert (clock.monotonic(), clock.mesh_ms()) == (11.75, 5_000_250)
-    assert clock.synchronised
+    assert clock.is_synchronized
     with pytest.raises(ValueError, match="does not go back"):
         clock.advance(-1)

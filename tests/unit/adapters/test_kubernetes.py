@@ -12,9 +12,9 @@ import pytest
 import trustme
 
 from meshq.adapters import kubernetes
-from meshq.adapters.kubernetes import Kubernetes, ServiceAccount
-from meshq.core.scaling.deployment import ClusterFault
-from tests.support.http_tools import PATIENCE, within
+from meshq.adapters.kubernetes import KubernetesClient, ServiceAccount
+from meshq.core.scaling.deployment import KubernetesApiError
+from tests.support.http_tools import WAIT_TIMEOUT_SECONDS, with_timeout
 from tests.support.servers.processes import LOOPBACK
 
 pytestmark = pytest.mark.anyio
@@ -37,7 +37,9 @@ def create_account(folder: Path, port: int, server_tls: ssl.SSLContext) -> Servi
 
 
 @asynccontextmanager
-async def client_receiving(folder: Path, status: str, body: str, complete: bool = True) -> AsyncIterator[Kubernetes]:
+async def client_receiving(
+    folder: Path, status: str, body: str, complete: bool = True
+) -> AsyncIterator[KubernetesClient]:
     """A client whose server sends this response. Unless it is `complete`, the connection then stays open and silent."""
 
     async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -50,7 +52,7 @@ async def client_receiving(folder: Path, status: str, body: str, complete: bool 
 
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     async with await asyncio.start_server(respond, LOOPBACK, 0, ssl=tls) as server:
-        client = Kubernetes(create_account(folder, server.sockets[0].getsockname()[1], tls))
+        client = KubernetesClient(create_account(folder, server.sockets[0].getsockname()[1], tls))
         try:
             yield client
         finally:
@@ -73,22 +75,22 @@ def event(kind: str, **fields: object) -> str:
 )
 async def test_failed_request_reports_its_cause(tmp_path: Path, status: str, body: str, message: str) -> None:
     async with client_receiving(tmp_path, status, body) as client:
-        with pytest.raises(ClusterFault, match=message):
-            await client.secret("shop", "a")
+        with pytest.raises(KubernetesApiError, match=message):
+            await client.get_secret("shop", "a")
 
 
 async def test_incomplete_response_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(kubernetes, "LIST_SECONDS", 0.05)
+    monkeypatch.setattr(kubernetes, "LIST_TIMEOUT_SECONDS", 0.05)
     async with client_receiving(tmp_path, "200 OK", "{", complete=False) as client:
-        with pytest.raises(ClusterFault, match="did not respond in time"):
-            await within(client.objects(SERVICES))
+        with pytest.raises(KubernetesApiError, match="did not respond in time"):
+            await with_timeout(client.list_objects(SERVICES))
 
 
 async def test_proxy_variables_are_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free_port: int) -> None:
     monkeypatch.setenv("https_proxy", f"http://{LOOPBACK}:{free_port}")
     monkeypatch.setenv("no_proxy", "")
     async with client_receiving(tmp_path, "404 Not Found", "") as client:
-        assert await client.objects(SERVICES) == ([], "")
+        assert await client.list_objects(SERVICES) == ([], "")
 
 
 @pytest.mark.parametrize(
@@ -100,22 +102,22 @@ async def test_proxy_variables_are_ignored(tmp_path: Path, monkeypatch: pytest.M
 )
 async def test_failed_watch_reports_its_cause(tmp_path: Path, status: str, body: str, message: str) -> None:
     async with client_receiving(tmp_path, status, body) as client:
-        with pytest.raises(ClusterFault, match=message):
-            await anext(client.changes(SERVICES, "7"))
+        with pytest.raises(KubernetesApiError, match=message):
+            await anext(client.watch(SERVICES, "7"))
 
 
 async def test_watch_skips_bookmarks_and_decodes_large_objects_with_unicode_line_breaks(tmp_path: Path) -> None:
     metadata = {"name": "orders", "annotations": {"note": "a\x85b" * 50_000}}
     events = event("BOOKMARK", metadata={"resourceVersion": "8"}) + event("ADDED", metadata=metadata)
     async with client_receiving(tmp_path, "200 OK", events) as client:
-        assert [change async for change in client.changes(SERVICES, "7")] == [("ADDED", {"metadata": metadata})]
+        assert [change async for change in client.watch(SERVICES, "7")] == [("ADDED", {"metadata": metadata})]
 
 
 @pytest.mark.long  # waits in real time
 async def test_watch_ends_when_its_connection_is_silent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(kubernetes, "SILENCE", 5.0)
+    monkeypatch.setattr(kubernetes, "WATCH_READ_TIMEOUT_SECONDS", 5.0)
     async with client_receiving(tmp_path, "200 OK", "", complete=False) as client:
-        assert await within(anext(client.changes(SERVICES, "7"), None)) is None
+        assert await with_timeout(anext(client.watch(SERVICES, "7"), None)) is None
 
 
 def test_cancelled_watch_closes_its_socket_without_waiting_for_tls_shutdown(tmp_path: Path) -> None:
@@ -127,8 +129,8 @@ def test_cancelled_watch_closes_its_socket_without_waiting_for_tls_shutdown(tmp_
         return peer
 
     async def cancel_watch(listener: socket.socket) -> ssl.SSLSocket:
-        client = Kubernetes(create_account(tmp_path, listener.getsockname()[1], tls))
-        watch = asyncio.ensure_future(anext(client.changes(SERVICES, "7")))
+        client = KubernetesClient(create_account(tmp_path, listener.getsockname()[1], tls))
+        watch = asyncio.ensure_future(anext(client.watch(SERVICES, "7")))
         peer = await asyncio.to_thread(accept_request, listener)
         watch.cancel()
         await asyncio.wait({watch})
@@ -136,8 +138,8 @@ def test_cancelled_watch_closes_its_socket_without_waiting_for_tls_shutdown(tmp_
         return peer
 
     with socket.create_server((LOOPBACK, 0)) as listener:
-        listener.settimeout(PATIENCE)
+        listener.settimeout(WAIT_TIMEOUT_SECONDS)
         with socket.socket(fileno=asyncio.run(cancel_watch(listener)).detach()) as tcp, suppress(ConnectionResetError):
-            tcp.settimeout(PATIENCE)
+            tcp.settimeout(WAIT_TIMEOUT_SECONDS)
             while tcp.recv(4096):  # TimeoutError if the client's socket is still open
                 pass

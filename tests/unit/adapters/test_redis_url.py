@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshq.adapters.redis.url import RedisKind, RedisUrl, parse
+from meshq.adapters.redis.url import RedisKind, RedisUrl, parse_redis_url
 
 
 @pytest.mark.parametrize(
@@ -37,9 +37,9 @@ from meshq.adapters.redis.url import RedisKind, RedisUrl, parse
         ),
     ],
 )
-def test_what_is_in_it(url: str, parsed: RedisUrl, where: str) -> None:
-    assert parse(url) == parsed
-    assert parsed.where == where
+def test_valid_redis_url_is_parsed(url: str, parsed: RedisUrl, where: str) -> None:
+    assert parse_redis_url(url) == parsed
+    assert parsed.location == where
 
 
 @pytest.mark.parametrize(
@@ -66,7 +66,7 @@ def test_what_is_in_it(url: str, parsed: RedisUrl, where: str) -> None:
         ("redis+cluster://c1,,c2", "invalid host"),
     ],
 )
-def test_what_is_refused_is_not_repeated(url: str, why: str) -> None:
+def test_invalid_redis_url_error_omits_password(url: str, why: str) -> None:
     with pytest.raises(ValueError, match=why) as raised:
-        parse(url)
+        parse_redis_url(url)
     assert "s3cret" not in str(raised.value)

@@ -12,7 +12,7 @@ import pytest
 from meshq.adapters.embedded.broker import EmbeddedHub
 from meshq.adapters.embedded.store import EmbeddedStore
 from meshq.core.protocol import topology
-from meshq.interfaces import Publication, Published
+from meshq.interfaces import Publication, PublishOutcome
 from tests.support.harness import Harness
 
 FULL = 2
@@ -75,11 +75,13 @@ async def test_embedded_broker_syncs_every_commit(harness: Harness, writes: Writ
         hub = EmbeddedHub(tmp_path / "broker.db", harness.clock)
         broker = hub.connect("orders")
         await broker.open()
-        await broker.declare(topology.service("orders.v1"))
+        await broker.declare(topology.service_topology("orders.v1"))
         for message_id in ("m1", "m2"):
-            outcome: asyncio.Future[Published] = asyncio.get_running_loop().create_future()
-            broker.publish(Publication(topology.CALLS, "orders.v1.work", b"x", message_id, "call"), outcome.set_result)
-            assert await outcome is Published.CONFIRMED
+            outcome: asyncio.Future[PublishOutcome] = asyncio.get_running_loop().create_future()
+            broker.publish(
+                Publication(topology.CALLS_EXCHANGE, "orders.v1.work", b"x", message_id, "call"), outcome.set_result
+            )
+            assert await outcome is PublishOutcome.CONFIRMED
             assert_synced(writes)
         await hub.close()
 
@@ -88,6 +90,6 @@ async def test_embedded_store_syncs_every_commit(harness: Harness, writes: Write
     for run in ("new-file", "existing-file"):
         store = EmbeddedStore(harness.clock, tmp_path / "store.db")
         for number in range(2):
-            await store.completed("checkout", f"{run}-{number}", "orders", b"result", 200)
+            await store.put_result("checkout", f"{run}-{number}", "orders", b"result", 200)
             assert_synced(writes)
-        await store.end()
+        await store.shutdown()

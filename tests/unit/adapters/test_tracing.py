@@ -8,25 +8,27 @@ import pytest
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from meshq.adapters import factory as choose
+from meshq.adapters import factory
 from meshq.adapters.clock import ManualClock
-from meshq.core.http import HttpRequest, header
-from meshq.core.protocol.call import read_call
+from meshq.core.http import HttpRequest, get_header
+from meshq.core.protocol.call import parse_call
 from meshq.core.selectors import parse_address
-from meshq.interfaces import Spans
+from meshq.interfaces import Tracer
 from meshq_sidecar.app import Sidecar
-from tests.support.fakes.collector import collecting
+from tests.support.fakes.collector import running_collector
 from tests.support.harness import AppRequest, Harness
 
-NOWHERE = {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://127.0.0.1:1"}
-WHO = {"service.name": "shop"}
+UNREACHABLE_COLLECTOR = {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://127.0.0.1:1"}
+RESOURCE_ATTRIBUTES = {"service.name": "shop"}
 
 
-def flags(spans: Spans, *headers: tuple[bytes, bytes]) -> str:
+def get_trace_flags(spans: Tracer, *headers: tuple[bytes, bytes]) -> str:
     """Those of the `traceparent` that a call leaves with."""
-    call = spans.call(read_call(HttpRequest(b"GET", b"/", [*headers], None), parse_address("orders"), b"/"), "id")
-    spans.sent("id", "orders.v1", "200")
-    return (header(call.headers, b"traceparent") or b"").decode()[-2:]
+    call = spans.start_call(
+        parse_call(HttpRequest(b"GET", b"/", [*headers], None), parse_address("orders"), b"/"), "id"
+    )
+    spans.end_send("id", "orders.v1", "200")
+    return (get_header(call.headers, b"traceparent") or b"").decode()[-2:]
 
 
 @pytest.mark.parametrize(
@@ -38,23 +40,23 @@ def flags(spans: Spans, *headers: tuple[bytes, bytes]) -> str:
         ("always_on", True, True, True),
     ],
 )
-def test_who_decides(
+def test_sampling_follows_configured_sampler_and_parent(
     monkeypatch: pytest.MonkeyPatch, sampler: str, new: bool, of_sampled: bool, of_unsampled: bool
 ) -> None:
     if sampler:
         monkeypatch.setenv("OTEL_TRACES_SAMPLER", sampler)
     monkeypatch.setenv("OTEL_TRACES_SAMPLER_ARG", "0")
     above = f"00-{7:032x}-{7:016x}-".encode()
-    with collecting() as collector:
+    with running_collector() as collector:
         monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", collector.url)
-        spans = choose.spans(os.environ, WHO, ManualClock())
+        spans = factory.create_tracer(os.environ, RESOURCE_ATTRIBUTES, ManualClock())
         assert spans is not None
         found = [
-            flags(spans, *parent)
+            get_trace_flags(spans, *parent)
             for parent in ([], [(b"traceparent", above + b"01")], [(b"traceparent", above + b"00")])
         ]
         assert [int(each, 16) & 1 for each in found] == [new, of_sampled, of_unsampled]
-        event = header(spans.publish([(b"Host", b"x")], "id", "a.b.v1"), b"traceparent")
+        event = get_header(spans.start_publish([(b"Host", b"x")], "id", "a.b.v1"), b"traceparent")
         assert event is not None
         assert int(event[-2:], 16) & 1 == new
         asyncio.run(spans.close())
@@ -62,10 +64,14 @@ def test_who_decides(
 
 @pytest.mark.parametrize(
     "environment",
-    [{}, NOWHERE | {"OTEL_SDK_DISABLED": "true"}, NOWHERE | {"OTEL_TRACES_EXPORTER": "none"}],
+    [
+        {},
+        UNREACHABLE_COLLECTOR | {"OTEL_SDK_DISABLED": "true"},
+        UNREACHABLE_COLLECTOR | {"OTEL_TRACES_EXPORTER": "none"},
+    ],
 )
-def test_there_are_none_without_a_collector(environment: dict[str, str]) -> None:
-    assert choose.spans(environment, WHO, ManualClock()) is None
+def test_tracer_is_none_without_collector_or_when_disabled(environment: dict[str, str]) -> None:
+    assert factory.create_tracer(environment, RESOURCE_ATTRIBUTES, ManualClock()) is None
 
 
 @pytest.mark.parametrize(
@@ -79,7 +85,7 @@ def test_there_are_none_without_a_collector(environment: dict[str, str]) -> None
 def test_unsupported_exporter_setting_is_logged(
     caplog: pytest.LogCaptureFixture, variable: str, value: str, is_enabled: bool
 ) -> None:
-    spans = choose.spans(NOWHERE | {variable: value}, WHO, ManualClock())
+    spans = factory.create_tracer(UNREACHABLE_COLLECTOR | {variable: value}, RESOURCE_ATTRIBUTES, ManualClock())
 
     assert (spans is not None, value.partition(",")[0] in caplog.text) == (is_enabled, True)
     if spans is not None:
@@ -121,8 +127,8 @@ async def test_receiver_starts_one_trace_for_all_attempts_of_untraced_message(
     monkeypatch.setattr("meshq.adapters.tracing.OTLPSpanExporter", lambda: exporter)
     monkeypatch.setattr("meshq.adapters.tracing.BatchSpanProcessor", SimpleSpanProcessor)
     shop = await harness.start_client("shop")
-    spans = choose.spans(NOWHERE, WHO, harness.clock)
-    monkeypatch.setattr("tests.support.harness.pod.Sidecar", partial(Sidecar, spans=spans))
+    spans = factory.create_tracer(UNREACHABLE_COLLECTOR, RESOURCE_ATTRIBUTES, harness.clock)
+    monkeypatch.setattr("tests.support.harness.pod.Sidecar", partial(Sidecar, tracer=spans))
     orders = await harness.start("orders")
 
     await shop.send("orders", headers=sent)

@@ -18,25 +18,23 @@ from ruamel.yaml import YAML
 from typer.testing import CliRunner
 
 from meshq import __version__
-from meshq.cli import connect as asking
-from meshq.cli import output as show
-from meshq.cli import tables
+from meshq.cli import connect, output, tables
 from meshq.cli.help_examples import EXAMPLES
 from meshq.cli.main import app
 from meshq.cli.output import Format
-from meshq.control.tokens import Tokens
-from meshq.core.units import counted
-from meshq.dev.meshfile import LEAST
+from meshq.control.tokens import RegistrationTokens
+from meshq.core.units import pluralize
+from meshq.dev.meshfile import MINIMAL_EXAMPLE
 from tests.support.processes.dev_mesh import environment
 
 NOW = datetime(2026, 11, 22, 12, 0, 0, tzinfo=UTC)
-GOOD = "apps:\n  - {service: orders, version: 1.0.0, command: sh run.sh}\n"
+VALID_MESH_FILE = "apps:\n  - {service: orders, version: 1.0.0, command: sh run.sh}\n"
 
 run = CliRunner().invoke
 
 
 @pytest.fixture(autouse=True)
-def nowhere(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, free_port: int) -> Path:
+def empty_folder(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, free_port: int) -> Path:
     """A folder without a dev mesh, an environment that names no mesh and no cluster, and nobody on the usual port."""
     for name in (
         "MESHQ_CONTROL_URL",
@@ -49,7 +47,7 @@ def nowhere(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, free_port: int) -> 
     ):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("KUBECONFIG", os.devnull)
-    monkeypatch.setattr(asking, "USUAL", f"http://127.0.0.1:{free_port}")
+    monkeypatch.setattr(connect, "DEFAULT_URL", f"http://127.0.0.1:{free_port}")
     monkeypatch.chdir(tmp_path)
     return tmp_path
 
@@ -104,7 +102,7 @@ def nowhere(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, free_port: int) -> 
         ["control", "token", "Orders"],
     ],
 )
-def test_wrong_usage_is_2(arguments: list[str]) -> None:
+def test_usage_error_exits_with_2(arguments: list[str]) -> None:
     result = run(app, arguments)
     assert result.exit_code == 2
     assert result.output.startswith("Usage: ")
@@ -133,7 +131,7 @@ def test_wrong_usage_is_2(arguments: list[str]) -> None:
         ["route", "clear", "orders"],
     ],
 )
-def test_without_a_mesh_it_is_69_and_says_what_to_do(arguments: list[str]) -> None:
+def test_command_without_mesh_exits_with_69_and_prints_hint(arguments: list[str]) -> None:
     result = run(app, arguments)
     assert result.exit_code == 69
     assert result.stdout == ""
@@ -141,20 +139,20 @@ def test_without_a_mesh_it_is_69_and_says_what_to_do(arguments: list[str]) -> No
     assert "MESHQ_CONTROL_URL" in result.stderr
 
 
-def test_the_list_of_commands_begins_with_those_for_every_day() -> None:
+def test_help_lists_everyday_commands_first() -> None:
     commands = run(app, ["--help"]).stdout.partition("Commands:\n")[2].partition("\n\n")[0]
     names = [line.split()[0] for line in commands.splitlines()]
     assert names[:4] == ["dev", "call", "publish", "check"]
     assert names.index("dead") < names.index("retire") < names.index("install")
 
 
-def test_a_control_api_that_does_not_answer_is_69(free_port: int) -> None:
+def test_unreachable_control_api_exits_with_69(free_port: int) -> None:
     result = run(app, ["services", "--control", f"http://127.0.0.1:{free_port}"])
     assert result.exit_code == 69
     assert f"http://127.0.0.1:{free_port} cannot be reached" in result.stderr
 
 
-def test_bench_goes_where_it_is_told_to(monkeypatch: pytest.MonkeyPatch, free_port: int) -> None:
+def test_bench_prefers_control_option_over_meshq_url(monkeypatch: pytest.MonkeyPatch, free_port: int) -> None:
     """Not to the sidecar of the shell in which somebody calls it."""
     monkeypatch.setenv("MESHQ_URL", "http://127.0.0.1:1")
     given = ["--control", f"http://127.0.0.1:{free_port}", "-c", "1", "--rate", "1", "--for", "1s"]
@@ -163,14 +161,14 @@ def test_bench_goes_where_it_is_told_to(monkeypatch: pytest.MonkeyPatch, free_po
     assert f"http://127.0.0.1:{free_port} answers no call" in result.stderr
 
 
-def test_a_broker_that_does_not_answer_is_69(monkeypatch: pytest.MonkeyPatch, free_port: int) -> None:
+def test_unreachable_broker_exits_with_69(monkeypatch: pytest.MonkeyPatch, free_port: int) -> None:
     monkeypatch.setenv("MESHQ_BROKER_URL", f"amqp://127.0.0.1:{free_port}")
     result = run(app, ["queues"])
     assert result.exit_code == 69
     assert f"nothing listens on 127.0.0.1:{free_port}" in result.stderr
 
 
-def test_a_registry_that_is_not_named_is_said(monkeypatch: pytest.MonkeyPatch, free_port: int) -> None:
+def test_missing_registry_url_is_reported(monkeypatch: pytest.MonkeyPatch, free_port: int) -> None:
     monkeypatch.setenv("MESHQ_BROKER_URL", f"amqp://127.0.0.1:{free_port}")
     result = run(app, ["services"])
     assert result.exit_code == 69
@@ -178,14 +176,14 @@ def test_a_registry_that_is_not_named_is_said(monkeypatch: pytest.MonkeyPatch, f
 
 
 @pytest.mark.parametrize("url", ["http://127.0.0.1", "amqp://:99999", "embedded:"])
-def test_a_broker_url_that_makes_no_sense_is_64(monkeypatch: pytest.MonkeyPatch, url: str) -> None:
+def test_invalid_broker_url_exits_with_64(monkeypatch: pytest.MonkeyPatch, url: str) -> None:
     monkeypatch.setenv("MESHQ_BROKER_URL", url)
     result = run(app, ["queues"])
     assert result.exit_code == 64
     assert "MESHQ_BROKER_URL" in result.stderr
 
 
-def test_bad_settings_of_the_control_api_are_64_all_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_control_reports_all_invalid_settings_and_exits_with_64(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in {
         "MESHQ_REGISTRY_URL": "embedded:",
         "MESHQ_MESH": "Shop",
@@ -202,20 +200,23 @@ def test_bad_settings_of_the_control_api_are_64_all_at_once(monkeypatch: pytest.
     assert "short" not in result.stderr
 
 
-def test_a_token_is_made_of_the_secret(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_control_token_is_derived_from_secret(monkeypatch: pytest.MonkeyPatch) -> None:
     result = run(app, ["control", "token", "orders"])
     assert (result.exit_code, result.stdout) == (69, "")
     assert "MESHQ_CONTROL_SECRET is not set" in result.stderr
     monkeypatch.setenv("MESHQ_CONTROL_SECRET", "0123456789abcdef,fedcba9876543210")
     monkeypatch.setenv("MESHQ_MESH", "shop")
     result = run(app, ["control", "token", "orders"])
-    assert (result.exit_code, result.stdout) == (0, Tokens("shop", ["0123456789abcdef"]).make("orders") + "\n")
+    assert (result.exit_code, result.stdout) == (
+        0,
+        RegistrationTokens("shop", ["0123456789abcdef"]).issue("orders") + "\n",
+    )
     monkeypatch.setenv("MESHQ_CONTROL_SECRET", "short")
     assert run(app, ["control", "token", "orders"]).exit_code == 64
 
 
-def test_a_bad_mesh_file_is_64_with_every_fault(nowhere: Path) -> None:
-    (nowhere / "mesh.yaml").write_text("msh: x\napps:\n  - {service: A, version: 1, command: x}\n")
+def test_invalid_mesh_file_exits_with_64_and_lists_all_errors(empty_folder: Path) -> None:
+    (empty_folder / "mesh.yaml").write_text("msh: x\napps:\n  - {service: A, version: 1, command: x}\n")
     result = run(app, ["dev", "--check"])
     assert result.exit_code == 64
     lines = result.stderr.splitlines()
@@ -223,30 +224,30 @@ def test_a_bad_mesh_file_is_64_with_every_fault(nowhere: Path) -> None:
     assert "line 1: msh: no such key; did you mean mesh?" in lines[0]
 
 
-def test_a_mesh_file_that_is_not_there_is_64() -> None:
+def test_missing_mesh_file_exits_with_64() -> None:
     result = run(app, ["dev"])
     assert (result.exit_code, result.stderr) == (
         64,
-        f"meshq: mesh.yaml: there is no such file; the least that will do is\n\n{LEAST}\n",
+        f"meshq: mesh.yaml: there is no such file; the least that will do is\n\n{MINIMAL_EXAMPLE}\n",
     )
 
 
-def test_check_shows_what_would_run_and_runs_nothing(nowhere: Path) -> None:
-    (nowhere / "mesh.yaml").write_text(GOOD)
+def test_dev_check_prints_plan_without_starting_apps(empty_folder: Path) -> None:
+    (empty_folder / "mesh.yaml").write_text(VALID_MESH_FILE)
     result = run(app, ["dev", "--check"])
     assert result.exit_code == 0
     assert result.stdout.splitlines()[-1] == "mesh.yaml: 1 app, no faults"
     assert "orders  1.0.0    3600" in result.stdout
-    assert sorted(path.name for path in nowhere.iterdir()) == ["mesh.yaml"]
+    assert sorted(path.name for path in empty_folder.iterdir()) == ["mesh.yaml"]
 
 
-def test_a_broker_of_its_own_needs_no_registry_of_its_own(nowhere: Path) -> None:
-    (nowhere / "mesh.yaml").write_text(GOOD)
+def test_dev_accepts_external_broker_without_external_registry(empty_folder: Path) -> None:
+    (empty_folder / "mesh.yaml").write_text(VALID_MESH_FILE)
     assert run(app, ["dev", "--check", "--broker", "amqp://h/v"]).exit_code == 0
     assert run(app, ["dev", "--check", "--broker", "amqp://h/v", "--registry", "redis://r"]).exit_code == 0
 
 
-def test_the_program_as_a_process() -> None:
+def test_cli_runs_as_subprocess() -> None:
     def meshq(*arguments: str) -> "subprocess.CompletedProcess[str]":
         command = [sys.executable, "-m", "meshq", *arguments]
         return subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=60, check=False)
@@ -317,40 +318,40 @@ QUEUES = [
 ]  # fmt: skip
 
 
-def shown(table: tables.Table) -> list[str]:
-    return [line.rstrip() for line in str(show.as_text(table)).splitlines()]
+def render_lines(table: tables.Table) -> list[str]:
+    return [line.rstrip() for line in str(output.render_table(table)).splitlines()]
 
 
-def test_a_table_of_services() -> None:
-    assert shown(tables.services(SERVICES)) == [
+def test_services_table_layout() -> None:
+    assert render_lines(tables.services_table(SERVICES)) == [
         "SERVICE  VERSION  TOPIC      INSTANCES  READY  STATES",
         "orders   1.4.2    orders.v1          2      1  1 ready, 1 down",
         "orders   2.0.0    -                  0      0  -",
     ]
 
 
-def test_a_table_of_instances() -> None:
-    assert shown(tables.instances(INSTANCES, NOW)) == [
+def test_instances_table_layout() -> None:
+    assert render_lines(tables.instances_table(INSTANCES, NOW)) == [
         "SERVICE  VERSION  INSTANCE  STATE  LAST SEEN  IN FLIGHT  ADDRESS",
         "orders   1.4.2    host-a    ready  1m10s ago       3/16  host:3600",
         "shopper  1.0.0    host-b    down           -          -  -",
     ]
 
 
-def test_the_table_of_instances_says_why_one_is_not_ready() -> None:
-    fault = {"reason": "GET /healthz answered 503", "since": "2026-11-22T11:58:50.000Z"}
-    sick = {**INSTANCES[0], "state": "unhealthy", "fault": fault}
-    unsure = {**sick, "fault": {**fault, "since": None}}
+def test_instances_table_shows_why_instance_is_not_ready() -> None:
+    error = {"reason": "GET /healthz answered 503", "since": "2026-11-22T11:58:50.000Z"}
+    unhealthy = {**INSTANCES[0], "state": "unhealthy", "fault": error}
+    unsure = {**unhealthy, "fault": {**error, "since": None}}
     gateway = {**INSTANCES[0], "metadata": {"fault": "port 443 is taken\x1b"}}
-    assert [row[-1].text for row in tables.instances([sick, unsure, gateway], NOW).rows] == [
+    assert [row[-1].text for row in tables.instances_table([unhealthy, unsure, gateway], NOW).rows] == [
         "unhealthy for 1m10s: GET /healthz answered 503",
         "unhealthy: GET /healthz answered 503",
         "port 443 is taken?",
     ]
 
 
-def test_a_table_of_queues_says_what_is_not_known() -> None:
-    assert shown(tables.queues(QUEUES)) == [
+def test_queues_table_shows_unknown_values_as_dash() -> None:
+    assert render_lines(tables.queues_table(QUEUES)) == [
         "TOPIC      QUEUE                 KIND  READY  IN FLIGHT  CONSUMERS  OLDEST  IN/S  OUT/S  DEAD",
         "orders.v1  meshq.orders.v1.call  call     12          0          0   1h02m   0.2    0.0     0",
         "-          meshq.lost            lost      1          -          -       -     -      -     -",
@@ -358,70 +359,76 @@ def test_a_table_of_queues_says_what_is_not_known() -> None:
 
 
 @pytest.mark.parametrize(
-    ("count", "said"), [(None, "an unknown number of events"), (1, "1 event"), (1200, "1,200 events")]
+    ("count", "expected"), [(None, "an unknown number of events"), (1, "1 event"), (1200, "1,200 events")]
 )
-def test_what_is_counted_before_it_goes(count: int | None, said: str) -> None:
-    assert counted(count, "event") == said
+def test_pluralize_formats_known_and_unknown_counts(count: int | None, expected: str) -> None:
+    assert pluralize(count, "event") == expected
 
 
-def test_colour_only_where_it_tells() -> None:
-    abandoned, lost = tables.queues(QUEUES).rows
+def test_queues_table_highlights_only_backlog_without_consumers() -> None:
+    abandoned, lost = tables.queues_table(QUEUES).rows
     assert [cell.style for cell in abandoned] == [""] * 5 + ["red"] + [""] * 4
     assert {cell.style for cell in lost} == {""}
     written = io.StringIO()
-    Console(file=written, force_terminal=True, color_system="standard").print(show.as_text(tables.queues(QUEUES)))
+    Console(file=written, force_terminal=True, color_system="standard").print(
+        output.render_table(tables.queues_table(QUEUES))
+    )
     assert "\033[31m" in written.getvalue()
 
 
 @pytest.mark.parametrize(
-    ("as_table", "said"),
-    [(tables.services, "no services"), (tables.instances, "no instances"), (tables.queues, "no queues")],
+    ("as_table", "expected"),
+    [
+        (tables.services_table, "no services"),
+        (tables.instances_table, "no instances"),
+        (tables.queues_table, "no queues"),
+    ],
 )
-def test_nothing_to_show_is_said(
-    as_table: Callable[[Any], tables.Table], said: str, capsys: pytest.CaptureFixture[str]
+def test_empty_table_prints_message_to_stderr(
+    as_table: Callable[[Any], tables.Table], expected: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    show.write([], as_table, Format.TABLE)
+    output.write_output([], as_table, Format.TABLE)
     captured = capsys.readouterr()
     assert captured.out == ""
-    assert captured.err.startswith(said)
+    assert captured.err.startswith(expected)
 
 
-def test_json_and_yaml_are_the_body_itself(capsys: pytest.CaptureFixture[str]) -> None:
-    show.write(QUEUES, tables.queues, Format.JSON)
+def test_json_and_yaml_output_equal_response_body(capsys: pytest.CaptureFixture[str]) -> None:
+    output.write_output(QUEUES, tables.queues_table, Format.JSON)
     assert json.loads(capsys.readouterr().out) == QUEUES
-    show.write(QUEUES, tables.queues, Format.YAML)
+    output.write_output(QUEUES, tables.queues_table, Format.YAML)
     assert YAML(typ="safe").load(capsys.readouterr().out) == QUEUES
 
 
-def test_watching_repeats_documents_until_ctrl_c(capsys: pytest.CaptureFixture[str]) -> None:
+def test_watch_prints_documents_until_ctrl_c(capsys: pytest.CaptureFixture[str]) -> None:
     def bodies() -> Iterator[Any]:
         yield from [SERVICES] * 3
         raise KeyboardInterrupt
 
-    show.show(bodies(), tables.services, Format.JSON, True)
+    output.show(bodies(), tables.services_table, Format.JSON, True)
     lines = capsys.readouterr().out.splitlines()
     assert [json.loads(line) for line in lines] == [SERVICES] * 3
 
 
-def every(command: Any) -> Iterator[Any]:
+def walk_commands(command: Any) -> Iterator[Any]:
     """With those in its groups."""
     yield command
-    for below in getattr(command, "commands", {}).values():
-        yield from every(below)
+    for subcommands in getattr(command, "commands", {}).values():
+        yield from walk_commands(subcommands)
 
 
-def test_each_help_has_examples_and_the_list_of_commands_whole_sentences() -> None:
+def test_every_command_has_examples_and_untruncated_summary() -> None:
     program: Any = typer.main.get_command(app)
-    for command in every(program):
+    for command in walk_commands(program):
         assert "\n  meshq " in (command.epilog or ""), command.name
-    room = 78 - 6 - max(map(len, program.commands))  # at a terminal of 80 columns
-    assert [name for name, each in program.commands.items() if each.get_short_help_str(room).endswith("...")] == []
+    max_width = 78 - 6 - max(map(len, program.commands))  # at a terminal of 80 columns
+    assert [name for name, each in program.commands.items() if each.get_short_help_str(max_width).endswith("...")] == []
 
 
 @pytest.mark.parametrize("example", [line for lines in EXAMPLES.values() for line in lines])
-def test_an_example_of_the_help_is_right(example: str) -> None:
+def test_help_example_parses_without_error(example: str) -> None:
     """As far as its words are looked at before something is done."""
-    words, command = shlex.split(example.partition(" | ")[0]), typer.main.get_command(app)
-    while words and words[0] in (below := getattr(command, "commands", {})):
-        command = below[words.pop(0)]
-    command.make_context("meshq", words)
+    args, command = shlex.split(example.partition(" | ")[0]), typer.main.get_command(app)
+    while args and args[0] in (subcommands := getattr(command, "commands", {})):
+        command = subcommands[args.pop(0)]
+    command.make_context("meshq", args)

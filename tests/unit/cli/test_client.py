@@ -14,20 +14,19 @@ import pytest
 import typer
 
 from meshq.adapters.clock import ManualClock
-from meshq.cli import client as reach
-from meshq.cli import connect as asking
-from meshq.cli.commands import instances as commands
-from meshq.cli.connect import ask, request
-from meshq.cli.direct_client import Direct
+from meshq.cli import client, connect
+from meshq.cli.commands import instances
+from meshq.cli.connect import build_request, request_json
+from meshq.cli.direct_client import DirectClient
 from meshq.core.http import HttpRequest, HttpResponse
-from meshq.dev.state import FILE, FOLDER
+from meshq.dev.state import RUN_INFO_FILE, STATE_DIR_NAME
 
 
-class Stranger(ThreadingHTTPServer):
+class FakeControlApi(ThreadingHTTPServer):
     """Answers like a control API, and keeps what it was sent."""
 
     def __init__(self) -> None:
-        super().__init__(("127.0.0.1", 0), _Answer)
+        super().__init__(("127.0.0.1", 0), _Handler)
         self.tokens: list[str | None] = []
         self.status = 200
 
@@ -36,9 +35,9 @@ class Stranger(ThreadingHTTPServer):
         return f"http://127.0.0.1:{self.server_port}"
 
 
-class _Answer(BaseHTTPRequestHandler):
+class _Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
-        assert isinstance(self.server, Stranger)
+        assert isinstance(self.server, FakeControlApi)
         self.server.tokens.append(self.headers["Meshq-Token"])
         body = json.dumps({"meshq": "1.0.0", "detail": "send the operators' token"}).encode()
         self.send_response(self.server.status)
@@ -50,8 +49,8 @@ class _Answer(BaseHTTPRequestHandler):
 
 
 @pytest.fixture
-def stranger() -> Iterator[Stranger]:
-    with Stranger() as server:
+def fake_api() -> Iterator[FakeControlApi]:
+    with FakeControlApi() as server:
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
         yield server
@@ -64,58 +63,62 @@ def with_a_token(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, free_port: int
     for name in ("MESHQ_CONTROL_URL", "MESHQ_BROKER_URL", "MESHQ_REGISTRY_URL"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("MESHQ_API_TOKEN", "operators")
-    monkeypatch.setattr(asking, "USUAL", f"http://127.0.0.1:{free_port}")
+    monkeypatch.setattr(connect, "DEFAULT_URL", f"http://127.0.0.1:{free_port}")
     monkeypatch.chdir(tmp_path)
 
 
-def announce(folder: Path, url: str) -> Path:
+def write_dev_mesh_state(folder: Path, url: str) -> Path:
     """A dev mesh that runs there, as its file says."""
-    (folder / FOLDER).mkdir()
-    file = folder / FOLDER / FILE
+    (folder / STATE_DIR_NAME).mkdir()
+    file = folder / STATE_DIR_NAME / RUN_INFO_FILE
     file.write_text(json.dumps({"control": url, "pid": os.getpid(), "file": "mesh.yaml"}))
     return file
 
 
-def look(control: str | None = None) -> Any:
-    return ask(asking.choose(control), request("GET", "/v1/services"))
+def list_services(control: str | None = None) -> Any:
+    return request_json(connect.create_client(control), build_request("GET", "/v1/services"))
 
 
 # --- the operators' token -----------------------------------------------------------------------------------------------------
 
 
-def test_who_is_named_gets_the_token(stranger: Stranger, monkeypatch: pytest.MonkeyPatch) -> None:
-    look(stranger.url)
-    monkeypatch.setenv("MESHQ_CONTROL_URL", stranger.url)
-    look()
-    assert stranger.tokens == ["operators"] * 2
-
-
-def test_who_answers_on_the_usual_port_does_not(stranger: Stranger, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(asking, "USUAL", stranger.url)
-    look()
-    assert stranger.tokens == [None, None]
-    stranger.status = 403
-    with pytest.raises(
-        reach.RequestFailed, match="MESHQ_API_TOKEN is sent only to the URL that --control or MESHQ_CONTROL"
-    ):
-        ask(reach.ControlApi(stranger.url, ""), request("GET", "/v1/services"))
-
-
-def test_the_dev_mesh_of_a_folder_above_does_not(
-    stranger: Stranger, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+def test_token_is_sent_to_explicitly_configured_control_api(
+    fake_api: FakeControlApi, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    announce(tmp_path, stranger.url)
+    list_services(fake_api.url)
+    monkeypatch.setenv("MESHQ_CONTROL_URL", fake_api.url)
+    list_services()
+    assert fake_api.tokens == ["operators"] * 2
+
+
+def test_token_is_not_sent_to_control_api_found_on_default_port(
+    fake_api: FakeControlApi, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connect, "DEFAULT_URL", fake_api.url)
+    list_services()
+    assert fake_api.tokens == [None, None]
+    fake_api.status = 403
+    with pytest.raises(
+        client.ApiError, match="MESHQ_API_TOKEN is sent only to the URL that --control or MESHQ_CONTROL"
+    ):
+        request_json(client.ControlApiClient(fake_api.url, ""), build_request("GET", "/v1/services"))
+
+
+def test_token_is_not_sent_to_dev_mesh_found_in_parent_folder(
+    fake_api: FakeControlApi, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    write_dev_mesh_state(tmp_path, fake_api.url)
     below = tmp_path / "a" / "b"
     below.mkdir(parents=True)
     monkeypatch.chdir(below)
-    look()
-    look(str(tmp_path))
-    assert stranger.tokens == [None, None]
+    list_services()
+    list_services(str(tmp_path))
+    assert fake_api.tokens == [None, None]
 
 
-@pytest.mark.parametrize("whose", ["mine", "another's"])
+@pytest.mark.parametrize("owner", ["mine", "another's"])
 @pytest.mark.parametrize(
-    ("url", "here"),
+    ("url", "is_loopback"),
     [
         ("http://127.0.0.1:3590", True),
         ("http://localhost:3590", True),
@@ -128,52 +131,52 @@ def test_the_dev_mesh_of_a_folder_above_does_not(
         ("", False),
     ],
 )
-def test_a_dev_mesh_is_of_this_user_and_machine(
-    url: str, here: bool, whose: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+def test_dev_mesh_is_trusted_only_for_same_user_and_loopback(
+    url: str, is_loopback: bool, owner: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    file = announce(tmp_path, url)
-    if whose != "mine":
+    file = write_dev_mesh_state(tmp_path, url)
+    if owner != "mine":
         other = os.geteuid() + 1
         monkeypatch.setattr(os, "geteuid", lambda: other)
-    if here and whose == "mine":
-        asking.choose(None).close()
+    if is_loopback and owner == "mine":
+        connect.create_client(None).close()
         return
-    with pytest.raises(reach.MeshAway, match="give the URL with --control or MESHQ_CONTROL_URL") as refused:
-        asking.choose(None)
-    assert str(refused.value).startswith(f"{file} belongs to another user, or names a control API on another")
+    with pytest.raises(client.MeshUnreachableError, match="give the URL with --control or MESHQ_CONTROL_URL") as raised:
+        connect.create_client(None)
+    assert str(raised.value).startswith(f"{file} belongs to another user, or names a control API on another")
 
 
 # --- how long it waits --------------------------------------------------------------------------------------------------------
 
 
-def test_directly_a_question_ends_in_time() -> None:
+def test_direct_client_request_times_out() -> None:
     """A registry that accepts and says nothing."""
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        way = Direct("", f"redis://127.0.0.1:{silent.getsockname()[1]}", {})
+        mesh_client = DirectClient("", f"redis://127.0.0.1:{silent.getsockname()[1]}", {})
         try:
-            with pytest.raises(reach.MeshAway, match=r"did not answer within 0\.05 s"):
-                way.ask(request("GET", "/v1/services"), 0.05)
+            with pytest.raises(client.MeshUnreachableError, match=r"did not answer within 0\.05 s"):
+                mesh_client.request(build_request("GET", "/v1/services"), 0.05)
         finally:
-            way.close()
+            mesh_client.close()
 
 
-def test_directly_it_ends_while_another_thread_waits() -> None:
+def test_direct_client_closes_while_another_thread_sleeps() -> None:
     """As `meshq top` does."""
-    way = Direct("", "", {})
+    mesh_client = DirectClient("", "", {})
     with ThreadPoolExecutor(1) as pool:
-        waiting = pool.submit(way.wait, 0.2)
-        way.close()
+        waiting = pool.submit(mesh_client.sleep, 0.2)
+        mesh_client.close()
         waiting.result()
-    with pytest.raises(reach.MeshAway, match="closed"):
-        ask(way, request("GET", "/v1/status"))
+    with pytest.raises(client.MeshUnreachableError, match="closed"):
+        request_json(mesh_client, build_request("GET", "/v1/status"))
 
 
-class Slow:
+class SlowMeshClient:
     """cli.reach.Reach to a mesh that takes its time, and in which nothing drains."""
 
-    def __init__(self, clock: ManualClock, takes: float) -> None:
+    def __init__(self, clock: ManualClock, latency: float) -> None:
         self._clock = clock
-        self._takes = takes
+        self._latency = latency
         self.timeouts: list[float] = []
 
     def get(self, path: str, query: object) -> Any: ...
@@ -181,21 +184,24 @@ class Slow:
     def publish(self, request: HttpRequest) -> HttpResponse: ...  # type: ignore[empty-body]
     def close(self) -> None: ...
 
-    def ask(self, request: HttpRequest, timeout: float) -> HttpResponse:
+    def request(self, request: HttpRequest, timeout: float) -> HttpResponse:
         self.timeouts.append(timeout)
-        self._clock.advance(min(self._takes, timeout))
+        self._clock.advance(min(self._latency, timeout))
         return HttpResponse(200, [], b'{"lastSeen": "0", "state": "ready", "inFlight": 1}')
 
-    def wait(self, seconds: float) -> None:
+    def sleep(self, seconds: float) -> None:
         self._clock.advance(seconds)
 
 
-@pytest.mark.parametrize("takes", [0.0, 0.4, 4.0, 9.0])
-def test_what_questions_take_counts_for_drain_too(takes: float, capsys: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.parametrize("latency", [0.0, 0.4, 4.0, 9.0])
+def test_drain_wait_timeout_includes_request_time(latency: float, capsys: pytest.CaptureFixture[str]) -> None:
     clock = ManualClock()
-    began, way = clock.monotonic(), Slow(clock, takes)
+    started_at, mesh_client = clock.monotonic(), SlowMeshClient(clock, latency)
     with pytest.raises(typer.Exit):
-        commands._wait(way, {"id": "host-a", "service": "orders", "lastSeen": "0"}, 10.0, clock)
-    assert 10 <= clock.monotonic() - began <= 10 + commands.LEAST_ASKING
-    assert all(commands.LEAST_ASKING <= timeout <= reach.SECONDS for timeout in way.timeouts)
+        instances._wait_for_drain(mesh_client, {"id": "host-a", "service": "orders", "lastSeen": "0"}, 10.0, clock)
+    assert 10 <= clock.monotonic() - started_at <= 10 + instances.MIN_POLL_TIMEOUT_SECONDS
+    assert all(
+        instances.MIN_POLL_TIMEOUT_SECONDS <= timeout <= client.REQUEST_TIMEOUT_SECONDS
+        for timeout in mesh_client.timeouts
+    )
     assert "orders/host-a is not drained after 10 s: ready, 1 in flight" in capsys.readouterr().err

@@ -65,7 +65,7 @@ def contracts(source: str, *arguments: str) -> Result:
     [(SERVICE, {"/create", "/.meshq/on/payments-settled-v1"}), (FASTAPI, {"/create"})],
     ids=["service", "fastapi"],
 )
-def test_prints_only_the_document_and_does_not_start_the_app(source: str, paths: set[str]) -> None:
+def test_contracts_prints_only_document_and_does_not_start_app(source: str, paths: set[str]) -> None:
     result = contracts(source, "orders_app:app")
 
     assert result.exit_code == 0, result.output

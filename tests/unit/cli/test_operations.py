@@ -122,10 +122,10 @@ async def test_retire_names_each_obstacle_and_removes_the_version_once_they_are_
     await shop.send("orders@1")
     await asyncio.sleep(60)  # callers report their usage periodically
 
-    refused = await harness.cli("retire", "orders@1", "--force")
-    assert refused.code == 1
+    rejected = await harness.cli("retire", "orders@1", "--force")
+    assert rejected.code == 1
     for obstacle in ("orders-1", "shop", "orders.v1.work", "orders.v1.dead", "subscription settled", "weight 10"):
-        assert obstacle in refused.out
+        assert obstacle in rejected.out
 
     await run(harness, "resume orders-1")
     await asyncio.sleep(10)
@@ -149,19 +149,19 @@ async def test_dead_letter_is_shown_replayed_and_dropped(harness: Harness) -> No
     accepted = await run_json(harness, "call orders /missing --async", "-d", '{"a": 1}', "-H", "X-Extra: yes")
     assert (accepted["status"], accepted["topic"]) == ("accepted", "orders.v2")
 
-    (letter,) = await run_json(harness, "dead show orders.v2")
+    (dead_letter,) = await run_json(harness, "dead show orders.v2")
     expected = {"id": accepted["id"], "reason": "rejected", "status": 404, "attempts": 1, "instance": "orders-1"}
     expected |= {"method": "POST", "path": "/missing", "body": '{"a": 1}', "size": 8, "excerpt": "from orders"}
-    assert letter.items() >= {**expected, "replays": 0}.items()
-    assert ["X-Extra", "yes"] in letter["headers"]
+    assert dead_letter.items() >= {**expected, "replays": 0}.items()
+    assert ["X-Extra", "yes"] in dead_letter["headers"]
     (row,) = await run_json(harness, "dead list orders.v2")
-    assert row.items() <= letter.items()
+    assert row.items() <= dead_letter.items()
 
     await asyncio.sleep(10)
-    replayed = await run_json(harness, "dead replay orders.v2", letter["id"])
+    replayed = await run_json(harness, "dead replay orders.v2", dead_letter["id"])
     assert (replayed["done"], replayed["kept"]) == (1, 0)
     (again,) = await run_json(harness, "dead show orders.v2")
-    assert (again["replays"], again["at"] > letter["at"]) == (1, True)
+    assert (again["replays"], again["at"] > dead_letter["at"]) == (1, True)
     assert {row["dead"] for row in await run_json(harness, "queues") if row["topic"] == "orders.v2"} == {1}
 
     assert (await run_json(harness, "dead drop orders.v2 --reason rejected"))["done"] == 1
@@ -308,7 +308,7 @@ async def test_call_reports_a_mesh_error_in_one_line_with_its_code(harness: Harn
     assert result.err.endswith(f"({error})\n")
 
 
-async def test_publish_delivers_an_event_and_warns_if_nobody_subscribes(harness: Harness) -> None:
+async def test_publish_delivers_event_and_warns_without_subscribers(harness: Harness) -> None:
     shop = await harness.start("shop", MESHQ_SUBSCRIBE="settled:payments.settled=/on/settled")
 
     result = await harness.cli("publish", "payments.settled", "-d", "typed", "-H", "Ce-Id: 7")
@@ -321,10 +321,10 @@ async def test_publish_delivers_an_event_and_warns_if_nobody_subscribes(harness:
     assert unrouted.out.splitlines()[0].split() == ["ID", "STATUS", "TOPIC", "DETAIL"]
 
 
-async def test_publish_exits_with_1_if_an_event_is_refused(harness: Harness) -> None:
+async def test_publish_exits_with_1_if_event_is_rejected(harness: Harness) -> None:
     await harness.start("shop")
-    refused = await harness.cli("publish", "payments.settled", "-H", "Meshq-Delay: soon")
-    assert (refused.code, refused.out, "Meshq-Delay" in refused.err) == (1, "", True)
+    rejected = await harness.cli("publish", "payments.settled", "-H", "Meshq-Delay: soon")
+    assert (rejected.code, rejected.out, "Meshq-Delay" in rejected.err) == (1, "", True)
 
     batch = await harness.cli(
         "publish", "x.y", "-d", "[{}, 5]", "-H", "Content-Type: application/cloudevents-batch+json"

@@ -4,45 +4,48 @@ from dataclasses import replace
 from typing import Any
 
 from meshq.cli.commands.scale import status_table, terms_table
-from meshq.cli.output import as_text
+from meshq.cli.output import render_table
 from meshq.scaling import models
-from tests.support.fakes.signals import AWAY, never_counted, signal, stale
+from tests.support.fakes.signals import NO_STATISTICS_REASON, make_signal, make_signal_without_counts, make_stale_signal
 
 
 def lines(table: Any) -> list[str]:
-    return as_text(table).plain.splitlines()
+    return render_table(table).plain.splitlines()
 
 
-def test_the_status_is_a_line_a_topic() -> None:
-    slow = signal("billing", 1, 4, replicas=4, terms={"serviceSeconds": 95.0})
+def test_status_table_has_one_row_per_topic() -> None:
+    slow = make_signal("billing", 1, 4, replicas=4, terms={"serviceSeconds": 95.0})
     assert lines(
         status_table(
             [
-                models.status(slow).model_dump(),
-                models.status(signal()).model_dump(),
-                models.status(never_counted("shop", 3)).model_dump(),
+                models.build_status(slow).model_dump(),
+                models.build_status(make_signal()).model_dump(),
+                models.build_status(make_signal_without_counts("shop", 3)).model_dump(),
             ]
         )
     ) == [
         "TOPIC       VERSION  REPLICAS  DESIRED  WAITING  IN FLIGHT  IN/S  TAKES  OLDEST  REASON",
         "billing.v1  1.1.0           4        4        7          3     -  1m35s       -  12.5 messages a second come",
         "orders.v2   2.1.0           2        3        7          3  12.5   50ms    1.5s  12.5 messages a second come",
-        f"shop.v3     3.1.0           2        -        -          -     -      -       -  stale: {AWAY}",
+        f"shop.v3     3.1.0           2        -        -          -     -      -       -  stale: {NO_STATISTICS_REASON}",
     ]
 
 
-def test_what_differs_or_is_stale_stands_out() -> None:
+def test_status_table_highlights_differing_and_stale_values() -> None:
     differs, same, old = status_table(
-        [models.status(each).model_dump() for each in (signal(), signal(desired=2), stale())]
+        [
+            models.build_status(each).model_dump()
+            for each in (make_signal(), make_signal(desired=2), make_stale_signal())
+        ]
     ).rows
     assert [row[3].style for row in (differs, same)] == ["yellow", ""]
     assert [row[-1].style for row in (same, old)] == ["", "red"]
 
 
-def test_an_explanation_is_a_line_a_term() -> None:
-    decided = signal(terms={"eachRate": 15999.7, "serviceSeconds": 0.00062, "drain": 2.0, "arrivalRate": None})
-    held = replace(decided, decision=replace(decided.decision, held="damped"))
-    assert lines(terms_table([models.explain(held).model_dump()])) == [
+def test_explain_table_has_one_row_per_term() -> None:
+    decided = make_signal(terms={"eachRate": 15999.7, "serviceSeconds": 0.00062, "drain": 2.0, "arrivalRate": None})
+    limited = replace(decided, decision=replace(decided.decision, limited_by="damped"))
+    assert lines(terms_table([models.build_explanation(limited).model_dump()])) == [
         "WHAT                                VALUE  MEANING",
         "topic                           orders.v2  version 2.1.0",
         "desired                                 3  12.5 messages a second come",
@@ -61,17 +64,17 @@ def test_an_explanation_is_a_line_a_term() -> None:
     ]
 
 
-def test_all_versions_of_a_service_are_explained() -> None:
-    body = [models.explain(each).model_dump() for each in (signal(major=1), stale())]
-    said = lines(terms_table(body))
-    assert [line.split()[1] for line in said if line.startswith("topic ")] == ["orders.v1", "orders.v2"]
-    assert [line.split()[1] for line in said if line.startswith("stale ")] == ["yes"]
+def test_explain_table_covers_all_versions_of_service() -> None:
+    body = [models.build_explanation(each).model_dump() for each in (make_signal(major=1), make_stale_signal())]
+    output = lines(terms_table(body))
+    assert [line.split()[1] for line in output if line.startswith("topic ")] == ["orders.v1", "orders.v2"]
+    assert [line.split()[1] for line in output if line.startswith("stale ")] == ["yes"]
 
 
-def test_a_reason_cannot_write_to_the_terminal() -> None:
-    sly = replace(signal(), decision=replace(signal().decision, reason="\x1b[2J all is well"))
+def test_control_characters_in_reason_are_removed() -> None:
+    malicious = replace(make_signal(), decision=replace(make_signal().decision, reason="\x1b[2J all is well"))
     assert (
         "\x1b"
-        not in as_text(status_table([models.status(sly).model_dump()])).plain
-        + as_text(terms_table([models.explain(sly).model_dump()])).plain
+        not in render_table(status_table([models.build_status(malicious).model_dump()])).plain
+        + render_table(terms_table([models.build_explanation(malicious).model_dump()])).plain
     )

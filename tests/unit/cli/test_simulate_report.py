@@ -17,7 +17,7 @@ APP.command("simulate")(simulate)
 
 
 @APP.callback()
-def _several() -> None:
+def _force_command_group() -> None:
     """So that the command keeps its name."""
 
 
@@ -29,7 +29,7 @@ def write_trace(file: Path, rate: int = 2) -> str:
     return str(file)
 
 
-def ran(*arguments: str) -> Any:
+def run_simulate(*arguments: str) -> Any:
     result = CliRunner().invoke(APP, ["simulate", *arguments])
     if result.exception is not None and not isinstance(result.exception, SystemExit):
         raise result.exception
@@ -41,40 +41,40 @@ def file(tmp_path: Path) -> str:
     return write_trace(tmp_path / "small.csv")
 
 
-def test_a_table_with_a_line_for_each_trace(file: str, tmp_path: Path) -> None:
-    result = ran(file, write_trace(tmp_path / "more.csv", rate=5))
+def test_simulate_prints_one_row_per_trace(file: str, tmp_path: Path) -> None:
+    result = run_simulate(file, write_trace(tmp_path / "more.csv", rate=5))
     assert result.exit_code == 0
     assert re.search(r"^TRACE +TARGET +LATE % ", result.stdout, re.MULTILINE)
     assert re.findall(r"^(\S+) +5s +\d", result.stdout, re.MULTILINE) == ["small", "more"]
 
 
-def test_json_and_yaml_say_the_same(file: str) -> None:
-    found = json.loads(ran(file, "-o", "json").stdout)
-    assert YAML(typ="safe").load(ran(file, "-o", "yaml").stdout) == found
-    assert found[0]["trace"] == "small"
-    assert found[0]["overBound"] >= 1
+def test_simulate_json_and_yaml_output_match(file: str) -> None:
+    rows = json.loads(run_simulate(file, "-o", "json").stdout)
+    assert YAML(typ="safe").load(run_simulate(file, "-o", "yaml").stdout) == rows
+    assert rows[0]["trace"] == "small"
+    assert rows[0]["overBound"] >= 1
 
 
-def test_a_policy_overrules_the_trace(file: str) -> None:
-    (row,) = json.loads(ran(file, "-o", "json", "--policy", "wait=60s,max=2").stdout)
+def test_policy_option_overrides_policy_in_trace(file: str) -> None:
+    (row,) = json.loads(run_simulate(file, "-o", "json", "--policy", "wait=60s,max=2").stdout)
     assert (row["wait"], row["max"], row["missed"]) == (60.0, 2, 0)
 
 
 @pytest.mark.parametrize(
-    ("arguments", "says"),
+    ("arguments", "expected"),
     [
         (["--policy", "wait"], "'wait' is not a setting such as wait=10s"),
         (["--policy", "wait=10"], "is not a duration"),
         (["--policy", "speed=10"], "speed"),
     ],
 )
-def test_wrong_usage(file: str, arguments: list[str], says: str) -> None:
-    result = ran(file, *arguments)
+def test_invalid_policy_option_exits_with_2(file: str, arguments: list[str], expected: str) -> None:
+    result = run_simulate(file, *arguments)
     assert result.exit_code == 2
-    assert says in " ".join(result.stderr.replace("│", " ").split())
+    assert expected in " ".join(result.stderr.replace("│", " ").split())
 
 
-def test_a_file_that_is_not_there(tmp_path: Path) -> None:
-    result = ran(str(tmp_path / "none.csv"))
+def test_missing_trace_file_exits_with_2(tmp_path: Path) -> None:
+    result = run_simulate(str(tmp_path / "none.csv"))
     assert result.exit_code == 2
     assert "No such file" in " ".join(result.stderr.replace("│", " ").split())

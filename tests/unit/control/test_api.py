@@ -12,15 +12,15 @@ from meshq.adapters.embedded.broker import EmbeddedHub
 from meshq.adapters.metrics import PrometheusMetrics
 from meshq.cli import tables
 from meshq.control import SERVICE
-from meshq.control.app import Control, ask_host
+from meshq.control.app import ControlServer, send_admin_request
 from meshq.control.mesh import ControlledMesh
-from meshq.control.queues import retrying, rows
+from meshq.control.queues import build_rows, count_pending_retries
 from meshq.core.names import Version
 from meshq.core.protocol import topology
-from meshq.core.protocol.topology import QueueName, read_name
-from meshq.core.registry.instances import Instance, State
-from meshq.core.registry.load_reports import Report, Reported, Work
-from meshq.interfaces import QueueStats, RegistryAway
+from meshq.core.protocol.topology import QueueName, parse_queue_name
+from meshq.core.registry.instances import Instance, InstanceState
+from meshq.core.registry.load_reports import InboundStats, InstanceReport, LoadReport
+from meshq.interfaces import QueueStats, RegistryUnavailableError
 from tests.support.http_tools import connected
 from tests.support.registries import EmbeddedRegistryHub
 
@@ -50,11 +50,11 @@ QUEUE_KEYS = [
         ("celery", None),
     ],
 )
-def test_what_a_queue_is_by_its_name(queue: str, name: QueueName | None) -> None:
-    assert read_name(queue) == name
+def test_queue_name_is_parsed_into_topic_and_kind(queue: str, name: QueueName | None) -> None:
+    assert parse_queue_name(queue) == name
 
 
-def test_rows_of_queues() -> None:
+def test_queue_rows_are_sorted_and_hide_internal_queues_by_default() -> None:
     stats = [
         QueueStats("meshq.orders.v2.call", 3, 1, 2, 1.23456, 0.5, None),
         QueueStats("meshq.orders.v2.dead", 7, 0, 0),
@@ -64,38 +64,45 @@ def test_rows_of_queues() -> None:
         QueueStats("meshq.lost", 0),
         QueueStats("foreign", 9),
     ]
-    shown = rows(stats, everything=False)
-    assert [list(row) for row in shown] == [QUEUE_KEYS] * 3
-    assert [tuple(row.values()) for row in shown] == [
+    queue_rows = build_rows(stats, include_all=False)
+    assert [list(row) for row in queue_rows] == [QUEUE_KEYS] * 3
+    assert [tuple(row.values()) for row in queue_rows] == [
         ("billing.v1", "meshq.billing.v1.call", "call", None, None, None, None, None, None, None),
         ("orders.v2", "meshq.orders.v2.call", "call", 3, 1, 2, 1.235, 0.5, None, 7),
         ("orders.v2", "meshq.orders.v2.dead", "dead", 7, 0, 0, None, None, None, 7),
     ]
-    assert [row["kind"] for row in rows(stats, everything=True)] == ["call", "call", "dead", "delay", "lost", "reply"]
-    assert [row["kind"] for row in rows([QueueStats("meshq.lost", 1)], everything=False)] == ["lost"]
-
-
-def test_what_waits_for_another_attempt_is_shown_by_topic_and_the_rest_of_the_delayed_besides() -> None:
-    stats = [QueueStats("meshq.delay.1", 2), QueueStats("meshq.delay.5", 3)]
-    work = {"orders.v1": Work(last_failure="503")}
-    told = [
-        Reported("orders", ident, 0, Report(work, retrying={"orders.v1": count, "billing.v1": 9}))
-        for ident, count in (("a", 1), ("b", 3))
+    assert [row["kind"] for row in build_rows(stats, include_all=True)] == [
+        "call",
+        "call",
+        "dead",
+        "delay",
+        "lost",
+        "reply",
     ]
-    told.append(Reported("orders", "c", 0, Report({"orders.v1": Work(last_failure="timeout")})))
-    shown = rows(stats, everything=False, retrying=retrying(told))
-    assert [(row["topic"], row["queue"], row["kind"], row["ready"], row.get("failures")) for row in shown] == [
+    assert [row["kind"] for row in build_rows([QueueStats("meshq.lost", 1)], include_all=False)] == ["lost"]
+
+
+def test_pending_retries_are_listed_by_topic_apart_from_other_delayed_messages() -> None:
+    stats = [QueueStats("meshq.delay.1", 2), QueueStats("meshq.delay.5", 3)]
+    work = {"orders.v1": InboundStats(last_failure="503")}
+    reports = [
+        InstanceReport("orders", instance_id, 0, LoadReport(work, retrying={"orders.v1": count, "billing.v1": 9}))
+        for instance_id, count in (("a", 1), ("b", 3))
+    ]
+    reports.append(InstanceReport("orders", "c", 0, LoadReport({"orders.v1": InboundStats(last_failure="timeout")})))
+    queue_rows = build_rows(stats, include_all=False, pending_retries=count_pending_retries(reports))
+    assert [(row["topic"], row["queue"], row["kind"], row["ready"], row.get("failures")) for row in queue_rows] == [
         ("orders.v1", "meshq.delay", "delay", 4, ["503"]),
         (None, "meshq.delay", "delay", 1, None),
     ]
-    first, _ = tables.queues(shown).rows
+    first, _ = tables.queues_table(queue_rows).rows
     assert first[-1].text == "wait for another attempt: the last one failed with 503"
 
 
 # --- the API ------------------------------------------------------------------------------------------------------------------
 
 
-class Reply(NamedTuple):
+class ApiResponse(NamedTuple):
     status: int
     content_type: str
     body: bytes
@@ -106,7 +113,7 @@ class Reply(NamedTuple):
         return json.loads(self.body)
 
 
-class AwayRegistry:
+class UnavailableRegistry:
     """A registry that does not answer."""
 
     async def open(self) -> None:
@@ -116,46 +123,48 @@ class AwayRegistry:
         """Nothing to close."""
 
     async def snapshot(self) -> Any:
-        raise RegistryAway("the registry is away")
+        raise RegistryUnavailableError("the registry is away")
 
 
-Get = Callable[..., Awaitable[Reply]]
+Get = Callable[..., Awaitable[ApiResponse]]
 
 
 def with_control(
-    story: Callable[[Get, EmbeddedRegistryHub], Awaitable[None]], *, registry: Any = None, unlisted: str = ""
+    scenario: Callable[[Get, EmbeddedRegistryHub], Awaitable[None]], *, registry: Any = None, listing_error: str = ""
 ) -> None:
     async def run() -> None:
         clock = SystemClock()
         hub, registry_hub = EmbeddedHub(None, clock), EmbeddedRegistryHub(clock)
         service = hub.connect("orders")
         await service.open()
-        await service.declare(topology.service("orders.v2"))
+        await service.declare(topology.service_topology("orders.v2"))
 
         async def list_queues() -> list[QueueStats]:
-            if unlisted:
-                raise OSError(unlisted)
+            if listing_error:
+                raise OSError(listing_error)
             return hub.stats(hub.queue_names)
 
-        known, metrics = registry or registry_hub.connect(), PrometheusMetrics()
-        mesh = ControlledMesh(hub.connect(SERVICE), known, clock, metrics, list_queues, None, ask_host)
-        control = Control(mesh, lambda: {"mesh": "shop"})
+        registry_client, metrics = registry or registry_hub.connect(), PrometheusMetrics()
+        mesh = ControlledMesh(
+            hub.connect(SERVICE), registry_client, clock, metrics, list_queues, None, send_admin_request
+        )
+        control = ControlServer(mesh, lambda: {"mesh": "shop"})
         port = await control.start(0)
 
-        async def get(target: str, method: str = "GET", host: str = "localhost", **headers: str) -> Reply:
+        async def get(target: str, method: str = "GET", host: str = "localhost", **headers: str) -> ApiResponse:
             lines = [f"{method} {target} HTTP/1.1", f"Host: {host}", *(f"{n}: {v}" for n, v in headers.items())]
             async with connected(port) as peer:
                 peer.send("\r\n".join([*lines, "", ""]).encode())
-                answer = await peer.answer()
-            return Reply(
-                answer.status,
-                (answer.get(b"content-type") or b"").decode(),
-                answer.body,
-                answer.get(b"meshq-incomplete"),
+                response = await peer.read_response()
+            return ApiResponse(
+                response.status,
+                (response.get(b"content-type") or b"").decode(),
+                response.body,
+                response.get(b"meshq-incomplete"),
             )
 
         try:
-            await story(get, registry_hub)
+            await scenario(get, registry_hub)
         finally:
             await control.close()
             await hub.close()
@@ -164,11 +173,11 @@ def with_control(
 
 
 def register(hub: EmbeddedRegistryHub) -> None:
-    hub.register(Instance("orders", "host-a", Version(2, 0, 0), (2,), State.READY, "host:3600"))
+    hub.register(Instance("orders", "host-a", Version(2, 0, 0), (2,), InstanceState.READY, "host:3600"))
 
 
-def test_services_and_instances() -> None:
-    async def story(get: Get, hub: EmbeddedRegistryHub) -> None:
+def test_registered_instance_appears_in_services_and_instances() -> None:
+    async def scenario(get: Get, hub: EmbeddedRegistryHub) -> None:
         assert (await get("/v1/services")).json == []
         register(hub)
         version = {"version": "2.0.0", "topic": "orders.v2", "instances": 1, "ready": 1, "states": {"ready": 1}}
@@ -187,18 +196,18 @@ def test_services_and_instances() -> None:
         unknown = await get("/v1/services/other")
         assert (unknown.status, unknown.json["code"]) == (404, "unknown-service")
 
-    with_control(story)
+    with_control(scenario)
 
 
-def test_queues_and_status() -> None:
-    async def story(get: Get, hub: EmbeddedRegistryHub) -> None:
-        found = (await get("/v1/queues")).json
-        assert [(row["topic"], row["kind"], row["ready"], row["dead"]) for row in found] == [
+def test_queues_endpoint_filters_rows_and_status_reports_the_broker() -> None:
+    async def scenario(get: Get, hub: EmbeddedRegistryHub) -> None:
+        queue_rows = (await get("/v1/queues")).json
+        assert [(row["topic"], row["kind"], row["ready"], row["dead"]) for row in queue_rows] == [
             ("orders.v2", "call", 0, 0),
             ("orders.v2", "dead", 0, 0),
             ("orders.v2", "work", 0, 0),
         ]
-        assert (await get("/v1/queues?service=orders")).json == found
+        assert (await get("/v1/queues?service=orders")).json == queue_rows
         assert (await get("/v1/queues?service=order")).json == []
         kinds = {row["kind"] for row in (await get("/v1/queues?all=true")).json}
         assert kinds == {"call", "dead", "delay", "lost", "reply", "work"}
@@ -206,67 +215,73 @@ def test_queues_and_status() -> None:
         assert status["mesh"] == "shop"
         assert status["broker"] == {"publishing": True, "consuming": True, "fault": ""}
 
-    with_control(story)
+    with_control(scenario)
 
 
-def test_it_is_said_where_the_broker_does_not_list_its_queues() -> None:
-    async def story(get: Get, hub: EmbeddedRegistryHub) -> None:
+def test_incomplete_header_is_set_if_the_broker_cannot_list_queues() -> None:
+    async def scenario(get: Get, hub: EmbeddedRegistryHub) -> None:
         register(hub)
-        answer = await get("/v1/queues")
-        assert {row["queue"] for row in answer.json} == {f"meshq.orders.v2.{kind}" for kind in ("call", "dead", "work")}
-        assert (answer.incomplete or b"").startswith(b"nobody answers, or enable the plugin there")
+        response = await get("/v1/queues")
+        assert {row["queue"] for row in response.json} == {
+            f"meshq.orders.v2.{kind}" for kind in ("call", "dead", "work")
+        }
+        assert (response.incomplete or b"").startswith(b"nobody answers, or enable the plugin there")
 
-    async def all_well(get: Get, hub: EmbeddedRegistryHub) -> None:
+    async def listing_works(get: Get, hub: EmbeddedRegistryHub) -> None:
         assert (await get("/v1/queues")).incomplete is None
 
-    with_control(story, unlisted="nobody answers")
-    with_control(all_well)
+    with_control(scenario, listing_error="nobody answers")
+    with_control(listing_works)
 
 
-def test_calls_go_through_and_the_mesh_says_why_not() -> None:
-    async def story(get: Get, hub: EmbeddedRegistryHub) -> None:
+def test_failed_call_returns_the_mesh_error_code() -> None:
+    async def scenario(get: Get, hub: EmbeddedRegistryHub) -> None:
         register(hub)
-        refused = await get("/v1/call/nobody/x")
-        assert (refused.status, refused.json["code"]) == (404, "unknown-service")
+        rejected = await get("/v1/call/nobody/x")
+        assert (rejected.status, rejected.json["code"]) == (404, "unknown-service")
         malformed = await get("/v1/call/Nobody/x")
         assert (malformed.status, malformed.json["code"]) == (400, "bad-address")
         late = await get("/v1/call/orders/x", **{"Meshq-Timeout": "50ms"})
         assert (late.status, late.json["code"]) == (504, "deadline")
 
-    with_control(story)
+    with_control(scenario)
 
 
-def test_an_event_is_logged_from_when_that_was_asked_for() -> None:
-    async def story(get: Get, _: EmbeddedRegistryHub) -> None:
-        meant = {"Meshq-Api": "1"}
+def test_created_event_log_stores_later_events() -> None:
+    async def scenario(get: Get, _: EmbeddedRegistryHub) -> None:
+        csrf = {"Meshq-Api": "1"}
         assert (await get("/v1/logs/payments.settled@2", "PUT")).status == 403, "a web page could send that"
-        made = await get("/v1/logs/payments.settled%402", "PUT", **meant)
+        created = await get("/v1/logs/payments.settled%402", "PUT", **csrf)
         queue = "meshq.log.payments.settled.v2"
-        assert (made.status, made.json) == (
+        assert (created.status, created.json) == (
             201,
             {"event": "payments.settled@2", "topic": "payments.settled.v2", "queue": queue},
         )
-        assert (await get("/v1/logs/payments.settled@2", "PUT", **meant)).status == 200
+        assert (await get("/v1/logs/payments.settled@2", "PUT", **csrf)).status == 200
         assert (await get("/v1/publish/payments.settled@2", "POST")).status == 202
         rows = (await get("/v1/queues?all=true")).json
         assert [(row["kind"], row["ready"]) for row in rows if row["queue"] == queue] == [("log", 1)]
-        assert (await get("/v1/logs/Payments", "PUT", **meant)).status == 400
-        assert (await get("/v1/logs/payments.settled", "GET", **meant)).status == 405
+        assert (await get("/v1/logs/Payments", "PUT", **csrf)).status == 400
+        assert (await get("/v1/logs/payments.settled", "GET", **csrf)).status == 405
 
-    with_control(story)
+    with_control(scenario)
 
 
-def test_events_are_published() -> None:
-    async def story(get: Get, _: EmbeddedRegistryHub) -> None:
-        told = await get("/v1/publish/payments.settled@2", "POST", **{"Meshq-Key": "a"})
-        assert (told.status, told.json["status"], told.json["topic"]) == (202, "accepted", "payments.settled.v2")
+def test_publish_endpoint_accepts_events_and_rejects_invalid_requests() -> None:
+    async def scenario(get: Get, _: EmbeddedRegistryHub) -> None:
+        accepted = await get("/v1/publish/payments.settled@2", "POST", **{"Meshq-Key": "a"})
+        assert (accepted.status, accepted.json["status"], accepted.json["topic"]) == (
+            202,
+            "accepted",
+            "payments.settled.v2",
+        )
         malformed = await get("/v1/publish/Payments", "POST")
         assert (malformed.status, malformed.json["code"]) == (400, "bad-address")
         assert (await get("/v1/publish/payments.settled")).status == 405
         foreign = await get("/v1/publish/payments.settled", "POST", Origin="http://evil.example")
         assert foreign.status == 403
 
-    with_control(story)
+    with_control(scenario)
 
 
 @pytest.mark.parametrize(
@@ -286,27 +301,29 @@ def test_events_are_published() -> None:
         ("/", "GET", "localhost", {}, 200),
     ],
 )
-def test_who_may_ask_what(target: str, method: str, host: str, headers: dict[str, str], status: int) -> None:
-    async def story(get: Get, hub: EmbeddedRegistryHub) -> None:
+def test_host_origin_method_and_path_determine_the_status(
+    target: str, method: str, host: str, headers: dict[str, str], status: int
+) -> None:
+    async def scenario(get: Get, hub: EmbeddedRegistryHub) -> None:
         assert (await get(target, method, host, **headers)).status == status
 
-    with_control(story)
+    with_control(scenario)
 
 
-def test_a_registry_that_was_never_reached_is_said_and_queues_are_shown_all_the_same() -> None:
-    async def story(get: Get, hub: EmbeddedRegistryHub) -> None:
-        answer = await get("/v1/services")
-        assert (answer.status, answer.json["code"]) == (503, "unavailable")
-        assert "the registry is away" in answer.json["detail"]
+def test_unavailable_registry_returns_503_but_queues_are_still_listed() -> None:
+    async def scenario(get: Get, hub: EmbeddedRegistryHub) -> None:
+        response = await get("/v1/services")
+        assert (response.status, response.json["code"]) == (503, "unavailable")
+        assert "the registry is away" in response.json["detail"]
         assert {row["topic"] for row in (await get("/v1/queues")).json} == {"orders.v2"}
 
-    with_control(story, registry=AwayRegistry())
+    with_control(scenario, registry=UnavailableRegistry())
 
 
-def test_bodies_are_json() -> None:
-    async def story(get: Get, hub: EmbeddedRegistryHub) -> None:
-        answer = await get("/v1/services")
-        assert answer.content_type == "application/json"
-        assert json.loads(answer.body) == []
+def test_response_body_is_json() -> None:
+    async def scenario(get: Get, hub: EmbeddedRegistryHub) -> None:
+        response = await get("/v1/services")
+        assert response.content_type == "application/json"
+        assert json.loads(response.body) == []
 
-    with_control(story)
+    with_control(scenario)

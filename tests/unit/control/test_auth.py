@@ -7,10 +7,10 @@ from fastapi import APIRouter
 from fastapi.routing import APIRoute, iter_route_contexts
 
 from meshq.control.api import application
-from meshq.control.authorization import Access
-from meshq.control.tokens import Tokens, parse_secrets
+from meshq.control.authorization import ApiAccessRules
+from meshq.control.tokens import RegistrationTokens, parse_secrets
 from meshq.core.http import HttpRequest
-from meshq.web import permission_of
+from meshq.web import get_auth_dependency
 from tests.support.control import (
     SECRET,
     register,
@@ -18,12 +18,12 @@ from tests.support.control import (
 from tests.support.harness import Harness
 
 TOKEN = {"Meshq-Token": "operators"}
-BEYOND = Access("mesh", beyond_loopback=True, hosts=frozenset({"control.shop"}))
-GUARDED = Access("mesh", beyond_loopback=True, operator_token="operators")
-LOCAL_GUARDED = Access("mesh", operator_token="operators")
+EXPOSED = ApiAccessRules("mesh", beyond_loopback=True, hosts=frozenset({"control.shop"}))
+EXPOSED_WITH_TOKEN = ApiAccessRules("mesh", beyond_loopback=True, operator_token="operators")
+LOOPBACK_WITH_TOKEN = ApiAccessRules("mesh", operator_token="operators")
 
-LOOKED = ["/v1/services", "/v1/instances", "/v1/routes", "/v1/queues", "/v1/status", "/v1/retire/orders@1"]
-DONE = [
+READ_PATHS = ["/v1/services", "/v1/instances", "/v1/routes", "/v1/queues", "/v1/status", "/v1/retire/orders@1"]
+OPERATOR_REQUESTS = [
     ("GET", "/v1/call/orders/x"),
     ("POST", "/v1/publish/payments.settled"),
     ("GET", "/v1/dead"),
@@ -39,21 +39,21 @@ DONE = [
 ]
 
 
-@pytest.mark.parametrize("access", [BEYOND, GUARDED, LOCAL_GUARDED])
-async def test_looking_is_free(harness: Harness, access: Access) -> None:
+@pytest.mark.parametrize("access", [EXPOSED, EXPOSED_WITH_TOKEN, LOOPBACK_WITH_TOKEN])
+async def test_reads_need_no_token(harness: Harness, access: ApiAccessRules) -> None:
     harness.control_options["access"] = access
     await register(harness, "orders", "host-a")
-    for path in LOOKED:
+    for path in READ_PATHS:
         assert (await harness.control(f"GET {path}", csrf=False)).status == 200
 
 
-async def test_a_page_from_elsewhere_may_only_look(harness: Harness) -> None:
+async def test_cross_site_request_may_only_read(harness: Harness) -> None:
     """An image of it asks without an Origin."""
-    harness.control_options["access"] = Access("mesh")
-    refused = await harness.control(
+    harness.control_options["access"] = ApiAccessRules("mesh")
+    response = await harness.control(
         "GET /v1/call/orders/unsubscribe?all=1", headers={"Sec-Fetch-Site": "cross-site"}, csrf=False
     )
-    assert (refused.status, refused.json()["code"]) == (403, "denied")
+    assert (response.status, response.json()["code"]) == (403, "denied")
     assert (
         await harness.control("GET /v1/services", headers={"Sec-Fetch-Site": "cross-site"}, csrf=False)
     ).status == 200
@@ -66,143 +66,147 @@ async def test_a_page_from_elsewhere_may_only_look(harness: Harness) -> None:
     ("kind", "status"),
     [("application/json; charset=utf-8", 200), ("application/yaml", 200), ("text/plain", 403), ("", 403)],
 )
-async def test_a_policy_is_put_as_json_or_yaml_without_more(harness: Harness, kind: str, status: int) -> None:
-    harness.control_options["access"] = Access("mesh")
-    given = {"Content-Type": kind} if kind else {}
+async def test_put_of_json_or_yaml_needs_no_csrf_header(harness: Harness, kind: str, status: int) -> None:
+    harness.control_options["access"] = ApiAccessRules("mesh")
+    headers = {"Content-Type": kind} if kind else {}
     assert (
-        await harness.control("PUT /v1/routes/orders", body=b'{"timeout": "5s"}', headers=given, csrf=False)
+        await harness.control("PUT /v1/routes/orders", body=b'{"timeout": "5s"}', headers=headers, csrf=False)
     ).status == status
-    asked_first = await harness.control(
+    preflight = await harness.control(
         "OPTIONS /v1/routes/orders", headers={"Access-Control-Request-Method": "PUT"}, csrf=False
     )
-    assert (asked_first.status, asked_first.headers.get("access-control-allow-origin")) == (403, None)
+    assert (preflight.status, preflight.headers.get("access-control-allow-origin")) == (403, None)
 
 
-async def test_beyond_loopback_without_a_token_there_is_only_looking(harness: Harness) -> None:
-    harness.control_options["access"] = BEYOND
-    for method, path in DONE:
-        refused = await harness.control(f"{method} {path}", headers={"Meshq-Token": "anything"})
-        assert (refused.status, refused.json()["code"]) == (403, "denied")
-        assert "MESHQ_API_TOKEN" in refused.json()["detail"]
+async def test_api_beyond_loopback_without_operator_token_is_read_only(harness: Harness) -> None:
+    harness.control_options["access"] = EXPOSED
+    for method, path in OPERATOR_REQUESTS:
+        response = await harness.control(f"{method} {path}", headers={"Meshq-Token": "anything"})
+        assert (response.status, response.json()["code"]) == (403, "denied")
+        assert "MESHQ_API_TOKEN" in response.json()["detail"]
 
 
-@pytest.mark.parametrize("access", [GUARDED, LOCAL_GUARDED])
-async def test_with_a_token_it_is_needed_and_enough(harness: Harness, access: Access) -> None:
+@pytest.mark.parametrize("access", [EXPOSED_WITH_TOKEN, LOOPBACK_WITH_TOKEN])
+async def test_operator_token_is_required_and_sufficient_for_operator_routes(
+    harness: Harness, access: ApiAccessRules
+) -> None:
     harness.control_options["access"] = access
     await register(harness, "orders", "host-a")
-    for method, path in DONE:
-        for given in ({"Meshq-Api": "1"}, {"Meshq-Api": "1", "Meshq-Token": "operator"}):
-            refused = await harness.control(f"{method} {path}", headers=given, csrf=False)
-            assert (refused.status, refused.json()["code"]) == (403, "denied")
+    for method, path in OPERATOR_REQUESTS:
+        for headers in ({"Meshq-Api": "1"}, {"Meshq-Api": "1", "Meshq-Token": "operator"}):
+            response = await harness.control(f"{method} {path}", headers=headers, csrf=False)
+            assert (response.status, response.json()["code"]) == (403, "denied")
         if "/v1/call/" not in path:
             assert (await harness.control(f"{method} {path}", json={}, headers=TOKEN, csrf=False)).status != 403
 
 
-async def test_a_head_needs_what_a_get_needs_and_the_token_of_a_service_is_not_enough(harness: Harness) -> None:
-    harness.control_options["tokens"] = Tokens("shop", [SECRET])
-    harness.control_options["access"] = GUARDED
+async def test_head_is_authorized_like_get_and_service_token_grants_no_operator_access(harness: Harness) -> None:
+    harness.control_options["tokens"] = RegistrationTokens("shop", [SECRET])
+    harness.control_options["access"] = EXPOSED_WITH_TOKEN
     await register(harness, "orders", "host-a")
     assert (await harness.control("HEAD /v1/services", csrf=False)).status == 200
-    of_service = {"Meshq-Api": "1", "Meshq-Token": Tokens("shop", [SECRET]).make("orders")}
+    service_headers = {"Meshq-Api": "1", "Meshq-Token": RegistrationTokens("shop", [SECRET]).issue("orders")}
     for method, path in (
         ("HEAD", "/v1/call/orders/x"),
         ("HEAD", "/v1/dead"),
         ("HEAD", "/v1/tap?tap=a"),
         ("POST", "/v1/instances/host-a/pause"),
     ):
-        assert (await harness.control(f"{method} {path}", headers=of_service, csrf=False)).status == 403
+        assert (await harness.control(f"{method} {path}", headers=service_headers, csrf=False)).status == 403
     assert (await harness.control("HEAD /v1/dead", headers=TOKEN, csrf=False)).status != 403
 
 
-async def test_the_command_line_has_the_token_from_its_environment(
+async def test_cli_reads_the_operator_token_from_the_environment(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    harness.control_options["access"] = GUARDED
+    harness.control_options["access"] = EXPOSED_WITH_TOKEN
     await register(harness, "orders", "host-a")
-    refused = await harness.cli("pause", "host-a")
-    assert (refused.code, "operators' token" in refused.err) == (1, True)
+    response = await harness.cli("pause", "host-a")
+    assert (response.code, "operators' token" in response.err) == (1, True)
     monkeypatch.setenv("MESHQ_API_TOKEN", "operators")
     assert (await harness.cli("pause", "host-a")).code == 0
 
 
 @pytest.mark.parametrize(
-    ("access", "host", "good"),
+    ("access", "host", "is_allowed"),
     [
-        (Access("mesh"), "localhost:3590", True),
-        (Access("mesh"), "10.0.0.5:3590", False),
-        (Access("mesh"), "control.shop", False),
-        (BEYOND, "control.shop:3590", True),
-        (BEYOND, "CONTROL.shop.", True),
-        (BEYOND, "10.0.0.5:3590", True),
-        (BEYOND, "[2001:db8::1]:3590", True),
-        (BEYOND, "evil.example", False),
-        (BEYOND, "control.shop.evil.example", False),
-        (BEYOND, "orders.mesh", False),
+        (ApiAccessRules("mesh"), "localhost:3590", True),
+        (ApiAccessRules("mesh"), "10.0.0.5:3590", False),
+        (ApiAccessRules("mesh"), "control.shop", False),
+        (EXPOSED, "control.shop:3590", True),
+        (EXPOSED, "CONTROL.shop.", True),
+        (EXPOSED, "10.0.0.5:3590", True),
+        (EXPOSED, "[2001:db8::1]:3590", True),
+        (EXPOSED, "evil.example", False),
+        (EXPOSED, "control.shop.evil.example", False),
+        (EXPOSED, "orders.mesh", False),
     ],
 )
-async def test_by_which_names_it_answers(harness: Harness, access: Access, host: str, good: bool) -> None:
+async def test_host_header_must_name_this_server(
+    harness: Harness, access: ApiAccessRules, host: str, is_allowed: bool
+) -> None:
     harness.control_options["access"] = access
-    answer = await harness.control("GET /v1/services", headers={"Host": host}, csrf=False)
-    assert answer.status == (200 if good else 421)
-    if not good and host != "orders.mesh":
-        assert "--allow-host" in answer.json()["detail"]
+    response = await harness.control("GET /v1/services", headers={"Host": host}, csrf=False)
+    assert response.status == (200 if is_allowed else 421)
+    if not is_allowed and host != "orders.mesh":
+        assert "--allow-host" in response.json()["detail"]
 
 
-async def test_pages_of_its_own_names_may_ask(harness: Harness) -> None:
-    harness.control_options["access"] = BEYOND
+async def test_origin_is_accepted_only_for_allowed_hosts(harness: Harness) -> None:
+    harness.control_options["access"] = EXPOSED
     for origin, status in (("http://control.shop:3590", 200), ("http://evil.example", 403), ("null", 403)):
         assert (await harness.control("GET /v1/services", headers={"Origin": origin}, csrf=False)).status == status
 
 
-async def test_the_dashboard_at_an_address_is_no_page_from_elsewhere(harness: Harness) -> None:
-    harness.control_options["access"] = BEYOND
+async def test_origin_with_an_ip_address_is_accepted_only_if_it_equals_the_host(harness: Harness) -> None:
+    harness.control_options["access"] = EXPOSED
     for origin, status in (("http://10.0.0.5:3590", 200), ("http://10.0.0.6:3590", 403), ("http://10.0.0.5", 403)):
         assert (
             await harness.control("GET /v1/services", headers={"Host": "10.0.0.5:3590", "Origin": origin}, csrf=False)
         ).status == status
 
 
-async def test_registering_needs_no_operators_token(harness: Harness) -> None:
-    harness.control_options["tokens"] = Tokens("shop", [SECRET])
-    harness.control_options["access"] = BEYOND
-    token = Tokens("shop", [SECRET]).make("orders")
-    made = await harness.control(
+async def test_registration_needs_no_operator_token(harness: Harness) -> None:
+    harness.control_options["tokens"] = RegistrationTokens("shop", [SECRET])
+    harness.control_options["access"] = EXPOSED
+    token = RegistrationTokens("shop", [SECRET]).issue("orders")
+    created = await harness.control(
         "PUT /v1/services/orders/instances/pod-7", json={"version": "1.0.0"}, headers={"Meshq-Token": token}, csrf=False
     )
-    assert made.status == 201
+    assert created.status == 201
 
 
 # --- secrets ------------------------------------------------------------------------------------------------------------------
 
 
-def test_secrets_are_long_enough() -> None:
+def test_secrets_are_split_on_commas_and_short_ones_are_rejected() -> None:
     assert parse_secrets("") == ()
     assert parse_secrets(f" {SECRET} , {'x' * 16},") == (SECRET, "x" * 16)
     with pytest.raises(ValueError, match="at least 16 characters"):
         parse_secrets(f"{SECRET},short")
 
 
-def test_a_token_is_of_one_service_of_one_mesh_under_one_secret() -> None:
-    tokens = Tokens("shop", [SECRET])
-    token = tokens.make("orders")
+def test_token_is_bound_to_service_mesh_and_secret() -> None:
+    tokens = RegistrationTokens("shop", [SECRET])
+    token = tokens.issue("orders")
     assert len(token) == 64
-    assert tokens.make("orders") == token
-    assert tokens.is_good("orders", token.encode())
-    others = {tokens.make("billing"), Tokens("dev", [SECRET]).make("orders")}
+    assert tokens.issue("orders") == token
+    assert tokens.is_valid("orders", token.encode())
+    others = {tokens.issue("billing"), RegistrationTokens("dev", [SECRET]).issue("orders")}
     assert token not in others
-    assert Tokens("shop", ["a newer secret ...", SECRET]).is_good("orders", token.encode())
-    assert not Tokens("shop", []).is_good("orders", token.encode())
+    assert RegistrationTokens("shop", ["a newer secret ...", SECRET]).is_valid("orders", token.encode())
+    assert not RegistrationTokens("shop", []).is_valid("orders", token.encode())
 
 
-async def test_with_a_readers_token_looking_needs_it_and_it_changes_nothing(harness: Harness) -> None:
-    harness.control_options["access"] = Access("mesh", operator_token="operators", read_token="readers")
+async def test_read_token_is_required_for_reads_and_allows_no_changes(harness: Harness) -> None:
+    harness.control_options["access"] = ApiAccessRules("mesh", operator_token="operators", read_token="readers")
     await register(harness, "orders", "host-a")
-    for path in [*LOOKED, "/v1/overview"]:
-        refused = await harness.control(f"GET {path}", csrf=False)
-        assert (refused.status, refused.json()["code"]) == (403, "denied")
+    for path in [*READ_PATHS, "/v1/overview"]:
+        response = await harness.control(f"GET {path}", csrf=False)
+        assert (response.status, response.json()["code"]) == (403, "denied")
         for token in ("readers", "operators"):
             assert (await harness.control(f"GET {path}", headers={"Meshq-Token": token}, csrf=False)).status == 200
-    for method, path in DONE:
+    for method, path in OPERATOR_REQUESTS:
         assert (await harness.control(f"{method} {path}", headers={"Meshq-Token": "readers"})).status == 403
     for path in ("/", "/dashboard/app.js", "/openapi.json"):
         assert (await harness.control(f"GET {path}", csrf=False)).status == 200
@@ -214,21 +218,23 @@ OPERATIONS = sorted(
     for route in iter_route_contexts(application.app.routes)
     for method in route.methods or ["BREW"]
 )
-OF_MESSAGES = ("call", "dead", "tap", "trace")
+MESSAGE_RESOURCES = ("call", "dead", "tap", "trace")
 PUBLIC = {"GET /", "GET /dashboard/orders", "GET /openapi.json"}
 
 
 async def test_every_route_except_the_public_ones_is_denied_without_a_token(harness: Harness) -> None:
-    harness.control_options["access"] = Access("mesh", operator_token="operators", read_token="readers")
-    harness.control_options["tokens"] = Tokens("shop", [SECRET])
+    harness.control_options["access"] = ApiAccessRules("mesh", operator_token="operators", read_token="readers")
+    harness.control_options["tokens"] = RegistrationTokens("shop", [SECRET])
     # An invalid body shows that authorisation comes first.
     assert {each for each in OPERATIONS if (await harness.control(each, body=b"{")).status != 403} == PUBLIC
 
 
 async def test_read_token_allows_only_get_and_no_access_to_messages(harness: Harness) -> None:
-    harness.control_options["access"] = Access("mesh", operator_token="operators", read_token="readers")
+    harness.control_options["access"] = ApiAccessRules("mesh", operator_token="operators", read_token="readers")
     for operation in OPERATIONS:
-        if not operation.startswith("GET ") or operation.startswith(tuple(f"GET /v1/{name}" for name in OF_MESSAGES)):
+        if not operation.startswith("GET ") or operation.startswith(
+            tuple(f"GET /v1/{name}" for name in MESSAGE_RESOURCES)
+        ):
             assert (await harness.control(operation, headers={"Meshq-Token": "readers"})).status == 403, operation
 
 
@@ -236,7 +242,7 @@ def test_every_route_declares_a_permission() -> None:
     """A mount or a plain Starlette route runs no dependencies, so it would also escape the default denial."""
     for route in iter_route_contexts(application.app.routes):
         assert isinstance(route.original_route, APIRoute), route.path
-        assert permission_of(route) is not None, route.path
+        assert get_auth_dependency(route) is not None, route.path
 
 
 async def test_route_without_a_permission_is_denied(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -264,29 +270,33 @@ async def test_every_change_on_loopback_needs_the_csrf_header(harness: Harness) 
 @pytest.mark.parametrize(
     ("access", "operation", "headers", "status"),
     [
-        (BEYOND, "GET /v1/trace/m1", {}, 403),
-        (BEYOND, "GET /v1/%64ead", {}, 404),
-        (BEYOND, "GET http://localhost/v1/dead", {}, 421),
-        (BEYOND, "GET /v1/services", {"Origin": "ftp://control.shop"}, 403),
-        (Access("mesh", read_token="readers"), "POST /v1/services", {}, 403),
-        (Access("mesh", read_token="readers"), "GET /v1/nothing", {}, 403),
+        (EXPOSED, "GET /v1/trace/m1", {}, 403),
+        (EXPOSED, "GET /v1/%64ead", {}, 404),
+        (EXPOSED, "GET http://localhost/v1/dead", {}, 421),
+        (EXPOSED, "GET /v1/services", {"Origin": "ftp://control.shop"}, 403),
+        (ApiAccessRules("mesh", read_token="readers"), "POST /v1/services", {}, 403),
+        (ApiAccessRules("mesh", read_token="readers"), "GET /v1/nothing", {}, 403),
     ],
 )
-async def test_request_is_rejected(
-    harness: Harness, access: Access, operation: str, headers: dict[str, str], status: int
+async def test_unauthorized_or_misdirected_request_is_rejected(
+    harness: Harness, access: ApiAccessRules, operation: str, headers: dict[str, str], status: int
 ) -> None:
     harness.control_options["access"] = access
     assert (await harness.control(operation, headers=headers, csrf=False)).status == status
 
 
-def test_everybody_is_an_operator_only_without_an_operator_token() -> None:
+def test_anonymous_request_is_an_operator_only_without_an_operator_token() -> None:
     anonymous, operator = (HttpRequest(b"GET", b"/", each, None) for each in ([], [(b"Meshq-Token", b"operators")]))
-    assert Access("mesh").is_operator(anonymous)
-    assert (GUARDED.is_operator(anonymous), GUARDED.is_operator(operator)) == (False, True)
+    assert ApiAccessRules("mesh").is_operator(anonymous)
+    assert (EXPOSED_WITH_TOKEN.is_operator(anonymous), EXPOSED_WITH_TOKEN.is_operator(operator)) == (False, True)
 
 
-def test_first_secret_makes_the_tokens_and_only_a_whole_token_is_accepted() -> None:
-    tokens = Tokens("shop", [SECRET, "an older secret ..."])
-    token = tokens.make("orders")
-    assert token == Tokens("shop", [SECRET]).make("orders") != Tokens("shop", ["an older secret ..."]).make("orders")
-    assert [tokens.is_good("orders", each.encode()) for each in (token, token[:-1], "")] == [True, False, False]
+def test_first_secret_issues_tokens_and_partial_tokens_are_rejected() -> None:
+    tokens = RegistrationTokens("shop", [SECRET, "an older secret ..."])
+    token = tokens.issue("orders")
+    assert (
+        token
+        == RegistrationTokens("shop", [SECRET]).issue("orders")
+        != RegistrationTokens("shop", ["an older secret ..."]).issue("orders")
+    )
+    assert [tokens.is_valid("orders", each.encode()) for each in (token, token[:-1], "")] == [True, False, False]

@@ -7,19 +7,19 @@ from typing import Any
 import pytest
 
 from meshq.control.checks import (
-    BrokerFacts,
-    ShownCertificate,
-    Size,
-    of_broker,
-    of_certificates,
-    of_mesh,
-    of_redis,
-    size_of,
+    BrokerInfo,
+    MeshSize,
+    ServerCertificate,
+    check_broker,
+    check_certificates,
+    check_mesh,
+    check_redis,
+    get_mesh_size,
 )
-from meshq.core.diagnostics.findings import Finding, Health, is_late
+from meshq.core.diagnostics.findings import CheckStatus, Finding, is_renewal_overdue
 from meshq.core.protocol import topology
-from meshq.core.registry.instances import Load, State
-from meshq.core.registry.load_reports import Report
+from meshq.core.registry.instances import InstanceLoad, InstanceState
+from meshq.core.registry.load_reports import LoadReport
 from tests.support.control import (
     declare,
     publish,
@@ -28,9 +28,9 @@ from tests.support.control import (
 from tests.support.harness import Harness
 
 NOW = datetime(2026, 6, 1, tzinfo=UTC)
-SIZE = Size(services=10, pods=30)
+SIZE = MeshSize(services=10, pods=30)
 NODE = {"running": True, "mem_alarm": False, "disk_free_alarm": False, "partitions": []}
-WELL = BrokerFacts(
+HEALTHY_BROKER = BrokerInfo(
     overview={"rabbitmq_version": "4.1.0", "rates_mode": "basic"},
     nodes=[{**NODE, "name": f"rabbit@{n}"} for n in range(3)],
     vhosts=[{"name": "shop"}],
@@ -48,23 +48,23 @@ REDIS = {
 }
 
 
-def faults(findings: Any) -> list[Finding]:
-    return [each for each in findings if each.health is not Health.GOOD]
+def failed_checks(findings: Any) -> list[Finding]:
+    return [finding for finding in findings if finding.status is not CheckStatus.GOOD]
 
 
-def test_servers_that_are_fit_are_good() -> None:
-    assert faults(of_broker(WELL, "shop", SIZE)) == []
-    assert faults(of_redis(REDIS, False, SIZE, NOW)) == []
+def test_healthy_broker_and_redis_pass_all_checks() -> None:
+    assert failed_checks(check_broker(HEALTHY_BROKER, "shop", SIZE)) == []
+    assert failed_checks(check_redis(REDIS, False, SIZE, NOW)) == []
 
 
-def test_what_a_mesh_takes_of_the_broker_is_said() -> None:
+def test_broker_check_reports_required_queues_connections_and_channels() -> None:
     """docs/deploying.md computes the same example."""
-    said = [found.what for found in of_broker(WELL, "shop", SIZE)]
+    messages = [finding.message for finding in check_broker(HEALTHY_BROKER, "shop", SIZE)]
     for need in ("91 queues", "60 connections", "210 channels"):
-        assert f"the mesh needs about {need} for 10 services in 30 instances" in said
+        assert f"the mesh needs about {need} for 10 services in 30 instances" in messages
 
 
-def policy(definition: dict[str, Any], **other: Any) -> dict[str, Any]:
+def policy(definition: dict[str, Any], **overrides: Any) -> dict[str, Any]:
     return {
         "vhost": "shop",
         "name": "p",
@@ -72,66 +72,74 @@ def policy(definition: dict[str, Any], **other: Any) -> dict[str, Any]:
         "apply-to": "all",
         "priority": 0,
         "definition": definition,
-    } | other
+    } | overrides
 
 
 @pytest.mark.parametrize(
-    ("other", "health", "what"),
+    ("overrides", "health", "message"),
     [
-        ({"overview": {"rates_mode": "none"}}, Health.WARNING, "no message rates"),
-        ({"nodes": WELL.nodes[:1]}, Health.WARNING, "there are fewer than three nodes"),
-        ({"nodes": [*WELL.nodes[:2], {**NODE, "name": "c", "running": False}]}, Health.BAD, "2 of 3 nodes run"),
-        ({"nodes": [*WELL.nodes[:2], {**NODE, "name": "c", "mem_alarm": True}]}, Health.BAD, "memory runs out"),
-        ({"vhosts": [{"name": "/"}]}, Health.BAD, "there is no virtual host shop"),
+        ({"overview": {"rates_mode": "none"}}, CheckStatus.WARNING, "no message rates"),
+        ({"nodes": HEALTHY_BROKER.nodes[:1]}, CheckStatus.WARNING, "there are fewer than three nodes"),
+        (
+            {"nodes": [*HEALTHY_BROKER.nodes[:2], {**NODE, "name": "c", "running": False}]},
+            CheckStatus.BAD,
+            "2 of 3 nodes run",
+        ),
+        (
+            {"nodes": [*HEALTHY_BROKER.nodes[:2], {**NODE, "name": "c", "mem_alarm": True}]},
+            CheckStatus.BAD,
+            "memory runs out",
+        ),
+        ({"vhosts": [{"name": "/"}]}, CheckStatus.BAD, "there is no virtual host shop"),
         (
             {"policies": [policy({"max-length": 9})]},
-            Health.WARNING,
+            CheckStatus.WARNING,
             "the policy p limits queues of the mesh (max-length)",
         ),
         (
             {"policies": [policy({"expires": 9}, operator=True)]},
-            Health.BAD,
+            CheckStatus.BAD,
             "the policy p deletes queues of the mesh (expires)",
         ),
         (
             {"limits": [{"vhost": "shop", "value": {"max-connections": 50}}]},
-            Health.BAD,
+            CheckStatus.BAD,
             "needs about 60 connections for 10 services in 30 instances, and shop may have 50",
         ),
         (
             {"queues": [{"name": "q", "members": ["a", "b", "c"], "online": ["a"]}]},
-            Health.BAD,
+            CheckStatus.BAD,
             "1 queue without a majority",
         ),
     ],
 )
-def test_what_is_wrong_with_a_broker_is_said(other: dict[str, Any], health: Health, what: str) -> None:
-    (found,) = faults(of_broker(WELL._replace(**other), "shop", SIZE))
-    assert found.health is health
-    assert what in found.what
-    assert found.hint
+def test_broker_problem_is_reported_with_a_hint(overrides: dict[str, Any], health: CheckStatus, message: str) -> None:
+    (finding,) = failed_checks(check_broker(HEALTHY_BROKER._replace(**overrides), "shop", SIZE))
+    assert finding.status is health
+    assert message in finding.message
+    assert finding.hint
 
 
 def test_empty_or_omitted_management_fields_are_not_errors() -> None:
-    facts = WELL._replace(
+    facts = HEALTHY_BROKER._replace(
         policies=[policy({}) | {"definition": []}, policy({"expires": 1}, pattern=r"^\Qother\E")],
         limits=[{"vhost": "shop", "value": []}],
         queues=[{"name": "new", "members": ["a", "b", "c"]}],
     )
-    assert faults(of_broker(facts, "shop", SIZE)) == []
+    assert failed_checks(check_broker(facts, "shop", SIZE)) == []
 
 
-def test_of_several_policies_the_one_that_counts_is_looked_at() -> None:
+def test_only_the_highest_priority_broker_policy_is_checked() -> None:
     several = [
         policy({"max-length": 9}),
         policy({}, name="meshq", pattern=r"^meshq\.", priority=100),
         policy({"expires": 1}, vhost="/"),
     ]
-    assert faults(of_broker(WELL._replace(policies=several), "shop", SIZE)) == []
+    assert failed_checks(check_broker(HEALTHY_BROKER._replace(policies=several), "shop", SIZE)) == []
 
 
 @pytest.mark.parametrize(
-    ("other", "is_open", "what"),
+    ("overrides", "is_open", "message"),
     [
         ({"maxmemory_policy": "volatile-lru"}, False, "it deletes keys when it is full (volatile-lru)"),
         ({"aof_enabled": 0}, False, "it forgets the latest changes when it restarts"),
@@ -144,57 +152,57 @@ def test_of_several_policies_the_one_that_counts_is_looked_at() -> None:
         ),
     ],
 )
-def test_what_is_wrong_with_a_redis_is_said(other: dict[str, Any], is_open: bool, what: str) -> None:
-    (found,) = faults(of_redis(REDIS | other, is_open, SIZE, NOW))
-    assert found.what == what
-    assert found.hint
+def test_redis_problem_is_reported_with_a_hint(overrides: dict[str, Any], is_open: bool, message: str) -> None:
+    (finding,) = failed_checks(check_redis(REDIS | overrides, is_open, SIZE, NOW))
+    assert finding.message == message
+    assert finding.hint
 
 
-def test_certificates_are_renewed_before_they_end() -> None:
-    shown = [
-        ShownCertificate("redis:6379", NOW + timedelta(days=90)),
-        ShownCertificate("a:5671", NOW + timedelta(days=9)),
-        ShownCertificate("b:5671", None, "Hostname mismatch"),
+def test_certificate_check_reports_valid_expiring_and_invalid_certificates() -> None:
+    certificates = [
+        ServerCertificate("redis:6379", NOW + timedelta(days=90)),
+        ServerCertificate("a:5671", NOW + timedelta(days=9)),
+        ServerCertificate("b:5671", None, "Hostname mismatch"),
     ]
-    assert [(each.health, each.what) for each in of_certificates(shown, NOW)] == [
-        (Health.GOOD, "the certificate of redis:6379 is good until 2026-08-30"),
-        (Health.WARNING, "the certificate of a:5671 ends on 2026-06-10"),
-        (Health.BAD, "the certificate of b:5671 is not good"),
+    assert [(each.status, each.message) for each in check_certificates(certificates, NOW)] == [
+        (CheckStatus.GOOD, "the certificate of redis:6379 is good until 2026-08-30"),
+        (CheckStatus.WARNING, "the certificate of a:5671 ends on 2026-06-10"),
+        (CheckStatus.BAD, "the certificate of b:5671 is not good"),
     ]
 
 
 @pytest.mark.parametrize(
     ("life", "left", "late"), [(90, 25, False), (90, 20, True), (730, 31, False), (730, 29, True), (6, 2, False)]
 )
-def test_a_certificate_is_late_when_programs_should_have_renewed_it(life: int, left: int, late: bool) -> None:
+def test_certificate_renewal_is_overdue_depending_on_lifetime_and_days_left(life: int, left: int, late: bool) -> None:
     end = NOW + timedelta(days=left)
-    assert is_late(end - timedelta(days=life), end, NOW) is late
+    assert is_renewal_overdue(end - timedelta(days=life), end, NOW) is late
 
 
 async def test_mesh_is_healthy_once_its_failure_rates_are_known(harness: Harness) -> None:
     generation = await register(harness, "billing", "host-a")
 
-    async def found() -> list[Finding]:
-        return list(of_mesh((await harness.control("GET /v1/overview")).json()["overview"]))
+    async def get_findings() -> list[Finding]:
+        return list(check_mesh((await harness.control("GET /v1/overview")).json()["overview"]))
 
-    (unseen,) = await found()
-    what = "it is not known yet how many messages of billing 1.0.0 fail"
-    assert (unseen.health, unseen.what) == (Health.WARNING, what)
-    while await found() == [unseen]:
-        await harness.registry.renew("billing", "host-a", generation, Load(), Report())
+    (warning,) = await get_findings()
+    message = "it is not known yet how many messages of billing 1.0.0 fail"
+    assert (warning.status, warning.message) == (CheckStatus.WARNING, message)
+    while await get_findings() == [warning]:
+        await harness.registry.heartbeat("billing", "host-a", generation, InstanceLoad(), LoadReport())
         await asyncio.sleep(1)
-    assert await found() == [Finding(Health.GOOD, "nothing is wrong with 1 service in 1 instance")]
+    assert await get_findings() == [Finding(CheckStatus.GOOD, "nothing is wrong with 1 service in 1 instance")]
 
 
 async def test_check_reports_a_message_without_a_consumer(harness: Harness) -> None:
-    await register(harness, "orders", "host-a", state=State.PAUSED)
-    await declare(harness, topology.shared() + topology.service("orders.v1"))
+    await register(harness, "orders", "host-a", state=InstanceState.PAUSED)
+    await declare(harness, topology.shared_topology() + topology.service_topology("orders.v1"))
     await publish(harness, "orders.v1.work")
     overview = (await harness.control("GET /v1/overview")).json()["overview"]
-    (found,) = of_mesh(overview)
-    assert (found.health, found.what) == (Health.BAD, "1 message waits for orders v1, and nothing takes it")
-    assert "`meshq resume ID`" in found.hint
-    assert size_of(overview) == Size(1, 1)
-    ran = await harness.cli("check")
-    assert (ran.code, ran.err) == (1, "")
-    assert "× 1 message waits for orders v1, and nothing takes it" in ran.out.splitlines()
+    (finding,) = check_mesh(overview)
+    assert (finding.status, finding.message) == (CheckStatus.BAD, "1 message waits for orders v1, and nothing takes it")
+    assert "`meshq resume ID`" in finding.hint
+    assert get_mesh_size(overview) == MeshSize(1, 1)
+    result = await harness.cli("check")
+    assert (result.code, result.err) == (1, "")
+    assert "× 1 message waits for orders v1, and nothing takes it" in result.out.splitlines()

@@ -2,34 +2,34 @@
 
 import re
 
-from meshq.control.dashboard import FOLDER
+from meshq.control.dashboard import STATIC_DIR
 from tests.support.control import (
     register,
 )
 from tests.support.harness import Harness
 
 
-async def test_its_files_may_load_nothing_from_elsewhere(harness: Harness) -> None:
+async def test_dashboard_files_have_csp_and_etag_and_no_external_urls(harness: Harness) -> None:
     start = await harness.control("GET /")
     assert (start.status, start.headers.get("Content-Type", "")) == (200, "text/html; charset=utf-8")
     named = re.findall(r'(?:href|src)="(dashboard/[^"]+)"', start.body.decode())
-    modules = {f"dashboard/{file.name}" for file in FOLDER.glob("*.js")}
+    modules = {f"dashboard/{file.name}" for file in STATIC_DIR.glob("*.js")}
     for path in {*named, *modules}:
-        answer = await harness.control(f"GET /{path}")
-        assert answer.status == 200, path
-        assert "default-src 'none'" in answer.headers.get("Content-Security-Policy", "")
-        assert not re.search(rb"https?://(?!www\.w3\.org/2000/svg)", answer.body), path
-    known = await harness.control("GET /", headers={"If-None-Match": start.headers.get("ETag", "")})
-    assert (known.status, known.body) == (304, b"")
+        response = await harness.control(f"GET /{path}")
+        assert response.status == 200, path
+        assert "default-src 'none'" in response.headers.get("Content-Security-Policy", "")
+        assert not re.search(rb"https?://(?!www\.w3\.org/2000/svg)", response.body), path
+    revalidated = await harness.control("GET /", headers={"If-None-Match": start.headers.get("ETag", "")})
+    assert (revalidated.status, revalidated.body) == (304, b"")
 
 
-async def test_nothing_else_is_served(harness: Harness) -> None:
+async def test_paths_other_than_dashboard_assets_are_not_served(harness: Harness) -> None:
     for path in ("/dashboard/", "/dashboard/__init__.py", "/dashboard/../api.py", "/dashboard/%2e%2e/api.py"):
         assert (await harness.control(f"GET {path}")).status == 404
     assert (await harness.control("POST /", csrf=False)).status == 405
 
 
-async def test_every_change_leaves_a_line_in_the_log(harness: Harness) -> None:
+async def test_every_change_is_written_to_the_audit_log(harness: Harness) -> None:
     await register(harness, "shop", "shop-1")
     await harness.control("POST /v1/instances/shop-1/pause", json={"reason": "new\ndisk"})
     await harness.control("POST /v1/instances/shop-1/pause", json={"reason": "new disk"})

@@ -2,8 +2,8 @@
 
 import pytest
 
-from meshq.dns.names import http_port, ips_of
-from tests.support.dns_servers import instance
+from meshq.dns.names import get_http_port, get_instance_ips
+from tests.support.dns_servers import make_instance
 
 
 @pytest.mark.parametrize(
@@ -27,17 +27,17 @@ from tests.support.dns_servers import instance
         ("", [], None),
     ],
 )
-def test_an_endpoint(endpoint: str, ips: list[str], port: int | None) -> None:
-    told = instance("orders", "a", http=endpoint)
-    assert ips_of(told) == ips
-    assert http_port(told) == port
-    assert ips_of(instance("orders", "a", address=endpoint)) == ips
+def test_endpoint_is_parsed_into_ip_addresses_and_port(endpoint: str, ips: list[str], port: int | None) -> None:
+    registered = make_instance("orders", "a", http=endpoint)
+    assert get_instance_ips(registered) == ips
+    assert get_http_port(registered) == port
+    assert get_instance_ips(make_instance("orders", "a", address=endpoint)) == ips
 
 
-def test_the_app_before_its_sidecar_and_each_address_once() -> None:
-    several = instance(
+def test_app_endpoints_take_precedence_over_sidecar_address_and_are_deduplicated() -> None:
+    several = make_instance(
         "orders", "a", address="10.0.0.1:3600", http="10.0.0.7:80", grpc="10.0.0.7:81", more="[fd00::7]:1"
     )
-    assert ips_of(several) == ["10.0.0.7", "fd00::7"]
-    assert ips_of(instance("orders", "a", address="10.0.0.1:3600", http="pod:80")) == ["10.0.0.1"]
-    assert http_port(instance("orders", "a", grpc="10.0.0.7:81")) is None
+    assert get_instance_ips(several) == ["10.0.0.7", "fd00::7"]
+    assert get_instance_ips(make_instance("orders", "a", address="10.0.0.1:3600", http="pod:80")) == ["10.0.0.1"]
+    assert get_http_port(make_instance("orders", "a", grpc="10.0.0.7:81")) is None

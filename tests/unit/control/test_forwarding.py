@@ -6,7 +6,7 @@ from tests.support.harness import Harness
 from tests.support.http_tools import connected
 
 HEADERS = [(b"Host", b"localhost"), (b"x-TAG", b"1"), (b"Accept", b"caf\xe9"), (b"X-Tag", b"2")]
-FIELDS = b"".join(b"%b: %b\r\n" % field for field in HEADERS)
+HEADER_LINES = b"".join(b"%b: %b\r\n" % header for header in HEADERS)
 
 
 @pytest.mark.parametrize(
@@ -16,11 +16,13 @@ FIELDS = b"".join(b"%b: %b\r\n" % field for field in HEADERS)
 async def test_request_reaches_the_app_unchanged(harness: Harness, method: bytes, target: bytes) -> None:
     orders = await harness.start("orders")
     async with connected(await harness.control_port()) as client:
-        client.send(b"%b /v1/call/orders%b HTTP/1.1\r\n%bContent-Length: 2\r\n\r\n{\xff" % (method, target, FIELDS))
+        client.send(
+            b"%b /v1/call/orders%b HTTP/1.1\r\n%bContent-Length: 2\r\n\r\n{\xff" % (method, target, HEADER_LINES)
+        )
         request = await orders.app.next_request()
     assert (request.method.encode(), request.target.encode(), request.body) == (method, target, b"{\xff")
     added_by_mesh = (b"meshq-", b"x-forwarded-prefix", b"content-length", b"traceparent")
-    assert [field for field in request.headers.raw if not field[0].lower().startswith(added_by_mesh)] == HEADERS
+    assert [header for header in request.headers.raw if not header[0].lower().startswith(added_by_mesh)] == HEADERS
 
 
 @pytest.mark.parametrize(
@@ -31,20 +33,20 @@ async def test_response_reaches_the_client_unchanged(harness: Harness, method: b
     orders = await harness.start("orders")
     async with connected(await harness.control_port()) as client:
         client.send(b"%b /v1/call/orders HTTP/1.1\r\nHost: localhost\r\n\r\n" % method)
-        fields = FIELDS.partition(b"\r\n")[2]
+        header_lines = HEADER_LINES.partition(b"\r\n")[2]
         (await orders.app.next_request()).respond_raw(
-            b"HTTP/1.1 %d \r\n%bContent-Length: 2\r\n\r\n%b" % (status, fields, body)
+            b"HTTP/1.1 %d \r\n%bContent-Length: 2\r\n\r\n%b" % (status, header_lines, body)
         )
-        response = await client.answer(method)
+        response = await client.read_response(method)
     assert (response.status, response.get(b"content-length"), response.body) == (status, b"2", body)
-    others = [field for field in response.headers if not field[0].lower().startswith((b"meshq-", b"content-length"))]
+    others = [header for header in response.headers if not header[0].lower().startswith((b"meshq-", b"content-length"))]
     assert others == HEADERS[1:]
 
 
 async def test_event_reaches_the_subscriber_unchanged(harness: Harness) -> None:
     billing = await harness.start("billing", MESHQ_SUBSCRIBE="placed:orders.placed@1=/placed")
     async with connected(await harness.control_port()) as client:
-        client.send(b"POST /v1/publish/orders.placed HTTP/1.1\r\n%bContent-Length: 2\r\n\r\n{\xff" % FIELDS)
-        assert (await client.answer()).status == 202
+        client.send(b"POST /v1/publish/orders.placed HTTP/1.1\r\n%bContent-Length: 2\r\n\r\n{\xff" % HEADER_LINES)
+        assert (await client.read_response()).status == 202
     event = await billing.app.next_request()
-    assert ([field for field in event.headers.raw if field in HEADERS], event.body) == (HEADERS, b"{\xff")
+    assert ([header for header in event.headers.raw if header in HEADERS], event.body) == (HEADERS, b"{\xff")

@@ -2,18 +2,18 @@
 
 import pytest
 
-from meshq.core.registry.instances import Load, State
+from meshq.core.registry.instances import InstanceLoad, InstanceState
 from tests.support.control import (
     get_instance,
     register,
 )
 from tests.support.harness import Harness
-from tests.support.http_tools import within
+from tests.support.http_tools import with_timeout
 
 PAUSE, RESUME, DRAIN = (f"/v1/instances/host-a/{what}" for what in ("pause", "resume", "drain"))
 
 
-async def test_pause_and_resume(harness: Harness) -> None:
+async def test_operator_pauses_and_resumes_an_instance(harness: Harness) -> None:
     await register(harness, "orders", "host-a")
     assert "pause" not in (await harness.control("GET /v1/instances/host-a")).json()
     paused = await harness.control(f"POST {PAUSE}", json={"reason": "new disk", "for": "5m"})
@@ -27,14 +27,14 @@ async def test_pause_and_resume(harness: Harness) -> None:
     assert (await harness.control(f"POST {RESUME}", json={})).json()["state"] == "ready"
 
 
-async def test_the_instances_own_pause_stays(harness: Harness) -> None:
+async def test_operator_resume_does_not_end_the_instances_own_pause(harness: Harness) -> None:
     generation = await register(harness, "orders", "host-a")
     await harness.registry.pause("orders", "host-a", "warming up", None, generation)
     await harness.control(f"POST {PAUSE}", json={"for": 60})
     resumed = await harness.control(f"POST {RESUME}")
     assert resumed.json()["pause"] == {"reason": "warming up", "until": None, "by": "self"}
-    ran = await harness.cli("resume", "host-a")
-    assert ran.out == "orders/host-a still pauses by itself, until it resumes\n"
+    result = await harness.cli("resume", "host-a")
+    assert result.out == "orders/host-a still pauses by itself, until it resumes\n"
 
 
 async def test_null_body_is_rejected_and_blank_body_is_empty(harness: Harness) -> None:
@@ -43,14 +43,14 @@ async def test_null_body_is_rejected_and_blank_body_is_empty(harness: Harness) -
     assert (await harness.control(f"POST {PAUSE}", body=b"\n")).status == 200
 
 
-async def test_drain(harness: Harness) -> None:
+async def test_drain_request_sets_the_drain_command(harness: Harness) -> None:
     await register(harness, "orders", "host-a")
     assert (await harness.control(f"POST {DRAIN}")).status == 200
     assert (await get_instance(harness, "orders", "host-a")).commands.drain
 
 
 @pytest.mark.parametrize(
-    ("method", "target", "body", "status", "said"),
+    ("method", "target", "body", "status", "message"),
     [
         (
             "POST",
@@ -78,86 +78,88 @@ async def test_drain(harness: Harness) -> None:
         ("GET", "/v1/services?index=1&wait=soon", None, 400, "wait: 'soon' is not a duration"),
     ],
 )
-async def test_what_cannot_be(harness: Harness, method: str, target: str, body: object, status: int, said: str) -> None:
+async def test_invalid_request_or_unknown_instance_is_rejected_with_details(
+    harness: Harness, method: str, target: str, body: object, status: int, message: str
+) -> None:
     await register(harness, "orders", "host-a")
     await register(harness, "orders", "host-b")
-    refused = await harness.control(f"{method} {target}", json=body)
-    assert refused.status == status
-    assert refused.json()["detail"].startswith(said)
+    response = await harness.control(f"{method} {target}", json=body)
+    assert response.status == status
+    assert response.json()["detail"].startswith(message)
 
 
-async def test_methods(harness: Harness) -> None:
+async def test_wrong_method_or_missing_csrf_header_is_rejected(harness: Harness) -> None:
     await register(harness, "orders", "host-a")
     assert (await harness.control(f"GET {PAUSE}")).status == 405
     assert (await harness.control("DELETE /v1/instances/host-a")).status == 405
     assert (await harness.control(f"POST {PAUSE}", csrf=False)).status == 403, "a web page could send that"
 
 
-async def test_an_id_that_two_services_have_needs_its_service(harness: Harness) -> None:
+async def test_instance_id_shared_by_two_services_requires_the_service_name(harness: Harness) -> None:
     await register(harness, "orders", "host-a")
     await register(harness, "billing", "host-a")
-    refused = await harness.control(f"POST {PAUSE}", json={})
-    assert (refused.status, refused.json()["code"]) == (400, "bad-request")
-    assert refused.json()["detail"].startswith(
+    response = await harness.control(f"POST {PAUSE}", json={})
+    assert (response.status, response.json()["code"]) == (400, "bad-request")
+    assert response.json()["detail"].startswith(
         "several services have an instance host-a: billing, orders. Choose one with ?service="
     )
-    ran = await harness.cli("pause", "host-a")
-    assert (ran.code, ran.out) == (1, "")
-    ran = await harness.cli("pause", "host-a", "--service", "billing")
-    assert ran.out == "billing/host-a is paused until it is resumed\n"
-    assert (await get_instance(harness, "orders", "host-a")).state is State.READY
+    result = await harness.cli("pause", "host-a")
+    assert (result.code, result.out) == (1, "")
+    result = await harness.cli("pause", "host-a", "--service", "billing")
+    assert result.out == "billing/host-a is paused until it is resumed\n"
+    assert (await get_instance(harness, "orders", "host-a")).state is InstanceState.READY
 
 
 # --- the commands -----------------------------------------------------------------------------------------------------------
 
 
-async def test_the_commands_say_what_is_then(harness: Harness) -> None:
+async def test_pause_resume_and_drain_commands_print_the_resulting_state(harness: Harness) -> None:
     await register(harness, "orders", "host-a")
-    ran = await harness.cli("pause", "host-a", "--for", "5m", "--reason", "new disk")
-    assert ran.code == 0
-    assert ran.out.startswith("orders/host-a is paused for ")
+    result = await harness.cli("pause", "host-a", "--for", "5m", "--reason", "new disk")
+    assert result.code == 0
+    assert result.out.startswith("orders/host-a is paused for ")
     table = await harness.cli("instances")
     assert table.out.splitlines()[0].split()[-1] == "NOTE"
     assert "paused by an operator for " in table.out
     assert table.out.rstrip().endswith(": new disk")
-    ran = await harness.cli("resume", "host-a")
-    assert ran.out == "orders/host-a is no longer paused by an operator; its state is ready\n"
+    result = await harness.cli("resume", "host-a")
+    assert result.out == "orders/host-a is no longer paused by an operator; its state is ready\n"
     assert "NOTE" not in (await harness.cli("instances")).out
-    ran = await harness.cli("drain", "host-a", "-o", "json")
-    assert (ran.code, ran.json()["id"]) == (0, "host-a")
-    ran = await harness.cli("drain", "nobody")
-    assert (ran.code, ran.err) == (1, "meshq: there is no instance 'nobody'; instances known: host-a\n")
+    result = await harness.cli("drain", "host-a", "-o", "json")
+    assert (result.code, result.json()["id"]) == (0, "host-a")
+    result = await harness.cli("drain", "nobody")
+    assert (result.code, result.err) == (1, "meshq: there is no instance 'nobody'; instances known: host-a\n")
 
 
 async def test_drain_waits_until_nothing_is_in_flight(harness: Harness) -> None:
     generation = await register(harness, "orders", "host-a")
-    await harness.registry.renew("orders", "host-a", generation, Load(1, 16))
+    await harness.registry.heartbeat("orders", "host-a", generation, InstanceLoad(1, 16))
     late = await harness.cli("drain", "host-a", "--wait", "--timeout", "100ms")
     assert (late.code, late.err) == (1, "meshq: orders/host-a is not drained after 0.1 s: ready, 1 in flight\n")
     waiting = harness.spawn(harness.cli("drain", "host-a", "--wait"))
     while not (await get_instance(harness, "orders", "host-a")).commands.drain:
-        await harness.registry.changed((await harness.registry.snapshot()).revision, 0.05)
-    await harness.registry.set_state("orders", "host-a", generation, State.DRAINING)
+        await harness.registry.wait_for_change((await harness.registry.snapshot()).revision, 0.05)
+    await harness.registry.set_state("orders", "host-a", generation, InstanceState.DRAINING)
     while not waiting.done():  # as a sidecar does, in its own time
-        await harness.registry.renew("orders", "host-a", generation, Load(0, 16))
-        await harness.registry.changed((await harness.registry.snapshot()).revision, 0.05)
+        await harness.registry.heartbeat("orders", "host-a", generation, InstanceLoad(0, 16))
+        await harness.registry.wait_for_change((await harness.registry.snapshot()).revision, 0.05)
     assert waiting.result().out == "orders/host-a is drained\n"
 
 
-async def test_drain_waits_no_longer_than_the_instance_is_there(harness: Harness) -> None:
+async def test_drain_wait_ends_when_the_instance_deregisters(harness: Harness) -> None:
     generation = await register(harness, "orders", "host-a")
     waiting = harness.spawn(harness.cli("drain", "host-a", "--wait"))
     while not (await get_instance(harness, "orders", "host-a")).commands.drain:
-        await harness.registry.changed((await harness.registry.snapshot()).revision, 0.05)
+        await harness.registry.wait_for_change((await harness.registry.snapshot()).revision, 0.05)
     await harness.registry.deregister("orders", "host-a", generation)
-    assert (await within(waiting)).out == "orders/host-a is drained\n"
+    assert (await with_timeout(waiting)).out == "orders/host-a is drained\n"
 
 
 # --- reads that wait ----------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("path", ["/v1/services", "/v1/instances", "/v1/routes", "/v1/services/orders"])
-async def test_a_read_waits_for_a_change(harness: Harness, path: str) -> None:
+async def test_blocking_query_waits_for_a_registry_change(harness: Harness, path: str) -> None:
     await register(harness, "orders", "host-a")
     first = await harness.control(f"GET {path}")
     index = first.headers.get("Meshq-Index", "")
@@ -166,15 +168,15 @@ async def test_a_read_waits_for_a_change(harness: Harness, path: str) -> None:
     same = await harness.control(f"GET {path}?index={index}&wait=10ms")
     assert (same.json(), same.headers.get("Meshq-Index", "")) == (first.json(), index)
     await register(harness, "orders", "host-b", "2.0.0")
-    for each in waiting:
-        told = await within(each)
-        assert told.headers.get("Meshq-Index", "") == str((await harness.registry.snapshot()).revision)
+    for query in waiting:
+        response = await with_timeout(query)
+        assert response.headers.get("Meshq-Index", "") == str((await harness.registry.snapshot()).revision)
     behind = await harness.control(f"GET {path}?index={index}&wait=10m")
     assert behind.headers.get("Meshq-Index", "") != index, "who is behind does not wait"
 
 
 async def test_disconnect_ends_a_blocking_query(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("meshq.control.registry_cache.MAX_WAITING", 1)
+    monkeypatch.setattr("meshq.control.registry_cache.MAX_BLOCKING_QUERIES", 1)
     index = (await harness.control("GET /v1/services")).headers.get("Meshq-Index", "")
     waiting = harness.spawn(harness.control(f"GET /v1/services?index={index}&wait=10m"))
     await harness.settle()

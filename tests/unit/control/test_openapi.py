@@ -33,7 +33,7 @@ async def test_body_over_the_limit_gets_413(harness: Harness, operation: str, li
     assert (response.status, response.json()["code"]) == (413, "too-large")
 
 
-async def test_long_lists_come_in_pages_that_miss_nothing_while_others_go(harness: Harness) -> None:
+async def test_pagination_skips_no_row_when_rows_are_removed_between_pages(harness: Harness) -> None:
     for number in range(7):
         await register(harness, "orders", f"host-{number}")
     whole = (await harness.control("GET /v1/instances")).json()
@@ -42,7 +42,7 @@ async def test_long_lists_come_in_pages_that_miss_nothing_while_others_go(harnes
     target = "/v1/instances?service=orders&limit=3"
     while target:
         page = await harness.control(f"GET {target}")
-        seen += [each["id"] for each in page.json()]
+        seen += [row["id"] for row in page.json()]
         if len(seen) == 3:
             await harness.registry.deregister(
                 "orders", "host-2", (await get_instance(harness, "orders", "host-2")).generation
@@ -50,15 +50,15 @@ async def test_long_lists_come_in_pages_that_miss_nothing_while_others_go(harnes
         link = page.headers.get("Link", "")
         assert link == "" or link.endswith('; rel="next"')
         target = link and "/v1/instances" + link[1 : link.index(">")]
-    assert seen == [each["id"] for each in whole]
+    assert seen == [row["id"] for row in whole]
     for wrong in ("limit=0", "limit=x", "limit=99999", "limit=00000000199999"):
-        refused = await harness.control(f"GET /v1/instances?{wrong}")
-        assert (refused.status, refused.json()["code"]) == (400, "bad-request")
+        response = await harness.control(f"GET /v1/instances?{wrong}")
+        assert (response.status, response.json()["code"]) == (400, "bad-request")
 
 
-async def test_refusals_are_problems(harness: Harness) -> None:
+async def test_routing_errors_are_problem_json(harness: Harness) -> None:
     for method, target, status in (("POST", "/v1/services", 405), ("GET", "/v1/nothing", 404)):
-        refused = await harness.control(f"{method} {target}", csrf=False)
-        assert (refused.status, refused.json()["status"]) == (status, status)
-        assert refused.headers.get("Content-Type", "") == "application/problem+json"
-    assert "/v1/services" in refused.json()["detail"]
+        response = await harness.control(f"{method} {target}", csrf=False)
+        assert (response.status, response.json()["status"]) == (status, status)
+        assert response.headers.get("Content-Type", "") == "application/problem+json"
+    assert "/v1/services" in response.json()["detail"]

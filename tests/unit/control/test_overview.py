@@ -6,69 +6,78 @@ from typing import Any
 
 import pytest
 
-from meshq.control.app import mesh_on
-from meshq.control.authorization import Access
+from meshq.control.app import build_mesh
+from meshq.control.authorization import ApiAccessRules
 from meshq.control.overview import live, problems
-from meshq.control.overview.rates import Flow, Rates, Throughput
-from meshq.control.overview.state import changes, overview, topics
+from meshq.control.overview.rates import CallRates, RateTracker, Throughput
+from meshq.control.overview.state import build_overview, build_topic_records, diff_overviews
 from meshq.core.names import Version
 from meshq.core.protocol import topology
-from meshq.core.registry.instances import EMPTY, Instance, Load, ServiceRecord, Snapshot, State
-from meshq.core.registry.load_reports import Calls, Report, Reported, Unready, Work
-from meshq.core.registry.views import timestamp
+from meshq.core.registry.instances import EMPTY_SNAPSHOT, Instance, InstanceLoad, InstanceState, ServiceRecord, Snapshot
+from meshq.core.registry.load_reports import InboundStats, InstanceReport, LoadReport, NotReadyStatus, OutboundStats
+from meshq.core.registry.views import format_unix_ms
 from tests.support.control import (
     register,
 )
 from tests.support.harness import Harness
-from tests.support.http_tools import Peer, connected, within
+from tests.support.http_tools import RawPeer, connected, with_timeout
 
 # --- rates ----------------------------------------------------------------------------------------------------------------
 
 
-def _report(at: int, sent: int, late: int, handled: int, busy: float) -> Reported:
-    calls, work = {"orders.v1": Calls(sent, late, 1)}, {"shop.v1": Work(busy, 0, handled, handled // 10)}
-    return Reported("shop", "shop-1", at * 1000, Report(work, calls))
+def _report(at: int, sent: int, late: int, handled: int, busy: float) -> InstanceReport:
+    calls, work = (
+        {"orders.v1": OutboundStats(sent, late, 1)},
+        {"shop.v1": InboundStats(busy, 0, handled, handled // 10)},
+    )
+    return InstanceReport("shop", "shop-1", at * 1000, LoadReport(work, calls))
 
 
-def _of_shop(*instances: Instance) -> Snapshot:
+def _shop_snapshot(*instances: Instance) -> Snapshot:
     return Snapshot(1, {"shop": ServiceRecord("shop", {1: Version(1, 0, 0)}, instances)})
 
 
-def test_a_rate_is_known_from_the_second_report_on_and_follows_the_last_half_minute() -> None:
-    rates = Rates()
-    picture = _of_shop(Instance("shop", "shop-1", Version(1, 2, 0), (1,), State.READY))
-    rates.see([_report(0, 100, 0, 50, 5.0)])
-    assert rates.flows() == {("shop", "orders.v1"): Flow(None, None, 1)}
-    assert rates.throughputs(picture) == {("shop.v1", "1.2.0"): Throughput()}
-    rates.see([_report(5, 150, 5, 150, 10.0)])
-    assert rates.flows() == {("shop", "orders.v1"): Flow(10.0, 1.0, 1)}
-    assert rates.throughputs(picture) == {("shop.v1", "1.2.0"): Throughput(20.0, 2.0, 1.0)}
+def test_rate_is_known_from_the_second_report_and_covers_the_last_30_seconds() -> None:
+    rates = RateTracker()
+    snapshot = _shop_snapshot(Instance("shop", "shop-1", Version(1, 2, 0), (1,), InstanceState.READY))
+    rates.on_reports([_report(0, 100, 0, 50, 5.0)])
+    assert rates.get_call_rates() == {("shop", "orders.v1"): CallRates(None, None, 1)}
+    assert rates.get_throughputs(snapshot) == {("shop.v1", "1.2.0"): Throughput()}
+    rates.on_reports([_report(5, 150, 5, 150, 10.0)])
+    assert rates.get_call_rates() == {("shop", "orders.v1"): CallRates(10.0, 1.0, 1)}
+    assert rates.get_throughputs(snapshot) == {("shop.v1", "1.2.0"): Throughput(20.0, 2.0, 1.0)}
     for at in range(10, 65, 5):  # from here on it is idle
-        rates.see([_report(at, 150, 5, 150, 10.0)])
-    assert rates.flows() == {("shop", "orders.v1"): Flow(0.0, 0.0, 1)}
+        rates.on_reports([_report(at, 150, 5, 150, 10.0)])
+    assert rates.get_call_rates() == {("shop", "orders.v1"): CallRates(0.0, 0.0, 1)}
 
 
-def test_a_process_that_began_anew_has_no_rate_for_a_while() -> None:
-    rates = Rates()
+def test_rate_is_unknown_after_a_counter_reset() -> None:
+    rates = RateTracker()
     for at, sent in ((0, 100), (5, 110), (10, 3)):
-        rates.see([_report(at, sent, 0, 0, 0.0)])
-    assert rates.flows() == {("shop", "orders.v1"): Flow(None, None, 1)}
+        rates.on_reports([_report(at, sent, 0, 0, 0.0)])
+    assert rates.get_call_rates() == {("shop", "orders.v1"): CallRates(None, None, 1)}
 
 
-def test_a_version_that_had_no_message_yet_is_idle_and_not_unknown() -> None:
-    rates, picture = Rates(), _of_shop(Instance("shop", "shop-1", Version(1, 2, 0), (1,), State.READY))
+def test_version_without_messages_has_rate_zero_not_unknown() -> None:
+    rates, snapshot = (
+        RateTracker(),
+        _shop_snapshot(Instance("shop", "shop-1", Version(1, 2, 0), (1,), InstanceState.READY)),
+    )
     for at_ms, rate in ((0, None), (5000, 0.0)):
-        rates.see([Reported("shop", "shop-1", at_ms, Report())])
-        assert rates.throughputs(picture) == {("shop.v1", "1.2.0"): Throughput(rate, rate, rate)}
+        rates.on_reports([InstanceReport("shop", "shop-1", at_ms, LoadReport())])
+        assert rates.get_throughputs(snapshot) == {("shop.v1", "1.2.0"): Throughput(rate, rate, rate)}
 
 
-def test_what_the_last_messages_failed_with_is_known_while_some_fail() -> None:
-    rates, picture = Rates(), _of_shop(Instance("shop", "shop-1", Version(1, 2, 0), (1,), State.READY))
+def test_last_failure_is_reported_only_while_messages_fail() -> None:
+    rates, snapshot = (
+        RateTracker(),
+        _shop_snapshot(Instance("shop", "shop-1", Version(1, 2, 0), (1,), InstanceState.READY)),
+    )
 
     def failures(at: int, failed: int) -> frozenset[str]:
-        work = {"shop.v1": Work(handled=10 + at, failed=failed, last_failure="503" if failed else "")}
-        rates.see([Reported("shop", "shop-1", at * 1000, Report(work))])
-        return rates.throughputs(picture)["shop.v1", "1.2.0"].failures
+        work = {"shop.v1": InboundStats(handled=10 + at, failed=failed, last_failure="503" if failed else "")}
+        rates.on_reports([InstanceReport("shop", "shop-1", at * 1000, LoadReport(work))])
+        return rates.get_throughputs(snapshot)["shop.v1", "1.2.0"].failures
 
     assert [failures(at, failed) for at, failed in ((0, 0), (5, 0), (10, 2))] == [
         frozenset(),
@@ -82,22 +91,22 @@ def test_what_the_last_messages_failed_with_is_known_while_some_fail() -> None:
 
 
 def _queue(queue: str, kind: str, ready: int | None, **more: Any) -> dict[str, Any]:
-    figures = {"inFlight": 0, "consumers": 1, "oldestAgeSeconds": None, "inRate": 0.0, "outRate": 0.0, "dead": None}
-    return {"topic": "shop.v1", "queue": queue, "kind": kind, "ready": ready, **figures, **more}
+    stats = {"inFlight": 0, "consumers": 1, "oldestAgeSeconds": None, "inRate": 0.0, "outRate": 0.0, "dead": None}
+    return {"topic": "shop.v1", "queue": queue, "kind": kind, "ready": ready, **stats, **more}
 
 
-def test_what_is_not_known_of_one_queue_is_not_known_of_its_topic() -> None:
+def test_topic_backlog_is_unknown_if_any_queue_depth_is_unknown() -> None:
     rows = [_queue("meshq.shop.v1.call", "call", 2), _queue("meshq.shop.v1.work", "work", None, inRate=None)]
-    shop = topics(EMPTY, rows)["shop.v1"]
+    shop = build_topic_records(EMPTY_SNAPSHOT, rows)["shop.v1"]
     assert (shop["waiting"], shop["inRate"], shop["dead"]) == (None, 0.0, None)
-    (nothing,) = topics(_of_shop(), []).values()
+    (nothing,) = build_topic_records(_shop_snapshot(), []).values()
     assert (nothing["waiting"], nothing["queues"]) == (None, []), "the broker says nothing"
 
 
-def test_only_records_that_are_others_now_are_changes() -> None:
+def test_overview_diff_has_only_added_changed_and_removed_records() -> None:
     before = {"topics": {"a": {"waiting": 1}, "b": {"waiting": 2}, "c": {"waiting": 3}}, "calls": {}}
     after = {"topics": {"a": {"waiting": 1}, "b": {"waiting": 5}, "d": {"waiting": 0}}, "calls": {}}
-    assert changes(before, after) == {"topics": {"b": {"waiting": 5}, "d": {"waiting": 0}, "c": None}}
+    assert diff_overviews(before, after) == {"topics": {"b": {"waiting": 5}, "d": {"waiting": 0}, "c": None}}
 
 
 # --- problems -------------------------------------------------------------------------------------------------------------
@@ -114,7 +123,7 @@ def _overview(rows: list[dict[str, Any]], **version: Any) -> Any:
             }
         },
         "services": {"shop": {"name": "shop", "versions": [{**usual, "seconds": 0.01, **version}]}},
-        "topics": topics(_of_shop(), rows),
+        "topics": build_topic_records(_shop_snapshot(), rows),
         "calls": {},
     }
 
@@ -162,72 +171,76 @@ def _overview(rows: list[dict[str, Any]], **version: Any) -> Any:
         ([], {"states": {"ready": 1, "suspect": 2}}, "2 instances of shop are silent.", "node"),
     ],
 )
-def test_each_problem_is_one_sentence_with_what_to_do(
+def test_each_problem_has_a_summary_and_a_remedy(
     rows: list[dict[str, Any]], version: dict[str, Any], what: str | None, todo: str
 ) -> None:
-    found = problems.find(_overview(rows, **version))
+    found = problems.find_problems(_overview(rows, **version))
     assert [each.what for each in found] == ([] if what is None else [what])
     assert all(todo in each.todo for each in found)
 
 
-def test_events_that_wait_for_one_of_several_versions_point_to_the_route_policy() -> None:
-    made = _overview([_queue(topology.subscription_queue("shop", "placed", "placed.v1"), "event", 1, consumers=0)])
-    versions = made["services"]["shop"]["versions"]
+def test_unconsumed_events_of_one_of_several_versions_suggest_a_route_policy() -> None:
+    mesh_overview = _overview(
+        [_queue(topology.subscription_queue("shop", "placed", "placed.v1"), "event", 1, consumers=0)]
+    )
+    versions = mesh_overview["services"]["shop"]["versions"]
     versions.append({**versions[0], "version": "2.0.0", "topic": "shop.v2"})
-    (found,) = problems.find(made)
+    (found,) = problems.find_problems(mesh_overview)
     assert "`meshq route set shop`" in found.todo
 
 
-def test_the_fault_that_a_gateway_reports_of_itself_is_a_problem() -> None:
-    said = {"fault": "port 443 is taken"}
-    gateway = Instance("gateway", "g-1", Version(1, 0, 0), (), State.READY, metadata=said)
-    picture = Snapshot(1, {"gateway": ServiceRecord("gateway", {}, (gateway,))})
-    found = problems.find({**_overview([]), "services": overview({}, picture, [], Rates(), [])["services"]})
+def test_error_reported_by_a_gateway_is_listed_as_a_problem() -> None:
+    metadata = {"fault": "port 443 is taken"}
+    gateway = Instance("gateway", "g-1", Version(1, 0, 0), (), InstanceState.READY, metadata=metadata)
+    snapshot = Snapshot(1, {"gateway": ServiceRecord("gateway", {}, (gateway,))})
+    found = problems.find_problems(
+        {**_overview([]), "services": build_overview({}, snapshot, [], RateTracker(), [])["services"]}
+    )
     assert [(each.what, each.detail) for each in found] == [("gateway reports a fault.", "port 443 is taken.")]
 
 
-def test_a_slow_version_is_a_problem_of_its_topic_too() -> None:
-    made = _overview([])
-    versions = made["services"]["shop"]["versions"]
+def test_slow_version_problem_names_its_topic() -> None:
+    mesh_overview = _overview([])
+    versions = mesh_overview["services"]["shop"]["versions"]
     versions.append({**versions[0], "version": "2.0.0", "topic": "shop.v2", "seconds": 1.0})
-    (found,) = problems.find(made)
+    (found,) = problems.find_problems(mesh_overview)
     assert (found.what, found.topic) == ("shop 2.0.0 is much slower than 1.0.0.", "shop.v2")
 
 
-def test_a_version_that_fails_says_with_what() -> None:
-    (found,) = problems.find(_overview([], failedRate=1.4, failures=["503", "timeout"]))
+def test_failing_version_problem_lists_the_last_failures() -> None:
+    (found,) = problems.find_problems(_overview([], failedRate=1.4, failures=["503", "timeout"]))
     assert found.detail.startswith("The last one failed with 503, timeout. Durable calls are tried again")
 
 
-def test_why_an_instance_is_not_ready_is_said_wherever_that_matters() -> None:
+def test_problem_details_include_the_not_ready_reason() -> None:
     waiting = [_queue("meshq.shop.v1.work", "work", 2, consumers=0, oldestAgeSeconds=12.0)]
     for rows, states, detail in (
         (waiting, {"unhealthy": 2}, "The oldest waits for 12 s. Not ready: GET /healthz answered 503."),
         ([], {"unhealthy": 2}, "2 unhealthy. Not ready: GET /healthz answered 503."),
         ([], {"ready": 1, "unhealthy": 1}, "Not ready: GET /healthz answered 503."),
     ):
-        (found,) = problems.find(_overview(rows, states=states, faults=["GET /healthz answered 503"]))
+        (found,) = problems.find_problems(_overview(rows, states=states, faults=["GET /healthz answered 503"]))
         assert found.detail == detail
 
 
-async def test_an_instance_that_is_not_ready_says_why_and_since_when(harness: Harness) -> None:
-    why = Unready("GET /healthz\nanswered 503", 40.0)
-    for ident, state in (("sick", State.UNHEALTHY), ("well", State.READY)):
-        generation = await register(harness, "orders", ident, state=state)
-        await harness.registry.renew("orders", ident, generation, Load(), Report(unready=why))
-    await register(harness, "orders", "silent", state=State.STARTING)
-    (begun,) = [each.at_ms - 40_000 for each in (await harness.registry.reports()) if each.instance == "sick"]
-    fault = {"reason": "GET /healthz answered 503", "since": timestamp(begun)}
+async def test_not_ready_reason_and_start_time_appear_in_api_and_cli(harness: Harness) -> None:
+    unready = NotReadyStatus("GET /healthz\nanswered 503", 40.0)
+    for instance_id, state in (("sick", InstanceState.UNHEALTHY), ("well", InstanceState.READY)):
+        generation = await register(harness, "orders", instance_id, state=state)
+        await harness.registry.heartbeat("orders", instance_id, generation, InstanceLoad(), LoadReport(unready=unready))
+    await register(harness, "orders", "silent", state=InstanceState.STARTING)
+    (begun,) = [each.at_ms - 40_000 for each in (await harness.registry.get_reports()) if each.instance == "sick"]
+    expected_reason = {"reason": "GET /healthz answered 503", "since": format_unix_ms(begun)}
 
-    async def faults(path: str) -> dict[str, Any]:
+    async def get_reasons(path: str) -> dict[str, Any]:
         return {each["id"]: each.get("fault") for each in (await harness.control(f"GET {path}")).json()}
 
     for path in ("/v1/instances", "/v1/services/orders/instances"):
-        assert await faults(path) == {"sick": fault, "silent": None, "well": None}
+        assert await get_reasons(path) == {"sick": expected_reason, "silent": None, "well": None}
     whole = (await harness.control("GET /v1/services/orders")).json()
     alone = (await harness.control("GET /v1/services/orders/instances/sick")).json()
     assert alone == next(each for each in whole["instances"] if each["id"] == "sick")
-    assert alone["fault"] == fault
+    assert alone["fault"] == expected_reason
     assert (await harness.control("GET /v1/instances/sick")).json() == alone
     (version,) = (await harness.control("GET /v1/overview")).json()["overview"]["services"]["orders"]["versions"]
     assert version["faults"] == ["GET /healthz answered 503"]
@@ -241,24 +254,24 @@ async def test_an_instance_that_is_not_ready_says_why_and_since_when(harness: Ha
 # --- the stream -----------------------------------------------------------------------------------------------------------
 
 
-async def test_a_watcher_gets_everything_once_and_then_what_changes(harness: Harness) -> None:
+async def test_event_stream_sends_the_full_overview_and_then_changes(harness: Harness) -> None:
     async with connected(await harness.control_port()) as peer:
         # As nginx asks unless it is told otherwise.
         peer.send(b"GET /v1/overview HTTP/1.0\r\nHost: localhost\r\nAccept: text/event-stream\r\n\r\n")
-        _, fields = await peer.head()
-        assert dict(fields)[b"content-type"] == b"text/event-stream"
+        _, headers = await peer.read_head()
+        assert dict(headers)[b"content-type"] == b"text/event-stream"
 
-        async def told() -> tuple[str, Any]:
-            said = (await within(peer.reader.readuntil(b"\n\n"))).decode()
-            lines = dict(line.split(": ", 1) for line in said.split("\n") if ": " in line)
+        async def read_event() -> tuple[str, Any]:
+            raw_event = (await with_timeout(peer.reader.readuntil(b"\n\n"))).decode()
+            lines = dict(line.split(": ", 1) for line in raw_event.split("\n") if ": " in line)
             return lines["event"], json.loads(lines["data"])
 
-        kind, first = await told()
+        kind, first = await read_event()
         assert (kind, first["overview"]["services"]) == ("overview", {})
         await register(harness, "shop", "shop-1")
         seen: dict[str, Any] = {}
         while "services" not in seen:
-            kind, change = await told()
+            kind, change = await read_event()
             assert kind == "change"
             seen = change["changes"]
         assert [version["version"] for version in seen["services"]["shop"]["versions"]] == ["1.0.0"]
@@ -266,18 +279,18 @@ async def test_a_watcher_gets_everything_once_and_then_what_changes(harness: Har
     assert once.json()["overview"]["services"].keys() == {"shop"}
 
 
-async def test_the_first_overview_has_rates(harness: Harness) -> None:
+async def test_first_overview_has_rates(harness: Harness) -> None:
     generation = await register(harness, "shop", "shop-1")
 
     await harness.control_port()
     for _ in range(2):
-        await harness.registry.renew("shop", "shop-1", generation, Load(), Report())
+        await harness.registry.heartbeat("shop", "shop-1", generation, InstanceLoad(), LoadReport())
         await asyncio.sleep(5)
     (version,) = (await harness.control("GET /v1/overview")).json()["overview"]["services"]["shop"]["versions"]
     assert version["rate"] == 0.0
 
 
-async def test_a_look_that_fails_ends_the_streams_and_the_next_one_is_taken(
+async def test_failed_refresh_ends_event_streams_and_the_next_refresh_recovers(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nobody sees an old state as the present one."""
@@ -287,12 +300,12 @@ async def test_a_look_that_fails_ends_the_streams_and_the_next_one_is_taken(
 
     async with connected(await harness.control_port()) as peer:
         peer.send(b"GET /v1/overview HTTP/1.1\r\nHost: localhost\r\nAccept: text/event-stream\r\n\r\n")
-        await within(peer.reader.readuntil(b"event: overview\n"))
+        await with_timeout(peer.reader.readuntil(b"event: overview\n"))
         with monkeypatch.context() as patched:
-            patched.setattr(problems, "find", fail)
-            await within(peer.reader.read())
-            refused = await harness.control("GET /v1/overview")
-            assert (refused.status, refused.json()["code"]) == (503, "unavailable")
+            patched.setattr(problems, "find_problems", fail)
+            await with_timeout(peer.reader.read())
+            response = await harness.control("GET /v1/overview")
+            assert (response.status, response.json()["code"]) == (503, "unavailable")
     await asyncio.sleep(6)
     assert (await harness.control("GET /v1/overview")).status == 200
     assert {type(error) for error in harness.exceptions} == {LookupError}
@@ -300,7 +313,7 @@ async def test_a_look_that_fails_ends_the_streams_and_the_next_one_is_taken(
 
 
 async def test_slow_client_gets_the_whole_overview_instead_of_missed_changes(harness: Harness) -> None:
-    mesh = mesh_on(None, harness.connect_registry(), None, harness.clock)
+    mesh = build_mesh(None, harness.connect_registry(), None, harness.clock)
     overview = live.LiveOverview(mesh, dict, 5)
     async with overview.watch(is_operator=True) as events:
         received = [await anext(events), await anext(events)]
@@ -310,15 +323,13 @@ async def test_slow_client_gets_the_whole_overview_instead_of_missed_changes(har
     assert [event.split()[1] for event in received] == [b"overview", b"change", b"overview", b"change"]
 
 
-async def test_clients_without_the_operators_token_leave_places_to_operators(
-    harness: Harness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(live, "MOST_VIEWERS", live.FOR_OPERATORS + 1)
-    harness.control_options["access"] = Access("mesh", operator_token="operators")
+async def test_event_stream_slots_are_reserved_for_operators(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(live, "MAX_VIEWERS", live.RESERVED_OPERATOR_VIEWERS + 1)
+    harness.control_options["access"] = ApiAccessRules("mesh", operator_token="operators")
 
-    async def watch(peer: Peer, more: bytes = b"") -> bytes:
+    async def watch(peer: RawPeer, more: bytes = b"") -> bytes:
         peer.send(b"GET /v1/overview HTTP/1.1\r\nHost: localhost\r\nAccept: text/event-stream\r\n%b\r\n" % more)
-        return (await peer.head())[0].split()[1]
+        return (await peer.read_head())[0].split()[1]
 
     async with (
         connected(await harness.control_port()) as first,

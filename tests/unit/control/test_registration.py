@@ -4,9 +4,9 @@ from typing import Any
 
 import pytest
 
-from meshq.control.tokens import Tokens
+from meshq.control.tokens import RegistrationTokens
 from meshq.core.names import Version
-from meshq.core.registry.instances import Load, State
+from meshq.core.registry.instances import InstanceLoad, InstanceState
 from tests.support.control import (
     OLD_SECRET,
     SECRET,
@@ -17,23 +17,23 @@ from tests.support.control import (
 from tests.support.harness import Harness, Response
 
 PATH = "/v1/services/orders/instances/pod-7"
-TOKEN = Tokens("shop", [SECRET]).make("orders")
+TOKEN = RegistrationTokens("shop", [SECRET]).issue("orders")
 RECORD: dict[str, Any] = {"version": "2.1.0", "endpoints": {"http": "10.0.0.7:8080"}, "ttl": "30s"}
 
 
 @pytest.fixture(autouse=True)
 def _tokens(harness: Harness) -> None:
-    harness.control_options["tokens"] = Tokens("shop", (SECRET, OLD_SECRET))
+    harness.control_options["tokens"] = RegistrationTokens("shop", (SECRET, OLD_SECRET))
 
 
 async def put(harness: Harness, path: str = PATH, token: str = TOKEN, **record: Any) -> Response:
     return await harness.control(f"PUT {path}", json={**RECORD, **record}, headers={"Meshq-Token": token}, csrf=False)
 
 
-async def test_registered_renewed_and_gone(harness: Harness) -> None:
-    made = await put(harness)
-    assert made.status == 201
-    assert made.json() == {
+async def test_container_registers_renews_and_deregisters(harness: Harness) -> None:
+    created = await put(harness)
+    assert created.status == 201
+    assert created.json() == {
         "id": "pod-7",
         "service": "orders",
         "version": "2.1.0",
@@ -47,7 +47,7 @@ async def test_registered_renewed_and_gone(harness: Harness) -> None:
     assert (dict(first.endpoints), first.address) == ({"http": "10.0.0.7:8080"}, "10.0.0.7:8080")
     revision = (await harness.registry.snapshot()).revision
     again = await put(harness)
-    assert (again.status, again.json()) == (200, made.json())
+    assert (again.status, again.json()) == (200, created.json())
     assert (await harness.registry.snapshot()).revision == revision, "a renewal alone changes nothing that others see"
     assert (await get_instance(harness, "orders", "pod-7")).generation == first.generation
     assert (await harness.control(f"DELETE {PATH}", headers={"Meshq-Token": TOKEN}, csrf=False)).status == 204
@@ -55,7 +55,7 @@ async def test_registered_renewed_and_gone(harness: Harness) -> None:
     assert (await harness.control(f"DELETE {PATH}", headers={"Meshq-Token": TOKEN}, csrf=False)).status == 404
 
 
-async def test_it_is_looked_up_and_takes_no_calls(harness: Harness) -> None:
+async def test_registered_container_is_discoverable_but_receives_no_calls(harness: Harness) -> None:
     await put(harness, metadata={"zone": "a"}, capacity=8, inFlight=3)
     (shown,) = (await harness.control("GET /v1/services/orders/instances")).json()
     assert shown == (await harness.control(f"GET {PATH}")).json()
@@ -63,25 +63,27 @@ async def test_it_is_looked_up_and_takes_no_calls(harness: Harness) -> None:
     assert (shown["inFlight"], shown["capacity"], shown["address"]) == (3, 8, "10.0.0.7:8080")
     (version,) = (await harness.control("GET /v1/services")).json()[0]["versions"]
     assert version == {"version": "2.1.0", "topic": None, "instances": 1, "ready": 1, "states": {"ready": 1}}
-    refused = await harness.control("GET /v1/call/orders/x")
-    assert (refused.status, refused.json()["code"]) == (404, "unknown-service")
+    response = await harness.control("GET /v1/call/orders/x")
+    assert (response.status, response.json()["code"]) == (404, "unknown-service")
 
 
-async def test_what_a_renewal_can_change_keeps_the_registration(harness: Harness) -> None:
+async def test_changing_state_metadata_or_capacity_keeps_the_generation(harness: Harness) -> None:
     await put(harness)
     generation = (await get_instance(harness, "orders", "pod-7")).generation
     changed = await put(harness, state="unhealthy", metadata={"zone": "b"}, capacity=4)
     assert (changed.status, changed.json()["state"]) == (200, "unhealthy")
     now = await get_instance(harness, "orders", "pod-7")
-    assert (now.state, dict(now.metadata), now.load) == (State.UNHEALTHY, {"zone": "b"}, Load(0, 4))
+    assert (now.state, dict(now.metadata), now.load) == (InstanceState.UNHEALTHY, {"zone": "b"}, InstanceLoad(0, 4))
     assert now.generation == generation
     await put(harness)
     now = await get_instance(harness, "orders", "pod-7")
-    assert (now.state, dict(now.metadata), now.generation) == (State.READY, {}, generation)
+    assert (now.state, dict(now.metadata), now.generation) == (InstanceState.READY, {}, generation)
 
 
 @pytest.mark.parametrize("changed", [{"version": "2.2.0"}, {"endpoints": {"http": "10.0.0.8:8080"}}, {"ttl": "1m"}])
-async def test_another_record_is_another_registration(harness: Harness, changed: dict[str, Any]) -> None:
+async def test_changing_version_endpoints_or_ttl_starts_a_new_generation(
+    harness: Harness, changed: dict[str, Any]
+) -> None:
     await put(harness)
     generation = (await get_instance(harness, "orders", "pod-7")).generation
     assert (await put(harness, **changed)).status == 200
@@ -89,7 +91,7 @@ async def test_another_record_is_another_registration(harness: Harness, changed:
     assert len((await get_service(harness, "orders")).instances) == 1
 
 
-async def test_what_operators_want_comes_with_the_answer(harness: Harness) -> None:
+async def test_registration_response_carries_operator_commands(harness: Harness) -> None:
     await put(harness)
     assert (await harness.cli("pause", "pod-7", "--reason", "new disk")).code == 0
     paused = await put(harness)
@@ -102,35 +104,35 @@ async def test_what_operators_want_comes_with_the_answer(harness: Harness) -> No
     assert (await harness.cli("resume", "pod-7")).code == 0
     assert (await put(harness, endpoints={"http": "10.0.0.9:8080"})).json()["state"] == "ready"
     assert (await harness.cli("drain", "pod-7")).code == 0
-    told_to = await put(harness, endpoints={"http": "10.0.0.9:8080"})
-    assert told_to.json()["orders"]["drain"] is True
+    drain_requested = await put(harness, endpoints={"http": "10.0.0.9:8080"})
+    assert drain_requested.json()["orders"]["drain"] is True
     obeyed = await put(harness, endpoints={"http": "10.0.0.9:8080"}, state="draining")
     assert obeyed.json()["state"] == "draining"
 
 
-async def test_a_pause_does_not_hide_what_it_says_of_itself(harness: Harness) -> None:
+async def test_state_reported_during_a_pause_is_visible_after_resume(harness: Harness) -> None:
     await put(harness)
     await harness.cli("pause", "pod-7")
     await put(harness, state="unhealthy")
     await harness.cli("resume", "pod-7")
-    assert (await get_instance(harness, "orders", "pod-7")).state is State.UNHEALTHY
+    assert (await get_instance(harness, "orders", "pod-7")).state is InstanceState.UNHEALTHY
 
 
-async def test_a_registry_that_lost_its_data_is_told_again(harness: Harness) -> None:
+async def test_container_is_registered_again_after_registry_data_loss(harness: Harness) -> None:
     await put(harness)
     harness.faults.lose_registry_data()
     assert (await put(harness)).status == 201
-    assert (await get_instance(harness, "orders", "pod-7")).state is State.READY
+    assert (await get_instance(harness, "orders", "pod-7")).state is InstanceState.READY
 
 
-async def test_an_id_that_a_sidecar_has_is_left_to_it(harness: Harness) -> None:
+async def test_instance_id_owned_by_a_sidecar_is_a_conflict(harness: Harness) -> None:
     generation = await register(harness, "orders", "pod-7", "2.1.0")
-    for refused in (
+    for response in (
         await put(harness),
         await harness.control(f"DELETE {PATH}", headers={"Meshq-Token": TOKEN}, csrf=False),
     ):
-        assert refused.status == 409
-        assert refused.json()["detail"].startswith("orders/pod-7 has a sidecar")
+        assert response.status == 409
+        assert response.json()["detail"].startswith("orders/pod-7 has a sidecar")
     assert (await get_instance(harness, "orders", "pod-7")).generation == generation
 
 
@@ -144,9 +146,9 @@ async def test_an_id_that_a_sidecar_has_is_left_to_it(harness: Harness) -> None:
         {"Meshq-Token": ""},
         {"Meshq-Token": TOKEN[:-1]},
         {"Meshq-Token": TOKEN.upper()},
-        {"Meshq-Token": Tokens("shop", [SECRET]).make("billing")},
-        {"Meshq-Token": Tokens("other", [SECRET]).make("orders")},
-        {"Meshq-Token": Tokens("shop", ["another secret of ours"]).make("orders")},
+        {"Meshq-Token": RegistrationTokens("shop", [SECRET]).issue("billing")},
+        {"Meshq-Token": RegistrationTokens("other", [SECRET]).issue("orders")},
+        {"Meshq-Token": RegistrationTokens("shop", ["another secret of ours"]).issue("orders")},
         {"Meshq-Token": "\xe9" * 64},
         {"Authorization": f"Basic {TOKEN}"},
         {"Authorization": "Bearer"},
@@ -154,20 +156,20 @@ async def test_an_id_that_a_sidecar_has_is_left_to_it(harness: Harness) -> None:
         {"Meshq-Api": "1"},
     ],
 )
-async def test_without_its_token_nothing_happens(harness: Harness, headers: dict[str, str]) -> None:
+async def test_registration_without_a_valid_service_token_is_denied(harness: Harness, headers: dict[str, str]) -> None:
     for method in ("PUT", "DELETE"):
-        refused = await harness.control(f"{method} {PATH}", json=RECORD, headers=headers, csrf=False)
-        assert (refused.status, refused.json()["code"]) == (403, "denied")
-        assert "`meshq control token orders`" in refused.json()["detail"]
-        assert TOKEN not in refused.json()["detail"]
+        response = await harness.control(f"{method} {PATH}", json=RECORD, headers=headers, csrf=False)
+        assert (response.status, response.json()["code"]) == (403, "denied")
+        assert "`meshq control token orders`" in response.json()["detail"]
+        assert TOKEN not in response.json()["detail"]
     assert (await harness.registry.snapshot()).services == {}
 
 
-async def test_without_a_secret_nobody_registers(harness: Harness) -> None:
-    harness.control_options["tokens"] = Tokens("shop", ())
-    refused = await put(harness)
-    assert (refused.status, refused.json()["code"]) == (403, "denied")
-    assert "MESHQ_CONTROL_SECRET" in refused.json()["detail"]
+async def test_registration_is_denied_if_no_secret_is_configured(harness: Harness) -> None:
+    harness.control_options["tokens"] = RegistrationTokens("shop", ())
+    response = await put(harness)
+    assert (response.status, response.json()["code"]) == (403, "denied")
+    assert "MESHQ_CONTROL_SECRET" in response.json()["detail"]
 
 
 @pytest.mark.parametrize(
@@ -176,10 +178,10 @@ async def test_without_a_secret_nobody_registers(harness: Harness) -> None:
         {"Meshq-Token": TOKEN},
         {"Authorization": f"Bearer {TOKEN}"},
         {"authorization": f"bearer  {TOKEN}"},
-        {"Meshq-Token": Tokens("shop", [OLD_SECRET]).make("orders")},
+        {"Meshq-Token": RegistrationTokens("shop", [OLD_SECRET]).issue("orders")},
     ],
 )
-async def test_with_its_token(harness: Harness, headers: dict[str, str]) -> None:
+async def test_service_token_is_accepted_in_meshq_token_or_as_bearer(harness: Harness, headers: dict[str, str]) -> None:
     assert (await harness.control(f"PUT {PATH}", json=RECORD, headers=headers, csrf=False)).status == 201
 
 
@@ -187,7 +189,7 @@ async def test_with_its_token(harness: Harness, headers: dict[str, str]) -> None
 
 
 @pytest.mark.parametrize(
-    ("given", "endpoints"),
+    ("value", "endpoints"),
     [
         (
             {"http": "10.0.0.7:8080", "grpc": "[2001:db8::1]:9090"},
@@ -203,19 +205,23 @@ async def test_with_its_token(harness: Harness, headers: dict[str, str]) -> None
         (None, {}),
     ],
 )
-async def test_endpoints(harness: Harness, given: Any, endpoints: dict[str, str]) -> None:
-    assert (await put(harness, endpoints=given)).status == 201
+async def test_endpoints_are_accepted_as_map_list_or_string(
+    harness: Harness, value: Any, endpoints: dict[str, str]
+) -> None:
+    assert (await put(harness, endpoints=value)).status == 201
     assert dict((await get_instance(harness, "orders", "pod-7")).endpoints) == endpoints
 
 
 @pytest.mark.parametrize(("ttl", "seconds"), [(None, 15), ("1s", 1), (600, 600), (2.5, 2.5), ("10m", 600)])
-async def test_ttl(harness: Harness, ttl: Any, seconds: float) -> None:
-    made = await put(harness, ttl=ttl)
-    assert (made.json()["ttl"], made.json()["renewWithin"]) == (seconds, round(seconds / 3, 3))
+async def test_ttl_is_accepted_as_duration_or_seconds_and_sets_the_renewal_interval(
+    harness: Harness, ttl: Any, seconds: float
+) -> None:
+    created = await put(harness, ttl=ttl)
+    assert (created.json()["ttl"], created.json()["renewWithin"]) == (seconds, round(seconds / 3, 3))
 
 
 @pytest.mark.parametrize(
-    ("record", "said"),
+    ("record", "message"),
     [
         ({"version": None}, "version: 'None' is not a SemVer version"),
         ({"version": "two"}, "version: 'two' is not a SemVer version"),
@@ -253,19 +259,21 @@ async def test_ttl(harness: Harness, ttl: Any, seconds: float) -> None:
         ({"vresion": "1"}, "vresion: no such key"),
     ],
 )
-async def test_what_is_wrong_is_said(harness: Harness, record: dict[str, Any], said: str) -> None:
-    refused = await put(harness, **record)
-    assert (refused.status, refused.json()["code"]) == (400, "bad-request")
-    assert said in refused.json()["detail"]
+async def test_invalid_registration_is_rejected_with_the_reason(
+    harness: Harness, record: dict[str, Any], message: str
+) -> None:
+    response = await put(harness, **record)
+    assert (response.status, response.json()["code"]) == (400, "bad-request")
+    assert message in response.json()["detail"]
     assert (await harness.registry.snapshot()).services == {}
 
 
-async def test_all_of_it_at_once(harness: Harness) -> None:
-    refused = await put(
+async def test_all_registration_errors_are_reported_together(harness: Harness) -> None:
+    response = await put(
         harness, version="x", ttl="1h", endpoints="nowhere", state="up", path=PATH.replace("pod-7", "Pod_7")
     )
     for key in ("'Pod_7' is not an instance id", "version:", "ttl:", "endpoints:", "state:"):
-        assert key in refused.json()["detail"]
+        assert key in response.json()["detail"]
     assert (await harness.control(f"PUT {PATH}", body=b"{", headers={"Meshq-Token": TOKEN}, csrf=False)).json()[
         "code"
     ] == "bad-request"
@@ -278,7 +286,7 @@ async def test_all_of_it_at_once(harness: Harness) -> None:
     ).status == 405
 
 
-async def test_as_much_as_a_sidecar_may_tell(harness: Harness) -> None:
-    told_all = {"zone": "a" * 4086, "x": "\U0001f600"}
-    assert (await put(harness, metadata=told_all)).status == 201, "a whole pair is one character"
-    assert dict((await get_instance(harness, "orders", "pod-7")).metadata) == told_all
+async def test_metadata_at_the_size_limit_is_accepted(harness: Harness) -> None:
+    metadata = {"zone": "a" * 4086, "x": "\U0001f600"}
+    assert (await put(harness, metadata=metadata)).status == 201, "a whole pair is one character"
+    assert dict((await get_instance(harness, "orders", "pod-7")).metadata) == metadata

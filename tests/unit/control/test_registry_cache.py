@@ -6,22 +6,22 @@ from typing import Any
 
 import pytest
 
-from meshq.control.app import mesh_on
-from meshq.control.errors import Unreachable
+from meshq.control.app import build_mesh
+from meshq.control.errors import UnavailableError
 from meshq.control.registration import deregister, register
-from meshq.control.registry_cache import CurrentPicture
-from meshq.core.errors import Code, Refused
+from meshq.control.registry_cache import RegistryCache
+from meshq.core.errors import Code, ProblemError
 from meshq.core.names import Version
-from meshq.core.registry.instances import Instance, Snapshot, State
+from meshq.core.registry.instances import Instance, InstanceState, Snapshot
 from meshq.core.registry.route_policy import Policy
 from tests.support import control
 from tests.support.harness import Harness
 
 
-def connect(harness: Harness) -> tuple[CurrentPicture, list[str]]:
+def connect(harness: Harness) -> tuple[RegistryCache, list[str]]:
     """Return a cache, and the list of its registry operations."""
     registry = harness.connect_registry()
-    return CurrentPicture(registry), registry.calls
+    return RegistryCache(registry), registry.calls
 
 
 async def change(harness: Harness) -> int:
@@ -32,41 +32,41 @@ async def change(harness: Harness) -> int:
 
 async def test_last_snapshot_is_returned_as_stale_during_an_outage(harness: Harness) -> None:
     cache, _ = connect(harness)
-    with harness.faults.outage("registry"), pytest.raises(Unreachable, match="injected registry outage"):
-        await cache.now()
-    assert not (await cache.now()).stale
+    with harness.faults.outage("registry"), pytest.raises(UnavailableError, match="injected registry outage"):
+        await cache.fetch()
+    assert not (await cache.fetch()).stale
 
     with harness.faults.outage("registry"):
-        assert (await cache.now()).stale
-        with pytest.raises(Unreachable):
-            await cache.current()
-    assert not (await cache.current()).stale
+        assert (await cache.fetch()).stale
+        with pytest.raises(UnavailableError):
+            await cache.fetch_if_changed()
+    assert not (await cache.fetch_if_changed()).stale
 
 
 async def test_missing_registry_names_the_setting(harness: Harness) -> None:
-    with pytest.raises(Unreachable, match="MESHQ_REGISTRY_URL"):
-        await CurrentPicture(None).now()
+    with pytest.raises(UnavailableError, match="MESHQ_REGISTRY_URL"):
+        await RegistryCache(None).fetch()
 
 
 async def test_current_snapshot_is_read_only_after_a_change(harness: Harness) -> None:
     cache, calls = connect(harness)
     for _ in range(3):
-        assert (await cache.current()).revision == 0
+        assert (await cache.fetch_if_changed()).revision == 0
     assert calls.count("snapshot") == 1
 
     revision = await change(harness)
-    assert ((await cache.current()).revision, calls.count("snapshot")) == (revision, 2)
+    assert ((await cache.fetch_if_changed()).revision, calls.count("snapshot")) == (revision, 2)
 
 
 async def test_blocking_queries_share_one_read_for_each_change(harness: Harness) -> None:
     cache, calls = connect(harness)
-    queries = [harness.spawn(cache.after(0, 600)) for _ in range(50)]
+    queries = [harness.spawn(cache.wait_for_change(0, 600)) for _ in range(50)]
     await harness.settle()
-    assert (await cache.after(-1, 600)).revision == 0
+    assert (await cache.wait_for_change(-1, 600)).revision == 0
     assert (any(query.done() for query in queries), calls.count("snapshot")) == (False, 1)
 
     revision = await change(harness)
-    queries += [harness.spawn(cache.after(0, 600)) for _ in range(50)]
+    queries += [harness.spawn(cache.wait_for_change(0, 600)) for _ in range(50)]
     await harness.settle()
 
     assert {query.result().revision for query in queries} == {revision}
@@ -75,15 +75,15 @@ async def test_blocking_queries_share_one_read_for_each_change(harness: Harness)
 
 async def test_blocking_query_during_an_outage_returns_stale_data_or_waits_for_recovery(harness: Harness) -> None:
     cache, _ = connect(harness)
-    with harness.faults.outage("registry"), pytest.raises(Unreachable):
-        await cache.after(0, 600)
-    await cache.current()
+    with harness.faults.outage("registry"), pytest.raises(UnavailableError):
+        await cache.wait_for_change(0, 600)
+    await cache.fetch_if_changed()
 
     with harness.faults.outage("registry"):
         for index, seconds in ((-1, 0), (0, 3)):
-            began = harness.now
-            assert ((await cache.after(index, 3)).stale, harness.now - began) == (True, seconds)
-        query = harness.spawn(cache.after(0, 600))
+            started_at = harness.now
+            assert ((await cache.wait_for_change(index, 3)).stale, harness.now - started_at) == (True, seconds)
+        query = harness.spawn(cache.wait_for_change(0, 600))
         await asyncio.sleep(2.5)
     revision = await change(harness)
     await asyncio.sleep(1)
@@ -92,9 +92,9 @@ async def test_blocking_query_during_an_outage_returns_stale_data_or_waits_for_r
 
 
 @pytest.mark.parametrize("fails", [False, True])
-@pytest.mark.parametrize("read", [CurrentPicture.current, CurrentPicture.now])
+@pytest.mark.parametrize("read", [RegistryCache.fetch_if_changed, RegistryCache.fetch])
 async def test_concurrent_reads_share_one_result_or_error(
-    harness: Harness, read: Callable[[CurrentPicture], Coroutine[Any, Any, Snapshot]], fails: bool
+    harness: Harness, read: Callable[[RegistryCache], Coroutine[Any, Any, Snapshot]], fails: bool
 ) -> None:
     """Otherwise each would wait for its own timeout, one after the other."""
     cache, calls = connect(harness)
@@ -108,33 +108,33 @@ async def test_concurrent_reads_share_one_result_or_error(
 
     results = await asyncio.gather(*others, return_exceptions=True)
 
-    assert {type(result) for result in results} == {Unreachable if fails else Snapshot}
+    assert {type(result) for result in results} == {UnavailableError if fails else Snapshot}
     assert calls == ["snapshot"] * 2
 
 
 async def test_concurrent_requests_share_the_load_reports(harness: Harness) -> None:
     registry = harness.connect_registry()
-    mesh = mesh_on(None, registry, None, harness.clock)
+    mesh = build_mesh(None, registry, None, harness.clock)
     harness.faults.latency("registry", 1)
 
-    assert await asyncio.gather(*(mesh.reports(60) for _ in range(50))) == [[]] * 50
-    assert registry.calls == ["reports"]
+    assert await asyncio.gather(*(mesh.get_reports(60) for _ in range(50))) == [[]] * 50
+    assert registry.calls == ["get_reports"]
 
 
 async def test_blocking_queries_beyond_the_limit_are_rejected(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshq.control.registry_cache.MAX_WAITING", 3)
+    monkeypatch.setattr("meshq.control.registry_cache.MAX_BLOCKING_QUERIES", 3)
     cache, _ = connect(harness)
     index = 0
 
     for _ in range(2):  # the slots are free again after a change
-        queries = [harness.spawn(cache.after(index, 600)) for _ in range(3)]
+        queries = [harness.spawn(cache.wait_for_change(index, 600)) for _ in range(3)]
         await harness.settle()
-        with pytest.raises(Refused) as rejection:
-            await cache.after(index, 600)
+        with pytest.raises(ProblemError) as rejection:
+            await cache.wait_for_change(index, 600)
         assert rejection.value.problem.code is Code.OVERLOADED
-        assert (await cache.after(-1, 600)).revision == index
+        assert (await cache.wait_for_change(-1, 600)).revision == index
         index = await change(harness)
         assert [snapshot.revision for snapshot in await asyncio.gather(*queries)] == [index] * 3
 
@@ -142,24 +142,24 @@ async def test_blocking_queries_beyond_the_limit_are_rejected(
 async def test_snapshot_is_not_complete_after_data_loss_or_during_an_outage(harness: Harness) -> None:
     await control.register(harness, "billing", "host-a")
     cache, _ = connect(harness)
-    cache.look_after()
+    cache.start_polling()
     await harness.settle()
-    assert list((await cache.complete()).services) == ["billing"]
+    assert list((await cache.fetch_complete()).services) == ["billing"]
 
     harness.faults.lose_registry_data()
-    with pytest.raises(Unreachable, match="lost data"):
-        await cache.complete()
-    with harness.faults.outage("registry"), pytest.raises(Unreachable, match="does not answer"):
-        await cache.complete()
+    with pytest.raises(UnavailableError, match="lost data"):
+        await cache.fetch_complete()
+    with harness.faults.outage("registry"), pytest.raises(UnavailableError, match="does not answer"):
+        await cache.fetch_complete()
     await cache.close()
 
 
-def container(state: State = State.READY) -> Instance:
+def container(state: InstanceState = InstanceState.READY) -> Instance:
     return Instance("orders", "pod-7", Version(1, 0, 0), (), state, ttl_ms=15_000)
 
 
 def writes(calls: list[str]) -> list[str]:
-    return [call for call in calls if call not in ("snapshot", "changed")]
+    return [call for call in calls if call not in ("snapshot", "wait_for_change")]
 
 
 def register_again_before(harness: Harness, monkeypatch: pytest.MonkeyPatch, method: str) -> None:
@@ -177,12 +177,12 @@ def register_again_before(harness: Harness, monkeypatch: pytest.MonkeyPatch, met
 async def test_fenced_heartbeat_registers_again(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     cache, calls = connect(harness)
     await harness.registry.register(container())
-    register_again_before(harness, monkeypatch, "renew")
+    register_again_before(harness, monkeypatch, "heartbeat")
 
     assert not (await register(cache, container())).created
     await register(cache, container())
 
-    assert writes(calls) == ["renew", "register", "renew"]
+    assert writes(calls) == ["heartbeat", "register", "heartbeat"]
 
 
 async def test_fenced_deregistration_is_retried(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -204,8 +204,17 @@ async def test_evicted_container_is_registered_again(harness: Harness) -> None:
     assert writes(calls) == ["register"]
 
 
-@pytest.mark.parametrize("state", [State.READY, State.DRAINING, State.UNHEALTHY, State.STARTING, State.PAUSED])
-async def test_heartbeat_of_a_suspect_container_stores_its_state(harness: Harness, state: State) -> None:
+@pytest.mark.parametrize(
+    "state",
+    [
+        InstanceState.READY,
+        InstanceState.DRAINING,
+        InstanceState.UNHEALTHY,
+        InstanceState.STARTING,
+        InstanceState.PAUSED,
+    ],
+)
+async def test_heartbeat_of_a_suspect_container_stores_its_state(harness: Harness, state: InstanceState) -> None:
     cache, calls = connect(harness)
     await harness.registry.register(container())
     await asyncio.sleep(16)
@@ -213,11 +222,11 @@ async def test_heartbeat_of_a_suspect_container_stores_its_state(harness: Harnes
     registered = await register(cache, container(state))
 
     assert (registered.created, registered.instance.state) == (False, state)
-    assert writes(calls) == (["renew"] if state is State.READY else ["renew", "set_state"])
+    assert writes(calls) == (["heartbeat"] if state is InstanceState.READY else ["heartbeat", "set_state"])
 
 
 async def test_registration_fails_during_an_outage(harness: Harness) -> None:
     harness.faults.outage("registry")
 
-    with pytest.raises(Unreachable):
+    with pytest.raises(UnavailableError):
         await register(connect(harness)[0], container())

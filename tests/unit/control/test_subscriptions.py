@@ -6,9 +6,9 @@ from dataclasses import replace
 import pytest
 
 from meshq.core.protocol import topology
-from meshq.core.registry.instances import State
-from meshq.core.subscriptions.model import Mode, Subscription
-from meshq.core.subscriptions.parser import parse_short
+from meshq.core.registry.instances import InstanceState
+from meshq.core.subscriptions.model import Subscription, SubscriptionMode
+from meshq.core.subscriptions.parser import parse_short_form
 from tests.support.control import (
     declare,
     publish,
@@ -18,12 +18,12 @@ from tests.support.control import (
 from tests.support.harness import Harness
 from tests.support.subscriptions import subscription_topology
 
-SETTLED = parse_short("settled:payments.settled@1=/on/settled")
-PAID = parse_short("paid:payments.settled@1=/on/paid")
+SETTLED = parse_short_form("settled:payments.settled@1=/on/settled")
+PAID = parse_short_form("paid:payments.settled@1=/on/paid")
 EVENT = "payments.settled.v1"
 
 
-async def renamed(harness: Harness) -> None:
+async def set_up_renamed_subscription(harness: Harness) -> None:
     """`settled` is now `paid`, and two events came since."""
     await register(harness, "orders", "a")
     for each in (SETTLED, PAID):
@@ -32,36 +32,38 @@ async def renamed(harness: Harness) -> None:
         topology.subscription_queue("orders", "paid", EVENT), 9, lambda delivery: delivery.ack()
     )
     for _ in range(2):
-        await publish(harness, f"{EVENT}.0", topology.EVENTS)
+        await publish(harness, f"{EVENT}.0", topology.EVENTS_EXCHANGE)
     await asyncio.sleep(0)
 
 
 @pytest.mark.parametrize("listing", [True, False])
-async def test_what_nobody_consumes_stands_out_and_is_removed(harness: Harness, listing: bool) -> None:
+async def test_subscription_without_consumers_is_marked_abandoned_and_can_be_removed(
+    harness: Harness, listing: bool
+) -> None:
     if not listing:
         harness.faults.outage("statistics")
-    await renamed(harness)
+    await set_up_renamed_subscription(harness)
     rows = (await harness.control("GET /v1/subscriptions")).json()
-    of_paid = {
+    paid_row = {
         "service": "orders", "topic": "orders.v1", "name": "paid", "event": "payments.settled@1", "mode": "shared",
         "path": "/on/paid", "ready": 0, "consumers": 1, "state": "active", "versions": [{"major": 1, "share": 1}],
     }  # fmt: skip
-    of_settled = {"name": "settled", "path": "/on/settled", "ready": 2, "consumers": 0, "state": "abandoned"}
-    assert rows == [of_paid, of_paid | of_settled]
+    settled_row = {"name": "settled", "path": "/on/settled", "ready": 2, "consumers": 0, "state": "abandoned"}
+    assert rows == [paid_row, paid_row | settled_row]
     shown = await harness.cli("subscriptions", "orders")
     assert "no service consumes it: meshq subscriptions remove orders settled" in shown.out
     assert (await harness.cli("subscriptions", "remove", "orders", "paid")).code == 1
     unknown = await harness.cli("subscriptions", "remove", "orders", "x")
     assert (unknown.code, "it has: paid, settled" in unknown.err) == (1, True)
-    looked = await harness.cli("subscriptions", "remove", "orders", "settled", "--dry-run")
-    assert (looked.code, looked.out) == (0, "settled of orders would be removed; 2 events dropped\n")
+    preview = await harness.cli("subscriptions", "remove", "orders", "settled", "--dry-run")
+    assert (preview.code, preview.out) == (0, "settled of orders would be removed; 2 events dropped\n")
     removed = await harness.cli("subscriptions", "remove", "orders", "settled")
     assert (removed.code, removed.out) == (0, "settled of orders is removed; 2 events dropped\n")
-    assert (await harness.control("GET /v1/subscriptions?service=orders")).json() == [of_paid]
+    assert (await harness.control("GET /v1/subscriptions?service=orders")).json() == [paid_row]
 
 
-async def test_what_an_instance_has_that_takes_nothing_now_waits_for_it(harness: Harness) -> None:
-    await register(harness, "orders", "a", state=State.UNHEALTHY)
+async def test_subscription_of_an_unhealthy_instance_is_waiting_and_cannot_be_removed(harness: Harness) -> None:
+    await register(harness, "orders", "a", state=InstanceState.UNHEALTHY)
     await subscribe(harness, "orders", SETTLED, 1)
     await declare(harness, subscription_topology("billing", "old", EVENT))
     rows = (await harness.control("GET /v1/subscriptions")).json()
@@ -74,7 +76,7 @@ async def test_what_an_instance_has_that_takes_nothing_now_waits_for_it(harness:
     assert (await harness.control("DELETE /v1/subscriptions/orders/settled", csrf=False)).status == 403
 
 
-async def split(harness: Harness, subscription: Subscription) -> None:
+async def set_up_split_subscription(harness: Harness, subscription: Subscription) -> None:
     """Give v1 three quarters of the events, and v2 the rest."""
     await register(harness, "orders", "a", "1.0.0")
     await register(harness, "orders", "b", "2.0.0")
@@ -94,7 +96,7 @@ async def split(harness: Harness, subscription: Subscription) -> None:
 async def test_subscription_of_two_versions_has_one_row_with_their_shares(
     harness: Harness, mode: str, shares: list[float], shown: str
 ) -> None:
-    await split(harness, replace(SETTLED, mode=Mode(mode)))
+    await set_up_split_subscription(harness, replace(SETTLED, mode=SubscriptionMode(mode)))
 
     (row,) = (await harness.control("GET /v1/subscriptions")).json()
 
@@ -106,12 +108,12 @@ async def test_subscription_of_two_versions_has_one_row_with_their_shares(
 async def test_queues_of_a_split_subscription_are_listed_under_their_consumers(harness: Harness, listing: bool) -> None:
     if not listing:
         harness.faults.outage("statistics")
-    await split(harness, SETTLED)
+    await set_up_split_subscription(harness, SETTLED)
     queue = topology.subscription_queue("orders", "settled", EVENT)
     forwarded = topology.version_queue(queue, 2)
-    await publish(harness, topology.event_key(EVENT), topology.EVENTS)
+    await publish(harness, topology.event_routing_key(EVENT), topology.EVENTS_EXCHANGE)
     for _ in range(2):
-        await publish(harness, topology.delay_key(0, forwarded), topology.DELAY)
+        await publish(harness, topology.delay_routing_key(0, forwarded), topology.DELAY_EXCHANGE)
 
     rows = (await harness.control("GET /v1/queues")).json()
 
@@ -123,8 +125,10 @@ async def test_queues_of_a_split_subscription_are_listed_under_their_consumers(h
 
 
 async def test_events_of_a_service_that_the_registry_does_not_know_are_reported(harness: Harness) -> None:
-    await (await harness.broker_client()).declare(topology.shared() + subscription_topology("orders", "settled", EVENT))
-    await publish(harness, topology.event_key(EVENT), topology.EVENTS)
+    await (await harness.broker_client()).declare(
+        topology.shared_topology() + subscription_topology("orders", "settled", EVENT)
+    )
+    await publish(harness, topology.event_routing_key(EVENT), topology.EVENTS_EXCHANGE)
 
     result = await harness.cli("check")
 

@@ -9,15 +9,15 @@ from typing import Any
 import pytest
 
 from meshq.adapters.clock import ManualClock
-from meshq.control.dead_letters.manager import DeadLetters
-from meshq.control.errors import Unreachable
-from meshq.control.trace import Traces, compose
-from meshq.core.diagnostics.journal import LARGEST, MOST, MOST_BYTES, Journal, is_meant
-from meshq.core.http import Failed, Failure, HttpRequest, HttpResponse, as_json
+from meshq.control.dead_letters.manager import DeadLetterManager
+from meshq.control.errors import UnavailableError
+from meshq.control.trace import TraceCollector, build_trace
+from meshq.core.diagnostics.journal import MAX_ENTRIES, MAX_ENTRY_BYTES, MAX_JOURNAL_BYTES, Journal, matches_id
+from meshq.core.http import FailureKind, HttpRequest, HttpResponse, RequestFailure, json_response
 from meshq.core.names import parse_version
 from meshq.core.protocol.message import Request
-from meshq.core.registry.instances import ADMIN, Instance, ServiceRecord, Snapshot, State
-from meshq.logs import JsonLines
+from meshq.core.registry.instances import ADMIN_ENDPOINT, Instance, InstanceState, ServiceRecord, Snapshot
+from meshq.logs import JsonLinesFormatter
 from meshq_sidecar.api import access_log
 from tests.support.harness import Harness
 
@@ -45,9 +45,9 @@ async def test_trace_follows_durable_call_from_queue_through_retry_to_result(har
     assert (await trace())["state"] == "retrying"
     (await orders.app.next_request()).respond(200)
 
-    found = await trace()
-    assert (found["id"], found["state"], found["request"], found["silent"]) == (call_id, "done", "POST /a", [])
-    steps = [(step["step"], step.get("code"), round(step["seconds"] or 0)) for step in found["steps"]]
+    result = await trace()
+    assert (result["id"], result["state"], result["request"], result["silent"]) == (call_id, "done", "POST /a", [])
+    steps = [(step["step"], step.get("code"), round(step["seconds"] or 0)) for step in result["steps"]]
     assert sorted(steps[4:]) == [("result", None, 0), ("tried", 200, 0)]
     assert steps[:4] == [("sent", "202", 0), ("waited", None, 2), ("tried", 500, 1), ("waited", None, 3)]
 
@@ -61,50 +61,50 @@ async def test_trace_finds_prefetched_and_dead_lettered_calls(harness: Harness) 
     request.respond(400)
     await harness.settle()
 
-    found = (await harness.cli("trace", first, "-o", "json")).json()
-    assert (found["state"], "dead" in [step["step"] for step in found["steps"]]) == ("dead", True)
+    result = (await harness.cli("trace", first, "-o", "json")).json()
+    assert (result["state"], "dead" in [step["step"] for step in result["steps"]]) == ("dead", True)
 
 
-def sent(**more: Any) -> dict[str, Any]:
+def sent_step(**more: Any) -> dict[str, Any]:
     """The journal entry of the sidecar that sent a durable call."""
-    told = {
+    step = {
         "id": ID, "step": "sent", "by": "shop/1.0.0/s-1", "at": 1000, "seconds": 0.002, "topic": "orders.v2",
         "code": "202", "request": "POST /a", "durable": True, "dueAt": 1002,
     }  # fmt: skip
-    return told | more
+    return step | more
 
 
-def tried(**more: Any) -> dict[str, Any]:
-    told = {
+def attempt_step(**more: Any) -> dict[str, Any]:
+    step = {
         "id": ID, "step": "tried", "by": "orders/2.1.0/o-1", "at": 3000, "seconds": 0.5, "topic": "orders.v2",
         "attempt": 1, "replays": 0, "code": 400, "then": "dead", "again": None, "sentAt": 1001, "fetchedAt": 2999,
     }  # fmt: skip
-    return told | more
+    return step | more
 
 
 QUEUES = [
     {"topic": "orders.v2", "kind": kind, "queue": f"meshq.orders.v2.{kind}", "ready": 7, "consumers": 0}
     for kind in ("call", "work")
 ]
-LETTER = {"topic": "orders.v2", "reason": "rejected", "method": "POST", "path": "/a"}
-LEFT = {"id": ID, "step": "left", "by": "", "at": 3500, "topic": "orders.v2", "detail": "the queue images"}
-OTHERS = {"topic": "billing.v1", "by": "billing/1.0.0/b-1", "code": 200, "then": "done"}
+DEAD_LETTER = {"topic": "orders.v2", "reason": "rejected", "method": "POST", "path": "/a"}
+FORWARDED_STEP = {"id": ID, "step": "left", "by": "", "at": 3500, "topic": "orders.v2", "detail": "the queue images"}
+OTHER_SUBSCRIBER = {"topic": "billing.v1", "by": "billing/1.0.0/b-1", "code": 200, "then": "done"}
 
 
 @pytest.mark.parametrize(
-    ("told", "letters", "state", "now"),
+    ("entries", "dead_letters", "state", "now"),
     [
-        ([sent()], [], "waiting", "in the queue of orders.v2 (meshq.orders.v2.work: 7 waiting, 0 consumers)"),
-        ([sent(dueAt=3_600_000)], [], "waiting", "held back until 1970-01-01T01:00:00.000Z, as its sender asked"),
-        ([sent(code="overloaded")], [], "failed", "POST /a was refused: overloaded"),
-        ([sent(durable=False, code="deadline")], [], "failed", "POST /a was answered with deadline"),
-        ([sent(), tried()], [LETTER], "dead", "a dead letter (rejected); `meshq dead show orders.v2 0123456789ab`"),
-        ([], [LETTER], "dead", "a dead letter (rejected)"),
-        ([sent(), tried()], [], "done", "its dead letter of orders.v2 is gone: it was replayed or dropped"),
-        ([sent(), LEFT | {"at": 1002}], [], "done", "out of the mesh's sight: it was sent on to the queue images"),
-        ([tried(), LEFT], [], "done", "out of the mesh's sight"),
-        ([tried(), LEFT], [LETTER], "dead", "a dead letter (rejected)"),
-        ([sent(), tried(), tried(**OTHERS)], [LETTER], "dead", "a dead letter (rejected)"),
+        ([sent_step()], [], "waiting", "in the queue of orders.v2 (meshq.orders.v2.work: 7 waiting, 0 consumers)"),
+        ([sent_step(dueAt=3_600_000)], [], "waiting", "held back until 1970-01-01T01:00:00.000Z, as its sender asked"),
+        ([sent_step(code="overloaded")], [], "failed", "POST /a was refused: overloaded"),
+        ([sent_step(durable=False, code="deadline")], [], "failed", "POST /a was answered with deadline"),
+        ([sent_step(), attempt_step()], [DEAD_LETTER], "dead", "a dead letter (rejected); `meshq dead show orders.v2 0123456789ab`"),
+        ([], [DEAD_LETTER], "dead", "a dead letter (rejected)"),
+        ([sent_step(), attempt_step()], [], "done", "its dead letter of orders.v2 is gone: it was replayed or dropped"),
+        ([sent_step(), FORWARDED_STEP | {"at": 1002}], [], "done", "out of the mesh's sight: it was sent on to the queue images"),
+        ([attempt_step(), FORWARDED_STEP], [], "done", "out of the mesh's sight"),
+        ([attempt_step(), FORWARDED_STEP], [DEAD_LETTER], "dead", "a dead letter (rejected)"),
+        ([sent_step(), attempt_step(), attempt_step(**OTHER_SUBSCRIBER)], [DEAD_LETTER], "dead", "a dead letter (rejected)"),
         (
             [{"id": ID, "step": "record", "at": 0, "by": "", "status": "done", "code": 200, "reason": None}],
             [],
@@ -114,24 +114,24 @@ OTHERS = {"topic": "billing.v1", "by": "billing/1.0.0/b-1", "code": 200, "then":
     ],
 )  # fmt: skip
 def test_trace_reports_current_state(
-    told: list[dict[str, Any]], letters: list[dict[str, Any]], state: str, now: str
+    entries: list[dict[str, Any]], dead_letters: list[dict[str, Any]], state: str, now: str
 ) -> None:
-    found = compose(ID, told, letters, QUEUES, 10_000)
-    assert found["state"] == state
-    assert found["now"].startswith(now)
+    result = build_trace(ID, entries, dead_letters, QUEUES, 10_000)
+    assert result["state"] == state
+    assert result["now"].startswith(now)
 
 
 def test_only_generated_ids_match_by_prefix() -> None:
-    assert is_meant(ID, ID[:12])
-    assert is_meant(f"{ID}-callback", ID)
+    assert matches_id(ID, ID[:12])
+    assert matches_id(f"{ID}-callback", ID)
     for other in ("order-2026-0001", f"foreign-{ID[:32]}"):
-        assert is_meant(other, other)
-        assert not is_meant(other, other[:12])
+        assert matches_id(other, other)
+        assert not matches_id(other, other[:12])
 
 
 def test_queue_wait_sorts_after_very_short_previous_attempt() -> None:
-    failed = tried(seconds=0.0004, code=500, then="again", again=4000)
-    steps = compose(ID, [failed, tried(at=4000, attempt=2, code=200, then="done")], (), (), 10_000)["steps"]
+    failed = attempt_step(seconds=0.0004, code=500, then="again", again=4000)
+    steps = build_trace(ID, [failed, attempt_step(at=4000, attempt=2, code=200, then="done")], (), (), 10_000)["steps"]
     assert [step["text"] for step in steps] == [
         "waited in the queue",
         "attempt 1: the app answered 500; tried again later",
@@ -141,41 +141,51 @@ def test_queue_wait_sorts_after_very_short_previous_attempt() -> None:
 
 
 def test_retry_without_time_counts_as_waiting() -> None:
-    assert compose(ID, [tried(code=500, then="again", again=None)], (), (), 10_000)["state"] == "waiting"
+    assert build_trace(ID, [attempt_step(code=500, then="again", again=None)], (), (), 10_000)["state"] == "waiting"
 
 
 def test_time_as_dead_letter_is_not_counted_as_queue_wait() -> None:
     replayed = {"id": ID, "step": "replayed", "by": "meshq-control", "at": 9_000_000, "topic": "", "detail": ""}
-    again = tried(at=9_000_500, fetchedAt=9_000_400, replays=1, code=200, then="done")
-    for told, waited in (([sent(), tried(), replayed, again], 0.5), ([sent(), tried(), again], 0.1)):
-        steps = compose(ID, told, (), (), 9_100_000)["steps"]
+    again = attempt_step(at=9_000_500, fetchedAt=9_000_400, replays=1, code=200, then="done")
+    for entries, waited in (
+        ([sent_step(), attempt_step(), replayed, again], 0.5),
+        ([sent_step(), attempt_step(), again], 0.1),
+    ):
+        steps = build_trace(ID, entries, (), (), 9_100_000)["steps"]
         assert [step["seconds"] for step in steps if step["step"] == "waited"] == [1.999, waited]
         assert steps[-1]["text"] == "attempt 1 after replay 1: the app answered 200"
 
 
 def test_unresponsive_sidecars_are_listed_and_invalid_steps_ignored() -> None:
     hostile = [
-        *(sent(id=ident) for ident in ("another-message", f"{ID}-longer")),
-        *(sent(**{field: value}) for field, value in (("topic", ["x"]), ("seconds", float("nan")), ("at", 10**400))),
+        *(sent_step(id=message_id) for message_id in ("another-message", f"{ID}-longer")),
+        *(
+            sent_step(**{field: value})
+            for field, value in (("topic", ["x"]), ("seconds", float("nan")), ("at", 10**400))
+        ),
     ]
-    answers: dict[int, Any] = {
-        1: [sent(), {"id": ID, "step": "of a later version", "at": 1}, {"id": ID, "step": "tried", "at": 1}],
+    responses: dict[int, Any] = {
+        1: [sent_step(), {"id": ID, "step": "of a later version", "at": 1}, {"id": ID, "step": "tried", "at": 1}],
         2: {"detail": "this is no sidecar"},
         4: hostile,
         5: b"[" * 100_000,
     }
 
-    async def ask(host: str, port: int, request: HttpRequest, timeout: float) -> HttpResponse | Failed:
+    async def send_request(host: str, port: int, request: HttpRequest, timeout: float) -> HttpResponse | RequestFailure:
         assert (host, request.target) == ("10.0.0.7", f"/trace/{ID}".encode())
-        found = answers.get(port)
-        if isinstance(found, bytes):
-            return HttpResponse(200, [], found)
-        return Failed(Failure.REFUSED, "nobody there") if found is None else as_json(found)
+        result = responses.get(port)
+        if isinstance(result, bytes):
+            return HttpResponse(200, [], result)
+        return (
+            RequestFailure(FailureKind.CONNECTION_REFUSED, "nobody there") if result is None else json_response(result)
+        )
 
-    async def picture() -> Snapshot:
+    async def get_snapshot() -> Snapshot:
         one = parse_version("1.0.0")
         members = [
-            Instance("shop", f"s-{port}", one, (1,), State.READY, endpoints={ADMIN: f"10.0.0.7:{port}"})
+            Instance(
+                "shop", f"s-{port}", one, (1,), InstanceState.READY, endpoints={ADMIN_ENDPOINT: f"10.0.0.7:{port}"}
+            )
             for port in (1, 2, 3, 4, 5)
         ]
         return Snapshot(1, {"shop": ServiceRecord("shop", {1: one}, tuple(members))})
@@ -183,37 +193,39 @@ def test_unresponsive_sidecars_are_listed_and_invalid_steps_ignored() -> None:
     async def queues() -> list[dict[str, Any]]:
         return QUEUES
 
-    def dead() -> DeadLetters:
-        raise Unreachable("the broker is away")
+    def dead() -> DeadLetterManager:
+        raise UnavailableError("the broker is away")
 
-    found = asyncio.run(Traces(ask, picture, dead, queues, Journal(), ManualClock()).find(ID))
-    assert [(step["step"], step["by"]) for step in found["steps"]] == [("sent", "shop/1.0.0/s-1")]
-    assert found["silent"] == ["shop/1.0.0/s-2", "shop/1.0.0/s-3", "shop/1.0.0/s-5", "the broker, about dead letters"]
+    result = asyncio.run(
+        TraceCollector(send_request, get_snapshot, dead, queues, Journal(), ManualClock()).get_trace(ID)
+    )
+    assert [(step["step"], step["by"]) for step in result["steps"]] == [("sent", "shop/1.0.0/s-1")]
+    assert result["silent"] == ["shop/1.0.0/s-2", "shop/1.0.0/s-3", "shop/1.0.0/s-5", "the broker, about dead letters"]
 
 
 def test_journal_is_bounded_and_keeps_failures_longer() -> None:
     journal, good, bad = Journal(), HttpResponse(200, []), HttpResponse(500, [])
-    journal.sent(ID, 0.0, 1.0, "orders.v2", "no-instance", "GET", b"/", None)
-    journal.tried(SENT, "orders.v2", 0.0, 0.0, 1.0, bad, bad)
-    path, others = b"/" + b"x" * 60_000, [f"{number:064}" for number in range(2 * MOST)]
-    for ident in others:
-        journal.sent(ident, 0.0, 1.0, "orders.v2", "200", "GET", path, None)
-        journal.tried(SENT._replace(id=ident), "orders.v2", 0.0, 0.0, 1.0, good, good)
-    assert [step["code"] for step in journal.steps(ID, 0.0, 0)] == ["no-instance", 500]
+    journal.record_send(ID, 0.0, 1.0, "orders.v2", "no-instance", "GET", b"/", None)
+    journal.record_attempt(SENT, "orders.v2", 0.0, 0.0, 1.0, bad, bad)
+    path, others = b"/" + b"x" * 60_000, [f"{number:064}" for number in range(2 * MAX_ENTRIES)]
+    for message_id in others:
+        journal.record_send(message_id, 0.0, 1.0, "orders.v2", "200", "GET", path, None)
+        journal.record_attempt(SENT._replace(id=message_id), "orders.v2", 0.0, 0.0, 1.0, good, good)
+    assert [step["code"] for step in journal.find_steps(ID, 0.0, 0)] == ["no-instance", 500]
     entries = [entry for kind in vars(journal).values() if isinstance(kind, deque) for entry in kind]
-    assert len(entries) == 2 * MOST + 2
+    assert len(entries) == 2 * MAX_ENTRIES + 2
     values = [[entry, *(value for value in entry if not isinstance(value, type))] for entry in entries]
-    assert max(sum(map(getsizeof, each)) for each in values) <= LARGEST
-    assert 5 * MOST * LARGEST <= MOST_BYTES
+    assert max(sum(map(getsizeof, each)) for each in values) <= MAX_ENTRY_BYTES
+    assert 5 * MAX_ENTRIES * MAX_ENTRY_BYTES <= MAX_JOURNAL_BYTES
 
 
-def test_the_access_log_has_a_line_for_each_entry(caplog: pytest.LogCaptureFixture) -> None:
+def test_access_log_has_one_line_per_journal_entry(caplog: pytest.LogCaptureFixture) -> None:
     journal, good = Journal(), HttpResponse(200, [])
-    journal.sent("a", 1.0, 1.5, "orders.v2", "200", "GET", b"/a?secret", None)
-    journal.listeners.append(access_log.write)
-    journal.sent(ID, 1.0, 1.5, "orders.v2", "200", "GET", b"/a?secret", None)
-    journal.tried(SENT, "orders.v2", 1.0, 1.25, 1.5, good, good)
-    sent, tried = [json.loads(JsonLines().format(record)) for record in caplog.records]
+    journal.record_send("a", 1.0, 1.5, "orders.v2", "200", "GET", b"/a?secret", None)
+    journal.listeners.append(access_log.log_entry)
+    journal.record_send(ID, 1.0, 1.5, "orders.v2", "200", "GET", b"/a?secret", None)
+    journal.record_attempt(SENT, "orders.v2", 1.0, 1.25, 1.5, good, good)
+    sent, tried = [json.loads(JsonLinesFormatter().format(record)) for record in caplog.records]
     assert (sent["direction"], sent["method"], sent["path"], sent["code"], sent["seconds"]) == (
         "out",
         "GET",

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from meshq.core.errors import RETRY_AFTER, TABLE, Code, Problem, refuse
-from meshq.core.http import conflict, header, method_not_allowed, no_such_path
+from meshq.core.errors import CODE_INFO, RETRY_AFTER_CODES, Code, Problem, problem_error
+from meshq.core.http import conflict_response, get_header, method_not_allowed_response, not_found_response
 
 STATUSES = {
     "bad-address": 400,
@@ -28,14 +28,14 @@ STATUSES = {
 WITH_RETRY_AFTER = {"overloaded", "no-instance", "unavailable"}
 
 
-def test_the_table_is_the_contract() -> None:
-    assert {code.value: info.status for code, info in TABLE.items()} == STATUSES
-    assert set(TABLE) == set(Code)
-    assert {code.value for code in RETRY_AFTER} == WITH_RETRY_AFTER
+def test_error_codes_have_documented_statuses() -> None:
+    assert {code.value: info.status for code, info in CODE_INFO.items()} == STATUSES
+    assert set(CODE_INFO) == set(Code)
+    assert {code.value for code in RETRY_AFTER_CODES} == WITH_RETRY_AFTER
 
 
 @pytest.mark.parametrize("code", Code)
-def test_an_error_is_a_problem_document(code: Code) -> None:
+def test_error_is_rendered_as_problem_document(code: Code) -> None:
     response = Problem(code, "because – of „this“").as_response()
     assert response.status == STATUSES[code.value]
     headers = {name.decode(): value.decode() for name, value in response.headers}
@@ -46,25 +46,29 @@ def test_an_error_is_a_problem_document(code: Code) -> None:
     assert set(body) == {"type", "title", "status", "detail", "code", "retryable"}
     assert body["type"].endswith("/" + code.value)
     assert (body["status"], body["code"], body["detail"]) == (response.status, code.value, "because – of „this“")
-    assert body["retryable"] is TABLE[code].retryable
+    assert body["retryable"] is CODE_INFO[code].retryable
     assert body["title"]
 
 
-def test_so_is_an_error_with_a_status_that_is_more_exact_than_its_code() -> None:
-    for response in (no_such_path("here is /"), method_not_allowed(b"GET", "read-only"), conflict("it runs")):
-        assert header(response.headers, b"meshq-error") == b"bad-request"
+def test_http_error_helpers_render_problem_documents() -> None:
+    for response in (
+        not_found_response("here is /"),
+        method_not_allowed_response(b"GET", "read-only"),
+        conflict_response("it runs"),
+    ):
+        assert get_header(response.headers, b"meshq-error") == b"bad-request"
         body = json.loads(response.body)
         assert set(body) == {"type", "title", "status", "detail", "code", "retryable"}
         assert (body["status"], body["code"], body["retryable"]) == (response.status, "bad-request", False)
 
 
-def test_what_is_said_of_one_request_counts_before_the_table() -> None:
+def test_problem_overrides_default_retryable_and_retry_after() -> None:
     problem = Problem(Code.DEADLINE, "late", retryable=True)
     assert json.loads(problem.as_response().body)["retryable"] is True
     assert (b"Retry-After", b"7") in Problem(Code.OVERLOADED, "", retry_after=7).as_response().headers
 
 
-def test_a_refusal_carries_its_problem() -> None:
-    refused = refuse(Code.DENIED, "not you")
-    assert refused.problem == Problem(Code.DENIED, "not you")
-    assert str(refused) == "not you"
+def test_problem_error_carries_its_problem() -> None:
+    error = problem_error(Code.DENIED, "not you")
+    assert error.problem == Problem(Code.DENIED, "not you")
+    assert str(error) == "not you"

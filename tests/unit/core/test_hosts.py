@@ -5,8 +5,8 @@ import socket
 
 import pytest
 
-from meshq.core.errors import Code, Refused
-from meshq.core.hosts import Whose, is_foreign, read_host
+from meshq.core.errors import Code, ProblemError
+from meshq.core.hosts import HostKind, classify_host, is_foreign_origin
 from meshq.core.selectors import Address, parse_address
 
 
@@ -27,7 +27,7 @@ def _no_lookups(monkeypatch: pytest.MonkeyPatch) -> None:
     ],
 )  # fmt: skip
 def test_loopback_is_local(host: str) -> None:
-    assert read_host(host, "mesh") is Whose.LOCAL
+    assert classify_host(host, "mesh") is HostKind.LOCAL
 
 
 @pytest.mark.parametrize(
@@ -41,8 +41,8 @@ def test_loopback_is_local(host: str) -> None:
         "ⓛocalhost", "localhoſt", "127。0。0。1", "١٢٧.0.0.1", "mesh", "orders.mesh.evil.com", "orders.mesh@evil.com", "file", "null",
     ],
 )  # fmt: skip
-def test_anything_else_is_a_strangers(host: str) -> None:
-    assert read_host(host, "mesh") is Whose.STRANGER
+def test_non_loopback_host_is_external(host: str) -> None:
+    assert classify_host(host, "mesh") is HostKind.EXTERNAL
 
 
 @pytest.mark.parametrize(
@@ -54,13 +54,13 @@ def test_anything_else_is_a_strangers(host: str) -> None:
         ("V0.Orders.Mesh.", "orders@0"),
     ],
 )
-def test_a_name_of_the_mesh_is_an_address(host: str, address: str) -> None:
-    assert read_host(host, "mesh") == parse_address(address)
-    assert isinstance(read_host(host, "mesh"), Address)
+def test_mesh_host_name_resolves_to_address(host: str, address: str) -> None:
+    assert classify_host(host, "mesh") == parse_address(address)
+    assert isinstance(classify_host(host, "mesh"), Address)
 
 
 @pytest.mark.parametrize(
-    ("host", "says"),
+    ("host", "message"),
     [
         ("reply.mesh", "reserved"),
         ("a_b.mesh", "not a service name"),
@@ -68,10 +68,10 @@ def test_a_name_of_the_mesh_is_an_address(host: str, address: str) -> None:
         ("i-1.orders.mesh", "one instance"),
     ],
 )
-def test_a_name_of_the_mesh_that_cannot_be_called(host: str, says: str) -> None:
-    with pytest.raises(Refused, match=says) as refused:
-        read_host(host, "mesh")
-    assert refused.value.problem.code is Code.BAD_ADDRESS
+def test_invalid_mesh_host_name_is_rejected(host: str, message: str) -> None:
+    with pytest.raises(ProblemError, match=message) as raised:
+        classify_host(host, "mesh")
+    assert raised.value.problem.code is Code.BAD_ADDRESS
 
 
 @pytest.mark.parametrize(
@@ -85,8 +85,8 @@ def test_a_name_of_the_mesh_that_cannot_be_called(host: str, says: str) -> None:
         "http://v2.orders.localhost:3600",
     ],
 )
-def test_pages_of_this_machine_may_call(origin: str) -> None:
-    assert not is_foreign(origin, "mesh")
+def test_local_origin_is_not_foreign(origin: str) -> None:
+    assert not is_foreign_origin(origin, "mesh")
 
 
 @pytest.mark.parametrize(
@@ -97,5 +97,5 @@ def test_pages_of_this_machine_may_call(origin: str) -> None:
         "//localhost", "http://reply.mesh", "http://169.254.169.254", "http://2130706433", "http://localhost, http://evil.com",
     ],
 )  # fmt: skip
-def test_pages_from_elsewhere_may_not(origin: str) -> None:
-    assert is_foreign(origin, "mesh")
+def test_remote_or_malformed_origin_is_foreign(origin: str) -> None:
+    assert is_foreign_origin(origin, "mesh")

@@ -5,34 +5,36 @@ import tracemalloc
 import httptools
 import pytest
 
-from meshq.adapters.http.response import render
+from meshq.adapters.http.response import encode_response
 from meshq.core.http import (
-    MAX_METHOD,
-    MAX_NAME,
+    MAX_HEADER_NAME_BYTES,
+    MAX_METHOD_LENGTH,
     HttpResponse,
-    are_names,
-    carry,
-    controls,
-    is_method,
-    is_path,
-    is_target,
+    are_valid_header_names,
+    has_control_chars,
+    is_valid_method,
+    is_valid_path,
+    is_valid_target,
+    split_headers,
 )
 
 
-class Fields:
+class HeaderCollector:
     def __init__(self) -> None:
-        self.found: list[tuple[bytes, bytes]] = []
+        self.headers: list[tuple[bytes, bytes]] = []
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        self.found.append((name, value))
+        self.headers.append((name, value))
 
 
-def read(head: bytes, parser: type[httptools.HttpRequestParser | httptools.HttpResponseParser]) -> Fields:
-    fields = Fields()
+def parse_head(
+    head: bytes, parser: type[httptools.HttpRequestParser | httptools.HttpResponseParser]
+) -> HeaderCollector:
+    fields = HeaderCollector()
     try:
         parser(fields).feed_data(head)
     except httptools.HttpParserError:
-        fields.found.clear()
+        fields.headers.clear()
     return fields
 
 
@@ -40,43 +42,43 @@ def read(head: bytes, parser: type[httptools.HttpRequestParser | httptools.HttpR
     ("begin", "parser"),
     [(b"GET / HTTP/1.1\r\n", httptools.HttpRequestParser), (b"HTTP/1.1 200 OK\r\n", httptools.HttpResponseParser)],
 )
-def test_a_byte_that_the_http_parser_takes_is_good_everywhere_and_no_other(
+def test_header_validation_accepts_same_bytes_as_http_parser(
     begin: bytes, parser: type[httptools.HttpRequestParser | httptools.HttpResponseParser]
 ) -> None:
     for byte in range(256):
         one = bytes((byte,))
-        taken = read(begin + b"X" + one + b"Y: v\r\n\r\n", parser).found
-        assert are_names([b"X" + one + b"Y"]) == (taken == [(b"X" + one + b"Y", b"v")]), one
-        taken = read(begin + b"X: a" + one + b"b\r\n\r\n", parser).found
-        assert (not controls(one)) == (taken == [(b"X", b"a" + one + b"b")]), one
+        parsed = parse_head(begin + b"X" + one + b"Y: v\r\n\r\n", parser).headers
+        assert are_valid_header_names([b"X" + one + b"Y"]) == (parsed == [(b"X" + one + b"Y", b"v")]), one
+        parsed = parse_head(begin + b"X: a" + one + b"b\r\n\r\n", parser).headers
+        assert (not has_control_chars(one)) == (parsed == [(b"X", b"a" + one + b"b")]), one
 
 
-def test_names_have_a_length() -> None:
-    assert are_names([])
-    assert are_names([b"A" * MAX_NAME, b"B" * MAX_NAME])
-    assert not are_names([b"A" * (MAX_NAME + 1)])
-    assert not are_names([b"A", b"", b"B"])
-    assert not are_names([b""])
+def test_header_names_must_be_non_empty_and_within_limit() -> None:
+    assert are_valid_header_names([])
+    assert are_valid_header_names([b"A" * MAX_HEADER_NAME_BYTES, b"B" * MAX_HEADER_NAME_BYTES])
+    assert not are_valid_header_names([b"A" * (MAX_HEADER_NAME_BYTES + 1)])
+    assert not are_valid_header_names([b"A", b"", b"B"])
+    assert not are_valid_header_names([b""])
 
 
-def test_names_that_others_choose_take_little_memory() -> None:
+def test_header_name_caches_use_bounded_memory() -> None:
     """They are remembered, whether they ever come again or not."""
     tracemalloc.start()
     try:
         for n in range(5000):
-            fields = [(b"%04d" % n + b"x" * (MAX_NAME - 4), b"")]
-            head, _ = render(HttpResponse(200, fields, b""), b"GET", 1, close=False)
-            assert len(head) > MAX_NAME
-            assert carry(fields).headers == fields
+            fields = [(b"%04d" % n + b"x" * (MAX_HEADER_NAME_BYTES - 4), b"")]
+            head, _ = encode_response(HttpResponse(200, fields, b""), b"GET", 1, close=False)
+            assert len(head) > MAX_HEADER_NAME_BYTES
+            assert split_headers(fields).headers == fields
         assert tracemalloc.get_traced_memory()[0] < 16 * 2**20
     finally:
         tracemalloc.stop()
 
 
-def test_methods_and_targets() -> None:
-    assert is_method(b"M-SEARCH")
-    assert not any(map(is_method, (b"", b"GET /", b"G\xc3", b"A" * (MAX_METHOD + 1))))
-    assert is_path(b'/a?b="c"')
-    assert not any(map(is_path, (b"", b"a", b"*", b"/a b", b"/a#b", b"/\xc3\xa9", b"/a\n")))
-    assert is_target(b"*", b"OPTIONS")
-    assert not is_target(b"*", b"GET")
+def test_method_and_target_validation() -> None:
+    assert is_valid_method(b"M-SEARCH")
+    assert not any(map(is_valid_method, (b"", b"GET /", b"G\xc3", b"A" * (MAX_METHOD_LENGTH + 1))))
+    assert is_valid_path(b'/a?b="c"')
+    assert not any(map(is_valid_path, (b"", b"a", b"*", b"/a b", b"/a#b", b"/\xc3\xa9", b"/a\n")))
+    assert is_valid_target(b"*", b"OPTIONS")
+    assert not is_valid_target(b"*", b"GET")

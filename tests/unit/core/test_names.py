@@ -3,56 +3,56 @@
 import pytest
 
 from meshq.core.names import (
-    RESERVED,
-    BadName,
+    RESERVED_NAMES,
     HostName,
+    InvalidNameError,
     bare_host,
-    check_event,
-    check_instance,
-    check_service,
-    clean_instance,
-    instance_id,
+    infer_workload,
+    make_instance_id,
     parse_host,
     parse_major,
     parse_topic,
     parse_version,
-    topic,
-    workload_of,
+    sanitize_instance_id,
+    topic_name,
+    validate_event_name,
+    validate_instance_id,
+    validate_service_name,
 )
 
 
 @pytest.mark.parametrize("name", ["a", "orders", "a-b", "o2", "a--b", "v1", "a" * 40])
-def test_a_service_is_a_dns_label_of_up_to_40(name: str) -> None:
-    assert check_service(name) == name
+def test_service_name_is_dns_label_up_to_40_characters(name: str) -> None:
+    assert validate_service_name(name) == name
 
 
 @pytest.mark.parametrize(
     "name",
     ["", "2orders", "-a", "a-", "Orders", "a.b", "a_b", "a b", "a" * 41, "é", "a\n", "orders@2", "ａ"],
 )
-def test_what_no_service_may_be_called(name: str) -> None:
-    with pytest.raises(BadName, match="is not a service name"):
-        check_service(name)
+def test_invalid_service_name_is_rejected(name: str) -> None:
+    with pytest.raises(InvalidNameError, match="is not a service name"):
+        validate_service_name(name)
 
 
-def test_reserved_words_are_no_services() -> None:
+def test_reserved_word_is_rejected_as_service_name() -> None:
     words = ["reply", "log", "delay", "dead", "return", "lost", "calls", "events", "replies"]
-    assert set(words) == RESERVED
+    assert set(words) == RESERVED_NAMES
     for word in words:
-        with pytest.raises(BadName, match="reserved"):
-            check_service(word)
-        assert check_service(word + "x") == word + "x"
+        with pytest.raises(InvalidNameError, match="reserved"):
+            validate_service_name(word)
+        assert validate_service_name(word + "x") == word + "x"
 
 
 @pytest.mark.parametrize("name", ["a", "payments.settled", "a.b.c", "0.1", "a-b.c", "a" * 120, ".".join("a" * 60)])
-def test_an_event_is_dotted_labels_of_up_to_120(name: str) -> None:
-    assert check_event(name) == name
+def test_event_name_is_dotted_labels_up_to_120_characters(name: str) -> None:
+    assert validate_event_name(name) == name
 
 
 @pytest.mark.parametrize("name", ["", ".", "a.", ".a", "a..b", "A.b", "a_b", "-a", "a-", "a.-b", "a" * 121, "a\n"])
-def test_what_no_event_may_be_called(name: str) -> None:
-    with pytest.raises(BadName, match="is not an event name"):
-        check_event(name)
+def test_invalid_event_name_is_rejected(name: str) -> None:
+    with pytest.raises(InvalidNameError, match="is not an event name"):
+        validate_event_name(name)
 
 
 @pytest.mark.parametrize(
@@ -69,32 +69,32 @@ def test_what_no_event_may_be_called(name: str) -> None:
         ("", "i-"),
     ],
 )
-def test_any_text_becomes_an_instance_id(given: str, cleaned: str) -> None:
-    assert clean_instance(given) == cleaned
-    assert check_instance(cleaned) == cleaned
+def test_any_text_is_sanitized_to_instance_id(given: str, cleaned: str) -> None:
+    assert sanitize_instance_id(given) == cleaned
+    assert validate_instance_id(cleaned) == cleaned
 
 
 @pytest.mark.parametrize("text", ["", "v1", "v007", "A", "a.b", "a" * 64, "a_b", "ä"])
-def test_what_is_no_instance_id(text: str) -> None:
-    with pytest.raises(BadName, match="is not an instance id"):
-        check_instance(text)
+def test_invalid_instance_id_is_rejected(text: str) -> None:
+    with pytest.raises(InvalidNameError, match="is not an instance id"):
+        validate_instance_id(text)
 
 
 @pytest.mark.parametrize(
-    ("host", "made"),
+    ("host", "expected"),
     [
         ("orders-7d9f", "orders-7d9f-k3m2qa"),
         ("v1", "i-v1-k3m2qa"),
         ("x" * 80, "x" * 56 + "-k3m2qa"),
     ],
 )
-def test_an_instance_id_is_host_and_six_characters(host: str, made: str) -> None:
-    assert instance_id(host, "K3M2QAXYZ") == made
-    assert check_instance(made) == made
+def test_instance_id_is_host_plus_six_random_characters(host: str, expected: str) -> None:
+    assert make_instance_id(host, "K3M2QAXYZ") == expected
+    assert validate_instance_id(expected) == expected
 
 
-def test_topics() -> None:
-    assert topic("orders", 2) == "orders.v2"
+def test_topic_name_is_formatted_and_parsed() -> None:
+    assert topic_name("orders", 2) == "orders.v2"
     assert parse_topic("orders.v2") == ("orders", 2)
     assert parse_topic("payments.settled.v1") == ("payments.settled", 1)
     assert parse_topic("a.v1.v2") == ("a.v1", 2)
@@ -103,33 +103,33 @@ def test_topics() -> None:
 @pytest.mark.parametrize(
     "text", ["", "orders", "orders.2", "orders.v", "orders.v02", "orders.vx", ".v2", "a..v2", "A.v2"]
 )
-def test_what_is_no_topic(text: str) -> None:
-    with pytest.raises(BadName):
+def test_invalid_topic_is_rejected(text: str) -> None:
+    with pytest.raises(InvalidNameError):
         parse_topic(text)
 
 
 @pytest.mark.parametrize(("text", "major"), [("0", 0), ("2", 2), ("2147483647", 2**31 - 1)])
-def test_majors(text: str, major: int) -> None:
+def test_major_version_is_parsed(text: str, major: int) -> None:
     assert parse_major(text) == major
 
 
 @pytest.mark.parametrize("text", ["", "02", "-1", "1.0", "x", "2147483648", "99999999999", " 1", "1\n", "٢"])
-def test_what_is_no_major(text: str) -> None:
-    with pytest.raises(BadName):
+def test_invalid_major_version_is_rejected(text: str) -> None:
+    with pytest.raises(InvalidNameError):
         parse_major(text)
 
 
 # --- SemVer ----------------------------------------------------------------------------------------------------------------
 
-SECTION_11 = [
+SEMVER_PRECEDENCE_EXAMPLES = [
     "1.0.0-alpha", "1.0.0-alpha.1", "1.0.0-alpha.beta", "1.0.0-beta", "1.0.0-beta.2", "1.0.0-beta.11", "1.0.0-rc.1",
     "1.0.0", "2.0.0", "2.1.0", "2.1.1",
 ]  # fmt: skip
 """Both examples of semver.org section 11, in order of precedence."""
 
 
-def test_precedence_is_as_semver_org_lists_it() -> None:
-    keys = [parse_version(text).key() for text in SECTION_11]
+def test_version_precedence_matches_semver_examples() -> None:
+    keys = [parse_version(text).sort_key() for text in SEMVER_PRECEDENCE_EXAMPLES]
     assert keys == sorted(keys)
     assert len(set(keys)) == len(keys)
 
@@ -144,12 +144,16 @@ def test_precedence_is_as_semver_org_lists_it() -> None:
         ("1.0.0--", "1.0.0-0a"),
     ],
 )
-def test_more_precedence(lower: str, higher: str) -> None:
-    assert parse_version(lower).key() < parse_version(higher).key()
+def test_version_precedence_orders_numeric_and_text_identifiers(lower: str, higher: str) -> None:
+    assert parse_version(lower).sort_key() < parse_version(higher).sort_key()
 
 
-def test_build_metadata_does_not_count() -> None:
-    assert parse_version("1.0.0+a").key() == parse_version("1.0.0+b.2").key() == parse_version("1.0.0").key()
+def test_build_metadata_does_not_affect_precedence() -> None:
+    assert (
+        parse_version("1.0.0+a").sort_key()
+        == parse_version("1.0.0+b.2").sort_key()
+        == parse_version("1.0.0").sort_key()
+    )
 
 
 @pytest.mark.parametrize(
@@ -164,7 +168,7 @@ def test_build_metadata_does_not_count() -> None:
         "1.0.0--",
     ],
 )
-def test_versions_are_written_as_they_were_read(text: str) -> None:
+def test_version_round_trips_through_text(text: str) -> None:
     assert str(parse_version(text)) == text
 
 
@@ -175,8 +179,8 @@ def test_versions_are_written_as_they_were_read(text: str) -> None:
         "1.2.3 ", " 1.2.3", "1.2.3\n", "1.2.3-ä", "-1.0.0", "2147483648.0.0", "1.99999999999.0", "1.0.0-" + "a" * 130, "١.0.0",
     ],
 )  # fmt: skip
-def test_what_is_no_version(text: str) -> None:
-    with pytest.raises(BadName):
+def test_invalid_version_is_rejected(text: str) -> None:
+    with pytest.raises(InvalidNameError):
         parse_version(text)
 
 
@@ -198,7 +202,7 @@ def test_what_is_no_version(text: str) -> None:
         ("v2a.orders.mesh", HostName("orders", instance="v2a")),
     ],
 )
-def test_hosts_of_the_mesh(host: str, name: HostName) -> None:
+def test_mesh_host_name_is_parsed(host: str, name: HostName) -> None:
     assert parse_host(host, "mesh") == name
 
 
@@ -210,7 +214,7 @@ def test_hosts_of_the_mesh(host: str, name: HostName) -> None:
         "reply.localhost", "UPPER_case.localhost", "a.b.c.localhost", "v99999999999.orders.localhost", "é.mesh",
     ],
 )  # fmt: skip
-def test_hosts_that_are_not_of_the_mesh(host: str) -> None:
+def test_non_mesh_host_name_parses_to_none(host: str) -> None:
     assert parse_host(host, "mesh") is None
 
 
@@ -218,12 +222,12 @@ def test_hosts_that_are_not_of_the_mesh(host: str) -> None:
     "host",
     ["reply.mesh", ".mesh", "a..mesh", "a.b.c.mesh", "o_rders.mesh", "v99999999999.orders.mesh", "x_y.orders.mesh"],
 )
-def test_hosts_under_the_domain_that_no_service_can_have(host: str) -> None:
-    with pytest.raises(BadName):
+def test_invalid_host_name_in_mesh_domain_is_rejected(host: str) -> None:
+    with pytest.raises(InvalidNameError):
         parse_host(host, "mesh")
 
 
-def test_the_domain_is_a_setting() -> None:
+def test_mesh_domain_is_configurable() -> None:
     assert parse_host("orders.shop", "shop") == HostName("orders")
     assert parse_host("orders.mesh", "shop") is None
     assert parse_host("orders.localhost", "shop") == HostName("orders")
@@ -242,7 +246,7 @@ def test_the_domain_is_a_setting() -> None:
         ("[::1]x", None),
     ],
 )
-def test_a_host_without_its_port(host: str, bare: str | None) -> None:
+def test_bare_host_strips_port_brackets_and_trailing_dot(host: str, bare: str | None) -> None:
     assert bare_host(host) == bare
 
 
@@ -256,5 +260,5 @@ def test_a_host_without_its_port(host: str, bare: str | None) -> None:
         ("db-1-eu-west", ""),
     ],
 )
-def test_the_deployment_of_a_pod(pod: str, workload: str) -> None:
-    assert workload_of(pod) == workload
+def test_workload_is_inferred_from_pod_name(pod: str, workload: str) -> None:
+    assert infer_workload(pod) == workload

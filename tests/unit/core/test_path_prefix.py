@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshq.core.http import Mount, as_the_app_said, lead_back
+from meshq.core.http import Mount, add_mount_prefix, strip_mount_prefix
 from tests.support.harness import Harness
 
 PREFIX = b"/v1/call/items"
@@ -11,7 +11,7 @@ MOUNT = Mount(PREFIX, HOST, HOST, b"/a/x?b=/c")
 
 
 @pytest.mark.parametrize(
-    ("url", "led"),
+    ("url", "rewritten"),
     [
         (b"/items/?a=/b#c", PREFIX + b"/items/?a=/b#c"),
         (b"http://localhost:3600/items/", b"http://localhost:3600/v1/call/items/items/"),
@@ -35,21 +35,21 @@ MOUNT = Mount(PREFIX, HOST, HOST, b"/a/x?b=/c")
     ],
 )
 @pytest.mark.parametrize("name", [b"Location", b"content-location"])
-def test_links_get_the_prefix_back(name: bytes, url: bytes, led: bytes | None) -> None:
+def test_location_headers_get_mount_prefix(name: bytes, url: bytes, rewritten: bytes | None) -> None:
     other = (b"X", url)
-    assert lead_back([other, (name, url)], MOUNT) == [other, (name, url if led is None else led)]
+    assert add_mount_prefix([other, (name, url)], MOUNT) == [other, (name, url if rewritten is None else rewritten)]
 
 
 @pytest.mark.parametrize(
     "url", [b"/a/b?c", b"http://localhost:3600/a", b"/v1/call/billing/a", b"http://login.example/v1/call/x/"]
 )
-def test_the_sdk_has_them_as_the_app_said(url: bytes) -> None:
+def test_stripping_mount_prefix_restores_original_location(url: bytes) -> None:
     sent = [(b"Location", url), (b"X", b"/v1/call/items/a")]
-    assert as_the_app_said(lead_back(sent, MOUNT)) == sent
+    assert strip_mount_prefix(add_mount_prefix(sent, MOUNT)) == sent
 
 
 @pytest.mark.parametrize(
-    ("cookie", "led"),
+    ("cookie", "rewritten"),
     [
         (b"id=/a; Path=/; HttpOnly", b"id=/a; Path=/v1/call/items/; HttpOnly"),
         (b"id=1;path=/admin", b"id=1;path=/v1/call/items/admin"),
@@ -58,8 +58,8 @@ def test_the_sdk_has_them_as_the_app_said(url: bytes) -> None:
         (b"path=/a", None),
     ],
 )
-def test_so_do_the_paths_of_cookies(cookie: bytes, led: bytes | None) -> None:
-    assert lead_back([(b"Set-Cookie", cookie)], MOUNT) == [(b"Set-Cookie", led or cookie)]
+def test_cookie_paths_get_mount_prefix(cookie: bytes, rewritten: bytes | None) -> None:
+    assert add_mount_prefix([(b"Set-Cookie", cookie)], MOUNT) == [(b"Set-Cookie", rewritten or cookie)]
 
 
 @pytest.mark.parametrize(

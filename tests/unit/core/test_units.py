@@ -10,7 +10,7 @@ from meshq.core.units import parse_duration_ms, parse_size
     [("250ms", 250), ("2s", 2000), ("1m", 60_000), ("1h", 3_600_000), ("12d", 12 * 86_400_000), ("1.5s", 1500), ("0.25m", 15_000),
      ("1.999s", 1999), ("0s", 0), (" 2s ", 2000), ("1.5ms", 1), ("366d", 366 * 86_400_000)],
 )  # fmt: skip
-def test_durations(text: str, ms: int) -> None:
+def test_duration_is_parsed(text: str, ms: int) -> None:
     assert parse_duration_ms(text) == ms
 
 
@@ -18,7 +18,7 @@ def test_durations(text: str, ms: int) -> None:
     "text",
     ["", "2", "s", "-1s", "1.s", ".5s", "1.0001s", "2 s", "2S", "1h30m", "1e3s", "inf", "٢s", "367d", "9" * 13 + "s"],
 )
-def test_what_is_no_duration(text: str) -> None:
+def test_invalid_duration_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match=r"is not a duration|is longer than a year"):
         parse_duration_ms(text)
 
@@ -36,11 +36,11 @@ def test_what_is_no_duration(text: str) -> None:
         ("1GB", 10**9),
     ],
 )
-def test_sizes(text: str, size: int) -> None:
+def test_size_is_parsed(text: str, size: int) -> None:
     assert parse_size(text) == size
 
 
 @pytest.mark.parametrize("text", ["", "MiB", "4mib", "4M", "-1", "1.5MiB", "4  MiB", "4MiBx", "٤", "9" * 13])
-def test_what_is_no_size(text: str) -> None:
+def test_invalid_size_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="is not a size"):
         parse_size(text)

@@ -17,19 +17,19 @@ import pytest
 
 from meshq.adapters.clock import SystemClock
 from meshq.dev import checks, meshfile, state
-from meshq.dev.output import RUNNER, Output, ToOutput, speaker
+from meshq.dev.output import RUNNER_LABEL, TerminalLogHandler, TerminalOutput, current_label
 from meshq.dev.plan import Plan, make_plan
-from meshq.dev.process import Guard, KeptRunning, Restart, next_delay
-from meshq.settings import Settings, load
+from meshq.dev.process import ProcessReaper, RestartPolicy, SupervisedProcess, next_restart_delay
+from meshq.settings import Settings, load_settings
 
 
-def plan(folder: Path, **app: Any) -> Plan:
+def build_plan(folder: Path, **app: Any) -> Plan:
     text = json.dumps({"apps": [{"service": "a", "version": "1.0.0", "command": "true", **app}]})
-    return make_plan(meshfile.parse(text), folder, dict(os.environ), 0, lambda preferred, taken: preferred)
+    return make_plan(meshfile.parse_mesh_file(text), folder, dict(os.environ), 0, lambda preferred, taken: preferred)
 
 
 @pytest.mark.parametrize(
-    ("command", "word"),
+    ("command", "executable"),
     [
         ("python app.py", "python"),
         ("exec gunicorn --bind $PORT app:app", "gunicorn"),
@@ -41,8 +41,8 @@ def plan(folder: Path, **app: Any) -> Plan:
         ("", ""),
     ],
 )
-def test_the_program_of_a_command(command: str, word: str) -> None:
-    assert checks.first_word(command) == word
+def test_executable_is_parsed_from_command(command: str, executable: str) -> None:
+    assert checks.parse_executable(command) == executable
 
 
 @pytest.mark.parametrize(
@@ -55,84 +55,85 @@ def test_the_program_of_a_command(command: str, word: str) -> None:
         ("no-such-program-here x", "no-such-program-here x"),
     ],
 )
-def test_a_plain_command_replaces_the_shell(command: str, line: str) -> None:
-    assert checks.command_line(command) == line
+def test_simple_command_is_prefixed_with_exec(command: str, line: str) -> None:
+    assert checks.build_command_line(command) == line
 
 
 @pytest.mark.parametrize("command", ["sh run.sh", "cd sub && x", "A=1 sh x", "./own.sh", "$X y", "while :; do :; done"])
-def test_commands_that_the_shell_finds(tmp_path: Path, command: str) -> None:
+def test_commands_resolvable_by_shell_pass_check(tmp_path: Path, command: str) -> None:
     (tmp_path / "own.sh").write_text("#!/bin/sh\n")
     (tmp_path / "own.sh").chmod(0o755)
-    assert checks.missing(plan(tmp_path, command=command)) == []
+    assert checks.check_directories_and_commands(build_plan(tmp_path, command=command)) == []
 
 
-def test_what_is_not_there_is_named(tmp_path: Path) -> None:
-    assert [str(fault) for fault in checks.missing(plan(tmp_path, command="no-such-program-here x"))] == [
-        "apps[0] (a).command: 'no-such-program-here' was not found: is it installed, and in PATH?"
-    ]
-    assert [str(fault) for fault in checks.missing(plan(tmp_path, directory="nowhere"))] == [
-        f"apps[0] (a).directory: {tmp_path / 'nowhere'} is not a directory"
-    ]
+def test_missing_executable_and_directory_are_reported(tmp_path: Path) -> None:
+    assert [
+        str(error)
+        for error in checks.check_directories_and_commands(build_plan(tmp_path, command="no-such-program-here x"))
+    ] == ["apps[0] (a).command: 'no-such-program-here' was not found: is it installed, and in PATH?"]
+    assert [
+        str(error) for error in checks.check_directories_and_commands(build_plan(tmp_path, directory="nowhere"))
+    ] == [f"apps[0] (a).directory: {tmp_path / 'nowhere'} is not a directory"]
 
 
 @pytest.mark.needs_linux
-def test_where_a_session_listens() -> None:
+def test_listening_ports_of_session_are_found() -> None:
     with closing(socket.create_server(("127.0.0.1", 0))) as listener:
-        assert listener.getsockname()[1] in (checks.listens_on(os.getsid(0)) or [])
+        assert listener.getsockname()[1] in (checks.get_listening_ports(os.getsid(0)) or [])
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE, start_new_session=True) as silent:
-        assert checks.listens_on(silent.pid) == []
+        assert checks.get_listening_ports(silent.pid) == []
 
 
 @pytest.mark.needs_linux
-def test_a_taken_port_is_told_with_its_holder(tmp_path: Path) -> None:
+def test_port_conflict_names_owning_process(tmp_path: Path) -> None:
     with closing(socket.create_server(("127.0.0.1", 0))) as listener:
         port = listener.getsockname()[1]
-        (sentence,) = [
-            said
-            for said in checks.taken_ports(plan(tmp_path, sidecarPort=port, port=0).units)
-            if f"{port} (the sidecar of a)" in said
+        (message,) = [
+            conflict
+            for conflict in checks.check_ports(build_plan(tmp_path, sidecarPort=port, port=0).replicas)
+            if f"{port} (the sidecar of a)" in conflict
         ]
-        assert checks.free_port(port, frozenset()) != port
-    assert f"(process {os.getpid()})" in sentence
-    assert "sidecarPort of a" in sentence
+        assert checks.find_free_port(port, frozenset()) != port
+    assert f"(process {os.getpid()})" in message
+    assert "sidecarPort of a" in message
 
 
-def test_the_preferred_port_is_taken_if_it_can_be(free_port: int) -> None:
-    assert checks.free_port(free_port, frozenset()) == free_port
-    assert checks.free_port(free_port, frozenset({free_port})) != free_port
+def test_preferred_port_is_chosen_when_free(free_port: int) -> None:
+    assert checks.find_free_port(free_port, frozenset()) == free_port
+    assert checks.find_free_port(free_port, frozenset({free_port})) != free_port
 
 
-def test_the_folder_belongs_to_one_run_and_is_found_from_below(tmp_path: Path) -> None:
+def test_state_directory_is_locked_by_one_run_and_found_from_subdirectories(tmp_path: Path) -> None:
     below = tmp_path / "src" / "deep"
     below.mkdir(parents=True)
-    folder = state.Folder(tmp_path)
-    running = state.Running("http://127.0.0.1:1", os.getpid(), str(tmp_path / "mesh.yaml"))
-    folder.announce(running)
-    assert state.find(below) == state.FoundMesh(running, "", tmp_path / ".meshq")
-    with pytest.raises(state.AlreadyRunning, match=f"process {os.getpid()}"):
-        state.Folder(tmp_path)
+    folder = state.StateDirectory(tmp_path)
+    running = state.RunInfo("http://127.0.0.1:1", os.getpid(), str(tmp_path / "mesh.yaml"))
+    folder.write_run_info(running)
+    assert state.find_dev_mesh(below) == state.DevMeshLookup(running, "", tmp_path / ".meshq")
+    with pytest.raises(state.AlreadyRunningError, match=f"process {os.getpid()}"):
+        state.StateDirectory(tmp_path)
     folder.release()
-    assert state.find(below) == state.FoundMesh(None, "")
-    again = state.Folder(tmp_path)
-    assert not again.left_behind
-    again.release()
+    assert state.find_dev_mesh(below) == state.DevMeshLookup(None, "")
+    reopened = state.StateDirectory(tmp_path)
+    assert not reopened.had_unclean_exit
+    reopened.release()
 
 
-def test_the_secret_is_kept_for_the_next_run_and_for_nobody_else(tmp_path: Path) -> None:
-    folder = state.Folder(tmp_path)
-    secret = folder.secret()
+def test_secret_persists_across_runs_with_owner_only_permissions(tmp_path: Path) -> None:
+    folder = state.StateDirectory(tmp_path)
+    secret = folder.get_or_create_secret()
     assert len(secret) == 64
-    assert stat.S_IMODE((folder.path / state.SECRET).stat().st_mode) == 0o600
+    assert stat.S_IMODE((folder.path / state.SECRET_FILE).stat().st_mode) == 0o600
     folder.release()
-    again = state.Folder(tmp_path)
-    assert again.secret() == secret == state.read_secret(again.path)
-    (again.path / state.SECRET).write_text("\n")
-    assert again.secret() != secret, "an empty one makes no tokens"
+    reopened = state.StateDirectory(tmp_path)
+    assert reopened.get_or_create_secret() == secret == state.read_secret(reopened.path)
+    (reopened.path / state.SECRET_FILE).write_text("\n")
+    assert reopened.get_or_create_secret() != secret, "an empty one makes no tokens"
     assert state.read_secret(tmp_path) == ""
-    again.release()
+    reopened.release()
 
 
-def test_what_a_killed_run_left_is_not_taken_for_one(tmp_path: Path) -> None:
+def test_state_of_killed_run_is_not_reported_as_running(tmp_path: Path) -> None:
     (tmp_path / ".meshq").mkdir()
     file = tmp_path / ".meshq" / "dev.json"
     pid = os.fork()
@@ -140,34 +141,36 @@ def test_what_a_killed_run_left_is_not_taken_for_one(tmp_path: Path) -> None:
         os._exit(0)
     os.waitpid(pid, 0)
     file.write_text(json.dumps({"control": "http://127.0.0.1:1", "pid": pid, "file": "x"}))
-    found = state.find(tmp_path)
-    assert found.running is None
+    found = state.find_dev_mesh(tmp_path)
+    assert found.run_info is None
     assert f"process {pid}" in found.hint
     file.write_text("{")
-    assert state.find(tmp_path) == state.FoundMesh(None, "")
-    folder = state.Folder(tmp_path)
-    assert folder.left_behind
+    assert state.find_dev_mesh(tmp_path) == state.DevMeshLookup(None, "")
+    folder = state.StateDirectory(tmp_path)
+    assert folder.had_unclean_exit
     folder.release()
 
 
-def test_backoff_doubles_to_a_bound_and_forgets_after_a_steady_life() -> None:
-    assert [next_delay(before, 0.1) for before in (0, 0.5, 1, 2, 4, 8, 10)] == [0.5, 1, 2, 4, 8, 10, 10]
-    assert next_delay(10, 30.0) == 0.5
+def test_restart_backoff_doubles_to_maximum_and_resets_after_long_uptime() -> None:
+    assert [next_restart_delay(before, 0.1) for before in (0, 0.5, 1, 2, 4, 8, 10)] == [0.5, 1, 2, 4, 8, 10, 10]
+    assert next_restart_delay(10, 30.0) == 0.5
 
 
 def sidecar_settings(**values: str) -> Settings:
-    return load({}, service="a", service_version="1.0.0", broker_url="embedded", registry_url="embedded", **values)
+    return load_settings(
+        {}, service="a", service_version="1.0.0", broker_url="embedded", registry_url="embedded", **values
+    )
 
 
 def test_each_sidecar_has_its_own_log_level_and_format() -> None:
     stream = io.StringIO()
-    output = Output(stream, ["a", "b"], False, lambda: None)
+    output = TerminalOutput(stream, ["a", "b"], False, lambda: None)
     sidecars = {"a": sidecar_settings(log_level="debug", log_format="json"), "b": sidecar_settings(log_level="error")}
-    handler = ToOutput(output, sidecars, "warning")
+    handler = TerminalLogHandler(output, sidecars, "warning")
 
-    for label, logger in (("a", "meshq"), ("b", "meshq"), (RUNNER, "meshq"), ("b", "meshq.access")):
+    for label, logger in (("a", "meshq"), ("b", "meshq"), (RUNNER_LABEL, "meshq"), ("b", "meshq.access")):
         context = contextvars.copy_context()
-        context.run(speaker.set, label)
+        context.run(current_label.set, label)
         context.run(handler.emit, logging.LogRecord(logger, logging.INFO, "", 0, logger, None, None))
     output.close()
 
@@ -175,73 +178,75 @@ def test_each_sidecar_has_its_own_log_level_and_format() -> None:
     assert (json.loads(as_json)["message"], access) == ("meshq", "meshq.access")
 
 
-def written(*, colour: bool) -> str:
+def render_output(*, colour: bool) -> str:
     stream = io.TextIOWrapper(io.BytesIO(), "utf-8")
-    output = Output(stream, ["a", "orders@1"], colour, lambda: None)
-    output.app("a", "hello")
-    output.said("orders@1", "ready")
-    logged = ToOutput(output, {"a": sidecar_settings()}, "warning")
+    output = TerminalOutput(stream, ["a", "orders@1"], colour, lambda: None)
+    output.write_app_line("a", "hello")
+    output.write_mesh_line("orders@1", "ready")
+    logged = TerminalLogHandler(output, {"a": sidecar_settings()}, "warning")
     for level, message in ((logging.WARNING, "careful"), (logging.INFO, "Traceback")):
         context = contextvars.copy_context()
-        context.run(speaker.set, "a")
+        context.run(current_label.set, "a")
         context.run(logged.emit, logging.LogRecord("x", level, "", 0, message, None, None))
-    output.said(RUNNER, "ended")
+    output.write_mesh_line(RUNNER_LABEL, "ended")
     output.close()
     stream.seek(0)
     return stream.read()
 
 
 def test_lines_are_prefixed_and_aligned() -> None:
-    assert written(colour=False) == (
+    assert render_output(colour=False) == (
         "a        │ hello\norders@1 ┆ ready\na        ┆ warning: careful\na        ┆ Traceback\nmeshq    ┆ ended\n"
     )
 
 
-def test_colour_tells_who_speaks_and_what_is_wrong() -> None:
-    lines = written(colour=True).splitlines()
+def test_colour_distinguishes_apps_and_highlights_errors() -> None:
+    lines = render_output(colour=True).splitlines()
     assert lines[0] == "\033[36ma        │\033[0m hello"
     assert lines[1].endswith("\033[2mready\033[0m")
     assert lines[2].endswith("\033[31mwarning: careful\033[0m")
 
 
-def test_a_terminal_that_cannot_draw_gets_plain_bars() -> None:
+def test_ascii_terminal_gets_ascii_separators() -> None:
     stream = io.TextIOWrapper(io.BytesIO(), "ascii")
-    output = Output(stream, ["a"], False, lambda: None)
-    output.app("a", "hello")
+    output = TerminalOutput(stream, ["a"], False, lambda: None)
+    output.write_app_line("a", "hello")
     output.close()
     stream.seek(0)
     assert stream.read() == "a     | hello\n"
 
 
-def test_the_last_lines_of_an_app_are_kept() -> None:
-    output = Output(io.StringIO(), ["a"], False, lambda: None)
+def test_output_retains_last_lines_of_each_app() -> None:
+    output = TerminalOutput(io.StringIO(), ["a"], False, lambda: None)
     for number in range(50):
-        output.app("a", str(number))
+        output.write_app_line("a", str(number))
     output.close()
     assert output.tail("a") == [str(number) for number in range(38, 50)]
 
 
 @pytest.mark.parametrize(
-    ("restart", "code", "again"),
+    ("restart", "code", "restarts"),
     [
-        (Restart.ALWAYS, 0, True),
-        (Restart.ON_FAILURE, 0, False),
-        (Restart.ON_FAILURE, 3, True),
-        (Restart.NEVER, 3, False),
+        (RestartPolicy.ALWAYS, 0, True),
+        (RestartPolicy.ON_FAILURE, 0, False),
+        (RestartPolicy.ON_FAILURE, 3, True),
+        (RestartPolicy.NEVER, 3, False),
     ],
 )
-def test_a_command_that_ended_by_itself(tmp_path: Path, restart: Restart, code: int, again: bool) -> None:
-    async def story() -> None:
-        said: asyncio.Queue[tuple[str, bool]] = asyncio.Queue()
+def test_exited_process_is_restarted_according_to_restart_policy(
+    tmp_path: Path, restart: RestartPolicy, code: int, restarts: bool
+) -> None:
+    async def scenario() -> None:
+        messages: asyncio.Queue[tuple[str, bool]] = asyncio.Queue()
         command = [checks.SHELL, "-c", f"exit {code}"]
-        say = lambda text, wrong: said.put_nowait((text, wrong))
-        program = KeptRunning(command, tmp_path, {}, print, say, Guard(), SystemClock(), restart)
-        program.start()
-        text, wrong = await asyncio.wait_for(said.get(), 60)
-        assert ("starting again" in text, program.done) == (again, not again)
-        assert wrong == (again or code != 0)
-        await asyncio.wait_for(program.terminate(), 60)
-        await program.close()
-        assert (program.exit_code, program.starts) == (code, 1)
+        on_status = lambda text, is_error: messages.put_nowait((text, is_error))
+        process = SupervisedProcess(command, tmp_path, {}, print, on_status, ProcessReaper(), SystemClock(), restart)
+        process.start()
+        text, is_error = await asyncio.wait_for(messages.get(), 60)
+        assert ("starting again" in text, process.finished) == (restarts, not restarts)
+        assert is_error == (restarts or code != 0)
+        await asyncio.wait_for(process.terminate(), 60)
+        await process.close()
+        assert (process.exit_code, process.start_count) == (code, 1)
 
-    asyncio.run(story())
+    asyncio.run(scenario())

@@ -17,15 +17,15 @@ from meshq.adapters.clock import SystemClock
 from meshq.core.http import HttpRequest
 from meshq.core.selectors import parse_address
 from meshq.dev import checks, meshfile, servers
-from meshq.dev.output import Output
+from meshq.dev.output import TerminalOutput
 from meshq.dev.plan import Plan, PlannedReplica, make_plan
-from meshq.dev.process import Guard
-from meshq.dev.replica import Replica, Replicas
-from meshq.dev.scaling import ReplicaScaler, victims
-from tests.support.fakes.signals import ToldSignals, signal
-from tests.support.processes.dev_mesh import free_ports, wait_gone
+from meshq.dev.process import ProcessReaper
+from meshq.dev.replica import Replica, ReplicaPool
+from meshq.dev.scaling import ReplicaScaler, select_replicas_to_remove
+from tests.support.fakes.signals import FakeSignals, make_signal
+from tests.support.processes.dev_mesh import free_port_block, wait_for_exit
 
-SECONDS = 60
+TIMEOUT_SECONDS = 60
 
 APP = """
 import http.server, os, pathlib, time
@@ -47,24 +47,26 @@ http.server.ThreadingHTTPServer(("127.0.0.1", int(os.environ["PORT"])), Handler)
 class ScaledWorker:
     """A scaled app `worker` with three places, none taken yet, and who calls it."""
 
-    def __init__(self, folder: Path, plan: Plan, there: servers.Servers, guard: Guard, clock: SystemClock) -> None:
-        self.there = there
-        self.signals = ToldSignals()
-        self._said = io.StringIO()
-        self._output = Output(self._said, ["worker/1"], False, lambda: None)
-        self._guard = guard
+    def __init__(
+        self, folder: Path, plan: Plan, backends: servers.Backends, reaper: ProcessReaper, clock: SystemClock
+    ) -> None:
+        self.backends = backends
+        self.signals = FakeSignals()
+        self._buffer = io.StringIO()
+        self._output = TerminalOutput(self._buffer, ["worker/1"], False, lambda: None)
+        self._reaper = reaper
         self._clock = clock
-        self.hopeless: list[str] = []
-        self.replicas = Replicas(self._make)
-        self.scaler = ReplicaScaler(plan.scaled, self.replicas, self.signals, self._output)
+        self.failed_startups: list[str] = []
+        self.replicas = ReplicaPool(self._create_replica)
+        self.scaler = ReplicaScaler(plan.autoscaled_apps, self.replicas, self.signals, self._output)
         self._folder = folder
 
-    def want(self, replicas: int | None) -> None:
-        self.signals.tell(signal("worker", 1, replicas))
+    def set_desired(self, replicas: int | None) -> None:
+        self.signals.update(make_signal("worker", 1, replicas))
 
     @property
     def text(self) -> str:
-        return self._said.getvalue()
+        return self._buffer.getvalue()
 
     @property
     def pids(self) -> list[int]:
@@ -74,20 +76,20 @@ class ScaledWorker:
     def ready(self) -> list[str]:
         return [replica.label for replica in self.replicas.all if replica.ready]
 
-    async def until(self, holds: Callable[[], object]) -> None:
+    async def until(self, predicate: Callable[[], object]) -> None:
         try:
-            async with asyncio.timeout(SECONDS):
-                while not holds():  # noqa: ASYNC110 - processes and a thread change it
+            async with asyncio.timeout(TIMEOUT_SECONDS):
+                while not predicate():  # noqa: ASYNC110 - processes and a thread change it
                     await asyncio.sleep(0.02)
         except TimeoutError:
             raise AssertionError(self.text) from None
 
     async def call(self, path: str) -> int:
         request = HttpRequest(b"POST", path.encode(), [], b"")
-        answer = await self.there.mesh.call(request, parse_address("worker@1"), path.encode())
-        return answer.status
+        response = await self.backends.mesh.call(request, parse_address("worker@1"), path.encode())
+        return response.status
 
-    def let_go(self) -> None:
+    def release_request(self) -> None:
         (self._folder / "go").touch()
 
     async def close(self) -> None:
@@ -96,157 +98,157 @@ class ScaledWorker:
         await self.replicas.close()
         self._output.close()
 
-    def _make(self, unit: PlannedReplica) -> Replica:
+    def _create_replica(self, spec: PlannedReplica) -> Replica:
         return Replica(
-            unit,
-            self.there.make_sidecar(unit),
-            self._guard,
+            spec,
+            self.backends.make_sidecar(spec),
+            self._reaper,
             self._output,
             self._clock,
-            SECONDS,
-            lambda replica: self.hopeless.append(replica.label),
+            TIMEOUT_SECONDS,
+            lambda replica: self.failed_startups.append(replica.label),
         )
 
 
 @asynccontextmanager
-async def rigged(folder: Path, **more: Any) -> AsyncIterator[ScaledWorker]:
+async def scaled_worker(folder: Path, **more: Any) -> AsyncIterator[ScaledWorker]:
     (folder / "app.py").write_text(APP)
     worker = {
         "service": "worker",
         "version": "1.0.0",
         "command": f"{sys.executable} app.py",
-        "sidecarPort": free_ports(),
+        "sidecarPort": free_port_block(),
         "scale": {"min": 0, "max": 3},
     }
-    mesh = meshfile.parse(json.dumps({"apps": [{**worker, **more}]}))
-    plan = make_plan(mesh, folder, dict(os.environ), 0, checks.free_port)
-    clock, guard = SystemClock(), Guard()
+    mesh = meshfile.parse_mesh_file(json.dumps({"apps": [{**worker, **more}]}))
+    plan = make_plan(mesh, folder, dict(os.environ), 0, checks.find_free_port)
+    clock, reaper = SystemClock(), ProcessReaper()
     async with AsyncExitStack() as stack:
-        await guard.start()
-        stack.push_async_callback(guard.close)
-        there = servers.connect(plan, folder, clock, stack)
-        await there.mesh.open()
-        stack.push_async_callback(there.mesh.close)
-        rig = ScaledWorker(folder, plan, there, guard, clock)
-        stack.push_async_callback(rig.close)
-        rig.scaler.start()
-        stack.push_async_callback(rig.scaler.close)
-        yield rig
+        await reaper.start()
+        stack.push_async_callback(reaper.close)
+        backends = servers.connect(plan, folder, clock, stack)
+        await backends.mesh.open()
+        stack.push_async_callback(backends.mesh.close)
+        harness = ScaledWorker(folder, plan, backends, reaper, clock)
+        stack.push_async_callback(harness.close)
+        harness.scaler.start()
+        stack.push_async_callback(harness.scaler.close)
+        yield harness
 
 
-def test_replicas_come_and_go_as_the_signal_says(tmp_path: Path) -> None:
-    async def story() -> list[int]:
-        async with rigged(tmp_path) as rig:
-            rig.want(None)
-            assert rig.replicas.all == [], "nothing is known, and so nothing changes"
-            rig.want(2)
-            await rig.until(lambda: rig.ready == ["worker/1", "worker/2"])
-            await rig.until(lambda: "worker: 0 -> 2 replicas: 12.5 messages a second come" in rig.text)
-            (about,) = rig.scaler.about()
+def test_replica_count_follows_scaling_signal(tmp_path: Path) -> None:
+    async def scenario() -> list[int]:
+        async with scaled_worker(tmp_path) as harness:
+            harness.set_desired(None)
+            assert harness.replicas.all == [], "nothing is known, and so nothing changes"
+            harness.set_desired(2)
+            await harness.until(lambda: harness.ready == ["worker/1", "worker/2"])
+            await harness.until(lambda: "worker: 0 -> 2 replicas: 12.5 messages a second come" in harness.text)
+            (about,) = harness.scaler.as_json()
             assert (about["replicas"], about["leaving"], about["desired"]) == (2, 0, 2)
-            assert [each["name"] for each in map(Replica.about, rig.replicas.all)] == ["worker/1", "worker/2"]
-            pids = rig.pids
-            rig.want(9)
-            await rig.until(lambda: len(rig.ready) == 3)
-            await rig.until(lambda: "worker: 2 -> 3 replicas" in rig.text)
-            rig.want(0)
-            assert rig.scaler.about()[0]["leaving"] == 3
-            await rig.until(lambda: not rig.replicas.all and "worker: 3 -> 0 replicas" in rig.text)
-            known = (await rig.there.mesh.pictures.now()).services["worker"]
+            assert [each["name"] for each in map(Replica.as_json, harness.replicas.all)] == ["worker/1", "worker/2"]
+            pids = harness.pids
+            harness.set_desired(9)
+            await harness.until(lambda: len(harness.ready) == 3)
+            await harness.until(lambda: "worker: 2 -> 3 replicas" in harness.text)
+            harness.set_desired(0)
+            assert harness.scaler.as_json()[0]["leaving"] == 3
+            await harness.until(lambda: not harness.replicas.all and "worker: 3 -> 0 replicas" in harness.text)
+            known = (await harness.backends.mesh.registry_cache.fetch()).services["worker"]
             assert known.instances == ()
             return pids
 
-    wait_gone(asyncio.run(story()))
+    wait_for_exit(asyncio.run(scenario()))
 
 
-def test_no_message_at_an_app_is_killed_and_its_place_is_not_free_before(tmp_path: Path) -> None:
-    async def story() -> None:
-        async with rigged(tmp_path) as rig, asyncio.TaskGroup() as tasks:
-            rig.want(1)
-            await rig.until(lambda: rig.ready)
-            held = tasks.create_task(rig.call("/held"))
-            await rig.until(lambda: "begins" in rig.text)
-            (at_work,) = rig.replicas.all
-            rig.want(0)
-            assert at_work.leaving
-            rig.want(3)
-            await rig.until(lambda: len(rig.ready) == 3)
-            assert rig.scaler.about()[0]["replicas"] == 2, "the third place is not free yet"
-            assert at_work.app.pid is not None
-            rig.let_go()
-            assert await held == 200
-            await rig.until(lambda: rig.text.count("finished") == 1)
-            await rig.until(lambda: at_work not in rig.replicas.all and len(rig.ready) == 3)
+def test_terminating_replica_finishes_in_flight_message_before_its_ports_are_reused(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with scaled_worker(tmp_path) as harness, asyncio.TaskGroup() as tasks:
+            harness.set_desired(1)
+            await harness.until(lambda: harness.ready)
+            blocked_call = tasks.create_task(harness.call("/held"))
+            await harness.until(lambda: "begins" in harness.text)
+            (busy_replica,) = harness.replicas.all
+            harness.set_desired(0)
+            assert busy_replica.terminating
+            harness.set_desired(3)
+            await harness.until(lambda: len(harness.ready) == 3)
+            assert harness.scaler.as_json()[0]["replicas"] == 2, "the third place is not free yet"
+            assert busy_replica.app.pid is not None
+            harness.release_request()
+            assert await blocked_call == 200
+            await harness.until(lambda: harness.text.count("finished") == 1)
+            await harness.until(lambda: busy_replica not in harness.replicas.all and len(harness.ready) == 3)
 
-    asyncio.run(story())
-
-
-def test_the_one_with_nothing_to_do_goes(tmp_path: Path) -> None:
-    async def story() -> None:
-        async with rigged(tmp_path) as rig, asyncio.TaskGroup() as tasks:
-            rig.want(2)
-            await rig.until(lambda: len(rig.ready) == 2)
-            held = tasks.create_task(rig.call("/held"))
-            await rig.until(lambda: "begins" in rig.text)
-            (busy,) = [replica for replica in rig.replicas.all if replica.sidecar.in_flight]
-            rig.want(1)
-            await rig.until(lambda: rig.replicas.all == [busy])
-            rig.let_go()
-            assert await held == 200
-
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
-def test_a_place_whose_port_was_taken_is_said_once_and_used_later(tmp_path: Path) -> None:
-    async def story() -> None:
-        first = free_ports()
-        async with rigged(tmp_path, sidecarPort=first) as rig:
+def test_scale_down_removes_idle_replica_first(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with scaled_worker(tmp_path) as harness, asyncio.TaskGroup() as tasks:
+            harness.set_desired(2)
+            await harness.until(lambda: len(harness.ready) == 2)
+            blocked_call = tasks.create_task(harness.call("/held"))
+            await harness.until(lambda: "begins" in harness.text)
+            (busy,) = [replica for replica in harness.replicas.all if replica.sidecar.in_flight]
+            harness.set_desired(1)
+            await harness.until(lambda: harness.replicas.all == [busy])
+            harness.release_request()
+            assert await blocked_call == 200
+
+    asyncio.run(scenario())
+
+
+def test_port_conflict_is_reported_once_and_start_is_retried(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        first = free_port_block()
+        async with scaled_worker(tmp_path, sidecarPort=first) as harness:
             with closing(create_server(("127.0.0.1", first))):
-                rig.want(1)
-                rig.want(1)
-                await rig.until(
-                    lambda: f"cannot be started: port {first} (the sidecar of worker/1) is taken" in rig.text
+                harness.set_desired(1)
+                harness.set_desired(1)
+                await harness.until(
+                    lambda: f"cannot be started: port {first} (the sidecar of worker/1) is taken" in harness.text
                 )
-                assert rig.replicas.all == []
-            rig.want(1)
-            await rig.until(lambda: rig.ready == ["worker/1"] and "0 -> 1 replicas" in rig.text)
-            assert rig.text.count("cannot be started") == rig.text.count("->") == 1
+                assert harness.replicas.all == []
+            harness.set_desired(1)
+            await harness.until(lambda: harness.ready == ["worker/1"] and "0 -> 1 replicas" in harness.text)
+            assert harness.text.count("cannot be started") == harness.text.count("->") == 1
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
-def test_it_may_end_while_replicas_start_and_leave(tmp_path: Path) -> None:
-    async def story() -> list[int]:
-        async with rigged(tmp_path) as rig, asyncio.TaskGroup() as tasks:
-            rig.want(2)
-            await rig.until(lambda: len(rig.ready) == 2)
-            held = tasks.create_task(rig.call("/held"))
-            await rig.until(lambda: "begins" in rig.text)
-            rig.want(0)
-            rig.want(2)
-            await rig.scaler.close()
-            rig.want(3)
-            assert len(rig.replicas.all) <= 3, "nothing is started any more"
-            pids = rig.pids
-            rig.let_go()
-            await asyncio.gather(*(replica.drain() for replica in rig.replicas.all))
-            assert await held == 200
+def test_scaler_can_close_while_replicas_start_and_terminate(tmp_path: Path) -> None:
+    async def scenario() -> list[int]:
+        async with scaled_worker(tmp_path) as harness, asyncio.TaskGroup() as tasks:
+            harness.set_desired(2)
+            await harness.until(lambda: len(harness.ready) == 2)
+            blocked_call = tasks.create_task(harness.call("/held"))
+            await harness.until(lambda: "begins" in harness.text)
+            harness.set_desired(0)
+            harness.set_desired(2)
+            await harness.scaler.close()
+            harness.set_desired(3)
+            assert len(harness.replicas.all) <= 3, "nothing is started any more"
+            pids = harness.pids
+            harness.release_request()
+            await asyncio.gather(*(replica.drain() for replica in harness.replicas.all))
+            assert await blocked_call == 200
             return pids
 
-    wait_gone(asyncio.run(story()))
+    wait_for_exit(asyncio.run(scenario()))
 
 
-def test_the_sidecar_that_listens_for_all_goes_last(tmp_path: Path) -> None:
-    async def story() -> None:
-        async with rigged(tmp_path, intercept={free_ports() + 99: "worker@1"}) as rig:
-            rig.want(3)
-            first, second, third = rig.replicas.all
-            await rig.until(lambda: len(rig.ready) == 3)
-            assert victims(rig.replicas.all, 2) == [third, second]
-            assert victims(rig.replicas.all, 3) == [third, second, first]
+def test_replica_serving_shared_ports_is_removed_last(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with scaled_worker(tmp_path, intercept={free_port_block() + 99: "worker@1"}) as harness:
+            harness.set_desired(3)
+            first, second, third = harness.replicas.all
+            await harness.until(lambda: len(harness.ready) == 3)
+            assert select_replicas_to_remove(harness.replicas.all, 2) == [third, second]
+            assert select_replicas_to_remove(harness.replicas.all, 3) == [third, second, first]
             # Also beside a busy replica that has ports of its own, for the URLs of other services.
-            unit = replace(second.unit, intercept={free_ports(): parse_address("other")})
-            busy: Any = SimpleNamespace(unit=unit, sidecar=SimpleNamespace(in_flight=1))
-            assert victims([first, busy], 1) == [busy]
+            spec = replace(second.spec, intercept={free_port_block(): parse_address("other")})
+            busy: Any = SimpleNamespace(spec=spec, sidecar=SimpleNamespace(in_flight=1))
+            assert select_replicas_to_remove([first, busy], 1) == [busy]
 
-    asyncio.run(story())
+    asyncio.run(scenario())

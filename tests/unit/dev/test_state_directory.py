@@ -2,12 +2,12 @@
 
 from pathlib import Path
 
-from meshq.dev.state import FOLDER, Folder
+from meshq.dev.state import STATE_DIR_NAME, StateDirectory
 
 
-def test_it_is_for_its_owner_alone_and_not_for_git(tmp_path: Path) -> None:
-    (tmp_path / FOLDER).mkdir(mode=0o755)  # by an earlier version
-    folder = Folder(tmp_path)
+def test_state_directory_is_owner_only_and_git_ignored(tmp_path: Path) -> None:
+    (tmp_path / STATE_DIR_NAME).mkdir(mode=0o755)  # by an earlier version
+    folder = StateDirectory(tmp_path)
     folder.release()
     assert folder.path.stat().st_mode & 0o777 == 0o700
     assert (folder.path / ".gitignore").read_text() == "*\n"

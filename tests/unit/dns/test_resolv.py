@@ -2,9 +2,16 @@
 
 import pytest
 
-from meshq.dns.resolv import ClusterZone, ResolvConf, cluster_of, read_resolv_conf, service_of, upstream
+from meshq.dns.resolv import (
+    ClusterZone,
+    ResolvConf,
+    detect_cluster_zone,
+    filter_upstream_servers,
+    parse_cluster_name,
+    parse_resolv_conf,
+)
 
-POD = """\
+POD_RESOLV_CONF = """\
 # written by the kubelet
 search shop.svc.cluster.local svc.cluster.local cluster.local eu-west-1.compute.internal
 nameserver 127.0.0.1
@@ -13,10 +20,10 @@ options ndots:5
 """
 
 
-def test_a_pods_file() -> None:
-    found = read_resolv_conf(POD)
-    assert found.servers == ("127.0.0.1", "10.96.0.10")
-    assert cluster_of(found.search) == ClusterZone("shop", "cluster.local")
+def test_pod_resolv_conf_yields_servers_and_cluster_zone() -> None:
+    conf = parse_resolv_conf(POD_RESOLV_CONF)
+    assert conf.servers == ("127.0.0.1", "10.96.0.10")
+    assert detect_cluster_zone(conf.search) == ClusterZone("shop", "cluster.local")
 
 
 @pytest.mark.parametrize(
@@ -33,14 +40,16 @@ def test_a_pods_file() -> None:
         ("\0\udcff nonsense", (), ()),
     ],
 )
-def test_other_files(text: str, servers: tuple[str, ...], search: tuple[str, ...]) -> None:
-    assert read_resolv_conf(text) == ResolvConf(servers, search)
+def test_unusual_resolv_conf_contents_are_tolerated(
+    text: str, servers: tuple[str, ...], search: tuple[str, ...]
+) -> None:
+    assert parse_resolv_conf(text) == ResolvConf(servers, search)
 
 
-def test_we_are_not_behind_ourselves() -> None:
+def test_own_address_is_excluded_from_upstream_servers() -> None:
     servers = ("127.0.0.1", "::1", "0.0.0.0", "::ffff:127.0.0.1", "127.0.0.53", "10.96.0.10")
-    assert upstream(servers, 53) == ("127.0.0.53", "10.96.0.10")
-    assert upstream(servers, 3602) == servers  # at port 53 of this machine somebody else is
+    assert filter_upstream_servers(servers, 53) == ("127.0.0.53", "10.96.0.10")
+    assert filter_upstream_servers(servers, 3602) == servers  # at port 53 of this machine somebody else is
 
 
 @pytest.mark.parametrize(
@@ -52,8 +61,8 @@ def test_we_are_not_behind_ourselves() -> None:
         (("corp.example", "pay.svc.k8s.example"), ClusterZone("pay", "k8s.example")),
     ],
 )
-def test_where_the_pod_is(search: tuple[str, ...], cluster: ClusterZone) -> None:
-    assert cluster_of(search) == cluster
+def test_cluster_zone_is_detected_from_search_list(search: tuple[str, ...], cluster: ClusterZone) -> None:
+    assert detect_cluster_zone(search) == cluster
 
 
 @pytest.mark.parametrize(
@@ -73,8 +82,8 @@ def test_where_the_pod_is(search: tuple[str, ...], cluster: ClusterZone) -> None
         ("", None),
     ],
 )
-def test_what_the_cluster_means(name: str, service: str | None) -> None:
-    assert service_of(name, ClusterZone("shop")) == service
+def test_cluster_name_maps_to_service_only_in_own_namespace(name: str, service: str | None) -> None:
+    assert parse_cluster_name(name, ClusterZone("shop")) == service
 
 
 @pytest.mark.parametrize(
@@ -87,5 +96,5 @@ def test_what_the_cluster_means(name: str, service: str | None) -> None:
         ("orders.any.svc.k8s.example", None),
     ],
 )
-def test_without_a_search_list_only_what_can_be_nothing_else(name: str, service: str | None) -> None:
-    assert service_of(name, ClusterZone(None)) == service
+def test_only_unambiguous_cluster_names_match_without_namespace(name: str, service: str | None) -> None:
+    assert parse_cluster_name(name, ClusterZone(None)) == service

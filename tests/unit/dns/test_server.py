@@ -14,45 +14,47 @@ import dns.rcode
 import pytest
 
 from meshq.adapters.clock import SystemClock
-from meshq.core.registry.instances import EMPTY, State
-from meshq.dns import responder as responding
+from meshq.core.registry.instances import EMPTY_SNAPSHOT, InstanceState
+from meshq.dns import responder
 from meshq.dns import server as dns_server
 from meshq.dns.resolv import Zone
-from meshq.dns.server import DnsServer, system_resolv_conf
+from meshq.dns.server import DnsServer, read_system_resolv_conf
 from tests.support.dns_servers import (
     LOOPBACK,
     ZONE,
     RunningDnsServer,
-    dead,
     eventually,
-    instance,
-    picture,
+    fake_resolver,
+    make_instance,
+    make_snapshot,
     rcode,
-    resolver,
-    running,
-    texts,
+    record_texts,
+    running_dns_server,
+    unreachable_resolver,
 )
 
-SEEN = picture(
-    instance("orders", "orders-a", "2.3.1", http="10.0.0.7:8080"),
-    instance("orders", "orders-b", "1.4.0", State.PAUSED, address="[fd00::7]:3600"),
+SNAPSHOT = make_snapshot(
+    make_instance("orders", "orders-a", "2.3.1", http="10.0.0.7:8080"),
+    make_instance("orders", "orders-b", "1.4.0", InstanceState.PAUSED, address="[fd00::7]:3600"),
 )
-CROWD = picture(*(instance("crowd", f"crowd-{n:04}", http=f"10.0.{n // 200}.{n % 200}:80") for n in range(500)))
+LARGE_SNAPSHOT = make_snapshot(
+    *(make_instance("crowd", f"crowd-{n:04}", http=f"10.0.{n // 200}.{n % 200}:80") for n in range(500))
+)
 
-Story = Callable[[RunningDnsServer], Coroutine[Any, Any, None]]
+Scenario = Callable[[RunningDnsServer], Coroutine[Any, Any, None]]
 
 
-def tell(story: Story, seen: Any = SEEN, **named: Any) -> None:
+def run_scenario(scenario: Scenario, snapshot: Any = SNAPSHOT, **options: Any) -> None:
     async def run() -> None:
-        async with running(seen, **named) as rig:
-            await story(rig)
+        async with running_dns_server(snapshot, **options) as harness:
+            await scenario(harness)
 
     asyncio.run(run())
 
 
 @pytest.mark.parametrize("tcp", [False, True])
 @pytest.mark.parametrize(
-    ("name", "kind", "found"),
+    ("name", "kind", "expected"),
     [
         ("orders.mesh", "A", ["127.0.0.1"]),
         ("v1.orders.mesh", "A", ["127.0.0.1"]),
@@ -65,217 +67,219 @@ def tell(story: Story, seen: Any = SEEN, **named: Any) -> None:
         ("mesh", "SOA", ["mesh. hostmaster.mesh. 7 3600 600 86400 1"]),
     ],
 )
-def test_what_there_is(name: str, kind: str, found: list[str], tcp: bool) -> None:
-    async def story(rig: RunningDnsServer) -> None:
-        answer = await rig.ask(name, kind, tcp=tcp)
-        assert (rcode(answer), texts(answer)) == ("NOERROR", found)
-        assert answer.flags & dns.flags.AA
-        assert answer.flags & dns.flags.RA
-        assert answer.flags & dns.flags.RD
-        again = await rig.ask(name, kind, tcp=tcp)
-        assert texts(again) == found
+def test_mesh_records_are_served_over_udp_and_tcp(name: str, kind: str, expected: list[str], tcp: bool) -> None:
+    async def scenario(harness: RunningDnsServer) -> None:
+        response = await harness.query(name, kind, tcp=tcp)
+        assert (rcode(response), record_texts(response)) == ("NOERROR", expected)
+        assert response.flags & dns.flags.AA
+        assert response.flags & dns.flags.RA
+        assert response.flags & dns.flags.RD
+        again = await harness.query(name, kind, tcp=tcp)
+        assert record_texts(again) == expected
 
-    tell(story)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize(
     ("name", "kind", "code"),
     [("orders.mesh", "AAAA", "NOERROR"), ("orders.mesh", "MX", "NOERROR"), ("unknown.mesh", "A", "NXDOMAIN")],
 )
-def test_what_there_is_not(name: str, kind: str, code: str) -> None:
-    async def story(rig: RunningDnsServer) -> None:
-        answer = await rig.ask(name, kind)
-        assert (rcode(answer), answer.answer) == (code, [])
-        (soa,) = answer.authority
+def test_negative_response_includes_soa(name: str, kind: str, code: str) -> None:
+    async def scenario(harness: RunningDnsServer) -> None:
+        response = await harness.query(name, kind)
+        assert (rcode(response), response.answer) == (code, [])
+        (soa,) = response.authority
         assert (soa.name.to_text(), soa.ttl, soa[0].minimum) == ("mesh.", 1, 1)
 
-    tell(story)
+    run_scenario(scenario)
 
 
-def test_on_v6_too() -> None:
-    async def story(rig: RunningDnsServer) -> None:
-        assert texts(await rig.ask("orders.mesh", "AAAA")) == ["::1"]
+def test_aaaa_query_returns_loopback_when_ipv6_is_enabled() -> None:
+    async def scenario(harness: RunningDnsServer) -> None:
+        assert record_texts(await harness.query("orders.mesh", "AAAA")) == ["::1"]
 
-    tell(story, zone=Zone("mesh", 80, v6=True))
+    run_scenario(scenario, zone=Zone("mesh", 80, has_ipv6=True))
 
 
-def test_a_name_is_given_back_as_it_was_spelled() -> None:
-    async def story(rig: RunningDnsServer) -> None:
+def test_response_preserves_case_of_query_name() -> None:
+    async def scenario(harness: RunningDnsServer) -> None:
         for name in ("oRdErS.MeSh", "ORDERS.mesh", "_Http._TCP.Orders.Mesh"):
-            answer = await rig.ask(name, "SRV" if name.startswith("_") else "A")
-            assert answer.question[0].name.to_text() == f"{name}."
-            assert answer.answer[0].name.to_text() == f"{name}."
+            response = await harness.query(name, "SRV" if name.startswith("_") else "A")
+            assert response.question[0].name.to_text() == f"{name}."
+            assert response.answer[0].name.to_text() == f"{name}."
 
-    tell(story)
+    run_scenario(scenario)
 
 
-def test_answers_are_those_of_the_latest_picture() -> None:
-    async def story(rig: RunningDnsServer) -> None:
-        rig.seen = EMPTY
-        assert rcode(await rig.ask("orders.mesh")) == "SERVFAIL"
-        rig.seen = SEEN
-        assert texts(await rig.ask("orders.mesh")) == ["127.0.0.1"]
-        rig.seen = picture(billing=(1,))
-        assert rcode(await rig.ask("orders.mesh")) == "NXDOMAIN"
-        assert rig.server.counts["early"] == rig.server.counts["mesh"] == rig.server.counts["unknown"] == 1
+def test_responses_reflect_latest_snapshot() -> None:
+    async def scenario(harness: RunningDnsServer) -> None:
+        harness.snapshot = EMPTY_SNAPSHOT
+        assert rcode(await harness.query("orders.mesh")) == "SERVFAIL"
+        harness.snapshot = SNAPSHOT
+        assert record_texts(await harness.query("orders.mesh")) == ["127.0.0.1"]
+        harness.snapshot = make_snapshot(billing=(1,))
+        assert rcode(await harness.query("orders.mesh")) == "NXDOMAIN"
+        assert harness.server.counts["early"] == harness.server.counts["mesh"] == harness.server.counts["unknown"] == 1
 
-    tell(story)
+    run_scenario(scenario)
 
 
 # --- what is wrong --------------------------------------------------------------------------------------------------------------
 
 
-def test_only_the_class_of_the_internet() -> None:
-    async def story(rig: RunningDnsServer) -> None:
-        answer = await rig.send(dns.message.make_query("version.bind", "TXT", "CH"))
-        assert rcode(answer) == "REFUSED"
-        assert rcode(await rig.send(dns.message.make_query("orders.mesh", "A", "ANY"))) == "REFUSED"
+def test_non_internet_class_is_rejected() -> None:
+    async def scenario(harness: RunningDnsServer) -> None:
+        response = await harness.send(dns.message.make_query("version.bind", "TXT", "CH"))
+        assert rcode(response) == "REFUSED"
+        assert rcode(await harness.send(dns.message.make_query("orders.mesh", "A", "ANY"))) == "REFUSED"
 
-    tell(story)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("kind", ["AXFR", "IXFR", "TSIG", "MAILB"])
-def test_only_records(kind: str) -> None:
-    async def story(rig: RunningDnsServer) -> None:
+def test_meta_query_types_are_rejected(kind: str) -> None:
+    async def scenario(harness: RunningDnsServer) -> None:
         query = dns.message.make_query("mesh", "A").to_wire()
-        asked = query[:-4] + int(dns.rdatatype.from_text(kind)).to_bytes(2, "big") + query[-2:]
-        assert (await rig.raw(asked))[3] & 0xF == dns.rcode.REFUSED
+        packet = query[:-4] + int(dns.rdatatype.from_text(kind)).to_bytes(2, "big") + query[-2:]
+        assert (await harness.send_raw(packet))[3] & 0xF == dns.rcode.REFUSED
 
-    tell(story)
+    run_scenario(scenario)
 
 
-def test_only_queries() -> None:
-    async def story(rig: RunningDnsServer) -> None:
+def test_non_query_opcode_gets_notimp() -> None:
+    async def scenario(harness: RunningDnsServer) -> None:
         query = dns.message.make_query("orders.mesh", "A")
         for opcode in (dns.opcode.STATUS, dns.opcode.NOTIFY, dns.opcode.UPDATE):
             query.set_opcode(opcode)
-            answer = await rig.raw(query.to_wire())
-            assert answer[:2] == query.id.to_bytes(2, "big")
-            assert (answer[2] >> 3 & 0xF, answer[3] & 0xF, len(answer)) == (opcode, dns.rcode.NOTIMP, 12)
+            response = await harness.send_raw(query.to_wire())
+            assert response[:2] == query.id.to_bytes(2, "big")
+            assert (response[2] >> 3 & 0xF, response[3] & 0xF, len(response)) == (opcode, dns.rcode.NOTIMP, 12)
 
-    tell(story)
+    run_scenario(scenario)
 
 
-GOOD = dns.message.make_query("orders.mesh", "A", id=4711).to_wire()
+VALID_QUERY = dns.message.make_query("orders.mesh", "A", id=4711).to_wire()
 
 
 @pytest.mark.parametrize(
     "packet",
     [
-        GOOD[:4] + b"\0\2" + GOOD[6:] + GOOD[12:],  # two questions
-        GOOD[:4] + b"\0\0" + GOOD[6:12],  # none
-        GOOD[:-1],
-        GOOD + b"x",
-        GOOD[:12] + b"\xc0\x0c" + GOOD[-4:],
-        GOOD[:-4] + b"\0\x29\0\1",  # for an OPT record
-        GOOD + bytes(5000),
-        GOOD[:12],
+        VALID_QUERY[:4] + b"\0\2" + VALID_QUERY[6:] + VALID_QUERY[12:],  # two questions
+        VALID_QUERY[:4] + b"\0\0" + VALID_QUERY[6:12],  # none
+        VALID_QUERY[:-1],
+        VALID_QUERY + b"x",
+        VALID_QUERY[:12] + b"\xc0\x0c" + VALID_QUERY[-4:],
+        VALID_QUERY[:-4] + b"\0\x29\0\1",  # for an OPT record
+        VALID_QUERY + bytes(5000),
+        VALID_QUERY[:12],
     ],
 )
-def test_what_cannot_be_read_is_told_so(packet: bytes) -> None:
-    async def story(rig: RunningDnsServer) -> None:
-        answer = await rig.raw(packet)
-        assert (answer[:2], answer[3] & 0xF, len(answer)) == (GOOD[:2], dns.rcode.FORMERR, 12)
+def test_malformed_query_gets_formerr(packet: bytes) -> None:
+    async def scenario(harness: RunningDnsServer) -> None:
+        response = await harness.send_raw(packet)
+        assert (response[:2], response[3] & 0xF, len(response)) == (VALID_QUERY[:2], dns.rcode.FORMERR, 12)
 
-    tell(story)
+    run_scenario(scenario)
 
 
-@pytest.mark.parametrize("packet", [b"", b"\0" * 11, dns.message.make_response(dns.message.from_wire(GOOD)).to_wire()])
-def test_what_is_no_query_at_all_is_left_alone(packet: bytes) -> None:
-    async def story(rig: RunningDnsServer) -> None:
+@pytest.mark.parametrize(
+    "packet", [b"", b"\0" * 11, dns.message.make_response(dns.message.from_wire(VALID_QUERY)).to_wire()]
+)
+def test_short_packets_and_responses_are_dropped(packet: bytes) -> None:
+    async def scenario(harness: RunningDnsServer) -> None:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
             client.setblocking(False)
-            client.connect((LOOPBACK, rig.port))
+            client.connect((LOOPBACK, harness.port))
             client.send(packet)
-            client.send(GOOD)  # answered after it, in order
-            answer = await asyncio.get_running_loop().sock_recv(client, 4096)
-            assert dns.message.from_wire(answer).rcode() == dns.rcode.NOERROR
+            client.send(VALID_QUERY)  # answered after it, in order
+            response = await asyncio.get_running_loop().sock_recv(client, 4096)
+            assert dns.message.from_wire(response).rcode() == dns.rcode.NOERROR
             with pytest.raises(BlockingIOError):
                 client.recv(4096)
-        assert rig.server.counts["dropped"] == 1
+        assert harness.server.counts["dropped"] == 1
 
-    tell(story)
+    run_scenario(scenario)
 
 
 # --- EDNS and length ------------------------------------------------------------------------------------------------------------
 
 
-def test_edns_is_answered_with_edns() -> None:
-    async def story(rig: RunningDnsServer) -> None:
-        without = await rig.ask("orders.mesh")
+def test_response_uses_edns_only_if_query_does() -> None:
+    async def scenario(harness: RunningDnsServer) -> None:
+        without = await harness.query("orders.mesh")
         assert without.edns == -1
-        with_it = await rig.ask("orders.mesh", use_edns=0, payload=1400)
-        assert (with_it.edns, with_it.payload, with_it.ednsflags) == (0, responding.SIZE, 0)
-        secure = await rig.ask("orders.mesh", want_dnssec=True)
+        with_it = await harness.query("orders.mesh", use_edns=0, payload=1400)
+        assert (with_it.edns, with_it.payload, with_it.ednsflags) == (0, responder.MAX_UDP_BYTES, 0)
+        secure = await harness.query("orders.mesh", want_dnssec=True)
         assert secure.ednsflags & dns.flags.DO
         assert [int(rrset.rdtype) for rrset in secure.answer] == [1]
 
-    tell(story)
+    run_scenario(scenario)
 
 
-def test_a_version_of_edns_that_is_not_there_yet() -> None:
-    async def story(rig: RunningDnsServer) -> None:
-        answer = await rig.ask("orders.mesh", use_edns=1)
-        assert (answer.rcode(), answer.edns) == (dns.rcode.BADVERS, 0)
-        assert not answer.answer
+def test_unsupported_edns_version_gets_badvers() -> None:
+    async def scenario(harness: RunningDnsServer) -> None:
+        response = await harness.query("orders.mesh", use_edns=1)
+        assert (response.rcode(), response.edns) == (dns.rcode.BADVERS, 0)
+        assert not response.answer
 
-    tell(story)
+    run_scenario(scenario)
 
 
-@pytest.mark.parametrize(("payload", "most"), [(None, 512), (0, 512), (100, 512), (1232, 1232), (65535, 4096)])
-def test_what_is_too_long_is_to_be_asked_over_tcp(payload: int | None, most: int) -> None:
-    async def story(rig: RunningDnsServer) -> None:
+@pytest.mark.parametrize(("payload", "max_bytes"), [(None, 512), (0, 512), (100, 512), (1232, 1232), (65535, 4096)])
+def test_oversized_udp_response_is_truncated_and_complete_over_tcp(payload: int | None, max_bytes: int) -> None:
+    async def scenario(harness: RunningDnsServer) -> None:
         edns = {} if payload is None else {"use_edns": 0, "payload": payload}
-        answer = await rig.ask("crowd.mesh", "TXT", **edns)
-        assert answer.flags & dns.flags.TC
-        assert not answer.answer
-        assert len(answer.to_wire()) <= most
-        whole = await rig.ask("crowd.mesh", "TXT", tcp=True, **edns)
+        response = await harness.query("crowd.mesh", "TXT", **edns)
+        assert response.flags & dns.flags.TC
+        assert not response.answer
+        assert len(response.to_wire()) <= max_bytes
+        whole = await harness.query("crowd.mesh", "TXT", tcp=True, **edns)
         assert not whole.flags & dns.flags.TC
-        assert len(texts(whole)) == 200
+        assert len(record_texts(whole)) == 200
         for kind in ("PTR", "TXT"):
-            assert len(texts(await rig.ask("_http._tcp.crowd.mesh", kind, tcp=True))) == 200
+            assert len(record_texts(await harness.query("_http._tcp.crowd.mesh", kind, tcp=True))) == 200
 
-    tell(story, CROWD)
+    run_scenario(scenario, LARGE_SNAPSHOT)
 
 
-def test_what_is_only_additional_is_left_out_first() -> None:
+def test_additional_section_is_dropped_before_truncating() -> None:
     endpoints = {f"port_{n}": f"10.0.1.{n}:80" for n in range(40)}
-    seen = picture(instance("orders", "orders-a", http="10.0.0.7:80", **endpoints))
+    snapshot = make_snapshot(make_instance("orders", "orders-a", http="10.0.0.7:80", **endpoints))
 
-    async def story(rig: RunningDnsServer) -> None:
-        full = await rig.ask("_http._tcp.orders-a.orders.mesh", "SRV", use_edns=0, payload=4096)
+    async def scenario(harness: RunningDnsServer) -> None:
+        full = await harness.query("_http._tcp.orders-a.orders.mesh", "SRV", use_edns=0, payload=4096)
         assert [len(rrset) for rrset in full.additional] == [41]
-        short = await rig.ask("_http._tcp.orders-a.orders.mesh", "SRV")
-        assert texts(short) == texts(full)
+        short = await harness.query("_http._tcp.orders-a.orders.mesh", "SRV")
+        assert record_texts(short) == record_texts(full)
         assert not short.additional
         assert not short.flags & dns.flags.TC
 
-    tell(story, seen)
+    run_scenario(scenario, snapshot)
 
 
-def test_a_new_cookie_each_time_is_kept_once() -> None:
-    async def story(rig: RunningDnsServer) -> None:
+def test_queries_with_different_edns_cookies_share_cache_entry() -> None:
+    async def scenario(harness: RunningDnsServer) -> None:
         for number in range(5):
             cookie = dns.edns.GenericOption(10, number.to_bytes(8, "big"))
-            answer = await rig.ask("orders.mesh", use_edns=0, options=[cookie])
-            assert (texts(answer), answer.options) == (["127.0.0.1"], ())
-        assert len(rig.server.responder._packed) == 1
-        assert rig.server.counts["mesh"] == 5
+            response = await harness.query("orders.mesh", use_edns=0, options=[cookie])
+            assert (record_texts(response), response.options) == (["127.0.0.1"], ())
+        assert len(harness.server.responder._cache) == 1
+        assert harness.server.counts["mesh"] == 5
 
-    tell(story)
+    run_scenario(scenario)
 
 
-def test_what_is_kept_packed_has_an_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(responding, "MAX_PACKED", 10)
+def test_response_cache_size_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(responder, "MAX_CACHE_ENTRIES", 10)
 
-    async def story(rig: RunningDnsServer) -> None:
+    async def scenario(harness: RunningDnsServer) -> None:
         for number in range(35):
-            assert rcode(await rig.ask(f"x{number}.mesh")) == "NXDOMAIN"
-        assert len(rig.server.responder._packed) <= 10
-        assert texts(await rig.ask("orders.mesh")) == ["127.0.0.1"]
+            assert rcode(await harness.query(f"x{number}.mesh")) == "NXDOMAIN"
+        assert len(harness.server.responder._cache) <= 10
+        assert record_texts(await harness.query("orders.mesh")) == ["127.0.0.1"]
 
-    tell(story)
+    run_scenario(scenario)
 
 
 # --- TCP ------------------------------------------------------------------------------------------------------------------------
@@ -285,144 +289,144 @@ def framed(*packets: bytes) -> bytes:
     return b"".join(len(packet).to_bytes(2, "big") + packet for packet in packets)
 
 
-async def next_id(reader: asyncio.StreamReader) -> int:
+async def read_response_id(reader: asyncio.StreamReader) -> int:
     """Of the next answer. To parse thousands whole would take longer than the server waits for a reader."""
     packet = await reader.readexactly(int.from_bytes(await reader.readexactly(2), "big"))
     return int.from_bytes(packet[:2], "big")
 
 
-def query(ident: int, name: str = "orders.mesh", kind: str = "A") -> bytes:
-    return dns.message.make_query(name, kind, id=ident).to_wire()
+def build_query(query_id: int, name: str = "orders.mesh", kind: str = "A") -> bytes:
+    return dns.message.make_query(name, kind, id=query_id).to_wire()
 
 
-def test_many_questions_on_one_connection() -> None:
-    async def story(rig: RunningDnsServer) -> None:
-        reader, writer = await asyncio.open_connection(LOOPBACK, rig.port)
-        stream = framed(*(query(ident) for ident in range(3000)))
+def test_one_tcp_connection_serves_many_queries() -> None:
+    async def scenario(harness: RunningDnsServer) -> None:
+        reader, writer = await asyncio.open_connection(LOOPBACK, harness.port)
+        stream = framed(*(build_query(query_id) for query_id in range(3000)))
         writer.write(stream)
-        assert [await next_id(reader) for _ in range(3000)] == list(range(3000))
-        for byte in framed(query(1), query(2)):
+        assert [await read_response_id(reader) for _ in range(3000)] == list(range(3000))
+        for byte in framed(build_query(1), build_query(2)):
             writer.write(bytes([byte]))
             await writer.drain()
-        assert [await next_id(reader) for _ in range(2)] == [1, 2]
+        assert [await read_response_id(reader) for _ in range(2)] == [1, 2]
         writer.close()
 
-    tell(story)
+    run_scenario(scenario)
 
 
-def test_a_client_that_reads_nothing_is_not_answered_without_end() -> None:
-    async def story(rig: RunningDnsServer) -> None:
-        reader, writer = await asyncio.open_connection(LOOPBACK, rig.port, limit=1)
-        questions = framed(*(query(ident, "crowd.mesh", "TXT") for ident in range(600)))
+def test_write_buffer_is_bounded_when_tcp_client_does_not_read() -> None:
+    async def scenario(harness: RunningDnsServer) -> None:
+        reader, writer = await asyncio.open_connection(LOOPBACK, harness.port, limit=1)
+        questions = framed(*(build_query(query_id, "crowd.mesh", "TXT") for query_id in range(600)))
         writer.write(questions)
         full = 64 * 1024  # from here on asyncio calls a buffer full
         (size,) = await eventually(
-            lambda: [size for s in rig.server._streams if (size := s.transport.get_write_buffer_size()) > full]
+            lambda: [size for s in harness.server._tcp_writers if (size := s.transport.get_write_buffer_size()) > full]
         )
         assert size < 200_000
-        assert [await next_id(reader) for _ in range(600)] == list(range(600))
+        assert [await read_response_id(reader) for _ in range(600)] == list(range(600))
         writer.close()
 
-    tell(story, CROWD)
+    run_scenario(scenario, LARGE_SNAPSHOT)
 
 
 @pytest.mark.parametrize("bytes_", [b"\0\0", b"\xff\xff" + bytes(100), b"\0\3abc"])
-def test_what_is_no_stream_of_messages_is_cut_off_or_left_alone(bytes_: bytes) -> None:
-    async def story(rig: RunningDnsServer) -> None:
-        reader, writer = await asyncio.open_connection(LOOPBACK, rig.port)
-        writer.write(bytes_ + (framed(query(5)) if bytes_ == b"\0\3abc" else b""))
+def test_invalid_tcp_length_closes_connection_and_short_message_is_ignored(bytes_: bytes) -> None:
+    async def scenario(harness: RunningDnsServer) -> None:
+        reader, writer = await asyncio.open_connection(LOOPBACK, harness.port)
+        writer.write(bytes_ + (framed(build_query(5)) if bytes_ == b"\0\3abc" else b""))
         if bytes_ == b"\0\3abc":
-            assert await next_id(reader) == 5
+            assert await read_response_id(reader) == 5
         else:
             with pytest.raises((asyncio.IncompleteReadError, ConnectionResetError)):
                 await reader.readexactly(1)
         writer.close()
 
-    tell(story)
+    run_scenario(scenario)
 
 
-def test_an_idle_connection_ends(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dns_server, "IDLE", 0.1)
+def test_idle_tcp_connection_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dns_server, "TCP_IDLE_TIMEOUT_SECONDS", 0.1)
 
-    async def story(rig: RunningDnsServer) -> None:
-        reader, writer = await asyncio.open_connection(LOOPBACK, rig.port)
-        writer.write(framed(query(1)) + b"\0")
-        assert await next_id(reader) == 1
+    async def scenario(harness: RunningDnsServer) -> None:
+        reader, writer = await asyncio.open_connection(LOOPBACK, harness.port)
+        writer.write(framed(build_query(1)) + b"\0")
+        assert await read_response_id(reader) == 1
         with pytest.raises((asyncio.IncompleteReadError, ConnectionResetError)):
             await reader.readexactly(1)
         writer.close()
-        await eventually(lambda: not rig.server._streams)
+        await eventually(lambda: not harness.server._tcp_writers)
 
-    tell(story)
+    run_scenario(scenario)
 
 
-def test_connections_have_an_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("meshq.dns.server.MAX_STREAMS", 2)
+def test_tcp_connections_over_limit_are_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("meshq.dns.server.MAX_TCP_CONNECTIONS", 2)
 
-    async def story(rig: RunningDnsServer) -> None:
-        kept = [await asyncio.open_connection(LOOPBACK, rig.port) for _ in range(2)]
-        for reader, writer in kept:
-            writer.write(framed(query(1)))
-            assert await next_id(reader) == 1
-        reader, extra = await asyncio.open_connection(LOOPBACK, rig.port)
+    async def scenario(harness: RunningDnsServer) -> None:
+        connections = [await asyncio.open_connection(LOOPBACK, harness.port) for _ in range(2)]
+        for reader, writer in connections:
+            writer.write(framed(build_query(1)))
+            assert await read_response_id(reader) == 1
+        reader, extra = await asyncio.open_connection(LOOPBACK, harness.port)
         with pytest.raises((asyncio.IncompleteReadError, ConnectionResetError)):
             await reader.readexactly(1)
-        for writer in (extra, *(writer for _, writer in kept)):
+        for writer in (extra, *(writer for _, writer in connections)):
             writer.close()
 
-    tell(story)
+    run_scenario(scenario)
 
 
 # --- ports ----------------------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("kind", [socket.SOCK_STREAM, socket.SOCK_DGRAM])
-def test_a_port_that_is_taken_by_either(kind: socket.SocketKind) -> None:
-    async def story(rig: RunningDnsServer) -> None:
+def test_listen_fails_if_tcp_or_udp_port_is_in_use(kind: socket.SocketKind) -> None:
+    async def scenario(harness: RunningDnsServer) -> None:
         with socket.socket(socket.AF_INET, kind) as taken:
             taken.bind((LOOPBACK, 0))
             if kind is socket.SOCK_STREAM:
                 taken.listen()
-            other = DnsServer(ZONE, lambda: SEEN, (), SystemClock())
+            other = DnsServer(ZONE, lambda: SNAPSHOT, (), SystemClock())
             with pytest.raises(OSError, match="in use"):
                 await other.listen(LOOPBACK, taken.getsockname()[1])
             await other.close()
 
-    tell(story)
+    run_scenario(scenario)
 
 
-def test_a_file_that_is_not_there(tmp_path: Any) -> None:
-    assert system_resolv_conf(tmp_path / "none").servers == ()
+def test_missing_resolv_conf_yields_no_servers(tmp_path: Any) -> None:
+    assert read_system_resolv_conf(tmp_path / "none").servers == ()
 
 
 # --- the others -------------------------------------------------------------------------------------------------------------------
 
 
-def test_with_nobody_behind_other_names_are_refused() -> None:
-    async def story(rig: RunningDnsServer) -> None:
-        assert rcode(await rig.ask("example.com")) == "REFUSED"
+def test_external_names_are_rejected_without_upstream_servers() -> None:
+    async def scenario(harness: RunningDnsServer) -> None:
+        assert rcode(await harness.query("example.com")) == "REFUSED"
 
-    tell(story)
+    run_scenario(scenario)
 
 
-def test_the_meshs_own_names_never_leave() -> None:
+def test_mesh_names_are_never_forwarded() -> None:
     async def run() -> None:
-        async with resolver() as (upstream, server), running(SEEN, server) as rig:
+        async with fake_resolver() as (upstream, server), running_dns_server(SNAPSHOT, server) as harness:
             for name in ("orders.mesh", "unknown.mesh", "localhost", "a.localhost", "1.0.0.127.in-addr.arpa"):
-                await rig.ask(name)
-                await rig.ask(name, "PTR" if name.endswith("arpa") else "TXT")
+                await harness.query(name)
+                await harness.query(name, "PTR" if name.endswith("arpa") else "TXT")
             assert upstream.names == ["1.0.0.127.in-addr.arpa."]  # its address, which is no question for its name
 
     asyncio.run(run())
 
 
-def test_closing_ends_what_is_under_way() -> None:
+def test_close_disconnects_tcp_clients() -> None:
     async def run() -> None:
-        with dead() as server:
-            async with running(SEEN, server) as rig:
-                reader, writer = await asyncio.open_connection(LOOPBACK, rig.port)
-                writer.write(framed(query(1)))
-                assert await next_id(reader) == 1
+        with unreachable_resolver() as server:
+            async with running_dns_server(SNAPSHOT, server) as harness:
+                reader, writer = await asyncio.open_connection(LOOPBACK, harness.port)
+                writer.write(framed(build_query(1)))
+                assert await read_response_id(reader) == 1
             with pytest.raises((asyncio.IncompleteReadError, ConnectionResetError)):
                 await reader.readexactly(1)
             writer.close()

@@ -9,18 +9,18 @@ import pytest
 from pydantic import ValidationError
 from ruamel.yaml import YAML
 
-from meshq.adapters.redis.records import read_policy
+from meshq.adapters.redis.records import decode_route_policy
 from meshq.core.registry.route_policy import Deprecation, Mirror, Policy, RetryPolicy, WhenAbsent
 from meshq.core.registry.route_policy_codec import decode_policy, parse_retry, policy_as_json
 from meshq.core.scaling.model import ScalingPolicy
-from meshq.formats.route_policy import RoutePolicy, doubts
+from meshq.formats.route_policy import RoutePolicy, find_policy_warnings
 from meshq.formats.scaling_policy import parse_text_settings
 from tests.support.policies import parse_policy
 
 NOW = 1_800_000_000_000
 SUNSET = int(datetime(2027, 1, 31, tzinfo=UTC).timestamp()) * 1000
 
-WRITTEN = """
+EXAMPLE_POLICY = """
 service: orders
 weights: {"1": 90, "2": 10}      # split of calls that name no version
 sticky: header:X-User            # the same value goes to the same version
@@ -39,18 +39,18 @@ BEYOND_JSON_SCHEMA = ("above max", "comes before", "send every call", "listed tw
 """JSON Schema cannot compare one value with another."""
 
 
-def read(**keys: Any) -> Policy:
+def build_policy(**keys: Any) -> Policy:
     return parse_policy("orders", keys, now_ms=NOW)
 
 
-def faults(data: object) -> dict[str, str]:
+def validation_errors(data: object) -> dict[str, str]:
     with pytest.raises(ValidationError) as caught:
         RoutePolicy.model_validate(data)
     return {".".join(map(str, error["loc"])): error["msg"] for error in caught.value.errors()}
 
 
-def test_the_policy_of_the_interface() -> None:
-    policy = parse_policy("orders", YAML(typ="safe", pure=True).load(WRITTEN), now_ms=NOW)
+def test_documented_example_policy_parses_and_round_trips() -> None:
+    policy = parse_policy("orders", YAML(typ="safe", pure=True).load(EXAMPLE_POLICY), now_ms=NOW)
     assert policy == Policy(
         "orders",
         {1: 90, 2: 10},
@@ -64,8 +64,8 @@ def test_the_policy_of_the_interface() -> None:
         100_000,
         frozenset({"checkout", "gateway"}),
     )
-    shown = policy_as_json(policy)
-    assert shown == {
+    serialized = policy_as_json(policy)
+    assert serialized == {
         "service": "orders",
         "weights": {"1": 90, "2": 10},
         "sticky": "header:x-user",
@@ -80,19 +80,23 @@ def test_the_policy_of_the_interface() -> None:
         "backlogLimit": 100_000,
         "allow": ["checkout", "gateway"],
     }
-    assert parse_policy("orders", json.loads(json.dumps(shown))) == policy
+    assert parse_policy("orders", json.loads(json.dumps(serialized))) == policy
 
 
-def test_nothing_said_is_nothing() -> None:
-    assert read() == Policy("orders")
-    assert read(**dict.fromkeys(("weights", "sticky", "mirror", "fallback", "timeout", "allow"))) == Policy("orders")
+def test_empty_or_null_keys_give_the_default_policy() -> None:
+    assert build_policy() == Policy("orders")
+    assert build_policy(**dict.fromkeys(("weights", "sticky", "mirror", "fallback", "timeout", "allow"))) == Policy(
+        "orders"
+    )
     assert policy_as_json(Policy("orders")) == {"service": "orders"}
 
 
 @pytest.mark.parametrize("majors", [("1", "2"), (1, 2)])
-def test_majors_are_text_or_numbers(majors: tuple[Any, Any]) -> None:
+def test_major_versions_may_be_strings_or_numbers(majors: tuple[Any, Any]) -> None:
     one, two = majors
-    policy = read(weights={one: 1, two: 0}, mirror={"to": two, "percent": 0.5}, fallback=[two], deprecated={one: None})
+    policy = build_policy(
+        weights={one: 1, two: 0}, mirror={"to": two, "percent": 0.5}, fallback=[two], deprecated={one: None}
+    )
     assert policy == Policy(
         "orders",
         {1: 1, 2: 0},
@@ -104,23 +108,25 @@ def test_majors_are_text_or_numbers(majors: tuple[Any, Any]) -> None:
     )
 
 
-def test_when_absent_follows_the_fallback_list_where_it_is_not_said() -> None:
-    assert read(fallback=["1"]).when_absent is WhenAbsent.FALLBACK
-    assert read(fallback=["1"], whenAbsent="fail").when_absent is WhenAbsent.FAIL
-    assert read(fallback=["1"], whenAbsent="wait").when_absent is WhenAbsent.WAIT
-    assert read(fallback=[]).when_absent is WhenAbsent.WAIT
+def test_when_absent_defaults_to_fallback_if_a_fallback_list_is_set() -> None:
+    assert build_policy(fallback=["1"]).when_absent is WhenAbsent.FALLBACK
+    assert build_policy(fallback=["1"], whenAbsent="fail").when_absent is WhenAbsent.FAIL
+    assert build_policy(fallback=["1"], whenAbsent="wait").when_absent is WhenAbsent.WAIT
+    assert build_policy(fallback=[]).when_absent is WhenAbsent.WAIT
 
 
 @pytest.mark.parametrize("fallback", [[], ["1"]])
 @pytest.mark.parametrize("when_absent", [None, "wait", "fail", "fallback"])
-def test_when_absent_is_shown_where_it_does_not_follow(fallback: list[str], when_absent: str | None) -> None:
+def test_when_absent_is_serialized_only_if_it_differs_from_the_default(
+    fallback: list[str], when_absent: str | None
+) -> None:
     if when_absent == "fallback" and not fallback:
         return
-    policy = read(fallback=fallback, whenAbsent=when_absent)
-    shown = policy_as_json(policy)
+    policy = build_policy(fallback=fallback, whenAbsent=when_absent)
+    serialized = policy_as_json(policy)
     usual = "fallback" if fallback else "wait"
-    assert shown.get("whenAbsent") == (None if when_absent == usual else when_absent)
-    assert parse_policy("orders", shown) == policy
+    assert serialized.get("whenAbsent") == (None if when_absent == usual else when_absent)
+    assert parse_policy("orders", serialized) == policy
 
 
 @pytest.mark.parametrize(
@@ -133,21 +139,21 @@ def test_when_absent_is_shown_where_it_does_not_follow(fallback: list[str], when
         ("2027-01-31T02:00:00.5+02:00", SUNSET + 500),
     ],
 )
-def test_dates(written: object, ms: int) -> None:
-    assert read(deprecated={1: {"sunset": written}}).deprecated[1].sunset_ms == ms
+def test_sunset_accepts_dates_datetimes_and_strings(written: object, ms: int) -> None:
+    assert build_policy(deprecated={1: {"sunset": written}}).deprecated[1].sunset_ms == ms
 
 
-def test_since_when_it_is_deprecated() -> None:
-    told = read(deprecated={1: {"since": "2026-01-01"}, 2: None, 3: {"sunset": "2020-01-01"}})
+def test_deprecation_start_defaults_to_now_and_survives_policy_updates() -> None:
+    policy = build_policy(deprecated={1: {"since": "2026-01-01"}, 2: None, 3: {"sunset": "2020-01-01"}})
     first = int(datetime(2026, 1, 1, tzinfo=UTC).timestamp()) * 1000
     past = int(datetime(2020, 1, 1, tzinfo=UTC).timestamp()) * 1000
-    assert [told.deprecated[major].since_ms for major in (1, 2, 3)] == [first, NOW, past]
-    later = parse_policy("orders", {"deprecated": {1: None, 2: None, 4: None}}, now_ms=NOW + 5, previous=told)
+    assert [policy.deprecated[major].since_ms for major in (1, 2, 3)] == [first, NOW, past]
+    later = parse_policy("orders", {"deprecated": {1: None, 2: None, 4: None}}, now_ms=NOW + 5, previous=policy)
     assert [later.deprecated[major].since_ms for major in (1, 2, 4)] == [first, NOW, NOW + 5]
 
 
 @pytest.mark.parametrize(
-    ("data", "where", "says"),
+    ("data", "location", "message"),
     [
         ([], "", "give a map"),
         ("orders", "", "give a map"),
@@ -235,16 +241,16 @@ def test_since_when_it_is_deprecated() -> None:
         ({"scale": {"versions": {"1": {"versions": {}}}}}, "scale.versions.1.versions", "no such key"),
     ],
 )
-def test_what_is_wrong(data: object, where: str, says: str) -> None:
-    found = faults(data)
-    assert list(found) == [where]
-    assert says in found[where]
-    if not any(rule in says for rule in BEYOND_JSON_SCHEMA):
+def test_invalid_policy_is_rejected_with_location_and_message(data: object, location: str, message: str) -> None:
+    errors = validation_errors(data)
+    assert list(errors) == [location]
+    assert message in errors[location]
+    if not any(rule in message for rule in BEYOND_JSON_SCHEMA):
         assert not SCHEMA.is_valid(json.loads(json.dumps(data)))
 
 
-def test_everything_that_is_wrong_is_said_at_once() -> None:
-    found = faults(
+def test_all_validation_errors_are_reported_together() -> None:
+    errors = validation_errors(
         {
             "weights": {"1": -1, "2": "x"},
             "mirror": {"to": "x", "percent": 500},
@@ -255,7 +261,7 @@ def test_everything_that_is_wrong_is_said_at_once() -> None:
             "allow": ["ok", "Not Ok", "reply"],
         }
     )
-    assert set(found) == {
+    assert set(errors) == {
         *("weights.1", "weights.2", "mirror.to", "mirror.percent", "fallback", "whenAbsent", "tiemout"),
         *("allow.1", "allow.2"),
         *("deprecated.1.sunset", "deprecated.1.link", "deprecated.2.since"),
@@ -263,35 +269,35 @@ def test_everything_that_is_wrong_is_said_at_once() -> None:
 
 
 def test_link_scheme_is_case_insensitive() -> None:
-    assert read(deprecated={1: {"link": "HTTPS://a/b"}}).deprecated[1].link == "HTTPS://a/b"
+    assert build_policy(deprecated={1: {"link": "HTTPS://a/b"}}).deprecated[1].link == "HTTPS://a/b"
 
 
 def test_percentage_must_be_finite() -> None:
-    assert list(faults({"mirror": {"to": 3, "percent": float("nan")}})) == ["mirror.percent"]
+    assert list(validation_errors({"mirror": {"to": 3, "percent": float("nan")}})) == ["mirror.percent"]
 
 
 def test_policy_of_another_service_is_rejected() -> None:
     with pytest.raises(ValueError, match="another service than 'orders'"):
-        read(service="billing")
+        build_policy(service="billing")
 
 
 @pytest.mark.parametrize(("unit", "limit"), [("ms", 86_400_000), ("s", 86_400), ("m", 1440), ("h", 24), ("d", 1)])
 def test_durations_are_accepted_exactly_up_to_the_limit(unit: str, limit: int) -> None:
     for number in (limit, f"{limit}.0", f"{limit - 1}.999", limit // 2 + 1, limit // 10 + 1, "01"):
         assert SCHEMA.is_valid({"timeout": f"{number}{unit}"})
-        assert read(timeout=f"{number}{unit}").timeout_ms
+        assert build_policy(timeout=f"{number}{unit}").timeout_ms
     for number in (0, "0.0", f"{limit}.001", limit + 1, limit * 10):
         assert not SCHEMA.is_valid({"timeout": f"{number}{unit}"})
-        assert list(faults({"timeout": f"{number}{unit}"})) == ["timeout"]
+        assert list(validation_errors({"timeout": f"{number}{unit}"})) == ["timeout"]
 
 
 def test_versions_inherit_the_scaling_targets_of_the_service() -> None:
     scale = {"min": 1, "max": 30, "wait": "2500ms", "quantile": 0.99, "lead": "8s", "idle": "2m", "stabilization": "0s"}
     scale["versions"] = {"1": {"max": 2, "min": 0}, "3": {"min": 25}}
-    policy = read(scale=scale)
+    policy = build_policy(scale=scale)
     assert policy.scale is not None
-    assert policy.scale.of(2) == ScalingPolicy(2.5, 0.99, 1, 30, 8.0, 120.0, 0.0)
-    assert policy.scale.of(1) == ScalingPolicy(2.5, 0.99, 0, 2, 8.0, 120.0, 0.0)
+    assert policy.scale.get_policy(2) == ScalingPolicy(2.5, 0.99, 1, 30, 8.0, 120.0, 0.0)
+    assert policy.scale.get_policy(1) == ScalingPolicy(2.5, 0.99, 0, 2, 8.0, 120.0, 0.0)
     assert policy_as_json(policy)["scale"] == scale
     assert decode_policy("orders", policy_as_json(policy)) == (policy, "")
 
@@ -316,11 +322,11 @@ def test_scaling_numbers_may_be_text_in_options() -> None:
     ],
 )
 def test_decoder_skips_corrupt_keys(corrupt: dict[str, Any]) -> None:
-    assert decode_policy("orders", corrupt | {"allow": ["shop"]}) == (read(allow=["shop"]), "")
+    assert decode_policy("orders", corrupt | {"allow": ["shop"]}) == (build_policy(allow=["shop"]), "")
 
 
-def test_an_empty_allow_list_allows_nobody() -> None:
-    policy = read(allow=[])
+def test_empty_allow_list_allows_no_caller() -> None:
+    policy = build_policy(allow=[])
     assert policy.allow == frozenset()
     assert parse_policy("orders", policy_as_json(policy)) == policy
 
@@ -334,29 +340,33 @@ def test_an_empty_allow_list_allows_nobody() -> None:
         ({"delays": ["12d", "1500ms"]}, RetryPolicy(5, (12 * 86_400.0, 1.5))),
     ],
 )
-def test_retries(value: object, retry: RetryPolicy) -> None:
-    assert read(retry=value).retry == parse_retry(value) == retry
+def test_retry_accepts_short_form_and_map(value: object, retry: RetryPolicy) -> None:
+    assert build_policy(retry=value).retry == parse_retry(value) == retry
 
 
-def test_versions_that_never_were_there_are_doubted() -> None:
-    policy = read(weights={1: 1, 2: 0, 3: 5}, mirror={"to": 4, "percent": 1}, fallback=[1, 5], deprecated={1: None})
-    assert doubts(policy, {1, 2}) == [
+def test_unknown_major_versions_produce_warnings() -> None:
+    policy = build_policy(
+        weights={1: 1, 2: 0, 3: 5}, mirror={"to": 4, "percent": 1}, fallback=[1, 5], deprecated={1: None}
+    )
+    assert find_policy_warnings(policy, {1, 2}) == [
         "weights: no instance of orders ever served v3 (it has v1, v2)",
         "mirror.to: no instance of orders ever served v4 (it has v1, v2)",
         "fallback: no instance of orders ever served v5 (it has v1, v2)",
     ]
-    assert doubts(policy, {1, 3, 4, 5}) == []
-    assert doubts(read(weights={1: 1}), ()) == ["weights: no instance of orders ever served v1 (it has no version yet)"]
+    assert find_policy_warnings(policy, {1, 3, 4, 5}) == []
+    assert find_policy_warnings(build_policy(weights={1: 1}), ()) == [
+        "weights: no instance of orders ever served v1 (it has no version yet)"
+    ]
 
 
 @pytest.mark.parametrize("when_absent", ["wait", "fail"])
-def test_a_fallback_list_without_effect_is_doubted(when_absent: str) -> None:
-    said = f"whenAbsent: {when_absent} turns fallback off"
-    assert doubts(read(fallback=[1], whenAbsent=when_absent), {1}) == [said]
-    assert doubts(read(fallback=[1]), {1}) == []
+def test_fallback_list_without_effect_produces_a_warning(when_absent: str) -> None:
+    warning = f"whenAbsent: {when_absent} turns fallback off"
+    assert find_policy_warnings(build_policy(fallback=[1], whenAbsent=when_absent), {1}) == [warning]
+    assert find_policy_warnings(build_policy(fallback=[1]), {1}) == []
 
 
-def test_of_a_policy_that_a_later_release_wrote_all_holds_that_this_one_understands() -> None:
+def test_policy_from_a_newer_release_keeps_the_keys_this_release_understands() -> None:
     later = {
         "allow": ["shop"],
         "fallback": ["1"],
@@ -365,7 +375,7 @@ def test_of_a_policy_that_a_later_release_wrote_all_holds_that_this_one_understa
         "whenAbsent": "queue-elsewhere",
     }
     understood = parse_policy("orders", {"allow": ["shop"], "fallback": ["1"]})
-    assert read_policy("orders", json.dumps(later).encode()) == (understood, "")
+    assert decode_route_policy("orders", json.dumps(later).encode()) == (understood, "")
 
 
 @pytest.mark.parametrize(
@@ -380,7 +390,7 @@ def test_of_a_policy_that_a_later_release_wrote_all_holds_that_this_one_understa
         ("[" * 50_000, {}),
     ],
 )
-def test_only_operators_may_call_where_it_is_not_understood_who_may(stored: str, understood: dict[str, Any]) -> None:
-    policy, fault = read_policy("orders", stored.encode())
+def test_unreadable_allow_list_allows_only_the_operator(stored: str, understood: dict[str, Any]) -> None:
+    policy, error = decode_route_policy("orders", stored.encode())
     assert policy == parse_policy("orders", {**understood, "allow": ["meshq-control"]})
-    assert fault
+    assert error

@@ -15,41 +15,40 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from meshq.adapters.clock import ManualClock
 from meshq.adapters.embedded.store import EmbeddedStore
-from meshq.core.http import Headers, HttpResponse, header
-from meshq.gateway import config
-from meshq.gateway import rate_limit as rates
-from meshq.gateway.access import AccessGuard, AccessGuards, read_clients
-from meshq.gateway.config import AccessRules, ClientLimit, Cors
-from meshq.gateway.cors import PreparedCors
-from meshq.gateway.matching import Asked
-from meshq.gateway.rate_limit import ClientRate, SharedRates
-from meshq.gateway.rules import prepare
-from meshq.interfaces import StoreAway
+from meshq.core.http import Headers, HttpResponse, get_header
+from meshq.gateway import config, rate_limit
+from meshq.gateway.access import AccessGuard, AccessGuardFactory, read_api_keys
+from meshq.gateway.config import AccessRules, ClientRateLimit, Cors
+from meshq.gateway.cors import CorsPolicy
+from meshq.gateway.matching import RequestAttributes
+from meshq.gateway.rate_limit import RateLimiter, SharedRateLimits
+from meshq.gateway.rules import compile_config
+from meshq.interfaces import StoreUnavailableError
 from tests.support.fakes.doubles import until
 from tests.support.gateway import RunningGateway, run
 
 
-class Time:
+class FakeTime:
     now = 1000.0
 
 
-def guard(folder: Path = Path(), time: type[Time] = Time, **settings: object) -> AccessGuard:
+def create_guard(folder: Path = Path(), time: type[FakeTime] = FakeTime, **settings: object) -> AccessGuard:
     return AccessGuard(AccessRules.model_validate(settings), "shop", folder, lambda: time.now)
 
 
-def status(found: Headers | HttpResponse) -> int:
+def get_status(found: Headers | HttpResponse) -> int:
     return found.status if isinstance(found, HttpResponse) else 200
 
 
-def test_only_named_networks_come_in() -> None:
-    near = guard(networks=["10.0.0.0/8", "2001:db8::/32"])
+def test_networks_allow_list_rejects_other_addresses() -> None:
+    near = create_guard(networks=["10.0.0.0/8", "2001:db8::/32"])
     addresses = ("10.1.2.3", "::ffff:10.1.2.3", "2001:db8::7", "11.0.0.1", "::ffff:11.0.0.1", "unknown")
     behind_azure = ("10.1.2.3:49152", "[2001:db8::7]:49152", "11.0.0.1:49152")
-    assert [status(near.admit([], each)) for each in addresses] == [200, 200, 200, 403, 403, 403]
-    assert [status(near.admit([], each)) for each in behind_azure] == [200, 200, 403]
-    refusal = near.admit([], "11.0.0.1")
-    assert isinstance(refusal, HttpResponse)
-    assert b"access.networks of shop does not name 11.0.0.1" in refusal.body
+    assert [get_status(near.admit([], each)) for each in addresses] == [200, 200, 200, 403, 403, 403]
+    assert [get_status(near.admit([], each)) for each in behind_azure] == [200, 200, 403]
+    rejection = near.admit([], "11.0.0.1")
+    assert isinstance(rejection, HttpResponse)
+    assert b"access.networks of shop does not name 11.0.0.1" in rejection.body
 
 
 def test_other_spellings_of_a_restricted_path_do_not_reach_a_broader_rule(tmp_path: Path) -> None:
@@ -67,26 +66,26 @@ routes:
 
     async def scenario() -> None:
         async with RunningGateway(tmp_path, text) as gateway:
-            await gateway.service("orders")
-            assert {path: (await gateway.ask(f"GET {path}")).status for path in expected} == expected
+            await gateway.start_service("orders")
+            assert {path: (await gateway.request(f"GET {path}")).status for path in expected} == expected
 
     run(scenario())
 
 
-def test_a_client_shows_its_key_in_one_of_three_ways_and_the_app_gets_its_name(tmp_path: Path) -> None:
+def test_api_key_is_accepted_as_basic_bearer_or_header_and_app_gets_client_name(tmp_path: Path) -> None:
     digest = sha256(b"k2").hexdigest()
     (tmp_path / "clients").write_text(f"# partners\nacme: k1\n\nglobex: sha256:{digest}\n")
-    known = guard(tmp_path, clients="clients")
+    access_guard = create_guard(tmp_path, clients="clients")
 
     def basic(text: bytes) -> Headers:
         return [(b"Authorization", b"Basic " + b64encode(text))]
 
-    for shown, name in (
+    for credentials, name in (
         (basic(b"acme:k1"), b"acme"),
         ([(b"authorization", b"bearer k2")], b"globex"),
         ([(b"x-api-key", b"k2")], b"globex"),
     ):
-        found = known.admit([(b"X-Forwarded-User", b"root"), *shown, (b"Accept", b"*/*")], "::1")
+        found = access_guard.admit([(b"X-Forwarded-User", b"root"), *credentials, (b"Accept", b"*/*")], "::1")
         assert found == [(b"Accept", b"*/*"), (b"X-Forwarded-User", name)]
     for wrong in (
         [],
@@ -96,110 +95,112 @@ def test_a_client_shows_its_key_in_one_of_three_ways_and_the_app_gets_its_name(t
         [(b"Authorization", b"Basic !")],
         [(b"X-API-Key", b"")],
     ):
-        refusal = known.admit(wrong, "::1")
-        assert isinstance(refusal, HttpResponse)
-        assert refusal.status == 401
-        assert header(refusal.headers, b"www-authenticate")
+        rejection = access_guard.admit(wrong, "::1")
+        assert isinstance(rejection, HttpResponse)
+        assert rejection.status == 401
+        assert get_header(rejection.headers, b"www-authenticate")
 
 
-def test_a_wrong_file_of_clients_is_reported_without_its_keys(tmp_path: Path) -> None:
-    for text, said in (
+def test_invalid_clients_file_is_reported_without_leaking_keys(tmp_path: Path) -> None:
+    for text, expected in (
         ("acme: secret key\n", "line 1: write a client as"),
         ("a: b\na: c\n", "line 2: a is there twice"),
     ):
         (tmp_path / "clients").write_text(text)
-        with pytest.raises(ValueError, match=said) as error:
-            read_clients(tmp_path / "clients")
+        with pytest.raises(ValueError, match=expected) as error:
+            read_api_keys(tmp_path / "clients")
         assert "secret" not in str(error.value)
 
 
-def test_each_client_has_its_rate(monkeypatch: pytest.MonkeyPatch) -> None:
-    class Later(Time):
+def test_rate_limit_is_tracked_per_client(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Later(FakeTime):
         now = 5.0
 
-    limited = guard(time=Later, rate={"requests": 3, "per": "30s"})
-    assert [status(limited.admit([], "10.0.0.1")) for _ in range(5)] == [200, 200, 200, 429, 429]
-    refusal = limited.admit([], "10.0.0.1")
-    assert isinstance(refusal, HttpResponse)
-    assert header(refusal.headers, b"retry-after") == b"10"
-    assert b"access.rate of shop allows 3 requests in 30s: come again in 10 s" in refusal.body
-    assert [status(limited.admit([], f"::ffff:10.0.0.{host}")) for host in range(1, 6)] == [429, 200, 200, 200, 200]
-    assert status(limited.admit([], "10.0.0.1:49152")) == 429, "another port makes no other client"
+    limited = create_guard(time=Later, rate={"requests": 3, "per": "30s"})
+    assert [get_status(limited.admit([], "10.0.0.1")) for _ in range(5)] == [200, 200, 200, 429, 429]
+    rejection = limited.admit([], "10.0.0.1")
+    assert isinstance(rejection, HttpResponse)
+    assert get_header(rejection.headers, b"retry-after") == b"10"
+    assert b"access.rate of shop allows 3 requests in 30s: come again in 10 s" in rejection.body
+    assert [get_status(limited.admit([], f"::ffff:10.0.0.{host}")) for host in range(1, 6)] == [429, 200, 200, 200, 200]
+    assert get_status(limited.admit([], "10.0.0.1:49152")) == 429, "another port makes no other client"
     # A customer has a whole /64.
-    assert [status(limited.admit([], f"2001:db8::{host}")) for host in range(4)] == [200, 200, 200, 429]
+    assert [get_status(limited.admit([], f"2001:db8::{host}")) for host in range(4)] == [200, 200, 200, 429]
     Later.now += 10
-    assert [status(limited.admit([], "10.0.0.1")) for _ in range(2)] == [200, 429]
+    assert [get_status(limited.admit([], "10.0.0.1")) for _ in range(2)] == [200, 429]
     Later.now += 1000
-    assert [status(limited.admit([], "10.0.0.1")) for _ in range(4)] == [200, 200, 200, 429]
+    assert [get_status(limited.admit([], "10.0.0.1")) for _ in range(4)] == [200, 200, 200, 429]
     # Nobody can fill the memory with addresses.
-    monkeypatch.setattr(rates, "MOST_CLIENTS", 10)
+    monkeypatch.setattr(rate_limit, "MAX_TRACKED_CLIENTS", 10)
     for host in range(100):
         limited.admit([], f"10.1.0.{host}")
-    assert len(limited._rate._due) == 10  # type: ignore[union-attr]
+    assert len(limited._client_limiter._refilled_at) == 10  # type: ignore[union-attr]
 
 
-def test_an_address_cannot_try_many_keys(tmp_path: Path) -> None:
+def test_address_rate_limit_applies_before_authentication(tmp_path: Path) -> None:
     (tmp_path / "clients").write_text("acme: k1\n")
-    limited = guard(tmp_path, clients="clients", addressRate={"requests": 3, "per": "1m"})
+    limited = create_guard(tmp_path, clients="clients", addressRate={"requests": 3, "per": "1m"})
     keys: list[Headers] = [[(b"X-API-Key", key)] for key in (b"a", b"b", b"k1", b"k1", b"c")]
-    assert [status(limited.admit(key, "10.0.0.1")) for key in keys] == [401, 401, 200, 429, 429]
-    refusal = limited.admit(keys[0], "10.0.0.1")
-    assert isinstance(refusal, HttpResponse)
-    assert b"access.addressRate of shop" in refusal.body
-    assert status(limited.admit(keys[2], "10.0.0.2")) == 200
+    assert [get_status(limited.admit(key, "10.0.0.1")) for key in keys] == [401, 401, 200, 429, 429]
+    rejection = limited.admit(keys[0], "10.0.0.1")
+    assert isinstance(rejection, HttpResponse)
+    assert b"access.addressRate of shop" in rejection.body
+    assert get_status(limited.admit(keys[2], "10.0.0.2")) == 200
 
 
-class AwayStore(EmbeddedStore):
-    away = False
+class FlakyStore(EmbeddedStore):
+    unavailable = False
 
-    async def spend(self, service: str, seconds: Mapping[str, float]) -> Mapping[str, float]:
-        if self.away:
-            raise StoreAway("Redis is away, says the test")
-        return await super().spend(service, seconds)
+    async def add_usage(self, service: str, usage_seconds: Mapping[str, float]) -> Mapping[str, float]:
+        if self.unavailable:
+            raise StoreUnavailableError("Redis is away, says the test")
+        return await super().add_usage(service, usage_seconds)
 
 
-def test_gateways_count_together(caplog: pytest.LogCaptureFixture) -> None:
+def test_gateways_share_rate_limit_and_count_locally_while_store_is_unavailable(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     caplog.set_level("INFO", "meshq.gateway.rate_limit")
     clock = ManualClock()
-    limit = ClientLimit.model_validate({"requests": 4, "per": "1m"})
+    limit = ClientRateLimit.model_validate({"requests": 4, "per": "1m"})
 
-    async def scene() -> None:
-        store = AwayStore(clock)
-        gateways = [SharedRates(store, "gateway", clock.monotonic) for _ in range(2)]
-        here, there = (ClientRate(limit, "routes[0]", "access.rate of shop", each) for each in gateways)
+    async def scenario() -> None:
+        store = FlakyStore(clock)
+        gateways = [SharedRateLimits(store, "gateway", clock.monotonic) for _ in range(2)]
+        here, there = (RateLimiter(limit, "routes[0]", "access.rate of shop", each) for each in gateways)
 
-        def passes(rate: ClientRate, client: str = "ann") -> bool:
-            return rate.refusal(client, clock.monotonic()) is None
+        def passes(rate: RateLimiter, client: str = "ann") -> bool:
+            return rate.check(client, clock.monotonic()) is None
 
         assert [passes(here) for _ in range(3)] == [True] * 3
-        await until(lambda: store._get(f"spent:gateway:{here.account('ann')}", float))
+        await until(lambda: store._get(f"spent:gateway:{here.store_key('ann')}", float))
         assert passes(there)
-        await until(lambda: there._due["ann"] >= clock.monotonic() + 60)
+        await until(lambda: there._refilled_at["ann"] >= clock.monotonic() + 60)
         assert not passes(there), "with its first request it has learned of the others"
         assert passes(there, "bob")
         clock.advance(15)
         assert [passes(there) for _ in range(2)] == [True, False]
         # Without the store each counts alone.
-        store.away = True
+        store.unavailable = True
         assert [passes(each, "eve") for each in (here, there) for _ in range(5)] == [*[True] * 4, False] * 2
         await until(lambda: len(caplog.messages) == 2)
         assert "each gateway counts alone" in caplog.messages[0]
-        store.away = False
+        store.unavailable = False
         assert passes(here, "joe")
         await until(lambda: len(caplog.messages) == 3)
         assert "count together again" in caplog.messages[2]
         for each in gateways:
             await each.close()
 
-    asyncio.run(scene())
+    asyncio.run(scenario())
 
 
-def told(cors: PreparedCors, origin: bytes | None) -> dict[bytes, bytes]:
-    return dict(cors.answer(origin))
+def get_cors_headers(cors: CorsPolicy, origin: bytes | None) -> dict[bytes, bytes]:
+    return dict(cors.build_headers(origin))
 
 
-def test_pages_of_named_origins_may_call() -> None:
-    some = PreparedCors(
+def test_cors_allows_only_configured_origins() -> None:
+    some = CorsPolicy(
         Cors.model_validate(
             {
                 "allowOrigins": ["https://a.example", "https://*.b.example"],
@@ -209,29 +210,31 @@ def test_pages_of_named_origins_may_call() -> None:
         )
     )
     for origin in (b"https://a.example", b"https://x.b.example"):
-        assert told(some, origin) == {
+        assert get_cors_headers(some, origin) == {
             b"Access-Control-Allow-Origin": origin,
             b"Access-Control-Allow-Credentials": b"true",
             b"Vary": b"Origin",
         }
     for stranger in (b"http://a.example", b"https://b.example", b"https://.b.example", b"null", None):
-        assert told(some, stranger) == {b"Vary": b"Origin"}
+        assert get_cors_headers(some, stranger) == {b"Vary": b"Origin"}
     asked = [(b"Origin", b"https://a.example"), (b"Access-Control-Request-Method", b"PUT")]
-    preflight = some.preflight(asked)
+    preflight = some.build_preflight_response(asked)
     assert preflight.status == 204
-    assert header(preflight.headers, b"access-control-allow-methods") == b"GET, HEAD, POST"
-    assert header(preflight.headers, b"access-control-allow-headers") == b"X-A"
-    everybody = PreparedCors(Cors.model_validate({"allowOrigins": ["*"], "allowMethods": ["*"]}))
-    assert told(everybody, b"null") == {b"Access-Control-Allow-Origin": b"*"}
-    trusting = PreparedCors(Cors.model_validate({"allowOrigins": ["*"], "allowCredentials": True}))
-    assert told(trusting, b"https://c.example")[b"Access-Control-Allow-Origin"] == b"https://c.example"
-    assert told(trusting, b"null") == {b"Vary": b"Origin"}
-    assert header(everybody.preflight(asked).headers, b"access-control-allow-methods") == b"PUT"
+    assert get_header(preflight.headers, b"access-control-allow-methods") == b"GET, HEAD, POST"
+    assert get_header(preflight.headers, b"access-control-allow-headers") == b"X-A"
+    everybody = CorsPolicy(Cors.model_validate({"allowOrigins": ["*"], "allowMethods": ["*"]}))
+    assert get_cors_headers(everybody, b"null") == {b"Access-Control-Allow-Origin": b"*"}
+    trusting = CorsPolicy(Cors.model_validate({"allowOrigins": ["*"], "allowCredentials": True}))
+    assert get_cors_headers(trusting, b"https://c.example")[b"Access-Control-Allow-Origin"] == b"https://c.example"
+    assert get_cors_headers(trusting, b"null") == {b"Vary": b"Origin"}
+    assert get_header(everybody.build_preflight_response(asked).headers, b"access-control-allow-methods") == b"PUT"
 
 
-def token(key: ec.EllipticCurvePrivateKey, ident: str = "k1", algorithm: str = "ES256", **claims: object) -> bytes:
+def create_token(
+    key: ec.EllipticCurvePrivateKey, key_id: str = "k1", algorithm: str = "ES256", **claims: object
+) -> bytes:
     body = {"iss": "https://login.example/", "sub": "ann", "aud": "shop", "exp": 4e9, "roles": ["a", "b"], **claims}
-    return jwt.encode({k: v for k, v in body.items() if v}, key, algorithm, {"kid": ident}).encode()
+    return jwt.encode({k: v for k, v in body.items() if v}, key, algorithm, {"kid": key_id}).encode()
 
 
 def write_keys(file: Path, **keys: ec.EllipticCurvePrivateKey) -> None:
@@ -240,7 +243,7 @@ def write_keys(file: Path, **keys: ec.EllipticCurvePrivateKey) -> None:
     file.write_text(json.dumps({"keys": [*public, secret]}))
 
 
-def test_only_tokens_of_the_issuer_come_in(tmp_path: Path) -> None:
+def test_only_valid_tokens_from_configured_issuer_are_accepted(tmp_path: Path) -> None:
     key, other = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
     write_keys(tmp_path / "jwks.json", k1=key)
     rules = {
@@ -249,23 +252,23 @@ def test_only_tokens_of_the_issuer_come_in(tmp_path: Path) -> None:
         "audiences": ["shop"],
         "claims": {"sub": "X-User", "roles": "X-Roles", "none": "X-None"},
     }
-    guards = AccessGuards(lambda: Time.now)
-    known = guards.make(AccessRules.model_validate({"tokens": rules}), "shop", tmp_path)
-    assert known is not None
-    bearer = (b"Authorization", b"Bearer " + token(key, roles=["a", "b", "c,admin"]))
-    unchecked = (b"authorization", b"Bearer " + token(other))
-    assert known.admit([(b"X-User", b"root"), (b"x-none", b"1"), bearer, unchecked], "::1") == [
+    guards = AccessGuardFactory(lambda: FakeTime.now)
+    access_guard = guards.create(AccessRules.model_validate({"tokens": rules}), "shop", tmp_path)
+    assert access_guard is not None
+    bearer = (b"Authorization", b"Bearer " + create_token(key, roles=["a", "b", "c,admin"]))
+    unchecked = (b"authorization", b"Bearer " + create_token(other))
+    assert access_guard.admit([(b"X-User", b"root"), (b"x-none", b"1"), bearer, unchecked], "::1") == [
         bearer,
         (b"X-User", b"ann"),
         (b"X-Roles", b"a,b"),
     ]
-    for wrong, said in (
-        (token(other), "Signature verification failed"),
-        (token(key, "k2"), "its key is not one of the issuer's"),
-        (token(key, exp=1000), "expired"),
-        (token(key, exp=None), "exp"),
-        (token(key, aud="other"), "Audience"),
-        (token(key, iss="https://evil.example/"), "issuer"),
+    for wrong, expected in (
+        (create_token(other), "Signature verification failed"),
+        (create_token(key, "k2"), "its key is not one of the issuer's"),
+        (create_token(key, exp=1000), "expired"),
+        (create_token(key, exp=None), "exp"),
+        (create_token(key, aud="other"), "Audience"),
+        (create_token(key, iss="https://evil.example/"), "issuer"),
         (
             jwt.encode({"sub": "ann"}, "secret-secret-secret-secret-secret-s", "HS256", {"kid": "secret"}).encode(),
             "its key",
@@ -273,15 +276,15 @@ def test_only_tokens_of_the_issuer_come_in(tmp_path: Path) -> None:
         (jwt.encode({"sub": "ann"}, None, "none", {"kid": "k1"}).encode(), ""),
         (b"x.y.z", ""),
     ):
-        refusal = known.admit([(b"Authorization", b"Bearer " + wrong)], "::1")
-        assert isinstance(refusal, HttpResponse)
-        assert refusal.status == 401
-        assert said.lower() in refusal.body.decode().lower()
+        rejection = access_guard.admit([(b"Authorization", b"Bearer " + wrong)], "::1")
+        assert isinstance(rejection, HttpResponse)
+        assert rejection.status == 401
+        assert expected.lower() in rejection.body.decode().lower()
     # With a claim, all who have the same value in it are one client.
     limit = {"requests": 2, "per": "1m", "claim": "tenant"}
-    of_tenants = guards.make(AccessRules.model_validate({"tokens": rules, "rate": limit}), "shop", tmp_path)
+    of_tenants = guards.create(AccessRules.model_validate({"tokens": rules, "rate": limit}), "shop", tmp_path)
     assert of_tenants is not None
-    shown = [
+    credentials = [
         {"tenant": "t1"},
         {"tenant": "t1", "sub": "bob"},
         {"tenant": "t1"},
@@ -292,31 +295,32 @@ def test_only_tokens_of_the_issuer_come_in(tmp_path: Path) -> None:
         {"sub": "t1"},
     ]
     assert [
-        status(of_tenants.admit([(b"Authorization", b"Bearer " + token(key, **claims))], "::1")) for claims in shown
+        get_status(of_tenants.admit([(b"Authorization", b"Bearer " + create_token(key, **claims))], "::1"))
+        for claims in credentials
     ] == [200, 200, 429, 200, 200, 200, 429, 200]
     (tmp_path / "wrong").write_text("{}")
     with pytest.raises(ValueError, match="is no set of public keys"):
-        guards.make(AccessRules.model_validate({"tokens": {**rules, "jwks": "wrong"}}), "shop", tmp_path)
+        guards.create(AccessRules.model_validate({"tokens": {**rules, "jwks": "wrong"}}), "shop", tmp_path)
 
 
-def test_an_issuer_that_breaks_off_its_answer_is_asked_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    class Later(Time):
+def test_truncated_jwks_response_is_retried_later(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Later(FakeTime):
         now = 5.0
 
-    def broken_off(*_: object, **__: object) -> None:
+    def truncated_response(*_: object, **__: object) -> None:
         raise IncompleteRead(b'{"keys": [')
 
-    monkeypatch.setattr("urllib.request.urlopen", broken_off)
-    guards = AccessGuards(lambda: Later.now)
+    monkeypatch.setattr("urllib.request.urlopen", truncated_response)
+    guards = AccessGuardFactory(lambda: Later.now)
     tokens = {"issuer": "https://login.example/", "jwks": "https://login.example/keys"}
-    guards.make(AccessRules.model_validate({"tokens": tokens}), "shop", Path())
+    guards.create(AccessRules.model_validate({"tokens": tokens}), "shop", Path())
     Later.now += 10
-    (keys,) = guards.due
-    keys.renew()
-    assert not guards.due
+    (keys,) = guards.stale_key_sets
+    keys.refresh()
+    assert not guards.stale_key_sets
 
 
-def test_nobody_says_on_an_open_route_what_tokens_say_on_others(tmp_path: Path) -> None:
+def test_claim_headers_are_stripped_on_unauthenticated_routes(tmp_path: Path) -> None:
     write_keys(tmp_path / "jwks.json", k1=ec.generate_private_key(ec.SECP256R1()))
     (tmp_path / "gateway.yaml").write_text("""
 routes:
@@ -325,14 +329,14 @@ routes:
       - backendRefs: [orders]
       - {matches: [{path: /open}], access: {}, backendRefs: [orders]}
 """)
-    rules = prepare(config.read(tmp_path / "gateway.yaml"), AccessGuards(lambda: Time.now))
-    found = rules.table.find(8080, "shop.example", Asked(b"GET", b"/open", b"", []))
+    rules = compile_config(config.load_config(tmp_path / "gateway.yaml"), AccessGuardFactory(lambda: FakeTime.now))
+    found = rules.table.find(8080, "shop.example", RequestAttributes(b"GET", b"/open", b"", []))
     assert found is not None
     assert found.rule.guard is not None
     assert found.rule.guard.admit([(b"x-user", b"root"), (b"Accept", b"*/*")], "::1") == [(b"Accept", b"*/*")]
 
 
-def test_nobody_says_on_an_open_route_who_clients_are_on_others(tmp_path: Path) -> None:
+def test_x_forwarded_user_is_stripped_on_unauthenticated_routes(tmp_path: Path) -> None:
     """A load balancer may pass on whatever its clients say there."""
     (tmp_path / "clients").write_text("acme: k1\n")
     (tmp_path / "gateway.yaml").write_text("""
@@ -340,52 +344,56 @@ routes:
   - rules: [{matches: [{path: /open}], backendRefs: [orders]}]
   - {access: {clients: clients}, rules: [{backendRefs: [orders]}]}
 """)
-    rules = prepare(config.read(tmp_path / "gateway.yaml"), AccessGuards(lambda: Time.now))
-    found = rules.table.find(8080, "shop.example", Asked(b"GET", b"/open", b"", []))
+    rules = compile_config(config.load_config(tmp_path / "gateway.yaml"), AccessGuardFactory(lambda: FakeTime.now))
+    found = rules.table.find(8080, "shop.example", RequestAttributes(b"GET", b"/open", b"", []))
     assert found is not None
     assert found.rule.guard is not None
     assert found.rule.guard.admit([(b"X-Forwarded-User", b"acme"), (b"Accept", b"*/*")], "::1") == [(b"Accept", b"*/*")]
 
 
-def test_published_keys_are_renewed_every_five_minutes_and_soon_after_an_unknown_key(
+def test_remote_jwks_is_refreshed_every_five_minutes_and_soon_after_unknown_key(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock, file = ManualClock(), tmp_path / "jwks.json"
     old, new = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
     write_keys(file, k1=old)
     monkeypatch.setattr("urllib.request.urlopen", lambda *_, **__: file.open("rb"))
-    guards = AccessGuards(clock.monotonic)
+    guards = AccessGuardFactory(clock.monotonic)
     rules = {"issuer": "https://login.example/", "jwks": "https://login.example/keys"}
-    known = guards.make(AccessRules.model_validate({"tokens": rules}), "shop", Path())
+    access_guard = guards.create(AccessRules.model_validate({"tokens": rules}), "shop", Path())
 
     def statuses_after(seconds: float, *tokens: bytes) -> list[int]:
-        assert known is not None
+        assert access_guard is not None
         clock.advance(seconds)
-        for keys in guards.due:
-            keys.renew()
-        return [status(known.admit([(b"Authorization", b"Bearer " + each)], "::1")) for each in tokens]
+        for keys in guards.stale_key_sets:
+            keys.refresh()
+        return [get_status(access_guard.admit([(b"Authorization", b"Bearer " + each)], "::1")) for each in tokens]
 
-    assert statuses_after(0, token(old), token(old, iss=None), token(old, exp=time.time() - 60)) == [200, 401, 401]
+    assert statuses_after(
+        0, create_token(old), create_token(old, iss=None), create_token(old, exp=time.time() - 60)
+    ) == [200, 401, 401]
     write_keys(file, k1=old, k2=new)
-    assert statuses_after(4, token(new, "k2")) == [401]
-    assert statuses_after(1.1, token(new, "k2")) == [200]
+    assert statuses_after(4, create_token(new, "k2")) == [401]
+    assert statuses_after(1.1, create_token(new, "k2")) == [200]
     write_keys(file, k2=new)
-    assert statuses_after(299, token(old)) == [200]
-    assert statuses_after(1.1, token(old)) == [401]
+    assert statuses_after(299, create_token(old)) == [200]
+    assert statuses_after(1.1, create_token(old)) == [401]
     file.unlink()
-    assert statuses_after(301, token(new, "k2")) == [200], "a failed renewal keeps the keys"
+    assert statuses_after(301, create_token(new, "k2")) == [200], "a failed renewal keeps the keys"
 
 
-def test_owner_of_a_result_is_the_subject_at_its_issuer(tmp_path: Path) -> None:
+def test_result_principal_is_token_subject_and_issuer(tmp_path: Path) -> None:
     key = ec.generate_private_key(ec.SECP256R1())
     write_keys(tmp_path / "jwks.json", k1=key)
 
     def owner(issuer: str, **claims: object) -> object:
         rate = {"requests": 9, "per": "1m", "claim": "tenant"}
         rules = AccessRules.model_validate({"tokens": {"issuer": issuer, "jwks": "jwks.json"}, "rate": rate})
-        known = AccessGuards(lambda: Time.now).make(rules, "shop", tmp_path)
-        assert known is not None
-        return known.owner([(b"Authorization", b"Bearer " + token(key, iss=issuer, tenant="t1", **claims))])
+        access_guard = AccessGuardFactory(lambda: FakeTime.now).create(rules, "shop", tmp_path)
+        assert access_guard is not None
+        return access_guard.get_principal(
+            [(b"Authorization", b"Bearer " + create_token(key, iss=issuer, tenant="t1", **claims))]
+        )
 
     ann = owner("https://a.example/")
     assert isinstance(ann, str)
@@ -397,8 +405,10 @@ def test_token_cannot_inject_headers_and_needs_the_bearer_scheme(tmp_path: Path)
     key = ec.generate_private_key(ec.SECP256R1())
     write_keys(tmp_path / "jwks.json", k1=key)
     rules = {"issuer": "https://login.example/", "jwks": "jwks.json", "claims": {"sub": "X-User"}}
-    known = AccessGuards(lambda: Time.now).make(AccessRules.model_validate({"tokens": rules}), "shop", tmp_path)
-    assert known is not None
-    bearer = (b"Authorization", b"Bearer " + token(key, sub="ann\r\nX-Admin: 1"))
-    assert known.admit([(b"X-Forwarded-User", b"root"), bearer], "::1") == [bearer]
-    assert status(known.admit([(b"Authorization", b"Basic " + token(key))], "::1")) == 401
+    access_guard = AccessGuardFactory(lambda: FakeTime.now).create(
+        AccessRules.model_validate({"tokens": rules}), "shop", tmp_path
+    )
+    assert access_guard is not None
+    bearer = (b"Authorization", b"Bearer " + create_token(key, sub="ann\r\nX-Admin: 1"))
+    assert access_guard.admit([(b"X-Forwarded-User", b"root"), bearer], "::1") == [bearer]
+    assert get_status(access_guard.admit([(b"Authorization", b"Basic " + create_token(key))], "::1")) == 401

@@ -11,22 +11,22 @@ import pytest
 import yaml
 
 from meshq.adapters.clock import ManualClock, SystemClock
-from meshq.core.scaling.deployment import ClusterFault
+from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.gateway import config
-from meshq.gateway.access import AccessGuards
-from meshq.gateway.config import Certificate, FromKubernetes, HttpRoute, Listener, Sources
-from meshq.gateway.kube.controller import Follower, ReplicaState
-from meshq.gateway.kube.objects import Kind, Objects, name_of, selects
-from meshq.gateway.kube.translate import Translated, translate
-from meshq.gateway.matching import Asked
-from meshq.gateway.rules import prepare
-from tests.support.http_tools import PATIENCE, within
+from meshq.gateway.access import AccessGuardFactory
+from meshq.gateway.config import Certificate, HttpRoute, KubernetesSettings, Listener, LoadedConfig
+from meshq.gateway.kube.controller import KubernetesController, ReplicaState
+from meshq.gateway.kube.objects import Kind, ObjectSnapshot, get_namespaced_name, matches_selector
+from meshq.gateway.kube.translate import Translation, translate_objects
+from meshq.gateway.matching import RequestAttributes
+from meshq.gateway.rules import compile_config
+from tests.support.http_tools import WAIT_TIMEOUT_SECONDS, with_timeout
 from tests.support.virtual_time import pass_time, run
 
 NOW = "2026-01-02T03:04:05Z"
-SHARED = FromKubernetes.model_validate({"service": "infra/gateway"})
-EACH = FromKubernetes.model_validate({"service": "infra/gateway", "servicePerGateway": True})
-CLOSED = {3601: "cannot listen on 3601"}
+SHARED_SERVICE = KubernetesSettings.model_validate({"service": "infra/gateway"})
+SERVICE_PER_GATEWAY = KubernetesSettings.model_validate({"service": "infra/gateway", "servicePerGateway": True})
+PORT_ERRORS = {3601: "cannot listen on 3601"}
 """The ports that the gateway cannot open, and why."""
 BASE = """
 DEFINITION:
@@ -59,29 +59,33 @@ GATEWAY:
 """
 
 
-def moment(*texts: str) -> Objects:
-    found: dict[Kind, dict[tuple[str, str], Any]] = {}
+def build_snapshot(*texts: str) -> ObjectSnapshot:
+    result: dict[Kind, dict[tuple[str, str], Any]] = {}
     for text in texts:
         for kind, objects in yaml.safe_load(text).items():
-            found.setdefault(Kind[kind], {}).update({name_of(each): each for each in objects})
-    return Objects(found)
+            result.setdefault(Kind[kind], {}).update({get_namespaced_name(each): each for each in objects})
+    return ObjectSnapshot(result)
 
 
-def keep(secret: Mapping[str, Any]) -> Certificate | None:
+def store_certificate(secret: Mapping[str, Any]) -> Certificate | None:
     name = secret["metadata"]["name"]
     return Certificate(cert=f"{name}.crt", key=f"{name}.key") if name == "good" else None  # type: ignore[arg-type]
 
 
-def made(*texts: str, services: str = "orders parts", settings: FromKubernetes = SHARED) -> Translated:
-    return translate(moment(BASE, *texts), settings, frozenset(services.split()), CLOSED, keep, NOW)
+def translate_yaml(
+    *texts: str, services: str = "orders parts", settings: KubernetesSettings = SHARED_SERVICE
+) -> Translation:
+    return translate_objects(
+        build_snapshot(BASE, *texts), settings, frozenset(services.split()), PORT_ERRORS, store_certificate, NOW
+    )
 
 
-def status(found: Translated, kind: str) -> Any:
-    (one,) = (each.status for each in found.statuses if each.kind is Kind[kind])
+def get_status(result: Translation, kind: str) -> Any:
+    (one,) = (each.status for each in result.statuses if each.kind is Kind[kind])
     return one
 
 
-def said(conditions: list[dict[str, str]]) -> dict[str, tuple[str, str]]:
+def summarize_conditions(conditions: list[dict[str, str]]) -> dict[str, tuple[str, str]]:
     """Type -> status and reason."""
     return {each["type"]: (each["status"], each["reason"]) for each in conditions}
 
@@ -96,38 +100,44 @@ HTTP_ROUTE:
 """
 
 
-def parent(found: Translated) -> Any:
-    (one,) = status(found, "HTTP_ROUTE")["parents"]
+def get_route_parent(result: Translation) -> Any:
+    (one,) = get_status(result, "HTTP_ROUTE")["parents"]
     return one
 
 
-def backends(found: HttpRoute) -> list[str]:
-    return [str(each.name) for rule in found.rules for each in rule.backend_refs or ()]
+def list_backends(result: HttpRoute) -> list[str]:
+    return [str(each.name) for rule in result.rules for each in rule.backend_refs or ()]
 
 
-def outcome(found: Translated, target: str, host: str = "shop.example", port: int = 8080, **headers: str) -> str | int:
+def outcome(
+    result: Translation, target: str, host: str = "shop.example", port: int = 8080, **headers: str
+) -> str | int:
     """The service that gets a GET request, or the status with which the gateway responds."""
-    file = config.GatewayFile().model_copy(update={"listeners": found.listeners, "routes": found.routes})
-    table = prepare(Sources(Path("gateway.yaml"), file, found.reserved_hosts), AccessGuards(float)).table
+    file = config.GatewayFile().model_copy(update={"listeners": result.listeners, "routes": result.routes})
+    table = compile_config(
+        LoadedConfig(Path("gateway.yaml"), file, result.reserved_hosts), AccessGuardFactory(float)
+    ).table
     path, _, query = target.encode().partition(b"?")
-    matched = table.find(port, host, Asked(b"GET", path, query, [(k.encode(), v.encode()) for k, v in headers.items()]))
+    matched = table.find(
+        port, host, RequestAttributes(b"GET", path, query, [(k.encode(), v.encode()) for k, v in headers.items()])
+    )
     if matched is None:
         return 404
     if matched.rule.redirect is not None:
         return matched.rule.redirect.status_code
-    backend = matched.rule.choose(float)
+    backend = matched.rule.choose_backend(float)
     return 500 if backend is None else str(backend.address)
 
 
-def reports(found: Translated) -> str:
+def dump_events_and_statuses(result: Translation) -> str:
     """All events and statuses."""
-    return json.dumps([[each.message for each in found.warned], [each.status for each in found.statuses]])
+    return json.dumps([[each.message for each in result.warnings], [each.status for each in result.statuses]])
 
 
 # --- Gateway ---------------------------------------------------------------------------------------------------------------
 
 
-def test_a_gateway_and_a_route_become_what_the_file_would_say() -> None:
+def test_gateway_and_httproute_translate_to_listeners_routes_and_statuses() -> None:
     spec = """
       hostnames: [shop.example]
       rules:
@@ -138,61 +148,70 @@ def test_a_gateway_and_a_route_become_what_the_file_would_say() -> None:
             - {group: "", kind: Service, name: orders, port: 80, weight: 9}
             - {group: meshq.io, kind: Service, name: orders@2, weight: 1}
 """
-    found = made(GATEWAY, route(spec))
-    assert found.listeners == [Listener(name="infra/edge/http", port=8080)]
-    (one,) = found.routes
+    result = translate_yaml(GATEWAY, route(spec))
+    assert result.listeners == [Listener(name="infra/edge/http", port=8080)]
+    (one,) = result.routes
     assert (one.name, one.hostnames, one.listeners) == ("shop/orders", ("shop.example",), ("infra/edge/http",))
     (rule,) = one.rules
-    assert (rule.matches[0].path.value, rule.matches[0].method, rule.timeouts.ms) == ("/orders", "POST", 90_000)
+    assert (rule.matches[0].path.value, rule.matches[0].method, rule.timeouts.effective_ms) == (
+        "/orders",
+        "POST",
+        90_000,
+    )
     assert [(str(each.name), each.weight) for each in rule.backend_refs or ()] == [("orders", 9), ("orders@2", 1)]
 
-    kind = status(found, "GATEWAY_CLASS")
-    assert said(kind["conditions"]) == {"Accepted": ("True", "Accepted")}
+    kind = get_status(result, "GATEWAY_CLASS")
+    assert summarize_conditions(kind["conditions"]) == {"Accepted": ("True", "Accepted")}
     features = [each["name"] for each in kind["supportedFeatures"]]
     assert "HTTPRoute" in features
     assert features == sorted(features), "the Gateway API demands this order"
-    told = status(found, "GATEWAY")
-    assert told["addresses"] == [{"type": "IPAddress", "value": "203.0.113.7"}]
-    assert said(told["conditions"]) == {"Accepted": ("True", "Accepted"), "Programmed": ("True", "Programmed")}
-    (listener,) = told["listeners"]
+    reported = get_status(result, "GATEWAY")
+    assert reported["addresses"] == [{"type": "IPAddress", "value": "203.0.113.7"}]
+    assert summarize_conditions(reported["conditions"]) == {
+        "Accepted": ("True", "Accepted"),
+        "Programmed": ("True", "Programmed"),
+    }
+    (listener,) = reported["listeners"]
     assert listener["attachedRoutes"] == 1
     assert {each["observedGeneration"] for each in listener["conditions"]} == {3}
-    assert said(parent(found)["conditions"]) == {
+    assert summarize_conditions(get_route_parent(result)["conditions"]) == {
         "Accepted": ("True", "Accepted"),
         "ResolvedRefs": ("True", "ResolvedRefs"),
     }
 
 
-def test_a_status_that_says_the_same_is_not_written_again() -> None:
-    objects = moment(BASE, GATEWAY, route("rules: [{backendRefs: [{name: orders}]}]"))
+def test_unchanged_status_is_not_rewritten() -> None:
+    objects = build_snapshot(BASE, GATEWAY, route("rules: [{backendRefs: [{name: orders}]}]"))
     services = frozenset({"orders"})
-    first = translate(objects, SHARED, services, CLOSED, keep, NOW)
+    first = translate_objects(objects, SHARED_SERVICE, services, PORT_ERRORS, store_certificate, NOW)
     assert len(first.statuses) == 3
     for each in first.statuses:
-        each.of["status"] = each.status  # type: ignore[index]
-    assert translate(objects, SHARED, services, CLOSED, keep, "later").statuses == []
-    (changed,) = translate(objects, SHARED, frozenset(), CLOSED, keep, "later").statuses
+        each.obj["status"] = each.status  # type: ignore[index]
+    assert translate_objects(objects, SHARED_SERVICE, services, PORT_ERRORS, store_certificate, "later").statuses == []
+    (changed,) = translate_objects(
+        objects, SHARED_SERVICE, frozenset(), PORT_ERRORS, store_certificate, "later"
+    ).statuses
     times = {each["type"]: each["lastTransitionTime"] for each in changed.status["parents"][0]["conditions"]}
     assert times == {"Accepted": NOW, "ResolvedRefs": "later"}
 
 
-def test_what_other_programs_wrote_into_a_status_stays_where_it_is() -> None:
+def test_status_entries_of_other_controllers_cause_no_rewrite() -> None:
     """They would write it again, and so on for ever."""
-    objects = moment(BASE, GATEWAY, route("rules: [{backendRefs: [{name: orders}]}]"))
+    objects = build_snapshot(BASE, GATEWAY, route("rules: [{backendRefs: [{name: orders}]}]"))
     services = frozenset({"orders"})
     checked = {"type": "example.com/Checked", "status": "True", "reason": "Checked", "lastTransitionTime": NOW}
     elsewhere = {"controllerName": "example.com/other", "parentRef": {"name": "elsewhere"}, "conditions": []}
-    for each in translate(objects, SHARED, services, CLOSED, keep, NOW).statuses:
-        told = dict(each.status)
+    for each in translate_objects(objects, SHARED_SERVICE, services, PORT_ERRORS, store_certificate, NOW).statuses:
+        reported = dict(each.status)
         if each.kind is Kind.GATEWAY:
-            told["conditions"] = [*told["conditions"], checked]
+            reported["conditions"] = [*reported["conditions"], checked]
         elif each.kind is Kind.HTTP_ROUTE:
-            told["parents"] = [*told["parents"], elsewhere]
-        each.of["status"] = told  # type: ignore[index]
-    assert translate(objects, SHARED, services, CLOSED, keep, "later").statuses == []
+            reported["parents"] = [*reported["parents"], elsewhere]
+        each.obj["status"] = reported  # type: ignore[index]
+    assert translate_objects(objects, SHARED_SERVICE, services, PORT_ERRORS, store_certificate, "later").statuses == []
 
 
-def test_listeners_with_a_fault_say_so_and_the_others_are_served() -> None:
+def test_invalid_listeners_report_conditions_while_valid_ones_are_served() -> None:
     listeners = {
         "tcp": ("port: 80, protocol: TCP", "Accepted", "UnsupportedProtocol", "give HTTP or HTTPS"),
         "port": ("port: 82, protocol: HTTP", "Accepted", "PortUnavailable", "needs a port 82"),
@@ -207,58 +226,66 @@ def test_listeners_with_a_fault_say_so_and_the_others_are_served() -> None:
         "well": ("port: 443, hostname: f, protocol: HTTPS, tls: {certificateRefs: [{name: good}]}", "", "", ""),
     }  # fmt: skip
     rows = "".join(f"        - {{name: {name}, {given[0]}}}\n" for name, given in listeners.items())
-    found = made(GATEWAY.partition("        - ")[0] + rows)
+    result = translate_yaml(GATEWAY.partition("        - ")[0] + rows)
     # The gateway tries again to open a port that is taken.
-    assert [each.name for each in found.listeners] == ["infra/edge/taken", "infra/edge/grpc", "infra/edge/well"]
-    told = status(found, "GATEWAY")
-    assert said(told["conditions"])["Accepted"] == ("True", "ListenersNotValid")
-    for name, each in zip(listeners, told["listeners"], strict=True):
-        _, condition, reason, words = listeners[name]
+    assert [each.name for each in result.listeners] == ["infra/edge/taken", "infra/edge/grpc", "infra/edge/well"]
+    reported = get_status(result, "GATEWAY")
+    assert summarize_conditions(reported["conditions"])["Accepted"] == ("True", "ListenersNotValid")
+    for name, each in zip(listeners, reported["listeners"], strict=True):
+        _, condition, reason, fragment = listeners[name]
         for one in each["conditions"]:
             if one["type"] == condition:
-                assert (one["reason"], words in one["message"]) == (reason, True), one
+                assert (one["reason"], fragment in one["message"]) == (reason, True), one
         if not condition:
-            assert said(each["conditions"])["Programmed"] == ("True", "Programmed")
+            assert summarize_conditions(each["conditions"])["Programmed"] == ("True", "Programmed")
 
 
-def test_a_listener_that_wants_certificates_of_clients_lets_nobody_in() -> None:
+def test_listener_requiring_client_certificates_is_not_served() -> None:
     wants = "{validation: {caCertificateRefs: [{group: '', kind: ConfigMap, name: ca}]}}"
     secure = "{name: https, port: 443, protocol: HTTPS, tls: {certificateRefs: [{name: good}]}}"
     text = (
         GATEWAY.partition("      listeners")[0]
         + f"      listeners: [{secure}]\n      tls: {{frontend: {{default: {wants}}}}}\n"
     )
-    assert made(text).listeners == []
-    assert made(
+    assert translate_yaml(text).listeners == []
+    assert translate_yaml(
         text.replace("default: ", "default: {}, perPort: [{port: 80, tls: ").replace("}}}\n", "}}]}}\n")
     ).listeners
 
 
-def test_the_addresses_are_those_of_the_service_before_the_gateway() -> None:
+def test_gateway_is_programmed_only_with_addresses_of_frontend_service() -> None:
     cases = {
         "addresses: [{value: 203.0.113.7}]": "Programmed",
         "addresses: [{value: 192.0.2.1}]": "AddressNotUsable",
         "addresses: [{type: IPAddress}]": "Programmed",
     }
     for given, reason in cases.items():
-        told = status(made(f"{GATEWAY}      {given}\n"), "GATEWAY")
-        assert said(told["conditions"])["Programmed"][1] == reason
+        reported = get_status(translate_yaml(f"{GATEWAY}      {given}\n"), "GATEWAY")
+        assert summarize_conditions(reported["conditions"])["Programmed"][1] == reason
     pending = BASE.replace("status: {loadBalancer: {ingress: [{ip: 203.0.113.7}]}}", "")
-    assert said(status(made(pending, GATEWAY), "GATEWAY")["conditions"])["Programmed"][1] == "AddressNotAssigned"
+    assert (
+        summarize_conditions(get_status(translate_yaml(pending, GATEWAY), "GATEWAY")["conditions"])["Programmed"][1]
+        == "AddressNotAssigned"
+    )
 
 
-def test_a_gateway_with_parameters_is_refused() -> None:
-    found = made(f"{GATEWAY}      infrastructure: {{parametersRef: {{group: '', kind: ConfigMap, name: large}}}}\n")
-    assert found.listeners == []
-    assert said(status(found, "GATEWAY")["conditions"])["Accepted"] == ("False", "InvalidParameters")
+def test_gateway_with_parameters_ref_is_rejected() -> None:
+    result = translate_yaml(
+        f"{GATEWAY}      infrastructure: {{parametersRef: {{group: '', kind: ConfigMap, name: large}}}}\n"
+    )
+    assert result.listeners == []
+    assert summarize_conditions(get_status(result, "GATEWAY")["conditions"])["Accepted"] == (
+        "False",
+        "InvalidParameters",
+    )
 
 
-def test_the_older_of_two_gateways_keeps_its_port_and_hostname() -> None:
+def test_older_gateway_wins_port_and_hostname_conflict() -> None:
     first = GATEWAY.replace("name: edge", "name: edge, creationTimestamp: '2026-01-02T00:00:00Z'")
     second = GATEWAY.replace("name: edge", "name: a-new-one, creationTimestamp: '2026-01-03T00:00:00Z'")
-    found = made(first, second)
-    assert [each.name for each in found.listeners] == ["infra/edge/http"]
-    (new,) = (each.status for each in found.statuses if each.of["metadata"]["name"] == "a-new-one")
+    result = translate_yaml(first, second)
+    assert [each.name for each in result.listeners] == ["infra/edge/http"]
+    (new,) = (each.status for each in result.statuses if each.obj["metadata"]["name"] == "a-new-one")
     (conflict,) = (each for each in new["listeners"][0]["conditions"] if each["type"] == "Conflicted")
     assert (conflict["reason"], "infra/edge/http" in conflict["message"]) == ("HostnameConflict", True)
 
@@ -268,7 +295,7 @@ def test_the_older_of_two_gateways_keeps_its_port_and_hostname() -> None:
 INNER = GATEWAY.replace("name: edge", "name: inner")
 
 
-def kept(*services: Mapping[str, Any]) -> str:
+def with_addresses(*services: Mapping[str, Any]) -> str:
     """As the API has them once they have an address."""
     addresses = ({"loadBalancer": {"ingress": [{"ip": f"203.0.113.{100 + n}"}]}} for n in range(len(services)))
     return json.dumps(
@@ -276,61 +303,85 @@ def kept(*services: Mapping[str, Any]) -> str:
     )
 
 
-def leads(service: Mapping[str, Any]) -> dict[int, int]:
+def get_target_ports(service: Mapping[str, Any]) -> dict[int, int]:
     return {each["port"]: each["targetPort"] for each in service["spec"]["ports"]}
 
 
-def test_each_gateway_may_have_an_address_of_its_own() -> None:
-    first = made(GATEWAY, INNER, settings=EACH)
-    edge, inner = first.services
-    assert [name_of(each)[0] for each in (edge, inner)] == ["infra", "infra"]
+def test_service_per_gateway_gives_each_gateway_its_own_address() -> None:
+    first = translate_yaml(GATEWAY, INNER, settings=SERVICE_PER_GATEWAY)
+    edge, inner = first.services_to_apply
+    assert [get_namespaced_name(each)[0] for each in (edge, inner)] == ["infra", "infra"]
     assert edge["metadata"]["labels"]["gateway.networking.k8s.io/gateway-name"] == "edge"
     assert (edge["spec"]["type"], edge["spec"]["selector"]) == ("LoadBalancer", {"app": "gateway"})
-    assert (leads(edge), leads(inner)) == ({80: 10000}, {80: 10001})
+    assert (get_target_ports(edge), get_target_ports(inner)) == ({80: 10000}, {80: 10001})
     assert {each.name: each.port for each in first.listeners} == {"infra/edge/http": 10000, "infra/inner/http": 10001}
 
-    later = made(GATEWAY, INNER, kept(edge, inner), settings=EACH)
-    assert (later.listeners, later.services, later.needless) == (first.listeners, [], [])
-    told = {name_of(each.of)[1]: each.status for each in later.statuses if each.kind is Kind.GATEWAY}
-    assert [told[name]["addresses"][0]["value"] for name in ("edge", "inner")] == ["203.0.113.100", "203.0.113.101"]
-    assert said(told["inner"]["conditions"]) == {
+    later = translate_yaml(GATEWAY, INNER, with_addresses(edge, inner), settings=SERVICE_PER_GATEWAY)
+    assert (later.listeners, later.services_to_apply, later.services_to_delete) == (first.listeners, [], [])
+    reported = {get_namespaced_name(each.obj)[1]: each.status for each in later.statuses if each.kind is Kind.GATEWAY}
+    assert [reported[name]["addresses"][0]["value"] for name in ("edge", "inner")] == ["203.0.113.100", "203.0.113.101"]
+    assert summarize_conditions(reported["inner"]["conditions"]) == {
         "Accepted": ("True", "Accepted"),
         "Programmed": ("True", "Programmed"),
     }
 
 
-def test_the_ports_of_a_gateway_stay_when_others_come_and_go() -> None:
-    (inner,) = made(INNER, settings=EACH).services
+def test_gateway_pod_ports_are_stable_when_other_gateways_are_added() -> None:
+    (inner,) = translate_yaml(INNER, settings=SERVICE_PER_GATEWAY).services_to_apply
     secure = "        - {name: https, port: 443, protocol: HTTPS, tls: {certificateRefs: [{name: good}]}}\n"
-    edge, changed = made(GATEWAY, INNER + secure, kept(inner), settings=EACH).services
-    assert (leads(edge), leads(changed)) == ({80: 10001}, {80: 10000, 443: 10002})
+    edge, changed = translate_yaml(
+        GATEWAY, INNER + secure, with_addresses(inner), settings=SERVICE_PER_GATEWAY
+    ).services_to_apply
+    assert (get_target_ports(edge), get_target_ports(changed)) == ({80: 10001}, {80: 10000, 443: 10002})
     # Two replicas may each have thought that it writes.
-    (twin,) = made(GATEWAY, settings=EACH).services
-    (mended,) = made(GATEWAY, INNER, kept(twin, inner), settings=EACH).services
-    assert (name_of(mended), leads(mended)) == (name_of(inner), {80: 10001})
+    (twin,) = translate_yaml(GATEWAY, settings=SERVICE_PER_GATEWAY).services_to_apply
+    (repaired,) = translate_yaml(
+        GATEWAY, INNER, with_addresses(twin, inner), settings=SERVICE_PER_GATEWAY
+    ).services_to_apply
+    assert (get_namespaced_name(repaired), get_target_ports(repaired)) == (get_namespaced_name(inner), {80: 10001})
 
 
 @pytest.mark.parametrize("named", ["infra/gateway", "infra/new"])
-def test_a_gateway_keeps_its_address_when_the_operator_s_service_is_gone_or_has_another_name(named: str) -> None:
-    first = made(GATEWAY, settings=EACH)
-    renamed = moment(BASE.replace("name: gateway}", "name: new}"), GATEWAY, kept(*first.services))
-    later = translate(renamed, EACH.model_copy(update={"service": named}), frozenset(), CLOSED, keep, NOW)
-    assert (later.listeners, later.services, later.needless) == (first.listeners, [], [])
+def test_gateway_keeps_its_service_when_template_service_is_deleted_or_renamed(named: str) -> None:
+    first = translate_yaml(GATEWAY, settings=SERVICE_PER_GATEWAY)
+    renamed = build_snapshot(
+        BASE.replace("name: gateway}", "name: new}"), GATEWAY, with_addresses(*first.services_to_apply)
+    )
+    later = translate_objects(
+        renamed,
+        SERVICE_PER_GATEWAY.model_copy(update={"service": named}),
+        frozenset(),
+        PORT_ERRORS,
+        store_certificate,
+        NOW,
+    )
+    assert (later.listeners, later.services_to_apply, later.services_to_delete) == (first.listeners, [], [])
 
 
-def test_a_service_goes_with_its_gateway() -> None:
-    (service,) = made(GATEWAY, settings=EACH).services
-    there = kept(service)
-    assert made("GATEWAY: []", there, settings=EACH).needless == [name_of(service)]
-    assert made(GATEWAY.replace("Name: meshq", "Name: other"), there, settings=EACH).needless == [name_of(service)]
+def test_service_is_deleted_only_when_its_gateway_is_deleted_or_reassigned() -> None:
+    (service,) = translate_yaml(GATEWAY, settings=SERVICE_PER_GATEWAY).services_to_apply
+    there = with_addresses(service)
+    assert translate_yaml("GATEWAY: []", there, settings=SERVICE_PER_GATEWAY).services_to_delete == [
+        get_namespaced_name(service)
+    ]
+    assert translate_yaml(
+        GATEWAY.replace("Name: meshq", "Name: other"), there, settings=SERVICE_PER_GATEWAY
+    ).services_to_delete == [get_namespaced_name(service)]
     # An address that is given back may never come again.
-    assert made(there, settings=EACH).needless == [], "the API does not know Gateways at the moment"
-    assert made(GATEWAY.replace("Name: meshq", "Name: new"), there, settings=EACH).needless == []
+    assert translate_yaml(there, settings=SERVICE_PER_GATEWAY).services_to_delete == [], (
+        "the API does not know Gateways at the moment"
+    )
+    assert (
+        translate_yaml(
+            GATEWAY.replace("Name: meshq", "Name: new"), there, settings=SERVICE_PER_GATEWAY
+        ).services_to_delete
+        == []
+    )
 
 
-def test_the_infrastructure_of_a_gateway_is_for_its_service() -> None:
+def test_gateway_infrastructure_labels_and_annotations_are_copied_to_service() -> None:
     given = "      infrastructure: {labels: {team: shop}, annotations: {example.com/internal: 'true'}}\n"
-    (service,) = made(GATEWAY + given, settings=EACH).services
+    (service,) = translate_yaml(GATEWAY + given, settings=SERVICE_PER_GATEWAY).services_to_apply
     assert service["metadata"]["labels"]["team"] == "shop"
     assert service["metadata"]["annotations"]["example.com/internal"] == "true"
 
@@ -338,23 +389,23 @@ def test_the_infrastructure_of_a_gateway_is_for_its_service() -> None:
 # --- HTTPRoute -------------------------------------------------------------------------------------------------------------
 
 
-def test_a_backend_outside_the_mesh_is_refused_in_words() -> None:
+def test_unresolved_backend_is_reported_in_resolved_refs_condition() -> None:
     cases = {
         "{name: outside}": ("BackendNotFound", "outside the mesh", "outside"),
         "{name: absent}": ("BackendNotFound", "there is no Service absent in shop", "None"),
         "{kind: Bucket, group: example.com, name: orders}": ("InvalidKind", "example.com/Bucket", "None"),
         "{name: parts, namespace: stock}": ("RefNotPermitted", "no ReferenceGrant in stock", "None"),
     }
-    for ref, (reason, words, backend) in cases.items():
-        found = made(GATEWAY, route(f"rules: [{{backendRefs: [{ref}, {{name: orders}}]}}]"))
-        told = {each["type"]: each for each in parent(found)["conditions"]}
-        assert told["Accepted"]["status"] == "True"
-        assert (told["ResolvedRefs"]["status"], told["ResolvedRefs"]["reason"]) == ("False", reason)
-        assert words in told["ResolvedRefs"]["message"]
-        assert backends(found.routes[0]) == [backend, "orders"]
+    for ref, (reason, fragment, backend) in cases.items():
+        result = translate_yaml(GATEWAY, route(f"rules: [{{backendRefs: [{ref}, {{name: orders}}]}}]"))
+        reported = {each["type"]: each for each in get_route_parent(result)["conditions"]}
+        assert reported["Accepted"]["status"] == "True"
+        assert (reported["ResolvedRefs"]["status"], reported["ResolvedRefs"]["reason"]) == ("False", reason)
+        assert fragment in reported["ResolvedRefs"]["message"]
+        assert list_backends(result.routes[0]) == [backend, "orders"]
 
 
-def test_a_grant_lets_routes_name_a_service_of_another_namespace() -> None:
+def test_reference_grant_allows_cross_namespace_backend() -> None:
     grant = """
 REFERENCE_GRANT:
   - metadata: {namespace: stock, name: shop}
@@ -362,11 +413,11 @@ REFERENCE_GRANT:
 """
     given = route("rules: [{backendRefs: [{name: parts, namespace: stock}]}]")
     empty = "REFERENCE_GRANT: [{metadata: {namespace: stock, name: empty}}]"
-    assert backends(made(GATEWAY, given, empty, grant.replace("NAME", "parts")).routes[0]) == ["parts"]
-    assert backends(made(GATEWAY, given, grant.replace("NAME", "orders")).routes[0]) == ["None"]
+    assert list_backends(translate_yaml(GATEWAY, given, empty, grant.replace("NAME", "parts")).routes[0]) == ["parts"]
+    assert list_backends(translate_yaml(GATEWAY, given, grant.replace("NAME", "orders")).routes[0]) == ["None"]
 
 
-def test_a_route_says_why_no_listener_takes_it() -> None:
+def test_route_status_gives_reason_when_no_listener_accepts_it() -> None:
     rules = "rules: [{backendRefs: [{name: orders}]}]"
     only = GATEWAY.replace("protocol: HTTP", "protocol: HTTP, hostname: '*.shop.example'")
     cases = [
@@ -380,72 +431,72 @@ def test_a_route_says_why_no_listener_takes_it() -> None:
         (GATEWAY, "rules: [{matches: [{path: {type: RegularExpression, value: /}}]}]", "UnsupportedValue"),
     ]  # fmt: skip
     for gateway, spec, reason in cases:
-        found = made(gateway, route(spec))
-        assert said(parent(found)["conditions"])["Accepted"][1] == reason, (gateway, spec)
-        assert status(found, "GATEWAY")["listeners"][0]["attachedRoutes"] == (reason == "Accepted")
-        assert len(found.routes) == (reason in ("Accepted", "UnsupportedValue"))
-    nowhere = made(GATEWAY, route(rules).replace("name: edge", "name: edge, sectionName: https"))
-    assert said(parent(nowhere)["conditions"])["Accepted"][1] == "NoMatchingParent"
+        result = translate_yaml(gateway, route(spec))
+        assert summarize_conditions(get_route_parent(result)["conditions"])["Accepted"][1] == reason, (gateway, spec)
+        assert get_status(result, "GATEWAY")["listeners"][0]["attachedRoutes"] == (reason == "Accepted")
+        assert len(result.routes) == (reason in ("Accepted", "UnsupportedValue"))
+    nowhere = translate_yaml(GATEWAY, route(rules).replace("name: edge", "name: edge, sectionName: https"))
+    assert summarize_conditions(get_route_parent(nowhere)["conditions"])["Accepted"][1] == "NoMatchingParent"
 
 
-def test_a_rule_with_a_fault_is_dropped_and_the_others_stay() -> None:
+def test_invalid_rule_returns_500_while_valid_rules_are_served() -> None:
     good = "{matches: [{path: {value: /a}}], backendRefs: [{name: orders}]}"
     bad = "{matches: [{path: {type: RegularExpression, value: /b}}], backendRefs: [{name: orders}]}"
-    found = made(GATEWAY, route(f"rules: [{good}, {bad}]"))
-    assert (outcome(found, "/a"), outcome(found, "/b")) == ("orders", 500)
-    (partly,) = (each for each in parent(found)["conditions"] if each["type"] == "PartiallyInvalid")
+    result = translate_yaml(GATEWAY, route(f"rules: [{good}, {bad}]"))
+    assert (outcome(result, "/a"), outcome(result, "/b")) == ("orders", 500)
+    (partly,) = (each for each in get_route_parent(result)["conditions"] if each["type"] == "PartiallyInvalid")
     assert partly["message"].startswith(
         "Dropped Rule rules[1].matches[0].path.type: RegularExpression is not supported"
     )
 
 
-def test_a_filter_that_is_not_supported_closes_its_rule() -> None:
+def test_rule_with_unsupported_filter_rejects_its_requests() -> None:
     """Otherwise the general rule would let the requests for /admin pass by the filter."""
     general = "{backendRefs: [{name: orders}]}"
     unknown = "{type: ExtensionRef, extensionRef: {group: a, kind: B, name: c}}"
     checked = f"{{matches: [{{path: {{value: /admin}}}}], filters: [{unknown}], backendRefs: [{{name: orders}}]}}"
-    found = made(GATEWAY, route(f"rules: [{general}, {checked}]"))
-    assert (outcome(found, "/admin/users"), outcome(found, "/administrator")) == (500, "orders")
-    (partly,) = (each for each in parent(found)["conditions"] if each["type"] == "PartiallyInvalid")
+    result = translate_yaml(GATEWAY, route(f"rules: [{general}, {checked}]"))
+    assert (outcome(result, "/admin/users"), outcome(result, "/administrator")) == (500, "orders")
+    (partly,) = (each for each in get_route_parent(result)["conditions"] if each["type"] == "PartiallyInvalid")
     assert partly["message"].startswith("Dropped Rule rules[1].filters[0].extensionRef: no such key")
 
-    alone = made(GATEWAY, route(f"rules: [{checked}]"))
-    assert said(parent(alone)["conditions"])["Accepted"] == ("False", "UnsupportedValue")
-    assert status(alone, "GATEWAY")["listeners"][0]["attachedRoutes"] == 0
+    alone = translate_yaml(GATEWAY, route(f"rules: [{checked}]"))
+    assert summarize_conditions(get_route_parent(alone)["conditions"])["Accepted"] == ("False", "UnsupportedValue")
+    assert get_status(alone, "GATEWAY")["listeners"][0]["attachedRoutes"] == 0
     assert [rule.backend_refs for rule in alone.routes[0].rules] == [()]
 
 
-def test_a_rule_with_a_fault_may_have_any_characters() -> None:
+def test_invalid_rule_with_control_characters_is_reported() -> None:
     """YAML forbids some of those that JSON may have."""
-    found = made(GATEWAY, route('rules: [{matches: [{path: {type: RegularExpression, value: "/\\x7f"}}]}]'))
-    accepted = next(each for each in parent(found)["conditions"] if each["type"] == "Accepted")
+    result = translate_yaml(GATEWAY, route('rules: [{matches: [{path: {type: RegularExpression, value: "/\\x7f"}}]}]'))
+    accepted = next(each for each in get_route_parent(result)["conditions"] if each["type"] == "Accepted")
     assert "rules[0].matches[0].path.type: RegularExpression is not supported" in accepted["message"]
 
 
-def test_only_objects_that_others_name_matter_when_they_change() -> None:
+def test_only_referenced_services_secrets_and_namespaces_are_dependencies() -> None:
     """A cluster has thousands of Services, Secrets and Namespaces."""
-    objects = moment(BASE, GATEWAY, route("rules: [{backendRefs: [{name: orders}, {name: absent}]}]"))
-    translate(objects, SHARED, frozenset(), CLOSED, keep, NOW)
+    objects = build_snapshot(BASE, GATEWAY, route("rules: [{backendRefs: [{name: orders}, {name: absent}]}]"))
+    translate_objects(objects, SHARED_SERVICE, frozenset(), PORT_ERRORS, store_certificate, NOW)
     named = {Kind.SERVICE: ["infra/gateway", "shop/orders", "shop/absent"], Kind.NAMESPACE: ["/shop"]}
     others = {Kind.SERVICE: ["stock/parts", "infra/orders"], Kind.NAMESPACE: ["/stock"], Kind.SECRET: ["infra/good"]}
     for expected, cases in ((True, named), (False, others), (True, {Kind.HTTP_ROUTE: ["shop/new"]})):
         for kind, names in cases.items():
             for name in names:
                 namespace, _, own = name.partition("/")
-                assert objects.depend_on(kind, (namespace, own)) is expected, (kind, name)
+                assert objects.is_dependency(kind, (namespace, own)) is expected, (kind, name)
 
 
-def test_an_object_that_cannot_be_read_is_left_out_alone() -> None:
+def test_malformed_object_is_skipped_without_affecting_others() -> None:
     broken = "HTTP_ROUTE: [{metadata: {namespace: shop, name: broken}, spec: {parentRefs: [{}]}}]"
-    found = made(GATEWAY, broken, route("rules: [{backendRefs: [{name: orders}]}]"))
-    assert [each.name for each in found.routes] == ["shop/orders"]
+    result = translate_yaml(GATEWAY, broken, route("rules: [{backendRefs: [{name: orders}]}]"))
+    assert [each.name for each in result.routes] == ["shop/orders"]
 
 
-def test_what_other_controllers_say_of_a_route_stays() -> None:
+def test_route_status_keeps_parents_of_other_controllers_and_drops_stale_ones() -> None:
     other = {"controllerName": "example.com/other", "parentRef": {"name": "edge"}, "conditions": []}
     old = {"controllerName": "meshq.io/gateway", "parentRef": {"name": "gone"}, "conditions": []}
     text = route("rules: []") + f"    status: {{parents: [{other}, {old}]}}\n"
-    assert [each["parentRef"]["name"] for each in status(made(text), "HTTP_ROUTE")["parents"]] == ["edge"]
+    assert [each["parentRef"]["name"] for each in get_status(translate_yaml(text), "HTTP_ROUTE")["parents"]] == ["edge"]
 
 
 # --- Ingress ---------------------------------------------------------------------------------------------------------------
@@ -467,9 +518,9 @@ INGRESS:
 """
 
 
-def test_an_ingress_becomes_listeners_and_routes_of_its_hosts() -> None:
-    found = made(INGRESS)
-    ports = {(each.port, each.hostname, each.tls is not None) for each in found.listeners}
+def test_ingress_translates_to_listeners_and_routes_per_host() -> None:
+    result = translate_yaml(INGRESS)
+    ports = {(each.port, each.hostname, each.tls is not None) for each in result.listeners}
     assert ports == {
         (8080, "", False),
         (8080, "shop.example", False),
@@ -477,37 +528,40 @@ def test_an_ingress_becomes_listeners_and_routes_of_its_hosts() -> None:
         (8080, "b.test", False),
     }
     requests = [("/orders", "shop.example"), ("/orders/7", "shop.example"), ("/v2/a", "b.test"), ("/v2", "other.test")]
-    assert [outcome(found, *each) for each in requests] == ["orders", "outside", "orders@2", "outside"]
-    assert status(found, "INGRESS") == {"loadBalancer": {"ingress": [{"ip": "203.0.113.7"}]}}
-    assert [each.message.partition(":")[0] for each in found.warned] == [
+    assert [outcome(result, *each) for each in requests] == ["orders", "outside", "orders@2", "outside"]
+    assert get_status(result, "INGRESS") == {"loadBalancer": {"ingress": [{"ip": "203.0.113.7"}]}}
+    assert [each.message.partition(":")[0] for each in result.warnings] == [
         "outside is outside the mesh, which never had an instance of it",
         "there is no Secret absent of the type kubernetes.io/tls in shop",
     ]
 
 
-def test_an_ingress_without_an_address_needs_no_status() -> None:
+def test_ingress_status_is_not_written_without_address() -> None:
     """It would be written again after each change of any object."""
     pending = BASE.replace("status: {loadBalancer: {ingress: [{ip: 203.0.113.7}]}}", "")
-    assert [each for each in made(pending, INGRESS).statuses if each.kind is Kind.INGRESS] == []
+    assert [each for each in translate_yaml(pending, INGRESS).statuses if each.kind is Kind.INGRESS] == []
 
 
-def test_a_gateway_keeps_its_hosts_from_ingresses() -> None:
-    found = made(GATEWAY, INGRESS)
+def test_ingress_cannot_take_port_and_hostname_from_gateway() -> None:
+    result = translate_yaml(GATEWAY, INGRESS)
     assert "port 80: infra/edge/http has this port and hostname: give another hostname" in [
-        each.message for each in found.warned
+        each.message for each in result.warnings
     ]
-    assert [outcome(found, "/v2", host) for host in ("b.test", "other.test")] == ["orders@2", 404]
+    assert [outcome(result, "/v2", host) for host in ("b.test", "other.test")] == ["orders@2", 404]
 
 
-def test_a_new_gateway_takes_no_port_from_an_old_ingress() -> None:
+def test_newer_gateway_cannot_take_port_from_older_ingress() -> None:
     ingress = INGRESS.replace("name: web,", "name: web, creationTimestamp: '2026-01-02T00:00:00Z',")
     gateway = GATEWAY.replace("name: edge,", "name: edge, creationTimestamp: '2026-01-03T00:00:00Z',")
-    found = made(gateway.replace("protocol: HTTP", "protocol: HTTPS"), ingress)
-    assert {each.hostnames for each in found.routes} == {(), ("shop.example",), ("b.test",)}
-    assert said(status(found, "GATEWAY")["listeners"][0]["conditions"])["Conflicted"] == ("True", "ProtocolConflict")
+    result = translate_yaml(gateway.replace("protocol: HTTP", "protocol: HTTPS"), ingress)
+    assert {each.hostnames for each in result.routes} == {(), ("shop.example",), ("b.test",)}
+    assert summarize_conditions(get_status(result, "GATEWAY")["listeners"][0]["conditions"])["Conflicted"] == (
+        "True",
+        "ProtocolConflict",
+    )
 
 
-def test_selectors() -> None:
+def test_label_selector_supports_all_match_expression_operators() -> None:
     labels = {"team": "shop"}
     for expression, fits in (
         ("{key: team, operator: In, values: [shop]}", True),
@@ -515,7 +569,7 @@ def test_selectors() -> None:
         ("{key: team, operator: Exists}", True),
         ("{key: team, operator: DoesNotExist}", False),
     ):
-        assert selects({"matchExpressions": [yaml.safe_load(expression)]}, labels) is fits
+        assert matches_selector({"matchExpressions": [yaml.safe_load(expression)]}, labels) is fits
 
 
 # --- unsupported configuration ---------------------------------------------------------------------------------------
@@ -559,45 +613,47 @@ def ingress(
 )
 def test_ingress_with_unknown_annotation_rejects_its_paths_and_reports_it(annotation: str) -> None:
     key, value = annotation.split("=")
-    found = made(ingress("site"), ingress("staff", "/admin", {key: value}), ingress("login", "/admin/login"))
-    assert [outcome(found, path) for path in ("/", "/admin/users", "/admin/login")] == ["orders", 500, "orders"]
-    assert [(name_of(each.of)[1], key in each.message) for each in found.warned] == [("staff", True)]
+    result = translate_yaml(ingress("site"), ingress("staff", "/admin", {key: value}), ingress("login", "/admin/login"))
+    assert [outcome(result, path) for path in ("/", "/admin/users", "/admin/login")] == ["orders", 500, "orders"]
+    assert [(get_namespaced_name(each.ingress)[1], key in each.message) for each in result.warnings] == [
+        ("staff", True)
+    ]
 
 
 def test_harmless_annotations_are_served_and_reported_unless_their_tool_is_known() -> None:
     known = ("meta.helm.sh/release-name", "checksum/secret", "corp.example/auth")
     unknown = ("internal.example.ca/build-id", "example.com/author", "note", "security.example.com/owner")
     tuning = {NGINX + "proxy-read-timeout": "60", NGINX + "whitelist-source-range": "0.0.0.0/0,::/0"}
-    settings = SHARED.model_copy(update={"ignored_annotations": ("corp.example/*",)})
-    found = made(ingress("site", "/", dict.fromkeys(known + unknown, "x") | tuning), settings=settings)
-    assert outcome(found, "/") == "orders"
-    assert {each.message.split()[1] for each in found.warned} == {*unknown, *tuning}
+    settings = SHARED_SERVICE.model_copy(update={"ignored_annotations": ("corp.example/*",)})
+    result = translate_yaml(ingress("site", "/", dict.fromkeys(known + unknown, "x") | tuning), settings=settings)
+    assert outcome(result, "/") == "orders"
+    assert {each.message.split()[1] for each in result.warnings} == {*unknown, *tuning}
 
 
 def test_https_only_annotation_never_serves_plain_http() -> None:
     annotations = {NGINX + "force-ssl-redirect": "true"}
-    found = made(ingress("site", "/", annotations, tls=TLS))
-    assert (outcome(found, "/"), outcome(found, "/", port=8443), found.warned) == (308, "orders", [])
-    without_tls = made(ingress("site", "/", annotations))
-    assert (outcome(without_tls, "/"), "force-ssl-redirect" in reports(without_tls)) == (500, True)
+    result = translate_yaml(ingress("site", "/", annotations, tls=TLS))
+    assert (outcome(result, "/"), outcome(result, "/", port=8443), result.warnings) == (308, "orders", [])
+    without_tls = translate_yaml(ingress("site", "/", annotations))
+    assert (outcome(without_tls, "/"), "force-ssl-redirect" in dump_events_and_statuses(without_tls)) == (500, True)
 
 
 def test_client_certificate_annotation_rejects_every_ingress_of_the_host() -> None:
     partners = ingress("partners", "/partners", {NGINX + "auth-tls-verify-client": "on"})
-    found = made(partners, ingress("api", "/api"), ingress("other", host="b.test"))
-    assert (outcome(found, "/api"), outcome(found, "/", "b.test")) == (500, "orders")
-    assert {name_of(each.of)[1] for each in found.warned} == {"api", "partners"}
+    result = translate_yaml(partners, ingress("api", "/api"), ingress("other", host="b.test"))
+    assert (outcome(result, "/api"), outcome(result, "/", "b.test")) == (500, "orders")
+    assert {get_namespaced_name(each.ingress)[1] for each in result.warnings} == {"api", "partners"}
 
 
 @pytest.mark.parametrize("host", ["shop.example", "*.example", ""])
 def test_rejected_ingress_path_is_not_served_by_the_https_listener_of_another_ingress(host: str) -> None:
-    found = made(ingress("site", host=host, tls=TLS), ingress("staff", "/admin", LOGIN))
-    assert (outcome(found, "/", port=8443), outcome(found, "/admin", port=8443)) == ("orders", 500)
+    result = translate_yaml(ingress("site", host=host, tls=TLS), ingress("staff", "/admin", LOGIN))
+    assert (outcome(result, "/", port=8443), outcome(result, "/admin", port=8443)) == ("orders", 500)
 
 
 def test_default_backend_does_not_take_the_requests_of_another_ingress() -> None:
     older = ingress("a", "/public", defaultBackend={"service": {"name": "orders"}})
-    assert outcome(made(older, ingress("b", "/", LOGIN)), "/admin") == 500
+    assert outcome(translate_yaml(older, ingress("b", "/", LOGIN)), "/admin") == 500
 
 
 @pytest.mark.parametrize(
@@ -611,34 +667,39 @@ def test_default_backend_does_not_take_the_requests_of_another_ingress() -> None
     ],
 )
 def test_ingress_path_pattern_is_rejected_and_reported(path: str, kind: str, annotations: Any, target: str) -> None:
-    found = made(ingress("api", "/api/v1"), ingress("staff", path, annotations, kind=kind))
-    assert (outcome(found, target), outcome(found, "/api/v1/items")) == (500, "orders")
-    assert {name_of(each.of)[1] for each in found.warned} == {"staff"}
+    result = translate_yaml(ingress("api", "/api/v1"), ingress("staff", path, annotations, kind=kind))
+    assert (outcome(result, target), outcome(result, "/api/v1/items")) == (500, "orders")
+    assert {get_namespaced_name(each.ingress)[1] for each in result.warnings} == {"staff"}
 
 
 @pytest.mark.parametrize("entry", [{"secretName": "absent"}, {"hosts": ["shop.example"]}])
 def test_ingress_host_without_certificate_is_not_served_by_a_wildcard(entry: Any) -> None:
-    found = made(ingress("all", host="*.example", tls=TLS), ingress("site", tls=[entry]))
-    assert (outcome(found, "/"), outcome(found, "/", port=8443), len(found.warned)) == ("orders", 404, 1)
+    result = translate_yaml(ingress("all", host="*.example", tls=TLS), ingress("site", tls=[entry]))
+    assert (outcome(result, "/"), outcome(result, "/", port=8443), len(result.warnings)) == ("orders", 404, 1)
 
 
 def test_ingress_tls_host_without_rule_is_reported() -> None:
-    assert "tls host b.test" in reports(made(ingress("site", tls=[{"hosts": ["b.test"], "secretName": "good"}])))
+    assert "tls host b.test" in dump_events_and_statuses(
+        translate_yaml(ingress("site", tls=[{"hosts": ["b.test"], "secretName": "good"}]))
+    )
 
 
 def test_ingress_class_is_selected_by_controller_or_annotation_and_its_parameters_reject() -> None:
-    legacy = made(ingress("site", "/", {"kubernetes.io/ingress.class": "meshq"}, ingressClassName=None))
-    assert (outcome(legacy, "/"), legacy.warned) == ("orders", [])
+    legacy = translate_yaml(ingress("site", "/", {"kubernetes.io/ingress.class": "meshq"}, ingressClassName=None))
+    assert (outcome(legacy, "/"), legacy.warnings) == ("orders", [])
     inner = "INGRESS_CLASS: [{metadata: {name: inner}, spec: {controller: meshq.io/gateway, parameters: {name: a}}}]"
-    found = made(inner, ingress("site", ingressClassName="inner"))
-    assert (outcome(found, "/"), "IngressClass inner" in reports(found)) == (500, True)
+    result = translate_yaml(inner, ingress("site", ingressClassName="inner"))
+    assert (outcome(result, "/"), "IngressClass inner" in dump_events_and_statuses(result)) == (500, True)
 
 
 @pytest.mark.parametrize(("key", "expected"), [("konghq.com/plugins", 500), ("unknown.example/x", "orders")])
 def test_only_ingress_controller_annotations_on_a_service_reject(key: str, expected: object) -> None:
     service = f"SERVICE: [{{metadata: {{namespace: shop, name: orders, annotations: {{{key}: a}}}}, spec: {{}}}}]"
-    for found in (made(service, ingress("site")), made(service, GATEWAY, route(f"rules: [{{{TO_ORDERS}}}]"))):
-        assert (outcome(found, "/"), key in reports(found)) == (expected, expected == 500)
+    for result in (
+        translate_yaml(service, ingress("site")),
+        translate_yaml(service, GATEWAY, route(f"rules: [{{{TO_ORDERS}}}]")),
+    ):
+        assert (outcome(result, "/"), key in dump_events_and_statuses(result)) == (expected, expected == 500)
 
 
 @pytest.mark.parametrize(
@@ -658,14 +719,17 @@ def test_unsupported_match_rejects_its_requests_despite_a_longer_prefix(
     match: str, target: str, others: object
 ) -> None:
     rules = f"[{{matches: [{{path: {{value: /api/v1}}}}], {TO_ORDERS}}}, {{matches: [{{{match}}}], {TO_ORDERS}}}]"
-    found = made(GATEWAY, route(f"rules: {rules}"))
-    assert (outcome(found, target, role="a"), outcome(found, "/api/v1/items?q=b", role="b")) == (500, others)
-    assert said(parent(found)["conditions"])["PartiallyInvalid"] == ("True", "UnsupportedValue")
+    result = translate_yaml(GATEWAY, route(f"rules: {rules}"))
+    assert (outcome(result, target, role="a"), outcome(result, "/api/v1/items?q=b", role="b")) == (500, others)
+    assert summarize_conditions(get_route_parent(result)["conditions"])["PartiallyInvalid"] == (
+        "True",
+        "UnsupportedValue",
+    )
 
 
 def test_rejecting_pattern_does_not_backtrack() -> None:
-    found = made(GATEWAY, route("rules: [{matches: [{path: {type: RegularExpression, value: '/(a+)+$'}}]}]"))
-    assert outcome(found, f"/{'a' * 5000}!") == 404
+    result = translate_yaml(GATEWAY, route("rules: [{matches: [{path: {type: RegularExpression, value: '/(a+)+$'}}]}]"))
+    assert outcome(result, f"/{'a' * 5000}!") == 404
 
 
 @pytest.mark.parametrize(
@@ -683,8 +747,12 @@ def test_unknown_route_setting_does_not_fall_through_to_another_route(
 ) -> None:
     staff = route(f"rules: [{{matches: [{{path: {{value: /admin}}}}], {rule}}}]\n      {spec}", "staff")
     staff = staff.replace("generation: 2", f"annotations: {{{annotations}}}")
-    found = made(GATEWAY, route(f"rules: [{{{TO_ORDERS}}}]"), staff)
-    assert (outcome(found, "/"), outcome(found, "/admin"), name in reports(found)) == ("orders", 500, True)
+    result = translate_yaml(GATEWAY, route(f"rules: [{{{TO_ORDERS}}}]"), staff)
+    assert (outcome(result, "/"), outcome(result, "/admin"), name in dump_events_and_statuses(result)) == (
+        "orders",
+        500,
+        True,
+    )
 
 
 @pytest.mark.parametrize(
@@ -698,9 +766,9 @@ def test_unknown_route_setting_does_not_fall_through_to_another_route(
 )
 def test_invalid_listener_keeps_its_host_from_other_listeners(listener: str, name: str) -> None:
     gateway = f"{GATEWAY}        - {{name: staff, port: 443, hostname: shop.example, {listener}}}\n"
-    found = made(gateway, ingress("all", host="*.example", tls=TLS), ingress("newer", tls=TLS))
-    assert [outcome(found, "/", host, 8443) for host in ("shop.example", "a.example")] == [404, "orders"]
-    assert name in reports(found)
+    result = translate_yaml(gateway, ingress("all", host="*.example", tls=TLS), ingress("newer", tls=TLS))
+    assert [outcome(result, "/", host, 8443) for host in ("shop.example", "a.example")] == [404, "orders"]
+    assert name in dump_events_and_statuses(result)
 
 
 @pytest.mark.parametrize(
@@ -715,57 +783,57 @@ def test_invalid_listener_keeps_its_host_from_other_listeners(listener: str, nam
     ],
 )  # fmt: skip
 def test_unsupported_gateway_setting_is_reported(old: str, new: str, expected: object, name: str) -> None:
-    found = made(BASE.replace(old, new), GATEWAY.replace(old, new), route(f"rules: [{{{TO_ORDERS}}}]"))
-    assert (outcome(found, "/"), name in reports(found)) == (expected, True)
+    result = translate_yaml(BASE.replace(old, new), GATEWAY.replace(old, new), route(f"rules: [{{{TO_ORDERS}}}]"))
+    assert (outcome(result, "/"), name in dump_events_and_statuses(result)) == (expected, True)
 
 
 # --- the statuses ----------------------------------------------------------------------------------------------------------
 
 
-class Quiet:
+class EmptyApi:
     """A meshq.gateway.kube.controller.KubernetesApi that is empty, never changes, and takes everything."""
 
-    async def objects(self, path: str) -> tuple[list[Any], str]:
+    async def list_objects(self, path: str) -> tuple[list[Any], str]:
         return [], "1"
 
-    async def changes(self, path: str, version: str) -> AsyncIterator[tuple[str, Any]]:
+    async def watch(self, path: str, version: str) -> AsyncIterator[tuple[str, Any]]:
         await asyncio.Event().wait()
         yield "", {}
 
-    async def apply(self, path: str, wanted: Any) -> None: ...
+    async def apply(self, path: str, manifest: Any) -> None: ...
 
     async def delete(self, path: str) -> None: ...
 
     async def set_status(self, path: str, version: str, status: Any) -> None: ...
 
-    async def warn(self, ingress: Any, message: str) -> None: ...
+    async def create_warning_event(self, ingress: Any, message: str) -> None: ...
 
 
-class Refusing(Quiet):
+class RejectingApi(EmptyApi):
     """It has two classes, and refuses the status of the first."""
 
     def __init__(self) -> None:
-        self.refused = 0
-        self.told = False
+        self.rejected_count = 0
+        self.status_written = False
 
-    async def objects(self, path: str) -> tuple[list[Any], str]:
+    async def list_objects(self, path: str) -> tuple[list[Any], str]:
         spec = {"controllerName": "meshq.io/gateway"}
         classes = [{"metadata": {"name": name, "resourceVersion": "1"}, "spec": spec} for name in ("first", "second")]
         return classes if path == Kind.GATEWAY_CLASS.value else [], "1"
 
     async def set_status(self, path: str, version: str, status: Any) -> None:
         if path.endswith("/first"):
-            self.refused += 1
-            raise ClusterFault("the Kubernetes API refuses")
-        self.told = True
+            self.rejected_count += 1
+            raise KubernetesApiError("the Kubernetes API refuses")
+        self.status_written = True
 
 
-class Secured(Quiet):
+class TlsIngressApi(EmptyApi):
     """It has one Ingress with a certificate."""
 
-    async def objects(self, path: str) -> tuple[list[Any], str]:
+    async def list_objects(self, path: str) -> tuple[list[Any], str]:
         metadata = {"namespace": "infra", "name": "gateway", "uid": "1", "resourceVersion": "1"}
-        found = {
+        result = {
             Kind.SERVICE: {"type": "LoadBalancer", "ports": [{"port": 443, "targetPort": 8443}]},
             Kind.SECRET: {},
             Kind.INGRESS: {
@@ -774,72 +842,72 @@ class Secured(Quiet):
                 "rules": [{"host": "shop.example"}],
             },
         }
-        return [{"metadata": metadata, "spec": spec} for kind, spec in found.items() if kind.value == path], "1"
+        return [{"metadata": metadata, "spec": spec} for kind, spec in result.items() if kind.value == path], "1"
 
 
-def test_a_refused_status_keeps_nobody_busy_nor_others_from_theirs(caplog: pytest.LogCaptureFixture) -> None:
-    async def use(sources: Sources) -> None:
+def test_rejected_status_write_backs_off_without_blocking_other_writes(caplog: pytest.LogCaptureFixture) -> None:
+    async def apply_config(sources: LoadedConfig) -> None:
         """Takes every configuration."""
 
-    async def scene() -> None:
-        cluster = Refusing()
-        file = Sources(Path("gateway.yaml"), config.parse("kubernetes: {service: infra/gateway}"))
-        follower = Follower(cluster, clock, file, use, lambda cert, key: True)
-        await follower.read()
-        follower.start(
-            lambda: ReplicaState(frozenset({str(clock.monotonic())}), {}, writes=True)
+    async def scenario() -> None:
+        cluster = RejectingApi()
+        file = LoadedConfig(Path("gateway.yaml"), config.parse_config("kubernetes: {service: infra/gateway}"))
+        controller = KubernetesController(cluster, clock, file, apply_config, lambda cert, key: True)
+        await controller.initial_sync()
+        controller.start(
+            lambda: ReplicaState(frozenset({str(clock.monotonic())}), {}, is_leader=True)
         )  # there is always news
         await pass_time(600)
-        await follower.close()
-        assert cluster.told
-        assert 10 < cluster.refused < 20
+        await controller.close()
+        assert cluster.status_written
+        assert 10 < cluster.rejected_count < 20
         assert len(caplog.messages) == 1
 
     clock = ManualClock()
-    run(clock, scene())
+    run(clock, scenario())
 
 
 def test_events_are_recreated_after_kubernetes_has_deleted_them() -> None:
     messages: list[str] = []
 
-    class RecordingApi(Secured):
-        async def warn(self, ingress: Any, message: str) -> None:
+    class RecordingApi(TlsIngressApi):
+        async def create_warning_event(self, ingress: Any, message: str) -> None:
             messages.append(message)
 
-    async def use(sources: Sources) -> None:
+    async def apply_config(sources: LoadedConfig) -> None:
         """Accepts every configuration."""
 
     async def scenario() -> None:
-        file = Sources(Path("gateway.yaml"), config.parse("kubernetes: {service: infra/gateway}"))
-        follower = Follower(RecordingApi(), clock, file, use, lambda cert, key: True)
-        await follower.read()
-        follower.start(lambda: ReplicaState(frozenset(), {}, writes=True))
+        file = LoadedConfig(Path("gateway.yaml"), config.parse_config("kubernetes: {service: infra/gateway}"))
+        controller = KubernetesController(RecordingApi(), clock, file, apply_config, lambda cert, key: True)
+        await controller.initial_sync()
+        controller.start(lambda: ReplicaState(frozenset(), {}, is_leader=True))
         await pass_time(700)
-        await follower.close()
+        await controller.close()
 
     clock = ManualClock()
     run(clock, scenario())
     assert len(messages) == 2 * len(set(messages)) > 0
 
 
-def test_follower_applies_the_reserved_host_of_an_invalid_listener() -> None:
+def test_controller_applies_reserved_host_of_invalid_listener() -> None:
     objects = yaml.safe_load(f"{BASE}{GATEWAY}        - {{name: staff, port: 443, hostname: a.test, protocol: TLS}}")
-    applied: list[Sources] = []
+    applied: list[LoadedConfig] = []
 
-    class StaticApi(Quiet):
-        async def objects(self, path: str) -> tuple[list[Any], str]:
+    class StaticApi(EmptyApi):
+        async def list_objects(self, path: str) -> tuple[list[Any], str]:
             return objects.get(Kind(path).name, []), "1"
 
-    async def use(sources: Sources) -> None:
+    async def apply_config(sources: LoadedConfig) -> None:
         applied.append(sources)
 
-    file = Sources(Path("gateway.yaml"), config.parse("kubernetes: {service: infra/gateway}"))
+    file = LoadedConfig(Path("gateway.yaml"), config.parse_config("kubernetes: {service: infra/gateway}"))
     clock = ManualClock()
-    run(clock, Follower(StaticApi(), clock, file, use, lambda cert, key: True).read())
+    run(clock, KubernetesController(StaticApi(), clock, file, apply_config, lambda cert, key: True).initial_sync())
     assert (8443, "a.test") in applied[0].reserved_hosts
 
 
-class Growing(Quiet):
+class GatewayAddingApi(EmptyApi):
     """It gets a Gateway as soon as somebody watches."""
 
     def __init__(self) -> None:
@@ -848,88 +916,90 @@ class Growing(Quiet):
             for each in objects:
                 each["metadata"]["resourceVersion"] = "1"
             self._found[Kind[kind].value] = objects
-        self.told = asyncio.Queue[Any]()
+        self.statuses = asyncio.Queue[Any]()
         """The statuses of the Gateway."""
 
-    async def objects(self, path: str) -> tuple[list[Any], str]:
+    async def list_objects(self, path: str) -> tuple[list[Any], str]:
         return [] if path == Kind.GATEWAY.value else self._found.get(path, []), "1"
 
-    async def changes(self, path: str, version: str) -> AsyncIterator[tuple[str, Any]]:
+    async def watch(self, path: str, version: str) -> AsyncIterator[tuple[str, Any]]:
         if path == Kind.GATEWAY.value:
             yield "ADDED", self._found[path][0]
         await asyncio.Event().wait()
 
     async def set_status(self, path: str, version: str, status: Any) -> None:
         if "/gateways/" in path:
-            self.told.put_nowait(status)
+            self.statuses.put_nowait(status)
 
 
-def test_a_listener_whose_port_cannot_be_opened_is_never_called_programmed() -> None:
+def test_listener_is_never_programmed_when_its_port_cannot_be_opened() -> None:
     closed: dict[int, str] = {}
 
-    async def use(sources: Sources) -> None:
+    async def apply_config(sources: LoadedConfig) -> None:
         closed.update((each.port, f"cannot listen on {each.port}") for each in sources.config.listeners)
 
-    async def scene() -> None:
-        cluster = Growing()
-        file = Sources(Path("gateway.yaml"), config.parse("kubernetes: {service: infra/gateway}"))
-        follower = Follower(cluster, SystemClock(), file, use, lambda cert, key: True)
-        await follower.read()
-        follower.start(lambda: ReplicaState(frozenset(), dict(closed), writes=True))
+    async def scenario() -> None:
+        cluster = GatewayAddingApi()
+        file = LoadedConfig(Path("gateway.yaml"), config.parse_config("kubernetes: {service: infra/gateway}"))
+        controller = KubernetesController(cluster, SystemClock(), file, apply_config, lambda cert, key: True)
+        await controller.initial_sync()
+        controller.start(lambda: ReplicaState(frozenset(), dict(closed), is_leader=True))
         try:
-            (listener,) = (await within(cluster.told.get()))["listeners"]
+            (listener,) = (await with_timeout(cluster.statuses.get()))["listeners"]
         finally:
-            await follower.close()
-        conditions = said(listener["conditions"])
+            await controller.close()
+        conditions = summarize_conditions(listener["conditions"])
         assert (conditions["Accepted"], conditions["Programmed"][0]) == (("False", "PortUnavailable"), "False")
 
-    asyncio.run(scene())
+    asyncio.run(scenario())
 
 
 def test_changed_file_is_applied_without_a_change_of_objects(tmp_path: Path) -> None:
     limits = asyncio.Queue[int]()
 
-    def sources(waiting: int) -> Sources:
+    def sources(waiting: int) -> LoadedConfig:
         text = f"{{kubernetes: {{service: infra/gateway}}, limits: {{waiting: {waiting}}}}}"
-        return Sources(tmp_path / "gateway.yaml", config.parse(text))
+        return LoadedConfig(tmp_path / "gateway.yaml", config.parse_config(text))
 
-    async def use(sources: Sources) -> None:
+    async def apply_config(sources: LoadedConfig) -> None:
         limits.put_nowait(sources.config.limits.waiting)
 
-    async def scene() -> None:
-        follower = Follower(Quiet(), SystemClock(), sources(10), use, lambda cert, key: True)
-        await follower.read()
-        follower.start(lambda: ReplicaState(frozenset(), {}, writes=False))
-        follower.use_file(sources(20))
+    async def scenario() -> None:
+        controller = KubernetesController(EmptyApi(), SystemClock(), sources(10), apply_config, lambda cert, key: True)
+        await controller.initial_sync()
+        controller.start(lambda: ReplicaState(frozenset(), {}, is_leader=False))
+        controller.set_base_config(sources(20))
         try:
-            assert [await within(limits.get()) for _ in range(2)] == [10, 20]
+            assert [await with_timeout(limits.get()) for _ in range(2)] == [10, 20]
         finally:
-            await follower.close()
+            await controller.close()
 
-    asyncio.run(scene())
+    asyncio.run(scenario())
 
 
-def test_a_gateway_that_ends_waits_for_the_files_that_are_being_written() -> None:
+def test_cancelled_sync_waits_for_certificate_files_being_written() -> None:
     entered, ending = threading.Event(), threading.Event()
-    found: list[bool] = []
+    result: list[bool] = []
 
     def fits(cert: Path, key: Path) -> bool:
         entered.set()
-        ending.wait(PATIENCE)
-        found.append(cert.exists())
+        ending.wait(WAIT_TIMEOUT_SECONDS)
+        result.append(cert.exists())
         return True
 
-    async def use(sources: Sources) -> None:
+    async def apply_config(sources: LoadedConfig) -> None:
         """Takes every configuration."""
 
-    async def scene() -> None:
-        file = Sources(Path("gateway.yaml"), config.parse("kubernetes: {service: infra/gateway}"))
-        reading = asyncio.create_task(Follower(Secured(), SystemClock(), file, use, fits).read())
-        await asyncio.to_thread(entered.wait, PATIENCE)
+    async def scenario() -> None:
+        file = LoadedConfig(Path("gateway.yaml"), config.parse_config("kubernetes: {service: infra/gateway}"))
+        reading = asyncio.create_task(
+            KubernetesController(TlsIngressApi(), SystemClock(), file, apply_config, fits).initial_sync()
+        )
+        await asyncio.to_thread(entered.wait, WAIT_TIMEOUT_SECONDS)
         reading.cancel()
         await asyncio.wait({reading}, timeout=0.1)  # where it does not wait, it is over by then
         ending.set()
         await asyncio.wait({reading})
 
-    asyncio.run(scene())
-    assert found == [True]
+    asyncio.run(scenario())
+    assert result == [True]

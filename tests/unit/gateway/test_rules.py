@@ -4,13 +4,13 @@ from collections import Counter
 
 import pytest
 
-from meshq.core.http import header
+from meshq.core.http import get_header
 from meshq.gateway import config
 from meshq.gateway.config import GatewayFile, HttpRoute, PathModifier, Redirect
-from meshq.gateway.forwarded_headers import Peer, introduce, within
-from meshq.gateway.matching import RouteTable, normal_path
-from meshq.gateway.rules import PreparedRule, location, new_path, taken_off
-from meshq.settings import BadSettings
+from meshq.gateway.forwarded_headers import Peer, build_network_matcher, set_forwarded_headers
+from meshq.gateway.matching import RouteTable, normalize_path
+from meshq.gateway.rules import CompiledRule, build_redirect_url, get_forwarded_prefix, rewrite_path
+from meshq.settings import InvalidSettingsError
 from tests.support import ROOT
 
 HTTP_ROUTE = """
@@ -43,26 +43,26 @@ routes:
 """
 
 
-def faults(text: str) -> list[str]:
-    with pytest.raises(BadSettings) as bad:
-        config.parse(text)
-    return [str(fault) for fault in bad.value.faults]
+def get_config_errors(text: str) -> list[str]:
+    with pytest.raises(InvalidSettingsError) as raised:
+        config.parse_config(text)
+    return [str(error) for error in raised.value.errors]
 
 
 def test_quoted_numbers_and_yaml_1_1_booleans_are_accepted() -> None:
-    (listener,) = config.parse("listeners: [{port: '8443', http2: on}]" + HTTP_ROUTE).listeners
+    (listener,) = config.parse_config("listeners: [{port: '8443', http2: on}]" + HTTP_ROUTE).listeners
     assert (listener.port, listener.http2) == (8443, True)
 
 
-def test_the_rules_of_an_httproute_are_taken_as_they_are() -> None:
-    first, second = config.parse(HTTP_ROUTE).routes[0].rules
-    assert first.timeouts.ms == 2000
+def test_httproute_rules_parse_unchanged_in_config_file() -> None:
+    first, second = config.parse_config(HTTP_ROUTE).routes[0].rules
+    assert first.timeouts.effective_ms == 2000
     assert [str(each.name) for each in first.backend_refs or ()] == ["orders@1", "orders@2"]
     assert second.filters[0].kind == "request_redirect"
 
 
-def test_faults_say_where_they_are_and_what_to_do() -> None:
-    name, key = faults("routes:\n  - name: shop\n    rules:\n      - {backendRefs: [Orders], mod: wait}\n")
+def test_config_errors_give_location_and_fix() -> None:
+    name, key = get_config_errors("routes:\n  - name: shop\n    rules:\n      - {backendRefs: [Orders], mod: wait}\n")
     assert name.startswith(
         "line 4: routes[0] (shop).rules[0].backendRefs[0].name: 'Orders' is not a service name: up to"
     )
@@ -70,7 +70,7 @@ def test_faults_say_where_they_are_and_what_to_do() -> None:
 
 
 @pytest.mark.parametrize(
-    ("rule", "said"),
+    ("rule", "expected"),
     [
         ("{matches: [{path: /a}]}", "name the services"),
         ("{backendRefs: [a], matches: [{path: a}]}", "is not a path such as /orders"),
@@ -100,14 +100,14 @@ def test_faults_say_where_they_are_and_what_to_do() -> None:
         ),
     ],
 )
-def test_what_a_rule_may_not_say(rule: str, said: str) -> None:
-    (fault,) = faults(f"routes: [{{rules: [{rule}]}}]")
-    assert said in fault
+def test_invalid_rule_is_rejected_with_reason(rule: str, expected: str) -> None:
+    (error,) = get_config_errors(f"routes: [{{rules: [{rule}]}}]")
+    assert expected in error
 
 
-def test_contradictions_between_listeners() -> None:
+def test_conflicting_listeners_are_reported() -> None:
     tls = "tls: {cert: a, key: b}"
-    found = faults(
+    found = get_config_errors(
         f"listeners: [{{port: 1}}, {{port: 1}}, {{port: 2, {tls}}}, {{port: 2, hostname: a.b}}]\nroutes: [{{listeners: [web], rules: [{{backendRefs: [a]}}]}}]"
     )
     assert [text.partition(": ")[2] for text in found] == [
@@ -115,7 +115,7 @@ def test_contradictions_between_listeners() -> None:
         "listeners[3]: all listeners of port 2 need tls, or none",
         "routes[0].listeners: there is no listener with the name 'web'",
     ]
-    found = faults(
+    found = get_config_errors(
         f"listeners: [{{port: 2, {tls}}}, {{port: 2, hostname: a.b, proxyProtocol: true, tls: {{cert: a, key: b, clientCa: c}}}}]\n"
         "routes: [{rules: [{backendRefs: [a]}]}]"
     )
@@ -126,39 +126,46 @@ def test_contradictions_between_listeners() -> None:
     ]
 
 
-def test_who_may_speak_http2() -> None:
+def test_http2_defaults_to_tls_listeners_and_must_match_within_port() -> None:
     tls = "tls: {cert: a, key: b}"
     rest = "\nroutes: [{rules: [{backendRefs: [a]}]}]"
     listeners = (
         f"listeners: [{{port: 1}}, {{port: 2, {tls}}}, {{port: 3, http2: true}}, {{port: 4, {tls}, http2: false}}]"
     )
-    assert [each.takes_http2 for each in config.parse(listeners + rest).listeners] == [False, True, True, False]
-    (fault,) = faults(f"listeners: [{{port: 2, {tls}}}, {{port: 2, hostname: a.b, {tls}, http2: false}}]" + rest)
-    assert fault.endswith("listeners[1]: all listeners of port 2 need the same http2")
+    assert [each.is_http2_enabled for each in config.parse_config(listeners + rest).listeners] == [
+        False,
+        True,
+        True,
+        False,
+    ]
+    (error,) = get_config_errors(
+        f"listeners: [{{port: 2, {tls}}}, {{port: 2, hostname: a.b, {tls}, http2: false}}]" + rest
+    )
+    assert error.endswith("listeners[1]: all listeners of port 2 need the same http2")
 
 
-def test_the_page_explains_every_key() -> None:
+def test_gateway_docs_mention_every_config_key() -> None:
     text, schema = (ROOT / "docs" / "gateway.md").read_text(), GatewayFile.model_json_schema()
     keys = {key for model in (schema, *schema["$defs"].values()) for key in model.get("properties", ())}
     assert len(keys) > 50
     assert [key for key in keys if key not in text] == []
 
 
-def rule(text: str) -> PreparedRule:
-    route: HttpRoute = config.parse(f"routes: [{{rules: [{text}]}}]").routes[0]
-    return PreparedRule(route, route.rules[0])
+def compile_rule(text: str) -> CompiledRule:
+    route: HttpRoute = config.parse_config(f"routes: [{{rules: [{text}]}}]").routes[0]
+    return CompiledRule(route, route.rules[0])
 
 
-def test_backends_get_their_share() -> None:
-    prepared = rule("{backendRefs: [{name: a, weight: 1}, {name: b, weight: 0}, {name: c, weight: 3}]}")
+def test_backends_are_chosen_by_weight() -> None:
+    prepared = compile_rule("{backendRefs: [{name: a, weight: 1}, {name: b, weight: 0}, {name: c, weight: 3}]}")
     numbers = iter([0.0, 0.2, 0.25, 0.5, 0.9999999999999999])
-    chosen = [prepared.choose(lambda: next(numbers)) for _ in range(5)]
+    chosen = [prepared.choose_backend(lambda: next(numbers)) for _ in range(5)]
     assert Counter(str(each.address) for each in chosen if each) == {"a": 2, "c": 3}
-    assert rule("{backendRefs: []}").choose(lambda: 0.5) is None
+    assert compile_rule("{backendRefs: []}").choose_backend(lambda: 0.5) is None
 
 
 @pytest.mark.parametrize(
-    ("path", "prefix", "replacement", "expected", "off"),
+    ("path", "prefix", "replacement", "expected", "stripped"),
     [
         ("/foo/bar", "/foo", "/xyz", "/xyz/bar", ""),
         ("/foo/bar", "/foo", "/xyz/", "/xyz/bar", ""),
@@ -173,12 +180,12 @@ def test_backends_get_their_share() -> None:
         ("/a%20b/c", "/a b", "/", "/c", "/a%20b"),
     ],
 )
-def test_a_prefix_is_replaced_as_the_gateway_api_says(
-    path: str, prefix: str, replacement: str, expected: str, off: str
+def test_prefix_replacement_follows_gateway_api_spec(
+    path: str, prefix: str, replacement: str, expected: str, stripped: str
 ) -> None:
     change = PathModifier.model_validate({"replacePrefixMatch": replacement})
-    assert new_path(change, path.encode(), prefix.encode()) == expected.encode()
-    assert taken_off(change, prefix.encode()) == off.encode()
+    assert rewrite_path(change, path.encode(), prefix.encode()) == expected.encode()
+    assert get_forwarded_prefix(change, prefix.encode()) == stripped.encode()
 
 
 @pytest.mark.parametrize(
@@ -191,21 +198,23 @@ def test_a_prefix_is_replaced_as_the_gateway_api_says(
         ({"port": 80}, "[::1]", "http", "http://[::1]/x?y"),
     ],
 )
-def test_where_a_redirect_leads(redirect: dict[str, object], host: str, proto: str, expected: str) -> None:
-    made = location(Redirect.model_validate(redirect), host.encode(), proto.encode(), b"/x", b"?y")
+def test_redirect_url_applies_scheme_hostname_and_port(
+    redirect: dict[str, object], host: str, proto: str, expected: str
+) -> None:
+    made = build_redirect_url(Redirect.model_validate(redirect), host.encode(), proto.encode(), b"/x", b"?y")
     assert made == expected.encode()
 
 
-def test_paths_are_compared_as_apps_read_them() -> None:
+def test_path_normalization_decodes_collapses_slashes_and_rejects_dot_segments() -> None:
     for path in (b"/admin", b"//admin", b"/%61dmin", b"/%2Fadmin", b"/admin;x=1", b"/\\admin"):
-        assert normal_path(path) == b"/admin"
+        assert normalize_path(path) == b"/admin"
     for path in (b"/a/..", b"/a/%2e%2E/b", b"/./a", b"/a/..;x=1/b", b"/a%5c..%5cb"):
-        assert normal_path(path) is None
-    assert normal_path(b"/.well-known/..a") == b"/.well-known/..a"
+        assert normalize_path(path) is None
+    assert normalize_path(b"/.well-known/..a") == b"/.well-known/..a"
 
 
 @pytest.mark.parametrize(
-    ("named", "host", "misdirected"),
+    ("sni_hostname", "host", "misdirected"),
     [
         ("a.example", "a.example", False),
         ("a.example", "b.example", True),
@@ -216,19 +225,21 @@ def test_paths_are_compared_as_apps_read_them() -> None:
         ("x.wild.example", "one.wild.example", True),
     ],
 )
-def test_a_connection_is_for_the_hosts_of_its_listener(named: str, host: str, misdirected: bool) -> None:
+def test_request_is_misdirected_when_host_and_sni_select_different_listeners(
+    sni_hostname: str, host: str, misdirected: bool
+) -> None:
     hosts = ("a.example", "b.example", "*.wild.example", "one.wild.example")
     some = RouteTable[int]({443: {host: {} for host in hosts}})
     table = RouteTable[int]({443: {host: {} for host in (*hosts, "")}})
-    assert table.is_misdirected(443, named, host) is misdirected
+    assert table.is_misdirected(443, sni_hostname, host) is misdirected
     known = {"elsewhere", "nowhere"}
-    assert some.is_misdirected(443, named, host) is (misdirected and host not in known), "then no route takes it"
-    assert not table.is_misdirected(80, named, host)
+    assert some.is_misdirected(443, sni_hostname, host) is (misdirected and host not in known), "then no route takes it"
+    assert not table.is_misdirected(80, sni_hostname, host)
 
 
-def test_only_trusted_proxies_speak_for_clients() -> None:
-    trusts = within(
-        config.parse("trustedProxies: [10.0.0.0/8]\nroutes: [{rules: [{backendRefs: []}]}]").trusted_proxies
+def test_forwarding_headers_are_accepted_only_from_trusted_proxies() -> None:
+    is_trusted_proxy = build_network_matcher(
+        config.parse_config("trustedProxies: [10.0.0.0/8]\nroutes: [{rules: [{backendRefs: []}]}]").trusted_proxies
     )
     sent = [
         (b"X-Forwarded-For", b"6.6.6.6, 1.2.3.4"),
@@ -240,19 +251,22 @@ def test_only_trusted_proxies_speak_for_clients() -> None:
         (b"Client-Cert", b":Zm9yZ2Vk:"),
         (b"Accept", b"*/*"),
     ]
-    believed = introduce(sent, Peer("10.0.0.1", secure=False), b"a.example", trusts)
-    assert (believed.client, believed.proto) == ("1.2.3.4", b"https")
-    fields = {name.lower(): value for name, value in believed.headers}
-    assert fields[b"x-forwarded-for"] == b"6.6.6.6, 1.2.3.4, 10.0.0.2, 10.0.0.1"
-    assert fields[b"x-forwarded-port"] == b"443"
-    assert fields[b"x-forwarded-prefix"] == b"/shop"
-    assert fields[b"client-cert"] == b":Zm9yZ2Vk:"
-    assert b"x_forwarded_for" not in fields
-    shown = Peer("10.0.0.1", secure=True, certificate=b":cHJveHk=:")
-    of_nobody = introduce([(b"X-Forwarded-For", b"1.2.3.4")], shown, b"a.example", trusts)
-    assert header(of_nobody.headers, b"client-cert") is None, "the proxy's own certificate is not its client's"
-    assert header(introduce([], shown, b"a.example", trusts).headers, b"client-cert") == shown.certificate
-    stranger = introduce(sent, Peer("2001:db8::1", secure=True), b"a.example:8443", trusts)
+    trusted = set_forwarded_headers(sent, Peer("10.0.0.1", is_tls=False), b"a.example", is_trusted_proxy)
+    assert (trusted.client, trusted.proto) == ("1.2.3.4", b"https")
+    headers = {name.lower(): value for name, value in trusted.headers}
+    assert headers[b"x-forwarded-for"] == b"6.6.6.6, 1.2.3.4, 10.0.0.2, 10.0.0.1"
+    assert headers[b"x-forwarded-port"] == b"443"
+    assert headers[b"x-forwarded-prefix"] == b"/shop"
+    assert headers[b"client-cert"] == b":Zm9yZ2Vk:"
+    assert b"x_forwarded_for" not in headers
+    shown = Peer("10.0.0.1", is_tls=True, certificate=b":cHJveHk=:")
+    of_nobody = set_forwarded_headers([(b"X-Forwarded-For", b"1.2.3.4")], shown, b"a.example", is_trusted_proxy)
+    assert get_header(of_nobody.headers, b"client-cert") is None, "the proxy's own certificate is not its client's"
+    assert (
+        get_header(set_forwarded_headers([], shown, b"a.example", is_trusted_proxy).headers, b"client-cert")
+        == shown.certificate
+    )
+    stranger = set_forwarded_headers(sent, Peer("2001:db8::1", is_tls=True), b"a.example:8443", is_trusted_proxy)
     assert stranger.client == "2001:db8::1"
     assert stranger.headers == [
         (b"Accept", b"*/*"),

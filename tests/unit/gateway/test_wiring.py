@@ -10,17 +10,17 @@ from unittest.mock import Mock
 import pytest
 
 from meshq.gateway import config
-from meshq.gateway.access import AccessGuards
+from meshq.gateway.access import AccessGuardFactory
 from meshq.gateway.app import Gateway
-from meshq.settings import load, with_instance
+from meshq.settings import load_settings, with_instance_defaults
 from tests.support.harness import Harness
 from tests.support.harness.http import fetch
 
-OPEN = "routes: [{rules: [{backendRefs: [orders]}]}]"
+OPEN_ROUTES = "routes: [{rules: [{backendRefs: [orders]}]}]"
 
 
 @asynccontextmanager
-async def gateway(harness: Harness, folder: Path, text: str = OPEN, **settings: str) -> AsyncIterator[int]:
+async def gateway(harness: Harness, folder: Path, text: str = OPEN_ROUTES, **settings: str) -> AsyncIterator[int]:
     """Run a gateway whose file has one listener and `text`, and yield its port."""
     port = harness.network.new_port()
     file = folder / f"gateway-{port}.yaml"
@@ -34,7 +34,11 @@ async def gateway(harness: Harness, folder: Path, text: str = OPEN, **settings: 
     }
     servers = harness.connect_broker("gateway"), harness.connect_registry(), harness.store
     running = Gateway(
-        config.read(file), ["127.0.0.1"], with_instance(load(environment | settings)), *servers, harness.clock
+        config.load_config(file),
+        ["127.0.0.1"],
+        with_instance_defaults(load_settings(environment | settings)),
+        *servers,
+        harness.clock,
     )
     await running.start()
     try:
@@ -62,14 +66,14 @@ async def test_max_body_and_max_header_limit_requests(harness: Harness, tmp_path
         assert (await fetch(port, "GET /", headers={"X-Big": "x" * 2048})).status == 431
 
 
-async def test_issuer_keys_that_are_due_are_renewed(
+async def test_stale_issuer_keys_are_refreshed_periodically(
     harness: Harness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def without_thread(function: Any, *arguments: Any) -> Any:
         return function(*arguments)
 
     monkeypatch.setattr(asyncio, "to_thread", without_thread)
-    monkeypatch.setattr(AccessGuards, "due", [keys := Mock()])
+    monkeypatch.setattr(AccessGuardFactory, "stale_key_sets", [keys := Mock()])
     async with gateway(harness, tmp_path):
         await asyncio.sleep(1)
-    keys.renew.assert_called_once()
+    keys.refresh.assert_called_once()

@@ -10,17 +10,23 @@ import yaml
 from typer.testing import CliRunner
 
 from meshq.cli.main import app
-from meshq.control.app import read_settings
-from meshq.core.acl.definitions import differences, user
-from meshq.core.acl.permissions import mesh_rules, service_rules
-from meshq.core.protocol.topology import REPLIES
+from meshq.control.app import load_settings
+from meshq.core.acl.definitions import diff_definitions, user_definition
+from meshq.core.acl.permissions import mesh_acl_rules, service_acl_rules
+from meshq.core.protocol.topology import REPLIES_EXCHANGE
 from meshq.formats.access_policy import AccessPolicy
-from meshq.kube.access_policy import Passwords, for_topology_operator, in_cluster, on_broker, on_redis
-from meshq.settings import BadSettings
-from tests.support.kube_schema import faults
+from meshq.kube.access_policy import (
+    PasswordDeriver,
+    build_broker_definitions,
+    build_cluster_resources,
+    build_redis_acls,
+    build_topology_operator_resources,
+)
+from meshq.settings import InvalidSettingsError
+from tests.support.kube_schema import schema_errors
 from tests.support.policies import parse_access
 
-FILE: dict[str, Any] = {
+POLICY: dict[str, Any] = {
     "mesh": "shop",
     "namespace": "web",
     "broker": "amqp://rabbit-0,rabbit-1:5673",
@@ -31,16 +37,18 @@ FILE: dict[str, Any] = {
     },
     "network": {"broker": [{"podSelector": {}}], "registry": [{"ipBlock": {"cidr": "10.0.0.1/32"}}]},
 }
-PASSWORDS = Passwords(["0123456789abcdef"])
+PASSWORDS = PasswordDeriver(["0123456789abcdef"])
 
 
-def access(**other: Any) -> AccessPolicy:
-    return parse_access({**FILE, **other})
+def build_policy(**other: Any) -> AccessPolicy:
+    return parse_access({**POLICY, **other})
 
 
-def test_each_service_gets_a_secret_in_its_namespace() -> None:
+def test_each_service_gets_secret_in_its_namespace() -> None:
     secrets = {
-        each["metadata"]["name"]: each for each in in_cluster(access(), PASSWORDS, "meshq") if each["kind"] == "Secret"
+        each["metadata"]["name"]: each
+        for each in build_cluster_resources(build_policy(), PASSWORDS, "meshq")
+        if each["kind"] == "Secret"
     }
     assert {name: each["metadata"]["namespace"] for name, each in secrets.items()} == {
         "meshq-store": "web",
@@ -50,36 +58,41 @@ def test_each_service_gets_a_secret_in_its_namespace() -> None:
     settings = yaml.safe_load(secrets["meshq-orders"]["stringData"]["sidecar.yaml"])
     assert settings == {
         "mesh": "shop",
-        "brokerUrl": f"amqp://orders:{PASSWORDS.of('orders')}@rabbit-0,rabbit-1:5673/shop",
-        "registryUrl": f"redis+sentinel://shop.orders:{PASSWORDS.of('shop.orders')}@redis-0,redis-1/main",
+        "brokerUrl": f"amqp://orders:{PASSWORDS.derive('orders')}@rabbit-0,rabbit-1:5673/shop",
+        "registryUrl": f"redis+sentinel://shop.orders:{PASSWORDS.derive('shop.orders')}@redis-0,redis-1/main",
     }
 
 
-def test_a_mesh_may_be_beside_the_queues_of_others_in_the_usual_virtual_host() -> None:
-    given = access(broker="amqp://rabbit-0/%2f")
-    assert on_broker(given, PASSWORDS)["vhosts"] == [{"name": "/"}]
-    secrets = {each["metadata"]["name"]: each.get("stringData", {}) for each in in_cluster(given, PASSWORDS, "meshq")}
+def test_mesh_can_use_default_virtual_host() -> None:
+    given = build_policy(broker="amqp://rabbit-0/%2f")
+    assert build_broker_definitions(given, PASSWORDS)["vhosts"] == [{"name": "/"}]
+    secrets = {
+        each["metadata"]["name"]: each.get("stringData", {})
+        for each in build_cluster_resources(given, PASSWORDS, "meshq")
+    }
     settings = yaml.safe_load(secrets["meshq-orders"]["sidecar.yaml"])
-    assert settings["brokerUrl"] == f"amqp://orders:{PASSWORDS.of('orders')}@rabbit-0/%2F"
+    assert settings["brokerUrl"] == f"amqp://orders:{PASSWORDS.derive('orders')}@rabbit-0/%2F"
 
 
-def test_the_control_api_has_all_its_settings_from_its_secret() -> None:
+def test_control_api_secret_contains_all_its_settings() -> None:
     (given,) = (
         each["stringData"]
         for each in yaml.safe_load_all(render("--control-namespace", "infra").stdout)
         if each["metadata"] == {"name": "meshq-control", "namespace": "infra"}
     )
-    settings = read_settings(given)
+    settings = load_settings(given)
     assert (
         settings.server.broker_url
-        == f"amqp://meshq-control:{PASSWORDS.of('meshq-control')}@rabbit-0,rabbit-1:5673/shop"
+        == f"amqp://meshq-control:{PASSWORDS.derive('meshq-control')}@rabbit-0,rabbit-1:5673/shop"
     )
     assert settings.secrets == ("0123456789abcdef",)
     assert len(settings.server.api_token) == 64
 
 
-def test_pods_reach_broker_registry_and_names_alone() -> None:
-    policies = [each for each in in_cluster(access(), PASSWORDS, "meshq") if each["kind"] == "NetworkPolicy"]
+def test_network_policy_allows_egress_only_to_broker_registry_and_dns() -> None:
+    policies = [
+        each for each in build_cluster_resources(build_policy(), PASSWORDS, "meshq") if each["kind"] == "NetworkPolicy"
+    ]
     assert [each["metadata"]["namespace"] for each in policies] == ["web", "back"]
     spec = policies[0]["spec"]
     assert spec["podSelector"] == {"matchExpressions": [{"key": "meshq.io/service", "operator": "Exists"}]}
@@ -89,45 +102,49 @@ def test_pods_reach_broker_registry_and_names_alone() -> None:
         [53, 53],
     ]
     dns = [{"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "kube-system"}}}]
-    assert [rule["to"] for rule in spec["egress"]] == [FILE["network"]["broker"], FILE["network"]["registry"], dns]
+    assert [rule["to"] for rule in spec["egress"]] == [POLICY["network"]["broker"], POLICY["network"]["registry"], dns]
     assert spec["policyTypes"] == ["Egress"]
 
 
-def test_kubernetes_knows_every_field() -> None:
-    assert [fault for manifest in in_cluster(access(), PASSWORDS, "meshq") for fault in faults(manifest)] == []
+def test_rendered_resources_match_kubernetes_schema() -> None:
+    assert [
+        error
+        for manifest in build_cluster_resources(build_policy(), PASSWORDS, "meshq")
+        for error in schema_errors(manifest)
+    ] == []
 
 
-def test_what_is_not_named_is_not_allowed() -> None:
-    store, orders = access().rights()
-    calls = {rights.service: rights.topics[0].write for rights in (store, orders)}
+def test_topic_permissions_cover_only_declared_calls() -> None:
+    store, orders = build_policy().iter_permissions()
+    calls = {permissions.service: permissions.topics[0].write for permissions in (store, orders)}
     assert calls == {"store": r"^(orders|store)\.v[0-9]+\.(call|(work|key\.[0-9]+))$", "orders": calls["orders"]}
     assert calls["orders"].startswith(r"^(orders)\.")
-    answers = {rights.service: rights.topics[2].write for rights in (store, orders)}
-    assert answers["orders"].startswith(r"^(meshq-control|orders|store)\.")
+    replies = {permissions.service: permissions.topics[2].write for permissions in (store, orders)}
+    assert replies["orders"].startswith(r"^(meshq-control|orders|store)\.")
 
 
-def test_a_broker_that_has_it_all_differs_in_nothing() -> None:
-    wanted = on_broker(access(), PASSWORDS)
+def test_definitions_diff_ignores_foreign_users_and_removes_obsolete_permissions() -> None:
+    expected = build_broker_definitions(build_policy(), PASSWORDS)
     others = {"vhosts": [{"name": "/"}], "users": [{"name": "admin", "tags": "administrator"}]}
-    has = {kind: [*items, *others.get(kind, [])] for kind, items in wanted.items()}
+    has = {kind: [*items, *others.get(kind, [])] for kind, items in expected.items()}
     has["permissions"] = [*has["permissions"], {"user": "admin", "vhost": "shop", "read": ".*"}]
-    assert list(differences(wanted, has)) == []
-    has["users"] = [*has["users"], user("old", "x")]
+    assert list(diff_definitions(expected, has)) == []
+    has["users"] = [*has["users"], user_definition("old", "x")]
     has["permissions"].append({"user": "old", "vhost": "shop", "read": ".*"})
-    assert [(each.change, each.kind, each.item["user"]) for each in differences(wanted, has)] == [
+    assert [(each.change, each.kind, each.item["user"]) for each in diff_definitions(expected, has)] == [
         ("remove", "permissions", "old")
     ]
 
 
-def test_a_service_may_read_the_queue_and_the_exchange_that_it_names() -> None:
+def test_service_may_read_only_external_queues_and_keys_it_declares() -> None:
     taken = [{"queue": "invoices"}, {"exchange": "shop", "key": "order.#"}]
-    rights = on_broker(access(services={"orders": {"from": taken}}), PASSWORDS)
-    assert re.search(rights["permissions"][0]["read"], "invoices")
-    assert not re.search(rights["permissions"][0]["write"], "invoices")
-    assert not re.search(rights["permissions"][0]["write"], "amq.default")
-    answering = on_broker(access(services={"orders": {"answers": True}}), PASSWORDS)
-    assert re.search(answering["permissions"][0]["write"], "amq.default")
-    topics = {each["exchange"]: each for each in rights["topic_permissions"]}
+    permissions = build_broker_definitions(build_policy(services={"orders": {"from": taken}}), PASSWORDS)
+    assert re.search(permissions["permissions"][0]["read"], "invoices")
+    assert not re.search(permissions["permissions"][0]["write"], "invoices")
+    assert not re.search(permissions["permissions"][0]["write"], "amq.default")
+    replying = build_broker_definitions(build_policy(services={"orders": {"answers": True}}), PASSWORDS)
+    assert re.search(replying["permissions"][0]["write"], "amq.default")
+    topics = {each["exchange"]: each for each in permissions["topic_permissions"]}
     shop, invoices = topics["shop"], topics["invoices"]
     assert [bool(re.search(shop["read"], key)) for key in ("order.#", "#", "order.x")] == [True, False, False]
     assert not any(re.search(invoices["read"], key) for key in ("", "#")), (
@@ -135,17 +152,17 @@ def test_a_service_may_read_the_queue_and_the_exchange_that_it_names() -> None:
     )
 
 
-def test_redis_takes_the_passwords_of_both_secrets_while_one_follows_the_other() -> None:
-    two = Passwords(["the new secret ..", "0123456789abcdef"])
-    rules = on_redis(access(), two, cluster=False)["shop.orders"]
-    old = on_redis(access(), PASSWORDS, cluster=False)["shop.orders"]
+def test_redis_user_accepts_old_and_new_password_during_secret_rotation() -> None:
+    two = PasswordDeriver(["the new secret ..", "0123456789abcdef"])
+    rules = build_redis_acls(build_policy(), two, cluster=False)["shop.orders"]
+    old = build_redis_acls(build_policy(), PASSWORDS, cluster=False)["shop.orders"]
     assert rules[:2] == ("reset", "on")
     assert len([rule for rule in rules if rule.startswith("#")]) == 2
     assert set(old) < set(rules)
 
 
 @pytest.mark.parametrize(
-    ("other", "said"),
+    ("other", "expected_message"),
     [
         ({"services": {}}, "services: is empty"),
         (
@@ -170,16 +187,16 @@ def test_redis_takes_the_passwords_of_both_secrets_while_one_follows_the_other()
         ({"mesh": "My mesh"}, "mesh: 'My mesh' is not a name"),
     ],
 )
-def test_what_is_wrong_is_said_with_its_place(other: dict[str, Any], said: str) -> None:
-    with pytest.raises(BadSettings) as bad:
-        access(**other)
-    assert any(said in str(fault) for fault in bad.value.faults), bad.value.faults
-    assert "secret" not in str(bad.value)
+def test_invalid_policy_is_reported_with_location(other: dict[str, Any], expected_message: str) -> None:
+    with pytest.raises(InvalidSettingsError) as raised:
+        build_policy(**other)
+    assert any(expected_message in str(error) for error in raised.value.errors), raised.value.errors
+    assert "secret" not in str(raised.value)
 
 
 def render(*arguments: str, secret: str = "0123456789abcdef", **other: Any) -> Any:
     runner = CliRunner(env={"MESHQ_CONTROL_SECRET": secret})
-    return runner.invoke(app, ["policy", "render", "-", *arguments], input=json.dumps({**FILE, **other}))
+    return runner.invoke(app, ["policy", "render", "-", *arguments], input=json.dumps({**POLICY, **other}))
 
 
 def test_every_error_in_the_file_is_reported_with_its_line() -> None:
@@ -192,49 +209,55 @@ def test_every_error_in_the_file_is_reported_with_its_line() -> None:
 
 @pytest.mark.parametrize("empty", [None, []])
 def test_empty_key_allows_nothing(empty: object) -> None:
-    explicit = access(services={"orders": dict.fromkeys(["calls", "publishes", "subscribes", "logs", "from"], empty)})
-    assert list(explicit.rights()) == list(access(services={"orders": None}).rights())
+    explicit = build_policy(
+        services={"orders": dict.fromkeys(["calls", "publishes", "subscribes", "logs", "from"], empty)}
+    )
+    assert list(explicit.iter_permissions()) == list(build_policy(services={"orders": None}).iter_permissions())
 
 
-def test_render_prints_for_each_who_reads_it() -> None:
+def test_policy_render_outputs_kubernetes_rabbitmq_and_redis_formats() -> None:
     assert [each["kind"] for each in yaml.safe_load_all(render().stdout)] == ["Secret"] * 3 + ["NetworkPolicy"] * 2
-    assert json.loads(render("--for", "rabbitmq").stdout) == on_broker(access(), PASSWORDS)
+    assert json.loads(render("--for", "rabbitmq").stdout) == build_broker_definitions(build_policy(), PASSWORDS)
     lines = render("--for", "redis").stdout.splitlines()
     assert [line.split()[:3] for line in lines] == [
         ["ACL", "SETUSER", f"shop.{name}"] for name in ("store", "orders", "meshq-control")
     ]
 
 
-def test_the_topology_operator_makes_the_same_users_with_the_same_rights() -> None:
+def test_topology_operator_resources_match_broker_users_and_permissions() -> None:
     """tests/e2e/kubernetes/test_kubernetes.py shows that Kubernetes takes them."""
-    made = for_topology_operator(access(broker="amqp://rabbit.infra.svc.cluster.local:5672"), PASSWORDS)
-    assert {each["metadata"]["namespace"] for each in made} == {"infra"}
-    specs = [(each["kind"], each["spec"]) for each in made if each["kind"] != "Secret"]
+    resources = build_topology_operator_resources(
+        build_policy(broker="amqp://rabbit.infra.svc.cluster.local:5672"), PASSWORDS
+    )
+    assert {each["metadata"]["namespace"] for each in resources} == {"infra"}
+    specs = [(each["kind"], each["spec"]) for each in resources if each["kind"] != "Secret"]
     assert {spec["rabbitmqClusterReference"]["name"] for _, spec in specs} == {"rabbit"}
-    logins = {each["metadata"]["name"]: each["stringData"] for each in made if each["kind"] == "Secret"}
-    assert logins["meshq.orders"] == {"username": "orders", "password": PASSWORDS.of("orders")}
-    wanted = on_broker(access(), PASSWORDS)
+    logins = {each["metadata"]["name"]: each["stringData"] for each in resources if each["kind"] == "Secret"}
+    assert logins["meshq.orders"] == {"username": "orders", "password": PASSWORDS.derive("orders")}
+    expected = build_broker_definitions(build_policy(), PASSWORDS)
     for kind, key in (("Permission", "permissions"), ("TopicPermission", "topic_permissions")):
         assert [
             {"user": logins[spec["userReference"]["name"]]["username"], "vhost": spec["vhost"], **spec["permissions"]}
             for found, spec in specs
             if found == kind
-        ] == wanted[key]
+        ] == expected[key]
 
 
-def test_the_topology_operator_leaves_the_administrator_of_our_own_rabbitmq_alone() -> None:
-    made = json.dumps(for_topology_operator(access(broker="amqp://meshq-rabbitmq.meshq"), PASSWORDS))
-    assert "meshq.orders" in made
-    assert "meshq.meshq-control" not in made
+def test_topology_operator_resources_omit_administrator_of_bundled_rabbitmq() -> None:
+    resources = json.dumps(
+        build_topology_operator_resources(build_policy(broker="amqp://meshq-rabbitmq.meshq"), PASSWORDS)
+    )
+    assert "meshq.orders" in resources
+    assert "meshq.meshq-control" not in resources
 
 
-def test_render_says_what_it_needs() -> None:
+def test_policy_render_reports_missing_secret_and_invalid_broker_url() -> None:
     unset = render(secret="")
     assert (unset.exit_code, unset.stdout) == (64, "")
     assert "MESHQ_CONTROL_SECRET: the passwords are made from this secret" in unset.stderr
-    away = render(broker="")
-    assert (away.exit_code, away.stdout) == (64, "")
-    assert "broker: say where pods find it, such as amqp://rabbitmq.infra" in away.stderr
+    without_broker = render(broker="")
+    assert (without_broker.exit_code, without_broker.stdout) == (64, "")
+    assert "broker: say where pods find it, such as amqp://rabbitmq.infra" in without_broker.stderr
     for broker in ("", "amqp://10.0.0.7", "amqp://rabbit-0,rabbit-1", "amqp://rabbitmq.example.com"):
         elsewhere = render("--for", "topology-operator", broker=broker)
         assert (elsewhere.exit_code, elsewhere.stdout) == (64, "")
@@ -242,34 +265,34 @@ def test_render_says_what_it_needs() -> None:
 
 
 def test_passwords_differ_by_user_and_come_from_the_first_secret() -> None:
-    new = Passwords(["the new secret .."])
-    both = Passwords(["the new secret ..", "0123456789abcdef"])
-    token = both.of_control()["MESHQ_API_TOKEN"]
-    assert (both.of("orders"), token) == (new.of("orders"), new.of_control()["MESHQ_API_TOKEN"])
-    others = PASSWORDS.of("orders"), PASSWORDS.of_control()["MESHQ_API_TOKEN"], both.of("store")
-    assert len({both.of("orders"), token, *others}) == 5
-    assert both.of_control()["MESHQ_CONTROL_SECRET"] == "the new secret ..,0123456789abcdef"
+    new = PasswordDeriver(["the new secret .."])
+    both = PasswordDeriver(["the new secret ..", "0123456789abcdef"])
+    token = both.derive_control_settings()["MESHQ_API_TOKEN"]
+    assert (both.derive("orders"), token) == (new.derive("orders"), new.derive_control_settings()["MESHQ_API_TOKEN"])
+    others = PASSWORDS.derive("orders"), PASSWORDS.derive_control_settings()["MESHQ_API_TOKEN"], both.derive("store")
+    assert len({both.derive("orders"), token, *others}) == 5
+    assert both.derive_control_settings()["MESHQ_CONTROL_SECRET"] == "the new secret ..,0123456789abcdef"
 
 
 def test_only_the_control_api_has_the_management_tag_and_all_permissions() -> None:
-    wanted = on_broker(access(), PASSWORDS)
-    assert [each["name"] for each in wanted["users"] if "management" in each["tags"]] == ["meshq-control"]
-    assert not any("administrator" in each["tags"] for each in wanted["users"])
-    assert [each["user"] for each in wanted["permissions"] if re.search(each["read"], "other")] == ["meshq-control"]
+    expected = build_broker_definitions(build_policy(), PASSWORDS)
+    assert [each["name"] for each in expected["users"] if "management" in each["tags"]] == ["meshq-control"]
+    assert not any("administrator" in each["tags"] for each in expected["users"])
+    assert [each["user"] for each in expected["permissions"] if re.search(each["read"], "other")] == ["meshq-control"]
 
 
 @pytest.mark.parametrize("cluster", [False, True])
 def test_each_redis_user_has_its_own_password_and_rules(cluster: bool) -> None:
-    rules = {f"shop.{name}": service_rules("shop", name, cluster=cluster) for name in ("store", "orders")}
-    rules["shop.meshq-control"] = mesh_rules("shop", cluster=cluster)
-    assert on_redis(access(), PASSWORDS, cluster=cluster) == {
-        name: ("reset", "on", f"#{sha256(PASSWORDS.of(name).encode()).hexdigest()}", *each)
+    rules = {f"shop.{name}": service_acl_rules("shop", name, cluster=cluster) for name in ("store", "orders")}
+    rules["shop.meshq-control"] = mesh_acl_rules("shop", cluster=cluster)
+    assert build_redis_acls(build_policy(), PASSWORDS, cluster=cluster) == {
+        name: ("reset", "on", f"#{sha256(PASSWORDS.derive(name).encode()).hexdigest()}", *each)
         for name, each in rules.items()
     }
 
 
 def test_service_may_reply_only_to_the_services_that_may_call_it() -> None:
     services = {"orders": {}, "store": {"calls": ["orders"]}, "gateway": {"calls": "*"}, "mail": {"calls": ["store"]}}
-    orders, *_ = access(services=services).rights()
-    replies = {each.exchange: each.write for each in orders.topics}[REPLIES]
+    orders, *_ = build_policy(services=services).iter_permissions()
+    replies = {each.exchange: each.write for each in orders.topics}[REPLIES_EXCHANGE]
     assert [name for name in services if re.search(replies, f"{name}.results")] == ["orders", "store", "gateway"]

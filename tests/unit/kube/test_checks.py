@@ -8,9 +8,9 @@ import pytest
 import yaml
 
 from meshq.cli import kubectl
-from meshq.core.diagnostics.findings import Health
-from meshq.kube.checks import ClusterFacts, Trial, left_out, of_cluster
-from meshq.kube.install import manifests
+from meshq.core.diagnostics.findings import CheckStatus
+from meshq.kube.checks import ClusterFacts, DryRunResult, check_cluster, get_excluded_namespaces
+from meshq.kube.install import render_manifests
 
 NOW = datetime(2026, 6, 1, tzinfo=UTC)
 WEBHOOK = {"webhooks": [{"clientConfig": {"service": {"name": "meshq-webhook", "namespace": "mesh"}}}]}
@@ -23,66 +23,72 @@ def pod(name: str, phase: str = "Running", ready: str = "True", **spec: Any) -> 
     return {"metadata": metadata, "spec": spec, "status": status}
 
 
-WELL = ClusterFacts(
+HEALTHY_CLUSTER = ClusterFacts(
     version={"gitVersion": "v1.34.3"},
-    marked=["shop"],
+    injection_namespaces=["shop"],
     webhook=WEBHOOK,
-    trial=Trial("0.1.0", ""),
-    trusted_until=NOW + timedelta(days=300),
-    programs=[pod("meshq-control-1")],
-    members=[pod("orders-1"), pod("job-1", "Succeeded", "False")],
-    others=[pod("agent", hostNetwork=True), pod("done", "Succeeded", "False")],
+    dry_run=DryRunResult("0.1.0", ""),
+    ca_expires_at=NOW + timedelta(days=300),
+    component_pods=[pod("meshq-control-1")],
+    injected_pods=[pod("orders-1"), pod("job-1", "Succeeded", "False")],
+    uninjected_pods=[pod("agent", hostNetwork=True), pod("done", "Succeeded", "False")],
 )
 
 
-def test_a_cluster_that_is_well() -> None:
-    assert {each.health for each in of_cluster(WELL, NOW)} == {Health.GOOD}
+def test_healthy_cluster_has_only_good_findings() -> None:
+    assert {each.status for each in check_cluster(HEALTHY_CLUSTER, NOW)} == {CheckStatus.GOOD}
 
 
 @pytest.mark.parametrize(
-    ("other", "health", "what", "hint"),
+    ("overrides", "health", "summary", "hint"),
     [
-        ({"version": {"gitVersion": "v1.28.9+k3s1"}}, Health.WARNING, "Kubernetes v1.28.9", "--classic"),
+        ({"version": {"gitVersion": "v1.28.9+k3s1"}}, CheckStatus.WARNING, "Kubernetes v1.28.9", "--classic"),
         (
-            {"trusted_until": NOW + timedelta(days=9)},
-            Health.WARNING,
+            {"ca_expires_at": NOW + timedelta(days=9)},
+            CheckStatus.WARNING,
             "ends on 2026-06-10",
             "kubectl -n mesh logs deployment/meshq-webhook",
         ),
-        ({"trusted_until": NOW - timedelta(days=1)}, Health.BAD, "ends on 2026-05-31", "kubectl -n mesh logs"),
+        ({"ca_expires_at": NOW - timedelta(days=1)}, CheckStatus.BAD, "ends on 2026-05-31", "kubectl -n mesh logs"),
         (
-            {"programs": [pod("meshq-control-1", ready="False")]},
-            Health.BAD,
+            {"component_pods": [pod("meshq-control-1", ready="False")]},
+            CheckStatus.BAD,
             "shop/meshq-control-1 is not ready",
             "kubectl -n shop describe pod meshq-control-1",
         ),
         (
-            {"members": [pod("orders-1", "Pending", "False")]},
-            Health.BAD,
+            {"injected_pods": [pod("orders-1", "Pending", "False")]},
+            CheckStatus.BAD,
             "pods do not start: shop/orders-1",
             "kubectl -n shop describe pod orders-1",
         ),
     ],
 )
-def test_what_is_wrong_is_said(other: dict[str, Any], health: Health, what: str, hint: str) -> None:
-    (found,) = [each for each in of_cluster(WELL._replace(**other), NOW) if each.health is not Health.GOOD]
-    assert found.health is health
-    assert what in found.what
+def test_cluster_problem_is_reported_with_hint(
+    overrides: dict[str, Any], health: CheckStatus, summary: str, hint: str
+) -> None:
+    (found,) = [
+        each
+        for each in check_cluster(HEALTHY_CLUSTER._replace(**overrides), NOW)
+        if each.status is not CheckStatus.GOOD
+    ]
+    assert found.status is health
+    assert summary in found.message
     assert hint in found.hint
 
 
-def test_namespaces_that_the_webhook_leaves_out_lack_no_sidecars() -> None:
+def test_excluded_namespaces_are_read_from_webhook_selector() -> None:
     urls = {"brokerUrl": "amqp://rabbitmq/default", "registryUrl": "redis://redis"}
-    objects = yaml.safe_load_all(manifests("infra", urls))
+    objects = yaml.safe_load_all(render_manifests("infra", urls))
     (webhook,) = [each for each in objects if each and each["kind"] == "MutatingWebhookConfiguration"]
-    assert {"infra", "kube-system"} <= left_out(webhook)
-    assert left_out(None) == set()
+    assert {"infra", "kube-system"} <= get_excluded_namespaces(webhook)
+    assert get_excluded_namespaces(None) == set()
 
 
-def test_a_kubectl_that_is_killed_is_an_error_with_words(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_killed_kubectl_raises_error_with_exit_code(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     program = tmp_path / "kubectl"
     program.write_text("#!/bin/sh\nkill -9 $$\n")
     program.chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
-    with pytest.raises(kubectl.KubernetesAway, match="kubectl ended with -9"):
-        list(kubectl.before())
+    with pytest.raises(kubectl.KubectlError, match="kubectl ended with -9"):
+        list(kubectl.run_pre_install_checks())

@@ -13,25 +13,25 @@ from typer.testing import CliRunner
 
 from meshq import __version__
 from meshq.cli.main import app
-from meshq.control.authorization import Access
-from meshq.gateway.kube.services import PORTS
-from meshq.kube.install import CHART, manifests
+from meshq.control.authorization import ApiAccessRules
+from meshq.gateway.kube.services import POD_PORT_RANGE
+from meshq.kube.install import CHART_DIR, render_manifests
 from tests.support.documents import code_blocks
 from tests.support.harness import Harness
 from tests.support.servers.rabbitmq import BROKER_CONFIG
 
-BROUGHT_ALONG = {"rabbitmq": {"create": True}, "redis": {"create": True}}
+BUNDLED_SERVERS = {"rabbitmq": {"create": True}, "redis": {"create": True}}
 ROUTES = "routes: [{rules: [{backendRefs: [orders]}]}]"
 URLS = ["--set", "brokerUrl=amqp://a:b@rabbitmq,rabbitmq2/shop", "--set", "registryUrl=redis://redis"]
 
 
-def test_values_come_from_files_and_options(tmp_path: Path) -> None:
+def test_install_merges_values_from_files_and_set_options(tmp_path: Path) -> None:
     file = tmp_path / "values.yaml"
     file.write_text("control: {replicas: 5, resources: null}\nsignals: {enabled: true}\n")
     given = ["-f", str(file), "--set", "signals.enabled=false", "--set", "webhook.replicas=3", "--set", "apiToken=0123"]
-    done = CliRunner().invoke(app, ["install", "-n", "infra", *URLS, *given])
-    assert (done.exit_code, done.stderr) == (0, "")
-    found = {(each["kind"], each["metadata"]["name"]): each for each in yaml.safe_load_all(done.stdout)}
+    result = CliRunner().invoke(app, ["install", "-n", "infra", *URLS, *given])
+    assert (result.exit_code, result.stderr) == (0, "")
+    found = {(each["kind"], each["metadata"]["name"]): each for each in yaml.safe_load_all(result.stdout)}
     assert ("Namespace", "infra") in found
     assert {name: each["spec"]["replicas"] for (kind, name), each in found.items() if kind == "Deployment"} == {
         "meshq-control": 5,
@@ -40,20 +40,22 @@ def test_values_come_from_files_and_options(tmp_path: Path) -> None:
     assert found["Secret", "meshq-servers"]["stringData"]["MESHQ_API_TOKEN"] == "0123"
 
 
-def test_wrong_values_are_named_and_passwords_are_not_repeated() -> None:
-    done = CliRunner().invoke(app, ["install", "--set", "brokerUrl=secret@rabbitmq", "--set", "webhook.replicas=none"])
-    assert (done.exit_code, done.stdout) == (64, "")
-    assert "meshq: brokerUrl: give something such as amqp://" in done.stderr
-    assert "meshq: registryUrl: give something such as redis://" in done.stderr
-    assert "meshq: webhook.replicas: 'none' is not of type 'integer'" in done.stderr
-    assert "secret@" not in done.stderr
+def test_install_reports_invalid_values_without_leaking_passwords() -> None:
+    result = CliRunner().invoke(
+        app, ["install", "--set", "brokerUrl=secret@rabbitmq", "--set", "webhook.replicas=none"]
+    )
+    assert (result.exit_code, result.stdout) == (64, "")
+    assert "meshq: brokerUrl: give something such as amqp://" in result.stderr
+    assert "meshq: registryUrl: give something such as redis://" in result.stderr
+    assert "meshq: webhook.replicas: 'none' is not of type 'integer'" in result.stderr
+    assert "secret@" not in result.stderr
 
 
-def test_uninstall_names_what_install_made_and_says_what_stays() -> None:
+def test_uninstall_lists_all_installed_resources_except_namespace() -> None:
     installed, uninstalled = (CliRunner().invoke(app, [command, *URLS]) for command in ("install", "uninstall"))
     made, gone = (
-        [(each["kind"], each["metadata"]["name"]) for each in yaml.safe_load_all(done.stdout) if each]
-        for done in (installed, uninstalled)
+        [(each["kind"], each["metadata"]["name"]) for each in yaml.safe_load_all(result.stdout) if each]
+        for result in (installed, uninstalled)
     )
     assert gone[0] == ("MutatingWebhookConfiguration", "meshq-webhook")
     assert set(made) - set(gone) == {("Namespace", "meshq")}
@@ -61,18 +63,18 @@ def test_uninstall_names_what_install_made_and_says_what_stays() -> None:
     assert CliRunner().invoke(app, ["uninstall"]).stdout == uninstalled.stdout
 
 
-def test_the_files_of_docs_deploying_fit_together() -> None:
+def test_values_and_policy_files_in_deployment_docs_are_consistent() -> None:
     """The control API gets its settings from the Secret that `meshq policy render` makes."""
     blocks = [
         block.text.replace(" ...", " 0123456789abcdef")
         for block in code_blocks(BROKER_CONFIG.parent / "docs/deploying.md")
     ]
-    with_servers, brought_along = (text for text in blocks if text.startswith("# values.yaml"))
-    (rights,) = (text for text in blocks if text.startswith("# rights.yaml"))
+    with_servers, bundled = (text for text in blocks if text.startswith("# values.yaml"))
+    (policy,) = (text for text in blocks if text.startswith("# rights.yaml"))
     runner = CliRunner(env={"MESHQ_CONTROL_SECRET": "0123456789abcdef"})
     printed = (
         runner.invoke(app, [*command, "-"], input=text).stdout
-        for command, text in ((["install", "-f"], with_servers), (["policy", "render"], rights))
+        for command, text in ((["install", "-f"], with_servers), (["policy", "render"], policy))
     )
     found = list(yaml.safe_load_all("".join(printed)))  # one command gives both to kubectl
     secrets = {(each["metadata"]["name"], each["metadata"]["namespace"]) for each in found if each["kind"] == "Secret"}
@@ -84,39 +86,39 @@ def test_the_files_of_docs_deploying_fit_together() -> None:
     (control,) = (each for each in found if (each["kind"], each["metadata"]["name"]) == ("Deployment", "meshq-control"))
     assert control["metadata"]["namespace"] == "meshq"
     assert control["spec"]["template"]["spec"]["containers"][0]["envFrom"] == [{"secretRef": {"name": "meshq-control"}}]
-    assert runner.invoke(app, ["install", "-f", "-"], input=brought_along).exit_code == 0
+    assert runner.invoke(app, ["install", "-f", "-"], input=bundled).exit_code == 0
 
 
-def test_the_chart_is_of_this_version_and_explains_every_value() -> None:
-    chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
-    text = (CHART / "values.yaml").read_text()
+def test_chart_matches_package_version_and_documents_every_value() -> None:
+    chart = yaml.safe_load((CHART_DIR / "Chart.yaml").read_text())
+    text = (CHART_DIR / "values.yaml").read_text()
     values = yaml.safe_load(text)
     assert chart["version"] == chart["appVersion"] == __version__
     assert (values["image"], values["sidecarImage"]) == (f"meshq:{__version__}", f"meshq-sidecar:{__version__}")
-    schema = json.loads((CHART / "values.schema.json").read_text())
+    schema = json.loads((CHART_DIR / "values.schema.json").read_text())
     assert schema["properties"].keys() - {"global"} == values.keys()
     unexplained = re.findall(r"\n\n(\w+):", text)
     assert unexplained == []
 
 
 @pytest.mark.parametrize("name", ["rabbitmq.conf", "redis.conf"])
-def test_servers_that_are_brought_along_are_set_up_as_all_others(name: str) -> None:
+def test_bundled_server_configs_equal_broker_config_files(name: str) -> None:
     """A chart holds no links to files elsewhere: copy the file into it again."""
-    assert (CHART / "files" / name).read_text() == (BROKER_CONFIG / name).read_text()
+    assert (CHART_DIR / "files" / name).read_text() == (BROKER_CONFIG / name).read_text()
 
 
-def container(workload: str, **values: Any) -> Any:
+def get_first_container(workload: str, **values: Any) -> Any:
     """The first one that starts in its pods."""
-    for each in yaml.safe_load_all(manifests("meshq", values)):
+    for each in yaml.safe_load_all(render_manifests("meshq", values)):
         if each["kind"] in ("Deployment", "StatefulSet") and each["metadata"]["name"] == workload:
             pod = each["spec"]["template"]["spec"]
             return (pod.get("initContainers") or pod["containers"])[0]
     raise AssertionError(f"there is no {workload}")
 
 
-def test_every_pod_is_locked_down_and_may_lose_its_node() -> None:
-    values = {"password": "0" * 16, **BROUGHT_ALONG, "gateway": {"enabled": True, "config": ROUTES}}
-    found = [each for each in yaml.safe_load_all(manifests("meshq", values)) if each]
+def test_every_chart_pod_is_hardened_and_tolerates_node_loss() -> None:
+    values = {"password": "0" * 16, **BUNDLED_SERVERS, "gateway": {"enabled": True, "config": ROUTES}}
+    found = [each for each in yaml.safe_load_all(render_manifests("meshq", values)) if each]
     named = {(each["kind"], each["metadata"]["name"]) for each in found}
     workloads = [each for each in found if each["kind"] in ("Deployment", "StatefulSet")]
     assert len(workloads) == 6
@@ -138,47 +140,47 @@ def test_every_pod_is_locked_down_and_may_lose_its_node() -> None:
             assert keys == ["topology.kubernetes.io/zone", "kubernetes.io/hostname"]
 
 
-def test_the_gateway_of_its_page_has_a_good_file_and_the_rights_of_its_page(tmp_path: Path) -> None:
+def test_chart_gateway_has_valid_config_and_documented_rbac(tmp_path: Path) -> None:
     blocks = list(code_blocks(BROKER_CONFIG.parent / "docs/gateway-kubernetes.md"))
     (values,) = (yaml.safe_load(block.text) for block in blocks if block.text.startswith("# values.yaml"))
     file = tmp_path / "gateway.yaml"
     of_kubernetes = {"enabled": True, "kubernetes": True, "servicePerGateway": True, "config": "limits: {waiting: 7}\n"}
     for given in (values["gateway"], of_kubernetes):
-        found = gateway(**given)
+        found = render_gateway(**given)
         file.write_text(found["ConfigMap"]["data"][file.name])
         checked = CliRunner().invoke(app, ["gateway", "--config", str(file), "--check"])
         assert checked.exit_code == 0, checked.output
-    rights = [
+    policy = [
         each
         for block in blocks
         if block.file in ("access.yaml", "services.yaml")
         for each in yaml.safe_load_all(block.text)
     ]
-    wanted = {each["kind"]: each["rules"] for each in rights if "rules" in each}
-    assert {kind: each["rules"] for kind, each in found.items() if "rules" in each} == wanted
+    expected = {each["kind"]: each["rules"] for each in policy if "rules" in each}
+    assert {kind: each["rules"] for kind, each in found.items() if "rules" in each} == expected
     (own, *_) = (rule["ports"] for rule in found["NetworkPolicy"]["spec"]["ingress"])
-    assert own[-1] == {"port": PORTS.start, "endPort": PORTS.stop - 1}
+    assert own[-1] == {"port": POD_PORT_RANGE.start, "endPort": POD_PORT_RANGE.stop - 1}
 
 
-def gateway(**values: Any) -> dict[str, Any]:
+def render_gateway(**values: Any) -> dict[str, Any]:
     """Its manifests, by their kinds."""
-    found = yaml.safe_load_all(manifests("meshq", {"secret": "own", "gateway": values}))
+    found = yaml.safe_load_all(render_manifests("meshq", {"secret": "own", "gateway": values}))
     return {each["kind"]: each for each in found if each and each["metadata"]["name"] == "meshq-gateway"}
 
 
 async def test_probes_of_the_control_api_need_no_token(harness: Harness) -> None:
-    harness.control_options["access"] = Access("mesh", operator_token="operators", read_token="readers")
-    control = container("meshq-control", secret="own")
+    harness.control_options["access"] = ApiAccessRules("mesh", operator_token="operators", read_token="readers")
+    control = get_first_container("meshq-control", secret="own")
     for probe in ("startupProbe", "livenessProbe", "readinessProbe"):
         assert (await harness.control(f"GET {control[probe]['httpGet']['path']}")).status == 200
 
 
 @pytest.mark.parametrize(
-    ("values", "secret"), [({"secret": "own"}, "own"), ({"password": "0" * 16, **BROUGHT_ALONG}, "meshq-servers")]
+    ("values", "secret"), [({"secret": "own"}, "own"), ({"password": "0" * 16, **BUNDLED_SERVERS}, "meshq-servers")]
 )
-def test_signals_gets_no_secret_that_it_does_not_use(values: dict[str, Any], secret: str) -> None:
+def test_signals_deployment_gets_only_secret_keys_it_uses(values: dict[str, Any], secret: str) -> None:
     more = {"name": "MESHQ_LOG_LEVEL", "value": "debug"}
-    signals = container("meshq-signals", **values, signals={"env": [more, more]})
+    signals = get_first_container("meshq-signals", **values, signals={"env": [more, more]})
     names = ["MESHQ_MESH", "MESHQ_BROKER_URL", "MESHQ_REGISTRY_URL", "MESHQ_MANAGEMENT_URL"]
     assert "envFrom" not in signals
     assert [each["name"] for each in signals["env"][:-2]] == names
@@ -188,7 +190,9 @@ def test_signals_gets_no_secret_that_it_does_not_use(values: dict[str, Any], sec
 
 @pytest.mark.needs_linux
 def test_redis_keeps_its_users_and_its_password_when_the_disk_is_full(tmp_path: Path) -> None:
-    script = container("meshq-redis", password="0" * 16, **BROUGHT_ALONG)["command"][-1].replace("/data", str(tmp_path))
+    script = get_first_container("meshq-redis", password="0" * 16, **BUNDLED_SERVERS)["command"][-1].replace(
+        "/data", str(tmp_path)
+    )
     users = tmp_path / "users.acl"
     users.write_text("user default on >old ~* &* +@all\nuser orders on\n")
 

@@ -14,22 +14,28 @@ import trustme
 from fastapi.testclient import TestClient
 
 from meshq.adapters.clock import ManualClock
-from meshq.core.scaling.deployment import ClusterFault
-from meshq.kube.admission import changes, workload
-from meshq.kube.certificates import Pem
-from meshq.kube.pod import SidecarChoice, Workload
+from meshq.core.scaling.deployment import KubernetesApiError
+from meshq.kube.admission import build_json_patch, get_workload
+from meshq.kube.certificates import PemPair
+from meshq.kube.pod import SidecarDefaults, Workload
 from meshq.kube.webhook import CertificateFiles, Webhook, create_app
 from tests.support.servers.processes import LOOPBACK
 from tests.support.virtual_time import pass_time, run
 
-client = TestClient(create_app(SidecarChoice()))
+client = TestClient(create_app(SidecarDefaults()))
 
 
 def review(metadata: dict[str, Any], **spec: Any) -> dict[str, Any]:
     """The response to a pod that is to be made."""
     pod = {"kind": "Pod", "metadata": metadata, "spec": {"containers": [{"name": "app", "image": "app:1"}], **spec}}
-    asked = {"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "request": {"uid": "7", "object": pod}}
-    response: dict[str, Any] = client.post("/inject?timeout=5s", content=json.dumps(asked)).json()["response"]
+    admission_review = {
+        "apiVersion": "admission.k8s.io/v1",
+        "kind": "AdmissionReview",
+        "request": {"uid": "7", "object": pod},
+    }
+    response: dict[str, Any] = client.post("/inject?timeout=5s", content=json.dumps(admission_review)).json()[
+        "response"
+    ]
     assert response.pop("uid") == "7"
     return response
 
@@ -42,11 +48,11 @@ def review(metadata: dict[str, Any], **spec: Any) -> dict[str, Any]:
         {"annotations": {"meshq.io/injected": "0.1.0"}},
     ],
 )
-def test_a_pod_that_has_a_sidecar_or_wants_none_stays_as_it_is(metadata: dict[str, Any]) -> None:
+def test_webhook_leaves_injected_or_opted_out_pod_unchanged(metadata: dict[str, Any]) -> None:
     assert review({"name": "orders", **metadata}) == {"allowed": True}
 
 
-def test_a_pod_that_can_have_none_starts_without_unless_it_speaks_of_the_mesh() -> None:
+def test_uninjectable_pod_is_rejected_only_if_it_has_mesh_annotations() -> None:
     response = review({"name": "agent"}, hostNetwork=True)
     assert response["allowed"]
     assert "patch" not in response
@@ -66,16 +72,16 @@ def test_a_pod_that_can_have_none_starts_without_unless_it_speaks_of_the_mesh() 
         ("Job", "report-2", Workload("Job", "report-2")),
     ],
 )
-def test_whose_pod_it_is(kind: str, name: str, expected: Workload) -> None:
+def test_workload_is_derived_from_owner_references(kind: str, name: str, expected: Workload) -> None:
     owners = [{"kind": "Node", "name": "x"}, {"kind": kind, "name": name, "controller": True}]
     labels = {"pod-template-hash": "5d8f6c7b9"}
-    assert workload({"metadata": {"ownerReferences": owners, "labels": labels}}) == expected
+    assert get_workload({"metadata": {"ownerReferences": owners, "labels": labels}}) == expected
 
 
-def test_a_patch_names_what_differs() -> None:
+def test_json_patch_contains_only_differences() -> None:
     old = {"a/b": {"kept": 1, "gone": 2}, "list": [1]}
     new = {"a/b": {"kept": 1}, "list": [1, 2], "new": {}}
-    assert list(changes(old, new)) == [
+    assert list(build_json_patch(old, new)) == [
         {"op": "remove", "path": "/a~1b/gone"},
         {"op": "replace", "path": "/list", "value": [1, 2]},
         {"op": "add", "path": "/new", "value": {}},
@@ -105,53 +111,57 @@ def test_probes_succeed_and_other_paths_are_not_found() -> None:
     assert statuses == [200, 200, 400, 404]
 
 
-def test_a_certificate_that_others_renew_is_shown_at_once_and_half_of_one_is_not(tmp_path: Path) -> None:
+def test_webhook_reloads_renewed_certificate_and_ignores_mismatched_key_pair(tmp_path: Path) -> None:
     cert, key = tmp_path / "tls.crt", tmp_path / "tls.key"
-    made = [trustme.CA().issue_cert("localhost") for _ in range(2)]
+    certificates = [trustme.CA().issue_cert("localhost") for _ in range(2)]
 
     def write(certificate: trustme.LeafCert, its_key: trustme.LeafCert) -> None:
         cert.write_bytes(certificate.cert_chain_pems[0].bytes())
         key.write_bytes(its_key.private_key_pem.bytes())
 
-    async def shown() -> list[bool]:
+    async def scenario() -> list[bool]:
         """After each renewal, whether it is the second certificate."""
-        webhook = Webhook(CertificateFiles(cert, key), SidecarChoice())
+        webhook = Webhook(CertificateFiles(cert, key), SidecarDefaults())
         port = await webhook.start(LOOPBACK, 0)
         found = []
         try:
-            for new in ((made[0], made[0]), (made[1], made[0]), (made[1], made[1])):
+            for new in (
+                (certificates[0], certificates[0]),
+                (certificates[1], certificates[0]),
+                (certificates[1], certificates[1]),
+            ):
                 write(*new)
                 with suppress(OSError):
-                    await webhook.look()
+                    await webhook.reload_certificate()
                 pem = await asyncio.to_thread(ssl.get_server_certificate, (LOOPBACK, port))
                 found.append(
                     ssl.PEM_cert_to_DER_cert(pem)
-                    == ssl.PEM_cert_to_DER_cert(made[1].cert_chain_pems[0].bytes().decode())
+                    == ssl.PEM_cert_to_DER_cert(certificates[1].cert_chain_pems[0].bytes().decode())
                 )
         finally:
             await webhook.close()
         return found
 
-    write(made[0], made[0])
-    assert asyncio.run(shown()) == [False, False, True]
+    write(certificates[0], certificates[0])
+    assert asyncio.run(scenario()) == [False, False, True]
 
 
-def test_a_certificate_that_kubernetes_refuses_is_asked_for_less_and_less_often(
+def test_webhook_backs_off_when_certificate_source_fails(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    asked = []
+    requests = []
 
-    async def refused() -> Pem:
-        asked.append(1)
-        raise ClusterFault("the service account lacks a right")
+    async def failing_source() -> PemPair:
+        requests.append(1)
+        raise KubernetesApiError("the service account lacks a right")
 
-    async def story() -> None:
-        webhook = Webhook(refused, SidecarChoice())
+    async def scenario() -> None:
+        webhook = Webhook(failing_source, SidecarDefaults())
         starting = asyncio.ensure_future(webhook.start(LOOPBACK, 0))
         await pass_time(60)
         starting.cancel()
         await webhook.close()
 
-    run(ManualClock(), story())
-    assert len(asked) < 10
+    run(ManualClock(), scenario())
+    assert len(requests) < 10
     assert len(caplog.messages) == 1

@@ -8,581 +8,613 @@ from typing import Any
 import pytest
 
 from meshq.adapters.clock import ManualClock
-from meshq.core.http import Failed, Failure, HttpRequest, HttpResponse
-from meshq.core.traffic.limits import Unread
+from meshq.core.http import FailureKind, HttpRequest, HttpResponse, RequestFailure
+from meshq.core.traffic.limits import ResponseBufferBudget
 from meshq.link import frames as link_frames
-from meshq.link.connection import HELLO_WITHIN, PIPELINED_PINGS, STALLED, WAITING_MOST, Link
-from meshq.link.frames import MAX_BODY, FrameKind, Hello, Pong
-from tests.support.fakes.doubles import turn
-from tests.support.link_peers import GET, HIGH, Joined, Outcomes, Raw, Served, ok, pair, post
+from meshq.link.connection import (
+    HELLO_TIMEOUT_SECONDS,
+    MAX_PIPELINED_PINGS,
+    MAX_QUEUED_REQUESTS,
+    WRITE_STALL_TIMEOUT_SECONDS,
+    Link,
+)
+from meshq.link.frames import MAX_BODY_BYTES, FrameKind, Hello, Pong
+from tests.support.fakes.doubles import run_loop_once
+from tests.support.link_peers import (
+    GET,
+    HIGH_WATER_BYTES,
+    OutcomeRecorder,
+    RawLinkPeer,
+    RecordingLinkHandler,
+    TransportPair,
+    connect_links,
+    ok,
+    post,
+)
 from tests.support.virtual_time import pass_time, run
 
-HELLO = link_frames.hello(Hello(4096))
+HELLO = link_frames.encode_hello(Hello(4096))
 
 
-def scene(story: Callable[[], Coroutine[Any, Any, None]]) -> None:
+def run_scenario(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:
     """On a loop whose time is the test's."""
-    run(ManualClock(), story())
+    run(ManualClock(), scenario())
 
 
-def failures(outcomes: Outcomes) -> list[Failure | int]:
-    return [each.failure if isinstance(each, Failed) else each.status for each in outcomes]
+def summarize_outcomes(outcomes: OutcomeRecorder) -> list[FailureKind | int]:
+    return [outcome.kind if isinstance(outcome, RequestFailure) else outcome.status for outcome in outcomes]
 
 
 # --- asking and answering -------------------------------------------------------------------------------------------------------
 
 
-def test_each_end_asks_the_other_and_answers_come_in_any_order() -> None:
-    async def story() -> None:
-        one, two = Served(), Served()
-        left, right, joined = await pair(one, two)
-        to_right, to_left = Outcomes(), Outcomes()
+def test_both_peers_send_requests_and_responses_arrive_in_any_order() -> None:
+    async def scenario() -> None:
+        one, two = RecordingLinkHandler(), RecordingLinkHandler()
+        left, right, joined = await connect_links(one, two)
+        to_right, to_left = OutcomeRecorder(), OutcomeRecorder()
         for body in (b"a", b"b"):
-            left.request(post(body), 5, to_right.done())
-        right.request(GET, 5, to_left.done())
+            left.request(post(body), 5, to_right.callback())
+        right.request(GET, 5, to_left.callback())
         await joined.settle()
-        assert [exchange.request.body for exchange in two.asked] == [b"a", b"b"]
-        assert (left.busy, right.busy) == (2, 1)
-        two.asked[1].respond(ok(b"B"))
-        two.asked[0].respond(ok(b"A"))
-        one.asked[0].fail(Failed(Failure.TIMEOUT, "too slow"))
+        assert [exchange.request.body for exchange in two.exchanges] == [b"a", b"b"]
+        assert (left.pending_count, right.pending_count) == (2, 1)
+        two.exchanges[1].respond(ok(b"B"))
+        two.exchanges[0].respond(ok(b"A"))
+        one.exchanges[0].fail(RequestFailure(FailureKind.TIMEOUT, "too slow"))
         await joined.settle()
         assert to_right == [ok(b"B"), ok(b"A")]
-        assert to_left == [Failed(Failure.TIMEOUT, "too slow")]
-        assert (left.busy, right.busy) == (0, 0)
+        assert to_left == [RequestFailure(FailureKind.TIMEOUT, "too slow")]
+        assert (left.pending_count, right.pending_count) == (0, 0)
 
-    scene(story)
+    run_scenario(scenario)
 
 
-def test_a_request_arrives_as_it_was_sent_and_so_does_its_response() -> None:
+def test_request_and_response_arrive_unchanged() -> None:
     request = HttpRequest(b"PUT", b"/a?b=%20", [(b"X-A", b"1"), (b"x-a", b"\xe9")], b"")
     response = HttpResponse(299, [(b"Set-Cookie", b"a"), (b"Set-Cookie", b"b")], bytes(range(256)))
 
-    async def story() -> None:
-        served, outcomes = Served(), Outcomes()
-        left, _, joined = await pair(Served(), served)
-        left.request(request, 5, outcomes.done())
+    async def scenario() -> None:
+        served, outcomes = RecordingLinkHandler(), OutcomeRecorder()
+        left, _, joined = await connect_links(RecordingLinkHandler(), served)
+        left.request(request, 5, outcomes.callback())
         await joined.settle()
-        assert served.asked[0].request == request
-        served.asked[0].respond(response)
-        served.asked[0].respond(ok())  # once is enough
+        assert served.exchanges[0].request == request
+        served.exchanges[0].respond(response)
+        served.exchanges[0].respond(ok())  # once is enough
         await joined.settle()
         assert outcomes == [response]
 
-    scene(story)
+    run_scenario(scenario)
 
 
-def test_what_is_written_in_one_turn_leaves_in_one_write() -> None:
-    async def story() -> None:
-        left, _, joined = await pair(Served(), Served())
+def test_frames_of_one_loop_iteration_are_sent_in_one_write() -> None:
+    async def scenario() -> None:
+        left, _, joined = await connect_links(RecordingLinkHandler(), RecordingLinkHandler())
         writes: list[bytes] = []
-        joined.wires[0].write = writes.append  # type: ignore[method-assign]
+        joined.transports[0].write = writes.append  # type: ignore[method-assign]
         for _ in range(20):
-            left.request(GET, 5, Outcomes().done())
-        await turn()
-        await turn()
+            left.request(GET, 5, OutcomeRecorder().callback())
+        await run_loop_once()
+        await run_loop_once()
         assert len(writes) == 1
 
-    scene(story)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("frames", [1, 2], ids=["alone", "with-another"])
-def test_frames_cut_anywhere_are_the_same_frames(frames: int) -> None:
-    async def story() -> None:
-        stream = HELLO + b"".join(link_frames.request(n, post(b"x" * 20)) for n in range(frames))
+def test_frame_decoding_does_not_depend_on_split_position(frames: int) -> None:
+    async def scenario() -> None:
+        stream = HELLO + b"".join(link_frames.encode_request(n, post(b"x" * 20)) for n in range(frames))
         for cut in range(1, len(stream)):
-            served = Served()
-            end = Link(served)
-            joined = Joined(end, Raw(None))
-            end.data_received(stream[:cut])
-            end.data_received(stream[cut:])
-            assert [exchange.number for exchange in served.asked] == list(range(frames))
+            served = RecordingLinkHandler()
+            link = Link(served)
+            joined = TransportPair(link, RawLinkPeer(None))
+            link.data_received(stream[:cut])
+            link.data_received(stream[cut:])
+            assert [exchange.request_id for exchange in served.exchanges] == list(range(frames))
             await joined.settle()
 
-    scene(story)
+    run_scenario(scenario)
 
 
 # --- how many at once -----------------------------------------------------------------------------------------------------------------------
 
 
-def test_requests_beyond_the_granted_number_wait_in_turn() -> None:
-    async def story() -> None:
-        served, outcomes = Served(), Outcomes()
-        left, _, joined = await pair(Served(), served, right=2)
+def test_requests_over_peer_concurrency_limit_are_queued_in_order() -> None:
+    async def scenario() -> None:
+        served, outcomes = RecordingLinkHandler(), OutcomeRecorder()
+        left, _, joined = await connect_links(RecordingLinkHandler(), served, right_grant=2)
         for body in (b"1", b"2", b"3", b"4"):
-            left.request(post(body), 5, outcomes.done())
+            left.request(post(body), 5, outcomes.callback())
         await joined.settle()
-        assert [exchange.request.body for exchange in served.asked] == [b"1", b"2"]
-        served.asked[1].respond(ok())
+        assert [exchange.request.body for exchange in served.exchanges] == [b"1", b"2"]
+        served.exchanges[1].respond(ok())
         await joined.settle()
-        assert [exchange.request.body for exchange in served.asked] == [b"1", b"2", b"3"]
-        for exchange in served.asked:
+        assert [exchange.request.body for exchange in served.exchanges] == [b"1", b"2", b"3"]
+        for exchange in served.exchanges:
             exchange.respond(ok())
         await joined.settle()
-        served.asked[3].respond(ok())
+        served.exchanges[3].respond(ok())
         await joined.settle()
-        assert failures(outcomes) == [200] * 4
+        assert summarize_outcomes(outcomes) == [200] * 4
 
-    scene(story)
+    run_scenario(scenario)
 
 
-def test_not_more_waits_than_may() -> None:
-    async def story() -> None:
-        outcomes = Outcomes()
-        left = Link(Served())
-        Joined(left, Raw(None))  # which grants nothing
-        for _ in range(WAITING_MOST):
-            left.request(GET, None, Outcomes().done())
-        left.request(GET, None, outcomes.done())
-        assert failures(outcomes) == [Failure.REFUSED]
+def test_request_is_rejected_when_queue_is_full() -> None:
+    async def scenario() -> None:
+        outcomes = OutcomeRecorder()
+        left = Link(RecordingLinkHandler())
+        TransportPair(left, RawLinkPeer(None))  # which grants nothing
+        for _ in range(MAX_QUEUED_REQUESTS):
+            left.request(GET, None, OutcomeRecorder().callback())
+        left.request(GET, None, outcomes.callback())
+        assert summarize_outcomes(outcomes) == [FailureKind.CONNECTION_REFUSED]
         left.abort()
 
-    scene(story)
+    run_scenario(scenario)
 
 
-def test_nothing_new_is_asked_of_an_end_that_does_not_read() -> None:
-    async def story() -> None:
-        served, outcomes = Served(), Outcomes()
-        left, _, joined = await pair(Served(), served)
-        left.request(post(bytes(2 * HIGH)), 5, outcomes.done())
-        await turn()
+def test_new_requests_are_queued_while_peer_does_not_read() -> None:
+    async def scenario() -> None:
+        served, outcomes = RecordingLinkHandler(), OutcomeRecorder()
+        left, _, joined = await connect_links(RecordingLinkHandler(), served)
+        left.request(post(bytes(2 * HIGH_WATER_BYTES)), 5, outcomes.callback())
+        await run_loop_once()
         await asyncio.sleep(0)  # it is written, and nobody reads
-        left.request(GET, 5, outcomes.done())
-        await turn()
-        await turn()
-        assert len(joined.wires[0].unsent) < 2 * HIGH + 100
-        assert left.busy == 2
+        left.request(GET, 5, outcomes.callback())
+        await run_loop_once()
+        await run_loop_once()
+        assert len(joined.transports[0].unsent) < 2 * HIGH_WATER_BYTES + 100
+        assert left.pending_count == 2
         await joined.settle()
-        assert len(served.asked) == 2
+        assert len(served.exchanges) == 2
 
-    scene(story)
+    run_scenario(scenario)
 
 
-def test_two_ends_that_send_each_other_something_large_do_not_wait_for_each_other() -> None:
-    async def story() -> None:
-        one, two, outcomes = Served(), Served(), Outcomes()
-        left, right, joined = await pair(one, two)
+def test_large_responses_in_both_directions_do_not_deadlock() -> None:
+    async def scenario() -> None:
+        one, two, outcomes = RecordingLinkHandler(), RecordingLinkHandler(), OutcomeRecorder()
+        left, right, joined = await connect_links(one, two)
         for _ in range(4):
-            left.request(GET, 50, outcomes.done())
-            right.request(GET, 50, outcomes.done())
+            left.request(GET, 50, outcomes.callback())
+            right.request(GET, 50, outcomes.callback())
         await joined.settle()
-        for exchange in (*one.asked, *two.asked):  # both write more than their sockets take, before either reads
-            exchange.respond(ok(bytes(2 * HIGH)))
-        await turn()
-        await turn()
-        assert all(len(wire.unsent) > HIGH for wire in joined.wires)
+        for exchange in (
+            *one.exchanges,
+            *two.exchanges,
+        ):  # both write more than their sockets take, before either reads
+            exchange.respond(ok(bytes(2 * HIGH_WATER_BYTES)))
+        await run_loop_once()
+        await run_loop_once()
+        assert all(len(wire.unsent) > HIGH_WATER_BYTES for wire in joined.transports)
         await joined.settle()
-        assert failures(outcomes) == [200] * 8
+        assert summarize_outcomes(outcomes) == [200] * 8
 
-    scene(story)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("flood", ["requests", "pings"])
-def test_an_end_that_asks_and_never_reads_is_not_read_from_for_ever(flood: str) -> None:
+def test_reading_pauses_when_peer_floods_without_reading(flood: str) -> None:
     granted = 10
 
-    async def story() -> None:
-        left = Link(lambda exchange: exchange.respond(ok(bytes(HIGH))), granted=granted)
-        raw = Raw()
-        joined = Joined(left, raw)
+    async def scenario() -> None:
+        left = Link(lambda exchange: exchange.respond(ok(bytes(HIGH_WATER_BYTES))), max_concurrent_requests=granted)
+        raw = RawLinkPeer()
+        joined = TransportPair(left, raw)
         await joined.settle()
-        mine, theirs = joined.wires
+        local_wire, remote_wire = joined.transports
         raw.transport.pause_reading()  # type: ignore[attr-defined]
         sent = 0
-        while mine.reading:
-            assert sent <= 2 * (granted + PIPELINED_PINGS), "it takes and takes"
-            frame = link_frames.ping(sent) if flood == "pings" and sent else link_frames.request(sent, GET)
-            raw.say(frame)
-            theirs.move()
-            await turn()
-            await turn()
+        while local_wire.reading:
+            assert sent <= 2 * (granted + MAX_PIPELINED_PINGS), "it takes and takes"
+            frame = (
+                link_frames.encode_ping(sent) if flood == "pings" and sent else link_frames.encode_request(sent, GET)
+            )
+            raw.send(frame)
+            remote_wire.transfer()
+            await run_loop_once()
+            await run_loop_once()
             sent += 1
         assert sent >= granted
         raw.transport.resume_reading()  # type: ignore[attr-defined]
         await joined.settle()
-        assert mine.reading
-        answers = [kind for kind in raw.kinds() if kind in (FrameKind.RESPONSE, FrameKind.PONG)]
-        assert len(answers) == sent
+        assert local_wire.reading
+        responses = [kind for kind in raw.frame_kinds() if kind in (FrameKind.RESPONSE, FrameKind.PONG)]
+        assert len(responses) == sent
         raw.transport.abort()  # type: ignore[attr-defined]
         await joined.settle()
 
-    scene(story)
+    run_scenario(scenario)
 
 
-def test_large_answers_that_the_other_end_does_not_read_take_no_more_than_there_is_room_for() -> None:
-    async def story() -> None:
-        body, unread, served, outcomes = bytes(2**20), Unread(2 * 2**20), Served(), Outcomes()
-        app = Link(Served())
-        joined = Joined(Link(served, unread=unread), app)
+def test_unread_large_responses_stay_within_memory_budget() -> None:
+    async def scenario() -> None:
+        body, budget, served, outcomes = (
+            bytes(2**20),
+            ResponseBufferBudget(2 * 2**20),
+            RecordingLinkHandler(),
+            OutcomeRecorder(),
+        )
+        app = Link(RecordingLinkHandler())
+        joined = TransportPair(Link(served, response_budget=budget), app)
         await joined.settle()
         for request in (GET, GET, GET, post(b"")):
-            app.request(request, 5, outcomes.done())
+            app.request(request, 5, outcomes.callback())
         await joined.settle()
-        for exchange in served.asked:
+        for exchange in served.exchanges:
             exchange.respond(ok(body))
-        assert unread.held == 2 * len(body)
-        await turn()
-        joined.wires[0].move(len(body) + 2**10)
-        app.request(GET, 5, outcomes.done())
-        await turn()
-        joined.wires[1].move()
-        served.asked[4].respond(ok(body))
+        assert budget.reserved_bytes == 2 * len(body)
+        await run_loop_once()
+        joined.transports[0].transfer(len(body) + 2**10)
+        app.request(GET, 5, outcomes.callback())
+        await run_loop_once()
+        joined.transports[1].transfer()
+        served.exchanges[4].respond(ok(body))
         await joined.settle()
-        assert failures(outcomes) == [200, 200, 502, 502, 200]
-        assert [json.loads(each.body)["retryable"] for each in outcomes if each.status == 502] == [True, False]
-        assert unread.held == 0
+        assert summarize_outcomes(outcomes) == [200, 200, 502, 502, 200]
+        assert [json.loads(outcome.body)["retryable"] for outcome in outcomes if outcome.status == 502] == [True, False]
+        assert budget.reserved_bytes == 0
 
-    scene(story)
+    run_scenario(scenario)
 
 
 # --- cancelling and time ------------------------------------------------------------------------------------------------------------
 
 
-def test_who_cancels_is_told_so_and_the_other_end_hangs_up() -> None:
-    async def story() -> None:
-        served, outcomes = Served(), Outcomes()
-        left, _, joined = await pair(Served(), served)
-        cancel = left.request(GET, 5, outcomes.done())
+def test_cancel_completes_request_once_and_notifies_peer() -> None:
+    async def scenario() -> None:
+        served, outcomes = RecordingLinkHandler(), OutcomeRecorder()
+        left, _, joined = await connect_links(RecordingLinkHandler(), served)
+        cancel = left.request(GET, 5, outcomes.callback())
         await joined.settle()
         cancel()
         cancel()
-        assert failures(outcomes) == [Failure.CANCELLED]
+        assert summarize_outcomes(outcomes) == [FailureKind.CANCELLED]
         await joined.settle()
-        assert served.hung_up == [served.asked[0].number]
-        served.asked[0].respond(ok())
+        assert served.cancelled == [served.exchanges[0].request_id]
+        served.exchanges[0].respond(ok())
         await joined.settle()
         assert len(outcomes) == 1
 
-    scene(story)
+    run_scenario(scenario)
 
 
-def test_a_cancel_that_crosses_the_answer() -> None:
-    async def story() -> None:
-        served, outcomes = Served(), Outcomes()
-        left, right, joined = await pair(Served(), served)
-        cancel = left.request(GET, 5, outcomes.done())
+def test_cancel_racing_with_response_keeps_link_usable() -> None:
+    async def scenario() -> None:
+        served, outcomes = RecordingLinkHandler(), OutcomeRecorder()
+        left, right, joined = await connect_links(RecordingLinkHandler(), served)
+        cancel = left.request(GET, 5, outcomes.callback())
         await joined.settle()
-        served.asked[0].respond(ok())
+        served.exchanges[0].respond(ok())
         cancel()
         await joined.settle()
-        assert failures(outcomes) == [Failure.CANCELLED]
-        assert served.hung_up == []
-        right.request(GET, 5, Outcomes().done())  # the link is as good as before
-        left.request(GET, 5, outcomes.done())
+        assert summarize_outcomes(outcomes) == [FailureKind.CANCELLED]
+        assert served.cancelled == []
+        right.request(GET, 5, OutcomeRecorder().callback())  # the link is as good as before
+        left.request(GET, 5, outcomes.callback())
         await joined.settle()
-        assert len(served.asked) == 2
+        assert len(served.exchanges) == 2
 
-    scene(story)
+    run_scenario(scenario)
 
 
-def test_what_is_cancelled_while_it_waits_never_leaves() -> None:
-    async def story() -> None:
-        served, outcomes = Served(), Outcomes()
-        left, _, joined = await pair(Served(), served, right=1)
-        left.request(post(b"1"), 5, outcomes.done())
-        left.request(post(b"2"), 5, outcomes.done())()
-        left.request(post(b"3"), 5, outcomes.done())
+def test_request_cancelled_while_queued_is_never_sent() -> None:
+    async def scenario() -> None:
+        served, outcomes = RecordingLinkHandler(), OutcomeRecorder()
+        left, _, joined = await connect_links(RecordingLinkHandler(), served, right_grant=1)
+        left.request(post(b"1"), 5, outcomes.callback())
+        left.request(post(b"2"), 5, outcomes.callback())()
+        left.request(post(b"3"), 5, outcomes.callback())
         await joined.settle()
-        served.asked[0].respond(ok())
+        served.exchanges[0].respond(ok())
         await joined.settle()
-        assert [exchange.request.body for exchange in served.asked] == [b"1", b"3"]
-        assert failures(outcomes) == [Failure.CANCELLED, 200]
+        assert [exchange.request.body for exchange in served.exchanges] == [b"1", b"3"]
+        assert summarize_outcomes(outcomes) == [FailureKind.CANCELLED, 200]
 
-    scene(story)
+    run_scenario(scenario)
 
 
-def test_a_timeout_makes_room_and_a_request_that_never_left_is_refused() -> None:
-    async def story() -> None:
-        served, outcomes = Served(), Outcomes()
-        left, _, joined = await pair(Served(), served, right=1)
-        left.request(post(b"1"), 3, outcomes.done())
-        left.request(post(b"2"), 2, outcomes.done())
-        left.request(post(b"3"), 9, outcomes.done())
+def test_timeout_frees_slot_and_unsent_request_is_rejected() -> None:
+    async def scenario() -> None:
+        served, outcomes = RecordingLinkHandler(), OutcomeRecorder()
+        left, _, joined = await connect_links(RecordingLinkHandler(), served, right_grant=1)
+        left.request(post(b"1"), 3, outcomes.callback())
+        left.request(post(b"2"), 2, outcomes.callback())
+        left.request(post(b"3"), 9, outcomes.callback())
         await joined.settle()
         await pass_time(2.5)
-        assert failures(outcomes) == [Failure.REFUSED]
+        assert summarize_outcomes(outcomes) == [FailureKind.CONNECTION_REFUSED]
         await pass_time(1)
         await joined.settle()
-        assert failures(outcomes) == [Failure.REFUSED, Failure.TIMEOUT]
-        assert [exchange.request.body for exchange in served.asked] == [b"1", b"3"]
-        assert served.hung_up == [served.asked[0].number]
+        assert summarize_outcomes(outcomes) == [FailureKind.CONNECTION_REFUSED, FailureKind.TIMEOUT]
+        assert [exchange.request.body for exchange in served.exchanges] == [b"1", b"3"]
+        assert served.cancelled == [served.exchanges[0].request_id]
 
-    scene(story)
+    run_scenario(scenario)
 
 
-def test_a_callback_that_raises_harms_nobody_else(caplog: pytest.LogCaptureFixture) -> None:
+def test_callback_exception_does_not_affect_other_requests(caplog: pytest.LogCaptureFixture) -> None:
     def handle(exchange: object) -> None:
         raise RuntimeError("not this one")
 
-    async def story() -> None:
-        outcomes = Outcomes()
-        left, _, joined = await pair(Served(), handle)
+    async def scenario() -> None:
+        outcomes = OutcomeRecorder()
+        left, _, joined = await connect_links(RecordingLinkHandler(), handle)
 
         def done(outcome: object) -> None:
             raise RuntimeError("nor this")
 
         left.request(GET, 5, done)
-        left.request(GET, 5, outcomes.done())
+        left.request(GET, 5, outcomes.callback())
         await joined.settle()
-        assert outcomes == [Failed(Failure.BROKEN, "an internal error")]
+        assert outcomes == [RequestFailure(FailureKind.CONNECTION_BROKEN, "an internal error")]
 
-    scene(story)
+    run_scenario(scenario)
     assert {record.exc_info[1].args[0] for record in caplog.records if record.exc_info} == {"not this one", "nor this"}  # type: ignore[union-attr]
 
 
 # --- pings --------------------------------------------------------------------------------------------------------------------------
 
 
-def test_a_ping_asks_how_the_other_end_is() -> None:
-    async def story() -> None:
-        right = Link(Served(), health=lambda: Pong("the database is away", True))
-        left = Link(Served())
-        joined = Joined(left, right)
-        asked = asyncio.ensure_future(left.ping(2))
+def test_ping_returns_peer_health() -> None:
+    async def scenario() -> None:
+        right = Link(RecordingLinkHandler(), get_health=lambda: Pong("the database is away", True))
+        left = Link(RecordingLinkHandler())
+        joined = TransportPair(left, right)
+        ping_task = asyncio.ensure_future(left.ping(2))
         await joined.settle()
-        assert await asked == Pong("the database is away", True)
+        assert await ping_task == Pong("the database is away", True)
 
-    scene(story)
+    run_scenario(scenario)
 
 
-def test_a_ping_without_an_answer() -> None:
-    async def story() -> None:
-        left, _, joined = await pair(Served(), Served())
+def test_ping_returns_none_on_timeout_or_closed_link() -> None:
+    async def scenario() -> None:
+        left, _, joined = await connect_links(RecordingLinkHandler(), RecordingLinkHandler())
         assert await left.ping(2) is None  # nothing moves
-        asked = asyncio.ensure_future(left.ping(2))
-        await turn()
+        ping_task = asyncio.ensure_future(left.ping(2))
+        await run_loop_once()
         left.abort()
         await joined.settle()
-        assert await asked is None
+        assert await ping_task is None
         assert await left.ping(2) is None
 
-    scene(story)
+    run_scenario(scenario)
 
 
 # --- the end ------------------------------------------------------------------------------------------------------------------------
 
 
-def test_whoever_leaves_closes_once_nothing_is_open_in_either_direction() -> None:
-    async def story() -> None:
-        one, two, outcomes = Served(), Served(), Outcomes()
-        left, right, joined = await pair(one, two)
-        left.request(GET, 5, outcomes.done())
-        right.request(GET, 5, outcomes.done())
+def test_draining_link_closes_after_requests_finish_in_both_directions() -> None:
+    async def scenario() -> None:
+        one, two, outcomes = RecordingLinkHandler(), RecordingLinkHandler(), OutcomeRecorder()
+        left, right, joined = await connect_links(one, two)
+        left.request(GET, 5, outcomes.callback())
+        right.request(GET, 5, outcomes.callback())
         await joined.settle()
-        left.leave()
-        left.leave()
+        left.send_goodbye()
+        left.send_goodbye()
         await joined.settle()
-        assert right.left
+        assert right.is_peer_draining
         assert not left.closed.is_set()
-        one.asked[0].respond(ok())
+        one.exchanges[0].respond(ok())
         await joined.settle()
         assert not left.closed.is_set()
-        left.request(post(b"finishing needs this"), 5, outcomes.done())  # it takes nothing more, but may ask
+        left.request(post(b"finishing needs this"), 5, outcomes.callback())  # it takes nothing more, but may ask
         await joined.settle()
-        two.asked[0].respond(ok())
-        two.asked[1].respond(ok())
+        two.exchanges[0].respond(ok())
+        two.exchanges[1].respond(ok())
         await joined.settle()
-        assert failures(outcomes) == [200] * 3
+        assert summarize_outcomes(outcomes) == [200] * 3
         assert left.closed.is_set()
         assert right.closed.is_set()
 
-    scene(story)
+    run_scenario(scenario)
 
 
-def test_an_idle_link_is_left_at_once() -> None:
-    async def story() -> None:
-        left, right, joined = await pair(Served(), Served())
-        left.leave()
+def test_idle_link_closes_immediately_after_goodbye() -> None:
+    async def scenario() -> None:
+        left, right, joined = await connect_links(RecordingLinkHandler(), RecordingLinkHandler())
+        left.send_goodbye()
         await joined.settle()
         assert left.closed.is_set()
         assert right.closed.is_set()
 
-    scene(story)
+    run_scenario(scenario)
 
 
-def test_a_request_that_crosses_goodbye_is_refused_not_broken() -> None:
+def test_request_racing_with_goodbye_is_rejected_not_broken() -> None:
     """It can be asked elsewhere then, and costs no attempt."""
 
-    async def story() -> None:
-        served, outcomes = Served(), Outcomes()
-        left, right, joined = await pair(served, Served())
-        left.leave()
-        right.request(GET, 5, outcomes.done())
+    async def scenario() -> None:
+        served, outcomes = RecordingLinkHandler(), OutcomeRecorder()
+        left, right, joined = await connect_links(served, RecordingLinkHandler())
+        left.send_goodbye()
+        right.request(GET, 5, outcomes.callback())
         await joined.settle()
-        assert failures(outcomes) == [Failure.REFUSED]
-        assert served.asked == []
+        assert summarize_outcomes(outcomes) == [FailureKind.CONNECTION_REFUSED]
+        assert served.exchanges == []
         assert left.closed.is_set()
 
-    scene(story)
+    run_scenario(scenario)
 
 
-def test_waiting_requests_are_refused_at_goodbye() -> None:
-    async def story() -> None:
-        served, outcomes = Served(), Outcomes()
-        left, right, joined = await pair(Served(), served, right=1)
-        left.request(post(b"1"), 5, outcomes.done())
-        left.request(post(b"2"), 5, outcomes.done())
+def test_queued_requests_are_rejected_on_goodbye() -> None:
+    async def scenario() -> None:
+        served, outcomes = RecordingLinkHandler(), OutcomeRecorder()
+        left, right, joined = await connect_links(RecordingLinkHandler(), served, right_grant=1)
+        left.request(post(b"1"), 5, outcomes.callback())
+        left.request(post(b"2"), 5, outcomes.callback())
         await joined.settle()
-        right.leave()
+        right.send_goodbye()
         await joined.settle()
-        assert failures(outcomes) == [Failure.REFUSED]
-        left.request(GET, 5, outcomes.done())
-        assert failures(outcomes) == [Failure.REFUSED] * 2
-        served.asked[0].respond(ok())
+        assert summarize_outcomes(outcomes) == [FailureKind.CONNECTION_REFUSED]
+        left.request(GET, 5, outcomes.callback())
+        assert summarize_outcomes(outcomes) == [FailureKind.CONNECTION_REFUSED] * 2
+        served.exchanges[0].respond(ok())
         await joined.settle()
-        assert failures(outcomes) == [Failure.REFUSED, Failure.REFUSED, 200]
+        assert summarize_outcomes(outcomes) == [FailureKind.CONNECTION_REFUSED, FailureKind.CONNECTION_REFUSED, 200]
         assert left.closed.is_set()
 
-    scene(story)
+    run_scenario(scenario)
 
 
-def test_both_leave_at_once() -> None:
-    async def story() -> None:
-        one, two, outcomes = Served(), Served(), Outcomes()
-        left, right, joined = await pair(one, two)
-        left.request(GET, 5, outcomes.done())
-        right.request(GET, 5, outcomes.done())
+def test_simultaneous_goodbyes_finish_open_requests_and_close() -> None:
+    async def scenario() -> None:
+        one, two, outcomes = RecordingLinkHandler(), RecordingLinkHandler(), OutcomeRecorder()
+        left, right, joined = await connect_links(one, two)
+        left.request(GET, 5, outcomes.callback())
+        right.request(GET, 5, outcomes.callback())
         await joined.settle()
-        left.leave()
-        right.leave()
+        left.send_goodbye()
+        right.send_goodbye()
         await joined.settle()
-        one.asked[0].respond(ok())
-        two.asked[0].respond(ok())
+        one.exchanges[0].respond(ok())
+        two.exchanges[0].respond(ok())
         await joined.settle()
-        assert failures(outcomes) == [200, 200]
+        assert summarize_outcomes(outcomes) == [200, 200]
         assert left.closed.is_set()
         assert right.closed.is_set()
 
-    scene(story)
+    run_scenario(scenario)
 
 
-def test_when_the_connection_breaks_everybody_is_told() -> None:
-    async def story() -> None:
-        one, two, open_, waiting, late = Served(), Served(), Outcomes(), Outcomes(), Outcomes()
-        left, right, joined = await pair(one, two, right=1)
-        left.request(GET, 5, open_.done())
-        left.request(GET, 5, waiting.done())
-        right.request(GET, 5, Outcomes().done())
+def test_connection_loss_fails_requests_and_notifies_handlers() -> None:
+    async def scenario() -> None:
+        one, two, open_, waiting, late = (
+            RecordingLinkHandler(),
+            RecordingLinkHandler(),
+            OutcomeRecorder(),
+            OutcomeRecorder(),
+            OutcomeRecorder(),
+        )
+        left, right, joined = await connect_links(one, two, right_grant=1)
+        left.request(GET, 5, open_.callback())
+        left.request(GET, 5, waiting.callback())
+        right.request(GET, 5, OutcomeRecorder().callback())
         await joined.settle()
         left.abort()
-        left.request(GET, 5, late.done())
+        left.request(GET, 5, late.callback())
         await joined.settle()
-        assert failures(open_) == [Failure.BROKEN]
-        assert failures(waiting) == failures(late) == [Failure.REFUSED]
-        assert one.hung_up == [one.asked[0].number]
-        assert two.hung_up == [two.asked[0].number]
-        one.asked[0].respond(ok())
-        left.leave()
-        assert joined.wires[0].unsent == b""
+        assert summarize_outcomes(open_) == [FailureKind.CONNECTION_BROKEN]
+        assert summarize_outcomes(waiting) == summarize_outcomes(late) == [FailureKind.CONNECTION_REFUSED]
+        assert one.cancelled == [one.exchanges[0].request_id]
+        assert two.cancelled == [two.exchanges[0].request_id]
+        one.exchanges[0].respond(ok())
+        left.send_goodbye()
+        assert joined.transports[0].unsent == b""
 
-    scene(story)
+    run_scenario(scenario)
 
 
-def test_on_end_comes_once_and_on_goodbye_before_it() -> None:
-    told: list[str] = []
+def test_hello_goodbye_and_disconnect_callbacks_run_once_in_order() -> None:
+    events: list[str] = []
 
-    async def story() -> None:
+    async def scenario() -> None:
         left = Link(
-            Served(),
-            on_hello=lambda _: told.append("hello"),
-            on_goodbye=lambda _: told.append("goodbye"),
-            on_end=lambda _: told.append("end"),
+            RecordingLinkHandler(),
+            on_hello=lambda _: events.append("hello"),
+            on_goodbye=lambda _: events.append("goodbye"),
+            on_disconnect=lambda _: events.append("end"),
         )
-        right = Link(Served())
-        joined = Joined(left, right)
+        right = Link(RecordingLinkHandler())
+        joined = TransportPair(left, right)
         await joined.settle()
-        right.leave()
+        right.send_goodbye()
         await joined.settle()
 
-    scene(story)
-    assert told == ["hello", "goodbye", "end"]
+    run_scenario(scenario)
+    assert events == ["hello", "goodbye", "end"]
 
 
 # --- time limits ----------------------------------------------------------------------------------------------------------------------
 
 
-def test_an_end_that_says_no_hello_is_cut_off() -> None:
-    async def story() -> None:
-        left = Link(Served())
-        Joined(left, Raw(None))
+def test_peer_without_hello_is_disconnected_after_timeout() -> None:
+    async def scenario() -> None:
+        left = Link(RecordingLinkHandler())
+        TransportPair(left, RawLinkPeer(None))
         loop = asyncio.get_running_loop()
-        await pass_time(HELLO_WITHIN - 1)
-        left.sweep(loop.time())
+        await pass_time(HELLO_TIMEOUT_SECONDS - 1)
+        left.check_timeouts(loop.time())
         assert not left._transport.is_closing()
         await pass_time(1)
-        left.sweep(loop.time())
+        left.check_timeouts(loop.time())
         assert left._transport.is_closing()
 
-    scene(story)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("leaving", [False, True])
-def test_an_end_that_reads_nothing_is_cut_off(leaving: bool) -> None:
-    async def story() -> None:
-        served = Served()
-        left, right, joined = await pair(served, Served())
-        right.request(GET, 500, Outcomes().done())
+def test_peer_that_stops_reading_is_disconnected(leaving: bool) -> None:
+    async def scenario() -> None:
+        served = RecordingLinkHandler()
+        left, right, joined = await connect_links(served, RecordingLinkHandler())
+        right.request(GET, 500, OutcomeRecorder().callback())
         await joined.settle()
-        loop, mine = asyncio.get_running_loop(), joined.wires[0]
+        loop, local_wire = asyncio.get_running_loop(), joined.transports[0]
         if leaving:
-            left.leave()
+            left.send_goodbye()
             await joined.settle()
-        served.asked[0].respond(ok(bytes(3 * HIGH)))
+        served.exchanges[0].respond(ok(bytes(3 * HIGH_WATER_BYTES)))
         for _ in range(3):
-            await pass_time(STALLED - 1)
-            left.sweep(loop.time())
-            mine.move(1000)  # slow, but it reads
-            left.sweep(loop.time())
-        assert mine.unsent
-        await pass_time(STALLED + 1)
-        left.sweep(loop.time())
-        assert not mine.unsent
+            await pass_time(WRITE_STALL_TIMEOUT_SECONDS - 1)
+            left.check_timeouts(loop.time())
+            local_wire.transfer(1000)  # slow, but it reads
+            left.check_timeouts(loop.time())
+        assert local_wire.unsent
+        await pass_time(WRITE_STALL_TIMEOUT_SECONDS + 1)
+        left.check_timeouts(loop.time())
+        assert not local_wire.unsent
         assert left._transport.is_closing()
 
-    scene(story)
+    run_scenario(scenario)
 
 
 # --- limits and what is malformed -------------------------------------------------------------------------------------------------------
 
 
-def test_bodies_over_the_limit() -> None:
-    async def story() -> None:
-        served, outcomes, back = Served(), Outcomes(), Outcomes()
+def test_bodies_over_limit_fail_as_too_large() -> None:
+    async def scenario() -> None:
+        served, outcomes, back = RecordingLinkHandler(), OutcomeRecorder(), OutcomeRecorder()
         left = Link(served, max_body=10)
         right = Link(lambda exchange: exchange.respond(ok(exchange.request.body or b"")))
-        joined = Joined(left, right)
+        joined = TransportPair(left, right)
         await joined.settle()
         for size in (10, 11):
-            right.request(post(bytes(size)), 5, outcomes.done())
-            left.request(post(bytes(size)), 5, back.done())
+            right.request(post(bytes(size)), 5, outcomes.callback())
+            left.request(post(bytes(size)), 5, back.callback())
         await joined.settle()
-        assert failures(outcomes) == [413]
-        assert failures(back) == [200, Failure.TOO_LARGE]
-        assert len(served.asked) == 1
+        assert summarize_outcomes(outcomes) == [413]
+        assert summarize_outcomes(back) == [200, FailureKind.TOO_LARGE]
+        assert len(served.exchanges) == 1
 
-    scene(story)
+    run_scenario(scenario)
 
 
-def test_what_fits_into_no_frame_costs_nothing_else() -> None:
-    huge = bytes(MAX_BODY + 1)
+def test_message_too_large_for_frame_fails_only_its_request() -> None:
+    huge = bytes(MAX_BODY_BYTES + 1)
     many = [(b"x", b"y")] * 700
 
-    async def story() -> None:
-        served, outcomes = Served(), Outcomes()
-        left, _, joined = await pair(Served(), served)
-        left.request(post(huge), 5, outcomes.done())
-        left.request(HttpRequest(b"GET", b"/", many, None), 5, outcomes.done())
-        assert failures(outcomes) == [413, 413]
+    async def scenario() -> None:
+        served, outcomes = RecordingLinkHandler(), OutcomeRecorder()
+        left, _, joined = await connect_links(RecordingLinkHandler(), served)
+        left.request(post(huge), 5, outcomes.callback())
+        left.request(HttpRequest(b"GET", b"/", many, None), 5, outcomes.callback())
+        assert summarize_outcomes(outcomes) == [413, 413]
         for _ in range(3):
-            left.request(GET, 5, outcomes.done())
+            left.request(GET, 5, outcomes.callback())
         await joined.settle()
-        served.asked[0].respond(ok(huge))
-        served.asked[1].respond(HttpResponse(200, many, b""))
-        served.asked[2].respond(ok(bytes(MAX_BODY)))
+        served.exchanges[0].respond(ok(huge))
+        served.exchanges[1].respond(HttpResponse(200, many, b""))
+        served.exchanges[2].respond(ok(bytes(MAX_BODY_BYTES)))
         await joined.settle()
-        assert failures(outcomes) == [413, 413, Failure.TOO_LARGE, Failure.TOO_LARGE, 200]
+        assert summarize_outcomes(outcomes) == [413, 413, FailureKind.TOO_LARGE, FailureKind.TOO_LARGE, 200]
 
-    scene(story)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize(
@@ -603,47 +635,47 @@ def test_what_fits_into_no_frame_costs_nothing_else() -> None:
         HttpRequest(b"GET", b"/", [(b"X", b"y")] * 530, None),
     ],
 )
-def test_a_request_that_cannot_be_is_answered_so_and_harms_no_other(request_: HttpRequest) -> None:
-    async def story() -> None:
-        served, outcomes = Served(), Outcomes()
-        left, _, joined = await pair(Served(), served)
-        left.request(request_, 5, outcomes.done())
+def test_invalid_request_gets_400_and_link_stays_usable(request_: HttpRequest) -> None:
+    async def scenario() -> None:
+        served, outcomes = RecordingLinkHandler(), OutcomeRecorder()
+        left, _, joined = await connect_links(RecordingLinkHandler(), served)
+        left.request(request_, 5, outcomes.callback())
         await joined.settle()
-        assert failures(outcomes) == [400]
-        assert served.asked == []
-        left.request(GET, 5, outcomes.done())
+        assert summarize_outcomes(outcomes) == [400]
+        assert served.exchanges == []
+        left.request(GET, 5, outcomes.callback())
         await joined.settle()
-        assert len(served.asked) == 1
+        assert len(served.exchanges) == 1
 
-    scene(story)
+    run_scenario(scenario)
 
 
-def test_a_response_that_cannot_be_counts_as_none() -> None:
-    async def story() -> None:
-        served, outcomes = Served(), Outcomes()
-        left, _, joined = await pair(Served(), served)
+def test_invalid_response_fails_request_as_broken() -> None:
+    async def scenario() -> None:
+        served, outcomes = RecordingLinkHandler(), OutcomeRecorder()
+        left, _, joined = await connect_links(RecordingLinkHandler(), served)
         for _ in range(3):
-            left.request(GET, 5, outcomes.done())
+            left.request(GET, 5, outcomes.callback())
         await joined.settle()
-        served.asked[0].respond(HttpResponse(200, [(b"X", b"a\r\nb")], b""))
-        served.asked[1].respond(HttpResponse(100, [], b""))
-        served.asked[2].respond(ok())
+        served.exchanges[0].respond(HttpResponse(200, [(b"X", b"a\r\nb")], b""))
+        served.exchanges[1].respond(HttpResponse(100, [], b""))
+        served.exchanges[2].respond(ok())
         await joined.settle()
-        assert failures(outcomes) == [Failure.BROKEN, Failure.BROKEN, 200]
+        assert summarize_outcomes(outcomes) == [FailureKind.CONNECTION_BROKEN, FailureKind.CONNECTION_BROKEN, 200]
 
-    scene(story)
+    run_scenario(scenario)
 
 
-BAD = {
-    "a frame before HELLO": link_frames.request(1, GET),
-    "GOODBYE before HELLO": link_frames.goodbye() + HELLO,
+PROTOCOL_VIOLATIONS = {
+    "a frame before HELLO": link_frames.encode_request(1, GET),
+    "GOODBYE before HELLO": link_frames.encode_goodbye() + HELLO,
     "HELLO twice": HELLO + HELLO,
-    "an id that is open": HELLO + link_frames.request(1, GET) * 2,
-    "more than was granted": HELLO + b"".join(link_frames.request(n, GET) for n in range(11)),
-    "a negative id": HELLO + link_frames._frame([4, -1]),
-    "a huge id": HELLO + link_frames._frame([4, 2**53]),
-    "an id that is none": HELLO + link_frames._frame([4, True]),
-    "no id": HELLO + link_frames._frame([1]),
+    "an id that is open": HELLO + link_frames.encode_request(1, GET) * 2,
+    "more than was granted": HELLO + b"".join(link_frames.encode_request(n, GET) for n in range(11)),
+    "a negative id": HELLO + link_frames._encode_frame([4, -1]),
+    "a huge id": HELLO + link_frames._encode_frame([4, 2**53]),
+    "an id that is none": HELLO + link_frames._encode_frame([4, True]),
+    "no id": HELLO + link_frames._encode_frame([1]),
     "a frame that is too long": HELLO + b"\xff\xff\xff\xff",
     "a frame that is empty": HELLO + bytes(4),
     "a frame that is no array": HELLO + b"\0\0\0\1\x80",
@@ -652,50 +684,50 @@ BAD = {
 }
 
 
-@pytest.mark.parametrize("data", BAD.values(), ids=BAD)
-def test_an_end_that_does_not_keep_to_the_protocol_is_cut_off(data: bytes, caplog: pytest.LogCaptureFixture) -> None:
-    async def story() -> None:
-        end, raw = Link(Served(), granted=10), Raw(None)
-        joined = Joined(end, raw)
-        raw.say(data)
+@pytest.mark.parametrize("data", PROTOCOL_VIOLATIONS.values(), ids=PROTOCOL_VIOLATIONS)
+def test_protocol_violation_closes_link(data: bytes, caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario() -> None:
+        link, raw = Link(RecordingLinkHandler(), max_concurrent_requests=10), RawLinkPeer(None)
+        joined = TransportPair(link, raw)
+        raw.send(data)
         await joined.settle()
-        assert end.closed.is_set()
-        assert raw.ended
+        assert link.closed.is_set()
+        assert raw.closed
 
-    scene(story)
+    run_scenario(scenario)
     assert "the link is closed" in caplog.text
 
 
-def test_a_pong_that_nobody_asked_for_does_not_end_the_link() -> None:
-    async def story() -> None:
-        end, raw = Link(Served()), Raw(None)
-        joined = Joined(end, raw)
-        raw.say(HELLO, link_frames.pong(0, Pong()))
+def test_unsolicited_pong_does_not_close_link() -> None:
+    async def scenario() -> None:
+        link, raw = Link(RecordingLinkHandler()), RawLinkPeer(None)
+        joined = TransportPair(link, raw)
+        raw.send(HELLO, link_frames.encode_pong(0, Pong()))
         await joined.settle()
-        assert not end.closed.is_set()
+        assert not link.closed.is_set()
 
-    scene(story)
+    run_scenario(scenario)
 
 
-def test_what_is_not_known_is_passed_over() -> None:
-    async def story() -> None:
-        served, raw = Served(), Raw(None)
-        end = Link(served)
-        joined = Joined(end, raw)
-        raw.say(
-            link_frames._frame([77, "of a later version"]),
-            link_frames._frame([0, {"requests": 5, "later": [1]}, "more"]),
-            link_frames._frame([1, 1, b"GET", b"/", [], None, "more"]),
-            link_frames.cancel(99),
-            link_frames.response(99, ok()),
-            link_frames.pong(99, Pong()),
-            link_frames._frame([7, 3, "more"]),
+def test_unknown_frames_ids_and_extra_elements_are_ignored() -> None:
+    async def scenario() -> None:
+        served, raw = RecordingLinkHandler(), RawLinkPeer(None)
+        link = Link(served)
+        joined = TransportPair(link, raw)
+        raw.send(
+            link_frames._encode_frame([77, "of a later version"]),
+            link_frames._encode_frame([0, {"requests": 5, "later": [1]}, "more"]),
+            link_frames._encode_frame([1, 1, b"GET", b"/", [], None, "more"]),
+            link_frames.encode_cancel(99),
+            link_frames.encode_response(99, ok()),
+            link_frames.encode_pong(99, Pong()),
+            link_frames._encode_frame([7, 3, "more"]),
         )
         await joined.settle()
-        assert [exchange.number for exchange in served.asked] == [1]
-        assert raw.kinds() == [FrameKind.HELLO, FrameKind.PONG]
-        assert not end.closed.is_set()
+        assert [exchange.request_id for exchange in served.exchanges] == [1]
+        assert raw.frame_kinds() == [FrameKind.HELLO, FrameKind.PONG]
+        assert not link.closed.is_set()
         raw.transport.abort()  # type: ignore[attr-defined]
         await joined.settle()
 
-    scene(story)
+    run_scenario(scenario)

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from meshq.core.names import parse_version
-from meshq.core.registry.instances import Instance, State
-from meshq.interfaces import Announced
-from meshq.messaging import activator as waking
+from meshq.core.registry.instances import Instance, InstanceState
+from meshq.interfaces import BroadcastChannel
+from meshq.messaging import activator
 from tests.support.harness import Harness, Pod
 
 ASYNC = {"Meshq-Async": "1"}
@@ -20,12 +20,12 @@ async def start_caller(harness: Harness, *scaled_to_zero: str) -> tuple[Pod, Cal
     for service in scaled_to_zero:
         await (await harness.start(service, "2.0.0")).terminate()
     checkout = await harness.start_client("checkout")
-    position, _ = await harness.registry.announced(Announced.WAKES, "", 0)
+    position, _ = await harness.registry.read_broadcasts(BroadcastChannel.ACTIVATIONS, "", 0)
 
     async def activated() -> list[str]:
         nonlocal position
         await harness.settle()
-        position, topics = await harness.registry.announced(Announced.WAKES, position, 0)
+        position, topics = await harness.registry.read_broadcasts(BroadcastChannel.ACTIVATIONS, position, 0)
         return list(topics)
 
     return checkout, activated
@@ -64,7 +64,7 @@ async def test_version_is_activated_only_if_no_instance_will_take_messages(
 ) -> None:
     checkout, activated = await start_caller(harness, "orders")
     await harness.set_route("orders", whenAbsent=when_absent)
-    await harness.registry.register(Instance("orders", "other", parse_version("2.0.0"), (2,), State(state)))
+    await harness.registry.register(Instance("orders", "other", parse_version("2.0.0"), (2,), InstanceState(state)))
     await harness.sync()
 
     await checkout.call("orders@2", headers=ASYNC)
@@ -80,7 +80,7 @@ async def test_delayed_call_activates_nothing(harness: Harness) -> None:
     assert await activated() == []
 
 
-async def test_topic_is_announced_at_most_once_a_second(harness: Harness) -> None:
+async def test_topic_activation_is_broadcast_at_most_once_per_second(harness: Harness) -> None:
     checkout, activated = await start_caller(harness, "orders")
 
     for pause, expected in [(0, ["orders.v2"]), (0.9, []), (0.2, ["orders.v2"])]:
@@ -89,7 +89,7 @@ async def test_topic_is_announced_at_most_once_a_second(harness: Harness) -> Non
         assert await activated() == expected
 
 
-async def test_activations_during_a_slow_announcement_are_batched(harness: Harness) -> None:
+async def test_activations_during_slow_broadcast_are_batched(harness: Harness) -> None:
     checkout, activated = await start_caller(harness, "orders", "billing", "stock")
     harness.faults.latency("registry", 0.5, checkout)
 
@@ -99,12 +99,12 @@ async def test_activations_during_a_slow_announcement_are_batched(harness: Harne
     assert await activated() == ["orders.v2"]
     await asyncio.sleep(0.5)
     assert await activated() == ["billing.v2", "stock.v2"]
-    assert checkout.registry.calls.count("announce") == 2
+    assert checkout.registry.calls.count("broadcast") == 2
 
 
-async def test_failed_announcement_is_dropped(harness: Harness) -> None:
+async def test_failed_activation_broadcast_is_dropped(harness: Harness) -> None:
     checkout, activated = await start_caller(harness, "orders")
-    with harness.faults.outage("registry", checkout, method="announce"):
+    with harness.faults.outage("registry", checkout, method="broadcast"):
         await checkout.send("orders")
         await harness.settle()
 
@@ -114,8 +114,8 @@ async def test_failed_announcement_is_dropped(harness: Harness) -> None:
     assert await activated() == ["orders.v2"]
 
 
-async def test_announcements_for_made_up_names_are_bounded(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(waking, "MAX_TOPICS", 2)
+async def test_activations_for_unknown_topics_are_bounded(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(activator, "MAX_TOPICS", 2)
     checkout, activated = await start_caller(harness, "orders")
 
     for number in range(3):

@@ -5,8 +5,8 @@ from collections.abc import Sequence
 
 import pytest
 
-from meshq.core.protocol.topology import partition_of
-from meshq.interfaces import BrokerAway, QueueStats
+from meshq.core.protocol.topology import get_partition
+from meshq.interfaces import BrokerUnavailableError, QueueStats
 from meshq.messaging import sender
 from tests.support.harness import Harness, Pod
 
@@ -50,7 +50,7 @@ async def test_queue_at_its_backlog_limit_rejects_calls_until_it_shrinks(
 
     assert (response.status, response.error, response.headers["Retry-After"]) == (429, "overloaded", "1")
     assert len(checkout.broker.published) == 2
-    assert partition_of("a") != partition_of("b")
+    assert get_partition("a") != get_partition("b")
     await checkout.send("orders", headers={"Meshq-Key": "b"})  # the limit applies to each queue separately
     await orders.api("POST /v1/self/resume")
     await asyncio.sleep(2.1)
@@ -76,7 +76,7 @@ async def test_backlog_limit_is_100000_unless_the_route_policy_sets_one(
 async def test_queue_of_unknown_depth_rejects_nothing(harness: Harness, failure: str) -> None:
     async def fail(_: Sequence[str]) -> None:
         await asyncio.sleep(3600 if failure == "timeout" else 0)
-        raise BrokerAway("injected")
+        raise BrokerUnavailableError("injected")
 
     _, checkout = await start_pods(harness)
     fake_statistics(checkout, {WORK: 200_000})
@@ -93,7 +93,7 @@ async def test_queue_of_unknown_depth_rejects_nothing(harness: Harness, failure:
 
 
 async def test_only_recently_used_queues_are_polled(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sender, "MAX_QUEUES", 2)
+    monkeypatch.setattr(sender, "MAX_TRACKED_QUEUES", 2)
     _, checkout = await start_pods(harness)
     polls = fake_statistics(checkout, {})
 
@@ -103,4 +103,4 @@ async def test_only_recently_used_queues_are_polled(harness: Harness, monkeypatc
         await asyncio.sleep(2)
         await checkout.send("orders")
 
-    assert polls == [[WORK, f"meshq.orders.v1.key.{partition_of('a')}"]] * 6 + [[WORK]] * 2
+    assert polls == [[WORK, f"meshq.orders.v1.key.{get_partition('a')}"]] * 6 + [[WORK]] * 2

@@ -8,9 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshq.core.names import parse_version
-from meshq.core.protocol.message import DeadLetter, Fault, Request, Response, decode, encode
-from meshq.core.registry.instances import Instance, Load, ServiceRecord, Snapshot, State
-from meshq.core.traffic.limits import PACK_BYTES, groups, less, room_for_calls
+from meshq.core.protocol.message import DeadLetter, ErrorReply, Request, Response, decode, encode
+from meshq.core.registry.instances import Instance, InstanceLoad, InstanceState, ServiceRecord, Snapshot
+from meshq.core.traffic.limits import MAX_BATCH_BYTES, get_call_batch_size, shrink_to_fit, split_into_batches
 from tests.support.harness import Harness, Pod
 
 
@@ -88,7 +88,7 @@ async def test_calls_with_a_priority_key_or_deadline_are_not_batched(harness: Ha
 async def test_every_call_of_an_unroutable_batch_is_rejected(harness: Harness) -> None:
     checkout = await harness.start_client("checkout")
     await harness.registry.register(
-        Instance("orders", "a", parse_version("1.0.0"), (1,), State.READY, load=Load(0, 16))
+        Instance("orders", "a", parse_version("1.0.0"), (1,), InstanceState.READY, load=InstanceLoad(0, 16))
     )
     await harness.sync()
 
@@ -146,38 +146,43 @@ async def test_batch_that_the_broker_does_not_accept_is_sent_later(harness: Harn
 # --- size limits ------------------------------------------------------------------------------------------------------
 
 
-@given(st.lists(st.integers(0, 2 * PACK_BYTES)), st.integers(1, 20))
-def test_groups_preserve_order_and_respect_both_limits(sizes: list[int], most: int) -> None:
-    found = list(groups(sizes, lambda size: size, most))
-    assert [size for group in found for size in group] == sizes
-    assert all(len(group) == 1 or (len(group) <= most and sum(group) <= PACK_BYTES) for group in found)
-    assert all(found)
+@given(st.lists(st.integers(0, 2 * MAX_BATCH_BYTES)), st.integers(1, 20))
+def test_groups_preserve_order_and_respect_both_limits(sizes: list[int], max_size: int) -> None:
+    batched = list(split_into_batches(sizes, lambda size: size, max_size))
+    assert [size for group in batched for size in group] == sizes
+    assert all(len(group) == 1 or (len(group) <= max_size and sum(group) <= MAX_BATCH_BYTES) for group in batched)
+    assert all(batched)
 
 
 @pytest.mark.parametrize(
     ("capacity", "state", "size"),
-    [(64, State.READY, 16), (10_000, State.READY, 16), (3, State.READY, 1), (64, State.DOWN, 1)],
+    [
+        (64, InstanceState.READY, 16),
+        (10_000, InstanceState.READY, 16),
+        (3, InstanceState.READY, 1),
+        (64, InstanceState.DOWN, 1),
+    ],
 )
-def test_batch_size_is_between_1_and_16(capacity: int, state: State, size: int) -> None:
+def test_batch_size_is_between_1_and_16(capacity: int, state: InstanceState, size: int) -> None:
     version = parse_version("1.0.0")
-    instance = Instance("orders", "a", version, (1,), state, load=Load(0, capacity))
+    instance = Instance("orders", "a", version, (1,), state, load=InstanceLoad(0, capacity))
     snapshot = Snapshot(1, {"orders": ServiceRecord("orders", {1: version}, (instance,))})
 
-    assert room_for_calls("orders.v1", snapshot) == size
-    assert room_for_calls("orders.v2", snapshot) == room_for_calls("billing.v1", snapshot) == 1
+    assert get_call_batch_size("orders.v1", snapshot) == size
+    assert get_call_batch_size("orders.v2", snapshot) == get_call_batch_size("billing.v1", snapshot) == 1
 
 
 def test_oversized_result_keeps_its_callback_and_trace() -> None:
     trace = f"00-{'1' * 32}-{'2' * 16}-01"
-    result = Response("m1", 200, [], b"x" * 2000, "orders/1.0.0/a", callback=b"/done", trace=trace)
-    (fault,) = decode(less(encode(result), 1000))
-    assert isinstance(fault, Fault)
-    assert (fault.callback, fault.trace) == (b"/done", trace)
+    result = Response("m1", 200, [], b"x" * 2000, "orders/1.0.0/a", callback=b"/done", traceparent=trace)
+    (error_reply,) = decode(shrink_to_fit(encode(result), 1000))
+    assert isinstance(error_reply, ErrorReply)
+    assert (error_reply.callback, error_reply.traceparent) == (b"/done", trace)
 
 
 def test_oversized_dead_letter_of_an_undecodable_message_keeps_its_beginning() -> None:
-    letter = DeadLetter("m1", "unsendable", "", "orders.v1.work", 0, "shop/1.0.0/a", b"garbage" * 5000)
-    (truncated,) = decode(less(encode(letter), 25_000))
+    dead_letter = DeadLetter("m1", "unsendable", "", "orders.v1.work", 0, "shop/1.0.0/a", b"garbage" * 5000)
+    (truncated,) = decode(shrink_to_fit(encode(dead_letter), 25_000))
     assert isinstance(truncated, DeadLetter)
-    assert (truncated.whole, len(encode(truncated)) <= 25_000) == (35_000, True)
+    assert (truncated.original_size, len(encode(truncated)) <= 25_000) == (35_000, True)
     assert truncated.body.startswith(b"garbage" * 1000)

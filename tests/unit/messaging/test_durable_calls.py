@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from meshq.core.protocol import topology
-from meshq.interfaces import Published
-from meshq.messaging import request_reply as waited
+from meshq.interfaces import PublishOutcome
+from meshq.messaging import request_reply
 from tests.support.harness import Harness, Pod
 
 ASYNC = {"Meshq-Async": "1"}
@@ -55,7 +55,7 @@ async def test_durable_call_goes_to_the_partition_of_its_ordering_key(harness: H
     for key in "aba":
         await checkout.send("orders", headers={"Meshq-Key": key})
 
-    depths = [await harness.depth(f"meshq.orders.v1.key.{topology.partition_of(key)}") for key in "ab"]
+    depths = [await harness.depth(f"meshq.orders.v1.key.{topology.get_partition(key)}") for key in "ab"]
     assert [sum(depth) for depth in depths] == [2, 1]
     assert len(orders.app.requests) == 2
 
@@ -63,12 +63,12 @@ async def test_durable_call_goes_to_the_partition_of_its_ordering_key(harness: H
 @pytest.mark.parametrize("key", [{}, {"Meshq-Key": "a"}])
 async def test_delayed_call_is_delivered_after_its_delay(harness: Harness, key: dict[str, str]) -> None:
     orders, checkout = await start_pods(harness, MESHQ_ORDERED="1")
-    began = harness.now
+    started_at = harness.now
 
     responses = await asyncio.gather(*(checkout.call("orders", headers=DELAYED | key) for _ in range(2)))
 
-    assert ([response.status for response in responses], harness.now) == ([202, 202], began)
-    assert (await orders.app.next_request()).received_at - began == pytest.approx(5, abs=0.1)
+    assert ([response.status for response in responses], harness.now) == ([202, 202], started_at)
+    assert (await orders.app.next_request()).received_at - started_at == pytest.approx(5, abs=0.1)
 
 
 async def test_missing_queue_for_delayed_calls_is_cached_for_30_s(harness: Harness) -> None:
@@ -120,8 +120,8 @@ async def test_callback_needs_an_app(harness: Harness) -> None:
 async def test_broker_denial_applies_to_one_destination_with_any_delay(harness: Harness) -> None:
     _, checkout = await start_pods(harness)
     await harness.start("stock")
-    harness.faults.deny(topology.CALLS, "orders.v1.work")
-    harness.faults.deny(topology.DELAY, topology.delay_key(5, "meshq.stock.v1.work"))
+    harness.faults.deny(topology.CALLS_EXCHANGE, "orders.v1.work")
+    harness.faults.deny(topology.DELAY_EXCHANGE, topology.delay_routing_key(5, "meshq.stock.v1.work"))
 
     for service, headers, status in [
         ("orders", ASYNC, 403),
@@ -182,19 +182,21 @@ async def test_wait_returns_the_mesh_error_of_a_call_without_a_response(harness:
 async def test_wait_ends_with_202_and_the_call_continues(harness: Harness) -> None:
     orders, checkout = await start_pods(harness)
     orders.app.respond_with(201, after=11)
-    began = harness.now
+    started_at = harness.now
 
     response = await checkout.call("orders", headers=WAIT)
 
     assert (response.status, response.headers["Preference-Applied"]) == (202, "respond-async")
-    assert harness.now - began == pytest.approx(10)
+    assert harness.now - started_at == pytest.approx(10)
     await asyncio.sleep(2)
     assert (await checkout.result(response.json()["id"])).status == 201
     assert await checkout.metric("meshq_late_replies_total") == 1
 
 
-@pytest.mark.parametrize(("outcome", "status"), [(Published.CONFIRMED, 202), (Published.UNROUTABLE, 404)])
-async def test_end_of_wait_gives_no_202_before_the_confirm(harness: Harness, outcome: Published, status: int) -> None:
+@pytest.mark.parametrize(("outcome", "status"), [(PublishOutcome.CONFIRMED, 202), (PublishOutcome.UNROUTABLE, 404)])
+async def test_end_of_wait_gives_no_202_before_the_confirm(
+    harness: Harness, outcome: PublishOutcome, status: int
+) -> None:
     _, checkout = await start_pods(harness)
     hold = harness.faults.hold_publishes(checkout)
 
@@ -209,7 +211,7 @@ async def test_end_of_wait_gives_no_202_before_the_confirm(harness: Harness, out
 async def test_waiting_callers_are_bounded_and_a_disconnect_frees_a_slot(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(waited, "MAX_EXPECTED", 1)
+    monkeypatch.setattr(request_reply, "MAX_EXPECTED_REPLIES", 1)
     orders, checkout = await start_pods(harness)
     assert (await checkout.call("nobody@1", headers=WAIT)).status == 404  # frees its slot too
     first = checkout.call("orders", headers=WAIT)
@@ -225,10 +227,10 @@ async def test_waiting_callers_are_bounded_and_a_disconnect_frees_a_slot(
 async def test_wait_is_ignored_while_there_is_no_reply_queue(harness: Harness) -> None:
     orders, checkout = await start_pods(harness)
     orders.app.respond_with(201)
-    began = harness.now
+    started_at = harness.now
 
     with harness.faults.outage("broker", checkout):
         call = checkout.call("orders", headers=WAIT)
         await asyncio.sleep(1)
 
-    assert ((await call).status, harness.now - began) == (202, pytest.approx(1))
+    assert ((await call).status, harness.now - started_at) == (202, pytest.approx(1))

@@ -10,9 +10,9 @@ import pytest
 
 from meshq.adapters.clock import ManualClock
 from meshq.adapters.spool.storage import SpoolFile
-from meshq.core.protocol.topology import partition_of
-from meshq.interfaces import Publication, Published
-from meshq.messaging import durable_publisher as handover
+from meshq.core.protocol.topology import get_partition
+from meshq.interfaces import Publication, PublishOutcome
+from meshq.messaging import durable_publisher
 from tests.support.harness import Harness, Pod
 
 SINK = json.dumps([{"event": "orders.placed", "to": {"exchange": "shop", "key": "placed"}}])
@@ -70,9 +70,9 @@ async def test_ack_spool_responds_after_the_disk_write_without_a_confirm(
         request = checkout.publish("orders.placed") if kind == "event" else start_call(checkout, key=kind[:-5])
         await asyncio.sleep(1)
         assert (request.done(), checkout.broker.published) == (False, [])
-    began = harness.now
+    started_at = harness.now
 
-    assert ((await request).status, harness.now, await spooled(checkout)) == (202, began, 1)
+    assert ((await request).status, harness.now, await spooled(checkout)) == (202, started_at, 1)
     assert len(checkout.broker.published) == 1
     confirms.end()
     assert await spooled(checkout) == 0
@@ -93,11 +93,11 @@ async def test_message_accepted_with_ack_spool_survives_a_crash(harness: Harness
 async def test_spooled_call_gets_202_without_waiting_for_its_result(harness: Harness, tmp_path: Path) -> None:
     _, checkout = await start_pods(harness, tmp_path, MESHQ_ACK="spool")
     harness.faults.hold_publishes(checkout)
-    began = harness.now
+    started_at = harness.now
 
     response = await checkout.call("orders", headers={"Meshq-Async": "wait=10"})
 
-    assert (response.status, harness.now) == (202, began)
+    assert (response.status, harness.now) == (202, started_at)
     assert (await checkout.result(response.json()["id"])).status == 202
 
 
@@ -111,22 +111,22 @@ async def test_messages_are_held_in_order_during_a_short_outage(harness: Harness
     with harness.faults.outage("broker", checkout):
         calls = [start_call(checkout, f"/{number}") for number in range(3)]
         await asyncio.sleep(1.9)
-    began = harness.now
+    started_at = harness.now
 
-    assert ([(await call).status for call in calls], harness.now) == ([202] * 3, began)
+    assert ([(await call).status for call in calls], harness.now) == ([202] * 3, started_at)
     assert await delivered(orders) == ["/0", "/1", "/2"]
 
 
 @pytest.mark.parametrize(
     ("outcome", "seconds", "error", "detail"),
     [
-        (Published.FULL, 2, "overloaded", "faster"),
-        (Published.REFUSED, 5, "unavailable", "refused"),
-        (Published.UNKNOWN, 10, "unavailable", "unknown"),
+        (PublishOutcome.FULL, 2, "overloaded", "faster"),
+        (PublishOutcome.REJECTED, 5, "unavailable", "refused"),
+        (PublishOutcome.UNKNOWN, 10, "unavailable", "unknown"),
     ],
 )
 async def test_failed_publish_is_retried_for_a_limited_time(
-    harness: Harness, outcome: Published, seconds: float, error: str, detail: str
+    harness: Harness, outcome: PublishOutcome, seconds: float, error: str, detail: str
 ) -> None:
     orders, checkout = await start_pods(harness)
     with harness.faults.fail_publishes(outcome, checkout):
@@ -134,25 +134,25 @@ async def test_failed_publish_is_retried_for_a_limited_time(
         await asyncio.sleep(seconds - 1.2)
     assert (await call).status == 202
 
-    began = harness.now
+    started_at = harness.now
     with harness.faults.fail_publishes(outcome, checkout):
         response = await start_call(checkout, "/rejected")
 
     assert (response.error, detail in response.json()["detail"]) == (error, True)
-    assert harness.now - began == pytest.approx(seconds, abs=0.11)
+    assert harness.now - started_at == pytest.approx(seconds, abs=0.11)
     assert await delivered(orders) == ["/retried"]
     assert await checkout.metric("meshq_outbound_unconfirmed") == 0
     assert (await checkout.result(response.headers["Meshq-Message-Id"])).status == 404
 
 
-async def test_retry_pause_doubles_from_100_ms_to_1_s(harness: Harness) -> None:
+async def test_retry_backoff_doubles_from_100_ms_to_1_s(harness: Harness) -> None:
     _, checkout = await start_pods(harness)
     hold = harness.faults.hold_publishes(checkout)
     start_call(checkout)
     await harness.settle()
 
     for pause in (0.1, 0.2, 0.4, 0.8, 1.0, 1.0):
-        hold.held.pop().complete(Published.REFUSED)
+        hold.held.pop().complete(PublishOutcome.REJECTED)
         await asyncio.sleep(pause - 0.001)
         assert not hold.held, pause
         await asyncio.sleep(0.102)  # the timer ticks every 100 ms
@@ -161,14 +161,14 @@ async def test_retry_pause_doubles_from_100_ms_to_1_s(harness: Harness) -> None:
 
 async def test_unknown_outcome_is_reported_even_if_retries_are_rejected(harness: Harness) -> None:
     _, checkout = await start_pods(harness)
-    harness.faults.fail_publishes(Published.UNKNOWN, checkout, times=1)
-    harness.faults.fail_publishes(Published.REFUSED, checkout)
-    began = harness.now
+    harness.faults.fail_publishes(PublishOutcome.UNKNOWN, checkout, times=1)
+    harness.faults.fail_publishes(PublishOutcome.REJECTED, checkout)
+    started_at = harness.now
 
     response = await start_call(checkout)
 
     assert (response.error, "unknown" in response.json()["detail"]) == ("unavailable", True)
-    assert harness.now - began == pytest.approx(10, abs=0.11)
+    assert harness.now - started_at == pytest.approx(10, abs=0.11)
 
 
 async def test_unconfirmed_message_is_republished_with_the_same_id_after_a_reconnect(harness: Harness) -> None:
@@ -180,7 +180,7 @@ async def test_unconfirmed_message_is_republished_with_the_same_id_after_a_recon
     hold.end()
 
     with harness.faults.outage("broker", checkout):
-        lost.complete(Published.UNKNOWN)
+        lost.complete(PublishOutcome.UNKNOWN)
         await asyncio.sleep(9)
 
     assert ((await call).status, checkout.broker.published) == (202, [lost.publication])
@@ -188,32 +188,32 @@ async def test_unconfirmed_message_is_republished_with_the_same_id_after_a_recon
 
 async def test_missing_confirm_gets_503_after_30_s(harness: Harness) -> None:
     _, checkout = await start_pods(harness)
-    began = harness.now
+    started_at = harness.now
 
     with harness.faults.hold_confirms(checkout):
         response = await start_call(checkout)
 
     assert (response.error, "unknown" in response.json()["detail"]) == ("unavailable", True)
-    assert harness.now - began == pytest.approx(30, abs=0.11)
+    assert harness.now - started_at == pytest.approx(30, abs=0.11)
     assert await checkout.metric("meshq_outbound_requests_total") == 1  # the late confirm is ignored
 
 
 @pytest.mark.parametrize("kind", ["call", "event"])
 async def test_rejected_message_delays_only_messages_with_its_key(harness: Harness, kind: str) -> None:
     _, checkout = await start_pods(harness)
-    harness.faults.fail_publishes(Published.REFUSED, checkout, times=1)
+    harness.faults.fail_publishes(PublishOutcome.REJECTED, checkout, times=1)
 
     def start(key: str) -> Any:
         return start_call(checkout, key=key) if kind == "call" else checkout.publish("paid", headers={"Meshq-Key": key})
 
-    same_partition = next(key for key in "bcdefghijklmnopqrstuvwxyz" if partition_of(key) == partition_of("a"))
+    same_partition = next(key for key in "bcdefghijklmnopqrstuvwxyz" if get_partition(key) == get_partition("a"))
     responses = await asyncio.gather(*(start(key) for key in ("a", "a", same_partition, "a")))
 
     a1, a2, other, a3 = (response.json()["id"] for response in responses)
     assert [publication.message_id for publication in checkout.broker.published] == [other, a1, a2, a3]
 
 
-async def test_messages_behind_an_unconfirmed_one_with_their_key_are_never_sent(harness: Harness) -> None:
+async def test_messages_queued_behind_unconfirmed_message_with_same_key_are_never_sent(harness: Harness) -> None:
     orders, checkout = await start_pods(harness)
 
     with harness.faults.hold_confirms(checkout):
@@ -224,11 +224,11 @@ async def test_messages_behind_an_unconfirmed_one_with_their_key_are_never_sent(
     assert await delivered(orders) == ["/0", "/3"]
 
 
-@pytest.mark.parametrize(("limit", "value"), [("MAX_OPEN", 2), ("MAX_OPEN_BYTES", 25_000)])
+@pytest.mark.parametrize(("limit", "value"), [("MAX_PENDING_MESSAGES", 2), ("MAX_PENDING_BYTES", 25_000)])
 async def test_unconfirmed_messages_are_bounded(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, limit: str, value: int
 ) -> None:
-    monkeypatch.setattr(handover, limit, value)
+    monkeypatch.setattr(durable_publisher, limit, value)
     _, checkout = await start_pods(harness)
 
     for _ in range(2):
@@ -238,32 +238,36 @@ async def test_unconfirmed_messages_are_bounded(
         assert [(await call).status for call in calls] == [202, 202, 429]
 
 
-@pytest.mark.parametrize(("outcome", "error"), [(Published.REFUSED, "deadline"), (Published.UNKNOWN, "unavailable")])
+@pytest.mark.parametrize(
+    ("outcome", "error"), [(PublishOutcome.REJECTED, "deadline"), (PublishOutcome.UNKNOWN, "unavailable")]
+)
 async def test_native_event_is_retried_with_its_remaining_time_until_its_deadline(
-    harness: Harness, outcome: Published, error: str
+    harness: Harness, outcome: PublishOutcome, error: str
 ) -> None:
     """After an unknown outcome the broker may have the event, so `deadline` would be untrue."""
     checkout = await harness.start_client("checkout", MESHQ_PUBLISH=SINK)
     hold = harness.faults.hold_publishes(checkout)
-    began = harness.now
+    started_at = harness.now
     request = checkout.publish("orders.placed", headers={"Meshq-Deadline": str(harness.now_ms + 1500)})
 
     for _ in range(2):
         await asyncio.sleep(0.9)
         attempt = hold.held.pop()
-        assert attempt.publication.expiration_ms == pytest.approx(1500 - 1000 * (attempt.sent_at - began), abs=1)
+        assert attempt.publication.expiration_ms == pytest.approx(1500 - 1000 * (attempt.sent_at - started_at), abs=1)
         attempt.complete(outcome)
 
     assert ((await request).error, hold.held) == (error, [])
     assert (await request).json()["retryable"] == (error != "deadline")
 
 
-@pytest.mark.parametrize(("left_ms", "expiration_ms"), [(1, 1), (0, None)])
-def test_native_message_is_not_sent_at_its_deadline(left_ms: int, expiration_ms: int | None) -> None:
+@pytest.mark.parametrize(("remaining_ms", "expiration_ms"), [(1, 1), (0, None)])
+def test_native_message_is_not_sent_at_its_deadline(remaining_ms: int, expiration_ms: int | None) -> None:
     clock = ManualClock()
-    publication = Publication("", "paid", b"", "m1", "event", plain={}, deadline_ms=clock.mesh_ms() + left_ms)
+    publication = Publication(
+        "", "paid", b"", "m1", "event", native_properties={}, deadline_ms=clock.mesh_ms() + remaining_ms
+    )
 
-    sent = handover.expiring(publication, clock)
+    sent = durable_publisher.with_expiration(publication, clock)
 
     assert (sent and sent.expiration_ms) == expiration_ms
 
@@ -271,7 +275,7 @@ def test_native_message_is_not_sent_at_its_deadline(left_ms: int, expiration_ms:
 async def test_native_event_to_a_missing_queue_gets_404(harness: Harness) -> None:
     sink = json.dumps([{"event": "orders.placed", "to": {"queue": "missing"}}])
     checkout = await harness.start_client("checkout", MESHQ_PUBLISH=sink)
-    harness.faults.fail_publishes(Published.UNROUTABLE, checkout)
+    harness.faults.fail_publishes(PublishOutcome.UNROUTABLE, checkout)
 
     assert (await checkout.publish("orders.placed")).error == "unknown-service"
 
@@ -280,17 +284,23 @@ async def test_native_event_to_a_missing_queue_gets_404(harness: Harness) -> Non
 
 
 @pytest.mark.parametrize(
-    ("outcome", "seconds"), [(Published.AWAY, 0), (Published.FULL, 0), (Published.REFUSED, 5), (Published.UNKNOWN, 10)]
+    ("outcome", "seconds"),
+    [
+        (PublishOutcome.UNAVAILABLE, 0),
+        (PublishOutcome.FULL, 0),
+        (PublishOutcome.REJECTED, 5),
+        (PublishOutcome.UNKNOWN, 10),
+    ],
 )
 async def test_message_is_spooled_when_the_broker_does_not_take_it(
-    harness: Harness, tmp_path: Path, outcome: Published, seconds: float
+    harness: Harness, tmp_path: Path, outcome: PublishOutcome, seconds: float
 ) -> None:
     orders, checkout = await start_pods(harness, tmp_path)
-    began = harness.now
+    started_at = harness.now
 
     with harness.faults.fail_publishes(outcome, checkout):
         assert (await start_call(checkout)).status == 202
-        assert (harness.now - began, await spooled(checkout)) == (pytest.approx(seconds, abs=0.11), 1)
+        assert (harness.now - started_at, await spooled(checkout)) == (pytest.approx(seconds, abs=0.11), 1)
 
     assert (await delivered(orders), await spooled(checkout)) == (["/"], 0)
 
@@ -298,7 +308,7 @@ async def test_message_is_spooled_when_the_broker_does_not_take_it(
 @pytest.mark.parametrize("key", ["", "a"])
 async def test_new_messages_do_not_overtake_spooled_ones(harness: Harness, tmp_path: Path, key: str) -> None:
     orders, checkout = await start_pods(harness, tmp_path)
-    harness.faults.fail_publishes(Published.AWAY, checkout, times=1)
+    harness.faults.fail_publishes(PublishOutcome.UNAVAILABLE, checkout, times=1)
 
     with harness.faults.stall_disk():  # the first message is still on its way to the disk
         calls = [start_call(checkout, f"/{number}", key) for number in range(3)]
@@ -310,9 +320,9 @@ async def test_new_messages_do_not_overtake_spooled_ones(harness: Harness, tmp_p
         assert (await start_call(checkout, key=key)).status == 202
 
 
-@pytest.mark.parametrize("late_outcome", [Published.UNKNOWN, Published.REFUSED, Published.AWAY])
+@pytest.mark.parametrize("late_outcome", [PublishOutcome.UNKNOWN, PublishOutcome.REJECTED, PublishOutcome.UNAVAILABLE])
 async def test_message_without_a_confirm_is_spooled_once_after_10_s(
-    harness: Harness, tmp_path: Path, late_outcome: Published
+    harness: Harness, tmp_path: Path, late_outcome: PublishOutcome
 ) -> None:
     _, checkout = await start_pods(harness, tmp_path)
     hold = harness.faults.hold_publishes(checkout)
@@ -335,18 +345,18 @@ async def test_message_whose_confirm_never_arrives_is_accepted_by_the_spool(
 ) -> None:
     _, checkout = await start_pods(harness, tmp_path)
     harness.faults.hold_publishes(checkout)
-    began = harness.now
+    started_at = harness.now
 
     response = await (start_call(checkout) if kind == "call" else checkout.publish("paid"))
 
-    assert (response.status, harness.now - began, await spooled(checkout)) == (202, pytest.approx(10, abs=0.11), 1)
+    assert (response.status, harness.now - started_at, await spooled(checkout)) == (202, pytest.approx(10, abs=0.11), 1)
     trace = await harness.control(f"GET /v1/trace/{response.json()['id']}")
     assert "spooled" in [step["step"] for step in trace.json()["steps"]]
 
 
 async def test_rejected_message_is_written_once_to_a_slow_spool(harness: Harness, tmp_path: Path) -> None:
     _, checkout = await start_pods(harness, tmp_path)
-    harness.faults.fail_publishes(Published.REFUSED, checkout)
+    harness.faults.fail_publishes(PublishOutcome.REJECTED, checkout)
 
     with harness.faults.stall_disk():
         call = start_call(checkout)
@@ -384,12 +394,12 @@ async def test_confirm_during_the_spool_write_accepts_the_message(harness: Harne
 
 async def test_stalled_spool_gives_503_after_30_s(harness: Harness, tmp_path: Path) -> None:
     _, checkout = await start_pods(harness, tmp_path)
-    began = harness.now
+    started_at = harness.now
 
     with harness.faults.outage("broker", checkout), harness.faults.stall_disk():
         response = await start_call(checkout)
 
-    assert (response.error, harness.now - began) == ("unavailable", pytest.approx(30, abs=0.11))
+    assert (response.error, harness.now - started_at) == ("unavailable", pytest.approx(30, abs=0.11))
 
 
 async def test_message_beyond_the_spool_limit_gets_503(harness: Harness, tmp_path: Path) -> None:
@@ -422,7 +432,7 @@ async def test_message_that_is_too_large_for_the_broker_is_never_spooled(harness
     harness.broker_limits["max_message"] = 50_000
     _, checkout = await start_pods(harness, tmp_path)
 
-    with harness.faults.fail_publishes(Published.TOO_LARGE, checkout):
+    with harness.faults.fail_publishes(PublishOutcome.TOO_LARGE, checkout):
         assert (await start_call(checkout)).error == "too-large"
     with harness.faults.outage("broker", checkout):
         # 16 KiB stay free, so that the message's dead letter fits too.

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from meshq.core.protocol import topology
-from meshq.interfaces import Publication, Published
+from meshq.interfaces import Publication, PublishOutcome
 from tests.support.harness import Harness, Pod
 
 ASYNC = {"Meshq-Async": "1"}
@@ -34,15 +34,20 @@ async def last_sent(harness: Harness, pod: Pod) -> tuple[Publication, dict[str, 
     """Return the pod's last message and its AMQP properties."""
     await harness.settle()
     publication = pod.broker.published[-1]
-    assert publication.plain is not None
-    return publication, publication.plain
+    assert publication.native_properties is not None
+    return publication, publication.native_properties
 
 
 async def reply(harness: Harness, caller: Pod, body: bytes) -> None:
     """Reply to the caller's last message."""
     _, properties = await last_sent(harness, caller)
     message = Publication(
-        topology.REPLIES, caller.broker.reply_to, body, properties["correlation_id"], "reply", plain={}
+        topology.REPLIES_EXCHANGE,
+        caller.broker.reply_to,
+        body,
+        properties["correlation_id"],
+        "reply",
+        native_properties={},
     )
     await harness.publish_raw(message, "worker")
 
@@ -60,10 +65,16 @@ async def test_call_keeps_its_key_priority_deadline_and_trace(harness: Harness, 
     checkout.call("thumbnails", "POST /resize", headers=mode | headers, body=b"7")
 
     sent, properties = await last_sent(harness, checkout)
-    assert (sent.exchange, sent.key, sent.body, sent.priority, sent.expiration_ms) == ("", "images", b"7", 8, 5000)
+    assert (sent.exchange, sent.routing_key, sent.body, sent.priority, sent.expiration_ms) == (
+        "",
+        "images",
+        b"7",
+        8,
+        5000,
+    )
     assert (properties["correlation_id"], properties["headers"]["meshq-key"]) == (sent.message_id, "a")
     assert properties["headers"]["traceparent"] == headers["Traceparent"]
-    assert (sent.reply_to == topology.answer_queue(checkout.broker.reply_to)) == (not mode)
+    assert (sent.reply_to == topology.reply_queue_from_key(checkout.broker.reply_to)) == (not mode)
 
 
 async def test_reply_is_limited_by_max_body(harness: Harness) -> None:
@@ -109,7 +120,7 @@ async def test_caller_without_durable_queues_cannot_make_durable_calls(harness: 
     assert (await checkout.call("thumbnails", "POST /", headers=ASYNC)).error == "bad-header"
 
 
-async def test_held_call_is_sent_once_and_never_repeated(harness: Harness) -> None:
+async def test_held_call_is_sent_once_and_never_retried(harness: Harness) -> None:
     """An external worker does not deduplicate, so an idempotency key does not make a second attempt safe."""
     checkout = await start_caller(harness)
     with harness.faults.outage("broker", checkout):
@@ -160,7 +171,7 @@ async def test_delay_and_deadline_become_eta_and_expiry_of_a_celery_task(
 async def test_event_for_an_exchange_without_a_binding_is_accepted(harness: Harness) -> None:
     sink = json.dumps([{"event": "uploaded", "to": {"exchange": "shop"}}])
     checkout = await harness.start_client("checkout", MESHQ_PUBLISH=sink)
-    harness.faults.fail_publishes(Published.UNROUTABLE, checkout)
+    harness.faults.fail_publishes(PublishOutcome.UNROUTABLE, checkout)
 
     response = await checkout.publish("uploaded")
 

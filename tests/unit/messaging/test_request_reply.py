@@ -10,11 +10,11 @@ import pytest
 from meshq.core.errors import Code
 from meshq.core.names import parse_version
 from meshq.core.protocol import topology
-from meshq.core.protocol.call import MAX_METHOD
-from meshq.core.protocol.message import Fault, Request, Response, decode, encode
-from meshq.core.registry.instances import Instance, State
+from meshq.core.protocol.call import MAX_METHOD_LENGTH
+from meshq.core.protocol.message import ErrorReply, Request, Response, decode, encode
+from meshq.core.registry.instances import Instance, InstanceState
 from meshq.interfaces import Publication
-from meshq.messaging import request_reply as waited
+from meshq.messaging import request_reply
 from meshq_sidecar.app import Sidecar
 from tests.support.harness import Harness, Pod
 
@@ -32,7 +32,7 @@ def sent_requests(pod: Pod) -> list[Request]:
 
 async def publish_reply(harness: Harness, caller: Pod, message: Any, user: str = "orders", **options: Any) -> None:
     """Publish a reply to the caller's reply queue as the broker user `user`."""
-    publication = Publication(topology.REPLIES, caller.broker.reply_to, encode(message), message.id, "reply")
+    publication = Publication(topology.REPLIES_EXCHANGE, caller.broker.reply_to, encode(message), message.id, "reply")
     await harness.publish_raw(publication._replace(**options), user)
     await harness.settle()
 
@@ -63,17 +63,17 @@ async def test_call_returns_the_response_of_the_app(harness: Harness) -> None:
 
 async def test_calls_and_events_start_and_end_their_spans(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     parent = (b"traceparent", f"00-{'1' * 32}-{'2' * 16}-01".encode())
-    spans = Mock(close=AsyncMock())
-    spans.call = lambda call, call_id: call._replace(headers=[*call.headers, parent])
-    spans.publish = lambda headers, event_id, topic: [*headers, parent]
+    tracer = Mock(close=AsyncMock())
+    tracer.start_call = lambda call, call_id: call._replace(headers=[*call.headers, parent])
+    tracer.start_publish = lambda headers, event_id, topic: [*headers, parent]
     (await harness.start("orders")).app.respond_with(201)
-    monkeypatch.setattr("tests.support.harness.pod.Sidecar", partial(Sidecar, spans=spans))
+    monkeypatch.setattr("tests.support.harness.pod.Sidecar", partial(Sidecar, tracer=tracer))
     checkout = await harness.start_client("checkout")
 
     responses = [await checkout.call("orders"), await checkout.publish("paid")]
 
     call_id, event_id = (response.headers["Meshq-Message-Id"] for response in responses)
-    ended = [each.args for each in spans.sent.call_args_list]
+    ended = [each.args for each in tracer.end_send.call_args_list]
     assert ended == [(call_id, "orders.v1", "201"), (event_id, "paid.v1", "no-subscriber")]
     traces = [[field for field in sent.headers if field[0] == parent[0]] for sent in sent_requests(checkout)]
     assert traces == [[parent], [parent]]
@@ -102,7 +102,7 @@ async def test_call_with_an_ordering_key_goes_to_its_partition(harness: Harness)
 
     call = checkout.call("orders", headers={"Meshq-Key": "customer-7"})
     request = await orders.app.next_request()
-    assert await harness.depth(f"meshq.orders.v1.key.{topology.partition_of('customer-7')}") == (0, 1)
+    assert await harness.depth(f"meshq.orders.v1.key.{topology.get_partition('customer-7')}") == (0, 1)
     request.respond(201)
 
     assert (await call).status == 201
@@ -114,7 +114,7 @@ async def test_call_with_an_ordering_key_goes_to_its_partition(harness: Harness)
 @pytest.mark.parametrize("mode", [{}, ASYNC, ASYNC | {"Meshq-Delay": "5s"}], ids=["call", "durable", "delayed"])
 async def test_unroutable_call_is_rejected_immediately(harness: Harness, mode: dict[str, str]) -> None:
     _, checkout = await start_pods(harness)
-    key, began = {"Meshq-Key": "a"}, harness.now
+    key, started_at = {"Meshq-Key": "a"}, harness.now
 
     for address, headers, status, error in [
         ("nobody", {}, 404, "unknown-service"),
@@ -132,7 +132,7 @@ async def test_unroutable_call_is_rejected_immediately(harness: Harness, mode: d
         assert "Meshq-Message-Id" in response.headers
 
     assert "MESHQ_ORDERED" in response.json()["detail"]
-    assert harness.now == began
+    assert harness.now == started_at
     assert (await checkout.status())["pending"] == 0
     assert await checkout.metric("meshq_unroutable_total") == (0 if "Meshq-Delay" in mode else 6)
     # A made-up name must not become a label.
@@ -164,14 +164,14 @@ async def test_call_waits_up_to_10_s_for_the_queue_of_a_starting_version(
     orders.app.respond_with(201)
     outage = harness.faults.outage("broker", orders)
     await orders.start()
-    await harness.until(lambda: harness.registry.reports())
+    await harness.until(lambda: harness.registry.get_reports())
     await harness.sync()
 
-    began = harness.now
+    started_at = harness.now
     # A retry would let the next message with this key overtake the call.
     assert (await checkout.call("orders@1", headers=mode | {"Meshq-Key": "a"})).status == 400
     assert (await checkout.call("orders@1", headers=mode)).error == "no-such-version"
-    assert harness.now - began == pytest.approx(10, abs=0.11)
+    assert harness.now - started_at == pytest.approx(10, abs=0.11)
     assert await checkout.metric("meshq_asked_again_total") < 20  # with backoff
 
     call = checkout.call("orders@1", "POST /", headers=mode)
@@ -185,7 +185,7 @@ async def test_call_waits_up_to_10_s_for_the_queue_of_a_starting_version(
 
 async def test_call_that_waits_for_a_queue_is_dropped_when_its_client_disconnects(harness: Harness) -> None:
     checkout = await harness.start_client("checkout")
-    await harness.registry.register(Instance("orders", "a", parse_version("1.0.0"), (1,), State.STARTING))
+    await harness.registry.register(Instance("orders", "a", parse_version("1.0.0"), (1,), InstanceState.STARTING))
     await harness.sync()
     call = checkout.call("orders@1")
     await asyncio.sleep(0.15)
@@ -203,7 +203,7 @@ async def test_each_call_times_out_at_its_own_deadline(harness: Harness) -> None
     orders, checkout = await start_pods(harness)
     await orders.api("POST /v1/self/pause")
     await harness.settle()
-    began = harness.now
+    started_at = harness.now
 
     default = checkout.call("orders")
     await harness.settle()
@@ -214,7 +214,7 @@ async def test_each_call_times_out_at_its_own_deadline(harness: Harness) -> None
     for call, seconds, retryable in [(safe, 2, True), (short, 3, True), (unsafe, 5, False), (default, 30, True)]:
         response = await call
         assert (response.status, response.error, response.json()["retryable"]) == (504, "deadline", retryable)
-        assert harness.now - began == pytest.approx(seconds, abs=0.002)
+        assert harness.now - started_at == pytest.approx(seconds, abs=0.002)
     assert "no instance of orders is ready" in response.json()["detail"]
     assert [publication.expiration_ms for publication in checkout.broker.published] == [30_000, 5000, 2000, 3000]
     assert await harness.depth("meshq.orders.v1.call") == (0, 0)
@@ -253,7 +253,7 @@ async def test_client_disconnect_frees_the_pending_call(harness: Harness) -> Non
 async def test_one_service_gets_at_most_half_of_the_pending_calls(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(waited, "MAX_WAITING", 4)
+    monkeypatch.setattr(request_reply, "MAX_PENDING_CALLS", 4)
     orders, checkout = await start_pods(harness)
     billing, _ = await harness.start("billing"), await harness.start("stock")
 
@@ -272,7 +272,7 @@ async def test_one_service_gets_at_most_half_of_the_pending_calls(
 
 
 async def test_bytes_of_pending_calls_are_bounded(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(waited, "MAX_WAITING_BYTES", 10_000)
+    monkeypatch.setattr(request_reply, "MAX_PENDING_BYTES", 10_000)
     orders, checkout = await start_pods(harness)
     first = checkout.call("orders", "POST /", body=bytes(6000))
     request = await orders.app.next_request()
@@ -286,7 +286,7 @@ async def test_bytes_of_pending_calls_are_bounded(harness: Harness, monkeypatch:
 
 async def test_load_shedding_rejects_only_calls_that_would_time_out_in_the_queue(harness: Harness) -> None:
     orders, checkout = await start_pods(harness, MESHQ_APP_CONCURRENCY="1")
-    checkout._sidecar.caller.waited.allow(100, 2**20)  # only the gateway enables load shedding
+    checkout._sidecar.caller.request_reply.set_limits(100, 2**20)  # only the gateway enables load shedding
     orders.app.respond_with(200, after=0.1)
     calls = [checkout.call("orders") for _ in range(35)]
     for _ in range(2):  # the rate is known after two periods of ten responses
@@ -302,7 +302,7 @@ async def test_load_shedding_rejects_only_calls_that_would_time_out_in_the_queue
 async def test_call_with_an_overlong_method_gets_400(harness: Harness) -> None:
     _, checkout = await start_pods(harness)
 
-    assert (await checkout.call("orders", f"{'A' * (MAX_METHOD + 1)} /")).status == 400
+    assert (await checkout.call("orders", f"{'A' * (MAX_METHOD_LENGTH + 1)} /")).status == 400
     assert not checkout.broker.published
 
 
@@ -323,7 +323,7 @@ async def test_broker_denial_rejects_only_calls_to_that_queue_for_5_s(harness: H
     orders.app.respond_with(200)
     keyed = {"Meshq-Key": "a"}
 
-    with harness.faults.deny(topology.CALLS, f"orders.v1.key.{topology.partition_of('a')}"):
+    with harness.faults.deny(topology.CALLS_EXCHANGE, f"orders.v1.key.{topology.get_partition('a')}"):
         assert (await checkout.call("orders", headers=keyed)).error == "denied"
     request.respond(201)
 
@@ -346,7 +346,7 @@ async def test_reply_from_another_broker_user_is_dropped(harness: Harness, mode:
 
     for user in ("mallory", "checkout", "orders2", "order", ""):
         await publish_reply(harness, checkout, reply(request.id), user)
-    await publish_reply(harness, checkout, Fault(request.id, Code.DENIED, "forged", False), "mallory")
+    await publish_reply(harness, checkout, ErrorReply(request.id, Code.DENIED, "forged", False), "mallory")
     request.respond(201)
 
     assert (await call).status == 201
@@ -365,13 +365,13 @@ async def test_each_reply_in_a_batch_is_authenticated(harness: Harness) -> None:
     assert ((await to_orders).body, (await to_billing).status) == (b"crafted", 201)
 
 
-async def test_native_amqp_message_cannot_answer_a_call_to_a_mesh_service(harness: Harness) -> None:
+async def test_native_amqp_reply_to_mesh_call_is_dropped(harness: Harness) -> None:
     orders, checkout = await start_pods(harness)
     call = checkout.call("orders")
     request = await orders.app.next_request()
 
     await publish_reply(
-        harness, checkout, reply(request.id), "mallory", body=b"{}", plain={"content_type": "text/plain"}
+        harness, checkout, reply(request.id), "mallory", body=b"{}", native_properties={"content_type": "text/plain"}
     )
     request.respond(201)
 
@@ -406,7 +406,9 @@ async def test_error_of_the_other_sidecar_becomes_a_problem_response(harness: Ha
     call = checkout.call("orders")
     request = await orders.app.next_request()
 
-    await publish_reply(harness, checkout, Fault(request.id, Code.NO_SUCH_VERSION, "none", False, "orders/1.0.0/i"))
+    await publish_reply(
+        harness, checkout, ErrorReply(request.id, Code.NO_SUCH_VERSION, "none", False, "orders/1.0.0/i")
+    )
 
     response = await call
     assert (response.status, response.error, response.json()["detail"]) == (404, "no-such-version", "none")
@@ -450,7 +452,7 @@ async def test_idempotent_call_is_resent_with_its_remaining_time_after_a_reconne
 
     assert (await call).status == 201
     original, resent = sent_requests(checkout)
-    assert resent == original._replace(left_ms=25_000, attempt=2)
+    assert resent == original._replace(remaining_ms=25_000, attempt=2)
     assert checkout.broker.published[1].expiration_ms == 25_000
     assert await checkout.metric("meshq_asked_again_total") == 1
     assert await checkout.metric("meshq_broker_reconnects_total") == 1
@@ -523,14 +525,14 @@ async def test_calls_get_503_from_2_s_after_the_start_of_each_outage(harness: Ha
         await asyncio.sleep(0.5)
     await asyncio.sleep(0.5)
 
-    began = harness.now
+    started_at = harness.now
     with harness.faults.outage("broker", checkout):
         await asyncio.sleep(0.5)
         for _ in ("held", "rejected immediately"):
             response = await checkout.call("orders", "POST /rejected", headers=mode)
             assert (response.status, response.error, response.json()["retryable"]) == (503, "unavailable", True)
             assert "injected broker outage" in response.json()["detail"]
-            assert harness.now - began == pytest.approx(2.05, abs=0.06)
+            assert harness.now - started_at == pytest.approx(2.05, abs=0.06)
     await asyncio.sleep(1)
 
     assert b"/rejected" not in [request.target for request in sent_requests(checkout)]
@@ -556,7 +558,7 @@ async def test_held_call_is_not_sent_if_mesh_time_has_jumped_to_its_deadline(har
     with harness.faults.outage("broker", checkout):
         call = checkout.call("orders", headers={"Meshq-Timeout": "1s"})
         await harness.settle()
-        harness.clock.learn(harness.now_ms + 1000)
+        harness.clock.synchronize(harness.now_ms + 1000)
 
     assert ((await call).error, checkout.broker.published) == ("deadline", [])
 
@@ -567,9 +569,9 @@ async def test_calls_wait_up_to_2_s_under_backpressure_and_keep_their_order(harn
     await asyncio.sleep(10)
 
     with harness.faults.block_sends(checkout):
-        began = harness.now
+        started_at = harness.now
         response = await checkout.call("orders", "GET /rejected")
-        assert (response.status, response.error, harness.now - began) == (429, "overloaded", pytest.approx(2))
+        assert (response.status, response.error, harness.now - started_at) == (429, "overloaded", pytest.approx(2))
         calls = [checkout.call("orders", f"GET /{number}") for number in range(3)]
         await asyncio.sleep(1.9)
 
@@ -587,8 +589,8 @@ async def test_call_is_sent_as_soon_as_a_full_broker_has_capacity(harness: Harne
     call = checkout.call("orders")
     await asyncio.sleep(1)
     assert not orders.app.requests
-    began = harness.now
+    started_at = harness.now
 
-    await (await harness.broker_client()).delete("meshq.billing.v1.work")
+    await (await harness.broker_client()).delete_queue("meshq.billing.v1.work")
 
-    assert ((await call).status, harness.now) == (200, began)
+    assert ((await call).status, harness.now) == (200, started_at)

@@ -11,7 +11,7 @@ import pytest
 
 from meshq.core.protocol import topology
 from meshq.core.protocol.message import Request, decode
-from meshq.interfaces import Published
+from meshq.interfaces import PublishOutcome
 from tests.support.harness import Harness, Pod, Response
 
 Headers = dict[str, str]
@@ -308,15 +308,15 @@ async def test_mirrored_call_has_its_own_id_the_same_deadline_and_no_reply(harne
 
     response = await checkout.call("orders@%5E1", "POST /a?b", headers=headers, body=b"body")
 
-    (original,), (copy,) = v1.app.requests, v2.app.requests
+    (original,), (mirrored,) = v1.app.requests, v2.app.requests
     assert (response.status, await mirror_counts(checkout)) == (201, (1, 0))
-    assert (copy.method, copy.target, copy.headers["X"], copy.body) == ("POST", "/a?b", "1", b"body")
-    assert (copy.headers["Meshq-Mirror"], "Meshq-Mirror" in original.headers, copy.id != original.id) == (
+    assert (mirrored.method, mirrored.target, mirrored.headers["X"], mirrored.body) == ("POST", "/a?b", "1", b"body")
+    assert (mirrored.headers["Meshq-Mirror"], "Meshq-Mirror" in original.headers, mirrored.id != original.id) == (
         "1",
         False,
         True,
     )
-    assert copy.headers["Meshq-Deadline"] == original.headers["Meshq-Deadline"]
+    assert mirrored.headers["Meshq-Deadline"] == original.headers["Meshq-Deadline"]
     published = checkout.broker.published[1]
     assert (published.reply_to, published.expiration_ms, published.priority) == ("", 900, 8)
 
@@ -333,11 +333,11 @@ async def test_mirrored_durable_call_has_no_result_or_callback(harness: Harness)
     assert await mirror_counts(billing) == (1, 0)
     assert (len(v2.app.requests), len(billing.app.requests), v2.broker.published) == (1, 1, [])
     published = billing.broker.published[1]
-    (copy,) = decode(published.body)
-    assert isinstance(copy, Request)
-    assert (published.key, published.reply_to, published.priority) == ("orders.v2.work", "", 8)
-    assert (copy.callback, copy.answer_to, copy.unversioned) == (b"", "", False)
-    assert copy.deadline_ms == (copy.accepted_ms or 0) + 60_000
+    (mirrored,) = decode(published.body)
+    assert isinstance(mirrored, Request)
+    assert (published.routing_key, published.reply_to, published.priority) == ("orders.v2.work", "", 8)
+    assert (mirrored.callback, mirrored.reply_copy_to, mirrored.unversioned) == (b"", "", False)
+    assert mirrored.deadline_ms == (mirrored.accepted_ms or 0) + 60_000
 
 
 @both_kinds
@@ -352,7 +352,7 @@ async def test_mirror_percent_selects_a_share_of_the_calls(
 
     await asyncio.sleep(1)
     assert len(v1.app.requests) == count
-    assert len({copy.id for copy in v2.app.requests}) == pytest.approx(count * percent / 100, abs=tolerance)
+    assert len({mirrored.id for mirrored in v2.app.requests}) == pytest.approx(count * percent / 100, abs=tolerance)
 
 
 @both_kinds
@@ -370,10 +370,12 @@ async def test_nothing_is_mirrored_to_the_called_version_or_to_one_that_is_not_r
 
 @both_kinds
 @pytest.mark.parametrize("obstacle", ["denial", "backlog"])
-async def test_rejected_copy_does_not_affect_its_call(harness: Harness, kind: Headers, obstacle: str) -> None:
+async def test_rejected_mirror_request_does_not_affect_original_call(
+    harness: Harness, kind: Headers, obstacle: str
+) -> None:
     _, v2, checkout = await start_mirror(harness)
     if obstacle == "denial":
-        harness.faults.deny(topology.CALLS, f"orders.v2.{'work' if kind else 'call'}")
+        harness.faults.deny(topology.CALLS_EXCHANGE, f"orders.v2.{'work' if kind else 'call'}")
         await checkout.call("orders@2", headers=kind)
     else:
         await harness.set_route("orders", weights={1: 1}, mirror={"to": 2, "percent": 100}, backlogLimit=0)
@@ -387,7 +389,9 @@ async def test_rejected_copy_does_not_affect_its_call(harness: Harness, kind: He
 
 
 @pytest.mark.parametrize("headers", [{}, ASYNC, ASYNC | {"Meshq-Delay": "1s"}], ids=["call", "durable", "delayed"])
-async def test_copy_with_a_key_is_dropped_if_the_mirror_is_not_ordered(harness: Harness, headers: Headers) -> None:
+async def test_keyed_mirror_request_is_dropped_if_mirror_version_is_not_ordered(
+    harness: Harness, headers: Headers
+) -> None:
     (await harness.start("orders", "1.0.0", MESHQ_ORDERED="1")).app.respond_with(200)
     v2, checkout = await start_versions(harness, "2.0.0")
     await harness.set_route("orders", weights={1: 1}, mirror={"to": 2, "percent": 100})
@@ -401,17 +405,17 @@ async def test_copy_with_a_key_is_dropped_if_the_mirror_is_not_ordered(harness: 
 
 
 @pytest.mark.parametrize("key", [{}, {"Meshq-Key": "a"}])
-async def test_copy_has_the_delay_of_its_call(harness: Harness, key: Headers) -> None:
+async def test_mirror_request_has_delay_of_original_call(harness: Harness, key: Headers) -> None:
     v1, v2, checkout = await start_mirror(harness, MESHQ_ORDERED="1")
 
     await checkout.send("orders", headers=key | {"Meshq-Delay": "65s"})  # longer than the lifetime of a copy
     await asyncio.sleep(66)
 
-    (original,), (copy,) = v1.app.requests, v2.app.requests
-    assert copy.received_at == pytest.approx(original.received_at, abs=0.1)
+    (original,), (mirrored,) = v1.app.requests, v2.app.requests
+    assert mirrored.received_at == pytest.approx(original.received_at, abs=0.1)
 
 
-async def test_copy_of_a_durable_call_keeps_an_explicit_deadline(harness: Harness) -> None:
+async def test_mirrored_durable_call_keeps_explicit_deadline(harness: Harness) -> None:
     _, _, checkout = await start_mirror(harness)
     deadline_ms = harness.now_ms + 5000
 
@@ -423,7 +427,7 @@ async def test_copy_of_a_durable_call_keeps_an_explicit_deadline(harness: Harnes
 
 async def test_durable_call_is_mirrored_only_once_it_is_accepted(harness: Harness) -> None:
     _, v2, checkout = await start_mirror(harness)
-    harness.faults.fail_publishes(Published.UNROUTABLE, checkout, times=1)
+    harness.faults.fail_publishes(PublishOutcome.UNROUTABLE, checkout, times=1)
 
     assert (await checkout.call("orders", headers=ASYNC)).status == 404
 
@@ -440,4 +444,4 @@ async def test_called_versions_are_reported_to_the_registry(harness: Harness) ->
         await checkout.call(address, headers=kind)
     await asyncio.sleep(10)
 
-    assert set(await harness.registry.callers("orders")) == {(1, "checkout"), (2, "checkout")}
+    assert set(await harness.registry.get_callers("orders")) == {(1, "checkout"), (2, "checkout")}

@@ -9,10 +9,10 @@ import pytest
 
 from meshq.core.protocol import topology
 from meshq.interfaces import Publication
-from meshq.scaling.app import instances
-from meshq.scaling.direct import DirectScaler, Drains, ScaledDeployment
+from meshq.scaling.app import get_topic_instances
+from meshq.scaling.direct import DirectScaler, DrainTracker, ScaledDeployment
 from meshq.scaling.keda import KedaScaler
-from meshq.scaling.sampler import Leading
+from meshq.scaling.sampler import LeaderElection
 from tests.support.fakes.deployment import FakeDeployment
 from tests.support.harness import AppRequest, Harness, Pod
 
@@ -146,7 +146,11 @@ async def test_long_requests_keep_the_replicas_that_they_occupy(harness: Harness
     assert await desired_during(harness, 90) == [3]
     assert (await signal(harness))["terms"]["atWork"] == 3
     scaler = KedaScaler(sampler)
-    assert scaler.desired({"service": "orders"}) == scaler.desired({"service": "orders", "version": "1"}) == 3
+    assert (
+        scaler.get_desired_replicas({"service": "orders"})
+        == scaler.get_desired_replicas({"service": "orders", "version": "1"})
+        == 3
+    )
 
 
 async def test_backlog_adds_replicas_according_to_the_reported_service_time_and_capacity(harness: Harness) -> None:
@@ -214,12 +218,12 @@ async def test_spooled_message_keeps_its_sender_and_activates_its_target(harness
 
 
 async def test_backlog_of_an_external_queue_counts_for_the_service_that_consumes_it(harness: Harness) -> None:
-    (queue,) = topology.calls("orders.v1").queues
+    (queue,) = topology.call_topology("orders.v1").queues
     await (await harness.broker_client()).declare(topology.Topology(queues=(replace(queue, name="invoices"),)))
     orders = await start_orders(harness)
     await orders.api("PUT /v1/subscriptions/invoices", json={"from": {"queue": "invoices"}, "path": "/"})
     await orders.api("POST /v1/self/pause")
-    await harness.publish_raw(Publication("", "invoices", b"x", "1", "invoice", plain={}), "legacy")
+    await harness.publish_raw(Publication("", "invoices", b"x", "1", "invoice", native_properties={}), "legacy")
 
     assert (await signal(harness))["ready"] == 1
 
@@ -239,14 +243,14 @@ async def test_call_activates_a_service_at_zero_before_the_next_evaluation(harne
     checkout = await harness.start_client("checkout")
     sampler = harness.sampler()
     harness.spawn(sampler.run())
-    activity = KedaScaler(sampler).activity({"service": "orders"})
+    activity = KedaScaler(sampler).watch_activity({"service": "orders"})
     assert await anext(activity) is False
 
-    began = harness.now
+    started_at = harness.now
     await start_work(checkout, kind)
 
     assert await anext(activity) is True
-    assert harness.now - began < 0.1
+    assert harness.now - started_at < 0.1
 
 
 async def test_direct_scaling_drains_the_least_busy_pod_and_removes_it_when_its_work_is_done(harness: Harness) -> None:
@@ -260,9 +264,11 @@ async def test_direct_scaling_drains_the_least_busy_pod_and_removes_it_when_its_
         requests[name] = await pods[name].app.next_requests(count)
     await asyncio.sleep(6)
     await harness.set_route("orders", scale={"max": 2})
-    cluster, leader = FakeDeployment(list(pods)), Leading(harness.store, "signals-1")
-    sampler = harness.sampler(role=leader)
-    drains = Drains(lambda topic: instances(sampler.picture, topic), harness.registry.order_drain, harness.clock)
+    cluster, leader = FakeDeployment(list(pods)), LeaderElection(harness.store, "signals-1")
+    sampler = harness.sampler(election=leader)
+    drains = DrainTracker(
+        lambda topic: get_topic_instances(sampler.snapshot, topic), harness.registry.request_drain, harness.clock
+    )
     scaler = DirectScaler(sampler, cluster, [ScaledDeployment("shop", "orders", "orders.v1")], drains)  # type: ignore[arg-type]
     for component in (leader, sampler, scaler):
         harness.spawn(component.run())

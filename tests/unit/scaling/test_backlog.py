@@ -6,103 +6,123 @@ import pytest
 
 from meshq.core.names import parse_version
 from meshq.core.protocol import topology
-from meshq.core.registry.instances import Instance, Load, ServiceRecord, Snapshot, State
-from meshq.core.registry.load_reports import Report
+from meshq.core.registry.instances import Instance, InstanceLoad, InstanceState, ServiceRecord, Snapshot
+from meshq.core.registry.load_reports import LoadReport
 from meshq.interfaces import QueueStats
-from meshq.scaling.backlog import MeshFigures, besides, messages
+from meshq.scaling.backlog import MeshStats, count_shared_messages, describe_other_work
 from meshq.scaling.subscriptions import SubscriptionBacklogs
-from meshq.scaling.workloads import topics
+from meshq.scaling.workloads import list_workloads
 
 NEW, OLD = "orders.v2", "orders.v1"
-ASLEEP: Sequence[Instance] = ()
+NO_INSTANCES: Sequence[Instance] = ()
 
 
-def instance(version: str, *majors: int, in_flight: int = 0, state: State = State.READY) -> Instance:
-    known = parse_version(version)
-    return Instance("orders", f"orders-{known.major}", known, majors or (known.major,), state, load=Load(in_flight))
+def instance(version: str, *majors: int, in_flight: int = 0, state: InstanceState = InstanceState.READY) -> Instance:
+    parsed = parse_version(version)
+    return Instance(
+        "orders", f"orders-{parsed.major}", parsed, majors or (parsed.major,), state, load=InstanceLoad(in_flight)
+    )
 
 
-def waiting(name: str, count: int | None = 1) -> list[QueueStats]:
+def queues_with_backlog(name: str, count: int | None = 1) -> list[QueueStats]:
     """Messages in this queue, and all others empty."""
     names = [f"meshq.{topic}.{kind}" for topic in (NEW, OLD) for kind in ("call", "work")]
-    return [*(QueueStats(each, 0, 0, done=0.0) for each in names if each != name), QueueStats(name, count, 0, done=0.0)]
+    return [
+        *(QueueStats(each, 0, 0, dequeued_total=0.0) for each in names if each != name),
+        QueueStats(name, count, 0, dequeued_total=0.0),
+    ]
 
 
-def work(
-    there: Sequence[Instance],
+def work_by_topic(
+    present: Sequence[Instance],
     queues: Sequence[QueueStats] | None,
-    reports: Mapping[tuple[str, str], Report] | None = {},
+    reports: Mapping[tuple[str, str], LoadReport] | None = {},
     served_last: Mapping[int, str] = {1: "1.4.0", 2: "2.0.0"},
 ) -> dict[str, tuple[int | None, str | None]]:
     """Topic -> messages that its replicas share, and what else there is to do."""
     majors = {major: parse_version(version) for major, version in served_last.items()}
-    picture = Snapshot(1, {"orders": ServiceRecord("orders", majors, tuple(there))})
-    mesh = MeshFigures(queues, reports, SubscriptionBacklogs().attribute(queues or (), picture, 0.0))
-    found = {}
-    for topic in topics(picture):
-        found[topic.name] = (messages(topic, mesh).waiting, besides(topic, mesh))
-    return found
+    snapshot = Snapshot(1, {"orders": ServiceRecord("orders", majors, tuple(present))})
+    mesh = MeshStats(queues, reports, SubscriptionBacklogs().attribute(queues or (), snapshot, 0.0))
+    result = {}
+    for topic in list_workloads(snapshot):
+        result[topic.name] = (count_shared_messages(topic, mesh).waiting, describe_other_work(topic, mesh))
+    return result
 
 
-def test_messages_are_the_work_of_who_takes_them() -> None:
-    old = waiting(f"meshq.{OLD}.work")
+def test_messages_count_toward_version_that_serves_their_topic() -> None:
+    old = queues_with_backlog(f"meshq.{OLD}.work")
     both, new = [instance("1.4.0"), instance("2.0.0", 1, 2)], [instance("2.0.0", 1, 2)]
-    assert work(both, old) == {OLD: (1, ""), NEW: (0, "")}
-    assert work(new, old) == {OLD: (0, ""), NEW: (1, "")}, "MESHQ_SERVES"
-    assert work(ASLEEP, old) == {OLD: (1, ""), NEW: (0, "")}
-    assert work(ASLEEP, old, served_last={1: "2.0.0", 2: "2.0.0"}) == {OLD: (0, ""), NEW: (1, "")}, "who took them last"
+    assert work_by_topic(both, old) == {OLD: (1, ""), NEW: (0, "")}
+    assert work_by_topic(new, old) == {OLD: (0, ""), NEW: (1, "")}, "MESHQ_SERVES"
+    assert work_by_topic(NO_INSTANCES, old) == {OLD: (1, ""), NEW: (0, "")}
+    assert work_by_topic(NO_INSTANCES, old, served_last={1: "2.0.0", 2: "2.0.0"}) == {OLD: (0, ""), NEW: (1, "")}, (
+        "who took them last"
+    )
 
 
 @pytest.mark.parametrize(
-    ("there", "whose"), [(ASLEEP, NEW), ([instance("1.4.0")], OLD), ([instance("1.4.0"), instance("2.0.0")], NEW)]
+    ("present", "owner"),
+    [(NO_INSTANCES, NEW), ([instance("1.4.0")], OLD), ([instance("1.4.0"), instance("2.0.0")], NEW)],
 )
-def test_results_are_the_work_of_one_version(there: Sequence[Instance], whose: str) -> None:
-    found = work(there, waiting("meshq.orders.results"))
-    assert {topic for topic, (_, other) in found.items() if other == "results of its calls wait"} == {whose}
+def test_pending_results_count_toward_exactly_one_version(present: Sequence[Instance], owner: str) -> None:
+    result = work_by_topic(present, queues_with_backlog("meshq.orders.results"))
+    assert {topic for topic, (_, other) in result.items() if other == "results of its calls wait"} == {owner}
 
 
-def test_others_that_wait_for_it_before_they_begin() -> None:
-    reports = {("shop", "shop-1"): Report(awaits=(OLD,))}
-    assert work(ASLEEP, waiting("q"), reports)[OLD] == (0, "shop waits for it before it begins")
-    assert work(ASLEEP, waiting("q"), reports)[NEW] == (0, "")
-    assert work(ASLEEP, waiting("q"), reports, {1: "2.0.0", 2: "2.0.0"})[NEW][1], "who served it last"
+def test_waiting_dependent_service_counts_as_work() -> None:
+    reports = {("shop", "shop-1"): LoadReport(awaited_topics=(OLD,))}
+    assert work_by_topic(NO_INSTANCES, queues_with_backlog("q"), reports)[OLD] == (
+        0,
+        "shop waits for it before it begins",
+    )
+    assert work_by_topic(NO_INSTANCES, queues_with_backlog("q"), reports)[NEW] == (0, "")
+    assert work_by_topic(NO_INSTANCES, queues_with_backlog("q"), reports, {1: "2.0.0", 2: "2.0.0"})[NEW][1], (
+        "who served it last"
+    )
 
 
-@pytest.mark.parametrize(("there", "said"), [(7, ""), (8, "has events"), (3, "has events"), (None, None)])
-def test_a_log_that_has_more_than_was_copied(there: int | None, said: str | None) -> None:
-    log, again = "meshq.log.paid.v1", topology.subscription_queue("orders", "again", "paid.v1")
-    reports = {("orders", f":{again}"): Report(copied={log: 7})}
-    queues = [*waiting(log, there), QueueStats(again, 0, 0, done=0.0)]
-    found = work(ASLEEP, queues, reports)
-    assert found[OLD][1] == ""
-    assert found[NEW][1] is None if said is None else said in (found[NEW][1] or "")
-    assert work(ASLEEP, waiting(log, there), reports)[NEW][1] == "", "the subscription is gone"
-    assert work(ASLEEP, queues[-1:], reports)[NEW][1] == "", "the log is gone"
+@pytest.mark.parametrize(("present", "description"), [(7, ""), (8, "has events"), (3, "has events"), (None, None)])
+def test_unreplayed_stream_events_count_as_work(present: int | None, description: str | None) -> None:
+    log, replay_queue = "meshq.log.paid.v1", topology.subscription_queue("orders", "again", "paid.v1")
+    reports = {("orders", f":{replay_queue}"): LoadReport(replay_progress={log: 7})}
+    queues = [*queues_with_backlog(log, present), QueueStats(replay_queue, 0, 0, dequeued_total=0.0)]
+    result = work_by_topic(NO_INSTANCES, queues, reports)
+    assert result[OLD][1] == ""
+    assert result[NEW][1] is None if description is None else description in (result[NEW][1] or "")
+    assert work_by_topic(NO_INSTANCES, queues_with_backlog(log, present), reports)[NEW][1] == "", (
+        "the subscription is gone"
+    )
+    assert work_by_topic(NO_INSTANCES, queues[-1:], reports)[NEW][1] == "", "the log is gone"
 
 
-def test_what_an_instance_has_for_itself() -> None:
-    there = [instance("2.0.0")]
-    assert work(there, waiting(f"meshq.{NEW}.on.audit.orders-2"))[NEW][1] == "events for each of its instances wait"
-    spool = {("orders", "orders-2"): Report(spooled={"billing.v1": 3})}
-    assert work(there, waiting("q"), spool)[NEW][1] == "its instances have messages to send"
-    failed = {("orders", "orders-2"): Report(retrying={NEW: 1})}
-    assert work(there, waiting("q"), failed)[NEW][1] == "messages wait for another attempt"
-    assert work([instance("2.0.0", in_flight=1)], waiting("q"))[NEW][1] == "its instances are at work"
+def test_broadcast_spooled_retrying_and_in_flight_messages_count_as_work() -> None:
+    present = [instance("2.0.0")]
+    assert (
+        work_by_topic(present, queues_with_backlog(f"meshq.{NEW}.on.audit.orders-2"))[NEW][1]
+        == "events for each of its instances wait"
+    )
+    spool = {("orders", "orders-2"): LoadReport(spooled={"billing.v1": 3})}
+    assert work_by_topic(present, queues_with_backlog("q"), spool)[NEW][1] == "its instances have messages to send"
+    failed = {("orders", "orders-2"): LoadReport(retrying={NEW: 1})}
+    assert work_by_topic(present, queues_with_backlog("q"), failed)[NEW][1] == "messages wait for another attempt"
+    assert (
+        work_by_topic([instance("2.0.0", in_flight=1)], queues_with_backlog("q"))[NEW][1] == "its instances are at work"
+    )
 
 
-def test_an_existing_stream_that_has_more_than_was_copied() -> None:
-    again = topology.subscription_queue("orders", "audit", "stream audit")
-    queues = [*waiting("audit", 8), QueueStats(again, 0, 0, done=0.0)]
-    reports = {("orders", f":{again}"): Report(copied={"audit": 7})}
-    assert work(ASLEEP, queues, reports)[NEW][1] == "audit has events that were not replayed"
+def test_unreplayed_external_stream_events_count_as_work() -> None:
+    replay_queue = topology.subscription_queue("orders", "audit", "stream audit")
+    queues = [*queues_with_backlog("audit", 8), QueueStats(replay_queue, 0, 0, dequeued_total=0.0)]
+    reports = {("orders", f":{replay_queue}"): LoadReport(replay_progress={"audit": 7})}
+    assert work_by_topic(NO_INSTANCES, queues, reports)[NEW][1] == "audit has events that were not replayed"
 
 
-def test_what_is_not_known_is_not_nothing() -> None:
-    assert work([instance("2.0.0")], None)[NEW] == (None, None)
-    assert work([instance("2.0.0")], waiting("q"), None)[NEW] == (0, None)
-    assert work(ASLEEP, waiting("meshq.orders.results", None))[NEW] == (0, None)
+def test_unknown_work_is_none_rather_than_zero() -> None:
+    assert work_by_topic([instance("2.0.0")], None)[NEW] == (None, None)
+    assert work_by_topic([instance("2.0.0")], queues_with_backlog("q"), None)[NEW] == (0, None)
+    assert work_by_topic(NO_INSTANCES, queues_with_backlog("meshq.orders.results", None))[NEW] == (0, None)
 
 
 @pytest.mark.parametrize("queue", [f"meshq.{NEW}.dead", "meshq.delay.3", "meshq.lost", "meshq.log.paid.v1"])
-def test_what_waits_for_people_or_for_its_time_keeps_nobody_awake(queue: str) -> None:
-    assert work(ASLEEP, waiting(queue)) == {OLD: (0, ""), NEW: (0, "")}
+def test_dead_letter_delay_and_stream_queues_do_not_count_as_work(queue: str) -> None:
+    assert work_by_topic(NO_INSTANCES, queues_with_backlog(queue)) == {OLD: (0, ""), NEW: (0, "")}

@@ -11,33 +11,47 @@ from pathlib import Path
 import pytest
 
 from meshq.adapters.clock import ManualClock
-from meshq.adapters.kubernetes import Kubernetes, ServiceAccount, in_cluster
-from meshq.core.names import Version, instance_id
-from meshq.core.registry.instances import Commands, Instance, Load, State
-from meshq.core.scaling.deployment import ClusterFault, Occupant, Pod, host_part, planned, pod_of
+from meshq.adapters.kubernetes import KubernetesClient, ServiceAccount, load_service_account
+from meshq.core.names import Version, make_instance_id
+from meshq.core.registry.instances import Instance, InstanceLoad, InstanceState, OperatorCommands
+from meshq.core.scaling.deployment import (
+    KubernetesApiError,
+    Pod,
+    PodInstance,
+    instance_prefix_for_pod,
+    plan_scaling,
+    strip_instance_suffix,
+)
 from meshq.core.scaling.model import Decision, Sample, ScalingPolicy
-from meshq.interfaces import RegistryAway
-from meshq.scaling.direct import PATIENCE, DirectScaler, Drains, ScaledDeployment, parse_target, parse_targets
-from meshq.scaling.external_metrics import why_not_served
-from meshq.scaling.signals import Signal
-from meshq.tasks import Tasks
+from meshq.interfaces import RegistryUnavailableError
+from meshq.scaling.direct import (
+    DRAIN_TIMEOUT_SECONDS,
+    DirectScaler,
+    DrainTracker,
+    ScaledDeployment,
+    parse_target,
+    parse_targets,
+)
+from meshq.scaling.external_metrics import check_api_owner
+from meshq.scaling.signals import ScalingSignal
+from meshq.tasks import BackgroundTasks
 from tests.support.fakes.doubles import until
-from tests.support.fakes.kube_api import COST, KubeApi, serving
+from tests.support.fakes.kube_api import DELETION_COST_ANNOTATION, FakeKubeApi, running_kube_api
 
 ORDERS = ScaledDeployment("shop", "orders", "orders.v2")
 BILLING = ScaledDeployment("shop", "billing", "billing.v1")
-NOTHING = Sample(*[None] * 13)  # type: ignore[arg-type]
-RENEWAL_MS = 5000
+EMPTY_SAMPLE = Sample(*[None] * 13)  # type: ignore[arg-type]
+HEARTBEAT_MS = 5000
 
 
-class Decided:
+class FakeSignals:
     """`Signals` whose decisions the test makes."""
 
     def __init__(self) -> None:
         self.decisions: dict[str, Decision] = {}
-        self.leading: bool | None = True
+        self.is_leader: bool | None = True
         self.leader = "this"
-        self.fault = ""
+        self.error = ""
         self.registry_available_for: float | None = None
         self._callbacks: list[Callable[[str], None]] = []
 
@@ -46,15 +60,17 @@ class Decided:
         for callback in list(self._callbacks):
             callback(topic)
 
-    def of_topic(self, topic: str) -> Signal | None:
+    def get_signal(self, topic: str) -> ScalingSignal | None:
         service, _, major = topic.partition(".v")
         decision = self.decisions.get(topic)
-        return decision and Signal(service, int(major), topic, f"{major}.0.0", ScalingPolicy(), NOTHING, decision, 0)
+        return decision and ScalingSignal(
+            service, int(major), topic, f"{major}.0.0", ScalingPolicy(), EMPTY_SAMPLE, decision, 0
+        )
 
-    def of_service(self, service: str) -> Sequence[Signal]:
+    def list_service_signals(self, service: str) -> Sequence[ScalingSignal]:
         return []
 
-    def all(self) -> Sequence[Signal]:
+    def list_signals(self) -> Sequence[ScalingSignal]:
         return []
 
     def on_change(self, callback: Callable[[str], None]) -> Callable[[], None]:
@@ -62,59 +78,61 @@ class Decided:
         return lambda: self._callbacks.remove(callback)
 
     @property
-    def watched(self) -> bool:
+    def has_listeners(self) -> bool:
         return bool(self._callbacks)
 
 
 class DirectScalerFixture:
-    def __init__(self, api: KubeApi, cluster: Kubernetes, targets: Sequence[ScaledDeployment]) -> None:
+    def __init__(self, api: FakeKubeApi, cluster: KubernetesClient, targets: Sequence[ScaledDeployment]) -> None:
         self.api = api
         self.cluster = cluster
-        self.signals = Decided()
-        self.picture: dict[str, Instance] = {}
+        self.signals = FakeSignals()
+        self.instances: dict[str, Instance] = {}
         """By pod: the instances of orders.v2, as the registry is told of them."""
-        self.told: list[str] = []
+        self.drain_requests: list[str] = []
         """Pods whose instances were ordered to drain."""
-        self.away = False
+        self.registry_unavailable = False
         self.clock = ManualClock()
-        self.follow(targets)
+        self.create_scaler(targets)
 
-    def follow(self, targets: Sequence[ScaledDeployment]) -> None:
+    def create_scaler(self, targets: Sequence[ScaledDeployment]) -> None:
         """By a process that has just come to lead."""
-        self.drains = Drains(
-            lambda topic: list(self.picture.values()) if topic == "orders.v2" else [], self._order, self.clock
+        self.drains = DrainTracker(
+            lambda topic: list(self.instances.values()) if topic == "orders.v2" else [], self._request_drain, self.clock
         )
         self.direct = DirectScaler(self.signals, self.cluster, targets, self.drains)
 
-    async def _order(self, service: str, instance: str) -> bool:
-        if self.away:
-            raise RegistryAway("the registry is away")
+    async def _request_drain(self, service: str, instance: str) -> bool:
+        if self.registry_unavailable:
+            raise RegistryUnavailableError("the registry is away")
         assert service == "orders"
-        self.told.append(pod_of(instance))
+        self.drain_requests.append(strip_instance_suffix(instance))
         return True
 
-    def renew(self, **in_flight: int) -> None:
+    def heartbeat(self, **in_flight: int) -> None:
         """`orders_0=3`: the instance in orders-0 says so, and is registered if it was not."""
         for name, messages in in_flight.items():
             pod = name.replace("_", "-")
-            now = self.picture.get(pod) or Instance(
-                "orders", f"{pod}-aaaaaa", Version(2, 0, 0), (2,), State.READY, generation=1
+            now = self.instances.get(pod) or Instance(
+                "orders", f"{pod}-aaaaaa", Version(2, 0, 0), (2,), InstanceState.READY, generation=1
             )
-            self.picture[pod] = replace(now, load=Load(messages), last_seen_ms=now.last_seen_ms + RENEWAL_MS)
+            self.instances[pod] = replace(
+                now, load=InstanceLoad(messages), last_seen_ms=now.last_seen_ms + HEARTBEAT_MS
+            )
 
-    def obey(self, *pods: str) -> None:
+    def start_draining(self, *pods: str) -> None:
         for pod in pods:
-            self.picture[pod] = replace(self.picture[pod], state=State.DRAINING)
+            self.instances[pod] = replace(self.instances[pod], state=InstanceState.DRAINING)
 
-    async def drained(self, *pods: str) -> None:
+    async def finish_draining(self, *pods: str) -> None:
         """They have drained by now, and it was seen."""
-        self.obey(*pods)
-        self.drains.occupants("orders.v2")
-        self.renew(**{pod.replace("-", "_"): 0 for pod in pods})
+        self.start_draining(*pods)
+        self.drains.get_pod_instances("orders.v2")
+        self.heartbeat(**{pod.replace("-", "_"): 0 for pod in pods})
 
-    async def look(self, desired: int | None, stale: bool = False) -> None:
+    async def reconcile(self, desired: int | None, stale: bool = False) -> None:
         self.signals.decide("orders.v2", desired, stale)
-        await self.direct.look()
+        await self.direct.reconcile()
 
     @property
     def replicas(self) -> int:
@@ -126,13 +144,13 @@ class DirectScalerFixture:
 
 
 @asynccontextmanager
-async def rig(
+async def open_scaler(
     folder: Path, replicas: int = 3, targets: Sequence[ScaledDeployment] = (ORDERS,)
 ) -> AsyncIterator[DirectScalerFixture]:
-    api = KubeApi()
+    api = FakeKubeApi()
     api.add("orders", replicas)
-    with serving(api, folder) as access:
-        cluster = Kubernetes(access)
+    with running_kube_api(api, folder) as access:
+        cluster = KubernetesClient(access)
         try:
             yield DirectScalerFixture(api, cluster, targets)
         finally:
@@ -146,281 +164,279 @@ def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
 # --- growing and shrinking --------------------------------------------------------------------------------------------------
 
 
-async def _grown(folder: Path) -> None:
-    async with rig(folder, replicas=0) as shop:
-        await shop.look(4)
+async def _scale_up_scenario(folder: Path) -> None:
+    async with open_scaler(folder, replicas=0) as shop:
+        await shop.reconcile(4)
         assert shop.replicas == 4
-        assert shop.api.patched() == ["deployments/orders/scale"]
+        assert shop.api.patched_paths() == ["deployments/orders/scale"]
 
 
-def test_growing_is_ordered_at_once_from_zero_too(tmp_path: Path) -> None:
-    asyncio.run(_grown(tmp_path))
+def test_scale_up_from_zero_is_applied_immediately(tmp_path: Path) -> None:
+    asyncio.run(_scale_up_scenario(tmp_path))
 
 
-async def _shrunk(folder: Path) -> None:
-    async with rig(folder, replicas=4) as shop:
-        shop.renew(orders_0=1, orders_1=7, orders_2=0, orders_3=9)
-        await shop.look(2)
-        assert shop.told == ["orders-2", "orders-0"], "the busy ones stay"
-        await shop.look(2)
-        shop.obey("orders-0", "orders-2")
-        await shop.look(2)
-        assert len(shop.told) == 2, "once each"
-        assert shop.api.patched() == [], "one may have begun something since its last renewal"
-        shop.renew(orders_0=1, orders_2=0)
-        await shop.look(2)
+async def _scale_down_scenario(folder: Path) -> None:
+    async with open_scaler(folder, replicas=4) as shop:
+        shop.heartbeat(orders_0=1, orders_1=7, orders_2=0, orders_3=9)
+        await shop.reconcile(2)
+        assert shop.drain_requests == ["orders-2", "orders-0"], "the busy ones stay"
+        await shop.reconcile(2)
+        shop.start_draining("orders-0", "orders-2")
+        await shop.reconcile(2)
+        assert len(shop.drain_requests) == 2, "once each"
+        assert shop.api.patched_paths() == [], "one may have begun something since its last renewal"
+        shop.heartbeat(orders_0=1, orders_2=0)
+        await shop.reconcile(2)
         assert shop.pods == ["orders-0", "orders-1", "orders-3"]
-        assert shop.api.patched() == ["pods/orders-2", "deployments/orders/scale"]
-        shop.renew(orders_0=0)
-        await shop.look(2)
+        assert shop.api.patched_paths() == ["pods/orders-2", "deployments/orders/scale"]
+        shop.heartbeat(orders_0=0)
+        await shop.reconcile(2)
         assert shop.pods == ["orders-1", "orders-3"]
-        assert shop.api.patched()[2:] == ["pods/orders-0", "deployments/orders/scale"]
-        assert shop.api.costs("orders") == {}, "pods that stay are not touched"
+        assert shop.api.patched_paths()[2:] == ["pods/orders-0", "deployments/orders/scale"]
+        assert shop.api.deletion_costs("orders") == {}, "pods that stay are not touched"
 
 
-def test_the_least_busy_drain_and_each_pod_goes_when_it_has_finished(tmp_path: Path) -> None:
-    asyncio.run(_shrunk(tmp_path))
+def test_scale_down_drains_least_busy_pods_and_deletes_each_when_idle(tmp_path: Path) -> None:
+    asyncio.run(_scale_down_scenario(tmp_path))
 
 
-async def _less_ready(folder: Path) -> None:
-    async with rig(folder) as shop:
-        shop.renew(orders_0=1, orders_1=1, orders_2=9)
-        await shop.look(1)
-        shop.api.unready("orders-1")
-        await shop.drained("orders-0")
-        shop.obey("orders-1")
-        await shop.look(1)
+async def _unready_busy_pod_scenario(folder: Path) -> None:
+    async with open_scaler(folder) as shop:
+        shop.heartbeat(orders_0=1, orders_1=1, orders_2=9)
+        await shop.reconcile(1)
+        shop.api.mark_unready("orders-1")
+        await shop.finish_draining("orders-0")
+        shop.start_draining("orders-1")
+        await shop.reconcile(1)
         assert shop.replicas == 3, "orders-1 would be deleted first, whatever orders-0 costs"
-        shop.api.unready("orders-0")
-        await shop.look(1)
+        shop.api.mark_unready("orders-0")
+        await shop.reconcile(1)
         assert shop.pods == ["orders-1", "orders-2"]
 
 
-def test_no_pod_goes_while_kubernetes_would_rather_delete_one_that_works(tmp_path: Path) -> None:
-    asyncio.run(_less_ready(tmp_path))
+def test_scale_down_waits_while_kubernetes_would_delete_busy_pod_first(tmp_path: Path) -> None:
+    asyncio.run(_unready_busy_pod_scenario(tmp_path))
 
 
-async def _wanted_again(folder: Path) -> None:
-    async with rig(folder) as shop:
-        shop.renew(orders_0=1, orders_1=2, orders_2=3)
-        await shop.look(2)
-        await shop.look(3)
+async def _scale_up_while_draining_scenario(folder: Path) -> None:
+    async with open_scaler(folder) as shop:
+        shop.heartbeat(orders_0=1, orders_1=2, orders_2=3)
+        await shop.reconcile(2)
+        await shop.reconcile(3)
         assert shop.pods == ["orders-0", "orders-1", "orders-2", "orders-3"], "who drains is no replica any more"
-        shop.renew(orders_3=0)
-        await shop.drained("orders-0")
-        await shop.look(3)
+        shop.heartbeat(orders_3=0)
+        await shop.finish_draining("orders-0")
+        await shop.reconcile(3)
         assert shop.pods == ["orders-1", "orders-2", "orders-3"]
-        assert shop.told == ["orders-0"]
+        assert shop.drain_requests == ["orders-0"]
 
 
-def test_one_that_drains_is_replaced_when_it_is_wanted_again(tmp_path: Path) -> None:
-    asyncio.run(_wanted_again(tmp_path))
+def test_draining_pod_is_replaced_when_desired_replicas_rise_again(tmp_path: Path) -> None:
+    asyncio.run(_scale_up_while_draining_scenario(tmp_path))
 
 
-async def _to_zero(folder: Path) -> None:
-    async with rig(folder, replicas=1) as shop:
-        shop.renew(orders_0=0)
-        await shop.look(0)
+async def _scale_to_zero_scenario(folder: Path) -> None:
+    async with open_scaler(folder, replicas=1) as shop:
+        shop.heartbeat(orders_0=0)
+        await shop.reconcile(0)
         assert shop.replicas == 1
-        await shop.drained("orders-0")
-        await shop.look(0)
+        await shop.finish_draining("orders-0")
+        await shop.reconcile(0)
         assert shop.replicas == 0
 
 
-def test_the_last_one_drains_too(tmp_path: Path) -> None:
-    asyncio.run(_to_zero(tmp_path))
+def test_last_pod_is_drained_before_scale_to_zero(tmp_path: Path) -> None:
+    asyncio.run(_scale_to_zero_scenario(tmp_path))
 
 
-async def _no_room(folder: Path) -> None:
-    async with rig(folder, replicas=1) as shop:
-        shop.renew(orders_0=0)
-        await shop.look(0)
-        await shop.look(1)
+async def _unschedulable_pod_scenario(folder: Path) -> None:
+    async with open_scaler(folder, replicas=1) as shop:
+        shop.heartbeat(orders_0=0)
+        await shop.reconcile(0)
+        await shop.reconcile(1)
         new = shop.api.deployments["orders"].pods["orders-1"]["status"]
         new["phase"] = "Pending"
         new["conditions"] = [
             {"type": "Ready", "status": "False"},
             {"type": "PodScheduled", "status": "False", "reason": "Unschedulable"},
         ]
-        await shop.drained("orders-0")
-        await shop.look(1)
+        await shop.finish_draining("orders-0")
+        await shop.reconcile(1)
         assert shop.pods == []
-        await shop.look(1)
+        await shop.reconcile(1)
         assert shop.pods == ["orders-0"], "a new one"
 
 
-def test_one_that_is_done_makes_room_for_a_pod_that_finds_none(tmp_path: Path) -> None:
-    asyncio.run(_no_room(tmp_path))
+def test_drained_pod_is_deleted_to_free_capacity_for_unschedulable_pod(tmp_path: Path) -> None:
+    asyncio.run(_unschedulable_pod_scenario(tmp_path))
 
 
-async def _registry_is_away(folder: Path) -> None:
-    async with rig(folder) as shop:
-        shop.renew(orders_0=0, orders_1=0, orders_2=0)
-        shop.away = True
-        await shop.look(2)
-        await shop.look(2)
-        assert shop.api.patched() == []
-        await shop.look(4)
+async def _registry_outage_scenario(folder: Path) -> None:
+    async with open_scaler(folder) as shop:
+        shop.heartbeat(orders_0=0, orders_1=0, orders_2=0)
+        shop.registry_unavailable = True
+        await shop.reconcile(2)
+        await shop.reconcile(2)
+        assert shop.api.patched_paths() == []
+        await shop.reconcile(4)
         assert shop.replicas == 4, "growing needs no registry"
 
 
-def test_without_the_registry_no_pod_goes(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    asyncio.run(_registry_is_away(tmp_path))
-    (said,) = warnings(caplog)
-    assert "orders-0-aaaaaa cannot be told to drain, so no pod is removed: the registry is away; trying again" in said
+def test_no_pod_is_removed_during_registry_outage(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    asyncio.run(_registry_outage_scenario(tmp_path))
+    (message,) = warnings(caplog)
+    assert (
+        "orders-0-aaaaaa cannot be told to drain, so no pod is removed: the registry is away; trying again" in message
+    )
 
 
-async def _does_not_finish(folder: Path) -> None:
-    async with rig(folder) as shop:
-        shop.renew(orders_0=3, orders_1=8, orders_2=9)
-        await shop.look(2)
-        shop.obey("orders-0")
-        shop.clock.advance(PATIENCE - 1)
-        shop.renew(orders_0=2)
-        await shop.look(2)
+async def _drain_timeout_scenario(folder: Path) -> None:
+    async with open_scaler(folder) as shop:
+        shop.heartbeat(orders_0=3, orders_1=8, orders_2=9)
+        await shop.reconcile(2)
+        shop.start_draining("orders-0")
+        shop.clock.advance(DRAIN_TIMEOUT_SECONDS - 1)
+        shop.heartbeat(orders_0=2)
+        await shop.reconcile(2)
         assert shop.replicas == 3
         shop.clock.advance(1)
         shop.api.forbidden.add(("patch", "deployments/scale"))
-        await shop.look(2)
+        await shop.reconcile(2)
         shop.api.forbidden.clear()
-        await shop.look(2)
+        await shop.reconcile(2)
         assert shop.pods == ["orders-1", "orders-2"]
 
 
-def test_one_that_does_not_finish_goes_at_last_and_that_is_said_once(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    asyncio.run(_does_not_finish(tmp_path))
+def test_pod_is_removed_after_drain_timeout_with_one_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    asyncio.run(_drain_timeout_scenario(tmp_path))
     assert [line for line in warnings(caplog) if line.startswith("orders-0")] == [
         "orders-0-aaaaaa has had 2 messages in flight for 21 min since it was told to drain: its pod is removed, and other replicas handle them again"
     ]
 
 
-async def _by_another_leader(folder: Path) -> None:
-    async with rig(folder) as shop:
-        shop.renew(orders_0=4, orders_1=1, orders_2=1)
-        shop.picture["orders-0"] = replace(shop.picture["orders-0"], commands=Commands(drain=True))
-        await shop.look(2)
-        shop.obey("orders-0")
-        shop.follow([ORDERS])
-        await shop.look(2)
-        shop.renew(orders_0=0)
-        await shop.look(2)
+async def _leader_change_scenario(folder: Path) -> None:
+    async with open_scaler(folder) as shop:
+        shop.heartbeat(orders_0=4, orders_1=1, orders_2=1)
+        shop.instances["orders-0"] = replace(shop.instances["orders-0"], commands=OperatorCommands(drain=True))
+        await shop.reconcile(2)
+        shop.start_draining("orders-0")
+        shop.create_scaler([ORDERS])
+        await shop.reconcile(2)
+        shop.heartbeat(orders_0=0)
+        await shop.reconcile(2)
         assert shop.pods == ["orders-1", "orders-2"]
-        assert shop.told == [], "another had told it"
+        assert shop.drain_requests == [], "another had told it"
 
 
-def test_another_leader_goes_on_with_who_drains(tmp_path: Path) -> None:
-    asyncio.run(_by_another_leader(tmp_path))
+def test_new_leader_continues_drain_in_progress(tmp_path: Path) -> None:
+    asyncio.run(_leader_change_scenario(tmp_path))
 
 
-async def _another_process(folder: Path) -> None:
-    async with rig(folder) as shop:
-        shop.renew(orders_0=0, orders_1=1, orders_2=1)
-        await shop.look(2)
-        now = shop.picture["orders-0"]
-        shop.picture["orders-0"] = replace(now, generation=2, last_seen_ms=now.last_seen_ms + RENEWAL_MS)
-        await shop.look(2)
-        assert shop.told == ["orders-0", "orders-0"]
+async def _instance_restart_scenario(folder: Path) -> None:
+    async with open_scaler(folder) as shop:
+        shop.heartbeat(orders_0=0, orders_1=1, orders_2=1)
+        await shop.reconcile(2)
+        now = shop.instances["orders-0"]
+        shop.instances["orders-0"] = replace(now, generation=2, last_seen_ms=now.last_seen_ms + HEARTBEAT_MS)
+        await shop.reconcile(2)
+        assert shop.drain_requests == ["orders-0", "orders-0"]
         assert shop.replicas == 3
 
 
-def test_an_order_is_for_one_process_and_given_again_to_the_next(tmp_path: Path) -> None:
-    asyncio.run(_another_process(tmp_path))
+def test_drain_is_requested_again_after_instance_restart(tmp_path: Path) -> None:
+    asyncio.run(_instance_restart_scenario(tmp_path))
 
 
-async def _is_gone(folder: Path) -> None:
-    async with rig(folder) as shop:
-        shop.renew(orders_0=0, orders_1=1, orders_2=1)
-        await shop.look(2)
-        shop.picture["orders-0"] = replace(shop.picture["orders-0"], state=State.DOWN)
-        shop.api.unready("orders-0")
-        await shop.look(2)
+async def _instance_down_scenario(folder: Path) -> None:
+    async with open_scaler(folder) as shop:
+        shop.heartbeat(orders_0=0, orders_1=1, orders_2=1)
+        await shop.reconcile(2)
+        shop.instances["orders-0"] = replace(shop.instances["orders-0"], state=InstanceState.DOWN)
+        shop.api.mark_unready("orders-0")
+        await shop.reconcile(2)
         assert shop.pods == ["orders-1", "orders-2"]
-        assert shop.told == ["orders-0"]
+        assert shop.drain_requests == ["orders-0"]
 
 
-def test_nobody_waits_for_one_that_is_gone(tmp_path: Path) -> None:
-    asyncio.run(_is_gone(tmp_path))
+def test_pod_of_down_instance_is_removed_without_waiting_for_drain(tmp_path: Path) -> None:
+    asyncio.run(_instance_down_scenario(tmp_path))
 
 
-async def _in_order(folder: Path) -> None:
-    async with rig(folder) as shop:
-        await shop.look(3)
-        await shop.look(3)
-        assert shop.api.patched() == []
+async def _steady_state_scenario(folder: Path) -> None:
+    async with open_scaler(folder) as shop:
+        await shop.reconcile(3)
+        await shop.reconcile(3)
+        assert shop.api.patched_paths() == []
 
 
-def test_what_is_in_order_is_left_alone(tmp_path: Path) -> None:
-    asyncio.run(_in_order(tmp_path))
+def test_deployment_at_desired_replicas_is_not_patched(tmp_path: Path) -> None:
+    asyncio.run(_steady_state_scenario(tmp_path))
 
 
-async def _marked_once(folder: Path) -> None:
-    async with rig(folder) as shop:
-        shop.renew(orders_0=5, orders_1=0, orders_2=6)
-        await shop.drained("orders-1")
+async def _deletion_cost_scenario(folder: Path) -> None:
+    async with open_scaler(folder) as shop:
+        shop.heartbeat(orders_0=5, orders_1=0, orders_2=6)
+        await shop.finish_draining("orders-1")
         shop.api.forbidden.add(("patch", "deployments/scale"))
-        await shop.look(2)
-        await shop.look(2)
-        assert shop.api.patched() == ["pods/orders-1", *["deployments/orders/scale"] * 2], (
+        await shop.reconcile(2)
+        await shop.reconcile(2)
+        assert shop.api.patched_paths() == ["pods/orders-1", *["deployments/orders/scale"] * 2], (
             "its annotation said so already"
         )
 
 
-def test_a_pod_is_marked_once_a_decision(tmp_path: Path) -> None:
-    asyncio.run(_marked_once(tmp_path))
+def test_deletion_cost_is_patched_only_once(tmp_path: Path) -> None:
+    asyncio.run(_deletion_cost_scenario(tmp_path))
 
 
 @pytest.mark.parametrize("stale", [False, True])
-def test_nothing_is_changed_where_nothing_is_known(tmp_path: Path, stale: bool) -> None:
-    async def story() -> None:
-        async with rig(tmp_path) as shop:
-            await shop.look(None, stale)
-            assert shop.api.asked == []
+def test_unknown_decision_causes_no_api_requests(tmp_path: Path, stale: bool) -> None:
+    async def scenario() -> None:
+        async with open_scaler(tmp_path) as shop:
+            await shop.reconcile(None, stale)
+            assert shop.api.requests == []
             shop.signals.decisions.clear()
-            await shop.direct.look()
-            assert shop.api.asked == [], "nor where the topic is not known"
+            await shop.direct.reconcile()
+            assert shop.api.requests == [], "nor where the topic is not known"
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
-def test_where_figures_are_stale_it_only_grows(tmp_path: Path) -> None:
-    async def story() -> None:
-        async with rig(tmp_path) as shop:
-            await shop.look(1, stale=True)
-            assert shop.api.patched() == []
-            await shop.look(5, stale=True)
-            assert shop.api.patched() == ["deployments/orders/scale"]
+def test_stale_decision_only_scales_up(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with open_scaler(tmp_path) as shop:
+            await shop.reconcile(1, stale=True)
+            assert shop.api.patched_paths() == []
+            await shop.reconcile(5, stale=True)
+            assert shop.api.patched_paths() == ["deployments/orders/scale"]
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 @pytest.mark.parametrize("leading", [False, None])
-def test_who_does_not_lead_does_nothing(tmp_path: Path, leading: bool | None) -> None:
-    async def story() -> None:
-        async with rig(tmp_path) as shop:
-            shop.signals.leading = leading
-            await shop.look(1)
-            assert shop.api.asked == []
+def test_non_leader_makes_no_api_requests(tmp_path: Path, leading: bool | None) -> None:
+    async def scenario() -> None:
+        async with open_scaler(tmp_path) as shop:
+            shop.signals.is_leader = leading
+            await shop.reconcile(1)
+            assert shop.api.requests == []
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
-async def _led_again(folder: Path) -> None:
-    async with rig(folder) as shop:
-        await shop.look(3)
-        shop.signals.leading = False
-        await shop.direct.look()
+async def _regained_leadership_scenario(folder: Path) -> None:
+    async with open_scaler(folder) as shop:
+        await shop.reconcile(3)
+        shop.signals.is_leader = False
+        await shop.direct.reconcile()
         shop.api.resize("orders", 5)
-        shop.signals.leading = True
-        await shop.look(4)
+        shop.signals.is_leader = True
+        await shop.reconcile(4)
         assert shop.replicas == 4
 
 
-def test_what_another_leader_ordered_is_nothing_to_wonder_about(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    asyncio.run(_led_again(tmp_path))
+def test_change_made_by_another_leader_causes_no_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    asyncio.run(_regained_leadership_scenario(tmp_path))
     assert warnings(caplog) == []
 
 
@@ -438,192 +454,194 @@ def test_what_another_leader_ordered_is_nothing_to_wonder_about(
         ("list", "scaledobjects"),
     ],
 )
-def test_a_missing_right_is_named_once_and_others_go_on(
+def test_missing_rbac_permission_is_logged_once_and_scaling_resumes(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, verb: str, resource: str
 ) -> None:
     caplog.set_level(logging.INFO)
 
-    async def story() -> None:
-        async with rig(tmp_path, targets=[ORDERS, BILLING]) as shop:
-            shop.renew(orders_0=0, orders_1=2, orders_2=3)
-            await shop.drained("orders-0")
+    async def scenario() -> None:
+        async with open_scaler(tmp_path, targets=[ORDERS, BILLING]) as shop:
+            shop.heartbeat(orders_0=0, orders_1=2, orders_2=3)
+            await shop.finish_draining("orders-0")
             shop.api.forbidden.add((verb, resource))
-            await shop.look(2)
-            await shop.look(2)
+            await shop.reconcile(2)
+            await shop.reconcile(2)
             assert shop.replicas == 3
-            said = [line for line in warnings(caplog) if line.startswith("shop/orders ")]
-            assert len(said) == 1
-            assert f'cannot {verb} resource "{resource}"' in said[0]
-            assert "--for direct" in said[0]
+            message = [line for line in warnings(caplog) if line.startswith("shop/orders ")]
+            assert len(message) == 1
+            assert f'cannot {verb} resource "{resource}"' in message[0]
+            assert "--for direct" in message[0]
             shop.api.forbidden.clear()
-            await shop.look(2)
+            await shop.reconcile(2)
             assert shop.replicas == 2
             assert "shop/orders is scaled again" in caplog.messages
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
-async def _one_is_gone(folder: Path) -> None:
-    async with rig(folder, targets=[BILLING, ORDERS]) as shop:
+async def _missing_deployment_scenario(folder: Path) -> None:
+    async with open_scaler(folder, targets=[BILLING, ORDERS]) as shop:
         shop.signals.decide("billing.v1", 1)
-        await shop.look(5)
+        await shop.reconcile(5)
         assert shop.replicas == 5
 
 
-def test_a_deployment_that_is_not_there_is_said_and_others_go_on(
+def test_missing_deployment_is_logged_and_does_not_block_other_targets(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    asyncio.run(_one_is_gone(tmp_path))
+    asyncio.run(_missing_deployment_scenario(tmp_path))
     assert warnings(caplog) == [
         "shop/billing cannot be scaled: Deployment shop/billing does not exist; trying again every 5 s"
     ]
 
 
-async def _conflict(folder: Path) -> None:
-    async with rig(folder) as shop:
-        shop.api.changes_between = True
-        await shop.look(5)
+async def _concurrent_modification_scenario(folder: Path) -> None:
+    async with open_scaler(folder) as shop:
+        shop.api.modify_after_read = True
+        await shop.reconcile(5)
         assert shop.replicas == 3, "not on what it was before"
-        shop.api.changes_between = False
-        await shop.look(5)
+        shop.api.modify_after_read = False
+        await shop.reconcile(5)
         assert shop.replicas == 5
 
 
-def test_two_changes_at_once_are_noticed_and_it_is_tried_again(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    asyncio.run(_conflict(tmp_path))
+def test_concurrent_modification_is_logged_and_retried(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    asyncio.run(_concurrent_modification_scenario(tmp_path))
     assert warnings(caplog) == [
         "shop/orders cannot be scaled: Deployment shop/orders was modified concurrently; trying again every 5 s"
     ]
 
 
-def test_an_api_that_is_away_is_said(tmp_path: Path, free_port: int, caplog: pytest.LogCaptureFixture) -> None:
-    async def story() -> None:
-        with serving(KubeApi(), tmp_path) as there:
+def test_unreachable_kubernetes_api_is_logged(tmp_path: Path, free_port: int, caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario() -> None:
+        with running_kube_api(FakeKubeApi(), tmp_path) as account:
             pass
-        cluster = Kubernetes(there._replace(url=f"https://127.0.0.1:{free_port}"))
-        shop = DirectScalerFixture(KubeApi(), cluster, [ORDERS])
-        await shop.look(2)
+        cluster = KubernetesClient(account._replace(url=f"https://127.0.0.1:{free_port}"))
+        shop = DirectScalerFixture(FakeKubeApi(), cluster, [ORDERS])
+        await shop.reconcile(2)
         await cluster.close()
 
-    asyncio.run(story())
-    (said,) = warnings(caplog)
-    assert f"the Kubernetes API at https://127.0.0.1:{free_port} cannot be reached" in said
+    asyncio.run(scenario())
+    (message,) = warnings(caplog)
+    assert f"the Kubernetes API at https://127.0.0.1:{free_port} cannot be reached" in message
 
 
-def test_a_certificate_that_is_not_trusted(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    async def story() -> None:
+def test_untrusted_api_certificate_is_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario() -> None:
         other = tmp_path / "other"
         other.mkdir()
-        with serving(KubeApi(), other):
+        with running_kube_api(FakeKubeApi(), other):
             pass
-        with serving(KubeApi(), tmp_path) as there:
-            cluster = Kubernetes(there._replace(ca=other / "ca.crt"))
-            await DirectScalerFixture(KubeApi(), cluster, [ORDERS]).look(2)
+        with running_kube_api(FakeKubeApi(), tmp_path) as account:
+            cluster = KubernetesClient(account._replace(ca=other / "ca.crt"))
+            await DirectScalerFixture(FakeKubeApi(), cluster, [ORDERS]).reconcile(2)
             await cluster.close()
 
-    asyncio.run(story())
-    (said,) = warnings(caplog)
-    assert "certificate verify failed" in said
+    asyncio.run(scenario())
+    (message,) = warnings(caplog)
+    assert "certificate verify failed" in message
 
 
-async def _renewed(folder: Path) -> None:
-    async with rig(folder) as shop:
+async def _token_rotation_scenario(folder: Path) -> None:
+    async with open_scaler(folder) as shop:
         shop.api.token = "another"
-        with pytest.raises(ClusterFault, match="does not accept the pod's token"):
-            await shop.cluster.scale("shop", "orders")
+        with pytest.raises(KubernetesApiError, match="does not accept the pod's token"):
+            await shop.cluster.get_scale("shop", "orders")
         (folder / "token").write_text("another\n")
-        assert (await shop.cluster.scale("shop", "orders")).replicas == 3
+        assert (await shop.cluster.get_scale("shop", "orders")).replicas == 3
 
 
-def test_a_renewed_token_is_used(tmp_path: Path) -> None:
-    asyncio.run(_renewed(tmp_path))
+def test_rotated_service_account_token_is_used(tmp_path: Path) -> None:
+    asyncio.run(_token_rotation_scenario(tmp_path))
 
 
-async def _read(folder: Path) -> None:
-    async with rig(folder, replicas=5) as shop:
+async def _list_pods_scenario(folder: Path) -> None:
+    async with open_scaler(folder, replicas=5) as shop:
         pods = shop.api.deployments["orders"].pods
-        pods["orders-0"]["metadata"]["annotations"] = {COST: "7"}
-        pods["orders-1"]["metadata"]["annotations"] = {COST: "much"}
+        pods["orders-0"]["metadata"]["annotations"] = {DELETION_COST_ANNOTATION: "7"}
+        pods["orders-1"]["metadata"]["annotations"] = {DELETION_COST_ANNOTATION: "much"}
         pods["orders-2"]["metadata"]["deletionTimestamp"] = "2026-08-20T10:48:17Z"
         unplaced = {"type": "PodScheduled", "status": "False", "reason": "Unschedulable"}
         pods["orders-3"]["status"] = {"phase": "Pending", "conditions": [unplaced]}
         pods["orders-4"]["status"]["phase"] = "Failed"
-        assert await shop.cluster.pods("shop", "app=orders") == [
-            Pod("orders-0", "10.0.0.1", cost=7),
+        assert await shop.cluster.list_pods("shop", "app=orders") == [
+            Pod("orders-0", "10.0.0.1", deletion_cost=7),
             Pod("orders-1", "10.0.0.2"),
-            Pod("orders-2", "10.0.0.3", going=True),
-            Pod("orders-3", ready=False, pending=True, unplaced=True),
+            Pod("orders-2", "10.0.0.3", terminating=True),
+            Pod("orders-3", ready=False, pending=True, unschedulable=True),
         ]
 
 
-def test_pods_as_they_are(tmp_path: Path) -> None:
-    asyncio.run(_read(tmp_path))
+def test_pod_list_is_parsed_from_api_response(tmp_path: Path) -> None:
+    asyncio.run(_list_pods_scenario(tmp_path))
 
 
 # --- others who scale -------------------------------------------------------------------------------------------------------
 
 
-async def _by_a_person(folder: Path) -> None:
-    async with rig(folder) as shop:
-        await shop.look(3)
+async def _manual_change_scenario(folder: Path) -> None:
+    async with open_scaler(folder) as shop:
+        await shop.reconcile(3)
         shop.api.resize("orders", 7)
-        await shop.look(3)
+        await shop.reconcile(3)
         assert shop.replicas == 3
 
 
-def test_what_a_person_changed_is_said_and_undone(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    asyncio.run(_by_a_person(tmp_path))
+def test_manual_replica_change_is_logged_and_reverted(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    asyncio.run(_manual_change_scenario(tmp_path))
     assert warnings(caplog) == ["another program or person changed shop/orders from 3 to 7 replicas"]
 
 
-async def _another_scaler(folder: Path, set_up: Callable[[KubeApi], None], name: str) -> None:
-    async with rig(folder) as shop:
+async def _other_autoscaler_scenario(folder: Path, set_up: Callable[[FakeKubeApi], None], name: str) -> None:
+    async with open_scaler(folder) as shop:
         set_up(shop.api)
-        (sentence,) = await shop.direct.conflicts()
-        assert sentence.startswith(f"shop/orders is scaled by {name} already")
-        await shop.look(1)
+        (reason,) = await shop.direct.find_conflicts()
+        assert reason.startswith(f"shop/orders is scaled by {name} already")
+        await shop.reconcile(1)
         assert shop.replicas == 3
         shop.api.autoscalers.clear()
         shop.api.scaled_objects = {}
-        assert await shop.direct.conflicts() == []
-        await shop.look(1)
+        assert await shop.direct.find_conflicts() == []
+        await shop.reconcile(1)
         assert shop.replicas == 1, "it is ours once that is gone"
 
 
-def _hpa(api: KubeApi) -> None:
+def _add_hpa(api: FakeKubeApi) -> None:
     api.autoscalers = {"orders": "orders", "others": "billing"}
 
 
-def _scaled_object(api: KubeApi) -> None:
+def _add_scaled_object(api: FakeKubeApi) -> None:
     api.scaled_objects = {"orders-v2": "orders", "others": "billing"}
 
 
 @pytest.mark.parametrize(
-    ("set_up", "name"), [(_hpa, "HorizontalPodAutoscaler orders"), (_scaled_object, "ScaledObject orders-v2")]
+    ("set_up", "name"), [(_add_hpa, "HorizontalPodAutoscaler orders"), (_add_scaled_object, "ScaledObject orders-v2")]
 )
-def test_what_something_else_scales_is_refused(tmp_path: Path, set_up: Callable[[KubeApi], None], name: str) -> None:
-    asyncio.run(_another_scaler(tmp_path, set_up, name))
+def test_deployment_managed_by_another_autoscaler_is_not_scaled(
+    tmp_path: Path, set_up: Callable[[FakeKubeApi], None], name: str
+) -> None:
+    asyncio.run(_other_autoscaler_scenario(tmp_path, set_up, name))
 
 
-async def _later(folder: Path) -> None:
-    async with rig(folder) as shop:
-        await shop.look(3)
+async def _late_autoscaler_scenario(folder: Path) -> None:
+    async with open_scaler(folder) as shop:
+        await shop.reconcile(3)
         shop.api.autoscalers = {"orders": "orders"}
         shop.api.resize("orders", 6)
-        await shop.look(3)
+        await shop.reconcile(3)
         assert shop.replicas == 6
 
 
-def test_a_scaler_that_comes_later_is_noticed_by_what_it_does(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    asyncio.run(_later(tmp_path))
-    (said,) = warnings(caplog)
-    assert "is scaled by HorizontalPodAutoscaler orders already" in said
+def test_autoscaler_added_later_is_detected_when_it_changes_replicas(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    asyncio.run(_late_autoscaler_scenario(tmp_path))
+    (message,) = warnings(caplog)
+    assert "is scaled by HorizontalPodAutoscaler orders already" in message
 
 
 @pytest.mark.parametrize(
-    ("there", "refused"),
+    ("owner", "expected_reason"),
     [
         (None, ""),
         (("meshq", "meshq-signals"), ""),
@@ -633,121 +651,187 @@ def test_a_scaler_that_comes_later_is_noticed_by_what_it_does(tmp_path: Path, ca
         ),
     ],
 )
-def test_external_metrics_are_served_only_where_nobody_else_does(
-    tmp_path: Path, there: tuple[str, str] | None, refused: str
+def test_external_metrics_are_served_only_if_no_other_service_owns_api(
+    tmp_path: Path, owner: tuple[str, str] | None, expected_reason: str
 ) -> None:
-    async def story() -> str:
-        async with rig(tmp_path) as shop:
-            shop.api.external_metrics = there
-            return why_not_served(await shop.cluster.external_metrics(), "meshq/meshq-signals")
+    async def scenario() -> str:
+        async with open_scaler(tmp_path) as shop:
+            shop.api.external_metrics = owner
+            return check_api_owner(await shop.cluster.get_external_metrics_server(), "meshq/meshq-signals")
 
-    sentence = asyncio.run(story())
-    assert sentence.startswith(refused)
-    assert bool(sentence) == bool(refused)
+    reason = asyncio.run(scenario())
+    assert reason.startswith(expected_reason)
+    assert bool(reason) == bool(expected_reason)
 
 
 # --- the loop ---------------------------------------------------------------------------------------------------------------
 
 
-async def _woken(folder: Path) -> None:
-    async with rig(folder, replicas=0, targets=[ORDERS, BILLING]) as shop:
+async def _new_decision_scenario(folder: Path) -> None:
+    async with open_scaler(folder, replicas=0, targets=[ORDERS, BILLING]) as shop:
         shop.api.add("billing", 0)
         shop.signals.decide("orders.v2", 0)
         shop.signals.decide("billing.v1", 0)
-        tasks = Tasks()
+        tasks = BackgroundTasks()
         tasks.start(shop.direct.run(), "the direct mode")
-        await until(lambda: len(shop.api.asked) == 6)
+        await until(lambda: len(shop.api.requests) == 6)
         shop.signals.decide("orders.v2", 2)
         await until(lambda: shop.replicas == 2)
-        assert not [path for _, path in shop.api.asked[6:] if "billing" in path], "the other was not decided on"
+        assert not [path for _, path in shop.api.requests[6:] if "billing" in path], "the other was not decided on"
         await tasks.close()
-        assert not shop.signals.watched
+        assert not shop.signals.has_listeners
 
 
-def test_a_decision_is_followed_at_once(tmp_path: Path) -> None:
-    asyncio.run(_woken(tmp_path))
+def test_new_decision_is_applied_immediately(tmp_path: Path) -> None:
+    asyncio.run(_new_decision_scenario(tmp_path))
 
 
 # --- where we are, and what is decided --------------------------------------------------------------------------------------
 
 
-def test_a_pod_finds_its_api(tmp_path: Path) -> None:
+def test_in_cluster_config_is_read_from_environment_and_service_account(tmp_path: Path) -> None:
     environment = {"KUBERNETES_SERVICE_HOST": "fd00::1", "KUBERNETES_SERVICE_PORT": "443"}
-    with pytest.raises(ClusterFault, match="token does not exist: give the pod a serviceAccountName"):
-        in_cluster(environment, tmp_path)
+    with pytest.raises(KubernetesApiError, match="token does not exist: give the pod a serviceAccountName"):
+        load_service_account(environment, tmp_path)
     for name in ("token", "ca.crt"):
         (tmp_path / name).write_text("")
-    assert in_cluster(environment, tmp_path) == ServiceAccount(
+    assert load_service_account(environment, tmp_path) == ServiceAccount(
         "https://[fd00::1]:443", tmp_path / "token", tmp_path / "ca.crt"
     )
-    with pytest.raises(ClusterFault, match="this process does not run in a Kubernetes pod"):
-        in_cluster({}, tmp_path)
+    with pytest.raises(KubernetesApiError, match="this process does not run in a Kubernetes pod"):
+        load_service_account({}, tmp_path)
 
 
-def at(pod: str, in_flight: int = 0, drains: bool = False, done: bool = False, host: str = "") -> Occupant:
-    return Occupant("orders", f"{pod}-aaaaaa", host, in_flight, drains, done)
+def pod_instance(pod: str, in_flight: int = 0, drains: bool = False, done: bool = False, host: str = "") -> PodInstance:
+    return PodInstance("orders", f"{pod}-aaaaaa", host, in_flight, drains, done)
 
 
-WAITED = at("a", 3, drains=True)
-DONE = at("a", drains=True, done=True)
-MARKED = Pod("a", cost=-1_000_000)
+DRAINING = pod_instance("a", 3, drains=True)
+DRAINED = pod_instance("a", drains=True, done=True)
+MARKED_POD = Pod("a", deletion_cost=-1_000_000)
 
 
 @pytest.mark.parametrize(
-    ("pods", "occupants", "desired", "told", "costs", "replicas"),
+    ("pods", "pod_instances", "desired", "to_drain", "costs", "replicas"),
     [
-        ([Pod("a"), Pod("b")], [at("a", 1), at("b")], 1, "b", {}, 2),
-        ([Pod("a"), Pod("b")], [at("a", 1), at("b")], 2, "", {}, 2),
+        ([Pod("a"), Pod("b")], [pod_instance("a", 1), pod_instance("b")], 1, "b", {}, 2),
+        ([Pod("a"), Pod("b")], [pod_instance("a", 1), pod_instance("b")], 2, "", {}, 2),
         ([Pod("a"), Pod("b")], [], 1, "", {}, 1),  # nothing to choose by
-        ([Pod("a"), Pod("b"), Pod("c")], [at("a", 2), at("b")], 0, "ba", {"c": -900_000}, 2),  # c cannot be told
-        ([Pod("a"), Pod("b", ready=False)], [at("a")], 1, "", {}, 1),  # goes first by itself
-        ([Pod("a"), Pod("b", ready=False)], [at("a"), at("b", 2)], 1, "b", {}, 2),  # not ready, and at work
-        ([Pod("a"), Pod("b"), Pod("c", going=True)], [at("a"), at("b"), at("c", 1, drains=True)], 2, "", {}, 2),
-        ([Pod("a"), Pod("b")], [WAITED, at("b")], 1, "", {}, 2),
-        ([Pod("a"), Pod("b")], [DONE, at("b")], 1, "", {"a": -1_000_000}, 1),
-        ([MARKED, Pod("b")], [DONE, at("b")], 1, "", {}, 1),
-        ([Pod("a"), Pod("b")], [DONE._replace(in_flight=4), at("b")], 1, "", {"a": -999_996}, 1),
-        ([MARKED, Pod("b")], [at("a"), at("b")], 2, "", {"a": 0}, 2),  # a mark that does not hold any more
-        ([Pod("a", cost=50), Pod("b")], [at("a"), at("b")], 2, "", {}, 2),
-        ([Pod("a"), Pod("b")], [DONE, at("b")], 2, "", {"a": -1_000_000}, 3),  # another comes before it goes
-        ([Pod("a"), Pod("b", ready=False), Pod("c")], [DONE, at("c")], 2, "", {"a": -1_000_000}, 3),  # b starts
-        ([Pod("a", ready=False), Pod("b", ready=False)], [DONE], 1, "", {"a": -1_000_000}, 1),
-        ([Pod("a", ready=False), Pod("b", ready=False, pending=True)], [DONE], 1, "", {}, 2),  # b would go first
-        ([Pod("a", ready=False), Pod("b", ready=False, pending=True, unplaced=True)], [DONE], 1, "", {}, 0),
-        ([Pod("a"), Pod("b", ready=False, pending=True, unplaced=True)], [WAITED], 1, "", {}, 2),
-        ([Pod("a"), Pod("b")], [WAITED, at("a", 1), at("b", 9)], 1, "a", {}, 2),  # two in one pod
-        ([Pod("a", "10.0.0.1"), Pod("b")], [at("set", host="10.0.0.1"), at("b", 1)], 1, "set", {}, 2),
-        ([Pod("a", "10.0.0.1"), Pod("c", "10.0.0.1"), Pod("b")], [at("set", host="10.0.0.1"), at("b")], 2, "b", {}, 3),
+        (
+            [Pod("a"), Pod("b"), Pod("c")],
+            [pod_instance("a", 2), pod_instance("b")],
+            0,
+            "ba",
+            {"c": -900_000},
+            2,
+        ),  # c cannot be told
+        ([Pod("a"), Pod("b", ready=False)], [pod_instance("a")], 1, "", {}, 1),  # goes first by itself
+        (
+            [Pod("a"), Pod("b", ready=False)],
+            [pod_instance("a"), pod_instance("b", 2)],
+            1,
+            "b",
+            {},
+            2,
+        ),  # not ready, and at work
+        (
+            [Pod("a"), Pod("b"), Pod("c", terminating=True)],
+            [pod_instance("a"), pod_instance("b"), pod_instance("c", 1, drains=True)],
+            2,
+            "",
+            {},
+            2,
+        ),
+        ([Pod("a"), Pod("b")], [DRAINING, pod_instance("b")], 1, "", {}, 2),
+        ([Pod("a"), Pod("b")], [DRAINED, pod_instance("b")], 1, "", {"a": -1_000_000}, 1),
+        ([MARKED_POD, Pod("b")], [DRAINED, pod_instance("b")], 1, "", {}, 1),
+        ([Pod("a"), Pod("b")], [DRAINED._replace(in_flight=4), pod_instance("b")], 1, "", {"a": -999_996}, 1),
+        (
+            [MARKED_POD, Pod("b")],
+            [pod_instance("a"), pod_instance("b")],
+            2,
+            "",
+            {"a": 0},
+            2,
+        ),  # a mark that does not hold any more
+        ([Pod("a", deletion_cost=50), Pod("b")], [pod_instance("a"), pod_instance("b")], 2, "", {}, 2),
+        (
+            [Pod("a"), Pod("b")],
+            [DRAINED, pod_instance("b")],
+            2,
+            "",
+            {"a": -1_000_000},
+            3,
+        ),  # another comes before it goes
+        (
+            [Pod("a"), Pod("b", ready=False), Pod("c")],
+            [DRAINED, pod_instance("c")],
+            2,
+            "",
+            {"a": -1_000_000},
+            3,
+        ),  # b starts
+        ([Pod("a", ready=False), Pod("b", ready=False)], [DRAINED], 1, "", {"a": -1_000_000}, 1),
+        ([Pod("a", ready=False), Pod("b", ready=False, pending=True)], [DRAINED], 1, "", {}, 2),  # b would go first
+        ([Pod("a", ready=False), Pod("b", ready=False, pending=True, unschedulable=True)], [DRAINED], 1, "", {}, 0),
+        ([Pod("a"), Pod("b", ready=False, pending=True, unschedulable=True)], [DRAINING], 1, "", {}, 2),
+        ([Pod("a"), Pod("b")], [DRAINING, pod_instance("a", 1), pod_instance("b", 9)], 1, "a", {}, 2),  # two in one pod
+        (
+            [Pod("a", "10.0.0.1"), Pod("b")],
+            [pod_instance("set", host="10.0.0.1"), pod_instance("b", 1)],
+            1,
+            "set",
+            {},
+            2,
+        ),
+        (
+            [Pod("a", "10.0.0.1"), Pod("c", "10.0.0.1"), Pod("b")],
+            [pod_instance("set", host="10.0.0.1"), pod_instance("b")],
+            2,
+            "b",
+            {},
+            3,
+        ),
     ],
 )
-def test_who_goes(
-    pods: list[Pod], occupants: list[Occupant], desired: int, told: str, costs: dict[str, int], replicas: int
+def test_scaling_plan_selects_pods_to_drain_and_delete(
+    pods: list[Pod], pod_instances: list[PodInstance], desired: int, to_drain: str, costs: dict[str, int], replicas: int
 ) -> None:
-    plan = planned(pods, occupants, sum(not pod.going for pod in pods), desired)
-    assert "".join(pod_of(each.id) for each in plan.drain) == told
-    assert (plan.costs, plan.replicas) == (costs, replicas)
+    plan = plan_scaling(pods, pod_instances, sum(not pod.terminating for pod in pods), desired)
+    assert "".join(strip_instance_suffix(each.id) for each in plan.to_drain) == to_drain
+    assert (plan.deletion_costs, plan.replicas) == (costs, replicas)
 
 
-def test_the_surplus_of_a_rollout_is_not_drained() -> None:
+def test_rollout_surge_pods_are_not_drained() -> None:
     pods = [Pod(name) for name in "abcde"]
-    plan = planned(pods, [at("a", 2, drains=True), *(at(name) for name in "bcde")], ordered=4, desired=3)
-    assert (plan.drain, plan.replicas) == ((), 4)
+    plan = plan_scaling(
+        pods,
+        [pod_instance("a", 2, drains=True), *(pod_instance(name) for name in "bcde")],
+        current_replicas=4,
+        desired=3,
+    )
+    assert (plan.to_drain, plan.replicas) == ((), 4)
 
 
-def test_those_that_were_not_made_yet_go_first() -> None:
-    plan = planned([Pod("a"), Pod("b")], [at("a", 1), at("b")], ordered=5, desired=1)
-    assert ([each.id for each in plan.drain], plan.replicas) == (["b-aaaaaa"], 2)
+def test_uncreated_pods_are_cancelled_before_running_pods_are_drained() -> None:
+    plan = plan_scaling([Pod("a"), Pod("b")], [pod_instance("a", 1), pod_instance("b")], current_replicas=5, desired=1)
+    assert ([each.id for each in plan.to_drain], plan.replicas) == (["b-aaaaaa"], 2)
 
 
 @pytest.mark.parametrize("pod", ["orders-7d9f8c6b5-x2x4z", "a" * 80, "Orders_1"])
-def test_a_pod_is_known_by_its_instances_id(pod: str) -> None:
-    ident = instance_id(pod, "k3m2qa")
-    assert pod_of(ident) == host_part(pod)
-    plan = planned([Pod(pod), Pod("z")], [Occupant("orders", ident, "", 0), at("z", 1)], ordered=2, desired=1)
-    assert [each.id for each in plan.drain] == [ident]
+def test_instance_is_matched_to_pod_by_id_prefix(pod: str) -> None:
+    pod_instance_id = make_instance_id(pod, "k3m2qa")
+    assert strip_instance_suffix(pod_instance_id) == instance_prefix_for_pod(pod)
+    plan = plan_scaling(
+        [Pod(pod), Pod("z")],
+        [PodInstance("orders", pod_instance_id, "", 0), pod_instance("z", 1)],
+        current_replicas=2,
+        desired=1,
+    )
+    assert [each.id for each in plan.to_drain] == [pod_instance_id]
 
 
-def test_targets_as_they_are_written() -> None:
+def test_comma_separated_targets_are_parsed() -> None:
     assert parse_targets("shop/orders=orders.v2, shop/billing-v1=billing.v1,") == (
         ORDERS,
         ScaledDeployment("shop", "billing-v1", "billing.v1"),
@@ -755,7 +839,7 @@ def test_targets_as_they_are_written() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("orders=orders.v2", "is not a Deployment to scale: <namespace>/<deployment>="),
         ("shop/orders=orders", "is not a topic"),
@@ -764,11 +848,11 @@ def test_targets_as_they_are_written() -> None:
         ("shop/orders=orders.v2:1-5", "set scale.min and scale.max in the service's route policy"),
     ],
 )
-def test_a_target_that_makes_no_sense(text: str, said: str) -> None:
-    with pytest.raises(ValueError, match=said):
+def test_invalid_target_is_rejected(text: str, message: str) -> None:
+    with pytest.raises(ValueError, match=message):
         parse_target(text)
 
 
-def test_a_deployment_has_one_topic() -> None:
+def test_duplicate_deployment_target_is_rejected() -> None:
     with pytest.raises(ValueError, match="shop/orders is named twice"):
         parse_targets("shop/orders=orders.v2,shop/orders=orders.v1")

@@ -4,12 +4,12 @@ import asyncio
 
 import pytest
 
-from meshq.core.errors import Refused
+from meshq.core.errors import ProblemError
 from meshq.scaling import external_metrics
-from meshq.scaling.app import instances
-from meshq.scaling.direct import DirectScaler, Drains, ScaledDeployment
+from meshq.scaling.app import get_topic_instances
+from meshq.scaling.direct import DirectScaler, DrainTracker, ScaledDeployment
 from meshq.scaling.keda import KedaScaler
-from meshq.scaling.sampler import Leading, Sampler
+from meshq.scaling.sampler import LeaderElection, Sampler
 from tests.support.fakes.deployment import FakeDeployment
 from tests.support.harness import Harness
 
@@ -17,44 +17,44 @@ TRIGGER = {"service": "mailer", "version": "2"}
 
 
 def run_sampler(harness: Harness) -> Sampler:
-    leader = Leading(harness.store, "signals-1")
-    sampler = harness.sampler(role=leader)
+    leader = LeaderElection(harness.store, "signals-1")
+    sampler = harness.sampler(election=leader)
     harness.spawn(leader.run())
     harness.spawn(sampler.run())
     return sampler
 
 
 def external_metric(sampler: Sampler, selector: str, metric: str = "meshq-desired-replicas") -> list[str]:
-    return [item.value for item in external_metrics.metric_values(sampler, metric, selector)]
+    return [item.value for item in external_metrics.get_metric_values(sampler, metric, selector)]
 
 
 async def test_new_version_gets_a_replica_until_it_has_been_ready_and_is_not_started_again(harness: Harness) -> None:
     await (await harness.start("mailer", "1.0.0")).terminate()
     await harness.set_route("mailer", scale={"idle": "1s"})
     scaler = KedaScaler(run_sampler(harness))
-    activity = scaler.activity(TRIGGER)
+    activity = scaler.watch_activity(TRIGGER)
     assert await anext(activity) is True
     assert await anext(activity) is True, "repeated, because KEDA may have failed to start the pod"
     await asyncio.sleep(15)
-    assert (scaler.desired(TRIGGER), scaler.desired({**TRIGGER, "version": "1"})) == (1, 0)
+    assert (scaler.get_desired_replicas(TRIGGER), scaler.get_desired_replicas({**TRIGGER, "version": "1"})) == (1, 0)
 
     mailer = harness.create("mailer", "2.0.0")
     await mailer.start()
     await asyncio.sleep(34)
-    assert scaler.desired(TRIGGER) == 1, "the app is not ready yet"
+    assert scaler.get_desired_replicas(TRIGGER) == 1, "the app is not ready yet"
     await mailer.app.start()
     await asyncio.sleep(4)
-    assert scaler.desired(TRIGGER) == 1, "the app may still be subscribing"
+    assert scaler.get_desired_replicas(TRIGGER) == 1, "the app may still be subscribing"
     await asyncio.sleep(10)
-    assert scaler.desired(TRIGGER) == 0
+    assert scaler.get_desired_replicas(TRIGGER) == 0
 
     await mailer.terminate()
     restarted = KedaScaler(run_sampler(harness))
     await asyncio.sleep(20)
-    assert (scaler.desired(TRIGGER), restarted.desired(TRIGGER)) == (0, 0)
+    assert (scaler.get_desired_replicas(TRIGGER), restarted.get_desired_replicas(TRIGGER)) == (0, 0)
     harness.faults.lose_registry_data()
     await asyncio.sleep(26)
-    assert scaler.desired(TRIGGER) == 0
+    assert scaler.get_desired_replicas(TRIGGER) == 0
 
 
 async def test_unknown_version_has_no_replica_count_until_instances_could_register_again(harness: Harness) -> None:
@@ -63,15 +63,15 @@ async def test_unknown_version_has_no_replica_count_until_instances_could_regist
     await asyncio.sleep(20)
     with harness.faults.outage("registry"):
         await asyncio.sleep(30)
-        with pytest.raises(Refused):
-            scaler.desired(TRIGGER)
+        with pytest.raises(ProblemError):
+            scaler.get_desired_replicas(TRIGGER)
 
     await asyncio.sleep(12)
-    with pytest.raises(Refused):
-        scaler.desired(TRIGGER)
+    with pytest.raises(ProblemError):
+        scaler.get_desired_replicas(TRIGGER)
     assert external_metric(sampler, "service=mailer") == []
     await asyncio.sleep(12)
-    assert scaler.desired(TRIGGER) == scaler.desired({"service": "mailer"}) == 1
+    assert scaler.get_desired_replicas(TRIGGER) == scaler.get_desired_replicas({"service": "mailer"}) == 1
 
 
 async def test_external_metric_is_one_only_for_a_selector_that_names_an_unknown_topic(harness: Harness) -> None:
@@ -96,7 +96,9 @@ async def test_direct_scaling_starts_an_unknown_version_and_never_removes_its_po
     cluster, targets = FakeDeployment(pods), [ScaledDeployment("shop", "mailer", "mailer.v2")]
     with harness.faults.outage("registry"):
         sampler = run_sampler(harness)
-        drains = Drains(lambda topic: instances(sampler.picture, topic), harness.registry.order_drain, harness.clock)
+        drains = DrainTracker(
+            lambda topic: get_topic_instances(sampler.snapshot, topic), harness.registry.request_drain, harness.clock
+        )
         await asyncio.sleep(1)
         harness.spawn(DirectScaler(sampler, cluster, targets, drains).run())  # type: ignore[arg-type]
         await asyncio.sleep(10)

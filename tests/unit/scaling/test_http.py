@@ -10,75 +10,83 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from meshq.adapters.metrics import CONTENT_TYPE, SignalMetrics
 from meshq.scaling.http import create_app
-from meshq.scaling.signals import GAUGES, LABELS, rows
-from tests.support.fakes.signals import AWAY, ToldSignals, never_counted, signal, stale
+from meshq.scaling.signals import GAUGES, LABELS, iter_gauge_rows
+from tests.support.fakes.signals import (
+    NO_STATISTICS_REASON,
+    FakeSignals,
+    make_signal,
+    make_signal_without_counts,
+    make_stale_signal,
+)
 
 V2 = (("service", "orders"), ("topic", "orders.v2"), ("version", "2"))
 STATUS_KEYS = [
     "service", "version", "topic", "replicas", "desired", "reason", "ready", "inFlight", "arrivalRate", "serviceSeconds",
     "oldestAgeSeconds", "stale",
 ]  # fmt: skip
-NOBODY_LEADS = {"leading": None, "leader": None}
+NO_LEADER = {"leading": None, "leader": None}
 
 
 @pytest.fixture
-def signals() -> ToldSignals:
-    return ToldSignals(signal("billing", 1, 0, replicas=0), signal("orders", 1, 1), signal("orders", 2, 3))
+def signals() -> FakeSignals:
+    return FakeSignals(
+        make_signal("billing", 1, 0, replicas=0), make_signal("orders", 1, 1), make_signal("orders", 2, 3)
+    )
 
 
-def metrics_of(signals: ToldSignals) -> SignalMetrics:
-    return SignalMetrics(GAUGES, LABELS, lambda: rows(signals), lambda: signals.leading, "1.2.3")
+def make_metrics(signals: FakeSignals) -> SignalMetrics:
+    return SignalMetrics(GAUGES, LABELS, lambda: iter_gauge_rows(signals), lambda: signals.is_leader, "1.2.3")
 
 
-def client_of(signals: ToldSignals) -> TestClient:
-    return TestClient(create_app(signals, metrics_of(signals).render, CONTENT_TYPE))
+def make_client(signals: FakeSignals) -> TestClient:
+    return TestClient(create_app(signals, make_metrics(signals).render, CONTENT_TYPE))
 
 
-def ask_json(signals: ToldSignals, target: str) -> tuple[int, Any]:
-    response = client_of(signals).get(target)
+def get_json(signals: FakeSignals, target: str) -> tuple[int, Any]:
+    response = make_client(signals).get(target)
     return response.status_code, response.json()
 
 
-Shown = dict[tuple[str, tuple[tuple[str, str], ...]], float]
+MetricSamples = dict[tuple[str, tuple[tuple[str, str], ...]], float]
 
 
-def read(text: bytes) -> Shown:
+def parse_metrics(text: bytes) -> MetricSamples:
     """Sample name and labels -> value."""
     families = text_string_to_metric_families(text.decode())
     return {(s.name, tuple(sorted(s.labels.items()))): s.value for family in families for s in family.samples}
 
 
-def of_topic(shown: Shown) -> dict[str, float]:
-    return {name: value for (name, labels), value in shown.items() if labels == V2}
+def topic_gauges(samples: MetricSamples) -> dict[str, float]:
+    return {name: value for (name, labels), value in samples.items() if labels == V2}
 
 
 # --- /v1/scale ----------------------------------------------------------------------------------------------------------------
 
 
-def test_the_status_of_every_topic(signals: ToldSignals) -> None:
-    status, shown = ask_json(signals, "/v1/scale")
+def test_scale_status_lists_every_topic(signals: FakeSignals) -> None:
+    status, body = get_json(signals, "/v1/scale")
     assert status == 200
-    assert [list(row) for row in shown] == [STATUS_KEYS] * 3
-    assert [row["topic"] for row in shown] == ["billing.v1", "orders.v1", "orders.v2"]
-    assert list(shown[2].values()) == [
+    assert [list(row) for row in body] == [STATUS_KEYS] * 3
+    assert [row["topic"] for row in body] == ["billing.v1", "orders.v1", "orders.v2"]
+    assert list(body[2].values()) == [
         "orders", "2.1.0", "orders.v2", 2, 3, "12.5 messages a second come", 7, 3, 12.5, 0.05, 1.5, False,
     ]  # fmt: skip
 
 
-def test_what_is_not_known_is_null(signals: ToldSignals) -> None:
-    signals.tell(never_counted())
-    _, shown = ask_json(signals, "/v1/scale/orders")
-    assert [shown[1][key] for key in STATUS_KEYS[4:]] == [None, AWAY, None, None, None, None, None, True]
-    signals.tell(signal(terms={"arrivalRate": float("inf"), "serviceSeconds": None}, replicas=None))
-    _, shown = ask_json(signals, "/v1/scale/orders")
-    assert [shown[1][key] for key in ("replicas", "arrivalRate", "serviceSeconds", "oldestAgeSeconds")] == [None] * 4
+def test_unknown_values_are_null(signals: FakeSignals) -> None:
+    signals.update(make_signal_without_counts())
+    _, body = get_json(signals, "/v1/scale/orders")
+    assert [body[1][key] for key in STATUS_KEYS[4:]] == [None, NO_STATISTICS_REASON, None, None, None, None, None, True]
+    signals.update(make_signal(terms={"arrivalRate": float("inf"), "serviceSeconds": None}, replicas=None))
+    _, body = get_json(signals, "/v1/scale/orders")
+    assert [body[1][key] for key in ("replicas", "arrivalRate", "serviceSeconds", "oldestAgeSeconds")] == [None] * 4
 
 
-def test_one_service_with_what_it_was_decided_by(signals: ToldSignals) -> None:
-    status, shown = ask_json(signals, "/v1/scale/orders")
+def test_scale_explanation_includes_policy_counts_and_terms(signals: FakeSignals) -> None:
+    status, body = get_json(signals, "/v1/scale/orders")
     assert status == 200
-    assert [row["topic"] for row in shown] == ["orders.v1", "orders.v2"]
-    assert {key: value for key, value in shown[1].items() if key not in STATUS_KEYS} == {
+    assert [row["topic"] for row in body] == ["orders.v1", "orders.v2"]
+    assert {key: value for key, value in body[1].items() if key not in STATUS_KEYS} == {
         "held": "",
         "oldestAgeIsBound": False,
         "policy": {"wait": "10s", "quantile": 0.95, "min": 0, "max": 20},
@@ -92,45 +100,45 @@ def test_one_service_with_what_it_was_decided_by(signals: ToldSignals) -> None:
 
 
 @pytest.mark.parametrize("unknown", ["counted_at", "waiting", "in_flight", "done"])
-def test_what_arrived_is_not_known_where_a_part_of_it_is_not(signals: ToldSignals, unknown: str) -> None:
-    signals.tell(signal(**{unknown: None}))
-    _, shown = ask_json(signals, "/v1/scale/orders")
-    assert [row["counts"]["arrived"] for row in shown] == [1010, None]
+def test_arrived_count_is_null_if_any_component_is_unknown(signals: FakeSignals, unknown: str) -> None:
+    signals.update(make_signal(**{unknown: None}))
+    _, body = get_json(signals, "/v1/scale/orders")
+    assert [row["counts"]["arrived"] for row in body] == [1010, None]
 
 
-def test_what_was_never_counted_has_no_date(signals: ToldSignals) -> None:
-    found = never_counted()
-    signals.tell(replace(found, sample=replace(found.sample, reported_at=None)))
-    _, shown = ask_json(signals, "/v1/scale/orders")
-    assert (shown[1]["held"], shown[1]["countedAt"], shown[1]["reportedAt"]) == ("stale", None, None)
+def test_timestamps_are_null_before_first_statistics(signals: FakeSignals) -> None:
+    found = make_signal_without_counts()
+    signals.update(replace(found, sample=replace(found.sample, reported_at=None)))
+    _, body = get_json(signals, "/v1/scale/orders")
+    assert (body[1]["held"], body[1]["countedAt"], body[1]["reportedAt"]) == ("stale", None, None)
 
 
-def test_an_unknown_service_is_not_found(signals: ToldSignals) -> None:
-    status, shown = ask_json(signals, "/v1/scale/shipping")
-    assert (status, shown["code"]) == (404, "unknown-service")
-    assert shown["detail"].startswith("shipping: it is unknown")
+def test_unknown_service_gets_404(signals: FakeSignals) -> None:
+    status, body = get_json(signals, "/v1/scale/shipping")
+    assert (status, body["code"]) == (404, "unknown-service")
+    assert body["detail"].startswith("shipping: it is unknown")
 
 
-def test_without_any_figures_the_answer_is_503_and_why(signals: ToldSignals) -> None:
-    signals.forget()
-    signals.fault = "the registry is away: is redis running?"
+def test_scale_endpoints_return_503_with_reason_without_statistics(signals: FakeSignals) -> None:
+    signals.clear()
+    signals.error = "the registry is away: is redis running?"
     for target, detail in (
         ("/v1/scale", "the registry is away: is redis running?"),
         ("/v1/scale/orders", "orders: the registry is away: is redis running?"),
     ):
-        status, shown = ask_json(signals, target)
-        assert (status, shown["code"], shown["detail"]) == (503, "unavailable", detail)
-    signals.fault = ""
-    assert ask_json(signals, "/v1/scale") == (200, [])
+        status, body = get_json(signals, target)
+        assert (status, body["code"], body["detail"]) == (503, "unavailable", detail)
+    signals.error = ""
+    assert get_json(signals, "/v1/scale") == (200, [])
 
 
 # --- /metrics -----------------------------------------------------------------------------------------------------------------
 
 
-def test_the_gauges_of_a_topic(signals: ToldSignals) -> None:
-    response = client_of(signals).get("/metrics")
+def test_metrics_endpoint_exports_gauges_per_topic(signals: FakeSignals) -> None:
+    response = make_client(signals).get("/metrics")
     assert (response.status_code, response.headers["content-type"]) == (200, CONTENT_TYPE)
-    assert of_topic(read(response.content)) == {
+    assert topic_gauges(parse_metrics(response.content)) == {
         "meshq_scale_desired_replicas": 3.0,
         "meshq_scale_replicas": 2.0,
         "meshq_scale_ready_messages": 7.0,
@@ -141,59 +149,61 @@ def test_the_gauges_of_a_topic(signals: ToldSignals) -> None:
         "meshq_scale_signal_stale": 0.0,
     }
     billing = (("service", "billing"), ("topic", "billing.v1"), ("version", "1"))
-    assert read(response.content)["meshq_scale_desired_replicas", billing] == 0
+    assert parse_metrics(response.content)["meshq_scale_desired_replicas", billing] == 0
 
 
 @pytest.mark.parametrize("desired", [None, 0, 3])
-def test_missing_statistics_have_no_series_and_never_0_keda_7180(signals: ToldSignals, desired: int | None) -> None:
+def test_missing_statistics_have_no_series_and_never_0_keda_7180(signals: FakeSignals, desired: int | None) -> None:
     """A statistic that is missing read as 0 scales to zero (kedacore/keda#7180)."""
-    signals.tell(never_counted() if desired is None else stale(desired=desired))
-    response = client_of(signals).get("/metrics")
-    assert of_topic(read(response.content)) == {"meshq_scale_signal_stale": 1.0}
+    signals.update(make_signal_without_counts() if desired is None else make_stale_signal(desired=desired))
+    response = make_client(signals).get("/metrics")
+    assert topic_gauges(parse_metrics(response.content)) == {"meshq_scale_signal_stale": 1.0}
 
 
-def test_a_figure_that_is_not_known_has_no_series(signals: ToldSignals) -> None:
-    signals.tell(signal("orders", 2, None, terms={"arrivalRate": None, "serviceSeconds": float("nan")}, waiting=None))
-    response = client_of(signals).get("/metrics")
-    assert of_topic(read(response.content)) == {
+def test_unknown_value_has_no_series(signals: FakeSignals) -> None:
+    signals.update(
+        make_signal("orders", 2, None, terms={"arrivalRate": None, "serviceSeconds": float("nan")}, waiting=None)
+    )
+    response = make_client(signals).get("/metrics")
+    assert topic_gauges(parse_metrics(response.content)) == {
         "meshq_scale_replicas": 2.0,
         "meshq_scale_in_flight_messages": 3.0,
         "meshq_scale_signal_stale": 0.0,
     }
 
 
-@pytest.mark.parametrize(("leading", "shown"), [(None, None), (True, 1.0), (False, 0.0)])
-def test_who_leads_is_shown_where_somebody_does(
-    signals: ToldSignals, leading: bool | None, shown: float | None
+@pytest.mark.parametrize(("leading", "expected"), [(None, None), (True, 1.0), (False, 0.0)])
+def test_leader_gauge_is_exported_only_with_leader_election(
+    signals: FakeSignals, leading: bool | None, expected: float | None
 ) -> None:
-    signals.leading = leading
-    assert read(metrics_of(signals).render()).get(("meshq_signals_leader", ())) == shown
+    signals.is_leader = leading
+    assert parse_metrics(make_metrics(signals).render()).get(("meshq_signals_leader", ())) == expected
 
 
-def test_passes_and_what_runs_here(signals: ToldSignals) -> None:
-    metrics = metrics_of(signals)
-    metrics.pass_took(0.2)
-    metrics.pass_took(0.3)
-    shown = read(metrics.render())
-    assert shown["meshq_signals_pass_seconds_count", ()] == 2
-    assert shown["meshq_signals_pass_seconds_sum", ()] == pytest.approx(0.5)
-    assert shown["meshq_build_info", (("version", "1.2.3"),)] == 1
+def test_metrics_include_evaluation_duration_and_build_info(signals: FakeSignals) -> None:
+    metrics = make_metrics(signals)
+    metrics.record_evaluation(0.2)
+    metrics.record_evaluation(0.3)
+    samples = parse_metrics(metrics.render())
+    assert samples["meshq_signals_pass_seconds_count", ()] == 2
+    assert samples["meshq_signals_pass_seconds_sum", ()] == pytest.approx(0.5)
+    assert samples["meshq_build_info", (("version", "1.2.3"),)] == 1
 
 
 # --- health, and the rest -----------------------------------------------------------------------------------------------------
 
 
-def test_ready_from_the_first_figures_on() -> None:
-    signals = ToldSignals()
-    client, responses = client_of(signals), []
-    for fault in ("nothing was counted yet", "", "the broker is away"):
-        signals.fault = fault
+def test_server_stays_ready_after_first_statistics() -> None:
+    signals = FakeSignals()
+    client, responses = make_client(signals), []
+    for error in ("nothing was counted yet", "", "the broker is away"):
+        signals.error = error
         responses.append(client.get("/readyz"))
 
     assert [(response.status_code, response.json()) for response in responses] == [
-        (503, {"ready": False, "checks": {"figures": "nothing was counted yet"}, **NOBODY_LEADS}),
-        (200, {"ready": True, "checks": {"figures": "ok"}, **NOBODY_LEADS}),
-        (200, {"ready": True, "checks": {"figures": "the broker is away"}, **NOBODY_LEADS}),
+        (503, {"ready": False, "checks": {"figures": "nothing was counted yet"}, **NO_LEADER}),
+        (200, {"ready": True, "checks": {"figures": "ok"}, **NO_LEADER}),
+        (200, {"ready": True, "checks": {"figures": "the broker is away"}, **NO_LEADER}),
     ]
 
 
@@ -201,16 +211,16 @@ def test_ready_from_the_first_figures_on() -> None:
     ("leading", "leader", "named"),
     [(True, "signals-0", "signals-0"), (False, "signals-1", "signals-1"), (False, "", None), (None, "", None)],
 )
-def test_who_leads_is_told_and_makes_nobody_unready(
-    signals: ToldSignals, leading: bool | None, leader: str, named: str | None
+def test_readiness_reports_leader_and_does_not_depend_on_leadership(
+    signals: FakeSignals, leading: bool | None, leader: str, named: str | None
 ) -> None:
-    signals.leading, signals.leader = leading, leader
-    status, body = ask_json(signals, "/readyz")
+    signals.is_leader, signals.leader = leading, leader
+    status, body = get_json(signals, "/readyz")
     assert (status, body["ready"], body["leading"], body["leader"]) == (200, True, leading, named)
 
 
-def test_other_paths_and_methods(signals: ToldSignals) -> None:
-    client = client_of(signals)
+def test_unknown_path_gets_404_and_unsupported_method_gets_405(signals: FakeSignals) -> None:
+    client = make_client(signals)
     assert client.get("/livez").text == "ok\n"
     unknown = client.get("/v2")
     assert (unknown.status_code, "/v1/scale/{service}" in unknown.json()["detail"]) == (404, True)
@@ -220,8 +230,8 @@ def test_other_paths_and_methods(signals: ToldSignals) -> None:
         assert (rejected.status_code, rejected.headers["allow"]) == (405, "GET, HEAD")
 
 
-def test_openapi_document_describes_the_responses(signals: ToldSignals) -> None:
-    client = client_of(signals)
+def test_openapi_document_describes_the_responses(signals: FakeSignals) -> None:
+    client = make_client(signals)
     document = client.get("/openapi.json").json()
     metric = {"namespace": "shop", "metric": "meshq-desired-replicas"}
     for parameters in ({"service": "orders", **metric}, {"service": "none", "namespace": "shop", "metric": "none"}):
@@ -234,7 +244,7 @@ def test_openapi_document_describes_the_responses(signals: ToldSignals) -> None:
             assert "422" not in documented
 
 
-def test_endpoint_without_an_authorisation_rule_is_forbidden(signals: ToldSignals) -> None:
+def test_endpoint_without_an_authorisation_rule_is_forbidden(signals: FakeSignals) -> None:
     app = create_app(signals, bytes, CONTENT_TYPE)
     app.get("/new")(lambda: "secret")
     assert TestClient(app).get("/new").status_code == 403

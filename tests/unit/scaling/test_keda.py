@@ -17,11 +17,11 @@ import trustme
 import uvloop
 
 from meshq.adapters.keda_grpc import KedaServer
-from meshq.adapters.tls import Served, ServerFiles, load_server_files
+from meshq.adapters.tls import ServerTlsConfig, ServerTlsFiles, load_server_files
 from meshq.scaling.keda import KedaScaler
-from tests.support.fakes.signals import AWAY, ToldSignals, signal, stale
-from tests.support.http_tools import within
-from tests.support.keda_stubs import PROTO, generate
+from tests.support.fakes.signals import NO_STATISTICS_REASON, FakeSignals, make_signal, make_stale_signal
+from tests.support.http_tools import with_timeout
+from tests.support.keda_stubs import PROTO_FILE, generate_stubs
 
 ORDERS = {"service": "orders", "version": "2", "scalerAddress": "meshq-signals:3591"}
 INVALID, UNAVAILABLE = grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.UNAVAILABLE
@@ -38,8 +38,8 @@ class Client(NamedTuple):
         return self.keda.ScaledObjectRef(name="orders", namespace="shop", scalerMetadata=metadata)
 
     async def desired(self, metadata: dict[str, str], name: str = "desired_replicas") -> tuple[str, int, float]:
-        asked = self.keda.GetMetricsRequest(scaledObjectRef=self.ref(metadata), metricName=name)
-        (value,) = (await self.stub.GetMetrics(asked)).metricValues
+        request = self.keda.GetMetricsRequest(scaledObjectRef=self.ref(metadata), metricName=name)
+        (value,) = (await self.stub.GetMetrics(request)).metricValues
         return value.metricName, value.metricValue, value.metricValueFloat
 
     async def is_active(self, metadata: dict[str, str] = ORDERS) -> bool:
@@ -48,28 +48,28 @@ class Client(NamedTuple):
 
 @pytest.fixture(scope="module")
 def stubs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Any, Any]]:
-    folder = str(generate(PROTO.read_text(), tmp_path_factory.mktemp("stubs")))
+    folder = str(generate_stubs(PROTO_FILE.read_text(), tmp_path_factory.mktemp("stubs")))
     sys.path.insert(0, folder)
     yield importlib.import_module("externalscaler_pb2"), importlib.import_module("externalscaler_pb2_grpc")
     sys.path.remove(folder)
 
 
 @pytest.fixture
-def signals() -> ToldSignals:
-    return ToldSignals(signal("orders", 1, 1), signal("orders", 2, 3))
+def signals() -> FakeSignals:
+    return FakeSignals(make_signal("orders", 1, 1), make_signal("orders", 2, 3))
 
 
 Run = Callable[[Callable[[Client], Coroutine[Any, Any, None]]], None]
 
 
 @pytest.fixture
-def run(stubs: tuple[Any, Any], signals: ToldSignals) -> Run:
+def run(stubs: tuple[Any, Any], signals: FakeSignals) -> Run:
     """A scene with a client of a server of `signals`."""
 
     def run(scene: Callable[[Client], Coroutine[Any, Any, None]]) -> None:
         async def served() -> None:
-            async with serving(signals) as (_, port), dialled(stubs, port) as client:
-                await within(scene(client))
+            async with serving(signals) as (_, port), connect(stubs, port) as client:
+                await with_timeout(scene(client))
 
         uvloop.run(served())
 
@@ -77,7 +77,7 @@ def run(stubs: tuple[Any, Any], signals: ToldSignals) -> Run:
 
 
 @asynccontextmanager
-async def serving(signals: ToldSignals, tls: Served | None = None) -> AsyncIterator[tuple[KedaServer, int]]:
+async def serving(signals: FakeSignals, tls: ServerTlsConfig | None = None) -> AsyncIterator[tuple[KedaServer, int]]:
     server = KedaServer(KedaScaler(signals))
     port = await server.start("127.0.0.1", 0, tls)
     try:
@@ -87,272 +87,278 @@ async def serving(signals: ToldSignals, tls: Served | None = None) -> AsyncItera
 
 
 @asynccontextmanager
-async def dialled(stubs: tuple[Any, Any], port: int, credentials: Any = None) -> AsyncIterator[Client]:
-    where = f"localhost:{port}"
-    channel = grpc.aio.insecure_channel(where) if credentials is None else grpc.aio.secure_channel(where, credentials)
+async def connect(stubs: tuple[Any, Any], port: int, credentials: Any = None) -> AsyncIterator[Client]:
+    address = f"localhost:{port}"
+    channel = (
+        grpc.aio.insecure_channel(address) if credentials is None else grpc.aio.secure_channel(address, credentials)
+    )
     async with channel:
         yield Client(stubs[0], stubs[1].ExternalScalerStub(channel))
 
 
-async def refusal(call: Any) -> tuple[Any, str]:
-    with pytest.raises(grpc.aio.AioRpcError) as refused:
+async def rpc_error(call: Any) -> tuple[Any, str]:
+    with pytest.raises(grpc.aio.AioRpcError) as raised:
         await call
-    return refused.value.code(), refused.value.details() or ""
+    return raised.value.code(), raised.value.details() or ""
 
 
-async def next_of(stream: Any) -> bool:
-    return bool((await within(stream.read())).result)
+async def next_activity(stream: Any) -> bool:
+    return bool((await with_timeout(stream.read())).result)
 
 
 # --- calls with one answer ----------------------------------------------------------------------------------------------------
 
 
-def test_one_replica_is_for_one_of_the_metric(run: Run, signals: ToldSignals) -> None:
-    async def scene(client: Client) -> None:
-        for known in (signal(), stale()):
-            signals.tell(known)
+def test_metric_spec_has_target_of_one_per_replica(run: Run, signals: FakeSignals) -> None:
+    async def scenario(client: Client) -> None:
+        for known in (make_signal(), make_stale_signal()):
+            signals.update(known)
             (spec,) = (await client.stub.GetMetricSpec(client.ref(ORDERS))).metricSpecs
             assert (spec.metricName, spec.targetSize, spec.targetSizeFloat) == ("desired_replicas", 1, 1.0)
 
-    run(scene)
+    run(scenario)
 
 
 @pytest.mark.parametrize("name", ["desired_replicas", "s0-desired_replicas", "of-an-older-release"])
-def test_the_metric_is_given_in_both_fields_under_the_name_it_was_asked_by(run: Run, name: str) -> None:
-    async def scene(client: Client) -> None:
+def test_get_metrics_echoes_metric_name_with_int_and_float_value(run: Run, name: str) -> None:
+    async def scenario(client: Client) -> None:
         assert await client.desired(ORDERS, name) == (name, 3, 3.0)
 
-    run(scene)
+    run(scenario)
 
 
-def test_without_a_version_the_current_major_is_meant(run: Run, signals: ToldSignals) -> None:
-    async def scene(client: Client) -> None:
+def test_trigger_without_version_follows_current_major_version(run: Run, signals: FakeSignals) -> None:
+    async def scenario(client: Client) -> None:
         assert (await client.desired({"service": "orders"}))[1] == 3
         signals.current = 1
         assert (await client.desired({"service": "orders"}))[1] == 1
         assert (await client.desired({"service": "orders", "version": "1"}))[1] == 1
 
-    run(scene)
+    run(scenario)
 
 
-def test_active_is_who_should_have_a_replica(run: Run, signals: ToldSignals) -> None:
-    async def scene(client: Client) -> None:
+def test_is_active_is_true_only_when_replicas_are_desired(run: Run, signals: FakeSignals) -> None:
+    async def scenario(client: Client) -> None:
         assert await client.is_active() is True
-        signals.tell(signal(desired=0, replicas=0))
+        signals.update(make_signal(desired=0, replicas=0))
         assert await client.is_active() is False
         assert await client.desired(ORDERS) == ("desired_replicas", 0, 0.0)
 
-    run(scene)
+    run(scenario)
 
 
-def test_wrong_metadata_is_refused_by_every_call(run: Run) -> None:
-    async def scene(client: Client) -> None:
-        wrong = client.ref({"version": "2"})
-        asked = client.keda.GetMetricsRequest(scaledObjectRef=wrong, metricName="desired_replicas")
+def test_invalid_metadata_is_rejected_by_every_rpc(run: Run) -> None:
+    async def scenario(client: Client) -> None:
+        invalid_ref = client.ref({"version": "2"})
+        request = client.keda.GetMetricsRequest(scaledObjectRef=invalid_ref, metricName="desired_replicas")
         stub = client.stub
-        calls = [stub.IsActive(wrong), stub.GetMetricSpec(wrong), stub.GetMetrics(asked)]
-        calls += [stub.StreamIsActive(wrong).read(), stub.StreamMetricSpec(wrong).read()]
+        calls = [stub.IsActive(invalid_ref), stub.GetMetricSpec(invalid_ref), stub.GetMetrics(request)]
+        calls += [stub.StreamIsActive(invalid_ref).read(), stub.StreamMetricSpec(invalid_ref).read()]
         for call in calls:
-            code, said = await refusal(call)
-            assert (code, "service: is required" in said) == (INVALID, True)
+            code, details = await rpc_error(call)
+            assert (code, "service: is required" in details) == (INVALID, True)
 
-    run(scene)
+    run(scenario)
 
 
 # --- what is not known --------------------------------------------------------------------------------------------------------
 
 
-def test_missing_statistics_are_unavailable_and_never_zero_keda_7180(run: Run, signals: ToldSignals) -> None:
+def test_missing_statistics_are_unavailable_and_never_zero_keda_7180(run: Run, signals: FakeSignals) -> None:
     """KEDA's own RabbitMQ scaler reads a statistic that is missing as 0, and scales to zero on it (kedacore/keda#7180)."""
 
-    async def scene(client: Client) -> None:
+    async def scenario(client: Client) -> None:
         for desired in (None, 0, 3):
-            signals.tell(stale(desired=desired))
+            signals.update(make_stale_signal(desired=desired))
             for call in (client.desired(ORDERS), client.is_active()):
-                code, said = await refusal(call)
-                assert (code, said) == (UNAVAILABLE, f"orders.v2: {AWAY}")
+                code, details = await rpc_error(call)
+                assert (code, details) == (UNAVAILABLE, f"orders.v2: {NO_STATISTICS_REASON}")
 
-    run(scene)
+    run(scenario)
 
 
-def test_nothing_known_is_unavailable_with_the_reason(run: Run, signals: ToldSignals) -> None:
-    async def scene(client: Client) -> None:
-        signals.tell(signal(desired=None))
-        code, said = await refusal(client.is_active())
-        assert (code, said) == (UNAVAILABLE, "orders.v2: 12.5 messages a second come")
-        code, said = await refusal(client.is_active({"service": "orders", "version": "7"}))
+def test_unknown_decision_returns_unavailable_with_reason(run: Run, signals: FakeSignals) -> None:
+    async def scenario(client: Client) -> None:
+        signals.update(make_signal(desired=None))
+        code, details = await rpc_error(client.is_active())
+        assert (code, details) == (UNAVAILABLE, "orders.v2: 12.5 messages a second come")
+        code, details = await rpc_error(client.is_active({"service": "orders", "version": "7"}))
         assert code is UNAVAILABLE
-        assert said.startswith("orders.v7: it is unknown")
-        assert said.endswith("orders has majors 1, 2")
-        signals.forget()
-        signals.fault = "the registry is away"
-        for metadata, what in ((ORDERS, "orders.v2"), ({"service": "orders"}, "orders")):
-            assert await refusal(client.is_active(metadata)) == (UNAVAILABLE, f"{what}: the registry is away")
+        assert details.startswith("orders.v7: it is unknown")
+        assert details.endswith("orders has majors 1, 2")
+        signals.clear()
+        signals.error = "the registry is away"
+        for metadata, name in ((ORDERS, "orders.v2"), ({"service": "orders"}, "orders")):
+            assert await rpc_error(client.is_active(metadata)) == (UNAVAILABLE, f"{name}: the registry is away")
 
-    run(scene)
+    run(scenario)
 
 
 # --- streams ------------------------------------------------------------------------------------------------------------------
 
 
-def test_a_stream_tells_what_is_known_at_once_and_then_what_changes(run: Run, signals: ToldSignals) -> None:
-    async def scene(client: Client) -> None:
+def test_activity_stream_sends_current_state_then_changes(run: Run, signals: FakeSignals) -> None:
+    async def scenario(client: Client) -> None:
         stream = client.stub.StreamIsActive(client.ref(ORDERS))
-        assert await next_of(stream) is True
-        signals.tell(signal(desired=4), signal(desired=0), signal("billing", 1, 9), signal("orders", 1, 5))
-        assert await next_of(stream) is False
-        signals.tell(signal(desired=0))
-        signals.tell(signal(desired=1, replicas=0))
-        assert await next_of(stream) is True
+        assert await next_activity(stream) is True
+        signals.update(
+            make_signal(desired=4), make_signal(desired=0), make_signal("billing", 1, 9), make_signal("orders", 1, 5)
+        )
+        assert await next_activity(stream) is False
+        signals.update(make_signal(desired=0))
+        signals.update(make_signal(desired=1, replicas=0))
+        assert await next_activity(stream) is True
 
-    run(scene)
+    run(scenario)
 
 
-def test_a_wake_is_told_until_somebody_is_there(run: Run, signals: ToldSignals) -> None:
-    asleep = signal(desired=1, replicas=0)
+def test_activation_is_repeated_until_replica_exists(run: Run, signals: FakeSignals) -> None:
+    activating = make_signal(desired=1, replicas=0)
 
-    async def scene(client: Client) -> None:
-        signals.tell(signal(desired=0, replicas=0))
+    async def scenario(client: Client) -> None:
+        signals.update(make_signal(desired=0, replicas=0))
         stream = client.stub.StreamIsActive(client.ref(ORDERS))
-        assert await next_of(stream) is False
+        assert await next_activity(stream) is False
         for _ in range(3):
-            signals.tell(asleep)
-            assert await next_of(stream) is True
-        signals.tell(signal(desired=1, replicas=1))
-        signals.tell(signal(desired=0, replicas=1))
-        assert await next_of(stream) is False
+            signals.update(activating)
+            assert await next_activity(stream) is True
+        signals.update(make_signal(desired=1, replicas=1))
+        signals.update(make_signal(desired=0, replicas=1))
+        assert await next_activity(stream) is False
 
-    run(scene)
+    run(scenario)
 
 
-def test_a_stream_outlives_what_is_not_known(run: Run, signals: ToldSignals) -> None:
-    async def scene(client: Client) -> None:
-        signals.forget()
+def test_activity_stream_stays_open_while_topic_is_unknown(run: Run, signals: FakeSignals) -> None:
+    async def scenario(client: Client) -> None:
+        signals.clear()
         stream = client.stub.StreamIsActive(client.ref({"service": "orders"}))
-        await signals.looked.wait()
-        signals.tell(signal(desired=0, replicas=0))
-        assert await next_of(stream) is False
+        await signals.queried.wait()
+        signals.update(make_signal(desired=0, replicas=0))
+        assert await next_activity(stream) is False
 
-    run(scene)
+    run(scenario)
 
 
-def test_what_is_stale_wakes_and_puts_nothing_to_sleep(run: Run, signals: ToldSignals) -> None:
-    async def scene(client: Client) -> None:
-        signals.tell(signal(desired=0))
+def test_stale_signal_can_activate_but_never_deactivate(run: Run, signals: FakeSignals) -> None:
+    async def scenario(client: Client) -> None:
+        signals.update(make_signal(desired=0))
         stream = client.stub.StreamIsActive(client.ref(ORDERS))
-        assert await next_of(stream) is False
-        signals.tell(stale(desired=1))
-        assert await next_of(stream) is True
-        await signals.tell_one_by_one(stale(desired=0), stale(desired=None), signal(desired=1, replicas=0))
-        assert await next_of(stream) is True
+        assert await next_activity(stream) is False
+        signals.update(make_stale_signal(desired=1))
+        assert await next_activity(stream) is True
+        await signals.update_one_by_one(
+            make_stale_signal(desired=0), make_stale_signal(desired=None), make_signal(desired=1, replicas=0)
+        )
+        assert await next_activity(stream) is True
 
-    run(scene)
+    run(scenario)
 
 
-def test_the_metric_of_a_stream_never_changes(run: Run) -> None:
-    async def scene(client: Client) -> None:
+def test_metric_spec_stream_matches_get_metric_spec(run: Run) -> None:
+    async def scenario(client: Client) -> None:
         stream = client.stub.StreamMetricSpec(client.ref(ORDERS))
-        assert await within(stream.read()) == await client.stub.GetMetricSpec(client.ref(ORDERS))
+        assert await with_timeout(stream.read()) == await client.stub.GetMetricSpec(client.ref(ORDERS))
 
-    run(scene)
+    run(scenario)
 
 
-def test_streams_end_without_an_error_when_the_server_stops(stubs: tuple[Any, Any], signals: ToldSignals) -> None:
+def test_streams_end_without_an_error_when_the_server_stops(stubs: tuple[Any, Any], signals: FakeSignals) -> None:
     """After an error KEDA would come back ever later, up to a minute."""
 
-    async def scene() -> None:
-        async with serving(signals) as (server, port), dialled(stubs, port) as client:
+    async def scenario() -> None:
+        async with serving(signals) as (server, port), connect(stubs, port) as client:
             streams = [client.stub.StreamIsActive(client.ref(ORDERS)), client.stub.StreamMetricSpec(client.ref(ORDERS))]
             for stream in streams:
-                await within(stream.read())
-            await within(server.close())
+                await with_timeout(stream.read())
+            await with_timeout(server.close())
             for stream in streams:
-                assert await within(stream.read()) is grpc.aio.EOF
+                assert await with_timeout(stream.read()) is grpc.aio.EOF
                 assert await stream.code() is grpc.StatusCode.OK
             assert signals.watchers == []
 
-    uvloop.run(scene())
+    uvloop.run(scenario())
 
 
-def test_streams_are_counted_and_end_with_their_clients(
-    stubs: tuple[Any, Any], signals: ToldSignals, monkeypatch: pytest.MonkeyPatch
+def test_stream_count_is_limited_and_freed_on_client_cancel(
+    stubs: tuple[Any, Any], signals: FakeSignals, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshq.adapters.keda_grpc.MOST_STREAMS", 2)
+    monkeypatch.setattr("meshq.adapters.keda_grpc.MAX_STREAMS", 2)
 
-    async def scene() -> None:
-        async with serving(signals) as (_, port), dialled(stubs, port) as client:
+    async def scenario() -> None:
+        async with serving(signals) as (_, port), connect(stubs, port) as client:
             ref = client.ref(ORDERS)
             streams = [client.stub.StreamIsActive(ref), client.stub.StreamMetricSpec(ref)]
             for stream in streams:
-                await within(stream.read())
-            code, said = await refusal(client.stub.StreamIsActive(ref).read())
-            assert (code, said) == (
+                await with_timeout(stream.read())
+            code, details = await rpc_error(client.stub.StreamIsActive(ref).read())
+            assert (code, details) == (
                 grpc.StatusCode.RESOURCE_EXHAUSTED, "all 2 streams of this server are in use",
             )  # fmt: skip
             assert await client.is_active()
             for gone in streams:
                 gone.cancel()
-                assert await within(admitted(client)) is True
+                assert await with_timeout(read_when_admitted(client)) is True
 
-    uvloop.run(scene())
+    uvloop.run(scenario())
 
 
-async def admitted(client: Client) -> bool:
+async def read_when_admitted(client: Client) -> bool:
     """What a new stream tells first, asked for until there is room for it."""
     while True:
         with suppress(grpc.aio.AioRpcError):
-            return await next_of(client.stub.StreamIsActive(client.ref(ORDERS)))
+            return await next_activity(client.stub.StreamIsActive(client.ref(ORDERS)))
 
 
 # --- who may ask, and how -------------------------------------------------------------------------------------------------------
 
 
-def test_tls_with_and_without_certificates_of_the_clients(
-    stubs: tuple[Any, Any], signals: ToldSignals, tmp_path: Path
+def test_tls_requires_client_certificate_only_with_client_ca(
+    stubs: tuple[Any, Any], signals: FakeSignals, tmp_path: Path
 ) -> None:
     ours, theirs = trustme.CA(), trustme.CA()
     of_client = theirs.issue_cert("keda-operator")
     own = {"private_key": of_client.private_key_pem.bytes(), "certificate_chain": of_client.cert_chain_pems[0].bytes()}
     root = ours.cert_pem.bytes()
-    anybody, known = grpc.ssl_channel_credentials(root), grpc.ssl_channel_credentials(root, **own)
-    files = written(ours, tmp_path)
+    anonymous, known = grpc.ssl_channel_credentials(root), grpc.ssl_channel_credentials(root, **own)
+    files = write_certificate(ours, tmp_path)
     theirs.cert_pem.write_to_path(str(tmp_path / "clients.pem"))
 
-    async def asks(port: int, credentials: Any) -> bool:
-        async with dialled(stubs, port, credentials) as client:
-            return await within(client.is_active())
+    async def query_is_active(port: int, credentials: Any) -> bool:
+        async with connect(stubs, port, credentials) as client:
+            return await with_timeout(client.is_active())
 
-    async def scene() -> None:
+    async def scenario() -> None:
         async with serving(signals, load_server_files(files)) as (_, port):
-            assert await asks(port, anybody)
+            assert await query_is_active(port, anonymous)
         async with serving(signals, load_server_files(files._replace(client_ca=tmp_path / "clients.pem"))) as (_, port):
-            assert await asks(port, known)
-            assert (await refusal(asks(port, anybody)))[0] is UNAVAILABLE
+            assert await query_is_active(port, known)
+            assert (await rpc_error(query_is_active(port, anonymous)))[0] is UNAVAILABLE
 
-    uvloop.run(scene())
+    uvloop.run(scenario())
 
 
-def written(ca: trustme.CA, folder: Path) -> ServerFiles:
+def write_certificate(ca: trustme.CA, folder: Path) -> ServerTlsFiles:
     """A certificate of `localhost`, and its key."""
     issued = ca.issue_cert("localhost")
-    files = ServerFiles(folder / "cert.pem", folder / "key.pem")
+    files = ServerTlsFiles(folder / "cert.pem", folder / "key.pem")
     issued.cert_chain_pems[0].write_to_path(str(files.cert))
     issued.private_key_pem.write_to_path(str(files.key))
     return files
 
 
-def test_a_port_that_is_taken_is_a_fault(signals: ToldSignals) -> None:
-    async def scene() -> None:
+def test_start_fails_when_port_is_in_use(signals: FakeSignals) -> None:
+    async def scenario() -> None:
         async with serving(signals) as (_, port):
             second = KedaServer(KedaScaler(signals))
             with pytest.raises(OSError, match=f"127.0.0.1 port {port} cannot be opened"):
                 await second.start("127.0.0.1", port)
             await second.close()
 
-    uvloop.run(scene())
+    uvloop.run(scenario())
 
 
-FOUR_CALLS = """
+OLD_CLIENT_SCRIPT = """
 import json, sys
 import grpc, externalscaler_pb2 as pb, externalscaler_pb2_grpc as rpc
 
@@ -368,22 +374,22 @@ print(json.dumps({
 """
 
 
-def test_a_client_of_the_contract_with_four_calls(signals: ToldSignals, tmp_path: Path) -> None:
+def test_client_of_older_four_rpc_contract_is_supported(signals: FakeSignals, tmp_path: Path) -> None:
     """KEDA 2.20 and older; in a process of its own, because two versions of a contract do not fit into one."""
-    four = re.sub(r"(?m)^.*rpc StreamMetricSpec.*\n", "", PROTO.read_text())
-    (tmp_path / "client.py").write_text(FOUR_CALLS)
+    four = re.sub(r"(?m)^.*rpc StreamMetricSpec.*\n", "", PROTO_FILE.read_text())
+    (tmp_path / "client.py").write_text(OLD_CLIENT_SCRIPT)
     command = [sys.executable, "client.py"]
-    generate(four, tmp_path)
+    generate_stubs(four, tmp_path)
 
-    async def scene() -> dict[str, Any]:
+    async def scenario() -> dict[str, Any]:
         async with serving(signals) as (_, port):
             client = await asyncio.create_subprocess_exec(
                 *command, f"localhost:{port}", cwd=tmp_path, stdout=subprocess.PIPE
             )
-            said, _ = await within(client.communicate())
-            return dict(json.loads(said))
+            output, _ = await with_timeout(client.communicate())
+            return dict(json.loads(output))
 
-    assert uvloop.run(scene()) == {
+    assert uvloop.run(scenario()) == {
         "calls": ["GetMetricSpec", "GetMetrics", "IsActive", "StreamIsActive"],
         "specs": ["desired_replicas"],
         "value": [3, 3.0],

@@ -2,12 +2,12 @@
 
 import pytest
 
-from meshq.core.errors import Code, Refused
-from meshq.scaling.keda import Trigger, read
+from meshq.core.errors import Code, ProblemError
+from meshq.scaling.keda import Trigger, parse_trigger
 
 
 @pytest.mark.parametrize(
-    ("metadata", "asked"),
+    ("metadata", "expected"),
     [
         ({"service": "orders"}, Trigger("orders", None)),
         ({"service": "orders", "version": ""}, Trigger("orders", None)),
@@ -22,12 +22,12 @@ from meshq.scaling.keda import Trigger, read
         ),
     ],
 )
-def test_what_is_asked(metadata: dict[str, str], asked: Trigger) -> None:
-    assert read(metadata) == asked
+def test_trigger_metadata_is_parsed_into_service_and_major_version(metadata: dict[str, str], expected: Trigger) -> None:
+    assert parse_trigger(metadata) == expected
 
 
 @pytest.mark.parametrize(
-    ("metadata", "said"),
+    ("metadata", "message"),
     [
         ({}, "service: is required"),
         ({"service": ""}, "service: is required"),
@@ -39,17 +39,17 @@ def test_what_is_asked(metadata: dict[str, str], asked: Trigger) -> None:
         ({"Service": "orders"}, "Service: is not a key of this trigger; did you mean service?"),
     ],
 )
-def test_what_is_wrong_with_it(metadata: dict[str, str], said: str) -> None:
-    with pytest.raises(Refused) as refused:
-        read(metadata)
-    assert refused.value.problem.code is Code.BAD_REQUEST
-    assert said in refused.value.problem.detail
+def test_invalid_trigger_metadata_is_rejected(metadata: dict[str, str], message: str) -> None:
+    with pytest.raises(ProblemError) as raised:
+        parse_trigger(metadata)
+    assert raised.value.problem.code is Code.BAD_REQUEST
+    assert message in raised.value.problem.detail
 
 
-def test_all_faults_are_told_at_once() -> None:
-    with pytest.raises(Refused) as refused:
-        read({"version": "x", "max": "many", "lead": "soon"})
-    detail = refused.value.problem.detail
+def test_all_metadata_errors_are_reported_together() -> None:
+    with pytest.raises(ProblemError) as raised:
+        parse_trigger({"version": "x", "max": "many", "lead": "soon"})
+    detail = raised.value.problem.detail
     assert all(f"{key}: " in detail for key in ("service", "version", "max", "lead"))
 
 
@@ -57,5 +57,5 @@ def test_all_faults_are_told_at_once() -> None:
     "key", ["wait", "quantile", "min", "max", "lead", "idle", "stabilization", "maxFromEnv", "Idle"]
 )
 def test_scaling_policy_key_is_rejected_with_its_place_in_the_route_policy(key: str) -> None:
-    with pytest.raises(Refused, match=rf"{key}: .* scale\.\w+ in the service's route policy .*meshq route set"):
-        read({"service": "orders", key: "1"})
+    with pytest.raises(ProblemError, match=rf"{key}: .* scale\.\w+ in the service's route policy .*meshq route set"):
+        parse_trigger({"service": "orders", key: "1"})

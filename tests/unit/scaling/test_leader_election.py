@@ -7,42 +7,42 @@ import pytest
 
 from meshq.adapters.clock import ManualClock
 from meshq.adapters.embedded.store import EmbeddedStore
-from meshq.interfaces import Store, StoreAway
-from meshq.scaling.sampler import LEASE, RENEW_EVERY, Leading
-from meshq.tasks import Tasks
+from meshq.interfaces import Store, StoreUnavailableError
+from meshq.scaling.sampler import LEASE_RENEW_INTERVAL_SECONDS, LEASE_SECONDS, LeaderElection
+from meshq.tasks import BackgroundTasks
 from tests.support.virtual_time import pass_time, run
 
 
-class AwayStore:
+class FlakyStore:
     """What a replica asks of `ports.Store`, of one that can be away for it."""
 
     def __init__(self, store: Store) -> None:
-        self.away = False
+        self.unavailable = False
         self._store = store
 
-    async def lead(self, name: str, owner: str, seconds: float) -> bool:
-        if self.away:
-            raise StoreAway("the store is away")
-        return await self._store.lead(name, owner, seconds)
+    async def acquire_lease(self, name: str, owner: str, seconds: float) -> bool:
+        if self.unavailable:
+            raise StoreUnavailableError("the store is away")
+        return await self._store.acquire_lease(name, owner, seconds)
 
 
 class Replica:
     def __init__(self, hub: EmbeddedStore, owner: str) -> None:
-        self.store = AwayStore(hub)
-        self.role = Leading(self.store, owner)  # type: ignore[arg-type]
-        self._tasks = Tasks()
+        self.store = FlakyStore(hub)
+        self.election = LeaderElection(self.store, owner)  # type: ignore[arg-type]
+        self._tasks = BackgroundTasks()
 
     def start(self) -> None:
-        self._tasks.start(self.role.run(), "lead")
+        self._tasks.start(self.election.run(), "lead")
 
     async def stop(self) -> None:
         await self._tasks.close()
 
 
-def told(story: Callable[[Replica, Replica], Awaitable[None]]) -> None:
+def run_with_two_replicas(scenario: Callable[[Replica, Replica], Awaitable[None]]) -> None:
     clock = ManualClock()
 
-    async def inside() -> None:
+    async def main() -> None:
         hub = EmbeddedStore(clock)
         one, other = Replica(hub, "one"), Replica(hub, "other")
         one.start()
@@ -50,54 +50,54 @@ def told(story: Callable[[Replica, Replica], Awaitable[None]]) -> None:
         other.start()
         try:
             await pass_time(0.1)
-            await story(one, other)
+            await scenario(one, other)
         finally:
             await one.stop()
             await other.stop()
 
-    run(clock, inside())
+    run(clock, main())
 
 
-def test_the_first_leads_and_stays() -> None:
-    async def story(one: Replica, other: Replica) -> None:
+def test_first_replica_acquires_and_keeps_lease() -> None:
+    async def scenario(one: Replica, other: Replica) -> None:
         for _ in range(20):
-            assert (one.role.now, other.role.now) == (True, False)
-            await pass_time(RENEW_EVERY)
+            assert (one.election.is_leader, other.election.is_leader) == (True, False)
+            await pass_time(LEASE_RENEW_INTERVAL_SECONDS)
 
-    told(story)
-
-
-def test_nobody_leads_before_it_asked() -> None:
-    assert not Leading(EmbeddedStore(ManualClock()), "one").now
+    run_with_two_replicas(scenario)
 
 
-def test_the_other_takes_over_once_the_lease_of_one_that_is_gone_is_over() -> None:
-    async def story(one: Replica, other: Replica) -> None:
+def test_replica_is_not_leader_before_acquiring_lease() -> None:
+    assert not LeaderElection(EmbeddedStore(ManualClock()), "one").is_leader
+
+
+def test_follower_takes_over_after_lease_of_stopped_leader_expires() -> None:
+    async def scenario(one: Replica, other: Replica) -> None:
         await one.stop()
-        await pass_time(LEASE - RENEW_EVERY - 1.0)
-        assert not other.role.now
-        await pass_time(2 * RENEW_EVERY + 1.0)
-        assert other.role.now
+        await pass_time(LEASE_SECONDS - LEASE_RENEW_INTERVAL_SECONDS - 1.0)
+        assert not other.election.is_leader
+        await pass_time(2 * LEASE_RENEW_INTERVAL_SECONDS + 1.0)
+        assert other.election.is_leader
         one.start()
-        await pass_time(RENEW_EVERY)
-        assert (one.role.now, other.role.now) == (False, True), "it does not take it back"
+        await pass_time(LEASE_RENEW_INTERVAL_SECONDS)
+        assert (one.election.is_leader, other.election.is_leader) == (False, True), "it does not take it back"
 
-    told(story)
+    run_with_two_replicas(scenario)
 
 
-def test_who_cannot_ask_does_not_lead(caplog: pytest.LogCaptureFixture) -> None:
-    async def story(one: Replica, other: Replica) -> None:
-        one.store.away = True
-        await pass_time(RENEW_EVERY)
-        assert (one.role.now, other.role.now) == (False, False)
-        await pass_time(LEASE + RENEW_EVERY)
-        assert (one.role.now, other.role.now) == (False, True)
-        one.store.away = False
-        await pass_time(RENEW_EVERY)
-        assert (one.role.now, other.role.now) == (False, True)
+def test_leader_steps_down_when_store_is_unavailable(caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario(one: Replica, other: Replica) -> None:
+        one.store.unavailable = True
+        await pass_time(LEASE_RENEW_INTERVAL_SECONDS)
+        assert (one.election.is_leader, other.election.is_leader) == (False, False)
+        await pass_time(LEASE_SECONDS + LEASE_RENEW_INTERVAL_SECONDS)
+        assert (one.election.is_leader, other.election.is_leader) == (False, True)
+        one.store.unavailable = False
+        await pass_time(LEASE_RENEW_INTERVAL_SECONDS)
+        assert (one.election.is_leader, other.election.is_leader) == (False, True)
 
     with caplog.at_level(logging.INFO, "meshq.scaling"):
-        told(story)
+        run_with_two_replicas(scenario)
     assert [record.message for record in caplog.records] == [
         "one leads",
         "the store is away; there is no leader until it answers",
@@ -106,17 +106,17 @@ def test_who_cannot_ask_does_not_lead(caplog: pytest.LogCaptureFixture) -> None:
     ]
 
 
-def test_never_two_at_once() -> None:
+def test_two_replicas_never_lead_simultaneously() -> None:
     """Each loses the store for a while, in turn and together."""
 
-    async def story(one: Replica, other: Replica) -> None:
-        led = set()
+    async def scenario(one: Replica, other: Replica) -> None:
+        leaders = set()
         for second in range(600):
-            one.store.away = second % 97 < 30
-            other.store.away = second % 61 < 25
+            one.store.unavailable = second % 97 < 30
+            other.store.unavailable = second % 61 < 25
             await pass_time(1.0)
-            assert not (one.role.now and other.role.now)
-            led |= {each.role.owner for each in (one, other) if each.role.now}
-        assert led == {"one", "other"}
+            assert not (one.election.is_leader and other.election.is_leader)
+            leaders |= {each.election.owner for each in (one, other) if each.election.is_leader}
+        assert leaders == {"one", "other"}
 
-    told(story)
+    run_with_two_replicas(scenario)

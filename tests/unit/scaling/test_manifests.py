@@ -14,11 +14,11 @@ from kubernetes import client
 from ruamel.yaml import YAML
 from typer.testing import CliRunner, Result
 
-from meshq.adapters.kubernetes import EXTERNAL_METRICS
+from meshq.adapters.kubernetes import EXTERNAL_METRICS_API_SERVICE
 from meshq.cli.commands.scale import manifest
 from meshq.scaling.direct import ScaledDeployment, parse_targets
 from meshq.scaling.external_metrics import GROUP_VERSION
-from meshq.scaling.keda import Trigger, read
+from meshq.scaling.keda import Trigger, parse_trigger
 
 MODELS = {
     "HorizontalPodAutoscaler": client.V2HorizontalPodAutoscaler,
@@ -48,37 +48,37 @@ def run(*arguments: str) -> Result:
     return CliRunner().invoke(app, arguments)
 
 
-def printed(*arguments: str) -> str:
+def manifest_text(*arguments: str) -> str:
     result = run(*arguments)
     assert result.exit_code == 0, result.output
     return result.stdout
 
 
-def refused(*arguments: str) -> str:
+def usage_error(*arguments: str) -> str:
     """In one line: typer draws a box around what is wrong."""
     result = run(*arguments)
     assert result.exit_code == 2
     return " ".join(result.stderr.replace("│", " ").split())
 
 
-def documents(text: str) -> list[Document]:
+def parse_documents(text: str) -> list[Document]:
     loaded = list(YAML(typ="safe", pure=True).load_all(text))
-    plain: list[Document] = json.loads(json.dumps(loaded))
-    for each in plain:
+    parsed: list[Document] = json.loads(json.dumps(loaded))
+    for each in parsed:
         if each["kind"] != "ScaledObject":
-            _fits(each)
-    return plain
+            _assert_matches_model(each)
+    return parsed
 
 
-def _fits(document: Document) -> None:
+def _assert_matches_model(document: Document) -> None:
     """Raises pydantic.ValidationError for a wrong type or a missing field; an unknown field is lost on the way."""
     model = MODELS[document["kind"]].from_dict(document)
     assert model is not None
     assert client.ApiClient().sanitize_for_serialization(model) == document
 
 
-def one(kind: str, text: str) -> Document:
-    (found,) = [each for each in documents(text) if each["kind"] == kind]
+def find_document(kind: str, text: str) -> Document:
+    (found,) = [each for each in parse_documents(text) if each["kind"] == kind]
     return found
 
 
@@ -90,8 +90,10 @@ def comments(text: str) -> str:
 # --- KEDA -------------------------------------------------------------------------------------------------------------------
 
 
-def test_a_scaled_object_as_keda_documents_it() -> None:
-    found = one("ScaledObject", printed("orders", "--for", "keda", "--version", "2", "--namespace", "shop"))
+def test_scaled_object_uses_only_documented_keda_fields() -> None:
+    found = find_document(
+        "ScaledObject", manifest_text("orders", "--for", "keda", "--version", "2", "--namespace", "shop")
+    )
     assert (found["apiVersion"], found["metadata"]) == (
         "keda.sh/v1alpha1",
         {"name": "meshq-orders-v2", "namespace": "shop"},
@@ -108,14 +110,14 @@ def test_a_scaled_object_as_keda_documents_it() -> None:
     assert all(type(value) is str for value in trigger["metadata"].values()), "KEDA takes text alone"
 
 
-def test_the_scaler_understands_the_triggers_metadata() -> None:
-    spec = one("ScaledObject", printed("orders@2", "--for", "keda", "--min", "1", "--max", "9"))["spec"]
-    assert read(spec["triggers"][0]["metadata"]) == Trigger("orders", 2)
+def test_generated_trigger_metadata_is_accepted_by_scaler() -> None:
+    spec = find_document("ScaledObject", manifest_text("orders@2", "--for", "keda", "--min", "1", "--max", "9"))["spec"]
+    assert parse_trigger(spec["triggers"][0]["metadata"]) == Trigger("orders", 2)
     assert (spec["minReplicaCount"], spec["maxReplicaCount"]) == (1, 9)
 
 
-def test_the_traps_of_keda_are_named() -> None:
-    said = comments(printed("orders", "--for", "keda"))
+def test_keda_manifest_comments_list_known_pitfalls() -> None:
+    comment_text = comments(manifest_text("orders", "--for", "keda"))
     for trap in (
         "keda#7729",
         "keda#8056",
@@ -126,15 +128,15 @@ def test_the_traps_of_keda_are_named() -> None:
         "Without --version",
         "meshq route set orders",
     ):
-        assert trap in said
+        assert trap in comment_text
 
 
 # --- HPAs -------------------------------------------------------------------------------------------------------------------
 
 
 def _behaviour(kind: str, kubernetes: str) -> tuple[Mapping[str, Any], str]:
-    text = printed("orders", "--for", kind, "--kubernetes", kubernetes)
-    found = documents(text)[-1]["spec"]
+    text = manifest_text("orders", "--for", kind, "--kubernetes", kubernetes)
+    found = parse_documents(text)[-1]["spec"]
     behaviour = found["advanced"]["horizontalPodAutoscalerConfig"] if kind == "keda" else found
     return behaviour["behavior"], comments(text)
 
@@ -144,26 +146,28 @@ def _behaviour(kind: str, kubernetes: str) -> tuple[Mapping[str, Any], str]:
     ("kubernetes", "tolerance", "warned"),
     [("1.37", "0", False), ("1.35", "0", False), ("v1.34.2", "0", True), ("1.33", "0", True), ("1.32", None, True)],
 )
-def test_a_step_of_one_counts_or_it_is_said_that_it_does_not(
+def test_hpa_tolerance_is_zero_or_warned_about_by_kubernetes_version(
     kind: str, kubernetes: str, tolerance: str | None, warned: bool
 ) -> None:
-    behaviour, said = _behaviour(kind, kubernetes)
-    assert [behaviour[way].get("tolerance") for way in ("scaleUp", "scaleDown")] == [tolerance, tolerance]
-    assert ("WARNING" in said) is warned
-    assert "10 % or less is ignored" in said
-    assert ("HPAConfigurableTolerance" in said) is (warned and tolerance is not None)
-    assert ("--horizontal-pod-autoscaler-tolerance=0" in said) is (tolerance is None)
+    behaviour, comment_text = _behaviour(kind, kubernetes)
+    assert [behaviour[direction].get("tolerance") for direction in ("scaleUp", "scaleDown")] == [tolerance, tolerance]
+    assert ("WARNING" in comment_text) is warned
+    assert "10 % or less is ignored" in comment_text
+    assert ("HPAConfigurableTolerance" in comment_text) is (warned and tolerance is not None)
+    assert ("--horizontal-pod-autoscaler-tolerance=0" in comment_text) is (tolerance is None)
 
 
 @pytest.mark.parametrize("kind", ["keda", "hpa"])
-def test_nothing_is_damped_twice(kind: str) -> None:
+def test_hpa_stabilization_is_disabled(kind: str) -> None:
     behaviour, _ = _behaviour(kind, "1.35")
-    assert [behaviour[way]["stabilizationWindowSeconds"] for way in ("scaleUp", "scaleDown")] == [0, 0]
+    assert [behaviour[direction]["stabilizationWindowSeconds"] for direction in ("scaleUp", "scaleDown")] == [0, 0]
     assert behaviour["scaleUp"]["policies"] == [{"type": "Pods", "value": 20, "periodSeconds": 15}]
 
 
-def test_an_hpa_asks_for_the_metric_that_is_served() -> None:
-    found = one("HorizontalPodAutoscaler", printed("orders", "--for", "hpa", "--version", "2", "--deployment", "o2"))
+def test_hpa_targets_desired_replicas_metric() -> None:
+    found = find_document(
+        "HorizontalPodAutoscaler", manifest_text("orders", "--for", "hpa", "--version", "2", "--deployment", "o2")
+    )
     assert found["spec"]["scaleTargetRef"] == {"apiVersion": "apps/v1", "kind": "Deployment", "name": "o2"}
     (metric,) = found["spec"]["metrics"]
     assert metric["external"]["metric"]["name"] == "meshq-desired-replicas"
@@ -172,7 +176,7 @@ def test_an_hpa_asks_for_the_metric_that_is_served() -> None:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "least"),
+    ("arguments", "min_replicas"),
     [
         ((), 1),
         (("--min", "3"), 3),
@@ -182,32 +186,36 @@ def test_an_hpa_asks_for_the_metric_that_is_served() -> None:
         (("--kubernetes", "1.37", "--min", "2"), 2),
     ],
 )
-def test_an_hpa_goes_to_zero_only_where_the_cluster_lets_it(arguments: tuple[str, ...], least: int) -> None:
-    found = one("HorizontalPodAutoscaler", printed("orders", "--for", "hpa", *arguments))
-    assert found["spec"]["minReplicas"] == least
+def test_hpa_min_replicas_is_zero_only_if_cluster_supports_scale_to_zero(
+    arguments: tuple[str, ...], min_replicas: int
+) -> None:
+    found = find_document("HorizontalPodAutoscaler", manifest_text("orders", "--for", "hpa", *arguments))
+    assert found["spec"]["minReplicas"] == min_replicas
 
 
-def test_zero_that_a_cluster_would_refuse_is_refused_here() -> None:
-    assert "needs the feature gate HPAScaleToZero" in refused("orders", "--for", "hpa", "--min", "0")
+def test_hpa_min_zero_is_rejected_without_feature_gate() -> None:
+    assert "needs the feature gate HPAScaleToZero" in usage_error("orders", "--for", "hpa", "--min", "0")
 
 
-def test_the_api_of_external_metrics_leads_to_the_servers_service() -> None:
-    text = printed("orders", "--for", "hpa", "--with-apiservice", "--address", "sig.mesh.svc:3591")
-    found = one("APIService", text)["spec"]
+def test_api_service_points_to_signals_service() -> None:
+    text = manifest_text("orders", "--for", "hpa", "--with-apiservice", "--address", "sig.mesh.svc:3591")
+    found = find_document("APIService", text)["spec"]
     assert (found["group"], found["version"]) == ("external.metrics.k8s.io", "v1beta1")
     assert found["service"] == {"name": "sig", "namespace": "mesh", "port": 443}
-    subjects = [each["subjects"][0]["name"] for each in documents(text) if each["kind"] == "ClusterRoleBinding"]
+    subjects = [each["subjects"][0]["name"] for each in parse_documents(text) if each["kind"] == "ClusterRoleBinding"]
     assert subjects == ["horizontal-pod-autoscaler", "sig"]
 
 
 # --- the direct mode --------------------------------------------------------------------------------------------------------
 
 
-def test_the_direct_mode_gets_the_rights_that_it_uses_and_its_setting() -> None:
-    text = printed("orders@2", "--for", "direct", "--namespace", "shop", "--deployment", "o2")
-    role, binding = one("Role", text), one("RoleBinding", text)
-    rights = {(resource, verb) for rule in role["rules"] for resource in rule["resources"] for verb in rule["verbs"]}
-    assert rights == {
+def test_direct_manifest_grants_required_rbac_and_documents_setting() -> None:
+    text = manifest_text("orders@2", "--for", "direct", "--namespace", "shop", "--deployment", "o2")
+    role, binding = find_document("Role", text), find_document("RoleBinding", text)
+    permissions = {
+        (resource, verb) for rule in role["rules"] for resource in rule["resources"] for verb in rule["verbs"]
+    }
+    assert permissions == {
         ("deployments/scale", "get"),
         ("deployments/scale", "patch"),
         ("pods", "list"),
@@ -225,31 +233,31 @@ def test_the_direct_mode_gets_the_rights_that_it_uses_and_its_setting() -> None:
 # --- what stands twice, because the manifests may not import the servers ------------------------------------------------------
 
 
-def test_the_registered_api_is_the_one_that_is_served_and_looked_up() -> None:
-    found = one("APIService", printed("orders", "--for", "hpa", "--with-apiservice"))
-    assert found["metadata"]["name"] == EXTERNAL_METRICS
+def test_api_service_name_and_version_match_server_constants() -> None:
+    found = find_document("APIService", manifest_text("orders", "--for", "hpa", "--with-apiservice"))
+    assert found["metadata"]["name"] == EXTERNAL_METRICS_API_SERVICE
     assert f"{found['spec']['group']}/{found['spec']['version']}" == GROUP_VERSION
-    assert f"/apis/{GROUP_VERSION}/namespaces/" in comments(printed("orders", "--for", "hpa"))
+    assert f"/apis/{GROUP_VERSION}/namespaces/" in comments(manifest_text("orders", "--for", "hpa"))
 
 
 # --- all of them ------------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("kind", ["keda", "hpa", "direct"])
-def test_names_that_yaml_would_take_for_something_else_stay_text(kind: str) -> None:
-    text = printed("orders@1", "--for", kind, "--namespace", "123", "--deployment", "on")
-    found = documents(text)
+def test_names_resembling_yaml_numbers_or_booleans_are_quoted(kind: str) -> None:
+    text = manifest_text("orders@1", "--for", kind, "--namespace", "123", "--deployment", "on")
+    found = parse_documents(text)
     assert {each["metadata"]["namespace"] for each in found} == {"123"}
     assert '"on"' in json.dumps(found)
 
 
 @pytest.mark.parametrize("kind", ["keda", "hpa", "direct"])
-def test_the_same_question_has_the_same_answer(kind: str) -> None:
-    assert printed("orders@1", "--for", kind) == printed("orders", "--version", "1", "--for", kind)
+def test_address_and_version_option_give_same_manifest(kind: str) -> None:
+    assert manifest_text("orders@1", "--for", kind) == manifest_text("orders", "--version", "1", "--for", kind)
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "message"),
     [
         (("Orders", "--for", "keda"), "is not a service name"),
         (("orders@2", "--version", "3", "--for", "keda"), "names another version already"),
@@ -263,5 +271,5 @@ def test_the_same_question_has_the_same_answer(kind: str) -> None:
         (("orders", "--for", "direct"), "specify the major version that orders runs"),
     ],
 )
-def test_what_makes_no_sense_is_said(arguments: tuple[str, ...], said: str) -> None:
-    assert said in refused(*arguments)
+def test_invalid_manifest_options_are_rejected(arguments: tuple[str, ...], message: str) -> None:
+    assert message in usage_error(*arguments)

@@ -4,18 +4,18 @@ import asyncio
 
 import pytest
 
-from meshq.scaling.on_demand import OnDemand
+from meshq.scaling.on_demand import OnDemandSampler
 from tests.support.harness import Harness
 
 
 async def test_first_requests_share_two_evaluations_and_later_ones_do_not_wait(harness: Harness) -> None:
     await harness.start("orders")
-    began = harness.now
+    started_at = harness.now
 
     first, second = await asyncio.gather(harness.control("GET /v1/scale"), harness.control("GET /v1/scale"))
     (explained,) = (await harness.control("GET /v1/scale/orders")).json()
 
-    assert harness.now - began == pytest.approx(5, abs=0.01)
+    assert harness.now - started_at == pytest.approx(5, abs=0.01)
     (row,) = first.json()
     assert (row["topic"], row["desired"], row["arrivalRate"]) == ("orders.v1", 1, None)
     assert second.json() == [row]
@@ -23,7 +23,7 @@ async def test_first_requests_share_two_evaluations_and_later_ones_do_not_wait(h
     assert (await harness.control("GET /v1/scale/unknown")).status == 404
 
 
-async def test_history_has_the_decisions_that_changed_something(harness: Harness) -> None:
+async def test_history_lists_only_decisions_that_changed_replica_counts(harness: Harness) -> None:
     await harness.start("orders")
     await harness.control("GET /v1/scale")
     await harness.start("orders")
@@ -38,17 +38,17 @@ async def test_history_has_the_decisions_that_changed_something(harness: Harness
 
 async def test_sampling_stops_ten_minutes_after_the_last_request_and_restarts_with_the_next(harness: Harness) -> None:
     sampler, evaluations = harness.sampler(), list[float]()
-    sampler.on_look(evaluations.append)
-    on_demand = OnDemand(sampler, harness.clock)
-    await asyncio.gather(on_demand.rows(None), on_demand.rows(None))
+    sampler.on_evaluation(evaluations.append)
+    on_demand = OnDemandSampler(sampler, harness.clock)
+    await asyncio.gather(on_demand.get_rows(None), on_demand.get_rows(None))
     assert len(evaluations) == 2
     await asyncio.sleep(296)
-    await on_demand.rows(None)
+    await on_demand.get_rows(None)
     await asyncio.sleep(700)
     assert len(evaluations) == 1 + 900 / 5
 
     await harness.start("orders")
-    (row,) = await on_demand.rows(None)
+    (row,) = await on_demand.get_rows(None)
 
     assert (len(evaluations), row["replicas"]) == (3 + 900 / 5, 1)
     await on_demand.close()
@@ -74,8 +74,8 @@ async def test_empty_mesh_has_no_rows(harness: Harness) -> None:
 
 async def test_closing_ends_the_wait_for_the_second_evaluation(harness: Harness) -> None:
     await harness.start("orders")
-    on_demand = OnDemand(harness.sampler(), harness.clock)
-    rows = harness.spawn(on_demand.rows(None))
+    on_demand = OnDemandSampler(harness.sampler(), harness.clock)
+    rows = harness.spawn(on_demand.get_rows(None))
     await asyncio.sleep(2)
 
     await on_demand.close()
@@ -84,9 +84,9 @@ async def test_closing_ends_the_wait_for_the_second_evaluation(harness: Harness)
 
 
 async def test_closing_before_the_first_evaluation_fails_the_request(harness: Harness) -> None:
-    on_demand = OnDemand(harness.sampler(), harness.clock)
+    on_demand = OnDemandSampler(harness.sampler(), harness.clock)
 
-    rows, _ = await asyncio.gather(on_demand.rows(None), on_demand.close(), return_exceptions=True)
+    rows, _ = await asyncio.gather(on_demand.get_rows(None), on_demand.close(), return_exceptions=True)
 
     assert isinstance(rows, OSError)
 
@@ -94,12 +94,12 @@ async def test_closing_before_the_first_evaluation_fails_the_request(harness: Ha
 async def test_sampler_that_is_already_running_is_read_without_waiting(harness: Harness) -> None:
     await harness.start("orders")
     sampler = harness.sampler()
-    on_demand = OnDemand(sampler, harness.clock, runs=True)
+    on_demand = OnDemandSampler(sampler, harness.clock, already_running=True)
     with pytest.raises(OSError, match="nothing was counted yet"):
-        await on_demand.rows(None)
-    await sampler.look()
-    began = harness.now
+        await on_demand.get_rows(None)
+    await sampler.evaluate()
+    started_at = harness.now
 
-    (row,) = await on_demand.rows(None)
+    (row,) = await on_demand.get_rows(None)
 
-    assert (row["topic"], harness.now) == ("orders.v1", began)
+    assert (row["topic"], harness.now) == ("orders.v1", started_at)

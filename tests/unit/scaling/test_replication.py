@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from meshq.core.scaling.model import EVERY
-from meshq.interfaces import Announced
-from meshq.scaling.replication import ORDERED_WITHIN
+from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS
+from meshq.interfaces import BroadcastChannel
+from meshq.scaling.replication import MAX_INHERITED_AGE_SECONDS
 from meshq.scaling.sampler import Sampler
 from tests.support.harness import Harness
 
@@ -14,7 +14,7 @@ TOPIC = "orders.v1"
 
 
 def desired(sampler: Sampler) -> int | None:
-    signal = sampler.of_topic(TOPIC)
+    signal = sampler.get_signal(TOPIC)
     assert signal is not None
     return signal.decision.desired
 
@@ -23,37 +23,37 @@ async def start_before_surge(harness: Harness, **options: bool) -> Sampler:
     """Return a sampler that has seen one replica. There are two now, both of which a new sampler would keep."""
     await harness.start("orders")
     sampler = harness.sampler(**options)
-    await sampler.look()
+    await sampler.evaluate()
     await harness.start("orders")
     return sampler
 
 
 async def test_newer_replica_follows_the_older_one(harness: Harness) -> None:
     older = await start_before_surge(harness)
-    await asyncio.sleep(EVERY)
+    await asyncio.sleep(SAMPLE_INTERVAL_SECONDS)
     newer = harness.sampler()
     for _ in range(5):
-        await older.look()
-        await newer.look()
+        await older.evaluate()
+        await newer.evaluate()
         assert (desired(older), desired(newer)) == (1, 1)
-        await asyncio.sleep(EVERY)
+        await asyncio.sleep(SAMPLE_INTERVAL_SECONDS)
 
     await harness.set_route("orders", scale={"min": 6})
-    await newer.look()
+    await newer.evaluate()
     assert desired(newer) == 1
-    await older.look()
-    await newer.look()
+    await older.evaluate()
+    await newer.evaluate()
     assert (desired(older), desired(newer)) == (6, 6)
 
 
 async def test_follower_never_exposes_its_own_decision(harness: Harness) -> None:
     await start_before_surge(harness)
-    await asyncio.sleep(EVERY)
+    await asyncio.sleep(SAMPLE_INTERVAL_SECONDS)
     newer = harness.sampler()
-    await newer.look()
+    await newer.evaluate()
     await harness.set_route("orders", scale={"min": 6})
 
-    evaluation = harness.spawn(newer.look())
+    evaluation = harness.spawn(newer.evaluate())
     for _ in range(50):
         await asyncio.sleep(0)
         assert desired(newer) == 1
@@ -62,17 +62,17 @@ async def test_follower_never_exposes_its_own_decision(harness: Harness) -> None
 
 async def test_follower_adopts_a_new_decision_immediately(harness: Harness) -> None:
     older, changes = await start_before_surge(harness), list[str]()
-    await asyncio.sleep(EVERY)
+    await asyncio.sleep(SAMPLE_INTERVAL_SECONDS)
     newer = harness.sampler()
     harness.spawn(newer.run())
     await harness.set_route("orders", scale={"min": 3})
     await asyncio.sleep(0.1)
-    await older.look()
+    await older.evaluate()
     await asyncio.sleep(0.1)
     newer.on_change(changes.append)
 
     await harness.set_route("orders", scale={"min": 6})
-    await older.look()
+    await older.evaluate()
     await asyncio.sleep(0.1)
 
     assert (desired(newer), set(changes)) == (6, {TOPIC, "orders"})
@@ -80,38 +80,40 @@ async def test_follower_adopts_a_new_decision_immediately(harness: Harness) -> N
 
 async def test_successor_starts_from_the_last_decision_and_then_decides_itself(harness: Harness) -> None:
     await start_before_surge(harness)
-    await asyncio.sleep(ORDERED_WITHIN / 2)
+    await asyncio.sleep(MAX_INHERITED_AGE_SECONDS / 2)
     successor = harness.sampler()
-    await successor.look()
+    await successor.evaluate()
     assert desired(successor) == 1
 
     await harness.set_route("orders", scale={"min": 6})
-    await asyncio.sleep(EVERY)
-    await successor.look()
+    await asyncio.sleep(SAMPLE_INTERVAL_SECONDS)
+    await successor.evaluate()
     assert desired(successor) == 6
 
 
-@pytest.mark.parametrize(("speaks", "age"), [(True, ORDERED_WITHIN + EVERY), (False, 0)])
-async def test_old_and_unpublished_decisions_are_not_adopted(harness: Harness, speaks: bool, age: float) -> None:
-    await start_before_surge(harness, speaks=speaks)
+@pytest.mark.parametrize(
+    ("publishes", "age"), [(True, MAX_INHERITED_AGE_SECONDS + SAMPLE_INTERVAL_SECONDS), (False, 0)]
+)
+async def test_old_and_unpublished_decisions_are_not_adopted(harness: Harness, publishes: bool, age: float) -> None:
+    await start_before_surge(harness, publishes_decisions=publishes)
     await asyncio.sleep(age)
     sampler = harness.sampler()
 
-    await sampler.look()
+    await sampler.evaluate()
 
     assert desired(sampler) == 2
 
 
 async def test_activation_is_not_undone_by_a_replica_that_has_not_received_it(harness: Harness) -> None:
     await (await harness.start("orders")).terminate()
-    await harness.sampler().look()
-    await asyncio.sleep(EVERY)
+    await harness.sampler().evaluate()
+    await asyncio.sleep(SAMPLE_INTERVAL_SECONDS)
     newer = harness.sampler()
     harness.spawn(newer.run())
     await harness.settle()
     assert desired(newer) == 0
 
-    await harness.registry.announce(Announced.WAKES, [TOPIC])
+    await harness.registry.broadcast(BroadcastChannel.ACTIVATIONS, [TOPIC])
     await asyncio.sleep(0.1)
 
     assert desired(newer) == 1

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from meshq.core.scaling.model import EVERY, ScalingPolicy
-from meshq.interfaces import Announced
+from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS, ScalingPolicy
+from meshq.interfaces import BroadcastChannel
 from meshq.scaling.sampler import Sampler
 from tests.support.harness import Harness, Pod
 
@@ -13,7 +13,7 @@ TOPIC = "orders.v2"
 
 
 def desired(sampler: Sampler) -> int | None:
-    signal = sampler.of_topic(TOPIC)
+    signal = sampler.get_signal(TOPIC)
     assert signal is not None
     return signal.decision.desired
 
@@ -33,7 +33,7 @@ async def run_sampler(harness: Harness) -> tuple[Sampler, list[str]]:
 
 async def test_evaluation_samples_every_topic(harness: Harness) -> None:
     sampler = harness.sampler()
-    assert (sampler.all(), bool(sampler.fault)) == ([], True)
+    assert (sampler.list_signals(), bool(sampler.error)) == ([], True)
     orders = await start_orders(harness)
     orders.app.respond_with(200, after=0.5)
     await asyncio.gather(*(orders.call("orders") for _ in range(4)))
@@ -42,24 +42,24 @@ async def test_evaluation_samples_every_topic(harness: Harness) -> None:
         await orders.send("orders")
     await asyncio.sleep(0.1)
 
-    await sampler.look()
+    await sampler.evaluate()
 
-    (signal,) = sampler.all()
+    (signal,) = sampler.list_signals()
     sample = signal.sample
     assert (sample.waiting, sample.in_flight, sample.replicas, sample.ready) == (7, 0, 1, 0)
     assert (sample.slots, sample.handled, sample.busy) == (10, 4, pytest.approx(2))
-    assert (signal.topic, signal.version, sampler.fault) == (TOPIC, "2.1.0", "")
-    assert sampler.of_service("orders") == [signal]
-    assert (sampler.of_service("shop"), sampler.of_topic("shop.v1")) == ([], None)
-    assert sampler.picture.instance_count == 1
-    assert (sampler.leading, sampler.leader) == (None, "")
+    assert (signal.topic, signal.version, sampler.error) == (TOPIC, "2.1.0", "")
+    assert sampler.list_service_signals("orders") == [signal]
+    assert (sampler.list_service_signals("shop"), sampler.get_signal("shop.v1")) == ([], None)
+    assert sampler.snapshot.instance_count == 1
+    assert (sampler.is_leader, sampler.leader) == (None, "")
 
 
 async def test_sampler_evaluates_every_five_seconds_and_notifies_its_listeners(harness: Harness) -> None:
     await start_orders(harness)
     sampler, changes, durations = harness.sampler(), list[str](), list[float]()
     unsubscribe = sampler.on_change(changes.append)
-    sampler.on_look(durations.append)
+    sampler.on_evaluation(durations.append)
     harness.spawn(sampler.run())
 
     await asyncio.sleep(22)
@@ -67,7 +67,7 @@ async def test_sampler_evaluates_every_five_seconds_and_notifies_its_listeners(h
     await asyncio.sleep(5)
 
     assert changes == [TOPIC] * 5
-    assert (len(durations), durations[-1]) == (6, sampler.pass_seconds)
+    assert (len(durations), durations[-1]) == (6, sampler.evaluation_seconds)
 
 
 @pytest.mark.parametrize(("dependency", "unknown"), [("statistics", "waiting"), ("registry", "replicas")])
@@ -80,13 +80,13 @@ async def test_no_replica_is_removed_during_an_outage(harness: Harness, dependen
 
     with harness.faults.outage(dependency):  # type: ignore[arg-type]
         for _ in range(12):
-            await asyncio.sleep(EVERY)
-            (signal,) = sampler.all()
+            await asyncio.sleep(SAMPLE_INTERVAL_SECONDS)
+            (signal,) = sampler.list_signals()
             assert (signal.decision.desired, signal.decision.stale, getattr(signal.sample, unknown)) == (2, True, None)
-            assert sampler.fault == f"injected {dependency} outage"
-    await asyncio.sleep(EVERY)
+            assert sampler.error == f"injected {dependency} outage"
+    await asyncio.sleep(SAMPLE_INTERVAL_SECONDS)
 
-    assert sampler.fault == ""
+    assert sampler.error == ""
     warnings = [record for record in harness.logs if record.name == "meshq.scaling.sampler"]
     assert len(warnings) == (1 if dependency == "statistics" else 2), "once for each kind of query"
 
@@ -95,11 +95,11 @@ async def test_evaluation_waits_at_most_four_seconds_for_the_broker(harness: Har
     await start_orders(harness)
     sampler = Sampler(lambda: asyncio.sleep(60, []), harness.connect_registry(), harness.clock)
 
-    await sampler.look()
+    await sampler.evaluate()
 
-    assert sampler.pass_seconds == pytest.approx(4)
-    assert "4 s" in sampler.fault
-    assert (desired(sampler), sampler.all()[0].decision.stale) == (1, True)
+    assert sampler.evaluation_seconds == pytest.approx(4)
+    assert "4 s" in sampler.error
+    assert (desired(sampler), sampler.list_signals()[0].decision.stale) == (1, True)
 
 
 async def test_sampler_has_no_topics_until_the_registry_responds(harness: Harness) -> None:
@@ -109,8 +109,8 @@ async def test_sampler_has_no_topics_until_the_registry_responds(harness: Harnes
 
     sampler, _ = await run_sampler(harness)
 
-    assert (sampler.all(), sampler.of_topic(TOPIC)) == ([], None)
-    assert sampler.fault == "injected statistics outage; injected registry outage"
+    assert (sampler.list_signals(), sampler.get_signal(TOPIC)) == ([], None)
+    assert sampler.error == "injected statistics outage; injected registry outage"
 
 
 @pytest.mark.parametrize("after", [1, 51])
@@ -121,12 +121,12 @@ async def test_activation_does_not_wait_for_the_next_evaluation(harness: Harness
     assert desired(sampler) == 0
     changes.clear()
 
-    await harness.registry.announce(Announced.WAKES, [TOPIC, "unknown.v1"])
+    await harness.registry.broadcast(BroadcastChannel.ACTIVATIONS, [TOPIC, "unknown.v1"])
     await harness.settle()
 
     assert changes == [TOPIC]
     assert desired(sampler) == 1
-    await asyncio.sleep(3 * EVERY)
+    await asyncio.sleep(3 * SAMPLE_INTERVAL_SECONDS)
     assert desired(sampler) == 1, "the message may still be in transit"
 
 
@@ -137,7 +137,7 @@ async def test_activation_during_a_registry_outage_is_received_afterwards(harnes
 
     with harness.faults.outage("registry"):
         await asyncio.sleep(25)
-        await harness.registry.announce(Announced.WAKES, [TOPIC])
+        await harness.registry.broadcast(BroadcastChannel.ACTIVATIONS, [TOPIC])
         await asyncio.sleep(3)
         assert desired(sampler) == 0
     await asyncio.sleep(1.1)
@@ -149,7 +149,7 @@ async def test_activation_of_a_running_service_changes_nothing(harness: Harness)
     await start_orders(harness)
     sampler, changes = await run_sampler(harness)
 
-    await harness.registry.announce(Announced.WAKES, [TOPIC])
+    await harness.registry.broadcast(BroadcastChannel.ACTIVATIONS, [TOPIC])
     await asyncio.sleep(1)
 
     assert (changes, desired(sampler)) == ([], 1)
@@ -157,15 +157,15 @@ async def test_activation_of_a_running_service_changes_nothing(harness: Harness)
 
 async def test_scaling_policy_in_the_route_policy_overrides_the_fallback(harness: Harness) -> None:
     await start_orders(harness)
-    sampler = harness.sampler(own_policy=lambda topic: ScalingPolicy(min=2) if topic.name == TOPIC else None)
+    sampler = harness.sampler(fallback_policy=lambda topic: ScalingPolicy(min=2) if topic.name == TOPIC else None)
 
     for route_policy, minimum in [({}, 2), ({"scale": {"min": 3, "versions": {"2": {"min": 4}}}}, 4)]:
         await harness.set_route("orders", **{"timeout": "5s", **route_policy})
-        await sampler.look()
+        await sampler.evaluate()
         assert desired(sampler) == minimum
     await harness.set_route("orders", timeout="5s")
-    await sampler.look()
-    assert sampler.all()[0].policy == ScalingPolicy(min=2)
+    await sampler.evaluate()
+    assert sampler.list_signals()[0].policy == ScalingPolicy(min=2)
 
 
 async def test_starting_instance_is_kept_under_the_default_policy(harness: Harness) -> None:
@@ -173,4 +173,4 @@ async def test_starting_instance_is_kept_under_the_default_policy(harness: Harne
 
     sampler, _ = await run_sampler(harness)
 
-    assert (sampler.all()[0].policy, desired(sampler)) == (ScalingPolicy(), 1)
+    assert (sampler.list_signals()[0].policy, desired(sampler)) == (ScalingPolicy(), 1)

@@ -3,104 +3,117 @@
 from dataclasses import replace
 
 from meshq.core.names import parse_version
-from meshq.core.registry.instances import Current, Instance, ServiceRecord, Snapshot, State
-from meshq.core.scaling.model import EVERY, Sample, ScalingPolicy
-from meshq.scaling.decision_table import SignalTable
-from meshq.scaling.sampler import COMES_WITHIN, Sleeping
-from meshq.scaling.workloads import Wholes, topics, wholes
-from tests.support.scaling_group import NOTHING
+from meshq.core.registry.instances import CurrentVersionRecord, Instance, InstanceState, ServiceRecord, Snapshot
+from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS, Sample, ScalingPolicy
+from meshq.scaling.decision_table import DecisionTable
+from meshq.scaling.sampler import ACTIVATION_TIMEOUT_SECONDS, ScaleToZeroTracker
+from meshq.scaling.workloads import SampleAggregator, list_aggregate_workloads, list_workloads
+from tests.support.scaling_group import IDLE_SAMPLE
 
 
-def instance(major: int, number: int = 0, workload: str = "orders", state: State = State.READY) -> Instance:
+def instance(
+    major: int, number: int = 0, workload: str = "orders", state: InstanceState = InstanceState.READY
+) -> Instance:
     version = parse_version(f"{major}.0.0")
     return Instance("orders", f"i{major}-{number}", version, (major,), state, workload=workload)
 
 
-def service(*instances: Instance, current: Current | None = None, majors: tuple[int, ...] = (1, 2)) -> ServiceRecord:
+def service(
+    *instances: Instance, current: CurrentVersionRecord | None = None, majors: tuple[int, ...] = (1, 2)
+) -> ServiceRecord:
     return ServiceRecord("orders", {major: parse_version(f"{major}.0.0") for major in majors}, instances, current)
 
 
 def sample(done: float, waiting: int | None = 0, replicas: int = 1) -> Sample:
-    return replace(NOTHING, at=5.0, counted_at=5.0, done=done, handled=done, waiting=waiting, replicas=replicas)
+    return replace(IDLE_SAMPLE, at=5.0, counted_at=5.0, done=done, handled=done, waiting=waiting, replicas=replicas)
 
 
-def takes(found: ServiceRecord) -> tuple[str, ...]:
-    picture = Snapshot(1, {"orders": found})
-    ((whole, _),) = wholes(picture, topics(picture))
-    assert whole.name == "orders"
-    return whole.takes
+def served_topics(record: ServiceRecord) -> tuple[str, ...]:
+    snapshot = Snapshot(1, {"orders": record})
+    ((aggregated, _),) = list_aggregate_workloads(snapshot, list_workloads(snapshot))
+    assert aggregated.name == "orders"
+    return aggregated.served_topics
 
 
-def test_a_deployment_is_one_while_its_majors_replace_each_other() -> None:
-    current = Current(10, 1, "orders")
-    assert takes(service(instance(1), instance(2), current=current)) == ("orders.v1", "orders.v2")
-    assert takes(service(instance(1), instance(2, workload="orders-v2"), current=current)) == ("orders.v1",)
-    assert takes(service(instance(2), current=current)) == ("orders.v2",)
-    assert takes(service(current=current)) == ("orders.v1",), "not the highest that ever was"
+def test_aggregate_workload_includes_major_versions_of_same_deployment() -> None:
+    current = CurrentVersionRecord(10, 1, "orders")
+    assert served_topics(service(instance(1), instance(2), current=current)) == ("orders.v1", "orders.v2")
+    assert served_topics(service(instance(1), instance(2, workload="orders-v2"), current=current)) == ("orders.v1",)
+    assert served_topics(service(instance(2), current=current)) == ("orders.v2",)
+    assert served_topics(service(current=current)) == ("orders.v1",), "not the highest that ever was"
 
 
-def test_its_counters_go_on_while_majors_come_and_go() -> None:
+def test_aggregate_counters_continue_as_major_versions_change() -> None:
     """What a major had counted before it came is not taken for what came at once."""
-    together = Wholes()
+    aggregator = SampleAggregator()
 
-    def look(found: ServiceRecord, *done: float) -> Sample:
-        picture = Snapshot(1, {"orders": found})
+    def aggregate(record: ServiceRecord, *done: float) -> Sample:
+        snapshot = Snapshot(1, {"orders": record})
         samples = {f"orders.v{major}": sample(count, waiting=major) for major, count in enumerate(done, 1)}
-        return together.samples(wholes(picture, topics(picture)), samples)["orders"]
+        return aggregator.aggregate(list_aggregate_workloads(snapshot, list_workloads(snapshot)), samples)["orders"]
 
     old, new = service(instance(1)), service(instance(2))
     both = service(instance(1), instance(2))
-    assert look(old, 5000.0, 900.0).done == 0
-    assert look(old, 5100.0, 900.0).done == 100
-    mixed = look(both, 5150.0, 950.0)
+    assert aggregate(old, 5000.0, 900.0).done == 0
+    assert aggregate(old, 5100.0, 900.0).done == 100
+    mixed = aggregate(both, 5150.0, 950.0)
     assert (mixed.done, mixed.handled, mixed.waiting, mixed.replicas) == (200, 200, 3, 2)
-    assert look(new, 5150.0, 1050.0).done == 300
-    assert look(old, 5250.0, 1050.0).done == 400
+    assert aggregate(new, 5150.0, 1050.0).done == 300
+    assert aggregate(old, 5250.0, 1050.0).done == 400
 
 
-def test_what_is_not_known_of_one_major_is_not_known() -> None:
-    picture = Snapshot(1, {"orders": service(instance(1), instance(2))})
+def test_aggregate_value_is_unknown_if_unknown_for_one_major_version() -> None:
+    snapshot = Snapshot(1, {"orders": service(instance(1), instance(2))})
     samples = {"orders.v1": sample(1.0), "orders.v2": sample(1.0, waiting=None)}
-    assert Wholes().samples(wholes(picture, topics(picture)), samples)["orders"].waiting is None
+    assert (
+        SampleAggregator()
+        .aggregate(list_aggregate_workloads(snapshot, list_workloads(snapshot)), samples)["orders"]
+        .waiting
+        is None
+    )
 
 
-def test_a_major_at_zero_has_not_ended_until_nobody_comes_for_a_minute() -> None:
-    sleeping, awake = Sleeping(), Current(10, 1, "orders")
-    idle = service(instance(1), instance(2, workload="orders-v2"), current=awake)
-    asleep = sleeping.record_due(idle, 0, 100.0)
-    assert asleep == Current(11, 1, "orders", asleep=True), "said before its last replica goes"
-    gone = service(instance(2, workload="orders-v2"), current=asleep)
-    assert sleeping.record_due(gone, 0, 200.0) is None
-    assert sleeping.record_due(gone, 1, 300.0) is None
-    assert sleeping.record_due(gone, None, 310.0) is None
-    assert sleeping.record_due(gone, 1, 300.0 + COMES_WITHIN) == Current(12, 1, "orders")
-    back = service(instance(1, state=State.STARTING), current=asleep)
-    assert sleeping.record_due(back, 1, 400.0) == Current(12, 1, "orders")
-    alone = service(current=asleep, majors=(1,))
-    assert sleeping.record_due(alone, 1, 500.0) is None
-    assert sleeping.record_due(alone, 1, 900.0) is None, "there is no other"
+def test_scaled_to_zero_flag_is_kept_until_replica_starts_or_activation_times_out() -> None:
+    tracker, active = ScaleToZeroTracker(), CurrentVersionRecord(10, 1, "orders")
+    idle = service(instance(1), instance(2, workload="orders-v2"), current=active)
+    scaled_to_zero = tracker.get_record_update(idle, 0, 100.0)
+    assert scaled_to_zero == CurrentVersionRecord(11, 1, "orders", scaled_to_zero=True), (
+        "said before its last replica goes"
+    )
+    gone = service(instance(2, workload="orders-v2"), current=scaled_to_zero)
+    assert tracker.get_record_update(gone, 0, 200.0) is None
+    assert tracker.get_record_update(gone, 1, 300.0) is None
+    assert tracker.get_record_update(gone, None, 310.0) is None
+    assert tracker.get_record_update(gone, 1, 300.0 + ACTIVATION_TIMEOUT_SECONDS) == CurrentVersionRecord(
+        12, 1, "orders"
+    )
+    back = service(instance(1, state=InstanceState.STARTING), current=scaled_to_zero)
+    assert tracker.get_record_update(back, 1, 400.0) == CurrentVersionRecord(12, 1, "orders")
+    alone = service(current=scaled_to_zero, majors=(1,))
+    assert tracker.get_record_update(alone, 1, 500.0) is None
+    assert tracker.get_record_update(alone, 1, 900.0) is None, "there is no other"
 
 
-def test_a_rollout_to_the_next_major_needs_as_many_replicas_as_before() -> None:
+def test_rollout_to_next_major_version_keeps_replica_count() -> None:
     """160 calls a second, each of half a second, at replicas that take 10 at once: they move over to the new major within a minute."""
-    table, together = SignalTable(lambda topic: ScalingPolicy(quantile=0.5)), Wholes()
-    done, wanted = {1: 0.0, 2: 0.0}, set()
-    for look in range(200):
-        new = min(1.0, max(0.0, (look - 120) / 12))
-        there = {1: round(8 * (1 - new)), 2: round(8 * new)}
-        found = service(*(instance(major, number) for major, count in there.items() for number in range(count)))
-        picture, at = Snapshot(1, {"orders": found}), EVERY * look
+    table, aggregator = DecisionTable(lambda topic: ScalingPolicy(quantile=0.5)), SampleAggregator()
+    done, desired = {1: 0.0, 2: 0.0}, set()
+    for tick in range(200):
+        new = min(1.0, max(0.0, (tick - 120) / 12))
+        replicas = {1: round(8 * (1 - new)), 2: round(8 * new)}
+        record = service(*(instance(major, number) for major, count in replicas.items() for number in range(count)))
+        snapshot, at = Snapshot(1, {"orders": record}), SAMPLE_INTERVAL_SECONDS * tick
         samples = {}
         for major, share in ((1, 1 - new), (2, new)):
-            done[major] += 160 * share * EVERY
+            done[major] += 160 * share * SAMPLE_INTERVAL_SECONDS
             samples[f"orders.v{major}"] = replace(
-                NOTHING, at=at, counted_at=at, reported_at=at, done=done[major], handled=done[major], busy=done[major] / 2,
-                busy_squares=done[major] / 4, in_flight=round(80 * share), replicas=there[major], ready=there[major], slots=10.0,
+                IDLE_SAMPLE, at=at, counted_at=at, reported_at=at, done=done[major], handled=done[major], busy=done[major] / 2,
+                busy_squares=done[major] / 4, in_flight=round(80 * share), replicas=replicas[major], ready=replicas[major], slots=10.0,
             )  # fmt: skip
-        whole = wholes(picture, topics(picture))
-        table.take([topic for topic, _ in whole], together.samples(whole, samples), round(at * 1000))
-        if look > 60:
-            signal = table.signal("orders")
+        aggregated = list_aggregate_workloads(snapshot, list_workloads(snapshot))
+        table.update([topic for topic, _ in aggregated], aggregator.aggregate(aggregated, samples), round(at * 1000))
+        if tick > 60:
+            signal = table.get_signal("orders")
             assert signal is not None
-            wanted.add(signal.decision.desired)
-    assert wanted <= {8, 9, 10}
+            desired.add(signal.decision.desired)
+    assert desired <= {8, 9, 10}

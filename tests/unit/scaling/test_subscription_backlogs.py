@@ -32,13 +32,13 @@ async def scale_to_zero(harness: Harness, mode: str = "shared", **policy: object
 
 
 def desired(sampler: Sampler) -> list[int | None]:
-    return [signal.decision.desired for signal in sampler.of_service("shop")]
+    return [signal.decision.desired for signal in sampler.list_service_signals("shop")]
 
 
 async def sample(sampler: Sampler) -> list[Sample]:
     await asyncio.sleep(0.1)
-    await sampler.look()
-    return [signal.sample for signal in sampler.of_service("shop")]
+    await sampler.evaluate()
+    return [signal.sample for signal in sampler.list_service_signals("shop")]
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ def failing_commit() -> Iterator[None]:
     raise ConnectionError("the commit failed")
 
 
-async def dead_letters(orders: Service, *operations: str, event: str = "") -> list[int | None]:
+async def get_dead_letter_statuses(orders: Service, *operations: str, event: str = "") -> list[int | None]:
     """Return the statuses of the messages that fail their only attempt."""
     async with TestMesh() as mesh:
         await mesh.serve(orders, settings={"MESHQ_RETRY": "1"})
@@ -28,7 +28,7 @@ async def dead_letters(orders: Service, *operations: str, event: str = "") -> li
         if event:
             await mesh.client("shop").publish(event, {})
         await mesh.settle()
-        return [each.status for each in mesh.dead("orders")]
+        return [each.status for each in mesh.dead_letters("orders")]
 
 
 @run
@@ -39,15 +39,15 @@ async def test_redirect_instead_of_the_handler_is_a_failure() -> None:
     orders = Service("orders")
     orders.post("/create")(lambda: RedirectResponse("/orders/1"))
     orders.on("a.b")(lambda user=Depends(login): None)  # noqa: B008
-    assert await dead_letters(orders, "POST /create", "POST /create/", event="a.b") == [422, 422]
+    assert await get_dead_letter_statuses(orders, "POST /create", "POST /create/", event="a.b") == [422, 422]
 
     orders = Service("orders")
     orders.add_middleware(HTTPSRedirectMiddleware)
-    assert await dead_letters(orders, "POST /create") == [422]
+    assert await get_dead_letter_statuses(orders, "POST /create") == [422]
 
 
 @run
-async def test_error_response_of_middleware_replaces_the_held_response() -> None:
+async def test_middleware_error_response_replaces_buffered_response() -> None:
     def catch_all(app: ASGIApp) -> ASGIApp:
         async def call(scope: Scope, receive: Receive, send: Send) -> None:
             try:
@@ -60,11 +60,11 @@ async def test_error_response_of_middleware_replaces_the_held_response() -> None
     orders = Service("orders")
     orders.add_middleware(catch_all)
     orders.post("/create", dependencies=[Depends(failing_commit)])(lambda: None)
-    assert await dead_letters(orders, "POST /create") == [503]
+    assert await get_dead_letter_statuses(orders, "POST /create") == [503]
 
 
 @run
-async def test_forgotten_await_and_caught_reject_count_after_the_response() -> None:
+async def test_forgotten_await_or_caught_reject_in_background_task_fails_message() -> None:
     orders = Service("orders")
 
     @orders.post("/{how}")
@@ -77,11 +77,11 @@ async def test_forgotten_await_and_caught_reject_count_after_the_response() -> N
                 with suppress(Exception):
                     ctx.reject("no such order")
 
-    assert set(await dead_letters(orders, "POST /forget", "POST /reject")) == {500, 422}
+    assert set(await get_dead_letter_statuses(orders, "POST /forget", "POST /reject")) == {500, 422}
 
 
 @run
-async def test_response_that_middleware_streams_is_held_at_the_port() -> None:
+async def test_response_streamed_by_middleware_is_buffered_at_port() -> None:
     """The sidecar has a complete response once Content-Length bytes have arrived, whatever `more_body` says."""
     orders, sent = Service("orders"), list[Message]()
 

@@ -107,7 +107,7 @@ async def test_broken_link_cancels_only_the_handlers_of_a_service(app: FastAPI, 
         await mesh.serve(app, name="orders", settings={"MESHQ_RETRY": "1"})
         await mesh.client("shop").send("orders", "POST /wait")
         await mesh.settle()
-        await mesh.away("orders")
+        await mesh.stop_service("orders")
         await mesh.advance(5)
     assert outcomes == [expected]
 

@@ -15,9 +15,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import BaseModel, Field
 
-from meshq.sdk.bodies import BYTES, JSON, MSGPACK, TEXT, Encoded, Invalid, decode, encode, is_msgpack
+from meshq.sdk.bodies import BYTES, JSON, MSGPACK, TEXT, EncodedBody, InvalidBodyError, decode, encode, is_msgpack
 
-TYPES = [JSON, MSGPACK]
+CONTENT_TYPES = [JSON, MSGPACK]
 
 
 class Colour(Enum):
@@ -66,7 +66,7 @@ json_values = st.recursive(
 
 
 @given(json_values)
-def test_whatever_json_has_comes_back(value: Any) -> None:
+def test_json_values_round_trip(value: Any) -> None:
     body, content_type = encode(value)
     assert decode(body, content_type, Any) == value
     body, content_type = encode(value, JSON)
@@ -75,59 +75,60 @@ def test_whatever_json_has_comes_back(value: Any) -> None:
 
 
 @given(json_values | st.binary())
-def test_whatever_msgpack_has_comes_back(value: Any) -> None:
+def test_msgpack_values_round_trip(value: Any) -> None:
     if isinstance(value, bytes):  # as they are, whatever they are said to be
-        assert encode(value, MSGPACK) == Encoded(value, MSGPACK)
+        assert encode(value, MSGPACK) == EncodedBody(value, MSGPACK)
     else:
         assert decode(*encode(value, MSGPACK), Any) == value
 
 
-@given(st.binary(max_size=200), st.sampled_from([*TYPES, TEXT, "", "application/problem+json"]))
-def test_garbage_is_invalid_and_nothing_worse(body: bytes, content_type: str) -> None:
-    for wanted in (Any, dict, str, int, Order, Parcel, list[Line], None, bytes):
-        with suppress(Invalid):
-            decode(body, content_type, wanted)
+@given(st.binary(max_size=200), st.sampled_from([*CONTENT_TYPES, TEXT, "", "application/problem+json"]))
+def test_decoding_garbage_raises_only_invalid_body_error(body: bytes, content_type: str) -> None:
+    for expected_type in (Any, dict, str, int, Order, Parcel, list[Line], None, bytes):
+        with suppress(InvalidBodyError):
+            decode(body, content_type, expected_type)
 
 
-@pytest.mark.parametrize("content_type", TYPES)
+@pytest.mark.parametrize("content_type", CONTENT_TYPES)
 @pytest.mark.parametrize(
-    ("value", "wanted"), [(ORDER, Order), (PARCEL, Parcel), ([PARCEL], list[Parcel]), ({"a": ORDER}, dict[str, Order])]
+    ("value", "expected_type"),
+    [(ORDER, Order), (PARCEL, Parcel), ([PARCEL], list[Parcel]), ({"a": ORDER}, dict[str, Order])],
 )
-def test_models_and_dataclasses_wherever_they_stand(value: Any, wanted: Any, content_type: str) -> None:
-    body, said = encode(value, content_type)
-    assert said == content_type
-    assert decode(body, said, wanted) == value
+def test_models_and_dataclasses_round_trip_also_when_nested(value: Any, expected_type: Any, content_type: str) -> None:
+    body, encoded_type = encode(value, content_type)
+    assert encoded_type == content_type
+    assert decode(body, encoded_type, expected_type) == value
 
 
-@pytest.mark.parametrize("content_type", TYPES)
-def test_aliases_are_the_wires_names(content_type: str) -> None:
+@pytest.mark.parametrize("content_type", CONTENT_TYPES)
+def test_field_aliases_are_used_on_wire(content_type: str) -> None:
     assert decode(*encode(ORDER, content_type), dict)["givenName"] == "Zoë"
 
 
-def test_what_each_is_sent_as() -> None:
-    assert encode(None) == Encoded(None, "")
-    assert encode("grün") == Encoded("grün".encode(), TEXT)
-    assert encode("a", JSON) == Encoded(b'"a"', JSON)
-    assert encode(bytearray(b"a")) == encode(memoryview(b"a")) == Encoded(b"a", BYTES)
-    assert encode(b"a", "image/png") == Encoded(b"a", "image/png")
-    assert encode("a,b", "text/csv") == Encoded(b"a,b", "text/csv")
-    assert encode({"ü": 1}) == Encoded('{"ü":1}'.encode(), JSON)
-    assert encode({"day": date(2026, 1, 2)}) == Encoded(b'{"day":"2026-01-02"}', JSON)
+def test_encode_selects_content_type_from_value_type() -> None:
+    assert encode(None) == EncodedBody(None, "")
+    assert encode("grün") == EncodedBody("grün".encode(), TEXT)
+    assert encode("a", JSON) == EncodedBody(b'"a"', JSON)
+    assert encode(bytearray(b"a")) == encode(memoryview(b"a")) == EncodedBody(b"a", BYTES)
+    assert encode(b"a", "image/png") == EncodedBody(b"a", "image/png")
+    assert encode("a,b", "text/csv") == EncodedBody(b"a,b", "text/csv")
+    assert encode({"ü": 1}) == EncodedBody('{"ü":1}'.encode(), JSON)
+    assert encode({"day": date(2026, 1, 2)}) == EncodedBody(b'{"day":"2026-01-02"}', JSON)
 
 
-def loop() -> list[Any]:
-    found: list[Any] = []
-    found.append(found)
-    return found
+def self_referencing_list() -> list[Any]:
+    items: list[Any] = []
+    items.append(items)
+    return items
 
 
-@pytest.mark.parametrize("content_type", TYPES)
+@pytest.mark.parametrize("content_type", CONTENT_TYPES)
 @pytest.mark.parametrize(
     "value",
-    [object(), {"a": object()}, [1, {2: lambda: 0}], loop(), {"a": "\ud800"}, 2**70, float("nan")],
+    [object(), {"a": object()}, [1, {2: lambda: 0}], self_referencing_list(), {"a": "\ud800"}, 2**70, float("nan")],
     ids=["object", "object within", "function", "loop", "half a character", "too large", "no number"],
 )
-def test_what_has_no_form_is_a_type_error(value: Any, content_type: str) -> None:
+def test_unencodable_value_raises_type_error(value: Any, content_type: str) -> None:
     if content_type == JSON and value == 2**70:
         assert encode(value).body == str(2**70).encode()
     elif content_type == MSGPACK and isinstance(value, float):
@@ -143,20 +144,20 @@ class Quote(BaseModel):
 
 
 @pytest.mark.parametrize("price", [float("nan"), float("inf")])
-def test_no_number_becomes_null(price: float) -> None:
+def test_nan_and_infinity_raise_instead_of_becoming_null(price: float) -> None:
     assert encode(Quote(price=1.5)).body == b'{"price":1.5,"note":null}'
     for value in ({"price": price}, Quote(price=price), {"at": date(2026, 1, 2), "price": price}, [Quote(price=price)]):
         with pytest.raises(TypeError, match="cannot be written as JSON"):
             encode(value)
 
 
-def test_a_value_has_no_form_as_an_image() -> None:
+def test_dict_cannot_be_encoded_as_image() -> None:
     with pytest.raises(TypeError, match="a dict cannot be written as image/png: give bytes"):
         encode({"a": 1}, "image/png")
 
 
 @pytest.mark.parametrize(
-    ("body", "content_type", "wanted", "value"),
+    ("body", "content_type", "expected_type", "value"),
     [
         (None, "", Any, None),
         (b"", "", Any, None),
@@ -179,12 +180,14 @@ def test_a_value_has_no_form_as_an_image() -> None:
         (msgpack.packb({1: b"a"}), "application/x-msgpack", Any, {1: b"a"}),
     ],
 )
-def test_what_it_becomes(body: bytes | None, content_type: str, wanted: Any, value: Any) -> None:
-    assert decode(body, content_type, wanted) == value
+def test_decode_follows_content_type_and_expected_type(
+    body: bytes | None, content_type: str, expected_type: Any, value: Any
+) -> None:
+    assert decode(body, content_type, expected_type) == value
 
 
 @pytest.mark.parametrize(
-    ("body", "content_type", "wanted", "status", "detail"),
+    ("body", "content_type", "expected_type", "status", "detail"),
     [
         (b'{"item":1,"count":0}', JSON, Line, 422, "item: Input should be a valid string, and 1 more"),
         (b"{", JSON, dict, 422, "the body is not JSON: "),
@@ -196,15 +199,17 @@ def test_what_it_becomes(body: bytes | None, content_type: str, wanted: Any, val
         (None, "", Line, 422, "the body: "),
     ],
 )
-def test_what_is_wrong_with_it(body: bytes | None, content_type: str, wanted: Any, status: int, detail: str) -> None:
-    with pytest.raises(Invalid) as caught:
-        decode(body, content_type, wanted)
+def test_decode_error_has_status_and_detail(
+    body: bytes | None, content_type: str, expected_type: Any, status: int, detail: str
+) -> None:
+    with pytest.raises(InvalidBodyError) as caught:
+        decode(body, content_type, expected_type)
     problem = caught.value
     assert (problem.code, problem.status) == ("invalid", status)
     assert problem.detail.startswith(detail)
 
 
-def test_msgpack_by_its_names() -> None:
+def test_is_msgpack_recognises_all_msgpack_content_types() -> None:
     assert is_msgpack("application/msgpack")
     assert is_msgpack("Application/X-MsgPack; v=1")
     assert not is_msgpack("application/json")

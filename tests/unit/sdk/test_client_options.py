@@ -8,7 +8,7 @@ import pytest
 from opentelemetry import trace
 
 from meshq import AppError, MeshError, Reply, Retry
-from meshq.sdk.requests import SidecarRequests
+from meshq.sdk.requests import SidecarRequestBuilder
 from tests.support.harness import Harness
 
 # --- headers ----------------------------------------------------------------------------------------------------------
@@ -98,13 +98,13 @@ async def test_timeout_limits_each_attempt_and_within_limits_all(
 ) -> None:
     orders = await harness.start("orders")
     await harness.set_route("orders", timeout=route_timeout)
-    began = harness.now
+    started_at = harness.now
 
     with pytest.raises(TimeoutError):
-        await orders.sdk().call("orders", "GET /", timeout=timeout, retry=Retry(within=within, first=0.001))
+        await orders.sdk().call("orders", "GET /", timeout=timeout, retry=Retry(within=within, initial_backoff=0.001))
 
-    assert [round(request.received_at - began) for request in orders.app.requests] == starts
-    assert round(harness.now - began) == seconds
+    assert [round(request.received_at - started_at) for request in orders.app.requests] == starts
+    assert round(harness.now - started_at) == seconds
 
 
 async def test_retry_after_a_timeout_gets_the_response_of_the_first_attempt(harness: Harness) -> None:
@@ -136,7 +136,7 @@ async def test_retry_after_is_honoured_unless_it_exceeds_within(harness: Harness
 
 async def test_within_limits_send_and_publish(harness: Harness) -> None:
     orders = await harness.start("orders")
-    mesh, retry, began = orders.sdk(), Retry(within=1), harness.now
+    mesh, retry, started_at = orders.sdk(), Retry(within=1), harness.now
 
     with harness.faults.hold_confirms(orders):
         errors = await asyncio.gather(
@@ -144,7 +144,7 @@ async def test_within_limits_send_and_publish(harness: Harness) -> None:
         )
 
     assert [isinstance(error, TimeoutError) for error in errors] == [True, True]
-    assert round(harness.now - began) == 1
+    assert round(harness.now - started_at) == 1
 
 
 def test_within_must_be_positive() -> None:
@@ -155,13 +155,13 @@ def test_within_must_be_positive() -> None:
 def test_call_is_a_child_of_the_current_span() -> None:
     span = trace.SpanContext(trace_id=7, span_id=8, is_remote=False, trace_flags=trace.TraceFlags(1))
     with trace.use_span(trace.NonRecordingSpan(span)):
-        headers = SidecarRequests("").to_sidecar("GET", b"/", [], None).headers
+        headers = SidecarRequestBuilder("").build_request("GET", b"/", [], None).headers
     assert dict(headers)[b"traceparent"] == b"00-%032x-%016x-01" % (7, 8)
-    assert SidecarRequests("").to_sidecar("GET", b"/", [], None).headers == []
+    assert SidecarRequestBuilder("").build_request("GET", b"/", [], None).headers == []
 
 
 async def test_wrong_token_fails_immediately_with_a_hint(harness: Harness) -> None:
-    pod, began = await harness.start("orders", MESHQ_API_TOKEN="s3cret"), harness.now
+    pod, started_at = await harness.start("orders", MESHQ_API_TOKEN="s3cret"), harness.now
     with pytest.raises(MeshError, match=r"denied \(403\).*set MESHQ_TOKEN"):
         await pod.sdk(token="guess").services()
-    assert harness.now - began < 1
+    assert harness.now - started_at < 1

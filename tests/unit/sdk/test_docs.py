@@ -19,39 +19,39 @@ CALLS = ("call", "send", "publish", "publish_many", "watch")
 
 
 @pytest.mark.parametrize("name", MODULES)
-def test_what_the_docstrings_show_is_so(name: str) -> None:
+def test_docstring_examples_pass(name: str) -> None:
     result = doctest.testmod(importlib.import_module(name), optionflags=doctest.ELLIPSIS)
     assert result.failed == 0
 
 
-def public(name: str) -> Iterator[tuple[str, object]]:
+def public_members(name: str) -> Iterator[tuple[str, object]]:
     for member, value in vars(EXPORTS[name]).items():
         if not member.startswith("_") and (inspect.isfunction(value) or isinstance(value, property | classmethod)):
             yield member, value
 
 
 @pytest.mark.parametrize("name", CLASSES)
-def test_every_public_name_says_what_it_is(name: str) -> None:
+def test_every_public_name_has_docstring(name: str) -> None:
     found = EXPORTS[name]
     assert inspect.getdoc(found), name
-    without = [member for member, value in public(name) if not inspect.getdoc(value)]
+    without = [member for member, value in public_members(name) if not inspect.getdoc(value)]
     assert without == []
 
 
 @pytest.mark.parametrize("name", ["Mesh", "Service", "Context", "Ticket"])
-def test_who_raises_says_what(name: str) -> None:
+def test_methods_that_raise_document_their_exceptions(name: str) -> None:
     """Of those whose own code can refuse: what a caller has to be ready for is in the docstring."""
-    silent = [
+    undocumented = [
         member
-        for member, value in public(name)
+        for member, value in public_members(name)
         if inspect.isfunction(value)
         and "raise " in inspect.getsource(value)
         and "Raises" not in (inspect.getdoc(value) or "")
     ]
-    assert silent == []
+    assert undocumented == []
 
 
-def test_the_calls_have_examples() -> None:
+def test_mesh_call_methods_document_examples_and_exceptions() -> None:
     for call in CALLS:
         doc = inspect.getdoc(getattr(meshq.Mesh, call)) or ""
         assert "Raises:" in doc, call

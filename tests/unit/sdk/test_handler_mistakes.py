@@ -21,17 +21,17 @@ class Billing:
     """It counts what it is asked."""
 
     def __init__(self) -> None:
-        self.asked: Counter[str] = Counter()
+        self.call_counts: Counter[str] = Counter()
         self.service = Service("billing")
-        self.service.post("/{what}")(self.do)
+        self.service.post("/{what}")(self.handle)
 
-    async def do(self, what: str, body: dict[str, Any]) -> dict[str, int]:
-        self.asked[what] += 1
-        return {"time": self.asked[what]}
+    async def handle(self, what: str, body: dict[str, Any]) -> dict[str, int]:
+        self.call_counts[what] += 1
+        return {"time": self.call_counts[what]}
 
 
 @run
-async def test_the_same_key_of_two_callers_is_two_orders() -> None:
+async def test_same_idempotency_key_from_two_callers_is_handled_separately() -> None:
     billing, orders = Billing(), Service("orders")
 
     @orders.post("/create")
@@ -43,11 +43,11 @@ async def test_the_same_key_of_two_callers_is_two_orders() -> None:
         await mesh.serve(orders)
         for name in ("shop", "kiosk", "shop"):
             await mesh.client(name).call("orders", "POST /create", ORDER, idempotency_key="order-1")
-    assert billing.asked["charge"] == 2
+    assert billing.call_counts["charge"] == 2
 
 
 @run
-async def test_a_message_that_comes_again_charges_once_whatever_its_deadline() -> None:
+async def test_retried_message_with_deadline_does_not_repeat_nested_call() -> None:
     billing, orders = Billing(), Service("orders")
 
     @orders.post("/create")
@@ -62,11 +62,11 @@ async def test_a_message_that_comes_again_charges_once_whatever_its_deadline() -
         await mesh.serve(orders)
         await mesh.client("shop").send("orders", "POST /create", ORDER, deadline=mesh.now + 600)
         await mesh.advance(10)
-    assert billing.asked == {"charge": 1, "ask": 2}
+    assert billing.call_counts == {"charge": 1, "ask": 2}
 
 
 @run
-async def test_after_a_retry_only_the_call_that_was_its_reason_is_asked_anew() -> None:
+async def test_context_retry_repeats_only_last_nested_call() -> None:
     billing, orders = Billing(), Service("orders")
 
     @orders.post("/create")
@@ -84,11 +84,11 @@ async def test_after_a_retry_only_the_call_that_was_its_reason_is_asked_anew() -
         ticket = await mesh.client("shop").send("orders", "POST /create", ORDER, returns=int)
         await mesh.advance(60)
         assert await ticket.result() == 4
-    assert billing.asked == {"charge": 1, "pack": 3}
+    assert billing.call_counts == {"charge": 1, "pack": 3}
 
 
 @run
-async def test_a_waited_call_that_is_repeated_with_its_key_asks_anew_too() -> None:
+async def test_request_reply_call_retried_with_same_key_repeats_only_last_nested_call() -> None:
     billing, orders = Billing(), Service("orders")
 
     @orders.post("/create")
@@ -108,11 +108,11 @@ async def test_a_waited_call_that_is_repeated_with_its_key_asks_anew_too() -> No
             with pytest.raises(AppError, match="retry"):
                 await create_order()
         assert await create_order() == {"time": 3}
-    assert billing.asked == {"charge": 1, "pack": 3}
+    assert billing.call_counts == {"charge": 1, "pack": 3}
 
 
 @run
-async def test_what_another_service_lacks_is_no_answer_of_this_one() -> None:
+async def test_uncaught_nested_call_error_is_handler_failure_not_passed_through() -> None:
     orders = Service("orders")
 
     @orders.post("/create")
@@ -149,7 +149,7 @@ def logged(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 @run
-async def test_events_are_handled_or_fail() -> None:
+async def test_event_is_either_fully_handled_or_dead_lettered() -> None:
     orders, seen = Service("orders"), list[str]()
 
     @orders.on("a.decorated")
@@ -183,11 +183,11 @@ async def test_events_are_handled_or_fail() -> None:
             await mesh.client("shop").publish(f"a.{event}", ORDER)
         await mesh.settle()
         assert Counter(seen) == {"decorated": 1, "started": 1, "nested": 3}
-        assert Counter(each.status for each in mesh.dead("orders")) == {500: 1, 503: 1}
+        assert Counter(each.status for each in mesh.dead_letters("orders")) == {500: 1, 503: 1}
 
 
 @run
-async def test_a_problem_says_itself_whether_it_is_tried_again() -> None:
+async def test_problem_retryable_flag_decides_whether_message_is_retried() -> None:
     orders, tries = Service("orders"), Counter[str]()
 
     @orders.post("/{how}")
@@ -208,12 +208,12 @@ async def test_a_problem_says_itself_whether_it_is_tried_again() -> None:
         for how in ("never", "never-500", "busy", "group"):
             await mesh.client("shop").send("orders", f"POST /{how}")
         await mesh.advance(10)
-        assert len(mesh.dead("orders")) == 4
+        assert len(mesh.dead_letters("orders")) == 4
     assert tries == {"never": 2, "never-500": 1, "busy": 3, "group": 1}
 
 
 @run
-async def test_a_retry_that_the_handler_catches_with_everything_else_is_one_all_the_same() -> None:
+async def test_context_retry_takes_effect_even_if_handler_catches_it() -> None:
     orders, tries = Service("orders"), list[int]()
 
     @orders.post("/create")
@@ -240,7 +240,7 @@ def report() -> Any:
 
 
 @run
-async def test_code_that_blocks_is_tested_like_any_other() -> None:
+async def test_blocking_code_with_sync_mesh_works_in_test_mesh() -> None:
     billing = Billing()
     async with TestMesh() as mesh:
         await mesh.serve(billing.service)
@@ -250,7 +250,7 @@ async def test_code_that_blocks_is_tested_like_any_other() -> None:
 
 
 @run
-async def test_what_closes_its_client_does_not_end_the_service() -> None:
+async def test_closing_mesh_in_handler_does_not_stop_service() -> None:
     billing, orders, closed = Billing(), Service("orders"), asyncio.Event()
 
     @orders.post("/pay")
@@ -270,5 +270,5 @@ async def test_what_closes_its_client_does_not_end_the_service() -> None:
         await mesh.serve(billing.service)
         await mesh.serve(orders)
         shop = mesh.client("shop")
-        said = await asyncio.gather(shop.call("orders", "POST /pay"), shop.call("orders", "POST /create"))
-    assert said == ["paid", {"time": 1}]
+        results = await asyncio.gather(shop.call("orders", "POST /pay"), shop.call("orders", "POST /create"))
+    assert results == ["paid", {"time": 1}]

@@ -11,14 +11,14 @@ import pytest
 
 from tests.support import ROOT
 
-HEAVY = (
+HEAVY_MODULES = (
     *("pika", "redis", "httptools", "uvloop", "prometheus_client", "ruamel", "dns", "sqlite3"),
     *("pydantic", "pydantic_core", "anyio", "typer", "rich"),
     *("fastapi", "starlette", "flask", "django", "uvicorn", "aiohttp", "requests"),
     *("meshq.adapters", "meshq.settings", "meshq_sidecar", "meshq.cli", "meshq.testing"),
     *("hashlib", "hmac", "secrets", "meshq.core.registry.route_policy"),
 )
-RATIO = 4.0
+MAX_IMPORT_TIME_RATIO = 4.0
 """The SDK's import beside that of asyncio and json, which every app of it has: about twice as long when this was written."""
 ROUNDS = 5
 
@@ -34,42 +34,42 @@ print(json.dumps([b - a, c - b]))
 """
 
 
-def answer(program: str) -> Any:
+def run_script(program: str) -> Any:
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60)
     return json.loads(done.stdout)
 
 
 @pytest.fixture(scope="module")
 def modules() -> set[str]:
-    return set(answer(_MODULES))
+    return set(run_script(_MODULES))
 
 
-@pytest.mark.parametrize("name", HEAVY)
-def test_it_does_not_load(name: str, modules: set[str]) -> None:
+@pytest.mark.parametrize("name", HEAVY_MODULES)
+def test_sdk_import_does_not_load_heavy_module(name: str, modules: set[str]) -> None:
     assert not {each for each in modules if each == name or each.startswith(name + ".")}
 
 
 @pytest.mark.long  # it measures time; the test above names the slow imports
-def test_it_loads_about_as_fast_as_asyncio_does() -> None:
+def test_sdk_import_time_is_comparable_to_asyncio() -> None:
     """In the same process, and the best of some: a machine that is busy is so for both."""
-    pairs = [answer(_TIMES) for _ in range(ROUNDS)]
+    pairs = [run_script(_TIMES) for _ in range(ROUNDS)]
     base, own = (min(each) for each in zip(*pairs, strict=True))
-    assert own < RATIO * base, f"{own * 1000:.0f} ms beside {base * 1000:.0f} ms"
+    assert own < MAX_IMPORT_TIME_RATIO * base, f"{own * 1000:.0f} ms beside {base * 1000:.0f} ms"
 
 
-def test_the_sidecar_loads_nothing_of_the_sdk_and_dnspython_only_for_a_question() -> None:
-    found = answer("import json, sys, meshq, meshq_sidecar.app; print(json.dumps(sorted(sys.modules)))")
-    assert not [name for name in found if name == "dns" or name.startswith(("dns.", "meshq.sdk"))]
+def test_sidecar_import_loads_neither_sdk_nor_dnspython() -> None:
+    loaded_modules = run_script("import json, sys, meshq, meshq_sidecar.app; print(json.dumps(sorted(sys.modules)))")
+    assert not [name for name in loaded_modules if name == "dns" or name.startswith(("dns.", "meshq.sdk"))]
 
 
-def test_the_sidecar_loads_only_packages_that_its_image_has() -> None:
+def test_sidecar_imports_only_packages_in_its_image() -> None:
     """The tests' environment has every extra, and would hide such an import."""
     script = "import json, sys; before = set(sys.modules); import meshq_sidecar.app"
-    found = answer(f"{script}; print(json.dumps(sorted(set(sys.modules) - before)))")
+    loaded_modules = run_script(f"{script}; print(json.dumps(sorted(set(sys.modules) - before)))")
     lock = (ROOT / "sidecar" / "requirements.lock").read_text()
     locked = {"meshq", *re.findall(r"^[a-z0-9-]+", lock, re.MULTILINE)}
     packages = packages_distributions()
-    loaded = {re.sub(r"[._]", "-", each.lower()) for name in found for each in packages.get(name, ())}
+    loaded = {re.sub(r"[._]", "-", each.lower()) for name in loaded_modules for each in packages.get(name, ())}
     assert "httptools" in loaded
     assert loaded <= locked
 
@@ -91,7 +91,9 @@ SETTINGS = {
         ("meshq-sidecar", "meshq_sidecar.__main__", "uvloop", "sidecar"),
     ],
 )
-def test_a_program_says_what_to_install(program: str, module: str, missing: str, extra: str) -> None:
+def test_entry_point_names_extra_to_install_when_dependency_is_missing(
+    program: str, module: str, missing: str, extra: str
+) -> None:
     script = f"import sys; sys.modules[{missing!r}] = None; sys.argv = [{program!r}, 'dev']\n"
     script += f"from {module} import main; main()"
     done = subprocess.run(

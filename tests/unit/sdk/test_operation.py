@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from meshq.sdk.operation import Operation, parse, with_params
+from meshq.sdk.operation import Operation, apply_params, parse_operation
 
 
 @pytest.mark.parametrize(
@@ -16,21 +16,21 @@ from meshq.sdk.operation import Operation, parse, with_params
         ("patch   /a", Operation("PATCH", "/a")),
     ],
 )
-def test_operations(text: str, operation: Operation) -> None:
-    assert parse(text) == operation
+def test_operation_is_parsed_into_method_and_path(text: str, operation: Operation) -> None:
+    assert parse_operation(text) == operation
 
 
 @pytest.mark.parametrize(
     "text", ["", "POST", "POST create", "POST /a b", "/ü", "/a#b", "POST /a\n", "PO ST /a", "P-T /a"]
 )
-def test_what_is_no_operation(text: str) -> None:
+def test_invalid_operation_raises_value_error(text: str) -> None:
     with pytest.raises(ValueError, match="is not a method and a path"):
-        parse(text)
+        parse_operation(text)
 
 
-def test_params_are_written_as_handlers_read_them() -> None:
+def test_params_are_encoded_in_format_handlers_parse() -> None:
     params = {"id": "../b", "after": timedelta(days=2), "since": datetime(2026, 1, 1, tzinfo=UTC), "all": True}
-    found = with_params("/orders/{id}", params)
+    found = apply_params("/orders/{id}", params)
     assert found == "/orders/..%2Fb?after=PT172800.000000S&since=2026-01-01T00%3A00%3A00%2B00%3A00&all=true"
 
 
@@ -43,6 +43,6 @@ def test_params_are_written_as_handlers_read_them() -> None:
         ({"id": b"1"}, TypeError),
     ],
 )
-def test_params_that_a_url_cannot_have(params: dict[str, Any], error: type[Exception]) -> None:
+def test_params_that_cannot_be_url_encoded_raise(params: dict[str, Any], error: type[Exception]) -> None:
     with pytest.raises(error):
-        with_params("/orders/{id}", params)
+        apply_params("/orders/{id}", params)

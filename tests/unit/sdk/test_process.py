@@ -9,9 +9,9 @@ from collections.abc import AsyncGenerator
 import pytest
 
 from meshq.sdk.transport import loop_thread
-from meshq.sdk.transport.loop_thread import LoopThread, end_tasks
+from meshq.sdk.transport.loop_thread import LoopThread, cancel_and_wait
 
-ENDS = """
+EXIT_SCRIPT = """
 from meshq.sdk.transport.loop_thread import LoopThread
 thread = LoopThread()
 async def one(): return 1
@@ -24,13 +24,13 @@ left = steps()
 print(next(left))
 """
 
-FORKS = """
+FORK_SCRIPT = """
 import os, socket, types, warnings
 from meshq import Mesh
 warnings.simplefilter("ignore", DeprecationWarning)
 mesh, (ours, _) = Mesh(), socket.socketpair()
 async def use():
-    mesh.transport._way = types.SimpleNamespace(descriptors=[ours.fileno()], usable=False)
+    mesh.transport._connection = types.SimpleNamespace(descriptors=[ours.fileno()], is_usable=False)
     if (child := os.fork()) == 0:
         # Before the program can give its number to a file of its own.
         assert os.fstat(ours.fileno()).st_rdev == os.stat(os.devnull).st_rdev
@@ -41,7 +41,7 @@ import asyncio
 asyncio.run(use())
 """
 
-SERVES = """
+SERVICE_SCRIPT = """
 import asyncio, multiprocessing, os, signal, sys, threading, time, warnings
 from contextlib import asynccontextmanager
 from meshq import Service
@@ -68,47 +68,47 @@ else:
 
 
 @pytest.mark.parametrize(
-    ("program", "argument", "said"),
+    ("program", "argument", "expected"),
     [
-        (ENDS, "", "1"),
-        (FORKS, "", "0"),
-        (SERVES, "", "True 0"),
-        (SERVES, "in a thread", "True 0"),
+        (EXIT_SCRIPT, "", "1"),
+        (FORK_SCRIPT, "", "0"),
+        (SERVICE_SCRIPT, "", "True 0"),
+        (SERVICE_SCRIPT, "in a thread", "True 0"),
     ],
     ids=["it ends", "it forks", "a child of a service is ended", "a service in a thread"],
 )
-def test_a_process(program: str, argument: str, said: str) -> None:
+def test_sdk_survives_process_exit_fork_and_running_in_thread(program: str, argument: str, expected: str) -> None:
     command = [sys.executable, "-c", program, argument]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
-    assert (done.returncode, done.stdout.strip()) == (0, said), done.stderr
+    assert (done.returncode, done.stdout.strip()) == (0, expected), done.stderr
 
 
-def test_who_forgets_to_close_leaves_no_thread() -> None:
+def test_unclosed_loop_thread_stops_when_garbage_collected() -> None:
     async def waits() -> AsyncGenerator[None, None]:
         try:
             yield
         finally:
-            let_go.set()
+            closed.set()
 
     async def connect() -> AsyncGenerator[None, None]:
         connection = waits()
         await anext(connection)
         return connection
 
-    let_go = threading.Event()
+    closed = threading.Event()
     thread = LoopThread()
     connection = thread.run(connect)
-    ended = thread._ended
+    ended = thread._thread_exited
     assert ended is not None
     del thread
     assert ended.wait(60)
-    assert let_go.is_set(), connection
+    assert closed.is_set(), connection
 
 
-def test_what_waits_at_its_end_is_cancelled_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(loop_thread, "CANCEL_AGAIN", 0.01)
+def test_task_that_blocks_in_cleanup_is_cancelled_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(loop_thread, "CANCEL_INTERVAL_SECONDS", 0.01)
 
-    async def scene() -> None:
+    async def scenario() -> None:
         begun = asyncio.Event()
 
         async def stuck() -> None:
@@ -120,7 +120,7 @@ def test_what_waits_at_its_end_is_cancelled_again(monkeypatch: pytest.MonkeyPatc
 
         task = asyncio.create_task(stuck())
         await begun.wait()
-        await end_tasks(task)
+        await cancel_and_wait(task)
         assert task.cancelled()
 
-    asyncio.run(scene())
+    asyncio.run(scenario())

@@ -29,14 +29,14 @@ def test_failure_after_startup_is_logged_immediately_and_raised_at_the_end(
         await fail.wait()
         raise rejected
 
-    async def scene() -> None:
+    async def scenario() -> None:
         async with Service("orders", mesh=Mesh("http://127.0.0.1:1")).serving():
             fail.set()
             await until(lambda: caplog.messages)
 
     monkeypatch.setattr(LinkServer, "_stay_connected", stay_connected)
     with pytest.raises(MeshError) as raised:
-        asyncio.run(scene())
+        asyncio.run(scenario())
     assert raised.value is rejected
     assert caplog.messages == ["orders is no longer served: denied (403): no more subscriptions"]
 
@@ -96,8 +96,10 @@ async def test_subscription_of_an_earlier_run_is_deleted_if_its_handler_is_gone(
             orders.on(event)(lambda: None)
             async with orders.serving():
                 if event == "a.old":
-                    await sidecar.ask("PUT", "/v1/subscriptions/manual", {"event": "a.manual", "path": "/on/manual"})
-                names = {each["name"] for each in await sidecar.ask("GET", "/v1/subscriptions")}
+                    await sidecar.api_request(
+                        "PUT", "/v1/subscriptions/manual", {"event": "a.manual", "path": "/on/manual"}
+                    )
+                names = {each["name"] for each in await sidecar.api_request("GET", "/v1/subscriptions")}
         assert names == {"manual", "a-new-v1"}
 
 
@@ -106,7 +108,7 @@ def test_run_rejects_a_wsgi_application() -> None:
         meshq.run(Flask(__name__))  # type: ignore[arg-type]
 
 
-def python(script: str, **environment: str) -> subprocess.CompletedProcess[str]:
+def run_python(script: str, **environment: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-c", script]
     return subprocess.run(
         command, env=os.environ | environment, capture_output=True, text=True, check=False, timeout=60
@@ -115,10 +117,10 @@ def python(script: str, **environment: str) -> subprocess.CompletedProcess[str]:
 
 def test_run_without_a_sidecar_exits_with_an_explanation() -> None:
     url = f"http://127.0.0.1:{free_port()}"
-    script = "from meshq.sdk.transport import manager; manager.SILENT = 0; import meshq; meshq.Service('orders').run()"
-    ended = python(script, MESHQ_URL=url, MESHQ_HEALTH_TIMEOUT="2s")
-    assert ended.returncode == 1
-    waiting, end = ended.stderr.splitlines()
+    script = "from meshq.sdk.transport import manager; manager.CONNECT_WARNING_DELAY_SECONDS = 0; import meshq; meshq.Service('orders').run()"
+    process = run_python(script, MESHQ_URL=url, MESHQ_HEALTH_TIMEOUT="2s")
+    assert process.returncode == 1
+    waiting, end = process.stderr.splitlines()
     assert f"waiting for a sidecar at {url} " in waiting
     assert end.startswith(f"orders is not served: no sidecar answers at {url} after 2 s")
 
@@ -131,12 +133,12 @@ from meshq.sdk import server
 async def serve(self):
     asyncio.get_running_loop().run_in_executor(None, threading.Event().wait)
 
-server.THREAD_TIMEOUT, server.LinkServer.serve = 0.1, serve
+server.THREAD_TIMEOUT_SECONDS, server.LinkServer.serve = 0.1, serve
 Service("orders").run()
 """
 
 
 def test_run_exits_although_a_thread_hangs() -> None:
-    ended = python(HUNG_THREAD)
-    assert ended.returncode == 1
-    assert ended.stderr == "ERROR meshq.sdk.server: exiting without a handler that did not finish in time\n"
+    process = run_python(HUNG_THREAD)
+    assert process.returncode == 1
+    assert process.stderr == "ERROR meshq.sdk.server: exiting without a handler that did not finish in time\n"

@@ -201,7 +201,7 @@ async def test_session_outlives_a_synchronous_handler_that_times_out() -> None:
         mesh.slow("bank", seconds=5)
         await mesh.client("shop").send("orders", "POST /transfer")
         await mesh.advance(6)
-        mesh.assert_dead("orders")
+        mesh.assert_dead_lettered("orders")
     assert steps == ["handler finished", "session closed"]
 
 
@@ -220,7 +220,7 @@ async def test_request_without_a_route_goes_to_the_port_of_the_surrounding_app(h
     assert [each.target for each in pod.app.requests] == ["/news", "/orders/7", "/openapi.json"]
 
 
-def who_is_calling() -> Service:
+def build_caller_echo_service() -> Service:
     orders = Service("orders")
     orders.on("payments.settled")(lambda: None)
 
@@ -232,13 +232,16 @@ def who_is_calling() -> Service:
 
 
 def test_caller_at_the_port_is_only_claimed_without_an_app_token() -> None:
-    assert TestClient(who_is_calling()).get("/who", headers={"Meshq-Caller": "billing"}).json() == ["", "billing"]
+    assert TestClient(build_caller_echo_service()).get("/who", headers={"Meshq-Caller": "billing"}).json() == [
+        "",
+        "billing",
+    ]
 
 
 def test_app_token_is_required_for_events_and_mesh_headers_at_the_port(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MESHQ_APP_TOKEN", "s3cret")
     outer = FastAPI()
-    outer.mount("/mounted", orders := who_is_calling())
+    outer.mount("/mounted", orders := build_caller_echo_service())
     client, caller, token = TestClient(orders), {"Meshq-Caller": "billing"}, {"Meshq-App-Token": "s3cret"}
     assert client.get("/who", headers=caller | token).json() == ["billing", "billing"]
     assert client.get("/who").status_code == 200

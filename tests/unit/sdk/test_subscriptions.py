@@ -47,7 +47,7 @@ async def test_old_events_reach_the_handler_through_upgrades() -> None:
         for major, data in ((1, {"cents": 150}), (2, {"amount": 1.5}), (3, {"amount": 1.5}), (1, {"cents": "many"})):
             await mesh.client("shop").publish(f"payments.settled@{major}", data)
             await mesh.settle()
-        assert [each.status for each in mesh.dead("orders")] == [422]
+        assert [each.status for each in mesh.dead_letters("orders")] == [422]
     assert seen == [(f"payments.settled.v{major}", V3(amount=1.5), "EUR") for major in (1, 2, 3)]
 
 

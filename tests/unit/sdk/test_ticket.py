@@ -11,16 +11,16 @@ from tests.support.harness import Harness
 async def test_polling_rate_is_limited_and_finished_calls_are_collected_without_delay(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshq.sdk.transport.manager.MAX_POLLING", 2)
+    monkeypatch.setattr("meshq.sdk.transport.manager.MAX_CONCURRENT_POLLS", 2)
     orders, checkout = await harness.start("orders"), await harness.start_client("checkout")
     mesh = checkout.sdk()
-    look, polls = mesh.look, []
+    api_get, polls = mesh.api_get, []
 
     async def record(path: str) -> HttpResponse:
         polls.append(path)
-        return await look(path)
+        return await api_get(path)
 
-    monkeypatch.setattr(mesh, "look", record)
+    monkeypatch.setattr(mesh, "api_get", record)
     tickets = [await mesh.send("orders", "POST /") for _ in range(10)]
     results = asyncio.gather(*(ticket.result() for ticket in tickets))
     await asyncio.sleep(3.5)

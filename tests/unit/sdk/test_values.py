@@ -11,27 +11,37 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshq import Mesh, Problem, Retry, ServiceView, VersionView
-from meshq.core.errors import TABLE, Code
+from meshq.core.errors import CODE_INFO, Code
 from meshq.core.errors import Problem as MeshProblem
 from meshq.core.http import HttpRequest, HttpResponse
 from meshq.sdk.context import Context
-from meshq.sdk.errors import error_of
-from meshq.sdk.events import Batch, batches, fates
-from meshq.sdk.propagation import within
-from meshq.sdk.requests import checked, compose, duration, field, segment
-from meshq.sdk.retry import retrying
-from meshq.sdk.transport import manager as ways
+from meshq.sdk.errors import parse_call_error
+from meshq.sdk.events import EventBatch, iter_batches, parse_batch_outcomes
+from meshq.sdk.propagation import use_context
+from meshq.sdk.requests import (
+    build_headers_and_body,
+    check_size_limits,
+    encode_header,
+    format_duration_header,
+    quote_segment,
+)
+from meshq.sdk.retry import call_with_retry
+from meshq.sdk.transport import manager
 
 # --- problems -----------------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("code", list(Code))
-def test_the_meshs_own_answers_are_what_they_say(code: Code) -> None:
-    found = error_of(MeshProblem(code, "why").as_response())
-    assert found is not None
-    assert (found.code, found.status, found.retryable) == (code.value, TABLE[code].status, TABLE[code].retryable)
-    assert (found.detail, found.by_mesh, found.fields) == ("why", True, {})
-    assert Problem(code.value).status == found.status
+def test_mesh_error_response_is_parsed_with_code_status_and_retryable(code: Code) -> None:
+    result = parse_call_error(MeshProblem(code, "why").as_response())
+    assert result is not None
+    assert (result.code, result.status, result.retryable) == (
+        code.value,
+        CODE_INFO[code].status,
+        CODE_INFO[code].retryable,
+    )
+    assert (result.detail, result.by_mesh, result.fields) == ("why", True, {})
+    assert Problem(code.value).status == result.status
 
 
 @given(
@@ -42,12 +52,12 @@ def test_the_meshs_own_answers_are_what_they_say(code: Code) -> None:
     st.integers(0, 10**6) | st.none(),
     st.dictionaries(st.sampled_from(["left", "errors", "x"]), st.integers() | st.text() | st.none()),
 )
-def test_a_problem_comes_back_from_its_answer(
+def test_problem_round_trips_through_response_and_pickle(
     code: str, detail: str, status: int, retryable: bool | None, retry_after: int | None, fields: dict[str, Any]
 ) -> None:
     problem = Problem(code, detail, status=status, retryable=retryable, retry_after=retry_after, fields=fields)
-    for found in (error_of(problem.as_response()), pickle.loads(pickle.dumps(problem))):
-        assert vars(found) == vars(problem) | ({} if detail or found.detail == detail else {"detail": found.detail})
+    for result in (parse_call_error(problem.as_response()), pickle.loads(pickle.dumps(problem))):
+        assert vars(result) == vars(problem) | ({} if detail or result.detail == detail else {"detail": result.detail})
 
 
 class SoldOut(Problem):
@@ -56,9 +66,9 @@ class SoldOut(Problem):
         self.item = item
 
 
-def test_a_problem_of_the_apps_own_class_goes_to_another_process() -> None:
-    found = pickle.loads(pickle.dumps(SoldOut("tea")))
-    assert (type(found), str(found), found.item) == (SoldOut, "sold-out (409): there is no tea", "tea")
+def test_problem_subclass_survives_pickling() -> None:
+    result = pickle.loads(pickle.dumps(SoldOut("tea")))
+    assert (type(result), str(result), result.item) == (SoldOut, "sold-out (409): there is no tea", "tea")
 
 
 @pytest.mark.parametrize(
@@ -71,14 +81,16 @@ def test_a_problem_of_the_apps_own_class_goes_to_another_process() -> None:
         (HttpResponse(799, [], b""), "app-error", "", False),
     ],
 )
-def test_what_is_no_problem_document(response: HttpResponse, code: str, detail: str, retryable: bool) -> None:
-    found = error_of(response)
-    assert found is not None
-    assert (found.code, found.detail, found.retryable, found.by_mesh) == (code, detail, retryable, False)
+def test_error_response_without_problem_json_becomes_app_error(
+    response: HttpResponse, code: str, detail: str, retryable: bool
+) -> None:
+    result = parse_call_error(response)
+    assert result is not None
+    assert (result.code, result.detail, result.retryable, result.by_mesh) == (code, detail, retryable, False)
 
 
-def test_no_problem() -> None:
-    assert error_of(HttpResponse(399, [], b"")) is None
+def test_problem_requires_error_status_and_valid_retry_after() -> None:
+    assert parse_call_error(HttpResponse(399, [], b"")) is None
     for more in ({"status": 200}, {"status": 1000}, {"retry_after": -1}, {"retry_after": float("nan")}):
         with pytest.raises(ValueError, match=r"is not"):
             Problem("a", **more)  # type: ignore[arg-type]
@@ -101,7 +113,7 @@ def context(*more: tuple[bytes, bytes], target: bytes = b"/pay") -> Context:
     return Context(HttpRequest(b"POST", target, [*MESSAGE, *more], b""), None)
 
 
-def test_what_a_context_says() -> None:
+def test_context_exposes_message_headers_as_attributes() -> None:
     ctx = context(DEADLINE)
     assert (ctx.message_id, ctx.attempt, ctx.caller, ctx.caller_claimed, ctx.topic) == (
         "7f",
@@ -131,21 +143,21 @@ def test_what_a_context_says() -> None:
     assert event.event == ("a.b", "1", "/x", "t", "grün ")
 
 
-def test_what_calls_inherit() -> None:
+def test_nested_calls_inherit_trace_and_only_request_reply_inherits_deadline() -> None:
     trace = [(b"traceparent", b"00-1-2-01"), (b"tracestate", b"a=1"), (b"baggage", b"b=2")]
-    assert context(DEADLINE).nested.fields(waited=True) == [*trace, DEADLINE]
-    assert context(DEADLINE).nested.fields(waited=False) == trace
+    assert context(DEADLINE).nested.get_inherited_headers(request_reply=True) == [*trace, DEADLINE]
+    assert context(DEADLINE).nested.get_inherited_headers(request_reply=False) == trace
     untraced = Context(HttpRequest(b"GET", b"/", [(b"baggage", b"b=2")], None), None)
-    assert untraced.nested.fields(waited=False) == [(b"baggage", b"b=2")]
+    assert untraced.nested.get_inherited_headers(request_reply=False) == [(b"baggage", b"b=2")]
 
 
-def test_keys_of_calls_are_the_same_the_next_time_and_otherwise_not() -> None:
+def test_derived_idempotency_keys_are_stable_across_attempts_and_otherwise_unique() -> None:
     def keys(ctx: Context) -> list[str]:
         return [
-            ctx.nested.key("POST /a", b"1"),
-            ctx.nested.key("POST /a", b"1"),
-            ctx.nested.key("POST /a", b"2"),
-            ctx.nested.key("POST /b", b"1"),
+            ctx.nested.derive_key("POST /a", b"1"),
+            ctx.nested.derive_key("POST /a", b"1"),
+            ctx.nested.derive_key("POST /a", b"2"),
+            ctx.nested.derive_key("POST /b", b"1"),
         ]
 
     own = (b"Idempotency-Key", b"own")
@@ -162,28 +174,28 @@ def test_keys_of_calls_are_the_same_the_next_time_and_otherwise_not() -> None:
     assert keys(context(DEADLINE)) == [""] * 4, "it is handled once"
 
 
-def test_a_retried_call_keeps_its_key() -> None:
+def test_retried_call_keeps_its_idempotency_key() -> None:
     """So that what was done by the attempt whose answer was lost is not done again."""
-    asked: list[HttpRequest] = []
+    requests: list[HttpRequest] = []
 
     class Transport:
-        way = None
+        connection = None
 
         async def open(self, within: float) -> None: ...
 
-        async def ask(self, request: HttpRequest, timeout: float) -> HttpResponse:
-            asked.append(request)
-            return HttpResponse(503 if len(asked) < 3 else 204, [], b"")
+        async def request(self, request: HttpRequest, timeout: float) -> HttpResponse:
+            requests.append(request)
+            return HttpResponse(503 if len(requests) < 3 else 204, [], b"")
 
-    async def scene() -> None:
+    async def scenario() -> None:
         mesh = Mesh()
         mesh._transports[asyncio.get_running_loop()] = Transport()  # type: ignore[assignment]
-        with within(context(DURABLE)):
-            await mesh.call("orders", "POST /a", {"n": 1}, retry=Retry(first=0.001), timeout=5)
+        with use_context(context(DURABLE)):
+            await mesh.call("orders", "POST /a", {"n": 1}, retry=Retry(initial_backoff=0.001), timeout=5)
             await mesh.call("orders", "PUT /a", {"n": 1})
 
-    asyncio.run(scene())
-    keys = [dict(request.headers).get(b"Idempotency-Key") for request in asked]
+    asyncio.run(scenario())
+    keys = [dict(request.headers).get(b"Idempotency-Key") for request in requests]
     assert keys[0] is not None
     assert keys == [keys[0], keys[0], keys[0], None]
 
@@ -191,9 +203,9 @@ def test_a_retried_call_keeps_its_key() -> None:
 # --- retries ------------------------------------------------------------------------------------------------------------------
 
 
-def test_pauses() -> None:
-    retry, problem = Retry(attempts=10, first=0.1, most=1.0), Problem("overloaded")
-    assert [retry.pause(attempt, problem, None, lambda: 1.0) for attempt in range(1, 7)] == [
+def test_retry_delay_grows_exponentially_within_limits() -> None:
+    retry, problem = Retry(attempts=10, initial_backoff=0.1, max_backoff=1.0), Problem("overloaded")
+    assert [retry.compute_delay(attempt, problem, None, lambda: 1.0) for attempt in range(1, 7)] == [
         0.1,
         0.2,
         0.4,
@@ -201,13 +213,13 @@ def test_pauses() -> None:
         1.0,
         1.0,
     ]
-    assert retry.pause(10, problem, None, lambda: 1.0) is None
-    assert retry.pause(1, Problem("overloaded", retry_after=2), 3.0, lambda: 0.5) == 2.05
-    assert retry.pause(1, Problem("overloaded", retry_after=2), 2.0, lambda: 0.5) is None
-    assert retry.pause(1, Problem("denied"), None, lambda: 0.5) is None
+    assert retry.compute_delay(10, problem, None, lambda: 1.0) is None
+    assert retry.compute_delay(1, Problem("overloaded", retry_after=2), 3.0, lambda: 0.5) == 2.05
+    assert retry.compute_delay(1, Problem("overloaded", retry_after=2), 2.0, lambda: 0.5) is None
+    assert retry.compute_delay(1, Problem("denied"), None, lambda: 0.5) is None
 
 
-def test_it_gives_up_with_the_last_problem_and_lets_other_errors_pass() -> None:
+def test_retry_raises_last_problem_and_does_not_retry_other_exceptions() -> None:
     calls: list[int] = []
 
     async def failing(remaining: float) -> None:
@@ -219,31 +231,33 @@ def test_it_gives_up_with_the_last_problem_and_lets_other_errors_pass() -> None:
         raise KeyError("a")
 
     with pytest.raises(Problem, match="3"):
-        asyncio.run(retrying(failing, Retry(attempts=3, first=0.001)))
+        asyncio.run(call_with_retry(failing, Retry(attempts=3, initial_backoff=0.001)))
     calls.clear()
     with pytest.raises(KeyError):
-        asyncio.run(retrying(broken, Retry()))
+        asyncio.run(call_with_retry(broken, Retry()))
     assert len(calls) == 1
     calls.clear()
-    with within(context((b"Meshq-Deadline", b"1"))), pytest.raises(Problem):  # nobody waits any more
-        asyncio.run(retrying(failing, Retry()))
+    with use_context(context((b"Meshq-Deadline", b"1"))), pytest.raises(Problem):  # nobody waits any more
+        asyncio.run(call_with_retry(failing, Retry()))
     assert len(calls) == 1
 
 
 # --- where the sidecar is -----------------------------------------------------------------------------------------------------
 
 
-def test_where_it_is() -> None:
-    assert ways.read_reach({}) == ways.SidecarAddress("127.0.0.1", 3600, "", 60.0)
+def test_sidecar_address_comes_from_arguments_environment_or_defaults() -> None:
+    assert manager.resolve_sidecar_address({}) == manager.SidecarAddress("127.0.0.1", 3600, "", 60.0)
     environment = {"MESHQ_URL": "http://[::1]:3700/", "MESHQ_TOKEN": "t", "MESHQ_HEALTH_TIMEOUT": "250ms"}
-    found = ways.read_reach(environment)
-    assert found == ways.SidecarAddress("::1", 3700, "t", 0.25)
-    assert found.url == "http://[::1]:3700"
-    assert ways.read_reach(environment, "http://localhost", "", 3) == ways.SidecarAddress("localhost", 80, "", 3)
+    result = manager.resolve_sidecar_address(environment)
+    assert result == manager.SidecarAddress("::1", 3700, "t", 0.25)
+    assert result.url == "http://[::1]:3700"
+    assert manager.resolve_sidecar_address(environment, "http://localhost", "", 3) == manager.SidecarAddress(
+        "localhost", 80, "", 3
+    )
 
 
 @pytest.mark.parametrize(
-    ("environment", "why"),
+    ("environment", "expected"),
     [
         ({"MESHQ_URL": "https://localhost"}, "MESHQ_URL: 'https://localhost' is not like"),
         ({"MESHQ_URL": "localhost:3600"}, "MESHQ_URL"),
@@ -254,10 +268,12 @@ def test_where_it_is() -> None:
         ({"MESHQ_TOKEN": "a\nb"}, "Meshq-Token: "),
     ],
 )
-def test_settings_that_are_wrong(environment: dict[str, str], why: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_sdk_settings_raise_value_error(
+    environment: dict[str, str], expected: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for name, value in environment.items():
         monkeypatch.setenv(name, value)
-    with pytest.raises(ValueError, match=why):
+    with pytest.raises(ValueError, match=expected):
         Mesh()
 
 
@@ -265,9 +281,9 @@ def test_settings_that_are_wrong(environment: dict[str, str], why: str, monkeypa
 
 
 @given(st.text())
-def test_a_field_is_sent_as_it_is_or_not_at_all(value: str) -> None:
+def test_header_value_is_sent_unchanged_or_rejected(value: str) -> None:
     try:
-        name, sent = field("X-A", value)
+        name, sent = encode_header("X-A", value)
     except ValueError:
         assert any(
             ord(character) < 32 or ord(character) == 127 or 0xD800 <= ord(character) < 0xE000 for character in value
@@ -278,42 +294,42 @@ def test_a_field_is_sent_as_it_is_or_not_at_all(value: str) -> None:
 
 
 @given(st.text(alphabet=st.characters(exclude_categories=["Cs"])))
-def test_an_address_is_one_segment(text: str) -> None:
-    assert not set(segment(text)) & set(b"/?# \r\n")
+def test_quoted_address_is_single_path_segment(text: str) -> None:
+    assert not set(quote_segment(text)) & set(b"/?# \r\n")
 
 
-def test_what_is_no_text_or_no_moment_is_refused_by_its_name() -> None:
+def test_non_string_header_or_relative_deadline_is_rejected_with_hint() -> None:
     for options in ({"headers": {"X-User": 7}}, {"key": 7}):
         with pytest.raises(TypeError, match=r"7 is not text: write str"):
-            compose(None, **options)  # type: ignore[arg-type]
+            build_headers_and_body(None, **options)  # type: ignore[arg-type]
     for deadline in (30, timedelta(seconds=30)):  # from now
         with pytest.raises(ValueError, match=r"is no moment of today: write datetime.now"):
-            compose(None, deadline=deadline)  # type: ignore[arg-type]
+            build_headers_and_body(None, deadline=deadline)  # type: ignore[arg-type]
 
 
-def test_limits() -> None:
-    assert duration(0.0015) == b"2ms"
+def test_duration_body_and_header_limits_are_enforced() -> None:
+    assert format_duration_header(0.0015) == b"2ms"
     for wrong in (-1, float("nan"), 1e9):
         with pytest.raises(ValueError, match="is not a number of seconds"):
-            duration(wrong)
+            format_duration_header(wrong)
     with pytest.raises(Problem, match="too-large"):
-        checked(HttpRequest(b"POST", b"/", [], bytes(16 * 2**20 + 1)))
+        check_size_limits(HttpRequest(b"POST", b"/", [], bytes(16 * 2**20 + 1)))
     with pytest.raises(ValueError, match="header fields"):
-        checked(HttpRequest(b"POST", b"/", [(b"a", bytes(70_000))], None))
+        check_size_limits(HttpRequest(b"POST", b"/", [(b"a", bytes(70_000))], None))
 
 
-def batched(*arguments: Any) -> list[Batch]:
-    async def all_of_them() -> list[Batch]:
-        return [batch async for batch in batches(*arguments)]
+def collect_batches(*arguments: Any) -> list[EventBatch]:
+    async def collect() -> list[EventBatch]:
+        return [batch async for batch in iter_batches(*arguments)]
 
-    return asyncio.run(all_of_them())
+    return asyncio.run(collect())
 
 
-def test_batches_are_neither_too_long_nor_too_large() -> None:
-    assert [batch.size for batch in batched(range(1001), None, None)] == [500, 500, 1]
-    assert [batch.size for batch in batched(["a" * 40, "b" * 40, "c" * 200, "d"], None, None, 300)] == [2, 1, 1]
-    assert batched([], None, None) == []
-    (batch,) = batched([b"\xff", "ü", {"a": None}, None], lambda item: "k", lambda item: "i")
+def test_batches_respect_event_count_and_byte_limits() -> None:
+    assert [batch.size for batch in collect_batches(range(1001), None, None)] == [500, 500, 1]
+    assert [batch.size for batch in collect_batches(["a" * 40, "b" * 40, "c" * 200, "d"], None, None, 300)] == [2, 1, 1]
+    assert collect_batches([], None, None) == []
+    (batch,) = collect_batches([b"\xff", "ü", {"a": None}, None], lambda item: "k", lambda item: "i")
     assert json.loads(batch.body) == [
         {"specversion": "1.0", "id": "i", "partitionkey": "k", **more}
         for more in (
@@ -325,7 +341,7 @@ def test_batches_are_neither_too_long_nor_too_large() -> None:
     ]
 
 
-def test_fates() -> None:
+def test_batch_outcomes_are_parsed_from_response() -> None:
     body = {
         "events": [
             {"id": "1", "status": "accepted"},
@@ -333,16 +349,16 @@ def test_fates() -> None:
             {"id": "3", "status": "refused", "code": "overloaded"},
         ]
     }
-    found = fates(HttpResponse(202, [], json.dumps(body).encode()))
-    assert found is not None
-    assert [(fate.id, fate.subscribers, fate.problem and fate.problem.code) for fate in found] == [
+    result = parse_batch_outcomes(HttpResponse(202, [], json.dumps(body).encode()))
+    assert result is not None
+    assert [(outcome.id, outcome.subscribers, outcome.problem and outcome.problem.code) for outcome in result] == [
         ("1", None, None), ("2", False, None), ("3", None, "overloaded"),
     ]  # fmt: skip
     for other in (b"{", b"[]", b'{"events": [1]}', b'{"events": [{}]}'):
-        assert fates(HttpResponse(200, [], other)) is None
+        assert parse_batch_outcomes(HttpResponse(200, [], other)) is None
 
 
-def test_who_only_calls_is_not_ready_to_be_called() -> None:
+def test_client_only_instances_do_not_count_as_ready() -> None:
     versions = (
         VersionView("1.0.0", None, 1, 1, (("ready", 1),)),
         VersionView("2.0.0", "orders.v2", 3, 2, (("ready", 2),)),

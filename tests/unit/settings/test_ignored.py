@@ -8,9 +8,9 @@ from typer.testing import CliRunner
 from meshq.cli.main import app
 from meshq.gateway import config
 from meshq.kube import install
-from meshq.kube.pod import NotInjected, SidecarChoice, Workload, inject
-from meshq.settings import BadSettings, load
-from meshq.settings.ignored import ineffective_settings, unused_variables
+from meshq.kube.pod import InjectionError, SidecarDefaults, Workload, inject
+from meshq.settings import InvalidSettingsError, load_settings
+from meshq.settings.ignored import find_ineffective_settings, find_unused_variables
 from meshq.testing import TestMesh, run
 
 REQUIRED = {"service": "a", "service_version": "1.0.0", "broker_url": "amqp://h", "registry_url": "redis://h"}
@@ -30,7 +30,9 @@ def test_setting_without_its_prerequisite_is_reported(
     variable: str, value: str, without_effect: dict[str, str], with_effect: dict[str, str]
 ) -> None:
     def reported(others: dict[str, str]) -> list[str]:
-        return [fault.place for fault in ineffective_settings(load(others | {variable: value}, **REQUIRED))]
+        return [
+            error.location for error in find_ineffective_settings(load_settings(others | {variable: value}, **REQUIRED))
+        ]
 
     assert (reported(without_effect), reported(with_effect)) == ([variable], [])
 
@@ -39,22 +41,22 @@ def test_server_reports_unknown_variables_and_sidecar_settings() -> None:
     unused = {"MESHQ_API_READ_TOKN": "a", "MESHQ_PREFETCH": "1", "MESHQ_CONFIG": "a.yaml", "MESHQ_APP_TIMEOUT": "1s"}
     others = {"MESHQ_MESH": "a", "MESHQ_CONTROL_SECRET": "a", "MESHQ_RETRY": "", "MESHQ_CONTROL_PORT": "tcp://h:1"}
 
-    warnings = list(unused_variables(unused | others, "meshq control", ["mesh"]))
+    warnings = list(find_unused_variables(unused | others, "meshq control", ["mesh"]))
 
-    assert [warning.place for warning in warnings] == list(unused)
+    assert [warning.location for warning in warnings] == list(unused)
     assert "MESHQ_API_READ_TOKEN" in warnings[0].message
 
 
 def test_settings_file_overrides_the_defaults_of_a_component(tmp_path: Path) -> None:
     (tmp_path / "sidecar.yaml").write_text("service: edge")
 
-    assert load({"MESHQ_CONFIG": str(tmp_path / "sidecar.yaml")}, **REQUIRED).service == "edge"
+    assert load_settings({"MESHQ_CONFIG": str(tmp_path / "sidecar.yaml")}, **REQUIRED).service == "edge"
 
 
 def injector_warnings(metadata: dict[str, dict[str, str]], env: dict[str, str]) -> list[str]:
     container = {"name": "app", "image": "a:1.0.0", "env": [{"name": name, "value": env[name]} for name in env]}
     template = {"metadata": metadata, "spec": {"containers": [container]}}
-    return inject(template, Workload("Deployment", "orders"), SidecarChoice()).warnings
+    return inject(template, Workload("Deployment", "orders"), SidecarDefaults()).warnings
 
 
 @pytest.mark.parametrize(
@@ -76,7 +78,7 @@ def test_injector_warns_about_configuration_without_effect(
 
 
 def test_injector_rejects_unknown_value_of_the_inject_annotation() -> None:
-    with pytest.raises(NotInjected, match="enabled or disabled"):
+    with pytest.raises(InjectionError, match="enabled or disabled"):
         injector_warnings({"annotations": {"meshq.io/inject": "off"}}, {})
 
 
@@ -92,24 +94,24 @@ def test_injector_rejects_unknown_value_of_the_inject_annotation() -> None:
     ],
 )
 def test_chart_rejects_values_that_another_value_disables(values: dict[str, object], ignored: list[str]) -> None:
-    with pytest.raises(BadSettings) as raised:
-        install.values(values)
+    with pytest.raises(InvalidSettingsError) as raised:
+        install.resolve_values(values)
 
-    assert [fault.place for fault in raised.value.faults] == ignored
+    assert [error.location for error in raised.value.errors] == ignored
 
 
 def test_gateway_rejects_access_rules_on_a_redirect() -> None:
-    with pytest.raises(BadSettings) as raised:
-        config.parse("routes: [{rules: [{filters: [{requestRedirect: {}}], access: {networks: [10.0.0.0/8]}}]}]")
+    with pytest.raises(InvalidSettingsError) as raised:
+        config.parse_config("routes: [{rules: [{filters: [{requestRedirect: {}}], access: {networks: [10.0.0.0/8]}}]}]")
 
-    assert [fault.place for fault in raised.value.faults] == ["routes[0].rules[0].access"]
+    assert [error.location for error in raised.value.errors] == ["routes[0].rules[0].access"]
 
 
 def test_test_mesh_rejects_settings_without_effect() -> None:
     async def check() -> None:
         async with TestMesh() as mesh:
             for name in ("appTimeout", "MESHQ_PREFETCH", "MESHQ_SERVICE_VERSION"):
-                with pytest.raises(BadSettings, match=name):
+                with pytest.raises(InvalidSettingsError, match=name):
                     mesh.client("shop", settings={name: "1"})
             mesh.client("shop")
             with pytest.raises(ValueError, match="already has a sidecar"):

@@ -2,13 +2,13 @@
 
 from pathlib import Path
 
-from meshq.settings.loader import renewed
+from meshq.settings.loader import make_password_reader
 
 
-def test_it_is_the_one_in_the_file_now(tmp_path: Path) -> None:
+def test_password_reader_returns_latest_valid_password_from_file(tmp_path: Path) -> None:
     file = tmp_path / "sidecar.yaml"
     file.write_text("brokerUrl: amqp://orders:a%2Fb@rabbit-0,rabbit-1/shop\n")
-    password = renewed({"MESHQ_CONFIG": str(file)}, "MESHQ_BROKER_URL", "brokerUrl")
+    password = make_password_reader({"MESHQ_CONFIG": str(file)}, "MESHQ_BROKER_URL", "brokerUrl")
     assert password is not None
     assert password() == "a/b"
     file.write_text("brokerUrl: amqp://orders:new@rabbit-0,rabbit-1/shop\n")
@@ -20,7 +20,7 @@ def test_it_is_the_one_in_the_file_now(tmp_path: Path) -> None:
     assert password() == "new"
 
 
-def test_a_url_in_the_environment_goes_before_the_file(tmp_path: Path) -> None:
+def test_password_reader_is_none_without_file_or_with_url_in_environment(tmp_path: Path) -> None:
     environment = {"MESHQ_CONFIG": str(tmp_path / "sidecar.yaml"), "MESHQ_BROKER_URL": "amqp://orders:a@rabbit"}
-    assert renewed(environment, "MESHQ_BROKER_URL", "brokerUrl") is None
-    assert renewed({}, "MESHQ_BROKER_URL", "brokerUrl") is None
+    assert make_password_reader(environment, "MESHQ_BROKER_URL", "brokerUrl") is None
+    assert make_password_reader({}, "MESHQ_BROKER_URL", "brokerUrl") is None

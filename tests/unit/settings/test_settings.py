@@ -7,12 +7,12 @@ import pytest
 
 from meshq import settings
 from meshq.core.interop.amqp_mapping import KeyTemplate
-from meshq.core.names import EventAddress, check_instance, parse_version
+from meshq.core.names import EventAddress, parse_version, validate_instance_id
 from meshq.core.registry.route_policy import RetryPolicy
 from meshq.core.selectors import parse_address
-from meshq.core.subscriptions.model import Mode, Pattern, Subscription
-from meshq.core.traffic.sinks import Sink, Worker
-from meshq.settings import BadSettings, SettingFault, Settings, load, with_instance
+from meshq.core.subscriptions.model import EventPattern, Subscription, SubscriptionMode
+from meshq.core.traffic.sinks import EventSink, ExternalWorker
+from meshq.settings import InvalidSettingsError, SettingError, Settings, load_settings, with_instance_defaults
 
 REQUIRED = {
     "MESHQ_SERVICE": "orders",
@@ -22,20 +22,20 @@ REQUIRED = {
 }
 
 
-def faults(environment: dict[str, str]) -> list[SettingFault]:
-    with pytest.raises(BadSettings) as bad:
-        load(environment)
-    return bad.value.faults
+def load_errors(environment: dict[str, str]) -> list[SettingError]:
+    with pytest.raises(InvalidSettingsError) as bad:
+        load_settings(environment)
+    return bad.value.errors
 
 
-def test_the_defaults_are_the_contracts() -> None:
-    assert load(REQUIRED) == Settings(
+def test_defaults_match_documented_values() -> None:
+    assert load_settings(REQUIRED) == Settings(
         service="orders",
         service_version=parse_version("2.3.1"),
         broker_url=REQUIRED["MESHQ_BROKER_URL"],
         registry_url=REQUIRED["MESHQ_REGISTRY_URL"],
     )
-    found = load(REQUIRED)
+    found = load_settings(REQUIRED)
     assert (found.port, found.admin_port, found.dns_port) == (3600, 3601, 3602)
     assert (found.app_port, found.app_health, found.app_concurrency, found.app_timeout) == (None, "", 16, 60.0)
     assert (found.mesh, found.domain, found.dns_capture, found.ordered) == ("default", "mesh", False, False)
@@ -44,7 +44,7 @@ def test_the_defaults_are_the_contracts() -> None:
     assert (found.ack, found.log_level, found.log_format, found.api_token) == ("confirm", "info", "", "")
 
 
-GOOD: list[tuple[str, str, Any]] = [
+VALID_SETTINGS: list[tuple[str, str, Any]] = [
     ("SERVICE", "billing", "billing"),
     ("SERVICE_VERSION", "1.0.0-rc.1+b", parse_version("1.0.0-rc.1+b")),
     ("SERVES", "1, 2,1", (1, 2)),
@@ -98,12 +98,12 @@ GOOD: list[tuple[str, str, Any]] = [
     (
         "PUBLISH",
         '[{"event": "orders.placed", "to": {"exchange": "shop"}}]',
-        (Sink(EventAddress("orders.placed"), "shop", KeyTemplate("{type}")),),
+        (EventSink(EventAddress("orders.placed"), "shop", KeyTemplate("{type}")),),
     ),
     (
         "CALL",
         '[{"service": "thumbnails", "to": {"queue": "images"}}]',
-        (Worker("thumbnails", "", KeyTemplate("images")),),
+        (ExternalWorker("thumbnails", "", KeyTemplate("images")),),
     ),
     ("SPOOL_DIR", "/var/spool/meshq", Path("/var/spool/meshq")),
     ("SPOOL_LIMIT", "1GiB", 2**30),
@@ -117,29 +117,29 @@ GOOD: list[tuple[str, str, Any]] = [
         "SUBSCRIBE",
         "settled:payments.settled@1=/on/settled, all:payments.*@2=/all:8:broadcast",
         (
-            Subscription("settled", Pattern("payments.settled"), "/on/settled"),
-            Subscription("all", Pattern("payments.*", 2), "/all:8", Mode.BROADCAST),
+            Subscription("settled", EventPattern("payments.settled"), "/on/settled"),
+            Subscription("all", EventPattern("payments.*", 2), "/all:8", SubscriptionMode.BROADCAST),
         ),
     ),
     (
         "SUBSCRIBE",
         '[{"name": "s", "event": "payments.settled", "path": "/s", "filter": {"X-Shop": "a,b"}}]',
-        (Subscription("s", Pattern("payments.settled"), "/s", filter=(("x-shop", "a,b"),)),),
+        (Subscription("s", EventPattern("payments.settled"), "/s", filter=(("x-shop", "a,b"),)),),
     ),
 ]
 
 
-@pytest.mark.parametrize(("name", "text", "value"), GOOD, ids=[f"{n}={t}" for n, t, _ in GOOD])
-def test_a_good_value(name: str, text: str, value: object) -> None:
-    assert getattr(load(REQUIRED | {f"MESHQ_{name}": text}), name.lower()) == value
+@pytest.mark.parametrize(("name", "text", "value"), VALID_SETTINGS, ids=[f"{n}={t}" for n, t, _ in VALID_SETTINGS])
+def test_valid_setting_is_parsed(name: str, text: str, value: object) -> None:
+    assert getattr(load_settings(REQUIRED | {f"MESHQ_{name}": text}), name.lower()) == value
 
 
-def test_every_setting_has_a_good_value_here() -> None:
-    tried = {name.lower() for name, _, _ in GOOD} | {"tls_ca", "tls_cert", "tls_key"}
+def test_every_setting_has_valid_value_case() -> None:
+    tried = {name.lower() for name, _, _ in VALID_SETTINGS} | {"tls_ca", "tls_cert", "tls_key"}
     assert tried == set(Settings.__dataclass_fields__)
 
 
-BAD: list[tuple[str, str, str]] = [
+INVALID_SETTINGS: list[tuple[str, str, str]] = [
     ("SERVICE", "Orders", "not a service name"),
     ("SERVICE", "reply", "reserved"),
     ("SERVICE_VERSION", "2.3", "not a SemVer version such as 2.3.1"),
@@ -197,16 +197,18 @@ BAD: list[tuple[str, str, str]] = [
 ]
 
 
-@pytest.mark.parametrize(("name", "text", "says"), BAD, ids=[f"{n}={t}" for n, t, _ in BAD])
-def test_a_bad_value_is_named_with_what_to_give(name: str, text: str, says: str) -> None:
-    (fault,) = faults(REQUIRED | {f"MESHQ_{name}": text})
-    assert fault.place == f"MESHQ_{name}"
-    with pytest.raises(BadSettings, match=says):
-        load(REQUIRED | {f"MESHQ_{name}": text})
+@pytest.mark.parametrize(
+    ("name", "text", "message"), INVALID_SETTINGS, ids=[f"{n}={t}" for n, t, _ in INVALID_SETTINGS]
+)
+def test_invalid_setting_error_names_variable_and_fix(name: str, text: str, message: str) -> None:
+    (error,) = load_errors(REQUIRED | {f"MESHQ_{name}": text})
+    assert error.location == f"MESHQ_{name}"
+    with pytest.raises(InvalidSettingsError, match=message):
+        load_settings(REQUIRED | {f"MESHQ_{name}": text})
 
 
-def test_all_faults_at_once() -> None:
-    found = faults(
+def test_all_setting_errors_are_reported_together() -> None:
+    found = load_errors(
         {
             "MESHQ_SERVICE": "Orders",
             "MESHQ_APP_TIMEOUT": "21m",
@@ -217,12 +219,12 @@ def test_all_faults_at_once() -> None:
             "MESHQ_CONFIG": "/no/such/file.yaml",
         }
     )
-    shown = {fault.place.partition(" ")[0] for fault in found}
+    shown = {error.location.partition(" ")[0] for error in found}
     assert shown == {
         "MESHQ_SERVICE", "MESHQ_SERVICE_VERSION", "MESHQ_BROKER_URL", "MESHQ_REGISTRY_URL", "MESHQ_APP_TIMEOUT", "MESHQ_PORT",
         "MESHQ_APP_PROT", "MESHQ_TLS_KEY", "MESHQ_CONFIG",
     }  # fmt: skip
-    assert str(BadSettings(found)).count("; ") >= len(found) - 1
+    assert str(InvalidSettingsError(found)).count("; ") >= len(found) - 1
 
 
 @pytest.mark.parametrize(
@@ -238,12 +240,12 @@ def test_all_faults_at_once() -> None:
         ({"MESHQ_APP_PORT": "8081", "MESHQ_INTERCEPT": "8081=orders"}, "MESHQ_APP_PORT"),
     ],
 )
-def test_a_port_is_used_once(more: dict[str, str], name: str) -> None:
-    assert [fault.place for fault in faults(REQUIRED | more)] == [name]
+def test_duplicate_port_is_rejected(more: dict[str, str], name: str) -> None:
+    assert [error.location for error in load_errors(REQUIRED | more)] == [name]
 
 
-def test_a_free_port_may_be_asked_for_twice() -> None:
-    found = load(REQUIRED | {"MESHQ_PORT": "0", "MESHQ_ADMIN_PORT": "0"})
+def test_port_zero_may_be_used_twice() -> None:
+    found = load_settings(REQUIRED | {"MESHQ_PORT": "0", "MESHQ_ADMIN_PORT": "0"})
     assert (found.port, found.admin_port) == (0, 0)
 
 
@@ -251,19 +253,22 @@ def test_a_free_port_may_be_asked_for_twice() -> None:
     "more",
     [{"MESHQ_ORDERED": "1"}, {"MESHQ_SUBSCRIBE": "a:payments.settled=/a"}, {"MESHQ_SPOOL_DIR": "/var/spool/meshq"}],
 )
-def test_what_needs_queues_for_durable_messages(more: dict[str, str]) -> None:
-    (fault,) = faults(REQUIRED | {"MESHQ_DURABLE": "0"} | more)
-    assert ([fault.place], fault.message) == (list(more), "needs MESHQ_DURABLE=1")
+def test_settings_that_need_durable_queues_are_rejected_without_them(more: dict[str, str]) -> None:
+    (error,) = load_errors(REQUIRED | {"MESHQ_DURABLE": "0"} | more)
+    assert ([error.location], error.message) == (list(more), "needs MESHQ_DURABLE=1")
 
 
-def test_a_certificate_is_both_files(tmp_path: Path) -> None:
+def test_tls_key_requires_certificate(tmp_path: Path) -> None:
     key = tmp_path / "key.pem"
     key.write_text("key")
     assert (
-        load(REQUIRED | {"MESHQ_TLS_CERT": str(key), "MESHQ_TLS_KEY": str(key), "MESHQ_TLS_CA": str(key)}).tls_ca == key
+        load_settings(
+            REQUIRED | {"MESHQ_TLS_CERT": str(key), "MESHQ_TLS_KEY": str(key), "MESHQ_TLS_CA": str(key)}
+        ).tls_ca
+        == key
     )
-    (fault,) = faults(REQUIRED | {"MESHQ_TLS_KEY": str(key)})
-    assert "MESHQ_TLS_CERT" in fault.message
+    (error,) = load_errors(REQUIRED | {"MESHQ_TLS_KEY": str(key)})
+    assert "MESHQ_TLS_CERT" in error.message
 
 
 # --- where they come from ----------------------------------------------------------------------------------------------------
@@ -288,33 +293,35 @@ instance: ""
 """
 
 
-def test_from_a_file(tmp_path: Path) -> None:
+def test_settings_are_loaded_from_yaml_file(tmp_path: Path) -> None:
     file = tmp_path / "sidecar.yaml"
     file.write_text(YAML)
-    found = load({"MESHQ_CONFIG": str(file)})
+    found = load_settings({"MESHQ_CONFIG": str(file)})
     assert (found.service, found.serves, found.app_port, found.app_timeout) == ("orders", (1, 2), 8001, 90.0)
     assert found.intercept == {8081: parse_address("billing@1")}
     assert found.retry == RetryPolicy(3, (1.0, 2.0))
     assert (found.dns_capture, found.max_body, found.instance) == (True, 2**20, "")
     assert found.subscribe == (
-        Subscription("payments-settled-v1", Pattern("payments.settled"), "/on/settled"),
-        Subscription("again", Pattern("payments.settled"), "/again", Mode.REPLAY, start="2026-11-01T00:00:00Z"),
+        Subscription("payments-settled-v1", EventPattern("payments.settled"), "/on/settled"),
+        Subscription(
+            "again", EventPattern("payments.settled"), "/again", SubscriptionMode.REPLAY, start="2026-11-01T00:00:00Z"
+        ),
     )
     assert found.log_events == (EventAddress("payments.settled"),)
     assert found.majors == (1, 2)
 
 
-def test_the_environment_wins_where_it_says_something(tmp_path: Path) -> None:
+def test_non_empty_environment_variable_overrides_file(tmp_path: Path) -> None:
     file = tmp_path / "sidecar.yaml"
     file.write_text(YAML)
-    found = load(
+    found = load_settings(
         {"MESHQ_CONFIG": str(file), "MESHQ_APP_PORT": "9000", "MESHQ_SERVICE": "billing", "MESHQ_MAX_BODY": ""}
     )
     assert (found.app_port, found.service, found.max_body) == (9000, "billing", 2**20)
 
 
 @pytest.mark.parametrize(
-    ("line", "name", "says"),
+    ("line", "name", "message"),
     [
         ("appPrt: 8000", "appPrt", "no such setting"),
         ("app_port: 8000", "app_port", "no such setting"),
@@ -328,16 +335,16 @@ def test_the_environment_wins_where_it_says_something(tmp_path: Path) -> None:
         ("apiToken: [s3cret]", "MESHQ_API_TOKEN (apiToken in the file)", "give text"),
     ],
 )
-def test_a_bad_line_in_a_file(tmp_path: Path, line: str, name: str, says: str) -> None:
+def test_invalid_setting_in_file_is_reported(tmp_path: Path, line: str, name: str, message: str) -> None:
     file = tmp_path / "sidecar.yaml"
     file.write_text(line)
-    (fault,) = faults(REQUIRED | {"MESHQ_CONFIG": str(file)})
-    assert fault.place == name
-    assert says in fault.message
+    (error,) = load_errors(REQUIRED | {"MESHQ_CONFIG": str(file)})
+    assert error.location == name
+    assert message in error.message
 
 
 @pytest.mark.parametrize(
-    ("content", "says"),
+    ("content", "message"),
     [
         (b"a: b: c", "is not YAML, line 1"),
         (b"ok: 1\nport: 1\nport: 2\n", "is not YAML, line 3"),
@@ -351,22 +358,24 @@ def test_a_bad_line_in_a_file(tmp_path: Path, line: str, name: str, says: str) -
         (b"just words", "has no map of settings at its top"),
     ],
 )
-def test_a_file_that_cannot_be_used(tmp_path: Path, content: bytes, says: str) -> None:
+def test_malformed_settings_file_is_reported_without_leaking_password(
+    tmp_path: Path, content: bytes, message: str
+) -> None:
     file = tmp_path / "sidecar.yaml"
     file.write_bytes(content)
-    (fault,) = faults(REQUIRED | {"MESHQ_CONFIG": str(file)})
-    assert fault.place == "MESHQ_CONFIG"
-    assert says in fault.message
-    assert "s3cret" not in fault.message
+    (error,) = load_errors(REQUIRED | {"MESHQ_CONFIG": str(file)})
+    assert error.location == "MESHQ_CONFIG"
+    assert message in error.message
+    assert "s3cret" not in error.message
 
 
-def test_an_empty_file_says_nothing(tmp_path: Path) -> None:
+def test_empty_settings_file_changes_nothing(tmp_path: Path) -> None:
     file = tmp_path / "sidecar.yaml"
     file.write_text("# later\n")
-    assert load(REQUIRED | {"MESHQ_CONFIG": str(file)}) == load(REQUIRED)
+    assert load_settings(REQUIRED | {"MESHQ_CONFIG": str(file)}) == load_settings(REQUIRED)
 
 
-def test_what_kubernetes_says_of_services_called_meshq_is_no_setting() -> None:
+def test_kubernetes_service_link_variables_are_ignored() -> None:
     links = {
         "MESHQ_SERVICE_HOST": "10.0.0.1",
         "MESHQ_SERVICE_PORT": "3600",
@@ -384,10 +393,10 @@ def test_what_kubernetes_says_of_services_called_meshq_is_no_setting() -> None:
         "MESHQ_BROKER_PORT": "tcp://10.0.0.7:5672",
         "MESHQ_BROKER_SERVICE_PORT_AMQP": "5672",
     }
-    assert load(REQUIRED | links) == load(REQUIRED)
+    assert load_settings(REQUIRED | links) == load_settings(REQUIRED)
 
 
-def test_others_variables_are_left_alone() -> None:
+def test_unrelated_variables_are_ignored() -> None:
     others = {
         "MESHQ_URL": "x",
         "MESHQ_TOKEN": "y",
@@ -395,7 +404,7 @@ def test_others_variables_are_left_alone() -> None:
         "MESHQ_SOMETHING_ELSE": "1",
         "PATH": "/bin",
     }
-    assert load(REQUIRED | others) == load(REQUIRED)
+    assert load_settings(REQUIRED | others) == load_settings(REQUIRED)
 
 
 @pytest.mark.parametrize(
@@ -406,8 +415,10 @@ def test_others_variables_are_left_alone() -> None:
         ("MESHQ_BROKER_URI", "MESHQ_BROKER_URL"),
     ],
 )
-def test_a_typo_is_found(variable: str, meant: str) -> None:
-    assert faults(REQUIRED | {variable: "1"}) == [SettingFault(variable, f"no such setting; did you mean {meant}?")]
+def test_misspelled_variable_gets_suggestion(variable: str, meant: str) -> None:
+    assert load_errors(REQUIRED | {variable: "1"}) == [
+        SettingError(variable, f"no such setting; did you mean {meant}?")
+    ]
 
 
 SECRET = "pa55word"
@@ -421,24 +432,24 @@ SECRET = "pa55word"
     ],
 )  # fmt: skip
 @pytest.mark.parametrize("name", ["MESHQ_BROKER_URL", "MESHQ_REGISTRY_URL"])
-def test_a_password_is_never_in_a_fault(url: str, name: str) -> None:
-    assert [fault.place for fault in faults(REQUIRED | {name: url})] == [name]
-    assert SECRET not in str(BadSettings(faults(REQUIRED | {name: url})))
+def test_url_error_never_contains_password(url: str, name: str) -> None:
+    assert [error.location for error in load_errors(REQUIRED | {name: url})] == [name]
+    assert SECRET not in str(InvalidSettingsError(load_errors(REQUIRED | {name: url})))
 
 
 # --- what is made of them ------------------------------------------------------------------------------------------------------
 
 
-def test_the_majors_of_an_app_and_of_a_mere_caller() -> None:
-    assert load(REQUIRED | {"MESHQ_SERVES": "1"}).majors == ()
-    assert load(REQUIRED | {"MESHQ_SERVES": "1", "MESHQ_APP_PORT": "8000"}).majors == (1, 2)
-    assert load(REQUIRED | {"MESHQ_APP_PORT": "8000"}).majors == (2,)
+def test_majors_are_empty_without_app_port() -> None:
+    assert load_settings(REQUIRED | {"MESHQ_SERVES": "1"}).majors == ()
+    assert load_settings(REQUIRED | {"MESHQ_SERVES": "1", "MESHQ_APP_PORT": "8000"}).majors == (1, 2)
+    assert load_settings(REQUIRED | {"MESHQ_APP_PORT": "8000"}).majors == (2,)
 
 
-def test_an_instance_id_is_made_where_none_is_set(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_instance_id_is_generated_if_unset(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(settings.socket, "gethostname", lambda: "Orders-7D9F.local")
-    made = with_instance(load(REQUIRED)).instance
-    assert made.startswith("orders-7d9f-local-")
-    assert check_instance(made) == made
-    assert with_instance(load(REQUIRED)).instance != made
-    assert with_instance(load(REQUIRED | {"MESHQ_INSTANCE": "mine"})).instance == "mine"
+    generated = with_instance_defaults(load_settings(REQUIRED)).instance
+    assert generated.startswith("orders-7d9f-local-")
+    assert validate_instance_id(generated) == generated
+    assert with_instance_defaults(load_settings(REQUIRED)).instance != generated
+    assert with_instance_defaults(load_settings(REQUIRED | {"MESHQ_INSTANCE": "mine"})).instance == "mine"

@@ -118,7 +118,7 @@ async def test_instance_is_draining_and_then_deregistered(harness: Harness) -> N
 
     async def states() -> list[str]:
         await asyncio.sleep(1)
-        return [each["state"] for each in (await checkout.request("GET /v1/services/orders")).json()["instances"]]
+        return [item["state"] for item in (await checkout.request("GET /v1/services/orders")).json()["instances"]]
 
     await checkout.send("orders")
     request = await orders.app.next_request()
@@ -133,9 +133,9 @@ async def test_instance_is_draining_and_then_deregistered(harness: Harness) -> N
 async def test_slow_registry_does_not_delay_the_shutdown(harness: Harness) -> None:
     orders = await harness.start("orders")
     harness.faults.latency("registry", 60)
-    began = harness.now
+    started_at = harness.now
     await orders.terminate()
-    assert harness.now - began < 1
+    assert harness.now - started_at < 1
 
 
 async def test_sigterm_ends_a_blocking_query_without_waiting_for_it(harness: Harness) -> None:
@@ -145,10 +145,10 @@ async def test_sigterm_ends_a_blocking_query_without_waiting_for_it(harness: Har
     index = (await checkout.request("GET /v1/services")).headers["Meshq-Index"]
     query = checkout.request(f"GET /v1/services?wait=60s&index={index}")
     await harness.settle()
-    began = harness.now
+    started_at = harness.now
     await checkout.terminate()
     assert (await query).status == 200
-    assert harness.now - began < 1
+    assert harness.now - started_at < 1
 
 
 @pytest.mark.parametrize("hook", [False, True], ids=["api", "preStop hook"])
@@ -165,9 +165,9 @@ async def test_waiting_for_the_drain_returns_when_nothing_is_in_flight(harness: 
     started = await orders.api("POST /v1/self/drain")
     assert (started.status, started.json()) == (202, {"state": "draining", "inFlight": 2, "drained": False})
 
-    began = harness.now
+    started_at = harness.now
     expired = await send(f"GET {path}?timeout=3s")
-    assert (expired.status, expired.json()["retryable"], harness.now - began) == (504, True, pytest.approx(3))
+    assert (expired.status, expired.json()["retryable"], harness.now - started_at) == (504, True, pytest.approx(3))
 
     waiting = send(f"GET {path}")
     for request in requests:

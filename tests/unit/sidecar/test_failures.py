@@ -84,7 +84,7 @@ async def test_evicted_pod_finishes_its_call_and_its_app_can_call_out_after_the_
     await orders.send("billing", "POST /last-durable")
     orders.app.stop()
     await orders.terminate()
-    await harness.until(lambda: [each.target for each in billing.app.requests] == ["/last", "/last-durable"])
+    await harness.until(lambda: [request.target for request in billing.app.requests] == ["/last", "/last-durable"])
 
 
 async def test_request_bodies_beyond_a_quarter_of_max_memory_are_not_read(harness: Harness) -> None:

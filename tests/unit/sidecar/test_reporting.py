@@ -6,15 +6,15 @@ from pathlib import Path
 import pytest
 
 from meshq.adapters.http.client import Client
-from meshq.core.registry.load_reports import Report
+from meshq.core.registry.load_reports import LoadReport
 from tests.support.harness import Harness, Pod
 
 HEARTBEAT_SECONDS = 5
 
 
-async def next_report(harness: Harness, pod: Pod) -> Report:
+async def next_report(harness: Harness, pod: Pod) -> LoadReport:
     await asyncio.sleep(HEARTBEAT_SECONDS + 1)
-    (report,) = [each.report for each in await harness.registry.reports() if each.instance == pod.instance]
+    (report,) = [entry.report for entry in await harness.registry.get_reports() if entry.instance == pod.instance]
     return report
 
 
@@ -22,7 +22,7 @@ async def gauges(pod: Pod, *names: str) -> list[float]:
     return [await pod.metric(f"meshq_{name}") for name in names]
 
 
-async def test_report_says_why_and_since_when_the_instance_is_not_ready(harness: Harness) -> None:
+async def test_load_report_includes_reason_and_duration_of_unready_state(harness: Harness) -> None:
     orders = harness.create("orders", MESHQ_WAIT_FOR="billing@2", MESHQ_APP_HEALTH="/healthz")
     orders.app.health_status = 500
     await orders.app.start()
@@ -31,15 +31,15 @@ async def test_report_says_why_and_since_when_the_instance_is_not_ready(harness:
     await asyncio.sleep(20)
     report = await next_report(harness, orders)
     assert report.unready is not None
-    assert ("500" in report.unready.why, "billing" in report.unready.why) == (True, True)
+    assert ("500" in report.unready.reason, "billing" in report.unready.reason) == (True, True)
     assert 20 <= report.unready.seconds <= 26
-    assert report.awaits == ("billing.v2",)
+    assert report.awaited_topics == ("billing.v2",)
 
     orders.app.health_status = 200
     await harness.start("billing", "2.0.0")
     await harness.until(orders.is_ready)
     report = await next_report(harness, orders)
-    assert (report.unready, report.awaits) == (None, ())
+    assert (report.unready, report.awaited_topics) == (None, ())
 
 
 async def test_report_and_gauges_show_the_load_on_both_sides_of_a_call(harness: Harness) -> None:
@@ -51,8 +51,8 @@ async def test_report_and_gauges_show_the_load_on_both_sides_of_a_call(harness: 
     await orders.api("PATCH /v1/self", json={"capacity": 7})
 
     server, client = await next_report(harness, orders), await next_report(harness, checkout)
-    assert (server.slots, server.work["orders.v1"].handled, dict(server.calls)) == (7, 1, {})
-    assert (client.slots, client.calls["orders.v1"].open, dict(client.work)) == (0, 2, {})
+    assert (server.slots, server.inbound["orders.v1"].handled, dict(server.outbound)) == (7, 1, {})
+    assert (client.slots, client.outbound["orders.v1"].pending, dict(client.inbound)) == (0, 2, {})
     (instance,) = (await harness.registry.snapshot()).services["orders"].instances
     assert tuple(instance.load) == (2, 7)
     names = "inbound_in_flight", "outbound_in_flight", "registry_instances", "app_ready", "links"
@@ -80,28 +80,28 @@ async def test_broker_outage_shows_in_readiness_gauges_and_report(harness: Harne
     assert await gauges(checkout, *names) == [1, 1, 1, 0, 0]
 
 
-@pytest.mark.parametrize("direction", ["publishing", "consuming"])
+@pytest.mark.parametrize("direction", ["can_publish", "can_consume"])
 async def test_sidecar_is_not_ready_with_only_one_broker_connection(harness: Harness, direction: str) -> None:
     orders = await harness.start("orders")
     vars(orders.broker)["state"] = orders.broker.state._replace(**{direction: False})
 
     assert not await orders.is_ready()
     assert await gauges(orders, "broker_publishing", "broker_consuming") == [
-        direction != "publishing",
-        direction != "consuming",
+        direction != "can_publish",
+        direction != "can_consume",
     ]
     del vars(orders.broker)["state"]
 
 
-async def test_learned_connection_limit_of_the_app_keeps_further_calls_available_to_other_instances(
+async def test_learned_connection_limit_leaves_excess_calls_to_other_instances(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clients: list[Client] = []
     monkeypatch.setattr("meshq_sidecar.app.Client", lambda *a, **k: clients.append(Client(*a, **k)) or clients[-1])
     first = await harness.start("orders")
     checkout = await harness.start_client("checkout")
-    clients[0].serves = 1  # the client learns this from the kernel, which the harness does not simulate
-    clients[0].on_serves()
+    clients[0].app_connection_limit = 1  # the client learns this from the kernel, which the harness does not simulate
+    clients[0].on_limit_change()
     for _ in range(3):
         checkout.call("orders", "POST /")
     await first.app.next_request()
@@ -124,5 +124,5 @@ async def test_report_counts_a_failed_call_and_a_requeued_one(harness: Harness) 
     request.reset()
     assert (await failing).error == "bad-gateway"
 
-    work = (await next_report(harness, orders)).work["orders.v1"]
-    assert (work.failed, work.returned) == (1, 1)
+    work = (await next_report(harness, orders)).inbound["orders.v1"]
+    assert (work.failed, work.requeued) == (1, 1)

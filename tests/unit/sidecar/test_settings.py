@@ -23,7 +23,7 @@ def test_every_setting_has_a_test_named_after_it() -> None:
     files = Path(__file__), ROOT / "tests" / "e2e" / "sidecar" / "test_settings.py"
     names = [name for file in files for name in re.findall(r"def test_(\w+)", file.read_text())]
     settings = sorted((field.name for field in dataclasses.fields(Settings)), key=len, reverse=True)
-    tested = {next((each for each in settings if name.startswith(f"{each}_")), None) for name in names}
+    tested = {next((item for item in settings if name.startswith(f"{item}_")), None) for name in names}
     assert set(settings) - tested == set()
 
 
@@ -77,7 +77,7 @@ async def test_instance_is_the_id_in_discovery_and_responses(harness: Harness) -
     orders.app.respond_with(200)
     checkout = await harness.start_client("checkout")
     assert (await checkout.call("orders")).headers["Meshq-Served-By"] == "orders/1.0.0/blue-7"
-    assert [each["id"] for each in (await checkout.request("GET /v1/services/orders")).json()["instances"]] == [
+    assert [item["id"] for item in (await checkout.request("GET /v1/services/orders")).json()["instances"]] == [
         "blue-7"
     ]
 
@@ -173,9 +173,9 @@ async def test_drain_timeout_bounds_the_shutdown(harness: Harness) -> None:
     checkout = await harness.start_client("checkout")
     await checkout.send("orders")
     await orders.app.next_request()
-    began = harness.now
+    started_at = harness.now
     await orders.terminate()
-    assert harness.now - began == pytest.approx(7, abs=0.6)
+    assert harness.now - started_at == pytest.approx(7, abs=0.6)
     assert await harness.depth("meshq.orders.v1.work") == (1, 0)
 
 
@@ -283,7 +283,7 @@ async def test_retry_sets_attempts_and_delays(harness: Harness) -> None:
     await asyncio.sleep(30)
     first, second, third = (request.received_at for request in orders.app.requests)
     assert (second - first, third - second) == pytest.approx((2, 9), abs=0.1)
-    assert [letter["reason"] for letter in await harness.dead_letters("orders.v1")] == ["attempts"]
+    assert [dead_letter["reason"] for dead_letter in await harness.dead_letters("orders.v1")] == ["attempts"]
 
 
 @pytest.mark.parametrize(("ordered", "status"), [("1", 202), ("0", 400)])

@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 from meshq import Mesh, Service, SyncContext
-from meshq.testing import StandsStill, TestMesh, run
-from meshq.testing.virtual_time import UPKEEP
+from meshq.testing import MeshStalledError, TestMesh, run
+from meshq.testing.virtual_time import PERIODIC_TASK_NAMES
 
 
 def waiting_service() -> Service:
@@ -35,23 +35,23 @@ def waiting_service() -> Service:
 
 
 @run
-async def test_the_tests_own_timers_are_of_this_clock() -> None:
-    rung: list[str] = []
+async def test_timers_set_by_test_follow_virtual_clock() -> None:
+    fired: list[str] = []
     async with TestMesh() as mesh:
         loop = asyncio.get_running_loop()
-        loop.call_later(5, rung.append, "five")
-        loop.call_later(3, rung.append, "three")
-        loop.call_later(3, lambda: loop.call_later(1, rung.append, "four"))
+        loop.call_later(5, fired.append, "five")
+        loop.call_later(3, fired.append, "three")
+        loop.call_later(3, lambda: loop.call_later(1, fired.append, "four"))
         await mesh.settle()
-        assert rung == []
+        assert fired == []
         await mesh.advance(4.5)
-        assert rung == ["three", "four"]
+        assert fired == ["three", "four"]
         await mesh.advance(0.5)
-        assert rung == ["three", "four", "five"]
+        assert fired == ["three", "four", "five"]
 
 
 @run
-async def test_a_wait_for_less_than_the_loop_can_tell_ends_with_the_clock_there(
+async def test_sleep_below_clock_resolution_still_advances_clock(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Sums of floats leave such a rest, in the first months after a machine's start."""
@@ -64,54 +64,54 @@ async def test_a_wait_for_less_than_the_loop_can_tell_ends_with_the_clock_there(
 
 
 @run
-async def test_nothing_is_due_too_soon_by_many_small_steps() -> None:
+async def test_timer_does_not_fire_early_after_many_small_advances() -> None:
     async with TestMesh() as mesh:
-        rung = asyncio.create_task(asyncio.sleep(1))
+        fired = asyncio.create_task(asyncio.sleep(1))
         for _ in range(99):
             await mesh.advance(0.01)
-        assert not rung.done()
+        assert not fired.done()
         await mesh.advance(0.01)
-        assert rung.done()
+        assert fired.done()
 
 
 @run
-async def test_two_may_turn_the_clock_one_after_the_other() -> None:
+async def test_concurrent_advances_run_sequentially() -> None:
     async with TestMesh() as mesh:
-        began = mesh.now
+        started_at = mesh.now
         await asyncio.gather(mesh.advance(10), mesh.advance(20), mesh.settle())
-        assert mesh.now - began == pytest.approx(30, abs=0.02)
+        assert mesh.now - started_at == pytest.approx(30, abs=0.02)
 
 
 @run
-async def test_a_turn_that_is_cancelled_is_none() -> None:
+async def test_cancelled_advance_stops_clock_at_cancellation() -> None:
     async with TestMesh() as mesh:
-        began = mesh.now
-        turned = asyncio.create_task(mesh.advance(3600))
-        asyncio.get_running_loop().call_later(60, turned.cancel)
+        started_at = mesh.now
+        advancing = asyncio.create_task(mesh.advance(3600))
+        asyncio.get_running_loop().call_later(60, advancing.cancel)
         with pytest.raises(asyncio.CancelledError):
-            await turned
+            await advancing
         await mesh.settle()
-        assert mesh.now - began == pytest.approx(60, abs=0.01)
+        assert mesh.now - started_at == pytest.approx(60, abs=0.01)
         await mesh.advance(1)
-        assert mesh.now - began == pytest.approx(61, abs=0.01)
+        assert mesh.now - started_at == pytest.approx(61, abs=0.01)
 
 
 @run
-async def test_real_time_is_waited_for_while_a_thread_works() -> None:
+async def test_clock_does_not_advance_while_thread_is_working() -> None:
     go = threading.Event()
     async with TestMesh() as mesh:
         working = asyncio.get_running_loop().run_in_executor(None, go.wait, 60)
-        turned = asyncio.create_task(mesh.advance(3600))
+        advancing = asyncio.create_task(mesh.advance(3600))
         opener = threading.Timer(0.05, go.set)
         opener.start()
-        await turned
+        await advancing
         assert working.done()
         assert working.result() is True
         opener.join()
 
 
 @run
-async def test_time_passes_for_a_thread_that_waits_for_the_mesh() -> None:
+async def test_clock_advances_while_thread_waits_for_mesh() -> None:
     shop = Service("shop")
 
     @shop.post("/buy")
@@ -129,7 +129,7 @@ async def test_time_passes_for_a_thread_that_waits_for_the_mesh() -> None:
 
 
 @run
-async def test_a_plain_handler_may_call_on_an_event_loop_of_its_own() -> None:
+async def test_sync_handler_can_call_from_its_own_event_loop() -> None:
     shop, own = Service("shop"), Mesh("http://127.0.0.1:9")
 
     async def wait(seconds: int) -> str:
@@ -140,8 +140,8 @@ async def test_a_plain_handler_may_call_on_an_event_loop_of_its_own() -> None:
 
     @shop.post("/buy")
     def buy() -> list[str]:
-        found = asyncio.run(wait_side_by_side())
-        return ["too late" if isinstance(each, TimeoutError) else str(each) for each in found]
+        results = asyncio.run(wait_side_by_side())
+        return ["too late" if isinstance(each, TimeoutError) else str(each) for each in results]
 
     async with TestMesh() as mesh:
         await mesh.serve(waiting_service())
@@ -154,28 +154,28 @@ async def test_a_plain_handler_may_call_on_an_event_loop_of_its_own() -> None:
 
 
 @run
-async def test_a_test_that_waits_for_time_is_told_so() -> None:
+async def test_waiting_for_timer_without_advance_raises_stall_error() -> None:
     async def body() -> None:
-        async with TestMesh(patience=0.05) as mesh:
+        async with TestMesh(stall_timeout=0.05) as mesh:
             await mesh.serve(waiting_service())
             await mesh.client("web").call("orders", "POST /wait?seconds=9")
 
-    with pytest.raises(StandsStill, match=r"stands at \+\d+\.\d+ s, and the next is due in \d+\.\d+ s"):
+    with pytest.raises(MeshStalledError, match=r"stands at \+\d+\.\d+ s, and the next is due in \d+\.\d+ s"):
         await body()
     await asyncio.wait_for(asyncio.sleep(0), 1)  # the task of the test is not cancelled any more
 
 
 @run
-async def test_a_test_that_waits_for_nothing_is_told_so() -> None:
-    with pytest.raises(StandsStill, match="nothing is due later"):
-        async with TestMesh(patience=0.05):
+async def test_waiting_with_no_timer_due_raises_stall_error() -> None:
+    with pytest.raises(MeshStalledError, match="nothing is due later"):
+        async with TestMesh(stall_timeout=0.05):
             await asyncio.Event().wait()
 
 
 @run
-async def test_an_error_of_the_body_is_not_hidden() -> None:
+async def test_exception_in_test_body_propagates() -> None:
     async def body() -> None:
-        async with TestMesh(patience=0.05) as mesh:
+        async with TestMesh(stall_timeout=0.05) as mesh:
             await mesh.serve(waiting_service())
             raise KeyError("the body raises")
 
@@ -183,7 +183,7 @@ async def test_an_error_of_the_body_is_not_hidden() -> None:
         await body()
 
 
-def test_another_event_loop_is_refused() -> None:
+def test_uvloop_is_rejected() -> None:
     import uvloop
 
     async def test() -> None:
@@ -195,25 +195,25 @@ def test_another_event_loop_is_refused() -> None:
         runner.run(test())
 
 
-def test_upkeep_is_what_sidecars_call_it() -> None:
+def test_periodic_task_names_match_sidecar_tasks() -> None:
     """Otherwise ten days of a test are half a million renewals."""
-    found: set[str] = set()
+    results: set[str] = set()
 
     @run
     async def test() -> None:
         async with TestMesh() as mesh:
             await mesh.serve(waiting_service())
-            found.update(task.get_name() for task in asyncio.all_tasks())
+            results.update(task.get_name() for task in asyncio.all_tasks())
 
     test()
-    assert found >= UPKEEP
-    assert "serve orders" in found
+    assert results >= PERIODIC_TASK_NAMES
+    assert "serve orders" in results
 
 
 # --- what is left -------------------------------------------------------------------------------------------------------------
 
 
-def _nothing() -> None:
+def _succeed() -> None:
     """The body goes well."""
 
 
@@ -221,8 +221,10 @@ def _raise() -> None:
     raise KeyError("the body raises")
 
 
-@pytest.mark.parametrize("ending", [_nothing, _raise])
-def test_nothing_is_left(ending: Callable[[], None], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("ending", [_succeed, _raise])
+def test_closed_mesh_leaks_no_tasks_timers_threads_or_files(
+    ending: Callable[[], None], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     monkeypatch.chdir(tmp_path)
     threads = set(threading.enumerate())
@@ -266,7 +268,7 @@ def test_nothing_is_left(ending: Callable[[], None], tmp_path: Path, monkeypatch
     assert orders.mesh.url == own
 
 
-def test_it_opens_no_port() -> None:
+def test_test_mesh_opens_no_port() -> None:
     """Beside a process that has a sidecar's ports, and many at once."""
     script = (
         "import socket\n"
@@ -280,7 +282,7 @@ def test_it_opens_no_port() -> None:
     subprocess.run([sys.executable, "-W", "error", "-c", script], check=True, timeout=60)
 
 
-def test_without_the_extra_it_says_what_to_install() -> None:
+def test_import_without_testing_extra_names_package_to_install() -> None:
     script = (
         "import sys\n"
         "sys.modules['prometheus_client'] = None\n"

@@ -9,7 +9,7 @@ from fastapi.testclient import TestClient
 from flask import Flask, request
 
 from meshq import Service, SyncContext, SyncMesh
-from meshq.testing import StandsStill, SyncTestMesh, TestMesh, run
+from meshq.testing import MeshStalledError, SyncTestMesh, TestMesh, run
 
 
 def ocr() -> Service:
@@ -77,21 +77,21 @@ def test_routes_under_testclient_call_through_the_sync_mesh() -> None:
 
 def test_testclient_fails_if_its_request_needs_time_to_pass() -> None:
     front, app = front_app()
-    with SyncTestMesh(patience=0.05) as mesh:
+    with SyncTestMesh(stall_timeout=0.05) as mesh:
         mesh.serve(ocr())
         mesh.serve(front)
         mesh.slow("ocr", seconds=1)
-        with pytest.raises(StandsStill, match="advance"):
+        with pytest.raises(MeshStalledError, match="advance"):
             TestClient(app).post("/documents")
 
 
 @run
 async def test_testclient_in_an_async_test_must_run_in_a_thread() -> None:
     front, app = front_app()
-    async with TestMesh(patience=0.2) as mesh:
+    async with TestMesh(stall_timeout=0.2) as mesh:
         await mesh.serve(ocr())
         await mesh.serve(front)
-        with pytest.raises(StandsStill, match=r"sync_mesh.*to_thread"):
+        with pytest.raises(MeshStalledError, match=r"sync_mesh.*to_thread"):
             TestClient(app).post("/documents")
     async with TestMesh() as mesh:
         await mesh.serve(ocr())

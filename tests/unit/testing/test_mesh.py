@@ -10,7 +10,7 @@ from datetime import timedelta
 import pytest
 
 from meshq import Context, Mesh, Problem, Service
-from meshq.settings import BadSettings
+from meshq.settings import InvalidSettingsError
 from meshq.testing import TestMesh, run
 
 
@@ -31,7 +31,7 @@ class Shop:
     def __init__(self) -> None:
         self.handled: list[tuple[str, int]] = []
         self.charged: Counter[str] = Counter()
-        self.left: list[float | None] = []
+        self.time_left: list[float | None] = []
         self.orders = Service("orders", version="2.3.0")
         self.billing = Service("billing")
         self.orders.post("/create")(self.create)
@@ -56,9 +56,9 @@ class Shop:
         return {"id": id}
 
     async def slow(self, order: Order, ctx: Context) -> None:
-        self.left.append(ctx.time_left)
+        self.time_left.append(ctx.time_left)
         await asyncio.sleep(20)
-        self.left.append(ctx.time_left)
+        self.time_left.append(ctx.time_left)
 
     def in_a_thread(self, order: Order) -> str:
         return f"{order.item} from a thread"
@@ -83,7 +83,7 @@ async def test_two_services_call_each_other() -> None:
 
 
 @run
-async def test_an_operation_with_places_is_that_of_any_value() -> None:
+async def test_operation_with_path_parameters_matches_any_value() -> None:
     shop = Shop()
     async with TestMesh() as mesh:
         await mesh.serve(shop.orders)
@@ -96,7 +96,7 @@ async def test_an_operation_with_places_is_that_of_any_value() -> None:
 
 
 @run
-async def test_a_durable_call_is_tried_again_at_its_time_and_not_before() -> None:
+async def test_durable_call_is_retried_exactly_after_each_delay() -> None:
     shop = Shop()
     async with TestMesh() as mesh:
         await mesh.serve(shop.orders)
@@ -113,23 +113,23 @@ async def test_a_durable_call_is_tried_again_at_its_time_and_not_before() -> Non
 
 
 @run
-async def test_what_fails_to_the_last_is_a_dead_letter() -> None:
+async def test_durable_call_is_dead_lettered_after_last_attempt() -> None:
     shop = Shop()
     async with TestMesh() as mesh:
         await mesh.serve(shop.orders, settings={"MESHQ_RETRY": "3:2s,10s"})
         mesh.fail("orders", times=None, status=500)
         ticket = await mesh.client("web").send("orders", "POST /fast", Order("tea"))
         await mesh.advance(11.9)
-        assert mesh.dead("orders") == []
+        assert mesh.dead_letters("orders") == []
         await mesh.advance(0.1)
-        (letter,) = mesh.dead("orders")
-        assert (letter.operation, letter.body, letter.attempts, letter.status) == (
+        (dead_letter,) = mesh.dead_letters("orders")
+        assert (dead_letter.operation, dead_letter.body, dead_letter.attempts, dead_letter.status) == (
             "POST /fast",
             {"item": "tea"},
             3,
             500,
         )
-        mesh.assert_dead("orders", "POST /fast", Order("tea"), reason=letter.reason, times=1)
+        mesh.assert_dead_lettered("orders", "POST /fast", Order("tea"), reason=dead_letter.reason, times=1)
         with pytest.raises(Problem) as caught:
             await ticket.result()
         assert caught.value.status == 500
@@ -140,19 +140,21 @@ async def test_what_fails_to_the_last_is_a_dead_letter() -> None:
 
 
 @run
-async def test_what_the_handler_rejects_is_dead_at_once() -> None:
+async def test_rejected_call_is_dead_lettered_immediately() -> None:
     shop = Shop()
     async with TestMesh() as mesh:
         await mesh.serve(shop.orders)
         await mesh.client("web").send("orders", "POST /create", Order("poison"))
         await mesh.settle()
-        (letter,) = mesh.dead("orders")
-        assert (letter.status, letter.attempts) == (422, 1)
-        assert [each.id for each in mesh.dead("orders")] == [letter.id], "looking at them takes nothing away"
+        (dead_letter,) = mesh.dead_letters("orders")
+        assert (dead_letter.status, dead_letter.attempts) == (422, 1)
+        assert [each.id for each in mesh.dead_letters("orders")] == [dead_letter.id], (
+            "looking at them takes nothing away"
+        )
 
 
 @run
-async def test_ten_days_pass_at_once_and_in_order() -> None:
+async def test_delayed_calls_are_delivered_in_order_over_ten_virtual_days() -> None:
     shop = Shop()
     async with TestMesh() as mesh:
         await mesh.serve(shop.orders)
@@ -175,7 +177,7 @@ async def test_ten_days_pass_at_once_and_in_order() -> None:
 
 
 @run
-async def test_a_waited_call_times_out_by_the_clock() -> None:
+async def test_request_reply_call_times_out_on_virtual_clock() -> None:
     shop = Shop()
     async with TestMesh() as mesh:
         await mesh.serve(shop.orders)
@@ -187,33 +189,33 @@ async def test_a_waited_call_times_out_by_the_clock() -> None:
             await call
         assert (caught.value.code, caught.value.by_mesh) == ("deadline", True)
         await mesh.advance(20)
-        began, ended = shop.left
+        began, ended = shop.time_left
         assert began == pytest.approx(5, abs=0.01)
         assert ended == 0, "the handler's own clock has gone as far"
 
 
 @run
-async def test_a_durable_call_dies_when_its_deadline_passes() -> None:
+async def test_durable_call_is_dead_lettered_when_deadline_passes() -> None:
     shop = Shop()
     async with TestMesh() as mesh:
         await mesh.serve(shop.orders)
         await mesh.client("web").send("orders", "POST /fast", Order("tea"), delay=60, deadline=mesh.now + 30)
         await mesh.advance(61)
-        mesh.assert_dead("orders", "POST /fast", reason="deadline", times=1)
+        mesh.assert_dead_lettered("orders", "POST /fast", reason="deadline", times=1)
         assert shop.handled == []
 
 
 @run
-async def test_a_key_is_handled_once() -> None:
+async def test_idempotency_key_is_handled_once_within_window() -> None:
     shop = Shop()
     async with TestMesh() as mesh:
         await mesh.serve(shop.orders)
         web = mesh.client("web")
-        answers = [
+        responses = [
             await web.call("orders", "POST /fast", Order("tea"), idempotency_key="k1", returns=Receipt)
             for _ in range(3)
         ]
-        assert answers == [Receipt("tea", 1)] * 3
+        assert responses == [Receipt("tea", 1)] * 3
         assert shop.handled == [("tea", 1)]
         assert [each.idempotency_key for each in mesh.sent("orders")] == ["k1"] * 3
         with pytest.raises(Problem) as caught:
@@ -225,7 +227,7 @@ async def test_a_key_is_handled_once() -> None:
 
 
 @run
-async def test_a_nested_call_of_a_message_that_is_tried_again_is_done_once() -> None:
+async def test_nested_call_of_retried_message_is_handled_once() -> None:
     shop = Shop()
     async with TestMesh() as mesh:
         await mesh.serve(shop.orders)
@@ -233,21 +235,21 @@ async def test_a_nested_call_of_a_message_that_is_tried_again_is_done_once() -> 
         mesh.slow("billing", seconds=10)
         await mesh.client("web").send("orders", "POST /create", Order("tea"))
         await mesh.advance(1)
-        mesh.break_off("orders")
-        await mesh.away("orders")
-        await mesh.back("orders")
+        mesh.crash("orders")
+        await mesh.stop_service("orders")
+        await mesh.start_service("orders")
         await mesh.advance(60)
         assert [attempt for _, attempt in shop.handled] == [1, 3], "the second broke off before the handler"
         assert shop.charged == {"tea": 1}
 
 
 @run
-async def test_an_answer_can_break_off_or_come_late() -> None:
+async def test_crash_fails_call_and_slow_delays_it() -> None:
     shop = Shop()
     async with TestMesh() as mesh:
         await mesh.serve(shop.orders)
         web = mesh.client("web")
-        mesh.break_off("orders")
+        mesh.crash("orders")
         with pytest.raises(Problem) as caught:
             await web.call("orders", "POST /fast", Order("tea"))
         assert caught.value.code == "bad-gateway"
@@ -261,44 +263,44 @@ async def test_an_answer_can_break_off_or_come_late() -> None:
 
 
 @run
-async def test_what_is_for_a_service_that_is_away_waits_for_it() -> None:
+async def test_messages_for_stopped_service_wait_until_it_starts() -> None:
     shop = Shop()
     async with TestMesh() as mesh:
         await mesh.serve(shop.orders)
         web = mesh.client("web")
-        await mesh.away("orders")
+        await mesh.stop_service("orders")
         await web.send("orders", "POST /fast", Order("tea"))
         await mesh.advance(3 * 24 * 3600)
-        assert (shop.handled, mesh.dead("orders")) == ([], [])
-        await mesh.back("orders")
+        assert (shop.handled, mesh.dead_letters("orders")) == ([], [])
+        await mesh.start_service("orders")
         await mesh.settle()
         assert shop.handled == [("tea", 1)], "waiting burns no attempt"
 
 
 @run
-async def test_a_sender_is_told_that_the_broker_is_away() -> None:
+async def test_send_fails_with_unavailable_while_broker_is_disconnected() -> None:
     shop = Shop()
     async with TestMesh() as mesh:
         await mesh.serve(shop.orders)
         web = mesh.client("web")
         await web.call("orders", "POST /fast", Order("tea"))
-        await mesh.broker_away()
-        refused = asyncio.create_task(web.send("orders", "POST /fast", Order("tea")))
+        await mesh.disconnect_broker()
+        rejected = asyncio.create_task(web.send("orders", "POST /fast", Order("tea")))
         await mesh.advance(30)
         with pytest.raises(Problem) as caught:
-            await refused
+            await rejected
         assert caught.value.code == "unavailable"
         assert len(mesh.sent("orders")) == 1, "what was refused was not sent"
-        await mesh.away("orders")
-        await mesh.back("orders")
-        await mesh.broker_back()
+        await mesh.stop_service("orders")
+        await mesh.start_service("orders")
+        await mesh.reconnect_broker()
         await web.send("orders", "POST /fast", Order("milk"))
         await mesh.settle()
         assert shop.handled == [("tea", 1), ("milk", 1)]
 
 
 @run
-async def test_it_closes_whatever_is_away() -> None:
+async def test_mesh_closes_with_stopped_service_and_disconnected_broker() -> None:
     shop = Shop()
     async with TestMesh() as mesh:
         await mesh.serve(shop.orders)
@@ -306,13 +308,13 @@ async def test_it_closes_whatever_is_away() -> None:
         web = mesh.client("web")
         await web.send("orders", "POST /slow", Order("tea"))
         await mesh.advance(1)
-        await mesh.away("billing")
-        await mesh.broker_away()
-    assert len(shop.left) == 2, "the handler that ran has finished"
+        await mesh.stop_service("billing")
+        await mesh.disconnect_broker()
+    assert len(shop.time_left) == 2, "the handler that ran has finished"
 
 
 @run
-async def test_a_service_that_cannot_start_says_why() -> None:
+async def test_serve_raises_startup_error_of_service() -> None:
     @asynccontextmanager
     async def lifespan(app: Service) -> AsyncIterator[None]:
         raise ConnectionError("no database")
@@ -340,7 +342,7 @@ async def test_two_instances_share_the_work() -> None:
 
 
 @run
-async def test_the_clock_waits_for_threads() -> None:
+async def test_clock_waits_for_handler_threads() -> None:
     shop = Shop()
     async with TestMesh() as mesh:
         await mesh.serve(shop.orders)
@@ -350,7 +352,7 @@ async def test_the_clock_waits_for_threads() -> None:
 
 
 @run
-async def test_a_mesh_of_the_code_under_test_is_led_here_and_back() -> None:
+async def test_existing_client_is_attached_and_restored_afterwards() -> None:
     shop, own = Shop(), Mesh("http://127.0.0.1:9")
     async with TestMesh() as mesh:
         await mesh.serve(shop.orders)
@@ -361,7 +363,7 @@ async def test_a_mesh_of_the_code_under_test_is_led_here_and_back() -> None:
 
 
 @run
-async def test_a_service_can_be_in_one_mesh_after_the_other() -> None:
+async def test_service_can_be_served_by_consecutive_meshes() -> None:
     shop = Shop()
     for _ in range(2):
         async with TestMesh() as mesh:
@@ -372,7 +374,7 @@ async def test_a_service_can_be_in_one_mesh_after_the_other() -> None:
 
 
 @run
-async def test_keys_are_taken_where_the_service_is_ordered() -> None:
+async def test_ordered_service_accepts_ordering_keys() -> None:
     shop = Shop()
     async with TestMesh() as mesh:
         await mesh.serve(shop.orders, settings={"MESHQ_ORDERED": "1"})
@@ -384,29 +386,29 @@ async def test_keys_are_taken_where_the_service_is_ordered() -> None:
 
 
 @run
-async def test_a_failed_assertion_shows_what_there_was() -> None:
+async def test_failed_assertion_lists_recorded_messages() -> None:
     shop = Shop()
     async with TestMesh() as mesh:
         await mesh.serve(shop.orders)
         await mesh.client("web").call("orders", "POST /fast", Order("tea"))
         with pytest.raises(AssertionError) as caught:
             mesh.assert_sent("orders", "POST /fast", Order("coffee"))
-        first, heading, *there = str(caught.value).splitlines()
+        first, heading, *listed = str(caught.value).splitlines()
         assert first == "at least one expected, 0 found: POST /fast to orders with {'item': 'coffee'}"
         assert heading == "sent to orders:"
-        assert len(there) == 1
-        assert there[0].endswith("web -> orders@2 POST /fast  {'item': 'tea'}, attempts: 1")
+        assert len(listed) == 1
+        assert listed[0].endswith("web -> orders@2 POST /fast  {'item': 'tea'}, attempts: 1")
         with pytest.raises(AssertionError, match=r"2 expected, 1 found: POST /fast to orders\n"):
             mesh.assert_sent("orders", "POST /fast", times=2)
         with pytest.raises(
             AssertionError, match=r"found: dead letter of orders by deadline\ndead at orders:\n  nothing"
         ):
-            mesh.assert_dead("orders", reason="deadline")
+            mesh.assert_dead_lettered("orders", reason="deadline")
         mesh.assert_sent("orders", "POST /create", times=0)
 
 
 @run
-async def test_what_is_wrong_with_the_test_is_said() -> None:
+async def test_misuse_raises_descriptive_errors() -> None:
     async with TestMesh() as mesh:
         with pytest.raises(ValueError, match="there is no 'orders' in this mesh; there is nobody"):
             mesh.fail("orders")
@@ -415,7 +417,7 @@ async def test_what_is_wrong_with_the_test_is_said() -> None:
             mesh.fail("web", status=200)
         with pytest.raises(ValueError, match="Not_A_Name"):
             mesh.client("Not_A_Name")
-        with pytest.raises(BadSettings, match="MESHQ_RETRY"):
+        with pytest.raises(InvalidSettingsError, match="MESHQ_RETRY"):
             mesh.client("till", settings={"MESHQ_RETRY": "often"})
         with pytest.raises(ValueError, match="-1 is not a number of seconds"):
             await mesh.advance(-1)

@@ -33,20 +33,20 @@ def project(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> pytes
     return pytester
 
 
-def outcomes(project: pytest.Pytester, test: str, *arguments: str, **expected: int) -> pytest.RunResult:
+def run_and_assert_outcomes(project: pytest.Pytester, test: str, *arguments: str, **expected: int) -> pytest.RunResult:
     project.makepyfile(SHOP + test)
     result = project.runpytest_subprocess("-p", PLUGIN, "-W", "error", *arguments, timeout=60)
     result.assert_outcomes(**expected)
     return result
 
 
-def test_pytest_finds_it_by_its_entry_point() -> None:
+def test_plugin_is_registered_as_pytest_entry_point() -> None:
     text = (ROOT / "pyproject.toml").read_text()
     assert tomllib.loads(text)["project"]["entry-points"]["pytest11"] == {"meshq": PLUGIN}
     assert import_module(PLUGIN).pytest_runtest_call is not None
 
 
-def test_an_async_test_needs_no_other_plugin(project: pytest.Pytester) -> None:
+def test_async_test_runs_without_other_async_plugin(project: pytest.Pytester) -> None:
     test = """
 @pytest.mark.parametrize("delay", [1, 3600])
 async def test_create(mesh, delay, tmp_path):
@@ -60,19 +60,21 @@ class TestOrders:
         await mesh.serve(orders())
         assert await mesh.client("web").call("orders", "POST /create", {"item": "tea"}) == {"item": "tea"}
 """
-    outcomes(project, test, passed=3)
+    run_and_assert_outcomes(project, test, passed=3)
 
 
-def test_a_failed_test_fails_with_its_own_words(project: pytest.Pytester) -> None:
+def test_failed_test_shows_its_assertion_message(project: pytest.Pytester) -> None:
     test = """
 async def test_create(mesh):
     await mesh.serve(orders())
     mesh.assert_sent("orders", "POST /create")
 """
-    outcomes(project, test, failed=1).stdout.fnmatch_lines(["*at least one expected, 0 found: POST /create to orders*"])
+    run_and_assert_outcomes(project, test, failed=1).stdout.fnmatch_lines(
+        ["*at least one expected, 0 found: POST /create to orders*"]
+    )
 
 
-def test_a_test_that_is_not_async_takes_the_other(project: pytest.Pytester) -> None:
+def test_sync_test_must_use_sync_mesh_fixture(project: pytest.Pytester) -> None:
     test = """
 def test_create(sync_mesh):
     sync_mesh.serve(orders())
@@ -81,12 +83,12 @@ def test_create(sync_mesh):
 def test_wrong(mesh):
     pass
 """
-    outcomes(project, test, passed=1, errors=1).stdout.fnmatch_lines(
+    run_and_assert_outcomes(project, test, passed=1, errors=1).stdout.fnmatch_lines(
         ["*test_wrong is not async: use the fixture `sync_mesh`*"]
     )
 
 
-def test_a_project_has_its_own_fixture_of_that_name(project: pytest.Pytester) -> None:
+def test_project_fixture_named_mesh_overrides_plugin_fixture(project: pytest.Pytester) -> None:
     test = """
 @pytest.fixture
 def mesh():
@@ -95,10 +97,10 @@ def mesh():
 def test_own(mesh):
     assert mesh == "of the project"
 """
-    outcomes(project, test, passed=1)
+    run_and_assert_outcomes(project, test, passed=1)
 
 
-def test_anyio_runs_it_where_the_project_has_that(project: pytest.Pytester) -> None:
+def test_mesh_fixture_works_with_anyio_plugin(project: pytest.Pytester) -> None:
     test = """
 @pytest.fixture
 def anyio_backend():
@@ -130,15 +132,15 @@ async def not_open(anyio_backend, mesh):
 async def test_of_a_mesh_that_is_not_open(not_open):
     pass
 """
-    result = outcomes(project, test, "-p", "anyio.pytest_plugin", passed=2, errors=1)
+    result = run_and_assert_outcomes(project, test, "-p", "anyio.pytest_plugin", passed=2, errors=1)
     result.stdout.fnmatch_lines(["*RuntimeError: this TestMesh is not open*"])
 
 
-def test_a_class_named_test_mesh_is_no_test(project: pytest.Pytester) -> None:
-    outcomes(project, "\nfrom meshq.testing import SyncTestMesh\n\ndef test_one(): pass\n", passed=1)
+def test_pytest_does_not_collect_test_mesh_classes(project: pytest.Pytester) -> None:
+    run_and_assert_outcomes(project, "\nfrom meshq.testing import SyncTestMesh\n\ndef test_one(): pass\n", passed=1)
 
 
-def test_it_imports_nothing_of_the_mesh_before_a_test_wants_it() -> None:
+def test_plugin_import_does_not_load_mesh() -> None:
     script = (
         f"import sys, {PLUGIN}\n"
         "heavy = [m for m in sys.modules if m.startswith(('meshq_sidecar', 'meshq.sdk', 'meshq.adapters', 'pydantic'))]\n"

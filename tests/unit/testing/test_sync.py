@@ -6,10 +6,10 @@ from typing import Any
 import pytest
 
 from meshq import Problem, Service, SyncMesh
-from meshq.testing import StandsStill, SyncTestMesh
+from meshq.testing import MeshStalledError, SyncTestMesh
 
 
-def orders_asking(billing: "list[SyncMesh]") -> Service:
+def build_orders_service(billing: "list[SyncMesh]") -> Service:
     orders = Service("orders")
 
     @orders.post("/create")
@@ -29,51 +29,51 @@ def billing() -> Service:
     return found
 
 
-def test_it_does_what_the_other_does() -> None:
+def test_sync_test_mesh_supports_same_operations_as_async() -> None:
     threads = threading.active_count()
     with SyncTestMesh() as mesh:
-        mesh.serve(orders_asking([]))
+        mesh.serve(build_orders_service([]))
         web = mesh.client("web")
         assert isinstance(web, SyncMesh)
         assert web.call("orders", "POST /create", {"item": "tea"}) == [{"item": "tea"}]
         mesh.fail("orders", status=500)
         ticket = web.send("orders", "POST /create", {"item": "milk"}, delay=60)
-        began = mesh.now
+        started_at = mesh.now
         mesh.advance(60)
         mesh.assert_sent("orders", "POST /create", {"item": "milk"}, times=1)
         assert mesh.sent("orders")[1].attempts == 1
         assert ticket.done() is False
         mesh.advance(1)
         assert ticket.result() == [{"item": "milk"}]
-        assert mesh.now - began == pytest.approx(61, abs=0.1)
-        mesh.away("orders")
+        assert mesh.now - started_at == pytest.approx(61, abs=0.1)
+        mesh.stop_service("orders")
         web.send("orders", "POST /create", {"item": "bread"})
         mesh.settle()
         assert mesh.sent("orders")[2].attempts == 0
-        mesh.back("orders")
+        mesh.start_service("orders")
         mesh.settle()
         assert mesh.sent("orders")[2].attempts == 1
-        assert (mesh.dead("orders"), mesh.published("x")) == ([], [])
-        mesh.broker_away()
-        mesh.broker_back()
+        assert (mesh.dead_letters("orders"), mesh.published("x")) == ([], [])
+        mesh.disconnect_broker()
+        mesh.reconnect_broker()
         assert len(web.services()) == 2
         web.close()
         assert web.call("orders", "POST /create", {"item": "tea"}) == [{"item": "tea"}]
     assert threading.active_count() == threads
 
 
-def test_a_handler_in_a_thread_may_call_others() -> None:
-    asks: list[SyncMesh] = []
+def test_sync_handler_can_call_other_services() -> None:
+    clients: list[SyncMesh] = []
     with SyncTestMesh() as mesh:
-        mesh.serve(orders_asking(asks))
+        mesh.serve(build_orders_service(clients))
         mesh.serve(billing())
-        asks.append(mesh.client("orders"))
+        clients.append(mesh.client("orders"))
         found = mesh.client("web").call("orders", "POST /create", {"item": "tea"})
         assert found == [{"item": "tea"}, {"item": "tea", "price": 3}]
         assert mesh.sent("billing")[0].caller == "orders"
 
 
-def test_time_passes_for_a_handler_that_waits_for_a_client_of_the_test() -> None:
+def test_clock_advances_while_handler_waits_for_test_client() -> None:
     shop = Service("shop")
 
     @shop.post("/buy")
@@ -92,17 +92,17 @@ def test_time_passes_for_a_handler_that_waits_for_a_client_of_the_test() -> None
         assert ticket.result() == "too late"
 
 
-def test_what_is_raised_in_it_comes_out() -> None:
+def test_call_errors_propagate_to_test() -> None:
     with SyncTestMesh() as mesh:
         mesh.serve(billing())
         with pytest.raises(Problem, match="unknown-service"):
             mesh.client("web").call("nobody", "/")
 
 
-def test_a_test_that_waits_for_time_is_told_so() -> None:
-    with SyncTestMesh(patience=0.05) as mesh:
+def test_waiting_for_timer_without_advance_raises_stall_error() -> None:
+    with SyncTestMesh(stall_timeout=0.05) as mesh:
         mesh.serve(billing())
         for _ in range(2):
             mesh.slow("billing", seconds=9)
-            with pytest.raises(StandsStill):
+            with pytest.raises(MeshStalledError):
                 mesh.client("web").call("billing", "POST /charge", {})

@@ -11,37 +11,37 @@ from hypothesis import strategies as st
 
 from meshq.adapters.clock import ManualClock
 from meshq.adapters.embedded.broker import EmbeddedHub
-from meshq.adapters.embedded.delivery import Holder, QueuedMessage, QueueOrLog, Rate
-from meshq.adapters.embedded.log import EmbeddedLog, MemoryRecords
+from meshq.adapters.embedded.delivery import BaseQueue, ConsumerState, QueuedMessage, RateMeter
+from meshq.adapters.embedded.log import EmbeddedStream, MemoryStreamStorage
 from meshq.adapters.embedded.queue import EmbeddedQueue
 from meshq.core.protocol import topology
-from meshq.core.protocol.topology import DELAY, Queue
-from meshq.interfaces import Delivery, Publication, Published
-from tests.support.fakes.doubles import turn
-from tests.support.topic_keys import matches
+from meshq.core.protocol.topology import DELAY_EXCHANGE, Queue
+from meshq.interfaces import Delivery, Publication, PublishOutcome
+from tests.support.fakes.doubles import run_loop_once
+from tests.support.topic_keys import topic_matches
 
 words = st.lists(st.sampled_from(["a", "b", "ab", ""]), max_size=6)
 patterns = st.lists(st.sampled_from(["a", "b", "*", "#"]), max_size=5)
 
 
 @given(patterns, words)
-def test_a_pattern_takes_one_word_for_a_star_and_any_number_for_a_hash(pattern: list[str], key: list[str]) -> None:
+def test_topic_pattern_matches_one_word_for_star_and_any_number_for_hash(pattern: list[str], key: list[str]) -> None:
     eaten = {0}  # how many of the words the pattern up to here can stand for
     for part in pattern:
         if part == "#":
             eaten = {more for n in eaten for more in range(n, len(key) + 1)}
         else:
             eaten = {n + 1 for n in eaten if n < len(key) and part in ("*", key[n])}
-    assert matches(".".join(pattern), key) == (len(key) in eaten)
+    assert topic_matches(".".join(pattern), key) == (len(key) in eaten)
 
 
-class Hooks:
+class FakeQueueHooks:
     """What a place asks of its broker, recorded. The time is turned by hand."""
 
     def __init__(self) -> None:
         self.time = 0.0
-        self.lost: list[int] = []
-        self.dead_ones: list[tuple[int, str]] = []
+        self.removed: list[int] = []
+        self.dead_lettered: list[tuple[int, str]] = []
 
     def now(self) -> float:
         return self.time
@@ -49,129 +49,130 @@ class Hooks:
     def mesh_ms(self) -> int:
         return round(self.time * 1000)
 
-    def wake(self, place: QueueOrLog) -> None:
+    def schedule_dispatch(self, queue: BaseQueue) -> None:
         """The test delivers when it likes."""
 
-    def arm(self, place: QueueOrLog, when: float) -> None:
-        place.armed = when
+    def schedule_expiry(self, queue: BaseQueue, when: float) -> None:
+        queue.next_expiry_at = when
 
-    def read(self, entry: QueuedMessage) -> bytes | None:
+    def read_body(self, entry: QueuedMessage) -> bytes | None:
         return entry.publication.body
 
-    def given_out(self, entry: QueuedMessage) -> None:
+    def on_delivered(self, entry: QueuedMessage) -> None:
         """Nothing here is stored."""
 
-    def gone(self, entry: QueuedMessage) -> None:
-        self.lost.append(entry.seq)
+    def on_removed(self, entry: QueuedMessage) -> None:
+        self.removed.append(entry.seq)
 
-    def dead(self, entry: QueuedMessage, reason: str) -> None:
-        self.dead_ones.append((entry.seq, reason))
+    def dead_letter(self, entry: QueuedMessage, reason: str) -> None:
+        self.dead_lettered.append((entry.seq, reason))
 
 
-LIMIT = 3
-OFTEN = ["put", "put", "put", "attach", "deliver", "deliver", "ack", "requeue"]
+DELIVERY_LIMIT = 3
+FREQUENT_ACTIONS = ["put", "put", "put", "attach", "deliver", "deliver", "ack", "requeue"]
 actions = st.lists(
     st.tuples(
-        st.sampled_from([*OFTEN, *OFTEN, "put briefly", "pass time", "detach", "lose", "hold"]), st.integers(0, 9)
+        st.sampled_from([*FREQUENT_ACTIONS, *FREQUENT_ACTIONS, "put briefly", "pass time", "detach", "lose", "hold"]),
+        st.integers(0, 9),
     ),
     min_size=20,
     max_size=80,
 )
 
 
-class Model:
-    """What a queue should be: sorted lists. `faults` because a consumer that raises would only be logged."""
+class QueueModel:
+    """What a queue should be: sorted lists. `violations` because a consumer that raises would only be logged."""
 
     def __init__(self, single: bool) -> None:
         self.single = single
         self.time = 0.0
         self.waiting: list[int] = []
-        self.ends: dict[int, float] = {}
-        self.out: dict[int, tuple[int, Delivery]] = {}
+        self.expires_at: dict[int, float] = {}
+        self.in_flight: dict[int, tuple[int, Delivery]] = {}
         """By message: who has it."""
         self.consumers: list[int] = []
-        self.leaving: dict[int, list[int]] = {}
+        self.draining: dict[int, list[int]] = {}
         """A single consumer that was cancelled, with what it gave back since."""
-        self.came_back: Counter[int] = Counter()
-        self.done: list[int] = []
+        self.delivery_counts: Counter[int] = Counter()
+        self.acked: list[int] = []
         self.dead: list[tuple[int, str]] = []
-        self.faults: list[str] = []
+        self.violations: list[str] = []
 
-    def given_to(self, holder: int, delivery: Delivery) -> None:
+    def on_delivery(self, holder: int, delivery: Delivery) -> None:
         self.expire()
         seq = int(delivery.message_id)
         if not self.waiting or self.waiting.pop(0) != seq:
-            self.faults.append(f"{seq} is not the first")
-        if self.single and holder in self.consumers and (holder != self.consumers[0] or holder in self.leaving):
-            self.faults.append(f"{seq} went to {holder}, and it is another's turn")
-        if delivery.properties()["headers"] != {"x-delivery-count": self.came_back[seq]}:
-            self.faults.append(f"{seq} says the wrong number of deliveries")
-        self.out[seq] = holder, delivery
+            self.violations.append(f"{seq} is not the first")
+        if self.single and holder in self.consumers and (holder != self.consumers[0] or holder in self.draining):
+            self.violations.append(f"{seq} went to {holder}, and it is another's turn")
+        if delivery.properties()["headers"] != {"x-delivery-count": self.delivery_counts[seq]}:
+            self.violations.append(f"{seq} says the wrong number of deliveries")
+        self.in_flight[seq] = holder, delivery
 
-    def held_by(self, holder: int) -> list[int]:
-        return [seq for seq, (owner, _) in self.out.items() if owner == holder]
+    def get_unsettled(self, holder: int) -> list[int]:
+        return [seq for seq, (owner, _) in self.in_flight.items() if owner == holder]
 
     def detach(self, holder: int) -> None:
-        if self.single and self.held_by(holder):
-            self.leaving[holder] = []
+        if self.single and self.get_unsettled(holder):
+            self.draining[holder] = []
         else:
             self.consumers.remove(holder)
 
     def requeue(self, seq: int) -> None:
-        owner, _ = self.out.pop(seq)
-        if owner in self.leaving:
-            self.leaving[owner].append(seq)
+        owner, _ = self.in_flight.pop(seq)
+        if owner in self.draining:
+            self.draining[owner].append(seq)
         else:
-            self.back(seq)
-        self.left(owner)
+            self.return_to_queue(seq)
+        self.finish_draining(owner)
 
     def ack(self, seq: int) -> None:
-        owner, _ = self.out.pop(seq)
-        self.done.append(seq)
-        self.left(owner)
+        owner, _ = self.in_flight.pop(seq)
+        self.acked.append(seq)
+        self.finish_draining(owner)
 
     def lose(self, holder: int) -> None:
-        for seq in self.held_by(holder):
-            del self.out[seq]
-            self.back(seq)
-        self.left(holder)
+        for seq in self.get_unsettled(holder):
+            del self.in_flight[seq]
+            self.return_to_queue(seq)
+        self.finish_draining(holder)
 
-    def left(self, holder: int) -> None:
-        if holder in self.leaving and not self.held_by(holder):
-            for seq in self.leaving.pop(holder):
-                self.back(seq)
+    def finish_draining(self, holder: int) -> None:
+        if holder in self.draining and not self.get_unsettled(holder):
+            for seq in self.draining.pop(holder):
+                self.return_to_queue(seq)
             self.consumers.remove(holder)
 
-    def back(self, seq: int) -> None:
-        self.came_back[seq] += 1
-        if self.came_back[seq] > LIMIT:
+    def return_to_queue(self, seq: int) -> None:
+        self.delivery_counts[seq] += 1
+        if self.delivery_counts[seq] > DELIVERY_LIMIT:
             self.dead.append((seq, "delivery_limit"))
         else:
             self.waiting = sorted([*self.waiting, seq])
 
     def expire(self) -> None:
-        while self.waiting and self.ends.get(self.waiting[0], self.time + 1) <= self.time:
+        while self.waiting and self.expires_at.get(self.waiting[0], self.time + 1) <= self.time:
             self.dead.append((self.waiting.pop(0), "expired"))
 
     @property
-    def figures(self) -> tuple[int, int, int]:
-        returned = sum(len(seqs) for seqs in self.leaving.values())
-        return len(self.waiting), len(self.out) + returned, len(self.consumers)
+    def counts(self) -> tuple[int, int, int]:
+        returned = sum(len(seqs) for seqs in self.draining.values())
+        return len(self.waiting), len(self.in_flight) + returned, len(self.consumers)
 
 
 @given(actions, st.booleans())
-def test_a_queue_loses_nothing_doubles_nothing_and_keeps_its_order(steps: list[tuple[str, int]], single: bool) -> None:
-    hooks, model = Hooks(), Model(single)
-    arguments = (("x-queue-type", "quorum"), ("x-delivery-limit", LIMIT), ("x-single-active-consumer", single))
+def test_queue_matches_model_without_loss_duplication_or_reordering(steps: list[tuple[str, int]], single: bool) -> None:
+    hooks, model = FakeQueueHooks(), QueueModel(single)
+    arguments = (("x-queue-type", "quorum"), ("x-delivery-limit", DELIVERY_LIMIT), ("x-single-active-consumer", single))
     queue = EmbeddedQueue(Queue("q", arguments), hooks, 0.0)
-    holders: list[Holder] = []
+    holders: list[ConsumerState] = []
 
-    def new_holder(prefetch: int) -> Holder:
-        holders.append(Holder(prefetch, partial(model.given_to, len(holders))))
+    def new_holder(prefetch: int) -> ConsumerState:
+        holders.append(ConsumerState(prefetch, partial(model.on_delivery, len(holders))))
         return holders[-1]
 
     for seq, (action, number) in enumerate(steps):
-        chosen = list(model.out)[number % len(model.out)] if model.out else None
+        chosen = list(model.in_flight)[number % len(model.in_flight)] if model.in_flight else None
         at = number % len(holders) if holders else None
         if action in ("put", "put briefly"):
             brief = number * 100 if action == "put briefly" else None
@@ -179,43 +180,45 @@ def test_a_queue_loses_nothing_doubles_nothing_and_keeps_its_order(steps: list[t
             queue.put(QueuedMessage(seq, queue, publication, "", hooks.time), hooks.time)
             model.waiting.append(seq)
             if brief is not None:
-                model.ends[seq] = hooks.time + brief / 1000
+                model.expires_at[seq] = hooks.time + brief / 1000
         elif action == "pass time":
             hooks.time = model.time = hooks.time + number / 10
         elif action == "deliver":
             queue.deliver(hooks.time, number)
         elif action == "hold":
-            queue.peek(new_holder(10), number, hooks.time)
+            queue.browse(new_holder(10), number, hooks.time)
         elif action == "attach":
             model.consumers.append(len(holders))
             queue.attach(new_holder(1 + number % 3))
-        elif action == "detach" and at in model.consumers and at not in model.leaving:
+        elif action == "detach" and at in model.consumers and at not in model.draining:
             model.detach(at)
             queue.detach(holders[at])
         elif action == "lose" and at is not None:
-            stale = [model.out[seq][1] for seq in model.held_by(at)]
+            stale = [model.in_flight[seq][1] for seq in model.get_unsettled(at)]
             model.lose(at)
-            holders[at].lose()
-            assert not any(delivery.live for delivery in stale)
+            holders[at].requeue_all()
+            assert not any(delivery.can_settle for delivery in stale)
             for delivery in stale:
                 delivery.ack()
         elif action in ("ack", "requeue") and chosen is not None:
-            delivery = model.out[chosen][1]
+            delivery = model.in_flight[chosen][1]
             if action == "ack":
                 model.ack(chosen)
                 delivery.ack()
             else:
                 model.requeue(chosen)
                 delivery.requeue()
-        figures = queue.stats(hooks.time)
+        stats = queue.stats(hooks.time)
         model.expire()
-        assert not model.faults
-        assert (figures.ready, figures.in_flight, figures.consumers) == model.figures
-        assert hooks.lost == model.done
-        assert sorted(hooks.dead_ones) == sorted(model.dead)
-        if model.waiting and model.waiting[0] in model.ends:
-            assert queue.armed is not None
-            assert queue.armed <= model.ends[model.waiting[0]], "nobody would look when it is over its time"
+        assert not model.violations
+        assert (stats.ready, stats.in_flight, stats.consumers) == model.counts
+        assert hooks.removed == model.acked
+        assert sorted(hooks.dead_lettered) == sorted(model.dead)
+        if model.waiting and model.waiting[0] in model.expires_at:
+            assert queue.next_expiry_at is not None
+            assert queue.next_expiry_at <= model.expires_at[model.waiting[0]], (
+                "nobody would look when it is over its time"
+            )
 
 
 log_steps = st.lists(
@@ -227,13 +230,13 @@ log_steps = st.lists(
 
 
 @given(log_steps)
-def test_every_reader_of_a_log_gets_all_of_it_in_order_from_its_place_on(steps: list[tuple[str, int]]) -> None:
-    hooks = Hooks()
-    log = EmbeddedLog(Queue("l", (("x-max-length-bytes", 10_000),)), hooks, MemoryRecords(), None, 0.0)
+def test_stream_consumers_receive_all_records_in_order_from_their_offset(steps: list[tuple[str, int]]) -> None:
+    hooks = FakeQueueHooks()
+    log = EmbeddedStream(Queue("l", (("x-max-length-bytes", 10_000),)), hooks, MemoryStreamStorage(), None, 0.0)
     seen: list[list[int]] = []
     starts: list[int] = []
     unsettled: list[list[Delivery]] = []
-    holders: list[Holder] = []
+    holders: list[ConsumerState] = []
     attached: set[int] = set()
     written = 0
     total = partial(lambda: log.stats(0.0).ready or 0)
@@ -247,7 +250,7 @@ def test_every_reader_of_a_log_gets_all_of_it_in_order_from_its_place_on(steps: 
         at = number % len(holders) if holders else None
         if action == "put":
             publication = Publication("", "l", b"%d" % written, "m", "event")
-            assert log.next_number() == written
+            assert log.reserve_offset() == written
             log.put(QueuedMessage(written, log, publication, "", 0.0), 0.0)
             written += 1
         elif action == "attach":
@@ -255,7 +258,7 @@ def test_every_reader_of_a_log_gets_all_of_it_in_order_from_its_place_on(steps: 
             seen.append([])
             unsettled.append([])
             attached.add(len(holders))
-            holders.append(Holder(3, partial(take, len(holders)), "next" if number == 9 else number))
+            holders.append(ConsumerState(3, partial(take, len(holders)), "next" if number == 9 else number))
             log.attach(holders[-1])
         elif action == "read":
             while log.deliver(0.0, 1 + number):
@@ -266,7 +269,7 @@ def test_every_reader_of_a_log_gets_all_of_it_in_order_from_its_place_on(steps: 
                 log.detach(holders[at])
             elif action == "lose":
                 unsettled[at].clear()
-                holders[at].lose()
+                holders[at].requeue_all()
             elif action == "ack" and unsettled[at]:
                 unsettled[at].pop(number % len(unsettled[at])).ack()
         assert total() <= 20
@@ -298,13 +301,13 @@ waits = st.lists(
 
 
 @given(waits)
-def test_whatever_is_delayed_comes_once_and_when_it_is_due(steps: list[tuple[str, float]]) -> None:
-    async def story() -> None:
+def test_delayed_messages_arrive_exactly_once_when_due(steps: list[tuple[str, float]]) -> None:
+    async def scenario() -> None:
         clock = ManualClock()
         hub = EmbeddedHub(None, clock)
         broker = hub.connect("orders")
         await broker.open()
-        await broker.declare(topology.service("orders.v1"))
+        await broker.declare(topology.service_topology("orders.v1"))
         came: list[tuple[int, float]] = []
 
         def take(delivery: Delivery) -> None:
@@ -315,29 +318,29 @@ def test_whatever_is_delayed_comes_once_and_when_it_is_due(steps: list[tuple[str
         due: list[float] = []
         for action, amount in steps:
             if action == "publish":
-                key = topology.delay_key(int(amount), DESTINATION)
-                fates: list[Published] = []
-                broker.publish(Publication(DELAY, key, b"", str(len(due)), "call"), fates.append)
-                assert fates == [Published.CONFIRMED]
+                key = topology.delay_routing_key(int(amount), DESTINATION)
+                outcomes: list[PublishOutcome] = []
+                broker.publish(Publication(DELAY_EXCHANGE, key, b"", str(len(due)), "call"), outcomes.append)
+                assert outcomes == [PublishOutcome.CONFIRMED]
                 due.append(clock.monotonic() + amount)
             else:
                 clock.advance(amount)
             for _ in range(topology.DELAY_LEVELS):  # what leaves one level late leaves the next at once
-                hub.turns.tick()
+                hub.scheduler.tick()
                 for _ in range(4):
-                    await turn()
+                    await run_loop_once()
             assert Counter(number for number, _ in came) == Counter(
                 number for number, moment in enumerate(due) if moment <= clock.monotonic()
             )
         assert all(moment >= due[number] for number, moment in came)
         await hub.close()
 
-    uvloop.run(asyncio.wait_for(story(), 60))
+    uvloop.run(asyncio.wait_for(scenario(), 60))
 
 
 @given(st.lists(st.floats(0, 30, allow_nan=False), max_size=80), st.floats(0, 40, allow_nan=False))
-def test_a_rate_is_the_mean_of_the_last_whole_seconds(times: list[float], later: float) -> None:
-    rate = Rate(0.0)
+def test_rate_is_mean_over_last_whole_seconds(times: list[float], later: float) -> None:
+    rate = RateMeter(0.0)
     for moment in sorted(times):
         rate.count(moment)
     now = max([later, *times])

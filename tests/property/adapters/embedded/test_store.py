@@ -8,15 +8,23 @@ from hypothesis import strategies as st
 
 from meshq.adapters.clock import ManualClock
 from meshq.adapters.embedded.store import EmbeddedStore
-from meshq.core.delivery.idempotency import Keeping, Key
-from meshq.interfaces import Once, OnceState, RequestRecord
+from meshq.core.delivery.idempotency import IdempotencyKey, RetentionLimits
+from meshq.interfaces import ClaimState, IdempotencyClaim, RequestRecord
 
-KEEPING = Keeping(room=10, result=4.0, tombstone=6.0, tombstones=2, started=5.0, settled=2.0, cancelled=8.0)
+RETENTION = RetentionLimits(
+    max_bytes=10,
+    result_ttl=4.0,
+    tombstone_ttl=6.0,
+    max_tombstones=2,
+    started_ttl=5.0,
+    settled_ttl=2.0,
+    cancelled_ttl=8.0,
+)
 LEASE, WINDOW, ACCEPTED, LEAD = 3.0, 7.0, 9.0, 2.0
 
 
-class Kept(NamedTuple):
-    """A value in the model, until a time. `size` counts against the room, `tombstone` against their number."""
+class ModelEntry(NamedTuple):
+    """A value in the model, until a time. `size` counts against the room, `tombstone_ttl` against their number."""
 
     value: Any
     until: float
@@ -24,93 +32,99 @@ class Kept(NamedTuple):
     tombstone: bool = False
 
 
-class Model:
+class StoreModel:
     """Everything in one dictionary; what has ended is looked for everywhere, every time."""
 
     def __init__(self) -> None:
         self.now = 0.0
-        self.kept: dict[tuple[str, str], Kept] = {}
+        self.entries: dict[tuple[str, str], ModelEntry] = {}
 
     def get(self, kind: str, name: str) -> Any:
-        self.kept = {k: kept for k, kept in self.kept.items() if kept.until > self.now}
-        return self.kept[kind, name].value if (kind, name) in self.kept else None
+        self.entries = {k: kept for k, kept in self.entries.items() if kept.until > self.now}
+        return self.entries[kind, name].value if (kind, name) in self.entries else None
 
     def put(self, kind: str, name: str, value: Any, seconds: float, size: int = 0, tombstone: bool = False) -> None:
-        self.kept[kind, name] = Kept(value, self.now + seconds, size, tombstone)
+        self.entries[kind, name] = ModelEntry(value, self.now + seconds, size, tombstone)
 
     def fits(self, content: bytes, kind: str) -> bool:
         """Keys are of one service, results of another."""
-        total = sum(kept.size for kept in self.kept.values())
-        own = sum(kept.size for (of, _), kept in self.kept.items() if of == kind)
-        return bool(content) and own + len(content) <= 3 * (KEEPING.room - total - len(content))
+        total = sum(kept.size for kept in self.entries.values())
+        own = sum(kept.size for (of, _), kept in self.entries.items() if of == kind)
+        return bool(content) and own + len(content) <= 3 * (RETENTION.max_bytes - total - len(content))
 
-    def once(self, scope: str, digest: str, owner: str) -> Once:
+    def claim_key(self, scope: str, digest: str, owner: str) -> IdempotencyClaim:
         known = self.get("once", scope)
         if known is None or known == (digest, owner, None):
             self.put("once", scope, (digest, owner, None), LEASE)
-            return Once(OnceState.NEW)
+            return IdempotencyClaim(ClaimState.NEW)
         if known[0] != digest:
-            return Once(OnceState.REUSED)
-        answer: Once | None = known[2]
-        return answer or Once(OnceState.RUNNING, until_ms=round(1000 * self.kept["once", scope].until))
+            return IdempotencyClaim(ClaimState.REUSED)
+        claim: IdempotencyClaim | None = known[2]
+        return claim or IdempotencyClaim(
+            ClaimState.RUNNING, expires_at_ms=round(1000 * self.entries["once", scope].until)
+        )
 
-    def done(self, scope: str, digest: str, owner: str, content: bytes) -> None:
+    def complete_key(self, scope: str, digest: str, owner: str, content: bytes) -> None:
         if self.get("once", scope) in (None, (digest, owner, None)):
             fits = self.fits(content, "once")
-            answer = Once(OnceState.DONE, content) if fits else Once(OnceState.NOT_KEPT, status=200)
-            self.put("once", scope, (digest, "", answer), WINDOW, len(content) * fits)
+            claim = (
+                IdempotencyClaim(ClaimState.DONE, content)
+                if fits
+                else IdempotencyClaim(ClaimState.NOT_STORED, status=200)
+            )
+            self.put("once", scope, (digest, "", claim), WINDOW, len(content) * fits)
 
-    def free(self, scope: str, digest: str, owner: str) -> None:
+    def release_key(self, scope: str, digest: str, owner: str) -> None:
         if self.get("once", scope) == (digest, owner, None):
-            del self.kept["once", scope]
+            del self.entries["once", scope]
 
-    def accepted(self, ident: str) -> None:
-        if self.get("call", ident) is None:
-            self.put("call", ident, RequestRecord(None, "o"), ACCEPTED)
+    def record_accepted(self, message_id: str) -> None:
+        if self.get("call", message_id) is None:
+            self.put("call", message_id, RequestRecord(None, "o"), ACCEPTED)
 
-    def completed(self, ident: str, content: bytes) -> None:
-        known = self.get("call", ident)
+    def put_result(self, message_id: str, content: bytes) -> None:
+        known = self.get("call", message_id)
         if known is None or known == RequestRecord(None, "o"):
             if self.fits(content, "result"):
-                self.put("result", ident, content, KEEPING.result, len(content))
-            self.put("over", ident, True, KEEPING.result)
-            more = sum(kept.tombstone for kept in self.kept.values()) < KEEPING.tombstones
-            seconds = KEEPING.result + KEEPING.tombstone * more
-            self.put("call", ident, "completed", seconds, tombstone=more)
-        if self.get("mark", ident) == "started":
-            self.put("mark", ident, "started", KEEPING.settled)
+                self.put("result", message_id, content, RETENTION.result_ttl, len(content))
+            self.put("over", message_id, True, RETENTION.result_ttl)
+            more = sum(kept.tombstone for kept in self.entries.values()) < RETENTION.max_tombstones
+            seconds = RETENTION.result_ttl + RETENTION.tombstone_ttl * more
+            self.put("call", message_id, "completed", seconds, tombstone=more)
+        if self.get("mark", message_id) == "started":
+            self.put("mark", message_id, "started", RETENTION.settled_ttl)
 
-    def request(self, ident: str) -> RequestRecord | None:
-        known: Any = self.get("call", ident)
+    def get_request(self, message_id: str) -> RequestRecord | None:
+        known: Any = self.get("call", message_id)
         if known != "completed":
             return known
-        if not self.get("over", ident):
+        if not self.get("over", message_id):
             return RequestRecord(None, "o", expired=True)
-        result = self.get("result", ident)
+        result = self.get("result", message_id)
         return RequestRecord(result, "o", status=None if result else 200)
 
-    def start(self, ident: str) -> list[bool]:
-        if self.get("mark", ident) == "cancelled":
+    def mark_started(self, message_id: str) -> list[bool]:
+        if self.get("mark", message_id) == "cancelled":
             return [False]
-        self.put("mark", ident, "started", KEEPING.started)
+        self.put("mark", message_id, "started", RETENTION.started_ttl)
         return [True]
 
-    def cancel(self, ident: str) -> bool:
-        if self.get("mark", ident) is None:
-            self.put("mark", ident, "cancelled", KEEPING.cancelled)
-        return bool(self.get("mark", ident) == "cancelled")
+    def cancel(self, message_id: str) -> bool:
+        if self.get("mark", message_id) is None:
+            self.put("mark", message_id, "cancelled", RETENTION.cancelled_ttl)
+        return bool(self.get("mark", message_id) == "cancelled")
 
-    def lead(self, owner: str) -> bool:
+    def acquire_lease(self, owner: str) -> bool:
         if self.get("lead", "x") not in (None, owner):
             return False
         self.put("lead", "x", owner, LEAD)
         return True
 
 
-def said(answer: Coroutine[Any, Any, Any]) -> Any:
+def run_without_loop(coroutine: Coroutine[Any, Any, Any]) -> Any:
     """In memory nothing waits."""
     try:
-        answer.send(None)
+        coroutine.send(None)
     except StopIteration as stop:
         return stop.value
     raise AssertionError("it waited")
@@ -118,50 +132,50 @@ def said(answer: Coroutine[Any, Any, Any]) -> Any:
 
 names, owners, contents = st.sampled_from("pqr"), st.sampled_from("ab"), st.sampled_from([b"", b"abc", b"defgh"])
 steps = st.one_of(
-    st.tuples(st.just("once"), names, st.sampled_from("dde"), owners),
-    st.tuples(st.just("done"), names, st.sampled_from("dde"), owners, contents),
-    st.tuples(st.just("free"), names, st.sampled_from("dde"), owners),
-    st.tuples(st.just("accepted"), names),
-    st.tuples(st.just("completed"), names, contents),
-    st.tuples(st.just("request"), names),
-    st.tuples(st.just("start"), names),
+    st.tuples(st.just("claim_key"), names, st.sampled_from("dde"), owners),
+    st.tuples(st.just("complete_key"), names, st.sampled_from("dde"), owners, contents),
+    st.tuples(st.just("release_key"), names, st.sampled_from("dde"), owners),
+    st.tuples(st.just("record_accepted"), names),
+    st.tuples(st.just("put_result"), names, contents),
+    st.tuples(st.just("get_request"), names),
+    st.tuples(st.just("mark_started"), names),
     st.tuples(st.just("cancel"), names),
-    st.tuples(st.just("lead"), owners),
+    st.tuples(st.just("acquire_lease"), owners),
     st.tuples(st.just("wait"), st.sampled_from([0.5, 1.0, 2.0, 4.0])),
 )
 
 
 @given(st.lists(steps, max_size=80))
-def test_it_does_what_the_model_does_as_time_passes(actions: list[Any]) -> None:
+def test_embedded_store_matches_model_as_time_passes(actions: list[Any]) -> None:
     clock = ManualClock(mesh_ms=0)
-    model, store = Model(), EmbeddedStore(clock, keeping=KEEPING)
+    model, store = StoreModel(), EmbeddedStore(clock, retention=RETENTION)
     for name, *args in actions:
         seen: Coroutine[Any, Any, Any]
         match name:
-            case "once":
+            case "claim_key":
                 scope, digest, owner = args
-                seen = store.once(Key("o", scope, digest), owner, LEASE)
-            case "done":
+                seen = store.claim_key(IdempotencyKey("o", scope, digest), owner, LEASE)
+            case "complete_key":
                 scope, digest, owner, content = args
-                seen = store.done(Key("o", scope, digest), owner, content, 200, WINDOW)
-            case "free":
+                seen = store.complete_key(IdempotencyKey("o", scope, digest), owner, content, 200, WINDOW)
+            case "release_key":
                 scope, digest, owner = args
-                seen = store.free(Key("o", scope, digest), owner)
-            case "accepted":
-                seen = store.accepted("c", "o", args, ACCEPTED)
-            case "completed":
+                seen = store.release_key(IdempotencyKey("o", scope, digest), owner)
+            case "record_accepted":
+                seen = store.record_accepted("c", "o", args, ACCEPTED)
+            case "put_result":
                 ident, content = args
-                seen = store.completed("c", ident, "o", content, 200)
-            case "request":
-                seen = store.request("c", *args)
-            case "start":
-                seen = store.start("o", args)
+                seen = store.put_result("c", ident, "o", content, 200)
+            case "get_request":
+                seen = store.get_request("c", *args)
+            case "mark_started":
+                seen = store.mark_started("o", args)
             case "cancel":
                 seen = store.cancel("o", *args)
-            case "lead":
-                seen = store.lead("x", *args, LEAD)
+            case "acquire_lease":
+                seen = store.acquire_lease("x", *args, LEAD)
             case "wait":
                 clock.advance(*args)
                 model.now += args[0]
                 continue
-        assert said(seen) == getattr(model, name)(*args), (name, args)
+        assert run_without_loop(seen) == getattr(model, name)(*args), (name, args)

@@ -6,10 +6,10 @@ from itertools import product
 
 import pytest
 
-from meshq.adapters.http.request import Limits, MalformedRequest
+from meshq.adapters.http.request import Limits, MalformedRequestError
 from meshq.adapters.http.request_reader import RequestReader
 from meshq.adapters.http.response import ResponseReader
-from meshq.core.http import Failed, Failure
+from meshq.core.http import FailureKind, RequestFailure
 
 LIMITS = Limits(max_header=64)
 REQUEST = b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n"
@@ -32,20 +32,20 @@ def read_request(pieces: list[bytes]) -> bytes | int | None:
     try:
         for piece in pieces:
             reader.feed(piece)
-            if request := reader.next():
+            if request := reader.next_request():
                 return request[1]
-    except MalformedRequest as error:
+    except MalformedRequestError as error:
         return error.status
     return None
 
 
-def read_response(pieces: list[bytes]) -> bytes | Failure | None:
+def read_response(pieces: list[bytes]) -> bytes | FailureKind | None:
     reader = ResponseReader(max_body=1000, max_header=128)
-    reader.expect(b"GET")
+    reader.start_response(b"GET")
     for piece in pieces:
         reader.feed(piece)
-        if (outcome := reader.take() if reader.outcome else None) is not None:
-            return outcome.failure if isinstance(outcome, Failed) else outcome.body
+        if (outcome := reader.take_outcome() if reader.outcome else None) is not None:
+            return outcome.kind if isinstance(outcome, RequestFailure) else outcome.body
     return None
 
 
@@ -63,7 +63,7 @@ def generate_bodies() -> Iterator[bytes]:
 
 @pytest.mark.parametrize(
     ("read", "head", "error"),
-    [(read_request, REQUEST, 400), (read_response, RESPONSE, Failure.BROKEN)],
+    [(read_request, REQUEST, 400), (read_response, RESPONSE, FailureKind.CONNECTION_BROKEN)],
     ids=["request", "response"],
 )
 def test_chunked_body_is_accepted_only_if_it_matches_the_abnf(
@@ -75,9 +75,9 @@ def test_chunked_body_is_accepted_only_if_it_matches_the_abnf(
         assert read([head, *split_bytes(body)]) == result, body
 
 
-def request_head(line_bytes: int, field_bytes: int, field: bytes = b"Content-Length: 0") -> bytes:
-    fields = (b"Host: a\r\n%b\r\nA: " % field).ljust(field_bytes - 4, b"a") + b"\r\n\r\n"
-    return b"GET /".ljust(line_bytes - 9, b"a") + b" HTTP/1.1\r\n" + fields
+def request_head(line_bytes: int, header_bytes: int, header: bytes = b"Content-Length: 0") -> bytes:
+    headers = (b"Host: a\r\n%b\r\nA: " % header).ljust(header_bytes - 4, b"a") + b"\r\n\r\n"
+    return b"GET /".ljust(line_bytes - 9, b"a") + b" HTTP/1.1\r\n" + headers
 
 
 SPLIT_CASES = {
@@ -95,7 +95,7 @@ SPLIT_CASES = {
     "response-head-over-limit": (
         read_response,
         b"HTTP/1.1 204 OK\r\nA: ".ljust(125, b"a") + b"\r\n\r\n",
-        Failure.BROKEN,
+        FailureKind.CONNECTION_BROKEN,
     ),
 }
 
@@ -120,7 +120,7 @@ def test_result_does_not_depend_on_the_split(
 def test_absolute_target_replaces_a_different_host(rest: bytes, host: bytes) -> None:
     reader = RequestReader(LIMITS)
     reader.feed(b"GET http://shop.example:80/a %b\r\n\r\n" % rest)
-    request = reader.next()
+    request = reader.next_request()
     assert request is not None
     assert request[0].headers == [(b"Host", host)]
 

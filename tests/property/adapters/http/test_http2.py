@@ -4,12 +4,12 @@ from h2.errors import ErrorCodes
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshq.adapters.http.connection import HTTP2, Guest
+from meshq.adapters.http.connection import HTTP2_PREFACE, ClientContext
 from meshq.adapters.http.http2 import Http2Connection
 from meshq.core.http import HttpResponse
-from meshq.interfaces import Exchange
+from meshq.interfaces import HttpExchange
 from tests.support.http2_client import SETTINGS, frame
-from tests.support.http_tools import MemoryOwner, MemoryTransport, echo
+from tests.support.http_tools import FakeConnectionOwner, MemoryTransport, echo
 
 REQUEST = b"\x82\x84\x87\x01\x01a"
 """GET https://a/ by the numbers of HPACK's table."""
@@ -30,33 +30,33 @@ SECONDS = st.sampled_from([0.5, 6.0, 61.0])
 
 
 @given(st.lists(st.one_of(FRAME, FRAME, FRAME, SECONDS), max_size=40))
-def test_no_frames_break_the_server(steps: list[bytes | float]) -> None:
-    held: list[Exchange] = []
-    asked = 0
+def test_arbitrary_frames_cause_no_internal_error_or_memory_leak(steps: list[bytes | float]) -> None:
+    pending: list[HttpExchange] = []
+    request_count = 0
 
-    def handler(exchange: Exchange) -> None:
-        nonlocal asked
-        asked += 1
+    def handler(exchange: HttpExchange) -> None:
+        nonlocal request_count
+        request_count += 1
         assert exchange.request.headers[0] == (b"host", b"a")
-        if asked % 2:
-            held.append(exchange)
+        if request_count % 2:
+            pending.append(exchange)
         else:
             echo(exchange)
 
-    owner, transport = MemoryOwner(), MemoryTransport()
-    connection = Http2Connection(owner, Guest(handler))
+    owner, transport = FakeConnectionOwner(), MemoryTransport()
+    connection = Http2Connection(owner, ClientContext(handler))
     connection.connection_made(transport)
-    connection.data_received(HTTP2 + frame(SETTINGS))
+    connection.data_received(HTTP2_PREFACE + frame(SETTINGS))
     for step in steps:
         if isinstance(step, bytes):
             connection.data_received(step)
         else:
             owner.time += step
-            connection.sweep(owner.time)
-    for exchange in held:
+            connection.check_timeouts(owner.time)
+    for exchange in pending:
         exchange.respond(HttpResponse(200, [], bytes(100_000)))
-    held.clear()
+    pending.clear()
     owner.run_until_idle()
     connection.connection_lost(None)
     assert not transport.written.endswith(ErrorCodes.INTERNAL_ERROR.to_bytes(4, "big")), "the last frame is GOAWAY"
-    assert owner.bodies.held == owner.unread.held == 0
+    assert owner.body_budget.reserved_bytes == owner.response_budget.reserved_bytes == 0

@@ -3,7 +3,14 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshq.adapters.http.request import HEAD_END, Limits, MalformedRequest, RequestHead, parse_fields, parse_head
+from meshq.adapters.http.request import (
+    HEAD_END,
+    Limits,
+    MalformedRequestError,
+    RequestHead,
+    parse_head,
+    parse_http2_headers,
+)
 from meshq.core.http import Headers
 
 VALUES = [
@@ -14,13 +21,13 @@ NAMES = [b"host", b"content-length", b"expect", b"accept", b"x-a", b"X-A", b"x a
 TARGETS = [b"/", b"/a?b", b"*", b"", b"a", b"/ ", b"/\xff", b"/#", b"http://shop.example/", b"shop.example:80"]
 
 
-def as_http1(method: bytes, target: bytes, fields: Headers) -> RequestHead | int:
+def parse_as_http1(method: bytes, target: bytes, headers: Headers) -> RequestHead | int:
     """Or the status of its refusal."""
-    lines = [b"%b %b HTTP/1.1" % (method, target), *[b"%b: %b" % field for field in fields]]
+    lines = [b"%b %b HTTP/1.1" % (method, target), *[b"%b: %b" % header for header in headers]]
     try:
         return parse_head(b"\r\n".join(lines) + HEAD_END, Limits())
-    except MalformedRequest as fault:
-        return fault.status
+    except MalformedRequestError as error:
+        return error.status
 
 
 @given(
@@ -28,9 +35,11 @@ def as_http1(method: bytes, target: bytes, fields: Headers) -> RequestHead | int
     st.sampled_from(TARGETS),
     st.lists(st.tuples(st.sampled_from(NAMES), st.sampled_from(VALUES)), max_size=4),
 )
-def test_no_request_is_taken_that_http1_would_refuse(method: bytes, target: bytes, fields: Headers) -> None:
+def test_http2_accepts_only_requests_that_http1_accepts(method: bytes, target: bytes, headers: Headers) -> None:
     try:
-        head = parse_fields([(b":method", method), (b":scheme", b"http"), (b":path", target), *fields], False, Limits())
-    except MalformedRequest:
+        head = parse_http2_headers(
+            [(b":method", method), (b":scheme", b"http"), (b":path", target), *headers], False, Limits()
+        )
+    except MalformedRequestError:
         return
-    assert as_http1(method, target, fields) == head
+    assert parse_as_http1(method, target, headers) == head

@@ -7,11 +7,11 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from meshq.adapters.http.connection import Connection
+from meshq.adapters.http.connection import Http1Connection
 from meshq.core.http import HttpRequest
-from meshq.interfaces import Exchange
+from meshq.interfaces import HttpExchange
 from tests.data.corpus.malformed_http import CASES
-from tests.support.http_tools import MemoryTransport, echo, in_memory
+from tests.support.http_tools import MemoryTransport, echo, in_memory_connection
 
 STREAM = (
     b"GET /1?a=b HTTP/1.1\r\nHost: a\r\nX:  y \r\n\r\n"
@@ -22,7 +22,7 @@ STREAM = (
 )
 
 
-def feed(connection: Connection, transport: MemoryTransport, pieces: list[bytes]) -> None:
+def feed(connection: Http1Connection, transport: MemoryTransport, pieces: list[bytes]) -> None:
     for piece in pieces:
         if transport.closed:
             break
@@ -32,33 +32,33 @@ def feed(connection: Connection, transport: MemoryTransport, pieces: list[bytes]
     connection.connection_lost(None)
 
 
-def requests_of(pieces: list[bytes]) -> tuple[list[HttpRequest], bytes]:
+def parse_stream(pieces: list[bytes]) -> tuple[list[HttpRequest], bytes]:
     """What the handler sees of a stream that comes in `pieces`, and what is answered."""
-    seen: list[HttpRequest] = []
+    received: list[HttpRequest] = []
 
-    def handler(exchange: Exchange) -> None:
-        seen.append(exchange.request)
+    def handler(exchange: HttpExchange) -> None:
+        received.append(exchange.request)
         echo(exchange)
 
-    connection, transport = in_memory(handler)
+    connection, transport = in_memory_connection(handler)
     feed(connection, transport, pieces)
-    return seen, bytes(transport.written)
+    return received, bytes(transport.written)
 
 
-def test_a_stream_cut_anywhere_is_the_same_stream() -> None:
-    whole, answers = requests_of([STREAM])
-    assert [request.target for request in whole] == [b"/1?a=b", b"/2", b"/3", b"http://a/4", b"/5"]
-    assert [request.body for request in whole] == [None, b"hello\r\n\r\nyou", b"hello world", b"", None]
-    assert requests_of([STREAM[i : i + 1] for i in range(len(STREAM))]) == (whole, answers)
+def test_request_parsing_does_not_depend_on_split_position() -> None:
+    unsplit, responses = parse_stream([STREAM])
+    assert [request.target for request in unsplit] == [b"/1?a=b", b"/2", b"/3", b"http://a/4", b"/5"]
+    assert [request.body for request in unsplit] == [None, b"hello\r\n\r\nyou", b"hello world", b"", None]
+    assert parse_stream([STREAM[i : i + 1] for i in range(len(STREAM))]) == (unsplit, responses)
     for cut in range(1, len(STREAM)):
-        assert requests_of([STREAM[:cut], STREAM[cut:]]) == (whole, answers)
+        assert parse_stream([STREAM[:cut], STREAM[cut:]]) == (unsplit, responses)
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
-def test_a_malformed_request_is_refused_alike_however_it_is_cut(case) -> None:
+def test_malformed_request_gets_same_status_however_it_is_split(case) -> None:
     def status(pieces: list[bytes]) -> bytes:
-        seen, written = requests_of(pieces)
-        assert seen == []
+        received, written = parse_stream(pieces)
+        assert received == []
         return written[:12]
 
     expected = b"" if case.status is None else b"HTTP/1.1 %d" % case.status
@@ -73,29 +73,29 @@ FRAGMENTS = st.sampled_from(
         b"Upgrade: x\r\n", b"hello", b"5\r\nhello\r\n", b"0\r\n\r\n", b"\n", b"\r", b" ", b"\t", b":", b";", b"\0", b"\xff",
     ]
 )  # fmt: skip
-SOUP = st.lists(st.one_of(FRAGMENTS, st.binary(max_size=20)), max_size=30)
+RANDOM_PIECES = st.lists(st.one_of(FRAGMENTS, st.binary(max_size=20)), max_size=30)
 
 
-@given(SOUP)
+@given(RANDOM_PIECES)
 @example([b"\r"])
 @example([b"\r", b"\n", b"\r"])
 @example([b"GET / HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 5\r\n\r\n", b"hel"])
-def test_no_bytes_break_the_server(pieces: list[bytes]) -> None:
-    seen, written = requests_of(pieces)
-    answers = written.count(b"HTTP/1.1 200 OK\r\nMethod")
-    assert answers == len(seen)
-    whole, _ = requests_of([b"".join(pieces)])
+def test_arbitrary_bytes_do_not_crash_server(pieces: list[bytes]) -> None:
+    received, written = parse_stream(pieces)
+    responses = written.count(b"HTTP/1.1 200 OK\r\nMethod")
+    assert responses == len(received)
+    unsplit, _ = parse_stream([b"".join(pieces)])
     # A refusal may come earlier in a stream that comes in pieces, but nothing else is made of it.
-    assert seen == whole
+    assert received == unsplit
 
 
 TOKEN = st.text("abcdefghijklmnopqrstuvwxyzABCXYZ0123456789!#$%&'*+-.^_`|~", min_size=1, max_size=20).map(str.encode)
-OURS = frozenset({b"host", b"content-length", b"transfer-encoding", b"connection", b"expect", b"upgrade"})
+RESERVED_HEADERS = frozenset({b"host", b"content-length", b"transfer-encoding", b"connection", b"expect", b"upgrade"})
 VALUE = st.text(st.characters(min_codepoint=0x21, max_codepoint=0xFF, exclude_characters="\x7f"), max_size=30).map(
     lambda text: "".join(c for c in text if not 0x7F <= ord(c) < 0xA1).encode("latin-1")
 )
 FRAMING = frozenset({b"Content-Length", b"Transfer-Encoding"})
-FIELD = st.tuples(TOKEN.filter(lambda name: name.lower() not in OURS), VALUE)
+HEADER = st.tuples(TOKEN.filter(lambda name: name.lower() not in RESERVED_HEADERS), VALUE)
 TARGET = st.text(st.characters(min_codepoint=0x21, max_codepoint=0x7E, exclude_characters="#"), max_size=40).map(
     lambda text: b"/" + text.encode()
 )
@@ -107,7 +107,7 @@ BODY = st.one_of(st.none(), st.binary(max_size=200))
 def valid_requests(draw: st.DrawFn) -> tuple[HttpRequest, bytes]:
     """A request, and one of the ways to write it."""
     method, target, body = draw(METHOD), draw(TARGET), draw(BODY)
-    headers = [(draw(st.sampled_from([b"Host", b"host", b"HOST"])), b"localhost"), *draw(st.lists(FIELD, max_size=8))]
+    headers = [(draw(st.sampled_from([b"Host", b"host", b"HOST"])), b"localhost"), *draw(st.lists(HEADER, max_size=8))]
     payload = body or b""
     if body is not None:
         if draw(st.booleans()):
@@ -140,14 +140,14 @@ def _chunks(draw: st.DrawFn, body: bytes) -> bytes:
 
 
 @given(st.lists(valid_requests(), min_size=1, max_size=4), st.integers(1, 50))
-def test_any_valid_request_arrives_as_it_was_meant(requests: list[tuple[HttpRequest, bytes]], step: int) -> None:
+def test_valid_request_reaches_handler_unchanged(requests: list[tuple[HttpRequest, bytes]], step: int) -> None:
     raw = b"".join(text for _, text in requests)
     expected = [request for request, _ in requests]
-    assert requests_of([raw])[0] == expected
-    assert requests_of([raw[i : i + step] for i in range(0, len(raw), step)])[0] == expected
+    assert parse_stream([raw])[0] == expected
+    assert parse_stream([raw[i : i + step] for i in range(0, len(raw), step)])[0] == expected
 
 
-def h11_reading(raw: bytes) -> HttpRequest:
+def parse_with_h11(raw: bytes) -> HttpRequest:
     """The first request of `raw` as h11 reads it."""
     parser = h11.Connection(h11.SERVER, max_incomplete_event_size=1_000_000)
     parser.receive_data(raw)
@@ -162,15 +162,19 @@ def h11_reading(raw: bytes) -> HttpRequest:
 
 
 def assert_h11_agrees(raw: bytes, request: HttpRequest) -> None:
-    theirs = h11_reading(raw)
-    assert (theirs.method, theirs.target, theirs.body) == (request.method, request.target, request.body or b"")
-    assert theirs.headers == request.headers
+    h11_request = parse_with_h11(raw)
+    assert (h11_request.method, h11_request.target, h11_request.body) == (
+        request.method,
+        request.target,
+        request.body or b"",
+    )
+    assert h11_request.headers == request.headers
 
 
 @given(valid_requests())
-def test_h11_reads_a_valid_request_alike(generated: tuple[HttpRequest, bytes]) -> None:
+def test_h11_parses_valid_request_identically(generated: tuple[HttpRequest, bytes]) -> None:
     _, raw = generated
-    (request,), _ = requests_of([raw])
+    (request,), _ = parse_stream([raw])
     assert_h11_agrees(raw, request)
 
 
@@ -180,11 +184,13 @@ MUTATION = st.tuples(
 
 
 @given(st.one_of(valid_requests().map(lambda pair: pair[1]), st.sampled_from([c.raw for c in CASES])), MUTATION)
-def test_whatever_is_accepted_h11_accepts_alike(raw: bytes, mutation: tuple[int, str, bytes]) -> None:
-    place, kind, extra = mutation
-    place %= len(raw)
-    middle = {"drop": b"", "double": raw[place : place + 1] * 2, "insert": extra + raw[place : place + 1]}[kind]
-    mutated = raw[:place] + middle + raw[place + 1 :]
-    seen, _ = requests_of([mutated])
-    if seen and not re.search(rb"[ \t];", mutated):  # h11 rejects the whitespace that may precede a chunk extension
-        assert_h11_agrees(mutated.removeprefix(b"\r\n"), seen[0])
+def test_accepted_mutated_request_is_parsed_identically_by_h11(raw: bytes, mutation: tuple[int, str, bytes]) -> None:
+    position, kind, extra = mutation
+    position %= len(raw)
+    middle = {"drop": b"", "double": raw[position : position + 1] * 2, "insert": extra + raw[position : position + 1]}[
+        kind
+    ]
+    mutated = raw[:position] + middle + raw[position + 1 :]
+    received, _ = parse_stream([mutated])
+    if received and not re.search(rb"[ \t];", mutated):  # h11 rejects the whitespace that may precede a chunk extension
+        assert_h11_agrees(mutated.removeprefix(b"\r\n"), received[0])

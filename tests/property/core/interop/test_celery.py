@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshq.core.interop import celery
-from meshq.core.interop.amqp_mapping import fields
+from meshq.core.interop.amqp_mapping import to_http_headers
 from meshq.core.protocol.message import Request
 
 names = st.sampled_from(["args", "kwargs", "0"]) | st.text(max_size=6)
@@ -24,7 +24,7 @@ def test_arguments_keep_their_source_text(args: list[Any], kwargs: dict[str, Any
     sent = f' {{ "kwargs" :\t{kwargs_text} ,\n"args":{args_text} }}\r\n'.encode()
     properties = {"type": "shop.resize", "headers": {}}
 
-    body = celery.as_task(properties, sent, "m1", None, None, waits=False)
-    received = celery.opened(Request("m1", "POST", b"/", fields(properties), body, ""))
+    body = celery.wrap_task(properties, sent, "m1", None, None, awaits_result=False)
+    received = celery.unwrap_task(Request("m1", "POST", b"/", to_http_headers(properties), body, ""))
 
     assert received.body == f'{{"args": {args_text}, "kwargs": {kwargs_text}}}'.encode()

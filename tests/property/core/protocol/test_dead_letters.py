@@ -7,11 +7,11 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshq.control.dead_letters.replay import Resend, Stays, resend
-from meshq.control.dead_letters.views import LetterFilter, full, row
+from meshq.control.dead_letters.replay import ReplayMessage, ReplaySkipped, plan_replay
+from meshq.control.dead_letters.views import DeadLetterFilter, detail_row, summary_row
 from meshq.core.http import Headers
 from meshq.core.protocol import topology
-from meshq.core.protocol.dead_letters import UNSENDABLE, Letter, read
+from meshq.core.protocol.dead_letters import UNSENDABLE, DeadLetterEntry, parse_dead_letter
 from meshq.core.protocol.message import (
     CONTENT_TYPE,
     DeadLetter,
@@ -20,19 +20,19 @@ from meshq.core.protocol.message import (
     decode,
     encode_dead_letter,
     encode_request,
-    is_id,
+    is_valid_id,
 )
 
-NAMES = st.sampled_from(
+QUEUE_NAMES = st.sampled_from(
     [
         "meshq.orders.v2.work", "meshq.orders.v2.dead", "meshq.orders.on.x.0123abcd.k3", "meshq.orders.on.x.0123abcd.v2",
         "meshq.orders.v2.on.x.a-1", "meshq.orders.results", "meshq.lost", "event.a.v1.0",
-        "meshq.orders.v2.key.3", "", "meshq.", "meshq..v1.work", "event.", "orders.v2.work", topology.delay_key(3, "meshq.a.v1.work"),
+        "meshq.orders.v2.key.3", "", "meshq.", "meshq..v1.work", "event.", "orders.v2.work", topology.delay_routing_key(3, "meshq.a.v1.work"),
     ]
 )  # fmt: skip
 
 
-def request(
+def make_request(
     target: bytes,
     headers: Headers,
     body: bytes | None,
@@ -49,7 +49,7 @@ def request(
 
 
 REQUESTS = st.builds(
-    request,
+    make_request,
     st.sampled_from([b"/", b"/x?y=%1b", b"*", b"/\xff\x1b"]),
     st.lists(
         st.tuples(st.just(b"X-Y"), st.binary(max_size=5).filter(lambda v: not set(v) & set(b"\r\n\0"))), max_size=2
@@ -67,7 +67,7 @@ RECORDS = st.builds(
     st.sampled_from(["id-1", "unknown"]),
     st.sampled_from(["attempts", UNSENDABLE, ""]),
     st.text(max_size=10),
-    NAMES,
+    QUEUE_NAMES,
     st.integers(0, 2**53 - 1),
     st.sampled_from(["", "a/1.0.0/b", "///"]),
     BODIES,
@@ -77,11 +77,11 @@ RECORDS = st.builds(
     st.sampled_from(["", "shop"]),
     st.sampled_from([0, 600_000]),
 )
-ANYTHING: st.SearchStrategy[Any] = st.recursive(
+HEADER_VALUES: st.SearchStrategy[Any] = st.recursive(
     st.none()
     | st.integers()
     | st.text(max_size=5)
-    | NAMES
+    | QUEUE_NAMES
     | st.just(datetime(2026, 1, 1, tzinfo=UTC))
     | st.datetimes(),
     lambda inner: (
@@ -90,35 +90,40 @@ ANYTHING: st.SearchStrategy[Any] = st.recursive(
     ),
     max_leaves=8,
 )
-LETTERS = st.builds(
-    read,
+DEAD_LETTERS = st.builds(
+    parse_dead_letter,
     BODIES | RECORDS.map(encode_dead_letter),
-    NAMES,
+    QUEUE_NAMES,
     st.sampled_from([CONTENT_TYPE, "text/plain", ""]),
     st.sampled_from(["", "id-1", "unknown", "no id"]),
     st.sampled_from(["", "shop"]),
     st.sampled_from(["", "shop.results"]),
-    st.dictionaries(st.sampled_from(["x-death", "other"]), ANYTHING, max_size=2),
+    st.dictionaries(st.sampled_from(["x-death", "other"]), HEADER_VALUES, max_size=2),
 )
 
 
-@given(LETTERS, st.booleans())
-def test_every_letter_can_be_shown(letter: Letter, whole: bool) -> None:
-    assert is_id(letter.id)
-    json.dumps(row(letter))
-    json.dumps(full(letter, whole))
-    assert LetterFilter(frozenset([letter.id])).takes(letter)
+@given(DEAD_LETTERS, st.booleans())
+def test_any_dead_letter_can_be_rendered_as_json(entry: DeadLetterEntry, whole: bool) -> None:
+    assert is_valid_id(entry.id)
+    json.dumps(summary_row(entry))
+    json.dumps(detail_row(entry, whole))
+    assert DeadLetterFilter(frozenset([entry.id])).matches(entry)
 
 
-@given(LETTERS, st.integers(0, 2**53 - 1), st.booleans())
-def test_every_letter_is_sent_as_something_readable_or_stays_for_a_reason(
-    letter: Letter, now_ms: int, force: bool
+@given(DEAD_LETTERS, st.integers(0, 2**53 - 1), st.booleans())
+def test_any_dead_letter_is_replayed_decodably_or_skipped_with_reason(
+    entry: DeadLetterEntry, now_ms: int, force: bool
 ) -> None:
-    plan = resend(letter, None, now_ms, force)
-    if isinstance(plan, Stays):
+    plan = plan_replay(entry, None, now_ms, force)
+    if isinstance(plan, ReplaySkipped):
         assert plan.detail
         return
-    assert isinstance(plan, Resend)
-    assert plan.exchange in (topology.CALLS, topology.DELAY, topology.EVENTS, topology.REPLIES)
-    again: list[Message] = decode(plan.body)
-    assert [message.id for message in again] == [message.id for message in letter.records]
+    assert isinstance(plan, ReplayMessage)
+    assert plan.exchange in (
+        topology.CALLS_EXCHANGE,
+        topology.DELAY_EXCHANGE,
+        topology.EVENTS_EXCHANGE,
+        topology.REPLIES_EXCHANGE,
+    )
+    decoded: list[Message] = decode(plan.body)
+    assert [message.id for message in decoded] == [message.id for message in entry.records]

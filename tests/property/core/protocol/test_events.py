@@ -9,19 +9,19 @@ from urllib.parse import unquote
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshq.core.errors import Refused
-from meshq.core.names import BadName, EventAddress, parse_event
-from meshq.core.protocol.cloudevents import Defaults, from_binary, from_structured, read_batch
+from meshq.core.errors import ProblemError
+from meshq.core.names import EventAddress, InvalidNameError, parse_event
+from meshq.core.protocol.cloudevents import AttributeDefaults, from_binary, from_structured, parse_batch
 from meshq.core.protocol.message import Request, decode, encode_request
-from meshq.core.protocol.topology import event_key
-from meshq.core.subscriptions.model import Mode, Pattern, Subscription
-from meshq.core.subscriptions.parser import parse, parse_list, parse_pattern
-from meshq.core.validation import BadMap
-from tests.support.topic_keys import matches
+from meshq.core.protocol.topology import event_routing_key
+from meshq.core.subscriptions.model import EventPattern, Subscription, SubscriptionMode
+from meshq.core.subscriptions.parser import parse_pattern, parse_subscription, parse_subscriptions
+from meshq.core.validation import MappingValidationError
+from tests.support.topic_keys import topic_matches
 
-DEFAULTS = Defaults(b"/a", b"b", b"2026-11-22T10:00:00Z")
+DEFAULTS = AttributeDefaults(b"/a", b"b", b"2026-11-22T10:00:00Z")
 
-WILD = st.text(st.characters(exclude_categories=()) | st.just("\ud800"), max_size=8)
+ARBITRARY_TEXT = st.text(st.characters(exclude_categories=()) | st.just("\ud800"), max_size=8)
 """With halves of surrogate pairs, which JSON can say and UTF-8 cannot."""
 JSON: st.SearchStrategy[Any] = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | st.text(),
@@ -48,26 +48,26 @@ EVENT = st.lists(LABEL, min_size=1, max_size=5).map(".".join)
 MAJOR = st.integers(0, 99)
 
 
-@given(JSON | st.dictionaries(ATTRIBUTES | WILD, JSON | WILD, max_size=8))
-def test_any_value_becomes_an_event_that_can_travel_or_is_refused(value: Any) -> None:
+@given(JSON | st.dictionaries(ATTRIBUTES | ARBITRARY_TEXT, JSON | ARBITRARY_TEXT, max_size=8))
+def test_any_json_value_becomes_encodable_event_or_is_rejected(value: Any) -> None:
     try:
         event = from_structured(value, [], "m1", DEFAULTS)
-    except Refused as refused:
-        refused.problem.as_response()  # which can be said
+    except ProblemError as error:
+        error.problem.as_response()  # which can be said
         return
     request = Request("m1", "POST", b"/", event.headers, event.body, "a", accepted_ms=1, key=event.key, event="b.v1")
-    (back,) = decode(encode_request(request))
-    assert back == request
+    (decoded,) = decode(encode_request(request))
+    assert decoded == request
     for name, text in event.headers:
         assert re.fullmatch(rb"(ce-[a-z0-9]+|Content-Type)", name)
         assert name == b"Content-Type" or re.fullmatch(rb"[\x21-\x7e]*", text)
 
 
 @given(st.text(min_size=1, max_size=50).filter(lambda text: text.isprintable()), JSON)
-def test_what_an_attribute_and_the_data_say_arrives(text: str, data: Any) -> None:
+def test_structured_event_preserves_attribute_and_data(text: str, data: Any) -> None:
     try:
         event = from_structured({"subject": text, "data": data}, [], "m1", DEFAULTS)
-    except Refused:
+    except ProblemError:
         assert re.search("NaN|Infinity", json.dumps(data)), "JSON has no such numbers"
         return
     assert unquote(dict(event.headers)[b"ce-subject"].decode()) == text
@@ -85,10 +85,10 @@ def test_what_an_attribute_and_the_data_say_arrives(text: str, data: Any) -> Non
         )
     )
 )
-def test_any_fields_are_taken_as_they_are_or_refused(headers: list[tuple[bytes, bytes]]) -> None:
+def test_binary_event_headers_are_preserved_or_rejected(headers: list[tuple[bytes, bytes]]) -> None:
     try:
         event = from_binary(headers, None, "m1", DEFAULTS)
-    except Refused:
+    except ProblemError:
         return
     assert event.headers[: len(headers)] == headers
     names = [name.lower() for name, _ in event.headers if name.lower().startswith(b"ce-")]
@@ -97,22 +97,22 @@ def test_any_fields_are_taken_as_they_are_or_refused(headers: list[tuple[bytes, 
 
 
 @given(st.binary(max_size=200))
-def test_any_body_is_a_batch_or_refused(body: bytes) -> None:
+def test_any_body_parses_as_batch_or_is_rejected(body: bytes) -> None:
     try:
-        assert isinstance(read_batch(body), list)
-    except Refused as refused:
-        refused.problem.as_response()
+        assert isinstance(parse_batch(body), list)
+    except ProblemError as error:
+        error.problem.as_response()
 
 
 @given(EVENT, MAJOR)
-def test_an_event_address_reads_as_it_is_written(name: str, major: int) -> None:
+def test_event_address_round_trips_through_text(name: str, major: int) -> None:
     address = EventAddress(name, major)
     assert parse_event(str(address)) == address
 
 
 @given(st.text(max_size=30))
-def test_any_text_is_an_event_address_or_named_as_none(text: str) -> None:
-    with suppress(BadName):
+def test_event_address_parser_raises_only_invalid_name_error(text: str) -> None:
+    with suppress(InvalidNameError):
         assert parse_event(text).topic
 
 
@@ -121,12 +121,12 @@ def test_any_text_is_an_event_address_or_named_as_none(text: str) -> None:
 PATTERN = st.lists(LABEL | st.sampled_from(["*", "**", "#"]), min_size=1, max_size=4).map(".".join)
 
 
-def stands_for(pattern: list[str], labels: list[str]) -> bool:
+def reference_matches(pattern: list[str], labels: list[str]) -> bool:
     if not pattern:
         return not labels
     if pattern[0] in ("**", "#"):
-        return any(stands_for(pattern[1:], labels[n:]) for n in range(len(labels) + 1))
-    return bool(labels) and pattern[0] in ("*", labels[0]) and stands_for(pattern[1:], labels[1:])
+        return any(reference_matches(pattern[1:], labels[n:]) for n in range(len(labels) + 1))
+    return bool(labels) and pattern[0] in ("*", labels[0]) and reference_matches(pattern[1:], labels[1:])
 
 
 @given(
@@ -136,12 +136,14 @@ def stands_for(pattern: list[str], labels: list[str]) -> bool:
     MAJOR,
     st.integers(0, 7),
 )
-def test_a_binding_takes_what_its_pattern_says(
-    text: str, labels: list[str], wanted: int, major: int, partition: int
+def test_binding_key_matches_same_events_as_its_pattern(
+    text: str, labels: list[str], pattern_major: int, major: int, partition: int
 ) -> None:
-    bound = f"{parse_pattern(f'{text}@{wanted}').binding}.*"
-    key = event_key(EventAddress(".".join(labels), major).topic, partition)
-    assert matches(bound, key.split(".")) == (wanted == major and stands_for(text.split("."), labels))
+    bound = f"{parse_pattern(f'{text}@{pattern_major}').binding_pattern}.*"
+    key = event_routing_key(EventAddress(".".join(labels), major).topic, partition)
+    assert topic_matches(bound, key.split(".")) == (
+        pattern_major == major and reference_matches(text.split("."), labels)
+    )
 
 
 # --- subscriptions ----------------------------------------------------------------------------------------------------------
@@ -149,9 +151,9 @@ def test_a_binding_takes_what_its_pattern_says(
 SUBSCRIPTION = st.builds(
     Subscription,
     LABEL,
-    st.builds(Pattern, EVENT, MAJOR),
+    st.builds(EventPattern, EVENT, MAJOR),
     st.from_regex(r"/[!-\"$-~]{0,20}", fullmatch=True),
-    st.sampled_from(Mode),
+    st.sampled_from(SubscriptionMode),
     st.dictionaries(LABEL, st.text("abc äß%", max_size=5).map(str.strip), max_size=3).map(
         lambda found: tuple(found.items())
     ),
@@ -159,18 +161,18 @@ SUBSCRIPTION = st.builds(
 
 
 @given(SUBSCRIPTION)
-def test_a_subscription_reads_as_it_is_written(subscription: Subscription) -> None:
-    assert parse(json.loads(json.dumps(subscription.as_json()))) == subscription
-    assert parse_list(json.dumps([subscription.as_json()])) == (subscription,)
+def test_subscription_round_trips_through_json(subscription: Subscription) -> None:
+    assert parse_subscription(json.loads(json.dumps(subscription.as_json()))) == subscription
+    assert parse_subscriptions(json.dumps([subscription.as_json()])) == (subscription,)
 
 
 @given(JSON | st.dictionaries(st.sampled_from(["name", "event", "events", "path", "mode", "filter", "from"]), JSON))
-def test_any_value_is_a_subscription_or_says_why_not(value: Any) -> None:
-    with suppress(BadMap):
-        parse(value)
+def test_subscription_parser_raises_only_validation_error(value: Any) -> None:
+    with suppress(MappingValidationError):
+        parse_subscription(value)
 
 
 @given(st.text('ab:=/.@*,[]{}" 1', max_size=30))
-def test_any_text_is_a_list_of_subscriptions_or_says_why_not(text: str) -> None:
+def test_subscription_list_parser_raises_only_value_error(text: str) -> None:
     with suppress(ValueError):
-        parse_list(text)
+        parse_subscriptions(text)

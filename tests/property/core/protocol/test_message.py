@@ -7,7 +7,7 @@ from meshq.core.errors import Code
 from meshq.core.protocol.message import (
     DeadLetter,
     DecodeError,
-    Fault,
+    ErrorReply,
     Message,
     NativeMessage,
     Request,
@@ -15,84 +15,92 @@ from meshq.core.protocol.message import (
     decode,
     encode,
 )
-from tests.data.vectors.write_message_v1 import BAD, GOOD, record
+from tests.data.vectors.write_message_v1 import INVALID, VALID, record
 
 ids = st.from_regex(r"[A-Za-z0-9_-]{1,64}", fullmatch=True)
 names = st.from_regex(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]{1,20}", fullmatch=True)
-contents = st.binary().map(lambda b: b.translate(None, bytes((*range(9), *range(10, 32), 127))))
-fields = st.lists(st.tuples(names, contents), max_size=20)
-words = st.from_regex(r"[!-~]{0,63}", fullmatch=True)
+header_values = st.binary().map(lambda b: b.translate(None, bytes((*range(9), *range(10, 32), 127))))
+header_lists = st.lists(st.tuples(names, header_values), max_size=20)
+tokens = st.from_regex(r"[!-~]{0,63}", fullmatch=True)
 texts = st.text(max_size=60)
 numbers = st.integers(0, 2**53 - 1)
 paths = st.from_regex(rb'/[!"$-~]{0,80}', fullmatch=True)
 bodies = st.binary(max_size=300)
 printable = st.text(st.characters(categories=["L", "N", "P", "S"], include_characters=" "), max_size=200)
-shorts = st.from_regex(r"[!-~]{0,30}", fullmatch=True)
+short_tokens = st.from_regex(r"[!-~]{0,30}", fullmatch=True)
 
-asked = (
+common_fields = (
     ids,
     st.sampled_from(["GET", "POST", "M-SEARCH", "x"]),
     paths,
-    fields,
+    header_lists,
     st.none() | bodies,
-    words,
+    tokens,
     texts,
     st.none() | numbers,
     st.none() | numbers,
     st.integers(1, 2**53 - 1),
     numbers,
-    words,
+    tokens,
 )
-nothing = st.just("")
-rest = (st.booleans(), numbers, st.booleans(), st.just(b"") | paths, numbers)
+empty_string = st.just("")
+trailing_fields = (st.booleans(), numbers, st.booleans(), st.just(b"") | paths, numbers)
 natives = st.none() | st.builds(NativeMessage, printable, bodies, texts, st.none() | bodies)
-not_durable = (st.none(), printable, nothing, st.just(b""), nothing, st.just(0))
-durable = (numbers, printable, shorts, st.just(b"") | paths, shorts, numbers)
-waited = st.builds(Request, *asked, *not_durable, *rest, again=nothing, native=natives)
-sent = st.builds(Request, *asked, *durable, *rest, again=words, native=natives)
-result = (words, st.just(b"") | paths, words, words, words)
-responses = st.builds(Response, ids, st.integers(200, 999), fields, bodies, words, st.integers(1, 2**53 - 1), *result)
-faults = st.builds(Fault, ids, st.sampled_from(Code), texts, st.booleans(), words, *result)
+non_durable_fields = (st.none(), printable, empty_string, st.just(b""), empty_string, st.just(0))
+durable_fields = (numbers, printable, short_tokens, st.just(b"") | paths, short_tokens, numbers)
+request_reply_requests = st.builds(
+    Request, *common_fields, *non_durable_fields, *trailing_fields, retry_state=empty_string, native=natives
+)
+durable_requests = st.builds(
+    Request, *common_fields, *durable_fields, *trailing_fields, retry_state=tokens, native=natives
+)
+result_fields = (tokens, st.just(b"") | paths, tokens, tokens, tokens)
+responses = st.builds(
+    Response, ids, st.integers(200, 999), header_lists, bodies, tokens, st.integers(1, 2**53 - 1), *result_fields
+)
+error_replies = st.builds(ErrorReply, ids, st.sampled_from(Code), texts, st.booleans(), tokens, *result_fields)
 dead_letters = st.builds(
     DeadLetter,
     ids,
-    words,
+    tokens,
     texts,
     texts,
     numbers,
-    words,
+    tokens,
     bodies,
     st.none() | numbers,
     st.binary(max_size=1024),
     numbers,
-    words,
+    tokens,
     numbers,
 )
-messages: st.SearchStrategy[Message] = st.one_of(waited, sent, responses, faults, dead_letters)
+messages: st.SearchStrategy[Message] = st.one_of(
+    request_reply_requests, durable_requests, responses, error_replies, dead_letters
+)
 
 
 @given(st.lists(messages, min_size=1, max_size=5))
-def test_what_was_written_is_read_again(pack: list[Message]) -> None:
-    assert decode(b"".join(map(encode, pack))) == pack
+def test_messages_round_trip_through_wire_format(batch: list[Message]) -> None:
+    assert decode(b"".join(map(encode, batch))) == batch
 
 
-def survives(data: bytes) -> None:
+def assert_round_trips_or_is_rejected(data: bytes) -> None:
     """Messages that could be written, or DecodeError."""
     try:
-        read = decode(data)
+        decoded = decode(data)
     except DecodeError:
         return
-    assert decode(b"".join(map(encode, read))) == read
+    assert decode(b"".join(map(encode, decoded))) == decoded
 
 
 @given(st.binary(max_size=400))
-def test_any_bytes(data: bytes) -> None:
-    survives(data)
+def test_arbitrary_bytes_decode_or_raise_decode_error(data: bytes) -> None:
+    assert_round_trips_or_is_rejected(data)
 
 
 @given(st.binary(max_size=300), st.binary(max_size=20))
-def test_any_bytes_as_a_header(header: bytes, payload: bytes) -> None:
-    survives(record(header, payload))
+def test_arbitrary_header_bytes_decode_or_raise_decode_error(header: bytes, payload: bytes) -> None:
+    assert_round_trips_or_is_rejected(record(header, payload))
 
 
 scalars = st.none() | st.booleans() | st.integers(-(2**63), 2**64 - 1) | st.floats() | texts | st.binary(max_size=30)
@@ -102,28 +110,32 @@ kinds = st.sampled_from("qrfx")
 
 
 @given(st.dictionaries(keys, values, max_size=12), kinds, ids, st.binary(max_size=20))
-def test_any_map_as_a_header(header: dict[str, object], kind: str, ident: str, payload: bytes) -> None:
-    survives(record(header, payload))
-    survives(record(header | {"k": kind, "i": ident}, payload))
+def test_arbitrary_header_map_decodes_or_raises_decode_error(
+    header: dict[str, object], kind: str, message_id: str, payload: bytes
+) -> None:
+    assert_round_trips_or_is_rejected(record(header, payload))
+    assert_round_trips_or_is_rejected(record(header | {"k": kind, "i": message_id}, payload))
 
 
 seeds = st.sampled_from(
-    [b"".join(map(encode, pack)) for _, pack in GOOD] + [wire for _, wire in BAD if len(wire) < 500]
+    [b"".join(map(encode, batch)) for _, batch in VALID] + [wire for _, wire in INVALID if len(wire) < 500]
 )
 
 
-of_durable = st.fixed_dictionaries({"a": st.none() | numbers, "m": st.just("GET"), "p": paths, "h": st.just([])})
+durable_headers = st.fixed_dictionaries({"a": st.none() | numbers, "m": st.just("GET"), "p": paths, "h": st.just([])})
 
 
-@given(of_durable, st.dictionaries(st.sampled_from("xvbrjfswd"), values | words | paths | numbers, max_size=6), ids)
-def test_anything_in_the_fields_of_a_durable_request(
-    header: dict[str, object], more: dict[str, object], ident: str
+@given(
+    durable_headers, st.dictionaries(st.sampled_from("xvbrjfswd"), values | tokens | paths | numbers, max_size=6), ids
+)
+def test_arbitrary_durable_request_fields_decode_or_raise_decode_error(
+    header: dict[str, object], more: dict[str, object], message_id: str
 ) -> None:
-    survives(record(more | header | {"k": "q", "i": ident}))
+    assert_round_trips_or_is_rejected(record(more | header | {"k": "q", "i": message_id}))
 
 
 @given(seeds, st.data())
-def test_a_good_encoding_with_something_wrong(wire: bytes, data: st.DataObject) -> None:
+def test_mutated_valid_message_decodes_or_raises_decode_error(wire: bytes, data: st.DataObject) -> None:
     mutated = bytearray(wire)
     for _ in range(data.draw(st.integers(1, 4))):
         at = data.draw(st.integers(0, len(mutated)))
@@ -136,4 +148,4 @@ def test_a_good_encoding_with_something_wrong(wire: bytes, data: st.DataObject) 
                 mutated[at:at] = data.draw(st.binary(max_size=8))
             case _:
                 del mutated[at : at + 1]
-    survives(bytes(mutated))
+    assert_round_trips_or_is_rejected(bytes(mutated))

@@ -7,61 +7,68 @@ from typing import Any, NamedTuple
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshq.core.scaling.arrivals import counted, oldest_age
-from meshq.core.scaling.history import REMEMBERED, START, Arrivals, ScalingHistory
-from meshq.core.scaling.model import EVERY, Decision, Sample, ScalingPolicy
-from meshq.core.scaling.queueing_model import GroupLoad, Needs, drain, flow
-from meshq.core.scaling.recommender import advance
-from tests.support.scaling_group import BEGIN, NO_COUNTS, NO_REGISTRY, NO_REPORTS, NOTHING, desired
+from meshq.core.scaling.arrivals import estimate_oldest_age, update_arrivals
+from meshq.core.scaling.history import ARRIVAL_HISTORY_SECONDS, EMPTY_HISTORY, ArrivalHistory, ScalingHistory
+from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS, Decision, Sample, ScalingPolicy
+from meshq.core.scaling.queueing_model import (
+    GroupLoad,
+    ReplicaEstimates,
+    replicas_for_arrival_rate,
+    replicas_for_backlog,
+)
+from meshq.core.scaling.recommender import recommend
+from tests.support.scaling_group import IDLE_SAMPLE, NO_COUNTS, NO_REGISTRY, NO_REPORTS, START_TIME, decide_after
 
 # --- the terms ------------------------------------------------------------------------------------------------------------------
 
-works = st.builds(
+loads = st.builds(
     GroupLoad,
-    rate=st.sampled_from([0.0, 1e-9, 0.01, 0.5, 7.0, 300.0, 1e5]),
-    service=st.sampled_from([1e-4, 0.003, 0.1, 2.0, 11.0, 90.0, 1e4]),
+    arrival_rate=st.sampled_from([0.0, 1e-9, 0.01, 0.5, 7.0, 300.0, 1e5]),
+    service_seconds=st.sampled_from([1e-4, 0.003, 0.1, 2.0, 11.0, 90.0, 1e4]),
     variation=st.sampled_from([0.0, 0.5, 1.0, 10.0]),
     slots=st.sampled_from([1.0, 2.5, 16.0]),
     waiting=st.sampled_from([0.0, 1.0, 40.0, 1e4, 1e8]),
-    at_work=st.sampled_from([0.0, 1.0, 50.0]),
-    age=st.sampled_from([0.0, 3.0, 9.9, 10.0, 55.0, 1e5]),
+    in_flight=st.sampled_from([0.0, 1.0, 50.0]),
+    oldest_age=st.sampled_from([0.0, 3.0, 9.9, 10.0, 55.0, 1e5]),
     ready=st.sampled_from([0.0, 1.0, 20.0, 10_000.0]),
     pending=st.sampled_from([0.0, 3.0]),
-    lead=st.sampled_from([EVERY, 12.0, 100.0]),
-    wait=st.sampled_from([0.001, 1.0, 10.0, 60.0, 86_400.0]),
+    startup_seconds=st.sampled_from([SAMPLE_INTERVAL_SECONDS, 12.0, 100.0]),
+    target_wait=st.sampled_from([0.001, 1.0, 10.0, 60.0, 86_400.0]),
     quantile=st.sampled_from([0.001, 0.5, 0.95, 0.9999]),
 )
-times_more = st.sampled_from([1.0, 1.01, 1.5, 10.0, 1e4])
+factors = st.sampled_from([1.0, 1.01, 1.5, 10.0, 1e4])
 
 
-def needed(work: GroupLoad) -> int:
-    return Needs(flow(work), drain(work), 0).most
+def required_replicas(work: GroupLoad) -> int:
+    return ReplicaEstimates(replicas_for_arrival_rate(work), replicas_for_backlog(work), 0).required
 
 
-@given(works, times_more)
-def test_more_messages_a_second_never_need_fewer(work: GroupLoad, times: float) -> None:
-    more = work._replace(rate=work.rate * times)
-    assert flow(more) >= flow(work) >= 0
-    assert needed(more) >= needed(work)
+@given(loads, factors)
+def test_higher_arrival_rate_never_needs_fewer_replicas(work: GroupLoad, times: float) -> None:
+    more = work._replace(arrival_rate=work.arrival_rate * times)
+    assert replicas_for_arrival_rate(more) >= replicas_for_arrival_rate(work) >= 0
+    assert required_replicas(more) >= required_replicas(work)
 
 
-@given(works, times_more)
-def test_more_waiting_messages_never_need_fewer(work: GroupLoad, times: float) -> None:
-    assert drain(work._replace(waiting=work.waiting * times)) >= drain(work) >= 0
+@given(loads, factors)
+def test_larger_backlog_never_needs_fewer_replicas(work: GroupLoad, times: float) -> None:
+    assert replicas_for_backlog(work._replace(waiting=work.waiting * times)) >= replicas_for_backlog(work) >= 0
 
 
-@given(works, times_more)
-def test_longer_work_never_needs_fewer(work: GroupLoad, times: float) -> None:
-    longer = work._replace(service=work.service * times)
-    assert flow(longer) >= flow(work)
-    if (longer.service > work.lead) == (work.service > work.lead):  # from there on another rule counts slots
-        assert drain(longer) >= drain(work)
+@given(loads, factors)
+def test_longer_service_time_never_needs_fewer_replicas(work: GroupLoad, times: float) -> None:
+    longer = work._replace(service_seconds=work.service_seconds * times)
+    assert replicas_for_arrival_rate(longer) >= replicas_for_arrival_rate(work)
+    if (longer.service_seconds > work.startup_seconds) == (
+        work.service_seconds > work.startup_seconds
+    ):  # from there on another rule counts slots
+        assert replicas_for_backlog(longer) >= replicas_for_backlog(work)
 
 
-@given(works)
-def test_replicas_that_are_there_never_need_more(work: GroupLoad) -> None:
-    assert drain(work._replace(ready=work.ready + 5.0)) <= drain(work)
-    assert drain(work._replace(pending=work.pending + 5.0)) <= drain(work)
+@given(loads)
+def test_additional_ready_or_pending_replicas_never_raise_backlog_estimate(work: GroupLoad) -> None:
+    assert replicas_for_backlog(work._replace(ready=work.ready + 5.0)) <= replicas_for_backlog(work)
+    assert replicas_for_backlog(work._replace(pending=work.pending + 5.0)) <= replicas_for_backlog(work)
 
 
 # --- whole stories --------------------------------------------------------------------------------------------------------------
@@ -70,50 +77,50 @@ def test_replicas_that_are_there_never_need_more(work: GroupLoad) -> None:
 class Step(NamedTuple):
     """What happened within an interval, and which figures a look at its end did not get."""
 
-    came: int
+    arrived: int
     done: int
     fails: float
     seconds: float
     """Of work a message."""
     after: float
-    lacks: dict[str, Any]
+    overrides: dict[str, Any]
     spooled: int
     single: bool
-    begins_anew: bool
+    resets_counters: bool
     """All counters do."""
 
 
-ANYTHING = (
+OPTIONAL_FIELDS = (
     "counted_at", "waiting", "in_flight", "done", "reported_at", "replicas", "ready", "slots", "busy", "busy_squares", "handled",
     "failed", "lead", "oldest_call",
 )  # fmt: skip
-lacking = st.one_of(
+missing_data = st.one_of(
     st.just({}),
     st.just({}),
     st.sampled_from([NO_COUNTS, NO_REPORTS, NO_REGISTRY, {**NO_COUNTS, **NO_REGISTRY}]),
-    st.sets(st.sampled_from(ANYTHING)).map(lambda names: dict.fromkeys(names)),
+    st.sets(st.sampled_from(OPTIONAL_FIELDS)).map(lambda names: dict.fromkeys(names)),
 )
 
 
-def steps(lacks: st.SearchStrategy[dict[str, Any]] = lacking) -> st.SearchStrategy[list[Step]]:
+def steps(overrides: st.SearchStrategy[dict[str, Any]] = missing_data) -> st.SearchStrategy[list[Step]]:
     one = st.builds(
         Step,
-        came=st.sampled_from([0, 0, 1, 30, 5000, 10**12]),
+        arrived=st.sampled_from([0, 0, 1, 30, 5000, 10**12]),
         done=st.sampled_from([0, 0, 1, 30, 5000, 10**9]),
         fails=st.sampled_from([0.0, 0.0, 0.5, 1.0]),
         seconds=st.sampled_from([0.0, 1e-9, 0.05, 8.0, 3600.0]),
-        after=st.sampled_from([EVERY, EVERY, 4.9, 0.0, 60.0, 2000.0]),
-        lacks=lacks,
+        after=st.sampled_from([SAMPLE_INTERVAL_SECONDS, SAMPLE_INTERVAL_SECONDS, 4.9, 0.0, 60.0, 2000.0]),
+        overrides=overrides,
         spooled=st.sampled_from([0, 0, 7]),
         single=st.sampled_from([False, False, False, True]),
-        begins_anew=st.sampled_from([False] * 9 + [True]),
+        resets_counters=st.sampled_from([False] * 9 + [True]),
     )
     several = st.tuples(one, st.sampled_from([1, 1, 3, 40])).map(lambda pair: [pair[0]] * pair[1])
     return st.lists(several, max_size=12).map(lambda parts: [step for part in parts for step in part])
 
 
 policies = st.builds(
-    lambda least, more, **other: ScalingPolicy(min=least, max=max(1, least + more), **other),
+    lambda min_replicas, more, **other: ScalingPolicy(min=min_replicas, max=max(1, min_replicas + more), **other),
     st.sampled_from([0, 0, 1, 40]),
     st.sampled_from([0, 3, 10_000]),
     wait=st.sampled_from([0.001, 10.0, 86_400.0]),
@@ -124,31 +131,31 @@ policies = st.builds(
 )
 
 
-class Story:
+class Scenario:
     """The group of the steps so far. As many replicas are there as were decided last, unless `replicas` says how many."""
 
     def __init__(self, policy: ScalingPolicy, replicas: int) -> None:
         self.policy = policy
-        self.memory: ScalingHistory = START
+        self.history: ScalingHistory = EMPTY_HISTORY
         self.decision: Decision | None = None
-        self.sample = replace(NOTHING, replicas=replicas, ready=replicas)
-        self.told: list[Sample] = []
+        self.sample = replace(IDLE_SAMPLE, replicas=replicas, ready=replicas)
+        self.samples: list[Sample] = []
 
-    def take(self, step: Step) -> Decision:
+    def apply_step(self, step: Step) -> Decision:
         last = self.sample
         at = last.at + step.after
-        done = min(step.done, (last.waiting or 0) + step.came)
-        in_flight = min(5, (last.waiting or 0) + step.came - done)
-        replicas = last.replicas if self.memory.desired is None else self.memory.desired
+        done = min(step.done, (last.waiting or 0) + step.arrived)
+        in_flight = min(5, (last.waiting or 0) + step.arrived - done)
+        replicas = last.replicas if self.history.desired is None else self.history.desired
 
         def total(counter: float | None, more: float) -> float:
-            return (0.0 if step.begins_anew else counter or 0.0) + more
+            return (0.0 if step.resets_counters else counter or 0.0) + more
 
         self.sample = replace(
             last,
             at=at,
             counted_at=at,
-            waiting=(last.waiting or 0) + (last.in_flight or 0) + step.came - done - in_flight,
+            waiting=(last.waiting or 0) + (last.in_flight or 0) + step.arrived - done - in_flight,
             in_flight=in_flight,
             done=total(last.done, done),
             reported_at=at,
@@ -162,38 +169,40 @@ class Story:
             single=int(step.single),
             shared=0.0 if step.single else 1.0,
         )
-        return self.tell(replace(self.sample, **step.lacks))
+        return self.feed(replace(self.sample, **step.overrides))
 
-    def tell(self, sample: Sample) -> Decision:
-        self.told.append(sample)
-        self.memory, self.decision = advance(self.memory, sample, self.policy)
+    def feed(self, sample: Sample) -> Decision:
+        self.samples.append(sample)
+        self.history, self.decision = recommend(self.history, sample, self.policy)
         return self.decision
 
 
 @given(steps(), policies, st.sampled_from([0, 1, 30]))
-def test_every_decision_keeps_to_the_policy_and_makes_sense(
-    story: list[Step], policy: ScalingPolicy, replicas: int
+def test_decisions_are_deterministic_and_within_policy_bounds(
+    scenario: list[Step], policy: ScalingPolicy, replicas: int
 ) -> None:
-    group = Story(policy, replicas)
-    for step in story:
-        before = group.memory.desired
-        told = group.take(step)
-        sample = group.told[-1]
-        assert all(value is None or math.isfinite(value) for value in told.terms.values())
-        assert told.reason
-        if told.desired is None:
-            assert told.stale
+    group = Scenario(policy, replicas)
+    for step in scenario:
+        before = group.history.desired
+        decision = group.apply_step(step)
+        sample = group.samples[-1]
+        assert all(value is None or math.isfinite(value) for value in decision.terms.values())
+        assert decision.reason
+        if decision.desired is None:
+            assert decision.stale
             assert before is None
             assert sample.replicas is None
             continue
-        assert policy.min <= told.desired <= policy.max
-        if told.stale:
-            there = max(each for each in (before, sample.replicas) if each is not None)
-            assert told.desired >= min(there, policy.max)
-    assert desired(group.told, policy) == (group.decision or desired([], policy)), "the same history, the same decision"
+        assert policy.min <= decision.desired <= policy.max
+        if decision.stale:
+            current = max(each for each in (before, sample.replicas) if each is not None)
+            assert decision.desired >= min(current, policy.max)
+    assert decide_after(group.samples, policy) == (group.decision or decide_after([], policy)), (
+        "the same history, the same decision"
+    )
 
 
-ESSENTIAL = (
+ESSENTIAL_FIELDS = (
     "counted_at", "waiting", "in_flight", "done", "reported_at", "replicas", "ready", "busy", "handled",
 )  # fmt: skip
 
@@ -202,22 +211,22 @@ ESSENTIAL = (
     steps(st.just({})),
     policies,
     st.sampled_from([1, 30]),
-    st.sets(st.sampled_from(ESSENTIAL), min_size=1),
-    st.sampled_from([EVERY, 60.0, 2000.0]),
+    st.sets(st.sampled_from(ESSENTIAL_FIELDS), min_size=1),
+    st.sampled_from([SAMPLE_INTERVAL_SECONDS, 60.0, 2000.0]),
 )
-def test_what_is_not_known_never_takes_anything_away(
-    story: list[Step], policy: ScalingPolicy, replicas: int, missing: set[str], after: float
+def test_missing_data_never_causes_scale_down(
+    scenario: list[Step], policy: ScalingPolicy, replicas: int, missing: set[str], after: float
 ) -> None:
-    group = Story(policy, replicas)
-    for step in story:
-        group.take(step)
-    before = group.memory.desired or 0
+    group = Scenario(policy, replicas)
+    for step in scenario:
+        group.apply_step(step)
+    before = group.history.desired or 0
     last = replace(group.sample, replicas=max(1, before), ready=max(1, before), single=False)
     for number in (1, 2, 3):
         at = last.at + number * after
         known = {"at": at, "counted_at": at, "reported_at": at}
-        lacks: dict[str, Any] = {**known, **dict.fromkeys(missing)}
-        assert (group.tell(replace(last, **lacks)).desired or 0) >= min(before, policy.max)
+        overrides: dict[str, Any] = {**known, **dict.fromkeys(missing)}
+        assert (group.feed(replace(last, **overrides)).desired or 0) >= min(before, policy.max)
 
 
 # --- the oldest age -------------------------------------------------------------------------------------------------------------
@@ -227,8 +236,8 @@ class Phase(NamedTuple):
     """Of a queue: so many seconds, so many messages a second that come, and that are done while there are any; 0: a pause."""
 
     seconds: int
-    comes: float
-    leaves: float
+    arrival_rate: float
+    departure_rate: float
 
 
 phases = st.lists(
@@ -244,35 +253,37 @@ phases = st.lists(
 
 
 @given(phases, st.integers(0, 200), st.sampled_from([set(), {2}, {3, 4, 5}]))
-def test_the_oldest_age_is_told_to_within_two_intervals_or_five_percent(
-    story: list[Phase], there_before: int, not_counted: set[int]
+def test_oldest_age_estimate_is_within_two_intervals_or_five_percent(
+    scenario: list[Phase], initial_depth: int, not_counted: set[int]
 ) -> None:
     """`not_counted`: in these looks of every ten, nobody knew how many were done."""
-    came, taken, arrivals, now = [BEGIN] * there_before, 0, Arrivals(), BEGIN
+    came, taken, arrivals, now = [START_TIME] * initial_depth, 0, ArrivalHistory(), START_TIME
     comes = leaves = 0.0
-    for phase in story:
+    for phase in scenario:
         for _ in range(phase.seconds):
-            if (now - BEGIN) % EVERY == 0:
-                known = (now - BEGIN) // EVERY % 10 not in not_counted
+            if (now - START_TIME) % SAMPLE_INTERVAL_SECONDS == 0:
+                known = (now - START_TIME) // SAMPLE_INTERVAL_SECONDS % 10 not in not_counted
                 waiting = len(came) - taken
                 done = float(taken) if known else None
-                arrivals = counted(arrivals, replace(NOTHING, at=now, counted_at=now, waiting=waiting, done=done))
+                arrivals = update_arrivals(
+                    arrivals, replace(IDLE_SAMPLE, at=now, counted_at=now, waiting=waiting, done=done)
+                )
                 if known:
-                    interval = EVERY * (1 + len(not_counted))
-                    _check(arrivals, waiting, now, came[taken] if waiting else now, 2 * interval)
+                    interval = SAMPLE_INTERVAL_SECONDS * (1 + len(not_counted))
+                    _assert_age_estimate(arrivals, waiting, now, came[taken] if waiting else now, 2 * interval)
             now += 1.0
-            comes += phase.comes
+            comes += phase.arrival_rate
             came += [now] * int(comes)
             comes -= int(comes)
-            leaves = min(leaves + phase.leaves, phase.leaves + 1)
+            leaves = min(leaves + phase.departure_rate, phase.departure_rate + 1)
             taken, leaves = min(len(came), taken + int(leaves)), leaves - int(leaves)
 
 
-def _check(arrivals: Arrivals, waiting: int, now: float, came: float, slack: float) -> None:
-    told, true = oldest_age(arrivals, waiting, now), now - came
-    if told is None:
-        assert came == BEGIN or true >= REMEMBERED - slack, (
+def _assert_age_estimate(arrivals: ArrivalHistory, waiting: int, now: float, arrived_at: float, slack: float) -> None:
+    estimate, true = estimate_oldest_age(arrivals, waiting, now), now - arrived_at
+    if estimate is None:
+        assert arrived_at == START_TIME or true >= ARRIVAL_HISTORY_SECONDS - slack, (
             "it is from before the first look, or older than what is remembered"
         )
     else:
-        assert abs(told - true) <= max(slack, 0.05 * true)
+        assert abs(estimate - true) <= max(slack, 0.05 * true)

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from meshq.core.scaling.deployment import MARKED, Occupant, Pod, planned
+from meshq.core.scaling.deployment import MARKED_DELETION_COST, Pod, PodInstance, plan_scaling
 
 STEPS = st.lists(
     st.tuples(st.sampled_from(("desire", "start", "begin", "finish", "obey", "unready")), st.integers(0, 5)),
@@ -22,7 +22,7 @@ class Replica:
     started: bool = False
     """The registry knows it."""
     in_flight: int = 0
-    told: bool = False
+    drain_requested: bool = False
     draining: bool = False
     cost: int = 0
 
@@ -31,12 +31,14 @@ class Replica:
         return Pod(f"p{self.number}", "", self.phase == 3, False, self.cost or None, self.phase < 2, self.phase == 0)
 
     @property
-    def occupant(self) -> Occupant:
+    def pod_instance(self) -> PodInstance:
         done = self.draining and not self.in_flight
-        return Occupant("orders", f"p{self.number}-aaaaaa", "", self.in_flight, self.told or self.draining, done)
+        return PodInstance(
+            "orders", f"p{self.number}-aaaaaa", "", self.in_flight, self.drain_requested or self.draining, done
+        )
 
     @property
-    def works(self) -> bool:
+    def is_working(self) -> bool:
         return self.started and (self.in_flight > 0 or not self.draining)
 
 
@@ -47,21 +49,21 @@ STATES = (
         for draining in (True, False)
         for in_flight in (0, 2)
     ),
-    Replica(0, 3, True, 0, told=True),
-    Replica(0, 3, True, 0, True, True, MARKED),
-    Replica(0, 3, True, 1, cost=MARKED),
+    Replica(0, 3, True, 0, drain_requested=True),
+    Replica(0, 3, True, 0, True, True, MARKED_DELETION_COST),
+    Replica(0, 3, True, 1, cost=MARKED_DELETION_COST),
     *(Replica(0, phase) for phase in range(4)),
 )
 REPLICAS = st.lists(st.sampled_from(STATES), max_size=6)
 
 
-class Service:
+class SimulatedDeployment:
     def __init__(self, replicas: list[Replica], desired: int) -> None:
         self.replicas = [replace(replica, number=number) for number, replica in enumerate(replicas)]
-        self.ordered = self.named = len(replicas)
+        self.ordered = self.last_pod_number = len(replicas)
         self.desired = desired
 
-    def do(self, step: str, number: int) -> None:
+    def apply_step(self, step: str, number: int) -> None:
         replica = self.replicas[number % len(self.replicas)] if self.replicas else Replica(0)
         match step:
             case "desire":
@@ -73,7 +75,7 @@ class Service:
             case "finish":
                 replica.in_flight = 0
             case "obey":
-                replica.draining = replica.told
+                replica.draining = replica.drain_requested
             case "unready" if replica.draining:
                 replica.phase = 2
 
@@ -84,74 +86,78 @@ class Service:
     def settle(self) -> None:
         """Who was told to drain is done, and not ready any more."""
         for replica in self.replicas:
-            replica.draining, replica.in_flight = replica.told, 0
+            replica.draining, replica.in_flight = replica.drain_requested, 0
             replica.phase = min(replica.phase, 2) if replica.draining else replica.phase
 
-    def follow(self) -> None:
+    def reconcile(self) -> None:
         """As the direct mode does."""
-        known = [replica.occupant for replica in self.replicas if replica.started]
-        plan = planned([replica.pod for replica in self.replicas], known, self.ordered, self.desired)
+        known = [replica.pod_instance for replica in self.replicas if replica.started]
+        plan = plan_scaling([replica.pod for replica in self.replicas], known, self.ordered, self.desired)
         by_name = {replica.pod.name: replica for replica in self.replicas}
-        for occupant in plan.drain:
-            by_name[occupant.id.removesuffix("-aaaaaa")].told = True
-        for name, cost in plan.costs.items():
+        for pod_instance in plan.to_drain:
+            by_name[pod_instance.id.removesuffix("-aaaaaa")].drain_requested = True
+        for name, cost in plan.deletion_costs.items():
             by_name[name].cost = cost
         self.ordered = plan.replicas
 
-    def replicate(self) -> None:
+    def run_replica_set(self) -> None:
         """As Kubernetes does; of equals those that work go first."""
 
         def rank(replica: Replica) -> tuple[object, ...]:
-            return replica.phase > 0, replica.phase > 1, replica.phase > 2, replica.cost, not replica.works
+            return replica.phase > 0, replica.phase > 1, replica.phase > 2, replica.cost, not replica.is_working
 
-        gone = sorted(self.replicas, key=rank)[: max(0, len(self.replicas) - self.ordered)]
-        assert not [replica for replica in gone if replica.works], "work is ended"
-        self.replicas = [replica for replica in self.replicas if replica not in gone]
+        deleted = sorted(self.replicas, key=rank)[: max(0, len(self.replicas) - self.ordered)]
+        assert not [replica for replica in deleted if replica.is_working], "work is ended"
+        self.replicas = [replica for replica in self.replicas if replica not in deleted]
         while len(self.replicas) < self.ordered:
-            self.named += 1
-            self.replicas.append(Replica(self.named))
+            self.last_pod_number += 1
+            self.replicas.append(Replica(self.last_pod_number))
 
 
-def led(replicas: list[Replica], desired: int, steps: list[tuple[str, int]]) -> Service:
-    service = Service(replicas, desired)
+def run_steps(replicas: list[Replica], desired: int, steps: list[tuple[str, int]]) -> SimulatedDeployment:
+    service = SimulatedDeployment(replicas, desired)
     for step, number in [("finish", len(replicas)), *steps]:
-        service.follow()
-        service.replicate()
-        service.do(step, number)
+        service.reconcile()
+        service.run_replica_set()
+        service.apply_step(step, number)
     return service
 
 
 @settings(max_examples=100)
 @given(REPLICAS, st.integers(0, 3), STEPS)
-def test_no_work_is_ended(replicas: list[Replica], desired: int, steps: list[tuple[str, int]]) -> None:
-    service = led(replicas, desired, steps)
+def test_scale_down_never_deletes_busy_pod(replicas: list[Replica], desired: int, steps: list[tuple[str, int]]) -> None:
+    service = run_steps(replicas, desired, steps)
     assert len(service.replicas) == service.ordered
 
 
 @given(REPLICAS, st.integers(0, 6), STEPS)
-def test_what_is_wanted_comes_about(replicas: list[Replica], desired: int, steps: list[tuple[str, int]]) -> None:
-    service = led(replicas, desired, steps)
+def test_deployment_converges_to_desired_replicas(
+    replicas: list[Replica], desired: int, steps: list[tuple[str, int]]
+) -> None:
+    service = run_steps(replicas, desired, steps)
     for _ in range(8):
         service.settle()
         for replica in service.replicas:
             service.start(replica)
-        service.follow()
-        service.replicate()
+        service.reconcile()
+        service.run_replica_set()
     assert [replica.draining for replica in service.replicas] == [False] * service.desired
     assert service.ordered == service.desired
 
 
 @given(REPLICAS, st.integers(0, 6), st.integers(1, 6))
-def test_in_a_full_cluster_those_that_are_done_make_room(replicas: list[Replica], desired: int, room: int) -> None:
-    service = Service(replicas, desired)
+def test_drained_pods_free_capacity_for_unschedulable_pods_in_full_cluster(
+    replicas: list[Replica], desired: int, capacity: int
+) -> None:
+    service = SimulatedDeployment(replicas, desired)
     for _ in range(12):
         service.settle()
         placed = sum(replica.phase > 0 for replica in service.replicas)
-        for replica in [each for each in service.replicas if not each.phase][: max(0, room - placed)]:
+        for replica in [each for each in service.replicas if not each.phase][: max(0, capacity - placed)]:
             service.start(replica)
         for replica in [each for each in service.replicas if each.phase and not each.started]:
             service.start(replica)
-        service.follow()
-        service.replicate()
+        service.reconcile()
+        service.run_replica_set()
     assert not [replica for replica in service.replicas if replica.draining]
-    assert sum(replica.phase > 0 for replica in service.replicas) >= min(room, desired)
+    assert sum(replica.phase > 0 for replica in service.replicas) >= min(capacity, desired)

@@ -5,44 +5,44 @@ from collections import defaultdict
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from meshq.core.delivery.decisions import Lanes
+from meshq.core.delivery.decisions import KeyQueues
 
 keys = st.sampled_from(["", "a", "b", "customer 17"])
 
 
-class Model(RuleBasedStateMachine):
+class KeyQueuesModel(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
-        self.lanes = Lanes[int]()
+        self.key_queues = KeyQueues[int]()
         self.waiting: dict[str, list[int]] = defaultdict(list)
         """In the order in which they came; the first is the one whose turn it is."""
-        self.turn: dict[str, int] = {}
+        self.running: dict[str, int] = {}
         self.count = 0
 
     @rule(key=keys)
-    def arrive(self, key: str) -> None:
+    def enqueue(self, key: str) -> None:
         self.count += 1
-        begins = self.lanes.arrive(key, self.count)
-        assert begins is (not self.waiting[key]), "one of a key at a time"
+        starts_now = self.key_queues.enqueue(key, self.count)
+        assert starts_now is (not self.waiting[key]), "one of a key at a time"
         self.waiting[key].append(self.count)
-        if begins:
-            self.turn[key] = self.count
+        if starts_now:
+            self.running[key] = self.count
 
-    @precondition(lambda self: self.turn)
+    @precondition(lambda self: self.running)
     @rule(data=st.data())
-    def leave(self, data: st.DataObject) -> None:
-        key = data.draw(st.sampled_from(sorted(self.turn)))
+    def release(self, data: st.DataObject) -> None:
+        key = data.draw(st.sampled_from(sorted(self.running)))
         self.waiting[key].pop(0)
-        following = self.lanes.leave(key)
-        assert following == (self.waiting[key][0] if self.waiting[key] else None), "first come, first served"
-        if following is None:
-            del self.turn[key]
+        next_item = self.key_queues.release(key)
+        assert next_item == (self.waiting[key][0] if self.waiting[key] else None), "first come, first served"
+        if next_item is None:
+            del self.running[key]
         else:
-            self.turn[key] = following
+            self.running[key] = next_item
 
     @invariant()
-    def knows_no_key_longer_than_it_has_to(self) -> None:
-        assert len(self.lanes) == len(self.turn)
+    def idle_keys_are_removed(self) -> None:
+        assert len(self.key_queues) == len(self.running)
 
 
-TestLanes = Model.TestCase
+TestKeyQueues = KeyQueuesModel.TestCase

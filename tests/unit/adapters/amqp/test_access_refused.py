@@ -2,60 +2,73 @@
 
 import pytest
 
-from meshq.adapters.amqp.channel import ChannelLost
-from meshq.adapters.amqp.topology import fault, refused, refused_publish, unusable_exchange
+from meshq.adapters.amqp.channel import ChannelClosedError
+from meshq.adapters.amqp.topology import (
+    describe_access_error,
+    describe_channel_error,
+    parse_denied_destination,
+    parse_unusable_exchange,
+)
 
-OLD = "ACCESS_REFUSED - access to queue 'meshq.orders.v1.call' in vhost 'shop' refused for user 'ada'"
-NEW = "ACCESS_REFUSED - configure access to queue 'meshq.orders.v1.call' in vhost 'shop' refused for user 'ada'"
-TOPIC = (
+RABBITMQ_3_ERROR = "ACCESS_REFUSED - access to queue 'meshq.orders.v1.call' in vhost 'shop' refused for user 'ada'"
+RABBITMQ_4_ERROR = (
+    "ACCESS_REFUSED - configure access to queue 'meshq.orders.v1.call' in vhost 'shop' refused for user 'ada'"
+)
+TOPIC_ERROR = (
     "ACCESS_REFUSED - access to topic 'orders.v1.call' in exchange 'meshq.calls' in vhost 'shop' refused for user 'ada'"
 )
-DEFAULT = "ACCESS_REFUSED - write access to exchange 'amq.default' in vhost 'shop' refused for user 'ada'"
-CALLS = "ACCESS_REFUSED - write access to exchange 'meshq.calls' in vhost 'shop' refused for user 'ada'"
-REPLIES = "ACCESS_REFUSED - access to topic 'a.b.c' in exchange 'meshq.replies' in vhost 'shop' refused for user 'ada'"
-INTERNAL = "ACCESS_REFUSED - cannot publish to internal exchange 'shop' in vhost 'meshq.test'"
+DEFAULT_EXCHANGE_ERROR = (
+    "ACCESS_REFUSED - write access to exchange 'amq.default' in vhost 'shop' refused for user 'ada'"
+)
+CALLS_EXCHANGE_ERROR = "ACCESS_REFUSED - write access to exchange 'meshq.calls' in vhost 'shop' refused for user 'ada'"
+REPLIES_TOPIC_ERROR = (
+    "ACCESS_REFUSED - access to topic 'a.b.c' in exchange 'meshq.replies' in vhost 'shop' refused for user 'ada'"
+)
+INTERNAL_EXCHANGE_ERROR = "ACCESS_REFUSED - cannot publish to internal exchange 'shop' in vhost 'meshq.test'"
 
 
-@pytest.mark.parametrize("text", [OLD, NEW])
-def test_a_refusal_names_the_user_the_right_and_the_thing(text: str) -> None:
-    said = fault("queue meshq.orders.v1.call", ChannelLost(403, text), "ada", {"meshq.orders.v1.call": "configure"})
-    assert "'ada' lacks the configure right on queue 'meshq.orders.v1.call'" in said
-    assert text in said
+@pytest.mark.parametrize("text", [RABBITMQ_3_ERROR, RABBITMQ_4_ERROR])
+def test_access_error_names_user_permission_and_resource(text: str) -> None:
+    description = describe_channel_error(
+        "queue meshq.orders.v1.call", ChannelClosedError(403, text), "ada", {"meshq.orders.v1.call": "configure"}
+    )
+    assert "'ada' lacks the configure right on queue 'meshq.orders.v1.call'" in description
+    assert text in description
 
 
-def test_an_internal_exchange_is_no_matter_of_rights() -> None:
-    said = fault("exchange shop", ChannelLost(403, INTERNAL), "ada", {})
-    assert said == f"exchange shop takes messages only from other exchanges ({INTERNAL})"
+def test_internal_exchange_error_is_not_reported_as_missing_permission() -> None:
+    description = describe_channel_error("exchange shop", ChannelClosedError(403, INTERNAL_EXCHANGE_ERROR), "ada", {})
+    assert description == f"exchange shop takes messages only from other exchanges ({INTERNAL_EXCHANGE_ERROR})"
 
 
-def test_a_refusal_of_something_else_still_says_what_the_broker_said() -> None:
-    said = refused(OLD, "ada", {"meshq.billing.v1.call": "configure"})
-    assert "'ada' lacks a right" in said
-    assert OLD in said
+def test_access_error_for_unknown_resource_includes_broker_text() -> None:
+    description = describe_access_error(RABBITMQ_3_ERROR, "ada", {"meshq.billing.v1.call": "configure"})
+    assert "'ada' lacks a right" in description
+    assert RABBITMQ_3_ERROR in description
 
 
 @pytest.mark.parametrize(
-    ("text", "place"),
+    ("text", "destination"),
     [
-        (TOPIC, ("meshq.calls", "orders.v1.call")),
-        (CALLS, ("meshq.calls", "")),
-        (DEFAULT, ("", "")),
-        (REPLIES, ("meshq.replies", "a.b.c")),
-        (OLD, None),
+        (TOPIC_ERROR, ("meshq.calls", "orders.v1.call")),
+        (CALLS_EXCHANGE_ERROR, ("meshq.calls", "")),
+        (DEFAULT_EXCHANGE_ERROR, ("", "")),
+        (REPLIES_TOPIC_ERROR, ("meshq.replies", "a.b.c")),
+        (RABBITMQ_3_ERROR, None),
     ],
 )
-def test_what_may_not_be_published(text: str, place: tuple[str, str] | None) -> None:
-    assert refused_publish(text) == place
+def test_denied_destination_is_parsed_from_broker_error(text: str, destination: tuple[str, str] | None) -> None:
+    assert parse_denied_destination(text) == destination
 
 
 @pytest.mark.parametrize(
     ("text", "unusable"),
     [
         ("NOT_FOUND - no exchange 'shop' in vhost 'meshq.test'", "shop"),
-        (INTERNAL, "shop"),
+        (INTERNAL_EXCHANGE_ERROR, "shop"),
         ("NOT_FOUND - no exchange 'meshq.calls' in vhost 'shop'", ""),
-        (CALLS, ""),
+        (CALLS_EXCHANGE_ERROR, ""),
     ],
 )
-def test_which_exchange_of_others_takes_no_message(text: str, unusable: str) -> None:
-    assert unusable_exchange(text) == unusable
+def test_missing_or_internal_external_exchange_is_parsed_from_broker_error(text: str, unusable: str) -> None:
+    assert parse_unusable_exchange(text) == unusable

@@ -12,29 +12,29 @@ from meshq.adapters.amqp.channel import Channel
 from meshq.adapters.amqp.connection import FastConnection
 from meshq.adapters.amqp.consumer import ChannelConsumer
 from meshq.interfaces import Delivery
-from tests.support.fakes.amqp_server import Broker
+from tests.support.fakes.amqp_server import ScriptedBroker
 
 
-class Queue(Broker):
+class AckRecordingBroker(ScriptedBroker):
     def __init__(self) -> None:
         super().__init__()
         self.acked: list[int] = []
         """The tag of each frame."""
 
-    def _answer(self, frame: Any) -> None:
+    def _handle_frame(self, frame: Any) -> None:
         match getattr(frame, "method", None):
             case spec.Basic.Qos():
-                self.say(frame.channel_number, spec.Basic.QosOk())
+                self.send_method(frame.channel_number, spec.Basic.QosOk())
             case spec.Basic.Consume() as consume:
-                self.say(frame.channel_number, spec.Basic.ConsumeOk(consume.consumer_tag))
+                self.send_method(frame.channel_number, spec.Basic.ConsumeOk(consume.consumer_tag))
             case spec.Basic.Ack() as ack:
                 self.acked.append(ack.delivery_tag)
             case _:
-                super()._answer(frame)
+                super()._handle_frame(frame)
 
 
 @pytest.mark.parametrize(
-    ("prefetch", "fetched", "handled", "how", "frames"),
+    ("prefetch", "fetched", "handled", "mode", "frames"),
     [
         (400, 400, 100, "", [100]),
         (400, 400, 3, "stops", [3]),
@@ -45,30 +45,30 @@ class Queue(Broker):
     ],
     ids=["a backlog", "it stops", "an ordered queue", "its work runs low", "no backlog", "a small prefetch"],
 )
-def test_acknowledgements_wait_for_each_other_only_while_there_is_plenty_of_work(
-    monkeypatch: pytest.MonkeyPatch, prefetch: int, fetched: int, handled: int, how: str, frames: list[int]
+def test_acks_are_batched_only_while_backlog_is_large(
+    monkeypatch: pytest.MonkeyPatch, prefetch: int, fetched: int, handled: int, mode: str, frames: list[int]
 ) -> None:
-    monkeypatch.setattr(amqp_consumer, "GATHER", 3600)
-    queue, deliveries = Queue(), list[Delivery]()
+    monkeypatch.setattr(amqp_consumer, "MAX_ACK_DELAY_SECONDS", 3600)
+    queue, deliveries = AckRecordingBroker(), list[Delivery]()
 
-    async def scene() -> None:
+    async def scenario() -> None:
         async with await asyncio.get_running_loop().create_server(lambda: queue, "127.0.0.1", 0) as server:
             connection = await FastConnection.open(pika.ConnectionParameters(*server.sockets[0].getsockname()))
             try:
                 channel = await Channel.open(connection)
-                consumer = ChannelConsumer(connection, channel, "jobs", deliveries.append, in_order=how == "in order")
+                consumer = ChannelConsumer(connection, channel, "jobs", deliveries.append, in_order=mode == "in order")
                 await consumer.start(prefetch, None)
                 for tag in range(1, fetched + 1):
                     connection.on_deliver[channel.number](tag, False, bytes(14), b"", b"", b"")
                 for delivery in deliveries[:handled]:
                     delivery.ack()
                     await channel.call(channel.inner.basic_qos, prefetch_count=prefetch)  # turns of the loop
-                if how == "stops":
+                if mode == "stops":
                     consumer.stop()
                 await queue.until(lambda: handled in queue.acked)
                 assert queue.acked == frames
             finally:
-                connection.cut()
+                connection.abort()
                 await connection.closed
 
-    asyncio.run(scene())
+    asyncio.run(scenario())

@@ -2,62 +2,66 @@
 
 import pytest
 
-from meshq.adapters.amqp.publisher import LEAST, MOST, Patience
+from meshq.adapters.amqp.publisher import (
+    MAX_CONFIRM_TIMEOUT_SECONDS,
+    MIN_CONFIRM_TIMEOUT_SECONDS,
+    AdaptiveConfirmTimeout,
+)
 
 
-def test_quick_confirms_leave_the_least() -> None:
-    patience = Patience()
+def test_confirm_timeout_stays_at_minimum_for_fast_confirms() -> None:
+    timeout = AdaptiveConfirmTimeout()
     for _ in range(10):
-        patience.confirmed(0.01)
-        patience.look()
-    assert patience.seconds == LEAST
+        timeout.record_confirm(0.01)
+        timeout.tick()
+    assert timeout.seconds == MIN_CONFIRM_TIMEOUT_SECONDS
 
 
-def test_a_broker_that_is_slow_gets_four_times_its_slowest() -> None:
-    patience = Patience()
-    for took in (0.5, 2.0, 1.0):
-        patience.confirmed(took)
-    patience.look()
-    assert patience.seconds == 8.0
+def test_confirm_timeout_is_four_times_slowest_confirm() -> None:
+    timeout = AdaptiveConfirmTimeout()
+    for latency in (0.5, 2.0, 1.0):
+        timeout.record_confirm(latency)
+    timeout.tick()
+    assert timeout.seconds == 8.0
 
 
-def test_it_fades_when_the_broker_is_quick_again() -> None:
-    patience = Patience()
-    patience.confirmed(2.0)
-    patience.look()
-    seen = [patience.seconds]
-    while seen[-1] > LEAST:
-        patience.confirmed(0.01)
-        patience.look()
-        seen.append(patience.seconds)
+def test_confirm_timeout_decays_when_confirms_are_fast_again() -> None:
+    timeout = AdaptiveConfirmTimeout()
+    timeout.record_confirm(2.0)
+    timeout.tick()
+    seen = [timeout.seconds]
+    while seen[-1] > MIN_CONFIRM_TIMEOUT_SECONDS:
+        timeout.record_confirm(0.01)
+        timeout.tick()
+        seen.append(timeout.seconds)
     assert seen[:3] == pytest.approx([8.0, 6.4, 5.12])
     assert seen == sorted(seen, reverse=True)
 
 
-def test_seconds_without_a_confirm_change_nothing() -> None:
-    patience = Patience()
-    patience.confirmed(2.0)
+def test_confirm_timeout_is_unchanged_while_idle() -> None:
+    timeout = AdaptiveConfirmTimeout()
+    timeout.record_confirm(2.0)
     for _ in range(100):
-        patience.look()
-    assert patience.seconds == 8.0
+        timeout.tick()
+    assert timeout.seconds == 8.0
 
 
-def test_each_time_in_vain_doubles_it_up_to_the_most_while_nothing_is_confirmed() -> None:
-    patience = Patience()
+def test_confirm_timeout_doubles_up_to_maximum_while_nothing_is_confirmed() -> None:
+    timeout = AdaptiveConfirmTimeout()
     seen = []
     for _ in range(5):
-        patience.look()
-        patience.gave_up()
-        seen.append(patience.seconds)
-    assert seen == [6.0, 12.0, 24.0, MOST, MOST]
-    patience.confirmed(60.0)
-    patience.look()
-    assert patience.seconds == MOST
+        timeout.tick()
+        timeout.record_timeout()
+        seen.append(timeout.seconds)
+    assert seen == [6.0, 12.0, 24.0, MAX_CONFIRM_TIMEOUT_SECONDS, MAX_CONFIRM_TIMEOUT_SECONDS]
+    timeout.record_confirm(60.0)
+    timeout.tick()
+    assert timeout.seconds == MAX_CONFIRM_TIMEOUT_SECONDS
 
 
-def test_in_vain_for_some_while_others_are_confirmed_changes_nothing() -> None:
-    patience = Patience()
-    patience.confirmed(0.01)
-    patience.look()
-    patience.gave_up()
-    assert patience.seconds == LEAST
+def test_confirm_timeout_does_not_double_while_other_messages_are_confirmed() -> None:
+    timeout = AdaptiveConfirmTimeout()
+    timeout.record_confirm(0.01)
+    timeout.tick()
+    timeout.record_timeout()
+    assert timeout.seconds == MIN_CONFIRM_TIMEOUT_SECONDS

@@ -30,13 +30,13 @@ from meshq.adapters.amqp.connection import FastConnection
 from meshq.adapters.clock import SystemClock
 from tests.support import ROOT
 
-SECONDS = 60
+TIMEOUT_SECONDS = 60
 
 
 # --- what an upgrade of pika may move ------------------------------------------------------------------------------------------
 
 
-def test_pika_is_the_version_that_this_was_written_for() -> None:
+def test_installed_pika_matches_pinned_version() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     assert f"pika=={version('pika')}" in project["optional-dependencies"]["sidecar"]
 
@@ -52,11 +52,11 @@ def test_pika_is_the_version_that_this_was_written_for() -> None:
         (BaseConnection, "_proto_eof_received", ["self"]),
     ],
 )
-def test_the_methods_that_are_overridden_and_called_are_there(owner: type, name: str, arguments: list[str]) -> None:
+def test_private_pika_methods_keep_their_signatures(owner: type, name: str, arguments: list[str]) -> None:
     assert list(inspect.signature(getattr(owner, name)).parameters) == arguments
 
 
-def test_nothing_between_pika_and_us_overrides_them() -> None:
+def test_pika_subclasses_do_not_override_hooked_methods() -> None:
     for name in ("_on_data_available", "_adapter_emit_data"):
         assert name not in vars(AsyncioConnection)
     assert "_on_data_available" not in vars(BaseConnection)
@@ -76,14 +76,14 @@ def test_nothing_between_pika_and_us_overrides_them() -> None:
         (pika.connection.Connection._output_marshaled_frames, "self.bytes_sent += len(marshaled_frame)"),
     ],
 )
-def test_pika_uses_the_same_names_as_we_do(function: Callable[..., Any], uses: str) -> None:
+def test_pika_still_uses_private_attributes_we_rely_on(function: Callable[..., Any], uses: str) -> None:
     assert uses in inspect.getsource(function)
 
 
 # --- a stream --------------------------------------------------------------------------------------------------------------------
 
 
-class Scripted(asyncio.Protocol):
+class HandshakeOnlyBroker(asyncio.Protocol):
     """A broker that says yes to a connection and then nothing more."""
 
     def __init__(self) -> None:
@@ -96,7 +96,7 @@ class Scripted(asyncio.Protocol):
         self.received += data
         if self.received.startswith(b"AMQP") and len(self.received) >= 8:
             self.received = self.received[8:]
-            self._say(spec.Connection.Start(0, 9, {"capabilities": {}}, "PLAIN", "en_US"))
+            self._send_method(spec.Connection.Start(0, 9, {"capabilities": {}}, "PLAIN", "en_US"))
         while self.received:
             size, frame = pika.frame.decode_frame(self.received)
             if frame is None:
@@ -104,15 +104,15 @@ class Scripted(asyncio.Protocol):
             self.received = self.received[size:]
             match frame.method:
                 case spec.Connection.StartOk():
-                    self._say(spec.Connection.Tune(2047, 131072, 60))
+                    self._send_method(spec.Connection.Tune(2047, 131072, 60))
                 case spec.Connection.Open():
-                    self._say(spec.Connection.OpenOk())
+                    self._send_method(spec.Connection.OpenOk())
 
-    def _say(self, method: Any) -> None:
+    def _send_method(self, method: Any) -> None:
         self._transport.write(pika.frame.Method(0, method).marshal())  # type: ignore[attr-defined]
 
 
-class Feed:
+class FrameFeeder:
     """A connection, and what it made of what was fed to it."""
 
     def __init__(self, connection: FastConnection) -> None:
@@ -133,29 +133,31 @@ class Feed:
 
 
 @asynccontextmanager
-async def connected() -> AsyncIterator[Feed]:
+async def open_feeder() -> AsyncIterator[FrameFeeder]:
     loop = asyncio.get_running_loop()
-    server = await loop.create_server(Scripted, "127.0.0.1", 0)
+    server = await loop.create_server(HandshakeOnlyBroker, "127.0.0.1", 0)
     parameters = pika.ConnectionParameters("127.0.0.1", server.sockets[0].getsockname()[1], heartbeat=60)
     try:
-        async with asyncio.timeout(SECONDS):
+        async with asyncio.timeout(TIMEOUT_SECONDS):
             connection = await FastConnection.open(parameters)
-            yield Feed(connection)
-            connection.cut()
+            yield FrameFeeder(connection)
+            connection.abort()
             await connection.closed
     finally:
         server.close()
         await server.wait_closed()
 
 
-def method(channel: int, what: Any) -> bytes:
-    return pika.frame.Method(channel, what).marshal()
+def method(channel: int, amqp_method: Any) -> bytes:
+    return pika.frame.Method(channel, amqp_method).marshal()
 
 
-def message(channel: int, what: Any, *bodies: bytes) -> bytes:
+def message(channel: int, amqp_method: Any, *bodies: bytes) -> bytes:
     properties = spec.BasicProperties(content_type="text/plain", message_id="m1", headers={"a": 1})
     header = pika.frame.Header(channel, sum(map(len, bodies)), properties).marshal()
-    return b"".join([method(channel, what), header, *(pika.frame.Body(channel, body).marshal() for body in bodies)])
+    return b"".join(
+        [method(channel, amqp_method), header, *(pika.frame.Body(channel, body).marshal() for body in bodies)]
+    )
 
 
 DELIVER = spec.Basic.Deliver("tag", 7, True, "meshq.calls", "orders.v1.call")
@@ -175,9 +177,9 @@ STREAM = b"".join(
 )
 
 
-def test_a_stream_is_read_the_same_however_it_is_cut() -> None:
+def test_frame_parsing_is_independent_of_chunk_boundaries() -> None:
     async def test() -> None:
-        async with connected() as feed:
+        async with open_feeder() as feed:
             whole = feed.feed(STREAM)
             assert feed.received == len(STREAM)
             assert [what[0] for what in whole] == ["deliver", "deliver", "confirm", "deliver", "return", "confirm"]
@@ -187,7 +189,7 @@ def test_a_stream_is_read_the_same_however_it_is_cut() -> None:
                 (9, False, b""),
             ]
             assert [w[1:] for w in whole if w[0] == "confirm"] == [(5, True, True), (6, False, False)]
-            assert frames.read_header(whole[4][2]) == frames.Properties("text/plain", message_id="m1")
+            assert frames.parse_header(whole[4][2]) == frames.Properties("text/plain", message_id="m1")
             for at in range(1, len(STREAM)):
                 assert feed.feed(STREAM[:at], STREAM[at:]) == whole
             assert feed.feed(*(STREAM[at : at + 1] for at in range(len(STREAM)))) == whole
@@ -196,9 +198,9 @@ def test_a_stream_is_read_the_same_however_it_is_cut() -> None:
     asyncio.run(test())
 
 
-def test_messages_of_two_channels_may_be_mixed() -> None:
+def test_frames_of_two_channels_can_interleave() -> None:
     async def test() -> None:
-        async with connected() as feed:
+        async with open_feeder() as feed:
             one, other = message(1, DELIVER, b"a", b"b"), message(2, RETURN, b"c")
             cut = len(method(1, DELIVER))
             assert [what[0] for what in feed.feed(one[:cut] + other + one[cut:])] == ["return", "deliver"]
@@ -206,9 +208,9 @@ def test_messages_of_two_channels_may_be_mixed() -> None:
     asyncio.run(test())
 
 
-def test_a_callback_that_fails_closes_nothing(caplog: pytest.LogCaptureFixture) -> None:
+def test_failing_callback_does_not_close_connection(caplog: pytest.LogCaptureFixture) -> None:
     async def test() -> None:
-        async with connected() as feed:
+        async with open_feeder() as feed:
 
             def fail(*_: object) -> None:
                 raise RuntimeError("a consumer's own fault")
@@ -236,11 +238,11 @@ def test_a_callback_that_fails_closes_nothing(caplog: pytest.LogCaptureFixture) 
     ],
     ids=["nulls", "ones", "another protocol", "no end", "a short confirm", "an unknown method", "4 GiB", "over frame_max", "a kind that is none"],
 )  # fmt: skip
-def test_garbage_ends_the_connection_and_nothing_else(garbage: bytes, caplog: pytest.LogCaptureFixture) -> None:
+def test_invalid_frames_close_connection_without_raising(garbage: bytes, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.CRITICAL, "pika")
 
     async def test() -> None:
-        async with connected() as feed:
+        async with open_feeder() as feed:
             assert feed.feed(garbage) == []
             error = await feed.closed
             assert isinstance(error, pika.exceptions.AMQPConnectionError)
@@ -249,7 +251,7 @@ def test_garbage_ends_the_connection_and_nothing_else(garbage: bytes, caplog: py
     asyncio.run(test())
 
 
-def test_another_version_is_pikas_to_explain() -> None:
+def test_protocol_version_mismatch_is_reported_by_pika() -> None:
     async def test(cut: int) -> None:
         served: list[asyncio.StreamWriter] = []
 
@@ -275,9 +277,9 @@ def test_another_version_is_pikas_to_explain() -> None:
         asyncio.run(test(cut))
 
 
-def test_own_frames_and_pikas_leave_in_the_order_of_the_calls() -> None:
+def test_direct_and_pika_frames_are_written_in_call_order() -> None:
     async def test() -> None:
-        async with connected() as feed:
+        async with open_feeder() as feed:
             written: list[bytes] = []
             flushed = asyncio.Event()
 
@@ -299,9 +301,9 @@ def test_own_frames_and_pikas_leave_in_the_order_of_the_calls() -> None:
     asyncio.run(test())
 
 
-def test_a_broker_that_is_silent_for_the_time_of_its_heartbeat_is_given_up() -> None:
+def test_connection_closes_after_heartbeat_timeout() -> None:
     async def test() -> None:
-        async with connected() as feed:
+        async with open_feeder() as feed:
             checker = feed.connection._heartbeat_checker
             assert checker._check_interval == 1
             for _ in range(2):
@@ -320,14 +322,14 @@ def test_a_broker_that_is_silent_for_the_time_of_its_heartbeat_is_given_up() -> 
 # --- opening ---------------------------------------------------------------------------------------------------------------------
 
 
-def test_an_address_that_refuses_gives_way_to_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connect_tries_next_address_after_connection_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     resolve = socket.getaddrinfo
 
     def two_addresses(host: str, *more: Any) -> Any:
         return [found for each in ("::1", "127.0.0.1") for found in resolve(each, *more)]
 
     async def test() -> None:
-        async with connected() as feed:
+        async with open_feeder() as feed:
             assert feed.connection.is_open
 
     monkeypatch.setattr(socket, "getaddrinfo", two_addresses)
@@ -352,19 +354,19 @@ def test_closing_at_any_step_of_the_handshake_with_a_silent_broker_leaves_no_con
         opening.cancel()
         await broker.close()
 
-    def heard_until_the_end(turns: int) -> bytes:
-        heard = b""
+    def receive_until_closed(turns: int) -> bytes:
+        received = b""
         with socket.create_server(("127.0.0.1", 0)) as silent:
             with asyncio.Runner(loop_factory=new_loop) as runner:
                 runner.run(close_after(turns, silent.getsockname()[1]))
             silent.setblocking(False)
             while select.select([silent], [], [], 0)[0]:
                 with suppress(ConnectionError), silent.accept()[0] as peer:
-                    peer.settimeout(SECONDS)
+                    peer.settimeout(TIMEOUT_SECONDS)
                     while more := peer.recv(4096):
-                        heard += more
-        return heard
+                        received += more
+        return received
 
-    heard = [heard_until_the_end(turns) for turns in range(20)]
-    assert (bool(heard[0]), bool(heard[-1])) == (False, True), "the turns span the whole attempt"
+    received = [receive_until_closed(turns) for turns in range(20)]
+    assert (bool(received[0]), bool(received[-1])) == (False, True), "the turns span the whole attempt"
     assert [record.getMessage() for record in caplog.records if record.name == "asyncio"] == []

@@ -8,50 +8,50 @@ from typing import Any
 import pytest
 
 from meshq.adapters.amqp import management
-from meshq.adapters.amqp.administration import Administration
-from meshq.adapters.amqp.management import Endpoint, RabbitStats
+from meshq.adapters.amqp.administration import BrokerAdmin
+from meshq.adapters.amqp.management import BrokerHttpEndpoint, ManagementQueueStats
 from meshq.adapters.clock import ManualClock, SystemClock
 from meshq.core.acl.definitions import Difference
-from meshq.core.scaling.counters import Counters, Increase
+from meshq.core.scaling.counters import CounterIncrease, CounterSet
 from meshq.interfaces import QueueStats
-from tests.support.fakes.http_node import Asked, Told, telling
+from tests.support.fakes.http_node import RecordedRequest, ScriptedResponse, scripted_http_server
 from tests.support.servers.rabbitmq import Cluster
 
 NOW_MS = 1_700_000_000_000
 
 
-def queues(
-    answer: Any, url: Callable[[int], str] = lambda port: f"http://127.0.0.1:{port}", overview: Any = None
-) -> tuple[Any, list[Asked]]:
-    """`answer`: rows of queues that run, where they do not say otherwise."""
+def fetch_queue_stats(
+    response: Any, url: Callable[[int], str] = lambda port: f"http://127.0.0.1:{port}", overview: Any = None
+) -> tuple[Any, list[RecordedRequest]]:
+    """`response`: rows of queues that run, where they do not say otherwise."""
     about = {"rates_mode": "basic"} if overview is None else overview
-    if isinstance(answer, list):
-        answer = [{"state": "running", **row} if isinstance(row, dict) else row for row in answer]
+    if isinstance(response, list):
+        response = [{"state": "running", **row} if isinstance(row, dict) else row for row in response]
 
-    def told(asked: Asked) -> Told:
-        return Told(json.dumps(about if asked.path.endswith("/overview") else answer).encode())
+    def respond(requests: RecordedRequest) -> ScriptedResponse:
+        return ScriptedResponse(json.dumps(about if requests.path.endswith("/overview") else response).encode())
 
-    with telling(told) as (port, asked):
-        stats = RabbitStats("amqp://shop:s%40crt@h1,h2/a%2Fb", url(port), ManualClock(mesh_ms=NOW_MS))
-        return asyncio.run(stats.queues()), asked
+    with scripted_http_server(respond) as (port, requests):
+        stats = ManagementQueueStats("amqp://shop:s%40crt@h1,h2/a%2Fb", url(port), ManualClock(mesh_ms=NOW_MS))
+        return asyncio.run(stats.queues()), requests
 
 
-def test_one_request_for_the_virtual_host_with_the_brokers_user() -> None:
-    found, asked = queues([])
+def test_queues_are_listed_in_one_request_with_broker_credentials() -> None:
+    found, requests = fetch_queue_stats([])
     assert found == []
-    (only,) = asked
+    (only,) = requests
     assert only.path == "/api/queues/a%2Fb"
-    assert only.user == "shop:s@crt"
+    assert only.credentials == "shop:s@crt"
     assert "messages_ready" in only.query["columns"][0].split(",")
 
 
-def test_a_user_in_its_own_url_and_a_path_before_the_api() -> None:
-    _, asked = queues([], lambda port: f"http://ops:word@127.0.0.1:{port}/rabbit/")
-    assert (asked[0].path, asked[0].user) == ("/rabbit/api/queues/a%2Fb", "ops:word")
+def test_management_url_credentials_and_path_prefix_are_used() -> None:
+    _, requests = fetch_queue_stats([], lambda port: f"http://ops:word@127.0.0.1:{port}/rabbit/")
+    assert (requests[0].path, requests[0].credentials) == ("/rabbit/api/queues/a%2Fb", "ops:word")
 
 
-def test_figures_and_what_is_not_known() -> None:
-    found, _ = queues(
+def test_queue_stats_are_parsed_and_missing_values_are_none() -> None:
+    found, _ = fetch_queue_stats(
         [
             {
                 "name": "meshq.orders.v1.call",
@@ -75,19 +75,19 @@ def test_figures_and_what_is_not_known() -> None:
 # --- KEDA issue 7180: what is missing is not known, and never 0 ---------------------------------------------------------------
 
 
-def only(**fields: Any) -> QueueStats:
-    (found,) = queues([{"name": "q", **fields}])[0]
+def parse_single_queue(**fields: Any) -> QueueStats:
+    (found,) = fetch_queue_stats([{"name": "q", **fields}])[0]
     assert isinstance(found, QueueStats)
     return found
 
 
-def test_what_left_is_what_was_acknowledged_or_taken_without() -> None:
+def test_dequeued_total_sums_acked_and_auto_acked_messages() -> None:
     stats = {"publish": 9, "ack": 4, "deliver_no_ack": 2, "get_no_ack": 1}
-    assert only(messages_ready=2, messages_unacknowledged=0, message_stats=stats).done == 7.0
+    assert parse_single_queue(messages_ready=2, messages_unacknowledged=0, message_stats=stats).dequeued_total == 7.0
 
 
-def test_keda_7180_statistics_that_are_missing_are_not_known() -> None:
-    there = {"messages_ready": 5, "messages_unacknowledged": 1, "consumers": 2}
+def test_keda_7180_missing_statistics_are_unknown() -> None:
+    present = {"messages_ready": 5, "messages_unacknowledged": 1, "consumers": 2}
     for missing in (
         {},
         {"message_stats": {}},
@@ -95,15 +95,15 @@ def test_keda_7180_statistics_that_are_missing_are_not_known() -> None:
         {"message_stats": []},
         {"message_stats": {"deliver": 3}},
     ):
-        assert only(**there, **missing) == QueueStats("q", 5, 1, 2), missing
+        assert parse_single_queue(**present, **missing) == QueueStats("q", 5, 1, 2), missing
     for broken in ("4", None, True, float("nan"), float("inf"), {}):
-        assert only(**there, message_stats={"publish": 4, "ack": broken}).done is None, broken
-        assert only(messages_ready=broken, messages_unacknowledged=1).ready is None, broken
+        assert parse_single_queue(**present, message_stats={"publish": 4, "ack": broken}).dequeued_total is None, broken
+        assert parse_single_queue(messages_ready=broken, messages_unacknowledged=1).ready is None, broken
 
 
-def test_keda_7180_a_queue_that_nobody_leads_has_no_figures() -> None:
+def test_keda_7180_leaderless_queue_has_unknown_stats() -> None:
     """Also where the API still has some, of an earlier time."""
-    there = {
+    present = {
         "messages_ready": 0,
         "messages_unacknowledged": 0,
         "consumers": 0,
@@ -118,132 +118,144 @@ def test_keda_7180_a_queue_that_nobody_leads_has_no_figures() -> None:
         {"leader": None},
         {"leader": ""},
     ):
-        assert only(**there, **gone) == QueueStats("q"), gone
-    assert only(**there, state="running", leader="rabbit@a").done == 4.0
+        assert parse_single_queue(**present, **gone) == QueueStats("q"), gone
+    assert parse_single_queue(**present, state="running", leader="rabbit@a").dequeued_total == 4.0
 
 
-def test_what_is_left_out_because_it_is_nothing_is_nothing() -> None:
-    assert only(messages_ready=3, messages_unacknowledged=0, message_stats={"publish": 3}).done == 0.0, "never consumed"
-    assert only(messages_ready=0, messages_unacknowledged=0).done == 0.0, "never used"
-    assert only(messages_ready=0).done is None
-    assert only().done is None
+def test_omitted_counters_are_zero_for_unconsumed_or_unused_queue() -> None:
+    assert (
+        parse_single_queue(messages_ready=3, messages_unacknowledged=0, message_stats={"publish": 3}).dequeued_total
+        == 0.0
+    ), "never consumed"
+    assert parse_single_queue(messages_ready=0, messages_unacknowledged=0).dequeued_total == 0.0, "never used"
+    assert parse_single_queue(messages_ready=0).dequeued_total is None
+    assert parse_single_queue().dequeued_total is None
 
 
 @pytest.mark.parametrize("overview", [{"rates_mode": "none"}, {}, []])
-def test_a_broker_that_does_not_count_says_nothing_of_what_left(overview: Any) -> None:
+def test_dequeued_total_is_unknown_when_broker_keeps_no_counters(overview: Any) -> None:
     empty = {"messages_ready": 0, "messages_unacknowledged": 0}
-    (found,), _ = queues([{"name": "q", **empty}], overview=overview)
-    assert (found.ready, found.in_flight, found.done) == (0, 0, None)
+    (found,), _ = fetch_queue_stats([{"name": "q", **empty}], overview=overview)
+    assert (found.ready, found.in_flight, found.dequeued_total) == (0, 0, None)
     used = {"name": "used", "message_stats": {"publish": 1}}
-    found, asked = queues([{"name": "q", **empty}, used], overview=overview)
-    assert (found[0].done, len(asked)) == (0.0, 1), "one that counts one queue counts all"
+    found, requests = fetch_queue_stats([{"name": "q", **empty}, used], overview=overview)
+    assert (found[0].dequeued_total, len(requests)) == (0.0, 1), "one that counts one queue counts all"
 
 
 def test_disabled_statistics_are_an_error_unless_depths_are_reported() -> None:
     overview = {"rates_mode": "basic", "disable_stats": True}
     with pytest.raises(OSError, match="disable_metrics_collector"):
-        queues([{"name": "q"}], overview=overview)
-    found, _ = queues([{"name": "q", "messages_ready": 0, "messages_unacknowledged": 0}], overview=overview)
+        fetch_queue_stats([{"name": "q"}], overview=overview)
+    found, _ = fetch_queue_stats([{"name": "q", "messages_ready": 0, "messages_unacknowledged": 0}], overview=overview)
     assert found == [QueueStats("q", ready=0, in_flight=0)]
 
 
 def test_new_virtual_host_with_an_empty_cluster_state_gets_its_definitions() -> None:
-    with telling(lambda _: Told(b'{"cluster_state": []}')) as (port, asked):
-        broker = Administration("amqp://h", f"http://127.0.0.1:{port}", SystemClock())
-        broker.bring([Difference("add", "vhosts", {"name": "shop"})])
-    assert asked[-1].path == "/api/definitions"
+    with scripted_http_server(lambda _: ScriptedResponse(b'{"cluster_state": []}')) as (port, requests):
+        broker = BrokerAdmin("amqp://h", f"http://127.0.0.1:{port}", SystemClock())
+        broker.apply([Difference("add", "vhosts", {"name": "shop"})])
+    assert requests[-1].path == "/api/definitions"
 
 
-def test_keda_7180_lost_statistics_that_look_like_nothing_are_noticed() -> None:
+def test_keda_7180_lost_statistics_of_empty_queue_are_detected() -> None:
     """The queue is empty for a moment, and just then its statistics are missing."""
     empty = {"messages_ready": 0, "messages_unacknowledged": 0}
-    looks = [
+    samples = [
         {"ack": 500, "publish": 500},
         {"ack": 510, "publish": 510},
         None,
         {"ack": 520, "publish": 520},
         {"ack": 527, "publish": 527},
     ]
-    counter = Counters()
-    left: list[Increase | None] = []
-    for at, stats in enumerate(looks):
-        found = only(**empty, **({} if stats is None else {"message_stats": stats}))
-        left.append(counter.read(5.0 * at, None if found.done is None else {"q": found.done}))
-    assert [each and (each.amount, each.whole) for each in left] == [
+    counter = CounterSet()
+    left: list[CounterIncrease | None] = []
+    for at, stats in enumerate(samples):
+        found = parse_single_queue(**empty, **({} if stats is None else {"message_stats": stats}))
+        left.append(counter.update(5.0 * at, None if found.dequeued_total is None else {"q": found.dequeued_total}))
+    assert [each and (each.amount, each.is_exact) for each in left] == [
         None, (10.0, True), (0.0, False), (0.0, False), (7.0, True),
     ]  # fmt: skip
 
 
-def test_whether_only_one_consumer_gets_messages() -> None:
-    assert only(arguments={"x-queue-type": "quorum", "x-single-active-consumer": True}).single is True
-    assert only(arguments={"x-queue-type": "quorum"}).single is False
-    assert only().single is None
+def test_single_active_consumer_is_read_from_queue_arguments() -> None:
+    assert (
+        parse_single_queue(
+            arguments={"x-queue-type": "quorum", "x-single-active-consumer": True}
+        ).single_active_consumer
+        is True
+    )
+    assert parse_single_queue(arguments={"x-queue-type": "quorum"}).single_active_consumer is False
+    assert parse_single_queue().single_active_consumer is None
 
 
-FAULTS = [
-    (Told(b"{}", 401), "refuses the user"),
-    (Told(b"{}", 404), "answers 404"),
-    (Told(b"{}", 500), "answers 500"),
-    (Told(b"{}", 503), "answers 503"),
-    (Told(b"<html>"), "gives no answer"),
-    (Told(b""), "gives no answer"),
-    (Told(b"\xff\xfe["), "gives no answer"),
-    (Told(b"[" * 100_000), "gives no answer"),
-    (Told(b"{}"), "is not the broker's management API"),
-    (Told(b"[1]"), "is not the broker's management API"),
-    (Told(b'[{"name": "q", "messages_re'), "gives no answer"),
-    (Told(b"[]", missing=7), "broke off"),
-    (Told(b"[]", chunked=True), "broke off"),
-    (Told(raw=b"SSH-2.0-OpenSSH_9.6\r\n"), "broke off or is not HTTP"),
-    (Told(silent=True), "timed out"),
-    (Told(b"[]", missing=10_000, dripping=True), "timed out"),
+FAILURE_CASES = [
+    (ScriptedResponse(b"{}", 401), "refuses the user"),
+    (ScriptedResponse(b"{}", 404), "answers 404"),
+    (ScriptedResponse(b"{}", 500), "answers 500"),
+    (ScriptedResponse(b"{}", 503), "answers 503"),
+    (ScriptedResponse(b"<html>"), "gives no answer"),
+    (ScriptedResponse(b""), "gives no answer"),
+    (ScriptedResponse(b"\xff\xfe["), "gives no answer"),
+    (ScriptedResponse(b"[" * 100_000), "gives no answer"),
+    (ScriptedResponse(b"{}"), "is not the broker's management API"),
+    (ScriptedResponse(b"[1]"), "is not the broker's management API"),
+    (ScriptedResponse(b'[{"name": "q", "messages_re'), "gives no answer"),
+    (ScriptedResponse(b"[]", missing_bytes=7), "broke off"),
+    (ScriptedResponse(b"[]", chunked=True), "broke off"),
+    (ScriptedResponse(raw=b"SSH-2.0-OpenSSH_9.6\r\n"), "broke off or is not HTTP"),
+    (ScriptedResponse(silent=True), "timed out"),
+    (ScriptedResponse(b"[]", missing_bytes=10_000, trickling=True), "timed out"),
 ]
 
 
-@pytest.mark.parametrize(("told", "said"), FAULTS)
-def test_keda_7180_no_figures_is_said_with_what_to_do(told: Told, said: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    if said == "timed out":
-        monkeypatch.setattr(management, "TIMEOUT", 0.2)
-    with telling(lambda _: told) as (port, _):
-        stats = RabbitStats("amqp://h/v", f"http://127.0.0.1:{port}", SystemClock())
-        with pytest.raises(OSError, match=said) as error:
+@pytest.mark.parametrize(("told", "message"), FAILURE_CASES)
+def test_keda_7180_management_api_failure_names_address_and_setting(
+    told: ScriptedResponse, message: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if message == "timed out":
+        monkeypatch.setattr(management, "REQUEST_TIMEOUT_SECONDS", 0.2)
+    with scripted_http_server(lambda _: told) as (port, _):
+        stats = ManagementQueueStats("amqp://h/v", f"http://127.0.0.1:{port}", SystemClock())
+        with pytest.raises(OSError, match=message) as error:
             asyncio.run(stats.queues())
     assert f"127.0.0.1:{port}" in str(error.value)
     assert "set MESHQ_MANAGEMENT_URL" in str(error.value)
 
 
-def test_a_question_that_met_a_change_is_asked_again() -> None:
+def test_request_is_retried_after_status_500() -> None:
     """RabbitMQ answers 500 where a virtual host is deleted while it lists what all of them have."""
-    answers = iter([Told(b"{}", 500), Told(b"{}", 500)])
-    with telling(lambda _: next(answers, Told(b"[]"))) as (port, asked):
-        assert Endpoint(f"http://127.0.0.1:{port}", "it", "THAT", SystemClock()).ask("/api/users") == b"[]"
-    assert len(asked) == 3
+    responses = iter([ScriptedResponse(b"{}", 500), ScriptedResponse(b"{}", 500)])
+    with scripted_http_server(lambda _: next(responses, ScriptedResponse(b"[]"))) as (port, requests):
+        assert (
+            BrokerHttpEndpoint(f"http://127.0.0.1:{port}", "it", "THAT", SystemClock()).request("/api/users") == b"[]"
+        )
+    assert len(requests) == 3
 
 
-def test_an_answer_that_is_too_large(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(management, "MAX_ANSWER", 2**20)
-    with telling(lambda _: Told(b"[" + b" " * 2**20 + b"]")) as (port, _):
-        stats = RabbitStats("amqp://h/v", f"http://127.0.0.1:{port}", ManualClock())
+def test_oversized_response_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(management, "MAX_RESPONSE_BYTES", 2**20)
+    with scripted_http_server(lambda _: ScriptedResponse(b"[" + b" " * 2**20 + b"]")) as (port, _):
+        stats = ManagementQueueStats("amqp://h/v", f"http://127.0.0.1:{port}", ManualClock())
         with pytest.raises(OSError, match="its answer is over 1 MiB"):
             asyncio.run(stats.queues())
 
 
-def test_nobody_there(free_port: int) -> None:
-    stats = RabbitStats("amqp://h/v", f"http://127.0.0.1:{free_port}", ManualClock())
+def test_unreachable_management_api_raises_connection_refused(free_port: int) -> None:
+    stats = ManagementQueueStats("amqp://h/v", f"http://127.0.0.1:{free_port}", ManualClock())
     with pytest.raises(OSError, match="Connection refused"):
         asyncio.run(stats.queues())
 
 
-def test_an_url_that_makes_no_sense() -> None:
+def test_management_url_without_scheme_is_rejected() -> None:
     with pytest.raises(ValueError, match="http://"):
-        RabbitStats("amqp://h/v", "h:15672", ManualClock())
+        ManagementQueueStats("amqp://h/v", "h:15672", ManualClock())
 
 
 @pytest.mark.rabbitmq
-def test_of_a_real_broker(rabbitmq: Cluster, vhost: str, broker_url: str) -> None:
+def test_queue_stats_are_read_from_real_broker(rabbitmq: Cluster, vhost: str, broker_url: str) -> None:
     rabbitmq.management.request("PUT", f"queues/{vhost}/meshq.orders.v1.call", {"durable": True, "auto_delete": False})
-    stats = RabbitStats(broker_url, rabbitmq.management_url, ManualClock())
+    stats = ManagementQueueStats(broker_url, rabbitmq.management_url, ManualClock())
     (found,) = asyncio.run(stats.queues())
     assert found.queue == "meshq.orders.v1.call"
     assert found.ready in (0, None)  # the API has no figures before its first collection
-    assert found.single is False
+    assert found.single_active_consumer is False

@@ -7,13 +7,13 @@ from contextlib import ExitStack
 import pytest
 
 from meshq.adapters.amqp import management
-from meshq.adapters.amqp.prometheus import LEADERLESS, RabbitPrometheus
+from meshq.adapters.amqp.prometheus import MAX_LEADERLESS_SECONDS, PrometheusQueueStats
 from meshq.adapters.clock import ManualClock, SystemClock
 from meshq.interfaces import Clock, QueueStats
-from tests.support.fakes.http_node import Asked, Told, telling
+from tests.support.fakes.http_node import RecordedRequest, ScriptedResponse, scripted_http_server
 
 WORK, CALL = "meshq.orders.v1.work", "meshq.orders.v1.call"
-KNOWS = "# TYPE rabbitmq_detailed_queue_messages_acked_total counter\n"
+PER_QUEUE_COUNTER_HEADER = "# TYPE rabbitmq_detailed_queue_messages_acked_total counter\n"
 """What a node says that counts by queue, also before there is anything to count."""
 
 
@@ -25,47 +25,49 @@ class FakeNode:
         self.vhost = vhost
         self.by_queue = True
         self.lines: list[str] = []
-        self.told: Told | None = None
+        self.response_override: ScriptedResponse | None = None
         """Instead of that."""
-        self.asked: list[Asked] = []
+        self.requests: list[RecordedRequest] = []
 
-    def leads(self, queue: str, ready: object, unacked: object, consumers: object) -> None:
-        figures = {"queue_messages_ready": ready, "queue_messages_unacked": unacked, "queue_consumers": consumers}
-        for name, value in figures.items():
-            self.say(f'{name}{{vhost="{self.vhost}",queue="{queue}"}} {value}')
+    def add_queue_gauges(self, queue: str, ready: object, unacked: object, consumers: object) -> None:
+        gauges = {"queue_messages_ready": ready, "queue_messages_unacked": unacked, "queue_consumers": consumers}
+        for name, value in gauges.items():
+            self.add_line(f'{name}{{vhost="{self.vhost}",queue="{queue}"}} {value}')
 
-    def acked(self, queue: str, value: object, channel: str = "") -> None:
+    def add_ack_count(self, queue: str, value: object, channel: str = "") -> None:
         if self.by_queue:
-            self.say(f'queue_messages_acked_total{{vhost="{self.vhost}",queue="{queue}"}} {value}')
+            self.add_line(f'queue_messages_acked_total{{vhost="{self.vhost}",queue="{queue}"}} {value}')
         else:
             labels = f'channel="{channel}",vhost="{self.vhost}",queue="{queue}"'
-            self.say(f"channel_messages_acked_total{{{labels}}} {value}")
+            self.add_line(f"channel_messages_acked_total{{{labels}}} {value}")
 
-    def say(self, line: str) -> None:
+    def add_line(self, line: str) -> None:
         self.lines.append(f"rabbitmq_detailed_{line}\n")
 
-    def answer(self, asked: Asked) -> Told:
-        self.asked.append(asked)
-        if self.told is not None:
-            return self.told
+    def respond(self, asked: RecordedRequest) -> ScriptedResponse:
+        self.requests.append(asked)
+        if self.response_override is not None:
+            return self.response_override
         families = asked.query["family"]
         lines = [line for line in self.lines if "_channel_" not in line or "channel_queue_metrics" in families]
         identity = f'rabbitmq_identity_info{{rabbitmq_node="{self.name}",rabbitmq_cluster="c"}} 1\n'
-        return Told(((KNOWS if self.by_queue else "") + "".join(lines) + identity).encode())
+        return ScriptedResponse(
+            ((PER_QUEUE_COUNTER_HEADER if self.by_queue else "") + "".join(lines) + identity).encode()
+        )
 
 
-class Cluster:
+class FakeCluster:
     def __init__(self, stack: ExitStack, *names: str) -> None:
         self.nodes = [FakeNode(name) for name in names]
-        self.ports = [stack.enter_context(telling(node.answer))[0] for node in self.nodes]
+        self.ports = [stack.enter_context(scripted_http_server(node.respond))[0] for node in self.nodes]
         self.clock = ManualClock()
-        self.stats = self.reading(self.clock)
+        self.stats = self.create_reader(self.clock)
 
-    def reading(self, clock: Clock) -> RabbitPrometheus:
+    def create_reader(self, clock: Clock) -> PrometheusQueueStats:
         urls = ", ".join(f"http://127.0.0.1:{port}" for port in self.ports)
-        return RabbitPrometheus("amqp://u:p@h1,h2/shop", urls, clock)
+        return PrometheusQueueStats("amqp://u:p@h1,h2/shop", urls, clock)
 
-    def listed(self) -> dict[str, QueueStats]:
+    def scrape(self) -> dict[str, QueueStats]:
         self.clock.advance(5.0)
         return {found.queue: found for found in asyncio.run(self.stats.queues())}
 
@@ -75,222 +77,232 @@ class Cluster:
 
 
 @pytest.fixture
-def cluster() -> Iterator[Cluster]:
+def cluster() -> Iterator[FakeCluster]:
     with ExitStack() as stack:
-        yield Cluster(stack, "rabbit@a", "rabbit@b", "rabbit@c")
+        yield FakeCluster(stack, "rabbit@a", "rabbit@b", "rabbit@c")
 
 
-def test_all_nodes_are_asked_for_what_is_needed_of_the_virtual_host(cluster: Cluster) -> None:
-    assert cluster.listed() == {}
+def test_every_node_is_scraped_for_required_metric_families(cluster: FakeCluster) -> None:
+    assert cluster.scrape() == {}
     for node in cluster.nodes:
-        (asked,) = node.asked
+        (asked,) = node.requests
         assert asked.path == "/metrics/detailed"
         assert asked.query["vhost"] == ["shop"]
         assert set(asked.query["family"]) == {"queue_coarse_metrics", "queue_consumer_count", "queue_delivery_metrics"}
-        assert asked.user == ""
+        assert asked.credentials == ""
 
 
-def test_a_user_and_a_path_of_the_endpoint() -> None:
+def test_endpoint_credentials_and_path_prefix_are_used() -> None:
     node = FakeNode("rabbit@a", "a/b")
-    node.leads(WORK, 1, 0, 0)
-    with telling(node.answer) as (port, asked):
-        stats = RabbitPrometheus("amqp://h/a%2Fb", f"http://ops:w%40rd@127.0.0.1:{port}/rabbit/", ManualClock())
+    node.add_queue_gauges(WORK, 1, 0, 0)
+    with scripted_http_server(node.respond) as (port, asked):
+        stats = PrometheusQueueStats("amqp://h/a%2Fb", f"http://ops:w%40rd@127.0.0.1:{port}/rabbit/", ManualClock())
         assert asyncio.run(stats.queues()) == [QueueStats(WORK, 1, 0, 0)]
-    assert (asked[0].path, asked[0].user, asked[0].query["vhost"]) == ("/rabbit/metrics/detailed", "ops:w@rd", ["a/b"])
+    assert (asked[0].path, asked[0].credentials, asked[0].query["vhost"]) == (
+        "/rabbit/metrics/detailed",
+        "ops:w@rd",
+        ["a/b"],
+    )
 
 
-def test_what_is_in_a_queue_is_its_leaders_word_and_what_was_taken_is_the_sum(cluster: Cluster) -> None:
+def test_queue_depth_comes_from_leader_and_dequeued_total_is_summed_over_nodes(cluster: FakeCluster) -> None:
     a, b, c = cluster.nodes
-    a.leads(WORK, 7, 2, 3)
-    b.leads(CALL, 0, 0, 1)
-    nothing = cluster.listed()
+    a.add_queue_gauges(WORK, 7, 2, 3)
+    b.add_queue_gauges(CALL, 0, 0, 1)
+    nothing = cluster.scrape()
     assert nothing == {WORK: QueueStats(WORK, 7, 2, 3), CALL: QueueStats(CALL, 0, 0, 1)}, "perhaps nobody counts"
-    b.acked(WORK, 40)
-    c.acked(WORK, 2)
-    assert cluster.listed()[WORK].done == 42.0
-    c.say(f'queue_get_total{{vhost="shop",queue="{WORK}"}} 1')
-    c.say(f'queue_messages_delivered_total{{vhost="shop",queue="{WORK}"}} 4')
-    assert cluster.listed()[WORK].done == 47.0
-    assert cluster.stats.fault == ""
+    b.add_ack_count(WORK, 40)
+    c.add_ack_count(WORK, 2)
+    assert cluster.scrape()[WORK].dequeued_total == 42.0
+    c.add_line(f'queue_get_total{{vhost="shop",queue="{WORK}"}} 1')
+    c.add_line(f'queue_messages_delivered_total{{vhost="shop",queue="{WORK}"}} 4')
+    assert cluster.scrape()[WORK].dequeued_total == 47.0
+    assert cluster.stats.error == ""
 
 
-def test_what_was_counted_before_the_first_listing_is_left_out(cluster: Cluster) -> None:
+def test_counts_before_first_scrape_are_excluded(cluster: FakeCluster) -> None:
     a, b, _ = cluster.nodes
-    a.leads(WORK, 0, 0, 1)
-    b.acked(WORK, 5_000)
-    assert cluster.listed()[WORK].done == 0.0
+    a.add_queue_gauges(WORK, 0, 0, 1)
+    b.add_ack_count(WORK, 5_000)
+    assert cluster.scrape()[WORK].dequeued_total == 0.0
     b.lines.clear()
-    b.acked(WORK, 5_003)
-    assert cluster.listed()[WORK].done == 3.0
+    b.add_ack_count(WORK, 5_003)
+    assert cluster.scrape()[WORK].dequeued_total == 3.0
 
 
-def test_of_a_queue_that_is_new_everything_counts(cluster: Cluster) -> None:
+def test_new_queue_is_counted_from_zero(cluster: FakeCluster) -> None:
     a, b, _ = cluster.nodes
-    cluster.listed()
-    a.leads(WORK, 0, 1, 1)
-    b.acked(WORK, 7)
-    assert cluster.listed()[WORK].done == 7.0
+    cluster.scrape()
+    a.add_queue_gauges(WORK, 0, 1, 1)
+    b.add_ack_count(WORK, 7)
+    assert cluster.scrape()[WORK].dequeued_total == 7.0
 
 
-def test_what_was_counted_of_a_queue_without_a_leader_is_not_new_when_it_has_one(cluster: Cluster) -> None:
+def test_old_counts_of_leaderless_queue_are_excluded_when_leader_appears(cluster: FakeCluster) -> None:
     a, b, _ = cluster.nodes
-    b.acked(WORK, 5_000)
-    assert cluster.listed() == {}
-    a.leads(WORK, 0, 1, 1)
-    b.acked(WORK, 2)
-    assert cluster.listed()[WORK].done == 2.0
+    b.add_ack_count(WORK, 5_000)
+    assert cluster.scrape() == {}
+    a.add_queue_gauges(WORK, 0, 1, 1)
+    b.add_ack_count(WORK, 2)
+    assert cluster.scrape()[WORK].dequeued_total == 2.0
 
 
-def test_nodes_that_count_by_channel_are_asked_for_that(cluster: Cluster) -> None:
+def test_channel_metrics_are_scraped_from_nodes_that_count_by_channel(cluster: FakeCluster) -> None:
     """RabbitMQ 3.10."""
     a, b, c = cluster.nodes
     for node in cluster.nodes:
         node.by_queue = False
-    a.leads(WORK, 0, 0, 3)
-    b.acked(WORK, 10, "<0.1.0>")
-    c.acked(WORK, 1, "<0.1.0>")
-    assert cluster.listed()[WORK].done == 0.0
-    b.acked(WORK, 5, "<0.2.0>")
-    assert cluster.listed()[WORK].done == 5.0, "a channel that is new has counted from 0"
-    assert [len(node.asked) for node in cluster.nodes] == [3, 3, 3]
+    a.add_queue_gauges(WORK, 0, 0, 3)
+    b.add_ack_count(WORK, 10, "<0.1.0>")
+    c.add_ack_count(WORK, 1, "<0.1.0>")
+    assert cluster.scrape()[WORK].dequeued_total == 0.0
+    b.add_ack_count(WORK, 5, "<0.2.0>")
+    assert cluster.scrape()[WORK].dequeued_total == 5.0, "a channel that is new has counted from 0"
+    assert [len(node.requests) for node in cluster.nodes] == [3, 3, 3]
     b.lines = b.lines[1:]
-    assert cluster.listed()[WORK].done == 0.0, "it begins anew: nobody knows what the channel that is gone counted last"
-    c.acked(WORK, 4, "<0.9.0>")
-    assert cluster.listed()[WORK].done == 4.0
+    assert cluster.scrape()[WORK].dequeued_total == 0.0, (
+        "it begins anew: nobody knows what the channel that is gone counted last"
+    )
+    c.add_ack_count(WORK, 4, "<0.9.0>")
+    assert cluster.scrape()[WORK].dequeued_total == 4.0
 
 
-def test_a_node_that_was_upgraded_counts_by_queue(cluster: Cluster) -> None:
+def test_upgraded_node_switches_to_per_queue_counters(cluster: FakeCluster) -> None:
     a, b, _ = cluster.nodes
     b.by_queue = False
-    a.leads(WORK, 0, 0, 1)
-    b.acked(WORK, 10, "<0.1.0>")
-    cluster.listed()
+    a.add_queue_gauges(WORK, 0, 0, 1)
+    b.add_ack_count(WORK, 10, "<0.1.0>")
+    cluster.scrape()
     b.by_queue, b.lines = True, b.lines[:1]
-    b.acked(WORK, 3)
-    assert cluster.listed()[WORK].done == 0.0, "the channel is gone"
-    cluster.listed()
-    assert "channel_queue_metrics" not in b.asked[-1].query["family"]
+    b.add_ack_count(WORK, 3)
+    assert cluster.scrape()[WORK].dequeued_total == 0.0, "the channel is gone"
+    cluster.scrape()
+    assert "channel_queue_metrics" not in b.requests[-1].query["family"]
 
 
-def test_other_virtual_hosts_and_what_others_name_their_queues(cluster: Cluster) -> None:
+def test_other_vhosts_are_ignored_and_unusual_queue_names_are_parsed(cluster: FakeCluster) -> None:
     """RabbitMQ 3.10 escapes nothing in a label, later ones do."""
     a, b, _ = cluster.nodes
-    a.leads(WORK, 1, 0, 0)
-    a.leads(r"a\"b\\c", 2, 0, 0)
-    a.leads('x"y', 3, 0, 0)
-    a.say('queue_messages_ready{vhost="shop",queue="more",membership="leader"} 4')
+    a.add_queue_gauges(WORK, 1, 0, 0)
+    a.add_queue_gauges(r"a\"b\\c", 2, 0, 0)
+    a.add_queue_gauges('x"y', 3, 0, 0)
+    a.add_line('queue_messages_ready{vhost="shop",queue="more",membership="leader"} 4')
     b.vhost = "other"
-    b.leads(WORK, 99, 0, 0)
-    found = cluster.listed()
+    b.add_queue_gauges(WORK, 99, 0, 0)
+    found = cluster.scrape()
     assert {queue: each.ready for queue, each in found.items()} == {WORK: 1, 'a"b\\c': 2, 'x"y': 3, "more": 4}
 
 
 # --- KEDA issue 7180: what is missing is not known, and never 0 ----------------------------------------------------------------
 
 
-MISSING = [
-    (Told(b"", 503), "answers 503"),
-    (Told(b"", 401), "refuses the user"),
-    (Told(b"<html>"), "is not RabbitMQ's Prometheus endpoint"),
-    (Told(b"\xff\xfe"), "is not RabbitMQ's Prometheus endpoint"),
-    (Told(b"", missing=10), "broke off"),
-    (Told(b"", chunked=True), "gives no answer|is not RabbitMQ's"),
-    (Told(raw=b"SSH-2.0-OpenSSH_9.6\r\n"), "broke off or is not HTTP"),
+FAILURE_CASES = [
+    (ScriptedResponse(b"", 503), "answers 503"),
+    (ScriptedResponse(b"", 401), "refuses the user"),
+    (ScriptedResponse(b"<html>"), "is not RabbitMQ's Prometheus endpoint"),
+    (ScriptedResponse(b"\xff\xfe"), "is not RabbitMQ's Prometheus endpoint"),
+    (ScriptedResponse(b"", missing_bytes=10), "broke off"),
+    (ScriptedResponse(b"", chunked=True), "gives no answer|is not RabbitMQ's"),
+    (ScriptedResponse(raw=b"SSH-2.0-OpenSSH_9.6\r\n"), "broke off or is not HTTP"),
 ]
 
 
-@pytest.mark.parametrize(("told", "said"), MISSING)
-def test_keda_7180_without_one_node_no_sum_is_known(cluster: Cluster, told: Told, said: str) -> None:
+@pytest.mark.parametrize(("response", "message"), FAILURE_CASES)
+def test_keda_7180_dequeued_total_is_unknown_while_one_node_fails(
+    cluster: FakeCluster, response: ScriptedResponse, message: str
+) -> None:
     a, b, c = cluster.nodes
-    a.leads(WORK, 7, 2, 3)
-    b.leads(CALL, 1, 1, 1)
-    c.acked(WORK, 100)
-    cluster.listed()
-    b.told = told
-    assert cluster.listed() == {WORK: QueueStats(WORK, 7, 2, 3), CALL: QueueStats(CALL)}
-    assert cluster.stats.fault.count("set MESHQ_PROMETHEUS_URLS") == 1
-    assert f"127.0.0.1:{cluster.ports[1]}" in cluster.stats.fault
-    b.told = None
-    c.acked(WORK, 1)  # a second line of it, so 101 by now
-    found = cluster.listed()
-    assert (found[WORK].done, found[CALL].ready, cluster.stats.fault) == (1.0, 1, "")
+    a.add_queue_gauges(WORK, 7, 2, 3)
+    b.add_queue_gauges(CALL, 1, 1, 1)
+    c.add_ack_count(WORK, 100)
+    cluster.scrape()
+    b.response_override = response
+    assert cluster.scrape() == {WORK: QueueStats(WORK, 7, 2, 3), CALL: QueueStats(CALL)}
+    assert cluster.stats.error.count("set MESHQ_PROMETHEUS_URLS") == 1
+    assert f"127.0.0.1:{cluster.ports[1]}" in cluster.stats.error
+    b.response_override = None
+    c.add_ack_count(WORK, 1)  # a second line of it, so 101 by now
+    found = cluster.scrape()
+    assert (found[WORK].dequeued_total, found[CALL].ready, cluster.stats.error) == (1.0, 1, "")
 
 
-@pytest.mark.parametrize(("told", "said"), MISSING)
-def test_keda_7180_without_any_node_it_is_said_what_to_do(cluster: Cluster, told: Told, said: str) -> None:
+@pytest.mark.parametrize(("response", "message"), FAILURE_CASES)
+def test_keda_7180_error_names_setting_when_all_nodes_fail(
+    cluster: FakeCluster, response: ScriptedResponse, message: str
+) -> None:
     for node in cluster.nodes:
-        node.told = told
-    with pytest.raises(OSError, match=said) as error:
-        cluster.listed()
+        node.response_override = response
+    with pytest.raises(OSError, match=message) as error:
+        cluster.scrape()
     assert str(error.value).count("set MESHQ_PROMETHEUS_URLS") == 3
 
 
-def test_silent_nodes_time_out(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(management, "TIMEOUT", 0.2)
+def test_unresponsive_nodes_time_out(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(management, "REQUEST_TIMEOUT_SECONDS", 0.2)
     for node in cluster.nodes:
-        node.told = Told(silent=True)
+        node.response_override = ScriptedResponse(silent=True)
     with pytest.raises(OSError, match="timed out") as error:
-        cluster.listed()
+        cluster.scrape()
     assert str(error.value).count("set MESHQ_PROMETHEUS_URLS") == 3
 
 
-def test_keda_7180_half_an_answer_is_none() -> None:
+def test_keda_7180_truncated_response_is_an_error() -> None:
     node = FakeNode("rabbit@a")
-    node.leads(WORK, 7, 2, 3)
-    whole = node.answer(Asked("", {"family": []}, "")).body
-    with telling(lambda _: Told(whole[:-30], missing=30)) as (port, _):
-        stats = RabbitPrometheus("amqp://h/shop", f"http://127.0.0.1:{port}", SystemClock())
+    node.add_queue_gauges(WORK, 7, 2, 3)
+    whole = node.respond(RecordedRequest("", {"family": []}, "")).body
+    with scripted_http_server(lambda _: ScriptedResponse(whole[:-30], missing_bytes=30)) as (port, _):
+        stats = PrometheusQueueStats("amqp://h/shop", f"http://127.0.0.1:{port}", SystemClock())
         with pytest.raises(OSError, match="broke off"):
             asyncio.run(stats.queues())
 
 
-def test_keda_7180_figures_that_are_missing_or_no_numbers_are_not_known(cluster: Cluster) -> None:
+def test_keda_7180_missing_or_non_numeric_values_are_unknown(cluster: FakeCluster) -> None:
     a, b, _ = cluster.nodes
-    a.say(f'queue_messages_ready{{vhost="shop",queue="{WORK}"}} 7')
-    a.leads(CALL, "NaN", "+Inf", "many")
-    b.acked(CALL, "NaN")
-    assert cluster.listed() == {WORK: QueueStats(WORK, 7, done=0.0), CALL: QueueStats(CALL)}
+    a.add_line(f'queue_messages_ready{{vhost="shop",queue="{WORK}"}} 7')
+    a.add_queue_gauges(CALL, "NaN", "+Inf", "many")
+    b.add_ack_count(CALL, "NaN")
+    assert cluster.scrape() == {WORK: QueueStats(WORK, 7, dequeued_total=0.0), CALL: QueueStats(CALL)}
 
 
-def test_keda_7180_a_queue_between_two_leaders_has_no_figures(cluster: Cluster) -> None:
+def test_keda_7180_queue_stats_are_unknown_during_leader_change(cluster: FakeCluster) -> None:
     a, b, c = cluster.nodes
-    a.leads(WORK, 7, 2, 3)
-    c.acked(WORK, 10)
-    cluster.listed()
-    b.leads(WORK, 7, 2, 3)
-    assert cluster.listed()[WORK] == QueueStats(WORK), "two speak of it: never the sum"
+    a.add_queue_gauges(WORK, 7, 2, 3)
+    c.add_ack_count(WORK, 10)
+    cluster.scrape()
+    b.add_queue_gauges(WORK, 7, 2, 3)
+    assert cluster.scrape()[WORK] == QueueStats(WORK), "two speak of it: never the sum"
     a.lines.clear()
     b.lines.clear()
-    assert cluster.listed()[WORK] == QueueStats(WORK), "nobody speaks of it"
-    b.leads(WORK, 6, 2, 3)
-    c.acked(WORK, 1)
-    assert cluster.listed()[WORK] == QueueStats(WORK, 6, 2, 3, done=1.0)
+    assert cluster.scrape()[WORK] == QueueStats(WORK), "nobody speaks of it"
+    b.add_queue_gauges(WORK, 6, 2, 3)
+    c.add_ack_count(WORK, 1)
+    assert cluster.scrape()[WORK] == QueueStats(WORK, 6, 2, 3, dequeued_total=1.0)
 
 
-def test_a_queue_that_nobody_speaks_of_for_long_is_deleted(cluster: Cluster) -> None:
-    cluster.nodes[0].leads(WORK, 7, 2, 3)
-    cluster.listed()
+def test_queue_unreported_for_too_long_counts_as_deleted(cluster: FakeCluster) -> None:
+    cluster.nodes[0].add_queue_gauges(WORK, 7, 2, 3)
+    cluster.scrape()
     cluster.clear()
-    cluster.clock.advance(LEADERLESS - 5.0)
-    assert cluster.listed() == {WORK: QueueStats(WORK)}
-    assert cluster.listed() == {}
+    cluster.clock.advance(MAX_LEADERLESS_SECONDS - 5.0)
+    assert cluster.scrape() == {WORK: QueueStats(WORK)}
+    assert cluster.scrape() == {}
 
 
-def test_a_queue_of_a_node_that_is_missing_is_not_taken_for_deleted(cluster: Cluster) -> None:
-    cluster.nodes[0].leads(WORK, 7, 2, 3)
-    cluster.listed()
-    cluster.nodes[0].told = Told(b"", 503)
-    cluster.clock.advance(10 * LEADERLESS)
-    assert cluster.listed() == {WORK: QueueStats(WORK)}
+def test_queue_of_unavailable_node_does_not_count_as_deleted(cluster: FakeCluster) -> None:
+    cluster.nodes[0].add_queue_gauges(WORK, 7, 2, 3)
+    cluster.scrape()
+    cluster.nodes[0].response_override = ScriptedResponse(b"", 503)
+    cluster.clock.advance(10 * MAX_LEADERLESS_SECONDS)
+    assert cluster.scrape() == {WORK: QueueStats(WORK)}
 
 
-def test_one_node_by_two_names_is_refused(cluster: Cluster) -> None:
+def test_two_urls_for_same_node_are_rejected(cluster: FakeCluster) -> None:
     cluster.nodes[1].name = "rabbit@a"
     with pytest.raises(OSError, match=r"two of the URLs lead to the node rabbit@a, .* set MESHQ_PROMETHEUS_URLS"):
-        cluster.listed()
+        cluster.scrape()
 
 
 @pytest.mark.parametrize("urls", ["", " , ", "h:15692", "http://h:15692,ftp://i"])
-def test_urls_that_make_no_sense(urls: str) -> None:
+def test_invalid_prometheus_urls_are_rejected(urls: str) -> None:
     with pytest.raises(ValueError, match=r"http://"):
-        RabbitPrometheus("amqp://h/v", urls, ManualClock())
+        PrometheusQueueStats("amqp://h/v", urls, ManualClock())

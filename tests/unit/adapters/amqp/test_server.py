@@ -2,38 +2,38 @@
 
 import pytest
 
-from meshq.adapters.amqp.broker import priorities_of
-from meshq.interfaces import Priorities
+from meshq.adapters.amqp.broker import detect_priority_support
+from meshq.interfaces import PrioritySupport
 
 
 @pytest.mark.parametrize(
     ("version", "priorities"),
     [
-        ("3.10.8", Priorities.IGNORED),
-        ("3.13.7", Priorities.IGNORED),
-        ("4.0.0", Priorities.TWO_LEVELS),
-        ("4.0.5+0.gabcdef", Priorities.TWO_LEVELS),
-        ("4.2.1", Priorities.TWO_LEVELS),
-        ("4.3.0", Priorities.STRICT),
-        ("4.3.0-rc.1", Priorities.STRICT),
-        ("4.3-alpha", Priorities.STRICT),
-        ("4.10.0", Priorities.STRICT),
-        ("5.0", Priorities.STRICT),
-        ("", Priorities.IGNORED),
-        ("four", Priorities.IGNORED),
-        ("4", Priorities.IGNORED),
-        ("4.x", Priorities.IGNORED),
+        ("3.10.8", PrioritySupport.IGNORED),
+        ("3.13.7", PrioritySupport.IGNORED),
+        ("4.0.0", PrioritySupport.TWO_LEVELS),
+        ("4.0.5+0.gabcdef", PrioritySupport.TWO_LEVELS),
+        ("4.2.1", PrioritySupport.TWO_LEVELS),
+        ("4.3.0", PrioritySupport.STRICT),
+        ("4.3.0-rc.1", PrioritySupport.STRICT),
+        ("4.3-alpha", PrioritySupport.STRICT),
+        ("4.10.0", PrioritySupport.STRICT),
+        ("5.0", PrioritySupport.STRICT),
+        ("", PrioritySupport.IGNORED),
+        ("four", PrioritySupport.IGNORED),
+        ("4", PrioritySupport.IGNORED),
+        ("4.x", PrioritySupport.IGNORED),
     ],
 )
-def test_what_priorities_mean_to_a_version(version: str, priorities: Priorities) -> None:
-    assert priorities_of({"product": "RabbitMQ", "version": version}) is priorities
+def test_priority_support_depends_on_rabbitmq_version(version: str, priorities: PrioritySupport) -> None:
+    assert detect_priority_support({"product": "RabbitMQ", "version": version}) is priorities
 
 
-def test_another_product_promises_nothing() -> None:
-    assert priorities_of({"product": "LavinMQ", "version": "5.1"}) is Priorities.IGNORED
+def test_priorities_count_as_ignored_for_other_broker_products() -> None:
+    assert detect_priority_support({"product": "LavinMQ", "version": "5.1"}) is PrioritySupport.IGNORED
 
 
-def test_what_a_server_says_of_itself_is_read_whatever_it_is() -> None:
-    assert priorities_of({"product": b"RabbitMQ", "version": "4.0.5"}) is Priorities.TWO_LEVELS
-    assert priorities_of({}) is Priorities.IGNORED
-    assert priorities_of({"product": 7, "version": None}) is Priorities.IGNORED
+def test_priority_detection_tolerates_malformed_server_properties() -> None:
+    assert detect_priority_support({"product": b"RabbitMQ", "version": "4.0.5"}) is PrioritySupport.TWO_LEVELS
+    assert detect_priority_support({}) is PrioritySupport.IGNORED
+    assert detect_priority_support({"product": 7, "version": None}) is PrioritySupport.IGNORED

@@ -6,9 +6,9 @@ import ssl
 import pika.exceptions
 import pytest
 
-from meshq.adapters.amqp.url import AmqpUrl, explain, parse
+from meshq.adapters.amqp.url import AmqpUrl, describe_connection_error, parse_amqp_url
 
-URL = parse("amqp://orders:s3cret@rabbit-0/shop")
+URL = parse_amqp_url("amqp://orders:s3cret@rabbit-0/shop")
 
 
 @pytest.mark.parametrize(
@@ -25,8 +25,8 @@ URL = parse("amqp://orders:s3cret@rabbit-0/shop")
         ("amqp://h/%2F", AmqpUrl((("h", 5672),), "guest", "guest", "/", False)),
     ],
 )
-def test_a_url(text: str, url: AmqpUrl) -> None:
-    assert parse(text) == url
+def test_valid_amqp_url_is_parsed(text: str, url: AmqpUrl) -> None:
+    assert parse_amqp_url(text) == url
 
 
 @pytest.mark.parametrize(
@@ -35,9 +35,9 @@ def test_a_url(text: str, url: AmqpUrl) -> None:
      "amqp://u:s3c/ret@h", "amqp://u:s3c#ret@h", "amqp://u:s3c?ret@h", "amqp://u:1/s3c@h", "amqp://u:1?s3c@h", "amqp://u:1#s3c@h",
      "amqp://u:s3c@h1,amqp://u:s3c@h2", "amqp://u:s3c@h1:5672/shop,amqp://u:s3c@h2/shop", "amqp://h1;amqp://h2"],
 )  # fmt: skip
-def test_what_is_no_url_is_said_without_the_password(text: str) -> None:
+def test_invalid_amqp_url_error_omits_password(text: str) -> None:
     with pytest.raises(ValueError, match="broker's URL") as error:
-        parse(text)
+        parse_amqp_url(text)
     assert "s3c" not in str(error.value)
 
 
@@ -61,14 +61,14 @@ def test_what_is_no_url_is_said_without_the_password(text: str) -> None:
         (RuntimeError(), "rabbit-0:5672: RuntimeError"),
     ],
 )
-def test_why_it_failed_in_words(error: Exception, says: str) -> None:
-    text = explain(error, URL, "rabbit-0", 5672)
+def test_connection_error_description_names_cause_and_host(error: Exception, says: str) -> None:
+    text = describe_connection_error(error, URL, "rabbit-0", 5672)
     assert says in text
     assert "rabbit-0" in text
     assert "s3cret" not in text
 
 
-def test_an_untrusted_certificate_says_what_to_set() -> None:
+def test_untrusted_certificate_error_names_ca_setting() -> None:
     error = ssl.SSLCertVerificationError(1, "x")
     error.verify_message = "self-signed certificate"
-    assert "MESHQ_TLS_CA" in explain(error, URL, "rabbit-0", 5672)
+    assert "MESHQ_TLS_CA" in describe_connection_error(error, URL, "rabbit-0", 5672)

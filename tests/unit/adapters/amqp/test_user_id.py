@@ -6,7 +6,7 @@ import pika.frame
 import pytest
 from pika.spec import BasicProperties
 
-from meshq.adapters.amqp.consumer import came_straight
+from meshq.adapters.amqp.consumer import is_user_id_trusted
 
 WORK, DEAD = "meshq.ledger.v1.work", "meshq.ledger.v1.dead"
 
@@ -33,8 +33,8 @@ def death(queue: str, exchange: str) -> dict[str, Any]:
         ("meshq.lost", "meshq.return", {"x-death": [death("meshq.delay.5", "meshq.delay")]}),
     ],
 )  # fmt: skip
-def test_the_ways_of_the_mesh_are_straight(queue: str, exchange: str, headers: dict[str, Any] | None) -> None:
-    assert came_straight(queue, exchange.encode(), header(headers))
+def test_user_id_is_trusted_on_mesh_routes(queue: str, exchange: str, headers: dict[str, Any] | None) -> None:
+    assert is_user_id_trusted(queue, exchange.encode(), header(headers))
 
 
 @pytest.mark.parametrize(
@@ -53,5 +53,7 @@ def test_the_ways_of_the_mesh_are_straight(queue: str, exchange: str, headers: d
         (WORK, "meshq.calls", {"x-death": [{"queue": 1}]}),
     ],
 )  # fmt: skip
-def test_a_way_around_is_none(queue: str, exchange: str, headers: dict[str, Any] | None) -> None:
-    assert not came_straight(queue, exchange.encode(), header(headers))
+def test_user_id_is_untrusted_after_foreign_exchange_or_queue(
+    queue: str, exchange: str, headers: dict[str, Any] | None
+) -> None:
+    assert not is_user_id_trusted(queue, exchange.encode(), header(headers))

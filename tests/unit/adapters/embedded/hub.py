@@ -9,14 +9,14 @@ import uvloop
 from meshq.adapters.clock import ManualClock
 from meshq.adapters.embedded.broker import EmbeddedBroker, EmbeddedHub
 from meshq.core.protocol.topology import Topology
-from meshq.interfaces import Delivery, Publication, Published
-from tests.contract.broker.backends import Recorder, published
+from meshq.interfaces import Delivery, Publication, PublishOutcome
+from tests.contract.broker.backends import Recorder, publish_all
 from tests.support.fakes.doubles import settle
 
-SECONDS = 60
+TIMEOUT_SECONDS = 60
 
 
-class Life:
+class HubHarness:
     """A hub, an open client of it, and the clock of both."""
 
     def __init__(self, hub: EmbeddedHub, broker: EmbeddedBroker, clock: ManualClock) -> None:
@@ -24,21 +24,21 @@ class Life:
         self.broker = broker
         self.clock = clock
 
-    async def pass_time(self, seconds: float) -> None:
+    async def advance_time(self, seconds: float) -> None:
         """Let so much time pass, and everything happen that is due then."""
         self.clock.advance(seconds)
         for _ in range(30):  # what is due may lead to something that is due as well
-            self.hub.turns.tick()
+            self.hub.scheduler.tick()
             await settle()
             await self.hub.flush()
 
-    async def confirm(self, *publications: Publication) -> None:
-        assert await published(self.broker, *publications) == [Published.CONFIRMED] * len(publications)
+    async def publish_confirmed(self, *publications: Publication) -> None:
+        assert await publish_all(self.broker, *publications) == [PublishOutcome.CONFIRMED] * len(publications)
 
-    async def ready(self, *queues: str) -> list[int | None]:
-        return [figures.ready for figures in await self.broker.stats(queues)]
+    async def get_ready_counts(self, *queues: str) -> list[int | None]:
+        return [stats.ready for stats in await self.broker.stats(queues)]
 
-    def inbox(self, queue: str, prefetch: int = 100, offset: int | str | None = None) -> Recorder[Delivery]:
+    def consume_with_ack(self, queue: str, prefetch: int = 100, offset: int | str | None = None) -> Recorder[Delivery]:
         """What comes out of the queue, acknowledged at once."""
         inbox = Recorder[Delivery]()
 
@@ -50,28 +50,28 @@ class Life:
         return inbox
 
 
-def live(
-    story: Callable[[Life], Awaitable[None]],
+def run_with_hub(
+    scenario: Callable[[HubHarness], Awaitable[None]],
     path: Path | None = None,
-    *wanted: Topology,
+    *topologies: Topology,
     clock: ManualClock | None = None,
-    **bounds: int,
+    **limits: int,
 ) -> None:
     """From opening the file to closing it again."""
-    given = clock or ManualClock()
+    hub_clock = clock or ManualClock()
 
-    async def lived() -> None:
-        hub = EmbeddedHub(path, given, **bounds)
+    async def run() -> None:
+        hub = EmbeddedHub(path, hub_clock, **limits)
         try:
             broker = hub.connect("orders")
             await broker.open()
-            await broker.declare(sum(wanted, Topology()))
-            assert broker.state.fault == ""
-            await asyncio.wait_for(story(Life(hub, broker, given)), SECONDS)
+            await broker.declare(sum(topologies, Topology()))
+            assert broker.state.error == ""
+            await asyncio.wait_for(scenario(HubHarness(hub, broker, hub_clock)), TIMEOUT_SECONDS)
         finally:
             await hub.close()
 
-    uvloop.run(lived())
+    uvloop.run(run())
 
 
 def bodies(deliveries: list[Delivery]) -> list[bytes]:

@@ -17,47 +17,47 @@ from meshq.adapters.clock import SystemClock
 from meshq.adapters.embedded.broker import EmbeddedBroker, EmbeddedHub
 from meshq.core.protocol import topology
 from meshq.core.protocol.topology import Binding, Topology
-from meshq.interfaces import Delivery, Published
-from tests.contract.broker.backends import Recorder, message, published, queue
+from meshq.interfaces import Delivery, PublishOutcome
+from tests.contract.broker.backends import Recorder, message, publish_all, queue
 
 NAME = "meshq.orders.v1.work"
-AT_ONCE = 64
+MAX_IN_FLIGHT = 64
 
 
-def say(word: str) -> None:
+def write_line(word: str) -> None:
     os.write(1, f"{word}\n".encode())
 
 
 async def publish(broker: EmbeddedBroker, delays: Sequence[int] = ()) -> None:
     number = 0
-    room = asyncio.Semaphore(AT_ONCE)
+    slots = asyncio.Semaphore(MAX_IN_FLIGHT)
 
-    def done(fate: Published, number: int) -> None:
-        assert fate is Published.CONFIRMED
-        say(str(number))
-        room.release()
+    def done(outcome: PublishOutcome, number: int) -> None:
+        assert outcome is PublishOutcome.CONFIRMED
+        write_line(str(number))
+        slots.release()
 
     while True:
-        await room.acquire()
+        await slots.acquire()
         body = b"%d " % number + bytes(number % 5000)
         publication = message(NAME, body, f"m{number}")
         if delays:
-            key = topology.delay_key(delays[number % len(delays)], NAME)
-            publication = publication._replace(exchange=topology.DELAY, key=key)
-        broker.publish(publication, lambda fate, n=number: done(fate, n))  # type: ignore[misc]
+            key = topology.delay_routing_key(delays[number % len(delays)], NAME)
+            publication = publication._replace(exchange=topology.DELAY_EXCHANGE, routing_key=key)
+        broker.publish(publication, lambda outcome, n=number: done(outcome, n))  # type: ignore[misc]
         number += 1
 
 
 async def consume(broker: EmbeddedBroker) -> None:
-    await published(broker, *(message(NAME, b"%d" % n, f"m{n}", reply_to="orders.a.1") for n in range(6)))
+    await publish_all(broker, *(message(NAME, b"%d" % n, f"m{n}", reply_to="orders.a.1") for n in range(6)))
     inbox = Recorder[Delivery]()
     subscription = broker.subscribe(NAME, 4, inbox)
-    held = await inbox.count(4)
+    held = await inbox.wait_for_count(4)
     subscription.cancel()
     held[0].ack()
     held[2].ack()
     # What is written is written in order: once this is confirmed, so is all that went before it.
-    await published(broker, message(NAME, b"6", "m6", expiration_ms=3_600_000, priority=0))
+    await publish_all(broker, message(NAME, b"6", "m6", expiration_ms=3_600_000, priority=0))
 
 
 async def main(mode: str, path: Path) -> None:
@@ -66,10 +66,10 @@ async def main(mode: str, path: Path) -> None:
     await broker.open()
     if mode != "hold":
         await broker.declare(queue(NAME))
-        back = Binding(topology.RETURN, NAME, f"#.{NAME}")
+        back = Binding(topology.RETURN_EXCHANGE, NAME, f"#.{NAME}")
         await broker.declare(Topology(bindings=(back,)))
         await {"publish": publish, "consume": consume, "delay": partial(publish, delays=(0, 1, 2))}[mode](broker)
-    say("ready")
+    write_line("ready")
     await asyncio.Event().wait()
 
 

@@ -6,17 +6,17 @@ from pathlib import Path
 import pytest
 
 from meshq.core.protocol import topology
-from meshq.core.protocol.topology import CALLS, Binding, Queue, Topology
-from meshq.interfaces import BrokerAway, Delivery, Priorities, Publication
+from meshq.core.protocol.topology import CALLS_EXCHANGE, Binding, Queue, Topology
+from meshq.interfaces import BrokerUnavailableError, Delivery, PrioritySupport, Publication
 from tests.contract.broker.backends import Recorder, message, queue
 from tests.support.subscriptions import subscription_topology
-from tests.unit.adapters.embedded.hub import Life, bodies, live
+from tests.unit.adapters.embedded.hub import HubHarness, bodies, run_with_hub
 
 NAME = "meshq.orders.v1.dead"
-PARKED = queue(NAME)
-SINGLE = Topology(
+DEAD_LETTER_TOPOLOGY = queue(NAME)
+SINGLE_CONSUMER_TOPOLOGY = Topology(
     queues=(Queue("single", (("x-queue-type", "quorum"), ("x-single-active-consumer", True))),),
-    bindings=(Binding(CALLS, "single", "single"),),
+    bindings=(Binding(CALLS_EXCHANGE, "single", "single"),),
 )
 
 
@@ -29,151 +29,155 @@ def numbered(name: str, number: int) -> list[Publication]:
     return [message(name, b"%d" % n) for n in range(number)]
 
 
-def test_each_look_counts_as_a_delivery(file: Path | None) -> None:
-    async def story(life: Life) -> None:
-        await life.confirm(*numbered(NAME, 3))
+def test_browsing_increments_delivery_count(file: Path | None) -> None:
+    async def scenario(harness: HubHarness) -> None:
+        await harness.publish_confirmed(*numbered(NAME, 3))
         for time in range(5):
-            held = await life.broker.peek(NAME, 2)
-            assert [(d.deliveries, d.redelivered) for d in held.deliveries] == [(time, time > 0)] * 2
+            held = await harness.broker.browse(NAME, 2)
+            assert [(d.delivery_count, d.redelivered) for d in held.deliveries] == [(time, time > 0)] * 2
             await held.release()
-        everything = await life.broker.peek(NAME, 10)
-        assert [delivery.deliveries for delivery in everything.deliveries] == [5, 5, 0]
+        everything = await harness.broker.browse(NAME, 10)
+        assert [delivery.delivery_count for delivery in everything.deliveries] == [5, 5, 0]
 
-    live(story, file, PARKED)
+    run_with_hub(scenario, file, DEAD_LETTER_TOPOLOGY)
 
 
-def test_any_of_what_is_held_comes_back_to_its_place(file: Path | None) -> None:
-    async def story(life: Life) -> None:
-        await life.confirm(*numbered(NAME, 6))
-        first, second = await life.broker.peek(NAME, 2), await life.broker.peek(NAME, 2)
-        (figures,) = await life.broker.stats([NAME])
-        assert (figures.ready, figures.in_flight, figures.consumers) == (2, 4, 0)
-        assert (first.behind, second.behind) == (4, 2)
+def test_browsed_messages_return_to_original_position(file: Path | None) -> None:
+    async def scenario(harness: HubHarness) -> None:
+        await harness.publish_confirmed(*numbered(NAME, 6))
+        first, second = await harness.broker.browse(NAME, 2), await harness.broker.browse(NAME, 2)
+        (stats,) = await harness.broker.stats([NAME])
+        assert (stats.ready, stats.in_flight, stats.consumers) == (2, 4, 0)
+        assert (first.remaining, second.remaining) == (4, 2)
         second.deliveries[0].requeue()
         await second.release()
         await first.release()
-        assert bodies(await life.inbox(NAME).count(6)) == [b"%d" % n for n in range(6)]
+        assert bodies(await harness.consume_with_ack(NAME).wait_for_count(6)) == [b"%d" % n for n in range(6)]
 
-    live(story, file, PARKED)
+    run_with_hub(scenario, file, DEAD_LETTER_TOPOLOGY)
 
 
-def test_what_is_over_its_time_is_not_held(file: Path | None) -> None:
-    async def story(life: Life) -> None:
-        await life.confirm(message(NAME, b"short", expiration_ms=1000), message(NAME, b"long"))
-        life.clock.advance(1)
-        held = await life.broker.peek(NAME, 10)
+def test_browse_skips_expired_messages(file: Path | None) -> None:
+    async def scenario(harness: HubHarness) -> None:
+        await harness.publish_confirmed(message(NAME, b"short", expiration_ms=1000), message(NAME, b"long"))
+        harness.clock.advance(1)
+        held = await harness.broker.browse(NAME, 10)
         assert bodies(list(held.deliveries)) == [b"long"]
 
-    live(story, file, PARKED)
+    run_with_hub(scenario, file, DEAD_LETTER_TOPOLOGY)
 
 
-def test_nothing_is_held_without_a_connection_or_of_anothers_queue() -> None:
-    async def story(life: Life) -> None:
-        other = life.hub.connect("billing")
-        with pytest.raises(BrokerAway, match="not opened yet"):
-            await other.peek(NAME, 1)
+def test_browse_requires_connection_and_skips_foreign_exclusive_queue() -> None:
+    async def scenario(harness: HubHarness) -> None:
+        other = harness.hub.connect("billing")
+        with pytest.raises(BrokerUnavailableError, match="not opened yet"):
+            await other.browse(NAME, 1)
         await other.open()
-        await life.broker.declare(Topology(queues=(Queue("mine", (), durable=False, exclusive=True),)))
-        assert life.broker.send(Publication("", "mine", b"", "m1", "event"))
-        assert (await other.peek("mine", 1)).deliveries == []
-        assert len((await life.broker.peek("mine", 1)).deliveries) == 1
-        assert (await life.broker.peek(NAME, 0)).deliveries == []
+        await harness.broker.declare(Topology(queues=(Queue("mine", (), durable=False, exclusive=True),)))
+        assert harness.broker.send(Publication("", "mine", b"", "m1", "event"))
+        assert (await other.browse("mine", 1)).deliveries == []
+        assert len((await harness.broker.browse("mine", 1)).deliveries) == 1
+        assert (await harness.broker.browse(NAME, 0)).deliveries == []
 
-    live(story, None, PARKED)
+    run_with_hub(scenario, None, DEAD_LETTER_TOPOLOGY)
 
 
-def test_priorities_are_known_from_the_first_connection_on() -> None:
-    async def story(life: Life) -> None:
-        other = life.hub.connect("billing")
-        assert other.priorities is None
+def test_priority_support_is_known_after_first_connection() -> None:
+    async def scenario(harness: HubHarness) -> None:
+        other = harness.hub.connect("billing")
+        assert other.priority_support is None
         await other.open()
         await other.close()
-        assert other.priorities is Priorities.STRICT
+        assert other.priority_support is PrioritySupport.STRICT
 
-    live(story)
+    run_with_hub(scenario)
 
 
-def test_one_consumer_gets_everything_until_it_has_settled_the_last(file: Path | None) -> None:
-    async def story(life: Life) -> None:
+def test_single_active_consumer_stays_active_until_last_message_is_settled(file: Path | None) -> None:
+    async def scenario(harness: HubHarness) -> None:
         inboxes = [Recorder[Delivery]() for _ in range(3)]
-        subscriptions = [life.broker.subscribe("single", 4, inbox) for inbox in inboxes]
-        await life.confirm(*numbered("single", 7))
-        held = await inboxes[0].count(4)
+        subscriptions = [harness.broker.subscribe("single", 4, inbox) for inbox in inboxes]
+        await harness.publish_confirmed(*numbered("single", 7))
+        held = await inboxes[0].wait_for_count(4)
         subscriptions[1].cancel()  # it has nothing, so it is gone
         subscriptions[0].cancel()
         held[1].requeue()
         held[0].ack()
         held[2].requeue()
-        await life.pass_time(1)
+        await harness.advance_time(1)
         assert [len(inbox.seen) for inbox in inboxes] == [4, 0, 0]
-        (figures,) = await life.broker.stats(["single"])
-        assert (figures.ready, figures.in_flight, figures.consumers) == (3, 3, 2)
+        (stats,) = await harness.broker.stats(["single"])
+        assert (stats.ready, stats.in_flight, stats.consumers) == (3, 3, 2)
         held[3].ack()
-        found = await inboxes[2].count(4)
+        found = await inboxes[2].wait_for_count(4)
         assert bodies(found) == [b"1", b"2", b"4", b"5"]
         assert [delivery.redelivered for delivery in found] == [True, True, False, False]
 
-    live(story, file, SINGLE)
+    run_with_hub(scenario, file, SINGLE_CONSUMER_TOPOLOGY)
 
 
-def test_what_a_leaving_consumer_has_comes_back_when_its_connection_goes(file: Path | None) -> None:
-    async def story(life: Life) -> None:
-        leaver = life.hub.connect("leaver")
+def test_messages_of_cancelled_consumer_are_requeued_on_disconnect(file: Path | None) -> None:
+    async def scenario(harness: HubHarness) -> None:
+        leaver = harness.hub.connect("leaver")
         await leaver.open()
         first, second = Recorder[Delivery](), Recorder[Delivery]()
         subscription = leaver.subscribe("single", 3, first)
-        life.broker.subscribe("single", 10, second)
-        await life.confirm(*numbered("single", 5))
-        (_, middle, _) = await first.count(3)
+        harness.broker.subscribe("single", 10, second)
+        await harness.publish_confirmed(*numbered("single", 5))
+        (_, middle, _) = await first.wait_for_count(3)
         subscription.cancel()
         middle.requeue()
-        leaver.drop("cut")
-        assert bodies(await second.count(5)) == [b"%d" % n for n in range(5)]
+        leaver.disconnect("cut")
+        assert bodies(await second.wait_for_count(5)) == [b"%d" % n for n in range(5)]
         middle.ack()
         first.seen[0].ack()
-        assert [figures.consumers for figures in await life.broker.stats(["single"])] == [1]
+        assert [stats.consumers for stats in await harness.broker.stats(["single"])] == [1]
 
-    live(story, file, SINGLE)
+    run_with_hub(scenario, file, SINGLE_CONSUMER_TOPOLOGY)
 
 
-def test_what_was_withdrawn_is_not_there_after_a_restart(tmp_path: Path) -> None:
+def test_undeclared_queue_stays_deleted_after_restart(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
-    left = subscription_topology("orders", "left", "a.b.v1") + topology.dead("orders.v1")
+    left = subscription_topology("orders", "left", "a.b.v1") + topology.dead_letter_topology("orders.v1")
 
-    async def first(life: Life) -> None:
-        await life.broker.declare(topology.service("orders.v1"))
-        await life.broker.declare(left)
-        await life.broker.withdraw(left)
+    async def first(harness: HubHarness) -> None:
+        await harness.broker.declare(topology.service_topology("orders.v1"))
+        await harness.broker.declare(left)
+        await harness.broker.undeclare(left)
 
-    async def second(life: Life) -> None:
-        assert await life.ready(topology.subscription_queue("orders", "left", "a.b.v1")) == []
-        assert await life.ready(topology.dead_queue("orders.v1"), topology.work_queue("orders.v1")) == [0, 0]
-        await life.confirm(Publication(CALLS, topology.work_key("orders.v1"), b"", "m1", "call"))
+    async def second(harness: HubHarness) -> None:
+        assert await harness.get_ready_counts(topology.subscription_queue("orders", "left", "a.b.v1")) == []
+        assert await harness.get_ready_counts(
+            topology.dead_letter_queue("orders.v1"), topology.work_queue("orders.v1")
+        ) == [0, 0]
+        await harness.publish_confirmed(
+            Publication(CALLS_EXCHANGE, topology.work_routing_key("orders.v1"), b"", "m1", "call")
+        )
 
-    live(first, path)
-    live(second, path)
-
-
-def test_a_queue_with_something_on_its_way_in_is_not_deleted(tmp_path: Path) -> None:
-    async def story(life: Life) -> None:
-        told = asyncio.Event()
-        life.broker.publish(message(NAME, b"kept"), lambda _: told.set())
-        await life.broker.withdraw(PARKED)
-        await told.wait()
-        assert bodies(await life.inbox(NAME).count(1)) == [b"kept"]
-
-    live(story, tmp_path / "broker.db", PARKED)
+    run_with_hub(first, path)
+    run_with_hub(second, path)
 
 
-def test_what_another_connection_owns_is_not_withdrawn() -> None:
-    async def story(life: Life) -> None:
+def test_undeclare_keeps_queue_with_pending_write(tmp_path: Path) -> None:
+    async def scenario(harness: HubHarness) -> None:
+        confirmed = asyncio.Event()
+        harness.broker.publish(message(NAME, b"kept"), lambda _: confirmed.set())
+        await harness.broker.undeclare(DEAD_LETTER_TOPOLOGY)
+        await confirmed.wait()
+        assert bodies(await harness.consume_with_ack(NAME).wait_for_count(1)) == [b"kept"]
+
+    run_with_hub(scenario, tmp_path / "broker.db", DEAD_LETTER_TOPOLOGY)
+
+
+def test_undeclare_skips_exclusive_queue_of_other_connection() -> None:
+    async def scenario(harness: HubHarness) -> None:
         mine = Topology(queues=(Queue("mine", (), durable=False, exclusive=True),))
-        other = life.hub.connect("billing")
+        other = harness.hub.connect("billing")
         await other.open()
-        await life.broker.declare(mine)
-        await other.withdraw(mine)
-        assert await life.ready("mine") == [0]
-        await life.broker.withdraw(mine)
-        assert await life.ready("mine") == []
+        await harness.broker.declare(mine)
+        await other.undeclare(mine)
+        assert await harness.get_ready_counts("mine") == [0]
+        await harness.broker.undeclare(mine)
+        assert await harness.get_ready_counts("mine") == []
 
-    live(story)
+    run_with_hub(scenario)

@@ -16,35 +16,35 @@ import uvloop
 from meshq.adapters import sqlite
 from meshq.adapters.clock import ManualClock, SystemClock
 from meshq.adapters.embedded.broker import EmbeddedBroker, EmbeddedHub
-from meshq.adapters.lock import Unusable
+from meshq.adapters.lock import StorageUnavailableError
 from meshq.core.protocol import topology
 from meshq.core.protocol.topology import Queue, Topology
-from meshq.interfaces import BrokerState, Clock, Delivery, Published
-from tests.contract.broker.backends import Recorder, eventually, message, published, queue
+from meshq.interfaces import BrokerState, Clock, Delivery, PublishOutcome
+from tests.contract.broker.backends import Recorder, eventually, message, publish_all, queue
 from tests.support import ROOT
-from tests.support.full_disk import files_no_larger_than
+from tests.support.full_disk import file_size_limit
 from tests.unit.adapters.embedded.process import NAME
 
-Story = Callable[[EmbeddedBroker], Awaitable[None]]
+Scenario = Callable[[EmbeddedBroker], Awaitable[None]]
 
 
-def tell(path: Path, story: Story, clock: Clock | None = None) -> None:
+def run_scenario(path: Path, scenario: Scenario, clock: Clock | None = None) -> None:
     """One life of a process: open the file, do things, close it."""
 
-    async def told() -> None:
+    async def run() -> None:
         hub = EmbeddedHub(path, clock or ManualClock())
         try:
             broker = hub.connect("orders")
             await broker.open()
-            await asyncio.wait_for(story(broker), 60)
+            await asyncio.wait_for(scenario(broker), 60)
         finally:
             await hub.close()
 
-    uvloop.run(told())
+    uvloop.run(run())
 
 
 @contextmanager
-def process(mode: str, path: Path) -> Iterator[subprocess.Popen[bytes]]:
+def spawn_broker_process(mode: str, path: Path) -> Iterator[subprocess.Popen[bytes]]:
     command = [sys.executable, "-m", "tests.unit.adapters.embedded.process", mode, str(path)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, cwd=ROOT) as running:
         try:
@@ -68,27 +68,27 @@ async def drain(broker: EmbeddedBroker, number: int) -> list[Delivery]:
         inbox(delivery)
 
     subscription = broker.subscribe(NAME, 100, take)
-    found = await inbox.count(number)
+    found = await inbox.wait_for_count(number)
     subscription.cancel()
     return found
 
 
-async def ready(broker: EmbeddedBroker) -> int | None:
+async def get_ready_count(broker: EmbeddedBroker) -> int | None:
     return (await broker.stats([NAME]))[0].ready
 
 
-def test_everything_confirmed_survives_a_kill_in_order(tmp_path: Path) -> None:
+def test_confirmed_messages_survive_kill_in_order(tmp_path: Path) -> None:
     path = tmp_path / "queues" / "broker.db"
     confirmed: list[int] = []
-    with process("publish", path) as running:
+    with spawn_broker_process("publish", path) as running:
         for line in lines(running):
             confirmed.append(int(line))
             if len(confirmed) == 500:
                 running.kill()
     assert len(confirmed) >= 500
 
-    async def story(broker: EmbeddedBroker) -> None:
-        waiting = await ready(broker)
+    async def scenario(broker: EmbeddedBroker) -> None:
+        waiting = await get_ready_count(broker)
         assert waiting is not None
         found = [int(d.body.split()[0]) for d in await drain(broker, waiting)]
         # Each once and in order; what was written and not confirmed any more may be there behind them.
@@ -96,21 +96,21 @@ def test_everything_confirmed_survives_a_kill_in_order(tmp_path: Path) -> None:
         assert confirmed == list(range(len(confirmed)))
         assert len(found) >= len(confirmed)
 
-    tell(path, story)
-    tell(path, lambda broker: _assert_ready(broker, 0))
+    run_scenario(path, scenario)
+    run_scenario(path, lambda broker: _assert_ready(broker, 0))
 
 
-def test_what_was_on_its_way_through_delays_at_a_kill_comes_once(tmp_path: Path) -> None:
+def test_delayed_messages_are_delivered_exactly_once_after_kill(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
     confirmed: list[int] = []
-    with process("delay", path) as running:
+    with spawn_broker_process("delay", path) as running:
         begun = time.monotonic()
         for line in lines(running):
             confirmed.append(int(line))
             if time.monotonic() > begun + 2.5:  # by now they go in at one end and come out at the other
                 running.kill()
 
-    async def story(broker: EmbeddedBroker) -> None:
+    async def scenario(broker: EmbeddedBroker) -> None:
         found: Counter[int] = Counter()
         inbox = Recorder[int]()
 
@@ -120,201 +120,210 @@ def test_what_was_on_its_way_through_delays_at_a_kill_comes_once(tmp_path: Path)
             inbox(len(found))
 
         broker.subscribe(NAME, 1000, take)
-        await inbox.until(lambda _: found.keys() >= set(confirmed))
+        await inbox.wait_until(lambda _: found.keys() >= set(confirmed))
         assert set(found.values()) == {1}
-        levels = [f"{topology.DELAY}.{level}" for level in (0, 1)]
-        await eventually(lambda: _empty(broker, [NAME, *levels]))
+        levels = [f"{topology.DELAY_EXCHANGE}.{level}" for level in (0, 1)]
+        await eventually(lambda: _are_queues_empty(broker, [NAME, *levels]))
         assert set(found.values()) == {1}
 
-    tell(path, story, SystemClock())
+    run_scenario(path, scenario, SystemClock())
 
 
-async def _empty(broker: EmbeddedBroker, queues: list[str]) -> bool:
-    return all(figures.ready == figures.in_flight == 0 for figures in await broker.stats(queues))
+async def _are_queues_empty(broker: EmbeddedBroker, queues: list[str]) -> bool:
+    return all(stats.ready == stats.in_flight == 0 for stats in await broker.stats(queues))
 
 
 async def _assert_ready(broker: EmbeddedBroker, number: int) -> None:
-    assert await ready(broker) == number
+    assert await get_ready_count(broker) == number
 
 
-def test_after_a_kill_the_rest_comes_again_and_says_what_was_given_out(tmp_path: Path) -> None:
+def test_unacked_messages_are_marked_redelivered_after_kill(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
-    with process("consume", path) as running:
+    with spawn_broker_process("consume", path) as running:
         assert next(lines(running)) == "ready"
 
-    async def story(broker: EmbeddedBroker) -> None:
-        assert await published(broker, message(NAME, b"7", "m7")) == [Published.CONFIRMED], "its binding is there too"
+    async def scenario(broker: EmbeddedBroker) -> None:
+        assert await publish_all(broker, message(NAME, b"7", "m7")) == [PublishOutcome.CONFIRMED], (
+            "its binding is there too"
+        )
         found = await drain(broker, 6)
         assert [d.body for d in found] == [b"1", b"3", b"4", b"5", b"7", b"6"]
         assert [d.redelivered for d in found] == [True, True, False, False, False, False]
         assert {d.message_id: d.reply_to for d in found[:2]} == {"m1": "orders.a.1", "m3": "orders.a.1"}
         assert all(d.user_id == "orders" for d in found)
         await broker.declare(queue(NAME, limit=9))
-        assert "x-delivery-limit is 50 and should be 9" in broker.state.fault, "its arguments are there too"
+        assert "x-delivery-limit is 50 and should be 9" in broker.state.error, "its arguments are there too"
 
-    tell(path, story)
+    run_scenario(path, scenario)
 
 
-def test_what_was_held_when_it_closed_comes_again(tmp_path: Path) -> None:
+def test_unacked_messages_are_redelivered_after_restart(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
 
     async def first(broker: EmbeddedBroker) -> None:
         await broker.declare(queue(NAME))
-        await published(broker, *(message(NAME, b"%d" % n) for n in range(3)))
+        await publish_all(broker, *(message(NAME, b"%d" % n) for n in range(3)))
         inbox = Recorder[Delivery]()
         broker.subscribe(NAME, 2, inbox)
-        (await inbox.count(2))[0].ack()
-        await inbox.count(3)
+        (await inbox.wait_for_count(2))[0].ack()
+        await inbox.wait_for_count(3)
 
     async def second(broker: EmbeddedBroker) -> None:
         found = await drain(broker, 2)
         assert [(d.body, d.redelivered) for d in found] == [(b"1", True), (b"2", True)]
 
-    tell(path, first)
-    tell(path, second)
+    run_scenario(path, first)
+    run_scenario(path, second)
 
 
-def test_what_need_not_last_does_not(tmp_path: Path) -> None:
+def test_transient_messages_and_exclusive_queues_do_not_survive_restart(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
 
     async def first(broker: EmbeddedBroker) -> None:
         mine = Topology(queues=(Queue("mine", (), durable=False, exclusive=True),))
         await broker.declare(queue(NAME) + mine)
         assert broker.send(message(NAME, b"a waited call"))
-        to_mine = message(NAME)._replace(exchange="", key="mine")
-        assert await published(broker, message(NAME, b"durable"), to_mine) == [Published.CONFIRMED] * 2
+        to_mine = message(NAME)._replace(exchange="", routing_key="mine")
+        assert await publish_all(broker, message(NAME, b"durable"), to_mine) == [PublishOutcome.CONFIRMED] * 2
 
     async def second(broker: EmbeddedBroker) -> None:
         assert await broker.stats(["mine"]) == []
         assert [d.body for d in await drain(broker, 1)] == [b"durable"]
-        assert await ready(broker) == 0
+        assert await get_ready_count(broker) == 0
 
-    tell(path, first)
-    tell(path, second)
+    run_scenario(path, first)
+    run_scenario(path, second)
 
 
-def test_time_runs_while_nobody_is_there(tmp_path: Path) -> None:
+def test_messages_expire_while_broker_is_stopped(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
 
     async def first(broker: EmbeddedBroker) -> None:
         await broker.declare(queue(NAME))
         short, long = (message(NAME, word, expiration_ms=ms) for word, ms in ((b"short", 5_000), (b"long", 60_000)))
-        await published(broker, short, long)
+        await publish_all(broker, short, long)
 
     async def second(broker: EmbeddedBroker) -> None:
-        (figures,) = await broker.stats([NAME])
-        assert figures.ready == 1
-        assert figures.oldest_age_seconds == 10
+        (stats,) = await broker.stats([NAME])
+        assert stats.ready == 1
+        assert stats.oldest_age_seconds == 10
         assert [d.body for d in await drain(broker, 1)] == [b"long"]
 
-    tell(path, first, ManualClock(mesh_ms=1_700_000_000_000))
-    tell(path, second, ManualClock(monotonic=5.0, mesh_ms=1_700_000_010_000))
+    run_scenario(path, first, ManualClock(mesh_ms=1_700_000_000_000))
+    run_scenario(path, second, ManualClock(monotonic=5.0, mesh_ms=1_700_000_010_000))
 
 
-def test_two_processes_do_not_open_one_file(tmp_path: Path) -> None:
+def test_second_process_cannot_open_broker_file(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
-    with process("hold", path) as running:
+    with spawn_broker_process("hold", path) as running:
         assert next(lines(running)) == "ready"
-        with pytest.raises(Unusable, match=f"{path} is in use by process {running.pid}: stop that process"):
+        with pytest.raises(
+            StorageUnavailableError, match=f"{path} is in use by process {running.pid}: stop that process"
+        ):
             EmbeddedHub(path, ManualClock())
-    tell(path, lambda broker: broker.declare(queue(NAME)))
+    run_scenario(path, lambda broker: broker.declare(queue(NAME)))
 
 
-def test_a_file_that_is_no_database_is_named(tmp_path: Path) -> None:
+def test_invalid_broker_file_raises_error_naming_path(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
     path.write_bytes(b"no database at all" * 100)
     for _ in range(2):  # and the lock is let go again
-        with pytest.raises(Unusable, match=f"{path} cannot be used .* move it away"):
+        with pytest.raises(StorageUnavailableError, match=f"{path} cannot be used .* move it away"):
             EmbeddedHub(path, ManualClock())
     assert path.read_bytes().startswith(b"no database")
 
 
-def test_a_full_disk_refuses_and_recovers(tmp_path: Path) -> None:
+def test_full_disk_rejects_durable_messages_then_recovers(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
 
-    async def story(broker: EmbeddedBroker) -> None:
+    async def scenario(broker: EmbeddedBroker) -> None:
         await broker.declare(queue(NAME))
-        assert await published(broker, message(NAME, b"before")) == [Published.CONFIRMED]
+        assert await publish_all(broker, message(NAME, b"before")) == [PublishOutcome.CONFIRMED]
         states = Recorder[BrokerState]()
-        broker.on_state(states)
+        broker.on_state_change(states)
         inbox = Recorder[Delivery]()
         broker.subscribe(NAME, 10, inbox)
-        with files_no_larger_than(path.with_name("broker.db-wal").stat().st_size):
-            assert await published(broker, message(NAME, b"lost"), message(NAME, b"lost")) == [Published.REFUSED] * 2
-            (state,) = await states.count(1)
-            assert state.publishing
-            assert str(tmp_path) in state.fault
-            assert "free some space" in state.fault
+        with file_size_limit(path.with_name("broker.db-wal").stat().st_size):
+            assert (
+                await publish_all(broker, message(NAME, b"lost"), message(NAME, b"lost"))
+                == [PublishOutcome.REJECTED] * 2
+            )
+            (state,) = await states.wait_for_count(1)
+            assert state.can_publish
+            assert str(tmp_path) in state.error
+            assert "free some space" in state.error
             assert broker.send(message(NAME, b"waited call")), "what needs no disk goes on"
-            for delivery in await inbox.count(2):
+            for delivery in await inbox.wait_for_count(2):
                 delivery.ack()
             # Refused together with the acknowledgement, so that one was tried, too.
-            assert await published(broker, message(NAME, b"lost")) == [Published.REFUSED]
-        await states.until(lambda seen: seen[-1] == BrokerState(True, True, ""))
-        assert await published(broker, message(NAME, b"after")) == [Published.CONFIRMED]
-        assert [d.body for d in await inbox.count(3)] == [b"before", b"waited call", b"after"]
+            assert await publish_all(broker, message(NAME, b"lost")) == [PublishOutcome.REJECTED]
+        await states.wait_until(lambda seen: seen[-1] == BrokerState(True, True, ""))
+        assert await publish_all(broker, message(NAME, b"after")) == [PublishOutcome.CONFIRMED]
+        assert [d.body for d in await inbox.wait_for_count(3)] == [b"before", b"waited call", b"after"]
 
-    tell(path, story)
+    run_scenario(path, scenario)
 
     async def second(broker: EmbeddedBroker) -> None:
         assert [d.body for d in await drain(broker, 1)] == [b"after"], "the acknowledgement was kept and written later"
-        assert await ready(broker) == 0
+        assert await get_ready_count(broker) == 0
 
-    tell(path, second)
+    run_scenario(path, second)
 
 
-def test_a_disk_that_is_still_full_is_not_called_well(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_disk_error_is_not_cleared_while_disk_is_still_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "broker.db"
-    monkeypatch.setattr(sqlite, "RETRY_SECONDS", 0.01)
+    monkeypatch.setattr(sqlite, "RETRY_INTERVAL_SECONDS", 0.01)
 
-    async def story(broker: EmbeddedBroker) -> None:
+    async def scenario(broker: EmbeddedBroker) -> None:
         await broker.declare(queue(NAME))
-        await published(broker, message(NAME))
+        await publish_all(broker, message(NAME))
         states = Recorder[BrokerState]()
-        broker.on_state(states)
-        with files_no_larger_than(path.with_name("broker.db-wal").stat().st_size):
-            assert await published(broker, message(NAME)) == [Published.REFUSED]
+        broker.on_state_change(states)
+        with file_size_limit(path.with_name("broker.db-wal").stat().st_size):
+            assert await publish_all(broker, message(NAME)) == [PublishOutcome.REJECTED]
             with pytest.raises(TimeoutError):  # twenty tries, with nothing else to write
-                await asyncio.wait_for(states.count(2), 0.2)
-        await states.until(lambda seen: seen[-1].fault == "")
+                await asyncio.wait_for(states.wait_for_count(2), 0.2)
+        await states.wait_until(lambda seen: seen[-1].error == "")
 
-    tell(path, story)
+    run_scenario(path, scenario)
 
 
-def test_what_sqlite_cannot_hold_is_refused_alone(tmp_path: Path) -> None:
+def test_message_that_sqlite_cannot_store_is_rejected_without_affecting_later_ones(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
 
-    async def story(broker: EmbeddedBroker) -> None:
+    async def scenario(broker: EmbeddedBroker) -> None:
         await broker.declare(queue(NAME))
-        assert await published(broker, message(NAME, ident="\ud800")) == [Published.REFUSED]
-        await eventually(lambda: _confirmed(broker))
+        assert await publish_all(broker, message(NAME, message_id="\ud800")) == [PublishOutcome.REJECTED]
+        await eventually(lambda: _is_publish_confirmed(broker))
         assert [d.body for d in await drain(broker, 1)] == [b"hello"]
 
-    tell(path, story)
+    run_scenario(path, scenario)
 
 
-async def _confirmed(broker: EmbeddedBroker) -> bool:
-    return await published(broker, message(NAME)) == [Published.CONFIRMED]
+async def _is_publish_confirmed(broker: EmbeddedBroker) -> bool:
+    return await publish_all(broker, message(NAME)) == [PublishOutcome.CONFIRMED]
 
 
-def test_a_file_of_a_later_version_is_left_alone(tmp_path: Path) -> None:
+def test_file_from_newer_version_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
     with sqlite3.connect(path) as db:
         db.execute("PRAGMA user_version = 99")
     db.close()
-    with pytest.raises(Unusable, match=f"{path} was written by a later version of meshq: run that version"):
+    with pytest.raises(
+        StorageUnavailableError, match=f"{path} was written by a later version of meshq: run that version"
+    ):
         EmbeddedHub(path, ManualClock())
 
 
-def test_an_empty_queue_leaves_nothing_in_the_file(tmp_path: Path) -> None:
+def test_drained_queue_leaves_no_rows_in_file(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
 
-    async def story(broker: EmbeddedBroker) -> None:
+    async def scenario(broker: EmbeddedBroker) -> None:
         await broker.declare(queue(NAME))
-        await published(broker, *(message(NAME) for _ in range(50)))
+        await publish_all(broker, *(message(NAME) for _ in range(50)))
         await drain(broker, 50)
 
-    tell(path, story)
+    run_scenario(path, scenario)
     with sqlite3.connect(path) as db:
         assert [db.execute(f"SELECT count(*) FROM {t}").fetchone() for t in ("message", "delivered")] == [(0,), (0,)]
     db.close()

@@ -6,18 +6,18 @@ from pathlib import Path
 import pytest
 
 from meshq.adapters.clock import ManualClock
-from meshq.adapters.embedded.broker import MEMORY_LOG_BYTES
-from meshq.adapters.embedded.log import READ_AT_ONCE
+from meshq.adapters.embedded.broker import MAX_MEMORY_STREAM_BYTES
+from meshq.adapters.embedded.log import MAX_RECORDS_PER_READ
 from meshq.core.protocol import topology
-from meshq.core.protocol.topology import EVENTS, Binding, Queue, Topology
-from meshq.core.subscriptions.model import read_offset
-from meshq.interfaces import Delivery, Publication, Published, QueueStats
-from tests.contract.broker.backends import Recorder, published
-from tests.support.full_disk import files_no_larger_than
-from tests.unit.adapters.embedded.hub import Life, bodies, live
+from meshq.core.protocol.topology import EVENTS_EXCHANGE, Binding, Queue, Topology
+from meshq.core.subscriptions.model import parse_offset
+from meshq.interfaces import Delivery, Publication, PublishOutcome, QueueStats
+from tests.contract.broker.backends import Recorder, publish_all
+from tests.support.full_disk import file_size_limit
+from tests.unit.adapters.embedded.hub import HubHarness, bodies, run_with_hub
 
 TOPIC = "price.set.v1"
-LOG = topology.log_queue(TOPIC)
+STREAM_QUEUE = topology.log_queue(TOPIC)
 START_MS = 1_700_000_000_000
 
 
@@ -27,112 +27,117 @@ def file(request: pytest.FixtureRequest, tmp_path: Path) -> Path | None:
 
 
 def event(body: bytes) -> Publication:
-    return Publication(EVENTS, topology.event_key(TOPIC), body, "m1", "event")
+    return Publication(EVENTS_EXCHANGE, topology.event_routing_key(TOPIC), body, "m1", "event")
 
 
-def log(**arguments: int | str) -> Topology:
+def stream_topology(**arguments: int | str) -> Topology:
     found = tuple((name.replace("_", "-"), value) for name, value in arguments.items())
-    spec = Queue(LOG, (("x-queue-type", "stream"), *found))
-    return Topology(queues=(spec,), bindings=(Binding(EVENTS, LOG, f"{TOPIC}.*"),))
+    spec = Queue(STREAM_QUEUE, (("x-queue-type", "stream"), *found))
+    return Topology(queues=(spec,), bindings=(Binding(EVENTS_EXCHANGE, STREAM_QUEUE, f"{TOPIC}.*"),))
 
 
-def numbers(deliveries: list[Delivery]) -> list[int]:
+def get_offsets(deliveries: list[Delivery]) -> list[int]:
     return [delivery.properties()["headers"]["x-stream-offset"] for delivery in deliveries]
 
 
-async def read_all(life: Life) -> list[Delivery]:
-    (figures,) = await life.broker.stats([LOG])
-    return await life.inbox(LOG, offset="first").count(figures.ready or 0)
+async def read_all(harness: HubHarness) -> list[Delivery]:
+    (stats,) = await harness.broker.stats([STREAM_QUEUE])
+    return await harness.consume_with_ack(STREAM_QUEUE, offset="first").wait_for_count(stats.ready or 0)
 
 
-def test_records_have_numbers_without_gaps_and_last(tmp_path: Path) -> None:
+def test_stream_offsets_are_contiguous_across_restart(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
 
-    async def first(life: Life) -> None:
-        await life.confirm(*(event(b"%d" % n) for n in range(10)))
-        assert numbers(await read_all(life)) == list(range(10))
+    async def first(harness: HubHarness) -> None:
+        await harness.publish_confirmed(*(event(b"%d" % n) for n in range(10)))
+        assert get_offsets(await read_all(harness)) == list(range(10))
 
-    async def second(life: Life) -> None:
-        await life.confirm(event(b"10"))
-        found = await read_all(life)
-        assert numbers(found) == list(range(11))
+    async def second(harness: HubHarness) -> None:
+        await harness.publish_confirmed(event(b"10"))
+        found = await read_all(harness)
+        assert get_offsets(found) == list(range(11))
         assert bodies(found) == [b"%d" % n for n in range(11)]
         assert (found[0].message_id, found[0].user_id, found[0].redelivered) == ("m1", "orders", False)
         assert found[0].properties()["type"] == "event"
 
-    live(first, path, topology.log(TOPIC))
-    live(second, path)
+    run_with_hub(first, path, topology.log_topology(TOPIC))
+    run_with_hub(second, path)
 
 
-def test_a_reader_gets_every_record_however_many(file: Path | None) -> None:
-    async def story(life: Life) -> None:
-        many = 5 * READ_AT_ONCE + 3
-        await life.confirm(*(event(b"%d" % n) for n in range(many)))
-        slow, quick = life.inbox(LOG, prefetch=1, offset="first"), life.inbox(LOG, prefetch=1000, offset="first")
+def test_stream_consumer_receives_records_beyond_one_read_batch(file: Path | None) -> None:
+    async def scenario(harness: HubHarness) -> None:
+        many = 5 * MAX_RECORDS_PER_READ + 3
+        await harness.publish_confirmed(*(event(b"%d" % n) for n in range(many)))
+        slow, quick = (
+            harness.consume_with_ack(STREAM_QUEUE, prefetch=1, offset="first"),
+            harness.consume_with_ack(STREAM_QUEUE, prefetch=1000, offset="first"),
+        )
         for inbox in (slow, quick):
-            assert numbers(await inbox.count(many)) == list(range(many))
+            assert get_offsets(await inbox.wait_for_count(many)) == list(range(many))
 
-    live(story, file, topology.log(TOPIC))
-
-
-def test_what_is_sent_without_a_confirm_is_logged_too(file: Path | None) -> None:
-    async def story(life: Life) -> None:
-        inbox = life.inbox(LOG)
-        assert life.broker.send(event(b"sent"))
-        assert bodies(await inbox.count(1)) == [b"sent"]
-
-    live(story, file, topology.log(TOPIC))
+    run_with_hub(scenario, file, topology.log_topology(TOPIC))
 
 
-def test_old_records_go_when_the_log_is_too_large(file: Path | None) -> None:
-    async def story(life: Life) -> None:
-        await life.confirm(*(event(b"%d " % n + bytes(1000)) for n in range(200)))
-        found = numbers(await read_all(life))
+def test_message_sent_without_confirm_is_appended_to_stream(file: Path | None) -> None:
+    async def scenario(harness: HubHarness) -> None:
+        inbox = harness.consume_with_ack(STREAM_QUEUE)
+        assert harness.broker.send(event(b"sent"))
+        assert bodies(await inbox.wait_for_count(1)) == [b"sent"]
+
+    run_with_hub(scenario, file, topology.log_topology(TOPIC))
+
+
+def test_stream_drops_old_records_over_size_limit(file: Path | None) -> None:
+    async def scenario(harness: HubHarness) -> None:
+        await harness.publish_confirmed(*(event(b"%d " % n + bytes(1000)) for n in range(200)))
+        found = get_offsets(await read_all(harness))
         assert found[-1] == 199
         assert found == list(range(found[0], 200))
         assert 80_000 - 80_000 // 4 < len(found) * 1500 <= 80_000, "it is cut by segments"
-        assert numbers(await life.inbox(LOG, offset=5).count(len(found))) == found, "what is gone is passed over"
+        assert (
+            get_offsets(await harness.consume_with_ack(STREAM_QUEUE, offset=5).wait_for_count(len(found))) == found
+        ), "what is gone is passed over"
 
-    live(story, file, log(x_max_length_bytes=80_000))
+    run_with_hub(scenario, file, stream_topology(x_max_length_bytes=80_000))
 
 
-def test_old_records_go_when_they_are_too_old(tmp_path: Path) -> None:
+def test_stream_drops_records_over_max_age(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
     bound = {"x_max_age": "7D", "x_max_length_bytes": 8000}  # segments of 1000 bytes, one record each
 
-    async def first(life: Life) -> None:
-        await life.confirm(event(bytes(600)))
-        await life.pass_time(4 * 86_400)
-        await life.confirm(event(bytes(600)), event(bytes(600)))
-        await life.pass_time(3 * 86_400 + 1)
-        await life.confirm(event(bytes(600)))
-        assert numbers(await read_all(life)) == [1, 2, 3]
+    async def first(harness: HubHarness) -> None:
+        await harness.publish_confirmed(event(bytes(600)))
+        await harness.advance_time(4 * 86_400)
+        await harness.publish_confirmed(event(bytes(600)), event(bytes(600)))
+        await harness.advance_time(3 * 86_400 + 1)
+        await harness.publish_confirmed(event(bytes(600)))
+        assert get_offsets(await read_all(harness)) == [1, 2, 3]
 
-    async def later(life: Life) -> None:
-        assert numbers(await read_all(life)) == [3], "the last segment stays however old"
+    async def later(harness: HubHarness) -> None:
+        assert get_offsets(await read_all(harness)) == [3], "the last segment stays however old"
 
-    live(first, path, log(**bound), clock=ManualClock(mesh_ms=START_MS))
-    live(later, path, clock=ManualClock(mesh_ms=START_MS + 30 * 86_400_000))
-    live(later, path, clock=ManualClock(mesh_ms=START_MS + 31 * 86_400_000))
-
-
-def test_without_a_file_a_log_is_bounded_all_the_same() -> None:
-    async def story(life: Life) -> None:
-        for _ in range(MEMORY_LOG_BYTES // 2**20 + 10):
-            await life.confirm(event(bytes(2**20)))
-        (figures,) = await life.broker.stats([LOG])
-        assert figures.ready is not None
-        assert MEMORY_LOG_BYTES // 2**20 - 3 <= figures.ready <= MEMORY_LOG_BYTES // 2**20
-        assert len(await read_all(life)) == figures.ready
-
-    live(story, None, topology.log(TOPIC))
+    run_with_hub(first, path, stream_topology(**bound), clock=ManualClock(mesh_ms=START_MS))
+    run_with_hub(later, path, clock=ManualClock(mesh_ms=START_MS + 30 * 86_400_000))
+    run_with_hub(later, path, clock=ManualClock(mesh_ms=START_MS + 31 * 86_400_000))
 
 
-def test_a_log_is_read_from_a_time(file: Path | None) -> None:
-    async def story(life: Life) -> None:
+def test_in_memory_stream_is_limited_in_size() -> None:
+    async def scenario(harness: HubHarness) -> None:
+        for _ in range(MAX_MEMORY_STREAM_BYTES // 2**20 + 10):
+            await harness.publish_confirmed(event(bytes(2**20)))
+        (stats,) = await harness.broker.stats([STREAM_QUEUE])
+        assert stats.ready is not None
+        assert MAX_MEMORY_STREAM_BYTES // 2**20 - 3 <= stats.ready <= MAX_MEMORY_STREAM_BYTES // 2**20
+        assert len(await read_all(harness)) == stats.ready
+
+    run_with_hub(scenario, None, topology.log_topology(TOPIC))
+
+
+def test_stream_is_readable_from_timestamp(file: Path | None) -> None:
+    async def scenario(harness: HubHarness) -> None:
         for n in range(5):
-            await life.confirm(event(b"%d" % n))
-            await life.pass_time(60)
+            await harness.publish_confirmed(event(b"%d" % n))
+            await harness.advance_time(60)
         at = {
             "2023-11-14T22:13:20Z": 0,
             "2023-11-14T22:14:20Z": 1,
@@ -140,57 +145,61 @@ def test_a_log_is_read_from_a_time(file: Path | None) -> None:
             "2023-11-14T23:16:20+01:00": 3,
         }
         for time, number in at.items():
-            assert numbers(await life.inbox(LOG, offset=time).count(5 - number)) == list(range(number, 5))
-        inbox = life.inbox(LOG, offset="2030-01-01T00:00:00Z")
-        await life.confirm(event(b"new"))
-        assert numbers(await inbox.count(1)) == [5]
+            assert get_offsets(
+                await harness.consume_with_ack(STREAM_QUEUE, offset=time).wait_for_count(5 - number)
+            ) == list(range(number, 5))
+        inbox = harness.consume_with_ack(STREAM_QUEUE, offset="2030-01-01T00:00:00Z")
+        await harness.publish_confirmed(event(b"new"))
+        assert get_offsets(await inbox.wait_for_count(1)) == [5]
 
-    live(story, file, topology.log(TOPIC), clock=ManualClock(mesh_ms=START_MS))
+    run_with_hub(scenario, file, topology.log_topology(TOPIC), clock=ManualClock(mesh_ms=START_MS))
 
 
-def test_where_a_reader_may_begin() -> None:
-    assert [read_offset(given) for given in (None, "next", "first", 0, 17)] == ["next", "next", "first", 0, 17]
+def test_stream_offset_accepts_number_keyword_or_timestamp() -> None:
+    assert [parse_offset(given) for given in (None, "next", "first", 0, 17)] == ["next", "next", "first", 0, 17]
     assert (
-        read_offset("2023-11-14T22:13:20Z")
-        == read_offset("2023-11-14 22:13:20")
+        parse_offset("2023-11-14T22:13:20Z")
+        == parse_offset("2023-11-14 22:13:20")
         == datetime.fromtimestamp(START_MS // 1000, UTC)
     )
     for wrong in (-1, "", "last", "yesterday"):
         with pytest.raises(ValueError, match="is neither the number of a message nor first, next or a time"):
-            read_offset(wrong)
+            parse_offset(wrong)
 
 
-def test_a_number_that_is_not_there_yet_is_waited_for(file: Path | None) -> None:
-    async def story(life: Life) -> None:
-        await life.confirm(event(b"0"))
-        inbox = life.inbox(LOG, offset=3)
-        await life.confirm(*(event(b"%d" % n) for n in range(1, 6)))
-        assert numbers(await inbox.count(3)) == [3, 4, 5]
+def test_consumer_waits_for_future_offset(file: Path | None) -> None:
+    async def scenario(harness: HubHarness) -> None:
+        await harness.publish_confirmed(event(b"0"))
+        inbox = harness.consume_with_ack(STREAM_QUEUE, offset=3)
+        await harness.publish_confirmed(*(event(b"%d" % n) for n in range(1, 6)))
+        assert get_offsets(await inbox.wait_for_count(3)) == [3, 4, 5]
 
-    live(story, file, topology.log(TOPIC))
+    run_with_hub(scenario, file, topology.log_topology(TOPIC))
 
 
-def test_settling_in_any_way_makes_room_and_brings_nothing_back(file: Path | None) -> None:
-    async def story(life: Life) -> None:
+def test_ack_and_requeue_both_free_stream_prefetch_without_redelivery(file: Path | None) -> None:
+    async def scenario(harness: HubHarness) -> None:
         inbox = Recorder[Delivery]()
-        life.broker.subscribe(LOG, 2, inbox, offset="first")
-        await life.confirm(*(event(b"%d" % n) for n in range(4)))
-        (first, second) = await inbox.count(2)
-        assert await life.broker.stats([LOG]) == [QueueStats(LOG, 4, 2, 1)]
+        harness.broker.subscribe(STREAM_QUEUE, 2, inbox, offset="first")
+        await harness.publish_confirmed(*(event(b"%d" % n) for n in range(4)))
+        (first, second) = await inbox.wait_for_count(2)
+        assert await harness.broker.stats([STREAM_QUEUE]) == [QueueStats(STREAM_QUEUE, 4, 2, 1)]
         first.requeue()
         first.ack()
         second.ack()
-        assert numbers(await inbox.count(4)) == [0, 1, 2, 3]
-        life.broker.drop("cut")
-        assert not inbox.seen[3].live
-        await life.broker.open()
-        assert numbers((await inbox.count(6))[4:]) == [0, 1], "on a new connection it begins where it was told"
+        assert get_offsets(await inbox.wait_for_count(4)) == [0, 1, 2, 3]
+        harness.broker.disconnect("cut")
+        assert not inbox.seen[3].can_settle
+        await harness.broker.open()
+        assert get_offsets((await inbox.wait_for_count(6))[4:]) == [0, 1], (
+            "on a new connection it begins where it was told"
+        )
 
-    live(story, file, topology.log(TOPIC))
+    run_with_hub(scenario, file, topology.log_topology(TOPIC))
 
 
-def test_a_reader_that_stops_in_the_middle_gets_nothing_more(file: Path | None) -> None:
-    async def story(life: Life) -> None:
+def test_stream_consumer_cancelled_mid_batch_receives_no_more_records(file: Path | None) -> None:
+    async def scenario(harness: HubHarness) -> None:
         seen = Recorder[Delivery]()
 
         def take(delivery: Delivery) -> None:
@@ -198,44 +207,44 @@ def test_a_reader_that_stops_in_the_middle_gets_nothing_more(file: Path | None) 
             if len(seen.seen) == 3:
                 subscription.cancel()
 
-        subscription = life.broker.subscribe(LOG, 100, take, offset="first")
-        await life.confirm(*(event(b"%d" % n) for n in range(10)))
-        await read_all(life)
-        assert numbers(seen.seen) == [0, 1, 2]
+        subscription = harness.broker.subscribe(STREAM_QUEUE, 100, take, offset="first")
+        await harness.publish_confirmed(*(event(b"%d" % n) for n in range(10)))
+        await read_all(harness)
+        assert get_offsets(seen.seen) == [0, 1, 2]
 
-    live(story, file, topology.log(TOPIC))
+    run_with_hub(scenario, file, topology.log_topology(TOPIC))
 
 
-def test_a_record_that_could_not_be_written_is_not_there(tmp_path: Path) -> None:
+def test_failed_stream_write_leaves_offset_gap(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
 
-    async def story(life: Life) -> None:
-        inbox = life.inbox(LOG, offset="first")
-        await life.confirm(event(b"before"))
-        with files_no_larger_than(path.with_name("broker.db-wal").stat().st_size):
-            assert await published(life.broker, event(b"lost")) == [Published.REFUSED]
-        assert await published(life.broker, event(b"after")) == [Published.CONFIRMED]
-        found = await inbox.count(2)
+    async def scenario(harness: HubHarness) -> None:
+        inbox = harness.consume_with_ack(STREAM_QUEUE, offset="first")
+        await harness.publish_confirmed(event(b"before"))
+        with file_size_limit(path.with_name("broker.db-wal").stat().st_size):
+            assert await publish_all(harness.broker, event(b"lost")) == [PublishOutcome.REJECTED]
+        assert await publish_all(harness.broker, event(b"after")) == [PublishOutcome.CONFIRMED]
+        found = await inbox.wait_for_count(2)
         assert bodies(found) == [b"before", b"after"]
-        assert numbers(found) == [0, 2], "its number stays out"
+        assert get_offsets(found) == [0, 2], "its number stays out"
 
-    live(story, path, topology.log(TOPIC))
+    run_with_hub(scenario, path, topology.log_topology(TOPIC))
 
 
-def test_logged_events_take_no_room_from_queues(file: Path | None) -> None:
-    async def story(life: Life) -> None:
+def test_stream_records_do_not_count_against_queue_limits(file: Path | None) -> None:
+    async def scenario(harness: HubHarness) -> None:
         for n in range(10):
-            await life.confirm(event(b"%d" % n))
-        assert len(await read_all(life)) == 10
+            await harness.publish_confirmed(event(b"%d" % n))
+        assert len(await read_all(harness)) == 10
 
-    live(story, file, topology.log(TOPIC), max_messages=2)
+    run_with_hub(scenario, file, topology.log_topology(TOPIC), max_messages=2)
 
 
-def test_a_log_cannot_be_held(file: Path | None) -> None:
-    async def story(life: Life) -> None:
-        await life.confirm(event(b"0"))
-        held = await life.broker.peek(LOG, 10)
-        assert (held.deliveries, held.behind) == ([], 0)
+def test_browsing_stream_returns_no_messages(file: Path | None) -> None:
+    async def scenario(harness: HubHarness) -> None:
+        await harness.publish_confirmed(event(b"0"))
+        held = await harness.broker.browse(STREAM_QUEUE, 10)
+        assert (held.deliveries, held.remaining) == ([], 0)
         await held.release()
 
-    live(story, file, topology.log(TOPIC))
+    run_with_hub(scenario, file, topology.log_topology(TOPIC))

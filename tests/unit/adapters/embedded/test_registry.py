@@ -10,205 +10,213 @@ import uvloop
 
 from meshq.adapters.clock import ManualClock, SystemClock
 from meshq.core.registry.instances import (
-    FORGET_AFTER_MS,
-    GUARD_MOST_MS,
-    PAUSE_KEPT_MS,
+    DOWN_RETENTION_MS,
+    LEASE_TTL_MS,
+    MAX_SELF_PRESERVATION_MS,
+    PAUSE_RETENTION_MS,
     SECOND_MS,
-    TTL_MS,
-    Commands,
-    Load,
+    InstanceLoad,
+    InstanceState,
+    OperatorCommands,
     Pause,
-    State,
-    allowance,
+    eviction_limit,
 )
 from meshq.core.registry.route_policy import Policy, WhenAbsent
-from tests.contract.registry.backends import instance
+from tests.contract.registry.backends import make_instance
 from tests.support import virtual_time
 from tests.support.registries import EmbeddedRegistryHub
 
 
-def test_who_is_down_for_long_is_forgotten() -> None:
+def test_down_instance_is_forgotten_after_retention_period() -> None:
     clock = ManualClock()
     hub = EmbeddedRegistryHub(clock)
-    generation = hub.register(instance())
-    clock.advance(2 * TTL_MS / 1000)
-    assert [i.state for i in hub.snapshot().services["orders"].instances] == [State.DOWN]
-    clock.advance((FORGET_AFTER_MS - 1) / 1000)
+    generation = hub.register(make_instance())
+    clock.advance(2 * LEASE_TTL_MS / 1000)
+    assert [i.state for i in hub.snapshot().services["orders"].instances] == [InstanceState.DOWN]
+    clock.advance((DOWN_RETENTION_MS - 1) / 1000)
     before = hub.snapshot()
-    assert [i.state for i in before.services["orders"].instances] == [State.DOWN]
+    assert [i.state for i in before.services["orders"].instances] == [InstanceState.DOWN]
     clock.advance(0.001)
     after = hub.snapshot()
     assert after.services["orders"].instances == ()
     assert after.revision > before.revision
-    assert hub.renew("orders", "a", generation, Load()) is None
+    assert hub.heartbeat("orders", "a", generation, InstanceLoad()) is None
 
 
-def test_a_lease_ends_to_the_millisecond() -> None:
+def test_lease_expires_at_exact_millisecond() -> None:
     clock = ManualClock()
     hub = EmbeddedRegistryHub(clock)
-    hub.register(instance())
+    hub.register(make_instance())
     states = []
-    for milliseconds in (TTL_MS - 1, 1, TTL_MS - 1, 1):
+    for milliseconds in (LEASE_TTL_MS - 1, 1, LEASE_TTL_MS - 1, 1):
         clock.advance(milliseconds / 1000)
         states += [i.state for i in hub.snapshot().services["orders"].instances]
-    assert states == [State.READY, State.SUSPECT, State.SUSPECT, State.DOWN]
+    assert states == [InstanceState.READY, InstanceState.SUSPECT, InstanceState.SUSPECT, InstanceState.DOWN]
 
 
-def states(hub: EmbeddedRegistryHub) -> Counter[State]:
+def count_states(hub: EmbeddedRegistryHub) -> Counter[InstanceState]:
     return Counter(i.state for service in hub.snapshot().services.values() for i in service.instances)
 
 
-def test_who_was_silent_for_long_is_given_up_though_the_guard_holds() -> None:
+def test_long_silent_instances_are_evicted_gradually_despite_self_preservation() -> None:
     clock = ManualClock()
     hub = EmbeddedRegistryHub(clock)
     for n in range(200):
-        hub.register(instance(f"silent-{n}", service=f"service-{n % 3}"))
-    clock.advance((GUARD_MOST_MS - 1) / 1000)
-    assert (states(hub), hub.snapshot().holding) == ({State.SUSPECT: 200}, True)
+        hub.register(make_instance(f"silent-{n}", service=f"service-{n % 3}"))
+    clock.advance((MAX_SELF_PRESERVATION_MS - 1) / 1000)
+    assert (count_states(hub), hub.snapshot().self_preservation) == ({InstanceState.SUSPECT: 200}, True)
     clock.advance(0.001)
     left = [200]
     while left[-1]:
-        left.append(states(hub)[State.SUSPECT])
-        assert left[-2] - left[-1] == min(left[-2], allowance(left[-2]))
+        left.append(count_states(hub)[InstanceState.SUSPECT])
+        assert left[-2] - left[-1] == min(left[-2], eviction_limit(left[-2]))
         clock.advance((SECOND_MS - 1) / 1000)
-        assert states(hub)[State.SUSPECT] == left[-1], "not within the same second"
+        assert count_states(hub)[InstanceState.SUSPECT] == left[-1], "not within the same second"
         clock.advance(0.001)
-    assert not hub.snapshot().holding
-    clock.advance(FORGET_AFTER_MS / 1000)
-    assert states(hub) == {}
+    assert not hub.snapshot().self_preservation
+    clock.advance(DOWN_RETENTION_MS / 1000)
+    assert count_states(hub) == {}
 
 
-def test_when_one_is_back_the_others_have_time_to_come_back_too() -> None:
+def test_returning_instance_delays_eviction_of_others() -> None:
     clock = ManualClock()
     hub = EmbeddedRegistryHub(clock)
-    hub.register(instance("lost"))
-    generation = hub.register(instance("back"))
-    clock.advance((2 * TTL_MS - 1000) / 1000)
-    assert hub.renew("orders", "back", generation, Load()) is not None
+    hub.register(make_instance("lost"))
+    generation = hub.register(make_instance("back"))
+    clock.advance((2 * LEASE_TTL_MS - 1000) / 1000)
+    assert hub.heartbeat("orders", "back", generation, InstanceLoad()) is not None
     clock.advance(1)
-    assert (states(hub)[State.SUSPECT], hub.snapshot().holding) == (1, True), "else it were down now"
+    assert (count_states(hub)[InstanceState.SUSPECT], hub.snapshot().self_preservation) == (1, True), (
+        "else it were down now"
+    )
     for _ in range(6):
-        clock.advance((2 * TTL_MS - 1000) / 1000 / 6)
-        assert hub.renew("orders", "back", generation, Load()) is not None
-    assert (states(hub), hub.snapshot().holding) == ({State.READY: 1, State.DOWN: 1}, False)
+        clock.advance((2 * LEASE_TTL_MS - 1000) / 1000 / 6)
+        assert hub.heartbeat("orders", "back", generation, InstanceLoad()) is not None
+    assert (count_states(hub), hub.snapshot().self_preservation) == (
+        {InstanceState.READY: 1, InstanceState.DOWN: 1},
+        False,
+    )
 
 
-def test_those_who_are_given_up_first_are_drawn() -> None:
+def test_eviction_order_is_random() -> None:
     def first(seed: int) -> set[str]:
         clock = ManualClock()
-        hub = EmbeddedRegistryHub(clock, chance=Random(seed))
+        hub = EmbeddedRegistryHub(clock, rng=Random(seed))
         for n in range(100):
-            hub.register(instance(f"silent-{n}"))
-        clock.advance(GUARD_MOST_MS / 1000)
-        return {i.id for i in hub.snapshot().services["orders"].instances if i.state is State.DOWN}
+            hub.register(make_instance(f"silent-{n}"))
+        clock.advance(MAX_SELF_PRESERVATION_MS / 1000)
+        return {i.id for i in hub.snapshot().services["orders"].instances if i.state is InstanceState.DOWN}
 
     assert first(1) == first(1) != first(2)
-    assert len(first(1)) == len(first(2)) == allowance(100)
+    assert len(first(1)) == len(first(2)) == eviction_limit(100)
 
 
-def test_changed_wakes_by_itself_when_one_may_go_after_another() -> None:
+def test_wait_for_change_returns_on_each_rate_limited_eviction() -> None:
     clock = ManualClock()
 
-    async def story() -> None:
+    async def scenario() -> None:
         hub = EmbeddedRegistryHub(clock, ttl_ms=50)
-        for ident in ("a", "b"):
-            hub.register(instance(ident))
+        for instance_id in ("a", "b"):
+            hub.register(make_instance(instance_id))
         revision, down = hub.snapshot().revision, []
         async with asyncio.timeout(60):
-            while states(hub)[State.DOWN] < 2:
-                revision = await hub.changed(revision, 90)
-                down.append((states(hub)[State.DOWN], revision))
+            while count_states(hub)[InstanceState.DOWN] < 2:
+                revision = await hub.wait_for_change(revision, 90)
+                down.append((count_states(hub)[InstanceState.DOWN], revision))
         (first,) = (at for count, at in down if count == 1)
         assert down[-1][1] - first >= SECOND_MS - 1
 
-    virtual_time.run(clock, story())
+    virtual_time.run(clock, scenario())
 
 
-def test_callers_are_kept_for_a_day() -> None:
+def test_callers_are_retained_for_one_day() -> None:
     clock = ManualClock()
     hub = EmbeddedRegistryHub(clock)
-    said = clock.mesh_ms()
-    hub.called("checkout", ["orders.v1", "orders.v2"])
+    called_at_ms = clock.mesh_ms()
+    hub.record_calls("checkout", ["orders.v1", "orders.v2"])
     clock.advance(12 * 3600)
-    hub.called("gateway", ["orders.v2"])
+    hub.record_calls("gateway", ["orders.v2"])
     clock.advance(12 * 3600 - 0.001)
-    day = {(1, "checkout"): said, (2, "checkout"): said, (2, "gateway"): said + 12 * 3_600_000}
-    assert hub.callers("orders") == day
+    day = {(1, "checkout"): called_at_ms, (2, "checkout"): called_at_ms, (2, "gateway"): called_at_ms + 12 * 3_600_000}
+    assert hub.get_callers("orders") == day
     clock.advance(0.001)
-    assert hub.callers("orders") == {(2, "gateway"): said + 12 * 3_600_000}
+    assert hub.get_callers("orders") == {(2, "gateway"): called_at_ms + 12 * 3_600_000}
 
 
 @pytest.mark.parametrize("in_order", [True, False])
-def test_a_pause_of_one_who_is_away_is_remembered_for_a_month(in_order: bool) -> None:
-    for seconds, orders in (((PAUSE_KEPT_MS - 1) / 1000, Commands(Pause("wait"))), (PAUSE_KEPT_MS / 1000, Commands())):
+def test_operator_pause_of_removed_instance_is_retained_for_one_month(in_order: bool) -> None:
+    for seconds, orders in (
+        ((PAUSE_RETENTION_MS - 1) / 1000, OperatorCommands(Pause("wait"))),
+        (PAUSE_RETENTION_MS / 1000, OperatorCommands()),
+    ):
         clock = ManualClock()
         hub = EmbeddedRegistryHub(clock)
-        generation = hub.register(instance())
+        generation = hub.register(make_instance())
         assert hub.pause("orders", "a", "wait", None, None)
         if in_order:
             hub.deregister("orders", "a", generation)
         while hub.snapshot().services["orders"].instances:  # suspect, down, forgotten
-            clock.advance(TTL_MS / 1000)
+            clock.advance(LEASE_TTL_MS / 1000)
         clock.advance(seconds)
-        hub.register(instance())
+        hub.register(make_instance())
         assert [i.commands for i in hub.snapshot().services["orders"].instances] == [orders]
 
 
-def test_changed_wakes_by_itself_when_a_pause_is_over() -> None:
-    async def story() -> None:
+def test_wait_for_change_returns_when_pause_expires() -> None:
+    async def scenario() -> None:
         hub = EmbeddedRegistryHub(SystemClock())
-        generation = hub.register(instance())
+        generation = hub.register(make_instance())
         hub.pause("orders", "a", "", 100, generation)
         async with asyncio.timeout(60):
-            await hub.changed(hub.snapshot().revision, 90)
-        assert states(hub) == {State.READY: 1}
+            await hub.wait_for_change(hub.snapshot().revision, 90)
+        assert count_states(hub) == {InstanceState.READY: 1}
 
-    uvloop.run(story())
+    uvloop.run(scenario())
 
 
-def test_changed_wakes_by_itself_when_a_lease_runs_out() -> None:
-    async def story() -> None:
+def test_wait_for_change_returns_when_lease_expires() -> None:
+    async def scenario() -> None:
         hub = EmbeddedRegistryHub(SystemClock(), ttl_ms=1000)
-        hub.register(instance())
+        hub.register(make_instance())
         revision = hub.snapshot().revision
         states = []
         async with asyncio.timeout(60):
             for _ in range(2):
-                revision = await hub.changed(revision, 90)
+                revision = await hub.wait_for_change(revision, 90)
                 states += [i.state for i in hub.snapshot().services["orders"].instances]
-        assert states == [State.SUSPECT, State.DOWN]
+        assert states == [InstanceState.SUSPECT, InstanceState.DOWN]
 
-    uvloop.run(story())
+    uvloop.run(scenario())
 
 
-def test_a_snapshot_does_not_change_afterwards() -> None:
+def test_snapshot_is_immutable() -> None:
     clock = ManualClock()
     hub = EmbeddedRegistryHub(clock)
-    hub.register(instance("a"))
+    hub.register(make_instance("a"))
     before = hub.snapshot()
-    hub.register(instance("b", "2.0.0"))
+    hub.register(make_instance("b", "2.0.0"))
     clock.advance(60)
-    assert [(i.id, i.state) for i in before.services["orders"].instances] == [("a", State.READY)]
+    assert [(i.id, i.state) for i in before.services["orders"].instances] == [("a", InstanceState.READY)]
     assert str(before.services["orders"].majors[2]) == "2.3.1"
 
 
-def test_versions_are_known_after_a_restart_and_instances_are_not(tmp_path: Path) -> None:
+def test_versions_survive_restart_and_instances_do_not(tmp_path: Path) -> None:
     path = tmp_path / "state" / "registry.json"
     clock = ManualClock()
     first = EmbeddedRegistryHub(clock, path)
-    generation = first.register(instance(version="2.3.1-rc.1+7"))
+    generation = first.register(make_instance(version="2.3.1-rc.1+7"))
     first.deregister("orders", "a", generation)
     revision = first.snapshot().revision
     clock.advance(1)
     second = EmbeddedRegistryHub(clock, path)
-    picture = second.snapshot()
-    assert picture.services["orders"].instances == ()
-    assert {major: str(version) for major, version in picture.services["orders"].majors.items()} == {2: "2.3.1-rc.1+7"}
-    assert picture.revision > revision
-    assert second.renew("orders", "a", generation, Load()) is None
+    snapshot = second.snapshot()
+    assert snapshot.services["orders"].instances == ()
+    assert {major: str(version) for major, version in snapshot.services["orders"].majors.items()} == {2: "2.3.1-rc.1+7"}
+    assert snapshot.revision > revision
+    assert second.heartbeat("orders", "a", generation, InstanceLoad()) is None
 
 
-def test_policies_are_known_after_a_restart(tmp_path: Path) -> None:
+def test_route_policies_survive_restart(tmp_path: Path) -> None:
     path = tmp_path / "registry.json"
     clock = ManualClock()
     policies = {
@@ -222,17 +230,17 @@ def test_policies_are_known_after_a_restart(tmp_path: Path) -> None:
     first.put_policy("shop", None)
     clock.advance(1)
     second = EmbeddedRegistryHub(clock, path)
-    picture = second.snapshot()
-    assert (picture.policies, picture.services) == (policies, {})
-    assert picture.revision > first.snapshot().revision
-    assert picture.epoch != first.snapshot().epoch
+    snapshot = second.snapshot()
+    assert (snapshot.policies, snapshot.services) == (policies, {})
+    assert snapshot.revision > first.snapshot().revision
+    assert snapshot.epoch != first.snapshot().epoch
 
 
-def test_what_was_retired_is_not_known_after_a_restart(tmp_path: Path) -> None:
+def test_retired_version_stays_removed_after_restart(tmp_path: Path) -> None:
     path = tmp_path / "registry.json"
     hub = EmbeddedRegistryHub(ManualClock(), path)
     for version in ("1.0.0", "2.0.0"):
-        generation = hub.register(instance("a", version))
+        generation = hub.register(make_instance("a", version))
     hub.deregister("orders", "a", generation)
     assert hub.retire("orders", 1)
     assert set(EmbeddedRegistryHub(ManualClock(), path).snapshot().services["orders"].majors) == {2}
@@ -240,17 +248,15 @@ def test_what_was_retired_is_not_known_after_a_restart(tmp_path: Path) -> None:
     assert EmbeddedRegistryHub(ManualClock(), path).snapshot().services == {}
 
 
-def test_a_file_that_cannot_be_written_costs_nothing_but_itself(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_unwritable_registry_file_is_only_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "registry.json.new").mkdir()
     hub = EmbeddedRegistryHub(ManualClock(), tmp_path / "registry.json")
-    hub.register(instance())
-    assert states(hub) == {State.READY: 1}
+    hub.register(make_instance())
+    assert count_states(hub) == {InstanceState.READY: 1}
     assert "could not be saved" in caplog.text
 
 
-def test_a_file_that_is_not_ours_is_not_used(tmp_path: Path) -> None:
+def test_invalid_registry_file_is_ignored(tmp_path: Path) -> None:
     path = tmp_path / "registry.json"
     for content in (
         "",
@@ -267,5 +273,5 @@ def test_a_file_that_is_not_ours_is_not_used(tmp_path: Path) -> None:
         path.write_text(content)
         hub = EmbeddedRegistryHub(ManualClock(), path)
         assert hub.snapshot().services == {}
-        hub.register(instance())
+        hub.register(make_instance())
         assert set(EmbeddedRegistryHub(ManualClock(), path).snapshot().services) == {"orders"}

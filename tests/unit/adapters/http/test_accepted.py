@@ -12,13 +12,13 @@ import pytest
 
 from meshq.adapters.http.client import Client
 from meshq.adapters.http.probe import probe
-from meshq.adapters.http.sockets import accepted
-from meshq.core.http import Failed, HttpRequest, HttpResponse
-from meshq.tasks import nothing
+from meshq.adapters.http.sockets import is_accepted
+from meshq.core.http import HttpRequest, HttpResponse, RequestFailure
+from meshq.tasks import noop
 from tests.support.fakes.doubles import until
-from tests.support.http_tools import LOOPS, PATIENCE, within
+from tests.support.http_tools import LOOPS, WAIT_TIMEOUT_SECONDS, with_timeout
 
-MOST = 4
+MAX_CONNECTIONS = 4
 GET = HttpRequest(b"GET", b"/", [(b"Host", b"app")], None)
 
 
@@ -27,7 +27,7 @@ def run(request: pytest.FixtureRequest) -> Callable[..., Any]:
     return request.param  # type: ignore[no-any-return]
 
 
-class Answering(BaseHTTPRequestHandler):
+class OkHandler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
 
     def do_GET(self) -> None:
@@ -39,16 +39,16 @@ class Answering(BaseHTTPRequestHandler):
         pass
 
 
-class App:
-    """`http.server` with as many threads as it is told to `work` with, each of which serves one connection until that ends."""
+class ThreadPerConnectionApp:
+    """`http.server` with as many threads as it is told to `add_thread` with, each of which serves one connection until that ends."""
 
     def __init__(self, stack: contextlib.AsyncExitStack, listening: socket.socket) -> None:
         self._stack = stack
         self._listening = listening
         self.port = listening.getsockname()[1]
 
-    async def work(self) -> None:
-        server = HTTPServer(("127.0.0.1", self.port), Answering, bind_and_activate=False)
+    async def add_thread(self) -> None:
+        server = HTTPServer(("127.0.0.1", self.port), OkHandler, bind_and_activate=False)
         server.socket.close()
         server.socket = self._listening.dup()
         server.socket.setblocking(False)
@@ -58,107 +58,109 @@ class App:
 
 
 @contextlib.asynccontextmanager
-async def app() -> AsyncIterator[tuple[Client, App]]:
+async def running_app() -> AsyncIterator[tuple[Client, ThreadPerConnectionApp]]:
     """With one thread, and a client that keeps its connections."""
     async with contextlib.AsyncExitStack() as stack:
         listening = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=64))
-        started = App(stack, listening)
-        await started.work()
-        client = Client("127.0.0.1", started.port, max_response=1000, max_connections=MOST, idle_timeout=600.0)
+        started = ThreadPerConnectionApp(stack, listening)
+        await started.add_thread()
+        client = Client(
+            "127.0.0.1", started.port, max_response=1000, max_connections=MAX_CONNECTIONS, idle_timeout=600.0
+        )
         try:
             yield client, started
         finally:  # its connections keep the threads
             await client.close()
 
 
-async def outcome(client: Client) -> HttpResponse | Failed:
-    answer: asyncio.Future[HttpResponse | Failed] = asyncio.get_running_loop().create_future()
-    client.request(GET, PATIENCE, answer.set_result)
-    return await within(answer)
+async def send_get(client: Client) -> HttpResponse | RequestFailure:
+    future: asyncio.Future[HttpResponse | RequestFailure] = asyncio.get_running_loop().create_future()
+    client.request(GET, WAIT_TIMEOUT_SECONDS, future.set_result)
+    return await with_timeout(future)
 
 
 @contextlib.asynccontextmanager
-async def busy(client: Client) -> AsyncIterator[asyncio.Event]:
+async def generate_load(client: Client) -> AsyncIterator[asyncio.Event]:
     """It has as many callers as the app was found to serve. The event is set whenever that changes."""
-    changed, over = asyncio.Event(), False
-    client.on_serves = changed.set
+    changed, is_stopped = asyncio.Event(), False
+    client.on_limit_change = changed.set
 
     async def call(number: int) -> None:
-        while not over:
-            if number < (client.serves or MOST):
-                assert isinstance(await outcome(client), HttpResponse)
+        while not is_stopped:
+            if number < (client.app_connection_limit or MAX_CONNECTIONS):
+                assert isinstance(await send_get(client), HttpResponse)
             else:
                 await asyncio.sleep(0.001)
 
     async with asyncio.TaskGroup() as callers:
-        for number in range(MOST):
+        for number in range(MAX_CONNECTIONS):
             callers.create_task(call(number))
         yield changed
-        over = True
+        is_stopped = True
 
 
 @pytest.mark.parametrize("family", [socket.AF_INET, socket.AF_INET6])
-def test_the_kernel_knows_which_connections_were_accepted(family: socket.AddressFamily) -> None:
+def test_is_accepted_distinguishes_accepted_from_backlogged_connections(family: socket.AddressFamily) -> None:
     host = "127.0.0.1" if family == socket.AF_INET else "::1"
     with socket.create_server((host, 0), family=family) as server:
         address = server.getsockname()[:2]
         first, second = socket.create_connection(address), socket.create_connection(address)
         with first, second, server.accept()[0]:
-            assert (accepted(first), accepted(second)) == (True, False)
-        assert accepted(first) is None
+            assert (is_accepted(first), is_accepted(second)) == (True, False)
+        assert is_accepted(first) is None
 
 
-def test_kernel_queries_do_not_grow_with_the_connections_that_wait(run, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_kernel_queries_do_not_grow_with_backlogged_connections(run, monkeypatch: pytest.MonkeyPatch) -> None:
     queried: list[int] = []
 
     def record(sock: socket.socket) -> bool | None:
         queried.append(sock.fileno())
-        return accepted(sock)
+        return is_accepted(sock)
 
-    monkeypatch.setattr("meshq.adapters.http.client.accepted", record)
-    monkeypatch.setattr("meshq.adapters.http.client.TURN", 0.005)
+    monkeypatch.setattr("meshq.adapters.http.client.is_accepted", record)
+    monkeypatch.setattr("meshq.adapters.http.client.BACKLOG_CHECK_SECONDS", 0.005)
 
-    async def scene() -> None:
+    async def scenario() -> None:
         with socket.create_server(("127.0.0.1", 0), backlog=64) as listening:
             client = Client("127.0.0.1", listening.getsockname()[1], max_response=1000)
             for _ in range(20):
-                client.request(GET, PATIENCE, nothing)
+                client.request(GET, WAIT_TIMEOUT_SECONDS, noop)
             await until(lambda: len(queried) >= 5)
             await client.close()
 
-    run(scene())
+    run(scenario())
     assert len(set(queried)) == 1
 
 
-def test_all_are_answered_though_connections_are_kept(run) -> None:
-    async def scene() -> None:
-        async with app() as (client, _):
-            await outcome(client)
-            for answer in await asyncio.gather(*(outcome(client) for _ in range(MOST))):
-                assert isinstance(answer, HttpResponse)
+def test_single_threaded_app_serves_all_requests_despite_keepalive(run) -> None:
+    async def scenario() -> None:
+        async with running_app() as (client, _):
+            await send_get(client)
+            for response in await asyncio.gather(*(send_get(client) for _ in range(MAX_CONNECTIONS))):
+                assert isinstance(response, HttpResponse)
 
-    run(scene())
-
-
-def test_the_probe_has_its_turn_beside_a_kept_connection(run) -> None:
-    async def scene() -> None:
-        async with app() as (client, started):
-            await outcome(client)
-            assert (await probe(started.port, "/", PATIENCE, beside=client)).healthy
-
-    run(scene())
+    run(scenario())
 
 
-def test_it_is_given_what_it_serves_and_more_once_it_serves_more(run) -> None:
-    async def scene() -> None:
-        async with app() as (client, started), busy(client) as changed:
-            while client.serves != 1:
+def test_probe_reaches_single_threaded_app_despite_idle_keepalive_connection(run) -> None:
+    async def scenario() -> None:
+        async with running_app() as (client, started):
+            await send_get(client)
+            assert (await probe(started.port, "/", WAIT_TIMEOUT_SECONDS, sibling=client)).healthy
+
+    run(scenario())
+
+
+def test_app_connection_limit_is_detected_and_lifted_when_app_adds_threads(run) -> None:
+    async def scenario() -> None:
+        async with running_app() as (client, started), generate_load(client) as changed:
+            while client.app_connection_limit != 1:
                 changed.clear()
-                await within(changed.wait())
-            for _ in range(MOST):
-                await started.work()
-            while client.serves is not None:
+                await with_timeout(changed.wait())
+            for _ in range(MAX_CONNECTIONS):
+                await started.add_thread()
+            while client.app_connection_limit is not None:
                 changed.clear()
-                await within(changed.wait())
+                await with_timeout(changed.wait())
 
-    run(scene())
+    run(scenario())

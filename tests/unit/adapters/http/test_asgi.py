@@ -14,9 +14,9 @@ from fastapi import Request, Response
 from meshq.adapters.http.asgi import AsgiServer, Limits
 from meshq.web import create_app
 from tests.support.harness import Harness
-from tests.support.http_tools import Peer, connected
+from tests.support.http_tools import RawPeer, connected
 
-LIMITS = Limits(max_body=300_000, max_bodies=300_000, max_header=1000, max_connections=2, idle_timeout=30)
+LIMITS = Limits(max_body=300_000, max_buffered_bytes=300_000, max_header=1000, max_connections=2, idle_timeout=30)
 GET = b"GET /items HTTP/1.1\r\nHost: a\r\n\r\n"
 PUT = b"PUT /items HTTP/1.1\r\nHost: a\r\n"
 
@@ -71,7 +71,7 @@ async def test_invalid_request_gets_problem_json(harness: Harness, case: str) ->
     request, status, code = REJECTED[case]
     async with serving() as (_, port), connected(port) as client:
         client.send(request)
-        response = await client.answer()
+        response = await client.read_response()
     assert (response.status, response.get(b"content-type")) == (status, b"application/problem+json")
     assert json.loads(response.body)["code"] == code
 
@@ -79,14 +79,18 @@ async def test_invalid_request_gets_problem_json(harness: Harness, case: str) ->
 async def test_405_lists_all_methods_and_head_is_served(harness: Harness) -> None:
     async with serving() as (_, port), connected(port) as client:
         client.send(GET.replace(b"GET", b"BREW") + GET.replace(b"GET", b"HEAD") + GET)
-        assert (await client.answer()).get(b"allow") == b"GET, HEAD, PUT"
-        assert (await client.answer(b"HEAD")).headers == (await client.answer()).headers == [(b"content-length", b"2")]
+        assert (await client.read_response()).get(b"allow") == b"GET, HEAD, PUT"
+        assert (
+            (await client.read_response(b"HEAD")).headers
+            == (await client.read_response()).headers
+            == [(b"content-length", b"2")]
+        )
 
 
 async def test_unhandled_exception_is_logged_and_hidden(harness: Harness) -> None:
     async with serving() as (_, port), connected(port) as client:
         client.send(GET.replace(b"/items", b"/bug"))
-        response = await client.answer()
+        response = await client.read_response()
     assert (response.status, json.loads(response.body)["code"]) == (500, "internal")
     assert b"secret" not in response.body
     assert str(harness.exceptions.pop()) == "secret"
@@ -96,13 +100,13 @@ async def test_client_that_half_closes_gets_its_responses(harness: Harness) -> N
     async with serving() as (_, port), connected(port) as client:
         client.send(GET.replace(b"/items", b"/items?sleep=1") * 2)
         client.writer.write_eof()
-        assert [(await client.answer()).status for _ in range(2)] == [200, 200]
-        assert await client.rest() == b""
+        assert [(await client.read_response()).status for _ in range(2)] == [200, 200]
+        assert await client.read_to_eof() == b""
 
 
 async def test_silent_connection_is_closed(harness: Harness) -> None:
     async with serving() as (_, port), connected(port) as client:
-        assert await client.rest() == b""
+        assert await client.read_to_eof() == b""
 
 
 async def test_connection_limit_evicts_idle_connections_then_rejects(harness: Harness) -> None:
@@ -112,11 +116,11 @@ async def test_connection_limit_evicts_idle_connections_then_rejects(harness: Ha
         async with connected(port) as second:
             second.send(slow)
             with pytest.raises(ConnectionResetError):
-                await idle.rest()
+                await idle.read_to_eof()
             await asyncio.sleep(1)
             async with connected(port) as third:
-                assert (await third.answer()).status == 503
-            assert (await first.answer()).status == (await second.answer()).status == 200
+                assert (await third.read_response()).status == 503
+            assert (await first.read_response()).status == (await second.read_response()).status == 200
 
 
 async def test_large_bodies_wait_for_memory(harness: Harness) -> None:
@@ -125,7 +129,7 @@ async def test_large_bodies_wait_for_memory(harness: Harness) -> None:
         start = asyncio.get_running_loop().time()
         first.send(request)
         second.send(request)
-        assert (await first.answer()).body == (await second.answer()).body == b"300000"
+        assert (await first.read_response()).body == (await second.read_response()).body == b"300000"
         assert asyncio.get_running_loop().time() - start >= 20
 
 
@@ -149,9 +153,9 @@ async def test_close_finishes_short_requests_and_cancels_long_ones(harness: Harn
         long.send(GET.replace(b"/items", b"/items?sleep=10000"))
         await asyncio.sleep(1)
         await server.close(5)
-        assert (await short.answer()).status == 200
+        assert (await short.read_response()).status == 200
         with pytest.raises(ConnectionResetError):
-            await long.rest()
+            await long.read_to_eof()
 
 
 def test_client_that_sends_a_whole_oversized_body_over_tls_gets_413() -> None:
@@ -165,10 +169,10 @@ def test_client_that_sends_a_whole_oversized_body_over_tls_gets_413() -> None:
 
     async def main() -> None:
         async with serving(tls=tls) as (_, port):
-            client = Peer(*await asyncio.open_connection("127.0.0.1", port, ssl=trust))
+            client = RawPeer(*await asyncio.open_connection("127.0.0.1", port, ssl=trust))
             client.send(PUT + b"Connection: close\r\nContent-Length: 8000000\r\n\r\n" + bytes(8_000_000))
             await client.writer.drain()
-            assert (await client.answer()).status == 413
+            assert (await client.read_response()).status == 413
             await client.close()
 
     uvloop.run(main())
@@ -176,9 +180,12 @@ def test_client_that_sends_a_whole_oversized_body_over_tls_gets_413() -> None:
 
 def test_client_that_does_not_read_is_disconnected() -> None:
     async def main() -> None:
-        async with serving(Limits(max_bodies=1000, sweep_interval=0.01)) as (server, port), connected(port) as client:
+        async with (
+            serving(Limits(max_buffered_bytes=1000, sweep_interval=0.01)) as (server, port),
+            connected(port) as client,
+        ):
             client.send(GET.replace(b"/items", b"/items?size=30000000"))
-            await client.head()
+            await client.read_head()
             await asyncio.wait_for(server.close(600), 50)
 
     uvloop.run(main())

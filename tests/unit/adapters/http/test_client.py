@@ -12,16 +12,16 @@ from typing import Any
 import pytest
 
 from meshq.adapters.http.client import Client
-from meshq.core.http import Failed, Failure, HttpRequest, HttpResponse
+from meshq.core.http import FailureKind, HttpRequest, HttpResponse, RequestFailure
 from tests.support.fakes.doubles import until
-from tests.support.http_tools import LOOPS, PATIENCE, Peer, echo, serving, within
+from tests.support.http_tools import LOOPS, WAIT_TIMEOUT_SECONDS, RawPeer, echo, running_server, with_timeout
 
 GET = HttpRequest(b"GET", b"/", [(b"Host", b"app")], None)
 POST = HttpRequest(b"POST", b"/x?y", [(b"Host", b"app"), (b"A", b"b")], b"body")
 HEAD = GET._replace(method=b"HEAD")
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 
-Script = Callable[[Peer, int], Awaitable[None]]
+Script = Callable[[RawPeer, int], Awaitable[None]]
 
 
 @pytest.fixture(params=LOOPS)
@@ -29,12 +29,12 @@ def run(request: pytest.FixtureRequest) -> Callable[..., Any]:
     return request.param  # type: ignore[no-any-return]
 
 
-class App:
+class FakeApp:
     """A fake app: `script` plays each of its connections, numbered from 0."""
 
     def __init__(self, script: Script) -> None:
         self.connections = 0
-        self.faults: list[AssertionError] = []
+        self.errors: list[AssertionError] = []
         self._script = script
         self._running: set[asyncio.Task[None]] = set()
 
@@ -43,53 +43,57 @@ class App:
         task = asyncio.current_task()
         assert task is not None
         self._running.add(task)
-        peer = Peer(reader, writer)
+        peer = RawPeer(reader, writer)
         try:
             await self._script(peer, number)
-            await peer.rest()
+            await peer.read_to_eof()
         except (OSError, asyncio.IncompleteReadError):
             pass  # the client went
-        except AssertionError as fault:
-            self.faults.append(fault)
+        except AssertionError as error:
+            self.errors.append(error)
         finally:
             self._running.discard(task)
             await peer.close()
 
-    async def ended(self) -> None:
+    async def wait_closed(self) -> None:
         while self._running:
-            await within(asyncio.wait(set(self._running)))
+            await with_timeout(asyncio.wait(set(self._running)))
 
 
 @contextlib.asynccontextmanager
-async def app(script: Script, kind: type[Client] = Client, **options: Any) -> AsyncIterator[tuple[Client, App]]:
+async def running_app(
+    script: Script, kind: type[Client] = Client, **options: Any
+) -> AsyncIterator[tuple[Client, FakeApp]]:
     """A client and the app that it asks."""
-    played = App(script)
-    listener = await asyncio.start_server(played, "127.0.0.1", 0)
+    fake_app = FakeApp(script)
+    listener = await asyncio.start_server(fake_app, "127.0.0.1", 0)
     client = kind("127.0.0.1", listener.sockets[0].getsockname()[1], **{"max_response": 1000, **options})
     try:
-        yield client, played
+        yield client, fake_app
     finally:
-        await within(client.close())
+        await with_timeout(client.close())
         listener.close()
-        await played.ended()
-        assert played.faults == []
+        await fake_app.wait_closed()
+        assert fake_app.errors == []
 
 
-def ask(
-    client: Client, request: HttpRequest, timeout: float = PATIENCE
-) -> tuple[asyncio.Future[HttpResponse | Failed], Callable[[], None]]:
-    future: asyncio.Future[HttpResponse | Failed] = asyncio.get_running_loop().create_future()
+def start_request(
+    client: Client, request: HttpRequest, timeout: float = WAIT_TIMEOUT_SECONDS
+) -> tuple[asyncio.Future[HttpResponse | RequestFailure], Callable[[], None]]:
+    future: asyncio.Future[HttpResponse | RequestFailure] = asyncio.get_running_loop().create_future()
     return future, client.request(request, timeout, future.set_result)  # raises if it is called twice
 
 
-async def outcome(client: Client, request: HttpRequest, timeout: float = PATIENCE) -> HttpResponse | Failed:
-    return await within(ask(client, request, timeout)[0])
+async def send_request(
+    client: Client, request: HttpRequest, timeout: float = WAIT_TIMEOUT_SECONDS
+) -> HttpResponse | RequestFailure:
+    return await with_timeout(start_request(client, request, timeout)[0])
 
 
-def says(*responses: bytes, then_close: bool = False) -> Script:
+def respond_with(*responses: bytes, then_close: bool = False) -> Script:
     """An app that gives one answer to each request of a connection."""
 
-    async def script(peer: Peer, _: int) -> None:
+    async def script(peer: RawPeer, _: int) -> None:
         for response in responses:
             await peer.request()
             peer.send(response)
@@ -99,18 +103,18 @@ def says(*responses: bytes, then_close: bool = False) -> Script:
     return script
 
 
-def test_sends_the_request_as_it_is_with_the_framing_added(run) -> None:
+def test_request_is_sent_unchanged_with_content_length_added(run) -> None:
     seen: list[Any] = []
 
-    async def script(peer: Peer, _: int) -> None:
+    async def script(peer: RawPeer, _: int) -> None:
         while True:
             seen.append(await peer.request())
             peer.send(OK)
 
-    async def scene() -> None:
-        async with app(script) as (client, _):
+    async def scenario() -> None:
+        async with running_app(script) as (client, _):
             for request in (GET, POST, POST._replace(body=b""), POST._replace(body=b"x" * 300_000)):
-                assert await outcome(client, request) == HttpResponse(200, [], b"ok")
+                assert await send_request(client, request) == HttpResponse(200, [], b"ok")
         host, a = (b"Host", b"app"), (b"A", b"b")
         assert seen == [
             (b"GET / HTTP/1.1", [host], b""),
@@ -119,136 +123,144 @@ def test_sends_the_request_as_it_is_with_the_framing_added(run) -> None:
             (b"POST /x?y HTTP/1.1", [host, a, (b"Content-Length", b"300000")], b"x" * 300_000),
         ]
 
-    run(scene())
+    run(scenario())
 
 
-def response(*lines: bytes, body: bytes = b"", status: bytes = b"200 OK", version: bytes = b"1.1") -> bytes:
+def build_response(*lines: bytes, body: bytes = b"", status: bytes = b"200 OK", version: bytes = b"1.1") -> bytes:
     return b"HTTP/" + version + b" " + status + b"\r\n" + b"".join(line + b"\r\n" for line in lines) + b"\r\n" + body
 
 
-GOOD = {
-    "content-length": (GET, response(b"Content-Length: 3", body=b"abc"), HttpResponse(200, [], b"abc")),
+VALID_RESPONSES = {
+    "content-length": (GET, build_response(b"Content-Length: 3", body=b"abc"), HttpResponse(200, [], b"abc")),
     "no-body": (
         GET,
-        response(b"Content-Length: 0", b"X: 1", b"x:  2 "),
+        build_response(b"Content-Length: 0", b"X: 1", b"x:  2 "),
         HttpResponse(200, [(b"X", b"1"), (b"x", b"2")]),
     ),
     "chunked": (
         GET,
-        response(b"Transfer-Encoding: chunked", body=b"3;x\r\nabc\r\n02\r\nde\r\n0\r\nTrailer: dropped\r\n\r\n"),
+        build_response(b"Transfer-Encoding: chunked", body=b"3;x\r\nabc\r\n02\r\nde\r\n0\r\nTrailer: dropped\r\n\r\n"),
         HttpResponse(200, [], b"abcde"),
     ),
     "both-lengths": (
         GET,
-        response(b"Content-Length: 7", b"Transfer-Encoding: Chunked", body=b"3\r\nabc\r\n0\r\n\r\n"),
+        build_response(b"Content-Length: 7", b"Transfer-Encoding: Chunked", body=b"3\r\nabc\r\n0\r\n\r\n"),
         HttpResponse(200, [], b"abc"),
     ),
     "bare-lf": (GET, b"HTTP/1.1 200 OK\nA: b\r\nContent-Length: 2\n\nok", HttpResponse(200, [(b"A", b"b")], b"ok")),
-    "204": (GET, response(b"X: 1", status=b"204 No Content"), HttpResponse(204, [(b"X", b"1")])),
+    "204": (GET, build_response(b"X: 1", status=b"204 No Content"), HttpResponse(204, [(b"X", b"1")])),
     "304": (
         GET,
-        response(b"Content-Length: 99", status=b"304 Not Modified"),
+        build_response(b"Content-Length: 99", status=b"304 Not Modified"),
         HttpResponse(304, [(b"Content-Length", b"99")]),
     ),
-    "head": (HEAD, response(b"Content-Length: 99999"), HttpResponse(200, [(b"Content-Length", b"99999")])),
-    "head-chunked": (HEAD, response(b"Transfer-Encoding: chunked"), HttpResponse(200, [])),
+    "head": (HEAD, build_response(b"Content-Length: 99999"), HttpResponse(200, [(b"Content-Length", b"99999")])),
+    "head-chunked": (HEAD, build_response(b"Transfer-Encoding: chunked"), HttpResponse(200, [])),
     "interim": (
         POST,
-        response(b"Link: x", status=b"103 Early Hints") + response(status=b"100 Continue") + OK,
+        build_response(b"Link: x", status=b"103 Early Hints") + build_response(status=b"100 Continue") + OK,
         HttpResponse(200, [], b"ok"),
     ),
     "hop-by-hop": (
         GET,
-        response(b"Connection: X-A, keep-alive", b"x-a: 1", b"Keep-Alive: timeout=5", b"X-B: 2", b"Content-Length: 0"),
+        build_response(
+            b"Connection: X-A, keep-alive", b"x-a: 1", b"Keep-Alive: timeout=5", b"X-B: 2", b"Content-Length: 0"
+        ),
         HttpResponse(200, [(b"X-B", b"2")]),
     ),
     "latin-1-and-no-phrase": (
         GET,
-        response(b"X: \xe9", b"Content-Length: 0", status=b"299"),
+        build_response(b"X: \xe9", b"Content-Length: 0", status=b"299"),
         HttpResponse(299, [(b"X", b"\xe9")]),
     ),
-    "at-the-limit": (GET, response(b"Content-Length: 1000", body=b"x" * 1000), HttpResponse(200, [], b"x" * 1000)),
+    "at-the-limit": (
+        GET,
+        build_response(b"Content-Length: 1000", body=b"x" * 1000),
+        HttpResponse(200, [], b"x" * 1000),
+    ),
 }
 
 
-@pytest.mark.parametrize(("request_", "raw", "expected"), GOOD.values(), ids=GOOD.keys())
-def test_reads_a_response_however_it_is_cut(run, request_: HttpRequest, raw: bytes, expected: HttpResponse) -> None:
-    async def byte_by_byte(peer: Peer, _: int) -> None:
+@pytest.mark.parametrize(("request_", "raw", "expected"), VALID_RESPONSES.values(), ids=VALID_RESPONSES.keys())
+def test_response_parsing_does_not_depend_on_split_position(
+    run, request_: HttpRequest, raw: bytes, expected: HttpResponse
+) -> None:
+    async def byte_by_byte(peer: RawPeer, _: int) -> None:
         await peer.request()
         for i in range(len(raw)):
             peer.send(raw[i : i + 1])
             await peer.writer.drain()
 
-    async def scene() -> None:
-        for script in (says(raw), byte_by_byte):
-            async with app(script) as (client, _):
-                assert await outcome(client, request_) == expected
+    async def scenario() -> None:
+        for script in (respond_with(raw), byte_by_byte):
+            async with running_app(script) as (client, _):
+                assert await send_request(client, request_) == expected
 
-    run(scene())
+    run(scenario())
 
 
 @pytest.mark.parametrize("times", [2, 3])
-def test_a_length_that_is_said_again_is_the_same(run, times: int) -> None:
-    sloppy = response(*[b"Content-Length: 2", b"A: b"] * times, body=b"ok")
+def test_repeated_identical_content_length_is_accepted(run, times: int) -> None:
+    sloppy = build_response(*[b"Content-Length: 2", b"A: b"] * times, body=b"ok")
 
-    async def scene() -> None:
-        async with app(says(sloppy, OK), idle_timeout=60.0) as (client, played):
-            assert await outcome(client, GET) == HttpResponse(200, [(b"A", b"b")] * times, b"ok")
-            assert await outcome(client, GET) == HttpResponse(200, [], b"ok")
-            assert played.connections == 1
+    async def scenario() -> None:
+        async with running_app(respond_with(sloppy, OK), idle_timeout=60.0) as (client, fake_app):
+            assert await send_request(client, GET) == HttpResponse(200, [(b"A", b"b")] * times, b"ok")
+            assert await send_request(client, GET) == HttpResponse(200, [], b"ok")
+            assert fake_app.connections == 1
 
-    run(scene())
+    run(scenario())
 
 
-CLOSED = {
-    "until-close": (response(b"X: 1", body=b"abc"), HttpResponse(200, [(b"X", b"1")], b"abc")),
-    "until-close-empty": (response(), HttpResponse(200, [])),
-    "http-1.0": (response(body=b"abc", version=b"1.0"), HttpResponse(200, [], b"abc")),
-    "close": (response(b"Connection: close", b"Content-Length: 3", body=b"abc"), HttpResponse(200, [], b"abc")),
+CLOSE_DELIMITED_RESPONSES = {
+    "until-close": (build_response(b"X: 1", body=b"abc"), HttpResponse(200, [(b"X", b"1")], b"abc")),
+    "until-close-empty": (build_response(), HttpResponse(200, [])),
+    "http-1.0": (build_response(body=b"abc", version=b"1.0"), HttpResponse(200, [], b"abc")),
+    "close": (build_response(b"Connection: close", b"Content-Length: 3", body=b"abc"), HttpResponse(200, [], b"abc")),
 }
 
 
-@pytest.mark.parametrize(("raw", "expected"), CLOSED.values(), ids=CLOSED.keys())
-def test_reads_a_response_that_ends_with_the_connection(run, raw: bytes, expected: HttpResponse) -> None:
-    async def scene() -> None:
-        async with app(says(raw, then_close=True)) as (client, played):
+@pytest.mark.parametrize(("raw", "expected"), CLOSE_DELIMITED_RESPONSES.values(), ids=CLOSE_DELIMITED_RESPONSES.keys())
+def test_response_delimited_by_connection_close_is_read(run, raw: bytes, expected: HttpResponse) -> None:
+    async def scenario() -> None:
+        async with running_app(respond_with(raw, then_close=True)) as (client, fake_app):
             for _ in range(3):
-                assert await outcome(client, POST) == expected
-            assert played.connections == 3
+                assert await send_request(client, POST) == expected
+            assert fake_app.connections == 3
 
-    run(scene())
+    run(scenario())
 
 
-BAD = {
+INVALID_RESPONSES = {
     "garbage": b"hello\r\n\r\n",
     "ssh": b"SSH-2.0-OpenSSH_9.2\r\n",
     "no-such-version": b"HTTP/3.7 200 OK\r\n\r\n",
-    "bad-length": response(b"Content-Length: abc"),
-    "two-lengths": response(b"Content-Length: 1", b"Content-Length: 2", body=b"ab"),
-    "bad-chunk": response(b"Transfer-Encoding: chunked", body=b"xyz\r\n"),
-    "chunk-with-bare-lf": response(b"Transfer-Encoding: chunked", body=b"3\nabc\n0\n\n"),
-    "chunk-extensions-without-end": response(b"Transfer-Encoding: chunked", body=b"3;" + b"a" * 2000),
-    "trailer-without-end": response(b"Transfer-Encoding: chunked", body=b"0\r\nA: " + b"a" * 70_000),
-    "unknown-coding": response(b"Transfer-Encoding: gzip", body=b"abc"),
-    "gzip-chunked": response(b"Transfer-Encoding: gzip, chunked", body=b"0\r\n\r\n"),
-    "101": response(b"Connection: upgrade", b"Upgrade: websocket", status=b"101 Switching Protocols"),
-    "nul": response(b"A: b\0c", b"Content-Length: 0"),
-    "fields-too-long": response(b"A: " + b"a" * 70_000, b"Content-Length: 0"),
-    "fields-too-many": response(*[b"A: b"] * 300, b"Content-Length: 0"),
+    "bad-length": build_response(b"Content-Length: abc"),
+    "two-lengths": build_response(b"Content-Length: 1", b"Content-Length: 2", body=b"ab"),
+    "bad-chunk": build_response(b"Transfer-Encoding: chunked", body=b"xyz\r\n"),
+    "chunk-with-bare-lf": build_response(b"Transfer-Encoding: chunked", body=b"3\nabc\n0\n\n"),
+    "chunk-extensions-without-end": build_response(b"Transfer-Encoding: chunked", body=b"3;" + b"a" * 2000),
+    "trailer-without-end": build_response(b"Transfer-Encoding: chunked", body=b"0\r\nA: " + b"a" * 70_000),
+    "unknown-coding": build_response(b"Transfer-Encoding: gzip", body=b"abc"),
+    "gzip-chunked": build_response(b"Transfer-Encoding: gzip, chunked", body=b"0\r\n\r\n"),
+    "101": build_response(b"Connection: upgrade", b"Upgrade: websocket", status=b"101 Switching Protocols"),
+    "nul": build_response(b"A: b\0c", b"Content-Length: 0"),
+    "fields-too-long": build_response(b"A: " + b"a" * 70_000, b"Content-Length: 0"),
+    "fields-too-many": build_response(*[b"A: b"] * 300, b"Content-Length: 0"),
     "head-without-end": b"HTTP/1.1 200 OK\r\n" + b"A: " + b"a" * 70_000,
 }
 
 
-@pytest.mark.parametrize("raw", BAD.values(), ids=BAD.keys())
-def test_what_is_not_http_is_broken(run, raw: bytes) -> None:
-    async def scene() -> None:
-        async with app(says(raw)) as (client, _):
-            failed = await outcome(client, GET)
-            assert isinstance(failed, Failed)
-            assert failed.failure is Failure.BROKEN
+@pytest.mark.parametrize("raw", INVALID_RESPONSES.values(), ids=INVALID_RESPONSES.keys())
+def test_invalid_http_response_fails_as_broken(run, raw: bytes) -> None:
+    async def scenario() -> None:
+        async with running_app(respond_with(raw)) as (client, _):
+            failed = await send_request(client, GET)
+            assert isinstance(failed, RequestFailure)
+            assert failed.kind is FailureKind.CONNECTION_BROKEN
             assert failed.detail
 
-    run(scene())
+    run(scenario())
 
 
 @pytest.mark.parametrize(
@@ -256,15 +268,15 @@ def test_what_is_not_http_is_broken(run, raw: bytes) -> None:
     [
         b"",
         b"HTTP/1.1 200",
-        response(b"Content-Length: 5", body=b"ab"),
-        response(b"Transfer-Encoding: chunked", body=b"5\r\nab"),
+        build_response(b"Content-Length: 5", body=b"ab"),
+        build_response(b"Transfer-Encoding: chunked", body=b"5\r\nab"),
     ],
     ids=["nothing", "status-line", "content-length", "chunked"],
 )
 @pytest.mark.parametrize("request_", [GET, POST], ids=["get", "post"])
 @pytest.mark.parametrize("reset", [False, True], ids=["closed", "reset"])
-def test_what_breaks_off_is_broken_and_not_repeated(run, raw: bytes, request_: HttpRequest, reset: bool) -> None:
-    async def script(peer: Peer, _: int) -> None:
+def test_truncated_response_fails_as_broken_without_retry(run, raw: bytes, request_: HttpRequest, reset: bool) -> None:
+    async def script(peer: RawPeer, _: int) -> None:
         await peer.request()
         peer.send(raw)
         await peer.writer.drain()
@@ -273,85 +285,85 @@ def test_what_breaks_off_is_broken_and_not_repeated(run, raw: bytes, request_: H
         else:
             await peer.close()
 
-    async def scene() -> None:
-        async with app(script) as (client, played):
-            failed = await outcome(client, request_)
-            assert isinstance(failed, Failed)
-            assert failed.failure is Failure.BROKEN
-            assert played.connections == 1
+    async def scenario() -> None:
+        async with running_app(script) as (client, fake_app):
+            failed = await send_request(client, request_)
+            assert isinstance(failed, RequestFailure)
+            assert failed.kind is FailureKind.CONNECTION_BROKEN
+            assert fake_app.connections == 1
 
-    run(scene())
+    run(scenario())
 
 
-def test_nobody_listens(run, free_port: int) -> None:
-    async def scene() -> None:
+def test_request_to_closed_port_fails_as_refused(run, free_port: int) -> None:
+    async def scenario() -> None:
         client = Client("127.0.0.1", free_port, max_response=1000)
-        failed = await outcome(client, GET)
-        assert isinstance(failed, Failed)
-        assert failed.failure is Failure.REFUSED
+        failed = await send_request(client, GET)
+        assert isinstance(failed, RequestFailure)
+        assert failed.kind is FailureKind.CONNECTION_REFUSED
         assert str(free_port) in failed.detail
         await client.close()
 
-    run(scene())
+    run(scenario())
 
 
-def test_too_large_by_its_own_word_or_by_count(run) -> None:
-    async def scene() -> None:
+def test_response_over_size_limit_fails_as_too_large(run) -> None:
+    async def scenario() -> None:
         for raw in (
-            response(b"Content-Length: 1001"),
-            response(body=b"x" * 1001),
-            response(b"Transfer-Encoding: chunked", body=b"3e8\r\n" + b"x" * 1000 + b"\r\n1\r\nx\r\n"),
+            build_response(b"Content-Length: 1001"),
+            build_response(body=b"x" * 1001),
+            build_response(b"Transfer-Encoding: chunked", body=b"3e8\r\n" + b"x" * 1000 + b"\r\n1\r\nx\r\n"),
         ):
-            async with app(says(raw)) as (client, _):
-                failed = await outcome(client, GET)
-                assert isinstance(failed, Failed)
-                assert (failed.failure, failed.status) == (Failure.TOO_LARGE, 200)
+            async with running_app(respond_with(raw)) as (client, _):
+                failed = await send_request(client, GET)
+                assert isinstance(failed, RequestFailure)
+                assert (failed.kind, failed.status) == (FailureKind.TOO_LARGE, 200)
 
-    run(scene())
+    run(scenario())
 
 
 @pytest.mark.parametrize(
     ("raw", "failure"),
     [
-        (b"", Failure.TIMEOUT),
-        (b"HTTP/1.1 200 OK\r\nA: b\r\n", Failure.TIMEOUT),
-        (b"HTTP/1.1 100 Continue\r\n\r\n", Failure.TIMEOUT),
-        (response(b"Content-Length: 5", body=b"ab"), Failure.TOO_LARGE),
-        (response(body=b"data: x\n\n"), Failure.TOO_LARGE),
+        (b"", FailureKind.TIMEOUT),
+        (b"HTTP/1.1 200 OK\r\nA: b\r\n", FailureKind.TIMEOUT),
+        (b"HTTP/1.1 100 Continue\r\n\r\n", FailureKind.TIMEOUT),
+        (build_response(b"Content-Length: 5", body=b"ab"), FailureKind.TOO_LARGE),
+        (build_response(body=b"data: x\n\n"), FailureKind.TOO_LARGE),
     ],
     ids=["nothing", "half-a-head", "interim", "half-a-body", "stream"],
 )
-def test_no_whole_response_in_time(run, raw: bytes, failure: Failure) -> None:
-    async def scene() -> None:
-        async with app(says(raw)) as (client, played):
+def test_incomplete_response_fails_at_timeout(run, raw: bytes, failure: FailureKind) -> None:
+    async def scenario() -> None:
+        async with running_app(respond_with(raw)) as (client, fake_app):
             # By then it has to be connected, and what came read, also on a machine with too much to do.
-            failed = await outcome(client, GET, timeout=1.0)
-            assert isinstance(failed, Failed)
-            assert (failed.failure, failed.status) == (failure, 200 if failure is Failure.TOO_LARGE else None)
-            await played.ended()  # the connection is gone, so nothing late is read as the next answer
+            failed = await send_request(client, GET, timeout=1.0)
+            assert isinstance(failed, RequestFailure)
+            assert (failed.kind, failed.status) == (failure, 200 if failure is FailureKind.TOO_LARGE else None)
+            await fake_app.wait_closed()  # the connection is gone, so nothing late is read as the next answer
 
-    run(scene())
+    run(scenario())
 
 
-def test_connections_are_kept_and_the_last_used_comes_first(run) -> None:
+def test_connections_are_reused_in_lifo_order(run) -> None:
     order: list[int] = []
 
-    async def script(peer: Peer, number: int) -> None:
+    async def script(peer: RawPeer, number: int) -> None:
         while True:
             await peer.request()
             order.append(number)
             peer.send(OK)
 
-    async def scene() -> None:
-        async with app(script, idle_timeout=60.0) as (client, played):
-            await asyncio.gather(outcome(client, GET), outcome(client, GET))
-            assert played.connections == 2
+    async def scenario() -> None:
+        async with running_app(script, idle_timeout=60.0) as (client, fake_app):
+            await asyncio.gather(send_request(client, GET), send_request(client, GET))
+            assert fake_app.connections == 2
             for _ in range(5):
-                await outcome(client, POST)
-            assert played.connections == 2
+                await send_request(client, POST)
+            assert fake_app.connections == 2
             assert len(set(order[2:])) == 1
 
-    run(scene())
+    run(scenario())
 
 
 @pytest.mark.parametrize(
@@ -362,81 +374,83 @@ def test_connections_are_kept_and_the_last_used_comes_first(run) -> None:
         OK.replace(b"\r\n\r\n", b"\r\nKeep-Alive: timeout=0\r\n\r\n"),
         OK + b"surplus",
         OK + OK,
-        response(b"Content-Length: 2", b"Transfer-Encoding: chunked", body=b"2\r\nok\r\n0\r\n\r\n"),
-        response(
+        build_response(b"Content-Length: 2", b"Transfer-Encoding: chunked", body=b"2\r\nok\r\n0\r\n\r\n"),
+        build_response(
             b"Connection: keep-alive", b"Transfer-Encoding: chunked", body=b"2\r\nok\r\n0\r\n\r\n", version=b"1.0"
         ),
     ],
     ids=["close", "http-1.0", "timeout-0", "surplus-bytes", "surplus-response", "both-lengths", "chunked-1.0"],
 )
-def test_what_cannot_be_used_again_is_not(run, raw: bytes) -> None:
-    async def scene() -> None:
-        async with app(says(raw)) as (client, played):
+def test_non_reusable_connection_is_not_reused(run, raw: bytes) -> None:
+    async def scenario() -> None:
+        async with running_app(respond_with(raw)) as (client, fake_app):
             for expected in (1, 2):
-                assert await outcome(client, POST) == HttpResponse(200, [], b"ok")
-                assert played.connections == expected
+                assert await send_request(client, POST) == HttpResponse(200, [], b"ok")
+                assert fake_app.connections == expected
 
-    run(scene())
+    run(scenario())
 
 
-def test_a_body_behind_the_answer_to_head_is_not_the_next_answer(run) -> None:
-    async def scene() -> None:
-        async with app(says(OK.replace(b"ok", b"no"), OK)) as (client, played):
-            assert (await outcome(client, HEAD)) == HttpResponse(200, [(b"Content-Length", b"2")])
-            assert (await outcome(client, GET)) == HttpResponse(200, [], b"no")
-            assert played.connections == 2
+def test_body_after_head_response_is_not_read_as_next_response(run) -> None:
+    async def scenario() -> None:
+        async with running_app(respond_with(OK.replace(b"ok", b"no"), OK)) as (client, fake_app):
+            assert (await send_request(client, HEAD)) == HttpResponse(200, [(b"Content-Length", b"2")])
+            assert (await send_request(client, GET)) == HttpResponse(200, [], b"no")
+            assert fake_app.connections == 2
 
-    run(scene())
+    run(scenario())
 
 
 NO_CONTENT = b"204 No Content"
-LATE = [
-    pytest.param(HEAD, response(b"Content-Length: 2"), b"ok", id="head"),
-    pytest.param(GET, response(b"Content-Length: 2", status=b"304 Not Modified"), b"ok", id="304"),
-    pytest.param(GET, response(b"Content-Length: 4", status=NO_CONTENT), b"null", id="204"),
-    pytest.param(GET, response(status=NO_CONTENT), b"null", id="204 that announces nothing"),
-    pytest.param(GET, response(b"Transfer-Encoding: chunked", status=NO_CONTENT), b"0\r\n\r\n", id="204 chunked"),
+LATE_BODY_CASES = [
+    pytest.param(HEAD, build_response(b"Content-Length: 2"), b"ok", id="head"),
+    pytest.param(GET, build_response(b"Content-Length: 2", status=b"304 Not Modified"), b"ok", id="304"),
+    pytest.param(GET, build_response(b"Content-Length: 4", status=NO_CONTENT), b"null", id="204"),
+    pytest.param(GET, build_response(status=NO_CONTENT), b"null", id="204 that announces nothing"),
+    pytest.param(GET, build_response(b"Transfer-Encoding: chunked", status=NO_CONTENT), b"0\r\n\r\n", id="204 chunked"),
 ]
 
 
-@pytest.mark.parametrize(("request_", "head", "late"), LATE)
-def test_a_body_that_cannot_be_is_nobodys_answer(run, request_: HttpRequest, head: bytes, late: bytes) -> None:
+@pytest.mark.parametrize(("request_", "head", "late"), LATE_BODY_CASES)
+def test_late_body_of_bodyless_response_is_not_read_as_next_response(
+    run, request_: HttpRequest, head: bytes, late: bytes
+) -> None:
     """It comes when the next call is already under way, and that is no call which could be repeated."""
 
-    async def script(peer: Peer, number: int) -> None:
+    async def script(peer: RawPeer, number: int) -> None:
         await peer.request()
         peer.send(head if number == 0 else OK)
         if number == 0:
-            await asked.wait()
+            await request_received.wait()
             peer.send(late)
 
-    async def scene() -> None:
-        async with app(script, idle_timeout=60.0) as (client, _):
-            await outcome(client, request_)
-            second, _ = ask(client, POST)
-            asked.set()
-            assert await within(second) == HttpResponse(200, [], b"ok")
+    async def scenario() -> None:
+        async with running_app(script, idle_timeout=60.0) as (client, _):
+            await send_request(client, request_)
+            second, _ = start_request(client, POST)
+            request_received.set()
+            assert await with_timeout(second) == HttpResponse(200, [], b"ok")
 
-    asked = asyncio.Event()
-    run(scene())
+    request_received = asyncio.Event()
+    run(scenario())
 
 
-def test_a_204_that_says_how_long_it_is_keeps_the_connection(run) -> None:
-    async def scene() -> None:
-        empty = response(b"Content-Length: 0", status=NO_CONTENT)
-        async with app(says(empty, empty, OK), idle_timeout=60.0) as (client, played):
+def test_204_with_zero_content_length_keeps_connection_alive(run) -> None:
+    async def scenario() -> None:
+        empty = build_response(b"Content-Length: 0", status=NO_CONTENT)
+        async with running_app(respond_with(empty, empty, OK), idle_timeout=60.0) as (client, fake_app):
             for status in (204, 204, 200):
-                assert (await outcome(client, POST)).status == status
-            assert played.connections == 1
+                assert (await send_request(client, POST)).status == status
+            assert fake_app.connections == 1
 
-    run(scene())
+    run(scenario())
 
 
-CHALLENGE = response(b"WWW-Authenticate: Basic, NTLM", b"Content-Length: 0", status=b"401 Unauthorized")
+CHALLENGE = build_response(b"WWW-Authenticate: Basic, NTLM", b"Content-Length: 0", status=b"401 Unauthorized")
 
 
 @pytest.mark.parametrize(
-    ("authorization", "answer", "connections"),
+    ("authorization", "raw_response", "connections"),
     [
         (b"NTLM TlRM", OK, 2),
         (b"negotiate YII=", OK, 2),
@@ -447,70 +461,70 @@ CHALLENGE = response(b"WWW-Authenticate: Basic, NTLM", b"Content-Length: 0", sta
         (b"", CHALLENGE.replace(b"401", b"407").replace(b"WWW", b"Proxy"), 2),
     ],
 )
-def test_a_connection_that_knows_its_user_is_for_nobody_else(
-    run, authorization: bytes, answer: bytes, connections: int
+def test_ntlm_or_negotiate_connection_is_not_reused(
+    run, authorization: bytes, raw_response: bytes, connections: int
 ) -> None:
-    async def scene() -> None:
-        async with app(says(answer, OK), idle_timeout=60.0) as (client, played):
-            await outcome(client, GET._replace(headers=[*GET.headers, (b"authorization", authorization)]))
-            await outcome(client, GET)
-            assert played.connections == connections
+    async def scenario() -> None:
+        async with running_app(respond_with(raw_response, OK), idle_timeout=60.0) as (client, fake_app):
+            await send_request(client, GET._replace(headers=[*GET.headers, (b"authorization", authorization)]))
+            await send_request(client, GET)
+            assert fake_app.connections == connections
 
-    run(scene())
+    run(scenario())
 
 
 @pytest.mark.long  # it measures time; test_quick_ack.py checks the socket option
-def test_an_answer_in_pieces_is_acknowledged_at_once(run) -> None:
+def test_partial_response_is_acked_without_delay(run) -> None:
     """With Nagle's algorithm on, the app's kernel keeps the second piece until then: 40 ms, on a kept connection."""
 
-    async def script(peer: Peer, _: int) -> None:
+    async def script(peer: RawPeer, _: int) -> None:
         sock = peer.writer.get_extra_info("socket")
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 0)
         while True:
             await peer.request()
-            peer.send(response(b"Content-Length: 2"))
+            peer.send(build_response(b"Content-Length: 2"))
             peer.send(b"ok")
 
-    async def scene() -> float:
-        async with app(script, idle_timeout=60.0) as (client, played):
+    async def scenario() -> float:
+        async with running_app(script, idle_timeout=60.0) as (client, fake_app):
             times = []
             for _ in range(31):
                 begun = time.perf_counter()
-                assert await outcome(client, GET) == HttpResponse(200, [], b"ok")
+                assert await send_request(client, GET) == HttpResponse(200, [], b"ok")
                 times.append(time.perf_counter() - begun)
-            assert played.connections == 1
+            assert fake_app.connections == 1
             return sorted(times)[3]  # with the delay only the first is quick, and without it never all are slow
 
-    assert run(scene()) < 0.03
+    assert run(scenario()) < 0.03
 
 
-def test_idle_connections_are_dropped(run) -> None:
-    async def scene() -> None:
-        async with app(says(OK), idle_timeout=0.05) as (client, played):
-            assert await outcome(client, GET) == HttpResponse(200, [], b"ok")
-            await played.ended()
-            assert played.connections == 1
+def test_idle_connections_are_closed(run) -> None:
+    async def scenario() -> None:
+        async with running_app(respond_with(OK), idle_timeout=0.05) as (client, fake_app):
+            assert await send_request(client, GET) == HttpResponse(200, [], b"ok")
+            await fake_app.wait_closed()
+            assert fake_app.connections == 1
 
-    run(scene())
+    run(scenario())
 
 
-def test_the_apps_keep_alive_timeout_is_honoured(run) -> None:
-    async def scene() -> None:
-        async with app(
-            says(OK.replace(b"\r\n\r\n", b"\r\nKeep-Alive: max=5, timeout=30\r\n\r\n")), idle_timeout=60.0
+def test_app_keep_alive_timeout_is_honored(run) -> None:
+    async def scenario() -> None:
+        async with running_app(
+            respond_with(OK.replace(b"\r\n\r\n", b"\r\nKeep-Alive: max=5, timeout=30\r\n\r\n")), idle_timeout=60.0
         ) as (client, _):
             now = asyncio.get_running_loop().time
             before = now()
-            await outcome(client, GET)
-            (kept,) = client._idle
-            assert before + 15 <= kept.idle_until <= now() + 15
+            await send_request(client, GET)
+            (connection,) = client._idle_connections
+            assert before + 15 <= connection.idle_until <= now() + 15
 
-    run(scene())
+    run(scenario())
 
 
 @pytest.mark.parametrize("method", [b"GET", b"HEAD", b"PUT", b"DELETE", b"OPTIONS", b"TRACE"])
-def test_a_kept_connection_found_closed_is_repeated_once_where_that_is_safe(run, method: bytes) -> None:
-    async def script(peer: Peer, number: int) -> None:
+def test_idempotent_request_is_retried_when_reused_connection_is_closed(run, method: bytes) -> None:
+    async def script(peer: RawPeer, number: int) -> None:
         await peer.request()
         if number == 0:
             peer.send(OK)
@@ -519,92 +533,92 @@ def test_a_kept_connection_found_closed_is_repeated_once_where_that_is_safe(run,
         else:
             peer.send(OK.replace(b"ok", b"") if method == b"HEAD" else OK)
 
-    async def scene() -> None:
-        async with app(script, idle_timeout=60.0) as (client, played):
-            await outcome(client, GET)
-            answer = await outcome(client, GET._replace(method=method))
-            assert isinstance(answer, HttpResponse)
-            assert played.connections == 2
+    async def scenario() -> None:
+        async with running_app(script, idle_timeout=60.0) as (client, fake_app):
+            await send_request(client, GET)
+            response = await send_request(client, GET._replace(method=method))
+            assert isinstance(response, HttpResponse)
+            assert fake_app.connections == 2
 
-    run(scene())
+    run(scenario())
 
 
-def test_it_is_repeated_only_once(run) -> None:
-    async def script(peer: Peer, number: int) -> None:
+def test_request_on_closed_connection_is_retried_only_once(run) -> None:
+    async def script(peer: RawPeer, number: int) -> None:
         await peer.request()
         if number == 0:
             peer.send(OK)
             await peer.request()
         peer.reset()
 
-    async def scene() -> None:
-        async with app(script, idle_timeout=60.0) as (client, played):
-            await outcome(client, GET)
-            failed = await outcome(client, GET)
-            assert isinstance(failed, Failed)
-            assert (failed.failure, failed.begun) == (Failure.BROKEN, 2)
-            assert played.connections == 2
+    async def scenario() -> None:
+        async with running_app(script, idle_timeout=60.0) as (client, fake_app):
+            await send_request(client, GET)
+            failed = await send_request(client, GET)
+            assert isinstance(failed, RequestFailure)
+            assert (failed.kind, failed.possible_starts) == (FailureKind.CONNECTION_BROKEN, 2)
+            assert fake_app.connections == 2
 
-    run(scene())
+    run(scenario())
 
 
-def test_what_broke_a_kept_connection_may_have_begun_though_the_app_is_gone_now(run) -> None:
-    async def scene() -> None:
+def test_failed_reconnect_after_reset_reports_broken_not_refused(run) -> None:
+    async def scenario() -> None:
         listening = socket.create_server(("127.0.0.1", 0))
         listening.setblocking(False)
         client = Client("127.0.0.1", listening.getsockname()[1], max_response=1000, idle_timeout=60.0)
-        first, _ = ask(client, GET)
-        accepted, _ = await within(asyncio.get_running_loop().sock_accept(listening))
-        peer = Peer(*await asyncio.open_connection(sock=accepted))
+        first, _ = start_request(client, GET)
+        accepted, _ = await with_timeout(asyncio.get_running_loop().sock_accept(listening))
+        peer = RawPeer(*await asyncio.open_connection(sock=accepted))
         await peer.request()
         peer.send(OK)
-        await within(first)
-        second, _ = ask(client, GET)
+        await with_timeout(first)
+        second, _ = start_request(client, GET)
         await peer.request()
         listening.close()
         peer.reset()
-        failed = await within(second)
-        assert isinstance(failed, Failed)
-        assert (failed.failure, failed.begun) == (Failure.BROKEN, 1)
+        failed = await with_timeout(second)
+        assert isinstance(failed, RequestFailure)
+        assert (failed.kind, failed.possible_starts) == (FailureKind.CONNECTION_BROKEN, 1)
         await client.close()
 
-    run(scene())
+    run(scenario())
 
 
-def test_an_app_that_dies_and_closes_its_listener_last_has_begun_the_request_once(
-    run, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("meshq.adapters.http.client.TURN", PATIENCE)
+def test_retry_is_not_sent_to_dying_app_that_still_listens(run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("meshq.adapters.http.client.BACKLOG_CHECK_SECONDS", WAIT_TIMEOUT_SECONDS)
 
-    async def scene() -> None:
+    async def scenario() -> None:
         loop = asyncio.get_running_loop()
         listening = socket.create_server(("127.0.0.1", 0))
         listening.setblocking(False)
         client = Client("127.0.0.1", listening.getsockname()[1], max_response=1000, idle_timeout=60.0)
-        first, _ = ask(client, GET)
-        accepted, _ = await within(loop.sock_accept(listening))
-        peer = Peer(*await asyncio.open_connection(sock=accepted))
+        first, _ = start_request(client, GET)
+        accepted, _ = await with_timeout(loop.sock_accept(listening))
+        peer = RawPeer(*await asyncio.open_connection(sock=accepted))
         await peer.request()
         peer.send(OK)
-        await within(first)
-        second, _ = ask(client, GET)
+        await with_timeout(first)
+        second, _ = start_request(client, GET)
         await peer.request()
-        (kept,) = client._open
+        (connection,) = client._open_connections
         peer.reset()
-        await until(lambda: client._open.keys() - {kept})  # the kernel has made the next connection
+        await until(lambda: client._open_connections.keys() - {connection})  # the kernel has made the next connection
         listening.close()
-        failed = await within(second)
-        assert isinstance(failed, Failed)
-        assert (failed.failure, failed.begun) == (Failure.BROKEN, 1)
+        failed = await with_timeout(second)
+        assert isinstance(failed, RequestFailure)
+        assert (failed.kind, failed.possible_starts) == (FailureKind.CONNECTION_BROKEN, 1)
         await client.close()
 
-    run(scene())
+    run(scenario())
 
 
 @pytest.mark.parametrize(("method", "begun"), [(b"POST", b""), (b"PATCH", b""), (b"GET", b"HTTP/1.1 2")])
 @pytest.mark.parametrize("reset", [False, True], ids=["closed", "reset"])
-def test_an_unknown_outcome_is_not_repeated(run, method: bytes, begun: bytes, reset: bool) -> None:
-    async def script(peer: Peer, number: int) -> None:
+def test_non_idempotent_or_partly_responded_request_is_not_retried(
+    run, method: bytes, begun: bytes, reset: bool
+) -> None:
+    async def script(peer: RawPeer, number: int) -> None:
         await peer.request()
         peer.send(OK)
         await peer.request()
@@ -615,250 +629,252 @@ def test_an_unknown_outcome_is_not_repeated(run, method: bytes, begun: bytes, re
         else:
             await peer.close()
 
-    async def scene() -> None:
-        async with app(script, idle_timeout=60.0) as (client, played):
-            await outcome(client, GET)
-            failed = await outcome(client, GET._replace(method=method))
-            assert isinstance(failed, Failed)
-            assert failed.failure is Failure.BROKEN
-            assert played.connections == 1
+    async def scenario() -> None:
+        async with running_app(script, idle_timeout=60.0) as (client, fake_app):
+            await send_request(client, GET)
+            failed = await send_request(client, GET._replace(method=method))
+            assert isinstance(failed, RequestFailure)
+            assert failed.kind is FailureKind.CONNECTION_BROKEN
+            assert fake_app.connections == 1
 
-    run(scene())
+    run(scenario())
 
 
-def test_an_answer_before_the_body_was_read_is_taken(run) -> None:
-    async def script(peer: Peer, _: int) -> None:
-        await peer.head()
-        peer.send(response(b"Content-Length: 0", status=b"413 Too Large"))
+def test_early_response_before_body_is_read_is_accepted(run) -> None:
+    async def script(peer: RawPeer, _: int) -> None:
+        await peer.read_head()
+        peer.send(build_response(b"Content-Length: 0", status=b"413 Too Large"))
         await peer.writer.drain()
 
-    async def scene() -> None:
-        async with app(script) as (client, played):
+    async def scenario() -> None:
+        async with running_app(script) as (client, fake_app):
             for expected in (1, 2):
-                assert await outcome(client, POST._replace(body=b"x" * 20_000_000)) == HttpResponse(413, [])
-                assert played.connections == expected
+                assert await send_request(client, POST._replace(body=b"x" * 20_000_000)) == HttpResponse(413, [])
+                assert fake_app.connections == expected
 
-    run(scene())
+    run(scenario())
 
 
-def test_no_request_follows_a_large_body_that_the_app_may_not_have_read(run) -> None:
+def test_connection_is_not_reused_after_large_request_body(run) -> None:
     """As gunicorn does: it answers with keep-alive, finds the rest of the body too long to drop, and closes."""
     upload = POST._replace(body=b"x" * 2**16)
 
-    async def script(peer: Peer, _: int) -> None:
+    async def script(peer: RawPeer, _: int) -> None:
         await peer.request()
         peer.send(OK)
         await peer.reader.read(1)
         await peer.close()
 
-    async def scene() -> None:
-        async with app(script) as (client, _):
-            assert [await outcome(client, each) for each in (upload, POST)] == [HttpResponse(200, [], b"ok")] * 2
+    async def scenario() -> None:
+        async with running_app(script) as (client, _):
+            assert [await send_request(client, each) for each in (upload, POST)] == [HttpResponse(200, [], b"ok")] * 2
 
-    run(scene())
+    run(scenario())
 
 
-def test_an_early_answer_counts_also_if_the_write_of_the_body_fails_first(run) -> None:
-    async def scene() -> None:
+def test_early_response_is_returned_even_if_body_write_fails_first(run) -> None:
+    async def scenario() -> None:
         loop = asyncio.get_running_loop()
         with socket.create_server(("127.0.0.1", 0)) as listener:
             listener.setblocking(False)
-            client = Client("127.0.0.1", listener.getsockname()[1], max_response=1000, idle_timeout=PATIENCE)
-            first, _ = ask(client, GET)
-            theirs, _ = await within(loop.sock_accept(listener))
-            with theirs:
-                await within(loop.sock_recv(theirs, 1))  # with the rest unread, closing resets the connection
-                theirs.send(OK)
-                await within(first)
+            client = Client(
+                "127.0.0.1", listener.getsockname()[1], max_response=1000, idle_timeout=WAIT_TIMEOUT_SECONDS
+            )
+            first, _ = start_request(client, GET)
+            app_socket, _ = await with_timeout(loop.sock_accept(listener))
+            with app_socket:
+                await with_timeout(loop.sock_recv(app_socket, 1))  # with the rest unread, closing resets the connection
+                app_socket.send(OK)
+                await with_timeout(first)
                 # Just before the request leaves, so that the event loop has seen neither the answer nor the reset.
-                loop.call_soon(theirs.send, b"HTTP/1.1 413 Too Large\r\nContent-Length: 2\r\n\r\nno")
-                loop.call_soon(theirs.close)
-                second, _ = ask(client, POST._replace(body=b"x" * 2**20))
-                assert await within(second) == HttpResponse(413, [], b"no")
-            await within(client.close())
+                loop.call_soon(app_socket.send, b"HTTP/1.1 413 Too Large\r\nContent-Length: 2\r\n\r\nno")
+                loop.call_soon(app_socket.close)
+                second, _ = start_request(client, POST._replace(body=b"x" * 2**20))
+                assert await with_timeout(second) == HttpResponse(413, [], b"no")
+            await with_timeout(client.close())
 
-    run(scene())
+    run(scenario())
 
 
 @pytest.mark.parametrize(
-    ("status", "size", "kept"),
+    ("status", "size", "is_returned"),
     [(b"413", 2**20, True), (b"200", 2**20, False), (b"500", 2**20, False), (b"413", 10, False)],
     ids=["a refused upload", "a success", "a crash", "a small request"],
 )
-def test_a_refusal_of_an_upload_counts_although_the_reset_took_its_body(run, status, size, kept) -> None:
+def test_upload_rejection_is_returned_even_if_reset_discards_its_body(run, status, size, is_returned) -> None:
     """As Java's HttpServer does: Nagle's algorithm holds the body back, and the close discards it."""
 
-    async def scene() -> None:
+    async def scenario() -> None:
         loop = asyncio.get_running_loop()
         with socket.create_server(("127.0.0.1", 0)) as listener:
             listener.setblocking(False)
             client = Client("127.0.0.1", listener.getsockname()[1], max_response=1000)
-            asked, _ = ask(client, POST._replace(body=b"x" * size))
-            theirs, _ = await within(loop.sock_accept(listener))
-            with theirs:
-                await within(loop.sock_recv(theirs, 1))  # with the rest unread, closing resets the connection
-                fields = (b"Retry-After: 3", b"Content-Type: application/json", b"Content-Length: 9")
-                theirs.send(response(*fields, status=status + b" X"))
-            answer = await within(asked)
-            if kept:
-                assert answer == HttpResponse(413, [(b"Retry-After", b"3")])
+            future, _ = start_request(client, POST._replace(body=b"x" * size))
+            app_socket, _ = await with_timeout(loop.sock_accept(listener))
+            with app_socket:
+                await with_timeout(loop.sock_recv(app_socket, 1))  # with the rest unread, closing resets the connection
+                headers = (b"Retry-After: 3", b"Content-Type: application/json", b"Content-Length: 9")
+                app_socket.send(build_response(*headers, status=status + b" X"))
+            response = await with_timeout(future)
+            if is_returned:
+                assert response == HttpResponse(413, [(b"Retry-After", b"3")])
             else:
-                assert isinstance(answer, Failed)
-                assert answer.failure is Failure.BROKEN
-            await within(client.close())
+                assert isinstance(response, RequestFailure)
+                assert response.kind is FailureKind.CONNECTION_BROKEN
+            await with_timeout(client.close())
 
-    run(scene())
+    run(scenario())
 
 
-def test_cancelling_drops_the_connection(run) -> None:
-    asked = asyncio.Event()
+def test_cancel_closes_connection(run) -> None:
+    request_received = asyncio.Event()
 
-    async def script(peer: Peer, number: int) -> None:
+    async def script(peer: RawPeer, number: int) -> None:
         await peer.request()
-        asked.set()
+        request_received.set()
         if number:
             peer.send(OK)
 
-    async def scene() -> None:
-        async with app(script) as (client, played):
-            future, cancel = ask(client, GET)
-            await within(asked.wait())
+    async def scenario() -> None:
+        async with running_app(script) as (client, fake_app):
+            future, cancel = start_request(client, GET)
+            await with_timeout(request_received.wait())
             cancel()
             cancel()
-            failed = await within(future)
-            assert isinstance(failed, Failed)
-            assert failed.failure is Failure.CANCELLED
-            await played.ended()
-            assert await outcome(client, GET) == HttpResponse(200, [], b"ok")
-            assert played.connections == 2
+            failed = await with_timeout(future)
+            assert isinstance(failed, RequestFailure)
+            assert failed.kind is FailureKind.CANCELLED
+            await fake_app.wait_closed()
+            assert await send_request(client, GET) == HttpResponse(200, [], b"ok")
+            assert fake_app.connections == 2
 
-    run(scene())
+    run(scenario())
 
 
-def test_cancelling_before_the_connection_is_made(run) -> None:
-    async def scene() -> None:
-        async with app(says(OK)) as (client, _):
-            future, cancel = ask(client, GET)
+def test_cancel_before_connect_fails_request_as_cancelled(run) -> None:
+    async def scenario() -> None:
+        async with running_app(respond_with(OK)) as (client, _):
+            future, cancel = start_request(client, GET)
             cancel()
-            failed = await within(future)
-            assert isinstance(failed, Failed)
-            assert failed.failure is Failure.CANCELLED
+            failed = await with_timeout(future)
+            assert isinstance(failed, RequestFailure)
+            assert failed.kind is FailureKind.CANCELLED
 
-    run(scene())
+    run(scenario())
 
 
-def test_cancelling_after_the_answer_does_nothing(run) -> None:
-    async def scene() -> None:
-        async with app(says(OK, OK), idle_timeout=60.0) as (client, played):
-            future, cancel = ask(client, GET)
-            assert await within(future) == HttpResponse(200, [], b"ok")
+def test_cancel_after_response_has_no_effect(run) -> None:
+    async def scenario() -> None:
+        async with running_app(respond_with(OK, OK), idle_timeout=60.0) as (client, fake_app):
+            future, cancel = start_request(client, GET)
+            assert await with_timeout(future) == HttpResponse(200, [], b"ok")
             cancel()
-            assert await outcome(client, GET) == HttpResponse(200, [], b"ok")
-            assert played.connections == 1
+            assert await send_request(client, GET) == HttpResponse(200, [], b"ok")
+            assert fake_app.connections == 1
 
-    run(scene())
+    run(scenario())
 
 
-def test_a_call_that_is_cancelled_between_its_answer_and_its_end_leaves_the_connection_alone(run) -> None:
+def test_cancel_between_response_and_callback_keeps_connection_open(run) -> None:
     """The connection may carry another call by then."""
 
     class Cancelling(Client):
-        def hand_on(self, call: Any, outcome: HttpResponse | Failed) -> None:
-            super().hand_on(call, outcome)
-            if self.answers == 1:
-                call.cancel()
+        def schedule_completion(self, pending: Any, outcome: HttpResponse | RequestFailure) -> None:
+            super().schedule_completion(pending, outcome)
+            if self.response_count == 1:
+                pending.cancel()
 
-    async def scene() -> None:
-        async with app(says(OK, OK), Cancelling, idle_timeout=60.0) as (client, played):
-            failed = await outcome(client, GET)
-            assert isinstance(failed, Failed)
-            assert failed.failure is Failure.CANCELLED
-            assert await outcome(client, GET) == HttpResponse(200, [], b"ok")
-            assert played.connections == 1
+    async def scenario() -> None:
+        async with running_app(respond_with(OK, OK), Cancelling, idle_timeout=60.0) as (client, fake_app):
+            failed = await send_request(client, GET)
+            assert isinstance(failed, RequestFailure)
+            assert failed.kind is FailureKind.CANCELLED
+            assert await send_request(client, GET) == HttpResponse(200, [], b"ok")
+            assert fake_app.connections == 1
 
-    run(scene())
+    run(scenario())
 
 
-def test_more_connections_than_allowed_are_refused(run) -> None:
-    async def scene() -> None:
-        async with app(says(b""), max_connections=2) as (client, played):
-            running = [ask(client, GET) for _ in range(2)]
-            failed = await outcome(client, GET)
-            assert isinstance(failed, Failed)
-            assert failed.failure is Failure.REFUSED
-            assert played.connections <= 2
+def test_request_over_connection_limit_is_rejected(run) -> None:
+    async def scenario() -> None:
+        async with running_app(respond_with(b""), max_connections=2) as (client, fake_app):
+            running = [start_request(client, GET) for _ in range(2)]
+            failed = await send_request(client, GET)
+            assert isinstance(failed, RequestFailure)
+            assert failed.kind is FailureKind.CONNECTION_REFUSED
+            assert fake_app.connections <= 2
             for _, cancel in running:
                 cancel()
 
-    run(scene())
+    run(scenario())
 
 
-def test_a_connection_that_is_over_makes_room_at_once(run) -> None:
+def test_closed_connection_frees_its_slot_immediately(run) -> None:
     """An app that closes after each answer, asked again from within the answer."""
 
-    async def scene() -> None:
-        closing = response(b"Connection: close", b"Content-Length: 0")
-        async with app(says(closing, then_close=True), max_connections=1) as (client, _):
-            answers: list[HttpResponse | Failed] = []
+    async def scenario() -> None:
+        closing = build_response(b"Connection: close", b"Content-Length: 0")
+        async with running_app(respond_with(closing, then_close=True), max_connections=1) as (client, _):
+            responses: list[HttpResponse | RequestFailure] = []
             over = asyncio.Event()
 
-            def next_one(answer: HttpResponse | Failed) -> None:
-                answers.append(answer)
-                if len(answers) == 3:
+            def next_one(response: HttpResponse | RequestFailure) -> None:
+                responses.append(response)
+                if len(responses) == 3:
                     over.set()
                 else:
-                    client.request(GET, PATIENCE, next_one)
+                    client.request(GET, WAIT_TIMEOUT_SECONDS, next_one)
 
-            client.request(GET, PATIENCE, next_one)
-            await within(over.wait())
-            assert [type(each) for each in answers] == [HttpResponse] * 3
+            client.request(GET, WAIT_TIMEOUT_SECONDS, next_one)
+            await with_timeout(over.wait())
+            assert [type(each) for each in responses] == [HttpResponse] * 3
 
-    run(scene())
+    run(scenario())
 
 
 @pytest.mark.parametrize("timeout", [0.2, 0.0, None], ids=["no-answer", "no-connection", "cancelled"])
-def test_a_call_that_was_given_up_makes_room_at_once(run, timeout: float | None) -> None:
+def test_abandoned_request_frees_its_connection_slot_immediately(run, timeout: float | None) -> None:
     """Asked again from within the failure, as what waits for room at the app is."""
 
-    async def scene() -> None:
-        asked = asyncio.Event()
+    async def scenario() -> None:
+        request_received = asyncio.Event()
 
-        async def script(peer: Peer, _: int) -> None:
+        async def script(peer: RawPeer, _: int) -> None:
             if (await peer.request())[0].startswith(b"POST"):
-                asked.set()
+                request_received.set()
             else:
                 peer.send(OK)
 
-        async with app(script, max_connections=1) as (client, _):
-            answer: asyncio.Future[HttpResponse | Failed] = asyncio.get_running_loop().create_future()
+        async with running_app(script, max_connections=1) as (client, _):
+            future: asyncio.Future[HttpResponse | RequestFailure] = asyncio.get_running_loop().create_future()
 
-            def next_one(failed: HttpResponse | Failed) -> None:
-                assert isinstance(failed, Failed)
-                client.request(GET, PATIENCE, answer.set_result)
+            def next_one(failed: HttpResponse | RequestFailure) -> None:
+                assert isinstance(failed, RequestFailure)
+                client.request(GET, WAIT_TIMEOUT_SECONDS, future.set_result)
 
-            cancel = client.request(POST, PATIENCE if timeout is None else timeout, next_one)
+            cancel = client.request(POST, WAIT_TIMEOUT_SECONDS if timeout is None else timeout, next_one)
             if timeout is None:
-                await within(asked.wait())
+                await with_timeout(request_received.wait())
                 cancel()
-            assert await within(answer) == HttpResponse(200, [], b"ok")
+            assert await with_timeout(future) == HttpResponse(200, [], b"ok")
 
-    run(scene())
+    run(scenario())
 
 
-def test_close_cancels_what_runs_and_refuses_what_comes(run) -> None:
-    async def scene() -> None:
-        async with app(says(b"")) as (client, _):
-            running, connecting = ask(client, GET)[0], ask(client, POST)[0]
-            await within(client.close())
+def test_close_cancels_pending_requests_and_rejects_new_ones(run) -> None:
+    async def scenario() -> None:
+        async with running_app(respond_with(b"")) as (client, _):
+            running, connecting = start_request(client, GET)[0], start_request(client, POST)[0]
+            await with_timeout(client.close())
             for future in (running, connecting):
-                failed = await within(future)
-                assert isinstance(failed, Failed)
-                assert failed.failure is Failure.CANCELLED
-            failed = await outcome(client, GET)
-            assert isinstance(failed, Failed)
-            assert failed.failure is Failure.REFUSED
+                failed = await with_timeout(future)
+                assert isinstance(failed, RequestFailure)
+                assert failed.kind is FailureKind.CANCELLED
+            failed = await send_request(client, GET)
+            assert isinstance(failed, RequestFailure)
+            assert failed.kind is FailureKind.CONNECTION_REFUSED
 
-    run(scene())
+    run(scenario())
 
 
 @pytest.mark.parametrize(
@@ -877,56 +893,56 @@ def test_close_cancels_what_runs_and_refuses_what_comes(run) -> None:
         GET._replace(headers=[(b"X", b"\x0b")]),
     ],
 )
-def test_never_splits_a_request(run, request_: HttpRequest) -> None:
-    async def scene() -> None:
-        async with app(says(OK)) as (client, played):
-            failed = await outcome(client, request_)
-            assert isinstance(failed, Failed)
-            assert failed.failure is Failure.BROKEN
-            assert played.connections == 0
+def test_request_splitting_attempt_is_not_sent(run, request_: HttpRequest) -> None:
+    async def scenario() -> None:
+        async with running_app(respond_with(OK)) as (client, fake_app):
+            failed = await send_request(client, request_)
+            assert isinstance(failed, RequestFailure)
+            assert failed.kind is FailureKind.CONNECTION_BROKEN
+            assert fake_app.connections == 0
 
-    run(scene())
+    run(scenario())
 
 
-def test_against_our_own_server(run) -> None:
-    async def scene() -> None:
-        async with serving(echo) as (_, port):
+def test_client_handles_concurrent_requests_to_meshq_server(run) -> None:
+    async def scenario() -> None:
+        async with running_server(echo) as (_, port):
             client = Client("127.0.0.1", port, max_response=1000)
-            answers = await asyncio.gather(
-                *(outcome(client, POST._replace(target=b"/%d" % i, body=b"%d" % i)) for i in range(100))
+            responses = await asyncio.gather(
+                *(send_request(client, POST._replace(target=b"/%d" % i, body=b"%d" % i)) for i in range(100))
             )
-            for i, answer in enumerate(answers):
-                assert answer == HttpResponse(200, [(b"Method", b"POST"), (b"Target", b"/%d" % i)], b"%d" % i)
+            for i, response in enumerate(responses):
+                assert response == HttpResponse(200, [(b"Method", b"POST"), (b"Target", b"/%d" % i)], b"%d" % i)
             await client.close()
 
-    run(scene())
+    run(scenario())
 
 
 @pytest.mark.parametrize("then_close", [False, True])
-def test_an_answer_is_in_memory_no_longer_than_whoever_asked_wants_it(run, then_close: bool) -> None:
+def test_response_is_freed_without_garbage_collection(run, then_close: bool) -> None:
     """Also where the collector of cycles comes seldom."""
     size = 8 * 2**20
 
-    async def scene() -> None:
-        async with app(
-            says(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % size + bytes(size)), max_response=size
+    async def scenario() -> None:
+        async with running_app(
+            respond_with(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % size + bytes(size)), max_response=size
         ) as (
             client,
             _,
         ):
             before, _ = tracemalloc.get_traced_memory()
-            answer = await outcome(client, GET)
-            assert isinstance(answer, HttpResponse)
-            assert len(answer.body) == size
+            response = await send_request(client, GET)
+            assert isinstance(response, HttpResponse)
+            assert len(response.body) == size
             if then_close:
-                await within(client.close())
-            del answer
+                await with_timeout(client.close())
+            del response
             assert tracemalloc.get_traced_memory()[0] - before < size // 2
 
     gc.disable()
     tracemalloc.start()
     try:
-        run(scene())
+        run(scenario())
     finally:
         tracemalloc.stop()
         gc.enable()

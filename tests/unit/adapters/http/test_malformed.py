@@ -6,11 +6,11 @@ import h11
 import pytest
 
 from meshq.adapters.http.server import Limits
-from meshq.interfaces import Exchange
+from meshq.interfaces import HttpExchange
 from tests.data.corpus.malformed_http import CASES, Case
-from tests.support.http_tools import LOOPS, connected, echo, serving
+from tests.support.http_tools import LOOPS, connected, echo, running_server
 
-GOOD = b"POST /good HTTP/1.1\r\nHost: localhost\r\nContent-Length: 2\r\n\r\nok"
+VALID_REQUEST = b"POST /good HTTP/1.1\r\nHost: localhost\r\nContent-Length: 2\r\n\r\nok"
 
 
 @pytest.fixture(params=LOOPS)
@@ -19,56 +19,56 @@ def run(request):
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
-def test_is_refused(run, case: Case) -> None:
-    seen: list[Exchange] = []
+def test_malformed_request_is_rejected_before_handler(run, case: Case) -> None:
+    received: list[HttpExchange] = []
 
-    def handler(exchange: Exchange) -> None:
+    def handler(exchange: HttpExchange) -> None:
         if exchange.request.target != b"/good":
-            seen.append(exchange)
+            received.append(exchange)
         echo(exchange)
 
-    async def scene() -> None:
-        async with serving(handler) as (_, port):
+    async def scenario() -> None:
+        async with running_server(handler) as (_, port):
             async with connected(port) as peer:
                 peer.send(case.raw)
                 if case.status is None:
                     peer.writer.write_eof()
-                    assert await peer.rest() == b""
+                    assert await peer.read_to_eof() == b""
                 else:
-                    answer = await peer.answer()
-                    assert answer.status == case.status, answer.body
-                    assert answer.get(b"connection") == b"close"
-                    assert answer.get(b"content-type") == b"application/problem+json"
-                    assert b'"detail": "' in answer.body
-                    assert b'"status": %d' % case.status in answer.body
+                    response = await peer.read_response()
+                    assert response.status == case.status, response.body
+                    assert response.get(b"connection") == b"close"
+                    assert response.get(b"content-type") == b"application/problem+json"
+                    assert b'"detail": "' in response.body
+                    assert b'"status": %d' % case.status in response.body
                     peer.writer.write_eof()
-                    assert await peer.rest() == b""
+                    assert await peer.read_to_eof() == b""
             async with connected(port) as peer:
-                peer.send(GOOD)
-                assert (await peer.answer()).body == b"ok"
-        assert seen == []
+                peer.send(VALID_REQUEST)
+                assert (await peer.read_response()).body == b"ok"
+        assert received == []
 
-    run(scene())
+    run(scenario())
 
 
 @pytest.mark.parametrize("case", [c for c in CASES if c.status is not None], ids=lambda case: case.name)
-def test_is_refused_behind_a_good_request_and_takes_nothing_after_it(case: Case) -> None:
+def test_pipelined_malformed_request_is_rejected_and_ends_connection(case: Case) -> None:
     targets: list[bytes] = []
 
-    def handler(exchange: Exchange) -> None:
+    def handler(exchange: HttpExchange) -> None:
         targets.append(exchange.request.target)
         echo(exchange)
 
-    async def scene() -> None:
-        async with serving(handler) as (_, port), connected(port) as peer:
-            peer.send(GOOD + case.raw + GOOD)
-            assert (await peer.answer()).body == b"ok"
-            assert (await peer.answer()).status == case.status
+    async def scenario() -> None:
+        async with running_server(handler) as (_, port), connected(port) as peer:
+            peer.send(VALID_REQUEST + case.raw + VALID_REQUEST)
+            assert (await peer.read_response()).body == b"ok"
+            assert (await peer.read_response()).status == case.status
             peer.writer.write_eof()
-            assert await peer.rest() == b""
+            assert await peer.read_to_eof() == b""
         assert targets == [b"/good"]
 
-    asyncio.run(scene())
+    asyncio.run(scenario())
 
 
 def h11_accepts(raw: bytes) -> bool:
@@ -85,14 +85,14 @@ def h11_accepts(raw: bytes) -> bool:
         return False
 
 
-def test_the_corpus_is_wider_than_a_second_parsers_strictness() -> None:
-    refused_by_both = [case.name for case in CASES if not h11_accepts(case.raw)]
-    assert len(refused_by_both) > 80
+def test_corpus_has_unique_cases_and_many_are_also_rejected_by_h11() -> None:
+    rejected_by_both = [case.name for case in CASES if not h11_accepts(case.raw)]
+    assert len(rejected_by_both) > 80
     assert len({case.name for case in CASES}) == len(CASES)
     assert len({case.raw for case in CASES}) == len(CASES)
 
 
-def test_limits_are_taken_from_the_settings() -> None:
+def test_configured_size_limits_are_enforced() -> None:
     limits = Limits(max_body=3, max_header=60, max_headers=2)
     cases = {
         b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\n\r\n": 413,
@@ -104,11 +104,11 @@ def test_limits_are_taken_from_the_settings() -> None:
         b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc": 200,
     }
 
-    async def scene() -> None:
-        async with serving(echo, limits) as (_, port):
+    async def scenario() -> None:
+        async with running_server(echo, limits) as (_, port):
             for raw, status in cases.items():
                 async with connected(port) as peer:
                     peer.send(raw)
-                    assert (await peer.answer()).status == status, raw
+                    assert (await peer.read_response()).status == status, raw
 
-    asyncio.run(scene())
+    asyncio.run(scenario())

@@ -8,9 +8,9 @@ import pytest
 
 from meshq.adapters.http.probe import ProbeResult, probe
 from meshq.adapters.http.server import Limits, Server
-from meshq.core.http import HttpResponse, header
-from meshq.interfaces import Exchange
-from tests.support.http_tools import LOOPS, Handler, serving, within
+from meshq.core.http import HttpResponse, get_header
+from meshq.interfaces import HttpExchange
+from tests.support.http_tools import LOOPS, RecordingHandler, running_server, with_timeout
 
 
 @pytest.fixture(params=LOOPS)
@@ -18,75 +18,75 @@ def run(request: pytest.FixtureRequest) -> Callable[..., Any]:
     return request.param  # type: ignore[no-any-return]
 
 
-def answering(exchange: Exchange) -> None:
+def respond_with_path_status(exchange: HttpExchange) -> None:
     exchange.respond(HttpResponse(int(exchange.request.target[1:]), [], b"x"))
 
 
 @pytest.mark.parametrize(
     ("status", "healthy"), [(200, True), (204, True), (302, True), (404, False), (429, False), (503, False)]
 )
-def test_asks_the_path(run, status: int, healthy: bool) -> None:
-    async def scene() -> ProbeResult:
-        async with serving(answering) as (_, port):
-            return await within(probe(port, f"/{status}", 5.0))
+def test_probe_is_healthy_only_for_2xx_and_3xx_status(run, status: int, healthy: bool) -> None:
+    async def scenario() -> ProbeResult:
+        async with running_server(respond_with_path_status) as (_, port):
+            return await with_timeout(probe(port, f"/{status}", 5.0))
 
     detail = "" if healthy else f"GET /{status} answered {status}"
-    assert run(scene()) == ProbeResult(healthy, status, detail)
+    assert run(scenario()) == ProbeResult(healthy, status, detail)
 
 
-@pytest.mark.parametrize(("host", "seen"), [("", "localhost:{}"), ("shop.example", "shop.example")])
-def test_by_a_name_that_the_app_knows(run, host: str, seen: str) -> None:
-    handler = Handler()
+@pytest.mark.parametrize(("host", "expected_host"), [("", "localhost:{}"), ("shop.example", "shop.example")])
+def test_probe_sends_host_and_app_token_headers(run, host: str, expected_host: str) -> None:
+    handler = RecordingHandler()
 
-    async def scene() -> int:
-        async with serving(handler) as (_, port):
-            asked = asyncio.ensure_future(probe(port, "/healthz", 5.0, host, "secret"))
-            await handler.asked(1)
+    async def scenario() -> int:
+        async with running_server(handler) as (_, port):
+            probe_task = asyncio.ensure_future(probe(port, "/healthz", 5.0, host, "secret"))
+            await handler.wait_for_requests(1)
             handler.exchanges[0].respond(HttpResponse(200, []))
-            assert (await within(asked)).healthy
+            assert (await with_timeout(probe_task)).healthy
             return port
 
-    port = run(scene())
+    port = run(scenario())
     headers = handler.exchanges[0].request.headers
-    assert header(headers, b"host") == seen.format(port).encode()
-    assert header(headers, b"meshq-app-token") == b"secret"
+    assert get_header(headers, b"host") == expected_host.format(port).encode()
+    assert get_header(headers, b"meshq-app-token") == b"secret"
 
 
 @pytest.mark.parametrize("path", ["", "/healthz"])
 @pytest.mark.parametrize("address", ["127.0.0.1", "::1"])
-def test_an_app_that_listens_on_either_meaning_of_localhost(run, address: str, path: str) -> None:
-    async def scene() -> ProbeResult:
+def test_probe_reaches_app_on_ipv4_or_ipv6_loopback(run, address: str, path: str) -> None:
+    async def scenario() -> ProbeResult:
         server = Server()
         port = await server.listen(address, 0, lambda exchange: exchange.respond(HttpResponse(200, [])))
         try:
-            return await within(probe(port, path, 5.0))
+            return await with_timeout(probe(port, path, 5.0))
         finally:
             await server.close(1.0)
 
-    assert run(scene()).healthy
+    assert run(scenario()).healthy
 
 
-def test_without_a_path_a_connection_is_enough(run) -> None:
-    handler = Handler()
+def test_probe_without_path_only_checks_tcp_connect(run) -> None:
+    handler = RecordingHandler()
 
-    async def scene() -> ProbeResult:
-        async with serving(handler) as (_, port):
-            return await within(probe(port, "", 5.0))
+    async def scenario() -> ProbeResult:
+        async with running_server(handler) as (_, port):
+            return await with_timeout(probe(port, "", 5.0))
 
-    assert run(scene()) == ProbeResult(True, None, "")
+    assert run(scenario()) == ProbeResult(True, None, "")
     assert handler.exchanges == []
 
 
 @pytest.mark.parametrize("path", ["", "/healthz"])
-def test_nobody_listens(run, path: str, free_port: int) -> None:
+def test_probe_of_closed_port_is_unhealthy(run, path: str, free_port: int) -> None:
     result = run(probe(free_port, path, 5.0))
     assert (result.healthy, result.status) == (False, None)
     assert str(free_port) in result.detail
 
 
-def test_no_answer_in_time(run) -> None:
-    async def scene() -> ProbeResult:
-        async with serving(Handler(), Limits()) as (_, port):
-            return await within(probe(port, "/healthz", 0.05))
+def test_probe_is_unhealthy_on_timeout(run) -> None:
+    async def scenario() -> ProbeResult:
+        async with running_server(RecordingHandler(), Limits()) as (_, port):
+            return await with_timeout(probe(port, "/healthz", 0.05))
 
-    assert run(scene()) == ProbeResult(False, None, "GET /healthz: the app did not answer in time")
+    assert run(scenario()) == ProbeResult(False, None, "GET /healthz: the app did not answer in time")

@@ -5,8 +5,7 @@ from typing import Any
 
 import pytest
 
-from meshq.core.protocol import dead_letters as dead
-from meshq.core.protocol import topology
+from meshq.core.protocol import dead_letters, topology
 from meshq.core.protocol.dead_letters import MAX_REPLAYS
 from tests.support.control import (
     BILLING,
@@ -17,35 +16,37 @@ from tests.support.control import (
 )
 from tests.support.harness import Harness
 
-ROW = ["id", "topic", "at", "reason", "status", "attempts", "instance", "path", "size"]
+SUMMARY_FIELDS = ["id", "topic", "at", "reason", "status", "attempts", "instance", "path", "size"]
 
 
-async def numbers(harness: Harness, query: str = "") -> list[int]:
-    answer = await harness.control(f"GET /v1/dead{query}")
-    assert answer.status == 200, answer.body
-    return [int(row["id"], 16) for row in answer.json()]
+async def list_numbers(harness: Harness, query: str = "") -> list[int]:
+    response = await harness.control(f"GET /v1/dead{query}")
+    assert response.status == 200, response.body
+    return [int(row["id"], 16) for row in response.json()]
 
 
-async def test_a_list_and_what_narrows_it(harness: Harness) -> None:
+async def test_dead_letter_list_is_filtered_by_topic_reason_time_id_and_limit(harness: Harness) -> None:
     await declare(harness, QUEUES)
     for number in (30, 20, 10):
-        await add_dead_letter(harness, number, dead.ATTEMPTS if number == 20 else dead.REJECTED)
+        await add_dead_letter(
+            harness, number, dead_letters.ATTEMPTS_EXHAUSTED if number == 20 else dead_letters.REJECTED
+        )
     await add_dead_letter(harness, 5, topic=BILLING)
-    answer = await harness.control("GET /v1/dead")
-    assert [list(row) for row in answer.json()] == [ROW] * 4
-    assert answer.headers.get("meshq-more") == "0"
-    assert await numbers(harness) == [30, 20, 10, 5]
-    assert await numbers(harness, "?topic=billing.v1") == [5]
-    assert await numbers(harness, "/orders.v2") == [30, 20, 10]
-    assert await numbers(harness, "/orders.v2?reason=attempts") == [20]
-    assert await numbers(harness, "?since=25m") == [20, 10, 5]
-    assert await numbers(harness, f"?id={10:032x}&id={5:032x}") == [10, 5]
-    assert await numbers(harness, "/lost") == []
+    response = await harness.control("GET /v1/dead")
+    assert [list(row) for row in response.json()] == [SUMMARY_FIELDS] * 4
+    assert response.headers.get("meshq-more") == "0"
+    assert await list_numbers(harness) == [30, 20, 10, 5]
+    assert await list_numbers(harness, "?topic=billing.v1") == [5]
+    assert await list_numbers(harness, "/orders.v2") == [30, 20, 10]
+    assert await list_numbers(harness, "/orders.v2?reason=attempts") == [20]
+    assert await list_numbers(harness, "?since=25m") == [20, 10, 5]
+    assert await list_numbers(harness, f"?id={10:032x}&id={5:032x}") == [10, 5]
+    assert await list_numbers(harness, "/lost") == []
     limited = await harness.control("GET /v1/dead/orders.v2?limit=2")
     assert (len(limited.json()), limited.headers.get("meshq-more")) == (2, "1")
 
 
-async def test_one_whole(harness: Harness) -> None:
+async def test_dead_letter_body_is_truncated_unless_all_is_requested(harness: Harness) -> None:
     await declare(harness, QUEUES)
     await add_dead_letter(harness, 1, body=b"x" * 100_000)
     shown = (await harness.control(f"GET /v1/dead/orders.v2/{1:032x}")).json()
@@ -58,20 +59,20 @@ async def test_one_whole(harness: Harness) -> None:
     assert (missing.status, missing.json()["detail"]) == (404, "orders.v2 has no dead letter 'nobody'")
 
 
-async def test_replay_and_drop(harness: Harness) -> None:
+async def test_replay_and_drop_apply_to_the_selected_dead_letters(harness: Harness) -> None:
     await declare(harness, QUEUES)
     for number in (3, 2, 1):
         await add_dead_letter(harness, number, replays=MAX_REPLAYS if number == 2 else 0)
-    said = {"all": True, "dryRun": True}
-    dry = (await harness.control("POST /v1/dead/orders.v2/replay", json=said)).json()
+    dry_run_body = {"all": True, "dryRun": True}
+    dry = (await harness.control("POST /v1/dead/orders.v2/replay", json=dry_run_body)).json()
     assert {name: dry[name] for name in list(dry)[:-1]} == {
         "dryRun": True, "done": 2, "kept": 1, "more": 0, "missing": [], "fault": None,
     }  # fmt: skip
-    assert await numbers(harness, "/orders.v2") == [3, 2, 1]
-    one = {"ids": [f"{3:032x}", "x"], "limit": 5.0, "since": "1h", "reason": "rejected"}
-    done = (await harness.control("POST /v1/dead/orders.v2/replay", json=one)).json()
+    assert await list_numbers(harness, "/orders.v2") == [3, 2, 1]
+    selection = {"ids": [f"{3:032x}", "x"], "limit": 5.0, "since": "1h", "reason": "rejected"}
+    done = (await harness.control("POST /v1/dead/orders.v2/replay", json=selection)).json()
     assert (done["done"], done["missing"]) == (1, ["x"])
-    assert [*done["letters"][0]] == [*ROW, "outcome", "queue", "detail"]
+    assert [*done["letters"][0]] == [*SUMMARY_FIELDS, "outcome", "queue", "detail"]
     assert (await harness.depth(topology.work_queue(ORDERS))).ready == 1
     forced = {"all": True, "force": True, "to": "billing@1"}
     done = (await harness.control("POST /v1/dead/orders.v2/replay", json=forced)).json()
@@ -79,12 +80,12 @@ async def test_replay_and_drop(harness: Harness) -> None:
     await add_dead_letter(harness, 4)
     done = (await harness.control("POST /v1/dead/orders.v2/drop", json={"all": True})).json()
     assert (done["done"], done["letters"][0]["outcome"]) == (1, "dropped")
-    assert await numbers(harness) == []
+    assert await list_numbers(harness) == []
 
 
-@pytest.mark.parametrize("what", ["replay", "drop"])
+@pytest.mark.parametrize("action", ["replay", "drop"])
 @pytest.mark.parametrize(
-    ("body", "headers", "status", "said"),
+    ("body", "headers", "status", "message"),
     [
         ({"all": True}, {}, 403, "needs the header Meshq-Api: 1"),
         ({"all": True}, {"Meshq-Api": "yes"}, 403, "needs the header Meshq-Api: 1"),
@@ -104,15 +105,15 @@ async def test_replay_and_drop(harness: Harness) -> None:
         (b"[]", {"Meshq-Api": "1"}, 400, "body: give a map"),
     ],
 )
-async def test_what_is_not_meant_so_changes_nothing(
-    harness: Harness, what: str, body: Any, headers: dict[str, str], status: int, said: str
+async def test_invalid_or_unauthorized_change_request_keeps_dead_letters(
+    harness: Harness, action: str, body: Any, headers: dict[str, str], status: int, message: str
 ) -> None:
     await declare(harness, QUEUES)
     await add_dead_letter(harness, 1)
     content = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
-    answer = await harness.control(f"POST /v1/dead/orders.v2/{what}", body=content, headers=headers, csrf=False)
-    assert (answer.status, said in answer.json()["detail"]) == (status, True), answer.body
-    assert await numbers(harness) == [1]
+    response = await harness.control(f"POST /v1/dead/orders.v2/{action}", body=content, headers=headers, csrf=False)
+    assert (response.status, message in response.json()["detail"]) == (status, True), response.body
+    assert await list_numbers(harness) == [1]
 
 
 @pytest.mark.parametrize(
@@ -135,33 +136,37 @@ async def test_what_is_not_meant_so_changes_nothing(
         ("GET", "/v1/dead/%0d%0a.v2", 400),
     ],
 )
-async def test_what_is_not_there(harness: Harness, method: str, path: str, status: int) -> None:
+async def test_unknown_path_wrong_method_or_invalid_query_is_rejected(
+    harness: Harness, method: str, path: str, status: int
+) -> None:
     await declare(harness, QUEUES)
     assert (await harness.control(f"{method} {path}")).status == status
 
 
-async def test_queues_count_dead_letters(harness: Harness) -> None:
+async def test_queue_rows_count_dead_letters_including_those_being_read(harness: Harness) -> None:
     await declare(harness, QUEUES)
     for number in (3, 2, 1):
         await add_dead_letter(harness, number)
     rows = (await harness.control("GET /v1/queues")).json()
     assert {(row["topic"], row["dead"]) for row in rows} == {(ORDERS, 3), (BILLING, 0)}
-    held = await (await harness.broker_client()).peek(topology.dead_queue(ORDERS), 2)
+    browsed = await (await harness.broker_client()).browse(topology.dead_letter_queue(ORDERS), 2)
     rows = (await harness.control("GET /v1/queues")).json()
     assert {(row["topic"], row["dead"]) for row in rows} == {(ORDERS, 3), (BILLING, 0)}, "looked at, and still there"
-    await held.release()
+    await browsed.release()
 
 
-async def test_a_call_that_is_not_waited_for(harness: Harness) -> None:
+async def test_durable_call_is_accepted_without_a_location_header(harness: Harness) -> None:
     await declare(harness, QUEUES)
-    answer = await harness.control(
+    response = await harness.control(
         "POST /v1/call/orders@2/list", body=b"x", headers={"Prefer": "respond-async"}, csrf=False
     )
-    assert (answer.status, answer.headers.get("location")) == (202, None), "there is nothing here to ask for the result"
-    accepted = answer.json()
+    assert (response.status, response.headers.get("location")) == (202, None), (
+        "there is nothing here to ask for the result"
+    )
+    accepted = response.json()
     assert (accepted["status"], accepted["topic"]) == ("accepted", ORDERS)
     assert (await harness.depth(topology.work_queue(ORDERS))).ready == 1
-    refused = await harness.control(
+    rejected = await harness.control(
         "POST /v1/call/orders@7/list", body=b"x", headers={"Prefer": "respond-async"}, csrf=False
     )
-    assert refused.status == 404
+    assert rejected.status == 404

@@ -11,213 +11,223 @@ from meshq.adapters.clock import SystemClock
 from meshq.adapters.embedded.broker import EmbeddedBroker, EmbeddedHub
 from meshq.control.dead_letters import manager as control
 from meshq.control.dead_letters import replay as dead_replay
-from meshq.control.dead_letters.manager import DeadLetters
-from meshq.control.dead_letters.views import LetterFilter
-from meshq.control.errors import Unreachable
+from meshq.control.dead_letters.manager import DeadLetterManager
+from meshq.control.dead_letters.views import DeadLetterFilter
+from meshq.control.errors import UnavailableError
 from meshq.core.errors import Code, Problem
-from meshq.core.protocol import dead_letters as dead
-from meshq.core.protocol import topology
+from meshq.core.protocol import dead_letters, topology
 from meshq.core.protocol.message import DeadLetter, Request, encode_dead_letter, encode_request
-from meshq.core.registry.instances import EMPTY, Snapshot
-from meshq.interfaces import BrokerAway, Peeked, Publication, QueueStats
-from meshq.messaging.durable_publisher import Fate, Told
+from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
+from meshq.interfaces import BrokerUnavailableError, BrowseResult, Publication, QueueStats
+from meshq.messaging.durable_publisher import AcceptOutcome, OutcomeCallback
 from tests.support.fakes.doubles import until
 
 ORDERS = "orders.v2"
-ALL = LetterFilter()
+ALL = DeadLetterFilter()
 
 
-class Desk:
+class ManagerHarness:
     """Five dead letters of orders.v2; `publish` is what the test makes of it."""
 
-    def __init__(self, client: EmbeddedBroker, publish: Callable[[Publication, Told], None]) -> None:
+    def __init__(self, client: EmbeddedBroker, publish: Callable[[Publication, OutcomeCallback], None]) -> None:
         self.client = client
         self.published: list[Publication] = []
 
-        def note(publication: Publication, told: Told) -> None:
+        def record_publish(publication: Publication, on_done: OutcomeCallback) -> None:
             self.published.append(publication)
-            publish(publication, told)
+            publish(publication, on_done)
 
-        async def picture() -> Snapshot:
-            return EMPTY
+        async def get_snapshot() -> Snapshot:
+            return EMPTY_SNAPSHOT
 
-        async def listed() -> list[QueueStats]:
+        async def list_queues() -> list[QueueStats]:
             return []
 
-        self.dead = DeadLetters(client, SystemClock(), note, picture, listed)
+        self.manager = DeadLetterManager(client, SystemClock(), record_publish, get_snapshot, list_queues)
 
-    async def left(self) -> list[int]:
-        return [int(row["path"][1:]) for row in (await self.dead.rows(ORDERS, ALL)).rows]
+    async def remaining_numbers(self) -> list[int]:
+        return [int(row["path"][1:]) for row in (await self.manager.list_summaries(ORDERS, ALL)).rows]
 
 
-def told(story: Callable[[Desk], Awaitable[None]], publish: Callable[[Publication, Told], None]) -> None:
+def run_scenario(
+    scenario: Callable[[ManagerHarness], Awaitable[None]], publish: Callable[[Publication, OutcomeCallback], None]
+) -> None:
     async def run() -> None:
         hub = EmbeddedHub(None, SystemClock())
         client = hub.connect("meshq-control")
         await client.open()
-        await client.declare(topology.service(ORDERS))
+        await client.declare(topology.service_topology(ORDERS))
         for number in range(5):
             request = Request(f"m-{number}", "POST", b"/%d" % number, [], None, "shop", accepted_ms=1)
             record = DeadLetter(
-                request.id, dead.REJECTED, "", topology.work_queue(ORDERS), number + 1, "", encode_request(request)
+                request.id,
+                dead_letters.REJECTED,
+                "",
+                topology.work_queue(ORDERS),
+                number + 1,
+                "",
+                encode_request(request),
             )
-            queue = topology.dead_queue(ORDERS)
-            client.publish(Publication(topology.DEAD, queue, encode_dead_letter(record), "x", "dead"), lambda _: None)
+            queue = topology.dead_letter_queue(ORDERS)
+            client.publish(
+                Publication(topology.DEAD_LETTER_EXCHANGE, queue, encode_dead_letter(record), "x", "dead"),
+                lambda _: None,
+            )
         try:
-            await story(Desk(client, publish))
+            await scenario(ManagerHarness(client, publish))
         finally:
             await hub.close()
 
     asyncio.run(run())
 
 
-def confirm(_: Publication, told: Told) -> None:
-    told(Fate.CONFIRMED)
+def confirm(_: Publication, on_done: OutcomeCallback) -> None:
+    on_done(AcceptOutcome.CONFIRMED)
 
 
-def outcomes(changed: control.Changed) -> list[tuple[str, str]]:
-    return [(letter["outcome"], letter["detail"]) for letter in changed.letters]
+def outcomes(result: control.ChangeResult) -> list[tuple[str, str]]:
+    return [(row["outcome"], row["detail"]) for row in result.outcomes]
 
 
-def test_where_the_broker_takes_no_more_the_rest_is_not_tried(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dead_replay, "AT_ONCE", 2)
-    fates: list[Fate | Problem] = [Fate.CONFIRMED, Problem(Code.UNAVAILABLE, "it is away")]
+def test_replay_stops_after_the_first_failed_publish(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dead_replay, "MAX_UNCONFIRMED_REPLAYS", 2)
+    publish_outcomes: list[AcceptOutcome | Problem] = [AcceptOutcome.CONFIRMED, Problem(Code.UNAVAILABLE, "it is away")]
 
-    async def story(desk: Desk) -> None:
-        changed = await desk.dead.replay(ORDERS, ALL, None)
-        assert outcomes(changed) == [("replayed", ""), ("kept", "it is away")] + [("kept", "not tried: it is away")] * 3
-        assert len(desk.published) == 2
-        assert await desk.left() == [1, 2, 3, 4]
+    async def scenario(harness: ManagerHarness) -> None:
+        result = await harness.manager.replay(ORDERS, ALL, None)
+        assert outcomes(result) == [("replayed", ""), ("kept", "it is away")] + [("kept", "not tried: it is away")] * 3
+        assert len(harness.published) == 2
+        assert await harness.remaining_numbers() == [1, 2, 3, 4]
 
-    told(story, lambda _, told: told(fates.pop(0)))
-
-
-def test_after_a_minute_no_more_are_tried(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dead_replay, "AT_ONCE", 2)
-    monkeypatch.setattr(dead_replay, "SECONDS", -1.0)
-
-    async def story(desk: Desk) -> None:
-        changed = await desk.dead.replay(ORDERS, ALL, None)
-        assert outcomes(changed) == [("replayed", "")] * 2 + [("kept", "not tried: -1 s have passed")] * 3
-        assert await desk.left() == [2, 3, 4]
-
-    told(story, confirm)
+    run_scenario(scenario, lambda _, on_done: on_done(publish_outcomes.pop(0)))
 
 
-def test_a_letter_that_was_lost_with_the_connection_is_said_and_there_again() -> None:
-    async def story(desk: Desk) -> None:
-        changed = await desk.dead.replay(ORDERS, LetterFilter(limit=1), None)
-        said = "it was replayed, but the connection was lost before it could be taken out of the dead letters"
-        assert outcomes(changed) == [("kept", said)]
-        await desk.client.open()
-        assert await desk.left() == [0, 1, 2, 3, 4]
+def test_replay_stops_when_its_time_budget_is_used_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dead_replay, "MAX_UNCONFIRMED_REPLAYS", 2)
+    monkeypatch.setattr(dead_replay, "REPLAY_BUDGET_SECONDS", -1.0)
+
+    async def scenario(harness: ManagerHarness) -> None:
+        result = await harness.manager.replay(ORDERS, ALL, None)
+        assert outcomes(result) == [("replayed", "")] * 2 + [("kept", "not tried: -1 s have passed")] * 3
+        assert await harness.remaining_numbers() == [2, 3, 4]
+
+    run_scenario(scenario, confirm)
+
+
+def test_dead_letter_is_kept_and_reported_if_connection_is_lost_before_ack() -> None:
+    async def scenario(harness: ManagerHarness) -> None:
+        result = await harness.manager.replay(ORDERS, DeadLetterFilter(limit=1), None)
+        detail = "it was replayed, but the connection was lost before it could be taken out of the dead letters"
+        assert outcomes(result) == [("kept", detail)]
+        await harness.client.open()
+        assert await harness.remaining_numbers() == [0, 1, 2, 3, 4]
 
     clients: list[EmbeddedBroker] = []
 
-    def cut(_: Publication, told: Told) -> None:
-        clients[0].drop("cut by the test")
-        told(Fate.CONFIRMED)
+    def cut(_: Publication, on_done: OutcomeCallback) -> None:
+        clients[0].disconnect("cut by the test")
+        on_done(AcceptOutcome.CONFIRMED)
 
-    async def with_client(desk: Desk) -> None:
-        clients.append(desk.client)
-        await story(desk)
+    async def with_client(harness: ManagerHarness) -> None:
+        clients.append(harness.client)
+        await scenario(harness)
 
-    told(with_client, cut)
-
-
-def test_what_was_done_is_told_even_where_the_second_queue_cannot_be_looked_at(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story(desk: Desk) -> None:
-        hold = desk.client.peek
-
-        async def but_not_lost(queue: str, most: int) -> Peeked:
-            if queue == topology.LOST:
-                raise BrokerAway("no leader")
-            return await hold(queue, most)
-
-        monkeypatch.setattr(desk.client, "peek", but_not_lost)
-        changed = await desk.dead.drop(ORDERS, LetterFilter(frozenset(["m-3"])))
-        assert (outcomes(changed), changed.fault) == ([("dropped", "")], "no leader")
-        with pytest.raises(Unreachable, match="no leader"):
-            await desk.dead.drop(ORDERS, LetterFilter(frozenset(["m-3"])))
-
-    told(story, confirm)
+    run_scenario(with_client, cut)
 
 
-def test_looking_has_an_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(control, "LOOK_SECONDS", 0.05)
+def test_partial_result_is_returned_if_the_second_queue_cannot_be_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(harness: ManagerHarness) -> None:
+        browse = harness.client.browse
 
-    async def story(desk: Desk) -> None:
-        async def never(queue: str, most: int) -> Peeked:
+        async def fail_on_lost_queue(queue: str, max_messages: int) -> BrowseResult:
+            if queue == topology.LOST_QUEUE:
+                raise BrokerUnavailableError("no leader")
+            return await browse(queue, max_messages)
+
+        monkeypatch.setattr(harness.client, "browse", fail_on_lost_queue)
+        result = await harness.manager.drop(ORDERS, DeadLetterFilter(frozenset(["m-3"])))
+        assert (outcomes(result), result.error) == ([("dropped", "")], "no leader")
+        with pytest.raises(UnavailableError, match="no leader"):
+            await harness.manager.drop(ORDERS, DeadLetterFilter(frozenset(["m-3"])))
+
+    run_scenario(scenario, confirm)
+
+
+def test_listing_times_out_if_the_broker_does_not_respond(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(control, "READ_TIMEOUT_SECONDS", 0.05)
+
+    async def scenario(harness: ManagerHarness) -> None:
+        async def never(queue: str, max_messages: int) -> BrowseResult:
             await asyncio.Event().wait()
             raise AssertionError
 
-        monkeypatch.setattr(desk.client, "peek", never)
-        waiting = [asyncio.ensure_future(desk.dead.rows(ORDERS, ALL)) for _ in range(3)]
-        for each in waiting:
-            with pytest.raises(Unreachable, match="did not answer within"):
-                await each
+        monkeypatch.setattr(harness.client, "browse", never)
+        waiting = [asyncio.ensure_future(harness.manager.list_summaries(ORDERS, ALL)) for _ in range(3)]
+        for task in waiting:
+            with pytest.raises(UnavailableError, match="did not answer within"):
+                await task
 
-    told(story, confirm)
-
-
-def test_after_a_while_queues_are_only_counted(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(control, "ENOUGH_SECONDS", -1.0)
-
-    async def story(desk: Desk) -> None:
-        found = await desk.dead.rows(ORDERS, ALL)
-        assert (found.rows, found.more) == ([], 5)
-
-    told(story, confirm)
+    run_scenario(scenario, confirm)
 
 
-def test_everything_is_given_back_when_looking_ends_early() -> None:
-    async def story(desk: Desk) -> None:
-        looking = asyncio.ensure_future(desk.dead.replay(ORDERS, ALL, None))
-        await until(lambda: desk.published)
-        looking.cancel()
+def test_queues_are_only_counted_after_the_read_budget_is_used_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(control, "READ_BUDGET_SECONDS", -1.0)
+
+    async def scenario(harness: ManagerHarness) -> None:
+        listing = await harness.manager.list_summaries(ORDERS, ALL)
+        assert (listing.rows, listing.remaining) == ([], 5)
+
+    run_scenario(scenario, confirm)
+
+
+def test_cancelled_replay_requeues_all_dead_letters() -> None:
+    async def scenario(harness: ManagerHarness) -> None:
+        replaying = asyncio.ensure_future(harness.manager.replay(ORDERS, ALL, None))
+        await until(lambda: harness.published)
+        replaying.cancel()
         with pytest.raises(asyncio.CancelledError):
-            await looking
-        assert await desk.left() == [0, 1, 2, 3, 4]
+            await replaying
+        assert await harness.remaining_numbers() == [0, 1, 2, 3, 4]
 
-    told(story, lambda _publication, _told: None)
-
-
-def test_no_more_are_held_than_may_be(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(control, "MAX_HELD", 3)
-
-    async def story(desk: Desk) -> None:
-        found = await desk.dead.rows(ORDERS, ALL)
-        assert (len(found.rows), found.more) == (3, 2)
-        found = await desk.dead.rows(ORDERS, LetterFilter(reason="none such"))
-        assert (found.rows, found.more) == ([], 2)
-        found = await desk.dead.rows(ORDERS, LetterFilter(limit=100))
-        assert (len(found.rows), found.more) == (3, 2)
-
-    told(story, confirm)
+    run_scenario(scenario, lambda _publication, _on_done: None)
 
 
-def test_a_second_limit_counts_what_the_first_queue_had(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story(desk: Desk) -> None:
-        looked: list[Any] = []
-        hold = desk.client.peek
+def test_fetched_messages_are_capped_and_the_rest_is_counted(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(control, "MAX_FETCHED_MESSAGES", 3)
 
-        async def noted(queue: str, most: int) -> Peeked:
-            looked.append((queue, most))
-            return await hold(queue, most)
+    async def scenario(harness: ManagerHarness) -> None:
+        listing = await harness.manager.list_summaries(ORDERS, ALL)
+        assert (len(listing.rows), listing.remaining) == (3, 2)
+        listing = await harness.manager.list_summaries(ORDERS, DeadLetterFilter(reason="none such"))
+        assert (listing.rows, listing.remaining) == ([], 2)
+        listing = await harness.manager.list_summaries(ORDERS, DeadLetterFilter(limit=100))
+        assert (len(listing.rows), listing.remaining) == (3, 2)
 
-        monkeypatch.setattr(desk.client, "peek", noted)
-        changed = await desk.dead.drop(ORDERS, LetterFilter(limit=2))
-        assert (len(changed.letters), changed.more) == (2, 3)
-        assert looked == [(topology.dead_queue(ORDERS), 2)]
-
-    told(story, confirm)
+    run_scenario(scenario, confirm)
 
 
-def test_a_dry_run_publishes_nothing() -> None:
-    async def story(desk: Desk) -> None:
-        replay = partial(desk.dead.replay, ORDERS, ALL, None)
+def test_limit_reached_in_the_first_queue_skips_the_second_queue(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(harness: ManagerHarness) -> None:
+        browse_calls: list[Any] = []
+        browse = harness.client.browse
+
+        async def record_browse(queue: str, max_messages: int) -> BrowseResult:
+            browse_calls.append((queue, max_messages))
+            return await browse(queue, max_messages)
+
+        monkeypatch.setattr(harness.client, "browse", record_browse)
+        result = await harness.manager.drop(ORDERS, DeadLetterFilter(limit=2))
+        assert (len(result.outcomes), result.remaining) == (2, 3)
+        assert browse_calls == [(topology.dead_letter_queue(ORDERS), 2)]
+
+    run_scenario(scenario, confirm)
+
+
+def test_dry_run_publishes_nothing() -> None:
+    async def scenario(harness: ManagerHarness) -> None:
+        replay = partial(harness.manager.replay, ORDERS, ALL, None)
         assert outcomes(await replay(dry_run=True)) == [("replayed", "")] * 5
-        assert desk.published == []
+        assert harness.published == []
         assert outcomes(await replay()) == [("replayed", "")] * 5
 
-    told(story, confirm)
+    run_scenario(scenario, confirm)

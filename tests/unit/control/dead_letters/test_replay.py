@@ -2,13 +2,13 @@
 
 import pytest
 
-from meshq.control.dead_letters.replay import Resend, Stays, resend
-from meshq.control.dead_letters.views import full
+from meshq.control.dead_letters.replay import ReplayMessage, ReplaySkipped, plan_replay
+from meshq.control.dead_letters.views import detail_row
 from meshq.core.errors import Code
 from meshq.core.protocol import topology
-from meshq.core.protocol.dead_letters import LOOP, MAX_REPLAYS, UNDECODABLE, Letter
+from meshq.core.protocol.dead_letters import MAX_REPLAYS, REPLAY_LOOP, UNDECODABLE, DeadLetterEntry
 from meshq.core.protocol.message import (
-    Fault,
+    ErrorReply,
     Request,
     Response,
     decode,
@@ -16,117 +16,147 @@ from meshq.core.protocol.message import (
     encode_request,
     encode_response,
 )
-from meshq.core.traffic.limits import less
+from meshq.core.traffic.limits import shrink_to_fit
 from meshq.core.traffic.routing import Route
-from tests.support.dead_letters import DIED_MS, REQUEST, WORK, found, record
+from tests.support.dead_letters import DEAD_LETTERED_AT_MS, REQUEST, WORK_QUEUE, make_dead_letter, make_entry
 
-NOW = DIED_MS + 60_000
+NOW = DEAD_LETTERED_AT_MS + 60_000
 SETTLED = topology.subscription_queue("orders", "settled", "payments.settled.v1")
-LETTER = found(encode_dead_letter(record()))
+DEAD_LETTER = make_entry(encode_dead_letter(make_dead_letter()))
 
 
-def of(request: Request, queue: str = WORK) -> Letter:
-    return LETTER._replace(records=(request,), queue=queue)
+def dead_letter_with(request: Request, queue: str = WORK_QUEUE) -> DeadLetterEntry:
+    return DEAD_LETTER._replace(records=(request,), queue=queue)
 
 
-def sent(letter: Letter, to: Route | None = None, *, force: bool = False) -> Resend:
-    plan = resend(letter, to, NOW, force)
-    assert isinstance(plan, Resend), plan
+def expect_replay(dead_letter: DeadLetterEntry, to: Route | None = None, *, force: bool = False) -> ReplayMessage:
+    plan = plan_replay(dead_letter, to, NOW, force)
+    assert isinstance(plan, ReplayMessage), plan
     return plan
 
 
-def kept(letter: Letter, to: Route | None = None, *, force: bool = False) -> Stays:
-    plan = resend(letter, to, NOW, force)
-    assert isinstance(plan, Stays), plan
+def expect_skip(dead_letter: DeadLetterEntry, to: Route | None = None, *, force: bool = False) -> ReplaySkipped:
+    plan = plan_replay(dead_letter, to, NOW, force)
+    assert isinstance(plan, ReplaySkipped), plan
     return plan
 
 
-def inside(plan: Resend) -> Request:
+def decode_request(plan: ReplayMessage) -> Request:
     (request,) = decode(plan.body)
     assert isinstance(request, Request)
     return request
 
 
-def test_it_begins_again_and_counts() -> None:
+def test_replay_resets_attempts_and_increments_the_replay_count() -> None:
     request = REQUEST._replace(
-        misses=2, proved_caller="shop", answer_to="shop.a.1", key="k", selector="^2.1", callback=b"/told", replays=1
+        selector_misses=2,
+        verified_caller="shop",
+        reply_copy_to="shop.a.1",
+        key="k",
+        selector="^2.1",
+        callback=b"/told",
+        replays=1,
     )
-    again = inside(sent(of(request)))
-    assert again == request._replace(attempt=1, misses=0, proved_caller="shop", answer_to="", replays=2)
+    again = decode_request(expect_replay(dead_letter_with(request)))
+    assert again == request._replace(attempt=1, selector_misses=0, verified_caller="shop", reply_copy_to="", replays=2)
 
 
 @pytest.mark.parametrize(
     ("queue", "exchange", "key"),
     [
-        (WORK, topology.CALLS, "orders.v2.work"),
-        ("meshq.orders.v2.key.5", topology.CALLS, "orders.v2.key.5"),
-        ("meshq.orders.v2.call", topology.CALLS, "orders.v2.work"),
-        (SETTLED, topology.DELAY, topology.delay_key(1, SETTLED)),
-        (f"{SETTLED}.k3", topology.DELAY, topology.delay_key(1, f"{SETTLED}.k3")),
+        (WORK_QUEUE, topology.CALLS_EXCHANGE, "orders.v2.work"),
+        ("meshq.orders.v2.key.5", topology.CALLS_EXCHANGE, "orders.v2.key.5"),
+        ("meshq.orders.v2.call", topology.CALLS_EXCHANGE, "orders.v2.work"),
+        (SETTLED, topology.DELAY_EXCHANGE, topology.delay_routing_key(1, SETTLED)),
+        (f"{SETTLED}.k3", topology.DELAY_EXCHANGE, topology.delay_routing_key(1, f"{SETTLED}.k3")),
     ],
 )
-def test_it_goes_to_the_queue_that_it_came_from(queue: str, exchange: str, key: str) -> None:
-    plan = sent(of(REQUEST, queue))
-    assert (plan.exchange, plan.key, plan.reply_to, plan.note) == (exchange, key, "shop.results", "")
-    assert plan.queue == (WORK if queue.endswith(".call") else queue)
+def test_replay_goes_to_the_original_queue(queue: str, exchange: str, key: str) -> None:
+    plan = expect_replay(dead_letter_with(REQUEST, queue))
+    assert (plan.exchange, plan.routing_key, plan.reply_to, plan.note) == (exchange, key, "shop.results", "")
+    assert plan.queue == (WORK_QUEUE if queue.endswith(".call") else queue)
 
 
-def test_an_event_goes_to_the_one_subscription_that_could_not_handle_it() -> None:
+def test_replayed_event_keeps_its_topic_and_has_no_reply_to() -> None:
     event = REQUEST._replace(event="payments.settled.v1", target=b"/")
-    plan = sent(of(event, SETTLED))
-    assert (inside(plan).event, plan.reply_to) == ("payments.settled.v1", "")
+    plan = expect_replay(dead_letter_with(event, SETTLED))
+    assert (decode_request(plan).event, plan.reply_to) == ("payments.settled.v1", "")
 
 
 @pytest.mark.parametrize("major", [1, 2])
 @pytest.mark.parametrize("queue", [SETTLED, topology.version_queue(SETTLED, 1)])
 def test_event_returns_to_the_subscription_queue_from_any_major_version(queue: str, major: int) -> None:
     topic = f"orders.v{major}"
-    letter = of(REQUEST._replace(event="payments.settled.v1"), queue)
+    dead_letter = dead_letter_with(REQUEST._replace(event="payments.settled.v1"), queue)
 
-    plan = sent(letter._replace(topic=topic, lies_in=topology.dead_queue(topic), sender="payments"))
+    plan = expect_replay(
+        dead_letter._replace(topic=topic, stored_in=topology.dead_letter_queue(topic), sender="payments")
+    )
 
-    assert (plan.exchange, plan.key, plan.queue) == (topology.DELAY, topology.delay_key(1, SETTLED), SETTLED)
-    assert inside(plan).proved_caller == "payments"
+    assert (plan.exchange, plan.routing_key, plan.queue) == (
+        topology.DELAY_EXCHANGE,
+        topology.delay_routing_key(1, SETTLED),
+        SETTLED,
+    )
+    assert decode_request(plan).verified_caller == "payments"
 
 
-def test_a_delayed_event_that_nobody_took_is_published_again() -> None:
-    lost = LETTER._replace(queue="event.payments.settled.v1.3", lies_in=topology.LOST, topic="payments.settled.v1")
-    plan = sent(lost)
-    assert (plan.exchange, plan.key) == (topology.EVENTS, "payments.settled.v1.3")
+def test_unrouted_delayed_event_is_republished_to_the_events_exchange() -> None:
+    lost = DEAD_LETTER._replace(
+        queue="event.payments.settled.v1.3", stored_in=topology.LOST_QUEUE, topic="payments.settled.v1"
+    )
+    plan = expect_replay(lost)
+    assert (plan.exchange, plan.routing_key) == (topology.EVENTS_EXCHANGE, "payments.settled.v1.3")
 
 
-def test_to_another_address() -> None:
+def test_replay_to_another_address_goes_to_its_work_queue() -> None:
     event = REQUEST._replace(event="payments.settled.v1", target=b"/", selector="^2.1")
-    plan = sent(of(event, SETTLED), Route("billing.v3", "^3.2"))
-    assert (plan.exchange, plan.key, plan.queue) == (topology.CALLS, "billing.v3.work", "meshq.billing.v3.work")
-    assert (inside(plan).selector, inside(plan).event, inside(plan).method) == ("^3.2", "", "POST")
+    plan = expect_replay(dead_letter_with(event, SETTLED), Route("billing.v3", "^3.2"))
+    assert (plan.exchange, plan.routing_key, plan.queue) == (
+        topology.CALLS_EXCHANGE,
+        "billing.v3.work",
+        "meshq.billing.v3.work",
+    )
+    assert (decode_request(plan).selector, decode_request(plan).event, decode_request(plan).method) == (
+        "^3.2",
+        "",
+        "POST",
+    )
     assert plan.reply_to == "", "nobody waits for the answer to an event"
 
 
-def test_a_deadline_that_is_over_is_taken_off_and_one_that_is_not_stays() -> None:
-    over = sent(of(REQUEST._replace(deadline_ms=NOW, left_ms=10)))
-    assert (inside(over).deadline_ms, inside(over).left_ms) == (None, None)
+def test_replay_removes_an_expired_deadline_and_keeps_a_future_one() -> None:
+    over = expect_replay(dead_letter_with(REQUEST._replace(deadline_ms=NOW, remaining_ms=10)))
+    assert (decode_request(over).deadline_ms, decode_request(over).remaining_ms) == (None, None)
     assert over.note == "its deadline, 2026-11-22T10:01:00.000Z, had passed and was removed"
-    open_ = sent(of(REQUEST._replace(deadline_ms=NOW + 500, left_ms=10)))
-    assert (inside(open_).deadline_ms, inside(open_).left_ms, open_.note) == (NOW + 500, 500, "")
+    open_ = expect_replay(dead_letter_with(REQUEST._replace(deadline_ms=NOW + 500, remaining_ms=10)))
+    assert (decode_request(open_).deadline_ms, decode_request(open_).remaining_ms, open_.note) == (NOW + 500, 500, "")
 
 
-def test_a_waited_call_comes_back_as_one_that_nobody_waits_for() -> None:
-    assert inside(sent(of(REQUEST._replace(accepted_ms=None), "meshq.orders.v2.call"))).accepted_ms == NOW
+def test_request_reply_call_is_replayed_as_a_durable_call() -> None:
+    assert (
+        decode_request(
+            expect_replay(dead_letter_with(REQUEST._replace(accepted_ms=None), "meshq.orders.v2.call"))
+        ).accepted_ms
+        == NOW
+    )
 
 
-def test_the_answer_goes_to_whoever_sent_it() -> None:
-    assert sent(LETTER._replace(reply_to="", sender="proved")).reply_to == "proved.results"
-    assert sent(LETTER._replace(reply_to="", sender="")).reply_to == "shop.results"
+def test_reply_to_of_a_replay_is_the_original_sender() -> None:
+    assert expect_replay(DEAD_LETTER._replace(reply_to="", sender="proved")).reply_to == "proved.results"
+    assert expect_replay(DEAD_LETTER._replace(reply_to="", sender="")).reply_to == "shop.results"
     nameless = REQUEST._replace(caller="")
-    assert sent(of(nameless)._replace(reply_to="", sender="")).reply_to == ""
+    assert expect_replay(dead_letter_with(nameless)._replace(reply_to="", sender="")).reply_to == ""
 
 
-def test_the_loop_guard() -> None:
-    often = of(REQUEST._replace(replays=MAX_REPLAYS))
-    assert kept(often).reason == LOOP
-    assert inside(sent(often, force=True)).replays == MAX_REPLAYS + 1
-    assert inside(sent(of(REQUEST._replace(replays=MAX_REPLAYS - 1)))).replays == MAX_REPLAYS
+def test_replay_limit_applies_unless_forced() -> None:
+    at_limit = dead_letter_with(REQUEST._replace(replays=MAX_REPLAYS))
+    assert expect_skip(at_limit).reason == REPLAY_LOOP
+    assert decode_request(expect_replay(at_limit, force=True)).replays == MAX_REPLAYS + 1
+    assert (
+        decode_request(expect_replay(dead_letter_with(REQUEST._replace(replays=MAX_REPLAYS - 1)))).replays
+        == MAX_REPLAYS
+    )
 
 
 @pytest.mark.parametrize(
@@ -139,28 +169,28 @@ def test_the_loop_guard() -> None:
         "event.payments.settled.v1.0",
     ],
 )
-def test_a_letter_does_not_lead_to_a_queue_of_another_topic(queue: str) -> None:
+def test_replay_to_a_queue_of_another_topic_requires_force(queue: str) -> None:
     """Who may write to its own dead letters only would otherwise reach everybody's queues through us."""
-    foreign = of(REQUEST, queue)
-    assert queue in kept(foreign).detail
-    assert sent(foreign, force=True).queue == queue
-    assert sent(foreign, Route("orders.v2", "")).queue == WORK
-    lost = foreign._replace(lies_in=topology.LOST, topic=None)
-    assert sent(lost).queue == queue, "there the broker itself says where it was to go"
+    foreign = dead_letter_with(REQUEST, queue)
+    assert queue in expect_skip(foreign).detail
+    assert expect_replay(foreign, force=True).queue == queue
+    assert expect_replay(foreign, Route("orders.v2", "")).queue == WORK_QUEUE
+    lost = foreign._replace(stored_in=topology.LOST_QUEUE, topic=None)
+    assert expect_replay(lost).queue == queue, "there the broker itself says where it was to go"
 
 
 @pytest.mark.parametrize("queue", ["", "celery", "meshq.orders.v2.dead", "meshq.orders.reply.a.b", "meshq.lost"])
-def test_a_queue_that_takes_no_messages(queue: str) -> None:
-    assert "name an address with --to" in kept(of(REQUEST, queue), force=True).detail
+def test_replay_is_skipped_if_the_original_queue_does_not_accept_calls(queue: str) -> None:
+    assert "name an address with --to" in expect_skip(dead_letter_with(REQUEST, queue), force=True).detail
 
 
-@pytest.mark.parametrize("records", [(), (REQUEST, Response("r", 200, [], b"", "x")), (record(),)])
-def test_what_is_no_message_stays(records: tuple[Request, ...]) -> None:
-    assert kept(LETTER._replace(records=records)).reason == UNDECODABLE
+@pytest.mark.parametrize("records", [(), (REQUEST, Response("r", 200, [], b"", "x")), (make_dead_letter(),)])
+def test_undecodable_dead_letter_is_not_replayed(records: tuple[Request, ...]) -> None:
+    assert expect_skip(DEAD_LETTER._replace(records=records)).reason == UNDECODABLE
 
 
-def test_several_that_travelled_together_come_back_together() -> None:
-    plan = sent(LETTER._replace(records=(REQUEST, REQUEST._replace(id="b", deadline_ms=1))))
+def test_batched_requests_are_replayed_as_one_batch() -> None:
+    plan = expect_replay(DEAD_LETTER._replace(records=(REQUEST, REQUEST._replace(id="b", deadline_ms=1))))
     assert [(message.id, message.replays) for message in decode(plan.body) if isinstance(message, Request)] == [
         (REQUEST.id, 1),
         ("b", 1),
@@ -168,44 +198,49 @@ def test_several_that_travelled_together_come_back_together() -> None:
     assert plan.note.count("had passed") == 1
 
 
-def test_an_answer_goes_back_to_its_callers_results() -> None:
-    answers = (Response("r1", 200, [], b"done", "a/1.0.0/b"), Fault("r2", Code.DEADLINE, "late", retryable=False))
-    letter = LETTER._replace(records=answers, queue="meshq.orders.results")
-    plan = sent(letter)
-    assert (plan.exchange, plan.key, plan.kind) == (topology.REPLIES, "orders.results", "result")
-    assert decode(plan.body) == list(answers)
-    assert "leave out --to" in kept(letter, Route("orders.v2", "")).detail
-    assert "does not take answers" in kept(letter._replace(queue=WORK)).detail
-    foreign = letter._replace(queue="meshq.billing.results")
-    assert "--force" in kept(foreign).detail
-    assert sent(foreign, force=True).key == "billing.results"
-    assert decode(sent(letter._replace(records=answers[:1])).body)[0] == decode(encode_response(answers[0]))[0]
+def test_dead_lettered_reply_is_replayed_to_the_callers_results_queue() -> None:
+    replies = (Response("r1", 200, [], b"done", "a/1.0.0/b"), ErrorReply("r2", Code.DEADLINE, "late", retryable=False))
+    dead_letter = DEAD_LETTER._replace(records=replies, queue="meshq.orders.results")
+    plan = expect_replay(dead_letter)
+    assert (plan.exchange, plan.routing_key, plan.kind) == (topology.REPLIES_EXCHANGE, "orders.results", "result")
+    assert decode(plan.body) == list(replies)
+    assert "leave out --to" in expect_skip(dead_letter, Route("orders.v2", "")).detail
+    assert "does not take answers" in expect_skip(dead_letter._replace(queue=WORK_QUEUE)).detail
+    foreign = dead_letter._replace(queue="meshq.billing.results")
+    assert "--force" in expect_skip(foreign).detail
+    assert expect_replay(foreign, force=True).routing_key == "billing.results"
+    assert (
+        decode(expect_replay(dead_letter._replace(records=replies[:1])).body)[0]
+        == decode(encode_response(replies[0]))[0]
+    )
 
 
 @pytest.mark.parametrize(
     ("lies_in", "queue", "to", "sender"),
     [
-        ("meshq.orders.v2.dead", WORK, None, "shop"),
-        ("meshq.orders.v2.dead", WORK, Route("orders.v3", ""), "shop"),
-        ("meshq.orders.v2.dead", WORK, Route("billing.v1", ""), ""),
-        ("meshq.mallory.v1.dead", WORK, None, ""),
-        (topology.LOST, WORK, None, ""),
+        ("meshq.orders.v2.dead", WORK_QUEUE, None, "shop"),
+        ("meshq.orders.v2.dead", WORK_QUEUE, Route("orders.v3", ""), "shop"),
+        ("meshq.orders.v2.dead", WORK_QUEUE, Route("billing.v1", ""), ""),
+        ("meshq.mallory.v1.dead", WORK_QUEUE, None, ""),
+        (topology.LOST_QUEUE, WORK_QUEUE, None, ""),
     ],
 )
-def test_who_sent_it_is_said_to_the_service_alone_that_buried_it(
+def test_authenticated_caller_is_kept_only_for_the_service_that_owns_the_dead_letter(
     lies_in: str, queue: str, to: Route | None, sender: str
 ) -> None:
     """Others could have put the letter where it lies."""
-    letter = of(REQUEST._replace(proved_caller="forged"), queue)._replace(lies_in=lies_in, sender="shop")
-    assert inside(sent(letter, to, force=True)).proved_caller == sender
+    dead_letter = dead_letter_with(REQUEST._replace(verified_caller="forged"), queue)._replace(
+        stored_in=lies_in, sender="shop"
+    )
+    assert decode_request(expect_replay(dead_letter, to, force=True)).verified_caller == sender
 
 
-def test_what_was_too_large_for_the_broker_can_be_seen_and_not_brought_back() -> None:
+def test_truncated_dead_letter_can_be_shown_but_not_replayed() -> None:
     body = encode_request(REQUEST._replace(body=b"x" * 600_000))
-    kept_of_it = less(encode_dead_letter(record()._replace(body=body)), 524_288)
-    assert len(kept_of_it) <= 524_288
-    letter = found(kept_of_it)
-    assert letter.request is not None
-    assert letter.request.target == REQUEST.target
-    assert full(letter, whole=True)["bodyCut"]
-    assert "only its beginning" in kept(letter, force=True).detail
+    truncated = shrink_to_fit(encode_dead_letter(make_dead_letter()._replace(body=body)), 524_288)
+    assert len(truncated) <= 524_288
+    dead_letter = make_entry(truncated)
+    assert dead_letter.request is not None
+    assert dead_letter.request.target == REQUEST.target
+    assert detail_row(dead_letter, full_body=True)["bodyCut"]
+    assert "only its beginning" in expect_skip(dead_letter, force=True).detail

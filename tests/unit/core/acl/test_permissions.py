@@ -7,59 +7,59 @@ from functools import partial
 
 import pytest
 
-from meshq.core.acl.definitions import permissions
-from meshq.core.acl.permissions import mesh_rules, rights, service_rules
-from meshq.core.names import BadName
+from meshq.core.acl.definitions import permission_definitions
+from meshq.core.acl.permissions import build_permissions, mesh_acl_rules, service_acl_rules
+from meshq.core.names import InvalidNameError
 from meshq.core.protocol import topology
 from meshq.core.protocol.topology import Topology
-from meshq.core.subscriptions.model import Existing, Mode
+from meshq.core.subscriptions.model import ExternalSource, SubscriptionMode
 from tests.support.subscriptions import subscription_topology
 
-ALL_OF_IT = (
-    topology.service("orders.v1", ordered=True)
-    + topology.results("orders")
-    + topology.replies("orders", "orders-7d9f-k3m2qa", "0f1e2d3c")
+FULL_TOPOLOGY = (
+    topology.service_topology("orders.v1", ordered=True)
+    + topology.results_topology("orders")
+    + topology.reply_queue_topology("orders", "orders-7d9f-k3m2qa", "0f1e2d3c")
     + subscription_topology("orders", "paid", "payments.settled.v1")
-    + subscription_topology("orders", "one", "payments.*.v1", Mode.EXCLUSIVE)
+    + subscription_topology("orders", "one", "payments.*.v1", SubscriptionMode.EXCLUSIVE)
     + subscription_topology("orders", "all", "#.v1")
-    + subscription_topology("orders", "row", "payments.settled.v1", Mode.ORDERED)
-    + topology.broadcast_subscription("orders.v1", "cast", "payments.#.v1", "orders-1")
-    + subscription_topology("orders", "again", "payments.settled.v1", Mode.REPLAY)
-    + topology.subscription(
+    + subscription_topology("orders", "row", "payments.settled.v1", SubscriptionMode.ORDERED)
+    + topology.broadcast_topology("orders.v1", "cast", "payments.#.v1", "orders-1")
+    + subscription_topology("orders", "again", "payments.settled.v1", SubscriptionMode.REPLAY)
+    + topology.subscription_topology(
         topology.version_queue(topology.subscription_queue("orders", "paid", "payments.settled.v1"), 2)
     )
 )
 
 
-def holds(expression: str, text: str) -> bool:
+def regex_matches(expression: str, text: str) -> bool:
     return re.search(expression, text) is not None
 
 
-def lacking(wanted: Topology, **limits: list[str]) -> list[str]:
+def find_forbidden(required: Topology, **limits: list[str]) -> list[str]:
     """What a service with its rights could not declare of it."""
-    given = rights("orders", **limits)  # type: ignore[arg-type]
-    readable = {each.exchange: each.read for each in given.topics}
-    missing = [queue.name for queue in wanted.queues if not holds(given.configure, queue.name)]
+    granted = build_permissions("orders", **limits)  # type: ignore[arg-type]
+    readable = {each.exchange: each.read for each in granted.topics}
+    missing = [queue.name for queue in required.queues if not regex_matches(granted.configure, queue.name)]
     missing += [
         f"{binding.destination} to {binding.source}"
-        for binding in wanted.bindings
+        for binding in required.bindings
         if not (
-            holds(given.write, binding.destination)
-            and holds(given.read, binding.source)
-            and holds(readable[binding.source], binding.key)
+            regex_matches(granted.write, binding.destination)
+            and regex_matches(granted.read, binding.source)
+            and regex_matches(readable[binding.source], binding.key)
         )
     ]
     return missing
 
 
-def test_a_service_may_declare_all_that_it_needs() -> None:
-    assert lacking(ALL_OF_IT) == []
-    assert lacking(topology.log("orders.placed.v1"), logs=["orders.placed"]) == []
-    assert lacking(topology.log("orders.placed.v1")) != []
+def test_service_permissions_cover_its_whole_topology() -> None:
+    assert find_forbidden(FULL_TOPOLOGY) == []
+    assert find_forbidden(topology.log_topology("orders.placed.v1"), logs=["orders.placed"]) == []
+    assert find_forbidden(topology.log_topology("orders.placed.v1")) != []
 
 
 @pytest.mark.parametrize(
-    ("allowed", "pattern", "may"),
+    ("allowed", "pattern", "is_allowed"),
     [
         ("payments.settled", "payments.settled", True),
         ("payments.settled", "payments.*", False),
@@ -82,17 +82,17 @@ def test_a_service_may_declare_all_that_it_needs() -> None:
         ("#", "#", True),
     ],
 )
-def test_a_subscription_may_be_as_wide_as_it_was_allowed(allowed: str, pattern: str, may: bool) -> None:
-    wanted = subscription_topology("orders", "x", f"{pattern}.v1")
-    assert (lacking(wanted, may_subscribe=[allowed]) == []) is may
+def test_subscription_cannot_be_wider_than_allowed_pattern(allowed: str, pattern: str, is_allowed: bool) -> None:
+    required = subscription_topology("orders", "x", f"{pattern}.v1")
+    assert (find_forbidden(required, may_subscribe=[allowed]) == []) is is_allowed
 
 
-def test_nothing_allowed_is_nothing() -> None:
-    given = {t.exchange: t for t in rights("orders", may_call=[], may_publish=[], may_subscribe=[]).topics}
-    assert not holds(given[topology.CALLS].write, "billing.v1.call")
-    assert holds(given[topology.CALLS].write, "orders.v1.call")
-    assert not holds(given[topology.EVENTS].write, "a.v1.0")
-    assert not holds(given[topology.EVENTS].read, "a.v1.*")
+def test_empty_allow_lists_permit_only_calls_to_self() -> None:
+    granted = {t.exchange: t for t in build_permissions("orders", may_call=[], may_publish=[], may_subscribe=[]).topics}
+    assert not regex_matches(granted[topology.CALLS_EXCHANGE].write, "billing.v1.call")
+    assert regex_matches(granted[topology.CALLS_EXCHANGE].write, "orders.v1.call")
+    assert not regex_matches(granted[topology.EVENTS_EXCHANGE].write, "a.v1.0")
+    assert not regex_matches(granted[topology.EVENTS_EXCHANGE].read, "a.v1.*")
 
 
 @pytest.mark.parametrize(
@@ -106,52 +106,65 @@ def test_nothing_allowed_is_nothing() -> None:
         {"may_subscribe": [""]},
     ],
 )
-def test_a_name_that_is_none_is_refused(bad: dict[str, list[str]]) -> None:
-    with pytest.raises(BadName):
-        rights("orders", **bad)  # type: ignore[arg-type]
-    with pytest.raises(BadName):
-        rights("log")
+def test_invalid_name_in_permissions_is_rejected(bad: dict[str, list[str]]) -> None:
+    with pytest.raises(InvalidNameError):
+        build_permissions("orders", **bad)  # type: ignore[arg-type]
+    with pytest.raises(InvalidNameError):
+        build_permissions("log")
 
 
-def test_who_sends_to_a_queue_of_others_may_write_to_the_exchange_before_it_and_to_no_more() -> None:
-    found, usual = rights("orders", sends=[Existing("images")]), rights("orders")
+def test_external_queue_destination_grants_only_default_exchange_write() -> None:
+    found, usual = (
+        build_permissions("orders", external_destinations=[ExternalSource("images")]),
+        build_permissions("orders"),
+    )
     assert re.search(found.write, "amq.default")
     assert not re.search(usual.write, "amq.default")
     assert not re.search(found.write, "images")
     assert found.topics == usual.topics
 
 
-def test_the_definitions_are_these_rights() -> None:
-    both = [rights("orders"), rights("billing")]
-    found = permissions(both, "default")
+def test_permission_definitions_list_every_user_and_topic_exchange() -> None:
+    both = [build_permissions("orders"), build_permissions("billing")]
+    found = permission_definitions(both, "default")
     assert [each["user"] for each in found["permissions"]] == ["orders", "billing"]
     assert {each["exchange"] for each in found["topic_permissions"]} == {each.exchange for each in both[0].topics}
 
 
 def test_logs_extend_the_events_that_a_service_may_bind_but_not_those_that_it_may_publish() -> None:
     limits: dict[str, list[str]] = {"may_subscribe": [], "may_publish": [], "logs": ["orders.placed"]}
-    assert lacking(topology.log("orders.placed.v1"), **limits) == []
-    assert lacking(topology.log("orders.paid.v1"), **limits) != []
-    given = rights("orders", may_publish=[], logs=["orders.placed"])
-    events = {each.exchange: each for each in given.topics}[topology.EVENTS]
-    assert not holds(events.write, "orders.placed.v1.0")
+    assert find_forbidden(topology.log_topology("orders.placed.v1"), **limits) == []
+    assert find_forbidden(topology.log_topology("orders.paid.v1"), **limits) != []
+    granted = build_permissions("orders", may_publish=[], logs=["orders.placed"])
+    events = {each.exchange: each for each in granted.topics}[topology.EVENTS_EXCHANGE]
+    assert not regex_matches(events.write, "orders.placed.v1.0")
 
 
 def test_external_queues_streams_and_exchanges_are_allowed_by_their_exact_names_and_keys() -> None:
-    given = rights(
+    granted = build_permissions(
         "orders",
-        takes=[Existing(queue="in.voices"), Existing(stream="audit"), Existing(exchange="shop", key="order.*")],
-        sends=[Existing(exchange="bills", key="bill.*"), Existing(exchange="mail", key="#")],
+        external_sources=[
+            ExternalSource(queue="in.voices"),
+            ExternalSource(stream="audit"),
+            ExternalSource(exchange="shop", key="order.*"),
+        ],
+        external_destinations=[
+            ExternalSource(exchange="bills", key="bill.*"),
+            ExternalSource(exchange="mail", key="#"),
+        ],
     )
     names = ["in.voices", "in-voices", "audit", "audit2", "my-audit", "shop", "bills", "mail", "amq.default"]
-    assert [name for name in names if holds(given.read, name)] == ["in.voices", "audit", "shop"]
-    assert [name for name in names if holds(given.write, name)] == ["bills", "mail"]
-    assert [name for name in names if holds(given.configure, name)] == []
+    assert [name for name in names if regex_matches(granted.read, name)] == ["in.voices", "audit", "shop"]
+    assert [name for name in names if regex_matches(granted.write, name)] == ["bills", "mail"]
+    assert [name for name in names if regex_matches(granted.configure, name)] == []
 
     keys = ["", "order.*", "order.x", "bill.paid", "bill.paid.eu"]
     allowed = {
-        each.exchange: ([key for key in keys if holds(each.write, key)], [key for key in keys if holds(each.read, key)])
-        for each in given.topics
+        each.exchange: (
+            [key for key in keys if regex_matches(each.write, key)],
+            [key for key in keys if regex_matches(each.read, key)],
+        )
+        for each in granted.topics
         if each.exchange in names
     }
     assert allowed == {
@@ -169,33 +182,33 @@ BITS, STARS = "0." * topology.DELAY_LEVELS, "*." * topology.DELAY_LEVELS
 @pytest.mark.parametrize(
     ("exchange", "operation", "key"),
     [
-        (topology.CALLS, "write", "billing.v1.work"),
-        (topology.CALLS, "read", "orders.v1.key.3"),
-        (topology.EVENTS, "write", "orders.placed.v1.0"),
-        (topology.EVENTS, "read", "payments.settled.v1.*"),
-        (topology.REPLIES, "write", "shop.shop-1.0f1e"),
-        (topology.REPLIES, "read", "orders.orders-1.0f1e"),
-        (topology.DEAD, "write", "meshq.orders.v1.dead"),
-        (topology.DEAD, "read", "meshq.orders.v1.dead"),
-        (topology.DELAY, "write", f"{BITS}meshq.billing.v1.work"),
-        (topology.DELAY, "write", f"{BITS}event.orders.placed.v1.0"),
-        (topology.RETURN, "read", f"{STARS}event.payments.settled.v1.*"),
+        (topology.CALLS_EXCHANGE, "write", "billing.v1.work"),
+        (topology.CALLS_EXCHANGE, "read", "orders.v1.key.3"),
+        (topology.EVENTS_EXCHANGE, "write", "orders.placed.v1.0"),
+        (topology.EVENTS_EXCHANGE, "read", "payments.settled.v1.*"),
+        (topology.REPLIES_EXCHANGE, "write", "shop.shop-1.0f1e"),
+        (topology.REPLIES_EXCHANGE, "read", "orders.orders-1.0f1e"),
+        (topology.DEAD_LETTER_EXCHANGE, "write", "meshq.orders.v1.dead"),
+        (topology.DEAD_LETTER_EXCHANGE, "read", "meshq.orders.v1.dead"),
+        (topology.DELAY_EXCHANGE, "write", f"{BITS}meshq.billing.v1.work"),
+        (topology.DELAY_EXCHANGE, "write", f"{BITS}event.orders.placed.v1.0"),
+        (topology.RETURN_EXCHANGE, "read", f"{STARS}event.payments.settled.v1.*"),
     ],
 )
 def test_routing_key_is_allowed_only_without_a_prefix_a_suffix_or_another_separator(
     exchange: str, operation: str, key: str
 ) -> None:
-    given = rights(
+    granted = build_permissions(
         "orders",
         may_call=["billing"],
         called_by=["shop"],
         may_publish=["orders.placed"],
         may_subscribe=["payments.settled"],
     )
-    expression = getattr({each.exchange: each for each in given.topics}[exchange], operation)
+    expression = getattr({each.exchange: each for each in granted.topics}[exchange], operation)
     hyphenated = [f"{key[:index]}-{key[index + 1 :]}" for index, character in enumerate(key) if character == "."]
     variants = [key, f"x{key}", f"x.{key}", f"{key}.x", *hyphenated]
-    assert [variant for variant in variants if holds(expression, variant)] == [key]
+    assert [variant for variant in variants if regex_matches(expression, variant)] == [key]
 
 
 def redis_access(rules: Sequence[str], key: str) -> str:
@@ -207,7 +220,7 @@ def redis_access(rules: Sequence[str], key: str) -> str:
 
 
 @pytest.mark.parametrize(
-    ("key", "of_others"),
+    ("key", "other_service_access"),
     [
         ("mq:{MESH:SERVICE}:inst", "read"),
         *((f"meshq:MESH:{kind}:{{SERVICE}}:id", "") for kind in ("once", "req", "result", "spent")),
@@ -217,19 +230,21 @@ def redis_access(rules: Sequence[str], key: str) -> str:
         ),
     ],
 )
-def test_redis_key_is_writable_only_by_its_service_and_the_operator_of_its_mesh(key: str, of_others: str) -> None:
+def test_redis_key_is_writable_only_by_its_service_and_the_operator_of_its_mesh(
+    key: str, other_service_access: str
+) -> None:
     key = key.replace("MESH", "shop-eu").replace("SERVICE", "orders-eu")
     for rules, access in (
-        (service_rules("shop-eu", "orders-eu"), "write"),
-        (service_rules("shop-eu", "orders"), of_others),
-        (service_rules("shop", "orders-eu"), ""),
-        (mesh_rules("shop-eu"), "write"),
-        (mesh_rules("shop"), ""),
+        (service_acl_rules("shop-eu", "orders-eu"), "write"),
+        (service_acl_rules("shop-eu", "orders"), other_service_access),
+        (service_acl_rules("shop", "orders-eu"), ""),
+        (mesh_acl_rules("shop-eu"), "write"),
+        (mesh_acl_rules("shop"), ""),
     ):
         assert redis_access(rules, key) == access, rules
 
 
 def test_redis_rules_start_from_nothing_and_add_cluster_commands_only_for_a_cluster() -> None:
-    for rules in (partial(service_rules, "shop", "orders"), partial(mesh_rules, "shop")):
+    for rules in (partial(service_acl_rules, "shop", "orders"), partial(mesh_acl_rules, "shop")):
         assert rules()[:3] == ("resetkeys", "resetchannels", "-@all")
         assert set(rules(cluster=True)) - set(rules()) == {"+cluster|slots", "+asking"}

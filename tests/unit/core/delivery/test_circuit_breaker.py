@@ -2,76 +2,85 @@
 
 import pytest
 
-from meshq.core.delivery.decisions import FIRST_SECONDS, MOST_SECONDS, THRESHOLD, Breaker, Circuit, unwell
-from meshq.core.http import Failed, Failure, HttpResponse
+from meshq.core.delivery.decisions import (
+    BREAKER_FAILURE_THRESHOLD,
+    INITIAL_OPEN_SECONDS,
+    MAX_OPEN_SECONDS,
+    CircuitBreaker,
+    CircuitState,
+    is_breaker_failure,
+)
+from meshq.core.http import FailureKind, HttpResponse, RequestFailure
 
 
-def opened() -> Breaker:
-    breaker = Breaker()
-    for _ in range(THRESHOLD):
-        breaker.failed()
-    assert breaker.circuit is Circuit.OPEN
+def make_open_breaker() -> CircuitBreaker:
+    breaker = CircuitBreaker()
+    for _ in range(BREAKER_FAILURE_THRESHOLD):
+        breaker.record_failure()
+    assert breaker.state is CircuitState.OPEN
     return breaker
 
 
 @pytest.mark.parametrize("status", [429, 502, 503, 504])
-def test_an_app_that_says_that_it_cannot_work_now_is_unwell(status: int) -> None:
-    assert unwell(HttpResponse(status, []))
+def test_overload_and_gateway_statuses_count_as_breaker_failures(status: int) -> None:
+    assert is_breaker_failure(HttpResponse(status, []))
 
 
 @pytest.mark.parametrize("status", [200, 302, 400, 404, 408, 422, 425, 500, 501, 505, 507])
-def test_an_answer_about_the_message_is_no_sign_of_illness(status: int) -> None:
-    assert not unwell(HttpResponse(status, []))
+def test_other_statuses_do_not_count_as_breaker_failures(status: int) -> None:
+    assert not is_breaker_failure(HttpResponse(status, []))
 
 
-@pytest.mark.parametrize("failure", [Failure.REFUSED, Failure.BROKEN, Failure.TIMEOUT])
-def test_an_app_that_does_not_answer_is_unwell(failure: Failure) -> None:
-    assert unwell(Failed(failure, "why"))
+@pytest.mark.parametrize(
+    "failure", [FailureKind.CONNECTION_REFUSED, FailureKind.CONNECTION_BROKEN, FailureKind.TIMEOUT]
+)
+def test_missing_response_counts_as_breaker_failure(failure: FailureKind) -> None:
+    assert is_breaker_failure(RequestFailure(failure, "why"))
 
 
-@pytest.mark.parametrize("failure", [Failure.TOO_LARGE, Failure.CANCELLED])
-def test_what_is_not_the_apps_doing_is_not_held_against_it(failure: Failure) -> None:
-    assert not unwell(Failed(failure, "why"))
+@pytest.mark.parametrize("failure", [FailureKind.TOO_LARGE, FailureKind.CANCELLED])
+def test_oversized_or_cancelled_request_does_not_count_as_breaker_failure(failure: FailureKind) -> None:
+    assert not is_breaker_failure(RequestFailure(failure, "why"))
 
 
-def test_ten_failures_in_a_row_open_it() -> None:
-    breaker = Breaker()
-    assert [breaker.failed() for _ in range(9)] == [None] * 9
-    assert not breaker.succeeded(), "it was closed"
-    assert [breaker.failed() for _ in range(9)] == [None] * 9
-    assert breaker.circuit is Circuit.CLOSED
-    assert breaker.failed() == FIRST_SECONDS
-    assert breaker.circuit is Circuit.OPEN
+def test_breaker_opens_after_ten_consecutive_failures() -> None:
+    breaker = CircuitBreaker()
+    assert [breaker.record_failure() for _ in range(9)] == [None] * 9
+    assert not breaker.record_success(), "it was closed"
+    assert [breaker.record_failure() for _ in range(9)] == [None] * 9
+    assert breaker.state is CircuitState.CLOSED
+    assert breaker.record_failure() == INITIAL_OPEN_SECONDS
+    assert breaker.state is CircuitState.OPEN
 
 
-def test_those_that_were_under_way_when_it_opened_open_it_no_more() -> None:
-    breaker = opened()
-    assert [breaker.failed() for _ in range(20)] == [None] * 20
+def test_open_breaker_ignores_failures_of_in_flight_requests() -> None:
+    breaker = make_open_breaker()
+    assert [breaker.record_failure() for _ in range(20)] == [None] * 20
 
 
-def test_one_failure_opens_it_again_for_twice_as_long_up_to_a_bound() -> None:
-    breaker = opened()
+def test_half_open_failure_doubles_open_time_up_to_maximum() -> None:
+    breaker = make_open_breaker()
     seconds = []
     for _ in range(7):
-        breaker.try_one()
-        assert breaker.circuit is Circuit.HALF_OPEN
-        seconds.append(breaker.failed())
-        assert breaker.circuit is Circuit.OPEN
+        breaker.enter_half_open()
+        assert breaker.state is CircuitState.HALF_OPEN
+        seconds.append(breaker.record_failure())
+        assert breaker.state is CircuitState.OPEN
     assert seconds == [2, 4, 8, 16, 30, 30, 30]
-    assert seconds[-1] == MOST_SECONDS
+    assert seconds[-1] == MAX_OPEN_SECONDS
 
 
-def test_one_success_closes_it() -> None:
-    breaker = opened()
-    breaker.try_one()
-    assert breaker.succeeded()
-    assert breaker.circuit is Circuit.CLOSED
-    assert [breaker.failed() for _ in range(10)] == [None] * 9 + [FIRST_SECONDS], "and all is forgotten"
+def test_half_open_success_closes_breaker() -> None:
+    breaker = make_open_breaker()
+    breaker.enter_half_open()
+    assert breaker.record_success()
+    assert breaker.state is CircuitState.CLOSED
+    assert [breaker.record_failure() for _ in range(10)] == [None] * 9 + [INITIAL_OPEN_SECONDS], "and all is forgotten"
 
 
-def test_a_success_that_was_under_way_closes_it_and_it_stays_closed_when_the_time_is_over() -> None:
-    breaker = opened()
-    assert breaker.succeeded()
-    breaker.try_one()
-    assert breaker.circuit is Circuit.CLOSED
-    assert breaker.failed() is None
+def test_success_of_in_flight_request_closes_open_breaker() -> None:
+    breaker = make_open_breaker()
+    assert breaker.record_success()
+    breaker.enter_half_open()
+    assert breaker.state is CircuitState.CLOSED
+    assert breaker.record_failure() is None

@@ -7,74 +7,80 @@ from typing import Any
 import pytest
 
 from meshq.core.delivery.idempotency import (
-    counts,
-    credentials,
-    decode_answer,
-    encode_answer,
-    final,
-    has_room,
-    key_of,
-    principal,
+    build_key,
+    decode_stored_response,
+    encode_stored_response,
+    get_principal,
+    hash_credentials,
+    is_success,
+    is_within_quota,
+    should_deduplicate,
 )
 from meshq.core.errors import Code
 from meshq.core.http import HttpResponse
-from meshq.core.protocol.message import DecodeError, Fault, Request, Response, encode
+from meshq.core.protocol.message import DecodeError, ErrorReply, Request, Response, encode
 
 PAY = Request("m1", "POST", b"/pay", [(b"idempotency-key", b"k")], b"5 EUR", "shop")
 EVENT = PAY._replace(target=b"/", event="payments.settled.v1")
 
 
-def jwt(**claims: Any) -> bytes:
+def bearer_token(**claims: Any) -> bytes:
     """A token that nobody signed."""
     payload = urlsafe_b64encode(json.dumps(claims).encode()).rstrip(b"=")
     return b"Bearer e30." + payload + b"."
 
 
-def basic(login: bytes) -> bytes:
+def basic_auth(login: bytes) -> bytes:
     return b"Basic " + b64encode(login)
 
 
-def asked_by(*fields: tuple[bytes, bytes], request: Request = PAY) -> Request:
+def with_headers(*fields: tuple[bytes, bytes], request: Request = PAY) -> Request:
     return request._replace(headers=[*request.headers, *fields])
 
 
-def by(authorization: bytes) -> Request:
-    return asked_by((b"Authorization", authorization))
+def with_authorization(authorization: bytes) -> Request:
+    return with_headers((b"Authorization", authorization))
 
 
-def of(request: Request = PAY, caller: str = "shop", topic: str = "orders.v2", reader: str = "") -> str:
-    return key_of(request, caller, topic, reader).scope
+def key_scope(request: Request = PAY, caller: str = "shop", topic: str = "orders.v2", reader: str = "") -> str:
+    return build_key(request, caller, topic, reader).scope
 
 
-def digest(request: Request) -> str:
-    return key_of(request, "shop", "orders.v2").digest
+def key_digest(request: Request) -> str:
+    return build_key(request, "shop", "orders.v2").digest
 
 
 @pytest.mark.parametrize(
     ("one", "other"),
     [
-        (of(), of(caller="cart")),
-        (of(), of(topic="billing.v2")),
-        (of(), of(PAY._replace(method="PUT"))),
-        (of(), of(PAY._replace(target=b"/pays"))),
-        (of(), of(PAY._replace(headers=[(b"Idempotency-Key", b"k2")]))),
-        (of(PAY._replace(target=b"/payk", headers=[(b"idempotency-key", b"")])), of()),
-        (of(), of(EVENT)),
-        (of(PAY._replace(mirrored=True)), of()),
-        (of(PAY._replace(mirrored=True)), of(PAY._replace(mirrored=True), topic="orders.v1")),
-        (of(EVENT, reader="a"), of(EVENT, reader="b")),
-        (of(EVENT, reader="a"), of(EVENT, reader="a", topic="billing.v2")),
-        (of(EVENT, reader="a"), of(EVENT._replace(event="payments.settled.v2"), reader="a")),
-        (of(EVENT._replace(replay_ms=1)), of(EVENT._replace(replay_ms=2))),
-        (of(by(basic(b"ann:1"))), of(by(basic(b"bob:1")))),
-        (of(by(jwt(iss="a", sub="ann"))), of(by(jwt(iss="a", sub="bob")))),
-        (of(by(jwt(iss="a", sub="ann"))), of(by(jwt(iss="b", sub="ann")))),
-        (of(by(b"Bearer ann")), of(by(b"Bearer bob"))),
-        (of(by(b"Bearer e30.e30.")), of(by(b"Bearer e30.W10."))),
-        (of(asked_by((b"Cookie", b"a"))), of(asked_by((b"Cookie", b"b")))),
-        (of(asked_by((b"Cookie", b"a"))), of(by(b"a"))),
-        (of(asked_by((b"Cookie", b"a"))), of()),
-        (of(asked_by((b"X-API-Key", b"a"))), of(asked_by((b"X-API-Key", b"b")))),
+        (key_scope(), key_scope(caller="cart")),
+        (key_scope(), key_scope(topic="billing.v2")),
+        (key_scope(), key_scope(PAY._replace(method="PUT"))),
+        (key_scope(), key_scope(PAY._replace(target=b"/pays"))),
+        (key_scope(), key_scope(PAY._replace(headers=[(b"Idempotency-Key", b"k2")]))),
+        (key_scope(PAY._replace(target=b"/payk", headers=[(b"idempotency-key", b"")])), key_scope()),
+        (key_scope(), key_scope(EVENT)),
+        (key_scope(PAY._replace(mirrored=True)), key_scope()),
+        (key_scope(PAY._replace(mirrored=True)), key_scope(PAY._replace(mirrored=True), topic="orders.v1")),
+        (key_scope(EVENT, reader="a"), key_scope(EVENT, reader="b")),
+        (key_scope(EVENT, reader="a"), key_scope(EVENT, reader="a", topic="billing.v2")),
+        (key_scope(EVENT, reader="a"), key_scope(EVENT._replace(event="payments.settled.v2"), reader="a")),
+        (key_scope(EVENT._replace(replay_ms=1)), key_scope(EVENT._replace(replay_ms=2))),
+        (key_scope(with_authorization(basic_auth(b"ann:1"))), key_scope(with_authorization(basic_auth(b"bob:1")))),
+        (
+            key_scope(with_authorization(bearer_token(iss="a", sub="ann"))),
+            key_scope(with_authorization(bearer_token(iss="a", sub="bob"))),
+        ),
+        (
+            key_scope(with_authorization(bearer_token(iss="a", sub="ann"))),
+            key_scope(with_authorization(bearer_token(iss="b", sub="ann"))),
+        ),
+        (key_scope(with_authorization(b"Bearer ann")), key_scope(with_authorization(b"Bearer bob"))),
+        (key_scope(with_authorization(b"Bearer e30.e30.")), key_scope(with_authorization(b"Bearer e30.W10."))),
+        (key_scope(with_headers((b"Cookie", b"a"))), key_scope(with_headers((b"Cookie", b"b")))),
+        (key_scope(with_headers((b"Cookie", b"a"))), key_scope(with_authorization(b"a"))),
+        (key_scope(with_headers((b"Cookie", b"a"))), key_scope()),
+        (key_scope(with_headers((b"X-API-Key", b"a"))), key_scope(with_headers((b"X-API-Key", b"b")))),
     ],
 )
 def test_different_requests_have_different_scopes(one: str, other: str) -> None:
@@ -85,11 +91,20 @@ def test_different_requests_have_different_scopes(one: str, other: str) -> None:
 @pytest.mark.parametrize(
     ("one", "other"),
     [
-        (of(), of(topic="orders.v1")),
-        (of(), of(PAY._replace(id="m2", attempt=3, target=b"/pay?x=1", body=b"6 EUR"))),
-        (of(by(basic(b"ann:old"))), of(by(basic(b"ann:new").replace(b"Basic", b"basic")))),
-        (of(by(jwt(iss="a", sub="ann", exp=1))), of(by(jwt(sub="ann", exp=2, iss="a")))),
-        (of(by(jwt(sub="ann", exp=1))), of(by(jwt(sub="ann", exp=2)))),
+        (key_scope(), key_scope(topic="orders.v1")),
+        (key_scope(), key_scope(PAY._replace(id="m2", attempt=3, target=b"/pay?x=1", body=b"6 EUR"))),
+        (
+            key_scope(with_authorization(basic_auth(b"ann:old"))),
+            key_scope(with_authorization(basic_auth(b"ann:new").replace(b"Basic", b"basic"))),
+        ),
+        (
+            key_scope(with_authorization(bearer_token(iss="a", sub="ann", exp=1))),
+            key_scope(with_authorization(bearer_token(sub="ann", exp=2, iss="a"))),
+        ),
+        (
+            key_scope(with_authorization(bearer_token(sub="ann", exp=1))),
+            key_scope(with_authorization(bearer_token(sub="ann", exp=2))),
+        ),
     ],
 )
 def test_scope_ignores_version_query_and_token_refresh(one: str, other: str) -> None:
@@ -100,32 +115,34 @@ def test_scope_ignores_version_query_and_token_refresh(one: str, other: str) -> 
     "token", [b"", b"Bearer", b"Basic", b"Basic bm8=", b"Bearer a.b.c", b"Bearer a.MQ.c", b"Bearer a.\xff"]
 )
 def test_principal_of_unknown_token_is_its_digest(token: bytes) -> None:
-    assert principal(by(token).headers) == credentials(by(token).headers).encode()
+    assert (
+        get_principal(with_authorization(token).headers) == hash_credentials(with_authorization(token).headers).encode()
+    )
 
 
 @pytest.mark.parametrize("name", [b"Authorization", b"Cookie", b"X-API-Key", b"X-Forwarded-User", b"Client-Cert"])
 def test_every_value_of_a_credential_header_counts(name: bytes) -> None:
-    assert credentials([(name, b"a")]) != credentials([(name, b"b")])
-    assert credentials([(name, b"a"), (name, b"b")]) != credentials([(name, b"a"), (name, b"c")])
-    assert credentials([(name, b"a"), (b"Accept", b"*/*")]) == credentials([(name.lower(), b"a")])
+    assert hash_credentials([(name, b"a")]) != hash_credentials([(name, b"b")])
+    assert hash_credentials([(name, b"a"), (name, b"b")]) != hash_credentials([(name, b"a"), (name, b"c")])
+    assert hash_credentials([(name, b"a"), (b"Accept", b"*/*")]) == hash_credentials([(name.lower(), b"a")])
 
 
-@pytest.mark.parametrize(("own", "total", "most"), [(0, 0, 300), (100, 100, 200), (0, 200, 150)])
-def test_service_may_store_three_times_the_space_that_stays_free(own: int, total: int, most: int) -> None:
-    assert (has_room(most, own, total, 400), has_room(most + 1, own, total, 400)) == (True, False)
+@pytest.mark.parametrize(("own", "total", "max_size"), [(0, 0, 300), (100, 100, 200), (0, 200, 150)])
+def test_service_may_store_three_times_the_space_that_stays_free(own: int, total: int, max_size: int) -> None:
+    assert (is_within_quota(max_size, own, total, 400), is_within_quota(max_size + 1, own, total, 400)) == (True, False)
 
 
 def test_digest_covers_query_and_body() -> None:
     others = [PAY._replace(body=b"6 EUR"), PAY._replace(target=b"/pay?x=1"), PAY._replace(body=None)]
-    assert len({digest(each) for each in (PAY, *others)}) == 4
-    assert digest(PAY._replace(body=None)) == digest(PAY._replace(body=b""))
-    assert digest(PAY._replace(body=b"bx", target=b"/?a")) != digest(PAY._replace(body=b"x", target=b"/?ab"))
+    assert len({key_digest(each) for each in (PAY, *others)}) == 4
+    assert key_digest(PAY._replace(body=None)) == key_digest(PAY._replace(body=b""))
+    assert key_digest(PAY._replace(body=b"bx", target=b"/?a")) != key_digest(PAY._replace(body=b"x", target=b"/?ab"))
 
 
 def test_get_head_and_options_are_never_deduplicated() -> None:
     methods = ("GET", "HEAD", "OPTIONS", "POST", "PUT", "PATCH", "DELETE")
-    assert [counts(PAY._replace(method=method)) for method in methods] == [False] * 3 + [True] * 4
-    assert not counts(PAY._replace(headers=[]))
+    assert [should_deduplicate(PAY._replace(method=method)) for method in methods] == [False] * 3 + [True] * 4
+    assert not should_deduplicate(PAY._replace(headers=[]))
 
 
 @pytest.mark.parametrize(
@@ -133,26 +150,28 @@ def test_get_head_and_options_are_never_deduplicated() -> None:
     [(True, (200, 204, 302, 399)), (False, (400, 401, 404, 408, 409, 422, 425, 429, 500, 503, 599))],
 )
 def test_only_2xx_and_3xx_complete_a_key(ends: bool, statuses: tuple[int, ...]) -> None:
-    assert {final(status) for status in statuses} == {ends}
+    assert {is_success(status) for status in statuses} == {ends}
 
 
-ANN, BOB = credentials(by(b"ann").headers), credentials(by(b"bob").headers)
+ANN, BOB = hash_credentials(with_authorization(b"ann").headers), hash_credentials(with_authorization(b"bob").headers)
 
 
 def test_stored_response_is_decoded_only_for_its_credentials() -> None:
-    answer = HttpResponse(201, [(b"Content-Type", b"text/plain"), (b"X", b"\xff")], b"\x00yes")
-    stored = encode_answer(ANN, "m1", answer, "orders/2.1.0/i-1", 3)
-    assert decode_answer(stored, ANN) == Response("m1", 201, answer.headers, answer.body, "orders/2.1.0/i-1", 3)
-    assert decode_answer(stored, BOB) is None
+    response = HttpResponse(201, [(b"Content-Type", b"text/plain"), (b"X", b"\xff")], b"\x00yes")
+    stored = encode_stored_response(ANN, "m1", response, "orders/2.1.0/i-1", 3)
+    assert decode_stored_response(stored, ANN) == Response(
+        "m1", 201, response.headers, response.body, "orders/2.1.0/i-1", 3
+    )
+    assert decode_stored_response(stored, BOB) is None
 
 
-@pytest.mark.parametrize("kept", [b"", b"x", ANN.encode() + encode(Fault("m1", Code.DEADLINE, "late", True))])
-def test_invalid_stored_response_is_rejected(kept: bytes) -> None:
+@pytest.mark.parametrize("stored", [b"", b"x", ANN.encode() + encode(ErrorReply("m1", Code.DEADLINE, "late", True))])
+def test_invalid_stored_response_is_rejected(stored: bytes) -> None:
     with pytest.raises(DecodeError):
-        decode_answer(kept, ANN)
+        decode_stored_response(stored, ANN)
 
 
 def test_stored_response_with_two_records_is_rejected() -> None:
-    one = encode_answer(ANN, "m1", HttpResponse(200, [], b""), "o/1.0.0/i", 1)
+    one = encode_stored_response(ANN, "m1", HttpResponse(200, [], b""), "o/1.0.0/i", 1)
     with pytest.raises(DecodeError):
-        decode_answer(one + one[len(ANN) :], ANN)
+        decode_stored_response(one + one[len(ANN) :], ANN)

@@ -5,89 +5,100 @@ import json
 import pytest
 
 from meshq.core.delivery import results
-from meshq.core.delivery.decisions import Bury
+from meshq.core.delivery.decisions import SendToDeadLetters
 from meshq.core.errors import Code, Problem
-from meshq.core.http import HttpResponse, header
-from meshq.core.protocol import dead_letters as dead
+from meshq.core.http import HttpResponse, get_header
+from meshq.core.protocol import dead_letters
 from meshq.core.protocol.call import as_response
-from meshq.core.protocol.message import Fault, Request, Response, decode, encode
+from meshq.core.protocol.message import ErrorReply, Request, Response, decode, encode
 
 REQUEST = Request("id-1", "POST", b"/", [], b"x", "checkout", attempt=3, accepted_ms=1, callback=b"/done")
-WHO = "orders/1.0.0/i"
+SERVED_BY = "orders/1.0.0/i"
 
 
-def read(record: bytes) -> Response | Fault:
+def decode_result(record: bytes) -> Response | ErrorReply:
     (message,) = decode(record)
-    assert isinstance(message, Response | Fault)
+    assert isinstance(message, Response | ErrorReply)
     return message
 
 
-def test_what_is_done() -> None:
-    answer = HttpResponse(201, [(b"A", b"b"), (b"Connection", b"close"), (b"Meshq-Error", b"mine")], b"made")
-    assert read(results.done(REQUEST, answer, WHO)) == Response(
-        "id-1", 201, [(b"A", b"b")], b"made", WHO, 3, callback=b"/done"
+def test_completed_call_is_encoded_as_response_record() -> None:
+    response = HttpResponse(201, [(b"A", b"b"), (b"Connection", b"close"), (b"Meshq-Error", b"mine")], b"made")
+    assert decode_result(results.encode_result(REQUEST, response, SERVED_BY)) == Response(
+        "id-1", 201, [(b"A", b"b")], b"made", SERVED_BY, 3, callback=b"/done"
     )
 
 
-def test_what_is_done_but_whose_answer_cannot_travel() -> None:
-    record = results.done(REQUEST, Problem(Code.BAD_GATEWAY, "too large", retryable=False), WHO)
-    assert read(record) == Fault("id-1", Code.BAD_GATEWAY, "too large", False, WHO, callback=b"/done")
+def test_completed_call_with_oversized_response_is_encoded_as_error_reply() -> None:
+    record = results.encode_result(REQUEST, Problem(Code.BAD_GATEWAY, "too large", retryable=False), SERVED_BY)
+    assert decode_result(record) == ErrorReply(
+        "id-1", Code.BAD_GATEWAY, "too large", False, SERVED_BY, callback=b"/done"
+    )
 
 
-def test_what_is_dead_has_the_apps_last_answer() -> None:
-    why = Bury(dead.ATTEMPTS, "the app answered 500", HttpResponse(500, [(b"A", b"b")], b"no"))
-    assert read(results.failed(REQUEST, why, WHO)) == Response(
-        "id-1", 500, [(b"A", b"b")], b"no", WHO, 3, "attempts", b"/done"
+def test_dead_lettered_call_result_has_last_app_response() -> None:
+    decision = SendToDeadLetters(
+        dead_letters.ATTEMPTS_EXHAUSTED, "the app answered 500", HttpResponse(500, [(b"A", b"b")], b"no")
+    )
+    assert decode_result(results.encode_failed_result(REQUEST, decision, SERVED_BY)) == Response(
+        "id-1", 500, [(b"A", b"b")], b"no", SERVED_BY, 3, "attempts", b"/done"
     )
 
 
 @pytest.mark.parametrize(
     ("reason", "code"),
     [
-        (dead.DEADLINE, Code.DEADLINE),
-        (dead.NO_SUCH_VERSION, Code.NO_SUCH_VERSION),
-        (dead.KEY_REUSED, Code.KEY_REUSED),
-        (dead.ATTEMPTS, Code.BAD_GATEWAY),
+        (dead_letters.DEADLINE_EXCEEDED, Code.DEADLINE),
+        (dead_letters.NO_SUCH_VERSION, Code.NO_SUCH_VERSION),
+        (dead_letters.KEY_REUSED, Code.KEY_REUSED),
+        (dead_letters.ATTEMPTS_EXHAUSTED, Code.BAD_GATEWAY),
     ],
 )
-def test_or_a_fault_where_there_was_none(reason: str, code: Code) -> None:
-    assert read(results.failed(REQUEST, Bury(reason, "why"), WHO)) == Fault(
-        "id-1", code, "why", False, WHO, reason, b"/done"
-    )
+def test_dead_lettered_call_without_response_is_encoded_as_error_reply(reason: str, code: Code) -> None:
+    assert decode_result(
+        results.encode_failed_result(REQUEST, SendToDeadLetters(reason, "why"), SERVED_BY)
+    ) == ErrorReply("id-1", code, "why", False, SERVED_BY, reason, b"/done")
 
 
-def test_the_length_of_a_body_that_is_not_there_goes_with_an_answer_to_head() -> None:
-    answer = HttpResponse(200, [(b"Content-Length", b"99")])
-    head = read(results.done(REQUEST._replace(method="HEAD"), answer, WHO))
+def test_result_keeps_content_length_for_head_request() -> None:
+    response = HttpResponse(200, [(b"Content-Length", b"99")])
+    head = decode_result(results.encode_result(REQUEST._replace(method="HEAD"), response, SERVED_BY))
     assert isinstance(head, Response)
-    assert header(as_response(head, "HEAD").headers, b"content-length") == b"99"
-    assert header(as_response(head, "GET").headers, b"content-length") is None
+    assert get_header(as_response(head, "HEAD").headers, b"content-length") == b"99"
+    assert get_header(as_response(head, "GET").headers, b"content-length") is None
 
 
-def test_a_fault_is_shown_as_a_problem() -> None:
-    shown = results.as_result(Fault("id-1", Code.DEADLINE, "too late", False, WHO, dead.DEADLINE), "GET")
+def test_error_reply_result_is_returned_as_problem_response() -> None:
+    shown = results.as_result_response(
+        ErrorReply("id-1", Code.DEADLINE, "too late", False, SERVED_BY, dead_letters.DEADLINE_EXCEEDED), "GET"
+    )
     assert (shown.status, json.loads(shown.body)["detail"]) == (504, "too late")
-    assert header(shown.headers, b"meshq-request-status") == b"failed"
-    assert header(shown.headers, b"meshq-request-reason") == b"deadline"
+    assert get_header(shown.headers, b"meshq-request-status") == b"failed"
+    assert get_header(shown.headers, b"meshq-request-reason") == b"deadline"
 
 
-@pytest.mark.parametrize("ident", ["id-1", "x" * 64])
-def test_a_callback_can_be_sent_and_read_again(ident: str) -> None:
-    message = Response(ident, 200, [(b"Content-Encoding", b"gzip"), (b"Cookie", b"c")], b"\x1f", WHO, callback=b"/done")
-    callback = results.as_callback(message, "orders", 17)
+@pytest.mark.parametrize("call_id", ["id-1", "x" * 64])
+def test_callback_request_round_trips_through_wire_format(call_id: str) -> None:
+    message = Response(
+        call_id, 200, [(b"Content-Encoding", b"gzip"), (b"Cookie", b"c")], b"\x1f", SERVED_BY, callback=b"/done"
+    )
+    callback = results.as_callback_request(message, "orders", 17)
     assert decode(encode(callback)) == [callback]
     assert (callback.target, callback.body, callback.caller, callback.accepted_ms) == (b"/done", b"\x1f", "orders", 17)
-    assert header(callback.headers, b"content-encoding") == b"gzip"
-    assert header(callback.headers, b"cookie") is None
-    assert header(callback.headers, b"meshq-request-id") == ident.encode()
+    assert get_header(callback.headers, b"content-encoding") == b"gzip"
+    assert get_header(callback.headers, b"cookie") is None
+    assert get_header(callback.headers, b"meshq-request-id") == call_id.encode()
 
 
-def test_the_callback_of_a_failure_is_another_than_that_of_a_replay_that_mends_it() -> None:
-    done = Response("id-1", 200, [], b"", WHO, callback=b"/done")
-    ids = [results.as_callback(each, "orders", 17).id for each in (done, done._replace(failed=dead.ATTEMPTS))]
+def test_failure_and_success_callbacks_have_different_ids() -> None:
+    done = Response("id-1", 200, [], b"", SERVED_BY, callback=b"/done")
+    ids = [
+        results.as_callback_request(each, "orders", 17).id
+        for each in (done, done._replace(failure_reason=dead_letters.ATTEMPTS_EXHAUSTED))
+    ]
     assert ids == ["id-1-callback", "id-1-failed"]
 
 
-@pytest.mark.parametrize(("served_by", "service"), [(WHO, "orders"), ("", "")])
-def test_who_says_that_it_served(served_by: str, service: str) -> None:
-    assert results.service_of(Response("id-1", 200, [], b"", served_by)) == service
+@pytest.mark.parametrize(("served_by", "service"), [(SERVED_BY, "orders"), ("", "")])
+def test_serving_service_is_parsed_from_served_by(served_by: str, service: str) -> None:
+    assert results.get_serving_service(Response("id-1", 200, [], b"", served_by)) == service

@@ -2,39 +2,45 @@
 
 import pytest
 
-from meshq.core.delivery.decisions import KEPT_OUT_FIRST, KEPT_OUT_MOST, MOST_KNOWN, REMEMBERED, Crashers
+from meshq.core.delivery.decisions import (
+    INITIAL_BLOCK_SECONDS,
+    MAX_BLOCK_SECONDS,
+    MAX_SUSPECTS,
+    SUSPECT_TTL_SECONDS,
+    PoisonRequestDetector,
+)
 from meshq.core.protocol.message import Request
 
 CRASH = Request("m1", "GET", b"/crash", [], None, "checkout")
 OTHER = CRASH._replace(target=b"/")
 
 
-def crashed(times: int, there: int = 1) -> Crashers:
+def detector_after_crashes(times: int, in_flight: int = 1) -> PoisonRequestDetector:
     """At 0 s, with an answer to others before each time."""
-    crashers = Crashers()
+    detector = PoisonRequestDetector()
     for _ in range(times):
-        crashers.answered(OTHER)
-        crashers.broke(CRASH, there, 0.0)
-    return crashers
+        detector.record_response(OTHER)
+        detector.record_crash(CRASH, in_flight, 0.0)
+    return detector
 
 
-def test_what_breaks_the_app_twice_is_kept_from_it_and_tried_again_for_longer_and_longer() -> None:
-    crashers, now, kept = crashed(1), 0.0, []
-    assert crashers.keeps_out(CRASH, now) == ""
+def test_request_that_crashes_app_twice_is_blocked_with_exponential_backoff() -> None:
+    detector, now, blocked = detector_after_crashes(1), 0.0, []
+    assert detector.get_block_reason(CRASH, now) == ""
     for _ in range(6):
-        crashers.answered(OTHER)
-        seconds = crashers.broke(CRASH, 1, now)
+        detector.record_response(OTHER)
+        seconds = detector.record_crash(CRASH, 1, now)
         assert seconds is not None
-        assert "GET" in crashers.keeps_out(CRASH, now + seconds - 0.1)
+        assert "GET" in detector.get_block_reason(CRASH, now + seconds - 0.1)
         now += seconds
-        assert crashers.keeps_out(CRASH, now) == ""
-        assert crashers.keeps_out(CRASH._replace(broke=1), now), "it has broken another instance already"
-        kept.append(seconds)
-    assert kept == [KEPT_OUT_FIRST, 10, 20, 40, KEPT_OUT_MOST, KEPT_OUT_MOST]
+        assert detector.get_block_reason(CRASH, now) == ""
+        assert detector.get_block_reason(CRASH._replace(crash_count=1), now), "it has broken another instance already"
+        blocked.append(seconds)
+    assert blocked == [INITIAL_BLOCK_SECONDS, 10, 20, 40, MAX_BLOCK_SECONDS, MAX_BLOCK_SECONDS]
 
 
 @pytest.mark.parametrize(
-    ("other", "kept"),
+    ("other", "blocked"),
     [
         (CRASH._replace(id="m2", headers=[(b"A", b"b")]), True),
         (CRASH._replace(target=b"/crash?again"), True),
@@ -42,51 +48,55 @@ def test_what_breaks_the_app_twice_is_kept_from_it_and_tried_again_for_longer_an
         (OTHER, False),
     ],
 )
-def test_it_is_known_by_method_and_path(other: Request, kept: bool) -> None:
-    assert bool(crashed(2).keeps_out(other, 0.0)) is kept
+def test_poison_request_is_identified_by_method_and_path(other: Request, blocked: bool) -> None:
+    assert bool(detector_after_crashes(2).get_block_reason(other, 0.0)) is blocked
 
 
-def test_where_only_one_query_or_body_crashes_the_others_pass() -> None:
-    crashers, good, bad = Crashers(), CRASH._replace(body=b"good"), CRASH._replace(body=b"bad")
+def test_poison_body_does_not_block_other_requests_to_same_path() -> None:
+    detector, good, bad = PoisonRequestDetector(), CRASH._replace(body=b"good"), CRASH._replace(body=b"bad")
     for _ in range(2):
-        crashers.answered(good)
-        crashers.broke(bad, 1, 0.0)
-    crashers.answered(good)
-    assert crashers.keeps_out(bad, 0.0)
-    assert not crashers.keeps_out(good, 0.0)
+        detector.record_response(good)
+        detector.record_crash(bad, 1, 0.0)
+    detector.record_response(good)
+    assert detector.get_block_reason(bad, 0.0)
+    assert not detector.get_block_reason(good, 0.0)
 
 
-def test_an_answer_clears_it() -> None:
-    crashers = crashed(5)
-    crashers.answered(CRASH)
-    assert (crashers.suspicion(CRASH), crashers.keeps_out(CRASH, 0.0), crashers.any(0.0)) == (0, "", False)
+def test_app_response_clears_poison_record() -> None:
+    detector = detector_after_crashes(5)
+    detector.record_response(CRASH)
+    assert (detector.get_crash_count(CRASH), detector.get_block_reason(CRASH, 0.0), detector.has_recent_crash(0.0)) == (
+        0,
+        "",
+        False,
+    )
 
 
-def test_one_among_many_is_to_blame_for_less() -> None:
-    assert not crashed(7, there=16).keeps_out(CRASH, 0.0)
-    assert crashed(8, there=16).keeps_out(CRASH, 0.0)
+def test_crash_among_concurrent_requests_assigns_less_blame() -> None:
+    assert not detector_after_crashes(7, in_flight=16).get_block_reason(CRASH, 0.0)
+    assert detector_after_crashes(8, in_flight=16).get_block_reason(CRASH, 0.0)
 
 
-def test_an_app_that_answers_nobody_gets_all() -> None:
-    crashers = Crashers()
+def test_no_request_is_blocked_if_app_never_responds() -> None:
+    detector = PoisonRequestDetector()
     for _ in range(9):
-        assert crashers.broke(CRASH, 1, 0.0) is None
-        assert crashers.unproved
-    assert (crashers.keeps_out(CRASH, 0.0), crashers.suspicion(CRASH)) == ("", 9)
+        assert detector.record_crash(CRASH, 1, 0.0) is None
+        assert detector.is_app_suspect
+    assert (detector.get_block_reason(CRASH, 0.0), detector.get_crash_count(CRASH)) == ("", 9)
 
 
 def test_only_old_crashes_are_forgotten() -> None:
-    crashers = crashed(1)
-    crashers.broke(OTHER, 1, 1.0)
-    crashers.broke(CRASH, 1, 100.0)
-    assert crashers.any(REMEMBERED + 2)
-    assert (crashers.suspicion(OTHER), crashers.suspicion(CRASH)) == (0, 2)
+    detector = detector_after_crashes(1)
+    detector.record_crash(OTHER, 1, 1.0)
+    detector.record_crash(CRASH, 1, 100.0)
+    assert detector.has_recent_crash(SUSPECT_TTL_SECONDS + 2)
+    assert (detector.get_crash_count(OTHER), detector.get_crash_count(CRASH)) == (0, 2)
 
 
-def test_it_is_forgotten_after_a_while_and_beyond_a_bound() -> None:
-    crashers = crashed(1)
-    for number in range(MOST_KNOWN):
-        crashers.broke(CRASH._replace(target=b"/%d" % number), 1, 1.0)
-    assert crashers.suspicion(CRASH) == 0
-    assert crashers.any(REMEMBERED)
-    assert not crashers.any(REMEMBERED + 2)
+def test_crash_records_are_bounded_by_age_and_count() -> None:
+    detector = detector_after_crashes(1)
+    for number in range(MAX_SUSPECTS):
+        detector.record_crash(CRASH._replace(target=b"/%d" % number), 1, 1.0)
+    assert detector.get_crash_count(CRASH) == 0
+    assert detector.has_recent_crash(SUSPECT_TTL_SECONDS)
+    assert not detector.has_recent_crash(SUSPECT_TTL_SECONDS + 2)

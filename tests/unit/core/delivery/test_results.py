@@ -3,23 +3,32 @@
 import pytest
 
 from meshq.core.delivery import results
-from meshq.core.delivery.decisions import Bury
+from meshq.core.delivery.decisions import SendToDeadLetters
 from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpResponse
-from meshq.core.protocol import dead_letters as dead
-from meshq.core.protocol.message import Fault, Request, Response, decode
+from meshq.core.protocol import dead_letters
+from meshq.core.protocol.message import ErrorReply, Request, Response, decode
 
 CALL = Request(
-    "m1", "POST", b"/a", [], b"x", "checkout", attempt=3, accepted_ms=1, callback=b"/done", answer_to="checkout.i-1.0a"
+    "m1",
+    "POST",
+    b"/a",
+    [],
+    b"x",
+    "checkout",
+    attempt=3,
+    accepted_ms=1,
+    callback=b"/done",
+    reply_copy_to="checkout.i-1.0a",
 )
 SERVED_BY = "orders/2.1.0/i-1"
 
 
 def test_result_keeps_only_end_to_end_headers() -> None:
-    answer = HttpResponse(
+    response = HttpResponse(
         201, [(b"A", b"b"), (b"Connection", b"close, A2"), (b"A2", b"x"), (b"Meshq-Error", b"y")], b"made"
     )
-    (result,) = decode(results.done(CALL, answer, SERVED_BY))
+    (result,) = decode(results.encode_result(CALL, response, SERVED_BY))
     assert result == Response("m1", 201, [(b"A", b"b")], b"made", SERVED_BY, 3, "", b"/done")
 
 
@@ -27,8 +36,8 @@ def test_result_keeps_only_end_to_end_headers() -> None:
     ("method", "status", "kept"), [("HEAD", 200, True), ("GET", 304, True), ("GET", 200, False), ("POST", 201, False)]
 )
 def test_result_keeps_content_length_only_for_head_and_304(method: str, status: int, kept: bool) -> None:
-    answer = HttpResponse(status, [(b"Content-Length", b"99")])
-    (result,) = decode(results.done(CALL._replace(method=method), answer, SERVED_BY))
+    response = HttpResponse(status, [(b"Content-Length", b"99")])
+    (result,) = decode(results.encode_result(CALL._replace(method=method), response, SERVED_BY))
     assert isinstance(result, Response)
     assert result.headers == ([(b"Content-Length", b"99")] if kept else [])
 
@@ -36,38 +45,40 @@ def test_result_keeps_content_length_only_for_head_and_304(method: str, status: 
 @pytest.mark.parametrize(("given", "retryable"), [(None, False), (True, True), (False, False)])
 def test_mesh_error_becomes_error_result(given: bool | None, retryable: bool) -> None:
     problem = Problem(Code.BAD_GATEWAY, "over the limit", given)
-    (result,) = decode(results.done(CALL, problem, SERVED_BY))
-    assert result == Fault("m1", Code.BAD_GATEWAY, "over the limit", retryable, SERVED_BY, "", b"/done")
+    (result,) = decode(results.encode_result(CALL, problem, SERVED_BY))
+    assert result == ErrorReply("m1", Code.BAD_GATEWAY, "over the limit", retryable, SERVED_BY, "", b"/done")
 
 
 def test_result_of_dead_letter_has_last_response_and_reason() -> None:
-    why = Bury(dead.REJECTED, "the app answered 422: the message is wrong", HttpResponse(422, [(b"A", b"b")], b"no"))
-    (result,) = decode(results.failed(CALL, why, SERVED_BY))
+    decision = SendToDeadLetters(
+        dead_letters.REJECTED, "the app answered 422: the message is wrong", HttpResponse(422, [(b"A", b"b")], b"no")
+    )
+    (result,) = decode(results.encode_failed_result(CALL, decision, SERVED_BY))
     assert result == Response("m1", 422, [(b"A", b"b")], b"no", SERVED_BY, 3, "rejected", b"/done")
 
 
 @pytest.mark.parametrize(
     ("reason", "code"),
     [
-        (dead.DEADLINE, Code.DEADLINE),
-        (dead.KEY_REUSED, Code.KEY_REUSED),
-        (dead.NO_SUCH_VERSION, Code.NO_SUCH_VERSION),
-        (dead.TOO_LARGE, Code.TOO_LARGE),
-        (dead.DENIED, Code.DENIED),
-        (dead.ATTEMPTS, Code.BAD_GATEWAY),
-        (dead.UNDECODABLE, Code.BAD_GATEWAY),
+        (dead_letters.DEADLINE_EXCEEDED, Code.DEADLINE),
+        (dead_letters.KEY_REUSED, Code.KEY_REUSED),
+        (dead_letters.NO_SUCH_VERSION, Code.NO_SUCH_VERSION),
+        (dead_letters.TOO_LARGE, Code.TOO_LARGE),
+        (dead_letters.DENIED, Code.DENIED),
+        (dead_letters.ATTEMPTS_EXHAUSTED, Code.BAD_GATEWAY),
+        (dead_letters.UNDECODABLE, Code.BAD_GATEWAY),
     ],
 )
 def test_result_of_dead_letter_without_response_has_error_code_of_its_reason(reason: str, code: Code) -> None:
-    (result,) = decode(results.failed(CALL, Bury(reason, "why"), SERVED_BY))
-    assert result == Fault("m1", code, "why", False, SERVED_BY, reason, b"/done")
+    (result,) = decode(results.encode_failed_result(CALL, SendToDeadLetters(reason, "why"), SERVED_BY))
+    assert result == ErrorReply("m1", code, "why", False, SERVED_BY, reason, b"/done")
 
 
 def test_call_id_is_valid_only_for_its_secret_service_and_callback() -> None:
-    call_id = results.make_id(b"secret", bytes(range(16)), "orders", b"/done")
-    assert results.asked_for(b"secret", call_id, "orders", b"/done")
-    assert not results.asked_for(b"other", call_id, "orders", b"/done")
-    assert not results.asked_for(b"secret", call_id, "billing", b"/done")
-    assert not results.asked_for(b"secret", call_id, "orders", b"")
+    call_id = results.make_call_id(b"secret", bytes(range(16)), "orders", b"/done")
+    assert results.verify_call_id(b"secret", call_id, "orders", b"/done")
+    assert not results.verify_call_id(b"other", call_id, "orders", b"/done")
+    assert not results.verify_call_id(b"secret", call_id, "billing", b"/done")
+    assert not results.verify_call_id(b"secret", call_id, "orders", b"")
     for forged in ("", call_id[:32], call_id[:-1] + "x", "f" + call_id[1:]):
-        assert not results.asked_for(b"secret", forged, "orders", b"/done")
+        assert not results.verify_call_id(b"secret", forged, "orders", b"/done")

@@ -2,9 +2,16 @@
 
 import pytest
 
-from meshq.core.errors import Code, Refused
+from meshq.core.errors import Code, ProblemError
 from meshq.core.http import HttpRequest
-from meshq.core.protocol.call import DEFAULT_TIMEOUT_MS, MAX_CALLBACK, Call, Durable, read_call, split_path
+from meshq.core.protocol.call import (
+    DEFAULT_TIMEOUT_MS,
+    MAX_CALLBACK_LENGTH,
+    Call,
+    DurableOptions,
+    parse_call,
+    split_path,
+)
 from meshq.core.selectors import parse_address
 
 ORDERS = parse_address("orders")
@@ -28,7 +35,7 @@ TRACE = (b"traceparent", b"00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-
         (b"/v1/call/orders/v1/call/billing/", "orders", b"/v1/call/billing/"),
     ],
 )
-def test_the_path_way(target: bytes, address: str, path: bytes) -> None:
+def test_call_path_splits_into_address_and_target(target: bytes, address: str, path: bytes) -> None:
     found = split_path(target)
     assert (found.address, found.target) == (parse_address(address), path)
     assert target.startswith(found.prefix)
@@ -45,22 +52,22 @@ def test_the_path_way(target: bytes, address: str, path: bytes) -> None:
         b"/v1/call/orders%zz/a",
     ],
 )  # fmt: skip
-def test_an_address_in_the_path_that_is_none(target: bytes) -> None:
-    with pytest.raises(Refused) as refused:
+def test_invalid_address_in_path_is_rejected(target: bytes) -> None:
+    with pytest.raises(ProblemError) as raised:
         split_path(target)
-    assert refused.value.problem.code is Code.BAD_ADDRESS
+    assert raised.value.problem.code is Code.BAD_ADDRESS
 
 
 HOST = (b"Host", b"localhost:3600")
 
 
-def read(*headers: tuple[bytes, bytes], address: str = "orders", plain: bool = False) -> Call:
+def parse_with_headers(*headers: tuple[bytes, bytes], address: str = "orders", plain: bool = False) -> Call:
     request = HttpRequest(b"POST", b"/ignored", [HOST, *headers], b"body")
-    return read_call(request, parse_address(address), b"/path", plain=plain)
+    return parse_call(request, parse_address(address), b"/path", transparent=plain)
 
 
-def test_what_a_call_is() -> None:
-    call = read(TRACE, (b"X", b"1"), (b"Connection", b"close"))
+def test_request_is_parsed_into_call_without_hop_by_hop_headers() -> None:
+    call = parse_with_headers(TRACE, (b"X", b"1"), (b"Connection", b"close"))
     assert call == Call(
         ORDERS,
         "POST",
@@ -73,31 +80,31 @@ def test_what_a_call_is() -> None:
     assert DEFAULT_TIMEOUT_MS == 30_000
 
 
-def test_without_a_host_it_is_localhost() -> None:
+def test_missing_host_defaults_to_localhost() -> None:
     """HTTP/1.0 needs none; an app that speaks 1.1 does."""
     request = HttpRequest(b"GET", b"/", [TRACE], None)
-    assert read_call(request, ORDERS, b"/").headers == [(b"Host", b"localhost"), TRACE]
+    assert parse_call(request, ORDERS, b"/").headers == [(b"Host", b"localhost"), TRACE]
 
 
 @pytest.mark.parametrize(
     ("value", "ms"), [(b"250ms", 250), (b"2s", 2000), (b"1m", 60_000), (b"1.5s", 1500), (b"24h", 86_400_000)]
 )
-def test_how_long_the_caller_waits(value: bytes, ms: int) -> None:
-    assert read((b"Meshq-Timeout", value)).timeout_ms == ms
+def test_timeout_header_is_parsed(value: bytes, ms: int) -> None:
+    assert parse_with_headers((b"Meshq-Timeout", value)).timeout_ms == ms
 
 
-def test_a_deadline_is_the_callers_own() -> None:
-    assert read((b"meshq-deadline", b"1700000000000")).deadline_ms == 1_700_000_000_000
+def test_deadline_header_is_parsed() -> None:
+    assert parse_with_headers((b"meshq-deadline", b"1700000000000")).deadline_ms == 1_700_000_000_000
 
 
 @pytest.mark.parametrize(
     ("value", "address"), [(b"2", "orders@2"), (b"^2.1", "orders@^2.1"), (b"latest", "orders@latest")]
 )
-def test_a_version_overrules_the_addresss_own(value: bytes, address: str) -> None:
-    assert read((b"Meshq-Version", value), address="orders@1").address == parse_address(address)
+def test_version_header_overrides_address_selector(value: bytes, address: str) -> None:
+    assert parse_with_headers((b"Meshq-Version", value), address="orders@1").address == parse_address(address)
 
 
-BAD: list[tuple[bytes, list[bytes]]] = [
+INVALID_HEADERS: list[tuple[bytes, list[bytes]]] = [
     (b"Meshq-Version", [b"", b"x", b"1.x", b"\xff"]),
     (b"Meshq-Timeout", [b"", b"5", b"-1s", b"0s", b"0.0001s", b"25h", b"1e3s", b"\xff", b"999999999999d"]),
     (b"Meshq-Deadline", [b"", b"soon", b"-1", b"1.5", b"1" * 16, b"\xb2", b"+1"]),
@@ -111,74 +118,83 @@ BAD: list[tuple[bytes, list[bytes]]] = [
 ]
 
 
-@pytest.mark.parametrize(("name", "value"), [(name, value) for name, values in BAD for value in values])
-def test_a_bad_header_is_named(name: bytes, value: bytes) -> None:
-    with pytest.raises(Refused, match=name.decode()) as refused:
-        read((name, value))
-    assert refused.value.problem.code is Code.BAD_HEADER
+@pytest.mark.parametrize(("name", "value"), [(name, value) for name, values in INVALID_HEADERS for value in values])
+def test_invalid_control_header_is_named_in_error(name: bytes, value: bytes) -> None:
+    with pytest.raises(ProblemError, match=name.decode()) as raised:
+        parse_with_headers((name, value))
+    assert raised.value.problem.code is Code.BAD_HEADER
 
 
 @pytest.mark.parametrize("key", ["customer-7", "k" * 200, "Größe 7", "é" * 200])
-def test_an_ordering_key(key: str) -> None:
-    assert read((b"Meshq-Key", key.encode())).key == key
+def test_ordering_key_header_is_parsed(key: str) -> None:
+    assert parse_with_headers((b"Meshq-Key", key.encode())).key == key
 
 
 @pytest.mark.parametrize(("value", "priority"), [(b"low", 1), (b"normal", 4), (b"high", 8)])
-def test_a_priority(value: bytes, priority: int) -> None:
-    assert read((b"Meshq-Priority", value)).priority == priority
+def test_priority_header_is_parsed(value: bytes, priority: int) -> None:
+    assert parse_with_headers((b"Meshq-Priority", value)).priority == priority
 
 
 ASYNC = (b"Prefer", b"respond-async")
 
 
-def test_a_durable_call() -> None:
-    assert read(ASYNC).durable == Durable()
-    assert read((b"prefer", b"Respond-Async; x=y, wait=10")).durable == Durable(wait=10)
-    assert read((b"Prefer", b"wait=10"), ASYNC).durable == Durable(wait=10), "several fields are one"
-    everything = read(ASYNC, (b"Meshq-Delay", b"2s"), (b"Meshq-Callback", b"/done?a=b"), (b"Meshq-Key", b"k"))
-    assert (everything.durable, everything.key) == (Durable(2, b"/done?a=b"), "k")
+def test_prefer_respond_async_makes_call_durable() -> None:
+    assert parse_with_headers(ASYNC).durable == DurableOptions()
+    assert parse_with_headers((b"prefer", b"Respond-Async; x=y, wait=10")).durable == DurableOptions(wait=10)
+    assert parse_with_headers((b"Prefer", b"wait=10"), ASYNC).durable == DurableOptions(wait=10), (
+        "several fields are one"
+    )
+    everything = parse_with_headers(
+        ASYNC, (b"Meshq-Delay", b"2s"), (b"Meshq-Callback", b"/done?a=b"), (b"Meshq-Key", b"k")
+    )
+    assert (everything.durable, everything.key) == (DurableOptions(2, b"/done?a=b"), "k")
 
 
 @pytest.mark.parametrize(("value", "wait"), [(b"1", 0), (b"wait=10", 10)])
 @pytest.mark.parametrize("plain", [False, True])
-def test_a_durable_call_by_the_meshs_own_field(value: bytes, wait: int, plain: bool) -> None:
-    call = read((b"Meshq-Async", value), (b"Meshq-Delay", b"2s"), plain=plain)
-    assert (call.durable, call.headers) == (Durable(2, wait=wait), [HOST])
+def test_meshq_async_header_makes_call_durable(value: bytes, wait: int, plain: bool) -> None:
+    call = parse_with_headers((b"Meshq-Async", value), (b"Meshq-Delay", b"2s"), plain=plain)
+    assert (call.durable, call.headers) == (DurableOptions(2, wait=wait), [HOST])
 
 
-def test_to_an_app_that_knows_no_mesh_a_wish_is_its_own() -> None:
-    call = read(ASYNC, TRACE, plain=True)
+def test_transparent_call_forwards_prefer_without_becoming_durable() -> None:
+    call = parse_with_headers(ASYNC, TRACE, plain=True)
     assert (call.durable, call.headers) == (None, [HOST, ASYNC, TRACE])
 
 
 @pytest.mark.parametrize("value", [b"", b"wait=10", b"return=minimal", b"respond-asynchronously", b'"respond-async"'])
-def test_other_wishes_make_no_durable_call(value: bytes) -> None:
-    assert read((b"Prefer", value)).durable is None
+def test_other_preferences_do_not_make_call_durable(value: bytes) -> None:
+    assert parse_with_headers((b"Prefer", value)).durable is None
 
 
-def test_wishes_go_on_to_the_app() -> None:
-    wishes = [ASYNC, (b"Prefer", b"return=minimal"), TRACE]
-    assert read(*wishes).headers == [HOST, *wishes]
-    assert read((b"Connection", b"prefer"), *wishes).durable == Durable()
+def test_prefer_headers_are_forwarded_to_app() -> None:
+    preferences = [ASYNC, (b"Prefer", b"return=minimal"), TRACE]
+    assert parse_with_headers(*preferences).headers == [HOST, *preferences]
+    assert parse_with_headers((b"Connection", b"prefer"), *preferences).durable == DurableOptions()
 
 
 @pytest.mark.parametrize(
     ("value", "seconds"),
     [(b"0s", 0), (b"1ms", 1), (b"250ms", 1), (b"1s", 1), (b"1.001s", 2), (b"1m", 60), (b"12d", 1_036_800)],
 )
-def test_a_delay_is_in_whole_seconds_and_never_shorter(value: bytes, seconds: int) -> None:
-    assert read(ASYNC, (b"Meshq-Delay", value)).durable == Durable(delay=seconds)
+def test_delay_is_rounded_up_to_whole_seconds(value: bytes, seconds: int) -> None:
+    assert parse_with_headers(ASYNC, (b"Meshq-Delay", value)).durable == DurableOptions(delay=seconds)
 
 
-BAD_DURABLE: list[tuple[bytes, list[bytes]]] = [
+INVALID_DURABLE_HEADERS: list[tuple[bytes, list[bytes]]] = [
     (b"Meshq-Delay", [b"", b"5", b"-1s", b"13d", b"289h", b"soon", b"\xff"]),
-    (b"Meshq-Callback", [b"", b"done", b"http://x/", b"/a b", b"/a\tb", b"/\xc3\xa9", b"/" + b"a" * MAX_CALLBACK]),
+    (
+        b"Meshq-Callback",
+        [b"", b"done", b"http://x/", b"/a b", b"/a\tb", b"/\xc3\xa9", b"/" + b"a" * MAX_CALLBACK_LENGTH],
+    ),
     (b"Meshq-Timeout", [b"5"]),
 ]
 
 
-@pytest.mark.parametrize(("name", "value"), [(name, value) for name, values in BAD_DURABLE for value in values])
-def test_a_bad_header_of_a_durable_call_is_named(name: bytes, value: bytes) -> None:
-    with pytest.raises(Refused, match=name.decode()) as refused:
-        read(ASYNC, (name, value))
-    assert refused.value.problem.code is Code.BAD_HEADER
+@pytest.mark.parametrize(
+    ("name", "value"), [(name, value) for name, values in INVALID_DURABLE_HEADERS for value in values]
+)
+def test_invalid_durable_call_header_is_named_in_error(name: bytes, value: bytes) -> None:
+    with pytest.raises(ProblemError, match=name.decode()) as raised:
+        parse_with_headers(ASYNC, (name, value))
+    assert raised.value.problem.code is Code.BAD_HEADER

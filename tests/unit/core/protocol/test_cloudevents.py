@@ -5,22 +5,22 @@ from typing import Any
 
 import pytest
 
-from meshq.core.errors import Code, Refused
+from meshq.core.errors import Code, ProblemError
 from meshq.core.http import Headers
 from meshq.core.protocol.cloudevents import (
-    MAX_BATCH,
+    MAX_BATCH_SIZE,
+    AttributeDefaults,
     ContentMode,
-    Defaults,
     EncodedEvent,
+    detect_content_mode,
     from_binary,
     from_structured,
-    mode_of,
-    read_batch,
-    read_json,
+    parse_batch,
+    parse_json,
 )
 
-DEFAULTS = Defaults(b"/payments", b"payments.settled", b"2026-11-22T10:00:00.000Z")
-FILLED = [
+DEFAULTS = AttributeDefaults(b"/payments", b"payments.settled", b"2026-11-22T10:00:00.000Z")
+DEFAULT_HEADERS = [
     (b"ce-specversion", b"1.0"),
     (b"ce-id", b"m1"),
     (b"ce-source", b"/payments"),
@@ -29,30 +29,30 @@ FILLED = [
 ]
 
 
-def binary(headers: Headers, body: bytes | None = b"{}") -> EncodedEvent:
+def parse_binary(headers: Headers, body: bytes | None = b"{}") -> EncodedEvent:
     return from_binary(headers, body, "m1", DEFAULTS)
 
 
-def structured(value: Any, common: Headers | None = None) -> EncodedEvent:
+def parse_structured(value: Any, common: Headers | None = None) -> EncodedEvent:
     return from_structured(value, common or [], "m1", DEFAULTS)
 
 
-def refusal(function: Any, *args: Any) -> tuple[Code, str]:
-    with pytest.raises(Refused) as refused:
+def get_rejection(function: Any, *args: Any) -> tuple[Code, str]:
+    with pytest.raises(ProblemError) as raised:
         function(*args)
-    return refused.value.problem.code, refused.value.problem.detail
+    return raised.value.problem.code, raised.value.problem.detail
 
 
 # --- binary mode ----------------------------------------------------------------------------------------------------------
 
 
-def test_what_is_missing_is_filled_in() -> None:
+def test_missing_attributes_get_defaults() -> None:
     given = [(b"Content-Type", b"text/plain"), (b"X-Shop", b"berlin")]
-    assert binary(given, b"paid") == EncodedEvent(given + FILLED, b"paid", "")
-    assert binary([], None).body is None
+    assert parse_binary(given, b"paid") == EncodedEvent(given + DEFAULT_HEADERS, b"paid", "")
+    assert parse_binary([], None).body is None
 
 
-def test_what_is_given_stays_as_it_is() -> None:
+def test_supplied_attributes_are_unchanged() -> None:
     given = [
         (b"CE-Id", b"A 1"),
         (b"ce-source", b"https://pay.example/%C3%A4"),
@@ -62,11 +62,11 @@ def test_what_is_given_stays_as_it_is() -> None:
         (b"ce-subject", b"a%20b"),
         (b"ce-myext1", b"x"),
     ]
-    assert binary(given).headers == given
+    assert parse_binary(given).headers == given
 
 
 @pytest.mark.parametrize(
-    ("headers", "says"),
+    ("headers", "message"),
     [
         ([(b"ce-specversion", b"0.3")], "ce-specversion is '0.3'; only CloudEvents 1.0 is supported"),
         ([(b"ce-specversion", b"")], "ce-specversion is ''"),
@@ -82,16 +82,16 @@ def test_what_is_given_stays_as_it_is() -> None:
         ([(b"ce-meshqkey", b"a%0Ab")], "ce-meshqkey: an ordering key"),
     ],
 )
-def test_what_is_malformed_is_a_bad_header(headers: Headers, says: str) -> None:
-    code, detail = refusal(binary, headers)
+def test_malformed_binary_event_is_rejected_as_bad_header(headers: Headers, message: str) -> None:
+    code, detail = get_rejection(parse_binary, headers)
     assert code is Code.BAD_HEADER
-    assert says in detail
+    assert message in detail
 
 
-def test_an_ordering_key_may_be_an_attribute() -> None:
-    assert binary([(b"ce-partitionkey", b"order%2017")]).key == "order 17"
-    assert binary([(b"ce-partitionkey", b"a"), (b"ce-meshqkey", b"%C3%A4")]).key == "ä"
-    assert binary([(b"ce-partitionkey", b"")]).key == ""
+def test_binary_event_takes_ordering_key_from_attribute() -> None:
+    assert parse_binary([(b"ce-partitionkey", b"order%2017")]).key == "order 17"
+    assert parse_binary([(b"ce-partitionkey", b"a"), (b"ce-meshqkey", b"%C3%A4")]).key == "ä"
+    assert parse_binary([(b"ce-partitionkey", b"")]).key == ""
 
 
 # --- which mode -----------------------------------------------------------------------------------------------------------
@@ -107,19 +107,19 @@ def test_an_ordering_key_may_be_an_attribute() -> None:
         (b"application/cloudevents-batch+json", ContentMode.BATCHED),
     ],
 )
-def test_the_content_type_says_the_mode(content_type: bytes | None, mode: ContentMode) -> None:
-    assert mode_of(content_type) is mode
+def test_content_mode_is_detected_from_content_type(content_type: bytes | None, mode: ContentMode) -> None:
+    assert detect_content_mode(content_type) is mode
 
 
-def test_other_formats_of_cloudevents_are_refused() -> None:
-    code, detail = refusal(mode_of, b"application/cloudevents+avro")
+def test_unsupported_cloudevents_format_is_rejected() -> None:
+    code, detail = get_rejection(detect_content_mode, b"application/cloudevents+avro")
     assert code is Code.BAD_HEADER
     assert "+avro is not supported for CloudEvents" in detail
 
 
 # --- structured mode ------------------------------------------------------------------------------------------------------
 
-WHOLE = {
+FULL_EVENT = {
     "specversion": "1.0",
     "id": "A-1",
     "source": "/tills/3",
@@ -134,8 +134,8 @@ WHOLE = {
 }
 
 
-def test_attributes_become_fields_and_data_the_body() -> None:
-    event = structured(WHOLE, [(b"X-Shop", b"berlin")])
+def test_structured_attributes_become_headers_and_data_becomes_body() -> None:
+    event = parse_structured(FULL_EVENT, [(b"X-Shop", b"berlin")])
     assert event.body == '{"ä":[1,2.5,null]}'.encode()
     assert event.headers == [
         (b"X-Shop", b"berlin"),
@@ -169,15 +169,17 @@ def test_attributes_become_fields_and_data_the_body() -> None:
         ({}, None, None),
     ],
 )
-def test_what_the_data_become(given: dict[str, Any], body: bytes | None, content_type: bytes | None) -> None:
-    event = structured(given)
+def test_structured_data_is_encoded_by_content_type(
+    given: dict[str, Any], body: bytes | None, content_type: bytes | None
+) -> None:
+    event = parse_structured(given)
     assert event.body == body
     assert dict(event.headers).get(b"Content-Type") == content_type
     assert dict(event.headers)[b"ce-id"] == b"m1", "filled in as in the binary mode"
 
 
 @pytest.mark.parametrize(
-    ("value", "says"),
+    ("value", "message"),
     [
         (5, "an event must be a JSON object"),
         ({"specversion": "0.3"}, "ce-specversion is '0.3'"),
@@ -200,22 +202,22 @@ def test_what_the_data_become(given: dict[str, Any], body: bytes | None, content
         ({"partitionkey": "x" * 201}, "ce-partitionkey: an ordering key"),
     ],
 )
-def test_an_event_that_is_malformed_says_why(value: Any, says: str) -> None:
-    code, detail = refusal(structured, value)
+def test_malformed_structured_event_is_rejected_with_reason(value: Any, message: str) -> None:
+    code, detail = get_rejection(parse_structured, value)
     assert code is Code.BAD_REQUEST
-    assert says in detail
+    assert message in detail
 
 
-def test_an_event_s_own_key() -> None:
-    assert structured({"partitionkey": "a", "meshqkey": "b c"}).key == "b c"
-    assert structured({"partitionkey": "a"}).key == "a"
+def test_structured_event_takes_ordering_key_from_attribute() -> None:
+    assert parse_structured({"partitionkey": "a", "meshqkey": "b c"}).key == "b c"
+    assert parse_structured({"partitionkey": "a"}).key == "a"
 
 
 # --- bodies ---------------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("body", "says"),
+    ("body", "message"),
     [
         (None, "the body is not JSON"),
         (b"{", "the body is not JSON"),
@@ -225,15 +227,15 @@ def test_an_event_s_own_key() -> None:
         (b"[]", "an event must be a JSON object"),
     ],
 )
-def test_a_body_that_is_no_event(body: bytes | None, says: str) -> None:
-    code, detail = refusal(lambda given: structured(read_json(given)), body)
+def test_body_that_is_not_json_object_is_rejected(body: bytes | None, message: str) -> None:
+    code, detail = get_rejection(lambda given: parse_structured(parse_json(given)), body)
     assert code is Code.BAD_REQUEST
-    assert says in detail
+    assert message in detail
 
 
-def test_a_batch_is_a_bounded_array() -> None:
-    assert read_batch(b"[]") == []
-    assert read_batch(b'[{"id": "1"}, 5]') == [{"id": "1"}, 5], "each is looked at by itself"
-    assert refusal(read_batch, b"{}") == (Code.BAD_REQUEST, "a batch must be a JSON array of events")
-    code, detail = refusal(read_batch, json.dumps([1] * (MAX_BATCH + 1)).encode())
+def test_batch_must_be_array_within_size_limit() -> None:
+    assert parse_batch(b"[]") == []
+    assert parse_batch(b'[{"id": "1"}, 5]') == [{"id": "1"}, 5], "each is looked at by itself"
+    assert get_rejection(parse_batch, b"{}") == (Code.BAD_REQUEST, "a batch must be a JSON array of events")
+    code, detail = get_rejection(parse_batch, json.dumps([1] * (MAX_BATCH_SIZE + 1)).encode())
     assert (code, detail) == (Code.TOO_LARGE, "1001 events in one batch; send at most 1000 at a time")

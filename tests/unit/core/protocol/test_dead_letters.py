@@ -4,9 +4,8 @@ from typing import Any
 
 import pytest
 
-from meshq.core.protocol import dead_letters as dead
-from meshq.core.protocol import topology
-from meshq.core.protocol.dead_letters import Letter
+from meshq.core.protocol import dead_letters, topology
+from meshq.core.protocol.dead_letters import DeadLetterEntry
 from meshq.core.protocol.message import (
     CONTENT_TYPE,
     Response,
@@ -14,113 +13,142 @@ from meshq.core.protocol.message import (
     encode_request,
     encode_response,
 )
-from meshq.core.protocol.topology import delay_destination, delayed_event_topic, partition, results_service
-from tests.support.dead_letters import DEAD, DIED, DIED_MS, REQUEST, WORK, found, record
+from meshq.core.protocol.topology import (
+    delayed_event_topic,
+    parse_delay_destination,
+    parse_partition,
+    parse_results_service,
+)
+from tests.support.dead_letters import (
+    DEAD_LETTER_QUEUE,
+    DEAD_LETTERED_AT,
+    DEAD_LETTERED_AT_MS,
+    REQUEST,
+    WORK_QUEUE,
+    make_dead_letter,
+    make_entry,
+)
 
 
-def death(queue: str, reason: str, key: str = "orders.v2.work") -> dict[str, Any]:
+def x_death_entry(queue: str, reason: str, key: str = "orders.v2.work") -> dict[str, Any]:
     return {
         "queue": queue,
         "reason": reason,
-        "time": DIED,
+        "time": DEAD_LETTERED_AT,
         "routing-keys": [key],
         "count": 1,
         "exchange": "meshq.calls",
     }
 
 
-def test_the_record_of_a_sidecar() -> None:
-    letter = found(encode_dead_letter(record()))
-    assert letter.records == (REQUEST,)
-    assert letter.request == REQUEST
-    assert letter == Letter(
-        REQUEST.id, "orders.v2", "attempts", "the app answered 500", DIED_MS, WORK, DEAD, encode_request(REQUEST),
+def test_sidecar_dead_letter_record_is_parsed() -> None:
+    entry = make_entry(encode_dead_letter(make_dead_letter()))
+    assert entry.records == (REQUEST,)
+    assert entry.request == REQUEST
+    assert entry == DeadLetterEntry(
+        REQUEST.id, "orders.v2", "attempts", "the app answered 500", DEAD_LETTERED_AT_MS, WORK_QUEUE, DEAD_LETTER_QUEUE, encode_request(REQUEST),
         (REQUEST,), 500, b"oh", 5, "orders/2.1.0/host-a", "shop", "shop.results",
     )  # fmt: skip
-    assert letter.instance == "host-a"
+    assert entry.instance == "host-a"
 
 
-def test_it_is_found_under_the_topic_in_whose_dead_queue_it_lies() -> None:
+def test_dead_letter_topic_comes_from_its_dead_letter_queue() -> None:
     """Also where it names another: what the broker refused from a sender's spool lies with the sender."""
-    assert found(encode_dead_letter(record(queue="meshq.billing.v1.work"))).topic == "orders.v2"
+    assert make_entry(encode_dead_letter(make_dead_letter(queue="meshq.billing.v1.work"))).topic == "orders.v2"
 
 
 @pytest.mark.parametrize(
     ("key", "queue"),
     [
-        (topology.work_key("billing.v1"), "meshq.billing.v1.work"),
-        (topology.key_key("billing.v1", 3), "meshq.billing.v1.key.3"),
-        (topology.results_key("billing"), "meshq.billing.results"),
-        (topology.event_key("payments.settled.v1", 3), "event.payments.settled.v1.3"),
-        (topology.delay_key(5, "meshq.billing.v1.work"), "meshq.billing.v1.work"),
-        (topology.delay_key(5, "event.payments.settled.v1.3"), "event.payments.settled.v1.3"),
+        (topology.work_routing_key("billing.v1"), "meshq.billing.v1.work"),
+        (topology.partition_routing_key("billing.v1", 3), "meshq.billing.v1.key.3"),
+        (topology.results_routing_key("billing"), "meshq.billing.results"),
+        (topology.event_routing_key("payments.settled.v1", 3), "event.payments.settled.v1.3"),
+        (topology.delay_routing_key(5, "meshq.billing.v1.work"), "meshq.billing.v1.work"),
+        (topology.delay_routing_key(5, "event.payments.settled.v1.3"), "event.payments.settled.v1.3"),
     ],
 )
-def test_what_could_not_be_sent_tells_where_it_was_to_go(key: str, queue: str) -> None:
-    letter = found(encode_dead_letter(record(queue=key)._replace(reason=dead.UNSENDABLE)))
-    assert (letter.topic, letter.queue) == ("orders.v2", queue)
+def test_unsendable_dead_letter_names_intended_destination(key: str, queue: str) -> None:
+    entry = make_entry(encode_dead_letter(make_dead_letter(queue=key)._replace(reason=dead_letters.UNSENDABLE)))
+    assert (entry.topic, entry.queue) == ("orders.v2", queue)
 
 
-def test_of_messages_that_travelled_together_the_dead_one_counts() -> None:
-    pack = encode_request(REQUEST) + encode_request(REQUEST._replace(id="other"))
-    assert found(encode_dead_letter(record(pack))).records == (REQUEST,)
-    assert len(found(encode_dead_letter(record(pack, ident="third"))).records) == 2
+def test_only_dead_lettered_record_is_taken_from_batch() -> None:
+    batch = encode_request(REQUEST) + encode_request(REQUEST._replace(id="other"))
+    assert make_entry(encode_dead_letter(make_dead_letter(batch))).records == (REQUEST,)
+    assert len(make_entry(encode_dead_letter(make_dead_letter(batch, message_id="third"))).records) == 2
 
 
-def test_what_could_not_be_read_keeps_its_bytes_and_gets_an_id_of_its_own() -> None:
-    first = found(encode_dead_letter(record(b"\xff\xfe", dead.UNKNOWN_ID)))
-    second = found(encode_dead_letter(record(b"\xff\xff", dead.UNKNOWN_ID)))
+def test_undecodable_dead_letter_keeps_body_and_gets_unique_id() -> None:
+    first = make_entry(encode_dead_letter(make_dead_letter(b"\xff\xfe", dead_letters.UNKNOWN_ID)))
+    second = make_entry(encode_dead_letter(make_dead_letter(b"\xff\xff", dead_letters.UNKNOWN_ID)))
     assert (first.body, first.records, first.request) == (b"\xff\xfe", (), None)
     assert first.id.startswith("unknown-")
     assert first.id != second.id
 
 
-def test_the_brokers_own_limit() -> None:
+def test_broker_delivery_limit_is_read_from_x_death() -> None:
     """The message itself, with the header that RabbitMQ adds; its latest death is the first entry."""
-    deaths = [death(WORK, "delivery_limit"), death("meshq.delay.0", "expired")]
-    letter = found(encode_request(REQUEST), headers={"x-death": deaths}, ident=REQUEST.id)
-    assert (letter.id, letter.topic, letter.reason, letter.queue) == (
+    deaths = [x_death_entry(WORK_QUEUE, "delivery_limit"), x_death_entry("meshq.delay.0", "expired")]
+    entry = make_entry(encode_request(REQUEST), headers={"x-death": deaths}, message_id=REQUEST.id)
+    assert (entry.id, entry.topic, entry.reason, entry.queue) == (
         REQUEST.id,
         "orders.v2",
-        dead.DELIVERY_LIMIT,
-        WORK,
+        dead_letters.DELIVERY_LIMIT,
+        WORK_QUEUE,
     )
-    assert (letter.at_ms, letter.attempts, letter.sender, letter.reply_to) == (DIED_MS, 3, "shop", "shop.results")
-    assert "the sidecar that had it was lost" in letter.detail
+    assert (entry.at_ms, entry.attempts, entry.sender, entry.reply_to) == (
+        DEAD_LETTERED_AT_MS,
+        3,
+        "shop",
+        "shop.results",
+    )
+    assert "the sidecar that had it was lost" in entry.detail
 
 
-def test_another_reason_of_the_broker_is_passed_on() -> None:
-    letter = found(encode_request(REQUEST), headers={"x-death": [death(WORK, "maxlen")]})
-    assert (letter.reason, letter.detail) == ("maxlen", "the broker gave it up: maxlen")
+def test_other_x_death_reason_is_passed_through() -> None:
+    entry = make_entry(encode_request(REQUEST), headers={"x-death": [x_death_entry(WORK_QUEUE, "maxlen")]})
+    assert (entry.reason, entry.detail) == ("maxlen", "the broker gave it up: maxlen")
 
 
 @pytest.mark.parametrize(("user", "sender"), [("orders", "checkout"), ("shop", "shop")])
-def test_of_a_retry_the_service_itself_says_who_sent_it_first(user: str, sender: str) -> None:
-    body = encode_request(REQUEST._replace(proved_caller="checkout"))
-    deaths = {"x-death": [death(WORK, "delivery_limit")]}
-    assert dead.read(body, DEAD, CONTENT_TYPE, "m1", user, "", deaths).sender == sender
+def test_original_sender_is_trusted_only_if_service_published_retry(user: str, sender: str) -> None:
+    body = encode_request(REQUEST._replace(verified_caller="checkout"))
+    deaths = {"x-death": [x_death_entry(WORK_QUEUE, "delivery_limit")]}
+    assert (
+        dead_letters.parse_dead_letter(body, DEAD_LETTER_QUEUE, CONTENT_TYPE, "m1", user, "", deaths).sender == sender
+    )
 
 
-def test_a_retry_whose_queue_is_gone() -> None:
-    key = topology.delay_key(5, WORK)
-    deaths = [death("meshq.delay.0", "expired", key), death("meshq.delay.2", "expired", key)]
-    letter = found(encode_request(REQUEST), topology.LOST, {"x-death": deaths})
-    assert (letter.topic, letter.reason, letter.queue, letter.at_ms) == ("orders.v2", dead.QUEUE_GONE, WORK, DIED_MS)
-    assert letter.attempts == 2, "the third was to come"
-    assert letter.detail == f"the queue {WORK} did not exist any more when the next attempt was due"
+def test_retry_for_deleted_queue_has_reason_queue_gone() -> None:
+    key = topology.delay_routing_key(5, WORK_QUEUE)
+    deaths = [x_death_entry("meshq.delay.0", "expired", key), x_death_entry("meshq.delay.2", "expired", key)]
+    entry = make_entry(encode_request(REQUEST), topology.LOST_QUEUE, {"x-death": deaths})
+    assert (entry.topic, entry.reason, entry.queue, entry.at_ms) == (
+        "orders.v2",
+        dead_letters.QUEUE_GONE,
+        WORK_QUEUE,
+        DEAD_LETTERED_AT_MS,
+    )
+    assert entry.attempts == 2, "the third was to come"
+    assert entry.detail == f"the queue {WORK_QUEUE} did not exist any more when the next attempt was due"
 
 
-def test_a_delayed_event_that_nobody_subscribes_to() -> None:
-    event = topology.event_key("payments.settled.v1", 3)
-    deaths = [death("meshq.delay.1", "expired", topology.delay_key(2, topology.delayed_event(event)))]
-    letter = found(encode_request(REQUEST), topology.LOST, {"x-death": deaths})
-    assert (letter.topic, letter.reason, letter.queue) == ("payments.settled.v1", "queue-gone", f"event.{event}")
-    assert "payments.settled.v1 had no subscription" in letter.detail
+def test_delayed_event_without_subscriber_has_reason_queue_gone() -> None:
+    event = topology.event_routing_key("payments.settled.v1", 3)
+    deaths = [
+        x_death_entry(
+            "meshq.delay.1", "expired", topology.delay_routing_key(2, topology.delayed_event_destination(event))
+        )
+    ]
+    entry = make_entry(encode_request(REQUEST), topology.LOST_QUEUE, {"x-death": deaths})
+    assert (entry.topic, entry.reason, entry.queue) == ("payments.settled.v1", "queue-gone", f"event.{event}")
+    assert "payments.settled.v1 had no subscription" in entry.detail
 
 
-def test_what_is_lost_without_a_trace_of_where_it_was_to_go() -> None:
-    letter = found(encode_request(REQUEST), topology.LOST)
-    assert (letter.topic, letter.reason, letter.queue, letter.at_ms) == (None, dead.QUEUE_GONE, "", None)
+def test_unroutable_message_without_x_death_has_no_topic_or_queue() -> None:
+    entry = make_entry(encode_request(REQUEST), topology.LOST_QUEUE)
+    assert (entry.topic, entry.reason, entry.queue, entry.at_ms) == (None, dead_letters.QUEUE_GONE, "", None)
 
 
 @pytest.mark.parametrize(
@@ -132,22 +160,22 @@ def test_what_is_lost_without_a_trace_of_where_it_was_to_go() -> None:
         (encode_request(REQUEST), CONTENT_TYPE, "the reason is unknown"),
     ],
 )
-def test_what_somebody_put_there(body: bytes, kind: str, detail: str) -> None:
-    letter = found(body, kind=kind)
-    assert (letter.id, letter.topic, letter.reason, letter.detail) == ("m1", "orders.v2", dead.UNDECODABLE, detail)
+def test_unexpected_message_in_dead_letter_queue_has_reason_undecodable(body: bytes, kind: str, detail: str) -> None:
+    entry = make_entry(body, content_type=kind)
+    assert (entry.id, entry.topic, entry.reason, entry.detail) == ("m1", "orders.v2", dead_letters.UNDECODABLE, detail)
 
 
-def test_an_answer_that_its_caller_could_not_take() -> None:
-    answer = Response("r1", 200, [], b"done", "orders/2.1.0/host-a")
-    deaths = [death("meshq.shop.results", "delivery_limit")]
-    letter = found(encode_response(answer), "meshq.shop.v1.dead", {"x-death": deaths})
-    assert (letter.records, letter.request, letter.topic) == ((answer,), None, "shop.v1")
+def test_dead_lettered_reply_is_parsed() -> None:
+    reply = Response("r1", 200, [], b"done", "orders/2.1.0/host-a")
+    deaths = [x_death_entry("meshq.shop.results", "delivery_limit")]
+    entry = make_entry(encode_response(reply), "meshq.shop.v1.dead", {"x-death": deaths})
+    assert (entry.records, entry.request, entry.topic) == ((reply,), None, "shop.v1")
 
 
-@pytest.mark.parametrize("ident", ["", "no id!", dead.UNKNOWN_ID])
-def test_an_id_is_found_where_the_message_says_none(ident: str) -> None:
-    assert found(encode_request(REQUEST), ident=ident).id == REQUEST.id
-    assert found(b"?", ident=ident).id == f"unknown-{'8a8de823d5ed'}"
+@pytest.mark.parametrize("ident", ["", "no id!", dead_letters.UNKNOWN_ID])
+def test_invalid_message_id_falls_back_to_record_id_or_body_hash(ident: str) -> None:
+    assert make_entry(encode_request(REQUEST), message_id=ident).id == REQUEST.id
+    assert make_entry(b"?", message_id=ident).id == f"unknown-{'8a8de823d5ed'}"
 
 
 @pytest.mark.parametrize(
@@ -160,30 +188,30 @@ def test_an_id_is_found_where_the_message_says_none(ident: str) -> None:
         {"x-death": [{"queue": 5, "reason": None, "time": "now", "routing-keys": "one"}]},
         {"x-death": [{"time": -1, "routing-keys": [None, 7, "a.b"]}]},
         {"x-death": [{"time": 1795341600}]},
-        {"x-death": [{"time": DIED.replace(tzinfo=None)}]},
+        {"x-death": [{"time": DEAD_LETTERED_AT.replace(tzinfo=None)}]},
     ],
 )
-@pytest.mark.parametrize("queue", [DEAD, topology.LOST, "whatever"])
-def test_any_headers_are_survived(headers: dict[str, Any], queue: str) -> None:
-    letter = found(encode_request(REQUEST), queue, headers)
-    assert letter.at_ms in (None, DIED_MS)
+@pytest.mark.parametrize("queue", [DEAD_LETTER_QUEUE, topology.LOST_QUEUE, "whatever"])
+def test_malformed_x_death_header_is_tolerated(headers: dict[str, Any], queue: str) -> None:
+    entry = make_entry(encode_request(REQUEST), queue, headers)
+    assert entry.at_ms in (None, DEAD_LETTERED_AT_MS)
 
 
 # --- names of queues ----------------------------------------------------------------------------------------------------------
 
 
-def test_where_a_key_of_the_delay_levels_leads() -> None:
-    assert delay_destination(topology.delay_key(77, WORK)) == WORK
-    assert delay_destination(topology.delay_key(0, "event.a.v1.0")) == "event.a.v1.0"
-    assert delay_destination("orders.v2.work") is None
-    assert delay_destination(topology.delay_key(1, "")) is None
+def test_destination_is_parsed_from_delay_routing_key() -> None:
+    assert parse_delay_destination(topology.delay_routing_key(77, WORK_QUEUE)) == WORK_QUEUE
+    assert parse_delay_destination(topology.delay_routing_key(0, "event.a.v1.0")) == "event.a.v1.0"
+    assert parse_delay_destination("orders.v2.work") is None
+    assert parse_delay_destination(topology.delay_routing_key(1, "")) is None
     assert delayed_event_topic("event.payments.settled.v1.7") == "payments.settled.v1"
-    assert delayed_event_topic(WORK) is None
+    assert delayed_event_topic(WORK_QUEUE) is None
 
 
-def test_parts_of_queue_names() -> None:
-    assert partition(topology.key_queue("orders.v2", 5)) == 5
-    assert partition(WORK) is None
-    assert results_service(topology.results_queue("shop")) == "shop"
-    assert results_service(WORK) is None
-    assert results_service("meshq.shop.reply.a.b") is None
+def test_partition_and_service_are_parsed_from_queue_names() -> None:
+    assert parse_partition(topology.key_queue("orders.v2", 5)) == 5
+    assert parse_partition(WORK_QUEUE) is None
+    assert parse_results_service(topology.results_queue("shop")) == "shop"
+    assert parse_results_service(WORK_QUEUE) is None
+    assert parse_results_service("meshq.shop.reply.a.b") is None

@@ -1,44 +1,44 @@
 """What is left of a client's declarations when one of them is withdrawn."""
 
 from meshq.core.protocol import topology
-from meshq.core.protocol.topology import Desired, Topology, without
+from meshq.core.protocol.topology import DesiredTopology, Topology, subtract
 from tests.support.subscriptions import subscription_topology
 
-DEAD = topology.dead("orders.v1")
+DEAD = topology.dead_letter_topology("orders.v1")
 ONE = subscription_topology("orders", "one", "a.v1") + DEAD
 OTHER = subscription_topology("orders", "other", "a.v1") + DEAD
 ONE_QUEUE = topology.subscription_queue("orders", "one", "a.v1")
 
 
-def test_what_another_declaration_wants_stays() -> None:
-    desired = Desired(topology.base())
+def test_removal_keeps_parts_needed_by_other_declarations() -> None:
+    desired = DesiredTopology(topology.base_topology())
     desired.add(ONE)
     desired.add(OTHER)
-    gone = desired.remove(ONE)
-    assert [queue.name for queue in gone.queues] == [ONE_QUEUE]
-    assert {binding.destination for binding in gone.bindings} == {ONE_QUEUE}
-    assert desired.all == topology.base() + OTHER
+    removed = desired.remove(ONE)
+    assert [queue.name for queue in removed.queues] == [ONE_QUEUE]
+    assert {binding.destination for binding in removed.bindings} == {ONE_QUEUE}
+    assert desired.combined == topology.base_topology() + OTHER
     assert desired.remove(OTHER) == OTHER
-    assert desired.all == topology.base()
+    assert desired.combined == topology.base_topology()
 
 
-def test_declaring_twice_is_declaring_once() -> None:
-    desired = Desired(Topology())
+def test_adding_declaration_is_idempotent() -> None:
+    desired = DesiredTopology(Topology())
     desired.add(ONE)
     desired.add(ONE)
     assert desired.remove(ONE) == ONE
-    assert desired.all == Topology()
+    assert desired.combined == Topology()
 
 
-def test_a_part_of_a_declaration_is_not_withdrawn() -> None:
-    desired = Desired(Topology())
+def test_removing_part_of_declaration_has_no_effect() -> None:
+    desired = DesiredTopology(Topology())
     desired.add(ONE)
     assert desired.remove(DEAD) == Topology()
-    assert desired.all == ONE
+    assert desired.combined == ONE
 
 
-def test_what_was_never_declared_can_be_taken_off_the_broker() -> None:
+def test_removing_unknown_declaration_returns_its_unneeded_parts() -> None:
     """By an earlier process, perhaps."""
-    desired = Desired(DEAD)
-    assert desired.remove(ONE) == without(ONE, DEAD)
-    assert desired.all == DEAD
+    desired = DesiredTopology(DEAD)
+    assert desired.remove(ONE) == subtract(ONE, DEAD)
+    assert desired.combined == DEAD

@@ -5,12 +5,21 @@ from collections import Counter
 import pytest
 
 from meshq.core.protocol import topology
-from meshq.core.protocol.topology import DELAY, DELAY_LEVELS, EVENTS, LOST, MAX_DELAY_SECONDS, RETURN, Queue, Topology
-from meshq.core.subscriptions.model import Mode
+from meshq.core.protocol.topology import (
+    DELAY_EXCHANGE,
+    DELAY_LEVELS,
+    EVENTS_EXCHANGE,
+    LOST_QUEUE,
+    MAX_DELAY_SECONDS,
+    RETURN_EXCHANGE,
+    Queue,
+    Topology,
+)
+from meshq.core.subscriptions.model import SubscriptionMode
 from tests.support.subscriptions import subscription_topology
-from tests.support.topic_keys import matches
+from tests.support.topic_keys import topic_matches
 
-WORKED = {
+WORK_QUEUE_ARGUMENTS = {
     "x-queue-type": "quorum",
     "x-delivery-limit": 50,
     "x-dead-letter-exchange": "meshq.dead",
@@ -19,62 +28,64 @@ WORKED = {
     "x-dead-letter-routing-key": "meshq.orders.v2.dead",
 }
 """Arguments of a queue whose messages are handled at least once."""
-REFUSING = {"x-queue-type": "quorum", "x-delivery-limit": 1_000_000, "x-overflow": "reject-publish"}
-ONE_AT_A_TIME = REFUSING | {"x-single-active-consumer": True}
-TO_THE_DEAD = ("meshq.dead", "meshq.orders.v2.dead", "meshq.orders.v2.dead")
+REJECT_PUBLISH_ARGUMENTS = {"x-queue-type": "quorum", "x-delivery-limit": 1_000_000, "x-overflow": "reject-publish"}
+SINGLE_CONSUMER_ARGUMENTS = REJECT_PUBLISH_ARGUMENTS | {"x-single-active-consumer": True}
+DEAD_LETTER_BINDING = ("meshq.dead", "meshq.orders.v2.dead", "meshq.orders.v2.dead")
 SETTLED = topology.subscription_queue("orders", "settled", "payments.settled.v1")
 BITS = "*." * 20
 
 
-def arguments_of(made: Topology) -> dict[str, dict[str, str | int]]:
-    return {queue.name: dict(queue.arguments) for queue in made.queues}
+def queue_arguments(declared: Topology) -> dict[str, dict[str, str | int]]:
+    return {queue.name: dict(queue.arguments) for queue in declared.queues}
 
 
-def bindings_of(made: Topology) -> set[tuple[str, str, str]]:
+def binding_tuples(declared: Topology) -> set[tuple[str, str, str]]:
     """(exchange, key, queue)"""
-    return {(b.source, b.key, b.destination) for b in made.bindings}
+    return {(b.source, b.key, b.destination) for b in declared.bindings}
 
 
-def everything() -> Topology:
+def full_topology() -> Topology:
     """One of each kind of queue that a service may have."""
-    made = topology.service("orders.v2", ordered=True) + topology.results("orders")
-    made += subscription_topology("orders", "settled", "payments.settled.v1")
-    made += subscription_topology("orders", "all", "payments.#.v1", Mode.EXCLUSIVE)
-    made += subscription_topology("orders", "each", "payments.*.v1", Mode.ORDERED)
-    made += topology.broadcast_subscription("orders.v2", "caches", "prices.changed.v1", "i-1")
-    made += subscription_topology("orders", "audit", "payments.settled.v1", Mode.REPLAY)
-    made += topology.subscription(topology.version_queue(SETTLED, 2))
-    return made + topology.log("payments.settled.v1") + topology.replies("orders", "i-1", "0a1b")
+    declared = topology.service_topology("orders.v2", ordered=True) + topology.results_topology("orders")
+    declared += subscription_topology("orders", "settled", "payments.settled.v1")
+    declared += subscription_topology("orders", "all", "payments.#.v1", SubscriptionMode.EXCLUSIVE)
+    declared += subscription_topology("orders", "each", "payments.*.v1", SubscriptionMode.ORDERED)
+    declared += topology.broadcast_topology("orders.v2", "caches", "prices.changed.v1", "i-1")
+    declared += subscription_topology("orders", "audit", "payments.settled.v1", SubscriptionMode.REPLAY)
+    declared += topology.subscription_topology(topology.version_queue(SETTLED, 2))
+    return (
+        declared + topology.log_topology("payments.settled.v1") + topology.reply_queue_topology("orders", "i-1", "0a1b")
+    )
 
 
-def test_what_a_service_declares() -> None:
-    made = topology.service("orders.v2")
-    assert arguments_of(made) == {
+def test_service_topology_has_call_work_and_dead_letter_queues() -> None:
+    declared = topology.service_topology("orders.v2")
+    assert queue_arguments(declared) == {
         "meshq.orders.v2.call": {"x-queue-type": "quorum", "x-delivery-limit": 50, "x-overflow": "drop-head"},
-        "meshq.orders.v2.dead": REFUSING,
-        "meshq.orders.v2.work": WORKED,
+        "meshq.orders.v2.dead": REJECT_PUBLISH_ARGUMENTS,
+        "meshq.orders.v2.work": WORK_QUEUE_ARGUMENTS,
     }
-    assert bindings_of(made) == {
+    assert binding_tuples(declared) == {
         ("meshq.calls", "orders.v2.call", "meshq.orders.v2.call"),
         ("meshq.calls", "orders.v2.work", "meshq.orders.v2.work"),
         ("meshq.return", f"{BITS}meshq.orders.v2.work", "meshq.orders.v2.work"),
-        TO_THE_DEAD,
+        DEAD_LETTER_BINDING,
     }
-    assert all(queue.durable and not queue.exclusive for queue in made.queues)
+    assert all(queue.durable and not queue.exclusive for queue in declared.queues)
 
 
-def test_a_service_for_waited_calls_alone_has_one_queue() -> None:
-    made = topology.calls("orders.v2")
-    assert arguments_of(made).keys() == {"meshq.orders.v2.call"}
-    assert bindings_of(made) == {("meshq.calls", "orders.v2.call", "meshq.orders.v2.call")}
+def test_request_reply_only_service_has_one_queue() -> None:
+    declared = topology.call_topology("orders.v2")
+    assert queue_arguments(declared).keys() == {"meshq.orders.v2.call"}
+    assert binding_tuples(declared) == {("meshq.calls", "orders.v2.call", "meshq.orders.v2.call")}
 
 
-def test_a_service_that_takes_keys_has_eight_queues_for_them() -> None:
+def test_ordered_service_has_eight_partition_queues() -> None:
     names = [f"meshq.orders.v2.key.{p}" for p in range(8)]
-    more = arguments_of(topology.service("orders.v2", ordered=True))
-    assert {name: more.get(name) for name in names} == dict.fromkeys(names, ONE_AT_A_TIME)
-    assert more.keys() - names == arguments_of(topology.service("orders.v2")).keys()
-    bindings = bindings_of(topology.service("orders.v2", ordered=True))
+    more = queue_arguments(topology.service_topology("orders.v2", ordered=True))
+    assert {name: more.get(name) for name in names} == dict.fromkeys(names, SINGLE_CONSUMER_ARGUMENTS)
+    assert more.keys() - names == queue_arguments(topology.service_topology("orders.v2")).keys()
+    bindings = binding_tuples(topology.service_topology("orders.v2", ordered=True))
     for p, name in enumerate(names):
         assert {b for b in bindings if b[2] == name} == {
             ("meshq.calls", f"orders.v2.key.{p}", name),
@@ -82,21 +93,24 @@ def test_a_service_that_takes_keys_has_eight_queues_for_them() -> None:
         }
 
 
-def test_results_come_to_the_service_and_not_to_a_version() -> None:
-    made = topology.results("orders")
-    assert arguments_of(made) == {"meshq.orders.results": REFUSING}
-    assert bindings_of(made) == {
+def test_results_queue_belongs_to_service_not_version() -> None:
+    declared = topology.results_topology("orders")
+    assert queue_arguments(declared) == {"meshq.orders.results": REJECT_PUBLISH_ARGUMENTS}
+    assert binding_tuples(declared) == {
         ("meshq.replies", "orders.results", "meshq.orders.results"),
         ("meshq.return", f"{BITS}meshq.orders.results", "meshq.orders.results"),
     }
 
 
-@pytest.mark.parametrize(("mode", "arguments"), [(Mode.SHARED, REFUSING), (Mode.EXCLUSIVE, ONE_AT_A_TIME)])
-def test_a_subscription_takes_every_partition(mode: Mode, arguments: dict[str, str | int]) -> None:
-    made = subscription_topology("orders", "settled", "payments.*.v1", mode)
+@pytest.mark.parametrize(
+    ("mode", "arguments"),
+    [(SubscriptionMode.SHARED, REJECT_PUBLISH_ARGUMENTS), (SubscriptionMode.EXCLUSIVE, SINGLE_CONSUMER_ARGUMENTS)],
+)
+def test_unordered_subscription_binds_every_partition(mode: SubscriptionMode, arguments: dict[str, str | int]) -> None:
+    declared = subscription_topology("orders", "settled", "payments.*.v1", mode)
     name = topology.subscription_queue("orders", "settled", "payments.*.v1")
-    assert arguments_of(made) == {name: arguments}
-    assert bindings_of(made) == {
+    assert queue_arguments(declared) == {name: arguments}
+    assert binding_tuples(declared) == {
         ("meshq.events", "payments.*.v1.*", name),
         ("meshq.return", f"{BITS}event.payments.*.v1.*", name),
         ("meshq.return", BITS + name, name),
@@ -110,60 +124,60 @@ def test_subscription_queue_names_are_stable() -> None:
     assert topology.subscription_queue("orders", "settled", "payments.settled.v2") != SETTLED
 
 
-def test_an_ordered_subscription_has_a_queue_for_each_partition() -> None:
-    made = subscription_topology("orders", "settled", "payments.settled.v1", Mode.ORDERED)
+def test_ordered_subscription_has_one_queue_per_partition() -> None:
+    declared = subscription_topology("orders", "settled", "payments.settled.v1", SubscriptionMode.ORDERED)
     names = [f"{SETTLED}.k{p}" for p in range(8)]
-    assert arguments_of(made) == dict.fromkeys(names, ONE_AT_A_TIME)
+    assert queue_arguments(declared) == dict.fromkeys(names, SINGLE_CONSUMER_ARGUMENTS)
     for p, name in enumerate(names):
-        assert {b for b in bindings_of(made) if b[2] == name} == {
+        assert {b for b in binding_tuples(declared) if b[2] == name} == {
             ("meshq.events", f"payments.settled.v1.{p}", name),
             ("meshq.return", f"{BITS}event.payments.settled.v1.{p}", name),
             ("meshq.return", BITS + name, name),
         }
 
 
-def test_a_broadcast_subscription_is_gone_with_its_connection() -> None:
-    made = topology.broadcast_subscription("orders.v2", "caches", "prices.changed.v1", "i-1")
-    (queue,) = [q for q in made.queues if q.exclusive]
+def test_broadcast_queue_is_exclusive_and_transient() -> None:
+    declared = topology.broadcast_topology("orders.v2", "caches", "prices.changed.v1", "i-1")
+    (queue,) = [q for q in declared.queues if q.exclusive]
     assert (queue.name, queue.arguments, queue.durable) == (
         "meshq.orders.v2.on.caches.i-1",
-        (topology.DROPS,),
+        (topology.OVERFLOW_DROP_HEAD,),
         False,
     )
-    assert len([b for b in made.bindings if b.destination == queue.name]) == 3
+    assert len([b for b in declared.bindings if b.destination == queue.name]) == 3
 
 
-def test_nothing_but_its_instance_puts_messages_into_a_replay() -> None:
-    made = subscription_topology("orders", "audit", "payments.settled.v1", Mode.REPLAY)
+def test_replay_queue_has_no_event_binding() -> None:
+    declared = subscription_topology("orders", "audit", "payments.settled.v1", SubscriptionMode.REPLAY)
     name = topology.subscription_queue("orders", "audit", "payments.settled.v1")
-    assert arguments_of(made)[name] == REFUSING
-    assert bindings_of(made) == {("meshq.return", BITS + name, name)}
+    assert queue_arguments(declared)[name] == REJECT_PUBLISH_ARGUMENTS
+    assert binding_tuples(declared) == {("meshq.return", BITS + name, name)}
 
 
-def test_a_log_is_bounded_by_age_and_size() -> None:
-    made = topology.log("payments.settled.v1")
-    assert arguments_of(made) == {
+def test_event_log_is_bounded_by_age_and_size() -> None:
+    declared = topology.log_topology("payments.settled.v1")
+    assert queue_arguments(declared) == {
         "meshq.log.payments.settled.v1": {
             "x-queue-type": "stream",
             "x-max-age": "7D",
             "x-max-length-bytes": 2**30,
         }
     }
-    assert bindings_of(made) == {
+    assert binding_tuples(declared) == {
         ("meshq.events", "payments.settled.v1.*", "meshq.log.payments.settled.v1"),
         ("meshq.return", f"{BITS}event.payments.settled.v1.*", "meshq.log.payments.settled.v1"),
     }
 
 
-def test_every_queue_of_a_service_is_its_own_by_its_name() -> None:
+def test_every_service_queue_has_service_or_log_prefix() -> None:
     """The broker's permissions of a service are `^meshq\\.orders\\.`."""
-    for queue in everything().queues:
+    for queue in full_topology().queues:
         assert queue.name.startswith(("meshq.orders.", "meshq.log."))
     keys = {
-        (topology.results_queue("orders"), topology.results_key("orders")),
-        (topology.work_queue("orders.v2"), topology.work_key("orders.v2")),
-        (topology.call_queue("orders.v2"), topology.call_key("orders.v2")),
-        (topology.key_queue("orders.v2", 3), topology.key_key("orders.v2", 3)),
+        (topology.results_queue("orders"), topology.results_routing_key("orders")),
+        (topology.work_queue("orders.v2"), topology.work_routing_key("orders.v2")),
+        (topology.call_queue("orders.v2"), topology.call_routing_key("orders.v2")),
+        (topology.key_queue("orders.v2", 3), topology.partition_routing_key("orders.v2", 3)),
     }
     assert all(queue == f"meshq.{key}" for queue, key in keys)
 
@@ -181,37 +195,37 @@ def test_every_queue_of_a_service_is_its_own_by_its_name() -> None:
         ("k" * 200, 4),
     ],
 )
-def test_the_partition_of_a_key_never_changes(key: str, partition: int) -> None:
+def test_partition_of_ordering_key_is_stable(key: str, partition: int) -> None:
     """Two versions that disagree would handle one key in two places. These are also for other implementations."""
-    assert topology.partition_of(key) == partition
+    assert topology.get_partition(key) == partition
 
 
 def test_keys_spread_over_the_partitions() -> None:
-    counts = Counter(topology.partition_of(f"customer-{n}") for n in range(8000))
+    counts = Counter(topology.get_partition(f"customer-{n}") for n in range(8000))
     assert sorted(counts) == list(range(8))
     assert min(counts.values()) > 800
 
 
-def test_a_reply_queue_goes_with_its_connection() -> None:
-    made = topology.replies("orders", "i-1", "0a1b")
-    (queue,) = made.queues
+def test_reply_queue_is_exclusive_and_transient() -> None:
+    declared = topology.reply_queue_topology("orders", "i-1", "0a1b")
+    (queue,) = declared.queues
     assert (queue.name, queue.durable, queue.exclusive) == ("meshq.orders.reply.i-1.0a1b", False, True)
-    (binding,) = made.bindings
-    assert (binding.source, binding.key) == ("meshq.replies", topology.reply_key("orders", "i-1", "0a1b"))
+    (binding,) = declared.bindings
+    assert (binding.source, binding.key) == ("meshq.replies", topology.reply_routing_key("orders", "i-1", "0a1b"))
 
 
-def test_every_exchange_takes_topic_permissions_but_the_last() -> None:
-    kinds = {exchange.name: exchange.kind for exchange in topology.shared().exchanges}
-    assert {name for name, kind in kinds.items() if kind != "topic"} == {LOST}
-    internal = {exchange.name for exchange in topology.shared().exchanges if exchange.internal}
-    assert internal == {f"meshq.delay.{i}" for i in range(DELAY_LEVELS - 1)} | {RETURN, LOST}
-    assert {e.name for e in topology.base().exchanges} == {"meshq.calls", "meshq.replies", "meshq.dead"}
-    assert set(topology.base().exchanges) <= set(topology.shared().exchanges)
+def test_all_shared_exchanges_except_lost_are_topic_exchanges() -> None:
+    kinds = {exchange.name: exchange.kind for exchange in topology.shared_topology().exchanges}
+    assert {name for name, kind in kinds.items() if kind != "topic"} == {LOST_QUEUE}
+    internal = {exchange.name for exchange in topology.shared_topology().exchanges if exchange.internal}
+    assert internal == {f"meshq.delay.{i}" for i in range(DELAY_LEVELS - 1)} | {RETURN_EXCHANGE, LOST_QUEUE}
+    assert {e.name for e in topology.base_topology().exchanges} == {"meshq.calls", "meshq.replies", "meshq.dead"}
+    assert set(topology.base_topology().exchanges) <= set(topology.shared_topology().exchanges)
 
 
-def test_every_quorum_queue_says_how_often_it_delivers() -> None:
+def test_every_quorum_queue_sets_delivery_limit() -> None:
     """The default differs between the broker's versions, and what exceeds it would be lost."""
-    for queue in (topology.shared() + everything()).queues:
+    for queue in (topology.shared_topology() + full_topology()).queues:
         arguments = dict(queue.arguments)
         if arguments.get("x-queue-type") == "quorum":
             assert "x-delivery-limit" in arguments
@@ -219,76 +233,90 @@ def test_every_quorum_queue_says_how_often_it_delivers() -> None:
             assert queue.exclusive or arguments["x-queue-type"] == "stream"
 
 
-def test_topologies_add_up_without_doubles() -> None:
-    both = topology.service("orders.v1") + topology.service("orders.v2") + topology.service("orders.v1")
+def test_adding_topologies_removes_duplicates() -> None:
+    both = (
+        topology.service_topology("orders.v1")
+        + topology.service_topology("orders.v2")
+        + topology.service_topology("orders.v1")
+    )
     assert (len(both.queues), len(both.bindings)) == (6, 8)
     assert both + Topology() == both
 
 
-def walk(routing_key: str) -> int:
+def simulate_delay(routing_key: str) -> int:
     """Through the ladder as the broker would go: the sum of the waits, to the exchange that returns."""
-    shared = topology.shared()
+    shared = topology.shared_topology()
     ttl = {q.name: dict(q.arguments) for q in shared.queues}
     key = routing_key.split(".")
-    exchange, waited = DELAY, 0
-    while exchange != RETURN:
-        (binding,) = [b for b in shared.bindings if b.source == exchange and matches(b.key, key)]
+    exchange, total_ms = DELAY_EXCHANGE, 0
+    while exchange != RETURN_EXCHANGE:
+        (binding,) = [b for b in shared.bindings if b.source == exchange and topic_matches(b.key, key)]
         if binding.to_exchange:
             exchange = binding.destination
         else:
             arguments = ttl[binding.destination]
-            waited += int(arguments["x-message-ttl"])
+            total_ms += int(arguments["x-message-ttl"])
             exchange = str(arguments["x-dead-letter-exchange"])
-    return waited // 1000
+    return total_ms // 1000
 
 
 @pytest.mark.parametrize("seconds", [0, 1, 2, 3, 5, 30, 120, 86_399, 2**19, 2**19 - 1, MAX_DELAY_SECONDS])
-def test_the_ladder_waits_as_long_as_its_key_says(seconds: int) -> None:
-    assert walk(topology.delay_key(seconds, "meshq.orders.v2.work")) == seconds
-    assert walk(topology.delay_key(seconds, topology.delayed_event("payments.settled.v1.0"))) == seconds
+def test_delay_queues_add_up_to_delay_in_routing_key(seconds: int) -> None:
+    assert simulate_delay(topology.delay_routing_key(seconds, "meshq.orders.v2.work")) == seconds
+    assert (
+        simulate_delay(topology.delay_routing_key(seconds, topology.delayed_event_destination("payments.settled.v1.0")))
+        == seconds
+    )
 
 
 @pytest.mark.parametrize("seconds", [-1, MAX_DELAY_SECONDS + 1])
-def test_no_key_leads_further(seconds: int) -> None:
+def test_delay_out_of_range_is_rejected(seconds: int) -> None:
     with pytest.raises(ValueError, match=f"a delay of {seconds} s is not between"):
-        topology.delay_key(seconds, "q")
+        topology.delay_routing_key(seconds, "q")
 
 
-def returned_to(made: Topology, routing_key: str) -> set[str]:
+def delay_exit_queues(declared: Topology, routing_key: str) -> set[str]:
     """Where a message with this key comes out of the ladder."""
     words = routing_key.split(".")
-    return {b.destination for b in made.bindings if b.source == RETURN and matches(b.key, words)}
+    return {b.destination for b in declared.bindings if b.source == RETURN_EXCHANGE and topic_matches(b.key, words)}
 
 
-@pytest.mark.parametrize("queue", [q for q in everything().queues if "dead" not in q.name], ids=lambda q: q.name)
-def test_what_is_tried_again_comes_back_to_its_own_queue_and_no_other(queue: Queue) -> None:
-    named = topology.delay_key(7, queue.name)
+@pytest.mark.parametrize("queue", [q for q in full_topology().queues if "dead" not in q.name], ids=lambda q: q.name)
+def test_delayed_retry_returns_only_to_its_own_queue(queue: Queue) -> None:
+    named = topology.delay_routing_key(7, queue.name)
     comes_back = not queue.name.endswith((".call", ".0a1b")) and "log" not in queue.name
-    assert returned_to(everything(), named) == ({queue.name} if comes_back else set())
+    assert delay_exit_queues(full_topology(), named) == ({queue.name} if comes_back else set())
 
 
-def test_a_delayed_event_comes_out_where_one_without_delay_would() -> None:
-    made = everything()
+def test_delayed_event_reaches_same_queues_as_immediate_event() -> None:
+    declared = full_topology()
     for event in ("payments.settled.v1", "payments.refunds.v1", "prices.changed.v1", "payments.settled.v2", "x.y.v1"):
         for p in range(8):
-            key = topology.event_key(event, p)
-            at_once = {b.destination for b in made.bindings if b.source == EVENTS and matches(b.key, key.split("."))}
-            assert returned_to(made, topology.delay_key(3, topology.delayed_event(key))) == at_once
+            key = topology.event_routing_key(event, p)
+            immediate = {
+                b.destination
+                for b in declared.bindings
+                if b.source == EVENTS_EXCHANGE and topic_matches(b.key, key.split("."))
+            }
+            assert (
+                delay_exit_queues(declared, topology.delay_routing_key(3, topology.delayed_event_destination(key)))
+                == immediate
+            )
 
 
-def test_the_longest_delay_is_over_12_days() -> None:
+def test_maximum_delay_exceeds_12_days() -> None:
     assert MAX_DELAY_SECONDS > 12 * 86_400
 
 
-def test_what_finds_no_way_back_is_kept() -> None:
-    (returning,) = [e for e in topology.shared().exchanges if e.name == RETURN]
-    assert returning.arguments == (("alternate-exchange", LOST),)
-    assert [b.destination for b in topology.shared().bindings if b.source == LOST] == [LOST]
+def test_unroutable_delayed_message_goes_to_lost_queue() -> None:
+    (returning,) = [e for e in topology.shared_topology().exchanges if e.name == RETURN_EXCHANGE]
+    assert returning.arguments == (("alternate-exchange", LOST_QUEUE),)
+    assert [b.destination for b in topology.shared_topology().bindings if b.source == LOST_QUEUE] == [LOST_QUEUE]
 
 
 @pytest.mark.parametrize(
     "queue", ["evil.v99999999999.work", "evil.v01.on.x", "evil..x.v1.call", "log.evil", "EVIL.v1.dead"]
 )
-def test_a_queue_of_a_topic_that_cannot_be_is_not_ours(queue: str) -> None:
+def test_queue_name_with_invalid_topic_is_not_recognised(queue: str) -> None:
     """A service may declare any queue whose name begins with its own."""
-    assert topology.read_name(f"meshq.{queue}") is None
+    assert topology.parse_queue_name(f"meshq.{queue}") is None

@@ -3,38 +3,44 @@
 import pytest
 
 from meshq.core.names import parse_version
-from meshq.core.registry.current_version import current_major, highest, record_due, record_of_call, shares
-from meshq.core.registry.instances import Current, Instance, ServiceRecord, Snapshot, State
+from meshq.core.registry.current_version import (
+    current_major,
+    get_default_weights,
+    get_first_call_record,
+    get_record_update,
+    highest_major,
+)
+from meshq.core.registry.instances import CurrentVersionRecord, Instance, InstanceState, ServiceRecord, Snapshot
 from meshq.core.selectors import parse_address
-from meshq.core.traffic.routing import Route, route
+from meshq.core.traffic.routing import Route, resolve_route
 
-V1 = Current(7, 1, "a")
-ASLEEP = V1._replace(asleep=True)
+V1 = CurrentVersionRecord(7, 1, "a")
+SCALED_TO_ZERO = V1._replace(scaled_to_zero=True)
 
 
-def service(instances: str, current: Current | None) -> ServiceRecord:
+def make_service(instances: str, current: CurrentVersionRecord | None) -> ServiceRecord:
     """Return a service with the majors 1 to 3. An instance is written as `<major>:<state>:<workload>`."""
     majors = {major: parse_version(f"{major}.0.0") for major in (1, 2, 3)}
     parts = (each.split(":") for each in instances.split())
     records = tuple(
-        Instance("orders", f"i{number}", majors[int(major)], (int(major),), State(state), workload=workload)
+        Instance("orders", f"i{number}", majors[int(major)], (int(major),), InstanceState(state), workload=workload)
         for number, (major, state, workload) in enumerate(parts)
     )
     return ServiceRecord("orders", majors, records, current)
 
 
 @pytest.mark.parametrize(
-    ("instances", "record", "chosen", "current", "weights"),
+    ("instances", "record", "pinned", "current", "weights"),
     [
         ("1:ready:a 2:ready:b", None, None, 2, {2: 1}),
         ("1:ready:a 2:ready:b", V1, None, 1, {1: 1}),
-        ("1:ready: 2:ready:", Current(7, 1), None, 1, {1: 1}),
-        ("1:ready:a 2:ready:b", Current(7, 9), None, 2, {2: 1}),
+        ("1:ready: 2:ready:", CurrentVersionRecord(7, 1), None, 1, {1: 1}),
+        ("1:ready:a 2:ready:b", CurrentVersionRecord(7, 9), None, 2, {2: 1}),
         # An operator's choice.
         ("1:ready:a 2:ready:b", V1, 2, 2, {2: 1}),
         ("1:ready:a 2:ready:b", V1, 9, 1, {1: 1}),
         ("1:ready:a 2:ready:a", V1, 1, 1, {1: 1}),
-        ("1:ready:a 2:ready:b", V1._replace(chosen=True), None, 2, {2: 1}),
+        ("1:ready:a 2:ready:b", V1._replace(pinned=True), None, 2, {2: 1}),
         # A rolling update of one workload.
         ("1:ready:a 2:ready:a 2:ready:a 3:ready:b", V1, None, 1, {1: 1, 2: 2}),
         ("2:ready:a 3:ready:b", V1, None, 2, {2: 1}),
@@ -48,21 +54,21 @@ def service(instances: str, current: Current | None) -> ServiceRecord:
         ("1:down:a 2:ready:b", V1, None, 1, {2: 1}),
         ("1:down:a", V1, None, 1, {1: 1}),
         # Scaled to zero.
-        ("2:ready:b", ASLEEP, None, 1, {1: 1}),
-        ("2:starting:a 3:ready:b", ASLEEP, None, 1, {1: 1}),
-        ("2:ready:", ASLEEP._replace(workload=""), None, 1, {1: 1}),
-        ("2:ready:a", ASLEEP, None, 2, {2: 1}),
-        ("2:ready:b", ASLEEP, 3, 3, {2: 1}),
+        ("2:ready:b", SCALED_TO_ZERO, None, 1, {1: 1}),
+        ("2:starting:a 3:ready:b", SCALED_TO_ZERO, None, 1, {1: 1}),
+        ("2:ready:", SCALED_TO_ZERO._replace(workload=""), None, 1, {1: 1}),
+        ("2:ready:a", SCALED_TO_ZERO, None, 2, {2: 1}),
+        ("2:ready:b", SCALED_TO_ZERO, 3, 3, {2: 1}),
         ("2:ready:b", V1, 1, 1, {2: 1}),
         ("2:ready:b", None, 1, 1, {2: 1}),
     ],
 )
 def test_current_version_and_weights(
-    instances: str, record: Current | None, chosen: int | None, current: int, weights: dict[int, int]
+    instances: str, record: CurrentVersionRecord | None, pinned: int | None, current: int, weights: dict[int, int]
 ) -> None:
-    orders = service(instances, record)
+    orders = make_service(instances, record)
 
-    assert (current_major(orders, chosen), shares(orders, chosen)) == (current, weights)
+    assert (current_major(orders, pinned), get_default_weights(orders, pinned)) == (current, weights)
 
 
 @pytest.mark.parametrize(
@@ -70,36 +76,39 @@ def test_current_version_and_weights(
     [("1:ready: 2:suspect:", 1), ("1:suspect: 2:starting:", 1), ("1:starting: 2:down:", 1), ("1:down:", 3)],
 )
 def test_highest_version_prefers_ready_then_suspect_then_present_instances(instances: str, major: int) -> None:
-    assert highest(service(instances, None)) == major
+    assert highest_major(make_service(instances, None)) == major
 
 
 @pytest.mark.parametrize(
-    ("instances", "record", "chosen", "due"),
+    ("instances", "record", "pinned", "due"),
     [
         ("1:ready:a", None, None, None),
-        ("1:ready:a", Current(7, 9), None, None),
+        ("1:ready:a", CurrentVersionRecord(7, 9), None, None),
         ("1:ready:a", V1, None, None),
-        ("", ASLEEP, None, None),
-        ("1:ready:b", V1, None, Current(8, 1, "b")),
-        ("2:ready:b", V1, None, Current(8, 2, "b")),
-        ("1:ready:a", V1, 1, Current(8, 1, "a", chosen=True)),
-        ("1:ready:a", None, 1, Current(1, 1, "a", chosen=True)),
-        ("1:ready:a", Current(7, 9), 1, Current(8, 1, "a", chosen=True)),
+        ("", SCALED_TO_ZERO, None, None),
+        ("1:ready:b", V1, None, CurrentVersionRecord(8, 1, "b")),
+        ("2:ready:b", V1, None, CurrentVersionRecord(8, 2, "b")),
+        ("1:ready:a", V1, 1, CurrentVersionRecord(8, 1, "a", pinned=True)),
+        ("1:ready:a", None, 1, CurrentVersionRecord(1, 1, "a", pinned=True)),
+        ("1:ready:a", CurrentVersionRecord(7, 9), 1, CurrentVersionRecord(8, 1, "a", pinned=True)),
     ],
 )
 def test_record_is_replaced_only_if_it_is_out_of_date(
-    instances: str, record: Current | None, chosen: int | None, due: Current | None
+    instances: str, record: CurrentVersionRecord | None, pinned: int | None, due: CurrentVersionRecord | None
 ) -> None:
-    assert record_due(service(instances, record), chosen) == due
+    assert get_record_update(make_service(instances, record), pinned) == due
 
 
-def test_first_call_creates_the_record_unless_an_operator_has_chosen() -> None:
-    orders = service("1:ready:a 2:ready:b", None)
+def test_first_call_creates_record_unless_version_is_pinned() -> None:
+    orders = make_service("1:ready:a 2:ready:b", None)
 
-    assert (record_of_call(orders, None, 1), record_of_call(orders, 2, 1)) == (Current(1, 1, "a"), None)
+    assert (get_first_call_record(orders, None, 1), get_first_call_record(orders, 2, 1)) == (
+        CurrentVersionRecord(1, 1, "a"),
+        None,
+    )
 
 
 def test_call_that_bypasses_a_draining_current_version_activates_it() -> None:
-    snapshot = Snapshot(1, {"orders": service("1:draining:a 2:ready:b", V1)})
+    snapshot = Snapshot(1, {"orders": make_service("1:draining:a 2:ready:b", V1)})
 
-    assert route(parse_address("orders"), snapshot) == Route("orders.v2", "", wakes="orders.v1")
+    assert resolve_route(parse_address("orders"), snapshot) == Route("orders.v2", "", topic_to_activate="orders.v1")

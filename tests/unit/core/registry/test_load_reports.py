@@ -9,21 +9,21 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshq import Context, Service
-from meshq.core.http import Failed, Failure, HttpResponse
-from meshq.core.registry.instances import RENEW_EVERY
+from meshq.core.http import FailureKind, HttpResponse, RequestFailure
+from meshq.core.registry.instances import HEARTBEAT_INTERVAL_SECONDS
 from meshq.core.registry.load_reports import (
-    MAX_TEXT,
+    MAX_TEXT_LENGTH,
     MAX_TOPICS,
-    Calls,
-    Report,
-    Unready,
-    Work,
-    bounded,
+    InboundStats,
+    LoadReport,
+    NotReadyStatus,
+    OutboundStats,
     decode_report,
     encode_report,
+    truncate_report,
 )
-from meshq.interfaces import Announced
-from meshq_sidecar.inbound.app_client import WorkCounts
+from meshq.interfaces import BroadcastChannel
+from meshq_sidecar.inbound.app_client import InboundCounters
 from tests.support.harness import Harness, Pod
 
 # --- as bytes ---------------------------------------------------------------------------------------------------------------
@@ -32,19 +32,21 @@ counts = st.integers(0, 2**63)
 seconds = st.floats(0, 1e12)
 topics = st.integers(0, 999).map("orders.v{}".format)
 reports = st.builds(
-    Report,
+    LoadReport,
     st.dictionaries(
-        topics, st.builds(Work, seconds, seconds, counts, counts, counts, st.text(max_size=5), counts), max_size=20
+        topics,
+        st.builds(InboundStats, seconds, seconds, counts, counts, counts, st.text(max_size=5), counts),
+        max_size=20,
     ),
-    st.dictionaries(topics, st.builds(Calls, counts, counts, counts, seconds), max_size=20),
+    st.dictionaries(topics, st.builds(OutboundStats, counts, counts, counts, seconds), max_size=20),
     st.dictionaries(topics, counts, max_size=20),
     st.integers(0, 10_000),
     st.dictionaries(topics, counts, max_size=20),
     st.lists(topics, max_size=3).map(tuple),
     st.lists(st.text(max_size=5), max_size=3).map(tuple),
-    unready=st.none() | st.builds(Unready, st.text(max_size=5), seconds),
-).map(bounded)
-ANYTHING = st.recursive(
+    unready=st.none() | st.builds(NotReadyStatus, st.text(max_size=5), seconds),
+).map(truncate_report)
+ARBITRARY_VALUES = st.recursive(
     st.none() | st.booleans() | st.integers(-5, 2**63) | st.floats() | st.text(max_size=5) | st.binary(max_size=5),
     lambda inner: st.lists(inner, max_size=6) | st.dictionaries(st.text(max_size=3), inner, max_size=4),
     max_leaves=10,
@@ -52,12 +54,12 @@ ANYTHING = st.recursive(
 
 
 @given(reports)
-def test_what_is_written_is_read(report: Report) -> None:
+def test_load_report_round_trips(report: LoadReport) -> None:
     assert decode_report(encode_report(report)) == report
 
 
-@given(st.dictionaries(st.sampled_from("wcsrnaeu"), ANYTHING))
-def test_whatever_else_it_is_it_is_read_or_refused(content: dict[str, object]) -> None:
+@given(st.dictionaries(st.sampled_from("wcsrnaeu"), ARBITRARY_VALUES))
+def test_any_map_decodes_as_report_or_is_rejected(content: dict[str, object]) -> None:
     try:
         report = decode_report(msgpack.packb(content))
     except ValueError:
@@ -66,7 +68,7 @@ def test_whatever_else_it_is_it_is_read_or_refused(content: dict[str, object]) -
 
 
 @given(st.binary(max_size=40))
-def test_whatever_else_the_bytes_are_they_are_refused_if_they_are_not_a_map(packed: bytes) -> None:
+def test_bytes_that_are_not_msgpack_map_are_rejected(packed: bytes) -> None:
     try:
         decode_report(packed)
     except ValueError:
@@ -74,15 +76,15 @@ def test_whatever_else_the_bytes_are_they_are_refused_if_they_are_not_a_map(pack
     assert isinstance(msgpack.unpackb(packed), dict)
 
 
-def test_what_a_later_version_adds_is_ignored() -> None:
+def test_unknown_report_fields_are_ignored() -> None:
     packed = msgpack.packb(
         {"w": {"orders.v1": [1.5, 2, 3, 1, 5, "503", 6, "more"]}, "z": [1], "n": 4, "u": ["a", 2, 3]}
     )
-    assert decode_report(packed) == Report(
-        {"orders.v1": Work(1.5, 2.0, 3, 1, 5, "503", 6)}, slots=4, unready=Unready("a", 2.0)
+    assert decode_report(packed) == LoadReport(
+        {"orders.v1": InboundStats(1.5, 2.0, 3, 1, 5, "503", 6)}, slots=4, unready=NotReadyStatus("a", 2.0)
     )
-    assert decode_report(msgpack.packb({"w": {"orders.v1": [1.5, 2, 3, 1]}})).work["orders.v1"].returned == 0
-    assert decode_report(msgpack.packb({})) == Report()
+    assert decode_report(msgpack.packb({"w": {"orders.v1": [1.5, 2, 3, 1]}})).inbound["orders.v1"].requeued == 0
+    assert decode_report(msgpack.packb({})) == LoadReport()
 
 
 @pytest.mark.parametrize(
@@ -105,25 +107,25 @@ def test_what_a_later_version_adds_is_ignored() -> None:
         {"u": [7, 1.0]},
     ],
 )
-def test_what_is_no_report_is_refused(content: object) -> None:
+def test_malformed_report_is_rejected(content: object) -> None:
     with pytest.raises(ValueError, match=r"it is|is not|is no"):
         decode_report(msgpack.packb(content))
 
 
-def test_only_the_busiest_topics_are_told() -> None:
+def test_report_keeps_only_busiest_topics() -> None:
     many = range(2 * MAX_TOPICS)
-    report = bounded(
-        Report(
-            {f"w.v{n}": Work(handled=n) for n in many},
-            {f"c.v{n}": Calls(sent=n) for n in many},
+    report = truncate_report(
+        LoadReport(
+            {f"w.v{n}": InboundStats(handled=n) for n in many},
+            {f"c.v{n}": OutboundStats(sent=n) for n in many},
             {f"s.v{n}": n for n in many},
             16,
             {f"r.v{n}": n for n in many},
         )
     )
     busiest = range(MAX_TOPICS, 2 * MAX_TOPICS)
-    assert set(report.work) == {f"w.v{n}" for n in busiest}
-    assert set(report.calls) == {f"c.v{n}" for n in busiest}
+    assert set(report.inbound) == {f"w.v{n}" for n in busiest}
+    assert set(report.outbound) == {f"c.v{n}" for n in busiest}
     assert set(report.spooled) == {f"s.v{n}" for n in busiest}
     assert set(report.retrying) == {f"r.v{n}" for n in busiest}
     assert len(encode_report(report)) < 32 * 1024
@@ -131,47 +133,50 @@ def test_only_the_busiest_topics_are_told() -> None:
     assert len(decode_report(more).spooled) == MAX_TOPICS, "who reads is not made to keep more"
 
 
-def test_whatever_an_app_says_of_its_health_can_be_told() -> None:
+def test_invalid_unicode_in_health_message_is_encodable() -> None:
     """The app's JSON may have half of a surrogate pair, which is no text."""
-    report = bounded(Report(unready=Unready("\ud800" + "x" * 1000, 1.0)))
-    assert decode_report(encode_report(report)).unready == Unready("?" + "x" * (MAX_TEXT - 1), 1.0)
+    report = truncate_report(LoadReport(unready=NotReadyStatus("\ud800" + "x" * 1000, 1.0)))
+    assert decode_report(encode_report(report)).unready == NotReadyStatus("?" + "x" * (MAX_TEXT_LENGTH - 1), 1.0)
 
 
 # --- work -------------------------------------------------------------------------------------------------------------------
 
 
-def test_times_are_summed_up_by_topic() -> None:
-    done = WorkCounts()
+def test_inbound_stats_are_summed_by_topic() -> None:
+    done = InboundCounters()
     for seconds in (1.0, 3.0):
-        done.took("orders.v1", seconds)
-    done.took("orders.v2", 0.5)
-    done.failed("orders.v1", HttpResponse(503, []))
-    done.failed("orders.v2", Failed(Failure.TIMEOUT, "no answer in 60 s"))
-    done.failed("orders.v9", HttpResponse(503, []))
-    done.returned("orders.v2")
+        done.record_duration("orders.v1", seconds)
+    done.record_duration("orders.v2", 0.5)
+    done.record_failure("orders.v1", HttpResponse(503, []))
+    done.record_failure("orders.v2", RequestFailure(FailureKind.TIMEOUT, "no answer in 60 s"))
+    done.record_failure("orders.v9", HttpResponse(503, []))
+    done.record_requeue("orders.v2")
     assert done.by_topic() == {
-        "orders.v1": Work(4.0, 10.0, 2, 1, 0, "503"),
-        "orders.v2": Work(0.5, 0.25, 1, 1, 1, "timeout"),
+        "orders.v1": InboundStats(4.0, 10.0, 2, 1, 0, "503"),
+        "orders.v2": InboundStats(0.5, 0.25, 1, 1, 1, "timeout"),
     }
 
 
-def test_what_comes_back_is_counted_until_it_does() -> None:
-    done = WorkCounts()
+def test_delayed_retries_are_counted_until_due() -> None:
+    done = InboundCounters()
     for at in (10.2, 10.9, 30.0):
-        done.comes_back("orders.v1", at)
-    assert [done.retrying(now) for now in (5.0, 10.0, 11.0, 31.0)] == [{"orders.v1": 3}] * 2 + [{"orders.v1": 1}, {}]
+        done.record_retry("orders.v1", at)
+    assert [done.count_pending_retries(now) for now in (5.0, 10.0, 11.0, 31.0)] == [{"orders.v1": 3}] * 2 + [
+        {"orders.v1": 1},
+        {},
+    ]
 
 
 # --- sidecars ---------------------------------------------------------------------------------------------------------
 
 
-async def next_report(harness: Harness, pod: Pod) -> Report:
+async def next_report(harness: Harness, pod: Pod) -> LoadReport:
     """Return the report of the pod's next heartbeat."""
     await harness.settle()
-    heartbeats = pod.registry.calls.count("renew")
-    async with asyncio.timeout(1.2 * RENEW_EVERY):
-        await harness.until(lambda: pod.registry.calls.count("renew") > heartbeats)
-    (report,) = [each.report for each in await harness.registry.reports() if each.instance == pod.instance]
+    heartbeats = pod.registry.calls.count("heartbeat")
+    async with asyncio.timeout(1.2 * HEARTBEAT_INTERVAL_SECONDS):
+        await harness.until(lambda: pod.registry.calls.count("heartbeat") > heartbeats)
+    (report,) = [each.report for each in await harness.registry.get_reports() if each.instance == pod.instance]
     return report
 
 
@@ -197,7 +202,7 @@ async def test_report_counts_the_work_of_the_app_and_the_calls_of_its_caller(har
 
     await orders.serve(service)
     web = await harness.start_client("web")
-    assert await next_report(harness, orders) == Report(slots=5)
+    assert await next_report(harness, orders) == LoadReport(slots=5)
 
     await asyncio.gather(*(web.call("orders", "POST /create") for _ in range(3)))
     assert (await web.call("orders", "GET /stock")).status == 500
@@ -207,14 +212,14 @@ async def test_report_counts_the_work_of_the_app_and_the_calls_of_its_caller(har
     await web.publish("payments.settled")
     await asyncio.sleep(3)
 
-    work = Work(pytest.approx(9.0), pytest.approx(17.0), handled=7, failed=1, last_failure="422", errors=1)
-    assert (await next_report(harness, orders)).work == {"orders.v2": work}
-    assert await next_report(harness, web) == Report(calls={"orders.v2": Calls(sent=4)})
+    work = InboundStats(pytest.approx(9.0), pytest.approx(17.0), handled=7, failed=1, last_failure="422", errors=1)
+    assert (await next_report(harness, orders)).inbound == {"orders.v2": work}
+    assert await next_report(harness, web) == LoadReport(outbound={"orders.v2": OutboundStats(sent=4)})
 
 
 async def test_report_counts_calls_by_outcome_and_shows_the_age_of_the_oldest(harness: Harness) -> None:
     orders, web = await harness.start("orders", MESHQ_ORDERED="1"), await harness.start_client("web")
-    abandoned, began = web.call("orders"), harness.now
+    abandoned, started_at = web.call("orders"), harness.now
     await orders.app.next_request()
     await web.call("orders", headers={"Meshq-Timeout": "1s"})
     web.call("orders")
@@ -224,13 +229,13 @@ async def test_report_counts_calls_by_outcome_and_shows_the_age_of_the_oldest(ha
     await web.call("nobody@7")
     await web.call("orders", headers={"Meshq-Deadline": "1"})
 
-    calls = (await next_report(harness, web)).calls
-    assert calls == {"orders.v1": Calls(3, 1, 2, pytest.approx(harness.now - began, abs=0.3))}
+    calls = (await next_report(harness, web)).outbound
+    assert calls == {"orders.v1": OutboundStats(3, 1, 2, pytest.approx(harness.now - started_at, abs=0.3))}
 
     abandoned.cancel()
     await asyncio.sleep(1)
-    calls = (await next_report(harness, web)).calls
-    assert calls == {"orders.v1": Calls(3, 1, 1, pytest.approx(harness.now - began - 1, abs=0.3))}
+    calls = (await next_report(harness, web)).outbound
+    assert calls == {"orders.v1": OutboundStats(3, 1, 1, pytest.approx(harness.now - started_at - 1, abs=0.3))}
 
 
 async def test_report_counts_spooled_calls_by_topic_across_restarts(harness: Harness, tmp_path: Path) -> None:
@@ -261,14 +266,18 @@ async def test_report_counts_spooled_calls_by_topic_across_restarts(harness: Har
 
 async def test_wait_for_activates_and_reports_the_missing_service(harness: Harness) -> None:
     await (await harness.start("billing")).terminate()
-    position, _ = await harness.registry.announced(Announced.WAKES, "", 0)
+    position, _ = await harness.registry.read_broadcasts(BroadcastChannel.ACTIVATIONS, "", 0)
     web = harness.create("web", app=False, MESHQ_WAIT_FOR="billing")
     await web.start()
 
     report = await next_report(harness, web)
 
-    assert (await harness.registry.announced(Announced.WAKES, position, 0))[1] == ("billing.v1",)
+    assert (await harness.registry.read_broadcasts(BroadcastChannel.ACTIVATIONS, position, 0))[1] == ("billing.v1",)
     assert report.unready is not None
-    assert (report.awaits, "billing" in report.unready.why, report.unready.seconds > 0) == (("billing.v1",), True, True)
+    assert (report.awaited_topics, "billing" in report.unready.reason, report.unready.seconds > 0) == (
+        ("billing.v1",),
+        True,
+        True,
+    )
     await harness.start("billing")
-    assert await next_report(harness, web) == Report()
+    assert await next_report(harness, web) == LoadReport()

@@ -6,44 +6,46 @@ import pytest
 
 from meshq.core.names import parse_version
 from meshq.core.registry.instances import (
-    Circumstances,
-    Commands,
     Instance,
+    InstanceState,
+    OperatorCommands,
     Pause,
+    ReadinessInputs,
     ServiceRecord,
-    State,
-    panics,
-    standing,
+    evaluate_readiness,
+    is_in_panic_mode,
     visible_state,
 )
 
-ALL = [Circumstances(*values) for values in product((False, True), repeat=len(Circumstances._fields))]
+ALL_INPUTS = [ReadinessInputs(*values) for values in product((False, True), repeat=len(ReadinessInputs._fields))]
 
 
-def test_it_consumes_only_when_nothing_speaks_against_it() -> None:
-    consuming = {here for here in ALL if standing(here).consumes}
-    assert consuming == {Circumstances(serves=True, well=True, ever_well=True)}
+def test_instance_consumes_only_when_serving_healthy_and_unblocked() -> None:
+    consuming = {inputs for inputs in ALL_INPUTS if evaluate_readiness(inputs).consumes}
+    assert consuming == {ReadinessInputs(serves=True, healthy=True, ever_healthy=True)}
 
 
-@pytest.mark.parametrize("here", ALL, ids=lambda here: "+".join(n for n, v in here._asdict().items() if v) or "none")
-def test_what_it_is(here: Circumstances) -> None:
-    told, state, consumes = standing(here)
-    if here.draining:
-        assert told is State.DRAINING
-    elif here.waiting or (here.serves and not here.ever_well):
-        assert told is State.STARTING
-    elif here.serves and not here.well:
-        assert told is State.UNHEALTHY
+@pytest.mark.parametrize(
+    "inputs", ALL_INPUTS, ids=lambda inputs: "+".join(n for n, v in inputs._asdict().items() if v) or "none"
+)
+def test_instance_state_follows_readiness_inputs(inputs: ReadinessInputs) -> None:
+    reported, state, consumes = evaluate_readiness(inputs)
+    if inputs.draining:
+        assert reported is InstanceState.DRAINING
+    elif inputs.waiting or (inputs.serves and not inputs.ever_healthy):
+        assert reported is InstanceState.STARTING
+    elif inputs.serves and not inputs.healthy:
+        assert reported is InstanceState.UNHEALTHY
     else:
-        assert told is State.READY
+        assert reported is InstanceState.READY
     # Its own view is what the registry makes of what it is told.
-    own = Pause() if here.paused else None
-    orders = Commands(Pause() if here.ordered_pause else None)
-    assert state is visible_state(told, own, orders, 0, expired=False, evicted=False)
-    assert not consumes or state is State.READY
+    own = Pause() if inputs.paused else None
+    orders = OperatorCommands(Pause() if inputs.paused_by_operator else None)
+    assert state is visible_state(reported, own, orders, 0, expired=False, evicted=False)
+    assert not consumes or state is InstanceState.READY
 
 
-def service(*states: State, majors: tuple[int, ...] = (1,)) -> ServiceRecord:
+def make_service(*states: InstanceState, majors: tuple[int, ...] = (1,)) -> ServiceRecord:
     version = parse_version("1.0.0")
     return ServiceRecord(
         "orders", {}, tuple(Instance("orders", str(n), version, majors, state) for n, state in enumerate(states))
@@ -54,21 +56,23 @@ def service(*states: State, majors: tuple[int, ...] = (1,)) -> ServiceRecord:
     ("states", "panic"),
     [
         ((), False),
-        ((State.DOWN,), False),
-        ((State.UNHEALTHY,), True),
-        ((State.UNHEALTHY, State.UNHEALTHY, State.DOWN), True),
-        ((State.UNHEALTHY, State.DRAINING, State.DOWN), True),
-        ((State.DRAINING,), False),
+        ((InstanceState.DOWN,), False),
+        ((InstanceState.UNHEALTHY,), True),
+        ((InstanceState.UNHEALTHY, InstanceState.UNHEALTHY, InstanceState.DOWN), True),
+        ((InstanceState.UNHEALTHY, InstanceState.DRAINING, InstanceState.DOWN), True),
+        ((InstanceState.DRAINING,), False),
         *(
-            ((State.UNHEALTHY, other), False)
-            for other in State
-            if other not in (State.UNHEALTHY, State.DRAINING, State.DOWN)
+            ((InstanceState.UNHEALTHY, other), False)
+            for other in InstanceState
+            if other not in (InstanceState.UNHEALTHY, InstanceState.DRAINING, InstanceState.DOWN)
         ),
     ],
 )
-def test_a_service_panics_when_everybody_is_unhealthy(states: tuple[State, ...], panic: bool) -> None:
-    assert panics(service(*states)) is panic
+def test_service_is_in_panic_mode_when_all_instances_are_unhealthy(
+    states: tuple[InstanceState, ...], panic: bool
+) -> None:
+    assert is_in_panic_mode(make_service(*states)) is panic
 
 
-def test_those_that_only_call_out_cannot_panic() -> None:
-    assert not panics(service(State.UNHEALTHY, majors=()))
+def test_client_only_service_is_never_in_panic_mode() -> None:
+    assert not is_in_panic_mode(make_service(InstanceState.UNHEALTHY, majors=()))

@@ -2,30 +2,34 @@
 
 from meshq.core.names import parse_version
 from meshq.core.registry import views
-from meshq.core.registry.instances import Instance, Load, ServiceRecord, Snapshot, State
+from meshq.core.registry.instances import Instance, InstanceLoad, InstanceState, ServiceRecord, Snapshot
 
 
-def instance(ident: str, version: str, state: State = State.READY, **more: object) -> Instance:
+def make_instance(
+    instance_id: str, version: str, state: InstanceState = InstanceState.READY, **more: object
+) -> Instance:
     parsed = parse_version(version)
     fields: dict[str, object] = {"majors": (parsed.major,), "last_seen_ms": 1_700_000_000_123}
-    return Instance("orders", ident, parsed, state=state, **(fields | more))  # type: ignore[arg-type]
+    return Instance("orders", instance_id, parsed, state=state, **(fields | more))  # type: ignore[arg-type]
 
 
 ORDERS = ServiceRecord(
     "orders",
     {1: parse_version("1.0.0"), 2: parse_version("2.0.0"), 3: parse_version("3.0.0-rc.1")},
     (
-        instance("c", "2.10.0", State.DRAINING),
-        instance("b", "2.9.0"),
-        instance("a", "2.9.0", State.SUSPECT, address="10.0.0.7", metadata={"zone": "a"}, load=Load(3, 16)),
+        make_instance("c", "2.10.0", InstanceState.DRAINING),
+        make_instance("b", "2.9.0"),
+        make_instance(
+            "a", "2.9.0", InstanceState.SUSPECT, address="10.0.0.7", metadata={"zone": "a"}, load=InstanceLoad(3, 16)
+        ),
     ),
 )
 SNAPSHOT = Snapshot(7, {"orders": ORDERS, "batch": ServiceRecord("batch", {}, ())})
 
 
-def test_services() -> None:
-    assert [s["name"] for s in views.services(SNAPSHOT)] == ["batch", "orders"]
-    assert views.services(SNAPSHOT)[1]["versions"] == [
+def test_services_view_lists_versions_in_semver_order() -> None:
+    assert [s["name"] for s in views.services_as_json(SNAPSHOT)] == ["batch", "orders"]
+    assert views.services_as_json(SNAPSHOT)[1]["versions"] == [
         {"version": "1.0.0", "topic": "orders.v1", "instances": 0, "ready": 0, "states": {}},
         {"version": "2.9.0", "topic": "orders.v2", "instances": 2, "ready": 1, "states": {"ready": 1, "suspect": 1}},
         {"version": "2.10.0", "topic": "orders.v2", "instances": 1, "ready": 0, "states": {"draining": 1}},
@@ -33,17 +37,17 @@ def test_services() -> None:
     ]
 
 
-def test_a_service_that_only_calls_out_has_no_topic() -> None:
-    caller = ServiceRecord("batch", {}, (instance("x", "1.0.0", majors=()),))
-    assert views.versions(caller) == [
+def test_client_only_service_has_no_topic() -> None:
+    caller = ServiceRecord("batch", {}, (make_instance("x", "1.0.0", majors=()),))
+    assert views.versions_as_json(caller) == [
         {"version": "1.0.0", "topic": None, "instances": 1, "ready": 1, "states": {"ready": 1}}
     ]
 
 
-def test_instances() -> None:
-    assert [i["id"] for i in views.instances(SNAPSHOT)] == ["a", "b", "c"]
-    assert views.instances(SNAPSHOT, "batch") == []
-    assert views.instances(SNAPSHOT, "orders")[0] == {
+def test_instances_view_is_sorted_and_filtered_by_service() -> None:
+    assert [i["id"] for i in views.instances_as_json(SNAPSHOT)] == ["a", "b", "c"]
+    assert views.instances_as_json(SNAPSHOT, "batch") == []
+    assert views.instances_as_json(SNAPSHOT, "orders")[0] == {
         "id": "a",
         "service": "orders",
         "version": "2.9.0",
@@ -56,12 +60,12 @@ def test_instances() -> None:
     }
 
 
-def test_a_service_whose_instances_are_all_unhealthy_says_so() -> None:
-    sick = ServiceRecord("orders", {}, (instance("a", "1.0.0", State.UNHEALTHY),))
-    assert views.service(sick, None)["panic"] is True
-    assert "panic" not in views.service(ORDERS, None)
+def test_service_view_flags_panic_when_all_instances_are_unhealthy() -> None:
+    unhealthy = ServiceRecord("orders", {}, (make_instance("a", "1.0.0", InstanceState.UNHEALTHY),))
+    assert views.service_as_json(unhealthy, None)["panic"] is True
+    assert "panic" not in views.service_as_json(ORDERS, None)
 
 
-def test_a_time_that_is_not_known_is_null() -> None:
-    assert views.timestamp(0) is None
-    assert views.timestamp(1) == "1970-01-01T00:00:00.001Z"
+def test_unknown_timestamp_is_null() -> None:
+    assert views.format_unix_ms(0) is None
+    assert views.format_unix_ms(1) == "1970-01-01T00:00:00.001Z"

@@ -1,87 +1,87 @@
 """Counters over time, and what came to a queue: each rule by itself. See tests/property/core/scaling/test_counters.py for queues at work."""
 
-from meshq.core.scaling.counters import FORGET_AFTER, Counters, Increase
+from meshq.core.scaling.counters import COUNTER_TTL_SECONDS, CounterIncrease, CounterSet
 
 
-def whole(amount: float) -> Increase:
-    return Increase(amount, whole=True)
+def exactly(amount: float) -> CounterIncrease:
+    return CounterIncrease(amount, is_exact=True)
 
 
-def at_least(amount: float) -> Increase:
-    return Increase(amount, whole=False)
+def at_least(amount: float) -> CounterIncrease:
+    return CounterIncrease(amount, is_exact=False)
 
 
 # --- one counter ------------------------------------------------------------------------------------------------------------
 
 
-def test_the_first_look_tells_nothing_and_each_further_one_what_was_added() -> None:
-    counter = Counters()
-    assert counter.read(0.0, {"a": 100.0}) is None
-    assert counter.read(5.0, {"a": 130.0}) == whole(30.0)
-    assert counter.read(10.0, {"a": 130.0}) == whole(0.0)
+def test_first_reading_is_baseline_and_later_readings_return_increase() -> None:
+    counter = CounterSet()
+    assert counter.update(0.0, {"a": 100.0}) is None
+    assert counter.update(5.0, {"a": 130.0}) == exactly(30.0)
+    assert counter.update(10.0, {"a": 130.0}) == exactly(0.0)
 
 
-def test_a_look_without_a_figure_takes_nothing_away() -> None:
-    counter = Counters()
-    assert counter.read(0.0, None) is None
-    counter.read(5.0, {"a": 100.0})
-    assert counter.read(10.0, None) is None
-    assert counter.read(15.0, {"a": 120.0}) == whole(20.0), "of both intervals"
+def test_missing_reading_loses_no_increase() -> None:
+    counter = CounterSet()
+    assert counter.update(0.0, None) is None
+    counter.update(5.0, {"a": 100.0})
+    assert counter.update(10.0, None) is None
+    assert counter.update(15.0, {"a": 120.0}) == exactly(20.0), "of both intervals"
 
 
-def test_a_counter_that_begins_anew_makes_one_interval_unsure_and_the_next_is_good() -> None:
-    counter = Counters()
-    counter.read(0.0, {"a": 100.0})
-    assert counter.read(5.0, {"a": 7.0}) == at_least(0.0)
-    assert counter.read(10.0, {"a": 19.0}) == whole(12.0)
+def test_counter_reset_makes_only_one_interval_inexact() -> None:
+    counter = CounterSet()
+    counter.update(0.0, {"a": 100.0})
+    assert counter.update(5.0, {"a": 7.0}) == at_least(0.0)
+    assert counter.update(10.0, {"a": 19.0}) == exactly(12.0)
 
 
-def test_half_an_answer_is_not_counted_again_when_the_other_half_is_back() -> None:
-    counter = Counters()
-    counter.read(0.0, {"a": 500.0})
-    counter.read(5.0, {"a": 30.0})
-    assert counter.read(10.0, {"a": 34.0}) == whole(4.0)
-    assert counter.read(15.0, {"a": 20.0}) == at_least(0.0)
-    assert counter.read(20.0, {"a": 510.0}) == at_least(0.0), "480 of them were counted long ago"
-    assert counter.read(25.0, {"a": 515.0}) == whole(5.0)
+def test_counter_recovering_from_partial_reading_is_not_double_counted() -> None:
+    counter = CounterSet()
+    counter.update(0.0, {"a": 500.0})
+    counter.update(5.0, {"a": 30.0})
+    assert counter.update(10.0, {"a": 34.0}) == exactly(4.0)
+    assert counter.update(15.0, {"a": 20.0}) == at_least(0.0)
+    assert counter.update(20.0, {"a": 510.0}) == at_least(0.0), "480 of them were counted long ago"
+    assert counter.update(25.0, {"a": 515.0}) == exactly(5.0)
 
 
 # --- several ----------------------------------------------------------------------------------------------------------------
 
 
-def test_several_counters_are_added_up() -> None:
-    counters = Counters()
-    assert counters.read(0.0, {"a": 10.0, "b": 1.0}) is None
-    assert counters.read(5.0, {"a": 12.0, "b": 4.0}) == whole(5.0)
-    assert counters.read(10.0, None) is None
-    assert counters.read(15.0, {"a": 13.0, "b": 4.0}) == whole(1.0)
+def test_increases_of_several_counters_are_summed() -> None:
+    counters = CounterSet()
+    assert counters.update(0.0, {"a": 10.0, "b": 1.0}) is None
+    assert counters.update(5.0, {"a": 12.0, "b": 4.0}) == exactly(5.0)
+    assert counters.update(10.0, None) is None
+    assert counters.update(15.0, {"a": 13.0, "b": 4.0}) == exactly(1.0)
 
 
-def test_a_new_one_counts_from_nothing() -> None:
-    counters = Counters()
-    assert counters.read(0.0, {}) is None
-    assert counters.read(5.0, {"a": 3.0}) == whole(3.0)
-    assert counters.read(10.0, {"a": 4.0, "b": 7.0}) == whole(8.0)
+def test_new_counter_counts_from_zero() -> None:
+    counters = CounterSet()
+    assert counters.update(0.0, {}) is None
+    assert counters.update(5.0, {"a": 3.0}) == exactly(3.0)
+    assert counters.update(10.0, {"a": 4.0, "b": 7.0}) == exactly(8.0)
 
 
-def test_one_that_is_gone_makes_one_interval_unsure() -> None:
-    counters = Counters()
-    counters.read(0.0, {"a": 3.0, "b": 7.0})
-    assert counters.read(5.0, {"a": 5.0}) == at_least(2.0), "what b counted before it went nobody knows"
-    assert counters.read(10.0, {"a": 6.0}) == whole(1.0)
+def test_disappearing_counter_makes_only_one_interval_inexact() -> None:
+    counters = CounterSet()
+    counters.update(0.0, {"a": 3.0, "b": 7.0})
+    assert counters.update(5.0, {"a": 5.0}) == at_least(2.0), "what b counted before it went nobody knows"
+    assert counters.update(10.0, {"a": 6.0}) == exactly(1.0)
 
 
-def test_one_that_is_back_brings_what_it_counted_meanwhile() -> None:
-    counters = Counters()
-    counters.read(0.0, {"a": 3.0, "b": 7.0})
-    counters.read(5.0, {"a": 3.0})
-    assert counters.read(10.0, {"a": 4.0, "b": 27.0}) == at_least(21.0), "not all of it since the last look"
+def test_returning_counter_contributes_its_missed_increase() -> None:
+    counters = CounterSet()
+    counters.update(0.0, {"a": 3.0, "b": 7.0})
+    counters.update(5.0, {"a": 3.0})
+    assert counters.update(10.0, {"a": 4.0, "b": 27.0}) == at_least(21.0), "not all of it since the last look"
 
 
-def test_one_that_is_gone_for_long_is_forgotten() -> None:
-    counters = Counters()
-    counters.read(0.0, {"a": 3.0})
-    counters.read(5.0, {})
-    later = FORGET_AFTER + 10.0
-    counters.read(later, {})
-    assert counters.read(later + 5.0, {"a": 4.0}) == whole(4.0)
+def test_counter_missing_beyond_ttl_counts_as_new() -> None:
+    counters = CounterSet()
+    counters.update(0.0, {"a": 3.0})
+    counters.update(5.0, {})
+    later = COUNTER_TTL_SECONDS + 10.0
+    counters.update(later, {})
+    assert counters.update(later + 5.0, {"a": 4.0}) == exactly(4.0)

@@ -4,60 +4,67 @@ import math
 
 import pytest
 
-from meshq.core.scaling.explain import decided, stale, unknown, woken
+from meshq.core.scaling.explain import (
+    build_activation_decision,
+    build_decision,
+    build_stale_decision,
+    build_unknown_decision,
+)
 from meshq.core.scaling.model import ScalingPolicy
-from meshq.core.scaling.queueing_model import GroupLoad, Needs
-from tests.support.scaling_group import BEGIN, NO_COUNTS, NO_REGISTRY, NOTHING, replaced
+from meshq.core.scaling.queueing_model import GroupLoad, ReplicaEstimates
+from tests.support.scaling_group import IDLE_SAMPLE, NO_COUNTS, NO_REGISTRY, START_TIME, replace_sample
 
-WORK = GroupLoad(
-    rate=12.5, service=0.2, variation=1.0, slots=4.0, waiting=40.0, at_work=3.0, age=2.25, ready=2.0, pending=0.0, lead=12.0,
-    wait=10.0, quantile=0.95,
+LOAD = GroupLoad(
+    arrival_rate=12.5, service_seconds=0.2, variation=1.0, slots=4.0, waiting=40.0, in_flight=3.0, oldest_age=2.25, ready=2.0, pending=0.0, startup_seconds=12.0,
+    target_wait=10.0, quantile=0.95,
 )  # fmt: skip
 
 
-def said(needs: Needs, work: GroupLoad | None = WORK, held: str = "", **sample: int) -> str:
-    return decided(3, held, replaced(NOTHING, **sample), ScalingPolicy(), work, needs, 0.0, False).reason
+def build_reason(needs: ReplicaEstimates, work: GroupLoad | None = LOAD, limited_by: str = "", **sample: int) -> str:
+    return build_decision(
+        3, limited_by, replace_sample(IDLE_SAMPLE, **sample), ScalingPolicy(), work, needs, 0.0, False
+    ).reason
 
 
 @pytest.mark.parametrize(
     ("needs", "work", "reason"),
     [
-        (Needs(2, 3, 0), WORK, "40 messages wait, the oldest for 2.2 s of 10 s, and 12.5 a second come: 3 replicas work off the backlog in time"),
-        (Needs(2, 3, 0), WORK._replace(age=math.inf), "40 messages wait, the oldest for longer than is remembered, and 12.5 a second come: 3 replicas work off the backlog in time"),
-        (Needs(0, 1, 0), WORK._replace(waiting=1.0), "1 message waits, the oldest for 2.2 s of 10 s, and 12.5 a second come: 1 replica works off the backlog in time"),
-        (Needs(3, 2, 0), WORK, "12.5 messages a second of 0.2 s each, 4 at once a replica: 3 replicas keep up"),
-        (Needs(1, 0, 1), WORK, "12.5 messages a second of 0.2 s each, 4 at once a replica: 1 replica keeps up"),
-        (Needs(1, 0, 3), WORK._replace(service=60.0), "3 messages of 60 s each keep 3 replicas busy"),
-        (Needs(0, 0, 1), WORK._replace(service=60.0, at_work=1.0), "1 message of 60 s keeps 1 replica busy"),
-        (Needs(0, 0, 1), WORK._replace(service=60.0, at_work=4.0), "4 messages of 60 s each keep 1 replica busy"),
-        (Needs(3, 2, 0), WORK._replace(rate=1.0), "1 message a second of 0.2 s each, 4 at once a replica: 3 replicas keep up"),
-        (Needs(2, 3, 0), WORK._replace(rate=1.0), "40 messages wait, the oldest for 2.2 s of 10 s, and 1 a second comes: 3 replicas work off the backlog in time"),
-        (Needs(0, 0, 0), WORK, "there is nothing to do"),
-        (Needs(0, 0, 0), None, "there is nothing to do"),
+        (ReplicaEstimates(2, 3, 0), LOAD, "40 messages wait, the oldest for 2.2 s of 10 s, and 12.5 a second come: 3 replicas work off the backlog in time"),
+        (ReplicaEstimates(2, 3, 0), LOAD._replace(oldest_age=math.inf), "40 messages wait, the oldest for longer than is remembered, and 12.5 a second come: 3 replicas work off the backlog in time"),
+        (ReplicaEstimates(0, 1, 0), LOAD._replace(waiting=1.0), "1 message waits, the oldest for 2.2 s of 10 s, and 12.5 a second come: 1 replica works off the backlog in time"),
+        (ReplicaEstimates(3, 2, 0), LOAD, "12.5 messages a second of 0.2 s each, 4 at once a replica: 3 replicas keep up"),
+        (ReplicaEstimates(1, 0, 1), LOAD, "12.5 messages a second of 0.2 s each, 4 at once a replica: 1 replica keeps up"),
+        (ReplicaEstimates(1, 0, 3), LOAD._replace(service_seconds=60.0), "3 messages of 60 s each keep 3 replicas busy"),
+        (ReplicaEstimates(0, 0, 1), LOAD._replace(service_seconds=60.0, in_flight=1.0), "1 message of 60 s keeps 1 replica busy"),
+        (ReplicaEstimates(0, 0, 1), LOAD._replace(service_seconds=60.0, in_flight=4.0), "4 messages of 60 s each keep 1 replica busy"),
+        (ReplicaEstimates(3, 2, 0), LOAD._replace(arrival_rate=1.0), "1 message a second of 0.2 s each, 4 at once a replica: 3 replicas keep up"),
+        (ReplicaEstimates(2, 3, 0), LOAD._replace(arrival_rate=1.0), "40 messages wait, the oldest for 2.2 s of 10 s, and 1 a second comes: 3 replicas work off the backlog in time"),
+        (ReplicaEstimates(0, 0, 0), LOAD, "there is nothing to do"),
+        (ReplicaEstimates(0, 0, 0), None, "there is nothing to do"),
     ],
 )  # fmt: skip
-def test_what_decides(needs: Needs, work: GroupLoad | None, reason: str) -> None:
-    assert said(needs, work) == reason
+def test_reason_describes_largest_estimate(needs: ReplicaEstimates, work: GroupLoad | None, reason: str) -> None:
+    assert build_reason(needs, work) == reason
 
 
-def test_what_is_there_while_nobody_knows_what_it_takes() -> None:
-    first = Needs(0, 1, 0)
-    assert said(first, None, waiting=1) == "1 message is there, and the time per message is not known yet"
+def test_reason_reports_queue_depth_while_service_time_is_unknown() -> None:
+    first = ReplicaEstimates(0, 1, 0)
+    assert build_reason(first, None, waiting=1) == "1 message is there, and the time per message is not known yet"
     assert (
-        said(first, None, waiting=3, in_flight=2, spooled=1)
+        build_reason(first, None, waiting=3, in_flight=2, spooled=1)
         == "6 messages are there, and the time per message is not known yet"
     )
 
 
-def test_a_guard_is_said_after_it() -> None:
-    assert said(Needs(2, 0, 0), held="damped") == (
+def test_limiting_rule_is_appended_to_reason() -> None:
+    assert build_reason(ReplicaEstimates(2, 0, 0), limited_by="damped") == (
         "12.5 messages a second of 0.2 s each, 4 at once a replica: 2 replicas keep up; "
         "a change waits until it is needed for a while and large enough"
     )
 
 
 @pytest.mark.parametrize(
-    ("number", "needs", "single", "guard"),
+    ("number", "needs", "single", "limited_by"),
     [
         (3, 5, False, "max"),
         (1, 5, True, "single"),
@@ -66,37 +73,43 @@ def test_a_guard_is_said_after_it() -> None:
         (4, 1, False, ""),
     ],
 )
-def test_a_limit_that_decides_is_named(number: int, needs: int, single: bool, guard: str) -> None:
-    sample = replaced(NOTHING, single=int(single))
-    told = decided(number, "", sample, ScalingPolicy(min=2), WORK, Needs(needs, 0, 0), 0.0, False)
-    assert told.held == guard
-    assert bool(guard) == (";" in told.reason)
+def test_decision_names_limit_that_applies(number: int, needs: int, single: bool, limited_by: str) -> None:
+    sample = replace_sample(IDLE_SAMPLE, single=int(single))
+    decision = build_decision(number, "", sample, ScalingPolicy(min=2), LOAD, ReplicaEstimates(needs, 0, 0), 0.0, False)
+    assert decision.limited_by == limited_by
+    assert bool(limited_by) == (";" in decision.reason)
 
 
-def test_an_age_beyond_memory_is_no_figure() -> None:
-    told = decided(3, "", NOTHING, ScalingPolicy(), WORK._replace(age=math.inf), Needs(2, 3, 0), 0.0, False)
-    assert told.terms["oldestAgeSeconds"] is None
+def test_age_older_than_history_is_reported_as_none() -> None:
+    decision = build_decision(
+        3, "", IDLE_SAMPLE, ScalingPolicy(), LOAD._replace(oldest_age=math.inf), ReplicaEstimates(2, 3, 0), 0.0, False
+    )
+    assert decision.terms["oldestAgeSeconds"] is None
 
 
-def test_what_is_missing() -> None:
-    no_counts, no_registry = replaced(NOTHING, **NO_COUNTS), replaced(NOTHING, **NO_REGISTRY)
+def test_stale_and_unknown_decisions_name_missing_data() -> None:
+    no_counts, no_registry = replace_sample(IDLE_SAMPLE, **NO_COUNTS), replace_sample(IDLE_SAMPLE, **NO_REGISTRY)
     assert (
-        stale(3, no_counts).reason
+        build_stale_decision(3, no_counts).reason
         == "the broker does not say how many messages there are: the replicas stay as they are"
     )
-    assert unknown(no_registry).reason == (
+    assert build_unknown_decision(no_registry).reason == (
         "the registry does not say how many instances there are, and there is no earlier figure"
     )
-    old = replaced(NOTHING, at=BEGIN + 42.0)
-    assert stale(3, old).reason == "the broker's counts are 42 s old: the replicas stay as they are"
-    assert (stale(3, old).desired, stale(3, old).held, stale(3, old).stale) == (3, "stale", True)
-    assert (unknown(old).desired, unknown(old).stale) == (None, True)
+    old = replace_sample(IDLE_SAMPLE, at=START_TIME + 42.0)
+    assert build_stale_decision(3, old).reason == "the broker's counts are 42 s old: the replicas stay as they are"
+    assert (
+        build_stale_decision(3, old).desired,
+        build_stale_decision(3, old).limited_by,
+        build_stale_decision(3, old).stale,
+    ) == (3, "stale", True)
+    assert (build_unknown_decision(old).desired, build_unknown_decision(old).stale) == (None, True)
 
 
-def test_what_is_not_known_is_no_figure() -> None:
-    terms = stale(3, replaced(NOTHING, **NO_COUNTS, **NO_REGISTRY)).terms
+def test_unknown_terms_are_none() -> None:
+    terms = build_stale_decision(3, replace_sample(IDLE_SAMPLE, **NO_COUNTS, **NO_REGISTRY)).terms
     assert {name for name, value in terms.items() if value is not None} == {"spooled"}
 
 
-def test_a_wake() -> None:
-    assert woken(1).reason == "a message came while there was no replica"
+def test_activation_decision_reports_message_at_zero_replicas() -> None:
+    assert build_activation_decision(1).reason == "a message came while there was no replica"

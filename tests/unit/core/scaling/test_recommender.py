@@ -7,72 +7,98 @@ from typing import Any
 
 import pytest
 
-from meshq.core.scaling.history import REMEMBERED, START
-from meshq.core.scaling.model import DEFAULT_LEAD, EVERY, STALE_AFTER, Decision, ScalingPolicy
-from meshq.core.scaling.queueing_model import MOST_USED
-from meshq.core.scaling.recommender import (
-    DRAINED,
-    FORGIVEN,
-    IDLE,
-    REGRET,
-    STABILIZATION,
-    STEP_EVERY,
-    advance,
-    woken,
+from meshq.core.scaling.history import ARRIVAL_HISTORY_SECONDS, EMPTY_HISTORY
+from meshq.core.scaling.model import (
+    DEFAULT_STARTUP_SECONDS,
+    SAMPLE_INTERVAL_SECONDS,
+    STALE_AFTER_SECONDS,
+    Decision,
+    ScalingPolicy,
 )
-from tests.support.scaling_group import BEGIN, NO_COUNTS, NO_REGISTRY, NO_REPORTS, NOTHING, Group, desired
+from meshq.core.scaling.queueing_model import MAX_UTILIZATION
+from meshq.core.scaling.recommender import (
+    BACKLOG_STABILIZATION_SECONDS,
+    FLAP_RESET_SECONDS,
+    FLAP_WINDOW_SECONDS,
+    IDLE_TIMEOUT_SECONDS,
+    SCALE_DOWN_INTERVAL_SECONDS,
+    STABILIZATION_SECONDS,
+    activate,
+    recommend,
+)
+from tests.support.scaling_group import (
+    IDLE_SAMPLE,
+    NO_COUNTS,
+    NO_REGISTRY,
+    NO_REPORTS,
+    START_TIME,
+    SimulatedGroup,
+    decide_after,
+)
 
 BUSY_RATE = 50
 """Messages a second of 0.1 s each: five replicas' work, so that six or seven are needed."""
 
 
-WIDE = ScalingPolicy(max=100)
+WIDE_POLICY = ScalingPolicy(max=100)
 
 
-def busy(policy: ScalingPolicy = WIDE, replicas: int = 10, seconds: float = 120, **told: Any) -> Group:
+def busy_group(
+    policy: ScalingPolicy = WIDE_POLICY, replicas: int = 10, seconds: float = 120, **overrides: Any
+) -> SimulatedGroup:
     """Replicas that keep up with a steady rate."""
-    group = Group(policy, replicas=replicas, ready=replicas, in_flight=5, **told)
-    group.pass_time(seconds, done=BUSY_RATE * EVERY)
+    group = SimulatedGroup(policy, replicas=replicas, ready=replicas, in_flight=5, **overrides)
+    group.pass_time(seconds, done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS)
     return group
 
 
-def settled() -> Group:
+def steady_group() -> SimulatedGroup:
     """As many replicas as a steady rate needs, for long enough that all of it is known."""
-    group = Group(WIDE, replicas=7, ready=7)
-    group.pass_time(3 * REMEMBERED, done=BUSY_RATE * EVERY, in_flight=5, follows=True)
+    group = SimulatedGroup(WIDE_POLICY, replicas=7, ready=7)
+    group.pass_time(
+        3 * ARRIVAL_HISTORY_SECONDS, done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, in_flight=5, apply_decisions=True
+    )
     return group
 
 
-def overrun() -> Group:
+def saturated_group() -> SimulatedGroup:
     """More waits than seven can do, and thirty do no more: something behind them is full."""
-    group = busy(ScalingPolicy(max=1000), replicas=7, waiting=5000)
-    group.pass_time(12 * EVERY, done=BUSY_RATE * EVERY, replicas=30, ready=30)
+    group = busy_group(ScalingPolicy(max=1000), replicas=7, waiting=5000)
+    group.pass_time(12 * SAMPLE_INTERVAL_SECONDS, done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, replicas=30, ready=30)
     return group
 
 
-def long(seconds: float) -> dict[str, Any]:
+def counters_for_service_time(seconds: float) -> dict[str, Any]:
     """A hundred messages that took so long each."""
     return {"handled": 100.0, "busy": 100 * seconds, "busy_squares": 100 * seconds**2}
 
 
-def held(decision: Decision) -> tuple[int | None, str]:
-    return decision.desired, decision.held
+def desired_and_limit(decision: Decision) -> tuple[int | None, str]:
+    return decision.desired, decision.limited_by
 
 
 # --- what is known --------------------------------------------------------------------------------------------------------------
 
 
-def test_of_no_sample_nothing_is_known() -> None:
-    assert desired([], ScalingPolicy()) == Decision(None, "nothing was counted yet", stale=True)
+def test_decision_is_unknown_without_samples() -> None:
+    assert decide_after([], ScalingPolicy()) == Decision(None, "nothing was counted yet", stale=True)
 
 
-def test_a_history_is_decided_as_its_samples_one_after_the_other() -> None:
-    samples = [replace(NOTHING, at=BEGIN + n * EVERY, counted_at=BEGIN + n * EVERY, waiting=n * 40) for n in range(9)]
-    memory = START
+def test_sample_sequence_gives_same_decision_as_stepwise_recommendation() -> None:
+    samples = [
+        replace(
+            IDLE_SAMPLE,
+            at=START_TIME + n * SAMPLE_INTERVAL_SECONDS,
+            counted_at=START_TIME + n * SAMPLE_INTERVAL_SECONDS,
+            waiting=n * 40,
+        )
+        for n in range(9)
+    ]
+    history = EMPTY_HISTORY
     for sample in samples:
-        memory, decision = advance(memory, sample, ScalingPolicy())
-    assert desired(samples, ScalingPolicy()) == decision
-    assert desired(iter(samples), ScalingPolicy()) == decision
+        history, decision = recommend(history, sample, ScalingPolicy())
+    assert decide_after(samples, ScalingPolicy()) == decision
+    assert decide_after(iter(samples), ScalingPolicy()) == decision
 
 
 @pytest.mark.parametrize(
@@ -81,58 +107,60 @@ def test_a_history_is_decided_as_its_samples_one_after_the_other() -> None:
         NO_COUNTS,
         {"waiting": None},
         {"in_flight": None},
-        {"counted_at": BEGIN},
+        {"counted_at": START_TIME},
         NO_REGISTRY,
         {"ready": None},
         NO_REPORTS,
-        {"reported_at": BEGIN},
+        {"reported_at": START_TIME},
         {"busy": None},
         {"handled": None},
     ],
 )
-def test_what_is_missing_or_old_takes_nothing_away(lacks: dict[str, Any]) -> None:
-    group = busy(replicas=10, seconds=STABILIZATION - 60)
+def test_missing_or_stale_data_prevents_scale_down(lacks: dict[str, Any]) -> None:
+    group = busy_group(replicas=10, seconds=STABILIZATION_SECONDS - 60)
     for _ in range(100):
-        told = group.look(lacks=lacks)
-        assert (told.desired, told.stale, told.held) == (10, True, "stale")
-    assert (group.pass_time(STABILIZATION + 60).desired or 0) < 10, "it goes on once it is known again"
+        decision = group.take_sample(lacks=lacks)
+        assert (decision.desired, decision.stale, decision.limited_by) == (10, True, "stale")
+    assert (group.pass_time(STABILIZATION_SECONDS + 60).desired or 0) < 10, "it goes on once it is known again"
 
 
-def test_old_is_what_three_looks_did_not_renew() -> None:
-    group = busy()
-    age = replace(group.sample, at=group.sample.at + STALE_AFTER)
-    assert not advance(group.memory, age, group.policy)[1].stale
-    assert advance(group.memory, replace(age, at=age.at + 0.1), group.policy)[1].stale
+def test_sample_becomes_stale_after_three_intervals() -> None:
+    group = busy_group()
+    age = replace(group.sample, at=group.sample.at + STALE_AFTER_SECONDS)
+    assert not recommend(group.history, age, group.policy)[1].stale
+    assert recommend(group.history, replace(age, at=age.at + 0.1), group.policy)[1].stale
 
 
-def test_a_rate_that_nobody_knows_takes_nothing_away_and_still_adds() -> None:
-    group = busy(replicas=10, seconds=60)
+def test_unknown_dequeue_count_prevents_scale_down_but_allows_scale_up() -> None:
+    group = busy_group(replicas=10, seconds=60)
     for _ in range(200):
-        told = group.look(lacks={"done": None})
-        assert held(told) == (10, "stale")
-        assert not told.stale, "what it says may be done"
-    assert (group.look(lacks={"done": None}, waiting=100_000).desired or 0) > 10
+        decision = group.take_sample(lacks={"done": None})
+        assert desired_and_limit(decision) == (10, "stale")
+        assert not decision.stale, "what it says may be done"
+    assert (group.take_sample(lacks={"done": None}, waiting=100_000).desired or 0) > 10
 
 
-def test_old_reports_do_not_keep_more_from_coming() -> None:
-    group = busy(replicas=10)
-    told = group.look(lacks=NO_REGISTRY, waiting=100_000)
-    assert (told.desired or 0) > 10
-    assert told.stale
+def test_registry_outage_does_not_block_scale_up() -> None:
+    group = busy_group(replicas=10)
+    decision = group.take_sample(lacks=NO_REGISTRY, waiting=100_000)
+    assert (decision.desired or 0) > 10
+    assert decision.stale
 
 
-def test_nothing_known_at_all_is_said_so() -> None:
-    group = Group(**NO_COUNTS, **NO_REGISTRY)
-    assert held(group.decision) == (None, "stale")
-    group = Group(**NO_REGISTRY)
-    assert held(group.decision) == (None, "stale")
-    assert Group(**NO_COUNTS, replicas=4).desired == 4, "it stays"
+def test_decision_is_unknown_without_replica_count_or_history() -> None:
+    group = SimulatedGroup(**NO_COUNTS, **NO_REGISTRY)
+    assert desired_and_limit(group.decision) == (None, "stale")
+    group = SimulatedGroup(**NO_REGISTRY)
+    assert desired_and_limit(group.decision) == (None, "stale")
+    assert SimulatedGroup(**NO_COUNTS, replicas=4).desired == 4, "it stays"
 
 
-def test_a_counter_that_begins_anew_changes_nothing() -> None:
-    group = settled()
+def test_counter_reset_does_not_change_decision() -> None:
+    group = steady_group()
     before = group.desired
-    again = group.look(done=BUSY_RATE * EVERY, lacks={"done": 3.0, "handled": 3.0, "busy": 0.3, "busy_squares": 0.03})
+    again = group.take_sample(
+        done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, lacks={"done": 3.0, "handled": 3.0, "busy": 0.3, "busy_squares": 0.03}
+    )
     assert again.desired == before
     assert again.terms["arrivalRate"] == pytest.approx(BUSY_RATE)
     assert again.terms["serviceSeconds"] == pytest.approx(0.1)
@@ -141,334 +169,365 @@ def test_a_counter_that_begins_anew_changes_nothing() -> None:
 # --- up -------------------------------------------------------------------------------------------------------------------------
 
 
-def test_a_cold_start_from_nothing() -> None:
-    group = Group(replicas=0, ready=0)
+def test_cold_start_requests_one_replica_until_service_time_is_known() -> None:
+    group = SimulatedGroup(replicas=0, ready=0)
     assert group.desired == 0
-    assert group.look(waiting=1).desired == 1
-    assert group.look(waiting=500).desired == 1, "one shows what a message takes"
+    assert group.take_sample(waiting=1).desired == 1
+    assert group.take_sample(waiting=500).desired == 1, "one shows what a message takes"
 
 
-def test_those_that_come_from_zero_are_taken_to_have_as_many_slots_as_those_that_were_there() -> None:
+def test_scale_from_zero_assumes_last_known_slots_per_replica() -> None:
     """5,000 of 0.05 s: 250 s of work, of which a replica does 16 at once."""
-    group = Group(ScalingPolicy(max=50), service=0.05, slots=16.0, in_flight=8)
+    group = SimulatedGroup(ScalingPolicy(max=50), service=0.05, slots=16.0, in_flight=8)
     group.pass_time(60, done=800)
-    group.look(replicas=0, ready=0, slots=None, in_flight=0)
-    told = group.look(waiting=5000, replicas=0, ready=0, slots=None)
-    assert 2 <= (told.desired or 0) <= 5
+    group.take_sample(replicas=0, ready=0, slots=None, in_flight=0)
+    decision = group.take_sample(waiting=5000, replicas=0, ready=0, slots=None)
+    assert 2 <= (decision.desired or 0) <= 5
 
 
-def test_a_backlog_is_answered_at_once() -> None:
-    group = busy(ScalingPolicy(max=1000), replicas=7)
-    told = group.look(done=BUSY_RATE * EVERY, waiting=3000)
-    assert (told.desired or 0) >= 20
-    assert told.terms["drain"] == told.desired
+def test_backlog_triggers_immediate_scale_up() -> None:
+    group = busy_group(ScalingPolicy(max=1000), replicas=7)
+    decision = group.take_sample(done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, waiting=3000)
+    assert (decision.desired or 0) >= 20
+    assert decision.terms["drain"] == decision.desired
 
 
-@pytest.mark.parametrize("done", [0, BUSY_RATE * EVERY])
-def test_a_rollout_starts_replicas_that_nobody_asked_for(done: int) -> None:
+@pytest.mark.parametrize("done", [0, BUSY_RATE * SAMPLE_INTERVAL_SECONDS])
+def test_rollout_surge_does_not_raise_desired_replicas(done: int) -> None:
     """A quarter more than there should be, from the first minute on: taken for what is wanted, they would bring a quarter more each time."""
-    group = Group(WIDE, replicas=9, ready=9, in_flight=5)
-    for _ in range(round(STABILIZATION / EVERY)):
+    group = SimulatedGroup(WIDE_POLICY, replicas=9, ready=9, in_flight=5)
+    for _ in range(round(STABILIZATION_SECONDS / SAMPLE_INTERVAL_SECONDS)):
         surging = (group.desired or 0) * 5 // 4
-        assert group.look(done=done, replicas=surging, ready=surging).desired == 9
+        assert group.take_sample(done=done, replicas=surging, ready=surging).desired == 9
 
 
-def test_a_small_change_up_is_not_worth_it() -> None:
-    group = Group(WIDE, replicas=40, ready=40, in_flight=33)
-    group.pass_time(60, done=345 * EVERY)
+def test_scale_up_within_tolerance_is_suppressed() -> None:
+    group = SimulatedGroup(WIDE_POLICY, replicas=40, ready=40, in_flight=33)
+    group.pass_time(60, done=345 * SAMPLE_INTERVAL_SECONDS)
     assert group.desired == 40
-    told = group.pass_time(300, done=372 * EVERY)
-    assert held(told) == (40, "damped")
-    assert int(told.terms["flow"] or 0) in (41, 42, 43)
+    decision = group.pass_time(300, done=372 * SAMPLE_INTERVAL_SECONDS)
+    assert desired_and_limit(decision) == (40, "damped")
+    assert int(decision.terms["flow"] or 0) in (41, 42, 43)
 
 
-def test_more_do_not_help_where_something_behind_them_is_full() -> None:
-    group = overrun()
+def test_scale_up_stops_when_downstream_is_saturated() -> None:
+    group = saturated_group()
     before = group.desired or 0
-    told = group.look(done=BUSY_RATE * EVERY, waiting=9000)
-    assert held(told) == (before, "saturated")
-    assert (told.terms["drain"] or 0) > before
+    decision = group.take_sample(done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, waiting=9000)
+    assert desired_and_limit(decision) == (before, "saturated")
+    assert (decision.terms["drain"] or 0) > before
 
 
-def test_failing_messages_are_not_answered_by_more_failures() -> None:
-    def told(fails: float) -> Decision:
-        group = Group(WIDE, replicas=6, ready=6, in_flight=5, waiting=3000)
-        return group.look(done=BUSY_RATE * EVERY, fails=fails)
+def test_high_failure_ratio_caps_scale_up() -> None:
+    def decide(fails: float) -> Decision:
+        group = SimulatedGroup(WIDE_POLICY, replicas=6, ready=6, in_flight=5, waiting=3000)
+        return group.take_sample(done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, fails=fails)
 
-    most, some, none = told(0.5), told(0.1), told(0.0)
-    assert most.held == "failing"
-    assert 6 < (most.desired or 0) <= 9 < (none.desired or 0), "half as many again work off what comes again"
-    assert most.terms["failing"] == 0.5
-    assert held(some) == held(none)
+    many, some, none = decide(0.5), decide(0.1), decide(0.0)
+    assert many.limited_by == "failing"
+    assert 6 < (many.desired or 0) <= 9 < (none.desired or 0), "half as many again work off what comes again"
+    assert many.terms["failing"] == 0.5
+    assert desired_and_limit(some) == desired_and_limit(none)
 
 
-def test_long_work_holds_its_replicas() -> None:
+def test_long_in_flight_messages_retain_their_replicas() -> None:
     """Each of six has one message of ten minutes; none came for half of that."""
-    group = Group(replicas=6, ready=6, in_flight=6, **long(600.0))
-    told = group.pass_time(300)
-    assert held(told) == (6, "")
-    assert told.terms["atWork"] == 6
-    assert told.terms["flow"] == 1
-    assert group.look(in_flight=2, done=4).terms["atWork"] == 2
+    group = SimulatedGroup(replicas=6, ready=6, in_flight=6, **counters_for_service_time(600.0))
+    decision = group.pass_time(300)
+    assert desired_and_limit(decision) == (6, "")
+    assert decision.terms["atWork"] == 6
+    assert decision.terms["flow"] == 1
+    assert group.take_sample(in_flight=2, done=4).terms["atWork"] == 2
 
 
-def test_long_work_is_counted_in_slots_when_it_waits() -> None:
+def test_waiting_long_messages_need_one_slot_each() -> None:
     """Four at work and six waiting, of ten minutes each, to begin within a minute."""
-    group = Group(ScalingPolicy(wait=60.0), replicas=4, ready=4, in_flight=4, waiting=6, **long(600.0))
-    assert group.look().desired == 10
+    group = SimulatedGroup(
+        ScalingPolicy(wait=60.0), replicas=4, ready=4, in_flight=4, waiting=6, **counters_for_service_time(600.0)
+    )
+    assert group.take_sample().desired == 10
 
 
 # --- limits ---------------------------------------------------------------------------------------------------------------------
 
 
-def test_no_more_than_the_most() -> None:
-    group = busy(ScalingPolicy(max=8), replicas=8)
-    assert held(group.look(done=BUSY_RATE * EVERY, waiting=10_000)) == (8, "max")
+def test_desired_replicas_do_not_exceed_policy_max() -> None:
+    group = busy_group(ScalingPolicy(max=8), replicas=8)
+    assert desired_and_limit(group.take_sample(done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, waiting=10_000)) == (8, "max")
 
 
-def test_no_fewer_than_the_least() -> None:
-    group = Group(ScalingPolicy(min=3), replicas=3, ready=3)
-    assert held(group.pass_time(2 * IDLE)) == (3, "min")
-    assert held(Group(ScalingPolicy(min=3), replicas=0, ready=0).decision) == (3, "min")
+def test_desired_replicas_do_not_fall_below_policy_min() -> None:
+    group = SimulatedGroup(ScalingPolicy(min=3), replicas=3, ready=3)
+    assert desired_and_limit(group.pass_time(2 * IDLE_TIMEOUT_SECONDS)) == (3, "min")
+    assert desired_and_limit(SimulatedGroup(ScalingPolicy(min=3), replicas=0, ready=0).decision) == (3, "min")
 
 
-def test_what_one_consumer_gets_needs_no_second_replica() -> None:
-    group = busy(replicas=1, single=1, shared=0.0)
-    assert held(group.look(done=BUSY_RATE * EVERY, waiting=5000)) == (1, "single")
-    half = group.look(done=BUSY_RATE * EVERY, shared=0.5)
+def test_single_consumer_queue_needs_only_one_replica() -> None:
+    group = busy_group(replicas=1, single=1, shared=0.0)
+    assert desired_and_limit(group.take_sample(done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, waiting=5000)) == (1, "single")
+    half = group.take_sample(done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, shared=0.5)
     assert half.desired == math.ceil(max(half.terms["flow"] or 0, half.terms["drain"] or 0) / 2) + 1
 
 
-def test_a_policy_that_changes_holds_at_once() -> None:
-    group = busy(WIDE, replicas=10)
+def test_policy_change_applies_immediately() -> None:
+    group = busy_group(WIDE_POLICY, replicas=10)
     assert group.desired == 10
     group.policy = ScalingPolicy(max=4)
-    assert group.look(done=BUSY_RATE * EVERY).desired == 4
+    assert group.take_sample(done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS).desired == 4
     group.policy = ScalingPolicy(min=30, max=100)
-    assert group.look(done=BUSY_RATE * EVERY).desired == 30
+    assert group.take_sample(done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS).desired == 30
     group.policy = ScalingPolicy(max=4)
-    assert group.look(lacks=NO_COUNTS).desired == 4, "whatever is known"
+    assert group.take_sample(lacks=NO_COUNTS).desired == 4, "whatever is known"
 
 
-def test_the_least_is_kept_by_every_guard() -> None:
-    saturated = overrun()
-    assert saturated.look(done=BUSY_RATE * EVERY, waiting=9000).held == "saturated"
+def test_policy_min_overrides_saturation_and_stabilization() -> None:
+    saturated = saturated_group()
+    assert saturated.take_sample(done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, waiting=9000).limited_by == "saturated"
     saturated.policy = ScalingPolicy(min=90, max=100)
-    assert saturated.look(done=BUSY_RATE * EVERY).desired == 90
-    damped = busy(ScalingPolicy(min=20, max=100), replicas=20)
+    assert saturated.take_sample(done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS).desired == 90
+    damped = busy_group(ScalingPolicy(min=20, max=100), replicas=20)
     damped.policy = ScalingPolicy(min=21, max=100)
-    assert damped.look(done=BUSY_RATE * EVERY).desired == 21
+    assert damped.take_sample(done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS).desired == 21
 
 
 # --- down -----------------------------------------------------------------------------------------------------------------------
 
 
-def test_fewer_wait_until_it_is_known_for_long_enough() -> None:
-    group = Group(WIDE, replicas=20, ready=20)
-    story = [group.look(done=BUSY_RATE * EVERY, in_flight=5) for _ in range(round(STABILIZATION / EVERY))]
-    assert {held(each) for each in story[:-1]} == {(20, "damped")}
-    assert (group.look(done=BUSY_RATE * EVERY).desired or 0) < 20
+def test_scale_down_waits_for_full_stabilization_window_of_history() -> None:
+    group = SimulatedGroup(WIDE_POLICY, replicas=20, ready=20)
+    story = [
+        group.take_sample(done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, in_flight=5)
+        for _ in range(round(STABILIZATION_SECONDS / SAMPLE_INTERVAL_SECONDS))
+    ]
+    assert {desired_and_limit(each) for each in story[:-1]} == {(20, "damped")}
+    assert (group.take_sample(done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS).desired or 0) < 20
 
 
-def test_what_was_needed_lately_is_needed_still() -> None:
-    group = settled()
-    least = group.desired or 0
-    peak = group.pass_time(60, done=4 * BUSY_RATE * EVERY, follows=True).desired or 0
-    assert peak > least + 5
-    told = group.pass_time(STABILIZATION - 60, done=BUSY_RATE * EVERY)
-    assert held(told) == (peak, "damped")
-    assert (group.pass_time(120, done=BUSY_RATE * EVERY, follows=True).desired or 0) < peak
+def test_recent_peak_is_retained_for_stabilization_window() -> None:
+    group = steady_group()
+    baseline = group.desired or 0
+    peak = group.pass_time(60, done=4 * BUSY_RATE * SAMPLE_INTERVAL_SECONDS, apply_decisions=True).desired or 0
+    assert peak > baseline + 5
+    decision = group.pass_time(STABILIZATION_SECONDS - 60, done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS)
+    assert desired_and_limit(decision) == (peak, "damped")
+    assert (group.pass_time(120, done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, apply_decisions=True).desired or 0) < peak
 
 
-def test_a_backlog_that_is_worked_off_is_over_sooner() -> None:
-    group = settled()
-    told = group.look(done=BUSY_RATE * EVERY, waiting=2500)
-    drain, flow = round(told.terms["drain"] or 0), round(told.terms["flow"] or 0)
+def test_backlog_recommendation_expires_sooner_than_rate_recommendation() -> None:
+    group = steady_group()
+    decision = group.take_sample(done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, waiting=2500)
+    drain, flow = round(decision.terms["drain"] or 0), round(decision.terms["flow"] or 0)
     assert drain > flow > 10
-    working_off = {"waiting": 0, "replicas": told.desired, "ready": told.desired}
-    told = group.look(done=BUSY_RATE * EVERY + 2500, **working_off)
-    assert held(group.pass_time(DRAINED - 2 * EVERY, done=BUSY_RATE * EVERY)) == (told.desired, "damped")
-    assert (group.memory.backlogs[0][1], group.memory.needs[0][1]) == (drain, flow)
-    group.pass_time(3 * EVERY, done=BUSY_RATE * EVERY)
-    assert group.memory.backlogs[0][1] == 0
-    assert group.memory.needs[0][1] == flow, "a rate may come again"
+    working_off = {"waiting": 0, "replicas": decision.desired, "ready": decision.desired}
+    decision = group.take_sample(done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS + 2500, **working_off)
+    assert desired_and_limit(
+        group.pass_time(
+            BACKLOG_STABILIZATION_SECONDS - 2 * SAMPLE_INTERVAL_SECONDS, done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS
+        )
+    ) == (decision.desired, "damped")
+    assert (group.history.backlog_recommendations[0][1], group.history.rate_recommendations[0][1]) == (drain, flow)
+    group.pass_time(3 * SAMPLE_INTERVAL_SECONDS, done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS)
+    assert group.history.backlog_recommendations[0][1] == 0
+    assert group.history.rate_recommendations[0][1] == flow, "a rate may come again"
 
 
-def test_an_order_to_go_stands_while_those_that_are_to_go_are_still_there() -> None:
+def test_scale_down_decision_is_stable_while_surplus_replicas_still_exist() -> None:
     """Kubernetes looks every 15 s: were the number up again in between, it might never see the lower one."""
-    group = busy(replicas=64, seconds=60)
-    told = [group.look(done=BUSY_RATE * EVERY) for _ in range(100)]
-    first = next(n for n, each in enumerate(told) if (each.desired or 0) < 64)
-    assert {each.desired for each in told[first:]} == {32}
+    group = busy_group(replicas=64, seconds=60)
+    decisions = [group.take_sample(done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS) for _ in range(100)]
+    first = next(n for n, each in enumerate(decisions) if (each.desired or 0) < 64)
+    assert {each.desired for each in decisions[first:]} == {32}
 
 
-def test_half_of_them_go_at_a_time() -> None:
-    group, story = busy(replicas=64, seconds=60), [(BEGIN, 64)]
+def test_scale_down_removes_at_most_half_of_replicas_per_step() -> None:
+    group, story = busy_group(replicas=64, seconds=60), [(START_TIME, 64)]
     for _ in range(100):
-        told = group.look(done=BUSY_RATE * EVERY, replicas=group.desired, ready=group.desired)
-        if told.desired != story[-1][1]:
-            story.append((group.sample.at, told.desired or 0))
+        decision = group.take_sample(
+            done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, replicas=group.desired, ready=group.desired
+        )
+        if decision.desired != story[-1][1]:
+            story.append((group.sample.at, decision.desired or 0))
     assert [number for _, number in story] == [64, 32, 16, 8, 6]
-    assert all(after - before >= STEP_EVERY for (before, _), (after, _) in pairwise(story))
+    assert all(after - before >= SCALE_DOWN_INTERVAL_SECONDS for (before, _), (after, _) in pairwise(story))
 
 
-def test_a_small_change_down_is_not_worth_it_and_says_so() -> None:
-    group = Group(ScalingPolicy(max=100, stabilization=60.0), replicas=40, ready=40)
-    told = group.pass_time(600, done=344 * EVERY, in_flight=32)
-    assert int(told.terms["flow"] or 0) in (37, 38, 39)
-    assert held(told) == (40, "damped")
+def test_scale_down_within_tolerance_is_suppressed() -> None:
+    group = SimulatedGroup(ScalingPolicy(max=100, stabilization=60.0), replicas=40, ready=40)
+    decision = group.pass_time(600, done=344 * SAMPLE_INTERVAL_SECONDS, in_flight=32)
+    assert int(decision.terms["flow"] or 0) in (37, 38, 39)
+    assert desired_and_limit(decision) == (40, "damped")
 
 
-def test_a_burst_that_comes_again_is_held_for() -> None:
-    group = Group(ScalingPolicy(max=60, wait=2.0, stabilization=30.0), replicas=40, ready=40)
-    group.pass_time(60, done=10 * EVERY, in_flight=1)
-    group.look(done=3000)
-    told = group.pass_time(300, done=10 * EVERY, in_flight=1, follows=True)
-    assert told.held == "burst-memory"
-    assert 20 <= (told.desired or 0) <= 60
-    later = group.pass_time(REMEMBERED, done=10 * EVERY, in_flight=1, follows=True)
+def test_replicas_are_retained_for_past_burst_until_it_leaves_history() -> None:
+    group = SimulatedGroup(ScalingPolicy(max=60, wait=2.0, stabilization=30.0), replicas=40, ready=40)
+    group.pass_time(60, done=10 * SAMPLE_INTERVAL_SECONDS, in_flight=1)
+    group.take_sample(done=3000)
+    decision = group.pass_time(300, done=10 * SAMPLE_INTERVAL_SECONDS, in_flight=1, apply_decisions=True)
+    assert decision.limited_by == "burst-memory"
+    assert 20 <= (decision.desired or 0) <= 60
+    later = group.pass_time(
+        ARRIVAL_HISTORY_SECONDS, done=10 * SAMPLE_INTERVAL_SECONDS, in_flight=1, apply_decisions=True
+    )
     assert (later.desired or 0) < 5, "it did not come again"
 
 
-@pytest.mark.parametrize("stabilization", [REMEMBERED, 3600.0])
-def test_needs_are_remembered_for_longer_than_arrivals_are(stabilization: float) -> None:
-    group = busy(ScalingPolicy(max=100, stabilization=stabilization), replicas=40, seconds=stabilization - 60)
-    assert held(group.decision) == (40, "damped")
-    told = group.pass_time(180, done=BUSY_RATE * EVERY, follows=True)
-    assert (told.desired or 0) < 20
+@pytest.mark.parametrize("stabilization", [ARRIVAL_HISTORY_SECONDS, 3600.0])
+def test_stabilization_window_can_exceed_arrival_history(stabilization: float) -> None:
+    group = busy_group(ScalingPolicy(max=100, stabilization=stabilization), replicas=40, seconds=stabilization - 60)
+    assert desired_and_limit(group.decision) == (40, "damped")
+    decision = group.pass_time(180, done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, apply_decisions=True)
+    assert (decision.desired or 0) < 20
 
 
-def test_looks_that_are_not_quite_even_keep_nothing() -> None:
-    group = busy(ScalingPolicy(max=100, stabilization=REMEMBERED), replicas=40)
-    for number in range(round((REMEMBERED + 120) / EVERY)):
-        group.look(done=BUSY_RATE * EVERY, after=EVERY + (0.01, 0.002, 0.03)[number % 3])
+def test_sampling_jitter_does_not_prevent_scale_down() -> None:
+    group = busy_group(ScalingPolicy(max=100, stabilization=ARRIVAL_HISTORY_SECONDS), replicas=40)
+    for number in range(round((ARRIVAL_HISTORY_SECONDS + 120) / SAMPLE_INTERVAL_SECONDS)):
+        group.take_sample(
+            done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, after=SAMPLE_INTERVAL_SECONDS + (0.01, 0.002, 0.03)[number % 3]
+        )
     assert (group.desired or 0) < 40
 
 
-def test_a_regret_makes_needs_last_longer_and_is_forgiven() -> None:
-    group = settled()
-    assert group.memory.patience == 1.0
+def test_flapping_extends_stabilization_window_until_penalty_expires() -> None:
+    group = steady_group()
+    assert group.history.stabilization_factor == 1.0
 
     def peak() -> int:
-        return group.pass_time(60, done=4 * BUSY_RATE * EVERY, follows=True).desired or 0
+        return group.pass_time(60, done=4 * BUSY_RATE * SAMPLE_INTERVAL_SECONDS, apply_decisions=True).desired or 0
 
     first = peak()
-    group.pass_time(STABILIZATION + 120, done=BUSY_RATE * EVERY, follows=True)
+    group.pass_time(STABILIZATION_SECONDS + 120, done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, apply_decisions=True)
     assert (group.desired or 0) < first
     again = peak()
     assert again > 10
-    assert group.memory.patience == 2.0
-    told = group.pass_time(STABILIZATION + 120, done=BUSY_RATE * EVERY, follows=True)
-    assert held(told) == (again, "damped"), "for twice as long"
-    assert (group.pass_time(STABILIZATION + 60, done=BUSY_RATE * EVERY, follows=True).desired or 0) < again
-    group.pass_time(FORGIVEN, done=BUSY_RATE * EVERY, follows=True)
-    assert group.memory.patience == 1.0
+    assert group.history.stabilization_factor == 2.0
+    decision = group.pass_time(
+        STABILIZATION_SECONDS + 120, done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, apply_decisions=True
+    )
+    assert desired_and_limit(decision) == (again, "damped"), "for twice as long"
+    assert (
+        group.pass_time(
+            STABILIZATION_SECONDS + 60, done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, apply_decisions=True
+        ).desired
+        or 0
+    ) < again
+    group.pass_time(FLAP_RESET_SECONDS, done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, apply_decisions=True)
+    assert group.history.stabilization_factor == 1.0
 
 
-def test_more_after_a_long_time_is_nothing_to_regret() -> None:
-    group = settled()
-    group.look(done=BUSY_RATE * EVERY, waiting=3000)
+def test_scale_up_after_flap_window_does_not_count_as_flapping() -> None:
+    group = steady_group()
+    group.take_sample(done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, waiting=3000)
     group.sample = replace(group.sample, waiting=0)
-    group.pass_time(REMEMBERED + STABILIZATION + 60 + REGRET, done=BUSY_RATE * EVERY, follows=True)
-    group.look(done=BUSY_RATE * EVERY, waiting=3000)
-    assert group.memory.patience == 1.0
+    group.pass_time(
+        ARRIVAL_HISTORY_SECONDS + STABILIZATION_SECONDS + 60 + FLAP_WINDOW_SECONDS,
+        done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS,
+        apply_decisions=True,
+    )
+    group.take_sample(done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, waiting=3000)
+    assert group.history.stabilization_factor == 1.0
 
 
-def test_what_is_remembered_stays_small() -> None:
-    group = Group(ScalingPolicy(max=10_000, stabilization=86_400.0), replicas=1, ready=1)
+def test_scaling_history_stays_bounded() -> None:
+    group = SimulatedGroup(ScalingPolicy(max=10_000, stabilization=86_400.0), replicas=1, ready=1)
     for number in range(3000):
-        group.look(done=number % 7, waiting=number % 100, in_flight=1)
-    memory = group.memory
-    assert len(memory.needs) < 100
-    assert len(memory.arrivals.times) <= REMEMBERED / EVERY + 2
-    assert len(memory.effort.recent) < 10
+        group.take_sample(done=number % 7, waiting=number % 100, in_flight=1)
+    history = group.history
+    assert len(history.rate_recommendations) < 100
+    assert len(history.arrivals.times) <= ARRIVAL_HISTORY_SECONDS / SAMPLE_INTERVAL_SECONDS + 2
+    assert len(history.service_times.recent_samples) < 10
 
 
 # --- zero -----------------------------------------------------------------------------------------------------------------------
 
 
-def test_the_last_goes_only_when_it_is_idle_for_long_enough() -> None:
-    group = Group()
-    group.look(done=5, in_flight=1)
+def test_last_replica_is_removed_only_after_idle_timeout() -> None:
+    group = SimulatedGroup()
+    group.take_sample(done=5, in_flight=1)
     group.sample = replace(group.sample, in_flight=0)
-    assert group.pass_time(IDLE - EVERY).desired == 1
-    assert group.look().desired == 0
+    assert group.pass_time(IDLE_TIMEOUT_SECONDS - SAMPLE_INTERVAL_SECONDS).desired == 1
+    assert group.take_sample().desired == 0
 
 
-def test_it_says_that_it_waits_to_be_idle() -> None:
-    assert held(Group(ScalingPolicy(stabilization=0.0)).look()) == (1, "not-idle")
+def test_decision_reports_not_idle_before_idle_timeout() -> None:
+    assert desired_and_limit(SimulatedGroup(ScalingPolicy(stabilization=0.0)).take_sample()) == (1, "not-idle")
 
 
-def test_a_service_that_works_between_the_looks_is_not_idle() -> None:
+def test_service_with_short_work_between_samples_is_not_idle() -> None:
     """One message a second of a few milliseconds: whoever looks every five seconds finds nothing there."""
-    group = Group(service=0.005)
-    for _ in range(round(3 * IDLE / EVERY)):
-        told = group.look(done=5)
-        assert told.desired == 1
-    assert group.pass_time(IDLE).desired == 0
+    group = SimulatedGroup(service=0.005)
+    for _ in range(round(3 * IDLE_TIMEOUT_SECONDS / SAMPLE_INTERVAL_SECONDS)):
+        decision = group.take_sample(done=5)
+        assert decision.desired == 1
+    assert group.pass_time(IDLE_TIMEOUT_SECONDS).desired == 0
 
 
-@pytest.mark.parametrize("there", [{"waiting": 1}, {"in_flight": 1}, {"spooled": 1}, {"besides": "results wait"}])
-def test_nothing_may_be_anywhere(there: dict[str, Any]) -> None:
-    group = Group(handled=100.0, busy=10.0, busy_squares=1.0)
-    assert group.pass_time(3 * IDLE, **there).desired == 1
-    group.look(**{name: getattr(NOTHING, name) for name in there})
-    assert group.pass_time(IDLE - EVERY).desired == 0
+@pytest.mark.parametrize(
+    "pending_work", [{"waiting": 1}, {"in_flight": 1}, {"spooled": 1}, {"other_work": "results wait"}]
+)
+def test_any_pending_work_prevents_scale_to_zero(pending_work: dict[str, Any]) -> None:
+    group = SimulatedGroup(handled=100.0, busy=10.0, busy_squares=1.0)
+    assert group.pass_time(3 * IDLE_TIMEOUT_SECONDS, **pending_work).desired == 1
+    group.take_sample(**{name: getattr(IDLE_SAMPLE, name) for name in pending_work})
+    assert group.pass_time(IDLE_TIMEOUT_SECONDS - SAMPLE_INTERVAL_SECONDS).desired == 0
 
 
-def test_what_one_instance_is_enough_for_wakes_one() -> None:
-    group = Group(ScalingPolicy(max=10), replicas=0, ready=0)
-    assert group.pass_time(2 * IDLE).desired == 0
-    told = group.look(besides="billing waits for it before it begins")
-    assert (told.desired, told.reason) == (1, "billing waits for it before it begins")
-    assert group.look(besides=None).desired == 1, "unknown is not nothing"
+def test_other_work_activates_one_replica() -> None:
+    group = SimulatedGroup(ScalingPolicy(max=10), replicas=0, ready=0)
+    assert group.pass_time(2 * IDLE_TIMEOUT_SECONDS).desired == 0
+    decision = group.take_sample(other_work="billing waits for it before it begins")
+    assert (decision.desired, decision.reason) == (1, "billing waits for it before it begins")
+    assert group.take_sample(other_work=None).desired == 1, "unknown is not nothing"
 
 
-def test_it_is_not_idle_while_nobody_knows() -> None:
-    group = Group()
-    for lacks in (NO_COUNTS, NO_REGISTRY, NO_REPORTS, {"done": None}, {"besides": None}):
-        for _ in range(round(2 * IDLE / EVERY)):
-            assert group.look(lacks=lacks).desired == 1
+def test_service_is_not_idle_while_data_is_missing() -> None:
+    group = SimulatedGroup()
+    for lacks in (NO_COUNTS, NO_REGISTRY, NO_REPORTS, {"done": None}, {"other_work": None}):
+        for _ in range(round(2 * IDLE_TIMEOUT_SECONDS / SAMPLE_INTERVAL_SECONDS)):
+            assert group.take_sample(lacks=lacks).desired == 1
 
 
-def test_of_many_replicas_none_is_left_when_it_is_idle() -> None:
-    group = busy(replicas=10)
+def test_all_replicas_are_removed_together_after_idle_timeout() -> None:
+    group = busy_group(replicas=10)
     group.sample = replace(group.sample, in_flight=0)
-    assert (group.pass_time(IDLE - EVERY).desired or 0) > 0
-    assert group.look().desired == 0
+    assert (group.pass_time(IDLE_TIMEOUT_SECONDS - SAMPLE_INTERVAL_SECONDS).desired or 0) > 0
+    assert group.take_sample().desired == 0
 
 
-def test_long_work_is_waited_for_longer() -> None:
-    group = Group(service=120.0, in_flight=1, **long(120.0))
-    group.look(done=1, in_flight=0)
-    assert group.pass_time(10 * 120.0 - EVERY).desired == 1
-    assert group.look().desired == 0
+def test_long_service_time_extends_idle_timeout() -> None:
+    group = SimulatedGroup(service=120.0, in_flight=1, **counters_for_service_time(120.0))
+    group.take_sample(done=1, in_flight=0)
+    assert group.pass_time(10 * 120.0 - SAMPLE_INTERVAL_SECONDS).desired == 1
+    assert group.take_sample().desired == 0
 
 
-def test_idle_at_once_is_idle_between_messages_only() -> None:
-    group = busy(ScalingPolicy(idle=0.0, max=100), replicas=10)
-    assert held(group.look(done=BUSY_RATE * EVERY, in_flight=1)) == (10, "damped"), "it works"
-    group.look(in_flight=0)
-    assert group.look().desired == 0
+def test_zero_idle_timeout_scales_to_zero_only_between_messages() -> None:
+    group = busy_group(ScalingPolicy(idle=0.0, max=100), replicas=10)
+    assert desired_and_limit(group.take_sample(done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, in_flight=1)) == (
+        10,
+        "damped",
+    ), "it works"
+    group.take_sample(in_flight=0)
+    assert group.take_sample().desired == 0
 
 
-def test_without_any_look_back() -> None:
+def test_zero_stabilization_scales_down_once_rate_is_known() -> None:
     policy = ScalingPolicy(stabilization=0.0, max=100)
-    assert Group(policy, replicas=10, ready=10).desired == 10, "one look says nothing of a rate"
-    group = busy(policy, replicas=10)
+    assert SimulatedGroup(policy, replicas=10, ready=10).desired == 10, "one look says nothing of a rate"
+    group = busy_group(policy, replicas=10)
     assert (group.desired or 0) < 10
 
 
 # --- a wake ---------------------------------------------------------------------------------------------------------------------
 
 
-def test_a_wake_orders_one_at_once_which_stays_until_its_message_is_there() -> None:
-    group = Group(replicas=0, ready=0)
-    group.pass_time(2 * IDLE)
-    group.memory, told = woken(group.memory, group.sample.at + 2.0, group.policy)
-    assert (told.desired, told.stale) == (1, False)
-    assert group.pass_time(IDLE - 2 * EVERY).desired == 1
-    assert group.pass_time(3 * EVERY).desired == 0, "none came"
+def test_activation_requests_one_replica_until_idle_timeout() -> None:
+    group = SimulatedGroup(replicas=0, ready=0)
+    group.pass_time(2 * IDLE_TIMEOUT_SECONDS)
+    group.history, decision = activate(group.history, group.sample.at + 2.0, group.policy)
+    assert (decision.desired, decision.stale) == (1, False)
+    assert group.pass_time(IDLE_TIMEOUT_SECONDS - 2 * SAMPLE_INTERVAL_SECONDS).desired == 1
+    assert group.pass_time(3 * SAMPLE_INTERVAL_SECONDS).desired == 0, "none came"
 
 
 @pytest.mark.parametrize(
@@ -481,9 +540,9 @@ def test_a_wake_orders_one_at_once_which_stays_until_its_message_is_there() -> N
         (9, ScalingPolicy(max=5), 5),
     ],
 )
-def test_a_wake_keeps_to_the_policy(before: int | None, policy: ScalingPolicy, after: int) -> None:
-    memory, told = woken(replace(START, desired=before), BEGIN, policy)
-    assert (told.desired, memory.desired, memory.busy_at) == (after, after, BEGIN)
+def test_activation_respects_policy_bounds(before: int | None, policy: ScalingPolicy, after: int) -> None:
+    history, decision = activate(replace(EMPTY_HISTORY, desired=before), START_TIME, policy)
+    assert (decision.desired, history.desired, history.last_busy_at) == (after, after, START_TIME)
 
 
 # --- leads ----------------------------------------------------------------------------------------------------------------------
@@ -491,32 +550,39 @@ def test_a_wake_keeps_to_the_policy(before: int | None, policy: ScalingPolicy, a
 
 @pytest.mark.parametrize(
     ("policy", "measured", "lead"),
-    [(None, None, DEFAULT_LEAD + EVERY), (None, 40.0, 40.0 + EVERY), (30.0, 40.0, 30.0), (0.0, None, EVERY)],
+    [
+        (None, None, DEFAULT_STARTUP_SECONDS + SAMPLE_INTERVAL_SECONDS),
+        (None, 40.0, 40.0 + SAMPLE_INTERVAL_SECONDS),
+        (30.0, 40.0, 30.0),
+        (0.0, None, SAMPLE_INTERVAL_SECONDS),
+    ],
 )
-def test_how_long_a_replica_takes(policy: float | None, measured: float | None, lead: float) -> None:
-    group = Group(ScalingPolicy(lead=policy), lead=measured)
-    assert group.look(done=100, in_flight=1).terms["leadSeconds"] == lead
+def test_startup_time_comes_from_policy_then_measurement_then_default(
+    policy: float | None, measured: float | None, lead: float
+) -> None:
+    group = SimulatedGroup(ScalingPolicy(lead=policy), lead=measured)
+    assert group.take_sample(done=100, in_flight=1).terms["leadSeconds"] == lead
 
 
-def test_slow_starts_are_looked_back_upon_for_longer() -> None:
-    group = busy(ScalingPolicy(max=100, lead=300.0), replicas=20, seconds=500)
-    assert held(group.decision) == (20, "damped")
-    assert (group.pass_time(300, done=BUSY_RATE * EVERY).desired or 0) < 20
+def test_slow_startup_extends_stabilization_window() -> None:
+    group = busy_group(ScalingPolicy(max=100, lead=300.0), replicas=20, seconds=500)
+    assert desired_and_limit(group.decision) == (20, "damped")
+    assert (group.pass_time(300, done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS).desired or 0) < 20
 
 
 # --- extremes -------------------------------------------------------------------------------------------------------------------
 
 
-def test_ten_thousand_replicas() -> None:
-    rate = 10_000 * MOST_USED * 10
-    group = Group(ScalingPolicy(max=10_000), replicas=9000, ready=9000)
-    group.pass_time(60, done=rate * EVERY, in_flight=8500)
-    assert group.look(done=rate * EVERY, waiting=10**9).desired == 10_000
+def test_recommender_scales_to_ten_thousand_replicas() -> None:
+    rate = 10_000 * MAX_UTILIZATION * 10
+    group = SimulatedGroup(ScalingPolicy(max=10_000), replicas=9000, ready=9000)
+    group.pass_time(60, done=rate * SAMPLE_INTERVAL_SECONDS, in_flight=8500)
+    assert group.take_sample(done=rate * SAMPLE_INTERVAL_SECONDS, waiting=10**9).desired == 10_000
 
 
-def test_a_strict_quantile_and_quick_messages() -> None:
-    group = Group(ScalingPolicy(wait=0.001, quantile=0.9999, max=10_000), service=1e-9)
-    told = group.pass_time(60, done=100)
-    assert told.desired == 1
-    told = group.pass_time(60, done=1e6, waiting=10**6, in_flight=1)
-    assert 1 <= (told.desired or 0) <= 10_000
+def test_recommender_stays_in_bounds_with_strict_quantile_and_tiny_service_time() -> None:
+    group = SimulatedGroup(ScalingPolicy(wait=0.001, quantile=0.9999, max=10_000), service=1e-9)
+    decision = group.pass_time(60, done=100)
+    assert decision.desired == 1
+    decision = group.pass_time(60, done=1e6, waiting=10**6, in_flight=1)
+    assert 1 <= (decision.desired or 0) <= 10_000

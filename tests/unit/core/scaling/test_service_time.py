@@ -6,28 +6,35 @@ from typing import Any
 import pytest
 
 from meshq.core.scaling.history import ServiceTimes
-from meshq.core.scaling.model import EVERY, Sample
+from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS, Sample
 from meshq.core.scaling.queueing_model import (
-    FEW,
-    MOST_SLOWER,
-    SHORTEST,
-    failing,
-    learnt,
-    service_seconds,
-    variation,
-    watched,
+    MAX_SLOWDOWN_FACTOR,
+    MIN_MESSAGE_WEIGHT,
+    MIN_SERVICE_SECONDS,
+    compute_failure_ratio,
+    estimate_service_seconds,
+    estimate_variation,
+    record_throughput,
+    update_service_times,
 )
-from tests.support.scaling_group import BEGIN, NO_REPORTS, NOTHING
+from tests.support.scaling_group import IDLE_SAMPLE, NO_REPORTS, START_TIME
 
 
-class App:
+class ReportingApp:
     """What its instances report, all together."""
 
     def __init__(self, **first: Any) -> None:
-        self.sample = replace(NOTHING, **first)
-        self.effort = learnt(ServiceTimes(), None, self.sample)
+        self.sample = replace(IDLE_SAMPLE, **first)
+        self.times = update_service_times(ServiceTimes(), None, self.sample)
 
-    def do(self, messages: float, seconds: float, fails: float = 0.0, after: float = EVERY, **told: Any) -> None:
+    def handle(
+        self,
+        messages: float,
+        seconds: float,
+        fails: float = 0.0,
+        after: float = SAMPLE_INTERVAL_SECONDS,
+        **overrides: Any,
+    ) -> None:
         last = self.sample
         sample = replace(
             last,
@@ -37,161 +44,163 @@ class App:
             busy_squares=(last.busy_squares or 0.0) + messages * seconds**2,
             failed=(last.failed or 0.0) + messages * fails,
         )
-        self.look(replace(sample, **told))
+        self.add_sample(replace(sample, **overrides))
 
-    def look(self, sample: Sample) -> None:
-        self.effort = learnt(self.effort, self.sample, sample)
+    def add_sample(self, sample: Sample) -> None:
+        self.times = update_service_times(self.times, self.sample, sample)
         self.sample = sample
 
     @property
-    def takes(self) -> float | None:
-        return service_seconds(self.effort, self.sample.at)
+    def service_time(self) -> float | None:
+        return estimate_service_seconds(self.times, self.sample.at)
 
 
-def test_the_mean_of_what_was_worked_on() -> None:
-    app = App()
-    assert app.takes is None
-    app.do(10, 0.2)
-    app.do(30, 0.4)
-    assert app.takes == pytest.approx((10 * 0.2 + 30 * 0.4) / 40)
+def test_service_time_is_mean_over_handled_messages() -> None:
+    app = ReportingApp()
+    assert app.service_time is None
+    app.handle(10, 0.2)
+    app.handle(30, 0.4)
+    assert app.service_time == pytest.approx((10 * 0.2 + 30 * 0.4) / 40)
 
 
-def test_what_was_long_ago_counts_for_less() -> None:
-    app = App()
-    app.do(10_000, 0.1)
+def test_older_messages_decay_in_service_time_mean() -> None:
+    app = ReportingApp()
+    app.handle(10_000, 0.1)
     for _ in range(60):
-        app.do(100, 0.5)
-    assert app.takes == pytest.approx(0.5, rel=0.1)
+        app.handle(100, 0.5)
+    assert app.service_time == pytest.approx(0.5, rel=0.1)
 
 
-def test_a_few_are_never_forgotten() -> None:
-    app = App()
-    app.do(FEW - 1, 0.3)
-    app.do(0, 0.0, after=86_400.0)
-    assert app.effort.messages == FEW - 1
-    app.do(1000, 0.3)
-    app.do(0, 0.0, after=86_400.0)
-    assert app.effort.messages == pytest.approx(FEW)
-    assert app.takes == pytest.approx(0.3)
+def test_message_weight_never_decays_below_minimum() -> None:
+    app = ReportingApp()
+    app.handle(MIN_MESSAGE_WEIGHT - 1, 0.3)
+    app.handle(0, 0.0, after=86_400.0)
+    assert app.times.messages == MIN_MESSAGE_WEIGHT - 1
+    app.handle(1000, 0.3)
+    app.handle(0, 0.0, after=86_400.0)
+    assert app.times.messages == pytest.approx(MIN_MESSAGE_WEIGHT)
+    assert app.service_time == pytest.approx(0.3)
 
 
-def test_a_history_from_before_counts_as_little_as_a_few_messages() -> None:
-    app = App(handled=1e6, busy=1e5, busy_squares=1e4)
-    assert app.takes == pytest.approx(0.1)
-    app.do(50, 0.5)
-    assert app.takes == pytest.approx(0.3, rel=0.05)
+def test_counts_from_before_first_sample_have_limited_weight() -> None:
+    app = ReportingApp(handled=1e6, busy=1e5, busy_squares=1e4)
+    assert app.service_time == pytest.approx(0.1)
+    app.handle(50, 0.5)
+    assert app.service_time == pytest.approx(0.3, rel=0.05)
 
 
-def test_reports_that_are_missing_once_teach_and_unteach_nothing() -> None:
-    app = App(handled=1e6, busy=1e4, busy_squares=200.0)
+def test_missing_reports_leave_service_times_unchanged() -> None:
+    app = ReportingApp(handled=1e6, busy=1e4, busy_squares=200.0)
     for _ in range(60):
-        app.do(100, 0.5, fails=0.1)
-    known, whole = app.effort, app.sample
-    app.look(replace(whole, at=whole.at + EVERY, **NO_REPORTS))
-    assert app.effort == known
-    app.look(replace(whole, at=whole.at + 2 * EVERY))
-    assert app.effort == known, "not the million messages of before"
-    app.do(100, 0.5, fails=0.1)
-    assert app.takes == pytest.approx(0.5, rel=0.05)
-    assert failing(app.effort) == pytest.approx(0.1, rel=0.1)
+        app.handle(100, 0.5, fails=0.1)
+    known, whole = app.times, app.sample
+    app.add_sample(replace(whole, at=whole.at + SAMPLE_INTERVAL_SECONDS, **NO_REPORTS))
+    assert app.times == known
+    app.add_sample(replace(whole, at=whole.at + 2 * SAMPLE_INTERVAL_SECONDS))
+    assert app.times == known, "not the million messages of before"
+    app.handle(100, 0.5, fails=0.1)
+    assert app.service_time == pytest.approx(0.5, rel=0.05)
+    assert compute_failure_ratio(app.times) == pytest.approx(0.1, rel=0.1)
 
 
 @pytest.mark.parametrize("missing", ["busy_squares", "failed"])
-def test_a_single_figure_that_comes_back_does_not_come_all_at_once(missing: str) -> None:
-    app = App()
+def test_counter_returning_after_gap_causes_no_spike(missing: str) -> None:
+    app = ReportingApp()
     for _ in range(10):
-        app.do(100, 0.1, fails=0.5)
-    usual = [variation(app.effort), failing(app.effort)]
+        app.handle(100, 0.1, fails=0.5)
+    baseline = [estimate_variation(app.times), compute_failure_ratio(app.times)]
     whole, lacks = app.sample, dict[str, Any]({missing: None})
-    app.look(replace(whole, at=whole.at + EVERY, **lacks))
-    app.look(replace(whole, at=whole.at + 2 * EVERY))
-    assert [variation(app.effort), failing(app.effort)] == pytest.approx(usual)
+    app.add_sample(replace(whole, at=whole.at + SAMPLE_INTERVAL_SECONDS, **lacks))
+    app.add_sample(replace(whole, at=whole.at + 2 * SAMPLE_INTERVAL_SECONDS))
+    assert [estimate_variation(app.times), compute_failure_ratio(app.times)] == pytest.approx(baseline)
 
 
-def test_counters_that_begin_anew_teach_nothing() -> None:
-    app = App()
-    app.do(100, 0.1)
-    known = app.effort
-    app.look(replace(app.sample, at=app.sample.at + EVERY, handled=5.0, busy=50.0, busy_squares=500.0))
-    assert app.effort == known
-    app.do(100, 0.1)
-    assert app.takes == pytest.approx(0.1)
+def test_counter_reset_leaves_service_times_unchanged() -> None:
+    app = ReportingApp()
+    app.handle(100, 0.1)
+    known = app.times
+    app.add_sample(
+        replace(app.sample, at=app.sample.at + SAMPLE_INTERVAL_SECONDS, handled=5.0, busy=50.0, busy_squares=500.0)
+    )
+    assert app.times == known
+    app.handle(100, 0.1)
+    assert app.service_time == pytest.approx(0.1)
 
 
-def test_a_clock_that_goes_back_breaks_nothing() -> None:
-    app = App()
-    app.do(1000, 0.1)
-    app.do(1000, 0.1, after=-1e6)
-    assert app.takes == pytest.approx(0.1)
+def test_backward_clock_step_does_not_distort_service_time() -> None:
+    app = ReportingApp()
+    app.handle(1000, 0.1)
+    app.handle(1000, 0.1, after=-1e6)
+    assert app.service_time == pytest.approx(0.1)
 
 
-def test_a_first_message_takes_as_long_as_it_has_taken() -> None:
-    app = App()
-    app.do(0, 0.0, in_flight=1)
-    assert app.takes is None, "it may have begun just now"
-    app.do(0, 0.0, after=30.0)
-    assert app.takes == 30.0
-    app.do(1, 40.0, in_flight=0)
-    assert app.takes == 40.0
-    none = App()
-    none.do(0, 0.0, in_flight=1)
-    none.do(0, 0.0, in_flight=0)
-    assert none.takes is None
+def test_service_time_of_first_in_flight_message_is_its_elapsed_time() -> None:
+    app = ReportingApp()
+    app.handle(0, 0.0, in_flight=1)
+    assert app.service_time is None, "it may have begun just now"
+    app.handle(0, 0.0, after=30.0)
+    assert app.service_time == 30.0
+    app.handle(1, 40.0, in_flight=0)
+    assert app.service_time == 40.0
+    none = ReportingApp()
+    none.handle(0, 0.0, in_flight=1)
+    none.handle(0, 0.0, in_flight=0)
+    assert none.service_time is None
 
 
-def test_no_message_takes_no_time() -> None:
-    app = App()
-    app.do(1000, 1e-9)
-    assert (app.takes, variation(app.effort)) == (SHORTEST, 1.0)
-    app = App()
-    app.do(1000, 0.0)
-    assert (app.takes, variation(app.effort)) == (SHORTEST, 1.0)
+def test_service_time_has_lower_bound() -> None:
+    app = ReportingApp()
+    app.handle(1000, 1e-9)
+    assert (app.service_time, estimate_variation(app.times)) == (MIN_SERVICE_SECONDS, 1.0)
+    app = ReportingApp()
+    app.handle(1000, 0.0)
+    assert (app.service_time, estimate_variation(app.times)) == (MIN_SERVICE_SECONDS, 1.0)
 
 
-def test_how_much_it_varies() -> None:
-    app = App()
-    assert variation(app.effort) == 1.0, "as of an exponential distribution, where nobody knows"
-    app.do(100, 0.1)
-    assert variation(app.effort) == pytest.approx(0.0, abs=1e-9)
-    app = App()
-    app.do(99, 0.1)
-    app.do(1, 10.1)
-    assert variation(app.effort) == pytest.approx(10.0), "no more is believed"
+def test_variation_defaults_to_one_and_is_capped_at_ten() -> None:
+    app = ReportingApp()
+    assert estimate_variation(app.times) == 1.0, "as of an exponential distribution, where nobody knows"
+    app.handle(100, 0.1)
+    assert estimate_variation(app.times) == pytest.approx(0.0, abs=1e-9)
+    app = ReportingApp()
+    app.handle(99, 0.1)
+    app.handle(1, 10.1)
+    assert estimate_variation(app.times) == pytest.approx(10.0), "no more is believed"
 
 
-def test_the_part_that_fails() -> None:
-    app = App()
-    assert failing(app.effort) == 0.0
-    app.do(100, 0.1, fails=0.25)
-    assert failing(app.effort) == 0.25
+def test_failure_ratio_is_failed_over_handled_messages() -> None:
+    app = ReportingApp()
+    assert compute_failure_ratio(app.times) == 0.0
+    app.handle(100, 0.1, fails=0.25)
+    assert compute_failure_ratio(app.times) == 0.25
 
 
 # --- slower than they were ------------------------------------------------------------------------------------------------------
 
 
-def settling(usual: float, rate: float, *, waiting: int = 100, looks: int = 4) -> float | None:
-    """Of ten messages at once that took `usual` before, while `rate` a second are settled."""
-    effort, done = ServiceTimes(messages=100.0, busy=100 * usual), 0.0
-    for number in range(looks):
-        at = BEGIN + number * EVERY
-        sample = replace(NOTHING, at=at, done=done, waiting=waiting, in_flight=10, slots=10.0, ready=1)
-        effort = watched(effort, sample)
-        done += rate * EVERY
-    return service_seconds(effort, at)
+def estimate_at_throughput(baseline: float, rate: float, *, waiting: int = 100, sample_count: int = 4) -> float | None:
+    """Of ten messages at once that took `baseline` before, while `rate` a second are settled."""
+    times, done = ServiceTimes(messages=100.0, busy_seconds=100 * baseline), 0.0
+    for number in range(sample_count):
+        at = START_TIME + number * SAMPLE_INTERVAL_SECONDS
+        sample = replace(IDLE_SAMPLE, at=at, done=done, waiting=waiting, in_flight=10, slots=10.0, ready=1)
+        times = record_throughput(times, sample)
+        done += rate * SAMPLE_INTERVAL_SECONDS
+    return estimate_service_seconds(times, at)
 
 
-def test_messages_that_take_longer_show_before_they_are_done() -> None:
-    assert settling(0.1, 100.0) == 0.1
-    assert settling(0.1, 95.0) == 0.1, "by chance"
-    assert settling(0.1, 50.0) == pytest.approx(0.2)
-    assert settling(0.1, 200.0) == 0.1
-    assert settling(0.1, 0.0) == pytest.approx(MOST_SLOWER * 0.1), "rather hanging than working"
+def test_slowdown_is_detected_from_falling_throughput() -> None:
+    assert estimate_at_throughput(0.1, 100.0) == 0.1
+    assert estimate_at_throughput(0.1, 95.0) == 0.1, "by chance"
+    assert estimate_at_throughput(0.1, 50.0) == pytest.approx(0.2)
+    assert estimate_at_throughput(0.1, 200.0) == 0.1
+    assert estimate_at_throughput(0.1, 0.0) == pytest.approx(MAX_SLOWDOWN_FACTOR * 0.1), "rather hanging than working"
 
 
-def test_what_does_not_wait_says_nothing_of_how_long_it_takes() -> None:
-    assert settling(0.1, 10.0, waiting=0) == 0.1
-    assert settling(0.1, 10.0, looks=2) == 0.1
+def test_slowdown_is_not_inferred_without_backlog_or_enough_samples() -> None:
+    assert estimate_at_throughput(0.1, 10.0, waiting=0) == 0.1
+    assert estimate_at_throughput(0.1, 10.0, sample_count=2) == 0.1
 
 
-def test_settled_ones_whose_counter_begins_anew_are_none() -> None:
-    assert settling(0.1, -1000.0) == pytest.approx(MOST_SLOWER * 0.1)
+def test_dequeue_counter_reset_counts_as_zero_throughput() -> None:
+    assert estimate_at_throughput(0.1, -1000.0) == pytest.approx(MAX_SLOWDOWN_FACTOR * 0.1)

@@ -2,96 +2,98 @@
 
 import pytest
 
-from meshq.core.scaling.history import KEPT, LOST, Leads
+from meshq.core.scaling.history import MAX_STARTUP_SAMPLES, STARTUP_TIMEOUT_SECONDS, StartupTimeTracker
 
 
-def test_from_the_order_to_the_first_message() -> None:
-    leads = Leads()
-    leads.note(0.0, 1, 1)
-    assert leads.lead is None
-    leads.note(5.0, 3, 1)
-    leads.note(10.0, 3, 1)
-    leads.note(15.0, 3, 2)
-    assert leads.lead == 10.0
-    leads.note(25.0, 3, 3)
-    assert leads.lead == 20.0
+def test_startup_time_is_measured_from_scale_up_to_ready() -> None:
+    tracker = StartupTimeTracker()
+    tracker.record(0.0, 1, 1)
+    assert tracker.startup_seconds is None
+    tracker.record(5.0, 3, 1)
+    tracker.record(10.0, 3, 1)
+    tracker.record(15.0, 3, 2)
+    assert tracker.startup_seconds == 10.0
+    tracker.record(25.0, 3, 3)
+    assert tracker.startup_seconds == 20.0
 
 
-def test_it_is_what_nine_of_ten_took_at_most() -> None:
-    leads, now = Leads(), 0.0
-    leads.note(now, 0, 0)
-    for number, took in enumerate([*range(1, 11)], 1):
-        leads.note(now, number, number - 1)
-        now += took
-        leads.note(now, number, number)
-    assert leads.lead == 9.0
+def test_startup_time_is_90th_percentile() -> None:
+    tracker, now = StartupTimeTracker(), 0.0
+    tracker.record(now, 0, 0)
+    for number, duration in enumerate([*range(1, 11)], 1):
+        tracker.record(now, number, number - 1)
+        now += duration
+        tracker.record(now, number, number)
+    assert tracker.startup_seconds == 9.0
 
 
-def test_only_the_last_count() -> None:
-    leads, now = Leads(), 0.0
-    leads.note(now, 0, 0)
-    for number, took in enumerate([500.0] * KEPT + [3.0] * KEPT, 1):
-        leads.note(now, number, number - 1)
-        now += took
-        leads.note(now, number, number)
-    assert leads.lead == 3.0
+def test_startup_time_uses_only_recent_starts() -> None:
+    tracker, now = StartupTimeTracker(), 0.0
+    tracker.record(now, 0, 0)
+    for number, duration in enumerate([500.0] * MAX_STARTUP_SAMPLES + [3.0] * MAX_STARTUP_SAMPLES, 1):
+        tracker.record(now, number, number - 1)
+        now += duration
+        tracker.record(now, number, number)
+    assert tracker.startup_seconds == 3.0
 
 
-def test_what_was_there_at_first_tells_nothing() -> None:
-    leads = Leads()
-    leads.note(0.0, 5, 2)
-    leads.note(5.0, 5, 5)
-    assert leads.lead is None
+def test_replicas_requested_before_first_sample_are_not_measured() -> None:
+    tracker = StartupTimeTracker()
+    tracker.record(0.0, 5, 2)
+    tracker.record(5.0, 5, 5)
+    assert tracker.startup_seconds is None
 
 
-def test_one_that_comes_back_by_itself_was_not_ordered() -> None:
-    leads = Leads()
-    leads.note(0.0, 2, 2)
-    leads.note(5.0, 2, 1)
-    leads.note(10.0, 2, 2)
-    assert leads.lead is None
+def test_replica_recovering_without_scale_up_is_not_measured() -> None:
+    tracker = StartupTimeTracker()
+    tracker.record(0.0, 2, 2)
+    tracker.record(5.0, 2, 1)
+    tracker.record(10.0, 2, 2)
+    assert tracker.startup_seconds is None
 
 
-def test_orders_that_were_taken_back_are_not_waited_for() -> None:
-    leads = Leads()
-    leads.note(0.0, 1, 1)
-    leads.note(5.0, 3, 1)
-    leads.note(10.0, 2, 1)
-    leads.note(20.0, 2, 3)
-    assert leads.lead == 15.0
-    leads.note(30.0, 5, 3)
-    leads.note(35.0, 0, 3)
-    leads.note(40.0, 0, 6)
-    assert leads.lead == 15.0
+def test_cancelled_scale_up_is_not_measured() -> None:
+    tracker = StartupTimeTracker()
+    tracker.record(0.0, 1, 1)
+    tracker.record(5.0, 3, 1)
+    tracker.record(10.0, 2, 1)
+    tracker.record(20.0, 2, 3)
+    assert tracker.startup_seconds == 15.0
+    tracker.record(30.0, 5, 3)
+    tracker.record(35.0, 0, 3)
+    tracker.record(40.0, 0, 6)
+    assert tracker.startup_seconds == 15.0
 
 
-@pytest.mark.parametrize(("after", "lead"), [(LOST, LOST), (LOST + 1, None)])
-def test_an_order_that_nobody_followed_is_lost(after: float, lead: float | None) -> None:
-    leads = Leads()
-    leads.note(0.0, 1, 1)
-    leads.note(0.0, 2, 1)
-    leads.note(after, 2, 2)
-    assert leads.lead == lead
+@pytest.mark.parametrize(
+    ("after", "lead"), [(STARTUP_TIMEOUT_SECONDS, STARTUP_TIMEOUT_SECONDS), (STARTUP_TIMEOUT_SECONDS + 1, None)]
+)
+def test_scale_up_beyond_startup_timeout_is_not_measured(after: float, lead: float | None) -> None:
+    tracker = StartupTimeTracker()
+    tracker.record(0.0, 1, 1)
+    tracker.record(0.0, 2, 1)
+    tracker.record(after, 2, 2)
+    assert tracker.startup_seconds == lead
 
 
-def test_a_start_that_nobody_saw_is_not_waited_for() -> None:
+def test_unobserved_start_does_not_distort_next_measurement() -> None:
     """One came while another ended, as in a rollout: the next start is not measured from that order."""
-    leads = Leads()
-    leads.note(0.0, 2, 2)
-    leads.note(5.0, 3, 2)
-    leads.note(10.0, 2, 2)
-    leads.note(15.0, 4, 2)
-    leads.note(25.0, 3, 3)
-    leads.note(200.0, 4, 3)
-    leads.note(210.0, 4, 4)
-    assert leads.lead == 10.0
+    tracker = StartupTimeTracker()
+    tracker.record(0.0, 2, 2)
+    tracker.record(5.0, 3, 2)
+    tracker.record(10.0, 2, 2)
+    tracker.record(15.0, 4, 2)
+    tracker.record(25.0, 3, 3)
+    tracker.record(200.0, 4, 3)
+    tracker.record(210.0, 4, 4)
+    assert tracker.startup_seconds == 10.0
 
 
-def test_a_registry_that_is_away_ends_nothing() -> None:
-    leads = Leads()
-    leads.note(0.0, None, None)
-    leads.note(0.0, 1, 1)
-    leads.note(5.0, 2, None)
-    leads.note(10.0, None, None)
-    leads.note(15.0, 2, 2)
-    assert leads.lead == 10.0
+def test_startup_measurement_survives_registry_outage() -> None:
+    tracker = StartupTimeTracker()
+    tracker.record(0.0, None, None)
+    tracker.record(0.0, 1, 1)
+    tracker.record(5.0, 2, None)
+    tracker.record(10.0, None, None)
+    tracker.record(15.0, 2, 2)
+    assert tracker.startup_seconds == 10.0

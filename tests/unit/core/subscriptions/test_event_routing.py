@@ -8,54 +8,59 @@ import pytest
 
 from meshq.core.names import Version
 from meshq.core.protocol import topology
-from meshq.core.registry.instances import Current, Instance, ServiceRecord, Snapshot, State
-from meshq.core.registry.recovery import RETURN_WITHIN, Continued
+from meshq.core.registry.instances import CurrentVersionRecord, Instance, InstanceState, ServiceRecord, Snapshot
+from meshq.core.registry.recovery import REREGISTRATION_WINDOW_SECONDS, SnapshotRecovery
 from meshq.core.registry.route_policy import Policy, WhenAbsent
-from meshq.core.subscriptions.model import Declaration, Mode
-from meshq.core.subscriptions.routing import EventRoutes, EventSplit, queues_to_activate
+from meshq.core.subscriptions.model import SubscriptionDeclaration, SubscriptionMode
+from meshq.core.subscriptions.routing import EventRoutes, EventSplitter, queues_to_activate
 
 SOURCE = "payments.settled.v1"
 QUEUE = topology.subscription_queue("shop", "settled", SOURCE)
 
 
-def instance(major: int, state: State = State.READY, **fields: Any) -> Instance:
+def make_instance(major: int, state: InstanceState = InstanceState.READY, **fields: Any) -> Instance:
     return Instance("shop", f"shop-{major}", Version(major, 0, 0), **{"majors": (major,), "state": state, **fields})
 
 
-def shop(
+def make_service(
     *instances: Instance,
     declaring: tuple[int, ...] = (1, 2),
-    mode: Mode = Mode.SHARED,
-    current: Current | None = None,
+    mode: SubscriptionMode = SubscriptionMode.SHARED,
+    current: CurrentVersionRecord | None = None,
     source: str = SOURCE,
 ) -> ServiceRecord:
-    declarations = tuple(Declaration(major, "settled", mode, source) for major in declaring)
+    declarations = tuple(SubscriptionDeclaration(major, "settled", mode, source) for major in declaring)
     return ServiceRecord("shop", {major: Version(major, 0, 0) for major in (1, 2, 3)}, instances, current, declarations)
 
 
-V1, V2, V3 = map(instance, (1, 2, 3))
-ROLLING = [instance(major, workload="shop") for major in (1, 2, 2)]
+V1, V2, V3 = map(make_instance, (1, 2, 3))
+ROLLING = [make_instance(major, workload="shop") for major in (1, 2, 2)]
 FALLBACK = {"weights": {2: 100}, "fallback": (3, 1), "when_absent": WhenAbsent.FALLBACK}
 SELECTIONS: dict[str, tuple[ServiceRecord, dict[str, Any], tuple[int, ...], dict[int, int]]] = {
-    "weights": (shop(V1, V2), {"weights": {2: 10, 1: 90}}, (), {1: 90, 2: 10}),
-    "weight of a version without the subscription": (shop(V1, V2, V3), {"weights": {1: 5, 3: 95}}, (), {1: 5}),
-    "no declaring version has a weight": (shop(V1, V2, V3), {"weights": {1: 0, 3: 100}}, (), {2: 1}),
-    "chosen current version": (shop(V1, V2), {"current": 1}, (), {1: 1}),
-    "recorded current version": (shop(V1, V2, current=Current(1, 1)), {}, (), {1: 1}),
-    "current version lacks the subscription": (shop(V1, V2, V3), {"current": 3}, (), {2: 1}),
-    "highest ready version": (shop(V1, instance(2, State.STARTING), V3), {}, (), {1: 1}),
-    "failover": (shop(instance(1, State.DRAINING), V2), {"current": 1}, (), {2: 1}),
-    "rolling update": (shop(*ROLLING, current=Current(1, 1, "shop")), {}, (), {1: 1, 2: 2}),
-    "current version scaled to zero": (shop(V2, current=Current(1, 1, asleep=True)), {}, (1,), {1: 1}),
-    "weighted version scaled to zero": (shop(V1), {"weights": {1: 50, 2: 50}}, (), {1: 50, 2: 50}),
-    "weighted version stopped": (shop(V1), {"weights": {1: 50, 2: 50}}, (2,), {1: 50}),
-    "no weight, although the others stopped": (shop(V1), {"weights": {1: 0, 2: 100}}, (2,), {2: 100}),
-    "rolled back, then scaled to zero": (shop(), {}, (2,), {1: 1}),
-    "served by a newer version": (shop(instance(2, majors=(1, 2))), {"current": 1}, (), {2: 1}),
-    "weight of a served version": (shop(instance(2, majors=(1, 2))), {"weights": {1: 100}}, (), {2: 1}),
-    "fallback": (shop(V1, V3), FALLBACK, (), {1: 100}),
-    "declarations lost": (shop(V1, declaring=()), {}, (), {1: 1}),
-    "retired version": (shop(declaring=(1, 4)), {}, (), {1: 1}),
+    "weights": (make_service(V1, V2), {"weights": {2: 10, 1: 90}}, (), {1: 90, 2: 10}),
+    "weight of a version without the subscription": (make_service(V1, V2, V3), {"weights": {1: 5, 3: 95}}, (), {1: 5}),
+    "no declaring version has a weight": (make_service(V1, V2, V3), {"weights": {1: 0, 3: 100}}, (), {2: 1}),
+    "chosen current version": (make_service(V1, V2), {"current": 1}, (), {1: 1}),
+    "recorded current version": (make_service(V1, V2, current=CurrentVersionRecord(1, 1)), {}, (), {1: 1}),
+    "current version lacks the subscription": (make_service(V1, V2, V3), {"current": 3}, (), {2: 1}),
+    "highest ready version": (make_service(V1, make_instance(2, InstanceState.STARTING), V3), {}, (), {1: 1}),
+    "failover": (make_service(make_instance(1, InstanceState.DRAINING), V2), {"current": 1}, (), {2: 1}),
+    "rolling update": (make_service(*ROLLING, current=CurrentVersionRecord(1, 1, "shop")), {}, (), {1: 1, 2: 2}),
+    "current version scaled to zero": (
+        make_service(V2, current=CurrentVersionRecord(1, 1, scaled_to_zero=True)),
+        {},
+        (1,),
+        {1: 1},
+    ),
+    "weighted version scaled to zero": (make_service(V1), {"weights": {1: 50, 2: 50}}, (), {1: 50, 2: 50}),
+    "weighted version stopped": (make_service(V1), {"weights": {1: 50, 2: 50}}, (2,), {1: 50}),
+    "no weight, although the others stopped": (make_service(V1), {"weights": {1: 0, 2: 100}}, (2,), {2: 100}),
+    "rolled back, then scaled to zero": (make_service(), {}, (2,), {1: 1}),
+    "served by a newer version": (make_service(make_instance(2, majors=(1, 2))), {"current": 1}, (), {2: 1}),
+    "weight of a served version": (make_service(make_instance(2, majors=(1, 2))), {"weights": {1: 100}}, (), {2: 1}),
+    "fallback": (make_service(V1, V3), FALLBACK, (), {1: 100}),
+    "declarations lost": (make_service(V1, declaring=()), {}, (), {1: 1}),
+    "retired version": (make_service(declaring=(1, 4)), {}, (), {1: 1}),
 }
 
 
@@ -67,7 +72,7 @@ def test_route_policy_selects_among_the_declaring_versions(case: str) -> None:
 
 
 def test_primary_version_consumes_the_version_queues_of_unselected_versions() -> None:
-    routes = EventRoutes(shop(V1, V2, V3), Policy("shop", {1: 60, 2: 40}))
+    routes = EventRoutes(make_service(V1, V2, V3), Policy("shop", {1: 60, 2: 40}))
 
     consumers = [routes.consumers(topology.version_queue(QUEUE, major)) for major in (1, 2, 3)]
 
@@ -76,7 +81,9 @@ def test_primary_version_consumes_the_version_queues_of_unselected_versions() ->
 
 @pytest.mark.parametrize(("weight", "partitions"), [(5, 0), (10, 1), (25, 2), (50, 4), (100, 8)])
 def test_partitions_are_divided_by_weight(weight: int, partitions: int) -> None:
-    routes = EventRoutes(shop(V1, V2, mode=Mode.ORDERED), Policy("shop", {2: weight, 1: 100 - weight}))
+    routes = EventRoutes(
+        make_service(V1, V2, mode=SubscriptionMode.ORDERED), Policy("shop", {2: weight, 1: 100 - weight})
+    )
 
     consumers = [routes.consumers(topology.partition_queue(QUEUE, partition)) for partition in range(8)]
 
@@ -84,7 +91,10 @@ def test_partitions_are_divided_by_weight(weight: int, partitions: int) -> None:
 
 
 def test_only_the_partitions_of_a_stopped_version_move() -> None:
-    service, policy = shop(V2, V3, declaring=(1, 2, 3), mode=Mode.ORDERED), Policy("shop", {1: 37, 2: 25, 3: 38})
+    service, policy = (
+        make_service(V2, V3, declaring=(1, 2, 3), mode=SubscriptionMode.ORDERED),
+        Policy("shop", {1: 37, 2: 25, 3: 38}),
+    )
 
     def owners(*stopped: int) -> list[int]:
         routes = EventRoutes(service, policy, stopped)
@@ -96,14 +106,14 @@ def test_only_the_partitions_of_a_stopped_version_move() -> None:
 
 @pytest.mark.parametrize(("weights", "expected"), [({1: 60, 2: 40}, 1), ({1: 50, 2: 50}, 2)])
 def test_exclusive_subscription_goes_to_the_highest_weight(weights: dict[int, int], expected: int) -> None:
-    routes = EventRoutes(shop(V1, V2, mode=Mode.EXCLUSIVE), Policy("shop", weights))
+    routes = EventRoutes(make_service(V1, V2, mode=SubscriptionMode.EXCLUSIVE), Policy("shop", weights))
 
     assert routes.consumers(QUEUE) == {expected: 1}
 
 
 @pytest.mark.parametrize("weight", [1, 10, 50])
 def test_split_of_100_events_matches_the_weights_exactly(weight: int) -> None:
-    split = EventSplit(QUEUE, 1, Random(0).random)
+    split = EventSplitter(QUEUE, 1, Random(0).random)
     split.set_weights({1: 100 - weight, 2: weight}, "")
 
     picks = Counter(split.pick([]) for _ in range(100))
@@ -124,13 +134,13 @@ def test_split_of_100_events_matches_the_weights_exactly(weight: int) -> None:
     ],
 )
 def test_event_activates_the_subscriptions_that_match_it(source: str, matches: bool) -> None:
-    snapshot = Snapshot(1, {"shop": shop(source=source)})
+    snapshot = Snapshot(1, {"shop": make_service(source=source)})
 
     assert bool(list(queues_to_activate(snapshot, SOURCE, 0))) is matches
 
 
 def test_event_activates_only_a_partition_whose_version_has_no_instance() -> None:
-    service = shop(V1, mode=Mode.ORDERED)
+    service = make_service(V1, mode=SubscriptionMode.ORDERED)
     snapshot = Snapshot(1, {"shop": service}, policies={"shop": Policy("shop", {1: 90, 2: 10})})
 
     activated = [queue for partition in range(8) for queue in queues_to_activate(snapshot, SOURCE, partition)]
@@ -139,13 +149,13 @@ def test_event_activates_only_a_partition_whose_version_has_no_instance() -> Non
 
 
 def test_declarations_of_a_version_without_instances_survive_registry_data_loss() -> None:
-    snapshots = Continued()
-    snapshots.see(Snapshot(5, {"shop": shop(V1)}, epoch="a"), 0)
+    snapshots = SnapshotRecovery()
+    snapshots.on_snapshot(Snapshot(5, {"shop": make_service(V1)}, epoch="a"), 0)
 
     def declaring_after(service: ServiceRecord, now: float) -> set[int]:
-        snapshots.see(Snapshot(6, {"shop": service}, epoch="b"), now)
-        return {each.major for each in snapshots.picture.services["shop"].subscriptions}
+        snapshots.on_snapshot(Snapshot(6, {"shop": service}, epoch="b"), now)
+        return {each.major for each in snapshots.snapshot.services["shop"].subscriptions}
 
-    assert declaring_after(shop(V1, declaring=()), 1) == {1, 2}
-    assert declaring_after(shop(V1, declaring=()), 1 + RETURN_WITHIN) == {2}
-    assert declaring_after(shop(V1, V2, declaring=()), 2 + RETURN_WITHIN) == set()
+    assert declaring_after(make_service(V1, declaring=()), 1) == {1, 2}
+    assert declaring_after(make_service(V1, declaring=()), 1 + REREGISTRATION_WINDOW_SECONDS) == {2}
+    assert declaring_after(make_service(V1, V2, declaring=()), 2 + REREGISTRATION_WINDOW_SECONDS) == set()

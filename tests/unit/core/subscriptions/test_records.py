@@ -5,26 +5,36 @@ from typing import Any
 
 import pytest
 
-from meshq.core.subscriptions.parser import parse
-from meshq.core.subscriptions.records import UNWANTED_MS, Known, as_json, read
+from meshq.core.subscriptions.parser import parse_subscription
+from meshq.core.subscriptions.records import ORPHANED_AFTER_MS, SubscriptionRecord, parse_record, record_as_json
 
 REPLAY = {"event": "payments.settled@2", "path": "/x", "mode": "replay", "from": 5, "filter": {"x": "1"}}
 
 
-@pytest.mark.parametrize("given", [REPLAY, {"events": "payments.*", "path": "/on/all"}])
-def test_what_is_written_is_read(given: dict[str, Any]) -> None:
-    known = Known(2, parse(given, "audit"), by_app=True)
-    assert read(json.loads(json.dumps(as_json(known))), 7) == known._replace(idle_ms=7)
+@pytest.mark.parametrize("raw", [REPLAY, {"events": "payments.*", "path": "/on/all"}])
+def test_subscription_record_round_trips(raw: dict[str, Any]) -> None:
+    record = SubscriptionRecord(2, parse_subscription(raw, "audit"), created_by_app=True)
+    assert parse_record(json.loads(json.dumps(record_as_json(record))), 7) == record._replace(idle_ms=7)
 
 
-def test_what_it_declares_makes_it_and_nobody_has_it_after_a_while() -> None:
-    known = Known(2, parse(REPLAY, "audit"), by_app=True)
-    assert known.field == Known(2, parse({**REPLAY, "path": "/y", "from": 6}, "audit"), by_app=False).field
-    assert known.field != Known(2, parse({**REPLAY, "event": "payments.refunded@2"}, "audit"), by_app=True).field
-    assert [known._replace(idle_ms=ms).unwanted for ms in (0, UNWANTED_MS)] == [False, True]
+def test_record_is_keyed_by_declaration_and_orphaned_when_idle() -> None:
+    record = SubscriptionRecord(2, parse_subscription(REPLAY, "audit"), created_by_app=True)
+    assert (
+        record.record_key
+        == SubscriptionRecord(
+            2, parse_subscription({**REPLAY, "path": "/y", "from": 6}, "audit"), created_by_app=False
+        ).record_key
+    )
+    assert (
+        record.record_key
+        != SubscriptionRecord(
+            2, parse_subscription({**REPLAY, "event": "payments.refunded@2"}, "audit"), created_by_app=True
+        ).record_key
+    )
+    assert [record._replace(idle_ms=ms).is_orphaned for ms in (0, ORPHANED_AFTER_MS)] == [False, True]
 
 
-@pytest.mark.parametrize("given", [None, [], {}, {"major": 1, "byApp": 1}, {"major": 1, "byApp": True, "name": "a"}])
-def test_what_is_none(given: object) -> None:
+@pytest.mark.parametrize("raw", [None, [], {}, {"major": 1, "byApp": 1}, {"major": 1, "byApp": True, "name": "a"}])
+def test_invalid_subscription_record_is_rejected(raw: object) -> None:
     with pytest.raises(ValueError, match=r"major version|is required"):
-        read(given)
+        parse_record(raw)

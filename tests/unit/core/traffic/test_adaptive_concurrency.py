@@ -8,48 +8,55 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshq.core.traffic.adaptive_concurrency import FIRST, Pace
+from meshq.core.traffic.adaptive_concurrency import INITIAL_LIMIT, AdaptiveConcurrencyLimit
 
-MOST, TIMEOUT = 16, 60.0
-Draw = Callable[[Random], float]
+MAX_CONCURRENCY, TIMEOUT = 16, 60.0
+DurationSampler = Callable[[Random], float]
 
 
-class Ended:
+class BacklogSimulation:
     """What became of a backlog at an app with so many workers, each of whose messages takes what `draw` says."""
 
-    def __init__(self, pace: Pace, workers: int, draw: Draw, messages: int = 300, timeout: float = TIMEOUT) -> None:
-        self.late = 0
+    def __init__(
+        self,
+        limiter: AdaptiveConcurrencyLimit,
+        workers: int,
+        draw: DurationSampler,
+        messages: int = 300,
+        timeout: float = TIMEOUT,
+    ) -> None:
+        self.timed_out = 0
         """Messages whose time ran out at the app."""
         self.seconds = self.work = 0.0
-        random, free, there = Random(1), [0.0] * workers, list[tuple[float, int, float, int, bool]]()
-        while messages or there:
-            while messages and pace.lets_begin:
+        random, free, in_flight = Random(1), [0.0] * workers, list[tuple[float, int, float, int, bool]]()
+        while messages or in_flight:
+            while messages and limiter.has_capacity:
                 messages -= 1
-                pace.begin()
-                takes = draw(random)
-                ends = max(self.seconds, heapq.heappop(free)) + takes
+                limiter.on_start()
+                duration = draw(random)
+                ends = max(self.seconds, heapq.heappop(free)) + duration
                 heapq.heappush(free, ends)
-                self.work += takes
+                self.work += duration
                 late = ends - self.seconds >= timeout
-                self.late += late
+                self.timed_out += late
                 until = self.seconds + timeout if late else ends
-                heapq.heappush(there, (until, messages, self.seconds, len(there) + 1, late))
-            self.seconds, _, since, place, late = heapq.heappop(there)
-            pace.end(place, None if late else self.seconds - since)
+                heapq.heappush(in_flight, (until, messages, self.seconds, len(in_flight) + 1, late))
+            self.seconds, _, since, concurrency, late = heapq.heappop(in_flight)
+            limiter.on_finish(concurrency, None if late else self.seconds - since)
 
 
-@pytest.mark.parametrize(("takes", "timeout"), [(1.0, 4.0), (8.0, 60.0), (1.0, 60.0), (19.0, 60.0)])
+@pytest.mark.parametrize(("duration", "timeout"), [(1.0, 4.0), (8.0, 60.0), (1.0, 60.0), (19.0, 60.0)])
 @pytest.mark.parametrize("workers", [1, 2])
-def test_no_time_runs_out_in_an_app_that_works_on_few(takes: float, timeout: float, workers: int) -> None:
-    pace = Pace(MOST, timeout)
-    assert Ended(pace, workers, lambda _: takes, timeout=timeout).late == 0
+def test_no_message_times_out_in_app_with_few_workers(duration: float, timeout: float, workers: int) -> None:
+    limiter = AdaptiveConcurrencyLimit(MAX_CONCURRENCY, timeout)
+    assert BacklogSimulation(limiter, workers, lambda _: duration, timeout=timeout).timed_out == 0
 
 
-def test_what_takes_most_of_its_time_is_begun_alone_once_others_were_late() -> None:
-    pace = Pace(MOST, TIMEOUT)
-    ended = Ended(pace, 1, lambda _: 40.0)
-    assert pace.learned == 1
-    assert ended.late <= 30, "now and then one more is tried: the app may have got workers"
+def test_limit_drops_to_one_for_slow_single_worker_app() -> None:
+    limiter = AdaptiveConcurrencyLimit(MAX_CONCURRENCY, TIMEOUT)
+    simulation = BacklogSimulation(limiter, 1, lambda _: 40.0)
+    assert limiter.learned_limit == 1
+    assert simulation.timed_out <= 30, "now and then one more is tried: the app may have got workers"
 
 
 @pytest.mark.parametrize(
@@ -66,19 +73,19 @@ def test_what_takes_most_of_its_time_is_begun_alone_once_others_were_late() -> N
     ],
     ids=["quick", "seconds", "long", "varied", "spread", "long-and-spread", "of-two-kinds", "some-hang"],
 )
-def test_an_app_that_works_on_all_is_hardly_kept_waiting(draw: Draw) -> None:
-    ended = Ended(Pace(MOST, TIMEOUT), 1000, draw, 1000)
-    assert ended.seconds <= 1.15 * ended.work / MOST
+def test_fully_concurrent_app_is_barely_throttled(draw: DurationSampler) -> None:
+    simulation = BacklogSimulation(AdaptiveConcurrencyLimit(MAX_CONCURRENCY, TIMEOUT), 1000, draw, 1000)
+    assert simulation.seconds <= 1.15 * simulation.work / MAX_CONCURRENCY
 
 
-def test_after_the_first_quick_answer_it_has_all() -> None:
-    pace = Pace(MOST, TIMEOUT)
-    assert (pace.at_once, pace.learned) == (FIRST, None)
-    pace.begin()
-    pace.end(1, 0.002)
-    assert (pace.at_once, pace.learned) == (MOST, None)
-    pace.begin()
-    assert pace.at_once == FIRST, "what comes after a pause may be of another kind"
+def test_limit_rises_to_maximum_after_first_fast_response() -> None:
+    limiter = AdaptiveConcurrencyLimit(MAX_CONCURRENCY, TIMEOUT)
+    assert (limiter.limit, limiter.learned_limit) == (INITIAL_LIMIT, None)
+    limiter.on_start()
+    limiter.on_finish(1, 0.002)
+    assert (limiter.limit, limiter.learned_limit) == (MAX_CONCURRENCY, None)
+    limiter.on_start()
+    assert limiter.limit == INITIAL_LIMIT, "what comes after a pause may be of another kind"
 
 
 @given(
@@ -86,12 +93,12 @@ def test_after_the_first_quick_answer_it_has_all() -> None:
     st.floats(0.1, 3600),
     st.lists(st.tuples(st.integers(1, 100), st.none() | st.floats(0, 3600)), max_size=100),
 )
-def test_whatever_it_sees_one_may_begin_and_never_more_than_the_setting(
-    most: int, timeout: float, seen: list[tuple[int, float | None]]
+def test_limit_stays_between_one_and_maximum(
+    max_concurrency: int, timeout: float, seen: list[tuple[int, float | None]]
 ) -> None:
-    pace = Pace(most, timeout)
-    for there, seconds in seen:
-        assert pace.lets_begin
-        pace.begin()
-        pace.end(there, seconds)
-        assert 1 <= pace.at_once <= most
+    limiter = AdaptiveConcurrencyLimit(max_concurrency, timeout)
+    for in_flight, seconds in seen:
+        assert limiter.has_capacity
+        limiter.on_start()
+        limiter.on_finish(in_flight, seconds)
+        assert 1 <= limiter.limit <= max_concurrency

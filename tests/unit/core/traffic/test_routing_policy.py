@@ -10,16 +10,16 @@ from meshq.core.errors import Code, Problem
 from meshq.core.http import Headers
 from meshq.core.names import parse_version
 from meshq.core.protocol.call import Call
-from meshq.core.registry.instances import Instance, ServiceRecord, Snapshot, State, panics
+from meshq.core.registry.instances import Instance, InstanceState, ServiceRecord, Snapshot, is_in_panic_mode
 from meshq.core.registry.route_policy import Policy
 from meshq.core.selectors import parse_address
-from meshq.core.traffic.routing import Route, Routes, route
+from meshq.core.traffic.routing import Route, RouteTable, resolve_route
 from tests.support.policies import parse_policy
 
-READY, PAUSED, UNHEALTHY, DOWN = State.READY, State.PAUSED, State.UNHEALTHY, State.DOWN
+READY, PAUSED, UNHEALTHY, DOWN = InstanceState.READY, InstanceState.PAUSED, InstanceState.UNHEALTHY, InstanceState.DOWN
 
 
-def picture(states: dict[int, list[State]], policy: Policy | None = None) -> Snapshot:
+def make_snapshot(states: dict[int, list[InstanceState]], policy: Policy | None = None) -> Snapshot:
     """`orders` with instances of each major in these states."""
     instances = tuple(
         Instance("orders", f"i{major}-{number}", parse_version(f"{major}.0.0"), (major,), state)
@@ -31,43 +31,43 @@ def picture(states: dict[int, list[State]], policy: Policy | None = None) -> Sna
     return Snapshot(1, {"orders": ServiceRecord("orders", majors, instances)}, policies=policies)
 
 
-def policy(**keys: Any) -> Policy:
+def make_policy(**keys: Any) -> Policy:
     return parse_policy("orders", keys, now_ms=1_800_000_000_500)
 
 
-def call(address: str = "orders", headers: Headers | None = None, key: str = "") -> Call:
+def make_call(address: str = "orders", headers: Headers | None = None, key: str = "") -> Call:
     return Call(parse_address(address), "GET", b"/", headers or [], None, None, None, False, key=key)
 
 
-class Sent:
+class RoutingDriver:
     """The calls of `checkout`, with a seeded source of random bytes."""
 
     def __init__(self, snapshot: Snapshot) -> None:
-        self.routes = Routes("checkout")
+        self.routes = RouteTable("checkout")
         self.snapshot = snapshot
         self._source = Random(11)
 
     def find(self, made: Call | None = None) -> Route | Problem:
-        return self.routes.find(made or call(), self.snapshot, self._source.randbytes(16))
+        return self.routes.find(made or make_call(), self.snapshot, self._source.randbytes(16))
 
     def topic(self, made: Call | None = None) -> str:
         found = self.find(made)
         assert isinstance(found, Route), found
         return found.topic
 
-    def spread(self, count: int, made: Call | None = None) -> Counter[str]:
+    def count_topics(self, count: int, made: Call | None = None) -> Counter[str]:
         return Counter(self.topic(made) for _ in range(count))
 
 
-BOTH = {1: [READY], 2: [READY]}
+BOTH_READY = {1: [READY], 2: [READY]}
 
 
 # --- weights ------------------------------------------------------------------------------------------------------------------
 
 
-def test_weights_share_the_calls_that_name_no_version() -> None:
-    sent = Sent(picture(BOTH, policy(weights={1: 90, 2: 10})))
-    found = sent.spread(10_000)
+def test_weights_split_unversioned_calls() -> None:
+    driver = RoutingDriver(make_snapshot(BOTH_READY, make_policy(weights={1: 90, 2: 10})))
+    found = driver.count_topics(10_000)
     assert abs(found["orders.v1"] / 10_000 - 0.9) < 0.015
     assert found["orders.v1"] + found["orders.v2"] == 10_000
 
@@ -76,35 +76,37 @@ def test_weights_share_the_calls_that_name_no_version() -> None:
     ("address", "topic"),
     [("orders@2", "orders.v2"), ("orders@^2", "orders.v2"), ("orders@latest", "orders.v2"), ("orders@7", "orders.v7")],
 )
-def test_a_selector_beats_the_weights(address: str, topic: str) -> None:
-    sent = Sent(picture(BOTH, policy(weights={1: 100})))
-    assert sent.spread(50, call(address)) == {topic: 50}
-    assert sent.spread(50) == {"orders.v1": 50}
+def test_selector_overrides_weights(address: str, topic: str) -> None:
+    driver = RoutingDriver(make_snapshot(BOTH_READY, make_policy(weights={1: 100})))
+    assert driver.count_topics(50, make_call(address)) == {topic: 50}
+    assert driver.count_topics(50) == {"orders.v1": 50}
 
 
-def test_a_change_applies_to_the_next_call() -> None:
-    sent = Sent(picture(BOTH, policy(weights={1: 90, 2: 10})))
-    assert len(sent.spread(200)) == 2
-    sent.snapshot = picture(BOTH, policy(weights={1: 0, 2: 100}))
-    assert sent.spread(200) == {"orders.v2": 200}
-    sent.snapshot = picture(BOTH)
-    assert sent.spread(200) == {"orders.v2": 200}
-    sent.snapshot = picture(BOTH, policy(weights={1: 1}))
-    assert sent.spread(200) == {"orders.v1": 200}
+def test_policy_change_applies_to_next_call() -> None:
+    driver = RoutingDriver(make_snapshot(BOTH_READY, make_policy(weights={1: 90, 2: 10})))
+    assert len(driver.count_topics(200)) == 2
+    driver.snapshot = make_snapshot(BOTH_READY, make_policy(weights={1: 0, 2: 100}))
+    assert driver.count_topics(200) == {"orders.v2": 200}
+    driver.snapshot = make_snapshot(BOTH_READY)
+    assert driver.count_topics(200) == {"orders.v2": 200}
+    driver.snapshot = make_snapshot(BOTH_READY, make_policy(weights={1: 1}))
+    assert driver.count_topics(200) == {"orders.v1": 200}
 
 
-def test_a_version_that_never_was_there_has_no_part_in_it() -> None:
-    assert Sent(picture({1: [READY]}, policy(weights={1: 50, 2: 50}))).spread(100) == {"orders.v1": 100}
-    refused = Sent(picture({1: [READY]}, policy(weights={2: 1, 3: 1}))).find()
-    assert isinstance(refused, Problem)
-    assert refused.code is Code.NO_SUCH_VERSION
-    assert "sends its calls to v2, v3, which never existed; it has v1" in refused.detail
+def test_weight_of_unregistered_version_is_ignored() -> None:
+    assert RoutingDriver(make_snapshot({1: [READY]}, make_policy(weights={1: 50, 2: 50}))).count_topics(100) == {
+        "orders.v1": 100
+    }
+    problem = RoutingDriver(make_snapshot({1: [READY]}, make_policy(weights={2: 1, 3: 1}))).find()
+    assert isinstance(problem, Problem)
+    assert problem.code is Code.NO_SUCH_VERSION
+    assert "sends its calls to v2, v3, which never existed; it has v1" in problem.detail
 
 
-def test_an_operators_message_goes_where_most_go() -> None:
+def test_operator_message_goes_to_highest_weight() -> None:
     address = parse_address("orders")
     for weights, topic in [({1: 90, 2: 10}, "orders.v1"), ({1: 10, 2: 90}, "orders.v2"), ({1: 5, 2: 5}, "orders.v2")]:
-        found = route(address, picture(BOTH, policy(weights=weights, allow=[])))
+        found = resolve_route(address, make_snapshot(BOTH_READY, make_policy(weights=weights, allow=[])))
         assert isinstance(found, Route)
         assert found.topic == topic
 
@@ -112,32 +114,32 @@ def test_an_operators_message_goes_where_most_go() -> None:
 # --- sticking -----------------------------------------------------------------------------------------------------------------
 
 
-def of_users(sent: Sent, key: str = "") -> dict[int, str]:
-    return {n: sent.topic(call(headers=[(b"x-USER", b"u%d" % n)], key=key and f"{key}{n}")) for n in range(500)}
+def topics_by_user(driver: RoutingDriver, key: str = "") -> dict[int, str]:
+    return {n: driver.topic(make_call(headers=[(b"x-USER", b"u%d" % n)], key=key and f"{key}{n}")) for n in range(500)}
 
 
-def test_the_same_value_goes_to_the_same_version() -> None:
-    sent = Sent(picture(BOTH, policy(weights={1: 70, 2: 30}, sticky="header:X-User")))
-    first = of_users(sent)
+def test_same_sticky_header_value_goes_to_same_version() -> None:
+    driver = RoutingDriver(make_snapshot(BOTH_READY, make_policy(weights={1: 70, 2: 30}, sticky="header:X-User")))
+    first = topics_by_user(driver)
     assert 0.2 < Counter(first.values())["orders.v2"] / 500 < 0.4
-    assert of_users(sent) == first
-    assert of_users(sent, "k") == first, "the header says more than the key"
-    sent.snapshot = picture(BOTH, policy(weights={1: 60, 2: 40}, sticky="header:X-User"))
-    later = of_users(sent)
+    assert topics_by_user(driver) == first
+    assert topics_by_user(driver, "k") == first, "the header says more than the key"
+    driver.snapshot = make_snapshot(BOTH_READY, make_policy(weights={1: 60, 2: 40}, sticky="header:X-User"))
+    later = topics_by_user(driver)
     assert {later[n] for n in first if first[n] == "orders.v2"} == {"orders.v2"}, "nobody moves to the one that shrank"
     assert 0.05 < sum(first[n] != later[n] for n in first) / 500 < 0.15
 
 
 @pytest.mark.parametrize("headers", [[], [(b"X-User", b"")]])
-def test_without_the_header_a_call_goes_by_its_weights(headers: Headers) -> None:
-    sent = Sent(picture(BOTH, policy(weights={1: 50, 2: 50}, sticky="header:X-User")))
-    assert len(sent.spread(100, call(headers=headers))) == 2
+def test_call_without_sticky_header_is_routed_by_weight(headers: Headers) -> None:
+    driver = RoutingDriver(make_snapshot(BOTH_READY, make_policy(weights={1: 50, 2: 50}, sticky="header:X-User")))
+    assert len(driver.count_topics(100, make_call(headers=headers))) == 2
 
 
 @pytest.mark.parametrize("sticky", ["header:X-User", None])
-def test_calls_with_one_key_stay_with_one_version(sticky: str | None) -> None:
-    sent = Sent(picture(BOTH, policy(weights={1: 50, 2: 50}, sticky=sticky)))
-    by_key = {n: sent.spread(20, call(key=f"customer-{n}")) for n in range(50)}
+def test_same_ordering_key_goes_to_same_version(sticky: str | None) -> None:
+    driver = RoutingDriver(make_snapshot(BOTH_READY, make_policy(weights={1: 50, 2: 50}, sticky=sticky)))
+    by_key = {n: driver.count_topics(20, make_call(key=f"customer-{n}")) for n in range(50)}
     assert all(len(found) == 1 for found in by_key.values())
     assert len({topic for found in by_key.values() for topic in found}) == 2
 
@@ -145,10 +147,10 @@ def test_calls_with_one_key_stay_with_one_version(sticky: str | None) -> None:
 # --- nobody is ready ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_repeat_comes_to_the_version_of_the_first() -> None:
-    sent = Sent(picture({1: [READY], 2: [READY]}, policy(weights={"1": 50, "2": 50})))
+def test_same_idempotency_key_goes_to_same_version() -> None:
+    driver = RoutingDriver(make_snapshot({1: [READY], 2: [READY]}, make_policy(weights={"1": 50, "2": 50})))
     for number in range(20):
-        assert len(sent.spread(20, call(headers=[(b"Idempotency-Key", b"k%d" % number)]))) == 1
+        assert len(driver.count_topics(20, make_call(headers=[(b"Idempotency-Key", b"k%d" % number)]))) == 1
 
 
 @pytest.mark.parametrize(
@@ -160,70 +162,85 @@ def test_a_repeat_comes_to_the_version_of_the_first() -> None:
         ("orders@^2", "orders.v2", ""),
     ],
 )
-def test_a_fallback_is_for_calls_that_name_no_version(address: str, topic: str, event: str) -> None:
-    states = {1: [State.SUSPECT], 2: [PAUSED], 3: [READY], 4: []}
-    found = Sent(picture(states, policy(weights={2: 1}, fallback=[4, 1, 3]))).find(call(address))
+def test_fallback_applies_only_to_unversioned_calls(address: str, topic: str, event: str) -> None:
+    states = {1: [InstanceState.SUSPECT], 2: [PAUSED], 3: [READY], 4: []}
+    found = RoutingDriver(make_snapshot(states, make_policy(weights={2: 1}, fallback=[4, 1, 3]))).find(
+        make_call(address)
+    )
     assert isinstance(found, Route)
-    assert (found.topic, found.event) == (topic, event)
+    assert (found.topic, found.metric_event) == (topic, event)
 
 
-def test_a_suspect_is_the_last_choice() -> None:
-    fallback = policy(weights={2: 1}, fallback=[1])
+def test_suspect_instances_are_last_resort() -> None:
+    fallback = make_policy(weights={2: 1}, fallback=[1])
     for states, topic in [
-        ({1: [READY], 2: [State.SUSPECT]}, "orders.v1"),
-        ({1: [State.SUSPECT], 2: [State.SUSPECT]}, "orders.v2"),
-        ({1: [State.SUSPECT], 2: [PAUSED]}, "orders.v1"),
+        ({1: [READY], 2: [InstanceState.SUSPECT]}, "orders.v1"),
+        ({1: [InstanceState.SUSPECT], 2: [InstanceState.SUSPECT]}, "orders.v2"),
+        ({1: [InstanceState.SUSPECT], 2: [PAUSED]}, "orders.v1"),
     ]:
-        assert Sent(picture(states, fallback)).topic() == topic
-    ahead = {1: [READY], 2: [State.SUSPECT]}
+        assert RoutingDriver(make_snapshot(states, fallback)).topic() == topic
+    ahead = {1: [READY], 2: [InstanceState.SUSPECT]}
     for address in ("orders", "orders@latest", "orders@>=1"):
-        assert Sent(picture(ahead)).topic(call(address)) == "orders.v1"
+        assert RoutingDriver(make_snapshot(ahead)).topic(make_call(address)) == "orders.v1"
 
 
-def test_latest_falls_back_too() -> None:
+def test_latest_selector_uses_fallback_only_if_it_is_live() -> None:
     states = {1: [READY], 2: [PAUSED]}
-    assert Sent(picture(states, policy(fallback=[1]))).topic(call("orders@latest")) == "orders.v1"
-    only = {1: [PAUSED], 2: [State.STARTING]}
-    assert Sent(picture(only, policy(fallback=[1]))).topic(call("orders@latest")) == "orders.v2"
+    assert (
+        RoutingDriver(make_snapshot(states, make_policy(fallback=[1]))).topic(make_call("orders@latest")) == "orders.v1"
+    )
+    only = {1: [PAUSED], 2: [InstanceState.STARTING]}
+    assert (
+        RoutingDriver(make_snapshot(only, make_policy(fallback=[1]))).topic(make_call("orders@latest")) == "orders.v2"
+    )
 
 
-def test_only_those_whose_version_has_nobody_fall_back() -> None:
+def test_only_share_of_unready_version_falls_back() -> None:
     states = {1: [READY], 2: [PAUSED], 3: [READY]}
-    found = Sent(picture(states, policy(weights={2: 50, 3: 50}, fallback=[1]))).spread(400)
+    found = RoutingDriver(make_snapshot(states, make_policy(weights={2: 50, 3: 50}, fallback=[1]))).count_topics(400)
     assert set(found) == {"orders.v1", "orders.v3"}
 
 
-def test_where_no_fallback_is_ready_either_it_waits() -> None:
-    assert Sent(picture({1: [DOWN], 2: [PAUSED]}, policy(weights={2: 1}, fallback=[1]))).topic() == "orders.v2"
+def test_call_waits_if_no_fallback_is_ready() -> None:
+    assert (
+        RoutingDriver(make_snapshot({1: [DOWN], 2: [PAUSED]}, make_policy(weights={2: 1}, fallback=[1]))).topic()
+        == "orders.v2"
+    )
 
 
-def test_who_waits_does_not_fall_back() -> None:
+def test_when_absent_wait_disables_fallback() -> None:
     states = {1: [READY], 2: [PAUSED]}
-    found = Sent(picture(states, policy(weights={2: 1}, fallback=[1], whenAbsent="wait"))).find()
+    found = RoutingDriver(make_snapshot(states, make_policy(weights={2: 1}, fallback=[1], whenAbsent="wait"))).find()
     assert found == Route("orders.v2", "")
 
 
 @pytest.mark.parametrize("address", ["orders", "orders@2", "orders@^2", "orders@2.0.0"])
-def test_whose_policy_says_fail_fails(address: str) -> None:
-    states = {2: [PAUSED, State.STARTING, PAUSED]}
-    refused = Sent(picture(states, policy(whenAbsent="fail"))).find(call(address))
-    assert isinstance(refused, Problem)
-    assert refused.code is Code.NO_INSTANCE
-    assert refused.detail == (
+def test_when_absent_fail_rejects_call_without_live_instance(address: str) -> None:
+    states = {2: [PAUSED, InstanceState.STARTING, PAUSED]}
+    problem = RoutingDriver(make_snapshot(states, make_policy(whenAbsent="fail"))).find(make_call(address))
+    assert isinstance(problem, Problem)
+    assert problem.code is Code.NO_INSTANCE
+    assert problem.detail == (
         "no instance of orders.v2 is ready (2 paused, 1 starting), and its route policy says whenAbsent: fail"
     )
-    for state in (READY, State.SUSPECT):
-        assert Sent(picture({2: [PAUSED, state]}, policy(whenAbsent="fail"))).topic(call(address)) == "orders.v2"
+    for state in (READY, InstanceState.SUSPECT):
+        assert (
+            RoutingDriver(make_snapshot({2: [PAUSED, state]}, make_policy(whenAbsent="fail"))).topic(make_call(address))
+            == "orders.v2"
+        )
 
 
-def test_at_zero_instances_fail_fails_too() -> None:
-    refused = Sent(picture({2: []}, policy(whenAbsent="fail"))).find()
-    assert isinstance(refused, Problem)
-    assert "(there is none)" in refused.detail
+def test_when_absent_fail_rejects_call_at_zero_instances() -> None:
+    problem = RoutingDriver(make_snapshot({2: []}, make_policy(whenAbsent="fail"))).find()
+    assert isinstance(problem, Problem)
+    assert "(there is none)" in problem.detail
 
 
-def test_a_version_that_nobody_knows_is_the_brokers_to_refuse() -> None:
-    assert Sent(picture(BOTH, policy(whenAbsent="fail"))).topic(call("orders@7")) == "orders.v7"
+def test_call_to_unknown_major_version_is_still_sent_to_broker() -> None:
+    assert (
+        RoutingDriver(make_snapshot(BOTH_READY, make_policy(whenAbsent="fail"))).topic(make_call("orders@7"))
+        == "orders.v7"
+    )
 
 
 # --- panic --------------------------------------------------------------------------------------------------------------------
@@ -233,123 +250,135 @@ def test_a_version_that_nobody_knows_is_the_brokers_to_refuse() -> None:
     ("states", "panic"),
     [
         ({1: [UNHEALTHY], 2: [UNHEALTHY, UNHEALTHY]}, True),
-        ({2: [UNHEALTHY, DOWN, State.DRAINING]}, True),
+        ({2: [UNHEALTHY, DOWN, InstanceState.DRAINING]}, True),
         ({1: [READY], 2: [UNHEALTHY]}, False),
-        ({1: [State.STARTING], 2: [UNHEALTHY]}, False),
+        ({1: [InstanceState.STARTING], 2: [UNHEALTHY]}, False),
         ({2: [UNHEALTHY, PAUSED]}, False),
         ({2: [DOWN]}, False),
         ({2: []}, False),
     ],
 )
 @pytest.mark.parametrize("address", ["orders", "orders@2"])
-def test_when_everybody_is_unhealthy_calls_wait_unless_the_policy_says_fail(
-    states: dict[int, list[State]], panic: bool, address: str
+def test_panic_mode_queues_calls_unless_when_absent_is_fail(
+    states: dict[int, list[InstanceState]], panic: bool, address: str
 ) -> None:
-    snapshot = picture(states, policy(weights={2: 1}))
-    assert panics(snapshot.services["orders"]) is panic
-    found = Sent(snapshot).find(call(address))
+    snapshot = make_snapshot(states, make_policy(weights={2: 1}))
+    assert is_in_panic_mode(snapshot.services["orders"]) is panic
+    found = RoutingDriver(snapshot).find(make_call(address))
     assert isinstance(found, Route)
-    assert (found.topic, found.event) == ("orders.v2", "panic" if panic else "")
-    refused = Sent(picture(states, policy(weights={2: 1}, whenAbsent="fail"))).find(call(address))
-    assert isinstance(refused, Problem)
-    assert refused.code is Code.NO_INSTANCE
+    assert (found.topic, found.metric_event) == ("orders.v2", "panic" if panic else "")
+    problem = RoutingDriver(make_snapshot(states, make_policy(weights={2: 1}, whenAbsent="fail"))).find(
+        make_call(address)
+    )
+    assert isinstance(problem, Problem)
+    assert problem.code is Code.NO_INSTANCE
 
 
-def test_an_instance_that_only_calls_out_has_no_say_in_it() -> None:
+def test_client_only_instance_does_not_affect_panic_mode() -> None:
     calling = Instance("orders", "c", parse_version("1.0.0"), (), READY)
-    assert panics(ServiceRecord("orders", {}, (calling,))) is False
+    assert is_in_panic_mode(ServiceRecord("orders", {}, (calling,))) is False
     probed = Instance("orders", "p", parse_version("1.0.0"), (1,), UNHEALTHY)
-    assert panics(ServiceRecord("orders", {}, (calling, probed))) is True
+    assert is_in_panic_mode(ServiceRecord("orders", {}, (calling, probed))) is True
 
 
-def test_it_is_said_without_a_policy_too() -> None:
-    assert Sent(picture({1: [UNHEALTHY]})).find() == Route("orders.v1", "", "panic")
+def test_panic_mode_is_reported_without_policy() -> None:
+    assert RoutingDriver(make_snapshot({1: [UNHEALTHY]})).find() == Route("orders.v1", "", "panic")
 
 
 # --- the rest of the policy -----------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("address", ["orders", "orders@2", "orders@^2", "orders@latest", "orders@9"])
-def test_who_is_not_allowed_is_denied_whatever_he_calls(address: str) -> None:
-    refused = Sent(picture(BOTH, policy(allow=["gateway"]))).find(call(address))
-    assert isinstance(refused, Problem)
-    assert refused.code is Code.DENIED
-    assert "does not allow checkout" in refused.detail
-    assert isinstance(Sent(picture(BOTH, policy(allow=["gateway", "checkout"]))).find(call(address)), Route)
-    assert isinstance(Sent(picture(BOTH, policy(allow=[]))).find(call(address)), Problem)
+def test_caller_outside_allow_list_is_denied_for_any_address(address: str) -> None:
+    problem = RoutingDriver(make_snapshot(BOTH_READY, make_policy(allow=["gateway"]))).find(make_call(address))
+    assert isinstance(problem, Problem)
+    assert problem.code is Code.DENIED
+    assert "does not allow checkout" in problem.detail
+    assert isinstance(
+        RoutingDriver(make_snapshot(BOTH_READY, make_policy(allow=["gateway", "checkout"]))).find(make_call(address)),
+        Route,
+    )
+    assert isinstance(RoutingDriver(make_snapshot(BOTH_READY, make_policy(allow=[]))).find(make_call(address)), Problem)
 
 
-def test_callers_of_a_deprecated_version_are_told() -> None:
-    made = policy(
+def test_deprecated_version_route_has_deprecation_headers() -> None:
+    made = make_policy(
         weights={2: 1},
         fallback=[1],
         deprecated={1: {"sunset": "2027-01-31", "link": "https://example.com/migrate"}, 3: None},
     )
-    told = (
+    expected_headers = (
         (b"Deprecation", b"@1800000000"),
         (b"Sunset", b"Sun, 31 Jan 2027 00:00:00 GMT"),
         (b"Link", b'<https://example.com/migrate>; rel="deprecation"'),
     )
     states = {1: [READY], 2: [READY], 3: [READY]}
-    assert [Sent(picture(states, made)).find(call(a)).told for a in ("orders@1", "orders", "orders@3")] == [  # type: ignore[union-attr]
-        told,
+    assert [
+        RoutingDriver(make_snapshot(states, made)).find(make_call(a)).deprecation_headers
+        for a in ("orders@1", "orders", "orders@3")
+    ] == [  # type: ignore[union-attr]
+        expected_headers,
         (),
         ((b"Deprecation", b"@1800000000"),),
     ]
-    fallen = Sent(picture(states | {2: [PAUSED]}, made)).find()
+    fallen = RoutingDriver(make_snapshot(states | {2: [PAUSED]}, made)).find()
     assert isinstance(fallen, Route)
-    assert (fallen.topic, fallen.told) == ("orders.v1", told)
+    assert (fallen.topic, fallen.deprecation_headers) == ("orders.v1", expected_headers)
 
 
-def test_the_timeout_is_for_every_call_of_the_service() -> None:
+def test_policy_timeout_applies_to_every_address() -> None:
     for address in ("orders", "orders@1", "orders@^1"):
-        found = Sent(picture(BOTH, policy(timeout="250ms"))).find(call(address))
+        found = RoutingDriver(make_snapshot(BOTH_READY, make_policy(timeout="250ms"))).find(make_call(address))
         assert isinstance(found, Route)
         assert found.timeout_ms == 250
 
 
-def copied(sent: Sent, count: int, made: Call | None = None) -> list[tuple[str, str]]:
+def mirrored_calls(driver: RoutingDriver, count: int, made: Call | None = None) -> list[tuple[str, str]]:
     """(topic of the call, topic of the copy) for calls that are copied."""
     source, found = Random(5), []
     for _ in range(count):
         random = source.randbytes(16)
-        way = sent.routes.find(made or call(), sent.snapshot, random)
-        assert isinstance(way, Route)
-        if way.copies is not None and way.copies.take(random):
-            found.append((way.topic, way.copies.topic))
+        resolved = driver.routes.find(made or make_call(), driver.snapshot, random)
+        assert isinstance(resolved, Route)
+        if resolved.mirror is not None and resolved.mirror.should_mirror(random):
+            found.append((resolved.topic, resolved.mirror.topic))
     return found
 
 
-def test_a_part_of_the_calls_is_copied_whichever_version_they_go_to() -> None:
+def test_mirror_percentage_applies_to_calls_of_every_version() -> None:
     three = {1: [READY], 2: [READY], 3: [READY]}
-    sent = Sent(picture(three, policy(weights={1: 50, 2: 50}, mirror={"to": 3, "percent": 20})))
-    found = Counter(copied(sent, 10_000))
+    driver = RoutingDriver(make_snapshot(three, make_policy(weights={1: 50, 2: 50}, mirror={"to": 3, "percent": 20})))
+    found = Counter(mirrored_calls(driver, 10_000))
     assert set(found) == {("orders.v1", "orders.v3"), ("orders.v2", "orders.v3")}
     assert all(abs(count / 10_000 - 0.1) < 0.015 for count in found.values())
-    assert not copied(sent, 200, call("orders@3")), "it goes there already"
-    assert len(copied(sent, 200, call("orders@1"))) > 10
+    assert not mirrored_calls(driver, 200, make_call("orders@3")), "it goes there already"
+    assert len(mirrored_calls(driver, 200, make_call("orders@1"))) > 10
 
 
 @pytest.mark.parametrize(("percent", "count"), [(0, 0), (100, 300)])
-def test_no_call_or_every_call_is_copied(percent: int, count: int) -> None:
-    sent = Sent(picture(BOTH, policy(weights={1: 1}, mirror={"to": 2, "percent": percent})))
-    assert len(copied(sent, 300)) == count
+def test_mirror_at_0_and_100_percent_copies_none_or_all(percent: int, count: int) -> None:
+    driver = RoutingDriver(make_snapshot(BOTH_READY, make_policy(weights={1: 1}, mirror={"to": 2, "percent": percent})))
+    assert len(mirrored_calls(driver, 300)) == count
 
 
 @pytest.mark.parametrize("state", [PAUSED, UNHEALTHY, DOWN])
-def test_nothing_is_copied_to_a_version_with_nobody_ready(state: State) -> None:
-    found = Sent(picture({1: [READY], 3: [state]}, policy(weights={"1": 1}, mirror={"to": "3", "percent": 100}))).find()
+def test_version_without_ready_instance_gets_no_mirror_traffic(state: InstanceState) -> None:
+    found = RoutingDriver(
+        make_snapshot({1: [READY], 3: [state]}, make_policy(weights={"1": 1}, mirror={"to": "3", "percent": 100}))
+    ).find()
     assert isinstance(found, Route)
-    assert found.copies is None
+    assert found.mirror is None
 
 
-def test_nothing_is_copied_to_a_version_that_never_was_there() -> None:
-    assert not copied(Sent(picture(BOTH, policy(mirror={"to": 7, "percent": 100}))), 50)
+def test_unregistered_version_gets_no_mirror_traffic() -> None:
+    assert not mirrored_calls(
+        RoutingDriver(make_snapshot(BOTH_READY, make_policy(mirror={"to": 7, "percent": 100}))), 50
+    )
 
 
-def test_what_is_remembered_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("meshq.core.traffic.routing.MAX_ROUTES", 2)
-    sent = Sent(picture(BOTH))
+def test_route_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("meshq.core.traffic.routing.MAX_CACHED_ROUTES", 2)
+    driver = RoutingDriver(make_snapshot(BOTH_READY))
     for address in ("orders@1", "orders@2", "orders@3", "orders@4"):
-        assert sent.topic(call(address)) == f"orders.v{address[-1]}"
-    assert len(sent.routes._known) == 2
+        assert driver.topic(make_call(address)) == f"orders.v{address[-1]}"
+    assert len(driver.routes._cache) == 2

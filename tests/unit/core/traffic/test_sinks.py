@@ -4,49 +4,49 @@ from typing import Any
 
 import pytest
 
-from meshq.core.errors import Refused
+from meshq.core.errors import ProblemError
 from meshq.core.interop.amqp_mapping import KeyTemplate
 from meshq.core.names import EventAddress
 from meshq.core.protocol.cloudevents import EncodedEvent
 from meshq.core.protocol.message import NativeMessage, Request
-from meshq.core.subscriptions.model import Existing
+from meshq.core.subscriptions.model import ExternalSource
 from meshq.core.traffic.sinks import (
-    PlainMessage,
-    Sink,
-    Worker,
-    as_dead_letter,
-    as_plain,
-    as_question,
+    EventSink,
+    ExternalWorker,
+    NativeEvent,
     parse_sinks,
     parse_workers,
+    to_native_dead_letter,
+    to_native_event,
+    to_native_request,
 )
-from tests.support.amqp_fields import sized, with_headers
+from tests.support.amqp_fields import encode_header_properties, length_prefixed
 
-PLACED = Sink(EventAddress("orders.placed"), "shop", KeyTemplate("order.{type}"))
+PLACED = EventSink(EventAddress("orders.placed"), "shop", KeyTemplate("order.{type}"))
 TO = {"exchange": "shop", "key": "order.{type}"}
 NOW_MS = 1_700_000_000_123
 
 
-def event(*more: tuple[bytes, bytes]) -> EncodedEvent:
+def make_event(*more: tuple[bytes, bytes]) -> EncodedEvent:
     own = [(b"ce-id", b"A-1"), (b"ce-type", b"placed"), (b"ce-subject", b"Stra%C3%9Fe%207")]
     return EncodedEvent([(b"Host", b"localhost"), (b"Content-Type", b"text/plain"), *more, *own], b"7", "")
 
 
-def sent(*more: tuple[bytes, bytes], sink: Sink = PLACED) -> PlainMessage:
-    return as_plain(event(*more), sink, "orders", NOW_MS)
+def convert_event(*more: tuple[bytes, bytes], sink: EventSink = PLACED) -> NativeEvent:
+    return to_native_event(make_event(*more), sink, "orders", NOW_MS)
 
 
 # --- the setting ------------------------------------------------------------------------------------------------------------
 
 
-def test_a_list_in_yaml_or_the_same_as_json() -> None:
+def test_sinks_are_parsed_from_list_or_json() -> None:
     assert parse_sinks([{"event": "orders.placed", "to": TO}]) == (PLACED,)
     shortest = parse_sinks('[{"event": "orders.placed@2", "to": {"exchange": "shop"}, "cloudEvents": true}]')
-    assert shortest == (Sink(EventAddress("orders.placed", 2), "shop", KeyTemplate("{type}"), True),)
+    assert shortest == (EventSink(EventAddress("orders.placed", 2), "shop", KeyTemplate("{type}"), True),)
 
 
 @pytest.mark.parametrize(
-    ("given", "says"),
+    ("raw", "message"),
     [
         ("shop", "it is not JSON"),
         ("5", "give a list such as"),
@@ -64,20 +64,23 @@ def test_a_list_in_yaml_or_the_same_as_json() -> None:
         ([{"event": "a", "to": TO}] * 2, "a@1 goes to 2 places: name one"),
     ],
 )
-def test_what_is_wrong_is_said(given: Any, says: str) -> None:
+def test_invalid_sink_is_rejected_with_reason(raw: Any, message: str) -> None:
     with pytest.raises(ValueError) as bad:  # noqa: PT011 - the text is looked at below
-        parse_sinks(given)
-    assert says in str(bad.value)
+        parse_sinks(raw)
+    assert message in str(bad.value)
 
 
-def test_a_worker_has_a_queue_or_an_exchange() -> None:
-    given = [{"service": "thumbnails", "to": {"queue": "images"}}, {"service": "mail", "to": {"exchange": "shop"}}]
-    images, mail = Worker("thumbnails", "", KeyTemplate("images")), Worker("mail", "shop", KeyTemplate("{type}"))
-    assert parse_workers(given) == (images, mail)
+def test_worker_is_parsed_with_queue_or_exchange() -> None:
+    raw = [{"service": "thumbnails", "to": {"queue": "images"}}, {"service": "mail", "to": {"exchange": "shop"}}]
+    images, mail = (
+        ExternalWorker("thumbnails", "", KeyTemplate("images")),
+        ExternalWorker("mail", "shop", KeyTemplate("{type}")),
+    )
+    assert parse_workers(raw) == (images, mail)
 
 
 @pytest.mark.parametrize(
-    ("given", "says"),
+    ("raw", "message"),
     [
         ({"service": "Mail", "to": {"queue": "mail"}}, "service: 'Mail' is not a service name"),
         ({"service": "mail", "to": {"queue": ""}}, "to: a queue has a name of 1 to 255 bytes"),
@@ -86,23 +89,23 @@ def test_a_worker_has_a_queue_or_an_exchange() -> None:
         ({"service": "mail"}, "to: is required"),
     ],
 )
-def test_what_is_wrong_with_a_worker_is_said(given: Any, says: str) -> None:
+def test_invalid_worker_is_rejected_with_reason(raw: Any, message: str) -> None:
     with pytest.raises(ValueError) as bad:  # noqa: PT011 - the text is looked at below
-        parse_workers([given])
-    assert says in str(bad.value)
+        parse_workers([raw])
+    assert message in str(bad.value)
 
 
 # --- the message ------------------------------------------------------------------------------------------------------------
 
 
-def test_its_properties_are_filled_and_its_headers_are_those_of_the_app() -> None:
+def test_native_event_has_default_properties_and_omits_credentials() -> None:
     of_the_request = (
         (b"User-Agent", b"curl"),
         (b"Authorization", b"Bearer x"),
         (b"X-Api-Key", b"k"),
         (b"Amqp-Header-Cookie", b"c"),
     )
-    assert sent((b"X-Tenant", b"berlin"), *of_the_request) == (
+    assert convert_event((b"X-Tenant", b"berlin"), *of_the_request) == (
         "order.placed",
         {
             "content_type": "text/plain",
@@ -117,59 +120,72 @@ def test_its_properties_are_filled_and_its_headers_are_those_of_the_app() -> Non
     )
 
 
-def test_an_app_may_choose_each_property() -> None:
-    key, told, _ = sent((b"Amqp-Type", b"due"), (b"Amqp-Message-Id", b"m-7"), (b"Amqp-Correlation-Id", b"c%01"))
-    assert (key, told["type"], told["message_id"], told["correlation_id"]) == ("order.due", "due", "m-7", b"c\x01")
+def test_amqp_headers_override_default_properties() -> None:
+    key, properties, _ = convert_event(
+        (b"Amqp-Type", b"due"), (b"Amqp-Message-Id", b"m-7"), (b"Amqp-Correlation-Id", b"c%01")
+    )
+    assert (key, properties["type"], properties["message_id"], properties["correlation_id"]) == (
+        "order.due",
+        "due",
+        "m-7",
+        b"c\x01",
+    )
 
 
-def test_the_attributes_go_along_where_one_wishes_so() -> None:
-    _, told, _ = sent(sink=PLACED._replace(cloudevents=True))
-    assert told["headers"] == {
+def test_cloudevents_option_adds_attributes_to_headers() -> None:
+    _, properties, _ = convert_event(sink=PLACED._replace(cloudevents=True))
+    assert properties["headers"] == {
         "cloudEvents:id": "A-1",
         "cloudEvents:type": "placed",
         "cloudEvents:subject": "Straße 7",
     }
 
 
-def test_an_event_without_what_the_key_needs_is_refused() -> None:
+def test_event_is_rejected_if_routing_key_template_cannot_be_rendered() -> None:
     by_tenant = PLACED._replace(key=KeyTemplate("{header:X-Tenant}.{type}"))
-    assert sent((b"x-tenant", b"berlin"), sink=by_tenant).key == "berlin.placed"
-    with pytest.raises(Refused, match="goes to the exchange shop: the message has no header X-Tenant"):
-        sent(sink=by_tenant)
-    with pytest.raises(Refused, match="more than 255 bytes"):
-        sent((b"x-tenant", b"x" * 250), sink=by_tenant)
+    assert convert_event((b"x-tenant", b"berlin"), sink=by_tenant).key == "berlin.placed"
+    with pytest.raises(ProblemError, match="goes to the exchange shop: the message has no header X-Tenant"):
+        convert_event(sink=by_tenant)
+    with pytest.raises(ProblemError, match="more than 255 bytes"):
+        convert_event((b"x-tenant", b"x" * 250), sink=by_tenant)
 
 
-def test_its_fields_are_bounded() -> None:
-    with pytest.raises(Refused, match="at most 65536 bytes"):
-        sent((b"X-Large", bytes(70_000)))
+def test_native_event_headers_are_size_limited() -> None:
+    with pytest.raises(ProblemError, match="at most 65536 bytes"):
+        convert_event((b"X-Large", bytes(70_000)))
     text = b"\xe9" * 30_000  # in Latin-1, which would be three times as long with the usual replacements
-    _, told, _ = sent((b"X-Latin", text), (b"ce-latin", text), sink=PLACED._replace(cloudevents=True))
-    assert [len(told["headers"][name].encode()) for name in ("X-Latin", "cloudEvents:latin")] == [30_000, 30_000]
+    _, properties, _ = convert_event((b"X-Latin", text), (b"ce-latin", text), sink=PLACED._replace(cloudevents=True))
+    assert [len(properties["headers"][name].encode()) for name in ("X-Latin", "cloudEvents:latin")] == [30_000, 30_000]
 
 
-MAIL = Worker("mail", "shop", KeyTemplate("mail.{type}"))
+MAIL = ExternalWorker("mail", "shop", KeyTemplate("mail.{type}"))
 
 
-def test_the_path_of_a_call_says_what_the_worker_has_to_do() -> None:
-    key, told = as_question([(b"ce-id", b"7"), (b"Accept", b"*/*")], b"/send?to=all", MAIL, "orders", NOW_MS)
-    assert (key, told["type"], told["app_id"], told["headers"]) == (
+def test_call_path_becomes_message_type_for_worker() -> None:
+    key, properties = to_native_request(
+        [(b"ce-id", b"7"), (b"Accept", b"*/*")], b"/send?to=all", MAIL, "orders", NOW_MS
+    )
+    assert (key, properties["type"], properties["app_id"], properties["headers"]) == (
         "mail.send?to=all",
         "send?to=all",
         "orders",
         {"ce-id": "7"},
     )
-    with pytest.raises(Refused, match="the message has no type"):
-        as_question([], b"/", MAIL, "orders", NOW_MS)
-    with pytest.raises(Refused, match="at most 255 bytes"):
-        as_question([], b"/" + bytes(256), MAIL, "orders", NOW_MS)
+    with pytest.raises(ProblemError, match="the message has no type"):
+        to_native_request([], b"/", MAIL, "orders", NOW_MS)
+    with pytest.raises(ProblemError, match="at most 255 bytes"):
+        to_native_request([], b"/" + bytes(256), MAIL, "orders", NOW_MS)
 
 
 @pytest.mark.parametrize(
     ("key", "properties"),
-    [(b"k" * 256, bytes(2)), (b"k", with_headers({b"x": sized(b"S", bytes(131_000))})), (b"k", b"\x80\x00")],
+    [
+        (b"k" * 256, bytes(2)),
+        (b"k", encode_header_properties({b"x": length_prefixed(b"S", bytes(131_000))})),
+        (b"k", b"\x80\x00"),
+    ],
     ids=["long key", "more than a frame", "malformed"],
 )
-def test_message_that_would_break_the_connection_is_no_external_dead_letter(key: bytes, properties: bytes) -> None:
+def test_message_that_would_break_connection_is_not_dead_lettered_externally(key: bytes, properties: bytes) -> None:
     forged = Request("m1", "POST", b"/", [(b"Amqp-Routing-Key", key)], b"7", "", native=NativeMessage("", properties))
-    assert as_dead_letter(forged, Existing(exchange="dead"), "rejected", "", 422, 1) is None
+    assert to_native_dead_letter(forged, ExternalSource(exchange="dead"), "rejected", "", 422, 1) is None

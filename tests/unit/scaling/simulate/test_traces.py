@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 
 from meshq.core.scaling.model import ScalingPolicy
-from meshq.scaling.simulate.traces import BadTrace, Outage, Span, Trace, parse, read
+from meshq.scaling.simulate.traces import InvalidTraceError, Outage, TimeRange, Trace, parse_trace, read_trace
 
-GOOD = """\
+VALID_TRACE = """\
 # name: orders-monday
 # note: recorded on a quiet day
 # lasts: 600
@@ -25,23 +25,23 @@ at,service
 """
 
 
-def test_a_file_says_what_it_says() -> None:
-    found = parse(GOOD.splitlines(), "file", "file.csv")
-    assert found == Trace(
+def test_trace_file_is_parsed_with_all_keys() -> None:
+    trace = parse_trace(VALID_TRACE.splitlines(), "file", "file.csv")
+    assert trace == Trace(
         "orders-monday", ((0.5, 0.25), (1.0, 2.0)), 600.0, slots=4, replicas=2, startup=7.0, grace=90.0,
-        policy=ScalingPolicy(wait=5.0, max=30), outages=(Outage(Span(100, 160), missing=True), Outage(Span(200, 260))),
+        policy=ScalingPolicy(wait=5.0, max=30), outages=(Outage(TimeRange(100, 160), stats_missing=True), Outage(TimeRange(200, 260))),
     )  # fmt: skip
-    assert found.work == 2.25
-    assert found.service == 1.125
+    assert trace.total_work_seconds == 2.25
+    assert trace.mean_service_seconds == 1.125
 
 
-def test_a_file_without_keys_is_named_as_the_file_and_lasts_a_minute_longer() -> None:
-    found = parse(["at,service", "3,1"], "monday", "monday.csv")
-    assert (found.name, found.lasts, found.policy) == ("monday", 63.0, ScalingPolicy())
+def test_trace_name_and_duration_have_defaults() -> None:
+    trace = parse_trace(["at,service", "3,1"], "monday", "monday.csv")
+    assert (trace.name, trace.lasts, trace.policy) == ("monday", 63.0, ScalingPolicy())
 
 
 @pytest.mark.parametrize(
-    ("text", "line", "says"),
+    ("text", "line", "message"),
     [
         ("at,service\n1,x\n", 2, "'x' is not a number of seconds"),
         ("at,service\n1,-1\n", 2, "'-1' is not a number of seconds"),
@@ -66,16 +66,16 @@ def test_a_file_without_keys_is_named_as_the_file_and_lasts_a_minute_longer() ->
         ("# slots\nat,service\n", 1, "is not a line `# key: value` above the heading"),
     ],
 )
-def test_what_is_wrong_is_said_with_its_line(text: str, line: int, says: str) -> None:
-    with pytest.raises(BadTrace) as caught:
-        parse(text.splitlines(), "t", "t.csv")
+def test_invalid_trace_is_reported_with_line_number(text: str, line: int, message: str) -> None:
+    with pytest.raises(InvalidTraceError) as caught:
+        parse_trace(text.splitlines(), "t", "t.csv")
     assert str(caught.value).startswith(f"t.csv, line {line}: ")
-    assert says in str(caught.value)
+    assert message in str(caught.value)
 
 
-def test_files_that_cannot_be_read(tmp_path: Path) -> None:
-    with pytest.raises(BadTrace, match="cannot be read: No such file"):
-        read(tmp_path / "none.csv")
+def test_missing_or_binary_trace_file_is_rejected(tmp_path: Path) -> None:
+    with pytest.raises(InvalidTraceError, match="cannot be read: No such file"):
+        read_trace(tmp_path / "none.csv")
     (tmp_path / "picture.csv").write_bytes(b"\x89PNG\xff\xfe")
-    with pytest.raises(BadTrace, match="not a text file in UTF-8"):
-        read(tmp_path / "picture.csv")
+    with pytest.raises(InvalidTraceError, match="not a text file in UTF-8"):
+        read_trace(tmp_path / "picture.csv")

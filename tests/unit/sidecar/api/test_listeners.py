@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from meshq_sidecar.api import listeners as listening
-from meshq_sidecar.api.listeners import PortTaken
+from meshq_sidecar.api import listeners
+from meshq_sidecar.api.listeners import PortUnavailableError
 from tests.support.harness import Harness
 
 PORTS = {
@@ -30,7 +30,7 @@ async def occupy(port: int, host: str = "127.0.0.1") -> None:
 async def test_only_the_admin_port_listens_beyond_loopback(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, ipv6: bool, loopback: list[str], wildcard: list[str]
 ) -> None:
-    monkeypatch.setattr(listening, "has_ipv6_loopback", lambda: ipv6)
+    monkeypatch.setattr(listeners, "has_ipv6_loopback", lambda: ipv6)
 
     checkout = await harness.start_client("checkout", **PORTS)
 
@@ -55,7 +55,7 @@ async def test_port_in_use_fails_the_start_and_names_its_setting(
 ) -> None:
     await occupy(port, host)
 
-    with pytest.raises(PortTaken, match=rf":{port}: Address already in use.* {setting} "):
+    with pytest.raises(PortUnavailableError, match=rf":{port}: Address already in use.* {setting} "):
         await harness.start_client("checkout", **PORTS)
 
     assert harness.network.listening == {(host, port)}
@@ -74,7 +74,7 @@ async def test_privileged_port_error_names_the_sysctl(harness: Harness, setting:
 
     loop.create_server = create_unprivileged  # type: ignore[method-assign,assignment]
 
-    with pytest.raises(PortTaken, match=rf"ip_unprivileged_port_start to {port} or less .*{setting}"):
+    with pytest.raises(PortUnavailableError, match=rf"ip_unprivileged_port_start to {port} or less .*{setting}"):
         await harness.start_client("checkout", **{setting: str(port)})
 
 
@@ -95,5 +95,5 @@ async def test_dns_port_in_use_fails_the_start_if_a_setting_needs_dns(
     await occupy(3602)
     await occupy(5353)
 
-    with pytest.raises(PortTaken, match="MESHQ_DNS_PORT"):
+    with pytest.raises(PortUnavailableError, match="MESHQ_DNS_PORT"):
         await harness.start_client("checkout", **{"MESHQ_DNS_PORT": "3602", **settings})

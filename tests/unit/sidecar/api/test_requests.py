@@ -16,7 +16,7 @@ async def start_pods(harness: Harness, **settings: str) -> tuple[Pod, Pod]:
     return await harness.start("orders", **settings), await harness.start_client("checkout")
 
 
-def outcome(response: Response) -> tuple[int, str | None, str | None]:
+def status_and_reason(response: Response) -> tuple[int, str | None, str | None]:
     return response.status, response.headers.get("Meshq-Request-Status"), response.headers.get("Meshq-Request-Reason")
 
 
@@ -24,20 +24,20 @@ async def cancel(pod: Pod, call_id: str) -> int:
     return (await pod.api(f"DELETE /v1/requests/{call_id}")).status
 
 
-async def test_status_is_pending_and_then_the_response_of_the_app(harness: Harness) -> None:
+async def test_request_status_is_pending_until_app_response_is_stored(harness: Harness) -> None:
     orders, checkout = await start_pods(harness)
     replica = await harness.start_client("checkout")
     call_id = await checkout.send("orders")
 
     for pod in (checkout, replica):
         pending = await pod.result(call_id)
-        assert (outcome(pending), pending.headers["Retry-After"]) == ((202, "pending", None), "1")
+        assert (status_and_reason(pending), pending.headers["Retry-After"]) == ((202, "pending", None), "1")
         assert pending.json() == {"id": call_id, "status": "pending"}
     (await orders.app.next_request()).respond(201, b"made", headers={"A": "b", "Meshq-Error": "forged"})
 
     for pod in (checkout, replica, checkout):
         done = await pod.result(call_id)
-        assert (outcome(done), done.body, done.error) == ((201, "done", None), b"made", None)
+        assert (status_and_reason(done), done.body, done.error) == ((201, "done", None), b"made", None)
         expected = {"a": "b", "meshq-attempt": "1", "meshq-served-by": "orders/1.0.0/orders-1"}
         assert dict(done.headers).items() >= (expected | {"meshq-message-id": call_id}).items()
     assert (await checkout.request(f"HEAD /v1/requests/{call_id}?ignored")).status == 201
@@ -58,22 +58,22 @@ async def test_status_shows_the_next_attempt_also_after_a_dead_letter_is_replaye
     await fail_first_attempt()
     (await orders.app.next_request()).respond(500, b"broken")
     failed = await checkout.result(call_id)
-    assert (outcome(failed), failed.body, failed.error) == ((500, "failed", "attempts"), b"broken", None)
+    assert (status_and_reason(failed), failed.body, failed.error) == ((500, "failed", "attempts"), b"broken", None)
 
     assert (await harness.control("POST /v1/dead/orders.v1/replay", json={"ids": [call_id]})).status == 200
     await fail_first_attempt()
     (await orders.app.next_request()).respond(201)
-    assert outcome(await checkout.result(call_id)) == (201, "done", None)
+    assert status_and_reason(await checkout.result(call_id)) == (201, "done", None)
 
 
-async def test_status_of_a_call_that_expired_is_a_problem(harness: Harness) -> None:
+async def test_expired_call_has_failed_status_with_deadline_error(harness: Harness) -> None:
     _, checkout = await start_pods(harness)
     call_id = await checkout.send("orders", headers={"Meshq-Delay": "2s", "Meshq-Deadline": str(harness.now_ms + 1000)})
     await asyncio.sleep(3)
 
     response = await checkout.result(call_id)
 
-    assert (outcome(response), response.error) == ((504, "failed", "deadline"), "deadline")
+    assert (status_and_reason(response), response.error) == ((504, "failed", "deadline"), "deadline")
 
 
 async def test_result_is_deleted_after_an_hour(harness: Harness) -> None:
@@ -98,25 +98,27 @@ async def test_pending_call_is_remembered_longer_than_the_longest_delay(harness:
     await harness.settle()
 
     with pytest.MonkeyPatch.context() as patch:  # 13 days would exceed the harness's time limit
-        later_ms = harness.now_ms + 13 * 24 * HOUR * 1000
-        patch.setattr(harness.clock, "mesh_ms", lambda: later_ms)
-        assert await harness.store.request("checkout", call_id) is not None
+        future_ms = harness.now_ms + 13 * 24 * HOUR * 1000
+        patch.setattr(harness.clock, "mesh_ms", lambda: future_ms)
+        assert await harness.store.get_request("checkout", call_id) is not None
 
 
-@pytest.mark.parametrize(("status", "shown"), [(201, "done"), (399, "done"), (400, "failed")])
-async def test_result_that_was_too_large_to_store_keeps_its_status(harness: Harness, status: int, shown: str) -> None:
+@pytest.mark.parametrize(("status", "request_status"), [(201, "done"), (399, "done"), (400, "failed")])
+async def test_result_that_was_too_large_to_store_keeps_its_status(
+    harness: Harness, status: int, request_status: str
+) -> None:
     checkout = await harness.start_client("checkout")
-    await harness.store.completed("checkout", "abc", "orders", bytes(16 * 2**20), status)
+    await harness.store.put_result("checkout", "abc", "orders", bytes(16 * 2**20), status)
 
     response = await checkout.result("abc")
 
-    assert (outcome(response), response.error) == ((409, shown, None), "answer-not-kept")
+    assert (status_and_reason(response), response.error) == ((409, request_status, None), "answer-not-kept")
     assert response.headers["Meshq-Request-Code"] == str(status)
 
 
 async def test_corrupt_stored_result_is_an_error(harness: Harness) -> None:
     checkout = await harness.start_client("checkout")
-    await harness.store.completed("checkout", "abc", "orders", bytes(100), 200)
+    await harness.store.put_result("checkout", "abc", "orders", bytes(100), 200)
 
     assert (await checkout.result("abc")).error == "bad-gateway"
 
@@ -127,7 +129,9 @@ async def test_unknown_or_invalid_id_gets_404(harness: Harness) -> None:
     for call_id in ("0123456789abcdef" * 2, "a", "a/b", "", "%00", "%C3%A9", "x" * 65):
         assert ((await checkout.result(call_id)).status, await cancel(checkout, call_id)) == (404, 404), call_id
 
-    assert checkout.store.calls.count("request") == 8  # only the two valid ids, each looked up twice for each method
+    assert (
+        checkout.store.calls.count("get_request") == 8
+    )  # only the two valid ids, each looked up twice for each method
 
 
 async def test_another_service_can_neither_read_nor_cancel_a_call(harness: Harness) -> None:
@@ -144,13 +148,13 @@ async def test_another_service_can_neither_read_nor_cancel_a_call(harness: Harne
 
 async def test_at_most_16_results_are_read_concurrently(harness: Harness) -> None:
     checkout = await harness.start_client("checkout")
-    await harness.store.accepted("checkout", "orders", ["abc"], 60)
+    await harness.store.record_accepted("checkout", "orders", ["abc"], 60)
     harness.faults.latency("store", 1)
 
     reads = [checkout.request("GET /v1/requests/abc") for _ in range(17)]
     await asyncio.sleep(0.5)
 
-    assert checkout.store.calls.count("request") == 16
+    assert checkout.store.calls.count("get_request") == 16
     assert [(await read).status for read in reads] == [202] * 17
 
 
@@ -160,7 +164,7 @@ async def test_at_most_16_results_are_read_concurrently(harness: Harness) -> Non
 async def test_accepted_calls_are_recorded_in_batches_by_service(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(requests, "MARKED_AT_ONCE", 4)
+    monkeypatch.setattr(requests, "FLUSH_BATCH_SIZE", 4)
     _, checkout = await start_pods(harness)
     await harness.start("stock")
     services = ["orders", "stock"] * 3
@@ -170,12 +174,12 @@ async def test_accepted_calls_are_recorded_in_batches_by_service(
 
     await asyncio.sleep(1.1)
 
-    assert checkout.store.calls.count("accepted") - outage.hits == 4
-    records = [await harness.store.request("checkout", call_id) for call_id in ids]
-    assert [record and record.called for record in records] == services
+    assert checkout.store.calls.count("record_accepted") - outage.hits == 4
+    records = [await harness.store.get_request("checkout", call_id) for call_id in ids]
+    assert [record and record.callee for record in records] == services
 
 
-async def test_during_a_store_outage_only_own_calls_have_a_status(harness: Harness) -> None:
+async def test_only_locally_accepted_calls_have_a_status_during_store_outage(harness: Harness) -> None:
     _, checkout = await start_pods(harness)
     replica = await harness.start_client("checkout")
     recorded = await checkout.send("orders")
@@ -194,8 +198,8 @@ async def test_during_a_store_outage_only_own_calls_have_a_status(harness: Harne
 
 
 async def test_calls_remembered_by_the_sidecar_are_bounded(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(requests, "MAX_UNTOLD", 2)
-    monkeypatch.setattr(requests, "MAX_TOLD", 1)
+    monkeypatch.setattr(requests, "MAX_UNRECORDED_CALLS", 2)
+    monkeypatch.setattr(requests, "MAX_RECORDED_CALLS", 1)
     _, checkout = await start_pods(harness)
 
     with harness.faults.outage("store"):
@@ -223,7 +227,7 @@ async def test_call_that_a_replica_has_just_accepted_is_found(harness: Harness) 
     await checkout.send("orders")
     await harness.settle()
     call_id = await checkout.send("orders")  # waits for the next batch
-    assert await harness.store.request("checkout", call_id) is None
+    assert await harness.store.get_request("checkout", call_id) is None
 
     assert (await replica.result(call_id)).status == 202
 
@@ -234,7 +238,7 @@ async def test_call_that_a_replica_has_just_accepted_is_found(harness: Harness) 
 @pytest.mark.parametrize("recorded", [True, False])
 async def test_call_that_has_not_started_can_be_cancelled(harness: Harness, recorded: bool) -> None:
     orders, checkout = await start_pods(harness)
-    outage = harness.faults.outage("store", checkout, method="accepted")
+    outage = harness.faults.outage("store", checkout, method="record_accepted")
     if recorded:
         outage.end()
     call_id = await checkout.send("orders", headers={"Meshq-Delay": "5s"})
@@ -244,7 +248,7 @@ async def test_call_that_has_not_started_can_be_cancelled(harness: Harness, reco
 
     outage.end()
     for _ in ("before its delivery", "afterwards"):
-        assert outcome(await checkout.result(call_id)) == (410, "failed", "cancelled")
+        assert status_and_reason(await checkout.result(call_id)) == (410, "failed", "cancelled")
         assert await cancel(checkout, call_id) == 204
         await asyncio.sleep(6)
     assert (orders.app.requests, await harness.depth("meshq.orders.v1.work")) == ([], (0, 0))

@@ -96,7 +96,7 @@ async def test_capacity_limits_concurrent_requests_until_it_is_reset(harness: Ha
 @pytest.mark.parametrize(
     ("operation", "bodies"), [("POST /v1/self/pause", INVALID_PAUSES), ("PATCH /v1/self", INVALID_PATCHES)]
 )
-async def test_invalid_request_names_its_error_and_changes_nothing(
+async def test_invalid_request_gets_400_with_detail_and_changes_nothing(
     harness: Harness, operation: str, bodies: dict[bytes, str]
 ) -> None:
     orders = await harness.start("orders", MESHQ_APP_CONCURRENCY="8")
@@ -106,8 +106,8 @@ async def test_invalid_request_names_its_error_and_changes_nothing(
         assert (response.status, response.error) == (400, "bad-request"), body[:50]
         assert detail in response.json()["detail"]
 
-    own = await orders.status()
-    assert (own["state"], own["metadata"], own["capacity"]) == ("ready", {}, 8)
+    self_status = await orders.status()
+    assert (self_status["state"], self_status["metadata"], self_status["capacity"]) == ("ready", {}, 8)
 
 
 async def test_pause_accepts_the_longest_reason_and_a_number_of_seconds(harness: Harness) -> None:

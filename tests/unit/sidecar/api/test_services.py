@@ -7,7 +7,7 @@ import pytest
 from tests.support.harness import Harness, Pod
 
 
-async def index(pod: Pod) -> int:
+async def get_index(pod: Pod) -> int:
     return int((await pod.request("GET /v1/services")).headers["Meshq-Index"])
 
 
@@ -40,20 +40,20 @@ async def test_response_has_the_services_the_index_and_the_stale_flag(harness: H
 
 async def test_query_does_not_block_unless_it_has_the_current_index_and_a_wait(harness: Harness) -> None:
     checkout = await harness.start_client("checkout")
-    current, began = await index(checkout), harness.now
+    current, started_at = await get_index(checkout), harness.now
 
     for query in ("wait=30s", "index=0", f"index={current - 1}", f"index={current + 1}", f"index={current}&wait=0s"):
         assert (await checkout.request(f"GET /v1/services?{query}")).headers["Meshq-Index"] == str(current)
 
-    assert harness.now - began < 0.1
+    assert harness.now - started_at < 0.1
 
 
 async def test_blocking_query_returns_at_the_next_change_but_not_for_staleness(harness: Harness) -> None:
     checkout = await harness.start_client("checkout")
-    current = await index(checkout)
+    current = await get_index(checkout)
     queries = [checkout.request(f"GET /v1/services{path}?index={current}") for path in ("", "/checkout", "/orders")]
 
-    with harness.faults.outage("registry", method="changed"):
+    with harness.faults.outage("registry", method="wait_for_change"):
         await asyncio.sleep(8)
     await asyncio.sleep(6)
     assert await checkout.metric("meshq_waiting_reads") == 3
@@ -68,18 +68,18 @@ async def test_blocking_query_returns_at_the_next_change_but_not_for_staleness(h
 
 async def test_blocking_query_waits_five_minutes_by_default_and_ten_at_most(harness: Harness) -> None:
     checkout = await harness.start_client("checkout")
-    current, began = await index(checkout), harness.now
+    current, started_at = await get_index(checkout), harness.now
     waits = {"&wait=30s": 30, "": 300, "&wait=2h": 600}
     queries = {wait: checkout.request(f"GET /v1/services?index={current}{wait}") for wait in waits}
 
     for wait, seconds in waits.items():
         assert (await queries[wait]).headers["Meshq-Index"] == str(current)
-        assert harness.now - began == pytest.approx(seconds, abs=0.1)
+        assert harness.now - started_at == pytest.approx(seconds, abs=0.1)
 
 
 async def test_at_most_200_queries_block_and_a_disconnect_frees_a_slot(harness: Harness) -> None:
     checkout = await harness.start_client("checkout")
-    operation = f"GET /v1/services?index={await index(checkout)}&wait=30s"
+    operation = f"GET /v1/services?index={await get_index(checkout)}&wait=30s"
     queries = [checkout.request(operation) for _ in range(200)]
     await harness.settle()
     assert not any(query.done() for query in queries)
@@ -94,15 +94,15 @@ async def test_at_most_200_queries_block_and_a_disconnect_frees_a_slot(harness: 
 
 async def test_blocking_query_returns_when_the_sidecar_has_drained(harness: Harness) -> None:
     checkout = await harness.start_client("checkout")
-    query = checkout.request(f"GET /v1/services?index={await index(checkout)}&wait=30s")
+    query = checkout.request(f"GET /v1/services?index={await get_index(checkout)}&wait=30s")
     harness.faults.outage("registry")  # otherwise the drain itself would be a change
     await harness.settle()
 
-    began = harness.now
+    started_at = harness.now
     await checkout.terminate()
 
     assert (await query).status == 200
-    assert harness.now - began < 0.9
+    assert harness.now - started_at < 0.9
 
 
 async def test_invalid_query_is_rejected(harness: Harness) -> None:

@@ -5,12 +5,12 @@ import asyncio
 import pytest
 
 from meshq.core.protocol import topology
-from meshq.settings.loader import MAX_APP_TIMEOUT
-from meshq_sidecar.inbound.capacity import longest_wait, prefetch_of, worth_it
+from meshq.settings.loader import MAX_APP_TIMEOUT_SECONDS
+from meshq_sidecar.inbound.capacity import compute_prefetch, max_unstarted_seconds, should_resubscribe
 from tests.support.harness import Harness, Pod
 
 CALLS, WORK, RESULTS = "meshq.orders.v1.call", "meshq.orders.v1.work", "meshq.orders.results"
-KEY_QUEUE = topology.key_queue("orders.v1", topology.partition_of("k"))
+KEY_QUEUE = topology.key_queue("orders.v1", topology.get_partition("k"))
 ORDERED = {"Meshq-Key": "k"}
 
 
@@ -38,7 +38,7 @@ async def fill_queues(harness: Harness, caller: Pod, count: int) -> None:
     await harness.settle()
 
 
-async def fetched(harness: Harness) -> tuple[int, int]:
+async def count_unacked(harness: Harness) -> tuple[int, int]:
     """Return the numbers of unacknowledged durable calls and request-reply calls."""
     return (await harness.depth(WORK)).in_flight, (await harness.depth(CALLS)).in_flight
 
@@ -47,7 +47,7 @@ async def set_capacity(pod: Pod, capacity: int | None) -> None:
     assert (await pod.api("PATCH /v1/self", json={"capacity": capacity})).status == 200
 
 
-async def requeued(pod: Pod) -> float:
+async def count_requeued(pod: Pod) -> float:
     return await pod.metric("meshq_given_back_total", reason="not-ready")
 
 
@@ -79,11 +79,11 @@ def respond_to_all(pod: Pod) -> None:
 def test_prefetch_adds_one_second_of_work_to_the_capacity(
     capacity: int, service_time: float | None, prefetch: int
 ) -> None:
-    assert prefetch_of(capacity, service_time) == prefetch
+    assert compute_prefetch(capacity, service_time) == prefetch
 
 
 @pytest.mark.parametrize(
-    ("current", "wanted", "service_time", "resubscribes"),
+    ("current", "desired", "service_time", "resubscribes"),
     [
         (64, 64, 0.1, False),
         (64, 33, 0.1, False),
@@ -100,14 +100,14 @@ def test_prefetch_adds_one_second_of_work_to_the_capacity(
     ],
 )
 def test_consumer_resubscribes_only_for_a_significant_prefetch_change(
-    current: int, wanted: int, service_time: float, resubscribes: bool
+    current: int, desired: int, service_time: float, resubscribes: bool
 ) -> None:
-    assert worth_it(current, wanted, 64, service_time) is resubscribes
+    assert should_resubscribe(current, desired, 64, service_time) is resubscribes
 
 
-@pytest.mark.parametrize("app_timeout", [1.0, 60.0, MAX_APP_TIMEOUT])
-def test_message_that_starts_after_the_longest_wait_ends_before_the_consumer_timeout(app_timeout: float) -> None:
-    assert 60 <= longest_wait(app_timeout) <= 30 * 60 - app_timeout - 60
+@pytest.mark.parametrize("app_timeout", [1.0, 60.0, MAX_APP_TIMEOUT_SECONDS])
+def test_message_started_after_max_wait_ends_before_consumer_timeout(app_timeout: float) -> None:
+    assert 60 <= max_unstarted_seconds(app_timeout) <= 30 * 60 - app_timeout - 60
 
 
 # --- the measured service time ----------------------------------------------------------------------------------------
@@ -118,7 +118,7 @@ async def test_only_request_reply_calls_are_prefetched_before_the_first_measurem
 
     await fill_queues(harness, checkout, 10)
 
-    assert await fetched(harness) == (2, 8)
+    assert await count_unacked(harness) == (2, 8)
 
 
 async def test_prefetch_shrinks_while_the_app_completes_nothing_and_ignores_idle_time(harness: Harness) -> None:
@@ -126,14 +126,14 @@ async def test_prefetch_shrinks_while_the_app_completes_nothing_and_ignores_idle
     await asyncio.sleep(30)
 
     await fill_queues(harness, checkout, 20)
-    assert await fetched(harness) == (16, 8)
+    assert await count_unacked(harness) == (16, 8)
     # A new consumer has its own prefetch, in addition to as many messages that are kept from the old one.
     await asyncio.sleep(1.5)
-    assert await fetched(harness) == (4 + 4, 8)
+    assert await count_unacked(harness) == (4 + 4, 8)
     await asyncio.sleep(8)
-    assert await fetched(harness) == (2 + 2, 8)
+    assert await count_unacked(harness) == (2 + 2, 8)
     await asyncio.sleep(1)
-    assert await fetched(harness) == (2 + 2, 2 + 2)
+    assert await count_unacked(harness) == (2 + 2, 2 + 2)
 
     respond_to_all(orders)
     await harness.until(lambda: len(orders.app.requests) == 40)
@@ -149,7 +149,7 @@ async def test_slow_app_is_not_mistaken_for_a_fast_one_between_its_responses(har
 
     await asyncio.sleep(65)
 
-    assert (await requeued(orders), await harness.depth(CALLS)) == (3, (6, 1))
+    assert (await count_requeued(orders), await harness.depth(CALLS)) == (3, (6, 1))
 
 
 @pytest.mark.parametrize(("completed", "prefetched"), [(4, 2 + 16), (3, 2)])
@@ -176,9 +176,9 @@ async def test_messages_that_wait_too_long_are_requeued_before_the_consumer_time
     checkout.call("orders@1", "POST /", headers={"Meshq-Timeout": "10m"})
 
     await asyncio.sleep(299)
-    assert await requeued(orders) == 0
+    assert await count_requeued(orders) == 0
     await asyncio.sleep(3)
-    assert await requeued(orders) == 2
+    assert await count_requeued(orders) == 2
 
     respond_to_all(orders)
     await asyncio.sleep(1)
@@ -196,7 +196,7 @@ async def test_ordered_messages_that_wait_too_long_are_requeued_in_order(harness
         assert request.id == call_id
         request.respond()
 
-    assert (await requeued(orders), await harness.depth(KEY_QUEUE)) == (3, (0, 0))
+    assert (await count_requeued(orders), await harness.depth(KEY_QUEUE)) == (3, (0, 0))
 
 
 # --- PATCH /v1/self ---------------------------------------------------------------------------------------------------
@@ -207,7 +207,7 @@ async def test_small_capacity_reduction_limits_the_concurrency_and_requeues_noth
     await fill_queues(harness, checkout, 17)
 
     await set_capacity(orders, 3)
-    assert (await fetched(harness), await requeued(orders)) == ((17, 16), 0)
+    assert (await count_unacked(harness), await count_requeued(orders)) == ((17, 16), 0)
 
     for started in (4, 5):
         orders.app.in_flight[0].respond()
@@ -222,17 +222,17 @@ async def test_large_capacity_reduction_requeues_the_excess_for_other_instances(
     other.app.respond_with(200)
 
     await set_capacity(orders, 1)
-    assert await requeued(orders) == (16 - 8) + (16 - 4)
+    assert await count_requeued(orders) == (16 - 8) + (16 - 4)
     for request in orders.app.in_flight:
         request.respond()
     await harness.settle()
     assert len(orders.app.in_flight) == 1
     await set_capacity(orders, None)
     await harness.settle()
-    assert (len(orders.app.in_flight), await requeued(orders)) == (4, 20)
+    assert (len(orders.app.in_flight), await count_requeued(orders)) == (4, 20)
 
     respond_to_all(orders)
-    assert await fetched(harness) == (0, 0)
+    assert await count_unacked(harness) == (0, 0)
     requests = orders.app.requests + other.app.requests
     assert len(requests) == len({request.target for request in requests}) == 32
     assert {request.attempt for request in requests} == {1}
@@ -245,7 +245,7 @@ async def test_capacity_reduction_keeps_the_messages_of_an_ordered_queue(harness
 
     await set_capacity(orders, 1)
 
-    assert (await harness.depth(KEY_QUEUE), await requeued(orders)) == ((0, 12), 0)
+    assert (await harness.depth(KEY_QUEUE), await count_requeued(orders)) == ((0, 12), 0)
     respond_to_all(orders)
     await harness.settle()
     assert [request.id for request in orders.app.requests] == ids
@@ -260,7 +260,7 @@ async def test_capacity_reduction_neither_requeues_nor_counts_calls_with_an_orde
 
     await set_capacity(orders, 2)
 
-    assert await requeued(orders) == 2, "the new prefetch is 8, and 10 calls have no key"
+    assert await count_requeued(orders) == 2, "the new prefetch is 8, and 10 calls have no key"
     respond_to_all(orders)
     assert [(await call).status for call in calls] == [200] * 12
 
@@ -270,13 +270,13 @@ async def test_capacity_zero_stops_consuming_and_lets_running_calls_finish(harne
     await fill_queues(harness, checkout, 5)
 
     await set_capacity(orders, 0)
-    assert sum(await fetched(harness)) == 2
+    assert sum(await count_unacked(harness)) == 2
     for request in orders.app.in_flight:
         request.respond()
     await orders.api("POST /v1/self/pause", json={})
     await orders.api("POST /v1/self/resume")
     await asyncio.sleep(10)
-    assert (await fetched(harness), len(orders.app.requests)) == ((0, 0), 2)
+    assert (await count_unacked(harness), len(orders.app.requests)) == ((0, 0), 2)
     assert await orders.metric("meshq_consumers") == 1, "only the results queue"
 
     await set_capacity(orders, 1)
@@ -292,10 +292,10 @@ async def test_capacity_that_is_set_during_a_pause_applies_after_it(harness: Har
 
     for value in (0, 4, capacity):
         await set_capacity(orders, value)
-        assert await fetched(harness) == (0, 0)
+        assert await count_unacked(harness) == (0, 0)
     await orders.api("POST /v1/self/resume")
 
-    assert (await fetched(harness), len(orders.app.requests)) == ((8 * capacity, 4 * capacity), capacity)
+    assert (await count_unacked(harness), len(orders.app.requests)) == ((8 * capacity, 4 * capacity), capacity)
 
 
 async def test_call_that_is_requeued_during_its_cancellation_check_is_processed_once(harness: Harness) -> None:
@@ -309,7 +309,7 @@ async def test_call_that_is_requeued_during_its_cancellation_check_is_processed_
     await set_capacity(orders, 2)
     await asyncio.sleep(2)
 
-    assert (len(orders.app.requests), await requeued(orders), await harness.depth(WORK)) == (1, 1, (0, 0))
+    assert (len(orders.app.requests), await count_requeued(orders), await harness.depth(WORK)) == (1, 1, (0, 0))
 
 
 async def test_capacity_above_the_configured_concurrency_is_rejected(harness: Harness) -> None:
@@ -390,6 +390,6 @@ async def test_reduced_capacity_limits_the_concurrency_and_is_probed_every_secon
         checkout.call("orders")
     await asyncio.sleep(8)
 
-    began = orders.app.probes[0].received_at
-    assert [round(request.received_at - began) for request in orders.app.requests] == [0, 0, 1, 2]
-    assert [round(probe.received_at - began) for probe in orders.app.probes] == [0, 1, 2, 7]
+    started_at = orders.app.probes[0].received_at
+    assert [round(request.received_at - started_at) for request in orders.app.requests] == [0, 0, 1, 2]
+    assert [round(probe.received_at - started_at) for probe in orders.app.probes] == [0, 1, 2, 7]

@@ -16,39 +16,39 @@ async def start(harness: Harness, **settings: str) -> tuple[Pod, Pod]:
     return await harness.start("orders", MESHQ_RETRY="2:1h", **settings), await harness.start_client("checkout")
 
 
-async def fail(orders: Pod, checkout: Pod, count: int, status: int = 503) -> None:
+async def fail_calls(orders: Pod, checkout: Pod, count: int, status: int = 503) -> None:
     for _ in range(count):
         await checkout.send("orders")
         (await orders.app.next_request()).respond(status)
 
 
-async def circuit(pod: Pod) -> str:
+async def circuit_state(pod: Pod) -> str:
     return str((await pod.status())["circuit"])
 
 
 async def test_circuit_opens_after_ten_failures_and_closes_after_a_successful_trial(harness: Harness) -> None:
     orders, checkout = await start(harness)
-    await fail(orders, checkout, 9)
+    await fail_calls(orders, checkout, 9)
     await asyncio.sleep(2)  # lets the prefetch adapt, which would otherwise fetch a message during the trial
-    assert await circuit(orders) == "closed"
-    await fail(orders, checkout, 1)
-    assert (await circuit(orders), await orders.metric("meshq_circuit_open")) == ("open", 1)
+    assert await circuit_state(orders) == "closed"
+    await fail_calls(orders, checkout, 1)
+    assert (await circuit_state(orders), await orders.metric("meshq_circuit_open")) == ("open", 1)
     for _ in range(5):
         await checkout.send("orders")
     assert await harness.depth(WORK) == (5, 0)
 
     trial = await orders.app.next_request()
-    assert (await circuit(orders), await harness.depth(WORK)) == ("half-open", (4, 1))
+    assert (await circuit_state(orders), await harness.depth(WORK)) == ("half-open", (4, 1))
     trial.respond()
 
-    assert (await circuit(orders), await harness.depth(WORK)) == ("closed", (0, 4))
+    assert (await circuit_state(orders), await harness.depth(WORK)) == ("closed", (0, 4))
     assert len(orders.app.in_flight) > 1
     assert await orders.metric("meshq_circuit_openings_total") == 1
 
 
 async def test_each_failed_trial_doubles_the_pause_up_to_30_seconds(harness: Harness) -> None:
     orders, checkout = await start(harness)
-    await fail(orders, checkout, 17)
+    await fail_calls(orders, checkout, 17)
 
     times = [request.received_at for request in orders.app.requests[9:]]
     assert [round(second - first, 1) for first, second in pairwise(times)] == [1, 2, 4, 8, 16, 30, 30]
@@ -57,8 +57,8 @@ async def test_each_failed_trial_doubles_the_pause_up_to_30_seconds(harness: Har
 @pytest.mark.parametrize(("status", "expected"), [(429, "open"), (502, "open"), (504, "open"), (500, "closed")])
 async def test_only_overload_and_gateway_statuses_open_circuit(harness: Harness, status: int, expected: str) -> None:
     orders, checkout = await start(harness)
-    await fail(orders, checkout, 10, status)
-    assert await circuit(orders) == expected
+    await fail_calls(orders, checkout, 10, status)
+    assert await circuit_state(orders) == expected
 
 
 async def test_connection_resets_open_circuit(harness: Harness) -> None:
@@ -67,39 +67,39 @@ async def test_connection_resets_open_circuit(harness: Harness) -> None:
     for _ in range(10):
         await checkout.send("orders")
         await harness.settle()
-    assert await circuit(orders) == "open"
+    assert await circuit_state(orders) == "open"
 
 
 async def test_success_of_earlier_request_closes_circuit_and_resets_failure_count(harness: Harness) -> None:
     orders, checkout = await start(harness)
     await checkout.send("orders")
     slow = await orders.app.next_request()
-    await fail(orders, checkout, 10)
-    assert await circuit(orders) == "open"
+    await fail_calls(orders, checkout, 10)
+    assert await circuit_state(orders) == "open"
 
     slow.respond()
 
-    assert await circuit(orders) == "closed"
+    assert await circuit_state(orders) == "closed"
     await asyncio.sleep(2)
-    await fail(orders, checkout, 9)
-    assert await circuit(orders) == "closed"
+    await fail_calls(orders, checkout, 9)
+    assert await circuit_state(orders) == "closed"
 
 
 async def test_open_circuit_does_not_stop_request_reply_calls_or_results(harness: Harness) -> None:
     orders, checkout = await start(harness)
     billing = await harness.start("billing")
     billing.app.respond_with(201)
-    await fail(orders, checkout, 10)
+    await fail_calls(orders, checkout, 10)
     orders.app.respond_with(204)
 
     assert (await checkout.call("orders")).status == 204
     assert (await orders.result(await orders.send("billing"))).status == 201
-    assert await circuit(orders) == "open"
+    assert await circuit_state(orders) == "open"
 
 
 async def test_resume_does_not_override_circuit_and_trial_does_not_override_pause(harness: Harness) -> None:
     orders, checkout = await start(harness)
-    await fail(orders, checkout, 10)
+    await fail_calls(orders, checkout, 10)
     for _ in range(2):
         await checkout.send("orders")
 
@@ -111,13 +111,13 @@ async def test_resume_does_not_override_circuit_and_trial_does_not_override_paus
     assert await harness.depth(WORK) == (2, 0)
 
     await orders.api("POST /v1/self/resume")
-    assert (await harness.depth(WORK), await circuit(orders)) == ((1, 1), "half-open")
+    assert (await harness.depth(WORK), await circuit_state(orders)) == ((1, 1), "half-open")
 
 
 async def test_half_open_circuit_sends_one_trial_across_all_queues(harness: Harness) -> None:
     orders, checkout = await start(harness, MESHQ_SUBSCRIBE="a:paid@1=/a,b:paid@1=/b")
     queues = WORK, *(topology.subscription_queue("orders", name, "paid.v1") for name in "ab")
-    await fail(orders, checkout, 10)
+    await fail_calls(orders, checkout, 10)
     for _ in range(3):
         await checkout.send("orders")
         await checkout.publish("paid")

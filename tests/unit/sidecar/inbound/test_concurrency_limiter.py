@@ -6,9 +6,9 @@ from unittest.mock import Mock
 import pytest
 
 from meshq.adapters.clock import ManualClock
-from meshq_sidecar.inbound.app_client import Gate, LocalApp
-from meshq_sidecar.inbound.capacity import Capacity
-from meshq_sidecar.inbound.job import Intake
+from meshq_sidecar.inbound.app_client import AppClient, ConcurrencyLimiter
+from meshq_sidecar.inbound.capacity import CapacityController
+from meshq_sidecar.inbound.job import IntakeBudget
 from tests.support.harness import Harness
 
 
@@ -33,42 +33,42 @@ async def test_free_slots_alternate_between_request_reply_and_durable_calls(harn
 
 
 @pytest.mark.parametrize(("connections", "capacity", "limit"), [(2, 8, 2), (2, 1, 1), (None, 8, 8)])
-def test_limit_is_the_lower_of_the_capacity_and_the_connections_that_the_app_serves(
+def test_concurrency_limit_is_minimum_of_capacity_and_app_connection_limit(
     connections: int | None, capacity: int, limit: int
 ) -> None:
     # Not on the harness: the sidecar learns the number of connections from the kernel's accept queue.
-    app = LocalApp(Mock(), ManualClock(), Mock(), 16, 60.0)
-    limiter = Capacity(app, Mock(), Mock(), 16, ManualClock(), Intake(2**26, 1))
+    app = AppClient(Mock(), ManualClock(), Mock(), 16, 60.0)
+    limiter = CapacityController(app, Mock(), Mock(), 16, ManualClock(), IntakeBudget(2**26, 1))
 
-    limiter.serve(1)
-    limiter.set(capacity)
-    limiter.serve(connections)
+    limiter.set_connection_limit(1)
+    limiter.set_capacity(capacity)
+    limiter.set_connection_limit(connections)
 
-    while app.gate.free:
-        app.gate.enter()
-    assert app.gate.in_flight == limit
+    while app.limiter.has_capacity:
+        app.limiter.acquire()
+    assert app.limiter.in_flight == limit
 
 
-def test_gate_does_not_recurse_for_requests_that_end_immediately() -> None:
-    gate, waiting = Gate(1), deque(range(2000))
+def test_limiter_does_not_recurse_for_requests_that_end_immediately() -> None:
+    limiter, waiting = ConcurrencyLimiter(1), deque(range(2000))
 
     def start_and_end() -> bool:
         waiting.popleft()
-        gate.enter()
-        gate.leave()
-        gate.fill()
+        limiter.acquire()
+        limiter.release()
+        limiter.dispatch()
         return True
 
-    gate.pull(start_and_end, waiting)
-    gate.fill()
+    limiter.add_source(start_and_end, waiting)
+    limiter.dispatch()
 
-    assert (len(waiting), gate.in_flight) == (0, 0)
+    assert (len(waiting), limiter.in_flight) == (0, 0)
 
 
-def test_gate_stays_usable_after_an_exception() -> None:
-    gate = Gate(2)
-    gate.pull(Mock(side_effect=RuntimeError), ["waiting"])
+def test_limiter_stays_usable_after_an_exception() -> None:
+    limiter = ConcurrencyLimiter(2)
+    limiter.add_source(Mock(side_effect=RuntimeError), ["waiting"])
 
     for _ in range(2):
         with pytest.raises(RuntimeError):
-            gate.fill()
+            limiter.dispatch()

@@ -12,7 +12,7 @@ import pytest
 from meshq.core.protocol import topology
 from meshq.core.protocol.message import DeadLetter, Request, Response, decode, encode
 from meshq.interfaces import Publication
-from meshq_sidecar.inbound import version_skew as later
+from meshq_sidecar.inbound import version_skew
 from tests.support.harness import AppRequest, Harness, Pod
 
 WORK, DEAD = "meshq.orders.v1.work", "meshq.orders.v1.dead"
@@ -30,7 +30,7 @@ async def send_many(checkout: Pod, count: int, **options: Any) -> list[str]:
 
 
 async def publish(harness: Harness, body: bytes, user: str = "checkout", **fields: Any) -> None:
-    call = Publication(topology.CALLS, "orders.v1.work", body, "m1", "call", "checkout.results")
+    call = Publication(topology.CALLS_EXCHANGE, "orders.v1.work", body, "m1", "call", "checkout.results")
     await harness.publish_raw(call._replace(**fields), user)
 
 
@@ -86,11 +86,11 @@ async def test_durable_call_is_delivered_and_response_becomes_its_result(harness
 async def test_waiting_caller_gets_response_without_polling(harness: Harness, status: int, state: str) -> None:
     orders, checkout = await start(harness)
     orders.app.respond_with(status, b"body", after=2)
-    began = harness.now
+    started_at = harness.now
 
     response = await checkout.call("orders", "POST /", headers={"Prefer": "respond-async, wait=10"})
 
-    assert (response.status, response.body, round(harness.now - began)) == (status, b"body", 2)
+    assert (response.status, response.body, round(harness.now - started_at)) == (status, b"body", 2)
     result = await checkout.result(response.headers["Meshq-Message-Id"])
     assert (result.status, result.headers["Meshq-Request-Status"]) == (status, state)
 
@@ -103,7 +103,7 @@ async def test_call_without_reply_address_has_no_result_and_no_cancellation_chec
 
     assert await harness.depth(WORK) == (0, 0)
     assert (ids(orders.app.requests), orders.broker.published) == (["m1"], [])
-    assert "start" not in orders.store.calls
+    assert "mark_started" not in orders.store.calls
 
 
 @pytest.mark.parametrize(
@@ -112,29 +112,29 @@ async def test_call_without_reply_address_has_no_result_and_no_cancellation_chec
 async def test_caller_cannot_direct_results_to_another_service(harness: Harness, address: str) -> None:
     orders = await harness.start("orders")
     for status in (200, 400):
-        await publish(harness, encode(CALL._replace(answer_to=address)), reply_to=address)
+        await publish(harness, encode(CALL._replace(reply_copy_to=address)), reply_to=address)
         (await orders.app.next_request()).respond(status)
 
     assert await harness.depth(WORK) == (0, 0)
-    assert [publication.exchange for publication in orders.broker.published] == [topology.DEAD]
+    assert [publication.exchange for publication in orders.broker.published] == [topology.DEAD_LETTER_EXCHANGE]
 
-    await publish(harness, encode(CALL._replace(answer_to=address)))
+    await publish(harness, encode(CALL._replace(reply_copy_to=address)))
     (await orders.app.next_request()).respond()
     await harness.settle()
-    assert [result.key for result in published(orders, topology.REPLIES)] == ["checkout.results"]
+    assert [result.routing_key for result in published(orders, topology.REPLIES_EXCHANGE)] == ["checkout.results"]
 
 
 async def test_unauthenticated_caller_is_not_recorded_as_sender_through_retry(harness: Harness) -> None:
     orders = await harness.start("orders")
-    await publish(harness, encode(CALL._replace(caller="admin", proved_caller="admin")))
+    await publish(harness, encode(CALL._replace(caller="admin", verified_caller="admin")))
 
     for status in (500, 400):
         request = await orders.app.next_request()
         assert (request.headers.get("Meshq-Caller"), request.headers["Meshq-Caller-Claimed"]) == (None, "admin")
         request.respond(status)
 
-    (letter,) = await harness.dead_letters("orders.v1")
-    assert (letter["sender"], letter["claimedCaller"]) == (None, "admin")
+    (dead_letter,) = await harness.dead_letters("orders.v1")
+    assert (dead_letter["sender"], dead_letter["claimedCaller"]) == (None, "admin")
 
 
 async def test_concurrency_setting_limits_requests_and_prefetch(harness: Harness) -> None:
@@ -168,7 +168,7 @@ async def test_adaptive_limit_drops_after_timeouts(harness: Harness) -> None:
     assert (len(orders.app.in_flight), (await orders.status())["capacityLearned"]) == (1, 1)
 
 
-async def test_durable_and_request_reply_calls_take_turns(harness: Harness) -> None:
+async def test_durable_and_request_reply_calls_are_dispatched_alternately(harness: Harness) -> None:
     orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="1")
     await send_many(checkout, 5)
     for _ in range(5):
@@ -197,12 +197,12 @@ async def test_durable_call_is_dead_lettered_after_last_attempt(harness: Harness
 
     assert [request.attempt for request in orders.app.requests] == [1, 2, 3, 4, 5]
     assert delays(orders.app.requests) == [1, 5, 30, 120]
-    (letter,) = await harness.dead_letters("orders.v1")
-    assert letter | {"reason": "attempts", "status": 500, "excerpt": "boom", "attempts": 5} == letter
-    assert letter["sender"] == "checkout"
+    (dead_letter,) = await harness.dead_letters("orders.v1")
+    assert dead_letter | {"reason": "attempts", "status": 500, "excerpt": "boom", "attempts": 5} == dead_letter
+    assert dead_letter["sender"] == "checkout"
     result = await checkout.result(call_id)
     assert (result.status, result.body, result.headers["Meshq-Request-Reason"]) == (500, b"boom", "attempts")
-    assert (await harness.depth(WORK), len(published(orders, topology.DELAY))) == ((0, 0), 4)
+    assert (await harness.depth(WORK), len(published(orders, topology.DELAY_EXCHANGE))) == ((0, 0), 4)
     assert await orders.metric("meshq_retries_total") == 4
     assert await orders.metric("meshq_dead_lettered_total", reason="attempts") == 1
 
@@ -219,9 +219,9 @@ async def test_retry_waits_in_broker_and_keeps_caller_body_and_priority(harness:
         assert await harness.depth(WORK) == (0, 0)
 
     assert delays(orders.app.requests) == [2, 7, 7]
-    (original,) = published(checkout, topology.CALLS)
+    (original,) = published(checkout, topology.CALLS_EXCHANGE)
     assert original.priority is not None
-    assert [retry.priority for retry in published(orders, topology.DELAY)] == [original.priority] * 3
+    assert [retry.priority for retry in published(orders, topology.DELAY_EXCHANGE)] == [original.priority] * 3
     result = await checkout.result(call_id)
     assert (result.status, result.headers["Meshq-Attempt"]) == (201, "4")
     assert await harness.depth(DEAD) == (0, 0)
@@ -236,7 +236,7 @@ async def test_status_decides_between_completion_retry_and_dead_letter(harness: 
 
     await asyncio.sleep(2)
 
-    reasons = {letter["id"]: letter["reason"] for letter in await harness.dead_letters("orders.v1")}
+    reasons = {dead_letter["id"]: dead_letter["reason"] for dead_letter in await harness.dead_letters("orders.v1")}
     assert {status: reasons.get(call_id) for status, call_id in sent.items()} == expected
     assert len(orders.app.requests) == len(expected) + 5
 
@@ -280,8 +280,13 @@ async def test_call_without_response_is_retried_then_dead_lettered(
 
     assert ([request.attempt for request in orders.app.requests], orders.app.in_flight) == ([1, 2, 3], [])
     assert delays(orders.app.requests) == expected_delays
-    (letter,) = await harness.dead_letters("orders.v1")
-    assert (letter["reason"], letter["attempts"], letter["status"], letter["excerpt"]) == ("attempts", 3, None, None)
+    (dead_letter,) = await harness.dead_letters("orders.v1")
+    assert (dead_letter["reason"], dead_letter["attempts"], dead_letter["status"], dead_letter["excerpt"]) == (
+        "attempts",
+        3,
+        None,
+        None,
+    )
     result = await checkout.result(call_id)
     assert (result.error, result.json()["retryable"]) == ("bad-gateway", False)
     assert result.headers["Meshq-Request-Reason"] == "attempts"
@@ -297,8 +302,8 @@ async def test_failures_and_pending_retries_are_reported_for_scaling(harness: Ha
 
     await asyncio.sleep(10)
 
-    (report,) = [each.report for each in await harness.registry.reports() if each.service == "orders"]
-    work = report.work["orders.v1"]
+    (report,) = [entry.report for entry in await harness.registry.get_reports() if entry.service == "orders"]
+    work = report.inbound["orders.v1"]
     assert (work.handled, work.failed, work.last_failure, report.retrying) == (3, 2, "400", {"orders.v1": 1})
 
 
@@ -308,12 +313,12 @@ async def test_4xx_is_dead_lettered_immediately_with_request_and_response(harnes
     (await orders.app.next_request()).respond(422, b"no such customer", headers={"A": "b"})
     rejected_ms = harness.now_ms
 
-    (letter,) = await harness.dead_letters("orders.v1")
+    (dead_letter,) = await harness.dead_letters("orders.v1")
     expected = {"id": call_id, "reason": "rejected", "status": 422, "excerpt": "no such customer", "attempts": 1}
     expected |= {"queue": WORK, "servedBy": "orders/1.0.0/orders-1", "sender": "checkout", "path": "/a?b"}
-    assert {name: letter[name] for name in expected} == expected
-    assert letter["body"] == "order"
-    assert datetime.fromisoformat(letter["at"]).timestamp() == pytest.approx(rejected_ms / 1000, abs=0.1)
+    assert {name: dead_letter[name] for name in expected} == expected
+    assert dead_letter["body"] == "order"
+    assert datetime.fromisoformat(dead_letter["at"]).timestamp() == pytest.approx(rejected_ms / 1000, abs=0.1)
     result = await checkout.result(call_id)
     assert (result.status, result.body, result.headers["A"]) == (422, b"no such customer", "b")
     assert (result.headers["Meshq-Request-Status"], result.headers["Meshq-Request-Reason"]) == ("failed", "rejected")
@@ -339,7 +344,7 @@ async def test_replay_restarts_attempts_keeps_retry_state_and_replaces_result(ha
 
 async def test_poison_message_does_not_use_up_attempts_of_other_messages(harness: Harness) -> None:
     orders, checkout = await start(harness, MESHQ_RETRY="3:1s")
-    poison, *others = await send_many(checkout, 3)
+    poison, *healthy_ids = await send_many(checkout, 3)
     for request in await orders.app.next_requests(3):
         request.reset()
 
@@ -354,8 +359,8 @@ async def test_poison_message_does_not_use_up_attempts_of_other_messages(harness
         else:
             request.respond(headers={"Connection": "close"})
 
-    assert sorted(attempts) == sorted([(poison, 1), (poison, 2), (poison, 3), (others[0], 1), (others[1], 1)])
-    assert [letter["id"] for letter in await harness.dead_letters("orders.v1")] == [poison]
+    assert sorted(attempts) == sorted([(poison, 1), (poison, 2), (poison, 3), (healthy_ids[0], 1), (healthy_ids[1], 1)])
+    assert [dead_letter["id"] for dead_letter in await harness.dead_letters("orders.v1")] == [poison]
     assert await harness.depth(WORK) == (0, 0)
 
 
@@ -400,8 +405,8 @@ async def test_durable_call_is_dead_lettered_unstarted_after_its_deadline(harnes
     await asyncio.sleep(5)
     first.respond()
 
-    (letter,) = await harness.dead_letters("orders.v1")
-    assert (letter["id"], letter["reason"], letter["attempts"]) == (late, "deadline", 0)
+    (dead_letter,) = await harness.dead_letters("orders.v1")
+    assert (dead_letter["id"], dead_letter["reason"], dead_letter["attempts"]) == (late, "deadline", 0)
     result = await checkout.result(late)
     assert (result.error, result.headers["Meshq-Request-Reason"]) == ("deadline", "deadline")
     assert (orders.app.requests, await harness.depth(WORK)) == ([first], (0, 0))
@@ -412,21 +417,21 @@ async def test_call_outside_selector_is_requeued_three_times_then_dead_lettered(
     await publish(harness, encode(CALL._replace(selector="^1.2")))
     await publish(harness, encode(CALL._replace(id="m2", selector="^1.1")))
 
-    (letter,) = await harness.dead_letters("orders.v1")
-    assert (letter["id"], letter["reason"], letter["attempts"]) == ("m1", "no-such-version", 0)
-    assert (len(published(orders, topology.DELAY)), ids(orders.app.requests)) == (3, ["m2"])
+    (dead_letter,) = await harness.dead_letters("orders.v1")
+    assert (dead_letter["id"], dead_letter["reason"], dead_letter["attempts"]) == ("m1", "no-such-version", 0)
+    assert (len(published(orders, topology.DELAY_EXCHANGE)), ids(orders.app.requests)) == (3, ["m2"])
 
 
 async def test_cancelled_call_is_not_started_and_started_call_cannot_be_cancelled(harness: Harness) -> None:
     orders, checkout = await start(harness)
     await pause(orders)
-    cancelled, kept = await send_many(checkout, 2)
+    cancelled, started_id = await send_many(checkout, 2)
     assert (await checkout.api(f"DELETE /v1/requests/{cancelled}")).status == 204
 
     await resume(orders)
 
-    assert (await harness.depth(WORK), ids(orders.app.requests)) == ((0, 1), [kept])
-    assert (await checkout.api(f"DELETE /v1/requests/{kept}")).status == 409
+    assert (await harness.depth(WORK), ids(orders.app.requests)) == ((0, 1), [started_id])
+    assert (await checkout.api(f"DELETE /v1/requests/{started_id}")).status == 409
     assert (await orders.metric("meshq_cancelled_total"), orders.broker.published) == (1, [])
 
 
@@ -439,7 +444,7 @@ async def test_cancellation_is_checked_once_per_batch_and_not_for_retries(harnes
     (await orders.app.next_requests(3))[0].respond(500)
     await orders.app.next_request()
 
-    assert orders.store.calls.count("start") == 1
+    assert orders.store.calls.count("mark_started") == 1
 
 
 async def test_durable_call_is_delivered_and_retried_during_store_outage(harness: Harness) -> None:
@@ -466,7 +471,10 @@ async def test_durable_call_is_delivered_and_retried_during_store_outage(harness
         # A caller of this service need not have the permission to publish events.
         (encode(CALL._replace(event="payments.settled.v1")), "payments.settled.v1"),
         # Only the service itself may name the first sender in an envelope.
-        (encode(DeadLetter("m1", later.REASON, "", WORK, 0, "", encode(CALL), sender="admin")), "DeadLetter"),
+        (
+            encode(DeadLetter("m1", version_skew.ENVELOPE_REASON, "", WORK, 0, "", encode(CALL), sender="admin")),
+            "DeadLetter",
+        ),
     ],
     ids=["garbage", "empty", "response", "invalid selector", "truncated batch", "event", "forged envelope"],
 )
@@ -474,11 +482,11 @@ async def test_invalid_message_is_dead_lettered_unchanged(harness: Harness, body
     orders = await harness.start("orders")
     await publish(harness, body)
 
-    (letter,) = await harness.dead_letters("orders.v1")
-    assert (letter["id"], letter["reason"], letter["queue"]) == ("m1", "undecodable", WORK)
-    assert (letter["attempts"], letter["sender"]) == (0, None)
-    assert detail in letter["detail"]
-    assert decode(published(orders, topology.DEAD)[0].body)[0].body == body
+    (dead_letter,) = await harness.dead_letters("orders.v1")
+    assert (dead_letter["id"], dead_letter["reason"], dead_letter["queue"]) == ("m1", "undecodable", WORK)
+    assert (dead_letter["attempts"], dead_letter["sender"]) == (0, None)
+    assert detail in dead_letter["detail"]
+    assert decode(published(orders, topology.DEAD_LETTER_EXCHANGE)[0].body)[0].body == body
     assert (await harness.depth(WORK), orders.app.requests) == ((0, 0), [])
 
 
@@ -489,9 +497,9 @@ async def test_invalid_messages_without_ids_each_get_a_dead_letter(harness: Harn
             await publish(harness, body, message_id="not / an id")
         await harness.settle()
 
-    letters = await harness.dead_letters("orders.v1")
-    assert [letter["body"] for letter in letters] == ["one", "two", "three"]
-    assert all(letter["id"].startswith("unknown") for letter in letters)
+    dead_letters = await harness.dead_letters("orders.v1")
+    assert [dead_letter["body"] for dead_letter in dead_letters] == ["one", "two", "three"]
+    assert all(dead_letter["id"].startswith("unknown") for dead_letter in dead_letters)
     assert await harness.depth(WORK) == (0, 0)
 
 
@@ -512,31 +520,34 @@ async def test_newer_wire_version_waits_for_an_upgraded_sidecar(
     assert (request.id, request.headers["Meshq-Caller"]) == ("m1", "checkout")
     request.respond()
     assert await harness.depth(WORK) == (0, 0)
-    assert [result.key for result in published(orders, topology.REPLIES)] == ["checkout.results"]
+    assert [result.routing_key for result in published(orders, topology.REPLIES_EXCHANGE)] == ["checkout.results"]
 
 
 @pytest.mark.parametrize(("age_ms", "expired"), [(WEEK_MS, True), (WEEK_MS - 1000, False), (-WEEK_MS, False)])
 async def test_newer_wire_version_is_dead_lettered_after_a_week(harness: Harness, age_ms: int, expired: bool) -> None:
     orders = await harness.start("orders")
     now_ms = harness.now_ms
-    envelope = DeadLetter("m1", later.REASON, "", WORK, now_ms - age_ms, "", NEWER_VERSION)
+    envelope = DeadLetter("m1", version_skew.ENVELOPE_REASON, "", WORK, now_ms - age_ms, "", NEWER_VERSION)
     await publish(harness, encode(envelope), "orders")
 
     assert await harness.depth(WORK) == (0, 0)
     (publication,) = orders.broker.published
     (record,) = decode(publication.body)
     assert isinstance(record, DeadLetter)
-    assert (publication.exchange, record.body) == (topology.DEAD if expired else topology.DELAY, NEWER_VERSION)
+    assert (publication.exchange, record.body) == (
+        topology.DEAD_LETTER_EXCHANGE if expired else topology.DELAY_EXCHANGE,
+        NEWER_VERSION,
+    )
     if not expired:
         assert record.at_ms == min(now_ms - age_ms, now_ms), "a time in the future must not extend the week"
 
 
 def test_delay_for_newer_wire_version_doubles_up_to_a_limit() -> None:
-    waited = [0]
-    while waited[-1] < WEEK_MS:
-        waited.append(waited[-1] + 1000 * later.pause(waited[-1]))
-    assert [ms // 1000 for ms in waited[:6]] == [0, 64, 128, 256, 512, 1024]
-    assert waited[-1] - waited[-2] == 8192_000
+    elapsed_ms = [0]
+    while elapsed_ms[-1] < WEEK_MS:
+        elapsed_ms.append(elapsed_ms[-1] + 1000 * version_skew.compute_delay(elapsed_ms[-1]))
+    assert [ms // 1000 for ms in elapsed_ms[:6]] == [0, 64, 128, 256, 512, 1024]
+    assert elapsed_ms[-1] - elapsed_ms[-2] == 8192_000
 
 
 # --- pauses -----------------------------------------------------------------------------------------------------------
@@ -609,13 +620,13 @@ async def test_delivery_in_transit_at_pause_is_requeued(harness: Harness, monkey
     assert (await harness.depth(WORK), orders.app.requests) == ((1, 0), [])
 
 
-async def test_often_requeued_call_is_republished_before_broker_delivery_limit(harness: Harness) -> None:
+async def test_repeatedly_requeued_call_is_republished_before_broker_delivery_limit(harness: Harness) -> None:
     orders, checkout = await start(harness)
     await send_many(checkout, 3)
     running = await orders.app.next_requests(3)
     call_id = await checkout.send("orders", headers={"Meshq-Priority": "high"})
 
-    for _ in range(topology.BACKSTOP_DELIVERIES + 2):
+    for _ in range(topology.DELIVERY_LIMIT + 2):
         await harness.settle()
         await pause(orders)
         await resume(orders)
@@ -623,8 +634,8 @@ async def test_often_requeued_call_is_republished_before_broker_delivery_limit(h
 
     request = await orders.app.next_request()
     assert (request.id, request.attempt, request.headers["Meshq-Caller"]) == (call_id, 1, "checkout")
-    priority = published(checkout, topology.CALLS)[-1].priority
-    assert [copy.priority for copy in published(orders, topology.DELAY)] == [priority] * 2
+    priority = published(checkout, topology.CALLS_EXCHANGE)[-1].priority
+    assert [republished.priority for republished in published(orders, topology.DELAY_EXCHANGE)] == [priority] * 2
 
 
 async def test_drain_requeues_unstarted_calls_and_cannot_be_resumed(harness: Harness) -> None:
@@ -709,7 +720,7 @@ async def test_duplicate_from_sender_is_not_mistaken_for_redelivery(harness: Har
 
 
 @pytest.mark.parametrize("change", [{"body": encode(CALL._replace(body=b"other"))}, {"reply_to": "checkout.i.1"}])
-async def test_other_message_with_id_of_running_call_is_not_mistaken_for_its_redelivery(
+async def test_different_message_with_id_of_running_call_is_not_treated_as_redelivery(
     harness: Harness, change: dict[str, Any]
 ) -> None:
     orders = await harness.start("orders")
@@ -718,7 +729,7 @@ async def test_other_message_with_id_of_running_call_is_not_mistaken_for_its_red
 
     with harness.faults.outage("broker", orders):
         await publish(harness, **{"body": encode(CALL), **change})
-        first, second = (await (await harness.broker_client()).peek(WORK, 2)).deliveries
+        first, second = (await (await harness.broker_client()).browse(WORK, 2)).deliveries
         first.ack()  # as if another instance had processed the first message, and requeued the second
         second.requeue()
 
@@ -739,7 +750,7 @@ async def test_batch_is_acknowledged_when_all_its_calls_are_settled(harness: Har
         request.respond(status)
 
     assert await harness.depth(WORK) == (0, 0)
-    assert [letter["id"] for letter in await harness.dead_letters("orders.v1")] == ["m1"]
+    assert [dead_letter["id"] for dead_letter in await harness.dead_letters("orders.v1")] == ["m1"]
     retry = await orders.app.next_request()
     assert (retry.id, retry.attempt) == ("m2", 2)
 

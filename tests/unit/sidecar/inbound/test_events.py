@@ -20,7 +20,9 @@ async def start(harness: Harness, subscriptions: str = SETTLED, **settings: str)
 
 
 async def publish_raw(harness: Harness, event: Request) -> None:
-    publication = Publication(topology.EVENTS, f"{event.event}.0", encode(event), event.id, "event", "payments.results")
+    publication = Publication(
+        topology.EVENTS_EXCHANGE, f"{event.event}.0", encode(event), event.id, "event", "payments.results"
+    )
     await harness.publish_raw(publication, "payments")
 
 
@@ -73,9 +75,11 @@ async def test_rejected_event_is_dead_lettered_and_404_names_the_subscription(ha
         await payments.publish("payments.settled")
         (await orders.app.next_request()).respond(status)
 
-    letters = await harness.dead_letters("orders.v1")
-    assert {(each["queue"], each["reason"], each["sender"]) for each in letters} == {(QUEUE, "rejected", "payments")}
-    assert ["/on/settled" in letter["detail"] for letter in letters] == [False, True]
+    dead_letters = await harness.dead_letters("orders.v1")
+    assert {(dead_letter["queue"], dead_letter["reason"], dead_letter["sender"]) for dead_letter in dead_letters} == {
+        (QUEUE, "rejected", "payments")
+    }
+    assert ["/on/settled" in dead_letter["detail"] for dead_letter in dead_letters] == [False, True]
     assert await harness.depth(QUEUE) == (0, 0)
 
 
@@ -87,9 +91,12 @@ async def test_publisher_can_choose_neither_path_nor_method_and_gets_no_result(h
     await harness.settle()
     await publish_raw(harness, EVENT._replace(method="DELETE"))
 
-    assert [letter["reason"] for letter in await harness.dead_letters("orders.v1")] == ["rejected", "undecodable"]
+    assert [dead_letter["reason"] for dead_letter in await harness.dead_letters("orders.v1")] == [
+        "rejected",
+        "undecodable",
+    ]
     assert [request.target for request in orders.app.requests] == ["/on/settled"] * 2
-    assert {publication.exchange for publication in orders.broker.published} == {topology.DEAD}
+    assert {publication.exchange for publication in orders.broker.published} == {topology.DEAD_LETTER_EXCHANGE}
 
 
 async def test_changed_subscription_applies_to_prefetched_events(harness: Harness) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from meshq import Context, MeshError, Problem, Retry, Service
 from meshq.adapters.embedded.store import EmbeddedStore
-from meshq.core.delivery.idempotency import Keeping
+from meshq.core.delivery.idempotency import RetentionLimits
 from tests.support.harness import Harness, Pod, Response
 
 REPROCESSED = "meshq_idempotency_reprocessed_total"
@@ -33,7 +33,7 @@ async def test_job_with_a_nested_call_succeeds_after_a_retry_and_a_replay(
 ) -> None:
     if cause == "quota":
         # The response never fits. The result of one `send` does, but only if the earlier results have expired.
-        harness.store = EmbeddedStore(harness.clock, keeping=Keeping(room=120_000, result=0.5))
+        harness.store = EmbeddedStore(harness.clock, retention=RetentionLimits(max_bytes=120_000, result_ttl=0.5))
     orders, jobs = await harness.start("orders"), await harness.start_client("jobs", MESHQ_RETRY="2:1s")
     orders.app.respond_with(200, bytes(70_000))
     service, mesh, sizes = Service("jobs", mesh=jobs.sdk()), jobs.sdk(), list[int]()
@@ -62,7 +62,9 @@ async def test_job_with_a_nested_call_succeeds_after_a_retry_and_a_replay(
 @pytest.mark.parametrize(
     "options", [{"idempotency_key": "k"}, {"headers": {"Idempotency-Key": "k", **GENERATED}}], ids=["option", "header"]
 )
-async def test_key_of_the_app_gets_answer_not_kept(harness: Harness, options: dict[str, Any]) -> None:
+async def test_app_supplied_key_is_not_reprocessed_when_its_response_was_not_stored(
+    harness: Harness, options: dict[str, Any]
+) -> None:
     orders = await harness.start("orders", MESHQ_MAX_BODY="1000")
     orders.app.respond_with(200, bytes(1001))
 
@@ -73,7 +75,7 @@ async def test_key_of_the_app_gets_answer_not_kept(harness: Harness, options: di
     assert len(orders.app.requests) == 1
 
 
-async def test_repeat_with_a_forged_token_neither_gets_nor_replaces_the_stored_response(harness: Harness) -> None:
+async def test_duplicate_with_forged_token_neither_gets_nor_replaces_stored_response(harness: Harness) -> None:
     orders = await harness.start("orders")
     orders.app.respond_with(200, b"secret")
     await pay(orders, GENERATED | bearer("valid"))
@@ -92,7 +94,7 @@ async def test_generated_key_does_not_share_the_record_of_an_equal_app_key(harne
     assert [(await pay(orders, headers)).body for headers in ({}, GENERATED) * 2] == [b"1", b"2"] * 2
 
 
-async def test_concurrent_repeats_are_processed_once_and_share_the_new_response(harness: Harness) -> None:
+async def test_concurrent_duplicates_are_processed_once_and_share_the_new_response(harness: Harness) -> None:
     orders = await harness.start("orders", MESHQ_MAX_BODY="1000")
     orders.app.respond_with(200, bytes(1001))
     await pay(orders, GENERATED)

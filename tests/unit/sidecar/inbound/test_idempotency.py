@@ -88,7 +88,9 @@ async def test_response_is_stored_for_24_hours(harness: Harness) -> None:
     await pay(checkout)
 
     for seconds, processed in ((24 * 3600 - 60, 1), (60, 2)):
-        harness.clock.learn(harness.now_ms + 1000 * seconds)  # mesh time jumps, so no day of heartbeats is simulated
+        harness.clock.synchronize(
+            harness.now_ms + 1000 * seconds
+        )  # mesh time jumps, so no day of heartbeats is simulated
         await asyncio.sleep(6)
         await pay(checkout)
         assert len(orders.app.requests) == processed
@@ -157,8 +159,8 @@ async def test_key_with_another_body_or_query_is_rejected(harness: Harness, chan
 
     call_id = await pay_durably(checkout, **change)
 
-    (letter,) = await harness.dead_letters("orders.v1")
-    assert (letter["id"], letter["reason"], letter["attempts"]) == (call_id, "key-reused", 0)
+    (dead_letter,) = await harness.dead_letters("orders.v1")
+    assert (dead_letter["id"], dead_letter["reason"], dead_letter["attempts"]) == (call_id, "key-reused", 0)
     assert ((await checkout.result(call_id)).error, orders.app.requests) == ("key-reused", [request])
 
 
@@ -198,13 +200,15 @@ async def test_error_response_over_max_body_frees_key_and_is_retried(harness: Ha
     assert (await orders.app.next_request()).attempt == 2
 
 
-async def test_unreadable_stored_response_is_not_processed_again(
+async def test_duplicate_is_not_reprocessed_when_stored_response_is_unreadable(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     orders, checkout = await start(harness)
     orders.app.respond_with(200)
-    done = harness.store.done
-    monkeypatch.setattr(harness.store, "done", lambda key, owner, _, *more: done(key, owner, b"newer format", *more))
+    done = harness.store.complete_key
+    monkeypatch.setattr(
+        harness.store, "complete_key", lambda key, owner, _, *more: done(key, owner, b"newer format", *more)
+    )
     await pay(checkout)
 
     assert ((await pay(checkout)).error, len(orders.app.requests)) == ("answer-not-kept", 1)
@@ -330,10 +334,10 @@ async def test_request_reply_duplicate_waits_for_one_lease_and_durable_duplicate
     await pay_durably(checkout)
     request = await orders.app.next_request()
     other = await switch_instance(harness, orders, MESHQ_APP_TIMEOUT="5s")
-    durable, began = await pay_durably(checkout), harness.now
+    durable, started_at = await pay_durably(checkout), harness.now
 
     assert (await pay(checkout)).error == "unavailable"
-    assert 35 <= harness.now - began <= 36
+    assert 35 <= harness.now - started_at <= 36
     await asyncio.sleep(10)
     request.respond(201)
     await asyncio.sleep(1)
@@ -347,14 +351,14 @@ async def test_claim_is_taken_over_after_15_seconds_without_renewal(harness: Har
     lost = await orders.app.next_request()
     other = await switch_instance(harness, orders)
     other.app.respond_with(200, b"second", after=2)
-    began = harness.now
+    started_at = harness.now
 
     with harness.faults.outage("store", orders):
         duplicate = pay(checkout)
         await harness.until(lambda: other.app.requests)
     lost.respond(200, b"first")
 
-    assert 15 <= other.app.requests[0].received_at - began <= 16
+    assert 15 <= other.app.requests[0].received_at - started_at <= 16
     assert [(await duplicate).body, (await pay(checkout)).body] == [b"second", b"second"]
 
 
@@ -378,11 +382,11 @@ async def test_durable_call_and_its_ordering_key_wait_for_store_without_counting
 async def test_request_reply_call_waits_three_seconds_for_store(harness: Harness) -> None:
     orders, checkout = await start(harness)
     orders.app.respond_with(200)
-    began = harness.now
+    started_at = harness.now
 
     with harness.faults.outage("store", orders):
         assert ((await pay(checkout)).error, orders.app.requests) == ("unavailable", [])
-        assert 3 <= harness.now - began <= 4
+        assert 3 <= harness.now - started_at <= 4
         call = pay(checkout)
         await asyncio.sleep(2)
 
@@ -398,17 +402,17 @@ async def test_claim_whose_confirmation_was_lost_is_freed_after_outage(harness: 
         await asyncio.sleep(0.5)
     with harness.faults.outage("store", orders):
         assert (await call).error == "unavailable"
-    began = harness.now
+    started_at = harness.now
 
     assert (await pay(checkout)).status == 200
-    assert harness.now - began < 1
+    assert harness.now - started_at < 1
 
 
 @pytest.mark.parametrize(("outage", "freed"), [(33, 3), (36, 0)])
 async def test_unconfirmed_claims_to_free_are_limited_in_number_and_by_their_lease(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, outage: int, freed: int
 ) -> None:
-    monkeypatch.setattr("meshq_sidecar.inbound.idempotency.MAX_DOUBTFUL", 3)
+    monkeypatch.setattr("meshq_sidecar.inbound.idempotency.MAX_UNCERTAIN_CLAIMS", 3)
     orders, checkout = await start(harness, MESHQ_APP_TIMEOUT="5s")
     with harness.faults.outage("store", orders):
         await asyncio.gather(*(pay(checkout) for _ in range(5)))
@@ -417,7 +421,7 @@ async def test_unconfirmed_claims_to_free_are_limited_in_number_and_by_their_lea
 
     await asyncio.sleep(2)
 
-    assert orders.store.calls.count("free") == freed
+    assert orders.store.calls.count("release_key") == freed
 
 
 @pytest.mark.parametrize(("outage", "processed"), [(33, 1), (37, 2)])
@@ -463,7 +467,7 @@ async def test_responses_that_wait_for_the_store_count_against_max_memory(harnes
     checkout = await harness.start_client("checkout")
     orders.app.respond_with(200, bytes(2**20))
 
-    with harness.faults.outage("store", orders, method="done"):
+    with harness.faults.outage("store", orders, method="complete_key"):
         for number in range(16):
             await pay_durably(checkout, f"POST /pay/{number}")
         await asyncio.sleep(5)
@@ -476,17 +480,17 @@ async def test_durable_call_is_delayed_after_unexpected_store_error_without_coun
     harness: Harness,
 ) -> None:
     orders, checkout = await start(harness, MESHQ_RETRY="1")
-    error, began = RuntimeError("a bug in the store"), harness.now
-    with harness.faults.raise_error("store", "once", error):
+    error, started_at = RuntimeError("a bug in the store"), harness.now
+    with harness.faults.raise_error("store", "claim_key", error):
         await pay_durably(checkout)
         assert await harness.depth(WORK) == (0, 0)
 
     request = await orders.app.next_request()
-    assert (request.attempt, round(request.received_at - began)) == (1, 5)
+    assert (request.attempt, round(request.received_at - started_at)) == (1, 5)
     harness.exceptions.remove(error)
 
 
-@pytest.mark.parametrize(("method", "status"), [("once", 503), ("done", 200)])
+@pytest.mark.parametrize(("method", "status"), [("claim_key", 503), ("complete_key", 200)])
 async def test_unexpected_store_error_is_logged_and_leaves_no_call_waiting(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, method: str, status: int
 ) -> None:

@@ -8,15 +8,15 @@ from collections.abc import Iterator
 import pytest
 
 from meshq.core.protocol import topology
-from meshq.core.traffic.limits import Held, Memory
+from meshq.core.traffic.limits import MemoryBudget, MemoryReservation
 from tests.support.harness import AppRequest, Harness, Pod
 
 CALLS, WORK = "meshq.orders.v1.call", "meshq.orders.v1.work"
-KEY_QUEUE = topology.key_queue("orders.v1", topology.partition_of("k"))
+KEY_QUEUE = topology.key_queue("orders.v1", topology.get_partition("k"))
 ORDERED = {"Meshq-Key": "k"}
-BUDGET = 8 * 2**20
+BUDGET_BYTES = 8 * 2**20
 """Half of MESHQ_MAX_MEMORY."""
-LARGE = bytes(1_000_000)
+LARGE_BODY = bytes(1_000_000)
 """A body counts twice, so four of these fit into the budget."""
 
 
@@ -41,7 +41,7 @@ async def process(harness: Harness, pod: Pod, count: int) -> list[AppRequest]:
     requests = []
     for _ in range(count):
         requests.append(await pod.app.next_request())
-        assert await pod.metric("meshq_held_bytes") <= BUDGET
+        assert await pod.metric("meshq_held_bytes") <= BUDGET_BYTES
         assert requests[-1].attempt == 1
         requests[-1].respond()
     await asyncio.sleep(0.1)
@@ -55,9 +55,9 @@ async def test_backlog_of_large_durable_calls_is_processed_once_within_the_budge
 ) -> None:
     orders, checkout = await start(harness)
 
-    ids = [await checkout.send("orders", headers=headers, body=LARGE) for _ in range(10)]
+    ids = [await checkout.send("orders", headers=headers, body=LARGE_BODY) for _ in range(10)]
     await harness.settle()
-    assert await orders.metric("meshq_held_bytes") == pytest.approx(8 * len(LARGE), rel=0.001)
+    assert await orders.metric("meshq_held_bytes") == pytest.approx(8 * len(LARGE_BODY), rel=0.001)
 
     processed = [request.id for request in await process(harness, orders, 10)]
     assert processed == ids if headers else sorted(processed) == sorted(ids)
@@ -65,12 +65,12 @@ async def test_backlog_of_large_durable_calls_is_processed_once_within_the_budge
 
 
 @pytest.mark.parametrize(("headers", "queue"), [({}, CALLS), (ORDERED, KEY_QUEUE)], ids=["unordered", "ordered"])
-async def test_large_non_idempotent_calls_that_do_not_fit_are_processed_once_later(
+async def test_large_non_idempotent_calls_over_memory_budget_are_deferred_and_processed_once(
     harness: Harness, headers: dict[str, str], queue: str
 ) -> None:
     orders, checkout = await start(harness, concurrency=2)
 
-    calls = [checkout.call("orders", "POST /", headers=headers, body=LARGE) for _ in range(10)]
+    calls = [checkout.call("orders", "POST /", headers=headers, body=LARGE_BODY) for _ in range(10)]
     await asyncio.sleep(0.5)
     assert await orders.metric("meshq_given_back_total") <= 10, "calls do not circle between queue and sidecar"
 
@@ -79,12 +79,12 @@ async def test_large_non_idempotent_calls_that_do_not_fit_are_processed_once_lat
     assert await harness.depth(queue) == (0, 0)
 
 
-async def test_call_that_neither_fits_nor_can_be_republished_fails_as_retryable(harness: Harness) -> None:
+async def test_call_over_memory_budget_fails_as_retryable_if_republish_fails(harness: Harness) -> None:
     """A requeue would set the redelivered flag, which means that the call may have started."""
     orders, checkout = await start(harness)
 
     with harness.faults.block_sends(orders):
-        calls = [checkout.call("orders", "POST /", body=LARGE) for _ in range(5)]
+        calls = [checkout.call("orders", "POST /", body=LARGE_BODY) for _ in range(5)]
         await harness.settle()
 
     response = await calls[4]
@@ -96,7 +96,7 @@ async def test_call_that_neither_fits_nor_can_be_republished_fails_as_retryable(
 async def test_prefetch_shrinks_for_large_messages_and_recovers_with_small_ones(harness: Harness) -> None:
     orders, checkout = await start(harness)
     for _ in range(12):
-        await checkout.send("orders", body=LARGE)
+        await checkout.send("orders", body=LARGE_BODY)
     for _ in range(6):
         (await orders.app.next_request()).respond()
 
@@ -114,16 +114,16 @@ async def test_prefetch_shrinks_for_large_messages_and_recovers_with_small_ones(
 
 async def test_unconfirmed_large_results_stop_the_intake(harness: Harness) -> None:
     orders, checkout = await start(harness, concurrency=2)
-    orders.app.respond_with(200, LARGE)
+    orders.app.respond_with(200, LARGE_BODY)
     await orders.api("POST /v1/self/pause", json={})
     for _ in range(12):
         await checkout.send("orders")
 
-    with harness.faults.hold_confirms(orders, exchange=topology.REPLIES):
+    with harness.faults.hold_confirms(orders, exchange=topology.REPLIES_EXCHANGE):
         await orders.api("POST /v1/self/resume")
         await asyncio.sleep(3)
         assert len(orders.app.requests) < 12
-        assert await orders.metric("meshq_held_bytes") > BUDGET
+        assert await orders.metric("meshq_held_bytes") > BUDGET_BYTES
     await asyncio.sleep(1)
 
     assert (len(orders.app.requests), await harness.depth(WORK)) == (12, (0, 0))
@@ -137,7 +137,7 @@ async def test_app_gets_one_request_at_a_time_while_responses_exceed_the_budget(
 
     with harness.faults.block_sends(orders):
         for request in await orders.app.next_requests(3):
-            request.respond(200, bytes(BUDGET // 2))
+            request.respond(200, bytes(BUDGET_BYTES // 2))
         await harness.settle()
         assert len(orders.app.in_flight) <= 2
         for request in orders.app.in_flight:
@@ -151,14 +151,14 @@ async def test_app_gets_one_request_at_a_time_while_responses_exceed_the_budget(
 
 async def test_large_results_that_wait_for_the_store_do_not_block_other_messages(harness: Harness) -> None:
     orders, checkout = await start(harness)
-    (await harness.start("billing")).app.respond_with(201, LARGE, after=1)
+    (await harness.start("billing")).app.respond_with(201, LARGE_BODY, after=1)
     call_ids = [await orders.send("billing") for _ in range(3)]
 
     with harness.faults.outage("store", orders):
         await asyncio.sleep(2)
         assert await harness.depth("meshq.orders.results") == (2, 1)
         for _ in range(5):
-            await checkout.send("orders", body=LARGE)
+            await checkout.send("orders", body=LARGE_BODY)
         await process(harness, orders, 5)
     await asyncio.sleep(5)
 
@@ -169,7 +169,7 @@ async def test_large_results_that_wait_for_the_store_do_not_block_other_messages
 async def test_pause_requeues_prefetched_messages_while_the_budget_is_full(harness: Harness) -> None:
     orders, checkout = await start(harness)
     for _ in range(6):
-        await checkout.send("orders", body=LARGE)
+        await checkout.send("orders", body=LARGE_BODY)
     # The adaptive concurrency limit starts at three.
     assert (await harness.depth(WORK), len(orders.app.requests)) == ((2, 4), 3)
 
@@ -196,40 +196,42 @@ async def test_body_over_the_receivers_limit_is_rejected(
 
     assert (too_large.status, too_large.error, too_large.json()["retryable"]) == (413, "too-large", False)
     assert (largest.status, len(orders.app.requests)) == (201, 1)
-    letters = await harness.dead_letters("orders.v1")
-    assert [(letter["reason"], letter["size"]) for letter in letters] == [("too-large", 1001)] * durable
+    dead_letters = await harness.dead_letters("orders.v1")
+    assert [(dead_letter["reason"], dead_letter["size"]) for dead_letter in dead_letters] == [
+        ("too-large", 1001)
+    ] * durable
 
 
-def test_memory_counts_a_reservation_until_its_last_reference_is_gone() -> None:
-    memory, notified = Memory(100), list[int]()
-    assert memory.has_room(1000), "an oversized body fits if nothing else is held"
-    first, second = Held(memory, 60), Held(memory, 40)
-    assert not memory.has_room(1)
-    memory.wait(50, lambda: notified.append(memory.held))
+def test_memory_budget_counts_reservation_until_last_reference_is_dropped() -> None:
+    memory, notified = MemoryBudget(100), list[int]()
+    assert memory.has_capacity(1000), "an oversized body fits if nothing else is held"
+    first, second = MemoryReservation(memory, 60), MemoryReservation(memory, 40)
+    assert not memory.has_capacity(1)
+    memory.call_when_available(50, lambda: notified.append(memory.reserved_bytes))
 
     del second
-    assert (memory.held, notified) == (60, [])
+    assert (memory.reserved_bytes, notified) == (60, [])
     del first
-    assert (memory.held, notified) == (0, [0])
+    assert (memory.reserved_bytes, notified) == (0, [0])
 
 
-def test_memory_limits_each_client_to_what_it_leaves_free() -> None:
-    memory, reservations, notified = Memory(100), list[Held](), list[str]()
+def test_memory_budget_limits_each_client_to_half_of_the_available_bytes() -> None:
+    memory, reservations, notified = MemoryBudget(100), list[MemoryReservation](), list[str]()
 
     def fill(client: str) -> int:
-        before = memory.held
-        while memory.has_room(1, client):
-            reservations.append(Held(memory, 1, client))
-        return memory.held - before
+        before = memory.reserved_bytes
+        while memory.has_capacity(1, client):
+            reservations.append(MemoryReservation(memory, 1, client))
+        return memory.reserved_bytes - before
 
-    assert memory.has_room(1000, "ann")
+    assert memory.has_capacity(1000, "ann")
     assert [fill(client) for client in ("ann", "bob", "eve")] == [50, 25, 12]
-    assert (memory.has_room(13, "joe"), memory.has_room(14, "joe")) == (True, False)
-    memory.wait(1, lambda: notified.append("ann"), "ann")
-    memory.wait(14, lambda: notified.append("joe"), "joe")
+    assert (memory.has_capacity(13, "joe"), memory.has_capacity(14, "joe")) == (True, False)
+    memory.call_when_available(1, lambda: notified.append("ann"), "ann")
+    memory.call_when_available(14, lambda: notified.append("joe"), "joe")
     del reservations[0]
     assert notified == ["joe"]
     del reservations[:30]
     assert notified == ["joe", "ann"]
     reservations.clear()
-    assert not memory._of, "clients without reservations are forgotten"
+    assert not memory._bytes_by_client, "clients without reservations are forgotten"

@@ -8,16 +8,16 @@ from typing import Any
 import pytest
 
 from meshq import Problem
-from meshq.core.http import Failed, Failure, Headers, HttpRequest, HttpResponse
-from meshq.core.traffic.limits import Unread
+from meshq.core.http import FailureKind, Headers, HttpRequest, HttpResponse, RequestFailure
+from meshq.core.traffic.limits import ResponseBufferBudget
 from meshq.link import frames
 from meshq.link.connection import Link, LinkExchange
 from meshq.link.frames import Pong
-from meshq_sidecar.inbound.links import Links
+from meshq_sidecar.inbound.links import LinkPool
 from tests.support.harness import Harness, Pod
 
 UPGRADE = {"Connection": "keep-alive, Upgrade", "Upgrade": "Meshq-Link/1"}
-API = [(b"Meshq-Api", b"1")]
+CSRF_HEADERS = [(b"Meshq-Api", b"1")]
 TOKEN = "secret-of-16-chars"
 SUBSCRIPTION = {"event": "paid", "path": "/paid"}
 
@@ -28,7 +28,7 @@ class Worker:
     def __init__(self, handler: Callable[[LinkExchange], None] | None = None, **options: Any) -> None:
         self.requests: list[LinkExchange] = []
         self.health = Pong()
-        self.link = Link(handler or self.requests.append, health=lambda: self.health, **options)
+        self.link = Link(handler or self.requests.append, get_health=lambda: self.health, **options)
 
     async def connect(self, pod: Pod, headers: str = "") -> None:
         reader, self.writer = await asyncio.open_connection("127.0.0.1", pod.port)
@@ -174,7 +174,7 @@ async def test_response_over_a_link_is_limited_by_max_body(harness: Harness, siz
 # --- an application without a port ------------------------------------------------------------------------------------
 
 
-async def test_app_without_a_port_serves_from_its_first_serving_link_on(harness: Harness) -> None:
+async def test_app_without_port_starts_serving_when_first_serving_link_opens(harness: Harness) -> None:
     orders = await harness.start_client("orders", "2.0.0", MESHQ_SERVES="1,2")
     callback = {"Prefer": "respond-async", "Meshq-Callback": "/done"}
     await open_link(harness, orders, serves=False)
@@ -198,7 +198,7 @@ async def test_calls_wait_in_the_queue_while_the_app_has_no_serving_link(harness
     running = orders.call("orders")
     (exchange,) = await harness.until(lambda: worker.requests)
 
-    worker.link.leave()
+    worker.link.send_goodbye()
     await harness.settle()
     status = await orders.status()
     assert (status["state"], status["consuming"], status["links"]) == ("unhealthy", False, 1)
@@ -207,21 +207,23 @@ async def test_calls_wait_in_the_queue_while_the_app_has_no_serving_link(harness
     call = orders.call("orders", "POST /later")
     assert (await harness.depth("meshq.orders.v1.call"), (await orders.status())["links"]) == ((1, 0), 0)
 
-    began = harness.now
+    started_at = harness.now
     await Worker(echo_target, serves=True).connect(orders)
     assert ((await call).body, (await orders.status())["state"]) == (b"/later", "ready")
-    assert harness.now - began < 0.1, "a new link is probed immediately"
+    assert harness.now - started_at < 0.1, "a new link is probed immediately"
 
 
-def test_request_without_a_link_or_a_port_fails_as_refused() -> None:
+def test_request_without_link_or_port_fails_with_connection_refused() -> None:
     # Not on the harness: the sidecar stops consuming when the last link ends, so only a race gets here.
-    outcomes: list[HttpResponse | Failed] = []
+    outcomes: list[HttpResponse | RequestFailure] = []
 
-    Links(None, 1000, lambda serves: None, Unread(2**20)).request(
+    LinkPool(None, 1000, lambda serves: None, ResponseBufferBudget(2**20)).request(
         HttpRequest(b"GET", b"/", [], None), 5, outcomes.append
     )
 
-    assert [outcome.failure for outcome in outcomes if isinstance(outcome, Failed)] == [Failure.REFUSED]
+    assert [outcome.kind for outcome in outcomes if isinstance(outcome, RequestFailure)] == [
+        FailureKind.CONNECTION_REFUSED
+    ]
 
 
 @pytest.mark.parametrize("closes", [False, True])
@@ -275,7 +277,7 @@ async def test_request_goes_to_the_link_with_the_fewest_open_requests(harness: H
     assert [len(worker.requests) for worker in workers] == [2, 4, 2]
 
 
-@pytest.mark.parametrize(("end", "status"), [("leave", 200), ("abort", 502)])
+@pytest.mark.parametrize(("end", "status"), [("send_goodbye", 200), ("abort", 502)])
 async def test_app_stays_ready_when_one_of_two_links_ends(harness: Harness, end: str, status: int) -> None:
     orders = await harness.start_client("orders")
     ending = await open_link(harness, orders)
@@ -293,7 +295,7 @@ async def test_app_stays_ready_when_one_of_two_links_ends(harness: Harness, end:
     assert (await orders.status())["links"] == 1
 
 
-async def test_app_is_healthy_if_any_link_is_and_gets_less_work_if_any_link_asks(harness: Harness) -> None:
+async def test_app_is_healthy_if_any_link_is_and_throttled_if_any_link_is_overloaded(harness: Harness) -> None:
     orders = await harness.start_client("orders")
     first, second = await open_link(harness, orders), await open_link(harness, orders, echo_target)
 
@@ -308,7 +310,7 @@ async def test_app_is_healthy_if_any_link_is_and_gets_less_work_if_any_link_asks
     assert (await orders.status())["checks"]["app"] == "database is down"
 
 
-async def test_link_that_does_not_answer_pings_gets_no_requests(harness: Harness) -> None:
+async def test_link_that_misses_pings_gets_no_requests(harness: Harness) -> None:
     orders = await harness.start_client("orders")
     (await open_link(harness, orders)).writer.transport.pause_reading()  # type: ignore[attr-defined]
     await wait_until_state(harness, orders, "unhealthy")
@@ -332,11 +334,11 @@ async def test_serving_link_takes_precedence_over_the_port_until_it_closes(harne
     await open_link(harness, orders, serves=False)
     assert (await orders.call("orders")).body == b"port"
 
-    unhandled = HttpResponse(404, [frames.UNHANDLED], b"link")
+    unhandled = HttpResponse(404, [frames.UNHANDLED_HEADER], b"link")
     worker = await open_link(harness, orders, lambda exchange: exchange.respond(unhandled))
     assert (await orders.call("orders")).body == b"link"
 
-    worker.link.leave()
+    worker.link.send_goodbye()
     await harness.settle()
     assert (await orders.call("orders")).body == b"port"
 
@@ -344,25 +346,25 @@ async def test_serving_link_takes_precedence_over_the_port_until_it_closes(harne
 @pytest.mark.parametrize(
     ("link_outcome", "port_status", "expected"),
     [
-        (HttpResponse(404, [frames.UNHANDLED], b"link"), 200, (200, b"port")),
-        (HttpResponse(405, [frames.UNHANDLED], b"link"), 405, (405, b"port")),
-        (HttpResponse(404, [frames.UNHANDLED], b"link"), 404, (404, b"port")),
-        (HttpResponse(200, [frames.UNHANDLED], b"link"), 200, (200, b"port")),  # both have an /openapi.json
-        (HttpResponse(200, [frames.UNHANDLED], b"link"), 404, (200, b"link")),
+        (HttpResponse(404, [frames.UNHANDLED_HEADER], b"link"), 200, (200, b"port")),
+        (HttpResponse(405, [frames.UNHANDLED_HEADER], b"link"), 405, (405, b"port")),
+        (HttpResponse(404, [frames.UNHANDLED_HEADER], b"link"), 404, (404, b"port")),
+        (HttpResponse(200, [frames.UNHANDLED_HEADER], b"link"), 200, (200, b"port")),  # both have an /openapi.json
+        (HttpResponse(200, [frames.UNHANDLED_HEADER], b"link"), 404, (200, b"link")),
         (HttpResponse(404, [], b"link"), None, (404, b"link")),
-        (Failed(Failure.BROKEN, ""), None, (502, b'{"ty')),
+        (RequestFailure(FailureKind.CONNECTION_BROKEN, ""), None, (502, b'{"ty')),
     ],
 )
-async def test_request_that_no_handler_takes_goes_to_the_port(
-    harness: Harness, link_outcome: HttpResponse | Failed, port_status: int | None, expected: tuple[int, bytes]
+async def test_request_unhandled_by_link_falls_back_to_http_port(
+    harness: Harness, link_outcome: HttpResponse | RequestFailure, port_status: int | None, expected: tuple[int, bytes]
 ) -> None:
     orders = await harness.start("orders")
     orders.app.respond_with(port_status or 200, b"port")
-    worker = await open_link(harness, orders, port=True)
+    worker = await open_link(harness, orders, has_port=True)
     call = orders.call("orders", "POST /")
     (exchange,) = await harness.until(lambda: worker.requests)
 
-    exchange.fail(link_outcome) if isinstance(link_outcome, Failed) else exchange.respond(link_outcome)
+    exchange.fail(link_outcome) if isinstance(link_outcome, RequestFailure) else exchange.respond(link_outcome)
 
     response = await call
     assert (response.status, response.body[:4]) == expected
@@ -371,13 +373,13 @@ async def test_request_that_no_handler_takes_goes_to_the_port(
 
 async def test_link_and_port_share_one_app_timeout(harness: Harness) -> None:
     orders = await harness.start("orders", MESHQ_APP_TIMEOUT="7s")
-    worker = await open_link(harness, orders, port=True)
-    call, began = orders.call("orders", "POST /"), harness.now
+    worker = await open_link(harness, orders, has_port=True)
+    call, started_at = orders.call("orders", "POST /"), harness.now
 
     await asyncio.sleep(3)
-    worker.requests[0].respond(HttpResponse(404, [frames.UNHANDLED]))
+    worker.requests[0].respond(HttpResponse(404, [frames.UNHANDLED_HEADER]))
 
-    assert ((await call).error, harness.now - began) == ("deadline", pytest.approx(7))
+    assert ((await call).error, harness.now - started_at) == ("deadline", pytest.approx(7))
 
 
 @pytest.mark.parametrize(("health_path", "ready"), [("", True), ("/health", False)])
@@ -386,8 +388,8 @@ async def test_port_that_stays_closed_for_three_seconds_is_ignored_unless_it_has
 ) -> None:
     orders = harness.create("orders", MESHQ_APP_HEALTH=health_path)
     await orders.start()
-    unhandled = HttpResponse(404, [frames.UNHANDLED], b"link")
-    await open_link(harness, orders, lambda exchange: exchange.respond(unhandled), port=True)
+    unhandled = HttpResponse(404, [frames.UNHANDLED_HEADER], b"link")
+    await open_link(harness, orders, lambda exchange: exchange.respond(unhandled), has_port=True)
 
     await asyncio.sleep(2.7)
     assert not await orders.is_ready()
@@ -399,7 +401,7 @@ async def test_port_that_stays_closed_for_three_seconds_is_ignored_unless_it_has
 async def test_port_that_closes_later_makes_the_app_unhealthy_and_requeues_its_calls(harness: Harness) -> None:
     orders = await harness.start("orders")
     await open_link(
-        harness, orders, lambda exchange: exchange.respond(HttpResponse(404, [frames.UNHANDLED])), port=True
+        harness, orders, lambda exchange: exchange.respond(HttpResponse(404, [frames.UNHANDLED_HEADER])), has_port=True
     )
     await asyncio.sleep(4)
 
@@ -410,9 +412,9 @@ async def test_port_that_closes_later_makes_the_app_unhealthy_and_requeues_its_c
     assert (await harness.depth("meshq.orders.v1.call"), await orders.is_ready()) == ((1, 0), False)
 
 
-async def test_link_can_ask_for_less_work_although_the_port_does_not(harness: Harness) -> None:
+async def test_overloaded_link_reduces_capacity_even_if_http_port_is_healthy(harness: Harness) -> None:
     orders = await harness.start("orders")
-    (await open_link(harness, orders, port=True)).health = Pong("", True)
+    (await open_link(harness, orders, has_port=True)).health = Pong("", True)
 
     await asyncio.sleep(5.5)
 
@@ -429,7 +431,7 @@ async def test_drain_finishes_the_requests_of_a_link_and_then_closes_it(harness:
     (exchange,) = await harness.until(lambda: worker.requests)
     hook = orders.admin("GET /drained?timeout=25s", headers={"Host": "10.0.0.7:3601"})
 
-    response = await worker.send("POST /v1/self/drain", API)
+    response = await worker.send("POST /v1/self/drain", CSRF_HEADERS)
     assert (response.status, json.loads(response.body)) == (202, {"state": "draining", "inFlight": 1, "drained": False})
     shutdown = orders.terminate()
     # A handler that is finishing may still make calls, but gets no new requests.
@@ -444,7 +446,7 @@ async def test_drain_finishes_the_requests_of_a_link_and_then_closes_it(harness:
     assert worker.link.closed.is_set()
 
 
-async def test_sdk_call_that_is_pending_at_shutdown_is_answered_while_new_calls_fail(harness: Harness) -> None:
+async def test_pending_sdk_call_completes_at_shutdown_while_new_calls_fail(harness: Harness) -> None:
     orders, checkout = await harness.start("orders"), await harness.start_client("checkout")
     mesh = checkout.sdk(health_timeout=2)
     pending = harness.spawn(mesh.call("orders", "POST /pending"))

@@ -50,17 +50,17 @@ async def test_mirrored_call_with_a_reply_address_gets_no_reply(
 ) -> None:
     mirror = await harness.start("orders", "2.0.0")
     mirror.app.handler = lambda request: request.reset() if fails else request.respond()
-    copy = Request("m1", "GET", b"/", [(b"Host", b"localhost")], None, "checkout", mirrored=True)
-    copy = copy._replace(accepted_ms=accepted_ms, answer_to="checkout.i.1" if accepted_ms else "")
+    mirrored = Request("m1", "GET", b"/", [(b"Host", b"localhost")], None, "checkout", mirrored=True)
+    mirrored = mirrored._replace(accepted_ms=accepted_ms, reply_copy_to="checkout.i.1" if accepted_ms else "")
     key = queue.removeprefix("meshq.")
 
     await harness.publish_raw(
-        Publication(topology.CALLS, key, encode(copy), "m1", "call", "checkout.results"), "checkout"
+        Publication(topology.CALLS_EXCHANGE, key, encode(mirrored), "m1", "call", "checkout.results"), "checkout"
     )
 
     failure = "bad-gateway" if queue == CALLS else "attempts"
     await assert_discarded(harness, mirror, queue, failure if fails else "")
-    assert "start" not in mirror.store.calls, "a mirrored call cannot be cancelled"
+    assert "mark_started" not in mirror.store.calls, "a mirrored call cannot be cancelled"
 
 
 @pytest.mark.parametrize(
@@ -125,6 +125,6 @@ async def test_failed_durable_mirrored_call_is_neither_retried_nor_dead_lettered
         await checkout.send("orders", headers={"Meshq-Key": key} if key else {})
         (await mirror.app.next_request()).respond(response_status)
 
-    queue = topology.key_queue("orders.v2", topology.partition_of(key)) if key else WORK
+    queue = topology.key_queue("orders.v2", topology.get_partition(key)) if key else WORK
     await assert_discarded(harness, mirror, queue, reason)
     assert len(mirror.app.requests) == 2

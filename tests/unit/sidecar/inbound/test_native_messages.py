@@ -8,18 +8,18 @@ from typing import Any, NamedTuple
 import pytest
 
 from meshq.adapters.amqp.consumer import AmqpDelivery
-from meshq.core.interop.amqp_mapping import MAX_HEADERS, MOST_BYTES
+from meshq.core.interop.amqp_mapping import MAX_HEADERS, MAX_TOTAL_HEADER_BYTES
 from meshq.core.protocol.message import CONTENT_TYPE, NativeMessage, Request, encode
 from meshq.core.protocol.topology import Binding, ExchangeSpec, Queue, Topology, subscription_queue
-from meshq.interfaces import Publication, Published
+from meshq.interfaces import Publication, PublishOutcome
 from meshq_sidecar.inbound.job import as_request, stable_id
-from tests.support.amqp_fields import FIELDS, nested_arrays, with_headers
+from tests.support.amqp_fields import FIELD_CASES, encode_header_properties, nested_arrays
 from tests.support.harness import Harness, Pod
 from tests.support.harness.mesh import NativeDelivery
 
 WORK = "meshq.orders.v1.work"
 FROM_QUEUE, FROM_EXCHANGE = {"queue": "invoices"}, {"exchange": "shop", "key": "#"}
-OWN_QUEUE = subscription_queue("orders", "invoices", "queue invoices")
+RETRY_QUEUE = subscription_queue("orders", "invoices", "queue invoices")
 BOUND_QUEUE = subscription_queue("orders", "invoices", "exchange shop key #")
 EXTERNAL = Topology(
     (ExchangeSpec("shop"),),
@@ -39,9 +39,10 @@ async def publish(
     harness: Harness, body: bytes = b"raw", *, queue: str = "", reply_to: str = "", id: str = "m1", **properties: Any
 ) -> None:
     """Publish to the external exchange, or directly to `queue`."""
-    plain = {"content_type": "text/plain", **properties}
+    native_properties = {"content_type": "text/plain", **properties}
     await harness.publish_raw(
-        Publication("" if queue else "shop", queue, body, id, "", reply_to, plain=plain), "legacy"
+        Publication("" if queue else "shop", queue, body, id, "", reply_to, native_properties=native_properties),
+        "legacy",
     )
 
 
@@ -51,13 +52,13 @@ async def publish_task(harness: Harness, id: str, reply_to: str = "", **headers:
 
 
 def native_publications(pod: Pod) -> list[Any]:
-    return [publication for publication in pod.broker.published if publication.plain is not None]
+    return [publication for publication in pod.broker.published if publication.native_properties is not None]
 
 
 async def reported_failures(harness: Harness) -> tuple[int, int]:
     """Return the counts in the next scaling report: failed attempts, and 5xx responses that a client received."""
     await asyncio.sleep(10)
-    (work,) = (await harness.registry.reports())[0].report.work.values()
+    (work,) = (await harness.registry.get_reports())[0].report.inbound.values()
     return work.failed, work.errors
 
 
@@ -74,14 +75,19 @@ async def test_native_message_in_mesh_queue_is_retried_dead_lettered_and_replaye
     for status in statuses:
         (await orders.app.next_request()).respond(status)
 
-    (letter,) = await harness.dead_letters("orders.v1")
-    assert (letter["attempts"], await harness.depth(queue)) == (len(statuses), (0, 0))
-    assert (await harness.control("POST /v1/dead/orders.v1/replay", json={"ids": [letter["id"]]})).status == 200
+    (dead_letter,) = await harness.dead_letters("orders.v1")
+    assert (dead_letter["attempts"], await harness.depth(queue)) == (len(statuses), (0, 0))
+    assert (await harness.control("POST /v1/dead/orders.v1/replay", json={"ids": [dead_letter["id"]]})).status == 200
     await orders.app.next_request()
 
     assert [request.attempt for request in orders.app.requests] == [*range(1, len(statuses) + 1), 1]
     for request in orders.app.requests:
-        assert (request.id, request.method, request.target, request.body) == (letter["id"], "POST", "/", b"\x00\xff")
+        assert (request.id, request.method, request.target, request.body) == (
+            dead_letter["id"],
+            "POST",
+            "/",
+            b"\x00\xff",
+        )
         assert [request.headers[name] for name in ("Content-Type", "X", "Meshq-Durable")] == ["text/plain", "1", "1"]
         assert "Meshq-Caller" not in request.headers
 
@@ -107,9 +113,9 @@ async def test_every_attempt_uses_method_and_path_template_of_subscription(harne
         assert (request.method, request.target, request.attempt) == ("PUT", "/invoices/paid", attempt)
         request.respond(status)
 
-    letters = await harness.dead_letters("orders.v1")
-    assert [(letter["id"], letter["reason"]) for letter in letters] == [("no-type", "bad-request")]
-    assert await harness.depth(OWN_QUEUE if source is FROM_QUEUE else BOUND_QUEUE) == (0, 0)
+    dead_letters = await harness.dead_letters("orders.v1")
+    assert [(dead_letter["id"], dead_letter["reason"]) for dead_letter in dead_letters] == [("no-type", "bad-request")]
+    assert await harness.depth(RETRY_QUEUE if source is FROM_QUEUE else BOUND_QUEUE) == (0, 0)
 
 
 @pytest.mark.parametrize(
@@ -127,7 +133,7 @@ async def test_external_client_cannot_pass_off_its_message_as_a_mesh_record(
     await harness.control("POST /v1/dead/orders.v1/replay", json={"ids": ["m1"]})
 
     await orders.app.next_request()
-    assert [(each.method, each.target, each.body) for each in orders.app.requests] == [("POST", "/invoices", body)] * 2
+    assert [(item.method, item.target, item.body) for item in orders.app.requests] == [("POST", "/invoices", body)] * 2
 
 
 async def test_message_of_external_queue_is_requeued_there_only_once(harness: Harness) -> None:
@@ -139,12 +145,12 @@ async def test_message_of_external_queue_is_requeued_there_only_once(harness: Ha
 
     for depths in ([(1, 3), (0, 0)], [(0, 3), (1, 0)]):
         await orders.api("POST /v1/self/pause", json={})
-        assert [await harness.depth(queue) for queue in ("invoices", OWN_QUEUE)] == depths
+        assert [await harness.depth(queue) for queue in ("invoices", RETRY_QUEUE)] == depths
         await orders.api("POST /v1/self/resume")
         await harness.settle()
 
 
-async def test_message_is_not_started_while_the_copy_that_requeues_it_is_unconfirmed(harness: Harness) -> None:
+async def test_message_is_not_started_while_its_republish_is_unconfirmed(harness: Harness) -> None:
     orders = await start(harness)
     for number in range(4):
         await publish(harness, id=f"m{number}")
@@ -171,7 +177,7 @@ async def test_redelivery_in_transit_at_pause_is_not_requeued_to_external_queue(
         assert await harness.depth("invoices") == (0, 1)
         await orders.api("POST /v1/self/pause", json={})
 
-    assert [await harness.depth(queue) for queue in ("invoices", OWN_QUEUE)] == [(0, 0), (1, 0)]
+    assert [await harness.depth(queue) for queue in ("invoices", RETRY_QUEUE)] == [(0, 0), (1, 0)]
 
 
 async def test_identical_ordered_messages_each_start_at_first_attempt_after_reconnect(harness: Harness) -> None:
@@ -200,7 +206,7 @@ async def test_lost_acknowledgement_does_not_cover_message_with_other_properties
     with harness.faults.outage("broker", orders):
         request.respond()
         await publish(harness, type="second")
-        first, second = (await (await harness.broker_client()).peek("invoices", 2)).deliveries
+        first, second = (await (await harness.broker_client()).browse("invoices", 2)).deliveries
         first.ack()  # as if another instance had processed the first message, and requeued the second
         second.requeue()
         await harness.settle()
@@ -211,20 +217,25 @@ async def test_lost_acknowledgement_does_not_cover_message_with_other_properties
 async def test_celery_task_with_future_eta_does_not_block_ordered_queue(harness: Harness) -> None:
     orders = await start(harness, FROM_EXCHANGE, mode="ordered", celery=True)
     orders.app.respond_with(200)
-    began = harness.now
+    started_at = harness.now
 
     await publish_task(harness, "later", eta=datetime.fromtimestamp(harness.now_ms / 1000 + 20, UTC).isoformat())
     await publish_task(harness, "now")
     await asyncio.sleep(22)
 
-    assert [(each.id, round(each.received_at - began)) for each in orders.app.requests] == [("now", 0), ("later", 20)]
+    assert [(item.id, round(item.received_at - started_at)) for item in orders.app.requests] == [
+        ("now", 0),
+        ("later", 20),
+    ]
 
 
 async def publish_encoded(harness: Harness, properties: bytes, body: bytes = b"raw", queue: str = "invoices") -> None:
-    await harness.publish_raw(Publication("", queue, body, "", "", plain={}, encoded_properties=properties), "legacy")
+    await harness.publish_raw(
+        Publication("", queue, body, "", "", native_properties={}, encoded_properties=properties), "legacy"
+    )
 
 
-UNDECODABLE = with_headers({b"deep": nested_arrays(100)})
+UNDECODABLE = encode_header_properties({b"deep": nested_arrays(100)})
 
 
 @pytest.mark.parametrize("queue", [WORK, "meshq.orders.v1.call", "invoices"])
@@ -245,9 +256,9 @@ async def test_message_with_unreadable_properties_is_dead_lettered_and_never_rep
         assert await harness.depth(queue) == (0, 0)
     replayed = await harness.control("POST /v1/dead/orders.v1/replay", json={"all": True})
 
-    (letter,) = await harness.dead_letters("orders.v1")
-    assert (letter["reason"], letter["size"], replayed.json()["kept"]) == ("undecodable", len(body), 1)
-    assert (letter["externalQueue"], orders.app.requests) == ("invoices" if queue == "invoices" else None, [])
+    (dead_letter,) = await harness.dead_letters("orders.v1")
+    assert (dead_letter["reason"], dead_letter["size"], replayed.json()["kept"]) == ("undecodable", len(body), 1)
+    assert (dead_letter["externalQueue"], orders.app.requests) == ("invoices" if queue == "invoices" else None, [])
     if has_bug:
         harness.exceptions.remove(bug)
 
@@ -265,9 +276,9 @@ async def test_path_template_and_filter_use_the_original_name_and_value_of_a_hea
 # --- returning dead letters -------------------------------------------------------------------------------------------
 
 
-async def take(harness: Harness, queue: str) -> list[Any]:
+async def peek_queue(harness: Harness, queue: str) -> list[Any]:
     await harness.settle()
-    return list((await (await harness.broker_client()).peek(queue, 10)).deliveries)
+    return list((await (await harness.broker_client()).browse(queue, 10)).deliveries)
 
 
 @pytest.mark.parametrize("max_message", [2**20, 30_000], ids=["both bodies fit", "only one body fits"])
@@ -284,13 +295,13 @@ async def test_celery_task_is_returned_with_its_original_body_after_retries(harn
 
     assert [request.json() for request in orders.app.requests] == [{"args": ["x" * 20_000], "kwargs": {}}] * 2
     assert (result.code, await harness.dead_letters("orders.v1")) == (0, [])
-    assert [returned.body for returned in await take(harness, "invoices")] == [body]
+    assert [returned.body for returned in await peek_queue(harness, "invoices")] == [body]
 
 
 async def test_undecodable_message_is_replayed_after_the_subscription_is_corrected(harness: Harness) -> None:
     orders = await start(harness, celery=True)
     await publish(harness, b"not a task")
-    assert [each["reason"] for each in await harness.dead_letters("orders.v1")] == ["undecodable"]
+    assert [item["reason"] for item in await harness.dead_letters("orders.v1")] == ["undecodable"]
     await orders.stop()
     orders = await start(harness)
 
@@ -311,8 +322,8 @@ async def test_dead_letter_from_an_exchange_is_returned_only_to_a_named_external
     assert (await return_all(queue=WORK)).status == 400
     assert [(await return_all(**options)).json()["kept"] for options in ({}, {"queue": "missing"})] == [1, 1]
     for dry_run, depth in ((True, 0), (False, 1)):
-        (letter,) = (await return_all(queue="rejected", dryRun=dry_run)).json()["letters"]
-        assert (letter["outcome"], letter["queue"]) == ("returned", "rejected")
+        (dead_letter,) = (await return_all(queue="rejected", dryRun=dry_run)).json()["letters"]
+        assert (dead_letter["outcome"], dead_letter["queue"]) == ("returned", "rejected")
         assert (await harness.depth("rejected"), len(await harness.dead_letters("orders.v1"))) == (
             (depth, 0),
             1 - depth,
@@ -325,7 +336,7 @@ async def test_dead_letter_from_an_exchange_is_returned_only_to_a_named_external
         None,
         NativeMessage(WORK, bytes(2)),
         NativeMessage("invoices", b"\x80\x00\x09cut"),
-        NativeMessage("invoices", with_headers({b"a": b"?"})),
+        NativeMessage("invoices", encode_header_properties({b"a": b"?"})),
     ],
     ids=["mesh message", "mesh queue", "truncated properties", "unknown field type"],
 )
@@ -359,8 +370,15 @@ async def test_waiting_client_gets_any_response_and_nothing_is_retried(
 
     assert await harness.depth("invoices") == (0, 0)
     (reply,) = orders.broker.published
-    assert (reply.key, reply.body, reply.plain["headers"]["http-status"]) == (reply_to, b"body", status)
-    assert (reply.plain["correlation_id"], reply.plain["content_type"]) == (b"c-7", "application/octet-stream")
+    assert (reply.routing_key, reply.body, reply.native_properties["headers"]["http-status"]) == (
+        reply_to,
+        b"body",
+        status,
+    )
+    assert (reply.native_properties["correlation_id"], reply.native_properties["content_type"]) == (
+        b"c-7",
+        "application/octet-stream",
+    )
     assert await orders.metric("meshq_results_unroutable_total") == 0
     assert await reported_failures(harness) == (0, int(status == 503))
 
@@ -374,8 +392,8 @@ async def test_client_does_not_get_the_stored_reply_of_a_client_with_other_crede
         await publish(harness, id=f"m{index}", reply_to="berlin", headers=headers)
         await asyncio.sleep(1)
 
-    assert len(await take(harness, "berlin")) == 3
-    assert [each.headers["Amqp-Header-Authorization"] for each in orders.app.requests] == ["Bearer a", "Bearer b"]
+    assert len(await peek_queue(harness, "berlin")) == 3
+    assert [item.headers["Amqp-Header-Authorization"] for item in orders.app.requests] == ["Bearer a", "Bearer b"]
 
 
 async def test_reply_restores_prefixed_names_and_encoded_values(harness: Harness) -> None:
@@ -387,7 +405,7 @@ async def test_reply_restores_prefixed_names_and_encoded_values(harness: Harness
     await publish(harness, reply_to="berlin")
     await asyncio.sleep(1)
 
-    (reply,) = await take(harness, "berlin")
+    (reply,) = await peek_queue(harness, "berlin")
     expected = {"origin": "web-1", "cloudEvents:id": b"\0\xff", "note": "a\nb", **unchanged}
     assert expected.items() <= reply.properties()["headers"].items()
 
@@ -415,7 +433,7 @@ async def test_error_response_that_no_client_receives_is_retried(harness: Harnes
     retry.respond()
 
     assert (retry.attempt, await harness.depth("invoices")) == (2, (0, 0))
-    assert (await harness.depth(OWN_QUEUE), await harness.dead_letters("orders.v1")) == ((0, 0), [])
+    assert (await harness.depth(RETRY_QUEUE), await harness.dead_letters("orders.v1")) == ((0, 0), [])
     assert await reported_failures(harness) == (1, 0)
 
 
@@ -424,7 +442,7 @@ async def test_waiting_client_gets_502_if_its_message_is_dead_lettered(harness: 
     await publish(harness, reply_to="berlin")
 
     assert (await harness.depth("invoices"), await harness.depth("berlin")) == ((0, 0), (1, 0))
-    assert [reply.plain["headers"]["http-status"] for reply in native_publications(orders)] == [502]
+    assert [reply.native_properties["headers"]["http-status"] for reply in native_publications(orders)] == [502]
 
 
 @pytest.mark.parametrize(("ignore_result", "expected"), [(False, ["t1", "t4", "t2", "t3"]), (True, ["t4", "t2", "t3"])])
@@ -440,21 +458,25 @@ async def test_celery_client_gets_a_failure_for_every_task_of_a_dead_lettered_ch
         harness, body, reply_to="berlin", correlation_id="t1", content_type="application/json", headers=headers
     )
 
-    replies = await take(harness, "berlin")
+    replies = await peek_queue(harness, "berlin")
     results = [json.loads(reply.body) for reply in replies]
     assert [(result["task_id"], result["status"]) for result in results] == [(name, "FAILURE") for name in expected]
     assert [reply.properties()["correlation_id"] for reply in replies] == expected
-    assert ([letter["id"] for letter in await harness.dead_letters("orders.v1")], orders.app.requests) == (["t1"], [])
+    assert ([dead_letter["id"] for dead_letter in await harness.dead_letters("orders.v1")], orders.app.requests) == (
+        ["t1"],
+        [],
+    )
 
 
 async def test_celery_client_gets_a_failure_if_the_headers_of_its_task_are_undecodable(harness: Harness) -> None:
     await start(harness, celery=True)
     properties = b"\x26\x00" + UNDECODABLE[2:] + b"\x02t1\x06berlin"  # with correlation_id and reply_to
     await harness.publish_raw(
-        Publication("", "invoices", b"", "", "", "berlin", plain={}, encoded_properties=properties), "legacy"
+        Publication("", "invoices", b"", "", "", "berlin", native_properties={}, encoded_properties=properties),
+        "legacy",
     )
 
-    (reply,) = await take(harness, "berlin")
+    (reply,) = await peek_queue(harness, "berlin")
     assert reply.properties()["correlation_id"] == "t1"
     assert json.loads(reply.body).items() >= {"task_id": "t1", "status": "FAILURE"}.items()
 
@@ -482,7 +504,10 @@ async def test_clients_with_identical_messages_get_their_own_replies_after_recon
         request.respond(200, request.headers["Amqp-Reply-To"].encode())
 
     assert await harness.depth("invoices") == (0, 0)
-    assert [(each.key, each.body) for each in orders.broker.published] == [("berlin", b"berlin"), ("paris", b"paris")]
+    assert [(item.routing_key, item.body) for item in orders.broker.published] == [
+        ("berlin", b"berlin"),
+        ("paris", b"paris"),
+    ]
 
 
 @pytest.mark.parametrize(
@@ -507,25 +532,25 @@ async def test_reply_over_size_limit_becomes_502(
 
     assert (await harness.depth("invoices"), await harness.depth("berlin")) == ((0, 0), (1, 0))
     reply = native_publications(orders)[-1]
-    assert (reply.plain["headers"]["http-status"], expected in reply.body) == (502, True)
+    assert (reply.native_properties["headers"]["http-status"], expected in reply.body) == (502, True)
 
 
 # --- an external dead-letter queue ------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("failure", "times", "kept_by_mesh"),
+    ("failure", "times", "stays_in_mesh"),
     [
-        (Published.REFUSED, 4, False),
-        (Published.REFUSED, 5, True),
-        (Published.UNKNOWN, 4, False),
-        (Published.AWAY, 6, False),
-        (Published.FULL, 6, False),
-        (Published.UNROUTABLE, 1, True),
+        (PublishOutcome.REJECTED, 4, False),
+        (PublishOutcome.REJECTED, 5, True),
+        (PublishOutcome.UNKNOWN, 4, False),
+        (PublishOutcome.UNAVAILABLE, 6, False),
+        (PublishOutcome.FULL, 6, False),
+        (PublishOutcome.UNROUTABLE, 1, True),
     ],
 )
 async def test_dead_letter_goes_to_external_queue_or_else_stays_in_mesh(
-    harness: Harness, failure: Published, times: int, kept_by_mesh: bool
+    harness: Harness, failure: PublishOutcome, times: int, stays_in_mesh: bool
 ) -> None:
     orders = await start(harness, deadLetters={"queue": "rejected"})
     orders.app.respond_with(422)
@@ -535,12 +560,12 @@ async def test_dead_letter_goes_to_external_queue_or_else_stays_in_mesh(
     assert await harness.depth("invoices") == (0, int(times > 1))
     await asyncio.sleep(times)
 
-    assert (await harness.depth("invoices"), await harness.depth("rejected")) == ((0, 0), (int(not kept_by_mesh), 0))
-    assert len(await harness.dead_letters("orders.v1")) == kept_by_mesh
-    for letter in await take(harness, "rejected"):
-        properties = letter.properties()
+    assert (await harness.depth("invoices"), await harness.depth("rejected")) == ((0, 0), (int(not stays_in_mesh), 0))
+    assert len(await harness.dead_letters("orders.v1")) == stays_in_mesh
+    for dead_letter in await peek_queue(harness, "rejected"):
+        properties = dead_letter.properties()
         headers = [properties["headers"][f"meshq-{name}"] for name in ("reason", "status", "attempts")]
-        assert (properties["message_id"], letter.body, headers) == ("m1", b"raw", ["rejected", 422, 1])
+        assert (properties["message_id"], dead_letter.body, headers) == ("m1", b"raw", ["rejected", 422, 1])
 
 
 async def test_dead_letter_stays_in_mesh_if_external_queue_is_denied(harness: Harness) -> None:
@@ -570,7 +595,7 @@ class FakeDelivery(NamedTuple):
     user_id: str = ""
     redelivered: bool = False
     queue: str = "meshq.orders.v2.call"
-    live: bool = True
+    can_settle: bool = True
     encoded_properties: bytes = bytes(2)
 
     def properties(self) -> dict[str, Any]:
@@ -605,9 +630,9 @@ def test_charset_in_content_encoding_does_not_become_http_content_encoding() -> 
 
 
 def test_every_field_type_becomes_a_lossless_header_value() -> None:
-    header = bytes(12) + with_headers({name: encoded for name, (encoded, _) in FIELDS.items()})
+    header = bytes(12) + encode_header_properties({name: encoded for name, (encoded, _) in FIELD_CASES.items()})
     request = as_request(AmqpDelivery(None, "invoices", 1, False, header, b"", b"", b""))
-    assert dict(request.headers[1:]) == {name: expected for name, (_, expected) in FIELDS.items()}
+    assert dict(request.headers[1:]) == {name: expected for name, (_, expected) in FIELD_CASES.items()}
 
 
 @pytest.mark.parametrize(
@@ -619,7 +644,7 @@ def test_every_field_type_becomes_a_lossless_header_value() -> None:
         *("Amqp-Header-Origin", "", "x" * 250 + " "),
     ],
 )
-def test_header_with_a_meaning_in_http_or_the_mesh_is_prefixed(name: str) -> None:
+def test_header_reserved_by_http_or_meshq_is_prefixed(name: str) -> None:
     assert as_request(FakeDelivery(table={name: "tenant", "tenant": "a"})).headers == [
         (b"Host", b"localhost"),
         (b"Content-Type", b"application/json"),
@@ -639,7 +664,7 @@ def test_tracing_and_idempotency_headers_keep_their_names() -> None:
     assert [name for name, _ in request.headers[2:]] == names
 
 
-def test_header_stands_in_for_a_missing_content_property() -> None:
+def test_header_is_fallback_for_missing_content_property() -> None:
     headers = dict(as_request(FakeDelivery(table={"Content-Encoding": "gzip"})).headers)
     assert headers[b"Content-Encoding"] == headers[b"Amqp-Header-Content-Encoding"] == b"gzip"
 
@@ -653,24 +678,31 @@ def test_headers_beyond_the_limits_are_listed_and_never_truncated(size: int) -> 
     assert last == b"Amqp-Omitted-Headers"
     assert delivered == {name: value for name, value in table.items() if name.encode() not in set(omitted.split(b","))}
     assert len(all_headers) <= MAX_HEADERS
-    assert sum(len(name) + len(value) for name, value in all_headers) <= MOST_BYTES
+    assert sum(len(name) + len(value) for name, value in all_headers) <= MAX_TOTAL_HEADER_BYTES
 
 
 def test_invalid_message_id_is_replaced() -> None:
     assert as_request(FakeDelivery(message_id="order-7")).id == "order-7"
-    made = [as_request(FakeDelivery(message_id=ident)).id for ident in ("", "a b", "x" * 65)]
-    assert len(set(made)) == 3
-    assert all(ident.startswith("foreign-") for ident in made)
+    generated_ids = [as_request(FakeDelivery(message_id=message_id)).id for message_id in ("", "a b", "x" * 65)]
+    assert len(set(generated_ids)) == 3
+    assert all(message_id.startswith("foreign-") for message_id in generated_ids)
 
 
 def test_message_without_id_is_identified_by_its_content() -> None:
-    def ident(**fields: Any) -> str:
+    def content_id(**fields: Any) -> str:
         return stable_id(as_request(FakeDelivery(**fields)))
 
-    assert ident(message_id="order-7") == "order-7"
-    assert ident() == ident(table={"x-delivery-count": 1}), "a redelivery keeps its id"
-    others = [{"timestamp": 17}, {"message_id": "a b"}, {"type": "paid"}, {"reply_to": "berlin"}]
+    assert content_id(message_id="order-7") == "order-7"
+    assert content_id() == content_id(table={"x-delivery-count": 1}), "a redelivery keeps its id"
+    variations = [{"timestamp": 17}, {"message_id": "a b"}, {"type": "paid"}, {"reply_to": "berlin"}]
     assert (
-        len({ident(), ident(body=b"other"), ident(table={"tenant": "berlin"}), *(ident(more=more) for more in others)})
+        len(
+            {
+                content_id(),
+                content_id(body=b"other"),
+                content_id(table={"tenant": "berlin"}),
+                *(content_id(more=more) for more in variations),
+            }
+        )
         == 7
     )

@@ -12,7 +12,7 @@ from tests.support.harness import AppRequest, Harness, Pod, Response
 
 KEYS = {"a": "a", "b": "b6", "c": "b14"}
 """The first letter of a test message's name selects its ordering key. All these keys are in one partition."""
-(PARTITION,) = {topology.partition_of(key) for key in KEYS.values()}
+(PARTITION,) = {topology.get_partition(key) for key in KEYS.values()}
 QUEUE = f"meshq.orders.v1.key.{PARTITION}"
 
 
@@ -42,7 +42,9 @@ async def expect(pod: Pod, name: str, attempt: int = 1) -> AppRequest:
 
 
 async def publish_raw(harness: Harness, body: bytes) -> None:
-    await harness.publish_raw(Publication(topology.CALLS, f"orders.v1.key.{PARTITION}", body, "m1", "call"), "checkout")
+    await harness.publish_raw(
+        Publication(topology.CALLS_EXCHANGE, f"orders.v1.key.{PARTITION}", body, "m1", "call"), "checkout"
+    )
 
 
 async def pause(pod: Pod) -> None:
@@ -59,7 +61,7 @@ async def reconnect(harness: Harness, pod: Pod) -> None:
     await harness.settle()
 
 
-def names(pod: Pod) -> list[str]:
+def received_names(pod: Pod) -> list[str]:
     return [request.target[1:] for request in pod.app.requests]
 
 
@@ -70,7 +72,7 @@ async def test_calls_of_one_key_run_in_order_while_other_keys_run_concurrently(h
     orders, checkout = await start(harness)
     await send(checkout, "a1", "a2", "a3", "b1", "b2")
     a1, b1 = await expect(orders, "a1"), await expect(orders, "b1")
-    assert (b1.headers["Meshq-Key"], await harness.depth(QUEUE), names(orders)) == ("b6", (0, 5), ["a1", "b1"])
+    assert (b1.headers["Meshq-Key"], await harness.depth(QUEUE), received_names(orders)) == ("b6", (0, 5), ["a1", "b1"])
 
     b1.respond()
     (await expect(orders, "b2")).respond()
@@ -81,7 +83,9 @@ async def test_calls_of_one_key_run_in_order_while_other_keys_run_concurrently(h
     assert await harness.depth(QUEUE) == (0, 0)
 
 
-@pytest.mark.parametrize(("status", "exchange"), [(200, topology.REPLIES), (400, topology.DEAD)])
+@pytest.mark.parametrize(
+    ("status", "exchange"), [(200, topology.REPLIES_EXCHANGE), (400, topology.DEAD_LETTER_EXCHANGE)]
+)
 async def test_next_call_of_key_waits_until_previous_is_settled(harness: Harness, status: int, exchange: str) -> None:
     orders, checkout = await start(harness)
     await send(checkout, "a1", "a2")
@@ -89,7 +93,7 @@ async def test_next_call_of_key_waits_until_previous_is_settled(harness: Harness
     with harness.faults.hold_confirms(orders, exchange=exchange):
         (await expect(orders, "a1")).respond(status)
         await asyncio.sleep(2)
-        assert names(orders) == ["a1"]
+        assert received_names(orders) == ["a1"]
 
     await expect(orders, "a2")
 
@@ -107,10 +111,15 @@ async def test_poison_message_blocks_only_its_key_until_it_is_dead_lettered(harn
     third.respond(500)
     (await expect(orders, "a2")).respond()
 
-    assert [round(each.received_at - first.received_at, 1) for each in (second, third)] == [1, 1 + 7 + 5]
-    (letter,) = await harness.dead_letters("orders.v1")
-    assert (letter["id"], letter["reason"], letter["attempts"], letter["status"]) == (poison, "attempts", 3, 500)
-    assert topology.DELAY not in {publication.exchange for publication in orders.broker.published}
+    assert [round(item.received_at - first.received_at, 1) for item in (second, third)] == [1, 1 + 7 + 5]
+    (dead_letter,) = await harness.dead_letters("orders.v1")
+    assert (dead_letter["id"], dead_letter["reason"], dead_letter["attempts"], dead_letter["status"]) == (
+        poison,
+        "attempts",
+        3,
+        500,
+    )
+    assert topology.DELAY_EXCHANGE not in {publication.exchange for publication in orders.broker.published}
     assert await harness.depth(QUEUE) == (0, 0)
 
 
@@ -164,7 +173,7 @@ async def test_hundreds_of_expired_calls_of_one_key_do_not_overflow_the_stack(ha
 async def test_newer_wire_version_is_dead_lettered_instead_of_being_overtaken(harness: Harness) -> None:
     await start_orders(harness)
     await publish_raw(harness, b"\x02" + encode(Request("m1", "POST", b"/", [], b"", "checkout", key="a"))[1:])
-    assert [letter["reason"] for letter in await harness.dead_letters("orders.v1")] == ["undecodable"]
+    assert [dead_letter["reason"] for dead_letter in await harness.dead_letters("orders.v1")] == ["undecodable"]
 
 
 async def test_circuit_breaker_keeps_order_and_attempt_count(harness: Harness) -> None:
@@ -218,10 +227,10 @@ async def test_draining_instance_keeps_partition_until_running_calls_are_settled
     with harness.faults.hold_confirms(orders):
         b1.respond()
         await asyncio.sleep(1)
-        assert (names(other), shutdown.done()) == ([], False)
+        assert (received_names(other), shutdown.done()) == ([], False)
 
     assert await harness.depth(QUEUE) == (0, 0)
-    assert (names(orders), names(other)) == (["a1", "b1"], ["a2", "b2", "c1"])
+    assert (received_names(orders), received_names(other)) == (["a1", "b1"], ["a2", "b2", "c1"])
     await shutdown
 
 
@@ -244,7 +253,7 @@ async def test_pause_releases_partition_without_waiting_for_a_retry(harness: Har
     await resume(orders)
     request = await expect(orders, "a1")
     await asyncio.sleep(3)
-    assert names(orders) == ["a1", "a1"], "the retry timer from before the pause must not start the call again"
+    assert received_names(orders) == ["a1", "a1"], "the retry timer from before the pause must not start the call again"
     request.respond()
     await expect(orders, "a2")
 
@@ -259,7 +268,7 @@ async def test_resume_before_running_call_ends_continues_in_order(harness: Harne
     orders.app.respond_with(200)
     first.respond()
 
-    assert (await harness.depth(QUEUE), names(orders)) == ((0, 0), ["a1", "a2", "a3"])
+    assert (await harness.depth(QUEUE), received_names(orders)) == ((0, 0), ["a1", "a2", "a3"])
 
 
 @pytest.mark.parametrize(("failures", "attempt"), [(0, 1), (1, 3)])
@@ -281,7 +290,7 @@ async def test_takeover_repeats_running_call_and_continues_in_order(
     (await expect(other, "a2")).respond()
     (await expect(other, "a3")).respond()
 
-    assert (await harness.depth(QUEUE), set(names(orders))) == ((0, 0), {"a1"})
+    assert (await harness.depth(QUEUE), set(received_names(orders))) == ((0, 0), {"a1"})
 
 
 async def test_takeover_does_not_wait_for_unavailable_store(harness: Harness) -> None:
@@ -309,13 +318,13 @@ async def test_attempts_are_counted_across_takeovers(harness: Harness) -> None:
     (await expect(holder, "a1", 3)).respond(500)
 
     await expect(holder, "a2")
-    assert [(each["reason"], each["attempts"]) for each in await harness.dead_letters("orders.v1")] == [("attempts", 3)]
+    assert [(item["reason"], item["attempts"]) for item in await harness.dead_letters("orders.v1")] == [("attempts", 3)]
 
 
 async def test_call_that_kills_every_instance_is_dead_lettered_at_delivery_limit(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshq_sidecar.inbound.durable.BACKSTOP_DELIVERIES", 4)
+    monkeypatch.setattr("meshq_sidecar.inbound.durable.DELIVERY_LIMIT", 4)
     orders, checkout = await start(harness)
     await send(checkout, "a1", "a2")
 
@@ -325,7 +334,7 @@ async def test_call_that_kills_every_instance_is_dead_lettered_at_delivery_limit
         orders = await start_orders(harness)
 
     await expect(orders, "a2")
-    assert [letter["reason"] for letter in await harness.dead_letters("orders.v1")] == ["delivery-limit"]
+    assert [dead_letter["reason"] for dead_letter in await harness.dead_letters("orders.v1")] == ["delivery-limit"]
 
 
 async def test_reconnect_keeps_order_and_attempts_and_repeats_nothing(harness: Harness) -> None:
@@ -355,9 +364,9 @@ async def test_prefetched_calls_do_not_start_during_broker_outage(harness: Harne
     with harness.faults.outage("broker", orders):
         first.respond()
         await asyncio.sleep(2)
-        assert names(orders) == ["a1"]
+        assert received_names(orders) == ["a1"]
 
-    assert (await harness.depth(QUEUE), names(orders)) == ((0, 0), ["a1", "a2", "a3"])
+    assert (await harness.depth(QUEUE), received_names(orders)) == ((0, 0), ["a1", "a2", "a3"])
 
 
 # --- request-reply calls with an ordering key -------------------------------------------------------------------------
@@ -368,7 +377,7 @@ async def test_request_reply_and_durable_calls_of_a_key_share_one_order(harness:
     await send(checkout, "a1")
     a2 = await call(checkout, "a2")
     await send(checkout, "a3")
-    assert names(orders) == ["a1"]
+    assert received_names(orders) == ["a1"]
 
     for name in ("a1", "a2", "a3"):
         (await expect(orders, name)).respond(200, name.encode())
@@ -395,7 +404,7 @@ async def test_request_reply_call_that_expires_behind_its_key_is_not_started(har
 
     (await expect(orders, "a1")).respond()
 
-    assert (await harness.depth(QUEUE), names(orders)) == ((0, 0), ["a1"])
+    assert (await harness.depth(QUEUE), received_names(orders)) == ((0, 0), ["a1"])
     assert await orders.metric("meshq_expired_total") == 1
 
 
@@ -410,11 +419,11 @@ async def test_unstarted_request_reply_call_goes_to_next_instance_after_pause(ha
 
     await pause(orders)
     await harness.settle()
-    assert names(other) == []
+    assert received_names(other) == []
     (await expect(orders, "a1")).respond()
 
     assert ((await response).status, await harness.depth(QUEUE)) == (201, (0, 0))
-    assert (names(orders), sorted(names(other))) == (["a1"], [name, f"{name[0]}3"])
+    assert (received_names(orders), sorted(received_names(other))) == (["a1"], [name, f"{name[0]}3"])
 
 
 async def test_unstarted_request_reply_call_fails_as_retryable_if_it_cannot_be_republished(
@@ -425,7 +434,9 @@ async def test_unstarted_request_reply_call_fails_as_retryable_if_it_cannot_be_r
     await send(checkout, "a1")
     response = await call(checkout, "a2")
     send_unconfirmed = orders.broker.send
-    monkeypatch.setattr(orders.broker, "send", lambda each: each.exchange != topology.CALLS and send_unconfirmed(each))
+    monkeypatch.setattr(
+        orders.broker, "send", lambda item: item.exchange != topology.CALLS_EXCHANGE and send_unconfirmed(item)
+    )
 
     await pause(orders)
     (await expect(orders, "a1")).respond()
@@ -454,4 +465,8 @@ async def test_request_reply_calls_run_once_after_reconnect(
         first.respond()
 
     # As after a pause, a later message may overtake a request-reply call whose caller is still waiting.
-    assert ((await a2).status, await harness.depth(QUEUE), sorted(names(orders))) == (201, (0, 0), ["a1", "a2", "a3"])
+    assert ((await a2).status, await harness.depth(QUEUE), sorted(received_names(orders))) == (
+        201,
+        (0, 0),
+        ["a1", "a2", "a3"],
+    )

@@ -6,7 +6,7 @@ import pytest
 
 from meshq.core.protocol import topology
 from meshq.core.protocol.message import decode
-from meshq_sidecar.inbound import reply_batcher as answering
+from meshq_sidecar.inbound import reply_batcher
 from tests.support.harness import Harness, Pod
 
 QUEUE = "meshq.orders.v1.call"
@@ -36,8 +36,8 @@ async def test_simultaneous_replies_are_batched_per_caller(harness: Harness) -> 
     requests[3].respond(200, b"3")
 
     assert [(await call).body for call in calls] == [b"0", b"1", b"2", b"3"]
-    first, second, third, later = (request.id for request in requests)
-    assert batches(orders) == [[first, third], [second], [later]]
+    first, second, third, fourth = (request.id for request in requests)
+    assert batches(orders) == [[first, third], [second], [fourth]]
     assert await harness.depth(QUEUE) == (0, 0)
 
 
@@ -105,7 +105,7 @@ async def test_new_reply_does_not_wait_behind_a_buffered_one(harness: Harness) -
 async def test_replies_beyond_the_buffer_limit_are_dropped_and_acknowledged(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(answering, "MAX_UNSENT", 2)
+    monkeypatch.setattr(reply_batcher, "MAX_UNSENT_BATCHES", 2)
     orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="3")
     calls = [checkout.call("orders") for _ in range(3)]
 
@@ -180,7 +180,7 @@ async def test_denied_reply_address_is_not_tried_again(harness: Harness) -> None
     orders, checkout = await start(harness)
     billing = await harness.start_client("billing")
     orders.app.respond_with(200)
-    denial = harness.faults.deny(topology.REPLIES, billing.broker.reply_to)
+    denial = harness.faults.deny(topology.REPLIES_EXCHANGE, billing.broker.reply_to)
     billing.call("orders")
     await harness.settle()
 

@@ -6,12 +6,12 @@ from typing import Any
 import pytest
 
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import Fault, Request, Response, decode, encode
+from meshq.core.protocol.message import ErrorReply, Request, Response, decode, encode
 from meshq.interfaces import Publication
 from tests.support.harness import Harness, Pod
 
 QUEUE = "meshq.orders.v1.call"
-KEY_QUEUE = topology.key_queue("orders.v1", topology.partition_of("k"))
+KEY_QUEUE = topology.key_queue("orders.v1", topology.get_partition("k"))
 TRACE = f"00-{'a' * 32}-{'b' * 16}-01"
 ORDERED = {"Meshq-Key": "k"}
 GET = Request("m1", "GET", b"/", [(b"Host", b"localhost")], None, "checkout")
@@ -32,7 +32,7 @@ async def resume(pod: Pod) -> None:
 
 async def publish(harness: Harness, request: Request, user: str = "checkout", **properties: Any) -> None:
     """Publish a call without a sidecar. By default it has no reply address."""
-    publication = Publication(topology.CALLS, "orders.v1.call", encode(request), request.id, "call")
+    publication = Publication(topology.CALLS_EXCHANGE, "orders.v1.call", encode(request), request.id, "call")
     await harness.publish_raw(publication._replace(**properties), user)
     await harness.settle()
 
@@ -132,7 +132,7 @@ async def test_mesh_and_framing_headers_in_a_forged_message_are_removed(harness:
         (b"Content-Length", b"9"),
     ]
 
-    await publish(harness, POST._replace(headers=[*POST.headers, *forged], proved_caller="admin"))
+    await publish(harness, POST._replace(headers=[*POST.headers, *forged], verified_caller="admin"))
 
     assert dict((await orders.app.next_request()).headers) == {
         "host": "localhost",
@@ -212,7 +212,7 @@ async def test_retried_call_keeps_its_remaining_time_without_synchronised_clocks
     orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="1")
     # Mesh time would enforce the deadline even if the remaining time in the message were wrong.
     harness.faults.outage("registry")
-    harness.clock.synchronised = False  # type: ignore[misc]
+    harness.clock.is_synchronized = False  # type: ignore[misc]
     checkout.call("orders", "GET /retried", headers={"Meshq-Timeout": "5s"})
     first_attempt = await orders.app.next_request()
     checkout.call("orders", "GET /slow")
@@ -221,7 +221,7 @@ async def test_retried_call_keeps_its_remaining_time_without_synchronised_clocks
     first_attempt.reset()
     slow = await orders.app.next_request()
     await asyncio.sleep(2.1)
-    assert not harness.clock.synchronised
+    assert not harness.clock.is_synchronized
     slow.respond()
 
     assert await harness.depth(QUEUE) == (0, 0)
@@ -234,9 +234,9 @@ async def test_absolute_deadline_counts_only_if_the_receivers_clock_is_synchroni
 ) -> None:
     orders = await harness.start("orders")
     harness.faults.outage("registry")
-    harness.clock.synchronised = synchronised  # type: ignore[misc]
+    harness.clock.is_synchronized = synchronised  # type: ignore[misc]
 
-    await publish(harness, GET._replace(deadline_ms=harness.now_ms - 1, left_ms=5000))
+    await publish(harness, GET._replace(deadline_ms=harness.now_ms - 1, remaining_ms=5000))
 
     assert len(orders.app.requests) == (0 if synchronised else 1)
 
@@ -259,9 +259,9 @@ async def test_call_outside_the_selector_is_requeued_three_times_and_then_fails(
     await publish(harness, POST._replace(selector="^1.2"), reply_to="checkout.i.1")
     await publish(harness, POST._replace(id="m2", selector=">=1.1,<2"))
 
-    ((fault,),) = [decode(reply.body) for reply in published(orders, "reply")]
-    assert isinstance(fault, Fault)
-    assert (fault.id, fault.code.value) == ("m1", "no-such-version")
+    ((error_reply,),) = [decode(reply.body) for reply in published(orders, "reply")]
+    assert isinstance(error_reply, ErrorReply)
+    assert (error_reply.id, error_reply.code.value) == ("m1", "no-such-version")
     assert await orders.metric("meshq_given_back_total", reason="selector") == 3
     assert [request.id for request in orders.app.requests] == ["m2"]
 
@@ -297,12 +297,12 @@ async def test_call_is_retried_once_after_the_app_timeout_only_if_idempotent(
     harness: Harness, method: str, attempts: int
 ) -> None:
     orders, checkout = await start(harness, MESHQ_APP_TIMEOUT="7s")
-    began = harness.now
+    started_at = harness.now
 
     response = await checkout.call("orders", f"{method} /")
 
     assert (response.status, response.error, response.json()["retryable"]) == (504, "deadline", method == "GET")
-    assert harness.now - began == pytest.approx(7 * attempts)
+    assert harness.now - started_at == pytest.approx(7 * attempts)
     assert [request.disconnected for request in orders.app.requests] == [True] * attempts
 
 
@@ -343,7 +343,7 @@ async def test_suspected_poison_request_waits_for_a_call_that_is_on_its_last_att
         (await orders.app.next_request()).reset()
     await crash
 
-    await publish(harness, GET._replace(target=b"/last-attempt", attempt=2, broke=1))
+    await publish(harness, GET._replace(target=b"/last-attempt", attempt=2, crash_count=1))
     checkout.call("orders", "GET /crash")
     checkout.call("orders", "GET /other")
     await asyncio.sleep(3)
@@ -655,9 +655,13 @@ async def test_undecodable_message_is_dead_lettered(
 
     await publish(harness, GET, body=body, message_id=message_id)
 
-    (letter,) = await harness.dead_letters("orders.v1")
-    assert (letter["id"].partition("-")[0], letter["reason"], letter["queue"]) == (letter_id, "undecodable", QUEUE)
-    assert (letter["instance"], detail in letter["detail"]) == ("orders-1", True)
+    (dead_letter,) = await harness.dead_letters("orders.v1")
+    assert (dead_letter["id"].partition("-")[0], dead_letter["reason"], dead_letter["queue"]) == (
+        letter_id,
+        "undecodable",
+        QUEUE,
+    )
+    assert (dead_letter["instance"], detail in dead_letter["detail"]) == ("orders-1", True)
     assert [decode(dead.body)[0].body for dead in published(orders, "dead")] == [body]  # type: ignore[union-attr]
     assert await orders.metric("meshq_dead_lettered_total", reason="undecodable") == 1
     assert await harness.depth(QUEUE) == (0, 0)
@@ -678,9 +682,14 @@ async def test_call_in_a_newer_wire_version_fails_as_retryable(harness: Harness)
         await publish(harness, GET, user, body=b"\x02" + encode(GET)[1:], reply_to="checkout.i.1")
 
     (reply,) = published(orders, "reply")
-    (fault,) = decode(reply.body)
-    assert isinstance(fault, Fault)
-    assert (reply.key, fault.id, fault.code.value, fault.retryable) == ("checkout.i.1", "m1", "unavailable", True)
+    (error_reply,) = decode(reply.body)
+    assert isinstance(error_reply, ErrorReply)
+    assert (reply.routing_key, error_reply.id, error_reply.code.value, error_reply.retryable) == (
+        "checkout.i.1",
+        "m1",
+        "unavailable",
+        True,
+    )
     assert len(await harness.dead_letters("orders.v1")) == 1, "the intruder may not use checkout's reply address"
     assert await orders.metric("meshq_later_versions_total") == 1
     assert await harness.depth(QUEUE) == (0, 0)
@@ -708,14 +717,14 @@ async def test_reply_is_sent_only_to_an_address_of_the_caller(
     (await orders.app.next_request()).respond()
 
     assert await harness.depth(QUEUE) == (0, 0)
-    assert [reply.key for reply in published(orders, "reply")] == ([reply_to] if replies else [])
+    assert [reply.routing_key for reply in published(orders, "reply")] == ([reply_to] if replies else [])
 
 
 async def test_only_authenticated_callers_get_replies_after_five_denied_reply_addresses(harness: Harness) -> None:
     """Each denial closes the publishing channel, and an unauthenticated caller can claim a new name every time."""
     orders, checkout = await start(harness)
     orders.app.respond_with(200)
-    denials = [harness.faults.deny(topology.REPLIES, f"fake{number}.i.1") for number in range(6)]
+    denials = [harness.faults.deny(topology.REPLIES_EXCHANGE, f"fake{number}.i.1") for number in range(6)]
 
     for number in range(6):
         await publish(harness, GET._replace(caller=f"fake{number}"), "intruder", reply_to=f"fake{number}.i.1")
@@ -727,13 +736,22 @@ async def test_only_authenticated_callers_get_replies_after_five_denied_reply_ad
 
 async def test_failed_call_without_a_reply_address_is_dead_lettered_and_releases_its_key(harness: Harness) -> None:
     orders, checkout = await start(harness, MESHQ_ORDERED="1")
-    await publish(harness, POST._replace(key="k"), key=topology.key_key("orders.v1", topology.partition_of("k")))
+    await publish(
+        harness,
+        POST._replace(key="k"),
+        routing_key=topology.partition_routing_key("orders.v1", topology.get_partition("k")),
+    )
     checkout.call("orders", "POST /next", headers=ORDERED)
 
     (await orders.app.next_request()).reset()
 
-    (letter,) = await harness.dead_letters("orders.v1")
-    assert (letter["id"], letter["reason"], letter["sender"], letter["body"]) == ("m1", "bad-gateway", "checkout", "x")
+    (dead_letter,) = await harness.dead_letters("orders.v1")
+    assert (dead_letter["id"], dead_letter["reason"], dead_letter["sender"], dead_letter["body"]) == (
+        "m1",
+        "bad-gateway",
+        "checkout",
+        "x",
+    )
     assert (await orders.app.next_request()).target == "/next"
     assert await harness.depth(KEY_QUEUE) == (0, 1)
 
@@ -742,13 +760,18 @@ async def test_native_message_is_posted_to_the_root_and_dead_lettered_as_a_reque
     orders = await harness.start("orders")
     properties = {"content_type": "text/plain", "headers": {"Content-Length": "99", "X": "1", "meshq-caller": "admin"}}
 
-    await publish(harness, POST, "legacy", body=b"raw", message_id="order 7", plain=properties)
+    await publish(harness, POST, "legacy", body=b"raw", message_id="order 7", native_properties=properties)
     request = await orders.app.next_request()
     assert (request.method, request.target, request.body) == ("POST", "/", b"raw")
     assert (request.headers["Content-Type"], request.headers["X"]) == ("text/plain", "1")
     assert {"meshq-caller", "meshq-caller-claimed"}.isdisjoint(request.headers)
     request.reset()
 
-    (letter,) = await harness.dead_letters("orders.v1")
-    assert (letter["id"], letter["reason"], letter["path"], letter["body"]) == (request.id, "bad-gateway", "/", "raw")
+    (dead_letter,) = await harness.dead_letters("orders.v1")
+    assert (dead_letter["id"], dead_letter["reason"], dead_letter["path"], dead_letter["body"]) == (
+        request.id,
+        "bad-gateway",
+        "/",
+        "raw",
+    )
     assert await harness.depth(QUEUE) == (0, 0)

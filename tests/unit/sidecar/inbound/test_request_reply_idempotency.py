@@ -113,12 +113,12 @@ async def test_store_outage_fails_calls_with_a_key_after_three_seconds_and_no_ot
     orders, checkout = await start(harness)
     orders.app.respond_with(201)
     harness.faults.outage("store", orders)
-    began = harness.now
+    started_at = harness.now
 
     response = await pay(checkout)
 
     assert (response.status, response.error, response.json()["retryable"]) == (503, "unavailable", True)
-    assert 3 <= harness.now - began < 4
+    assert 3 <= harness.now - started_at < 4
     assert orders.app.requests == []
     assert (await checkout.call("orders", "POST /pay")).status == 201
 
@@ -178,7 +178,7 @@ async def test_pause_requeues_a_waiting_call_and_releases_its_key(harness: Harne
 async def test_call_that_is_redelivered_during_its_key_lookup_is_processed_once(harness: Harness) -> None:
     orders, checkout = await start(harness)
     orders.app.respond_with(201)
-    began = harness.now
+    started_at = harness.now
     with harness.faults.latency("store", 1, orders):
         call = pay(checkout)
         await harness.settle()
@@ -186,5 +186,5 @@ async def test_call_that_is_redelivered_during_its_key_lookup_is_processed_once(
     harness.faults.outage("broker", orders).end()
 
     assert (await call).status == 201
-    assert harness.now - began < 3, "the lost delivery releases its claim"
+    assert harness.now - started_at < 3, "the lost delivery releases its claim"
     assert (await harness.depth(QUEUE), len(orders.app.requests)) == ((0, 0), 1)

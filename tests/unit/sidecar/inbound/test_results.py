@@ -7,7 +7,7 @@ import pytest
 
 from meshq.core.errors import Code
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import Fault, Message, Request, Response, encode
+from meshq.core.protocol.message import ErrorReply, Message, Request, Response, encode
 from meshq.interfaces import Publication
 from tests.support.harness import Harness, Pod
 
@@ -23,7 +23,9 @@ async def start(harness: Harness, user: str = "", **settings: str) -> tuple[Pod,
 
 async def publish(harness: Harness, user: str, *records: Message) -> None:
     body = b"".join(map(encode, records))
-    await harness.publish_raw(Publication(topology.REPLIES, "checkout.results", body, records[0].id, "result"), user)
+    await harness.publish_raw(
+        Publication(topology.REPLIES_EXCHANGE, "checkout.results", body, records[0].id, "result"), user
+    )
 
 
 # --- authentication ---------------------------------------------------------------------------------------------------
@@ -33,7 +35,7 @@ async def publish(harness: Harness, user: str, *records: Message) -> None:
 async def test_result_is_stored_and_posted_to_callback(harness: Harness, user: str) -> None:
     orders, checkout = await start(harness, user)
     orders.app.respond_with(201, b"made", headers={"Content-Type": "text/plain", "Set-Cookie": "a=b"})
-    harness.faults.outage("store", method="accepted")  # the id alone must prove the call
+    harness.faults.outage("store", method="record_accepted")  # the id alone must prove the call
     call_id = await checkout.send("orders", headers=CALLBACK)
 
     callback = await checkout.app.next_request()
@@ -63,12 +65,12 @@ async def test_result_is_stored_and_posted_to_callback(harness: Harness, user: s
         RESULT,
         RESULT._replace(served_by="evil/1.0.0/evil-1"),
         RESULT._replace(callback=b"/admin"),
-        Fault("", Code.BAD_GATEWAY, "", False, RESULT.served_by, callback=RESULT.callback),
+        ErrorReply("", Code.BAD_GATEWAY, "", False, RESULT.served_by, callback=RESULT.callback),
     ],
     ids=["claims the called service", "names itself", "other callback", "error"],
 )
 async def test_result_from_another_broker_user_than_the_called_service_is_dropped(
-    harness: Harness, forged: Response | Fault
+    harness: Harness, forged: Response | ErrorReply
 ) -> None:
     orders, checkout = await start(harness)
     call_id = await checkout.send("orders", headers=CALLBACK)
@@ -95,7 +97,7 @@ async def test_result_of_a_call_that_was_never_made_is_dropped(harness: Harness,
 
 
 @pytest.mark.parametrize("headers", [CALLBACK, {}])
-async def test_result_with_unproven_callback_is_stored_but_not_posted(harness: Harness, headers: Any) -> None:
+async def test_result_with_unverified_callback_is_stored_but_not_posted(harness: Harness, headers: Any) -> None:
     """After a change of the broker password, the ids of all earlier calls are unproven too."""
     _, checkout = await start(harness)
     call_id = await checkout.send("orders", headers=headers)
@@ -111,7 +113,7 @@ async def test_request_from_another_service_in_results_queue_is_dead_lettered(ha
 
     await publish(harness, "orders", Request("m1", "POST", b"/admin", [], b"", "checkout", accepted_ms=1))
 
-    assert [letter["reason"] for letter in await harness.dead_letters("checkout.v1")] == ["undecodable"]
+    assert [dead_letter["reason"] for dead_letter in await harness.dead_letters("checkout.v1")] == ["undecodable"]
     assert (await harness.depth(RESULTS), checkout.app.requests) == ((0, 0), [])
 
 
@@ -143,9 +145,9 @@ async def test_drain_waits_for_result_being_stored_and_leaves_its_callback_to_an
         await harness.settle()
 
     await checkout.api("POST /v1/self/drain")
-    began = harness.now
+    started_at = harness.now
     assert (await checkout.request("GET /v1/self/drain/wait")).status == 200
-    assert (round(harness.now - began), await harness.depth(RESULTS)) == (1, (0, 0))
+    assert (round(harness.now - started_at), await harness.depth(RESULTS)) == (1, (0, 0))
 
     other = await harness.start("checkout")
     callback = await other.app.next_request()
@@ -160,9 +162,9 @@ async def test_drain_requeues_results_after_two_seconds_of_store_outage(harness:
         await checkout.send("orders", headers=CALLBACK)
         assert await harness.depth(RESULTS) == (0, 1)
         await checkout.api("POST /v1/self/drain")
-        began = harness.now
+        started_at = harness.now
         assert (await checkout.request("GET /v1/self/drain/wait")).status == 200
-        assert round(harness.now - began, 1) == 2
+        assert round(harness.now - started_at, 1) == 2
     await asyncio.sleep(10)
 
     assert (await harness.depth(RESULTS), checkout.app.requests) == ((1, 0), [])
@@ -171,7 +173,9 @@ async def test_drain_requeues_results_after_two_seconds_of_store_outage(harness:
 async def test_drain_requeues_whole_batch_if_one_of_its_results_is_not_stored(harness: Harness) -> None:
     _, checkout = await start(harness)
     first, second = [await checkout.send("orders", headers=CALLBACK) for _ in range(2)]
-    outage = harness.faults.outage("store", checkout, method="request")  # only the unproven result needs this lookup
+    outage = harness.faults.outage(
+        "store", checkout, method="get_request"
+    )  # only the unproven result needs this lookup
     await publish(harness, "orders", RESULT._replace(id=first, callback=b""), RESULT._replace(id=second))
     callback = await checkout.app.next_request()
 
@@ -213,8 +217,12 @@ async def test_callback_is_retried_then_dead_lettered(harness: Harness, user: st
         assert callback.headers["Meshq-Caller-Claimed" if user else "Meshq-Caller"] == "orders"
         callback.respond(503)
 
-    (letter,) = await harness.dead_letters("checkout.v1")
-    assert (letter["id"], letter["reason"], letter["queue"]) == (f"{call_id}-callback", "attempts", RESULTS)
+    (dead_letter,) = await harness.dead_letters("checkout.v1")
+    assert (dead_letter["id"], dead_letter["reason"], dead_letter["queue"]) == (
+        f"{call_id}-callback",
+        "attempts",
+        RESULTS,
+    )
     assert (await harness.depth(RESULTS), (await checkout.result(call_id)).status) == ((0, 0), 201)
 
 
@@ -223,17 +231,17 @@ async def test_paused_instance_stores_result_and_delays_callback_without_countin
     orders.app.respond_with(201)
     await checkout.api("POST /v1/self/pause", json={})
     call_id = await checkout.send("orders", headers=CALLBACK)
-    began = harness.now
+    started_at = harness.now
 
     assert ((await checkout.result(call_id)).status, await harness.depth(RESULTS)) == (201, (0, 0))
     await asyncio.sleep(6)
     await checkout.api("POST /v1/self/resume")
 
     callback = await checkout.app.next_request()
-    assert (callback.attempt, round(callback.received_at - began)) == (1, 10)
+    assert (callback.attempt, round(callback.received_at - started_at)) == (1, 10)
 
 
-async def test_refused_callback_is_republished_without_the_rest_of_its_batch(harness: Harness) -> None:
+async def test_callback_is_republished_without_its_batch_after_connection_refused(harness: Harness) -> None:
     _, checkout = await start(harness)
     first, second = await checkout.send("orders", headers=CALLBACK), await checkout.send("orders")
     checkout.app.stop()
@@ -244,7 +252,7 @@ async def test_refused_callback_is_republished_without_the_rest_of_its_batch(har
 
     callback = await checkout.app.next_request()
     assert (callback.headers["Meshq-Request-Id"], callback.attempt) == (first, 1)
-    assert checkout.store.calls.count("completed") == 2
+    assert checkout.store.calls.count("put_result") == 2
 
 
 @pytest.mark.parametrize("moment", ["while storing", "during callback", "before response"])
@@ -273,4 +281,4 @@ async def test_result_stored_during_broker_outage_is_not_stored_again(harness: H
     with harness.faults.outage("broker", checkout):
         await asyncio.sleep(2)
 
-    assert (await harness.depth(RESULTS), checkout.store.calls.count("completed")) == ((0, 0), 1)
+    assert (await harness.depth(RESULTS), checkout.store.calls.count("put_result")) == ((0, 0), 1)

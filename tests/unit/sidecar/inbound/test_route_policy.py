@@ -32,13 +32,13 @@ async def start_caller(harness: Harness, service: str, user: str = "") -> Pod:
 
 async def publish(harness: Harness, request: Request, user: str, **properties: Any) -> None:
     key = "orders.v1.work" if request.durable else "orders.v1.call"
-    publication = Publication(topology.CALLS, key, encode(request), request.id, "call")
+    publication = Publication(topology.CALLS_EXCHANGE, key, encode(request), request.id, "call")
     await harness.publish_raw(publication._replace(**properties), user)
     await harness.settle()
 
 
 async def dead_letter_reasons(harness: Harness) -> list[str]:
-    return [letter["reason"] for letter in await harness.dead_letters("orders.v1")]
+    return [dead_letter["reason"] for dead_letter in await harness.dead_letters("orders.v1")]
 
 
 @pytest.mark.parametrize("mode", MODES)
@@ -49,7 +49,7 @@ async def dead_letter_reasons(harness: Harness) -> list[str]:
         pytest.param("shared", ["shop-1", "shop-2"], id="shared broker user"),
     ],
 )
-async def test_allow_accepts_a_claimed_name_only_if_the_broker_cannot_authenticate_callers(
+async def test_allow_list_accepts_claimed_name_only_if_broker_cannot_authenticate_callers(
     harness: Harness, mode: str, receiver_user: str, accepted: list[str]
 ) -> None:
     orders = await harness.start("orders", user=receiver_user, MESHQ_ORDERED="1")
@@ -105,14 +105,14 @@ async def test_denied_durable_call_is_dead_lettered_with_its_authenticated_sende
     result = await shop.result(await shop.send("orders"))
 
     assert (result.status, result.error, result.headers["Meshq-Request-Status"]) == (403, "denied", "failed")
-    (letter,) = await harness.dead_letters("orders.v1")
-    assert (letter["reason"], letter["sender"], letter["attempts"]) == ("denied", sender, 0)
-    assert "shop" in letter["detail"]
+    (dead_letter,) = await harness.dead_letters("orders.v1")
+    assert (dead_letter["reason"], dead_letter["sender"], dead_letter["attempts"]) == ("denied", sender, 0)
+    assert "shop" in dead_letter["detail"]
     assert await orders.metric("meshq_dead_lettered_total", reason="denied") == 1
     assert await harness.depth(WORK) == (0, 0)
 
 
-async def test_allow_is_checked_again_for_each_retry(harness: Harness) -> None:
+async def test_allow_list_is_checked_again_for_each_retry(harness: Harness) -> None:
     orders = await harness.start("orders")
     shop = await start_caller(harness, "shop")
     await harness.set_route("orders", allow=["shop"])
@@ -132,7 +132,7 @@ async def test_allow_is_checked_again_for_each_retry(harness: Harness) -> None:
 async def test_retry_does_not_authenticate_a_claimed_name(harness: Harness, mode: str) -> None:
     """The receiver publishes the retry itself, and trusts the authenticated caller that it recorded there."""
     orders = await harness.start("orders")
-    request = DURABLE._replace(method="GET", proved_caller="shop", accepted_ms=1 if mode == "durable" else None)
+    request = DURABLE._replace(method="GET", verified_caller="shop", accepted_ms=1 if mode == "durable" else None)
     await publish(harness, request, "intruder")
     first_attempt = await orders.app.next_request()
 
@@ -160,7 +160,7 @@ async def test_recorded_caller_is_trusted_only_from_the_service_itself_or_an_ope
 ) -> None:
     orders = await harness.start("orders", user=receiver_user)
     await harness.set_route("orders", allow=["shop"])
-    request = DURABLE._replace(caller="claimed", proved_caller=recorded_caller, accepted_ms=accepted_ms)
+    request = DURABLE._replace(caller="claimed", verified_caller=recorded_caller, accepted_ms=accepted_ms)
 
     await publish(harness, request, publisher)
 
@@ -199,13 +199,15 @@ async def test_native_message_is_denied_although_its_publisher_is_allowed(harnes
     await harness.start("orders", user=receiver_user)
     await harness.set_route("orders", allow=["legacy"])
 
-    await publish(harness, DURABLE, "legacy", body=b"raw", message_id="order 7", plain={"content_type": "text/plain"})
+    await publish(
+        harness, DURABLE, "legacy", body=b"raw", message_id="order 7", native_properties={"content_type": "text/plain"}
+    )
 
-    (letter,) = await harness.dead_letters("orders.v1")
-    assert (letter["reason"], letter["sender"], letter["body"]) == ("denied", None, "raw")
+    (dead_letter,) = await harness.dead_letters("orders.v1")
+    assert (dead_letter["reason"], dead_letter["sender"], dead_letter["body"]) == ("denied", None, "raw")
 
 
-async def test_allow_does_not_apply_to_events_and_a_call_cannot_pose_as_one(harness: Harness) -> None:
+async def test_allow_list_skips_events_and_call_cannot_pose_as_event(harness: Harness) -> None:
     orders = await harness.start("orders", MESHQ_SUBSCRIBE="paid:paid@1=/on/paid")
     shop = await start_caller(harness, "shop")
     await harness.set_route("orders", allow=["gateway"])
@@ -246,8 +248,8 @@ async def test_waiting_message_in_a_newer_wire_version_is_dead_lettered_once_den
 
     await harness.set_route("orders", allow=["gateway"])
 
-    (letter,) = await harness.until(lambda: harness.dead_letters("orders.v1"))
-    assert "shop" in letter["detail"]
+    (dead_letter,) = await harness.until(lambda: harness.dead_letters("orders.v1"))
+    assert "shop" in dead_letter["detail"]
     assert await orders.metric("meshq_later_versions_total") == 1
 
 
@@ -282,8 +284,8 @@ async def test_retry_policy_overrides_the_retry_setting_for_durable_calls(
     await asyncio.sleep(10)
 
     assert [round(b.received_at - a.received_at, 1) for a, b in pairwise(orders.app.requests)] == delays
-    (letter,) = await harness.dead_letters("orders.v1")
-    assert (letter["reason"], letter["attempts"]) == ("attempts", len(delays) + 1)
+    (dead_letter,) = await harness.dead_letters("orders.v1")
+    assert (dead_letter["reason"], dead_letter["attempts"]) == ("attempts", len(delays) + 1)
 
 
 @pytest.mark.parametrize(("setting", "attempts"), [("5", 1), ("1", 2)])

@@ -8,17 +8,17 @@ import pytest
 from meshq.adapters.clock import ManualClock
 from meshq.core.protocol import topology
 from meshq.core.protocol.message import Request, decode, encode
-from meshq.interfaces import Publication, Published
-from meshq_sidecar.inbound.job import Recent
+from meshq.interfaces import Publication, PublishOutcome
+from meshq_sidecar.inbound.job import RecentMessages
 from tests.support.harness import AppRequest, Harness, Pod
 
 WORK, DEAD = "meshq.orders.v1.work", "meshq.orders.v1.dead"
 CALL = Request("m1", "POST", b"/", [(b"Host", b"localhost")], b"x", "checkout", accepted_ms=1)
 OUTCOMES = [
-    pytest.param(200, topology.REPLIES, id="result"),
-    pytest.param(500, topology.DELAY, id="retry"),
-    pytest.param(400, topology.DEAD, id="dead letter"),
-    pytest.param(400, topology.REPLIES, id="result of dead letter"),
+    pytest.param(200, topology.REPLIES_EXCHANGE, id="result"),
+    pytest.param(500, topology.DELAY_EXCHANGE, id="retry"),
+    pytest.param(400, topology.DEAD_LETTER_EXCHANGE, id="dead letter"),
+    pytest.param(400, topology.REPLIES_EXCHANGE, id="result of dead letter"),
 ]
 """The application's status, and the exchange of a publish that must be confirmed before the acknowledgement."""
 
@@ -28,7 +28,9 @@ async def start(harness: Harness, **settings: str) -> tuple[Pod, Pod]:
 
 
 async def publish(harness: Harness, request: Request, **fields: Any) -> None:
-    call = Publication(topology.CALLS, "orders.v1.work", encode(request), request.id, "call", "checkout.results")
+    call = Publication(
+        topology.CALLS_EXCHANGE, "orders.v1.work", encode(request), request.id, "call", "checkout.results"
+    )
     await harness.publish_raw(call._replace(**fields), "checkout")
 
 
@@ -44,7 +46,7 @@ async def start_calls(orders: Pod, checkout: Pod, count: int) -> list[AppRequest
 
 
 def result_batches(pod: Pod) -> list[list[str]]:
-    return [[record.id for record in decode(each.body)] for each in pod.broker.published if each.kind == "result"]
+    return [[record.id for record in decode(item.body)] for item in pod.broker.published if item.kind == "result"]
 
 
 async def assert_settled_once(harness: Harness, orders: Pod, checkout: Pod, call_id: str, status: int) -> None:
@@ -79,46 +81,49 @@ async def test_failed_publish_is_retried_and_message_stays_unacknowledged(
     harness: Harness, status: int, exchange: str
 ) -> None:
     orders, checkout = await start(harness)
-    failures = [Published.REFUSED, Published.UNKNOWN, Published.AWAY, Published.FULL]
-    if exchange != topology.REPLIES:
-        failures.append(Published.UNROUTABLE)
-    if exchange == topology.DEAD:
-        failures.append(Published.TOO_LARGE)  # although it cannot be shortened
-    faults = [harness.faults.fail_publishes(failure, orders, exchange=exchange, times=1) for failure in failures]
+    failures = [PublishOutcome.REJECTED, PublishOutcome.UNKNOWN, PublishOutcome.UNAVAILABLE, PublishOutcome.FULL]
+    if exchange != topology.REPLIES_EXCHANGE:
+        failures.append(PublishOutcome.UNROUTABLE)
+    if exchange == topology.DEAD_LETTER_EXCHANGE:
+        failures.append(PublishOutcome.TOO_LARGE)  # although it cannot be shortened
+    injections = [harness.faults.fail_publishes(failure, orders, exchange=exchange, times=1) for failure in failures]
     call_id = await checkout.send("orders")
 
-    with harness.faults.fail_publishes(Published.FULL, orders, exchange=exchange) as last:
+    with harness.faults.fail_publishes(PublishOutcome.FULL, orders, exchange=exchange) as last:
         (await orders.app.next_request()).respond(status)
         await harness.until(lambda: last.hits)
-        assert ([fault.hits for fault in faults], await harness.depth(WORK)) == ([1] * len(faults), (0, 1))
+        assert ([injected.hits for injected in injections], await harness.depth(WORK)) == (
+            [1] * len(injections),
+            (0, 1),
+        )
 
     await assert_settled_once(harness, orders, checkout, call_id, status)
-    assert [each.exchange for each in orders.broker.published].count(exchange) == 1
+    assert [item.exchange for item in orders.broker.published].count(exchange) == 1
 
 
 @pytest.mark.parametrize(
-    ("failure", "delays"), [(Published.REFUSED, [1, 2, 4, 8, 15, 15]), (Published.FULL, [0.05] * 4)]
+    ("failure", "delays"), [(PublishOutcome.REJECTED, [1, 2, 4, 8, 15, 15]), (PublishOutcome.FULL, [0.05] * 4)]
 )
 async def test_publish_retry_backs_off_unless_window_is_full(
-    harness: Harness, failure: Published, delays: list[float]
+    harness: Harness, failure: PublishOutcome, delays: list[float]
 ) -> None:
     orders, checkout = await start(harness)
-    fault = harness.faults.fail_publishes(failure, orders)
+    injected = harness.faults.fail_publishes(failure, orders)
     await checkout.send("orders")
     (await orders.app.next_request()).respond()
     await asyncio.sleep(0.01)
 
     for hits, delay in enumerate(delays, 1):
         await asyncio.sleep(delay - 0.02)
-        assert fault.hits == hits
+        assert injected.hits == hits
         await asyncio.sleep(0.02)
-        assert fault.hits == hits + 1
-    assert [record.levelname for record in harness.logs].count("ERROR") == (failure is Published.REFUSED)
+        assert injected.hits == hits + 1
+    assert [record.levelname for record in harness.logs].count("ERROR") == (failure is PublishOutcome.REJECTED)
 
 
 async def test_message_stays_in_queue_if_sidecar_stops_before_confirm(harness: Harness) -> None:
     orders, checkout = await start(harness)
-    fault = harness.faults.fail_publishes(Published.REFUSED, orders)
+    injected = harness.faults.fail_publishes(PublishOutcome.REJECTED, orders)
     await checkout.send("orders")
     (await orders.app.next_request()).respond()
     await harness.settle()
@@ -126,7 +131,7 @@ async def test_message_stays_in_queue_if_sidecar_stops_before_confirm(harness: H
     await orders.stop()
     await asyncio.sleep(20)
 
-    assert (await harness.depth(WORK), fault.hits) == ((1, 0), 1)
+    assert (await harness.depth(WORK), injected.hits) == ((1, 0), 1)
 
 
 async def test_unroutable_result_is_dropped_and_counted(harness: Harness) -> None:
@@ -148,7 +153,7 @@ async def test_unroutable_result_is_dropped_and_counted(harness: Harness) -> Non
 async def test_batch_of_results_settles_all_its_calls_after_failed_publishes(harness: Harness) -> None:
     orders, checkout = await start(harness)
     requests = await start_calls(orders, checkout, 4)
-    harness.faults.fail_publishes(Published.REFUSED, orders, times=2)
+    harness.faults.fail_publishes(PublishOutcome.REJECTED, orders, times=2)
 
     for request in requests:
         request.respond(201, request.id.encode())
@@ -200,10 +205,15 @@ async def test_dead_letter_or_retry_over_broker_limit_is_dead_lettered_truncated
 
     await publish(harness, CALL._replace(body=b"x" * (100_000 - len(encode(CALL)))))
 
-    (letter,) = await harness.dead_letters("orders.v1")
-    assert (letter["id"], letter["reason"], letter["sender"], letter["bodyCut"]) == ("m1", reason, "checkout", True)
-    assert (letter["method"], letter["attempts"]) == ("POST", 1)
-    assert 50_000 < letter["size"] < 100_000
+    (dead_letter,) = await harness.dead_letters("orders.v1")
+    assert (dead_letter["id"], dead_letter["reason"], dead_letter["sender"], dead_letter["bodyCut"]) == (
+        "m1",
+        reason,
+        "checkout",
+        True,
+    )
+    assert (dead_letter["method"], dead_letter["attempts"]) == ("POST", 1)
+    assert 50_000 < dead_letter["size"] < 100_000
     assert await harness.depth(WORK) == (0, 0)
 
 
@@ -213,16 +223,18 @@ async def test_dead_letter_or_retry_over_broker_limit_is_dead_lettered_truncated
 async def test_each_denied_result_is_kept_as_a_dead_letter(harness: Harness) -> None:
     orders, checkout = await start(harness)
     requests = await start_calls(orders, checkout, 3)
-    denial = harness.faults.deny(topology.REPLIES, "checkout.results")
+    denial = harness.faults.deny(topology.REPLIES_EXCHANGE, "checkout.results")
 
     for request in requests:
         request.respond(200, request.id.encode())
     assert await harness.depth(WORK) == (0, 3), "the broker has not given the reason for its rejection yet"
     await asyncio.sleep(1)
 
-    letters = await harness.dead_letters("orders.v1")
-    assert [(letter["id"], letter["body"]) for letter in letters] == [(each.id, each.id) for each in requests]
-    assert {(letter["reason"], letter["queue"], letter["attempts"]) for letter in letters} == {
+    dead_letters = await harness.dead_letters("orders.v1")
+    assert [(dead_letter["id"], dead_letter["body"]) for dead_letter in dead_letters] == [
+        (item.id, item.id) for item in requests
+    ]
+    assert {(dead_letter["reason"], dead_letter["queue"], dead_letter["attempts"]) for dead_letter in dead_letters} == {
         ("unsendable", "meshq.checkout.results", 1)
     }
     assert (await harness.depth(WORK), denial.hits) == ((0, 0), 1)
@@ -230,20 +242,20 @@ async def test_each_denied_result_is_kept_as_a_dead_letter(harness: Harness) -> 
 
 async def test_rejected_call_with_denied_result_has_one_dead_letter(harness: Harness) -> None:
     orders, checkout = await start(harness)
-    harness.faults.deny(topology.REPLIES, "checkout.results")
+    harness.faults.deny(topology.REPLIES_EXCHANGE, "checkout.results")
     orders.app.respond_with(400)
 
     await checkout.send("orders")
     await asyncio.sleep(2)
 
-    assert [letter["reason"] for letter in await harness.dead_letters("orders.v1")] == ["rejected"]
+    assert [dead_letter["reason"] for dead_letter in await harness.dead_letters("orders.v1")] == ["rejected"]
     assert await harness.depth(WORK) == (0, 0)
 
 
 async def test_reply_to_waiting_caller_is_not_published_again_after_denial(harness: Harness) -> None:
     """Each denial closes a channel that other messages use too."""
     orders, checkout = await start(harness)
-    denial = harness.faults.deny(topology.REPLIES, checkout.broker.reply_to)
+    denial = harness.faults.deny(topology.REPLIES_EXCHANGE, checkout.broker.reply_to)
     orders.app.respond_with(200)
 
     for _ in range(2):
@@ -296,7 +308,7 @@ async def test_retry_is_published_even_if_another_instance_took_the_redelivery(h
         await asyncio.sleep(2)
     await asyncio.sleep(15)
 
-    assert sorted(each.attempt for each in orders.app.requests + other.app.requests) == [1, 1, 2]
+    assert sorted(item.attempt for item in orders.app.requests + other.app.requests) == [1, 1, 2]
     assert await harness.depth(WORK) == (0, 0)
 
 
@@ -312,7 +324,7 @@ async def test_lost_acknowledgement_covers_only_one_identical_message(
 
     with harness.faults.outage("broker", orders):
         request.respond()
-        await (await (await harness.broker_client()).peek(WORK, 2)).release()  # marks both as redelivered
+        await (await (await harness.broker_client()).browse(WORK, 2)).release()  # marks both as redelivered
         await harness.settle()
 
     request = await orders.app.next_request()
@@ -324,7 +336,7 @@ async def test_lost_acknowledgement_covers_only_one_identical_message(
 
 def test_settled_message_is_remembered_until_the_consumer_timeout() -> None:
     clock = ManualClock()
-    recent = Recent(clock)
+    recent = RecentMessages(clock)
     recent.put("m1", 7)
 
     clock.advance(30 * 60 - 1)
@@ -334,7 +346,7 @@ def test_settled_message_is_remembered_until_the_consumer_timeout() -> None:
 
 
 def test_only_the_last_10000_settled_messages_are_remembered() -> None:
-    recent = Recent(ManualClock())
+    recent = RecentMessages(ManualClock())
     for number in range(10_001):
         recent.put(number)
     assert [recent.get(number) for number in (0, 1, 10_000)] == [None, 1, 1]

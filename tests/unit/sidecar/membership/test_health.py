@@ -20,7 +20,7 @@ async def respond_to_probes(harness: Harness, pod: Pod, *statuses: int) -> None:
         assert len(pod.app.probes) == count + 1
 
 
-def intervals(pod: Pod) -> list[float]:
+def probe_intervals(pod: Pod) -> list[float]:
     return [round(second.received_at - first.received_at, 2) for first, second in pairwise(pod.app.probes)]
 
 
@@ -47,7 +47,7 @@ async def test_instance_is_starting_until_the_first_successful_probe(harness: Ha
     assert await states(harness, orders) == ("ready", "ready")
     assert await orders.is_ready()
     assert await orders.metric("meshq_app_ready") == 1
-    assert intervals(orders) == [0.25] * 5 + [5]
+    assert probe_intervals(orders) == [0.25] * 5 + [5]
 
 
 async def test_third_consecutive_failed_probe_makes_the_instance_unhealthy(harness: Harness) -> None:
@@ -68,7 +68,7 @@ async def test_third_consecutive_failed_probe_makes_the_instance_unhealthy(harne
     await respond_to_probes(harness, orders, 200)
     assert await states(harness, orders) == ("ready", "ready")
     assert len(orders.app.requests) == 2
-    assert intervals(orders) == [5, 0.25, 0.25, 5, 0.25, 0.25, 0.25, 0.25]
+    assert probe_intervals(orders) == [5, 0.25, 0.25, 5, 0.25, 0.25, 0.25, 0.25]
 
 
 async def test_refused_connection_makes_the_instance_unhealthy_without_further_probes(harness: Harness) -> None:
@@ -92,12 +92,12 @@ async def test_probe_status_429_halves_the_capacity_and_successful_probes_restor
     capacities = []
     for status in (429, 429, 429, 500, 200, 200, 200, 200):
         await respond_to_probes(harness, orders, status)
-        own = await orders.status()
-        assert own["state"] == "ready"
-        capacities.append(own["capacity"])
+        self_status = await orders.status()
+        assert self_status["state"] == "ready"
+        capacities.append(self_status["capacity"])
 
     assert capacities == [2, 1, 1, 1, 2, 3, 4, 4]
-    assert intervals(orders) == [5, 1, 1, 1, 0.25, 1, 1, 5]
+    assert probe_intervals(orders) == [5, 1, 1, 1, 0.25, 1, 1, 5]
 
 
 async def test_registry_has_the_reason_and_start_time_of_an_unhealthy_state(harness: Harness) -> None:
@@ -107,12 +107,12 @@ async def test_registry_has_the_reason_and_start_time_of_an_unhealthy_state(harn
     await orders.api("PATCH /v1/self", json={"metadata": {"zone": "a"}})
     await asyncio.sleep(12)
 
-    fault = (await harness.control("GET /v1/instances/orders-1")).json()["fault"]
-    assert "503" in fault["reason"]
-    assert datetime.fromisoformat(fault["since"]).timestamp() == pytest.approx(failed_at_ms / 1000, abs=0.2)
+    error = (await harness.control("GET /v1/instances/orders-1")).json()["fault"]
+    assert "503" in error["reason"]
+    assert datetime.fromisoformat(error["since"]).timestamp() == pytest.approx(failed_at_ms / 1000, abs=0.2)
 
 
-async def test_service_panics_while_all_of_its_instances_are_unhealthy(harness: Harness) -> None:
+async def test_service_enters_panic_mode_while_all_instances_are_unhealthy(harness: Harness) -> None:
     first, second = [await harness.start("orders", MESHQ_APP_HEALTH="/healthz") for _ in range(2)]
 
     panics = []

@@ -96,10 +96,10 @@ async def test_new_pause_replaces_the_end_of_the_previous_one(harness: Harness) 
     assert await state(orders) == "ready"
 
 
-async def test_step_of_mesh_time_does_not_end_an_own_pause(harness: Harness) -> None:
+async def test_mesh_time_jump_does_not_end_self_initiated_pause(harness: Harness) -> None:
     orders = await harness.start("orders")
     await pause(harness, orders, "self", **{"for": "20s"})
-    harness.clock.learn(harness.now_ms + 3_600_000)
+    harness.clock.synchronize(harness.now_ms + 3_600_000)
     await asyncio.sleep(19)
 
     assert await state(orders) == "paused"
@@ -121,7 +121,7 @@ async def test_application_cannot_end_an_operator_pause(harness: Harness) -> Non
     assert await state(orders) == "ready", "the rejected request has ended the application's own pause"
 
 
-async def test_operator_resume_does_not_end_an_own_pause(harness: Harness) -> None:
+async def test_operator_resume_does_not_end_self_initiated_pause(harness: Harness) -> None:
     orders = await harness.start("orders")
     await pause(harness, orders, "self")
     await pause(harness, orders, "operator")
@@ -147,8 +147,8 @@ async def test_resumed_instance_without_an_application_consumes_nothing(harness:
     await pause(harness, checkout, "self")
     await resume(harness, checkout, "self")
 
-    own = await checkout.status()
-    assert (own["state"], own["consuming"]) == ("ready", False)
+    self_status = await checkout.status()
+    assert (self_status["state"], self_status["consuming"]) == ("ready", False)
 
 
 async def test_operator_pause_is_restored_after_registry_data_loss(harness: Harness) -> None:

@@ -16,9 +16,9 @@ async def registrations(harness: Harness) -> list[dict[str, Any]]:
     return list((await harness.control("GET /v1/instances?service=orders")).json())
 
 
-def writes(pod: Pod) -> list[str]:
+def pop_registry_writes(pod: Pod) -> list[str]:
     """Return and forget the sidecar's registry operations other than reads."""
-    calls = [call for call in pod.registry.calls if call not in ("snapshot", "changed", "subscriptions")]
+    calls = [call for call in pod.registry.calls if call not in ("snapshot", "wait_for_change", "sync_subscriptions")]
     pod.registry.calls.clear()
     return calls
 
@@ -36,32 +36,32 @@ async def test_instance_registers_its_version_addresses_and_capacity(harness: Ha
     assert int(port) == orders.port
     assert instance["endpoints"] == {"http": f"{host}:{orders.app.port}", "meshq-admin": f"{host}:{orders.admin_port}"}
     assert (await harness.registry.snapshot()).services["orders"].instances[0].workload == "orders-blue"
-    assert harness.clock.synchronised, "the sidecar takes mesh time from the registry"
+    assert harness.clock.is_synchronized, "the sidecar takes mesh time from the registry"
 
 
 async def test_idle_instance_sends_only_a_heartbeat_every_five_seconds(harness: Harness) -> None:
     orders = await harness.start("orders")
-    writes(orders)
+    pop_registry_writes(orders)
     await asyncio.sleep(55.1)
 
-    assert writes(orders) in (["renew"] * count for count in (10, 11, 12))
+    assert pop_registry_writes(orders) in (["heartbeat"] * count for count in (10, 11, 12))
 
 
 async def test_changes_are_sent_immediately_and_only_once(harness: Harness) -> None:
     orders = await harness.start("orders")
-    writes(orders)
+    pop_registry_writes(orders)
 
     for operation, body, expected in [
-        ("PATCH /v1/self", {"metadata": {"zone": "a"}}, ["describe", "renew"]),
+        ("PATCH /v1/self", {"metadata": {"zone": "a"}}, ["set_metadata", "heartbeat"]),
         ("PATCH /v1/self", {"metadata": {"zone": "a"}}, []),
-        ("POST /v1/self/pause", {}, ["pause", "renew"]),
+        ("POST /v1/self/pause", {}, ["pause", "heartbeat"]),
         ("POST /v1/self/pause", {}, []),
-        ("POST /v1/self/resume", {}, ["resume", "renew"]),
-        ("POST /v1/self/drain", {}, ["set_state", "renew"]),
+        ("POST /v1/self/resume", {}, ["resume", "heartbeat"]),
+        ("POST /v1/self/drain", {}, ["set_state", "heartbeat"]),
     ]:
         await orders.api(operation, json=body)
         await harness.settle()
-        assert writes(orders) == expected, operation
+        assert pop_registry_writes(orders) == expected, operation
 
 
 async def test_instance_registers_again_with_its_whole_state_after_registry_data_loss(harness: Harness) -> None:
@@ -70,12 +70,12 @@ async def test_instance_registers_again_with_its_whole_state_after_registry_data
     await orders.api("POST /v1/self/pause", json={"reason": "migration", "for": "1m"})
     pause_end = harness.now_ms / 1000 + 60
     await harness.settle()
-    writes(orders)
+    pop_registry_writes(orders)
 
     harness.faults.lose_registry_data()
     await asyncio.sleep(5.51)
 
-    assert writes(orders) == ["renew", "register", "pause", "renew"]
+    assert pop_registry_writes(orders) == ["heartbeat", "register", "pause", "heartbeat"]
     (instance,) = await registrations(harness)
     assert (instance["state"], instance["metadata"]) == ("paused", {"zone": "a"})
     assert instance["pause"]["reason"] == "migration"
@@ -99,31 +99,31 @@ async def test_registrations_are_rate_limited_and_stop_at_shutdown(
     async def unknown_instance(*_: object) -> None: ...
 
     orders = await harness.start("orders")
-    monkeypatch.setattr(harness.registry, "renew", unknown_instance)
+    monkeypatch.setattr(harness.registry, "heartbeat", unknown_instance)
     await asyncio.sleep(6)
-    writes(orders)
+    pop_registry_writes(orders)
     await asyncio.sleep(20)
-    assert writes(orders).count("register") == 20
+    assert pop_registry_writes(orders).count("register") == 20
 
-    await harness.until(lambda: "register" in writes(orders))
+    await harness.until(lambda: "register" in pop_registry_writes(orders))
     await orders.stop()  # while the next registration waits for its token
     await asyncio.sleep(5)
-    assert writes(orders) == []
+    assert pop_registry_writes(orders) == []
 
 
 async def test_changes_during_a_registry_outage_are_sent_when_it_ends(harness: Harness) -> None:
     orders = await harness.start("orders")
-    writes(orders)
+    pop_registry_writes(orders)
 
     with harness.faults.outage("registry"):
         await orders.api("PATCH /v1/self", json={"metadata": {"zone": "a"}})
         await asyncio.sleep(0.76)
-        assert 2 <= len(writes(orders)) <= 3, "the first retry comes after 0.25 to 0.75 s"
+        assert 2 <= len(pop_registry_writes(orders)) <= 3, "the first retry comes after 0.25 to 0.75 s"
         await orders.api("POST /v1/self/pause")
         await asyncio.sleep(12)
-        writes(orders)
+        pop_registry_writes(orders)
         await asyncio.sleep(80)
-        assert 16 <= len(writes(orders)) <= 24, "later retries come every 2 to 6 s"
+        assert 16 <= len(pop_registry_writes(orders)) <= 24, "later retries come every 2 to 6 s"
         assert await orders.is_ready()
     await asyncio.sleep(MAX_RETRY_SECONDS)
 
@@ -151,7 +151,7 @@ async def test_unexpected_heartbeat_error_is_logged_once_and_retried(harness: Ha
     await harness.start("orders")
     error = ValueError("malformed response")
 
-    with harness.faults.raise_error("registry", "renew", error):
+    with harness.faults.raise_error("registry", "heartbeat", error):
         await asyncio.sleep(20)
         assert [instance["state"] for instance in await registrations(harness)] == ["suspect"]
     await asyncio.sleep(MAX_RETRY_SECONDS)
@@ -162,18 +162,18 @@ async def test_unexpected_heartbeat_error_is_logged_once_and_retried(harness: Ha
 
 async def test_deregistration_waits_for_the_request_in_progress(harness: Harness) -> None:
     orders = await harness.start("orders")
-    writes(orders)
+    pop_registry_writes(orders)
     harness.faults.latency("registry", 0.2, orders)
     await orders.api("PATCH /v1/self", json={"metadata": {"zone": "a"}})
     await orders.api("PATCH /v1/self", json={"metadata": {"zone": "b"}})
 
     shutdown = harness.spawn(orders.stop())
     await asyncio.sleep(0.1)
-    assert writes(orders) == ["describe"]
+    assert pop_registry_writes(orders) == ["set_metadata"]
     await shutdown
     await asyncio.sleep(10)
 
-    assert writes(orders) == ["renew", "deregister"]
+    assert pop_registry_writes(orders) == ["heartbeat", "deregister"]
     assert await registrations(harness) == []
 
 
@@ -185,10 +185,10 @@ async def test_shutdown_does_not_wait_for_an_unavailable_registry(harness: Harne
     else:
         harness.faults.outage("registry")
 
-    began = harness.now
+    started_at = harness.now
     await orders.stop()
 
-    assert harness.now - began < 1
+    assert harness.now - started_at < 1
 
 
 async def test_called_topics_are_reported_at_most_once_a_minute(harness: Harness) -> None:
@@ -199,10 +199,10 @@ async def test_called_topics_are_reported_at_most_once_a_minute(harness: Harness
     for seconds in (6, 45, 25):
         await orders.call("billing")
         await asyncio.sleep(seconds)
-        reports.append(writes(orders).count("called"))
+        reports.append(pop_registry_writes(orders).count("record_calls"))
 
     assert reports == [1, 0, 1]
-    assert list(await harness.registry.callers("billing")) == [(1, "orders")]
+    assert list(await harness.registry.get_callers("billing")) == [(1, "orders")]
 
 
 async def test_instance_is_fenced_when_another_process_registers_its_id(harness: Harness) -> None:
@@ -214,16 +214,16 @@ async def test_instance_is_fenced_when_another_process_registers_its_id(harness:
     readiness = await old.admin("GET /readyz")
     assert readiness.status == 503
     assert "MESHQ_INSTANCE" in readiness.json()["checks"]["registry"]
-    own = await old.status()
-    assert (own["registered"], own["consuming"]) == (False, False)
+    self_status = await old.status()
+    assert (self_status["registered"], self_status["consuming"]) == (False, False)
     for _ in range(4):
         await checkout.send("orders")
     await new.app.next_requests(4)
     assert old.app.requests == []
 
-    writes(old)
+    pop_registry_writes(old)
     await asyncio.sleep(10)
     await old.terminate()
-    assert writes(old) == []
+    assert pop_registry_writes(old) == []
     assert [instance["state"] for instance in await registrations(harness)] == ["ready"]
     assert log_levels(harness) == ["ERROR"]

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from meshq.core.registry.route_policy import Policy
-from meshq.core.registry.snapshot_codec import decode_picture
-from meshq.interfaces import NotAllowed
+from meshq.core.registry.snapshot_codec import decode_snapshot
+from meshq.interfaces import RegistryPermissionError
 from tests.support.harness import Harness, Pod
 
 MAX_RETRY_SECONDS = 6.01
@@ -27,7 +27,7 @@ async def deny_all_callers(harness: Harness, service: str) -> None:
     await harness.sync()
 
 
-def on_disk(folder: Path) -> dict[str, str]:
+def disk_cache_settings(folder: Path) -> dict[str, str]:
     """Return settings with which the snapshot is saved. That of an `embedded:` registry is not."""
     return {"MESHQ_SPOOL_DIR": str(folder), "MESHQ_REGISTRY_URL": "redis://127.0.0.1"}
 
@@ -38,11 +38,11 @@ def read_saved(folder: Path) -> bytes:
 
 
 def saved_revision(folder: Path) -> int:
-    return decode_picture(read_saved(folder)).picture.revision
+    return decode_snapshot(read_saved(folder)).snapshot.revision
 
 
 async def restart_orders(harness: Harness, folder: Path) -> Pod:
-    orders = harness.create("orders", **on_disk(folder))
+    orders = harness.create("orders", **disk_cache_settings(folder))
     orders.app.respond_with(200)
     await orders.app.start()
     await orders.start()
@@ -54,9 +54,9 @@ async def test_sidecar_without_a_snapshot_is_not_ready_until_the_registry_respon
     harness: Harness, tmp_path: Path
 ) -> None:
     with harness.faults.outage("registry"):
-        began = harness.now
+        started_at = harness.now
         orders = await restart_orders(harness, tmp_path)
-        assert harness.now - began < 0.1, "a failed read ends the wait for the first snapshot"
+        assert harness.now - started_at < 0.1, "a failed read ends the wait for the first snapshot"
         await asyncio.sleep(10)
         readiness = await orders.admin("GET /readyz")
         assert (readiness.status, readiness.json()["checks"]["registry"]) == (503, "injected registry outage")
@@ -85,10 +85,10 @@ async def test_first_message_waits_for_the_route_policy_in_the_first_snapshot(ha
 
 async def test_startup_waits_at_most_three_seconds_for_the_first_snapshot(harness: Harness) -> None:
     harness.faults.latency("registry", 60)
-    began = harness.now
+    started_at = harness.now
     await harness.create("orders").start()
 
-    assert harness.now - began == pytest.approx(3, abs=0.1)
+    assert harness.now - started_at == pytest.approx(3, abs=0.1)
 
 
 async def test_snapshot_follows_changes_immediately_but_at_most_four_times_a_second(harness: Harness) -> None:
@@ -147,7 +147,7 @@ async def test_unexpected_snapshot_error_is_logged_once_and_retried(harness: Har
     error = ValueError("malformed response")
 
     with (
-        harness.faults.raise_error("registry", "changed", error),
+        harness.faults.raise_error("registry", "wait_for_change", error),
         harness.faults.raise_error("registry", "snapshot", error),
     ):
         await asyncio.sleep(20)
@@ -164,7 +164,7 @@ async def test_failing_snapshot_listener_does_not_affect_the_others(
     def fail(*_: object) -> None:
         raise KeyError("bug")
 
-    monkeypatch.setattr("meshq_sidecar.membership.registration.OwnCurrent.see", fail)
+    monkeypatch.setattr("meshq_sidecar.membership.registration.CurrentVersionWriter.on_snapshot", fail)
     checkout = await harness.start_client("checkout")
 
     assert await services(checkout) == ({"checkout"}, False)
@@ -219,17 +219,17 @@ async def test_route_policies_survive_registry_data_loss_and_each_service_restor
     await asyncio.sleep(RECOVERY_SECONDS + 5)
 
     assert list((await harness.registry.snapshot()).policies) == ["orders"]
-    assert (orders.registry.calls.count("put_back"), checkout.registry.calls.count("put_back")) == (1, 0)
+    assert (orders.registry.calls.count("restore"), checkout.registry.calls.count("restore")) == (1, 0)
     assert (await checkout.call("orders")).error == "denied"
 
 
 async def test_lost_route_policy_applies_and_is_saved_when_the_sidecar_may_not_restore_it(
     harness: Harness, tmp_path: Path
 ) -> None:
-    orders = await harness.start("orders", **on_disk(tmp_path))
+    orders = await harness.start("orders", **disk_cache_settings(tmp_path))
     await deny_all_callers(harness, "orders")
 
-    harness.faults.raise_error("registry", "put_back", NotAllowed("NOPERM"))
+    harness.faults.raise_error("registry", "restore", RegistryPermissionError("NOPERM"))
     harness.faults.lose_registry_data()
     await asyncio.sleep(RECOVERY_SECONDS + 5)
     checkout = await harness.start_client("checkout")
@@ -246,7 +246,7 @@ async def test_lost_route_policy_applies_and_is_saved_when_the_sidecar_may_not_r
 async def test_saved_route_policy_applies_after_a_registry_rollback_but_not_to_a_new_registry(
     harness: Harness, tmp_path: Path, same_epoch: bool, status: int
 ) -> None:
-    orders = await harness.start("orders", **on_disk(tmp_path))
+    orders = await harness.start("orders", **disk_cache_settings(tmp_path))
     await deny_all_callers(harness, "orders")
     await orders.terminate()
     harness.faults.lose_registry_data(same_epoch=same_epoch)
@@ -258,7 +258,7 @@ async def test_saved_route_policy_applies_after_a_registry_rollback_but_not_to_a
 
 
 async def test_snapshot_is_saved_at_most_every_five_seconds_and_at_shutdown(harness: Harness, tmp_path: Path) -> None:
-    checkout = await harness.start_client("checkout", **on_disk(tmp_path))
+    checkout = await harness.start_client("checkout", **disk_cache_settings(tmp_path))
     await asyncio.sleep(11)
 
     await deny_all_callers(harness, "a")
@@ -280,16 +280,18 @@ async def test_sidecar_starts_from_the_saved_snapshot_during_a_registry_outage(
     harness: Harness, tmp_path: Path
 ) -> None:
     batch = await harness.start_client("batch")
-    await (await harness.start("orders", **on_disk(tmp_path))).terminate()
+    await (await harness.start("orders", **disk_cache_settings(tmp_path))).terminate()
     await batch.terminate()
     saved = read_saved(tmp_path)
     await asyncio.sleep(40)
 
     with harness.faults.outage("registry"):
         orders = await restart_orders(harness, tmp_path)
-        own = await orders.status()
-        assert own["picture"].items() >= {"fromDisk": True, "stale": True, "age": pytest.approx(40, abs=1)}.items()
-        assert (await orders.is_ready(), own["registered"]) == (True, False)
+        self_status = await orders.status()
+        assert (
+            self_status["picture"].items() >= {"fromDisk": True, "stale": True, "age": pytest.approx(40, abs=1)}.items()
+        )
+        assert (await orders.is_ready(), self_status["registered"]) == (True, False)
         assert await services(orders) == ({"orders", "batch"}, True)
         assert (await orders.call("orders")).status == 200
         await asyncio.sleep(10)
@@ -302,7 +304,7 @@ async def test_sidecar_starts_from_the_saved_snapshot_during_a_registry_outage(
 
 async def test_available_registry_takes_precedence_over_the_saved_snapshot(harness: Harness, tmp_path: Path) -> None:
     batch = await harness.start_client("batch")
-    await (await harness.start("orders", **on_disk(tmp_path))).terminate()
+    await (await harness.start("orders", **disk_cache_settings(tmp_path))).terminate()
     await batch.terminate()
 
     orders = await restart_orders(harness, tmp_path)
@@ -330,7 +332,7 @@ async def test_saved_snapshot_is_used_only_for_the_same_mesh_and_from_a_trusted_
     is_used: bool,
 ) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    settings = on_disk(tmp_path / "meshq")
+    settings = disk_cache_settings(tmp_path / "meshq")
     if variable != "MESHQ_SPOOL_DIR":
         del settings["MESHQ_SPOOL_DIR"]
     await (await harness.start_client("checkout", **settings)).terminate()

@@ -1,10 +1,12 @@
 """The token bucket that limits registrations and snapshot reads."""
 
-from meshq_sidecar.membership.throttle import Bucket
+from meshq_sidecar.membership.throttle import TokenBucket
 
 
 def test_bucket_allows_a_burst_and_then_a_steady_rate() -> None:
-    bucket = Bucket(4.0, 2)
-    assert [bucket.take(100.0) for _ in range(4)] == [0.0, 0.0, 0.25, 0.5]
-    assert bucket.take(100.5) == 0.25
-    assert [bucket.take(200.0) for _ in range(3)] == [0.0, 0.0, 0.25], "unused tokens accumulate only up to the burst"
+    bucket = TokenBucket(4.0, 2)
+    assert [bucket.reserve(100.0) for _ in range(4)] == [0.0, 0.0, 0.25, 0.5]
+    assert bucket.reserve(100.5) == 0.25
+    assert [bucket.reserve(200.0) for _ in range(3)] == [0.0, 0.0, 0.25], (
+        "unused tokens accumulate only up to the burst"
+    )

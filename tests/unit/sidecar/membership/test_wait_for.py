@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from meshq.interfaces import Announced
+from meshq.interfaces import BroadcastChannel
 from tests.support.harness import Harness, Pod
 
 
@@ -38,8 +38,8 @@ async def test_instance_starts_when_all_dependencies_are_ready_together_and_then
     await (await harness.start("orders", "2.0.0")).terminate()
     billing = await harness.start("billing")
 
-    own = await shop.status()
-    assert (own["state"], own["waitFor"]) == ("starting", {"orders@^2": "missing", "billing": "ready"})
+    self_status = await shop.status()
+    assert (self_status["state"], self_status["waitFor"]) == ("starting", {"orders@^2": "missing", "billing": "ready"})
     assert "orders@^2" in (await shop.admin("GET /readyz")).json()["checks"]["waitFor"]
     assert (await shop.is_ready(), shop.app.requests) == (False, [])
 
@@ -58,8 +58,8 @@ async def test_waiting_instance_activates_dependencies_that_are_scaled_to_zero(
 ) -> None:
     for version in ("1.0.0", "2.0.0"):
         await (await harness.start("orders", version)).terminate()
-    position, _ = await harness.registry.announced(Announced.WAKES, "", 0)
+    position, _ = await harness.registry.read_broadcasts(BroadcastChannel.ACTIVATIONS, "", 0)
 
     await start_waiting(harness, wait_for)
 
-    assert (await harness.registry.announced(Announced.WAKES, position, 0))[1] == topics
+    assert (await harness.registry.read_broadcasts(BroadcastChannel.ACTIVATIONS, position, 0))[1] == topics

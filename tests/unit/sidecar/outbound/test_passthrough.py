@@ -152,10 +152,10 @@ async def test_proxied_request_ends_when_the_client_disconnects_or_after_60_s(ha
     await asyncio.sleep(1)
     assert request.disconnected
 
-    began = harness.now
+    started_at = harness.now
     response = await proxy(checkout, f"partner.example:{server.port}")
 
-    assert (response.error, harness.now - began) == ("deadline", pytest.approx(60, abs=1))
+    assert (response.error, harness.now - started_at) == ("deadline", pytest.approx(60, abs=1))
 
 
 # --- a captured service without instances -----------------------------------------------------------------------------

@@ -41,7 +41,9 @@ def call(pod: Pod, mode: str, headers: Mapping[str, str] = {}, method: str = "PO
     ("mode", "route"),
     [("path", "/v1/call/{address}/{path}"), ("host", "host"), ("proxy", "proxy"), ("port", "port"), ("name", "host")],
 )
-async def test_every_addressing_mode_carries_both_kinds_of_call(harness: Harness, mode: str, route: str) -> None:
+async def test_every_addressing_mode_supports_request_reply_and_durable_calls(
+    harness: Harness, mode: str, route: str
+) -> None:
     orders, checkout = await start_pods(harness)
     await harness.start("orders", "3.0.0")  # gets the call if the version is lost
 
@@ -193,19 +195,19 @@ async def test_connect_is_rejected_on_every_port(harness: Harness) -> None:
 
 # --- MESHQ_ORIGINS ----------------------------------------------------------------------------------------------------
 
-PAGE = {"Origin": "https://shop.example.com"}
+FOREIGN_ORIGIN = {"Origin": "https://shop.example.com"}
 PREFLIGHT = {"Access-Control-Request-Method": "POST"}
 FOREIGN_PAGES = [
-    PAGE,
+    FOREIGN_ORIGIN,
     {"Origin": "null"},
     {"Origin": "http://localhost.evil.example"},
     {"Origin": "http://a_b.mesh"},
     {"Origin": "ftp://localhost"},
     {"Origin": "https://orders.shop"},
     {"Sec-Fetch-Site": "cross-site"},
-    PAGE | {"Content-Type": "text/plain;application/json"},
-    PAGE | {"Authorization": "Basic YTpi"},
-    PAGE | {"Cookie": "a=b", "X-Requested-With": "x"},
+    FOREIGN_ORIGIN | {"Content-Type": "text/plain;application/json"},
+    FOREIGN_ORIGIN | {"Authorization": "Basic YTpi"},
+    FOREIGN_ORIGIN | {"Cookie": "a=b", "X-Requested-With": "x"},
 ]
 
 
@@ -223,15 +225,15 @@ async def test_foreign_web_page_is_denied_if_origins_is_local(harness: Harness, 
 async def test_foreign_web_page_cannot_read_the_api_or_publish(harness: Harness) -> None:
     checkout = await harness.start_client("checkout", MESHQ_ORIGINS="local")
 
-    assert (await checkout.request("GET /v1/self", headers=PAGE)).status == 403
-    assert (await checkout.publish("orders.placed", headers=PAGE)).status == 403
+    assert (await checkout.request("GET /v1/self", headers=FOREIGN_ORIGIN)).status == 403
+    assert (await checkout.publish("orders.placed", headers=FOREIGN_ORIGIN)).status == 403
 
 
 async def test_origin_is_not_checked_by_default(harness: Harness) -> None:
     _, checkout = await start_pods(harness)
 
     for mode in MODES:
-        assert (await call(checkout, mode, PAGE)).status == 200, mode
+        assert (await call(checkout, mode, FOREIGN_ORIGIN)).status == 200, mode
     assert (await call(checkout, "port", {"Host": "shop.example.com"})).status == 200
 
 
@@ -248,7 +250,7 @@ async def test_app_may_forward_a_foreign_origin_but_no_preflight(harness: Harnes
         {"Idempotency-Key": "k"},
         {"Meshq-Timeout": "1s"},
     ]:
-        headers = PAGE | needs_preflight
+        headers = FOREIGN_ORIGIN | needs_preflight
         assert (await call(checkout, mode, headers)).status == 200, headers
         assert (await call(checkout, mode, headers | PREFLIGHT, "OPTIONS")).status == 403, headers
 
@@ -283,7 +285,7 @@ async def test_dns_rebinding_is_rejected_if_origins_is_local(harness: Harness) -
 
 # --- MESHQ_API_TOKEN and the CSRF protection header -------------------------------------------------------------------
 
-CHANGES = {
+MUTATING_REQUESTS = {
     "DELETE /v1/requests/abc": 404,
     "PUT /v1/subscriptions/a": 400,
     "DELETE /v1/subscriptions/a": 404,
@@ -313,7 +315,7 @@ async def test_every_api_path_needs_the_token(harness: Harness) -> None:
     checkout = await harness.start_client("checkout", MESHQ_API_TOKEN=TOKEN, MESHQ_PASSTHROUGH="partner.example")
     reads = [f"GET /v1/{path}" for path in ("self", "services", "subscriptions", "requests/abc", "link")]
 
-    for operation in (*reads, "POST /v1/publish/orders.placed", *CHANGES):
+    for operation in (*reads, "POST /v1/publish/orders.placed", *MUTATING_REQUESTS):
         assert (await checkout.api(operation)).status == 403, operation
     assert (await checkout.request("GET http://partner.example/", headers={"Host": "partner.example"})).status == 403
 
@@ -325,10 +327,10 @@ async def test_ports_for_unmodified_apps_need_no_token(harness: Harness, mode: s
     assert (await call(checkout, mode)).status == 200
 
 
-async def test_change_without_the_csrf_header_is_denied(harness: Harness) -> None:
+async def test_mutating_request_without_csrf_header_is_denied(harness: Harness) -> None:
     orders = await harness.start("orders")
 
-    for operation in CHANGES:
+    for operation in MUTATING_REQUESTS:
         for headers in ({}, {"Meshq-Api": "0"}, {"Meshq-Token": "anything"}):
             response = await orders.request(operation, headers=headers, json={})
             assert (response.status, response.error) == (403, "denied"), (operation, headers)
@@ -340,12 +342,14 @@ async def test_change_without_the_csrf_header_is_denied(harness: Harness) -> Non
 @pytest.mark.parametrize(
     ("settings", "headers"), [({}, {"Meshq-Api": "1"}), ({"MESHQ_API_TOKEN": TOKEN}, {"Meshq-Token": TOKEN})]
 )
-async def test_csrf_header_or_token_allows_changes(harness: Harness, settings: Headers, headers: Headers) -> None:
+async def test_csrf_header_or_token_allows_mutating_requests(
+    harness: Harness, settings: Headers, headers: Headers
+) -> None:
     orders = await harness.start("orders", **settings)
 
-    statuses = {change: (await orders.request(change, headers=headers, json={})).status for change in CHANGES}
+    statuses = {change: (await orders.request(change, headers=headers, json={})).status for change in MUTATING_REQUESTS}
 
-    assert statuses == CHANGES
+    assert statuses == MUTATING_REQUESTS
 
 
 async def test_reads_need_no_csrf_header(harness: Harness) -> None:

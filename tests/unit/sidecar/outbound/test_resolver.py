@@ -5,9 +5,9 @@ import logging
 import pytest
 
 import meshq_sidecar.app
-from meshq.dns.resolv import read_resolv_conf
-from meshq.settings import load
-from meshq_sidecar.outbound.resolver import zone_of
+from meshq.dns.resolv import parse_resolv_conf
+from meshq.settings import load_settings
+from meshq_sidecar.outbound.resolver import build_zone
 from tests.support.harness import Harness, Pod
 
 SEARCH = "search shop.svc.cluster.local svc.cluster.local cluster.local\n"
@@ -18,10 +18,11 @@ async def status_for_host(pod: Pod, host: str) -> int:
 
 
 @pytest.mark.parametrize(
-    ("capture", "status", "shown"), [("0", 421, None), ("1", 200, {"namespace": "shop", "domain": "cluster.local"})]
+    ("capture", "status", "expected_capture"),
+    [("0", 421, None), ("1", 200, {"namespace": "shop", "domain": "cluster.local"})],
 )
 async def test_cluster_names_are_services_only_with_capture(
-    harness: Harness, capture: str, status: int, shown: object
+    harness: Harness, capture: str, status: int, expected_capture: object
 ) -> None:
     checkout = await harness.start_client("checkout", MESHQ_DNS_CAPTURE=capture)
     assert await status_for_host(checkout, "orders.shop") == 421
@@ -32,7 +33,7 @@ async def test_cluster_names_are_services_only_with_capture(
     for host in ("orders.other", "billing.shop", "checkout.shop"):
         assert await status_for_host(checkout, host) == 421, host
     dns = (await checkout.status())["dns"]
-    assert dns == {"port": checkout.dns_port, "resolvers": [], "capture": shown, "fault": "ok"}
+    assert dns == {"port": checkout.dns_port, "resolvers": [], "capture": expected_capture, "fault": "ok"}
 
 
 async def test_cluster_name_is_unavailable_before_the_first_registry_snapshot(harness: Harness) -> None:
@@ -81,7 +82,7 @@ async def test_incomplete_capture_configuration_is_logged(
     harness: Harness, resolv_conf: str, host_ports: dict[str, str], expected: list[str]
 ) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(meshq_sidecar.app, "system_resolv_conf", lambda: read_resolv_conf(resolv_conf))
+        patch.setattr(meshq_sidecar.app, "read_system_resolv_conf", lambda: parse_resolv_conf(resolv_conf))
         await harness.start_client("checkout", MESHQ_DNS_CAPTURE="1", **host_ports)
 
     warnings = [record.getMessage() for record in harness.logs if record.levelno == logging.WARNING]
@@ -101,4 +102,4 @@ def test_srv_records_prefer_port_80_then_the_first_host_port(settings: dict[str,
     required = {"MESHQ_SERVICE": "checkout", "MESHQ_SERVICE_VERSION": "1.0.0"}
     servers = {"MESHQ_BROKER_URL": "embedded:", "MESHQ_REGISTRY_URL": "embedded:"}
 
-    assert zone_of(load(required | servers | settings), (), v6=False).port == port
+    assert build_zone(load_settings(required | servers | settings), (), ipv6=False).port == port

@@ -11,17 +11,17 @@ import pytest
 from meshq.adapters.spool.disk import DiskSpool
 from meshq.core.protocol import topology
 from meshq.core.protocol.message import DeadLetter, Request, decode
-from meshq.interfaces import Publication, Published
-from meshq_sidecar.outbound import spool_forwarder as spooling
+from meshq.interfaces import Publication, PublishOutcome
+from meshq_sidecar.outbound import spool_forwarder
 from tests.support.harness import Harness, Pod
-from tests.support.harness.faults import Fault
-from tests.support.spools import appended
+from tests.support.harness.faults import InjectedFault
+from tests.support.spools import append_all
 
-CONFIRMED, REFUSED, UNKNOWN, UNROUTABLE = (
-    Published.CONFIRMED,
-    Published.REFUSED,
-    Published.UNKNOWN,
-    Published.UNROUTABLE,
+CONFIRMED, REJECTED, UNKNOWN, UNROUTABLE = (
+    PublishOutcome.CONFIRMED,
+    PublishOutcome.REJECTED,
+    PublishOutcome.UNKNOWN,
+    PublishOutcome.UNROUTABLE,
 )
 NATIVE = {
     "MESHQ_PUBLISH": json.dumps(
@@ -57,19 +57,19 @@ async def send(pod: Pod, *bodies: object, to: str = "orders", key: str = "") -> 
 
 def label(publication: Publication) -> str:
     """The body that the test gave the message, or `dead` for a dead letter."""
-    if publication.plain is not None:
+    if publication.native_properties is not None:
         return publication.body.decode()
     (message,) = decode(publication.body)
     return (message.body or b"").decode() if isinstance(message, Request) else "dead"
 
 
-async def unconfirmed(harness: Harness, hold: Fault) -> str:
+async def unconfirmed(harness: Harness, hold: InjectedFault) -> str:
     """Wait until the forwarder has sent something, and return the labels of all messages without an outcome."""
     await harness.until(lambda: hold.held)
-    return " ".join(label(each.publication) for each in hold.held)
+    return " ".join(label(item.publication) for item in hold.held)
 
 
-async def complete(harness: Harness, hold: Fault, *outcomes: Published) -> None:
+async def complete(harness: Harness, hold: InjectedFault, *outcomes: PublishOutcome) -> None:
     """Give the next publishes these outcomes."""
     for outcome in outcomes:
         await harness.until(lambda: hold.held)
@@ -101,12 +101,14 @@ async def test_messages_are_forwarded_in_order_and_removed_when_confirmed(harnes
     assert forwarded(await start()) == ""
 
 
-@pytest.mark.parametrize(("limit", "value"), [("WINDOW", 3), ("WINDOW_BYTES", 25_000)])
+@pytest.mark.parametrize(("limit", "value"), [("MAX_IN_FLIGHT", 3), ("MAX_IN_FLIGHT_BYTES", 25_000)])
 async def test_unconfirmed_messages_are_bounded(
     harness: Harness, start: Start, monkeypatch: pytest.MonkeyPatch, limit: str, value: int
 ) -> None:
-    monkeypatch.setattr(spooling, limit, value)
-    monkeypatch.setattr(spooling, "TURN", 2)  # filling the window takes two iterations of the event loop
+    monkeypatch.setattr(spool_forwarder, limit, value)
+    monkeypatch.setattr(
+        spool_forwarder, "MAX_SENDS_PER_ITERATION", 2
+    )  # filling the window takes two iterations of the event loop
     checkout = await start()
     hold = harness.faults.hold_publishes(checkout)
     with harness.faults.outage("broker", checkout):
@@ -135,15 +137,15 @@ async def test_forwarding_resumes_as_soon_as_the_broker_is_back(harness: Harness
     assert forwarded(checkout) == "0 1 2"
 
 
-@pytest.mark.parametrize("outcome", [Published.AWAY, Published.FULL])
+@pytest.mark.parametrize("outcome", [PublishOutcome.UNAVAILABLE, PublishOutcome.FULL])
 async def test_unsent_message_keeps_its_place_and_is_retried_at_least_every_5_s(
-    harness: Harness, start: Start, outcome: Published
+    harness: Harness, start: Start, outcome: PublishOutcome
 ) -> None:
     checkout = await start()
-    with harness.faults.fail_publishes(outcome, checkout) as fault:
+    with harness.faults.fail_publishes(outcome, checkout) as injected:
         await send(checkout, *range(3))
         await asyncio.sleep(30)
-    assert fault.hits == 12  # after 0.05 s, doubling up to 5 s
+    assert injected.hits == 12  # after 0.05 s, doubling up to 5 s
 
     await asyncio.sleep(5)
 
@@ -174,7 +176,7 @@ async def test_rejected_message_is_retried_before_newer_ones(harness: Harness, s
     hold = harness.faults.hold_publishes(checkout)
     await send(checkout, *range(4))
 
-    await complete(harness, hold, CONFIRMED, REFUSED, CONFIRMED, CONFIRMED)
+    await complete(harness, hold, CONFIRMED, REJECTED, CONFIRMED, CONFIRMED)
     await send(checkout, 4)
 
     assert await unconfirmed(harness, hold) == "1"
@@ -189,7 +191,9 @@ async def test_messages_with_one_ordering_key_are_forwarded_one_at_a_time(
 ) -> None:
     checkout = await start(**NATIVE)
     hold = harness.faults.hold_publishes(checkout)
-    other = next(key for key in "bcdefghijklmnopqrstuvwxyz" if topology.partition_of(key) == topology.partition_of("a"))
+    other = next(
+        key for key in "bcdefghijklmnopqrstuvwxyz" if topology.get_partition(key) == topology.get_partition("a")
+    )
     for body, key in [("a1", "a"), ("other", other), ("none1", ""), ("none2", ""), ("a2", "a"), ("last", "")]:
         if kind == "call":
             await send(checkout, body, key=key)
@@ -207,7 +211,7 @@ async def test_undecodable_message_of_an_earlier_process_is_forwarded(
 ) -> None:
     """A newer version of the sidecar may have written it, so its ordering key is unknown."""
     spool = DiskSpool(tmp_path, 2**20)
-    await appended(spool, Publication(topology.EVENTS, "paid.v1.0", b"garbage", "m1", "event"))
+    await append_all(spool, Publication(topology.EVENTS_EXCHANGE, "paid.v1.0", b"garbage", "m1", "event"))
     await spool.close()
 
     checkout = await start()
@@ -219,10 +223,10 @@ async def test_undecodable_message_of_an_earlier_process_is_forwarded(
 @pytest.mark.parametrize(
     ("outcome", "attempts", "detail"),
     # The first unknown outcome does not count, because other messages may have been in flight.
-    [(REFUSED, 10, "refuses"), (UNROUTABLE, 5, "no queue"), (UNKNOWN, 31, "closes the channel")],
+    [(REJECTED, 10, "refuses"), (UNROUTABLE, 5, "no queue"), (UNKNOWN, 31, "closes the channel")],
 )
 async def test_message_is_dead_lettered_after_its_last_attempt(
-    harness: Harness, start: Start, outcome: Published, attempts: int, detail: str
+    harness: Harness, start: Start, outcome: PublishOutcome, attempts: int, detail: str
 ) -> None:
     checkout = await start()
     hold = harness.faults.hold_publishes(checkout)
@@ -235,13 +239,17 @@ async def test_message_is_dead_lettered_after_its_last_attempt(
         await complete(harness, hold, outcome)
 
     assert (await unconfirmed(harness, hold), (await spool_status(checkout))[0]) == ("dead", 1)
-    (letter,) = decode(hold.held[0].publication.body)
-    assert isinstance(letter, DeadLetter)
-    assert (letter.instance, letter.sender, letter.queue) == ("checkout/1.0.0/checkout-1", "checkout", "orders.v1.work")
-    assert (letter.at_ms, detail in letter.detail) == (pytest.approx(harness.now_ms, abs=1), True)
+    (dead_letter,) = decode(hold.held[0].publication.body)
+    assert isinstance(dead_letter, DeadLetter)
+    assert (dead_letter.instance, dead_letter.sender, dead_letter.queue) == (
+        "checkout/1.0.0/checkout-1",
+        "checkout",
+        "orders.v1.work",
+    )
+    assert (dead_letter.at_ms, detail in dead_letter.detail) == (pytest.approx(harness.now_ms, abs=1), True)
     await complete(harness, hold, CONFIRMED)
     assert await spool_status(checkout) == (0, "ok")
-    assert [(each["id"], each["reason"]) for each in await harness.dead_letters("checkout.v1")] == [
+    assert [(item["id"], item["reason"]) for item in await harness.dead_letters("checkout.v1")] == [
         (call_id, "unsendable")
     ]
     assert await checkout.metric("meshq_dead_lettered_total", reason="unsendable") == 1
@@ -252,7 +260,7 @@ async def test_rejections_within_one_window_count_as_one_attempt(harness: Harnes
     hold = harness.faults.hold_publishes(checkout)
     await send(checkout, *range(12))
 
-    await complete(harness, hold, *[REFUSED] * (12 + 8))
+    await complete(harness, hold, *[REJECTED] * (12 + 8))
 
     assert await unconfirmed(harness, hold) == "0"
     hold.end()
@@ -281,7 +289,7 @@ async def test_failing_destination_gets_one_attempt_per_message_until_it_accepts
 async def test_only_the_latest_failing_destinations_are_remembered(
     harness: Harness, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(spooling, "MAX_DESTINATIONS", 2)
+    monkeypatch.setattr(spool_forwarder, "MAX_DESTINATIONS", 2)
     checkout = await start()
 
     for major in (7, 8, 9, 7):
@@ -303,9 +311,9 @@ async def test_message_that_closes_the_channel_is_isolated_and_the_others_stay_i
     while not forwarded(checkout).endswith("5"):
         await harness.until(lambda: hold.held)
         window, hold.held, closed = hold.held, [], False
-        for each in window:
-            closed = closed or label(each.publication) == "bad"
-            each.complete(UNKNOWN if closed else CONFIRMED)
+        for item in window:
+            closed = closed or label(item.publication) == "bad"
+            item.complete(UNKNOWN if closed else CONFIRMED)
 
     assert forwarded(checkout) == "0 1 2 dead 3 4 5"
 
@@ -317,14 +325,14 @@ async def test_message_too_large_for_the_broker_is_dead_lettered_immediately_and
     hold = harness.faults.hold_publishes(checkout)
     await send(checkout, "x" * 30_000, "small")
     size = len(hold.held[0].publication.body)
-    checkout.broker.largest = 25_000  # type: ignore[attr-defined]
+    checkout.broker.max_message_bytes = 25_000  # type: ignore[attr-defined]
 
-    await complete(harness, hold, Published.TOO_LARGE, CONFIRMED)
+    await complete(harness, hold, PublishOutcome.TOO_LARGE, CONFIRMED)
 
     body = hold.held[0].publication.body
-    (letter,) = decode(body)
-    assert isinstance(letter, DeadLetter)
-    assert (letter.reason, letter.whole, len(body) <= 25_000) == ("unsendable", size, True)
+    (dead_letter,) = decode(body)
+    assert isinstance(dead_letter, DeadLetter)
+    assert (dead_letter.reason, dead_letter.original_size, len(body) <= 25_000) == ("unsendable", size, True)
     await complete(harness, hold, CONFIRMED)
     assert (forwarded(checkout), await spool_status(checkout)) == ("small dead", (0, "ok"))
 
@@ -403,9 +411,9 @@ async def test_destination_is_suspended_for_60_s_and_does_not_block_others(harne
         await send(checkout, "other", to="stock")
 
     await asyncio.sleep(suspended_at + 59.9 - harness.now)
-    waiting, fault = await spool_status(checkout)
+    waiting, error = await spool_status(checkout)
     assert (forwarded(checkout), waiting) == ("other", 2)
-    assert ("orders.v1.work" in fault, "meshq.checkout.v1.dead" in fault) == (True, True)
+    assert ("orders.v1.work" in error, "meshq.checkout.v1.dead" in error) == (True, True)
     await asyncio.sleep(0.2)
     assert (forwarded(checkout), await spool_status(checkout)) == ("other 0 1", (0, "ok"))
 
@@ -421,8 +429,8 @@ async def test_message_that_fails_again_after_a_suspension_no_longer_blocks_its_
 
     await complete(harness, hold, UNROUTABLE, UNROUTABLE, CONFIRMED, CONFIRMED)
 
-    waiting, fault = await spool_status(checkout)
-    assert (forwarded(checkout), waiting, fault != "ok") == ("1 2", 1, True)
+    waiting, error = await spool_status(checkout)
+    assert (forwarded(checkout), waiting, error != "ok") == ("1 2", 1, True)
     await checkout.terminate()
     assert forwarded(await start()) == "0"
 
@@ -433,11 +441,11 @@ async def test_message_that_fails_again_after_a_suspension_no_longer_blocks_its_
 @pytest.mark.parametrize("event", ["shipped", "placed"], ids=["mesh", "native exchange"])
 async def test_event_without_subscribers_is_counted_and_dropped(harness: Harness, start: Start, event: str) -> None:
     checkout = await start(**NATIVE)
-    fault = harness.faults.fail_publishes(UNROUTABLE, checkout)
+    injected = harness.faults.fail_publishes(UNROUTABLE, checkout)
 
     assert (await checkout.publish(event)).status == 202
 
-    assert (fault.hits, await spool_status(checkout)) == (1, (0, "ok"))
+    assert (injected.hits, await spool_status(checkout)) == (1, (0, "ok"))
     assert await checkout.metric("meshq_events_unrouted_total") == 1
 
 
@@ -449,17 +457,17 @@ async def test_unroutable_native_message_becomes_a_dead_letter_that_can_be_repla
     harness: Harness, start: Start, target: str, header: tuple[bytes, bytes]
 ) -> None:
     checkout = await start(**NATIVE)
-    fault = harness.faults.fail_publishes(UNROUTABLE, checkout, times=5)
+    injected = harness.faults.fail_publishes(UNROUTABLE, checkout, times=5)
     headers = {"Meshq-Async": "1"} if "call" in target else {}
 
     assert (await checkout.request(f"POST {target}", headers=headers, json=7)).status == 202
 
     (publication,) = await harness.until(lambda: checkout.broker.published)
-    (letter,) = decode(publication.body)
-    assert isinstance(letter, DeadLetter)
-    (request,) = decode(letter.body)
+    (dead_letter,) = decode(publication.body)
+    assert isinstance(dead_letter, DeadLetter)
+    (request,) = decode(dead_letter.body)
     assert isinstance(request, Request)
-    assert (fault.hits, request.body, request.caller, request.durable) == (5, b"7", "checkout", True)
+    assert (injected.hits, request.body, request.caller, request.durable) == (5, b"7", "checkout", True)
     assert header in request.headers
 
 
@@ -502,11 +510,11 @@ async def test_messages_left_after_the_drain_timeout_are_sent_by_the_next_proces
     hold = harness.faults.hold_publishes(checkout)
     await send(checkout, *range(4))
     await complete(harness, hold, CONFIRMED, CONFIRMED)
-    began = harness.now
+    started_at = harness.now
 
     await checkout.terminate()
 
-    assert harness.now - began == pytest.approx(3, abs=0.5)
+    assert harness.now - started_at == pytest.approx(3, abs=0.5)
     await complete(harness, hold, UNKNOWN, UNKNOWN)
     await asyncio.sleep(6)
     assert not hold.held  # a stopped forwarder sends nothing

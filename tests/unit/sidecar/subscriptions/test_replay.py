@@ -9,9 +9,9 @@ import pytest
 
 from meshq.core.protocol import topology
 from meshq.core.protocol.message import DeadLetter, DecodeError, Request, encode, encode_request
-from meshq.interfaces import Delivery, Publication, Published
-from meshq_sidecar.inbound import version_skew as later
-from tests.support.amqp_fields import nested_arrays, with_headers
+from meshq.interfaces import Delivery, Publication, PublishOutcome
+from meshq_sidecar.inbound import version_skew
+from tests.support.amqp_fields import encode_header_properties, nested_arrays
 from tests.support.harness import Harness, Pod
 
 WINDOW = 200
@@ -28,7 +28,9 @@ async def log_events(harness: Harness, count: int, **options: Any) -> Pod:
 
 
 async def log_raw(harness: Harness, body: bytes, user: str) -> None:
-    await harness.publish_raw(Publication(topology.EVENTS, topology.event_key(TOPIC), body, "raw", "event"), user)
+    await harness.publish_raw(
+        Publication(topology.EVENTS_EXCHANGE, topology.event_routing_key(TOPIC), body, "raw", "event"), user
+    )
 
 
 def event(caller: str, **fields: Any) -> bytes:
@@ -43,8 +45,8 @@ async def subscribe(shop: Pod, source: dict[str, Any] | None = None) -> None:
     await asyncio.sleep(0.01)
 
 
-def copies(shop: Pod) -> list[Publication]:
-    return [publication for publication in shop.broker.published if publication.exchange == topology.DELAY]
+def copied_events(shop: Pod) -> list[Publication]:
+    return [publication for publication in shop.broker.published if publication.exchange == topology.DELAY_EXCHANGE]
 
 
 async def test_replayed_event_keeps_its_id_priority_and_authenticated_publisher(harness: Harness) -> None:
@@ -53,13 +55,13 @@ async def test_replayed_event_keeps_its_id_priority_and_authenticated_publisher(
     await subscribe(shop)
 
     request = await shop.app.next_request()
-    (original,), (copy,) = payments.broker.published, copies(shop)
+    (original,), (copy,) = payments.broker.published, copied_events(shop)
     assert (request.target, request.body, request.id) == ("/replay", b"0", original.message_id)
     assert (request.headers["Meshq-Caller"], request.headers["Meshq-Topic"]) == ("payments", TOPIC)
     assert copy.priority == original.priority is not None
 
 
-@pytest.mark.parametrize("fields", [{}, {"proved_caller": "payments"}])
+@pytest.mark.parametrize("fields", [{}, {"verified_caller": "payments"}])
 async def test_replay_does_not_authenticate_a_forged_publisher(harness: Harness, fields: dict[str, str]) -> None:
     await log_events(harness, 0)
     await log_raw(harness, event("payments", **fields), "mallory")
@@ -70,7 +72,7 @@ async def test_replay_does_not_authenticate_a_forged_publisher(harness: Harness,
     assert (headers.get("Meshq-Caller"), headers["Meshq-Caller-Claimed"]) == (None, "payments")
 
 
-@pytest.mark.parametrize("fields", [{"caller": "shop"}, {"caller": "payments", "proved_caller": "payments"}])
+@pytest.mark.parametrize("fields", [{"caller": "shop"}, {"caller": "payments", "verified_caller": "payments"}])
 async def test_replay_does_not_authenticate_a_forged_publisher_in_a_batch(
     harness: Harness, fields: dict[str, str]
 ) -> None:
@@ -84,18 +86,18 @@ async def test_replay_does_not_authenticate_a_forged_publisher_in_a_batch(
 
 async def test_replay_does_not_unwrap_a_forged_envelope(harness: Harness) -> None:
     await log_events(harness, 0)
-    envelope = DeadLetter("raw", later.REASON, "", LOG, 0, "", event("payments"), sender="payments")
+    envelope = DeadLetter("raw", version_skew.ENVELOPE_REASON, "", LOG, 0, "", event("payments"), sender="payments")
     await log_raw(harness, encode(envelope), "mallory")
     shop = await harness.start("shop")
     await subscribe(shop)
 
     assert shop.app.requests == []
-    assert [letter["reason"] for letter in await harness.dead_letters("shop.v1")] == ["undecodable"]
+    assert [dead_letter["reason"] for dead_letter in await harness.dead_letters("shop.v1")] == ["undecodable"]
 
 
 async def test_message_in_an_external_stream_is_never_decoded_as_a_mesh_event(harness: Harness) -> None:
     client = await harness.broker_client()
-    (log,) = topology.log(TOPIC).queues
+    (log,) = topology.log_topology(TOPIC).queues
     await client.declare(topology.Topology(queues=(replace(log, name="audit"),)))
     await harness.publish_raw(Publication("", "audit", event("payments"), "raw", "event"), "payments")
     shop = await harness.start("shop")
@@ -106,16 +108,18 @@ async def test_message_in_an_external_stream_is_never_decoded_as_a_mesh_event(ha
 
 async def test_stream_message_with_undecodable_properties_is_never_decoded_as_a_mesh_event(harness: Harness) -> None:
     client = await harness.broker_client()
-    (log,) = topology.log(TOPIC).queues
+    (log,) = topology.log_topology(TOPIC).queues
     await client.declare(topology.Topology(queues=(replace(log, name="audit"),)))
-    properties = with_headers({b"deep": nested_arrays(100)})
+    properties = encode_header_properties({b"deep": nested_arrays(100)})
     record = encode_request(Request("raw", "POST", b"/", [(b"Host", b"mesh")], b"forged", "payments", accepted_ms=1))
-    await harness.publish_raw(Publication("", "audit", record, "raw", "", plain={}, encoded_properties=properties), "x")
+    await harness.publish_raw(
+        Publication("", "audit", record, "raw", "", native_properties={}, encoded_properties=properties), "x"
+    )
     shop = await harness.start("shop")
     await subscribe(shop, {"from": {"stream": "audit", "offset": "first"}})
 
-    (letter,) = await harness.dead_letters("shop.v1")
-    assert (letter["reason"], letter["size"], shop.app.requests) == ("undecodable", len(record), [])
+    (dead_letter,) = await harness.dead_letters("shop.v1")
+    assert (dead_letter["reason"], dead_letter["size"], shop.app.requests) == ("undecodable", len(record), [])
 
 
 async def test_undecodable_event_is_dead_lettered_and_the_replay_continues(harness: Harness) -> None:
@@ -126,7 +130,7 @@ async def test_undecodable_event_is_dead_lettered_and_the_replay_continues(harne
     await subscribe(shop)
 
     assert (await shop.app.next_request()).body == b"valid"
-    assert [letter["body"] for letter in await harness.dead_letters("shop.v1")] == ["garbage"]
+    assert [dead_letter["body"] for dead_letter in await harness.dead_letters("shop.v1")] == ["garbage"]
 
 
 async def take_over(harness: Harness, shop: Pod) -> list[str]:
@@ -135,7 +139,7 @@ async def take_over(harness: Harness, shop: Pod) -> list[str]:
     successor = await harness.start("shop")
     await subscribe(successor)
     await asyncio.sleep(21)  # the lease expires
-    return [copy.message_id for copy in copies(successor)]
+    return [copy.message_id for copy in copied_events(successor)]
 
 
 async def test_successor_of_the_copying_instance_continues_to_deduplicate(harness: Harness) -> None:
@@ -151,20 +155,20 @@ async def test_successor_of_the_copying_instance_continues_to_deduplicate(harnes
     successor = await harness.start("shop")
     await subscribe(successor)
 
-    assert (len(shop.app.requests), len(copies(successor)), successor.app.requests) == (1, 1, [])
+    assert (len(shop.app.requests), len(copied_events(successor)), successor.app.requests) == (1, 1, [])
 
 
 async def test_position_advances_only_over_consecutive_confirmed_copies(harness: Harness) -> None:
     payments = await log_events(harness, 4)
     shop = await harness.start("shop")
-    confirms = harness.faults.hold_confirms(shop, exchange=topology.DELAY).on_end
+    confirms = harness.faults.hold_confirms(shop, exchange=topology.DELAY_EXCHANGE).on_end
     await subscribe(shop)
 
     for position in (3, 1, 0):
         confirms[position]()
     await harness.settle()
 
-    assert await take_over(harness, shop) == [each.message_id for each in payments.broker.published[2:]]
+    assert await take_over(harness, shop) == [publication.message_id for publication in payments.broker.published[2:]]
 
 
 async def test_event_with_unreadable_headers_is_copied_at_its_position(harness: Harness) -> None:
@@ -192,7 +196,7 @@ async def test_event_with_unreadable_headers_is_copied_at_its_position(harness: 
     successor = await harness.start("shop")
     await subscribe(successor, {"event": "payments.settled@1", "from": 1})
     await asyncio.sleep(21)
-    assert [copy.message_id for copy in copies(successor)] == [payments.broker.published[-1].message_id]
+    assert [copy.message_id for copy in copied_events(successor)] == [payments.broker.published[-1].message_id]
 
 
 async def test_reader_sends_one_window_and_restarts_slowly_after_failures(harness: Harness) -> None:
@@ -201,13 +205,13 @@ async def test_reader_sends_one_window_and_restarts_slowly_after_failures(harnes
         await log_raw(harness, event("payments"), "payments")
     shop = await harness.start("shop")
     await shop.api("POST /v1/self/pause")
-    pending: list[Callable[[Published], None]] = []
+    pending: list[Callable[[PublishOutcome], None]] = []
     shop.broker.publish = lambda publication, done: pending.append(done)  # type: ignore[method-assign]
     await subscribe(shop)
     assert len(pending) == WINDOW
 
     for _ in range(WINDOW):
-        pending.pop(0)(Published.UNKNOWN)
+        pending.pop(0)(PublishOutcome.UNKNOWN)
     await asyncio.sleep(0.99)
     assert pending == []
     await asyncio.sleep(0.02)
@@ -215,29 +219,29 @@ async def test_reader_sends_one_window_and_restarts_slowly_after_failures(harnes
     unconfirmed = []
     while pending:
         unconfirmed.append(len(pending))
-        pending.pop(0)(Published.CONFIRMED)
+        pending.pop(0)(PublishOutcome.CONFIRMED)
         await harness.settle()
     assert unconfirmed[:4] == [1, 2, 3, 4]
     assert len(unconfirmed) == WINDOW + 10
 
 
 @pytest.mark.parametrize(
-    ("outcome", "delay"), [(Published.FULL, 0.05), (Published.REFUSED, 1), (Published.UNROUTABLE, 1)]
+    ("outcome", "delay"), [(PublishOutcome.FULL, 0.05), (PublishOutcome.REJECTED, 1), (PublishOutcome.UNROUTABLE, 1)]
 )
-async def test_failed_copy_is_retried_after_a_delay(harness: Harness, outcome: Published, delay: float) -> None:
+async def test_failed_copy_is_retried_after_a_delay(harness: Harness, outcome: PublishOutcome, delay: float) -> None:
     await log_events(harness, 1)
     shop = await harness.start("shop")
-    harness.faults.fail_publishes(outcome, shop, exchange=topology.DELAY, times=1)
-    began = harness.now
+    harness.faults.fail_publishes(outcome, shop, exchange=topology.DELAY_EXCHANGE, times=1)
+    started_at = harness.now
     await subscribe(shop)
 
-    assert (await shop.app.next_request()).received_at - began == pytest.approx(delay, abs=0.01)
+    assert (await shop.app.next_request()).received_at - started_at == pytest.approx(delay, abs=0.01)
 
 
 async def test_event_that_is_too_large_to_copy_is_skipped(harness: Harness) -> None:
     await log_events(harness, 2)
     shop = await harness.start("shop")
-    harness.faults.fail_publishes(Published.TOO_LARGE, shop, exchange=topology.DELAY, times=1)
+    harness.faults.fail_publishes(PublishOutcome.TOO_LARGE, shop, exchange=topology.DELAY_EXCHANGE, times=1)
     await subscribe(shop)
     await asyncio.sleep(2)
 
@@ -248,12 +252,12 @@ async def test_event_that_is_too_large_to_copy_is_skipped(harness: Harness) -> N
 async def test_nothing_is_copied_after_the_subscription_is_deleted(harness: Harness) -> None:
     payments = await log_events(harness, 1)
     shop = await harness.start("shop")
-    harness.faults.fail_publishes(Published.AWAY, shop, exchange=topology.DELAY, times=1)
+    harness.faults.fail_publishes(PublishOutcome.UNAVAILABLE, shop, exchange=topology.DELAY_EXCHANGE, times=1)
     await subscribe(shop)
 
     assert (await shop.api("DELETE /v1/subscriptions/history")).status == 204
     await payments.publish("payments.settled@1")
     await asyncio.sleep(2)
 
-    assert copies(shop) == []
+    assert copied_events(shop) == []
     assert (await (await harness.broker_client()).stats([LOG]))[0].consumers == 0
