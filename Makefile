@@ -16,15 +16,15 @@ unexport PYTHONDONTWRITEBYTECODE
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .PHONY: help demo check lint format clean
-.PHONY: test test-all unit contract contract-on e2e fault pythons chaos crashing hostile outage operations compat conformance migration
+.PHONY: test test-all unit contract contract-on e2e fault test-python-versions chaos soak-crash soak-hostile outage soak-operations compat conformance migration
 .PHONY: bench bench-registry bench-signals bench-control bench-dashboard bench-scaling bench-dns bench-kubernetes bench-webhook
-.PHONY: definitions screenshots pages figures proto lock pin image release
+.PHONY: definitions screenshots docs stats proto lock pin image release
 .PHONY: need-servers need-test-tools need-all-test-tools need-node need-nginx need-browser need-kubernetes need-h2spec
 
 ##@ Development
 
 help:  ## List the targets
-	@awk -F ':.*## ' '/^##@ / { printf "\n%s\n", substr($$0, 5) } /^[a-z0-9-]+:.*## / { printf "  make %-17s %s\n", $$1, $$2 }' Makefile
+	@awk -F ':.*## ' '/^##@ / { printf "\n%s\n", substr($$0, 5) } /^[a-z0-9-]+:.*## / { printf "  make %-21s %s\n", $$1, $$2 }' Makefile
 
 demo: $(ready) need-node  ## Run the example shop on the embedded broker, until Ctrl-C or for FOR=20s
 	@exec $(bin)/meshq dev examples/shop/mesh.yaml $(if $(FOR),--for $(FOR))
@@ -79,7 +79,7 @@ contract-on: $(ready) need-test-tools  ## Run the contract suites on conda-forge
 		$(pytest) -m "not docker and not kubernetes" tests/contract $(ARGS)
 
 # uv finds or downloads each Python version.
-pythons: $(ready)  ## Run the SDK tests on other Python versions: VERSIONS="3.12 3.13 3.14"
+test-python-versions: $(ready)  ## Run the SDK tests on other Python versions: VERSIONS="3.12 3.13 3.14"
 	@set -e; for version in $(or $(VERSIONS),3.12 3.13 3.14); do \
 		python=.venv/pythons/$$version; echo "make: Python $$version"; \
 		$(bin)/uv venv --quiet --clear --python $$version $$python; \
@@ -91,16 +91,16 @@ pythons: $(ready)  ## Run the SDK tests on other Python versions: VERSIONS="3.12
 chaos: $(ready) need-all-test-tools  ## Inject random faults under load: SECONDS=600 SEED=n
 	@MESHQ_TEST_LONG=1 CHAOS_SECONDS=$(or $(SECONDS),600) CHAOS_SEED=$(SEED) $(pytest) -s tests/fault/test_chaos.py $(ARGS)
 
-crashing: $(ready) need-node  ## Crash an example app once a second: SECONDS=600
+soak-crash: $(ready) need-node  ## Crash an example app once a second: SECONDS=600
 	@MESHQ_TEST_LONG=1 CRASHING_SECONDS=$(or $(SECONDS),600) $(pytest) -s tests/fault/test_crashing_url.py $(ARGS)
 
-hostile: $(ready) need-servers  ## Run a malicious service next to two honest ones: SECONDS=600 SEED=n
+soak-hostile: $(ready) need-servers  ## Run a malicious service next to two honest ones: SECONDS=600 SEED=n
 	@MESHQ_TEST_LONG=1 HOSTILE_SECONDS=$(or $(SECONDS),600) HOSTILE_SEED=$(SEED) $(pytest) -s tests/fault/test_hostile.py $(ARGS)
 
 outage: $(ready) need-servers need-nginx  ## Compare the gateway with nginx while their only backend is down: SECONDS=60
 	@OUTAGE_SECONDS=$(or $(SECONDS),60) $(pytest) -s tests/fault/gateway_outage.py $(ARGS)
 
-operations: $(ready) need-all-test-tools  ## Run random deployments, rollbacks and outages, simulated and then real: SECONDS=600 SEED=n
+soak-operations: $(ready) need-all-test-tools  ## Run random deployments, rollbacks and outages, simulated and then real: SECONDS=600 SEED=n
 	@MESHQ_TEST_LONG=1 OPERATIONS_SECONDS=$(or $(SECONDS),600) OPERATIONS_SEED=$(SEED) $(pytest) -s tests/fault/test_operations_simulated.py tests/fault/test_operations.py $(ARGS)
 
 compat: $(ready) need-servers need-node  ## Compare real HTTP clients and servers with and without the mesh
@@ -149,10 +149,10 @@ definitions: $(ready)  ## Generate broker-config/definitions.json from meshq/cor
 screenshots: $(ready) need-node need-browser  ## Capture the dashboard screenshots in docs/images/
 	@$(bin)/python -m scripts.docs.screenshots
 
-pages: $(ready)  ## Generate docs/settings.md, docs/mesh-yaml.md, docs/metrics.md and docs/schemas
+docs: $(ready)  ## Generate docs/settings.md, docs/mesh-yaml.md, docs/metrics.md and docs/schemas
 	@$(bin)/python -m scripts.docs
 
-figures: $(ready)  ## Print source statistics and update their totals in docs/architecture.md
+stats: $(ready)  ## Print source statistics and update their totals in docs/architecture.md
 	@$(bin)/python -m scripts.stats
 
 proto: $(ready)  ## Generate the KEDA protobuf modules in meshq/adapters/keda_proto/

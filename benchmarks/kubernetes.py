@@ -41,7 +41,7 @@ spec:
 def read_documented_commands() -> list[str]:
     """Those of the page, and one before and after them."""
     texts = (block.text for block in code_blocks(ROOT / "docs" / "deploying.md"))
-    (script,) = (text for text in texts if text.startswith("meshq policy apply rights.yaml"))
+    (script,) = (text for text in texts if text.startswith("meshq policy apply policy.yaml"))
     return ["meshq check --pre", *re.sub(" +#.*", "", script).splitlines(), "meshq inject many.yaml"]
 
 
@@ -62,7 +62,7 @@ def main() -> None:
         }
         files = {
             "values.yaml": "secret: meshq-control\n",
-            "rights.yaml": json.dumps(access_policy),
+            "policy.yaml": json.dumps(access_policy),
             "many.yaml": "---\n".join(map(DEPLOYMENT.format, range(DEPLOYMENT_COUNT))),
         }
         for name, text in files.items():

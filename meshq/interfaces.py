@@ -657,7 +657,7 @@ class Tracer(Protocol):
         """Like `call`, for an event with these headers."""
 
     def end_send(self, message_id: str, topic: str, code: str) -> None:
-        """End the span: the sender has an answer or a receipt. `code` is a status, a mesh error code or `hung-up`."""
+        """End the span: the sender has an answer or a receipt. `code` is a status, a mesh error code or `client-closed`."""
 
     def start_attempt(self, attempt_key: Hashable, request: Request, topic: str, fetched_at: float) -> Request:
         """Begin the span of an attempt, which `tried` ends. Returns the request with that span's trace context.
@@ -689,7 +689,7 @@ class Metrics(Protocol):
 
     def record_call(self, service: str, route: str, code: str, seconds: float) -> None:
         """A waited call of this app was answered. `route` says how it reached the sidecar; `code` is a status, an error
-        code of the mesh, or `hung-up`."""
+        code of the mesh, or `client-closed`."""
 
     def record_handled(self, topic: str, code: str, seconds: float) -> None:
         """This app handled a message in `seconds`. `code` is a status or the name of a Failure."""

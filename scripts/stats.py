@@ -1,4 +1,4 @@
-"""Size and structure statistics of the source. `make figures` prints them and updates docs/architecture.md."""
+"""Size and structure statistics of the source. `make stats` prints them and updates docs/architecture.md."""
 
 import ast
 from collections import Counter, defaultdict
@@ -9,7 +9,7 @@ from scripts.docs.reference import format_table
 from scripts.imports import FILES, ROOT, find_all_imports
 
 ARCHITECTURE_PAGE = ROOT / "docs" / "architecture.md"
-BEGIN_MARKER, END_MARKER = "<!-- `make figures` writes from here -->", "<!-- to here -->"
+BEGIN_MARKER, END_MARKER = "<!-- `make stats` writes from here -->", "<!-- to here -->"
 MAX_FUNCTION_LINES = 60
 """Lines of a function above which it is named."""
 

@@ -8,7 +8,7 @@ groups:
         annotations:
           summary: "Messages could not be handled: {{ $labels.reason }}"
           description: "{{ $value | humanize }} in 10 minutes. `meshq dead list --reason {{ $labels.reason }}` shows them, `meshq dead replay` sends them again."
-      - alert: MeshqCallsFail
+      - alert: MeshqHighErrorRate
         expr: |
           sum by (service) (rate(meshq_outbound_requests_total{code=~"5..|bad-gateway|deadline|no-instance|overloaded|unavailable"}[5m]))
             / sum by (service) (rate(meshq_outbound_requests_total[5m])) > 0.05
@@ -17,14 +17,14 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of the calls to {{ $labels.service }} fail"
           description: "`meshq instances {{ $labels.service }}` shows whether somebody is there, `meshq trace ID` what became of one call."
-      - alert: MeshqMessagesWait
+      - alert: MeshqBacklogTooOld
         expr: max by (topic) (meshq_scale_oldest_age_seconds) > 300
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "The oldest message of {{ $labels.topic }} has waited for {{ $value | humanizeDuration }}"
           description: "`meshq queues` shows how many wait, `meshq scale explain` why there are not more replicas."
-      - alert: MeshqNobodyConsumes
+      - alert: MeshqNoConsumers
         expr: max by (topic) (meshq_scale_ready_messages) > 0 and max by (topic) (meshq_scale_replicas) == 0
         for: 5m
         labels: {severity: critical}
@@ -60,7 +60,7 @@ groups:
         annotations:
           summary: "The app of {{ $labels.instance }} has not been ready for 10 minutes"
           description: "`/readyz` on the sidecar's port 3601 says why."
-      - alert: MeshqAppFails
+      - alert: MeshqCircuitOpen
         expr: meshq_circuit_open == 1
         for: 5m
         labels: {severity: warning}
@@ -70,28 +70,28 @@ groups:
 
   - name: servers
     rules:
-      - alert: MeshqBrokerAway
+      - alert: MeshqBrokerUnavailable
         expr: meshq_broker_publishing == 0 or meshq_broker_consuming == 0
         for: 2m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} cannot use the broker"
           description: "`/readyz` on the sidecar's port 3601 says why, and `meshq check` looks at the broker."
-      - alert: MeshqRegistryAway
+      - alert: MeshqRegistryUnavailable
         expr: meshq_registry_stale == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} works with an old picture of the mesh"
           description: "Messages go on; changes of instances and routes are not seen. `meshq check` looks at Redis."
-      - alert: MeshqSpoolGrows
+      - alert: MeshqSpoolGrowing
         expr: deriv(meshq_spool_messages[10m]) > 0 and meshq_spool_messages > 1000
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} keeps {{ $value | humanize }} more messages a second on its disk"
           description: "The broker does not take them. At MESHQ_SPOOL_LIMIT the sidecar refuses more."
-      - alert: MeshqScalingBlind
+      - alert: MeshqScalingSignalStale
         expr: max by (topic) (meshq_scale_signal_stale) == 1
         for: 5m
         labels: {severity: warning}

@@ -30,18 +30,21 @@ EVENTS = {
         "Replies dropped because the broker took none for too long, or because the user may not answer their caller",
     ),
     "undecodable": ("undecodable_replies", "Replies that could not be read"),
-    "later_version": ("later_versions", "Messages of a later version of meshq, left for instances that can read them"),
+    "unsupported_wire_version": (
+        "unsupported_wire_version",
+        "Messages of a later version of meshq, left for instances that can read them",
+    ),
     "unroutable": ("unroutable", "Calls that no queue took"),
-    "asked_again": ("asked_again", "Calls sent again after a lost connection"),
+    "outbound_resent": ("outbound_resent", "Calls sent again after a lost connection"),
     "expired": ("expired", "Messages not started because their deadline had passed"),
     "redelivered": ("redelivered", "Messages delivered again after their consumer was lost"),
-    "given_back": ("given_back", "Messages given back: not-ready, selector, or repeat for another attempt"),
-    "key_repeated": ("repeated_keys", "Messages not handled because their idempotency key was already used"),
+    "requeued": ("requeued", "Messages given back: not-ready, selector, or repeat for another attempt"),
+    "deduplicated": ("deduplicated", "Messages not handled because their idempotency key was already used"),
     "key_reprocessed": (
         "idempotency_reprocessed",
         "Calls with an SDK-generated idempotency key that were processed again because no stored response was available",
     ),
-    "store_away": ("store_away", "Times that the store of idempotency keys did not answer for a message"),
+    "store_unavailable": ("store_unavailable", "Times that the store of idempotency keys did not answer for a message"),
     "dead_lettered": ("dead_lettered", "Messages moved to the dead letters"),
     "retried": ("retries", "Durable messages to be tried again"),
     "cancelled": ("cancelled", "Durable calls not started because they were cancelled"),
@@ -50,11 +53,11 @@ EVENTS = {
         "Times that durable messages were held back because the app had failed several times in a row",
     ),
     "fallback": ("fallbacks", "Calls sent to a fallback version because theirs had no ready instance"),
-    "panic": ("panicked", "Calls queued for a service all of whose instances are unhealthy"),
+    "panic": ("panic_mode_calls", "Calls queued for a service all of whose instances are unhealthy"),
     "mirrored": ("mirrored", "Copies of calls sent because a route policy says so"),
-    "mirror_dropped": ("dropped_copies", "Copies of calls that a route policy asks for and that could not be sent"),
+    "mirror_dropped": ("mirror_dropped", "Copies of calls that a route policy asks for and that could not be sent"),
     "mirror_failed": (
-        "failed_copies",
+        "mirror_failed",
         "Copies of calls that arrived and could not be handled",
     ),
     "event_unrouted": ("events_unrouted", "Events that nobody subscribes to"),
@@ -64,7 +67,7 @@ EVENTS = {
     "broker_lost": ("broker_reconnects", "Times that publishing to the broker broke off"),
 }
 """Event -> the name of its counter, without prefix and `_total`, and its help text."""
-EVENTS_WITH_REASON = frozenset({"given_back", "dead_lettered", "mirror_failed"})
+EVENTS_WITH_REASON = frozenset({"requeued", "dead_lettered", "mirror_failed"})
 
 
 MAX_LABEL_SETS = 2000
@@ -75,7 +78,7 @@ OVERFLOW_LABEL_VALUE = "other"
 
 
 class _RequestMetrics:
-    """`<name>_requests_total{<labels>}` and `<name>_request_seconds{<first label>}`."""
+    """`<name>_requests_total{<labels>}` and `<name>_request_duration_seconds{<first label>}`."""
 
     def __init__(self, name: str, labels: tuple[str, ...], counter_help: str, histogram_help: str) -> None:
         self._name = f"meshq_{name}"
@@ -101,7 +104,7 @@ class _RequestMetrics:
         for labels, count in self._counts.items():
             counter.add_metric(labels, count)
         histogram = HistogramMetricFamily(
-            f"{self._name}_request_seconds", self._histogram_help, labels=self._labels[:1]
+            f"{self._name}_request_duration_seconds", self._histogram_help, labels=self._labels[:1]
         )
         for subject, (buckets, total) in self._histograms.items():
             histogram.add_metric([subject], _to_cumulative_buckets(LATENCY_BUCKETS_SECONDS, buckets), total[0])
@@ -219,7 +222,7 @@ class SignalMetrics:
         if is_leader is not None:
             help = "1 if this replica acts for all replicas"
             yield GaugeMetricFamily("meshq_signals_leader", help, value=float(is_leader))
-        durations = HistogramMetricFamily("meshq_signals_pass_seconds", "Time to look at every topic")
+        durations = HistogramMetricFamily("meshq_signals_evaluation_duration_seconds", "Time to look at every topic")
         durations.add_metric([], _to_cumulative_buckets(EVALUATION_BUCKETS_SECONDS, self._buckets), self._total)
         yield durations
         yield _build_info(version=self.version)

@@ -188,7 +188,7 @@ class OtelTracer:
             if outcome.status >= 500 or isinstance(decision, RetryAfterDelay | SendToDeadLetters):
                 _set_error(span, str(outcome.status))
         else:
-            _set_error(span, outcome.kind.value, outcome.detail)
+            _set_error(span, outcome.kind.label, outcome.detail)
         span.end(now)
         if isinstance(decision, RetryAfterDelay):
             parent, attributes = _get_parent(request.headers, request.id), _build_attributes(request, topic)

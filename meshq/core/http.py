@@ -108,6 +108,11 @@ class FailureKind(Enum):
     TOO_LARGE = "too-large"  # the response is over the limit, or has no end
     CANCELLED = "cancelled"  # we stopped waiting
 
+    @property
+    def label(self) -> str:
+        """The name in metrics, traces and reports. The enum's value is fixed by the link protocol."""
+        return "reset" if self is FailureKind.CONNECTION_BROKEN else self.value
+
 
 class RequestFailure(NamedTuple):
     kind: FailureKind

@@ -9,7 +9,7 @@ from meshq.dev.plan import PORT_STEP, Plan, PlannedReplica
 
 Row = tuple[str, ...]
 
-HEADINGS: Row = ("APP", "VERSION", "SIDECAR", "PORT", "LISTENS FOR IT")
+HEADINGS: Row = ("APP", "VERSION", "SIDECAR", "PORT", "INTERCEPTS")
 
 
 def format_banner(plan: Plan, file: Path, control_url: str, bold: Callable[[str], str]) -> Iterable[str]:

@@ -1,6 +1,6 @@
 """Reads mesh.yaml and reports all faults at once, each with its place in the file.
 
-The text under a field is its description in docs/mesh-yaml.md: `make pages` writes it there."""
+The text under a field is its description in docs/mesh-yaml.md: `make docs` writes it there."""
 
 import re
 from collections.abc import Iterator, Mapping

@@ -211,7 +211,7 @@ class CallBatcher:
         for message_id in unsent:
             self.resend(message_id, previous_attempts=0)
         for message_id in to_resend:
-            self._metrics.count("asked_again")
+            self._metrics.count("outbound_resent")
             self.resend(message_id, previous_attempts=1)
 
     def _set_can_send(self, can_send: bool) -> None:

@@ -383,7 +383,7 @@ class Caller:
             )
             return
         if delay := self.sender.get_resend_delay(durable_call.call, durable_call.route.topic, durable_call.started_at):
-            self.sender.metrics.count("asked_again")
+            self.sender.metrics.count("outbound_resent")
             asyncio.get_running_loop().call_later(delay, self._submit, durable_call)
             return
         self.sender.metrics.count("unroutable")
@@ -429,7 +429,7 @@ class DurableCall:
     def abandon(self) -> None:
         """The caller has gone."""
         if self.on_response is not None:
-            self._finish("hung-up")
+            self._finish("client-closed")
 
     def reject(self, problem: Problem) -> None:
         self._respond(problem.as_response(), problem.code.value)

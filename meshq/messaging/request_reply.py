@@ -128,7 +128,9 @@ class RequestReplyClient:
         """The caller has gone."""
         pending = self._pop(call_id)
         if pending is not None:
-            self._sender.record_call_finished(pending.call, call_id, pending.route.topic, "hung-up", pending.started_at)
+            self._sender.record_call_finished(
+                pending.call, call_id, pending.route.topic, "client-closed", pending.started_at
+            )
 
     def expect_reply(self, call_id: str, service: str, timeout: float, on_reply: ReplyCallback) -> None:
         """Wait for the answer of `service` to a durable call. `told` is called once, unless `cancel_expected_reply` comes
@@ -190,7 +192,7 @@ class RequestReplyClient:
                     call.address.service, pending.destination.exchange, pending.destination.key
                 )
             elif delay := self._sender.get_resend_delay(call, topic, pending.started_at):
-                self._metrics.count("asked_again")
+                self._metrics.count("outbound_resent")
                 asyncio.get_running_loop().call_later(delay, self._batcher.resend, call_id, 0)
                 continue
             else:

@@ -82,7 +82,7 @@ class Problem(Exception):
         self.retry_after = None if retry_after is None else to_seconds(retry_after)
         self.fields = dict(fields or {})
         self.retry_state = ""
-        """The text that this attempt leaves for the next one (`Meshq-Again`)."""
+        """The text that this attempt leaves for the next one (`Meshq-Retry-State`)."""
         super().__init__(f"{code} ({self.status}): {detail}" if detail else f"{code} ({self.status})")
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -105,10 +105,10 @@ class Problem(Exception):
         headers = [_PROBLEM_JSON]
         if self.retry_after is not None:
             headers.append((b"Retry-After", b"%d" % ceil(self.retry_after)))
-        if self.retry_state or self.retryable is not (
-            self.status in RETRYABLE_STATUS
-        ):  # else the sidecar goes by the status
-            headers.append((b"Meshq-Again", self.retry_state.encode() or (b"yes" if self.retryable else b"no")))
+        if self.retry_state:
+            headers.append((b"Meshq-Retry-State", self.retry_state.encode()))
+        elif self.retryable is not (self.status in RETRYABLE_STATUS):  # otherwise the sidecar decides by the status
+            headers.append((b"Meshq-Retry", b"yes" if self.retryable else b"no"))
         return HttpResponse(self.status, headers, json.dumps(body, default=str, skipkeys=True).encode())
 
 

@@ -6,7 +6,7 @@ the handler ends. Work that goes on after that, such as the refresh of a cache, 
 A message may be handled more than once: an attempt failed, or its instance was lost. The second attempt must not charge
 a customer again. So each call that changes something gets an idempotency key, made of the message and the call, and a
 repeated call gets the first answer. After `Context.retry` the last answer is of no use, because it caused the retry. So
-that call is made anew; its key travels with the message, in `Meshq-Again`.
+that call is made anew; its key travels with the message, in `Meshq-Retry-State`.
 """
 
 import asyncio
@@ -92,7 +92,7 @@ class NestedCalls:
     @cached_property
     def _retry_counts(self) -> Counter[str]:
         """Key of a call -> how often `Context.retry` has discarded its answer."""
-        return Counter(self._headers.get("meshq-again", "").split(","))
+        return Counter(self._headers.get("meshq-retry-state", "").split(","))
 
     def on_call_started(self, key: str) -> None:
         """The handler makes a call with this key ("": without one), and waits until `on_call_finished`."""
@@ -104,8 +104,8 @@ class NestedCalls:
         self._in_flight -= 1
 
     def build_retry_state(self) -> str:
-        """The value of `Meshq-Again` for the next attempt, after `Context.retry`."""
-        return ",".join(filter(None, (self._headers.get("meshq-again"), self._last_call_key)))
+        """The value of `Meshq-Retry-State` for the next attempt, after `Context.retry`."""
+        return ",".join(filter(None, (self._headers.get("meshq-retry-state"), self._last_call_key)))
 
     def track_call(self, call: "CoroutineType[Any, Any, Any]") -> None:
         """The handler must await this call before it ends."""

@@ -50,7 +50,7 @@ class InvalidSettingsError(Exception):
 class Settings:
     """The settings of one sidecar. Durations are seconds, sizes bytes.
 
-    The text under a field is its meaning in docs/settings.md: `make pages` writes it there."""
+    The text under a field is its meaning in docs/settings.md: `make docs` writes it there."""
 
     service: str
     """The name of the service: a DNS label such as `orders`."""

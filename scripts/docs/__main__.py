@@ -1,4 +1,4 @@
-"""`make pages`: write the generated pages and JSON Schemas."""
+"""`make docs`: write the generated pages and JSON Schemas."""
 
 from scripts.docs import metrics, reference, schemas
 

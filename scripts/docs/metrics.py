@@ -1,4 +1,4 @@
-"""docs/metrics.md, made from what a sidecar and `meshq signals` really answer to `/metrics`: `make pages`."""
+"""docs/metrics.md, made from what a sidecar and `meshq signals` really answer to `/metrics`: `make docs`."""
 
 import asyncio
 from pathlib import Path
@@ -77,7 +77,7 @@ def render_metrics_page() -> str:
 PAGE_TEMPLATE = """\
 For operators: every metric of meshq, for Prometheus and whatever reads its format.
 
-<!-- Made by `make pages` from what the programs serve: change the texts in the code. -->
+<!-- Made by `make docs` from what the programs serve: change the texts in the code. -->
 
 # Metrics
 
@@ -88,7 +88,7 @@ seconds, sizes in bytes. What is not known has no series; it is never 0.
 | --- | --- |
 | `service` | a service of the mesh; `unknown` for a name that the registry does not know |
 | `topic` | a service and its major, such as `orders.v2`, or an event and its major |
-| `code` | the status of an answer, an [error code](calling.md#the-answer) of the mesh, `hung-up` for a caller that left, or how an attempt at the app failed: `refused`, `broken`, `timeout` |
+| `code` | the status of an answer, an [error code](calling.md#the-answer) of the mesh, `client-closed` for a caller that left, or how an attempt at the app failed: `refused`, `reset`, `timeout` |
 | `route` | the way by which the call came in: never a path |
 | `reason` | why; of dead letters as `meshq dead list` shows it |
 | `version` | of `meshq_build_info` the version of meshq; of `meshq_scale_…` the major version of the service |

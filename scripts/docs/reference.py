@@ -1,4 +1,4 @@
-"""docs/settings.md and docs/mesh-yaml.md, made from the definitions in the code: `make pages`.
+"""docs/settings.md and docs/mesh-yaml.md, made from the definitions in the code: `make docs`.
 
 The meaning of a setting is the text under its field, the type and the bounds are what the rules check. Who reads a variable is found in
 the sources: each program that has the variable's name as a value of its own.
@@ -240,7 +240,7 @@ def _format_scale_table() -> str:
 SETTINGS_TEMPLATE = """\
 For everybody who runs a sidecar, the control API or the scaling signals: every environment variable of meshq.
 
-<!-- Made by `make pages` from meshq/settings/: change the texts there. -->
+<!-- Made by `make docs` from meshq/settings/: change the texts there. -->
 
 # Settings
 
@@ -271,7 +271,7 @@ prefix: `MESHQ_APP_PORT` is `appPort`. The environment wins over the file. The f
 MESH_YAML_TEMPLATE = """\
 For developers who run several apps on one machine: every key of the `mesh.yaml` that `meshq dev` reads.
 
-<!-- Made by `make pages` from meshq/dev/meshfile.py: change the texts there. -->
+<!-- Made by `make docs` from meshq/dev/meshfile.py: change the texts there. -->
 
 # mesh.yaml
 

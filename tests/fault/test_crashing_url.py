@@ -1,5 +1,5 @@
 """A URL that crashes its app is asked once a second, and everybody else's calls succeed: the example shop, whose shopper says how each of
-its calls ended. `make crashing SECONDS=600` is the long run."""
+its calls ended. `make soak-crash SECONDS=600` is the long run."""
 
 import os
 import signal

@@ -1,5 +1,5 @@
 """Two honest services call each other while a third one, which neither lets call it, says to the broker and to Redis whatever it can
-(hostile.py). `make hostile SECONDS=3600 SEED=7` is the long run. A failure prints the seed, which draws the same again."""
+(hostile.py). `make soak-hostile SECONDS=3600 SEED=7` is the long run. A failure prints the seed, which draws the same again."""
 
 import http.client
 import os

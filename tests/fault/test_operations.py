@@ -1,5 +1,5 @@
 """Some operations, drawn from a seed, with real processes: `meshq signals` scales Deployments, whose pods are sidecars, while majors replace
-each other, pods are lost, and Redis and the broker's statistics are away. Every call is answered. `make operations SECONDS=600 SEED=7` is the
+each other, pods are lost, and Redis and the broker's statistics are away. Every call is answered. `make soak-operations SECONDS=600 SEED=7` is the
 long run, after a week in virtual time (tests/fault/test_operations_simulated.py)."""
 
 import os

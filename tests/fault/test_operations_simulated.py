@@ -1,6 +1,6 @@
 """A week of operations in virtual time: rollouts, rollbacks, lost nodes, outages and services that scale to zero.
 
-`make operations SEED=7` runs the whole week. A failure prints the seed, which reproduces it, and the preceding events.
+`make soak-operations SEED=7` runs the whole week. A failure prints the seed, which reproduces it, and the preceding events.
 """
 
 import os

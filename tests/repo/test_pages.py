@@ -15,12 +15,12 @@ from tests.support import EXTENDED_MARKS, ROOT
 
 @pytest.mark.parametrize("file", [reference.SETTINGS_PATH, reference.MESH_YAML_PATH], ids=lambda file: file.name)
 def test_generated_reference_page_is_up_to_date(file: Path) -> None:
-    assert file.read_text() == reference.render_pages()[file], "it differs: run `make pages` and look at the change"
+    assert file.read_text() == reference.render_pages()[file], "it differs: run `make docs` and look at the change"
 
 
 def test_metrics_page_is_up_to_date() -> None:
     assert metrics.METRICS_PATH.read_text() == metrics.render_metrics_page(), (
-        "it differs: run `make pages` and look at the change"
+        "it differs: run `make docs` and look at the change"
     )
 
 

@@ -72,7 +72,7 @@ EXAMPLES = list(examples())
 
 def test_schemas_are_current() -> None:
     assert {file: file.read_text() for file in schemas.DIRECTORY.glob("*.json")} == schemas.render_pages(), (
-        "run `make pages`"
+        "run `make docs`"
     )
 
 

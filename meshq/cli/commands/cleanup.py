@@ -44,7 +44,7 @@ def retire(
         ),
     ] = False,
     idle_for: Annotated[
-        str, duration_option("--quiet-for", help="How long ago the last call must be, at most 1d.")
+        str, duration_option("--idle-for", help="How long ago the last call must be, at most 1d.")
     ] = "1h",
     output: FormatOption = Format.TABLE,
     control: ControlUrl = None,
@@ -57,12 +57,12 @@ def retire(
     path = f"/v1/retire/{quote_segment(address)}"
     with open_client(control) as mesh_client:
         if dry_run:
-            result = request_json(mesh_client, build_request("GET", path, quietFor=idle_for))
+            result = request_json(mesh_client, build_request("GET", path, idleFor=idle_for))
         else:
             try:
                 result = request_json(
                     mesh_client,
-                    build_request("POST", path, {"quietFor": idle_for, "force": force}),
+                    build_request("POST", path, {"idleFor": idle_for, "force": force}),
                     RETIRE_TIMEOUT_SECONDS,
                 )
             except client.ApiError as error:

@@ -214,7 +214,7 @@ def _fetch_dead_letters(control: str | None, **query: Any) -> tuple[list[dict[st
     """The dead letters, and how many more there are."""
     with connect.open_client(control) as client:
         response = client.request(connect.build_request("GET", "/v1/dead", **query), LIST_TIMEOUT_SECONDS)
-    return json.loads(response.body), int(get_header(response.headers, b"meshq-more") or 0)
+    return json.loads(response.body), int(get_header(response.headers, b"meshq-remaining") or 0)
 
 
 def _print_remaining(remaining: int) -> None:

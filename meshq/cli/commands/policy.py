@@ -61,7 +61,7 @@ def render(
 ) -> None:
     """Render the file, passwords included, and change nothing.
 
-    `meshq policy render rights.yaml | kubectl apply -f -` gives each service and the control API their Secrets, and
+    `meshq policy render policy.yaml | kubectl apply -f -` gives each service and the control API their Secrets, and
     isolates pods from each other.
     """
     from meshq.kube import access_policy

@@ -182,7 +182,7 @@ def set_policy(
     else:
         for line in format_changes(before, after) or [f"{service}: nothing changed"]:
             typer.echo(line)
-    if warnings := get_header(response.headers, b"meshq-doubts"):
+    if warnings := get_header(response.headers, b"meshq-warnings"):
         for warning in warnings.decode("latin-1").split("; "):
             typer.echo(f"meshq: {warning}", err=True)
 

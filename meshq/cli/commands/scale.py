@@ -79,7 +79,7 @@ _TERM_DESCRIPTIONS = {
     "variation": "squared coefficient of variation of these seconds",
     "oldestAgeSeconds": "seconds that the oldest has waited",
     "leadSeconds": "seconds that a replica takes to start",
-    "eachRate": "messages a second that one replica can do",
+    "ratePerReplica": "messages a second that one replica can do",
     "slots": "messages at once of one replica",
     "waiting": "messages in the queues",
     "inFlight": "messages at the apps",

@@ -128,7 +128,7 @@ class Return(Selection):
 
 @operators.get("/v1/dead", response_model=list[models.DeadLetter], responses=error_responses(404))
 async def list_dead_letters(query: Annotated[DeadLetterQueryWithTopic, Query()], mesh: Mesh, response: Response) -> Any:
-    """List dead letters. The `Meshq-More` header is the number of further ones that may match."""
+    """List dead letters. The `Meshq-Remaining` header is the number of further ones that may match."""
     return await _list_dead_letters(query.topic, query, mesh, response)
 
 
@@ -150,7 +150,7 @@ async def _list_dead_letters(
         if query.full
         else mesh.dead_letters.list_summaries(topic, selection_filter)
     )
-    response.headers["Meshq-More"] = str(listing.remaining)
+    response.headers["Meshq-Remaining"] = str(listing.remaining)
     return listing.rows
 
 

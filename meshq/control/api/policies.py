@@ -39,7 +39,7 @@ async def set_route_policy(
     response: Response,
     dry_run: Annotated[Flag, Query(alias="dryRun", description="Validate the policy without storing it.")] = False,
 ) -> Any:
-    """Replace the policy, and return its normalised form. The `Meshq-Doubts` header lists likely mistakes."""
+    """Replace the policy, and return its normalised form. The `Meshq-Warnings` header lists likely mistakes."""
     snapshot = await mesh.registry_cache.fetch()
     with as_problem_error(Code.BAD_REQUEST):
         policy = body.to_policy(service, now_ms=mesh.clock.mesh_ms(), previous=snapshot.policies.get(service))
@@ -47,7 +47,7 @@ async def set_route_policy(
         await mesh.registry_cache.registry.put_policy(service, policy)
     record = snapshot.services.get(service)
     if warnings := find_policy_warnings(policy, record.majors if record is not None else ()):
-        response.headers["Meshq-Doubts"] = "; ".join(warnings)
+        response.headers["Meshq-Warnings"] = "; ".join(warnings)
     return policy_as_json(policy)
 
 

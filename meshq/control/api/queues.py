@@ -109,7 +109,7 @@ async def delete_orphaned_queues(body: QueueNames, mesh: Mesh, force: Force = Fa
 
 
 class RetireOptions(StrictModel):
-    quiet_for: Annotated[int, seconds_or_duration(0, YEAR_MS, "0s and 366d")] | None = None
+    idle_for: Annotated[int, seconds_or_duration(0, YEAR_MS, "0s and 366d")] | None = None
     """The minimum time since the last call. Default: 1h."""
     force: StrictBool | None = None
     """Ignore the obstacles that are `forcible`."""
@@ -132,7 +132,7 @@ async def preview_retirement(
     address: MajorVersion,
     mesh: Mesh,
     idle_ms: Annotated[
-        DurationMs, Query(alias="quietFor", description="The minimum time since the last call. Default: 1h.")
+        DurationMs, Query(alias="idleFor", description="The minimum time since the last call. Default: 1h.")
     ] = None,
 ) -> Any:
     """Report whether a major version can be retired."""
@@ -144,7 +144,7 @@ async def preview_retirement(
 async def retire_version(address: MajorVersion, mesh: Mesh, options: RetireOptions | None = None) -> Any:
     """Retire a major version that is no longer used. A 409 response also has the fields of a 200 response."""
     options = options or RetireOptions()
-    idle_ms = DEFAULT_IDLE_MS if options.quiet_for is None else options.quiet_for
+    idle_ms = DEFAULT_IDLE_MS if options.idle_for is None else options.idle_for
     outcome = await mesh.retirer.retire(_parse_major_version(address), idle_ms, force=bool(options.force))
     if outcome.retired:
         return _retirement_as_json(outcome)

@@ -36,7 +36,7 @@ export function editor(render, service) {
   async function send(dry) {
     const body = document.getElementById("policy").value.trim() || "{}";
     const answer = await request("PUT", dry ? `${path}?dryRun=true` : path, body, "application/yaml");
-    return { policy: answer.body, doubts: answer.headers.get("Meshq-Doubts") };
+    return { policy: answer.body, doubts: answer.headers.get("Meshq-Warnings") };
   }
 
   const attempt = (work) => async () => {

@@ -103,7 +103,7 @@ function deadLetters(render, name) {
     try {
       const { body, headers } = await request("GET", `/v1/dead/${encodeURIComponent(topic)}?limit=${MOST}`);
       letters = body.reverse(); // the latest first
-      more = Number(headers.get("Meshq-More"));
+      more = Number(headers.get("Meshq-Remaining"));
       fault = "";
       for (const id of chosen) if (!letters.some((letter) => letter.id === id)) chosen.delete(id);
     } catch (error) {

@@ -218,8 +218,11 @@ def _decide_after_response(
 ) -> Completion | RetryAfterDelay | SendToDeadLetters:
     if response.status < 400:
         return Completion(response)
-    retry_header = (get_header(response.headers, b"meshq-again") or b"").decode("latin-1")
-    if retry_header == "no" or not (retry_header or response.status >= 500 or response.status in (408, 425, 429)):
+    retry_header = get_header(response.headers, b"meshq-retry")
+    is_retry_requested = retry_header or get_header(response.headers, b"meshq-retry-state")
+    if retry_header == b"no" or not (
+        is_retry_requested or response.status >= 500 or response.status in (408, 425, 429)
+    ):
         return SendToDeadLetters(
             dead_letters.REJECTED, f"the app answered {response.status}: the message is wrong", response
         )
@@ -240,9 +243,9 @@ def _decide_after_response(
 
 
 def get_retry_state(response: HttpResponse) -> str:
-    """The text in `Meshq-Again` that the app leaves for the next attempt, or ""."""
-    retry_header = (get_header(response.headers, b"meshq-again") or b"").decode("latin-1")
-    return retry_header if retry_header != "no" and is_valid_retry_state(retry_header) else ""
+    """Return the app's `Meshq-Retry-State` for the next attempt, or "" if it is missing or invalid."""
+    state = (get_header(response.headers, b"meshq-retry-state") or b"").decode("latin-1")
+    return state if is_valid_retry_state(state) else ""
 
 
 MAX_RETRY_AFTER_SECONDS = 24 * 3600

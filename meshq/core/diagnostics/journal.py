@@ -56,7 +56,7 @@ class SendEntry(NamedTuple):
     """When the sender got an answer or a receipt."""
     topic: str
     code: str
-    """A status, a mesh error code or `hung-up`, as in the metrics."""
+    """A status, a mesh error code or `client-closed`, as in the metrics."""
     method: str
     path: bytes
     delay: int | None
@@ -172,7 +172,7 @@ class Journal:
             code: int | str | None = outcome.status
             entries = self._successful_attempts if outcome.status < 400 else self._failed_attempts
         else:
-            code = None if outcome is None else outcome.kind.value
+            code = None if outcome is None else outcome.kind.label
             entries = self._failed_attempts
         delay = decision.delay if isinstance(decision, RetryAfterDelay) else 0
         message_id, attempt, replays = request.id, request.attempt, request.replays

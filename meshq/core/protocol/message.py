@@ -46,7 +46,7 @@ version.
       u   bin   the path prefix under which the caller sees the app, if any; the app sees only the rest of the path
       t   uint  how often an instance broke off or was lost, maybe because of this message; default 0
       q   bool  the caller named no version, so the topic is the current major or its substitute; default false
-      y   word  a durable message: the `Meshq-Again` of its last attempt, at most MAX_RETRY_STATE_LENGTH characters
+      y   word  a durable message: the `Meshq-Retry-State` of its last attempt, at most MAX_RETRY_STATE_LENGTH characters
       am  array made from a native AMQP message: its external queue (str), its encoded properties (bin), why they cannot
                 be decoded (str), and the size of its body (uint) if that differs from the HTTP body, else nil. That
                 body is then the end of the payload
@@ -183,7 +183,7 @@ class Request(NamedTuple):
     only a break that cut off other messages too."""
     unversioned: bool = False
     retry_state: str = ""
-    """The app's `Meshq-Again` from the last attempt. The app gets it back with the next one. For a waited call the
+    """The app's `Meshq-Retry-State` from the last attempt. The app gets it back with the next one. For a waited call the
     store keeps it, under the idempotency key."""
     key_generated: bool = False
     """The caller's SDK generated the idempotency key: see core/delivery/idempotency.py. The receiving app does not see this."""

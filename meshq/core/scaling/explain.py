@@ -70,7 +70,7 @@ def build_decision(
             "variation": load.variation,
             "oldestAgeSeconds": load.oldest_age if math.isfinite(load.oldest_age) else None,
             "leadSeconds": load.startup_seconds,
-            "eachRate": load.rate_per_replica,
+            "ratePerReplica": load.rate_per_replica,
         }
     reason = _describe_demand(estimates, load, sample)
     if limited_by:

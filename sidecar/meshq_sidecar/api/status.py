@@ -79,7 +79,7 @@ class SidecarStatus:
             "topics": list(self.topics) if self.is_serving() else [],
             "inFlight": self.drain.in_flight,
             "capacity": self.load().capacity,
-            "capacityMost": self.settings.app_concurrency if self.is_serving() else 0,
+            "maxCapacity": self.settings.app_concurrency if self.is_serving() else 0,
             "capacityLearned": self.learned_capacity(),
             "pending": len(self.request_reply) + len(self.durable_publisher),
             "checks": {name: error or "ok" for name, error in self.checks().items()},
@@ -117,7 +117,11 @@ class SidecarStatus:
         )
         gauge("inbound_in_flight", "Messages at the app", lambda: self.drain.in_flight)
         gauge("app_ready", "Whether the app is ready", lambda: self.health.is_healthy or not self.is_serving())
-        gauge("held_bytes", "Bytes of messages that were fetched and are in memory", lambda: self.intake.buffered_bytes)
+        gauge(
+            "buffered_bytes",
+            "Bytes of messages that were fetched and are in memory",
+            lambda: self.intake.buffered_bytes,
+        )
         gauge("links", "Open links of the app", self.link_count)
         gauge(
             "circuit_open",
@@ -144,7 +148,7 @@ class SidecarStatus:
             lambda: state_machine.inputs.paused or state_machine.inputs.paused_by_operator,
         )
         gauge(
-            "waiting_reads",
+            "blocking_queries",
             "Requests to /v1/services that wait for a change",
             lambda: self.services.blocking_query_count,
         )

@@ -131,7 +131,7 @@ class InboundCounters:
     def record_failure(self, topic: str, outcome: HttpResponse | RequestFailure) -> None:
         if (counters := self._topics.get(topic)) is not None:
             counters.failed += 1
-            counters.last_failure = str(outcome.status) if isinstance(outcome, HttpResponse) else outcome.kind.value
+            counters.last_failure = str(outcome.status) if isinstance(outcome, HttpResponse) else outcome.kind.label
 
     def record_response(self, topic: str, response: HttpResponse) -> None:
         """Count an answer that goes to a waiting caller, and so is not tried again."""
@@ -232,7 +232,7 @@ class AppClient:
         if isinstance(outcome, HttpResponse):
             code = str(outcome.status)
         else:
-            code = outcome.kind.value
+            code = outcome.kind.label
             refused = outcome.kind is FailureKind.CONNECTION_REFUSED
             if outcome.kind is FailureKind.CONNECTION_BROKEN:
                 if now - self.last_crash.at >= CRASH_WINDOW_SECONDS:
@@ -263,7 +263,7 @@ class AppClient:
         if request.durable:
             mesh_headers.append((b"Meshq-Durable", b"1"))
         if request.retry_state:
-            mesh_headers.append((b"Meshq-Again", request.retry_state.encode()))
+            mesh_headers.append((b"Meshq-Retry-State", request.retry_state.encode()))
         if request.mirrored:
             mesh_headers.append((b"Meshq-Mirror", b"1"))
         if request.key:

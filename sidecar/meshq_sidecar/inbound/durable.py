@@ -543,7 +543,7 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
             # The call goes to the end of the queue. Its caller still waits, so no later message relies on the order.
             self._request_reply_pipeline.requeue_unstarted(job)
             return
-        self._metrics.count("given_back:not-ready")
+        self._metrics.count("requeued:not-ready")
         if not delivery.can_settle:
             return
         republish_threshold = 1 if job.source.retry_queue else REPUBLISH_AFTER_DELIVERIES

@@ -70,7 +70,7 @@ class ClaimAcquired(NamedTuple):
 
     token: ClaimToken
     retry_state: str = ""
-    """The `Meshq-Again` value of an earlier attempt, perhaps at another message with the same key."""
+    """The `Meshq-Retry-State` value of an earlier attempt, perhaps at another message with the same key."""
 
 
 class StoredResponse(NamedTuple):
@@ -155,7 +155,7 @@ class IdempotencyGuard:
 
     def release(self, token: ClaimToken, on_done: Callable[[], None] = lambda: None, retry_state: str = "") -> None:
         """The message was not handled, or nobody knows. The next message with the key is handled, and gets `retry_state` as
-        its `Meshq-Again`. `on_done` is as in `complete`."""
+        its `Meshq-Retry-State`. `on_done` is as in `complete`."""
         self._finish_claim(token, partial(self._store.release_key, token.key, token.owner, retry_state), on_done)
 
     async def _acquire(
@@ -184,7 +184,7 @@ class IdempotencyGuard:
             if isinstance(result, StoredResponse) or (
                 isinstance(result, Problem) and result.code is Code.ANSWER_NOT_KEPT
             ):
-                self._metrics.count("key_repeated")
+                self._metrics.count("deduplicated")
             elif isinstance(result, ClaimAcquired):
                 if repeat_reason:
                     self._metrics.count("key_reprocessed")
@@ -216,7 +216,7 @@ class IdempotencyGuard:
             try:
                 claim = await self._store.claim_key(token.key, token.owner, self._lease, stale_expiry_ms)
             except StoreUnavailableError:
-                self._metrics.count("store_away")
+                self._metrics.count("store_unavailable")
                 if not is_needed() or (not wait_indefinitely and now() - last_response_at >= MAX_STORE_OUTAGE_SECONDS):
                     raise
                 claim_expiry_ms = 0  # its owner could not renew it either
@@ -305,7 +305,7 @@ class IdempotencyGuard:
         try:
             written = await self._try_write(write)
             if not written:
-                self._metrics.count("store_away")
+                self._metrics.count("store_unavailable")
             call_logging_errors(on_done)
             backoff = MIN_BACKOFF_SECONDS
             while not written and self._clock.monotonic() < deadline:

@@ -187,7 +187,7 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
         if not reply_to or not is_valid_id(message_id):
             self._settler.dead_letter_undecodable(delivery, source, version_error)
             return
-        self._metrics.count("later_version")
+        self._metrics.count("unsupported_wire_version")
         detail = f"an instance of {self._identity.service} has an older version of meshq, which cannot read this call: upgrade its sidecar"
         error_reply = ErrorReply(message_id, Code.UNAVAILABLE, detail, True, self._served_by)
         self._reply_batcher.add(message_id, encode_error_reply(error_reply), reply_to, delivery)
@@ -404,7 +404,7 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
             self._republish(job, Republish(job.request, RepublishReason.NOT_READY))
 
     def _republish(self, job: Job, decision: Republish) -> None:
-        self._metrics.count(f"given_back:{decision.reason.value}")
+        self._metrics.count(f"requeued:{decision.reason.value}")
         if not job.delivery.can_settle:
             self._abandon(job)
             return

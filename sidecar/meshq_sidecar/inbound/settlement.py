@@ -161,7 +161,7 @@ class Settler:
     ) -> None:
         """Send the message to the dead letters of its topic, and results that say so to its sender. The dead letter
         holds `request` instead of the delivered body in two cases: a replay could not restore a message of another
-        publisher, and `Meshq-Again` must reach the next attempt."""
+        publisher, and `Meshq-Retry-State` must reach the next attempt."""
         delivery = settlement.delivery
         body = (
             encode_request(request)
@@ -199,7 +199,7 @@ class Settler:
 
     def defer_unsupported_version(self, delivery: Delivery, topic: str, reason: str, since_ms: int) -> None:
         """The message is of a later wire version. It comes back to its queue for an instance that can read it."""
-        self._metrics.count("later_version")
+        self._metrics.count("unsupported_wire_version")
         message_id = _get_message_id(delivery)
         publication = build_deferral(delivery, message_id, reason, since_ms, self._clock.mesh_ms(), self._identity)
         self.publish_all(PendingSettlement(attempt_key_from_id(message_id), delivery, topic), publication)

@@ -87,7 +87,7 @@ async def test_dead_letters_are_listed_filtered_and_limited(harness: Harness) ->
 
     response = await harness.control("GET /v1/dead/orders.v1")
 
-    assert ([row["reason"] for row in response.json()], response.headers["Meshq-More"]) == (REASONS, "0")
+    assert ([row["reason"] for row in response.json()], response.headers["Meshq-Remaining"]) == (REASONS, "0")
     assert response.json()[0] == {
         "id": hex_id(0), "topic": "orders.v1", "at": "2026-11-22T10:00:00.000Z", "reason": "rejected", "status": 422,
         "attempts": 1, "instance": "host-a", "path": "/list?x=1", "size": 1,
@@ -98,7 +98,10 @@ async def test_dead_letters_are_listed_filtered_and_limited(harness: Harness) ->
     assert await list_numbers(harness, "/lost") == []
     for path in ("/orders.v1", ""):
         response = await harness.control(f"GET /v1/dead{path}?limit=2")
-        assert ([row["id"] for row in response.json()], response.headers["Meshq-More"]) == ([hex_id(0), hex_id(1)], "5")
+        assert ([row["id"] for row in response.json()], response.headers["Meshq-Remaining"]) == (
+            [hex_id(0), hex_id(1)],
+            "5",
+        )
 
 
 @all_brokers
@@ -137,7 +140,7 @@ async def test_large_dead_letters_are_listed_in_part_and_the_rest_is_counted(har
     response = await harness.control("GET /v1/dead/orders.v1?limit=200")
 
     assert len(response.json()) >= 150
-    assert len(response.json()) + int(response.headers["Meshq-More"]) == 200
+    assert len(response.json()) + int(response.headers["Meshq-Remaining"]) == 200
     assert (await post_action(harness, "drop"))["done"] + len(await list_numbers(harness)) == 200
 
 

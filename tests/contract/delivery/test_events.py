@@ -230,7 +230,7 @@ async def test_idempotency_key_is_deduplicated_per_receiver(harness: Harness, mo
     await asyncio.sleep(5)
 
     assert get_numbers(first) == get_numbers(second) == [1]
-    assert await first.metric("meshq_repeated_keys_total") == 2
+    assert await first.metric("meshq_deduplicated_total") == 2
 
 
 async def test_structured_event_is_delivered_in_binary_mode(harness: Harness) -> None:
@@ -303,7 +303,7 @@ async def test_resent_batch_with_an_idempotency_key_is_deduplicated_per_event(ha
     await asyncio.sleep(5)
 
     assert sorted(get_numbers(shop)) == [0, 1, 2]
-    assert await shop.metric("meshq_repeated_keys_total") == 3
+    assert await shop.metric("meshq_deduplicated_total") == 3
 
 
 async def test_ordered_batch_keeps_its_order_if_the_broker_rejects_one_publish(harness: Harness) -> None:

@@ -24,12 +24,12 @@ def test_calls_are_counted_by_service_route_and_code_and_timed_by_service() -> N
     path = (("code", "deadline"), ("route", "/v1/call/{address}/{path}"), ("service", "orders"))
     assert samples["meshq_outbound_requests_total", path] == 1
     buckets = [
-        samples["meshq_outbound_request_seconds_bucket", (("le", bound), ("service", "orders"))]
+        samples["meshq_outbound_request_duration_seconds_bucket", (("le", bound), ("service", "orders"))]
         for bound in ("0.0005", "0.001", "0.005", "60.0", "+Inf")
     ]
     assert buckets == [1, 1, 2, 2, 3]
-    assert samples["meshq_outbound_request_seconds_count", (("service", "orders"),)] == 3
-    assert abs(samples["meshq_outbound_request_seconds_sum", (("service", "orders"),)] - 100.0034) < 1e-9
+    assert samples["meshq_outbound_request_duration_seconds_count", (("service", "orders"),)] == 3
+    assert abs(samples["meshq_outbound_request_duration_seconds_sum", (("service", "orders"),)] - 100.0034) < 1e-9
 
 
 def test_histogram_bucket_includes_its_upper_bound() -> None:
@@ -38,7 +38,7 @@ def test_histogram_bucket_includes_its_upper_bound() -> None:
         metrics.record_handled("orders.v1", "200", bound)
     samples = scrape(metrics)
     for number, bound in enumerate(LATENCY_BUCKETS_SECONDS, 1):
-        key = ("meshq_inbound_request_seconds_bucket", (("le", str(float(bound))), ("topic", "orders.v1")))
+        key = ("meshq_inbound_request_duration_seconds_bucket", (("le", str(float(bound))), ("topic", "orders.v1")))
         assert samples[key] == number
 
 
@@ -47,7 +47,7 @@ def test_every_event_has_own_counter_with_reason_as_label() -> None:
     for event in EVENTS:
         metrics.count(f"{event}:why" if event in EVENTS_WITH_REASON else event)
     samples = scrape(metrics)
-    assert {"given_back", "dead_lettered", "mirror_failed"} == EVENTS_WITH_REASON
+    assert {"requeued", "dead_lettered", "mirror_failed"} == EVENTS_WITH_REASON
     assert [samples[f"meshq_{EVENTS[event][0]}_total", (("reason", "why"),)] for event in EVENTS_WITH_REASON] == [
         1,
         1,

@@ -90,7 +90,7 @@ def empty_folder(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, free_port: int
         ["retire", "orders"],
         ["retire", "orders@^1"],
         ["retire", "Orders@1"],
-        ["retire", "orders@1", "--quiet-for", "soon"],
+        ["retire", "orders@1", "--idle-for", "soon"],
         ["route", "show", "Orders"],
         ["route", "set", "orders"],
         ["route", "set", "reply", "--weight", "1=1"],

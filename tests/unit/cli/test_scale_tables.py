@@ -43,14 +43,16 @@ def test_status_table_highlights_differing_and_stale_values() -> None:
 
 
 def test_explain_table_has_one_row_per_term() -> None:
-    decided = make_signal(terms={"eachRate": 15999.7, "serviceSeconds": 0.00062, "drain": 2.0, "arrivalRate": None})
+    decided = make_signal(
+        terms={"ratePerReplica": 15999.7, "serviceSeconds": 0.00062, "drain": 2.0, "arrivalRate": None}
+    )
     limited = replace(decided, decision=replace(decided.decision, limited_by="damped"))
     assert lines(terms_table([models.build_explanation(limited).model_dump()])) == [
         "WHAT                                VALUE  MEANING",
         "topic                           orders.v2  version 2.1.0",
         "desired                                 3  12.5 messages a second come",
         "held                               damped  the rule that decided",
-        "eachRate                            16000  messages a second that one replica can do",
+        "ratePerReplica                            16000  messages a second that one replica can do",
         "serviceSeconds                    0.00062  seconds of work a message",
         "drain                                   2  replicas that work off the backlog",
         "arrivalRate                             -  messages a second that are expected",

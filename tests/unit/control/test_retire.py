@@ -92,7 +92,7 @@ async def test_retire_is_blocked_by_recent_callers(harness: Harness) -> None:
         "orders", "host-b", (await get_instance(harness, "orders", "host-b")).generation, InstanceLoad()
     )
     await assert_retire_blocked(harness, ("callers", "checkout", True))
-    assert (await harness.control("GET /v1/retire/orders@1?quietFor=0s")).json()["retirable"]
+    assert (await harness.control("GET /v1/retire/orders@1?idleFor=0s")).json()["retirable"]
 
 
 async def test_retire_is_blocked_by_queued_messages(harness: Harness) -> None:

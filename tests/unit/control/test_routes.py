@@ -28,7 +28,7 @@ async def test_policy_can_be_set_read_and_deleted(harness: Harness) -> None:
         "orders has no route policy: calls without a version go to its current major version",
     )
     put = await harness.control("PUT /v1/routes/orders", json={"weights": {"1": 90, "2": 10}, "timeout": "10s"})
-    assert (put.status, put.json(), put.headers.get("Meshq-Doubts", "")) == (200, POLICY, "")
+    assert (put.status, put.json(), put.headers.get("Meshq-Warnings", "")) == (200, POLICY, "")
     assert (await harness.registry.snapshot()).policies["orders"].weights == {1: 90, 2: 10}
     assert (await harness.control("GET /v1/routes/orders")).json() == POLICY
     assert (await harness.control("GET /v1/routes")).json() == [POLICY]
@@ -104,7 +104,7 @@ async def test_policy_with_an_unknown_version_is_stored_with_a_warning(harness: 
     await register(harness, "orders", "host-a", "1.0.0")
     put = await harness.control("PUT /v1/routes/orders", json={"weights": {"1": 50, "7": 50}})
     assert put.status == 200
-    assert "ever served v7 (it has v1)" in put.headers.get("Meshq-Doubts", "")
+    assert "ever served v7 (it has v1)" in put.headers.get("Meshq-Warnings", "")
 
 
 # --- the command ------------------------------------------------------------------------------------------------------------

@@ -70,7 +70,7 @@ def test_values_and_policy_files_in_deployment_docs_are_consistent() -> None:
         for block in code_blocks(BROKER_CONFIG.parent / "docs/deploying.md")
     ]
     with_servers, bundled = (text for text in blocks if text.startswith("# values.yaml"))
-    (policy,) = (text for text in blocks if text.startswith("# rights.yaml"))
+    (policy,) = (text for text in blocks if text.startswith("# policy.yaml"))
     runner = CliRunner(env={"MESHQ_CONTROL_SECRET": "0123456789abcdef"})
     printed = (
         runner.invoke(app, [*command, "-"], input=text).stdout

@@ -128,7 +128,7 @@ async def test_call_is_left_out_of_its_batch_if_its_caller_disconnects_first(har
     await harness.settle()
 
     assert batches(checkout) == [["/pending"], ["/1", "/2"]]
-    assert await checkout.metric("meshq_outbound_requests_total", code="hung-up") == 1
+    assert await checkout.metric("meshq_outbound_requests_total", code="client-closed") == 1
     for writer in writers:
         writer.close()
 

@@ -144,7 +144,7 @@ async def test_durable_call_is_delivered_even_if_its_client_disconnects(harness:
 
     request = await orders.app.next_request()
     assert (await checkout.result(request.id)).status == 202
-    assert await checkout.metric("meshq_outbound_requests_total", code="hung-up") == 1
+    assert await checkout.metric("meshq_outbound_requests_total", code="client-closed") == 1
     assert await checkout.metric("meshq_outbound_requests_total") == 1
 
 

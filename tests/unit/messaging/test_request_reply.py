@@ -58,7 +58,7 @@ async def test_call_returns_the_response_of_the_app(harness: Harness) -> None:
     assert dict(response.headers).items() >= (expected | {"meshq-message-id": request.id}).items()
     assert await checkout.metric("meshq_outbound_in_flight") == 0
     assert await checkout.metric("meshq_outbound_requests_total", service="orders", code="201") == 1
-    assert await checkout.metric("meshq_outbound_request_seconds_sum") == pytest.approx(3)
+    assert await checkout.metric("meshq_outbound_request_duration_seconds_sum") == pytest.approx(3)
 
 
 async def test_calls_and_events_start_and_end_their_spans(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -172,7 +172,7 @@ async def test_call_waits_up_to_10_s_for_the_queue_of_a_starting_version(
     assert (await checkout.call("orders@1", headers=mode | {"Meshq-Key": "a"})).status == 400
     assert (await checkout.call("orders@1", headers=mode)).error == "no-such-version"
     assert harness.now - started_at == pytest.approx(10, abs=0.11)
-    assert await checkout.metric("meshq_asked_again_total") < 20  # with backoff
+    assert await checkout.metric("meshq_outbound_resent_total") < 20  # with backoff
 
     call = checkout.call("orders@1", "POST /", headers=mode)
     await asyncio.sleep(1)
@@ -243,7 +243,7 @@ async def test_client_disconnect_frees_the_pending_call(harness: Harness) -> Non
     request.respond()
     await asyncio.sleep(1)
     assert await checkout.metric("meshq_late_replies_total") == 1
-    assert await checkout.metric("meshq_outbound_requests_total", code="hung-up") == 1
+    assert await checkout.metric("meshq_outbound_requests_total", code="client-closed") == 1
     assert await checkout.metric("meshq_outbound_requests_total") == 1
 
 
@@ -454,7 +454,7 @@ async def test_idempotent_call_is_resent_with_its_remaining_time_after_a_reconne
     original, resent = sent_requests(checkout)
     assert resent == original._replace(remaining_ms=25_000, attempt=2)
     assert checkout.broker.published[1].expiration_ms == 25_000
-    assert await checkout.metric("meshq_asked_again_total") == 1
+    assert await checkout.metric("meshq_outbound_resent_total") == 1
     assert await checkout.metric("meshq_broker_reconnects_total") == 1
 
 

@@ -217,7 +217,7 @@ async def test_calls_are_queued_and_counted_if_every_instance_is_unhealthy(harne
     response = await checkout.call("orders", headers={"Meshq-Timeout": "1s"})
 
     assert (response.error, "unhealthy" in response.json()["detail"]) == ("deadline", True)
-    assert await checkout.metric("meshq_panicked_total") == 2
+    assert await checkout.metric("meshq_panic_mode_calls_total") == 2
 
 
 # --- allow, timeout and deprecation -----------------------------------------------------------------------------------
@@ -298,7 +298,7 @@ async def start_mirror(harness: Harness, percent: int = 100, **settings: str) ->
 
 async def mirror_counts(pod: Pod) -> tuple[float, float]:
     await asyncio.sleep(0.1)
-    return await pod.metric("meshq_mirrored_total"), await pod.metric("meshq_dropped_copies_total")
+    return await pod.metric("meshq_mirrored_total"), await pod.metric("meshq_mirror_dropped_total")
 
 
 async def test_mirrored_call_has_its_own_id_the_same_deadline_and_no_reply(harness: Harness) -> None:

@@ -413,5 +413,5 @@ async def test_max_memory_leaves_messages_in_the_queue_when_half_of_it_is_used(h
         checkout.call("orders", "POST /", body=bytes(MIB))
         await harness.settle()
     await asyncio.sleep(1)
-    assert 4 * MIB < await orders.metric("meshq_held_bytes") <= 8 * MIB
+    assert 4 * MIB < await orders.metric("meshq_buffered_bytes") <= 8 * MIB
     assert (await harness.depth("meshq.orders.v1.call")).ready > 0

@@ -34,7 +34,7 @@ async def test_dead_letter_list_is_filtered_by_topic_reason_time_id_and_limit(ha
     await add_dead_letter(harness, 5, topic=BILLING)
     response = await harness.control("GET /v1/dead")
     assert [list(row) for row in response.json()] == [SUMMARY_FIELDS] * 4
-    assert response.headers.get("meshq-more") == "0"
+    assert response.headers.get("meshq-remaining") == "0"
     assert await list_numbers(harness) == [30, 20, 10, 5]
     assert await list_numbers(harness, "?topic=billing.v1") == [5]
     assert await list_numbers(harness, "/orders.v2") == [30, 20, 10]
@@ -43,7 +43,7 @@ async def test_dead_letter_list_is_filtered_by_topic_reason_time_id_and_limit(ha
     assert await list_numbers(harness, f"?id={10:032x}&id={5:032x}") == [10, 5]
     assert await list_numbers(harness, "/lost") == []
     limited = await harness.control("GET /v1/dead/orders.v2?limit=2")
-    assert (len(limited.json()), limited.headers.get("meshq-more")) == (2, "1")
+    assert (len(limited.json()), limited.headers.get("meshq-remaining")) == (2, "1")
 
 
 async def test_dead_letter_body_is_truncated_unless_all_is_requested(harness: Harness) -> None:

@@ -347,20 +347,25 @@ def test_jitter_lengthens_delay(
     ids=["replaced", "retries a 4xx", "empty", "invalid", "too long"],
 )
 def test_retry_state_header_requests_retry_and_replaces_state_if_valid(status: int, value: str, state: str) -> None:
-    response = HttpResponse(status, [(b"Meshq-Again", value.encode())])
+    response = HttpResponse(status, [(b"Meshq-Retry-State", value.encode())])
     retry_decision = decide_after_work(DURABLE_REQUEST._replace(retry_state="old"), response, RETRY, 0.0, NOW_MS)
     assert retry_decision == RetryAfterDelay(DURABLE_REQUEST._replace(attempt=2, retry_state=state), 1)
 
 
 def test_no_retry_header_prevents_retry_and_sets_no_state() -> None:
-    response = HttpResponse(503, [(b"Meshq-Again", b"no")])
+    response = HttpResponse(503, [(b"Meshq-Retry", b"no")])
     dead_letter = decide(response)
     assert isinstance(dead_letter, SendToDeadLetters)
     assert (dead_letter.reason, get_retry_state(response)) == (dead_letters.REJECTED, "")
 
 
+def test_retry_header_retries_a_client_error_without_setting_state() -> None:
+    response = HttpResponse(409, [(b"Meshq-Retry", b"yes")])
+    assert decide(response) == RetryAfterDelay(DURABLE_REQUEST._replace(attempt=2), 1)
+
+
 def test_retry_state_header_does_not_retry_success_or_last_attempt() -> None:
-    headers = [(b"Meshq-Again", b"state")]
+    headers = [(b"Meshq-Retry-State", b"state")]
     assert isinstance(decide(HttpResponse(200, headers)), Completion)
     assert isinstance(decide(HttpResponse(409, headers), RETRY.attempts), SendToDeadLetters)
 

@@ -54,14 +54,14 @@ async def test_status_describes_the_instance_and_its_load(harness: Harness) -> N
         "inFlight": 2,
         "pending": 0,
         "capacity": 8,
-        "capacityMost": 8,
+        "maxCapacity": 8,
         "identity": "proved",
         "checks": {"broker": "ok", "registry": "ok", "app": "ok"},
     }
     server, client = await orders.status(), await checkout.status()
     assert {name: server[name] for name in expected} == expected
     assert sorted(server["topics"]) == ["orders.v1", "orders.v2"]
-    assert [client[name] for name in ("topics", "inFlight", "pending", "capacity", "capacityMost")] == [[], 0, 1, 0, 0]
+    assert [client[name] for name in ("topics", "inFlight", "pending", "capacity", "maxCapacity")] == [[], 0, 1, 0, 0]
     assert client["identity"].startswith("claimed")
 
 

@@ -56,14 +56,14 @@ async def test_blocking_query_returns_at_the_next_change_but_not_for_staleness(h
     with harness.faults.outage("registry", method="wait_for_change"):
         await asyncio.sleep(8)
     await asyncio.sleep(6)
-    assert await checkout.metric("meshq_waiting_reads") == 3
+    assert await checkout.metric("meshq_blocking_queries") == 3
     await harness.start("orders")
 
     for query in queries:
         assert query.result().status == 200
         assert int(query.result().headers["Meshq-Index"]) > current
     assert query.result().json()["name"] == "orders"
-    assert await checkout.metric("meshq_waiting_reads") == 0
+    assert await checkout.metric("meshq_blocking_queries") == 0
 
 
 async def test_blocking_query_waits_five_minutes_by_default_and_ten_at_most(harness: Harness) -> None:
@@ -88,7 +88,7 @@ async def test_at_most_200_queries_block_and_a_disconnect_frees_a_slot(harness: 
     assert (await checkout.request("GET /v1/services")).status == 200
     queries[0].cancel()
     await harness.settle()
-    assert await checkout.metric("meshq_waiting_reads") == 199
+    assert await checkout.metric("meshq_blocking_queries") == 199
     assert (await checkout.request(operation)).status == 200
 
 

@@ -48,7 +48,7 @@ async def set_capacity(pod: Pod, capacity: int | None) -> None:
 
 
 async def count_requeued(pod: Pod) -> float:
-    return await pod.metric("meshq_given_back_total", reason="not-ready")
+    return await pod.metric("meshq_requeued_total", reason="not-ready")
 
 
 def respond_to_all(pod: Pod) -> None:

@@ -330,13 +330,13 @@ async def test_replay_restarts_attempts_keeps_retry_state_and_replaces_result(ha
     orders, checkout = await start(harness, MESHQ_RETRY="2:1s")
     call_id = await checkout.send("orders")
     for state in ("first", "last"):
-        (await orders.app.next_request()).respond(503, headers={"Meshq-Again": state})
+        (await orders.app.next_request()).respond(503, headers={"Meshq-Retry-State": state})
     await harness.settle()
 
     assert (await harness.control("POST /v1/dead/orders.v1/replay", json={"ids": [call_id]})).status == 200
 
     replayed = await orders.app.next_request()
-    assert [request.headers.get("Meshq-Again") for request in orders.app.requests] == [None, "first", "last"]
+    assert [request.headers.get("Meshq-Retry-State") for request in orders.app.requests] == [None, "first", "last"]
     assert (replayed.attempt, replayed.headers["Meshq-Caller"]) == (1, "checkout")
     replayed.respond(201)
     assert (await checkout.result(call_id)).status == 201
@@ -384,7 +384,7 @@ async def test_refused_connection_requeues_call_without_counting_an_attempt(harn
     call_id = await checkout.send("orders")
 
     assert (await harness.depth(WORK), await orders.is_ready()) == ((1, 0), False)
-    assert await orders.metric("meshq_given_back_total", reason="not-ready") == 1
+    assert await orders.metric("meshq_requeued_total", reason="not-ready") == 1
     await orders.app.start()
     request = await orders.app.next_request()
     assert (request.attempt, request.headers["Meshq-Caller"]) == (1, "checkout")
@@ -511,7 +511,7 @@ async def test_newer_wire_version_waits_for_an_upgraded_sidecar(
     await publish(harness, NEWER_VERSION)
     for seconds, count in ((63, 1), (2, 2)):
         await asyncio.sleep(seconds)
-        assert await orders.metric("meshq_later_versions_total") == count
+        assert await orders.metric("meshq_unsupported_wire_version_total") == count
     assert (await harness.depth(WORK), await harness.depth(DEAD), orders.app.requests) == ((0, 0), (0, 0), [])
 
     monkeypatch.setattr("meshq_sidecar.inbound.job.decode", lambda data: decode(b"\x01" + data[1:]))
@@ -597,7 +597,7 @@ async def test_call_requeued_during_cancellation_check_does_not_block_the_others
     await orders.api("PATCH /v1/self", json={"capacity": 1})
     await asyncio.sleep(2)
 
-    assert await orders.metric("meshq_given_back_total") == 3
+    assert await orders.metric("meshq_requeued_total") == 3
     assert sorted(ids(orders.app.requests)) == sorted(sent)
 
 

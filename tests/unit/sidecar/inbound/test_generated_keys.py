@@ -103,4 +103,4 @@ async def test_concurrent_duplicates_are_processed_once_and_share_the_new_respon
     responses = await asyncio.gather(*(pay(orders, GENERATED) for _ in range(3)))
 
     assert ([response.body for response in responses], len(orders.app.requests)) == ([b"short"] * 3, 2)
-    assert (await orders.metric(REPROCESSED), await orders.metric("meshq_repeated_keys_total")) == (1, 2)
+    assert (await orders.metric(REPROCESSED), await orders.metric("meshq_deduplicated_total")) == (1, 2)

@@ -52,7 +52,7 @@ async def test_duplicates_at_any_instance_wait_for_the_first_and_get_its_respons
         assert (response.status, response.body, response.headers["X"]) == (201, b"paid", "1")
         assert response.headers["Meshq-Served-By"] == "orders/1.0.0/orders-1"
     assert (orders.app.requests, other.app.requests, await harness.depth(WORK)) == ([request], [], (0, 0))
-    assert sum([await pod.metric("meshq_repeated_keys_total") for pod in (orders, other)]) == 4
+    assert sum([await pod.metric("meshq_deduplicated_total") for pod in (orders, other)]) == 4
 
 
 async def test_key_is_scoped_by_caller_method_and_path_and_ignored_for_get(harness: Harness) -> None:
@@ -116,11 +116,11 @@ async def test_failure_frees_key_for_the_next_request(harness: Harness, status: 
     if status is None:
         first.reset()
     else:
-        first.respond(status, headers={"Meshq-Again": "step-2"})
+        first.respond(status, headers={"Meshq-Retry-State": "step-2"})
 
     second = await orders.app.next_request()
     assert second.received_at - first.received_at <= 2
-    assert second.headers.get("Meshq-Again") == (None if status is None else "step-2")
+    assert second.headers.get("Meshq-Retry-State") == (None if status is None else "step-2")
     second.respond(201)
     assert (await duplicate).status == 201
 
@@ -391,7 +391,7 @@ async def test_request_reply_call_waits_three_seconds_for_store(harness: Harness
         await asyncio.sleep(2)
 
     assert (await call).status == 200
-    assert await orders.metric("meshq_store_away_total") > 0
+    assert await orders.metric("meshq_store_unavailable_total") > 0
 
 
 async def test_claim_whose_confirmation_was_lost_is_freed_after_outage(harness: Harness) -> None:

@@ -41,11 +41,11 @@ async def process(harness: Harness, pod: Pod, count: int) -> list[AppRequest]:
     requests = []
     for _ in range(count):
         requests.append(await pod.app.next_request())
-        assert await pod.metric("meshq_held_bytes") <= BUDGET_BYTES
+        assert await pod.metric("meshq_buffered_bytes") <= BUDGET_BYTES
         assert requests[-1].attempt == 1
         requests[-1].respond()
     await asyncio.sleep(0.1)
-    assert await pod.metric("meshq_held_bytes") == 0
+    assert await pod.metric("meshq_buffered_bytes") == 0
     return requests
 
 
@@ -57,7 +57,7 @@ async def test_backlog_of_large_durable_calls_is_processed_once_within_the_budge
 
     ids = [await checkout.send("orders", headers=headers, body=LARGE_BODY) for _ in range(10)]
     await harness.settle()
-    assert await orders.metric("meshq_held_bytes") == pytest.approx(8 * len(LARGE_BODY), rel=0.001)
+    assert await orders.metric("meshq_buffered_bytes") == pytest.approx(8 * len(LARGE_BODY), rel=0.001)
 
     processed = [request.id for request in await process(harness, orders, 10)]
     assert processed == ids if headers else sorted(processed) == sorted(ids)
@@ -72,7 +72,7 @@ async def test_large_non_idempotent_calls_over_memory_budget_are_deferred_and_pr
 
     calls = [checkout.call("orders", "POST /", headers=headers, body=LARGE_BODY) for _ in range(10)]
     await asyncio.sleep(0.5)
-    assert await orders.metric("meshq_given_back_total") <= 10, "calls do not circle between queue and sidecar"
+    assert await orders.metric("meshq_requeued_total") <= 10, "calls do not circle between queue and sidecar"
 
     assert len({request.id for request in await process(harness, orders, 10)}) == 10
     assert [(await call).status for call in calls] == [200] * 10
@@ -123,11 +123,11 @@ async def test_unconfirmed_large_results_stop_the_intake(harness: Harness) -> No
         await orders.api("POST /v1/self/resume")
         await asyncio.sleep(3)
         assert len(orders.app.requests) < 12
-        assert await orders.metric("meshq_held_bytes") > BUDGET_BYTES
+        assert await orders.metric("meshq_buffered_bytes") > BUDGET_BYTES
     await asyncio.sleep(1)
 
     assert (len(orders.app.requests), await harness.depth(WORK)) == (12, (0, 0))
-    assert await orders.metric("meshq_held_bytes") == 0
+    assert await orders.metric("meshq_buffered_bytes") == 0
 
 
 async def test_app_gets_one_request_at_a_time_while_responses_exceed_the_budget(harness: Harness) -> None:

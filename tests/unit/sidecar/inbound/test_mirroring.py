@@ -25,8 +25,8 @@ async def assert_discarded(harness: Harness, mirror: Pod, queue: str, failure: s
     await asyncio.sleep(2)
     assert await harness.depth(queue) == (0, 0)
     assert mirror.broker.published == [], "no reply, result, retry or dead letter"
-    assert await mirror.metric("meshq_failed_copies_total") == bool(failure)
-    assert await mirror.metric("meshq_failed_copies_total", reason=failure) == bool(failure)
+    assert await mirror.metric("meshq_mirror_failed_total") == bool(failure)
+    assert await mirror.metric("meshq_mirror_failed_total", reason=failure) == bool(failure)
 
 
 @pytest.mark.parametrize(("queue", "status"), [(CALLS, 500), (WORK, 200)])

@@ -262,7 +262,7 @@ async def test_call_outside_the_selector_is_requeued_three_times_and_then_fails(
     ((error_reply,),) = [decode(reply.body) for reply in published(orders, "reply")]
     assert isinstance(error_reply, ErrorReply)
     assert (error_reply.id, error_reply.code.value) == ("m1", "no-such-version")
-    assert await orders.metric("meshq_given_back_total", reason="selector") == 3
+    assert await orders.metric("meshq_requeued_total", reason="selector") == 3
     assert [request.id for request in orders.app.requests] == ["m2"]
 
 
@@ -288,7 +288,7 @@ async def test_call_is_retried_once_after_a_connection_reset_only_if_idempotent(
 
     assert (response.status, response.error, response.json()["retryable"]) == (502, "bad-gateway", False)
     assert [request.attempt for request in orders.app.requests] == list(range(1, attempts + 1))
-    assert await orders.metric("meshq_given_back_total", reason="repeat") == attempts - 1
+    assert await orders.metric("meshq_requeued_total", reason="repeat") == attempts - 1
     assert await harness.depth(QUEUE) == (0, 0)
 
 
@@ -313,7 +313,7 @@ async def test_refused_connection_requeues_the_call_without_counting_an_attempt(
     call = checkout.call("orders", "POST /")
     assert await harness.depth(QUEUE) == (1, 0)
     assert not await orders.is_ready()
-    assert await orders.metric("meshq_given_back_total", reason="not-ready") == 1
+    assert await orders.metric("meshq_requeued_total", reason="not-ready") == 1
     orders.app.respond_with(201)
     await orders.app.start()
 
@@ -522,7 +522,7 @@ async def test_pause_requeues_calls_that_have_not_started(
 
     assert (await first).status == 201
     assert await harness.depth(KEY_QUEUE if headers else QUEUE) == (1, 0)
-    assert await orders.metric("meshq_given_back_total", reason="not-ready") == 1
+    assert await orders.metric("meshq_requeued_total", reason="not-ready") == 1
     orders.app.respond_with(201)
     await resume(orders)
     response = await second
@@ -691,7 +691,7 @@ async def test_call_in_a_newer_wire_version_fails_as_retryable(harness: Harness)
         True,
     )
     assert len(await harness.dead_letters("orders.v1")) == 1, "the intruder may not use checkout's reply address"
-    assert await orders.metric("meshq_later_versions_total") == 1
+    assert await orders.metric("meshq_unsupported_wire_version_total") == 1
     assert await harness.depth(QUEUE) == (0, 0)
 
 

@@ -29,7 +29,7 @@ async def test_duplicate_gets_the_stored_response_from_another_instance(harness:
 
     assert (response.status, response.body, response.headers["X-Receipt"]) == (201, b"paid", "7")
     assert response.headers["Meshq-Served-By"] == "orders/1.0.0/orders-1"
-    assert (orders.app.requests, await orders.metric("meshq_repeated_keys_total")) == ([], 1)
+    assert (orders.app.requests, await orders.metric("meshq_deduplicated_total")) == ([], 1)
     assert await harness.depth(QUEUE) == (0, 0)
 
 
@@ -75,12 +75,12 @@ async def test_duplicate_is_processed_after_the_first_call_fails(harness: Harnes
 
 async def test_duplicate_gets_the_retry_state_of_the_failed_call(harness: Harness) -> None:
     orders, checkout = await start(harness)
-    orders.app.respond_with(503, headers={"Meshq-Again": "step-2"})
+    orders.app.respond_with(503, headers={"Meshq-Retry-State": "step-2"})
 
     await pay(checkout)
     await pay(checkout)
 
-    assert [request.headers.get("Meshq-Again") for request in orders.app.requests] == [None, "step-2"]
+    assert [request.headers.get("Meshq-Retry-State") for request in orders.app.requests] == [None, "step-2"]
 
 
 @pytest.mark.parametrize(("target", "body"), [("/pay", b"other"), ("/pay?other", b"x")])

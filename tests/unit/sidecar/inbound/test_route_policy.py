@@ -238,7 +238,7 @@ async def test_message_in_a_newer_wire_version_waits_only_if_its_publisher_may_c
 
     await publish(harness, DURABLE, publisher, body=NEWER_VERSION)
 
-    assert await orders.metric("meshq_later_versions_total") == waits
+    assert await orders.metric("meshq_unsupported_wire_version_total") == waits
     assert await dead_letter_reasons(harness) == ([] if waits else ["undecodable"])
 
 
@@ -250,7 +250,7 @@ async def test_waiting_message_in_a_newer_wire_version_is_dead_lettered_once_den
 
     (dead_letter,) = await harness.until(lambda: harness.dead_letters("orders.v1"))
     assert "shop" in dead_letter["detail"]
-    assert await orders.metric("meshq_later_versions_total") == 1
+    assert await orders.metric("meshq_unsupported_wire_version_total") == 1
 
 
 async def test_redelivered_call_reports_its_unknown_outcome_instead_of_the_denial(harness: Harness) -> None:
