@@ -196,7 +196,7 @@ class Broker(Protocol):
     """At most 64 bytes. All clients of this user have the same secret, and nobody else knows it."""
 
     async def open(self) -> None:
-        """Connect in the background. Returns after the first attempt; a failure is in `state.fault` and is never
+        """Connect in the background. Returns after the first attempt; a failure is in `state.error` and is never
         raised."""
 
     async def close(self) -> None:
@@ -210,7 +210,7 @@ class Broker(Protocol):
 
     async def declare(self, topology: Topology) -> None:
         """Add to the desired topology, and declare it now if connected. A fault (other arguments, a missing right)
-        appears in `state.fault`, and the next connection tries again."""
+        appears in `state.error`, and the next connection tries again."""
 
     @property
     def max_message_bytes(self) -> int | None:

@@ -195,10 +195,10 @@ def format_instance_note(instance: dict[str, Any], now: datetime) -> str:
     """Why the instance takes no messages, or the fault in its metadata."""
     if pause := instance.get("pause"):
         return _format_pause(pause, now)
-    if error := instance.get("fault"):
+    if error := instance.get("error"):
         duration_text = f" for {_format_age(error['since'], now)}" if error["since"] else ""
         return f"{instance['state']}{duration_text}: {sanitize_line(error['reason'])}"
-    return sanitize_line((instance.get("metadata") or {}).get("fault", ""))
+    return sanitize_line((instance.get("metadata") or {}).get("error", ""))
 
 
 def _format_pause(pause: dict[str, Any], now: datetime) -> str:

@@ -227,7 +227,7 @@ class ControlledMesh:
             "broker": {
                 "publishing": state is not None and state.can_publish,
                 "consuming": state is not None and state.can_consume,
-                "fault": "not known" if state is None else state.error,
+                "error": "not known" if state is None else state.error,
             },
             "registry": {
                 "services": len(self.registry_cache.snapshot.services),

@@ -433,8 +433,8 @@ class Gateway:
                 f"routes lead to services that the mesh has never seen: {abbreviate_list(sorted(unknown_services))}"
             )
         summary = "; ".join(filter(None, errors))[:MAX_REPORTED_ERROR_CHARS]
-        if summary != self.sidecar.registration.instance.metadata.get("fault", ""):
-            self.sidecar.registration.set_metadata({"fault": summary} if summary else {})
+        if summary != self.sidecar.registration.instance.metadata.get("error", ""):
+            self.sidecar.registration.set_metadata({"error": summary} if summary else {})
 
     async def _watch_config(self) -> None:
         """Reloads the file when it changes. If the new file is faulty, reports why and keeps the old configuration."""

@@ -595,7 +595,7 @@ class Sidecar:
 
     def _get_dns_status(self) -> dict[str, Any]:
         status = self._resolver.as_json(self.settings.dns_port, self._upstream_resolvers)
-        return {**status, "fault": self._listeners.dns_error or "ok"}
+        return {**status, "error": self._listeners.dns_error or "ok"}
 
     @property
     def failed_checks(self) -> dict[str, str]:

@@ -303,7 +303,7 @@ def _collect_errors(result: dict[str, Any], topic: str) -> list[str]:
         errors.append(_format_not_found(topic, result["missing"], result["more"]))
     if result["kept"] and not result["dryRun"]:
         errors.append(f"{result['kept']:,} kept: `detail` says why")
-    if result["fault"]:
+    if result["error"]:
         errors.append(f"not all were looked at: {result['fault']}")
     return errors
 

@@ -205,7 +205,7 @@ def _summarize_change(result: ChangeResult, selection: Selection) -> dict[str, A
         "kept": kept_count,
         "more": result.remaining,
         "missing": result.missing_ids,
-        "fault": result.error or None,
+        "error": result.error or None,
         "letters": result.outcomes,
     }
 

@@ -56,7 +56,7 @@ class Instance(_Model):
     metadata: dict[str, str]
     endpoints: dict[str, str] | None = optional_field()
     pause: Pause | None = optional_field()
-    fault: NotReadyReason | None = optional_field()
+    error: NotReadyReason | None = optional_field()
 
 
 class ServiceVersion(_Model):
@@ -199,7 +199,7 @@ class DeadLetterChange(_Model):
     kept: int
     more: int
     missing: list[str]
-    fault: str | None
+    error: str | None
     letters: list[DeadLetterOutcome]
 
 
@@ -257,7 +257,7 @@ class PublishResponse(_Model, extra="allow"):
 class BrokerStatus(_Model):
     publishing: bool
     consuming: bool
-    fault: str
+    error: str
 
 
 class RegistryStatus(_Model):

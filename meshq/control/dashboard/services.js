@@ -150,11 +150,11 @@ function members(render, name) {
   };
 }
 
-const state = ({ state, pause, fault }) => [
+const state = ({ state, pause, error }) => [
   state === "unhealthy" && mark("bad"),
   state,
   pause && h("span.quiet", null, ` ${pause.reason || `by ${pause.by}`}`, pause.until && [" until ", time(pause.until)]),
-  fault && h("span.quiet", null, fault.since && ` for ${since(fault.since, live.at)}`, `: ${fault.reason}`),
+  error && h("span.quiet", null, error.since && ` for ${since(error.since, live.at)}`, `: ${error.reason}`),
 ];
 
 async function why(instance) {

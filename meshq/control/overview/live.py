@@ -202,7 +202,7 @@ class LiveOverview:
             "name": extra_status.get("mesh"),
             "meshq": extra_status.get("meshq"),
             "broker": status["broker"],
-            "registry": {"stale": bool(registry_error) or status["registry"]["stale"], "fault": registry_error},
+            "registry": {"stale": bool(registry_error) or status["registry"]["stale"], "error": registry_error},
             "queueFigures": status["queueFigures"],
         }
         callers = (caller for service_callers in self._callers.values() for caller in service_callers)

@@ -61,7 +61,7 @@ def _find_server_problems(overview: Overview) -> Iterator[MeshProblem]:
             "broker",
             CRITICAL,
             "The broker cannot be reached from here.",
-            _as_sentence(broker["fault"]),
+            _as_sentence(broker["error"]),
             "Look whether RabbitMQ runs: `rabbitmqctl cluster_status`. If only this control API is cut off, the mesh goes on.",
         )
     if registry["stale"]:
@@ -69,7 +69,7 @@ def _find_server_problems(overview: Overview) -> Iterator[MeshProblem]:
             "registry",
             CRITICAL,
             "The registry does not answer.",
-            _as_sentence(registry["fault"]),
+            _as_sentence(registry["error"]),
             "Look whether Redis runs. Calls go on with what the sidecars know; what starts or stops now is not seen.",
         )
     if mesh["queueFigures"] != "ok" and broker["publishing"]:

@@ -72,7 +72,7 @@ def _service_record(
         if version["version"] in not_ready_reasons:
             version["faults"] = not_ready_reasons[version["version"]]
     if reported := sorted(
-        {instance.metadata["fault"] for instance in service.instances if instance.metadata.get("fault")}
+        {instance.metadata["error"] for instance in service.instances if instance.metadata.get("error")}
     ):
         view["faults"] = reported
     if policy is not None and policy.weights:

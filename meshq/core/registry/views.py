@@ -119,7 +119,7 @@ def add_not_ready_reasons(instances: Iterable[dict[str, Any]], reports: Iterable
         if row is not None and status is not None:
             # A service can report any number of seconds.
             since_ms = at_ms - round(1000 * min(status.seconds, at_ms / 1000))
-            row["fault"] = {"reason": status.reason_line, "since": format_unix_ms(since_ms)}
+            row["error"] = {"reason": status.reason_line, "since": format_unix_ms(since_ms)}
 
 
 def _latest_pause_as_json(instance: Instance) -> dict[str, Any] | None:

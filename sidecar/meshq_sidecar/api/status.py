@@ -97,7 +97,7 @@ class SidecarStatus:
             else {
                 "waiting": spool.message_count,
                 "bytes": spool.bytes,
-                "fault": spool.error or forwarder.error or "ok",
+                "error": spool.error or forwarder.error or "ok",
             },
             "meshq": __version__,
         }

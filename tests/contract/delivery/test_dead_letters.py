@@ -171,7 +171,7 @@ async def test_replayed_call_is_delivered_again_and_replaces_its_result(harness:
         assert [(item["outcome"], item["queue"], item["detail"]) for item in report["letters"]] == [
             ("replayed", WORK_QUEUE, "")
         ]
-        assert (report["done"], report["more"], report["missing"], report["fault"]) == (1, 0, [], None)
+        assert (report["done"], report["more"], report["missing"], report["error"]) == (1, 0, [], None)
 
     async def has_succeeded() -> bool:
         return (await checkout.result(call_id)).status == 201

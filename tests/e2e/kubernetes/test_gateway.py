@@ -161,7 +161,7 @@ def test_gateway_applies_kubernetes_objects_and_writes_their_status(
                 assert await status("/orders/7") == 404
 
                 async def is_expiry_reported() -> bool:
-                    error = gateway.gateway.sidecar.registration.instance.metadata.get("fault", "")
+                    error = gateway.gateway.sidecar.registration.instance.metadata.get("error", "")
                     return f"renew the certificates of port {secure} (until " in error
 
                 await poll_until(is_expiry_reported)

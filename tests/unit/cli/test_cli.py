@@ -340,9 +340,9 @@ def test_instances_table_layout() -> None:
 
 def test_instances_table_shows_why_instance_is_not_ready() -> None:
     error = {"reason": "GET /healthz answered 503", "since": "2026-11-22T11:58:50.000Z"}
-    unhealthy = {**INSTANCES[0], "state": "unhealthy", "fault": error}
-    unsure = {**unhealthy, "fault": {**error, "since": None}}
-    gateway = {**INSTANCES[0], "metadata": {"fault": "port 443 is taken\x1b"}}
+    unhealthy = {**INSTANCES[0], "state": "unhealthy", "error": error}
+    unsure = {**unhealthy, "error": {**error, "since": None}}
+    gateway = {**INSTANCES[0], "metadata": {"error": "port 443 is taken\x1b"}}
     assert [row[-1].text for row in tables.instances_table([unhealthy, unsure, gateway], NOW).rows] == [
         "unhealthy for 1m10s: GET /healthz answered 503",
         "unhealthy: GET /healthz answered 503",

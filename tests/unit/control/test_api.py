@@ -213,7 +213,7 @@ def test_queues_endpoint_filters_rows_and_status_reports_the_broker() -> None:
         assert kinds == {"call", "dead", "delay", "lost", "reply", "work"}
         status = (await get("/v1/status")).json
         assert status["mesh"] == "shop"
-        assert status["broker"] == {"publishing": True, "consuming": True, "fault": ""}
+        assert status["broker"] == {"publishing": True, "consuming": True, "error": ""}
 
     with_control(scenario)
 

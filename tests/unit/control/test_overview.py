@@ -117,8 +117,8 @@ def _overview(rows: list[dict[str, Any]], **version: Any) -> Any:
     return {
         "mesh": {
             "mesh": {
-                "broker": {"publishing": True, "consuming": True, "fault": ""},
-                "registry": {"stale": False, "fault": ""},
+                "broker": {"publishing": True, "consuming": True, "error": ""},
+                "registry": {"stale": False, "error": ""},
                 "queueFigures": "ok",
             }
         },
@@ -190,7 +190,7 @@ def test_unconsumed_events_of_one_of_several_versions_suggest_a_route_policy() -
 
 
 def test_error_reported_by_a_gateway_is_listed_as_a_problem() -> None:
-    metadata = {"fault": "port 443 is taken"}
+    metadata = {"error": "port 443 is taken"}
     gateway = Instance("gateway", "g-1", Version(1, 0, 0), (), InstanceState.READY, metadata=metadata)
     snapshot = Snapshot(1, {"gateway": ServiceRecord("gateway", {}, (gateway,))})
     found = problems.find_problems(
@@ -233,14 +233,14 @@ async def test_not_ready_reason_and_start_time_appear_in_api_and_cli(harness: Ha
     expected_reason = {"reason": "GET /healthz answered 503", "since": format_unix_ms(begun)}
 
     async def get_reasons(path: str) -> dict[str, Any]:
-        return {each["id"]: each.get("fault") for each in (await harness.control(f"GET {path}")).json()}
+        return {each["id"]: each.get("error") for each in (await harness.control(f"GET {path}")).json()}
 
     for path in ("/v1/instances", "/v1/services/orders/instances"):
         assert await get_reasons(path) == {"sick": expected_reason, "silent": None, "well": None}
     whole = (await harness.control("GET /v1/services/orders")).json()
     alone = (await harness.control("GET /v1/services/orders/instances/sick")).json()
     assert alone == next(each for each in whole["instances"] if each["id"] == "sick")
-    assert alone["fault"] == expected_reason
+    assert alone["error"] == expected_reason
     assert (await harness.control("GET /v1/instances/sick")).json() == alone
     (version,) = (await harness.control("GET /v1/overview")).json()["overview"]["services"]["orders"]["versions"]
     assert version["faults"] == ["GET /healthz answered 503"]

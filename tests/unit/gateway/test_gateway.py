@@ -332,7 +332,7 @@ def test_config_reload_keeps_connections_open_and_ignores_invalid_file(
                 await poll_until(partial(is_logged, "is not used"))
                 assert await status("/orders") == 200
                 registration = gateway.gateway.sidecar.registration
-                await until(lambda: "is not used" in registration.instance.metadata.get("fault", ""))
+                await until(lambda: "is not used" in registration.instance.metadata.get("error", ""))
                 other = free_port()
                 gateway.write_config(
                     f"listeners: [{{port: PORT}}, {{port: {other}}}]\nroutes: [{{rules: [{{backendRefs: [orders]}}]}}]"
@@ -438,7 +438,7 @@ def test_invalid_certificate_affects_only_its_listener_and_can_be_replaced(
             await gateway.start_service("orders")
 
             async def is_reported() -> bool:
-                error = gateway.gateway.sidecar.registration.instance.metadata.get("fault", "")
+                error = gateway.gateway.sidecar.registration.instance.metadata.get("error", "")
                 return "renew the certificates of shop.example" in error
 
             async def good() -> bool:

@@ -66,7 +66,7 @@ async def test_replay_and_drop_apply_to_the_selected_dead_letters(harness: Harne
     dry_run_body = {"all": True, "dryRun": True}
     dry = (await harness.control("POST /v1/dead/orders.v2/replay", json=dry_run_body)).json()
     assert {name: dry[name] for name in list(dry)[:-1]} == {
-        "dryRun": True, "done": 2, "kept": 1, "more": 0, "missing": [], "fault": None,
+        "dryRun": True, "done": 2, "kept": 1, "more": 0, "missing": [], "error": None,
     }  # fmt: skip
     assert await list_numbers(harness, "/orders.v2") == [3, 2, 1]
     selection = {"ids": [f"{3:032x}", "x"], "limit": 5.0, "since": "1h", "reason": "rejected"}

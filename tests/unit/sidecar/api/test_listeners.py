@@ -83,7 +83,7 @@ async def test_sidecar_runs_without_dns_if_the_default_dns_port_is_in_use(harnes
 
     checkout = await harness.start_client("checkout", MESHQ_DNS_PORT="3602")
 
-    assert "MESHQ_DNS_PORT" in (await checkout.status())["dns"]["fault"]
+    assert "MESHQ_DNS_PORT" in (await checkout.status())["dns"]["error"]
 
 
 @pytest.mark.parametrize(

@@ -107,7 +107,7 @@ async def test_registry_has_the_reason_and_start_time_of_an_unhealthy_state(harn
     await orders.api("PATCH /v1/self", json={"metadata": {"zone": "a"}})
     await asyncio.sleep(12)
 
-    error = (await harness.control("GET /v1/instances/orders-1")).json()["fault"]
+    error = (await harness.control("GET /v1/instances/orders-1")).json()["error"]
     assert "503" in error["reason"]
     assert datetime.fromisoformat(error["since"]).timestamp() == pytest.approx(failed_at_ms / 1000, abs=0.2)
 

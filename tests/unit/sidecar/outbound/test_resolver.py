@@ -33,7 +33,7 @@ async def test_cluster_names_are_services_only_with_capture(
     for host in ("orders.other", "billing.shop", "checkout.shop"):
         assert await status_for_host(checkout, host) == 421, host
     dns = (await checkout.status())["dns"]
-    assert dns == {"port": checkout.dns_port, "resolvers": [], "capture": expected_capture, "fault": "ok"}
+    assert dns == {"port": checkout.dns_port, "resolvers": [], "capture": expected_capture, "error": "ok"}
 
 
 async def test_cluster_name_is_unavailable_before_the_first_registry_snapshot(harness: Harness) -> None:

@@ -80,7 +80,7 @@ async def complete(harness: Harness, hold: InjectedFault, *outcomes: PublishOutc
 async def spool_status(pod: Pod) -> tuple[int, str]:
     """The number of spooled messages, and the reason why they do not leave."""
     status = (await pod.status())["spool"]
-    return status["waiting"], status["fault"]
+    return status["waiting"], status["error"]
 
 
 def forwarded(pod: Pod) -> str:
