@@ -296,7 +296,7 @@ class Spool(Protocol):
         """Messages in the spool."""
 
     @property
-    def bytes(self) -> int:
+    def size_bytes(self) -> int:
         """Bytes that the spool takes on the disk."""
 
     @property

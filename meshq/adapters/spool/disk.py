@@ -256,7 +256,7 @@ class DiskSpool:
             self._read_db = None
 
     @property
-    def bytes(self) -> int:
+    def size_bytes(self) -> int:
         return self._file.size
 
     async def close(self) -> None:

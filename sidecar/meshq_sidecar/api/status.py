@@ -96,7 +96,7 @@ class SidecarStatus:
             if spool is None or forwarder is None
             else {
                 "waiting": spool.message_count,
-                "bytes": spool.bytes,
+                "bytes": spool.size_bytes,
                 "error": spool.error or forwarder.error or "ok",
             },
             "meshq": __version__,
@@ -156,7 +156,7 @@ class SidecarStatus:
             gauge(
                 "spool_messages", "Messages in the spool that the broker does not have yet", lambda: spool.message_count
             )
-            gauge("spool_bytes", "Bytes that the spool takes on the disk", lambda: spool.bytes)
+            gauge("spool_bytes", "Bytes that the spool takes on the disk", lambda: spool.size_bytes)
             gauge("spool_lost", "Messages lost to a damaged disk", lambda: spool.lost_count)
         gauges.register_counters("dns_queries", "Queries to mesh DNS by outcome", "result", self.dns_queries)
         gauges.register_build_info(

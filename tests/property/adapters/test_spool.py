@@ -88,7 +88,7 @@ def test_spool_matches_list_model_across_restarts(lives: list[list[tuple[str, in
                         model.append(number)
                     else:
                         assert outcome is SpoolOutcome.FULL
-                        assert spool.bytes > limit // 2
+                        assert spool.size_bytes > limit // 2
                     number += 1
             elif action == "take":
                 for _ in range(count):

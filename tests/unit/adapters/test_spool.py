@@ -35,7 +35,7 @@ def test_spool_returns_publications_unchanged_and_in_order(tmp_path: Path) -> No
         port: Spool = spool
         assert await append_all(spool, full, bare) == [SpoolOutcome.WRITTEN] * 2
         assert port.message_count == 2
-        assert port.bytes == sum(os.stat(tmp_path / name).st_size for name in ("spool.db", "spool.db-wal"))
+        assert port.size_bytes == sum(os.stat(tmp_path / name).st_size for name in ("spool.db", "spool.db-wal"))
         records = take_all(spool)
         assert [record.publication for record in records] == [full, bare]
         assert records[0].sequence < records[1].sequence
@@ -120,12 +120,12 @@ def test_emptied_spool_releases_disk_space(tmp_path: Path) -> None:
     async def scenario(spool: DiskSpool) -> None:
         large = [make_publication(n, bytes(100_000)) for n in range(60)]
         assert await append_all(spool, *large) == [SpoolOutcome.WRITTEN] * 60
-        assert spool.bytes > 6_000_000
+        assert spool.size_bytes > 6_000_000
         for record in take_all(spool):
             spool.remove(record)
 
         async def small() -> bool:
-            return spool.bytes < 100_000
+            return spool.size_bytes < 100_000
 
         await eventually(small)
         deleted = [name for name in _open_files() if name.startswith(str(tmp_path)) and name.endswith("(deleted)")]
@@ -197,9 +197,9 @@ def test_spool_is_full_at_limit_and_accepts_more_after_removal(tmp_path: Path) -
         written = 0
         while (outcome := (await append_all(spool, make_publication(written, body)))[0]) is SpoolOutcome.WRITTEN:
             written += 1
-            assert spool.bytes <= limit
+            assert spool.size_bytes <= limit
         assert outcome is SpoolOutcome.FULL
-        assert spool.bytes > limit * 3 // 4
+        assert spool.size_bytes > limit * 3 // 4
         assert spool.error == "", "full is not broken"
         for record in take_all(spool)[1:10]:  # something older stays
             spool.remove(record)
@@ -209,7 +209,7 @@ def test_spool_is_full_at_limit_and_accepts_more_after_removal(tmp_path: Path) -
 
         await eventually(takes_more)
         assert record_numbers(take_all(spool)) == [written]
-        assert spool.bytes <= limit
+        assert spool.size_bytes <= limit
 
     run_with_spool(tmp_path, scenario, limit)
 
