@@ -223,7 +223,7 @@ def check_mesh(overview: Overview) -> Iterator[Finding]:
     mesh_problems = sorted(problems.find_problems(overview), key=lambda problem: problem.severity)
     for problem in mesh_problems:
         status = CheckStatus.BAD if problem.severity == problems.CRITICAL else CheckStatus.WARNING
-        yield Finding(status, problem.what.removesuffix("."), f"{problem.detail} {problem.todo}".strip())
+        yield Finding(status, problem.summary.removesuffix("."), f"{problem.detail} {problem.remedy}".strip())
     if without_rate := _find_versions_without_rate(overview):
         hint = "a control API knows it half a minute after their start: ask again then, or name one with --control"
         yield Finding(

@@ -234,7 +234,7 @@ class ControlledMesh:
                 "instances": self.registry_cache.snapshot.instance_count,
                 "stale": self.registry_cache.snapshot.stale,
             },
-            "queueFigures": self._listing_error or "ok",
+            "queueStats": self._listing_error or "ok",
         }
 
     def _require_broker(self) -> Broker:

@@ -84,10 +84,10 @@ class TapCollector:
         messages.sort(key=lambda message: message["at"] + 1000 * message["seconds"])
         return {
             "messages": [{**message, "at": format_unix_ms(message["at"])} for message in messages],
-            "leftOut": omitted,
+            "omitted": omitted,
             "instances": len(queried) - len(unresponsive),
-            "silent": sorted(unresponsive),
-            "notAsked": len(instances) - len(queried),
+            "unresponsive": sorted(unresponsive),
+            "notQueried": len(instances) - len(queried),
         }
 
     async def _renew_permits(self, services: Iterable[str]) -> None:

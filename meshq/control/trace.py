@@ -77,7 +77,7 @@ class TraceCollector:
             queues = ()
         return {
             **build_trace(full_id, steps, dead_letters, queues, self.clock.mesh_ms()),
-            "silent": collected.unresponsive,
+            "unresponsive": collected.unresponsive,
         }
 
     async def _collect_steps(self, message_id: str) -> JournalSteps:
@@ -232,7 +232,7 @@ def build_trace(
         "request": request or None,
         "topic": topic or None,
         "state": outcomes[0].state,
-        "now": "; ".join(dict.fromkeys(outcome.text for outcome in outcomes)),
+        "summary": "; ".join(dict.fromkeys(outcome.text for outcome in outcomes)),
         "steps": [
             _step_as_json(step, message_id)
             for step in sorted([*history, *_derive_queue_waits(history, message_id)], key=_step_sort_key)

@@ -285,24 +285,24 @@ def _send_with_progress(client: MeshClient, request: HttpRequest, topic: str, ac
 
 def _print_action_result(result: dict[str, Any], action: str) -> None:
     """Print every letter of a dry run, otherwise the letters that were kept; then the sum."""
-    rows = [row for row in result["letters"] if result["dryRun"] or row["outcome"] == "kept" or row["detail"]]
+    rows = [row for row in result["deadLetters"] if result["dryRun"] or row["outcome"] == "skipped" or row["detail"]]
     if rows:
         write_output(rows, outcomes_table, Format.TABLE)
     verb = {"drop": "dropped", "replay": "replayed", "return": "returned"}[action]
-    if queues := sorted({sanitize_line(row["queue"]) for row in result["letters"] if row["outcome"] == "returned"}):
+    if queues := sorted({sanitize_line(row["queue"]) for row in result["deadLetters"] if row["outcome"] == "returned"}):
         verb += f" to {', '.join(queues)}"
-    remaining_note = f", {result['more']:,} more left" if result["more"] else ""
-    kept_note = f", {result['kept']:,} kept" if result["kept"] else ""
+    remaining_note = f", {result['remaining']:,} more left" if result["remaining"] else ""
+    skipped_note = f", {result['skipped']:,} skipped" if result["skipped"] else ""
     dry_run_prefix = "would be " if result["dryRun"] else ""
-    typer.echo(f"{result['done']:,} {dry_run_prefix}{verb}{kept_note}{remaining_note}")
+    typer.echo(f"{result['done']:,} {dry_run_prefix}{verb}{skipped_note}{remaining_note}")
 
 
 def _collect_errors(result: dict[str, Any], topic: str) -> list[str]:
     errors = []
     if result["missing"]:
-        errors.append(_format_not_found(topic, result["missing"], result["more"]))
-    if result["kept"] and not result["dryRun"]:
-        errors.append(f"{result['kept']:,} kept: `detail` says why")
+        errors.append(_format_not_found(topic, result["missing"], result["remaining"]))
+    if result["skipped"] and not result["dryRun"]:
+        errors.append(f"{result['skipped']:,} skipped: `detail` says why")
     if result["error"]:
         errors.append(f"not all were looked at: {result['fault']}")
     return errors
@@ -334,7 +334,7 @@ def outcomes_table(body: list[dict[str, Any]]) -> Table:
     columns: Columns = {
         "ID": lambda row: shorten_id(row["id"]),
         "REASON": lambda row: sanitize_line(row["reason"]),
-        "OUTCOME": lambda row: Cell(row["outcome"], "red" if row["outcome"] == "kept" else ""),
+        "OUTCOME": lambda row: Cell(row["outcome"], "red" if row["outcome"] == "skipped" else ""),
         "QUEUE": "queue",
         "DETAIL": lambda row: sanitize_line(row["detail"]),
     }
@@ -351,7 +351,7 @@ def format_dead_letter(body: dict[str, Any], now: datetime | None = None) -> str
         lines += ["", *(f"{sanitize_line(name)}: {sanitize_line(value)}" for name, value in body["headers"])]
     if body["body"]:
         lines += ["", sanitize_text(body["body"]).rstrip("\n")]
-    if body["bodyCut"]:
+    if body["bodyTruncated"]:
         lines += ["", f"(the beginning of {_format_size(body['size'])}; --all shows all)"]
     return "\n".join(lines)
 

@@ -76,8 +76,8 @@ def tap(
                 result = request_json(client, tap_request, TAP_TIMEOUT_SECONDS)
                 _print_messages(messages := result["messages"][:limit], output)
                 limit = None if limit is None else limit - len(messages)
-                if result["leftOut"]:
-                    typer.echo(f"meshq: {result['leftOut']:,} more were left out", err=True)
+                if result["omitted"]:
+                    typer.echo(f"meshq: {result['omitted']:,} more were left out", err=True)
                 if notes != (notes := " ".join(_format_tap_notes(result))):
                     typer.echo(f"meshq: {sanitize_line(notes)}", err=True)
                 if limit != 0:
@@ -88,10 +88,10 @@ def tap(
 
 def _format_tap_notes(result: dict[str, Any]) -> Iterator[str]:
     yield f"{result['instances']:,} instances tell of their messages."
-    if result["notAsked"]:
-        yield f"{result['notAsked']:,} more are not asked: name a service to see all of its instances."
-    if result["silent"]:
-        yield f"No answer from {abbreviate_list(result['silent'])}."
+    if result["notQueried"]:
+        yield f"{result['notQueried']:,} more are not asked: name a service to see all of its instances."
+    if result["unresponsive"]:
+        yield f"No answer from {abbreviate_list(result['unresponsive'])}."
 
 
 def _print_messages(messages: list[dict[str, Any]], output: Format) -> None:
@@ -170,9 +170,9 @@ def trace(
     typer.echo(f"{result['id']}  {sanitize_line(label)}\n")
     write_output(result, steps_table, output)
     typer.echo()
-    typer.secho(f"{result['state']}: {sanitize_line(result['now'])}", fg=_STATE_STYLES.get(result["state"]))
-    if result["silent"]:
-        typer.echo(f"meshq: no answer from {', '.join(result['silent'])}: steps may be missing", err=True)
+    typer.secho(f"{result['state']}: {sanitize_line(result['summary'])}", fg=_STATE_STYLES.get(result["state"]))
+    if result["unresponsive"]:
+        typer.echo(f"meshq: no answer from {', '.join(result['unresponsive'])}: steps may be missing", err=True)
 
 
 def steps_table(body: dict[str, Any]) -> Table:

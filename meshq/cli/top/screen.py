@@ -209,7 +209,7 @@ class TopApp(App[None]):
         if row is not None and self._view is INSTANCES:
             return Text(format_instance_note(row, datetime.now(UTC)))
         if row is not None and self._view is PROBLEMS:
-            return Text(sanitize_line(" ".join(filter(None, (row["detail"], row["todo"])))))
+            return Text(sanitize_line(" ".join(filter(None, (row["detail"], row["remedy"])))))
         return Text()
 
     # --- what is shown ------------------------------------------------------------------------------------------------------
@@ -328,7 +328,7 @@ class TopApp(App[None]):
         self._confirm_and_send(
             f"replay {row['dead']:,} dead letters of {topic}?\nEach goes back to its queue and is tried again.",
             command_request,
-            lambda result: f"{result['done']:,} replayed, {result['kept']:,} kept",
+            lambda result: f"{result['done']:,} replayed, {result['skipped']:,} skipped",
         )
 
     @work

@@ -129,7 +129,7 @@ def _queue_rows(overview: Overview) -> Iterable[Record]:
 
 def _problem_rows(overview: Overview) -> Iterable[Record]:
     for name, problem in overview.get_records("problems").items():
-        yield Record(problem, key=name, bad=problem["severity"] == "bad", what=problem["what"] or name)
+        yield Record(problem, key=name, bad=problem["severity"] == "bad", summary=problem["summary"] or name)
 
 
 def _age_seconds(timestamp: str | None) -> float | None:
@@ -212,7 +212,7 @@ PROBLEMS = View(
     {
         "SINCE": Column(lambda row: _age_seconds(row["since"]), format_duration),
         "WHAT": Column(
-            lambda row: (not row["bad"], row["what"]),
+            lambda row: (not row["bad"], row["summary"]),
             lambda value: _severity_cell(
                 tables.sanitize_line(value[1]), CheckStatus.WARNING if value[0] else CheckStatus.BAD
             ),

@@ -198,15 +198,15 @@ async def drop_dead_letters(topic: Topic, body: Selection, mesh: Mesh) -> Any:
 
 
 def _summarize_change(result: ChangeResult, selection: Selection) -> dict[str, Any]:
-    kept_count = sum(row["outcome"] == "kept" for row in result.outcomes)
+    skipped_count = sum(row["outcome"] == "skipped" for row in result.outcomes)
     return {
         "dryRun": bool(selection.dry_run),
-        "done": len(result.outcomes) - kept_count,
-        "kept": kept_count,
-        "more": result.remaining,
+        "done": len(result.outcomes) - skipped_count,
+        "skipped": skipped_count,
+        "remaining": result.remaining,
         "missing": result.missing_ids,
         "error": result.error or None,
-        "letters": result.outcomes,
+        "deadLetters": result.outcomes,
     }
 
 

@@ -96,7 +96,7 @@ class RegistrationResponse(_Model):
     """Seconds without a renewal after which the instance is `suspect`."""
     renew_within: Number
     """Seconds until the next renewal is due."""
-    orders: InstanceCommands
+    commands: InstanceCommands
 
 
 class Queue(_Model):
@@ -188,7 +188,7 @@ class DeadLetter(_Model, extra="allow"):
 
 
 class DeadLetterOutcome(DeadLetter):
-    outcome: Literal["replayed", "returned", "dropped", "kept"]
+    outcome: Literal["replayed", "returned", "dropped", "skipped"]
     queue: str | None
     detail: str
 
@@ -196,11 +196,11 @@ class DeadLetterOutcome(DeadLetter):
 class DeadLetterChange(_Model):
     dry_run: bool
     done: int
-    kept: int
-    more: int
+    skipped: int
+    remaining: int
     missing: list[str]
     error: str | None
-    letters: list[DeadLetterOutcome]
+    dead_letters: list[DeadLetterOutcome]
 
 
 class TraceStep(_Model, extra="allow"):
@@ -218,9 +218,9 @@ class Trace(_Model):
     request: str | None
     topic: str | None
     state: str
-    now: str
+    summary: str
     steps: list[TraceStep]
-    silent: list[str]
+    unresponsive: list[str]
     """The instances that did not respond."""
 
 
@@ -242,10 +242,10 @@ class TappedMessage(_Model):
 
 class TappedMessages(_Model):
     messages: list[TappedMessage]
-    left_out: int
+    omitted: int
     instances: int
-    silent: list[str]
-    not_asked: int
+    unresponsive: list[str]
+    not_queried: int
 
 
 class PublishResponse(_Model, extra="allow"):
@@ -271,13 +271,13 @@ class Status(_Model, extra="allow"):
 
     broker: BrokerStatus
     registry: RegistryStatus
-    queue_figures: str
+    queue_stats: str
 
 
 class Overview(_Model):
     at: int
     """Unix time in milliseconds."""
-    every: Number
+    interval_seconds: Number
     """Seconds between updates."""
     overview: dict[str, Any]
     history: dict[str, Any]

@@ -146,7 +146,7 @@ async def register_instance(
         "state": registered.state,
         "ttl": _to_seconds(ttl_ms),
         "renewWithin": _to_seconds(ttl_ms / HEARTBEATS_PER_TTL),
-        "orders": {
+        "commands": {
             "pause": views.pause_as_json(pause) if pause and pause.is_active(now_ms) else None,
             "drain": registered.commands.drain,
         },

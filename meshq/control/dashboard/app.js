@@ -51,7 +51,7 @@ function connection() {
 // New problems are announced to screen readers once, on any page.
 function tell() {
   const problems = Object.entries(live.state.problems);
-  const fresh = problems.filter(([name]) => !told.has(name)).map(([, { what }]) => what);
+  const fresh = problems.filter(([name]) => !told.has(name)).map(([, { summary }]) => summary);
   if (fresh.length && told.size + fresh.length <= 20) found("news").textContent = fresh.join(" ");
   told = new Set(problems.map(([name]) => name));
 }

@@ -65,7 +65,7 @@ export function actions(render) {
         const some = ids.slice(first, first + (pace || AT_ONCE));
         const { body } = await request("POST", `/v1/dead/${encodeURIComponent(topic)}/${what}`, { ids: some, ...more });
         finished += body.done;
-        for (const letter of body.letters) if (letter.outcome === "kept") kept.set(letter.detail, (kept.get(letter.detail) ?? 0) + 1);
+        for (const letter of body.deadLetters) if (letter.outcome === "skipped") kept.set(letter.detail, (kept.get(letter.detail) ?? 0) + 1);
         if (body.error) kept.set(body.error, some.length - body.done);
         tell(`${count(finished)} of ${count(ids.length)} ${done}.`);
         if (pace && first + pace < ids.length) await new Promise((resolve) => setTimeout(resolve, 1000 - (performance.now() - begun)));

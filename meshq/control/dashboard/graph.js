@@ -168,7 +168,7 @@ function line(call, points, label) {
   }
   const [a, b] = points.slice(-2);
   const side = b.x > a.x ? -1 : 1;
-  const late = call.rate && call.lateRate / call.rate >= 0.01;
+  const late = call.rate && call.timeoutRate / call.rate >= 0.01;
   const kind = late ? "late" : call.rate ? "" : "idle";
   return h(
     "g",

@@ -62,7 +62,7 @@ function take(event) {
   if (lines.event === "change") change(JSON.parse(lines.data));
 }
 
-function begin({ at, overview, history, every }) {
+function begin({ at, overview, history, intervalSeconds: every }) {
   live.at = at;
   live.state = overview;
   live.most = Math.round(600 / every);

@@ -51,7 +51,7 @@ const theWay = (way, isDead) =>
   h(
     "section",
     { "aria-label": "Its way" },
-    !isDead && h("p", null, prose(`${way.state}: ${way.now}`)), // the dead letter is shown below
+    !isDead && h("p", null, prose(`${way.state}: ${way.summary}`)), // the dead letter is shown below
     h("dl", null, way.steps.map((step) => [h("dt", null, time(step.at)), h("dd", null, [step.by ?? step.topic, step.text, step.seconds && seconds(step.seconds)].filter(Boolean).join(" · "))])),
   );
 
@@ -112,7 +112,7 @@ function shown(letter, act) {
     h("h2", null, "Body"),
     letter.body ? h("pre", { tabindex: "0" }, indented(letter.body)) : h("p.empty", null, "It has none."),
     letter.bodyEncoding === "base64" && h("p.quiet", null, "It is not text, so it is shown as Base64."),
-    letter.bodyCut && h("p.quiet", null, "This is its beginning. ", h("code", null, `meshq dead show --all ${letter.topic ?? "lost"} ${letter.id}`), " shows all of it."),
+    letter.bodyTruncated && h("p.quiet", null, "This is its beginning. ", h("code", null, `meshq dead show --all ${letter.topic ?? "lost"} ${letter.id}`), " shows all of it."),
     letter.headers?.length > 0 && h("details", null, h("summary", null, many(letter.headers.length, "header")), h("dl", null, letter.headers.map(([name, value]) => [h("dt", null, name), h("dd", null, value)]))),
   );
 }

@@ -31,7 +31,7 @@ export const mark = (severity) =>
 
 export const list = (problems) => problems.length > 0 && h("ul.problems", null, problems.map(item));
 
-function item([name, { severity, what, detail, todo, service, topic, since: begun }]) {
+function item([name, { severity, summary: what, detail, remedy: todo, service, topic, since: begun }]) {
   const where = service ? `#/service/${service}` : topic && `#/topic/${encodeURIComponent(topic)}`;
   return h(
     "li",

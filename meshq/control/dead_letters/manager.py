@@ -314,6 +314,6 @@ def _drop_delivery(delivery: Delivery, dry_run: bool) -> dict[str, Any]:
     dead_letter = decode_delivery(delivery)
     if not dry_run:
         if not delivery.can_settle:
-            return outcome_row(dead_letter, "kept", "the connection to the broker was lost")
+            return outcome_row(dead_letter, "skipped", "the connection to the broker was lost")
         delivery.ack()
     return outcome_row(dead_letter, "dropped")

@@ -309,7 +309,7 @@ class DeadLetterReplayer:
             group = deliveries[start : start + MAX_UNCONFIRMED_REPLAYS]
             if stop_reason:
                 rows += [
-                    outcome_row(decode_delivery(delivery), "kept", f"not tried: {stop_reason}") for delivery in group
+                    outcome_row(decode_delivery(delivery), "skipped", f"not tried: {stop_reason}") for delivery in group
                 ]
                 continue
             plans = await self._build_plans(group)
@@ -395,18 +395,18 @@ def _settle_replay(plan: _Plan, publish_outcome: AcceptOutcome | Problem | None)
     dead_letter, action = plan.dead_letter, plan.action
     if isinstance(action, ReplaySkipped):
         return outcome_row(
-            dead_letter, "kept", f"{action.detail} ({action.reason})" if action.reason else action.detail
+            dead_letter, "skipped", f"{action.detail} ({action.reason})" if action.reason else action.detail
         )
     outcome = "returned" if action.kind == KIND_RETURN else "replayed"
     match publish_outcome:
         case Problem():
-            return outcome_row(dead_letter, "kept", publish_outcome.detail, action.queue)
+            return outcome_row(dead_letter, "skipped", publish_outcome.detail, action.queue)
         case AcceptOutcome.UNROUTABLE:
-            return outcome_row(dead_letter, "kept", f"its queue {action.queue} does not exist", action.queue)
+            return outcome_row(dead_letter, "skipped", f"its queue {action.queue} does not exist", action.queue)
         case None:
             return outcome_row(dead_letter, outcome, action.note, action.queue)
     if not plan.delivery.can_settle:
         detail = f"it was {outcome}, but the connection was lost before it could be taken out of the dead letters"
-        return outcome_row(dead_letter, "kept", detail, action.queue)
+        return outcome_row(dead_letter, "skipped", detail, action.queue)
     plan.delivery.ack()
     return outcome_row(dead_letter, outcome, action.note, action.queue)

@@ -149,7 +149,7 @@ def detail_row(dead_letter: DeadLetterEntry, full_body: bool) -> dict[str, Any]:
         "excerpt": _decode_for_display(dead_letter.excerpt),
         "queue": dead_letter.queue or None,
         "externalQueue": (dead_letter.native and dead_letter.native.queue) or None,
-        "liesIn": dead_letter.stored_in,
+        "storedIn": dead_letter.stored_in,
         "servedBy": dead_letter.served_by or None,
         "sender": dead_letter.sender or None,
         **request_fields,
@@ -196,7 +196,7 @@ def _body_fields(content: bytes, full_body: bool, is_truncated: bool) -> dict[st
     return {
         "body": base64.b64encode(preview).decode() if text is None else text,
         "bodyEncoding": "base64" if text is None else "text",
-        "bodyCut": is_truncated,
+        "bodyTruncated": is_truncated,
     }
 
 

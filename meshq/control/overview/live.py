@@ -138,7 +138,7 @@ class LiveOverview:
         history = {"times": [at_ms for at_ms, _ in self._history], "topics": series}
         return {
             "at": self._updated_at_ms,
-            "every": self._refresh_interval,
+            "intervalSeconds": self._refresh_interval,
             "overview": self._overview,
             "history": history,
         }
@@ -203,7 +203,7 @@ class LiveOverview:
             "meshq": extra_status.get("meshq"),
             "broker": status["broker"],
             "registry": {"stale": bool(registry_error) or status["registry"]["stale"], "error": registry_error},
-            "queueFigures": status["queueFigures"],
+            "queueStats": status["queueStats"],
         }
         callers = (caller for service_callers in self._callers.values() for caller in service_callers)
         overview = state.build_overview(mesh_info, mesh.registry_cache.snapshot, rows, self._rates, callers)

@@ -29,9 +29,9 @@ class MeshProblem(NamedTuple):
     name: str
     """Stable while the problem lasts."""
     severity: str
-    what: str
+    summary: str
     detail: str
-    todo: str
+    remedy: str
     """What to do. Commands stand in `backquotes`."""
     service: str | None = None
     """The service whose dashboard page has the details; if None, the page of `topic` has them."""
@@ -47,9 +47,11 @@ def find_problems(overview: Overview) -> list[MeshProblem]:
         for problem in finder(overview)
     ]
     # "Messages wait and nothing takes them" says more than "no instance takes messages", so it replaces that problem.
-    unconsumed_topics = {problem.topic for problem in problems if problem.name.startswith("nobody:")}
+    unconsumed_topics = {problem.topic for problem in problems if problem.name.startswith("no-consumers:")}
     return [
-        problem for problem in problems if not (problem.name.startswith("idle:") and problem.topic in unconsumed_topics)
+        problem
+        for problem in problems
+        if not (problem.name.startswith("not-ready:") and problem.topic in unconsumed_topics)
     ]
 
 
@@ -72,12 +74,12 @@ def _find_server_problems(overview: Overview) -> Iterator[MeshProblem]:
             _as_sentence(registry["error"]),
             "Look whether Redis runs. Calls go on with what the sidecars know; what starts or stops now is not seen.",
         )
-    if mesh["queueFigures"] != "ok" and broker["publishing"]:
+    if mesh["queueStats"] != "ok" and broker["publishing"]:
         yield MeshProblem(
-            "figures",
+            "queue-stats",
             WARNING,
             "Rates and ages of queues are not known.",
-            _as_sentence(mesh["queueFigures"]),
+            _as_sentence(mesh["queueStats"]),
             "Messages are not affected.",
         )
 
@@ -92,7 +94,7 @@ def _find_topic_problems(overview: Overview) -> Iterator[MeshProblem]:
             yield _no_consumer_problem(name, queues, overview)
         if topic["consumers"] and topic["waiting"] and (topic["oldestAgeSeconds"] or 0) > MAX_BACKLOG_AGE_SECONDS:
             yield MeshProblem(
-                f"behind:{name}",
+                f"backlog:{name}",
                 WARNING,
                 f"{_format_topic(name)} falls behind.",
                 f"{pluralize(topic['waiting'], 'message')} wait{_verb_suffix(topic['waiting'])}, the oldest for {_format_duration(topic['oldestAgeSeconds'])}. "
@@ -106,7 +108,7 @@ def _find_topic_problems(overview: Overview) -> Iterator[MeshProblem]:
 
 def _no_consumer_problem(name: str, queues: list[Mapping[str, Any]], overview: Overview) -> MeshProblem:
     """`queues` is one queue, or several of one subscription."""
-    count, problem_name = sum(item["ready"] for item in queues), f"nobody:{queues[0]['queue']}"
+    count, problem_name = sum(item["ready"] for item in queues), f"no-consumers:{queues[0]['queue']}"
     age = max((item["oldestAgeSeconds"] for item in queues if item["oldestAgeSeconds"] is not None), default=None)
     subscription = parse_subscription_name(queues[0]["queue"])
     service = (
@@ -146,7 +148,7 @@ def _no_consumer_problem(name: str, queues: list[Mapping[str, Any]], overview: O
 
 def _describe_not_ready(versions: Iterable[Mapping[str, Any]]) -> str:
     """Why instances of these versions are not ready, as the sidecars report it."""
-    reasons = dict.fromkeys(reason for version in versions for reason in version.get("faults", ()))
+    reasons = dict.fromkeys(reason for version in versions for reason in version.get("notReadyReasons", ()))
     return _as_sentence(f"Not ready: {'; '.join(reasons)}") if reasons else ""
 
 
@@ -203,7 +205,14 @@ def _find_version_problems(name: str, version: Mapping[str, Any]) -> Iterator[Me
         grace_seconds = 30.0 if blocking_state == "starting" else 5.0
         summary = f"No instance of {label} takes messages."
         yield MeshProblem(
-            f"idle:{label}", CRITICAL, summary, detail, _REMEDIES[blocking_state], name, version["topic"], grace_seconds
+            f"not-ready:{label}",
+            CRITICAL,
+            summary,
+            detail,
+            _REMEDIES[blocking_state],
+            name,
+            version["topic"],
+            grace_seconds,
         )
     elif unhealthy := states.get("unhealthy"):
         summary = f"{pluralize(unhealthy, 'instance')} of {label} {'is' if unhealthy == 1 else 'are'} unhealthy."
@@ -215,7 +224,7 @@ def _find_version_problems(name: str, version: Mapping[str, Any]) -> Iterator[Me
     if failure_ratio >= WARNING_FAILURE_RATIO:
         last_failure = f"The last one failed with {', '.join(version['failures'])}. " if version.get("failures") else ""
         yield MeshProblem(
-            f"fails:{label}",
+            f"failures:{label}",
             CRITICAL if failure_ratio >= CRITICAL_FAILURE_RATIO else WARNING,
             f"{label} fails at {_format_percent(failure_ratio)} of its messages.",
             f"{last_failure}Durable calls are tried again, and are dead letters once every attempt has failed.",
@@ -227,9 +236,9 @@ def _find_version_problems(name: str, version: Mapping[str, Any]) -> Iterator[Me
 def _find_reported_errors(name: str, service: Mapping[str, Any]) -> Iterator[MeshProblem]:
     """Faults in instance metadata. A gateway reports those of its file and its ports; an app may report its own with
     `PATCH /v1/self`."""
-    if errors := service.get("faults"):
+    if errors := service.get("errors"):
         summary, detail = f"{name} reports a fault.", " ".join(map(_as_sentence, errors))
-        yield MeshProblem(f"faulty:{name}", WARNING, summary, detail, "Its log says more.", service=name, after=10.0)
+        yield MeshProblem(f"error:{name}", WARNING, summary, detail, "Its log says more.", service=name, after=10.0)
 
 
 def _find_missed_heartbeats(name: str, service: Mapping[str, Any]) -> Iterator[MeshProblem]:
@@ -238,7 +247,7 @@ def _find_missed_heartbeats(name: str, service: Mapping[str, Any]) -> Iterator[M
     )
     if unresponsive:
         yield MeshProblem(
-            f"silent:{name}",
+            f"heartbeats:{name}",
             WARNING,
             f"{pluralize(unresponsive, 'instance')} of {name} {'is' if unresponsive == 1 else 'are'} silent.",
             "The registry has heard nothing from there for more than 15 s.",
@@ -270,10 +279,10 @@ def _find_slow_version(name: str, service: Mapping[str, Any]) -> Iterator[MeshPr
 
 def _find_call_problems(overview: Overview) -> Iterator[MeshProblem]:
     for name, call in overview["calls"].items():
-        timeout_ratio = _ratio(call["lateRate"], call["rate"])
+        timeout_ratio = _ratio(call["timeoutRate"], call["rate"])
         if timeout_ratio >= WARNING_FAILURE_RATIO:
             yield MeshProblem(
-                f"late:{name}",
+                f"timeouts:{name}",
                 CRITICAL if timeout_ratio >= CRITICAL_FAILURE_RATIO else WARNING,
                 f"{_format_percent(timeout_ratio)} of the calls from {call['from']} to {_format_topic(call['to'])} get no answer in time.",
                 f"There are {_format_rate(call['rate'])} calls a second.",

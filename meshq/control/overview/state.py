@@ -70,11 +70,11 @@ def _service_record(
         if throughput.failures:
             version["failures"] = sorted(throughput.failures)[:MAX_ERRORS_PER_VERSION]
         if version["version"] in not_ready_reasons:
-            version["faults"] = not_ready_reasons[version["version"]]
+            version["notReadyReasons"] = not_ready_reasons[version["version"]]
     if reported := sorted(
         {instance.metadata["error"] for instance in service.instances if instance.metadata.get("error")}
     ):
-        view["faults"] = reported
+        view["errors"] = reported
     if policy is not None and policy.weights:
         view["weights"] = {str(major): weight for major, weight in policy.weights.items()}
     return view
@@ -146,6 +146,6 @@ def _call_record(name: str, rates: CallRates) -> dict[str, Any]:
         "from": caller,
         "to": topic,
         "rate": round_finite(rates.rate, 2),
-        "lateRate": round_finite(rates.timeout_rate, 2),
-        "open": rates.in_flight,
+        "timeoutRate": round_finite(rates.timeout_rate, 2),
+        "inFlight": rates.in_flight,
     }

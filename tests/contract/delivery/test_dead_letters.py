@@ -75,7 +75,7 @@ async def post_action(harness: Harness, action: str, topic: str = "orders.v1", *
 
 
 def outcomes(report: dict[str, Any]) -> list[str]:
-    return [item["outcome"] for item in report["letters"]]
+    return [item["outcome"] for item in report["deadLetters"]]
 
 
 # --- listing ----------------------------------------------------------------------------------------------------------
@@ -168,10 +168,10 @@ async def test_replayed_call_is_delivered_again_and_replaces_its_result(harness:
         if replays == 1:
             orders.app.respond_with(201)
         report = await post_action(harness, "replay")
-        assert [(item["outcome"], item["queue"], item["detail"]) for item in report["letters"]] == [
+        assert [(item["outcome"], item["queue"], item["detail"]) for item in report["deadLetters"]] == [
             ("replayed", WORK_QUEUE, "")
         ]
-        assert (report["done"], report["more"], report["missing"], report["error"]) == (1, 0, [], None)
+        assert (report["done"], report["remaining"], report["missing"], report["error"]) == (1, 0, [], None)
 
     async def has_succeeded() -> bool:
         return (await checkout.result(call_id)).status == 201
@@ -188,7 +188,7 @@ async def test_replay_keeps_the_authenticated_caller_only_within_its_service(har
     report = await post_action(harness, "replay", to="billing@1", limit=1)
     await post_action(harness, "replay")
 
-    assert ([item["queue"] for item in report["letters"]], report["more"]) == (["meshq.billing.v1.work"], 1)
+    assert ([item["queue"] for item in report["deadLetters"]], report["remaining"]) == (["meshq.billing.v1.work"], 1)
     moved, returned = await wait_for_requests(harness, 2, billing, orders)
     assert (get_numbers(billing), get_numbers(orders)) == ([1], [2])
     assert (moved.headers.get("Meshq-Caller"), returned.headers["Meshq-Caller"]) == (None, "shop")
@@ -202,8 +202,8 @@ async def test_dead_letter_without_a_destination_queue_is_kept(harness: Harness)
     )
 
     for number, options, queue in ((1, {}, missing_queue), (2, {"to": "orders@7"}, "meshq.orders.v7.work")):
-        (item,) = (await post_action(harness, "replay", ids=[hex_id(number)], **options))["letters"]
-        assert (item["outcome"], queue in item["detail"]) == ("kept", True)
+        (item,) = (await post_action(harness, "replay", ids=[hex_id(number)], **options))["deadLetters"]
+        assert (item["outcome"], queue in item["detail"]) == ("skipped", True)
     unknown = await harness.control("POST /v1/dead/orders.v1/replay", json={"all": True, "to": "nobody"})
 
     assert unknown.error == "unknown-service"
@@ -230,11 +230,11 @@ async def test_replay_limit_applies_unless_forced_and_a_dry_run_changes_nothing(
         harness, make_dead_letter(1, replays=MAX_REPLAYS), make_dead_letter(2, replays=MAX_REPLAYS - 1)
     )
 
-    assert outcomes(await post_action(harness, "replay", dryRun=True)) == ["kept", "replayed"]
+    assert outcomes(await post_action(harness, "replay", dryRun=True)) == ["skipped", "replayed"]
     assert outcomes(await post_action(harness, "drop", dryRun=True)) == ["dropped", "dropped"]
     assert (await list_numbers(harness), await harness.depth(WORK_QUEUE), orders.app.requests) == ([1, 2], (0, 0), [])
 
-    assert outcomes(await post_action(harness, "replay")) == ["kept", "replayed"]
+    assert outcomes(await post_action(harness, "replay")) == ["skipped", "replayed"]
     assert await list_numbers(harness) == [1]
     assert outcomes(await post_action(harness, "replay", force=True)) == ["replayed"]
     assert await list_numbers(harness) == []
@@ -330,7 +330,7 @@ async def test_delayed_result_without_a_queue_is_lost_and_can_be_replayed(harnes
     (details,) = await wait_for_dead_letters(harness, "lost")
 
     assert (details["id"], details["reason"], details["size"]) == ("r1", "queue-gone", 4)
-    assert outcomes(await post_action(harness, "replay", "lost")) == ["kept"]
+    assert outcomes(await post_action(harness, "replay", "lost")) == ["skipped"]
     client, deliveries = await harness.broker_client(), list[Delivery]()
     await client.declare(topology.results_topology("checkout"))
     client.subscribe(queue, 1, deliveries.append)
@@ -358,7 +358,7 @@ async def test_retries_for_a_deleted_queue_are_listed_under_their_topic_and_bloc
     assert {(row["topic"], row["reason"], row["attempts"]) for row in rows} == {("orders.v1", "queue-gone", 1)}
     assert sorted(await list_numbers(harness, "/lost")) == sorted(await list_numbers(harness, "")) == list(range(40))
     assert await list_numbers(harness, "/billing.v1") == []
-    assert outcomes(await post_action(harness, "replay")) == ["kept"] * 40
+    assert outcomes(await post_action(harness, "replay")) == ["skipped"] * 40
     orders = await start_orders(harness)
     assert outcomes(await post_action(harness, "replay")) == ["replayed"] * 40
     assert await wait_for_numbers(harness, 40, orders) == list(range(40))
@@ -373,7 +373,7 @@ async def test_delayed_event_without_subscribers_is_listed_under_its_topic(harne
     (row,) = await wait_for_dead_letters(harness, topic)
 
     assert (row["topic"], row["reason"], row["path"]) == (topic, "queue-gone", topic)
-    assert outcomes(await post_action(harness, "replay", topic)) == ["kept"]
+    assert outcomes(await post_action(harness, "replay", topic)) == ["skipped"]
     shop = await start_subscriber(harness, subscription())
     assert outcomes(await post_action(harness, "replay", topic)) == ["replayed"]
     assert await wait_for_numbers(harness, 1, shop) == [1]

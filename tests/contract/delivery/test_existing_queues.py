@@ -229,7 +229,7 @@ async def test_dead_letters_are_returned_to_their_queue_unchanged_except_for_use
     missing = await harness.control("POST /v1/dead/billing.v1/return", json={"all": True, "queue": "missing"})
     returned = await harness.control("POST /v1/dead/billing.v1/return", json={"all": True})
 
-    assert (missing.json()["kept"], returned.json()["done"]) == (len(messages), len(messages))
+    assert (missing.json()["skipped"], returned.json()["done"]) == (len(messages), len(messages))
     deliveries = (await (await harness.broker_client()).browse("invoices", 10)).deliveries
     assert {delivery.body: delivery.encoded_properties for delivery in deliveries} == messages
     assert (len(deliveries), external.depth("copies")) == (len(messages), 1)

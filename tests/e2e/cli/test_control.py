@@ -69,7 +69,7 @@ def test_replicas_share_the_registry_and_a_public_one_requires_tokens(
 
         cli.run_ok("pause", "pod-7", "--reason", "moved")
         renewed = http_request(public, "PUT", INSTANCE, RECORD, Meshq_Token=token).body
-        assert (renewed["state"], renewed["orders"]["pause"]["reason"]) == ("paused", "moved")
+        assert (renewed["state"], renewed["commands"]["pause"]["reason"]) == ("paused", "moved")
         assert http_request(public, "DELETE", INSTANCE, Meshq_Token=token).status == 204
 
 

@@ -61,7 +61,7 @@ def check_trace(dev: DevProcess, shop: str) -> None:
         """What is told of it, once that is good."""
         until = time.monotonic() + 2 * WAIT_TIMEOUT_SECONDS
         while (trace := http_request(control, "GET", f"/v1/trace/{message_id}").body).get(
-            "silent"
+            "unresponsive"
         ) != [] or not predicate(trace):
             assert time.monotonic() < until, trace
             never.wait(0.1)
@@ -78,7 +78,7 @@ def check_trace(dev: DevProcess, shop: str) -> None:
     trace = wait_for_trace(dead_letter_id[:12], lambda body: body["state"] == "dead" and len(body["steps"]) == 5)
     assert {step["step"] for step in trace["steps"]} == {"sent", "waited", "tried", "dead", "result"}
     assert trace["id"] == dead_letter_id
-    assert f"`meshq dead replay orders.v2 {dead_letter_id[:12]}`" in trace["now"]
+    assert f"`meshq dead replay orders.v2 {dead_letter_id[:12]}`" in trace["summary"]
     replayed = http_request(
         control, "POST", "/v1/dead/orders.v2/replay", json.dumps({"ids": [dead_letter_id]}), Meshq_Api="1"
     )
@@ -87,7 +87,7 @@ def check_trace(dev: DevProcess, shop: str) -> None:
     assert "an operator replayed it" in [step["text"] for step in again["steps"]]
 
     delayed = wait_for_trace(send(shop, "/v1/call/orders/a", Prefer="respond-async", Meshq_Delay="1h"), bool)
-    assert (delayed["state"], delayed["now"].startswith("held back until")) == ("waiting", True)
+    assert (delayed["state"], delayed["summary"].startswith("held back until")) == ("waiting", True)
 
 
 def check_spans(mesh: TracedDevMesh) -> None:
@@ -158,7 +158,7 @@ def check_tap(mesh: TracedDevMesh) -> None:
             http_request(mesh.dev.control_url, "GET", target)
             send(mesh.shop, f"/v1/call/orders{path}", Authorization="Bearer 0123456789")
             body = http_request(mesh.dev.control_url, "GET", target).body
-            assert body["silent"] == []
+            assert body["unresponsive"] == []
             return next((candidate for candidate in body["messages"] if candidate["request"] == f"POST {path}"), None)
 
         return dict(until(poll))

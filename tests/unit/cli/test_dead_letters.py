@@ -60,7 +60,7 @@ def test_terminal_control_characters_are_removed_from_output() -> None:
     assert not set(shown) & set("\x1b\x9b\u202e")
     full = {
         **DEAD_LETTER, "detail": evil, "excerpt": evil, "queue": evil, "servedBy": evil, "sender": evil, "headers": [[evil, evil]],
-        "body": evil, "bodyEncoding": "text", "bodyCut": False, "method": "POST", "path": evil, "key": evil,
+        "body": evil, "bodyEncoding": "text", "bodyTruncated": False, "method": "POST", "path": evil, "key": evil,
     }  # fmt: skip
     assert not set(cli_dead.format_dead_letter(full, NOW)) & set("\x1b\x9b\u202e")
 
@@ -125,17 +125,21 @@ async def test_dead_replay_republishes_and_skips_over_limit_unless_forced(harnes
     await add_dead_letter(harness, 2, replays=MAX_REPLAYS)
     await add_dead_letter(harness, 1)
     result = await harness.cli("dead", "replay", "orders.v2", "--dry-run")
-    assert (result.code, result.out.splitlines()[-1]) == (0, "1 would be replayed, 1 kept")
+    assert (result.code, result.out.splitlines()[-1]) == (0, "1 would be replayed, 1 skipped")
     assert (await harness.depth(topology.work_queue(ORDERS))).ready == 0
     result = await harness.cli("dead", "replay", "orders.v2")
     assert (result.code, result.out.splitlines()[-1], result.err) == (
         1,
-        "1 replayed, 1 kept",
-        "meshq: 1 kept: `detail` says why\n",
+        "1 replayed, 1 skipped",
+        "meshq: 1 skipped: `detail` says why\n",
     )
     assert "--force replays it again (loop)" in result.out
     result = await harness.cli("dead", "replay", "orders.v2", f"{2:032x}", "--force", "--to", "billing@1", "-o", "json")
-    assert (result.code, result.json()["done"], result.json()["letters"][0]["queue"]) == (0, 1, "meshq.billing.v1.work")
+    assert (result.code, result.json()["done"], result.json()["deadLetters"][0]["queue"]) == (
+        0,
+        1,
+        "meshq.billing.v1.work",
+    )
     assert (await harness.depth(topology.work_queue(BILLING))).ready == 1
     result = await harness.cli("dead", "replay", "orders.v2", "--reason", "rejected")
     assert (result.code, result.out) == (0, "0 replayed\n")
@@ -154,7 +158,7 @@ async def test_dead_drop_deletes_matching_dead_letters(harness: Harness) -> None
     result = await harness.cli("dead", "drop", "orders.v2", f"{3:032x}", "nobody")
     assert (result.code, result.out, result.err) == (1, "1 dropped\n", "meshq: orders.v2 has no dead letter nobody\n")
     result = await harness.cli("dead", "drop", "orders.v2", "--since", "90s", "-o", "json")
-    assert (result.code, [dead_letter["path"] for dead_letter in result.json()["letters"]]) == (0, ["/orders/1"])
+    assert (result.code, [dead_letter["path"] for dead_letter in result.json()["deadLetters"]]) == (0, ["/orders/1"])
     result = await harness.cli("dead", "drop", "orders.v2", "--all")
     assert (result.code, result.out) == (0, "1 dropped\n")
     assert (await harness.depth(topology.dead_letter_queue(ORDERS))).ready == 0

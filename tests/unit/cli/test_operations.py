@@ -159,7 +159,7 @@ async def test_dead_letter_is_shown_replayed_and_dropped(harness: Harness) -> No
 
     await asyncio.sleep(10)
     replayed = await run_json(harness, "dead replay orders.v2", dead_letter["id"])
-    assert (replayed["done"], replayed["kept"]) == (1, 0)
+    assert (replayed["done"], replayed["skipped"]) == (1, 0)
     (again,) = await run_json(harness, "dead show orders.v2")
     assert (again["replays"], again["at"] > dead_letter["at"]) == (1, True)
     assert {row["dead"] for row in await run_json(harness, "queues") if row["topic"] == "orders.v2"} == {1}
@@ -187,7 +187,7 @@ async def test_trace_shows_the_steps_of_a_call(harness: Harness) -> None:
     message_id = (await shop.call("orders", "POST /a?secret=1")).headers["Meshq-Message-Id"]
 
     trace = await run_json(harness, "trace", message_id)
-    assert (trace["id"], trace["request"], trace["state"], trace["silent"]) == (message_id, "POST /a", "done", [])
+    assert (trace["id"], trace["request"], trace["state"], trace["unresponsive"]) == (message_id, "POST /a", "done", [])
     steps = [((step["by"] or "").partition("/")[0], step["step"]) for step in trace["steps"]]
     assert steps == [("shop", "sent"), ("", "waited"), ("orders", "tried")]
 
@@ -205,7 +205,7 @@ async def test_trace_follows_a_durable_call_through_dead_lettering_and_replay(ha
     trace = await run_json(harness, "trace", call_id[:12])
     assert (trace["id"], trace["state"]) == (call_id, "dead")
     assert sorted(step["step"] for step in trace["steps"]) == ["dead", "result", "sent", "tried", "waited"]
-    assert f"`meshq dead replay orders.v2 {call_id[:12]}`" in trace["now"]
+    assert f"`meshq dead replay orders.v2 {call_id[:12]}`" in trace["summary"]
 
     await run(harness, "dead replay orders.v2", call_id)
     trace = await run_json(harness, "trace", call_id)
@@ -217,7 +217,7 @@ async def test_trace_shows_a_delayed_call_as_waiting_and_fails_for_an_unknown_id
     call_id = await (await harness.start_client("shop")).send("orders", headers={"Meshq-Delay": "1h"})
 
     trace = await run_json(harness, "trace", call_id)
-    assert (trace["state"], trace["now"].startswith("held back until")) == ("waiting", True)
+    assert (trace["state"], trace["summary"].startswith("held back until")) == ("waiting", True)
     unknown = await harness.cli("trace", "f" * 32)
     assert (unknown.code, "ffff" in unknown.err) == (1, True)
 

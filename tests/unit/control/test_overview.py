@@ -119,7 +119,7 @@ def _overview(rows: list[dict[str, Any]], **version: Any) -> Any:
             "mesh": {
                 "broker": {"publishing": True, "consuming": True, "error": ""},
                 "registry": {"stale": False, "error": ""},
-                "queueFigures": "ok",
+                "queueStats": "ok",
             }
         },
         "services": {"shop": {"name": "shop", "versions": [{**usual, "seconds": 0.01, **version}]}},
@@ -175,8 +175,8 @@ def test_each_problem_has_a_summary_and_a_remedy(
     rows: list[dict[str, Any]], version: dict[str, Any], what: str | None, todo: str
 ) -> None:
     found = problems.find_problems(_overview(rows, **version))
-    assert [each.what for each in found] == ([] if what is None else [what])
-    assert all(todo in each.todo for each in found)
+    assert [each.summary for each in found] == ([] if what is None else [what])
+    assert all(todo in each.remedy for each in found)
 
 
 def test_unconsumed_events_of_one_of_several_versions_suggest_a_route_policy() -> None:
@@ -186,7 +186,7 @@ def test_unconsumed_events_of_one_of_several_versions_suggest_a_route_policy() -
     versions = mesh_overview["services"]["shop"]["versions"]
     versions.append({**versions[0], "version": "2.0.0", "topic": "shop.v2"})
     (found,) = problems.find_problems(mesh_overview)
-    assert "`meshq route set shop`" in found.todo
+    assert "`meshq route set shop`" in found.remedy
 
 
 def test_error_reported_by_a_gateway_is_listed_as_a_problem() -> None:
@@ -196,7 +196,7 @@ def test_error_reported_by_a_gateway_is_listed_as_a_problem() -> None:
     found = problems.find_problems(
         {**_overview([]), "services": build_overview({}, snapshot, [], RateTracker(), [])["services"]}
     )
-    assert [(each.what, each.detail) for each in found] == [("gateway reports a fault.", "port 443 is taken.")]
+    assert [(each.summary, each.detail) for each in found] == [("gateway reports a fault.", "port 443 is taken.")]
 
 
 def test_slow_version_problem_names_its_topic() -> None:
@@ -204,7 +204,7 @@ def test_slow_version_problem_names_its_topic() -> None:
     versions = mesh_overview["services"]["shop"]["versions"]
     versions.append({**versions[0], "version": "2.0.0", "topic": "shop.v2", "seconds": 1.0})
     (found,) = problems.find_problems(mesh_overview)
-    assert (found.what, found.topic) == ("shop 2.0.0 is much slower than 1.0.0.", "shop.v2")
+    assert (found.summary, found.topic) == ("shop 2.0.0 is much slower than 1.0.0.", "shop.v2")
 
 
 def test_failing_version_problem_lists_the_last_failures() -> None:
@@ -219,7 +219,7 @@ def test_problem_details_include_the_not_ready_reason() -> None:
         ([], {"unhealthy": 2}, "2 unhealthy. Not ready: GET /healthz answered 503."),
         ([], {"ready": 1, "unhealthy": 1}, "Not ready: GET /healthz answered 503."),
     ):
-        (found,) = problems.find_problems(_overview(rows, states=states, faults=["GET /healthz answered 503"]))
+        (found,) = problems.find_problems(_overview(rows, states=states, notReadyReasons=["GET /healthz answered 503"]))
         assert found.detail == detail
 
 
@@ -243,7 +243,7 @@ async def test_not_ready_reason_and_start_time_appear_in_api_and_cli(harness: Ha
     assert alone["error"] == expected_reason
     assert (await harness.control("GET /v1/instances/sick")).json() == alone
     (version,) = (await harness.control("GET /v1/overview")).json()["overview"]["services"]["orders"]["versions"]
-    assert version["faults"] == ["GET /healthz answered 503"]
+    assert version["notReadyReasons"] == ["GET /healthz answered 503"]
     shown = (await harness.cli("instances")).out.splitlines()
     assert [line.endswith(": GET /healthz answered 503") for line in shown] == [False, True, False, False]
     checked = (await harness.cli("check")).out.splitlines()

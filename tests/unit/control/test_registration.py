@@ -40,7 +40,7 @@ async def test_container_registers_renews_and_deregisters(harness: Harness) -> N
         "state": "ready",
         "ttl": 30,
         "renewWithin": 10,
-        "orders": {"pause": None, "drain": False},
+        "commands": {"pause": None, "drain": False},
     }
     first = await get_instance(harness, "orders", "pod-7")
     assert (first.version, first.majors, first.ttl_ms) == (Version(2, 1, 0), (), 30_000)
@@ -95,7 +95,7 @@ async def test_registration_response_carries_operator_commands(harness: Harness)
     await put(harness)
     assert (await harness.cli("pause", "pod-7", "--reason", "new disk")).code == 0
     paused = await put(harness)
-    assert (paused.json()["state"], paused.json()["orders"]) == (
+    assert (paused.json()["state"], paused.json()["commands"]) == (
         "paused",
         {"pause": {"reason": "new disk", "until": None}, "drain": False},
     )
@@ -105,7 +105,7 @@ async def test_registration_response_carries_operator_commands(harness: Harness)
     assert (await put(harness, endpoints={"http": "10.0.0.9:8080"})).json()["state"] == "ready"
     assert (await harness.cli("drain", "pod-7")).code == 0
     drain_requested = await put(harness, endpoints={"http": "10.0.0.9:8080"})
-    assert drain_requested.json()["orders"]["drain"] is True
+    assert drain_requested.json()["commands"]["drain"] is True
     obeyed = await put(harness, endpoints={"http": "10.0.0.9:8080"}, state="draining")
     assert obeyed.json()["state"] == "draining"
 

@@ -46,7 +46,12 @@ async def test_trace_follows_durable_call_from_queue_through_retry_to_result(har
     (await orders.app.next_request()).respond(200)
 
     result = await trace()
-    assert (result["id"], result["state"], result["request"], result["silent"]) == (call_id, "done", "POST /a", [])
+    assert (result["id"], result["state"], result["request"], result["unresponsive"]) == (
+        call_id,
+        "done",
+        "POST /a",
+        [],
+    )
     steps = [(step["step"], step.get("code"), round(step["seconds"] or 0)) for step in result["steps"]]
     assert sorted(steps[4:]) == [("result", None, 0), ("tried", 200, 0)]
     assert steps[:4] == [("sent", "202", 0), ("waited", None, 2), ("tried", 500, 1), ("waited", None, 3)]
@@ -118,7 +123,7 @@ def test_trace_reports_current_state(
 ) -> None:
     result = build_trace(ID, entries, dead_letters, QUEUES, 10_000)
     assert result["state"] == state
-    assert result["now"].startswith(now)
+    assert result["summary"].startswith(now)
 
 
 def test_only_generated_ids_match_by_prefix() -> None:
@@ -200,7 +205,12 @@ def test_unresponsive_sidecars_are_listed_and_invalid_steps_ignored() -> None:
         TraceCollector(send_request, get_snapshot, dead, queues, Journal(), ManualClock()).get_trace(ID)
     )
     assert [(step["step"], step["by"]) for step in result["steps"]] == [("sent", "shop/1.0.0/s-1")]
-    assert result["silent"] == ["shop/1.0.0/s-2", "shop/1.0.0/s-3", "shop/1.0.0/s-5", "the broker, about dead letters"]
+    assert result["unresponsive"] == [
+        "shop/1.0.0/s-2",
+        "shop/1.0.0/s-3",
+        "shop/1.0.0/s-5",
+        "the broker, about dead letters",
+    ]
 
 
 def test_journal_is_bounded_and_keeps_failures_longer() -> None:

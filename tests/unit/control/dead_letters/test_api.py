@@ -50,9 +50,9 @@ async def test_dead_letter_body_is_truncated_unless_all_is_requested(harness: Ha
     await declare(harness, QUEUES)
     await add_dead_letter(harness, 1, body=b"x" * 100_000)
     shown = (await harness.control(f"GET /v1/dead/orders.v2/{1:032x}")).json()
-    assert (len(shown["body"]), shown["bodyCut"], shown["size"], shown["copies"]) == (65536, True, 100_000, 1)
+    assert (len(shown["body"]), shown["bodyTruncated"], shown["size"], shown["copies"]) == (65536, True, 100_000, 1)
     whole = (await harness.control(f"GET /v1/dead/orders.v2/{1:032x}?all=true")).json()
-    assert (len(whole["body"]), whole["bodyCut"]) == (100_000, False)
+    assert (len(whole["body"]), whole["bodyTruncated"]) == (100_000, False)
     (listed,) = (await harness.control("GET /v1/dead/orders.v2?full=true")).json()
     assert {**listed, "copies": 1} == shown
     missing = await harness.control("GET /v1/dead/orders.v2/nobody")
@@ -66,20 +66,20 @@ async def test_replay_and_drop_apply_to_the_selected_dead_letters(harness: Harne
     dry_run_body = {"all": True, "dryRun": True}
     dry = (await harness.control("POST /v1/dead/orders.v2/replay", json=dry_run_body)).json()
     assert {name: dry[name] for name in list(dry)[:-1]} == {
-        "dryRun": True, "done": 2, "kept": 1, "more": 0, "missing": [], "error": None,
+        "dryRun": True, "done": 2, "skipped": 1, "remaining": 0, "missing": [], "error": None,
     }  # fmt: skip
     assert await list_numbers(harness, "/orders.v2") == [3, 2, 1]
     selection = {"ids": [f"{3:032x}", "x"], "limit": 5.0, "since": "1h", "reason": "rejected"}
     done = (await harness.control("POST /v1/dead/orders.v2/replay", json=selection)).json()
     assert (done["done"], done["missing"]) == (1, ["x"])
-    assert [*done["letters"][0]] == [*SUMMARY_FIELDS, "outcome", "queue", "detail"]
+    assert [*done["deadLetters"][0]] == [*SUMMARY_FIELDS, "outcome", "queue", "detail"]
     assert (await harness.depth(topology.work_queue(ORDERS))).ready == 1
     forced = {"all": True, "force": True, "to": "billing@1"}
     done = (await harness.control("POST /v1/dead/orders.v2/replay", json=forced)).json()
     assert (done["done"], (await harness.depth(topology.work_queue(BILLING))).ready) == (2, 2)
     await add_dead_letter(harness, 4)
     done = (await harness.control("POST /v1/dead/orders.v2/drop", json={"all": True})).json()
-    assert (done["done"], done["letters"][0]["outcome"]) == (1, "dropped")
+    assert (done["done"], done["deadLetters"][0]["outcome"]) == (1, "dropped")
     assert await list_numbers(harness) == []
 
 

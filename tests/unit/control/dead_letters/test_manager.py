@@ -95,7 +95,10 @@ def test_replay_stops_after_the_first_failed_publish(monkeypatch: pytest.MonkeyP
 
     async def scenario(harness: ManagerHarness) -> None:
         result = await harness.manager.replay(ORDERS, ALL, None)
-        assert outcomes(result) == [("replayed", ""), ("kept", "it is away")] + [("kept", "not tried: it is away")] * 3
+        assert (
+            outcomes(result)
+            == [("replayed", ""), ("skipped", "it is away")] + [("skipped", "not tried: it is away")] * 3
+        )
         assert len(harness.published) == 2
         assert await harness.remaining_numbers() == [1, 2, 3, 4]
 
@@ -108,7 +111,7 @@ def test_replay_stops_when_its_time_budget_is_used_up(monkeypatch: pytest.Monkey
 
     async def scenario(harness: ManagerHarness) -> None:
         result = await harness.manager.replay(ORDERS, ALL, None)
-        assert outcomes(result) == [("replayed", "")] * 2 + [("kept", "not tried: -1 s have passed")] * 3
+        assert outcomes(result) == [("replayed", "")] * 2 + [("skipped", "not tried: -1 s have passed")] * 3
         assert await harness.remaining_numbers() == [2, 3, 4]
 
     run_scenario(scenario, confirm)
@@ -118,7 +121,7 @@ def test_dead_letter_is_kept_and_reported_if_connection_is_lost_before_ack() -> 
     async def scenario(harness: ManagerHarness) -> None:
         result = await harness.manager.replay(ORDERS, DeadLetterFilter(limit=1), None)
         detail = "it was replayed, but the connection was lost before it could be taken out of the dead letters"
-        assert outcomes(result) == [("kept", detail)]
+        assert outcomes(result) == [("skipped", detail)]
         await harness.client.open()
         assert await harness.remaining_numbers() == [0, 1, 2, 3, 4]
 

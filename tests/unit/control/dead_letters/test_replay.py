@@ -242,5 +242,5 @@ def test_truncated_dead_letter_can_be_shown_but_not_replayed() -> None:
     dead_letter = make_entry(truncated)
     assert dead_letter.request is not None
     assert dead_letter.request.target == REQUEST.target
-    assert detail_row(dead_letter, full_body=True)["bodyCut"]
+    assert detail_row(dead_letter, full_body=True)["bodyTruncated"]
     assert "only its beginning" in expect_skip(dead_letter, force=True).detail

@@ -77,7 +77,7 @@ def test_detail_row_adds_request_fields_and_body_to_the_summary() -> None:
         "excerpt": "oh",
         "queue": WORK_QUEUE,
         "externalQueue": None,
-        "liesIn": DEAD_LETTER_QUEUE,
+        "storedIn": DEAD_LETTER_QUEUE,
         "servedBy": "orders/2.1.0/host-a",
         "sender": "shop",
         "method": "POST",
@@ -92,7 +92,7 @@ def test_detail_row_adds_request_fields_and_body_to_the_summary() -> None:
         "headers": [["Content-Type", "text/plain"], ["Idempotency-Key", "k-1"]],
         "body": "five!",
         "bodyEncoding": "text",
-        "bodyCut": False,
+        "bodyTruncated": False,
     }
 
 
@@ -106,11 +106,11 @@ def test_binary_body_is_base64_encoded(body: bytes) -> None:
 def test_long_body_is_truncated_and_flagged() -> None:
     text = "ä" * MAX_BODY_PREVIEW_BYTES
     details = detail_row(dead_letter_with(REQUEST._replace(body=b"x" + text.encode())), full_body=False)
-    assert (details["bodyEncoding"], details["bodyCut"]) == ("text", True)
+    assert (details["bodyEncoding"], details["bodyTruncated"]) == ("text", True)
     assert details["body"] == "x" + text[: (MAX_BODY_PREVIEW_BYTES - 1) // 2]
     assert details["size"] == 1 + 2 * MAX_BODY_PREVIEW_BYTES
     whole = detail_row(dead_letter_with(REQUEST._replace(body=text.encode())), full_body=True)
-    assert (whole["body"], whole["bodyCut"]) == (text, False)
+    assert (whole["body"], whole["bodyTruncated"]) == (text, False)
 
 
 def test_undecodable_message_is_shown_with_its_raw_body() -> None:

@@ -257,7 +257,7 @@ async def test_message_with_unreadable_properties_is_dead_lettered_and_never_rep
     replayed = await harness.control("POST /v1/dead/orders.v1/replay", json={"all": True})
 
     (dead_letter,) = await harness.dead_letters("orders.v1")
-    assert (dead_letter["reason"], dead_letter["size"], replayed.json()["kept"]) == ("undecodable", len(body), 1)
+    assert (dead_letter["reason"], dead_letter["size"], replayed.json()["skipped"]) == ("undecodable", len(body), 1)
     assert (dead_letter["externalQueue"], orders.app.requests) == ("invoices" if queue == "invoices" else None, [])
     if has_bug:
         harness.exceptions.remove(bug)
@@ -320,9 +320,9 @@ async def test_dead_letter_from_an_exchange_is_returned_only_to_a_named_external
         return await harness.control("POST /v1/dead/orders.v1/return", json={"all": True, **options})
 
     assert (await return_all(queue=WORK)).status == 400
-    assert [(await return_all(**options)).json()["kept"] for options in ({}, {"queue": "missing"})] == [1, 1]
+    assert [(await return_all(**options)).json()["skipped"] for options in ({}, {"queue": "missing"})] == [1, 1]
     for dry_run, depth in ((True, 0), (False, 1)):
-        (dead_letter,) = (await return_all(queue="rejected", dryRun=dry_run)).json()["letters"]
+        (dead_letter,) = (await return_all(queue="rejected", dryRun=dry_run)).json()["deadLetters"]
         assert (dead_letter["outcome"], dead_letter["queue"]) == ("returned", "rejected")
         assert (await harness.depth("rejected"), len(await harness.dead_letters("orders.v1"))) == (
             (depth, 0),
@@ -349,7 +349,7 @@ async def test_mesh_message_or_forged_native_message_is_not_returned(harness: Ha
 
     response = await harness.control("POST /v1/dead/orders.v1/return", json={"all": True})
 
-    assert (response.json()["done"], response.json()["kept"], len(orders.app.requests)) == (0, 1, 1)
+    assert (response.json()["done"], response.json()["skipped"], len(orders.app.requests)) == (0, 1, 1)
 
 
 # --- replies ----------------------------------------------------------------------------------------------------------

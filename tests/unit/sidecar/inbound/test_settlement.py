@@ -206,7 +206,7 @@ async def test_dead_letter_or_retry_over_broker_limit_is_dead_lettered_truncated
     await publish(harness, CALL._replace(body=b"x" * (100_000 - len(encode(CALL)))))
 
     (dead_letter,) = await harness.dead_letters("orders.v1")
-    assert (dead_letter["id"], dead_letter["reason"], dead_letter["sender"], dead_letter["bodyCut"]) == (
+    assert (dead_letter["id"], dead_letter["reason"], dead_letter["sender"], dead_letter["bodyTruncated"]) == (
         "m1",
         reason,
         "checkout",
