@@ -180,7 +180,7 @@ class Forwarder:
         """`on_done` is called once, perhaps before this returns."""
         cached = self._cache.get(question, self._clock.monotonic())
         if cached is not None:
-            on_done(cached, "kept")
+            on_done(cached, "cached")
         elif self._callback_count >= MAX_WAITING_CLIENTS or (
             question not in self._callbacks and len(self._callbacks) >= MAX_IN_FLIGHT_QUERIES
         ):

@@ -117,7 +117,7 @@ class Responder:
             return (None, "forwarded") if self.forwarder.servers else (empty_response(Rcode.REFUSED), "refused")
         if response.rcode() == Rcode.NOERROR:
             return response, "mesh" if response.answer else "nodata"
-        return response, "unknown" if response.rcode() == Rcode.NXDOMAIN else "early"
+        return response, "nxdomain" if response.rcode() == Rcode.NXDOMAIN else "not-ready"
 
     def _forward(self, packet: bytes, query: Message, reply: ReplyCallback, tcp: bool) -> None:
         question = query.question[0]
@@ -126,7 +126,7 @@ class Responder:
         def on_done(response: Message | None, result: str) -> None:
             self._counts[result] += 1
             packed = _to_wire(empty_response(Rcode.SERVFAIL) if response is None else response, query, tcp)
-            if result == "kept":
+            if result == "cached":
                 self._cache_response(
                     (packet[2:], tcp), _CachedResponse(packed[2:], result, self._clock.monotonic() + 1)
                 )

@@ -31,7 +31,18 @@ TCP_IDLE_TIMEOUT_SECONDS = 10.0
 """Seconds for a client over TCP to read its answers and to send the next query (RFC 7766 section 6.2.3)."""
 
 
-RESULT_LABELS = ("mesh", "nodata", "unknown", "early", "kept", "forwarded", "failed", "refused", "malformed", "dropped")
+RESULT_LABELS = (
+    "mesh",
+    "nodata",
+    "nxdomain",
+    "not-ready",
+    "cached",
+    "forwarded",
+    "failed",
+    "refused",
+    "malformed",
+    "dropped",
+)
 """The results of queries, for the metrics: `early` before the first picture; `kept` and `forwarded` from the resolvers;
 `failed` if none of them answered."""
 MAX_TCP_CONNECTIONS = 64

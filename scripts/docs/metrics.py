@@ -93,7 +93,7 @@ seconds, sizes in bytes. What is not known has no series; it is never 0.
 | `reason` | why; of dead letters as `meshq dead list` shows it |
 | `version` | of `meshq_build_info` the version of meshq; of `meshq_scale_…` the major version of the service |
 | `service_version` | the version of the sidecar's own service |
-| `result` | who knew the name: `mesh`, or the pod's resolvers (`forwarded`; `kept` if asked before). `nodata`: the name has no record of this type; `unknown`: the mesh has no such name; `early`: the sidecar had no picture of the mesh yet; `failed`: no resolver answered. `refused`, `malformed` and `dropped` queries got no answer from either |
+| `result` | the outcome of a DNS query. `mesh`: answered from the registry; `forwarded`: answered by the pod's resolvers; `cached`: a cached answer from those resolvers; `nodata`: the name has no record of this type; `nxdomain`: the mesh has no such name; `not-ready`: the sidecar had no registry snapshot yet; `failed`: no resolver answered. `refused`, `malformed` and `dropped` queries were neither resolved nor forwarded |
 
 A sidecar counts at most 2,000 combinations of labels of one metric; those beyond have the value `other`.
 

@@ -1,6 +1,6 @@
 """Calls Redis functions, batching calls into shared round trips. All calls of one loop turn go together, and so do
 those that come during a round trip. Calls of one function on one slot become one call with several items
-(lua/store/each.lua).
+(lua/store/common.lua).
 
 So there is one round trip at a time, and under load more calls share it. Calls on one key take effect in their order
 (except while Redis does not know the functions yet). A call waits for the round trip before its own, and for its own;

@@ -92,7 +92,7 @@ class ChangeLog:
         cursor_args = ("-", "", 1) if since is None else (since.change_id, since.epoch, int(since.full_read))
         args = (SWEEP_LEASE_MS, service, cursor_args[0], self._keys.leases, *cursor_args[1:])
         now, change_id, epoch, self_preservation, sweep_due_ms, listing_mode, subjects, can_sweep = await self._run(
-            "look", *args
+            "read_changes", *args
         )
         return MeshState(
             change_id.decode(),
@@ -123,7 +123,9 @@ class ChangeLog:
         if subject:
             self._unlogged[subject] = get_earliest_ms((due_ms, self._unlogged.get(subject, -1)))
         unlogged = dict(self._unlogged)
-        change_id = await self._run("note", op, " ".join(unlogged), get_earliest_ms(unlogged.values()), removed_service)
+        change_id = await self._run(
+            "append_change", op, " ".join(unlogged), get_earliest_ms(unlogged.values()), removed_service
+        )
         self._mark_logged(unlogged)
         return parse_revision(change_id.decode())
 
@@ -134,16 +136,16 @@ class ChangeLog:
         for subject in changed_subjects:
             self._unlogged.setdefault(subject, -1)
         unlogged = dict(self._unlogged)
-        await self._run("swept", " ".join(unlogged), due_ms, int(self_preservation), *empty_services)
+        await self._run("finish_sweep", " ".join(unlogged), due_ms, int(self_preservation), *empty_services)
         self._mark_logged(unlogged)
 
     async def new_epoch(self, epoch: str) -> None:
         """Report that data were lost since that epoch."""
-        await self._run("lose", epoch)
+        await self._run("new_epoch", epoch)
 
     async def reserve_evictions(self, count: int, max_per_second: int) -> int:
         """How many of `count` instances may be given up now, at a limit of `max_per_second` per second."""
-        allowed: int = await self._scripts.run("mesh/allow", self._keys.mesh, (count, max_per_second))
+        allowed: int = await self._scripts.run("mesh/reserve_evictions", self._keys.mesh, (count, max_per_second))
         return allowed
 
     def _mark_logged(self, unlogged: dict[str, int]) -> None:

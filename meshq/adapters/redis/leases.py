@@ -129,7 +129,7 @@ class LeaseSweeper:
             ids_by_service.setdefault(candidate.service, []).append(candidate.instance)
         replies = await self._scripts.run_skipping_invalid(
             [
-                FunctionCall("service/give_up", self._keys.service(name), (self.eviction_guard_ms, *instance_ids))
+                FunctionCall("service/evict", self._keys.service(name), (self.eviction_guard_ms, *instance_ids))
                 for name, instance_ids in ids_by_service.items()
             ]
         )

@@ -52,10 +52,12 @@ CALLERS_TTL_MS = 24 * 3_600_000
 MAX_TRACKED_INSTANCES = 10_000
 """Most instances whose writes one client counts. The most recently written ones are kept."""
 MAX_SERVICES = 10_000
-"""The same limit as for a picture (lua/mesh/look.lua)."""
+"""The same limit as for a picture (lua/mesh/read_changes.lua)."""
 STREAM_READ_COUNT = 1000
 ONLY_NEW_ENTRIES = "$"
 """The stream id that makes XREAD return only new entries."""
+_CHANGE_LOG_OPS = {"set_metadata": "describe", "request_drain": "order_drain", "put_current_version": "keep_current"}
+"""Script name to the `op` value stored in the change log, where the two differ."""
 
 
 class RedisRegistry:
@@ -123,7 +125,7 @@ class RedisRegistry:
             b"" if report is None else encode_report(report),
         )
         keys = self._keys.service(service)
-        ownership, now, changed, write_count, _ = await self._scripts.run("service/renew", keys, args)
+        ownership, now, changed, write_count, _ = await self._scripts.run("service/heartbeat", keys, args)
         if ownership != b"ok":
             self._write_counts.pop(registration, None)
             self._raise_if_fenced(ownership, service, instance)
@@ -139,7 +141,7 @@ class RedisRegistry:
         await self._update_instance("set_state", service, instance, generation, state.value)
 
     async def set_metadata(self, service: str, instance: str, generation: int, metadata: Mapping[str, str]) -> None:
-        await self._update_instance("describe", service, instance, generation, records.encode_metadata(metadata))
+        await self._update_instance("set_metadata", service, instance, generation, records.encode_metadata(metadata))
 
     async def deregister(self, service: str, instance: str, generation: int) -> None:
         await self._update_instance("deregister", service, instance, generation, PAUSE_RETENTION_MS)
@@ -156,7 +158,7 @@ class RedisRegistry:
         return await self._update_instance("resume", service, instance, generation)
 
     async def request_drain(self, service: str, instance: str) -> bool:
-        return await self._update_instance("order_drain", service, instance, None)
+        return await self._update_instance("request_drain", service, instance, None)
 
     async def _update_instance(
         self, script: str, service: str, instance: str, generation: int | None, *args: object
@@ -169,7 +171,9 @@ class RedisRegistry:
         if generation is not None and ownership == b"ok":
             self._record_write_count((service, instance, generation), write_count)
         if changed:
-            await self._change_log.append_change(script, format_subject(service, instance), due_ms)
+            await self._change_log.append_change(
+                _CHANGE_LOG_OPS.get(script, script), format_subject(service, instance), due_ms
+            )
             await self._mark_reported(service, now, instance)
         return bool(ownership == b"ok")
 
@@ -220,14 +224,14 @@ class RedisRegistry:
 
     async def put_current_version(self, service: str, current: CurrentVersionRecord) -> None:
         await self._update_service(
-            "keep_current", service, self._keys.service(service), records.encode_current_version(current)
+            "put_current_version", service, self._keys.service(service), records.encode_current_version(current)
         )
 
     async def _update_service(self, script: str, service: str, keys: list[str], *args: object) -> None:
         """Change the service itself rather than one of its instances."""
         now, changed = await self._scripts.run(f"service/{script}", keys, args)
         if changed:
-            await self._change_log.append_change(script, f"{service}/")
+            await self._change_log.append_change(_CHANGE_LOG_OPS.get(script, script), f"{service}/")
             await self._mark_reported(service, now)
 
     async def record_calls(self, caller: str, topics: Sequence[str]) -> None:
@@ -305,7 +309,7 @@ class RedisRegistry:
 
     async def put_replay_progress(self, service: str, queue: str, progress: Mapping[str, int] | None) -> None:
         args = (queue, b"" if progress is None else encode_report(LoadReport(replay_progress=progress)))
-        await self._scripts.run("service/keep_copied", self._keys.service(service), args)
+        await self._scripts.run("service/put_replay_progress", self._keys.service(service), args)
 
     async def broadcast(self, channel: BroadcastChannel, messages: Sequence[str]) -> None:
         """Redis assigns the entry's id, which is its position. A long stream may keep a few more entries than asked."""

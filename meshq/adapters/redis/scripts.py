@@ -35,22 +35,22 @@ from meshq.core.names import validate_service_name
 from meshq.interfaces import BroadcastChannel, RegistryPermissionError, RegistryUnavailableError
 
 log = logging.getLogger(__name__)
-PRELUDE_FILES = {"mesh": "common", "service": "common", "store": "each"}
+PRELUDE_FILES = {"mesh": "common", "service": "common", "store": "common"}
 """Folder -> the file that is prepended to each of its functions."""
 READ_ONLY_FUNCTIONS = frozenset(
-    ("service/snapshot", "service/some", "service/reports", "store/request", "store/get"),
+    ("service/snapshot", "service/read_instances", "service/reports", "store/get_request", "store/get"),
 )
 """These functions cannot write. Users who may only read can run them."""
 ALLOW_OOM_FUNCTIONS = frozenset(
     (
-        "mesh/look",
-        "mesh/note",
-        "mesh/swept",
-        "mesh/lose",
-        "service/renew",
-        "service/said",
+        "mesh/read_changes",
+        "mesh/append_change",
+        "mesh/finish_sweep",
+        "mesh/new_epoch",
+        "service/heartbeat",
+        "service/mark_reported",
         "service/deregister",
-        "store/free",
+        "store/release_key",
     ),
 )
 """These functions need almost no memory, or free some. So they also run when Redis is full."""
@@ -256,7 +256,7 @@ class RegistryKeys:
         self.log = self.mesh[1]
         self.services = self.mesh[2]
         self.leases = f"mq:{{{mesh}:}}:lease"
-        """A lease key of no service. lua/mesh/look.lua tests the user's rights on it."""
+        """A lease key of no service. lua/mesh/read_changes.lua tests the user's rights on it."""
         self.broadcasts = {
             BroadcastChannel.ACTIVATIONS: f"mq:{{{mesh}}}:wakes",
             BroadcastChannel.SCALING_DECISIONS: f"mq:{{{mesh}:}}:answers",
@@ -280,4 +280,4 @@ class RegistryKeys:
 
 def mark_reported_call(keys: RegistryKeys, service: str, until_ms: int, instances: Sequence[str]) -> FunctionCall:
     """The call that marks these instances' changes up to `until_ms` as logged; "" stands for the whole service."""
-    return FunctionCall("service/said", keys.service(service), (until_ms, *instances))
+    return FunctionCall("service/mark_reported", keys.service(service), (until_ms, *instances))

@@ -296,7 +296,7 @@ class SnapshotReader:
         return state, services if state.is_full else {**previous, **services}
 
     def _build_read_call(self, name: str, instance_ids: list[str] | None) -> FunctionCall:
-        function = "service/snapshot" if instance_ids is None else "service/some"
+        function = "service/snapshot" if instance_ids is None else "service/read_instances"
         return FunctionCall(function, self._keys.with_policy(name), instance_ids or ())
 
 

@@ -1,19 +1,19 @@
 """`ports.Store` on Redis: the registry's server, with a connection of its own.
 
-    meshq:<mesh>:once:{<called>}:<scope>     an idempotency key: `find` in lua/store/each.lua
-    meshq:<mesh>:once:{<called>}:<scope>:<digest>:left    a note for the next attempt with this key: free.lua
+    meshq:<mesh>:once:{<called>}:<scope>     an idempotency key: `find` in lua/store/common.lua
+    meshq:<mesh>:once:{<called>}:<scope>:<digest>:left    a note for the next attempt with this key: release_key.lua
     meshq:<mesh>:once:{<called>}:<scope>:<id>:response    a large response, for which the key stores `@<status>:<id>`
-    meshq:<mesh>:req:{<caller>}:<id>         a durable call: accepted.lua
+    meshq:<mesh>:req:{<caller>}:<id>         a durable call: record_accepted.lua
     meshq:<mesh>:result:{<caller>}:<id>      its result
-    meshq:<mesh>:claim:{<called>}:<id>       whether the call has started or was cancelled: start.lua
+    meshq:<mesh>:claim:{<called>}:<id>       whether the call has started or was cancelled: mark_started.lua
     meshq:<mesh>:claim:{<called>}:<id>:try   the last attempt while another follows: `<attempt> <status> <next time>`
     meshq:<mesh>:lead:{<name>}, meshq:<mesh>:offset:{<name>}
     meshq:<mesh>:spent:{<service>}:<name>    an account: the time at which it reaches 0
-    meshq:<mesh>:{room}:bytes, …:bytes:<service>, meshq:<mesh>:{room}:tombstones    how much is kept: room.lua
+    meshq:<mesh>:{room}:bytes, …:bytes:<service>, meshq:<mesh>:{room}:tombstones    how much is kept: reserve_quota.lua
 
 In a cluster only keys with the same {...} are on one server. So room is reserved first, and the content is written
 afterwards. If the write fails, the room stays reserved until it expires. Content is counted for up to ten minutes
-longer than it is kept (room.lua). So the limit holds, but some room may lie unused.
+longer than it is kept (reserve_quota.lua). So the limit holds, but some room may lie unused.
 
 Large responses and results are transferred one at a time, on a second connection that is opened on first use. In a
 shared round trip they would delay all other operations, and concurrent reads would exceed the size limit of a reply.
@@ -83,7 +83,7 @@ class RedisStore:
         self, key: IdempotencyKey, owner: str, lease_seconds: float, lost_claim_expiry_ms: int = 0
     ) -> IdempotencyClaim:
         args = (key.digest, key.per_digest, owner, _to_ms(lease_seconds), lost_claim_expiry_ms)
-        ((state, *details),) = await self._batcher.call("once", key.service, self._idempotency_keys(key), args)
+        ((state, *details),) = await self._batcher.call("claim_key", key.service, self._idempotency_keys(key), args)
         if state == b"evicted":
             raise StoreUnavailableError(EVICTED_MESSAGE)
         match ClaimState(state.decode()):
@@ -128,7 +128,7 @@ class RedisStore:
                 )
                 payload = b""
         args = (key.digest, key.per_digest, owner, status, payload, _to_ms(ttl_seconds))
-        (stored,) = await self._batcher.call("done", key.service, self._idempotency_keys(key), args)
+        (stored,) = await self._batcher.call("complete_key", key.service, self._idempotency_keys(key), args)
         if not (stored and payload):
             self._release_quota(quota_requests, granted, key.service)
             if response_id:  # nothing refers to the response, so it expires immediately
@@ -143,13 +143,13 @@ class RedisStore:
 
     async def release_key(self, key: IdempotencyKey, owner: str, retry_state: str = "") -> None:
         args = (key.digest, key.per_digest, owner, retry_state, _to_ms(KEY_TTL_SECONDS))
-        await self._batcher.call("free", key.service, self._idempotency_keys(key), args)
+        await self._batcher.call("release_key", key.service, self._idempotency_keys(key), args)
 
     async def record_accepted(self, caller: str, callee: str, message_ids: Sequence[str], ttl_seconds: float) -> None:
         if message_ids:
             keys = [f"{self._prefix}:req:{{{caller}}}:{message_id}" for message_id in message_ids]
             await self._batcher.call(
-                "accepted", caller, keys, [callee, _to_ms(ttl_seconds)] * len(message_ids), len(message_ids)
+                "record_accepted", caller, keys, [callee, _to_ms(ttl_seconds)] * len(message_ids), len(message_ids)
             )
 
     async def put_result(self, caller: str, message_id: str, callee: str, result: bytes, status: int) -> None:
@@ -168,7 +168,7 @@ class RedisStore:
             _to_ms(tombstone_ttl if granted[0] else retention.result_ttl),
         )
         call = self._transfer if len(payload) > LARGE_RESPONSE_BYTES else self._batcher.call
-        reply = call("completed", caller, self._request_keys(caller, message_id), args)
+        reply = call("put_result", caller, self._request_keys(caller, message_id), args)
         marker_key = self._start_marker_key(callee, message_id)
         self._batcher.call_nowait(
             "settled", callee, [marker_key, f"{marker_key}:try"], (_to_ms(retention.settled_ttl),)
@@ -179,9 +179,9 @@ class RedisStore:
 
     async def get_request(self, caller: str, message_id: str) -> RequestRecord | None:
         keys = self._request_keys(caller, message_id)
-        (record,) = await self._batcher.call("request", caller, keys, (LARGE_RESPONSE_BYTES,))
+        (record,) = await self._batcher.call("get_request", caller, keys, (LARGE_RESPONSE_BYTES,))
         if record is True:  # the result is large
-            (record,) = await self._transfer("request", caller, keys, (0,))
+            (record,) = await self._transfer("get_request", caller, keys, (0,))
         if not record:
             return None
         callee, status, is_expired, result = record
@@ -194,7 +194,7 @@ class RedisStore:
             return []
         keys = [self._start_marker_key(callee, message_id) for message_id in message_ids]
         return await self._batcher.call(
-            "start", callee, keys, [_to_ms(self._retention.started_ttl)] * len(message_ids), len(message_ids)
+            "mark_started", callee, keys, [_to_ms(self._retention.started_ttl)] * len(message_ids), len(message_ids)
         )
 
     async def cancel(self, callee: str, message_id: str) -> bool:
@@ -219,7 +219,7 @@ class RedisStore:
 
     async def acquire_lease(self, name: str, owner: str, ttl_seconds: float) -> bool:
         (is_acquired,) = await self._batcher.call(
-            "lead", name, [f"{self._prefix}:lead:{{{name}}}"], (owner, _to_ms(ttl_seconds))
+            "acquire_lease", name, [f"{self._prefix}:lead:{{{name}}}"], (owner, _to_ms(ttl_seconds))
         )
         return bool(is_acquired)
 
@@ -236,7 +236,7 @@ class RedisStore:
             return {}
         keys = [f"{self._prefix}:spent:{{{service}}}:{name}" for name in usage_seconds]
         balances_ms = await self._batcher.call(
-            "spend", service, keys, [usage * 1000 for usage in usage_seconds.values()], len(keys)
+            "add_usage", service, keys, [usage * 1000 for usage in usage_seconds.values()], len(keys)
         )
         return {name: ms / 1000 for name, ms in zip(usage_seconds, balances_ms, strict=True)}
 
@@ -247,7 +247,7 @@ class RedisStore:
             return []
         args = [arg for _, amount, ttl_seconds, limit in quota_requests for arg in (amount, _to_ms(ttl_seconds), limit)]
         keys = [key for kind, *_ in quota_requests for key in self._quota_keys(kind, service)]
-        return await self._batcher.call("room", QUOTA_HASH_TAG, keys, args, len(quota_requests))
+        return await self._batcher.call("reserve_quota", QUOTA_HASH_TAG, keys, args, len(quota_requests))
 
     def _release_quota(
         self, quota_requests: list[tuple[str, int, float, int]], granted: list[Any], service: str
@@ -255,7 +255,10 @@ class RedisStore:
         for (kind, amount, ttl_seconds, limit), is_granted in zip(quota_requests, granted, strict=True):
             if is_granted:
                 self._batcher.call_nowait(
-                    "room", QUOTA_HASH_TAG, self._quota_keys(kind, service), (-amount, _to_ms(ttl_seconds), limit)
+                    "reserve_quota",
+                    QUOTA_HASH_TAG,
+                    self._quota_keys(kind, service),
+                    (-amount, _to_ms(ttl_seconds), limit),
                 )
 
     def _quota_keys(self, kind: str, service: str) -> list[str]:

@@ -203,9 +203,9 @@ async def test_service_acl_denies_access_to_other_services_data(users: ServiceUs
             for name in (
                 "register",
                 "put_policy",
-                "keep_current",
+                "put_current_version",
                 "set_state",
-                "give_up",
+                "evict",
                 "sweep",
                 "snapshot",
                 "retire",
@@ -298,7 +298,9 @@ async def test_watcher_still_sees_other_services_after_unreadable_change(users: 
         observed = (await registry.snapshot()).revision
         with redis.Redis.from_url(users.url_for("evil")) as evil:
             evil.set(RegistryKeys(MESH).service("evil")[1], "no set of leases")
-            evil.fcall(function_name("mesh/note"), 3, *RegistryKeys(MESH).mesh, "epoch", 1, "register", "evil", -1, "")
+            evil.fcall(
+                function_name("mesh/append_change"), 3, *RegistryKeys(MESH).mesh, "epoch", 1, "register", "evil", -1, ""
+            )
         assert await registry.wait_for_change(observed, WATCH_TIMEOUT_SECONDS) != observed
         assert "orders" in (await registry.snapshot()).services
 

@@ -155,9 +155,9 @@ def test_dnspython_resolves_mesh_names(services: Services, tcp: bool) -> None:
 
 
 def test_dns_queries_are_counted_in_metrics(services: Services) -> None:
-    before = services.shop.metric("dns_queries_total", result="unknown")
+    before = services.shop.metric("dns_queries_total", result="nxdomain")
     dig_short(services.port, "nobody.mesh")
-    assert services.shop.metric("dns_queries_total", result="unknown") == before + 1
+    assert services.shop.metric("dns_queries_total", result="nxdomain") == before + 1
     about = json.loads(http_request(services.shop.port, "/v1/self").body)["dns"]
     assert (about["port"], about["capture"] is not None) == (services.port, True)
 

@@ -114,4 +114,4 @@ def test_cached_ttls_decrease_in_whole_seconds() -> None:
         clock.advance(seconds)
         responder.handle_query(dns.message.make_query("www.example", "A").to_wire(), responses.append)
     assert [dns.message.from_wire(packet).answer[0].ttl for packet in responses] == [60, 60, 59, 29, 1]
-    assert counts["kept"] == 5
+    assert counts["cached"] == 5

@@ -87,7 +87,7 @@ def test_upstream_response_is_forwarded_and_cached(tcp: bool, edns: dict[str, ob
             assert record_texts(again) == ["192.0.2.7"]
             assert again.answer[0].name.to_text() == "www.example.com."
             assert len(upstream.queries) == 1
-            assert (harness.server.counts["forwarded"], harness.server.counts["kept"]) == (1, 1)
+            assert (harness.server.counts["forwarded"], harness.server.counts["cached"]) == (1, 1)
 
     asyncio.run(run())
 

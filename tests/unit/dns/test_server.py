@@ -119,7 +119,12 @@ def test_responses_reflect_latest_snapshot() -> None:
         assert record_texts(await harness.query("orders.mesh")) == ["127.0.0.1"]
         harness.snapshot = make_snapshot(billing=(1,))
         assert rcode(await harness.query("orders.mesh")) == "NXDOMAIN"
-        assert harness.server.counts["early"] == harness.server.counts["mesh"] == harness.server.counts["unknown"] == 1
+        assert (
+            harness.server.counts["not-ready"]
+            == harness.server.counts["mesh"]
+            == harness.server.counts["nxdomain"]
+            == 1
+        )
 
     run_scenario(scenario)
 

@@ -93,7 +93,7 @@ local function wants(id)
   return wanted
 end
 
--- The mesh is to be told of a change; said.lua says that it was. Who gets no answer, or does not live to tell, leaves it to the next
+-- The mesh is to be told of a change; mark_reported.lua says that it was. Who gets no answer, or does not live to tell, leaves it to the next
 -- who does something to it or looks at the leases.
 local function unsaid(id)
   redis.call('ZADD', UNSAID, int(NOW), id)

@@ -1,5 +1,5 @@
 -- What has changed by itself: pauses that ended, leases that ran out, instances that are down for long. ARGV guard, how long one
--- that was given up is kept, and then an operator's pause of it. What was found is found again until it was said (said.lua). Replies {ids of which readers see a change
+-- that was given up is kept, and then an operator's pause of it. What was found is found again until it was said (mark_reported.lua). Replies {ids of which readers see a change
 -- ('' for all of the service), leases (of those not given up), how many of them ran out, when something changes next by itself or
 -- -1, whether the guard after a restart holds anybody, of those that could be given up: id, when the lease ran out, its ttl, ..., when
 -- last a lease was renewed that was over (0: never), now, whether anything is known of the service}. KEYS[10] is its route policy.

@@ -1,6 +1,6 @@
 -- All leases were looked at. ARGV epoch, random, what changed, when something changes next by itself (-1 for never),
 -- whether nobody is to be given up, names of which nothing is known: if one of them is just being registered, it is found again when it
--- renews (look.lua). Returns the id of the last change.
+-- renews (read_changes.lua). Returns the id of the last change.
 begin(ARGV[1])
 for i = 6, #ARGV do
   redis.call('SREM', SERVICES, ARGV[i])

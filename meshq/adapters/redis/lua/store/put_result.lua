@@ -1,4 +1,4 @@
--- A durable call has its result. KEYS: of the call (accepted.lua), of its result. ARGS: called, status, result ("" if only the
+-- A durable call has its result. KEYS: of the call (record_accepted.lua), of its result. ARGS: called, status, result ("" if only the
 -- status is kept), how long the result is kept, how long it is known that there was one. What failed may be replayed, so a later result
 -- takes its place; else the first stays. Replies whether it was taken.
 return each(2, 5, function(k, a)

@@ -1,4 +1,4 @@
--- What is known of a durable call. KEYS as in completed.lua. ARGS: the size limit for the result in bytes (0: none).
+-- What is known of a durable call. KEYS as in put_result.lua. ARGS: the size limit for the result in bytes (0: none).
 -- Replies false for an unknown call, true if the result exceeds the limit, or else {called, status or false, whether the time of
 -- its result is over, the result or false}.
 return each(2, 1, function(k, a)
