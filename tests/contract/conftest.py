@@ -69,7 +69,7 @@ def backend(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[BrokerBa
 @pytest.fixture(params=REGISTRY_BACKENDS)
 def registries(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[RegistryBackend]:
     for module in ("scripts", "registry"):  # these tests ask what Redis answers, not how soon
-        monkeypatch.setattr(f"meshq.adapters.redis.{module}.CALL_SECONDS", 60.0)
+        monkeypatch.setattr(f"meshq.adapters.redis.{module}.CALL_TIMEOUT_SECONDS", 60.0)
     if request.param == "embedded":
         yield EmbeddedRegistryBackend()
         return

@@ -56,7 +56,7 @@ async def spool_status(pod: Pod, field: str) -> object:
 
 async def wait_until_failing(harness: Harness, pod: Pod) -> None:
     async def is_failing() -> bool:
-        return await spool_status(pod, "fault") != "ok"
+        return await spool_status(pod, "error") != "ok"
 
     await harness.until(is_failing)
 

@@ -109,4 +109,4 @@ def redis_backend(request: pytest.FixtureRequest, topology: str, backend: type[B
         server: RedisDatabases = request.getfixturevalue("redis_server" if topology == "redis" else "redis8")
         url = server.new_database()
         yield backend(operator_url(url), url)
-        server.flush(url)
+        server.release_database(url)

@@ -332,7 +332,7 @@ async def test_meshes_are_isolated(stores: RedisStoreBackend) -> None:
     await asyncio.gather(*(operation() for operation in all_operations(store)))
     other = RedisStore(stores.url, "other", timeout=TIMEOUT_SECONDS)
     try:
-        assert await other.request("shop", "r") is None
+        assert await other.get_request("shop", "r") is None
         assert await other.cancel("orders", "r") is True
     finally:
         await other.close()

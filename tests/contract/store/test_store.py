@@ -231,9 +231,9 @@ async def test_only_status_is_stored_when_quota_is_exhausted(stores: StoreBacken
     observed = [await claim(b, "b", scope) for scope in ("k1", "k2", "k3")]
     assert observed == [done_claim(bytes(400)), done_claim(bytes(400)), not_stored_claim(200)]
     await b.put_result("shop", "r1", "orders", bytes(400), 200)
-    assert await b.request("shop", "r1") == RequestRecord(None, "orders", status=200)
+    assert await b.get_request("shop", "r1") == RequestRecord(None, "orders", status=200)
     await b.put_result("shop", "r2", "orders", bytes(150), 200)
-    assert await b.request("shop", "r2") == RequestRecord(bytes(150), "orders")
+    assert await b.get_request("shop", "r2") == RequestRecord(bytes(150), "orders")
 
 
 async def test_unstored_response_does_not_use_quota(stores: StoreBackend) -> None:
@@ -274,9 +274,9 @@ async def test_accepted_call_is_visible_only_to_calling_service(stores: StoreBac
     a, b = await stores.connect(), await stores.connect()
     await a.record_accepted("shop", "orders", ["r1", "r2"], LONG_TTL_SECONDS)
     await a.record_accepted("shop", "orders", [], LONG_TTL_SECONDS)
-    assert await b.request("shop", "r1") == await b.request("shop", "r2") == RequestRecord(None, "orders")
-    assert await b.request("shop", "r3") is None
-    assert await b.request("other", "r1") is None, "only the caller's own service may see it"
+    assert await b.get_request("shop", "r1") == await b.get_request("shop", "r2") == RequestRecord(None, "orders")
+    assert await b.get_request("shop", "r3") is None
+    assert await b.get_request("other", "r1") is None, "only the caller's own service may see it"
 
 
 async def test_accepted_call_without_result_expires(stores: StoreBackend) -> None:
@@ -291,8 +291,8 @@ async def test_result_is_visible_to_every_instance_of_caller(stores: StoreBacken
     await a.record_accepted("shop", "orders", ["r1"], SHORT_TTL_SECONDS)
     await a.put_result("shop", "r1", "orders", b"\x00result", 200)
     await stores.advance(2 * SHORT_TTL_SECONDS)
-    assert await b.request("shop", "r1") == RequestRecord(b"\x00result", "orders")
-    assert await b.request("other", "r1") is None
+    assert await b.get_request("shop", "r1") == RequestRecord(b"\x00result", "orders")
+    assert await b.get_request("other", "r1") is None
 
 
 async def test_result_stored_before_acceptance_is_kept(stores: StoreBackend) -> None:
