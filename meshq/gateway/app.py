@@ -315,7 +315,7 @@ class Gateway:
         store: Store,
         clock: Clock,
         *,
-        spans: Tracer | None = None,
+        tracer: Tracer | None = None,
         account: "ServiceAccount | None" = None,
     ) -> None:
         """`account` is needed if the routes come from Kubernetes."""
@@ -350,7 +350,7 @@ class Gateway:
         self._listeners = GatewayListeners(
             addresses, sources, limits, settings.max_memory, lambda port, peer: self._proxy.get_handler(port, peer)
         )
-        self.sidecar = Sidecar(settings, broker, registry, store, clock, listeners=self._listeners, tracer=spans)
+        self.sidecar = Sidecar(settings, broker, registry, store, clock, listeners=self._listeners, tracer=tracer)
         self._async_results = AsyncResults(self.sidecar.requests.get_outcome, broker.secret)
         self._proxy = GatewayProxy(
             compile_config(sources, self._guard_factory),

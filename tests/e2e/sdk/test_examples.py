@@ -104,7 +104,7 @@ def get_ordered_count(shop: RunningExample, item: str) -> int:
 def test_shop_example_calls_all_end_as_expected(tmp_path: Path) -> None:
     with running_example("shop-sdk", tmp_path / "examples") as example:
         wait_for(
-            lambda: len(re.findall("^shopper +│ .*  [1-5][0-9][0-9]  ", example.dev.text, re.MULTILINE)) > 7,
+            lambda: len(re.findall("^shopper +│ .*  [1-5][0-9][0-9]  ", example.dev.output, re.MULTILINE)) > 7,
             60,
             "each call",
         )
