@@ -1,4 +1,4 @@
-# A mesh's servers on one machine: three RabbitMQ nodes, so that queues are replicated as they will be, and a Redis.
+# A three-node RabbitMQ cluster, so that queues are replicated as in production, and a Redis, all on one machine.
 #
 #   docker compose -f broker-config/compose.yaml up --wait
 #
@@ -6,15 +6,15 @@
 #   MESHQ_REGISTRY_URL=redis://:meshq@localhost:6379
 #   management: http://localhost:15672, user meshq, password meshq
 #
-# Everything listens on this machine's loopback address only, and the passwords are known to everybody: for trying things
-# out. One user for all also means that the broker can prove nobody's name; docs/deploying.md says how each service gets a user.
+# For local experiments only: the ports are bound to the loopback address, and the passwords are public. All services
+# share one user, so the broker cannot authenticate callers; see docs/deploying.md for per-service users.
 name: meshq
 
 x-rabbitmq: &rabbitmq
   image: rabbitmq:4-management@sha256:af6f50d38098d8bd52fef7f3fa85015dd8b2bf6def58e995bf584ae9ba0f6407
   restart: unless-stopped
   environment:
-    RABBITMQ_ERLANG_COOKIE: meshq  # what the nodes know each other by
+    RABBITMQ_ERLANG_COOKIE: meshq  # shared secret with which the nodes authenticate each other
   configs:
     - {source: rabbitmq.conf, target: /etc/rabbitmq/rabbitmq.conf}
     - {source: cluster.conf, target: /etc/rabbitmq/conf.d/20-cluster.conf}
@@ -28,7 +28,7 @@ x-rabbitmq: &rabbitmq
     retries: 3
     start_period: 90s
     start_interval: 5s
-  stop_grace_period: 60s  # queues hand their leaders over
+  stop_grace_period: 60s  # time to transfer queue leadership to other nodes
 
 services:
   rabbitmq-1:
@@ -74,8 +74,8 @@ configs:
       cluster_formation.classic_config.nodes.1 = rabbit@rabbitmq-1
       cluster_formation.classic_config.nodes.2 = rabbit@rabbitmq-2
       cluster_formation.classic_config.nodes.3 = rabbit@rabbitmq-3
-      # Queues from the definitions are declared when all three are there. Declared by the first node alone they would
-      # have one replica, for ever.
+      # Import the definitions only after all three nodes have joined. Queues declared by the first node alone would
+      # permanently have a single replica.
       cluster_formation.target_cluster_size_hint = 3
       definitions.import_backend = local_filesystem
       definitions.local.path = /etc/rabbitmq/definitions.d

@@ -1,4 +1,4 @@
-# What somebody should look at, and with which command. docs/metrics.md explains the metrics.
+# Prometheus alert rules for meshq. Each description suggests how to investigate. See docs/metrics.md for the metrics.
 groups:
   - name: messages
     rules:
@@ -6,8 +6,8 @@ groups:
         expr: sum by (reason) (increase(meshq_dead_lettered_total[10m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: "Messages could not be handled: {{ $labels.reason }}"
-          description: "{{ $value | humanize }} in 10 minutes. `meshq dead list --reason {{ $labels.reason }}` shows them, `meshq dead replay` sends them again."
+          summary: "Messages were dead-lettered: {{ $labels.reason }}"
+          description: "{{ $value | humanize }} in 10 minutes. List them with `meshq dead list --reason {{ $labels.reason }}`, and replay them with `meshq dead replay`."
       - alert: MeshqHighErrorRate
         expr: |
           sum by (service) (rate(meshq_outbound_requests_total{code=~"5..|bad-gateway|deadline|no-instance|overloaded|unavailable"}[5m]))
@@ -15,34 +15,34 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the calls to {{ $labels.service }} fail"
-          description: "`meshq instances {{ $labels.service }}` shows whether somebody is there, `meshq trace ID` what became of one call."
+          summary: "{{ $value | humanizePercentage }} of calls to {{ $labels.service }} are failing"
+          description: "Check for ready instances with `meshq instances {{ $labels.service }}`, and inspect a failed call with `meshq trace ID`."
       - alert: MeshqBacklogTooOld
         expr: max by (topic) (meshq_scale_oldest_age_seconds) > 300
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The oldest message of {{ $labels.topic }} has waited for {{ $value | humanizeDuration }}"
-          description: "`meshq queues` shows how many wait, `meshq scale explain` why there are not more replicas."
+          summary: "The oldest message for {{ $labels.topic }} has been queued for {{ $value | humanizeDuration }}"
+          description: "`meshq queues` shows the backlog, and `meshq scale explain` shows what limits the replica count."
       - alert: MeshqNoConsumers
         expr: max by (topic) (meshq_scale_ready_messages) > 0 and max by (topic) (meshq_scale_replicas) == 0
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "Messages of {{ $labels.topic }} wait, and no instance runs"
-          description: "Start one, or see with `meshq scale explain` why none is started."
+          summary: "{{ $labels.topic }} has queued messages but no running instance"
+          description: "Start an instance, or run `meshq scale explain` to see why the autoscaler has not."
       - alert: MeshqMessagesLost
         expr: max_over_time(meshq_spool_lost[10m]) > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} lost {{ $value }} spooled messages to a damaged disk"
-          description: "Replace the volume of MESHQ_SPOOL_DIR. The sidecar's log names the messages."
+          summary: "{{ $labels.instance }} lost {{ $value }} spooled messages to disk corruption"
+          description: "Replace the volume of MESHQ_SPOOL_DIR. The sidecar's log lists the lost messages."
       - alert: MeshqForgedReplies
         expr: sum by (instance) (increase(meshq_forged_replies_total[10m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} got answers that it had not asked for"
-          description: "Its log names who sent them. Somebody may have another service's password at the broker."
+          summary: "{{ $labels.instance }} received unsolicited replies"
+          description: "The sidecar's log identifies the sender. A service's broker password may be compromised."
 
   - name: instances
     rules:
@@ -51,22 +51,22 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Every instance of the service of {{ $labels.instance }} is unhealthy"
-          description: "Its calls wait. See what its health probe needs that is away."
+          summary: "{{ $labels.instance }} and all other instances of its service are unhealthy"
+          description: "Calls to the service are being queued. Check whether a dependency of its health check is unavailable."
       - alert: MeshqAppNotReady
         expr: meshq_app_ready == 0
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "The app of {{ $labels.instance }} has not been ready for 10 minutes"
-          description: "`/readyz` on the sidecar's port 3601 says why."
+          description: "`/readyz` on the sidecar's port 3601 shows the cause."
       - alert: MeshqCircuitOpen
         expr: meshq_circuit_open == 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The app of {{ $labels.instance }} fails, and gets no durable messages"
-          description: "They stay in their queue until it works again. Its own log says why it fails."
+          summary: "The app of {{ $labels.instance }} is failing, so the circuit breaker has paused its durable messages"
+          description: "The messages stay queued until the app recovers. Check the app's log for the cause."
 
   - name: servers
     rules:
@@ -76,25 +76,25 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} cannot use the broker"
-          description: "`/readyz` on the sidecar's port 3601 says why, and `meshq check` looks at the broker."
+          description: "`/readyz` on the sidecar's port 3601 shows the cause, and `meshq check` diagnoses the broker."
       - alert: MeshqRegistryUnavailable
         expr: meshq_registry_stale == 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} works with an old picture of the mesh"
-          description: "Messages go on; changes of instances and routes are not seen. `meshq check` looks at Redis."
+          summary: "{{ $labels.instance }} is using a stale registry snapshot"
+          description: "Messages are still delivered, but the sidecar misses changes to instances and routes. `meshq check` diagnoses Redis."
       - alert: MeshqSpoolGrowing
         expr: deriv(meshq_spool_messages[10m]) > 0 and meshq_spool_messages > 1000
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} keeps {{ $value | humanize }} more messages a second on its disk"
-          description: "The broker does not take them. At MESHQ_SPOOL_LIMIT the sidecar refuses more."
+          summary: "The spool of {{ $labels.instance }} is growing by {{ $value | humanize }} messages per second"
+          description: "The broker is not accepting the messages. When the spool reaches MESHQ_SPOOL_LIMIT, the sidecar rejects new ones."
       - alert: MeshqScalingSignalStale
         expr: max by (topic) (meshq_scale_signal_stale) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Nobody knows how many replicas {{ $labels.topic }} needs"
-          description: "Figures of the broker are missing: the log of `meshq signals` says which."
+          summary: "The autoscaling signal for {{ $labels.topic }} is stale"
+          description: "Broker statistics are missing. The log of `meshq signals` shows which ones."

@@ -1,15 +1,17 @@
-# For Prometheus in Kubernetes: every sidecar, and `meshq signals`. The rules are in alerts.yaml.
+# Prometheus configuration for Kubernetes: scrapes every sidecar and `meshq signals`. The alert rules are in
+# alerts.yaml.
 #
-# With the Prometheus Operator write a PodMonitor for the port `meshq-admin` and a ServiceMonitor for the Service `meshq-signals` instead.
+# With the Prometheus Operator, use a PodMonitor for the port `meshq-admin` and a ServiceMonitor for the Service
+# `meshq-signals` instead.
 rule_files: [alerts.yaml]
 scrape_configs:
   - job_name: meshq
     kubernetes_sd_configs: [{role: pod}]
     relabel_configs:
-      # The port that `meshq inject` gives to the sidecar of each pod.
+      # The admin port that `meshq inject` declares on each sidecar container.
       - {source_labels: [__meta_kubernetes_pod_container_port_name], regex: meshq-admin, action: keep}
       - {source_labels: [__meta_kubernetes_namespace], target_label: namespace}
       - {source_labels: [__meta_kubernetes_pod_name], target_label: pod}
   - job_name: meshq-signals
-    # Behind the dot: the namespace of `meshq install`.
+    # The part after the dot is the namespace in which meshq is installed.
     dns_sd_configs: [{names: [meshq-signals.meshq], type: A, port: 3592}]

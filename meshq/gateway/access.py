@@ -1,4 +1,7 @@
-"""Access control for rules: by address, key, token and rate. Each refusal names the rule behind it."""
+"""Access control for routing rules: IP allow lists, API keys, JWT authentication and rate limits.
+
+Each rejection response names the setting that caused it.
+"""
 
 import re
 from base64 import b64decode
@@ -26,14 +29,18 @@ _KEY_DIGEST = re.compile(r"sha256:([0-9a-f]{64})")
 
 
 class ApiKeys:
-    """Identifies clients by key, presented as a Basic password, as a bearer token, or in `X-API-Key`."""
+    """Authenticates clients by API key, sent as a Basic password, as a bearer token or in `X-API-Key`.
+
+    Args:
+        keys: Client name to the SHA-256 digest of the client's key.
+    """
 
     def __init__(self, keys: Mapping[str, bytes]) -> None:
-        """`keys`: name -> SHA-256 of the key."""
         self._digests_by_name = keys
         self._names_by_digest = {key: name for name, key in keys.items()}
 
     def authenticate(self, headers: Headers) -> str | None:
+        """Return the name of the client whose key is in `headers`, or None if the key is missing or invalid."""
         scheme, _, credentials = (get_header(headers, b"authorization") or b"").partition(b" ")
         if scheme.lower() == b"basic":
             try:
@@ -47,8 +54,11 @@ class ApiKeys:
 
 
 def read_api_keys(file: Path) -> ApiKeys:
-    """Reads one client per line: `name: key` or `name: sha256:<digest of the key>`. Raises OSError or ValueError; the
-    message never contains a key.
+    """Read a file of API keys, with one client per line: `name: key` or `name: sha256:<hex digest>`.
+
+    Raises:
+        OSError: The file cannot be read.
+        ValueError: A line is invalid or repeats a client name. The message never contains a key.
     """
     keys: dict[str, bytes] = {}
     for line_number, line in enumerate(file.read_text("utf-8").splitlines(), 1):
@@ -56,19 +66,32 @@ def read_api_keys(file: Path) -> ApiKeys:
             continue
         match = _CLIENT_LINE.fullmatch(line.strip())
         if match is None:
-            raise ValueError(f"{file}, line {line_number}: write a client as `name: key`, without spaces in either")
+            raise ValueError(f"{file}, line {line_number}: expected `name: key`, without spaces in either")
         name, key = match.groups()
         digest = _KEY_DIGEST.fullmatch(key)
         if name in keys:
-            raise ValueError(f"{file}, line {line_number}: {name} is there twice")
+            raise ValueError(f"{file}, line {line_number}: duplicate client name {name}")
         keys[name] = bytes.fromhex(digest[1]) if digest else sha256(key.encode()).digest()
     return ApiKeys(keys)
 
 
 class AccessGuard:
-    """Enforces one `access` section. `location` is its location in the file, and `name` appears in refusals. `clock`
-    returns seconds. `identity_headers` holds the lower-case names of headers that the gateway sets, here or on other routes to
-    the same apps. Without `shared_limits`, rates are counted on this gateway only. Raises OSError, ValueError.
+    """Enforces one `access` section of the gateway configuration.
+
+    Args:
+        access: The section to enforce.
+        location: Position of the section in the configuration file, such as `routes[0].rules[1]`.
+        config_dir: Directory against which the path of the API key file is resolved.
+        clock: Returns the current time in seconds.
+        keys: The token issuer's public keys. Required to enforce `access.tokens`.
+        identity_headers: Lower-case names of the headers in which the gateway passes a client's identity to apps, on
+            this route or any other. They are removed from requests so that clients cannot forge them.
+        name: Name of the route or rule in rejection responses. Defaults to `location`.
+        shared_limits: Shares rate limit usage between replicas. If None, each replica counts separately.
+
+    Raises:
+        OSError: The API key file cannot be read.
+        ValueError: The API key file is invalid.
     """
 
     def __init__(
@@ -96,29 +119,40 @@ class AccessGuard:
         self._rate_limit_claim = "sub" if access.rate is None else access.rate.claim
         self._client_limiter = self._address_limiter = self._status_url_limiter = None
         self.limiter_id = ""
-        """Identifies this guard in answer URLs, if it has an address rate."""
+        """ID of this guard in status URLs; empty unless `access.addressRate` is set."""
         if access.rate is not None:
             self._client_limiter = RateLimiter(access.rate, location, f"access.rate of {name}", shared_limits)
         if access.address_rate is not None:
             limit_name = f"access.addressRate of {name}"
             self._address_limiter = RateLimiter(access.address_rate, location, limit_name, shared_limits)
-            # A separate limit, so that a client guessing keys for an answer cannot block requests from its address.
+            # A separate limiter, so that a client that guesses keys on a status URL does not use up the limit for
+            # ordinary requests from its address.
             self._status_url_limiter = RateLimiter(
                 access.address_rate, f"{location} answers", limit_name, shared_limits
             )
             self.limiter_id = sha256(location.encode()).hexdigest()[:8]
         issuer = access.tokens and (access.tokens.issuer, access.tokens.audiences)
         self.auth_realm = f"{access.clients} {issuer}" if access.clients or issuer else ""
-        """Identifies the authority that authenticates clients (clients file, token issuer); "" if there is none."""
+        """The source of client identities (API key file, token issuer); empty if no authentication is required."""
 
     def get_principal(self, headers: Headers) -> str | HttpResponse:
-        """The client's authenticated identity, "" if none is required, or the refusal."""
+        """Authenticate a request and return its principal: the client's identity, qualified by `auth_realm`.
+
+        Returns:
+            The principal, an empty string if no authentication is required, or a 401 response.
+        """
         identity = self._authenticate(headers, "sub") if self.auth_realm else ("", headers)
         return identity if isinstance(identity, HttpResponse) else f"{identity[0]} {self.auth_realm}".strip()
 
     def check_failed_attempts(self, client: str, *, record_attempt: bool = False) -> HttpResponse | None:
-        """The refusal if this address has asked for other clients' answers too often. `client` comes from `get_client_id`.
-        `record_attempt` counts one more attempt.
+        """Rate-limit failed authentication attempts on status URLs.
+
+        Args:
+            client: The client's address, as returned by `get_client_id`.
+            record_attempt: Whether to count one more failed attempt.
+
+        Returns:
+            A 429 response if the address has exceeded `access.addressRate`, otherwise None.
         """
         return (
             None
@@ -127,9 +161,18 @@ class AccessGuard:
         )
 
     def admit(self, headers: Headers, address: str) -> Headers | HttpResponse:
-        """The headers for the app, with the client's name in place of its key, or the refusal."""
+        """Check a request against the allow list, address rate limit, authentication and client rate limit.
+
+        Args:
+            headers: The request headers.
+            address: The client's IP address.
+
+        Returns:
+            The headers to forward to the app, or the rejection response. In the forwarded headers, an API key is
+            replaced by the client's name, and the configured token claims are added.
+        """
         if self._is_allowed_address is not None and not self._is_allowed_address(address):
-            return Problem(Code.DENIED, f"access.networks of {self._name} does not name {address}").as_response()
+            return Problem(Code.DENIED, f"access.networks of {self._name} does not allow {address}").as_response()
         if self._identity_headers:
             headers = [pair for pair in headers if pair[0].lower() not in self._identity_headers]
         client = get_client_id(address)
@@ -146,7 +189,10 @@ class AccessGuard:
         return headers if rejection is None else rejection
 
     def _authenticate(self, headers: Headers, claim: str) -> tuple[str, Headers] | HttpResponse:
-        """The client and the headers for the app, or the refusal. `claim` identifies the client in a token."""
+        """Return the client's identity and the headers to forward, or a 401 response.
+
+        `claim` is the token claim that identifies the client. `sub` is used if the token lacks that claim.
+        """
         if self._api_keys is not None and (name := self._api_keys.authenticate(headers)) is not None:
             headers = [pair for pair in headers if pair[0].lower() not in _CREDENTIAL_HEADERS]
             return f"client {name}", [*headers, (b"X-Forwarded-User", name.encode())]
@@ -154,7 +200,7 @@ class AccessGuard:
         if self._check_token is not None:
             authorization = get_header(headers, b"authorization") or b""
             scheme, _, token = authorization.partition(b" ")
-            claims_or_error = self._check_token(token.strip()) if scheme.lower() == b"bearer" else "there is none"
+            claims_or_error = self._check_token(token.strip()) if scheme.lower() == b"bearer" else "none was sent"
             if not isinstance(claims_or_error, str):
                 # Drop any other Authorization header: the app could read one that was not checked.
                 headers = [pair for pair in headers if pair[0].lower() != b"authorization" or pair[1] == authorization]
@@ -162,10 +208,11 @@ class AccessGuard:
                 return f"token {claim} {claims_or_error.get(claim)}", headers + self._build_claim_headers(
                     claims_or_error
                 )
-            requirements.append(f"access.tokens of {self._name} wants a bearer token ({claims_or_error})")
+            requirements.append(f"access.tokens of {self._name} requires a valid bearer token ({claims_or_error})")
         if self._api_keys is not None:
             requirements.append(
-                f"access.clients of {self._name} wants a key, as a password, as a bearer token or in X-API-Key"
+                f"access.clients of {self._name} requires an API key, "
+                "sent as a Basic password, as a bearer token or in X-API-Key"
             )
         response = problem_response(401, "Unauthorized", "; or ".join(requirements), Code.DENIED)
         if self._check_token is not None:
@@ -175,11 +222,12 @@ class AccessGuard:
         return response
 
     def _build_claim_headers(self, claims: Mapping[str, Any]) -> Headers:
-        """The claims as headers. Skips a claim that is missing or has control characters."""
+        """Convert token claims to headers, skipping claims that are missing or contain control characters."""
         headers = []
         for claim, name in self._claim_headers.items():
             value = claims.get(claim)
-            if isinstance(value, list):  # the app would read an item with a comma as two
+            # Items that contain a comma are dropped, because the app would parse each of them as two.
+            if isinstance(value, list):
                 value = ",".join(item for item in map(str, value) if "," not in item)
             text = str(value)
             if value is not None and not has_control_chars(text.encode()):
@@ -188,8 +236,11 @@ class AccessGuard:
 
 
 class AccessGuardFactory:
-    """Makes guards, and keeps the issuers' keys across reloads of the file. `clock` returns seconds. Without `shared_limits`,
-    rates are counted on this gateway only.
+    """Creates access guards, and caches the token issuers' public keys across configuration reloads.
+
+    Args:
+        clock: Returns the current time in seconds.
+        shared_limits: Shares rate limit usage between replicas. If None, each replica counts separately.
     """
 
     def __init__(self, clock: Callable[[], float], shared_limits: SharedRateLimits | None = None) -> None:
@@ -205,18 +256,31 @@ class AccessGuardFactory:
         identity_headers: frozenset[bytes] = frozenset(),
         name: str = "",
     ) -> AccessGuard | None:
-        """None if there is nothing to enforce. `config_dir` holds the gateway's file. Raises OSError, ValueError."""
+        """Create the guard for one `access` section. See `AccessGuard` for the arguments.
+
+        Returns:
+            The guard, or None if there is nothing to enforce.
+
+        Raises:
+            OSError: The API key file or the JWKS file cannot be read.
+            ValueError: One of these files is invalid, or token authentication needs a package that is not installed.
+        """
         if access == AccessRules() and not identity_headers:
             return None
         keys = None if access.tokens is None else self._get_key_set(access.tokens.jwks, config_dir)
         return AccessGuard(access, location, config_dir, self._clock, keys, identity_headers, name, self._shared_limits)
 
     def _get_key_set(self, source: str, config_dir: Path) -> "JwksKeySet":
-        """Raises OSError or ValueError for a file. A URL that does not answer is tried again later."""
+        """Return the key set at `source`, a JWKS file or URL.
+
+        An unreadable or invalid file raises OSError or ValueError. A failed download is logged and retried later.
+        """
         try:
             from meshq.gateway.jwt_auth import JwksKeySet  # an optional extra
         except ImportError as error:
-            raise ValueError(f"tokens need {error.name}: pip install 'meshq[gateway]'") from error
+            raise ValueError(
+                f"access.tokens requires the package {error.name}: pip install 'meshq[gateway]'"
+            ) from error
         keys = self._key_sets.get((source, config_dir)) or JwksKeySet(source, config_dir, self._clock)
         if not keys.is_remote:
             keys.load()
@@ -227,5 +291,6 @@ class AccessGuardFactory:
 
     @property
     def stale_key_sets(self) -> "list[JwksKeySet]":
-        """The issuers' keys that need to be renewed."""
-        return [keys for keys in list(self._key_sets.values()) if keys.is_stale]  # a thread may `create` meanwhile
+        """The key sets that are due for a refresh."""
+        # Iterate over a copy: another thread may call `create` concurrently.
+        return [keys for keys in list(self._key_sets.values()) if keys.is_stale]

@@ -1,5 +1,7 @@
-"""Assembles a gateway: a sidecar without an app that listens on the ports in the file. A gateway is thus an ordinary
-service instance, with the same health, metrics, traces, rights and drain, and its calls count for scaling.
+"""Assembles the gateway: a sidecar that has no app and listens on the ports in the gateway configuration.
+
+A gateway is therefore an ordinary service instance. Its health checks, metrics, traces, permissions and draining work
+like a sidecar's, and its calls count towards autoscaling.
 """
 
 import asyncio
@@ -48,24 +50,24 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 CONFIG_POLL_INTERVAL_SECONDS = 1.0
-"""Seconds between checks for changes to the file and to the files that it names."""
+"""Interval between checks for changes to the configuration file and the files that it references."""
 PORT_DRAIN_TIMEOUT_SECONDS = 30.0
-"""Seconds that requests get to finish on a port that was removed from the file."""
+"""Time allowed for in-flight requests to finish on a port that was removed from the configuration."""
 
 IDLE_CLOSE_GRACE_SECONDS = 2.0
-"""Seconds that idle connections stay open when a port closes."""
+"""Time for which idle connections stay open after their port has stopped listening."""
 RESULT_CONCURRENCY = 512
-"""Replaces MESHQ_APP_CONCURRENCY, from which the sidecar derives its prefetch for the results of `mode: async`."""
+"""Overrides MESHQ_APP_CONCURRENCY, from which the sidecar derives its prefetch count for `mode: async` results."""
 MAX_REPORTED_ERROR_CHARS = 1000
-"""The longest fault text reported to the mesh, in characters."""
+"""Maximum length of the error text that the gateway reports in its instance metadata."""
 
 HandlerFactory = Callable[[int, Peer], HttpHandler]
 TlsContexts = dict[int, ssl.SSLContext]
-"""Port -> the TLS context that picks a listener's certificate by SNI."""
+"""Port number to the TLS context that selects a listener's certificate by SNI."""
 
 
 class PortSpec(NamedTuple):
-    """A port and its protocols."""
+    """A port number and the protocols that the port serves."""
 
     port: int
     is_tls: bool
@@ -82,11 +84,20 @@ class CertificateValidity(NamedTuple):
 
 
 class GatewayListeners:
-    """Listens on the file's ports at `addresses`; implements meshq_sidecar.api.listeners.SidecarPorts. `listen_with_context` returns
-    the handler for a new connection to a port.
+    """Opens and closes the gateway's TCP ports. Implements `meshq_sidecar.api.listeners.SidecarPorts`.
+
+    Args:
+        addresses: IP addresses to bind each port to.
+        sources: The initial configuration.
+        limits: Limits of the HTTP servers.
+        max_memory_bytes: Memory budget for request and response bodies.
+        handler_factory: Returns the request handler for a new connection, given the local port and the peer.
+
+    Raises:
+        InvalidSettingsError: A listener's TLS files cannot be loaded.
     """
 
-    dns_error = "a gateway answers no names"
+    dns_error = "a gateway does not run a DNS server"
 
     def __init__(
         self,
@@ -96,13 +107,13 @@ class GatewayListeners:
         max_memory_bytes: int,
         handler_factory: HandlerFactory,
     ) -> None:
-        """`max_memory_bytes`: bytes for bodies. Raises InvalidSettingsError."""
         self._addresses = addresses
         self._desired_ports = _get_port_specs(sources)
         self._is_trusted_proxy = build_network_matcher(sources.config.trusted_proxies)
         self._tls_contexts = load_tls_contexts(sources)
         self._limits = limits
-        # Half is for waiting requests (edge.py), a quarter for requests being read, a quarter for answers.
+        # Half of the memory is for pending requests (see proxy.py), a quarter for requests that are still being read,
+        # and a quarter for responses.
         self._body_budget, self._response_budget = (
             MemoryBudget(max_memory_bytes * 3 // 4),
             ResponseBufferBudget(max_memory_bytes // 4),
@@ -114,16 +125,20 @@ class GatewayListeners:
         self._started = False
         self._servers: dict[PortSpec, Server] = {}
         self.port_errors: Mapping[int, str] = {}
-        """The ports that are wanted and cannot be opened, and why."""
+        """Port number to error message, for each configured port that could not be opened."""
         self._admin_server: HttpServer = Server(ADMIN_LIMITS)
         self._tasks = BackgroundTasks()
 
     async def open(self, settings: Settings, outbound: OutboundProxy, admin: AdminApi) -> None:
-        """Raises PortUnavailableError, except for ports from Kubernetes: one team's wrong port must not stop everybody."""
+        """Open the admin port and the listeners' ports.
+
+        Raises:
+            PortUnavailableError: A port cannot be opened. Not raised for listeners that come from Kubernetes objects,
+                because one team's invalid port must not stop the gateway for all teams.
+        """
         try:
-            await listen_for_admin(
-                self._admin_server, settings.admin_port, admin
-            )  # first, so that no listener takes it
+            # Open the admin port first, so that no listener can take it.
+            await listen_for_admin(self._admin_server, settings.admin_port, admin)
             self._started = True
             await self._open_ports()
             if self.port_errors and not self._from_kubernetes:
@@ -133,25 +148,25 @@ class GatewayListeners:
             raise
 
     async def reconfigure(self, sources: LoadedConfig, tls_contexts: TlsContexts) -> None:
-        """Leaves the connections to unchanged ports open."""
+        """Open and close ports to match a new configuration. Connections to unchanged ports stay open."""
         async with self._lock:
             self._desired_ports, self._is_trusted_proxy = (
                 _get_port_specs(sources),
                 build_network_matcher(sources.config.trusted_proxies),
             )
-            self._tls_contexts |= tls_contexts  # merge: a closing port still needs its certificate
+            self._tls_contexts |= tls_contexts  # merge: a draining port still needs its certificate
             if not self._started:
                 return
             for port_spec in self._servers.keys() - self._desired_ports:
                 server = self._servers.pop(port_spec)
-                server.stop_listening()  # now, because the port may be wanted with another protocol
+                server.stop_listening()  # immediately: the port may be reopened with another protocol
                 self._tasks.start(
                     server.close(PORT_DRAIN_TIMEOUT_SECONDS, IDLE_CLOSE_GRACE_SECONDS), f"close port {port_spec.port}"
                 )
             await self._open_ports()
 
     async def retry_failed_ports(self) -> None:
-        """Retries the ports that could not be opened."""
+        """Retry opening the ports listed in `port_errors`."""
         async with self._lock:
             if self._started and self.port_errors:
                 await self._open_ports()
@@ -166,7 +181,7 @@ class GatewayListeners:
         self.port_errors = port_errors
 
     async def _open_port(self, port_spec: PortSpec) -> None:
-        """Raises PortUnavailableError."""
+        """Listen on one port at every address, or raise PortUnavailableError."""
         http2 = Http2Connection if port_spec.http2 else None
         server = self._servers[port_spec] = Server(self._limits, self._response_budget, self._connection_tracker, http2)
         server.body_budget = self._body_budget
@@ -188,8 +203,12 @@ class GatewayListeners:
     def _on_connection(
         self, port_spec: PortSpec, transport: asyncio.Transport, proxied_address: str | None
     ) -> ClientContext:
-        """`proxied_address` is the client address from the PROXY protocol. It counts only if the peer is trusted."""
-        peer = transport.get_extra_info("peername")  # None: the client has reset the connection already
+        """Identify the client of a new connection and choose its request handler.
+
+        `proxied_address` is the client address from the PROXY protocol header. It is used only if the peer is a trusted
+        proxy.
+        """
+        peer = transport.get_extra_info("peername")  # None if the client has already reset the connection
         address = "" if peer is None else str(peer[0]).partition("%")[0]
         trusted = self._is_trusted_proxy(address)
         if proxied_address is not None and trusted:
@@ -202,7 +221,7 @@ class GatewayListeners:
 
     async def close_app_ports(self, timeout: float) -> None:
         async with self._lock:
-            self._started = False  # no port is opened any more
+            self._started = False  # prevents further ports from being opened
         await asyncio.gather(*(server.close(timeout, IDLE_CLOSE_GRACE_SECONDS) for server in self._servers.values()))
 
     async def close(self, timeout: float) -> None:
@@ -211,14 +230,14 @@ class GatewayListeners:
 
 
 class _SniSslObject(ssl.SSLObject):
-    """The server's end of a TLS connection."""
+    """Server-side TLS connection that records the hostname from SNI."""
 
     sni_hostname = ""
-    """The SNI host, in lower case."""
+    """The SNI hostname, in lower case."""
 
 
 def _format_client_certificate(tls: ssl.SSLObject) -> bytes:
-    """The client's certificate as a `Client-Cert` value (RFC 9440)."""
+    """Return the client certificate as a `Client-Cert` header value (RFC 9440); empty if there is none."""
     der_bytes = tls.getpeercert(binary_form=True)
     return b"" if der_bytes is None else b":%b:" % b64encode(der_bytes)
 
@@ -231,7 +250,11 @@ def _get_port_specs(sources: LoadedConfig) -> set[PortSpec]:
 
 
 def load_tls_contexts(sources: LoadedConfig) -> TlsContexts:
-    """Raises InvalidSettingsError."""
+    """Load the listeners' certificates and return one TLS context for each TLS port.
+
+    Raises:
+        InvalidSettingsError: The TLS files of one or more listeners cannot be loaded.
+    """
     contexts_by_port: dict[int, dict[str, ssl.SSLContext]] = {}
     errors = []
     for index, listener in enumerate(sources.config.listeners):
@@ -248,11 +271,14 @@ def load_tls_contexts(sources: LoadedConfig) -> TlsContexts:
 
 
 def read_certificate_validities(sources: LoadedConfig) -> list[CertificateValidity]:
-    """The validity periods of all listeners' certificates, earliest expiry first."""
+    """Return the validity period of each listener's certificate, earliest expiry first.
+
+    Certificates that cannot be read or parsed are skipped.
+    """
     tls_listeners = [(item, item.tls.cert) for item in sources.config.listeners if item.tls is not None]
     if not tls_listeners:
         return []
-    from meshq.kube.certificates import parse_validity  # lazy: only TLS gateways should pay for its memory
+    from meshq.kube.certificates import parse_validity  # lazy import: saves memory on gateways without TLS
 
     validities = []
     for listener, cert in tls_listeners:
@@ -263,11 +289,11 @@ def read_certificate_validities(sources: LoadedConfig) -> list[CertificateValidi
 
 
 def _create_sni_context(contexts: Mapping[str, ssl.SSLContext], http2: bool) -> ssl.SSLContext:
-    """A context that picks one of `contexts` by SNI in each handshake. With `http2` it also offers h2 by ALPN."""
+    """Create a TLS context that selects one of `contexts` by SNI. With `http2`, it also offers h2 by ALPN."""
     hosts = HostnameMap(contexts)
 
     def select_context(connection: ssl.SSLObject, name: str | None, _: ssl.SSLContext) -> int | None:
-        assert isinstance(connection, _SniSslObject), "so says sslobject_class"
+        assert isinstance(connection, _SniSslObject), "guaranteed by sslobject_class below"
         connection.sni_hostname = (name or "").lower()
         selected = next(hosts.find(connection.sni_hostname), None)
         if selected is None:
@@ -280,14 +306,14 @@ def _create_sni_context(contexts: Mapping[str, ssl.SSLContext], http2: bool) -> 
         context.set_alpn_protocols(["h2", "http/1.1"] if http2 else ["http/1.1"])
     sni_context.sslobject_class = _SniSslObject
     sni_context.sni_callback = select_context
-    # OpenSSL takes the CAs from the chosen context, but the verify mode from this one. All listeners of a port have the
-    # same mode.
+    # OpenSSL takes the CAs from the selected context, but the verify mode from this one. All listeners on a port have
+    # the same verify mode.
     sni_context.verify_mode = next(iter(contexts.values())).verify_mode
     return sni_context
 
 
 def _is_valid_key_pair(cert: Path, key: Path) -> bool:
-    """Implements meshq.gateway.kube.controller.KeyPairValidator."""
+    """Return whether the certificate and key can be loaded together. Used as a `KeyPairValidator`."""
     try:
         load_server_files(ServerTlsFiles(cert, key))
     except OSError:
@@ -299,11 +325,26 @@ SIDECAR_ONLY_SETTINGS = (
     "api_token", "app_concurrency", "app_health", "app_host", "app_port", "app_timeout", "app_token", "dns_capture",
     "dns_port", "domain", "host_ports", "intercept", "origins", "passthrough", "port", "publish", "serves", "subscribe",
 )  # fmt: skip
-"""The settings that concern a sidecar's app or its loopback ports. A gateway has neither."""
+"""Settings for a sidecar's app or its loopback ports. A gateway has neither, so it ignores them."""
 
 
 class Gateway:
-    """One replica. `settings` are a sidecar's, without an app; `addresses` are those to listen on. Raises InvalidSettingsError."""
+    """One gateway replica.
+
+    Args:
+        sources: The gateway configuration.
+        addresses: IP addresses to listen on.
+        settings: Sidecar settings. Those in `SIDECAR_ONLY_SETTINGS` are ignored with a warning.
+        broker: The message broker.
+        registry: The service registry.
+        store: Holds the results of `mode: async` requests and the shared rate limit usage.
+        clock: The time source.
+        spans: Records trace spans; None disables tracing.
+        account: Kubernetes service account. Required if the routes come from Kubernetes objects.
+
+    Raises:
+        InvalidSettingsError: A file that the configuration references is unreadable or invalid.
+    """
 
     def __init__(
         self,
@@ -318,9 +359,9 @@ class Gateway:
         tracer: Tracer | None = None,
         account: "ServiceAccount | None" = None,
     ) -> None:
-        """`account` is needed if the routes come from Kubernetes."""
         self._sources = sources
-        # Now, and not when `_watch_config` begins: the file may change during the start, which takes seconds.
+        # Fingerprint the files now, not when `_watch_config` starts: they may change during startup, which takes
+        # seconds.
         self._file_stamps = _get_file_stamps(sources.files)
         self._certificate_validities = read_certificate_validities(sources)
         self._account = account
@@ -367,9 +408,14 @@ class Gateway:
         self._proxy.set_max_pending(max_pending)
 
     async def start(self) -> None:
-        """Raises PortUnavailableError, KubernetesApiError."""
+        """Load the routes from Kubernetes if configured, start serving, and watch the configuration file.
+
+        Raises:
+            PortUnavailableError: A port cannot be opened.
+            KubernetesApiError: The initial listing of Kubernetes objects failed.
+        """
         if self._account is not None:
-            from meshq.adapters.kubernetes import KubernetesClient  # saves other gateways 6 MB
+            from meshq.adapters.kubernetes import KubernetesClient  # lazy import: saves 6 MB outside Kubernetes
 
             self._cluster = KubernetesClient(self._account)
             self._controller = KubernetesController(
@@ -383,7 +429,7 @@ class Gateway:
         await self.sidecar.start()
         if self._controller is not None:
             self._controller.start(self._get_replica_state)
-        self._tasks.start(self._watch_config(), "follow the file")
+        self._tasks.start(self._watch_config(), "watch the configuration file")
 
     async def drain(self) -> None:
         await self.sidecar.drain()
@@ -399,7 +445,7 @@ class Gateway:
         await self._async_results.close()
 
     async def _apply_config(self, sources: LoadedConfig) -> None:
-        """Applies a new configuration, with the slow parts in a thread. Raises InvalidSettingsError."""
+        """Apply a new configuration, running the slow steps in a thread. Raises InvalidSettingsError."""
         tls_contexts = await asyncio.to_thread(load_tls_contexts, sources)
         self._proxy.rules = await asyncio.to_thread(compile_config, sources, self._guard_factory)
         self._certificate_validities = await asyncio.to_thread(read_certificate_validities, sources)
@@ -407,8 +453,10 @@ class Gateway:
         await self._listeners.reconfigure(sources, tls_contexts)
 
     def _get_replica_state(self) -> ReplicaState:
-        """The ready gateway with the lowest id writes statuses. One that is missing from its own picture never does,
-        because that picture is wrong.
+        """Return the state that the Kubernetes controller needs from this replica.
+
+        The leader, which writes object statuses, is the ready replica with the lowest instance ID. A replica that is
+        missing from its own registry snapshot is never the leader, because that snapshot is inaccurate.
         """
         services, settings = self.sidecar.watcher.snapshot.services, self._settings
         gateway_service = services.get(settings.service)
@@ -416,28 +464,32 @@ class Gateway:
         return ReplicaState(frozenset(services), self._listeners.port_errors, is_leader)
 
     def _format_expiry_warning(self) -> str:
-        """A warning about the certificates that are overdue for renewal; "" for none."""
+        """Return a warning about certificates that are overdue for renewal, or an empty string."""
         now = datetime.fromtimestamp(self._clock.mesh_ms() / 1000, UTC)
         overdue = [
-            f"{listener} (until {not_after:%Y-%m-%d})"
+            f"{listener} (expires {not_after:%Y-%m-%d})"
             for listener, not_before, not_after in self._certificate_validities
             if is_renewal_overdue(not_before, not_after, now)
         ]
         return f"renew the certificates of {abbreviate_list(overdue)}" if overdue else ""
 
     def _report_errors(self, *messages: str) -> None:
-        """Reports this gateway's faults to the mesh, for `meshq check` and the dashboard."""
+        """Publish this replica's errors in its instance metadata, for `meshq check` and the dashboard."""
         errors, watcher = [*messages, *self._listeners.port_errors.values()], self.sidecar.watcher
         if watcher.has_snapshot and (unknown_services := self._proxy.rules.services - watcher.snapshot.services.keys()):
             errors.append(
-                f"routes lead to services that the mesh has never seen: {abbreviate_list(sorted(unknown_services))}"
+                f"routes refer to services that are not in the registry: {abbreviate_list(sorted(unknown_services))}"
             )
         summary = "; ".join(filter(None, errors))[:MAX_REPORTED_ERROR_CHARS]
         if summary != self.sidecar.registration.instance.metadata.get("error", ""):
             self.sidecar.registration.set_metadata({"error": summary} if summary else {})
 
     async def _watch_config(self) -> None:
-        """Reloads the file when it changes. If the new file is faulty, reports why and keeps the old configuration."""
+        """Reload the configuration when its files change, and run other periodic maintenance.
+
+        An invalid configuration is reported, and the previous one stays in effect. Each poll also refreshes stale JWKS
+        key sets, retries ports that failed to open, and checks for expiring certificates.
+        """
         file, files, last_stamps, last_error = self._sources.file, self._sources.files, self._file_stamps, ""
         port_errors: Mapping[int, str] = {}
         expiry_warning = ""
@@ -448,12 +500,12 @@ class Gateway:
             await self._listeners.retry_failed_ports()
             for port, reason in self._listeners.port_errors.items():
                 if port_errors.get(port) != reason:
-                    logger.error("%s; trying again", reason)
+                    logger.error("%s; retrying", reason)
             port_errors = self._listeners.port_errors
             previous_warning, expiry_warning = expiry_warning, self._format_expiry_warning()
             if expiry_warning and expiry_warning != previous_warning:
                 logger.warning("%s", expiry_warning)
-            self._report_errors(last_error and f"{file} has changed and is not used: {last_error}", expiry_warning)
+            self._report_errors(last_error and f"failed to reload {file}: {last_error}", expiry_warning)
             stamps = _get_file_stamps(files)
             if stamps == last_stamps:
                 continue
@@ -462,7 +514,7 @@ class Gateway:
                 files = sources.files
                 error_message = ""
                 if (sources.config.kubernetes is None) is not (self._controller is None):
-                    error_message = "`kubernetes` was added or removed, which needs a restart"
+                    error_message = "`kubernetes` was added or removed, which requires a restart"
                 elif self._controller is not None:
                     self._controller.set_base_config(sources)
                 else:
@@ -471,9 +523,9 @@ class Gateway:
                 error_message = "; ".join(map(str, error.errors))
             last_stamps = {path: stamps.get(path) or get_file_fingerprint(path) for path in files}
             if error_message and error_message != last_error:
-                logger.error("%s has changed and is not used: %s", file, error_message)
+                logger.error("failed to reload %s: %s; keeping the previous configuration", file, error_message)
             elif not error_message:
-                logger.info("%s has changed and is used", file)
+                logger.info("reloaded configuration from %s", file)
             last_error = error_message
 
 

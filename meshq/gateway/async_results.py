@@ -1,7 +1,7 @@
-"""Serves the answers of `mode: async` at unguessable URLs.
+"""Status URLs for `mode: async`: signed, unguessable URLs from which clients fetch the app's response.
 
-Such a URL works on every host of the gateway, which turns an app's answer into a page that others can link to. So
-answers are served in a sandbox, without the site's origin, and cannot set cookies.
+A status URL works on every host of the gateway, which turns an app's response into a page that third parties can link
+to. Responses are therefore served in a CSP sandbox, without the site's origin, and cannot set cookies.
 """
 
 import json
@@ -35,10 +35,10 @@ from meshq.tasks import BackgroundTasks
 logger = logging.getLogger(__name__)
 
 SIGNATURE_BYTES, PRINCIPAL_HASH_BYTES = 16, 8
-UNKNOWN_REQUEST_MESSAGE = "there is no such request, or it is forgotten"
+UNKNOWN_REQUEST_MESSAGE = "the request is unknown or its result has expired"
 
 ResultFetcher = Callable[[str], Awaitable[HttpResponse]]
-"""Returns a durable call's answer or its pending status, by the call's id. Raises StoreUnavailableError."""
+"""Returns a durable call's response or pending status, given its message ID. Raises StoreUnavailableError."""
 
 _ALLOW_ANY_ORIGIN = CorsPolicy(
     Cors.model_validate(
@@ -48,7 +48,7 @@ _ALLOW_ANY_ORIGIN = CorsPolicy(
 _PRIVACY_HEADERS = [(b"Cache-Control", b"no-store"), (b"Referrer-Policy", b"no-referrer")]
 _SANDBOX_CSP = b"sandbox allow-downloads allow-forms allow-popups allow-popups-to-escape-sandbox allow-scripts"
 _IMMEDIATE_REFRESH = '<meta http-equiv="refresh" content="0; url={url}">'
-"""For the page that answers a POST, so that back, forward and reload fetch the answer instead of posting again."""
+"""Redirects from the response to a POST, so that back, forward and reload fetch the result instead of resubmitting."""
 _NOSCRIPT_REFRESH = '<noscript><meta http-equiv="refresh" content="5; url={url}"></noscript>'
 _PROGRESS_PAGE = Path(__file__).with_name("progress.html").read_text("utf-8")
 _INLINE_CSP_HASHES = " ".join(
@@ -57,15 +57,18 @@ _INLINE_CSP_HASHES = " ".join(
 )
 _PROGRESS_PAGE_HEADERS = [
     (b"Content-Type", b"text/html; charset=utf-8"),
-    (
-        b"Content-Security-Policy",
-        f"default-src {_INLINE_CSP_HASHES}; connect-src 'self'; img-src 'self'".encode(),
-    ),  # the site's icon
+    # img-src allows the site's favicon.
+    (b"Content-Security-Policy", f"default-src {_INLINE_CSP_HASHES}; connect-src 'self'; img-src 'self'".encode()),
 ]
 
 
 class AsyncResults:
-    """`secret` signs the URLs and must be the same on all replicas."""
+    """Issues status URLs for `mode: async` requests and serves their results.
+
+    Args:
+        fetch_result: Looks up the outcome of a durable call.
+        secret: Key that signs the URLs. It must be the same on all replicas.
+    """
 
     def __init__(self, fetch_result: ResultFetcher, secret: bytes) -> None:
         self._fetch_result = fetch_result
@@ -78,8 +81,15 @@ class AsyncResults:
     def build_accepted_response(
         self, accepted: HttpResponse, status_path: bytes, principal: str, limiter_id: str, request_headers: Headers
     ) -> HttpResponse:
-        """The 202 for the client, from the mesh's response `accepted`. `owner` and `limiter_id` come from AccessGuard;
-        `request_headers` holds the request's headers.
+        """Build the 202 response that gives the client its status URL.
+
+        Args:
+            accepted: The mesh's response to the durable call, which carries the message ID.
+            status_path: Path prefix of status URLs.
+            principal: The only client that may fetch the result, from `AccessGuard.get_principal`. If empty, the URL
+                alone grants access.
+            limiter_id: The `AccessGuard.limiter_id` of the rule's guard, or an empty string.
+            request_headers: The client's request headers. Browsers get a progress page, other clients get JSON.
         """
         message_id = (get_header(accepted.headers, b"meshq-message-id") or b"").decode()
         token = f"{message_id}.{self._sign(principal, PRINCIPAL_HASH_BYTES)}" if principal else message_id
@@ -97,14 +107,24 @@ class AsyncResults:
         return HttpResponse(202, [(b"Content-Type", b"application/json"), *headers], json.dumps(body).encode() + b"\n")
 
     def _sign(self, text: str, size: int = SIGNATURE_BYTES) -> str:
-        """Apps and logs know a call's id, so the URL also needs this signature, which only the client gets."""
+        """Return a keyed hash of `text`, in hex.
+
+        Message IDs are visible to apps and in logs, so a status URL also contains this signature, which only the client
+        receives.
+        """
         return blake2b(b"status " + text.encode(), digest_size=size, key=self._secret).hexdigest()
 
     def handle_status_request(
         self, exchange: HttpExchange, rules: CompiledConfig, path: bytes, client: str, reservation: object = None
     ) -> None:
-        """Answers a request for an answer URL. `path` begins with `rules.status_path`, and `client` comes from
-        `client_of`. `reservation` is kept alive until the response is sent.
+        """Respond to a request for a status URL.
+
+        Args:
+            exchange: The request to respond to.
+            rules: The current configuration.
+            path: The normalised request path, which starts with `rules.status_path`.
+            client: The client's address, as returned by `get_client_id`.
+            reservation: The request's capacity reservation, kept alive until the response is sent.
         """
         request, path_suffix = exchange.request, path[len(rules.status_path) :]
         token, signature = path_suffix[: -2 * SIGNATURE_BYTES].decode("latin-1"), path_suffix[-2 * SIGNATURE_BYTES :]
@@ -114,7 +134,7 @@ class AsyncResults:
         if request.method == b"OPTIONS" and get_header(request.headers, b"access-control-request-method"):
             exchange.respond(_ALLOW_ANY_ORIGIN.build_preflight_response(request.headers))
         elif request.method not in READ_METHODS:
-            _respond(exchange, method_not_allowed_response(b"GET, HEAD", "send GET for the answer to a request"))
+            _respond(exchange, method_not_allowed_response(b"GET, HEAD", "use GET to fetch the result of a request"))
         elif not compare_digest(signature, self._sign(token).encode()):
             _respond(exchange, not_found_response(UNKNOWN_REQUEST_MESSAGE))
         elif principal_hash and guard is not None and (rate_limited := guard.check_failed_attempts(client)) is not None:
@@ -129,13 +149,14 @@ class AsyncResults:
         else:
             url = path.decode("latin-1")
             self._tasks.start(
-                self._respond_with_result(exchange, message_id, url, reservation), "tell a client of its request"
+                self._respond_with_result(exchange, message_id, url, reservation),
+                "serve the result of an async request",
             )
 
     def _check_principal(
         self, principal_hash: str, headers: Headers, guards: Iterable[AccessGuard]
     ) -> HttpResponse | None:
-        """The refusal, unless the client is the `owner` that the URL names."""
+        """Return None if the request authenticates as the principal in the URL, otherwise a rejection."""
         rejection = not_found_response(UNKNOWN_REQUEST_MESSAGE)
         for guard in guards:
             client = guard.get_principal(headers)
@@ -151,8 +172,8 @@ class AsyncResults:
         try:
             response = await self._fetch_result(message_id)
         except StoreUnavailableError as store_error:
-            logger.warning("the answer to %s cannot be read: %s", message_id, store_error)
-            response = Problem(Code.UNAVAILABLE, "answers cannot be read now: try again later").as_response()
+            logger.warning("failed to read the result of message %s: %s; responding with 503", message_id, store_error)
+            response = Problem(Code.UNAVAILABLE, "the result store is unavailable: retry later").as_response()
             error = ""
         else:
             error = get_error_code(response)
@@ -168,14 +189,14 @@ class AsyncResults:
 
 
 def _respond(exchange: HttpExchange, response: HttpResponse) -> None:
-    """Responds with CORS headers that allow any origin."""
+    """Send the response with CORS headers that allow any origin."""
     exchange.respond(
         response._replace(headers=strip_cors_headers(response.headers) + _ALLOW_ANY_ORIGIN.build_headers(None))
     )
 
 
 def _sandbox_headers(headers: Headers) -> Headers:
-    """Changes the headers so that an HTML answer cannot harm the site that serves it."""
+    """Drop cookies and add a CSP sandbox, so that an HTML response cannot attack the site that serves it."""
     sandboxed = [pair for pair in headers if pair[0].lower() != b"set-cookie"]
     content_types = [value.lower() for name, value in sandboxed if name.lower() == b"content-type"]
     if content_types != [b"application/pdf"]:  # PDF viewers in browsers do not run in a sandbox
@@ -184,12 +205,12 @@ def _sandbox_headers(headers: Headers) -> Headers:
 
 
 def _accepts_html(headers: Headers) -> bool:
-    """Browsers name HTML first."""
+    """Return whether the client appears to be a browser, which lists `text/html` first in `Accept`."""
     return (get_header(headers, b"accept") or b"").lower().startswith(b"text/html")
 
 
 def _render_progress_page(url: str, headers: Headers, refresh: str) -> HttpResponse:
-    """The page for a request that is not done yet. Its answer will be at `url`."""
+    """Render the HTML progress page for a pending request whose status URL is `url`."""
     other_headers = [pair for pair in headers if pair[0].lower() != b"content-type"]
     page = _PROGRESS_PAGE.replace("{refresh}", refresh).replace("{url}", escape(url))
     return HttpResponse(202, [*_PROGRESS_PAGE_HEADERS, *other_headers], page.encode())

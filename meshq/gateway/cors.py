@@ -5,6 +5,8 @@ from meshq.gateway.config import Cors
 
 
 class CorsPolicy:
+    """Builds the CORS response headers for one `cors` filter."""
+
     def __init__(self, cors: Cors) -> None:
         self._allow_any_origin = "*" in cors.allow_origins
         self._exact_origins = frozenset(origin.encode() for origin in cors.allow_origins if "*" not in origin)
@@ -17,7 +19,7 @@ class CorsPolicy:
         self._max_age = b"%d" % cors.max_age
 
     def _is_allowed_origin(self, origin: bytes) -> bool:
-        """`*` matches every web origin, but not `null`, the origin of files and sandboxed frames."""
+        """Return whether `origin` is allowed. `*` does not match `null`, the origin of files and sandboxed frames."""
         return (
             (self._allow_any_origin and origin.startswith((b"http://", b"https://")))
             or origin in self._exact_origins
@@ -28,7 +30,10 @@ class CorsPolicy:
         )
 
     def build_headers(self, origin: bytes | None) -> Headers:
-        """The CORS headers for a response. Caches need `Vary` even if the origin is absent or not allowed."""
+        """Return the CORS headers for a response, given the request's `Origin` header.
+
+        If the origin is absent or not allowed, `Vary: Origin` is still returned, because caches need it.
+        """
         if self._allow_any_origin and not self._allow_credentials:
             cors_headers = [(b"Access-Control-Allow-Origin", b"*")]
         elif origin is not None and self._is_allowed_origin(origin):
@@ -42,7 +47,7 @@ class CorsPolicy:
         return cors_headers
 
     def build_preflight_response(self, headers: Headers) -> HttpResponse:
-        """Answers a preflight request. With `*`, the requested method or headers are allowed."""
+        """Build the response to a preflight request. A `*` allows whichever method or headers were requested."""
         cors_headers = self.build_headers(get_header(headers, b"origin"))
         if cors_headers[0][0] == b"Vary":
             return HttpResponse(204, cors_headers)
@@ -63,5 +68,5 @@ class CorsPolicy:
 
 
 def strip_cors_headers(headers: Headers) -> Headers:
-    """Removes the app's own CORS headers, because browsers reject duplicates."""
+    """Remove the app's own CORS headers, because browsers reject duplicates."""
     return [pair for pair in headers if not pair[0].lower().startswith(b"access-control-")]

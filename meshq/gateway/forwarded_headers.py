@@ -1,9 +1,12 @@
-"""Tells apps who the client is: `X-Forwarded-For`, `-Host`, `-Port`, `-Proto`, `Forwarded` (RFC 7239) and `Client-Cert`
-(RFC 9440).
+"""Sets the headers that identify the original client to the app.
 
-Any client could send these fields, so they are accepted only from trusted proxies. Fields whose names contain anything
-but letters, digits and hyphens are dropped, as nginx does: apps behind WSGI, CGI or PHP take `X_Forwarded_For` or
-`X.Forwarded.For` for `X-Forwarded-For`, so a client could forge the gateway's fields."""
+These are `X-Forwarded-For`, `-Host`, `-Port` and `-Proto`, `Forwarded` (RFC 7239) and `Client-Cert` (RFC 9440). Any
+client could send them, so incoming values are accepted only from trusted proxies.
+
+As in nginx, headers whose names contain anything but letters, digits and hyphens are dropped. WSGI, CGI and PHP apps
+treat `X_Forwarded_For` or `X.Forwarded.For` as `X-Forwarded-For`, so a client could otherwise forge the gateway's
+headers.
+"""
 
 from collections.abc import Callable, Iterable
 from functools import lru_cache
@@ -20,13 +23,13 @@ _GENERATED_HEADERS = frozenset(
 _CLIENT_CERT_HEADERS = frozenset({b"client-cert", b"client-cert-chain"})
 
 MAX_CACHED_HOST_BYTES = 260
-"""The longest `host:port` to cache, in bytes, because clients can send any host."""
+"""Maximum length of a `host:port` value used as a cache key. Clients control the value, so it must be bounded."""
 
 Networks = Iterable[IPv4Network | IPv6Network]
 
 
 class Peer(NamedTuple):
-    """The other end of a connection."""
+    """The remote end of a connection: a client or a proxy."""
 
     address: str
     is_tls: bool
@@ -34,11 +37,14 @@ class Peer(NamedTuple):
     certificate: bytes = b""
     """The value for `Client-Cert`, if the peer presented a certificate."""
     sni_hostname: str = ""
-    """The SNI host, in lower case."""
+    """The SNI hostname, in lower case."""
 
 
 def build_network_matcher(networks: Networks) -> Callable[[str], bool]:
-    """Returns a test for whether an address is in one of the networks. A malformed address is in none."""
+    """Return a predicate that tests whether an IP address is in one of `networks`.
+
+    A malformed address never matches.
+    """
     network_list = tuple(networks)
 
     @lru_cache(maxsize=1024)
@@ -53,6 +59,8 @@ def build_network_matcher(networks: Networks) -> Callable[[str], bool]:
 
 
 class ForwardingInfo(NamedTuple):
+    """A request's headers with the forwarding headers set, and the original client's address and scheme."""
+
     headers: Headers
     client: str
     """The nearest address in the chain that is not a trusted proxy."""
@@ -63,7 +71,14 @@ class ForwardingInfo(NamedTuple):
 def set_forwarded_headers(
     headers: Headers, peer: Peer, host: bytes, is_trusted_proxy: Callable[[str], bool]
 ) -> ForwardingInfo:
-    """Sets the forwarding headers. `host` is the request's Host."""
+    """Replace the forwarding headers of a request, or extend them if the peer is a trusted proxy.
+
+    Args:
+        headers: The request headers. The list is not modified.
+        peer: The remote end of the connection.
+        host: The request's Host header.
+        is_trusted_proxy: Tests whether an IP address belongs to a trusted proxy.
+    """
     new_headers: Headers = []
     received: dict[bytes, bytes] = {}
     for pair in headers:
@@ -97,7 +112,10 @@ def set_forwarded_headers(
 
 @lru_cache(maxsize=1024)
 def _build_first_hop_headers(peer: Peer, host: bytes) -> tuple[tuple[bytes, bytes], ...]:
-    """The headers for a direct client. Only here is the peer's certificate passed on: a proxy's is not the client's."""
+    """Build the forwarding headers for a client that is connected directly.
+
+    Only this path forwards the peer's certificate, because a proxy's certificate does not identify the client.
+    """
     address, proto = peer.address.encode(), b"https" if peer.is_tls else b"http"
     forwarded = b'for=%b;host="%b";proto=%b' % (_format_node(address), host, proto)
     cert_headers = ((b"Client-Cert", peer.certificate),) if peer.certificate else ()
@@ -130,7 +148,7 @@ def _find_client_address(hops: list[bytes], is_trusted_proxy: Callable[[str], bo
 
 @lru_cache(maxsize=1024)
 def _classify_header(name: bytes) -> bytes | None:
-    """The lower-case name of a forwarding header; b"" for a header to drop, None for all others."""
+    """Return the lower-case name for a forwarding header, b"" for a header to drop, and None otherwise."""
     lower = name.lower()
     if lower.translate(None, _SAFE_NAME_CHARS) or lower == b"x-real-ip":
         return b""
@@ -139,7 +157,7 @@ def _classify_header(name: bytes) -> bytes | None:
 
 
 def split_port(host: bytes) -> tuple[bytes, bytes]:
-    """`shop.example:8080` -> `shop.example` and `8080`, or b"" where there is no port."""
+    """Split `shop.example:8080` into host and port. The port is empty if there is none."""
     name, colon, port = host.rpartition(b":")
     return (name, port) if colon and not port.endswith(b"]") else (host, b"")
 

@@ -1,4 +1,4 @@
-"""Bearer tokens (JWT), checked with the keys that their issuer publishes (JWKS)."""
+"""Verifies bearer tokens (JWT) against their issuer's public keys (JWKS)."""
 
 import json
 import logging
@@ -15,15 +15,21 @@ from meshq.gateway.config import TokenRules
 logger = logging.getLogger(__name__)
 
 CLOCK_LEEWAY_SECONDS = 30
-"""Seconds by which the issuer's clock may differ."""
+"""Allowed clock skew between the token issuer and the gateway."""
 REFRESH_INTERVAL_SECONDS, UNKNOWN_KEY_REFRESH_INTERVAL_SECONDS = 300.0, 5.0
-"""Seconds between fetches of published keys: normally, and after a token named an unknown key."""
+"""Intervals between JWKS downloads: the normal one, and the one after an unknown key ID or while no keys are loaded."""
 FETCH_TIMEOUT_SECONDS = 5.0
 MAX_JWKS_BYTES = 2**20
 
 
 class JwksKeySet:
-    """`source`: a file or an https URL. `clock` returns seconds."""
+    """The public keys of a token issuer.
+
+    Args:
+        source: File path or https URL of the JWKS document.
+        config_dir: Directory against which a file path is resolved.
+        clock: Returns the current time in seconds.
+    """
 
     def __init__(self, source: str, config_dir: Path, clock: Callable[[], float]) -> None:
         self._source = source
@@ -35,11 +41,11 @@ class JwksKeySet:
 
     @property
     def is_remote(self) -> bool:
-        """Whether the keys are at a URL."""
+        """Whether the keys are downloaded from a URL."""
         return self._source.startswith("https://")
 
     def _find_key(self, key_id: str | None) -> jwt.PyJWK | None:
-        """A token need not name the key if there is only one."""
+        """Return the key with this ID, or None. A token may omit the ID if the set has only one key."""
         if key_id is None and len(self._keys) == 1:
             return next(iter(self._keys.values()))
         key = self._keys.get(key_id)
@@ -48,7 +54,7 @@ class JwksKeySet:
 
     @property
     def is_stale(self) -> bool:
-        """Whether to `read` them again."""
+        """Whether the keys are due to be downloaded again. Always False for a file."""
         age = self._clock() - self._loaded_at
         return self.is_remote and age >= (
             UNKNOWN_KEY_REFRESH_INTERVAL_SECONDS
@@ -57,37 +63,48 @@ class JwksKeySet:
         )
 
     def load(self) -> None:
-        """May block for seconds. Raises OSError or ValueError, and then keeps the old keys."""
+        """Read or download the keys. May block for seconds. On failure, the previous keys stay in use.
+
+        Raises:
+            OSError: The file cannot be read, or the download failed.
+            ValueError: The document is not a valid JWKS.
+        """
         self._loaded_at, self._saw_unknown_key = self._clock(), False
         if self.is_remote:
             try:
                 with urllib.request.urlopen(self._source, timeout=FETCH_TIMEOUT_SECONDS) as response:
                     text = response.read(MAX_JWKS_BYTES)
             except HTTPException as error:
-                raise OSError(f"{self._source} broke off its answer, or it is not HTTP: {error!r}") from error
+                raise OSError(f"{self._source} sent a truncated or invalid HTTP response: {error!r}") from error
         else:
             text = (self._config_dir / self._source).read_bytes()
         try:
             keys = jwt.PyJWKSet.from_dict(json.loads(text)).keys
         except (jwt.PyJWTError, AttributeError) as error:
-            raise ValueError(f"{self._source} is no set of public keys (JWKS): {error}") from error
+            raise ValueError(f"{self._source} is not a valid JSON Web Key Set (JWKS): {error}") from error
         # A symmetric key would let anyone who can read the set forge tokens.
         self._keys = {key.key_id: key for key in keys if key.key_type != "oct"}
 
     def refresh(self) -> None:
-        """As `read`, but only logs a fault."""
+        """Reload the keys like `load`, but log a failure instead of raising it."""
         try:
             self.load()
         except (OSError, ValueError) as error:
-            logger.warning("the keys at %s cannot be read: %s; any old ones stay; trying again", self._source, error)
+            logger.warning(
+                "failed to load JWKS from %s: %s; keeping any previous keys and retrying", self._source, error
+            )
 
     def verify_token(self, token: bytes, rules: TokenRules) -> Mapping[str, Any] | str:
-        """The claims of the token, or what is wrong with it."""
+        """Verify a token's signature, expiry, issuer and audience.
+
+        Returns:
+            The token's claims, or a message that explains why it is invalid.
+        """
         try:
             key_id = jwt.get_unverified_header(token).get("kid")
             key = self._find_key(key_id)
             if key is None:
-                return "its key is not one of the issuer's"
+                return "the signing key is not in the issuer's JWKS"
             claims: Mapping[str, Any] = jwt.decode(
                 token,
                 key,

@@ -1,14 +1,16 @@
-"""Finds the rule that takes a request, by the precedence of the Gateway API (HTTPRoute v1):
+"""Finds the rule that matches a request, using the precedence of the Gateway API (HTTPRoute v1).
 
-1. the listener with the longest hostname that fits; those of its routes with the longest hostname come first
-2. an exact path, then a path pattern (only rules that reject have patterns), then the longest prefix
-3. a rule that names a method, then the most headers, then the most query parameters
-4. the first in the file
+1. The listener with the longest matching hostname; among its routes, those with the longest matching hostname.
+2. An exact path, then a path pattern (only a `RejectingRule` has patterns), then the longest prefix.
+3. A rule with a method condition, then the most header conditions, then the most query parameter conditions.
+4. The first rule in the configuration.
 
-Hosts and paths are found in dictionaries, so a thousand routes take no longer than ten.
+Hosts and paths are looked up in dictionaries, so matching is as fast with a thousand routes as with ten.
 
-Paths are compared as some apps read them: decoded, with runs of slashes and backslashes collapsed, and without `;x`. If
-the gateway compared only what was sent, `//admin`, `/%61dmin` and `/admin;x` would bypass the rules for `/admin`."""
+Paths are compared as some apps interpret them: percent-decoded, with runs of slashes and backslashes collapsed, and
+without path parameters (`;x`). If the gateway compared raw paths, `//admin`, `/%61dmin` and `/admin;x` would bypass the
+rules for `/admin`.
+"""
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -32,12 +34,14 @@ _PARAMETERS_OR_FRAGMENT = re.compile(rb";[^/#]*|#.*")
 _SLASHES = re.compile(rb"[/\\]+")
 _RAW_SLASHES = re.compile(rb"(?:/|\\|%2[Ff]|%5[Cc])+")
 MAX_HOST_CHARS = 253
-"""The longest DNS name, in characters."""
+"""Maximum length of a DNS name."""
 
 
 def normalize_path(path: bytes) -> bytes | None:
-    """Normalises a path (without query) for matching. None if it has a `.` or `..` segment, which apps may resolve in
-    different ways.
+    """Normalise a path (without query) for matching.
+
+    Returns:
+        The normalised path, or None if it has a `.` or `..` segment, because apps resolve those inconsistently.
     """
     if _NEEDS_NORMALIZING.search(path) is None:
         return path
@@ -46,20 +50,22 @@ def normalize_path(path: bytes) -> bytes | None:
 
 
 def normalize_path_leniently(path: bytes) -> bytes | None:
-    """Like `normalize_path`, but as the most lenient apps read a path: case, a trailing slash and a fragment do not count,
-    and `;x` is removed before decoding.
+    """Normalise a path as the most lenient apps would.
+
+    In addition to what `normalize_path` does, case, a trailing slash and a fragment are ignored, and path parameters
+    (`;x`) are removed before percent-decoding.
     """
     normalized = normalize_path(_PARAMETERS_OR_FRAGMENT.sub(b"", path))
     return None if normalized is None else fold_path(normalized)
 
 
 def fold_path(normalized: bytes) -> bytes:
-    """A normalised path in lower case and without a trailing slash."""
+    """Return a normalised path in lower case and without a trailing slash."""
     return normalized.lower().rstrip(b"/")
 
 
 def strip_prefix(path: bytes, prefix: bytes) -> bytes:
-    """The rest of the path, as sent, after a prefix that matches it."""
+    """Return the rest of the raw `path` after `prefix`, a normalised prefix that matches it."""
     if path.startswith(prefix) and _NEEDS_NORMALIZING.search(path) is None:
         return path[len(prefix) :]
     slashes = islice(_RAW_SLASHES.finditer(path), prefix.count(b"/"), None)
@@ -68,19 +74,21 @@ def strip_prefix(path: bytes, prefix: bytes) -> bytes:
 
 
 class RegexMatch(NamedTuple):
-    """A regular expression of a rule that rejects its requests. Dialects differ, so it matches too much rather than too
-    little: anywhere in the value, in any case, and always if it cannot be compiled.
+    """A regular expression condition of a `RejectingRule`.
+
+    Regex dialects differ, so the condition errs towards matching: it is unanchored and case-insensitive, and it matches
+    any value if the expression cannot be compiled.
     """
 
     part: Literal["path", "header", "query"]
     name: bytes
-    """The name of the query parameter, or of the header in lower case."""
+    """The query parameter name, or the lower-case header name."""
     expression: str
 
 
 @lru_cache(maxsize=4096)
 def _compile(expression: str) -> Callable[[str], bool]:
-    """Uses pydantic's engine, which takes linear time. With `re`, one request could block the gateway for minutes."""
+    """Compile a regex with pydantic's linear-time engine. With `re`, a request could block for minutes."""
     try:
         schema = core_schema.str_schema(pattern=f"(?is){expression}", regex_engine="rust-regex")
         return SchemaValidator(schema).isinstance_python
@@ -89,25 +97,24 @@ def _compile(expression: str) -> Callable[[str], bool]:
 
 
 class MatchConditions(NamedTuple):
-    """One of the matches of a rule."""
+    """One entry of a rule's `matches`, compiled for lookup."""
 
     path: bytes
-    """Normalised. A prefix has no trailing slash."""
+    """The normalised path. A prefix has no trailing slash."""
     exact: bool = False
     method: bytes = b""
     headers: NameValuePairs = ()
-    """Lower-case names and their values."""
+    """Lower-case header names and their required values."""
     query_params: NameValuePairs = ()
     patterns: tuple[RegexMatch, ...] = ()
 
 
 class RequestAttributes:
-    """The parts of a request that rules look at."""
+    """The parts of a request that rules match on. `path` must already be normalised."""
 
     __slots__ = ("_header_map", "_headers", "_query", "_query_params", "method", "path")
 
     def __init__(self, method: bytes, path: bytes, query: bytes, headers: Headers) -> None:
-        """`path` must be normalised."""
         self.method = method
         self.path = path
         self._query = query
@@ -116,7 +123,7 @@ class RequestAttributes:
         self._query_params: dict[bytes, bytes] | None = None
 
     def matches(self, conditions: MatchConditions) -> bool:
-        """Whether the method, headers, query and patterns match. The caller checks `conditions.path`."""
+        """Return whether the method, headers, query and patterns match. The caller checks `conditions.path`."""
         _, _, method, headers, query_params, patterns = conditions
         if method and method != self.method:
             return False
@@ -144,7 +151,7 @@ class RequestAttributes:
 
     @property
     def query_params(self) -> dict[bytes, bytes]:
-        """The first value of each parameter of the query."""
+        """The first value of each query parameter, by name."""
         if self._query_params is None:
             self._query_params = {}
             for pair in self._query.split(b"&"):
@@ -154,13 +161,15 @@ class RequestAttributes:
 
 
 class MatchedRule(NamedTuple, Generic[T]):
+    """The result of a route lookup: a rule and the path prefix by which it matched."""
+
     rule: T
     prefix: bytes
     """The prefix that matched; the whole path for an exact match."""
 
 
 class PathTable(Generic[T]):
-    """Rules of one host, in the order of the file."""
+    """The rules of one hostname, indexed by path. `rules` must be in configuration order."""
 
     def __init__(self, rules: Iterable[tuple[MatchConditions, T]]) -> None:
         self._exact: dict[bytes, list[tuple[MatchConditions, MatchedRule[T]]]] = {}
@@ -175,6 +184,7 @@ class PathTable(Generic[T]):
         self._prefix_lengths = sorted({len(prefix) for prefix in self._prefixes}, reverse=True)
 
     def find(self, request: RequestAttributes) -> MatchedRule[T] | None:
+        """Return the matching rule with the highest precedence, or None."""
         path = request.path
         for conditions, matched in self._exact.get(path, ()):
             if request.matches(conditions):
@@ -184,7 +194,7 @@ class PathTable(Generic[T]):
                 return matched
         for length in self._prefix_lengths:
             if path[length : length + 1] not in (b"/", b"") or length > len(path):
-                continue  # a prefix ends where a segment does
+                continue  # a prefix must end at a segment boundary
             for conditions, matched in self._prefixes.get(path[:length], ()):
                 if request.matches(conditions):
                     return matched
@@ -197,13 +207,13 @@ def _precedence_key(entry: tuple[MatchConditions, object]) -> tuple[bool, bool, 
 
 
 class HostnameMap(Generic[T]):
-    """Values by hostname. `*.example.com` stands for all names below example.com, "" for any host."""
+    """Maps hostnames to values. The key `*.example.com` matches all subdomains, and "" matches any host."""
 
     def __init__(self, values: Mapping[str, T]) -> None:
         self._values = {name.removeprefix("*"): value for name, value in values.items()}
 
     def find(self, host: str) -> Iterator[T]:
-        """Yields all matching values, the most specific first. `host` is in lower case and has no port."""
+        """Yield all matching values, the most specific first. `host` must be in lower case and have no port."""
         values = self._values
         if len(host) <= MAX_HOST_CHARS:
             if host in values and host:
@@ -218,7 +228,11 @@ class HostnameMap(Generic[T]):
 
 
 class RouteTable(Generic[T]):
-    """`ports`: port -> hostname of the listener -> hostname of the route -> rules."""
+    """All rules of a gateway, indexed by port, listener hostname, route hostname and path.
+
+    Args:
+        ports: Nested mapping: port -> listener hostname -> route hostname -> (conditions, rule) pairs.
+    """
 
     def __init__(self, ports: Mapping[int, Mapping[str, Mapping[str, Iterable[tuple[MatchConditions, T]]]]]) -> None:
         self._ports = {
@@ -233,7 +247,7 @@ class RouteTable(Generic[T]):
         self._get_path_tables = lru_cache(maxsize=1024)(partial(_find_path_tables, self._ports))
 
     def is_misdirected(self, port: int, sni_hostname: str, host: str) -> bool:
-        """Whether `host` belongs to another listener than `sni_hostname`, the host of the TLS handshake."""
+        """Return whether `host` selects a different listener than `sni_hostname` did in the TLS handshake."""
         listeners = self._ports.get(port)
         if listeners is None or sni_hostname == host:
             return False
@@ -241,6 +255,7 @@ class RouteTable(Generic[T]):
         return host_listener is not None and host_listener is not next(listeners.find(sni_hostname), None)
 
     def find(self, port: int, host: str, request: RequestAttributes) -> MatchedRule[T] | None:
+        """Return the matching rule with the highest precedence, or None. `host` is lower-case, without a port."""
         for path_table in self._get_path_tables(port, host if len(host) <= MAX_HOST_CHARS else ""):
             matched = path_table.find(request)
             if matched is not None:
@@ -251,6 +266,6 @@ class RouteTable(Generic[T]):
 def _find_path_tables(
     ports: Mapping[int, HostnameMap[HostnameMap[PathTable[T]]]], port: int, host: str
 ) -> tuple[PathTable[T], ...]:
-    listeners = ports.get(port)  # None: the port is being closed
+    listeners = ports.get(port)  # None while a removed port is draining
     listener = None if listeners is None else next(listeners.find(host), None)
     return () if listener is None else tuple(listener.find(host))

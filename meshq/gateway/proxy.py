@@ -1,7 +1,7 @@
-"""Handles a request from outside: finds its rule, applies the filters, and calls a service just as an app would.
+"""Handles an external request: finds its rule, applies the filters, and calls the service as an app would.
 
-Nothing from outside becomes a `Meshq-*` header, which would instruct the mesh. In the other direction, clients learn
-neither which instance answered nor why the mesh has no answer.
+External input never becomes a `Meshq-*` header, because those headers control the mesh. Responses reveal neither which
+instance handled the request nor the details of a mesh error.
 """
 
 import random
@@ -43,31 +43,37 @@ from meshq.messaging.caller import Caller
 from meshq.messaging.request_reply import MAX_SHARE_PER_SERVICE
 
 REQUEST_OVERHEAD_BYTES = 8 * 1024
-"""Bytes that a waiting request costs besides its headers and body: its connection and the mesh's state for it."""
+"""Memory that a pending request uses besides its headers and body: its connection and its call state."""
 
 
 class GatewayProxy:
-    """`memory`: bytes for requests that wait for their answers."""
+    """Routes external requests to mesh services.
+
+    Args:
+        rules: The initial configuration.
+        caller: Sends calls into the mesh.
+        async_results: Issues and serves the status URLs of `mode: async`.
+        max_pending_bytes: Memory budget for requests that are waiting for a response.
+    """
 
     def __init__(
         self, rules: CompiledConfig, caller: Caller, async_results: AsyncResults, max_pending_bytes: int
     ) -> None:
         self.rules = rules
-        """May be replaced at any time."""
+        """The current configuration. It may be replaced at any time."""
         self._caller = caller
         self.async_results = async_results
         self._memory = MemoryBudget(max_pending_bytes)
-        self._slots = MemoryBudget(0)  # requests, and not bytes
+        self._slots = MemoryBudget(0)  # counts requests instead of bytes
         self._slots_by_service: dict[str, MemoryBudget] = {}
-        """The places of each service. A service gets only part of all places, and a client only its share of that part.
-        """
+        """Pending-request slots per service. A service gets a share of all slots, and a client a share of those."""
         self.get_handler: Callable[[int, Peer], HttpHandler] = lru_cache(maxsize=1024)(
             lambda port, peer: partial(self._handle, port, peer)
         )
-        """Returns the handler for a connection to a listener's port. A load balancer's connections all share one."""
+        """Returns the request handler for a port and peer. Cached, so a load balancer's connections share one."""
 
     def set_max_pending(self, max_pending: int) -> None:
-        """Sets the limit on requests that wait for their answers."""
+        """Set the maximum number of requests that may be waiting for a response."""
         self._slots.max_bytes = max_pending
         for slots in self._slots_by_service.values():
             slots.max_bytes = ceil(max_pending * MAX_SHARE_PER_SERVICE)
@@ -80,19 +86,19 @@ class GatewayProxy:
             exchange.respond(error.problem.as_response())
 
     def _count_rejection(self, code: str) -> None:
-        """Counts a request that reached no service."""
+        """Record a metric for a request that was rejected before it reached a service."""
         self._caller.sender.metrics.record_call("unknown", "gateway", code, 0.0)
 
     def _route_request(self, port: int, peer: Peer, exchange: HttpExchange) -> None:
         request, rules = exchange.request, self.rules
         if request.method == b"CONNECT":
             raise problem_error(
-                Code.MISDIRECTED, "CONNECT is not supported: this is a gateway to some services, and no proxy"
+                Code.MISDIRECTED, "CONNECT is not supported: this is an ingress gateway, not a forward proxy"
             )
         path, separator, query = to_origin_form(request.target).partition(b"?")
         normalized = normalize_path(path)
         if normalized is None:
-            raise problem_error(Code.BAD_REQUEST, "the path has a segment . or ..: ask for the path that you mean")
+            raise problem_error(Code.BAD_REQUEST, "the path contains a . or .. segment: send the resolved path")
         if normalized.startswith(rules.status_path):
             client = get_client_id(set_forwarded_headers(request.headers, peer, b"", rules.is_trusted_proxy).client)
             reservation = self._reserve(_measure_headers(request.headers), client, "")
@@ -107,7 +113,7 @@ class GatewayProxy:
             and not rules.is_trusted_proxy(peer.address)
         ):
             self._count_rejection(Code.MISDIRECTED.value)
-            detail = f"this connection was made for {peer.sni_hostname}: open another one for this host"
+            detail = f"this connection was opened for {peer.sni_hostname}: open a new connection for this host"
             exchange.respond(problem_response(421, "Misdirected request", detail, Code.MISDIRECTED, retryable=True))
             return
         attributes = RequestAttributes(request.method, normalized, query, parsed_headers.headers)
@@ -120,7 +126,7 @@ class GatewayProxy:
                 return
         matched = rules.table.find(port, hostname, attributes)
         if matched is None:
-            raise problem_error(Code.UNKNOWN_SERVICE, "no route of this gateway takes this host, path and method")
+            raise problem_error(Code.UNKNOWN_SERVICE, "no route matches this host, path and method")
         if rules.lenient_table is not None:
             lenient = normalize_path_leniently(path)
             if lenient is None or _is_bypass(
@@ -130,7 +136,7 @@ class GatewayProxy:
                 ),
             ):
                 raise problem_error(
-                    Code.BAD_REQUEST, "the path is another spelling of a restricted path: use the exact one"
+                    Code.BAD_REQUEST, "the path is a non-canonical form of a restricted path: use the exact path"
                 )
         rule, prefix = matched
         headers, client, proto = set_forwarded_headers(parsed_headers.headers, peer, host, rules.is_trusted_proxy)
@@ -152,7 +158,7 @@ class GatewayProxy:
         backend = rule.choose_backend(random.random)
         if backend is None:
             no_backend = problem_response(
-                500, "No service", "the route of this request leads to no service", "internal"
+                500, "No service", "the matching route has no valid backend service", "internal"
             )
             _respond(exchange, rule, no_backend, request.headers)
             return
@@ -173,9 +179,9 @@ class GatewayProxy:
         request = exchange.request
         size = len(request.body or b"")
         if rule.max_body is not None and size > rule.max_body:
-            raise problem_error(Code.TOO_LARGE, f"the body is over the limit of {rule.max_body} bytes")
+            raise problem_error(Code.TOO_LARGE, f"the body exceeds the limit of {rule.max_body} bytes")
         principal = rule.guard.get_principal(request.headers) if rule.durable and rule.guard is not None else ""
-        if isinstance(principal, HttpResponse):  # the token has expired since it was admitted
+        if isinstance(principal, HttpResponse):  # the token expired after the request was admitted
             _respond(exchange, rule, principal, request.headers)
             return
         reservation = self._reserve(size + _measure_headers(parsed_headers.headers), client, backend.address.service)
@@ -211,7 +217,10 @@ class GatewayProxy:
         exchange.on_disconnect(self._caller.call(call, pending.on_response))
 
     def _reserve(self, size: int, client: str, service: str) -> "_RequestReservation":
-        """Reserves room for a waiting request. `service` is "" for a request to an answer URL. Raises ProblemError."""
+        """Reserve a slot and memory for a pending request, or raise ProblemError if a limit is reached.
+
+        `service` is empty for a request to a status URL.
+        """
         size += REQUEST_OVERHEAD_BYTES
         slots, service_slots = self._slots, self._slots_by_service.get(service)
         if service_slots is None:
@@ -222,13 +231,13 @@ class GatewayProxy:
         if has_slot and self._memory.has_capacity(size, client):
             return _RequestReservation(slots, service_slots, self._memory, size, client)
         if not (slots.has_capacity(1) and service_slots.has_capacity(1) and self._memory.has_capacity(size)):
-            raise problem_error(Code.UNAVAILABLE, "too many requests wait for their answers: try again later")
+            raise problem_error(Code.UNAVAILABLE, "too many pending requests: retry later")
         code = Code.UNAVAILABLE if has_slot else Code.OVERLOADED
-        raise problem_error(code, "too many requests of this client wait for their answers: try again later")
+        raise problem_error(code, "too many pending requests from this client: retry later")
 
 
 class _RequestReservation:
-    """Holds a waiting request's global place, its service's place and its bytes, until this object is freed."""
+    """Holds a pending request's gateway-wide slot, per-service slot and memory until it is garbage-collected."""
 
     __slots__ = ("_client", "_memory", "_service_slots", "_size", "_slots")
 
@@ -250,7 +259,7 @@ class _RequestReservation:
 
 @dataclass(slots=True, eq=False)
 class _PendingRequest:
-    """A request that was passed to a service. Kept small, because thousands may wait."""
+    """A forwarded request that is waiting for its response. Kept small, because there may be thousands."""
 
     proxy: GatewayProxy
     exchange: HttpExchange
@@ -258,9 +267,9 @@ class _PendingRequest:
     backend: Backend
     reservation: _RequestReservation
     principal: str
-    """The client that may fetch an async answer."""
+    """The principal that may fetch the result of a `mode: async` request."""
     headers: Headers
-    """The request's headers, if the answer depends on them."""
+    """The request headers, retained only if the response depends on them (CORS, `mode: async`)."""
 
     def on_response(self, response: HttpResponse) -> None:
         proxy, rule = self.proxy, self.rule
@@ -282,15 +291,18 @@ class _PendingRequest:
 
 
 def _is_bypass(matched: MatchedRule[CompiledRule], lenient: MatchedRule[CompiledRule] | None) -> bool:
-    """Whether a lenient app would read the request as one for a rule with another restriction: `/Admin` as `/admin`."""
+    """Return whether a lenient app would treat the request as one for a differently restricted rule.
+
+    For example, `/Admin` matches a public catch-all rule, but a case-insensitive app serves it as `/admin`.
+    """
     if lenient is None or lenient.rule.restriction in (None, matched.rule.restriction):
         return False
-    # Rules whose paths differ only in spelling are each meant as written.
+    # If two rules have paths that differ only in case or a trailing slash, each applies as written.
     return not matched.prefix or lenient.prefix != fold_path(matched.prefix)
 
 
 def _respond(exchange: HttpExchange, rule: CompiledRule, response: HttpResponse, request_headers: Headers) -> None:
-    """`asked` holds the request's headers."""
+    """Apply the rule's response header filter and CORS policy, and send the response."""
     headers = rule.response_change.apply(response.headers)
     if rule.cors is not None:
         headers = strip_cors_headers(headers) + rule.cors.build_headers(get_header(request_headers, b"origin"))
@@ -299,7 +311,7 @@ def _respond(exchange: HttpExchange, rule: CompiledRule, response: HttpResponse,
 
 def _measure_headers(headers: Headers) -> int:
     size = 0
-    for name, value in headers:  # quicker than sum()
+    for name, value in headers:  # faster than sum()
         size += len(name) + len(value)
     return size
 

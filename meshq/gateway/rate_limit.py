@@ -1,8 +1,8 @@
-"""Per-client rate limits, shared by all gateways of a service.
+"""Per-client rate limits, shared by all replicas of a gateway.
 
-No request waits for the store. A gateway decides locally, then reports its clients' usage and learns their totals. So a
-client that hits several gateways at once gets a few extra requests. While the store is unreachable, each gateway counts
-alone.
+Requests never wait for the store. Each replica decides locally, then reports its clients' usage to the store and
+receives their totals. A client that uses several replicas concurrently can therefore exceed its limit by a few
+requests. While the store is unavailable, each replica enforces the limits on its own.
 """
 
 import asyncio
@@ -22,16 +22,21 @@ from meshq.tasks import BackgroundTasks
 logger = logging.getLogger(__name__)
 
 MAX_TRACKED_CLIENTS = 100_000
-"""The most clients tracked per limit. Beyond that, the least recently seen is forgotten."""
+"""Maximum number of clients tracked per limiter. Beyond that, the least recently seen client is evicted."""
 MAX_SYNC_BATCH_CLIENTS = 1000
-"""The most clients in one call to the store."""
+"""Maximum number of clients in one request to the store."""
 SYNC_INTERVAL_SECONDS = 0.01
-"""Seconds between calls to the store."""
+"""Delay between requests to the store."""
 
 
 class RateLimiter:
-    """Allows each client `limit.requests` per `limit.per`, in a burst or spread out. `location` is the limit's location in
-    the file, and `name` appears in refusals.
+    """Token bucket that allows each client `limit.requests` per `limit.per`, in a burst or spread out.
+
+    Args:
+        limit: The rate limit.
+        location: Position of the limit in the configuration file. It is part of the store key.
+        name: Name of the limit in rejection responses.
+        shared_limits: Shares usage between replicas. If None, only this replica's requests are counted.
     """
 
     def __init__(
@@ -43,20 +48,27 @@ class RateLimiter:
         self._key_prefix = f"{location} {limit}"
         self._shared_limits = shared_limits
         self._refilled_at: dict[str, float] = {}
-        """Client -> when its full burst is available again; least recently seen first."""
+        """Client to the time at which its bucket is full again, least recently seen client first."""
 
     def check(self, client: str, now: float, consume: bool = True) -> HttpResponse | None:
-        """Counts one request, or returns a refusal with Retry-After. With `takes=False` it only checks."""
+        """Check a request against the limit.
+
+        Args:
+            client: The client's identity or address.
+            now: The current time, in seconds.
+            consume: Whether an allowed request counts against the limit.
+
+        Returns:
+            A 429 response with `Retry-After`, or None if the request is allowed.
+        """
         wait_seconds = self._consume(client, now) if consume else self._get_wait_seconds(client, now)
         if not wait_seconds:
             return None
         seconds = math.ceil(wait_seconds)
-        return Problem(
-            Code.OVERLOADED, f"{self._description}: come again in {seconds} s", retry_after=seconds
-        ).as_response()
+        return Problem(Code.OVERLOADED, f"{self._description}: retry in {seconds} s", retry_after=seconds).as_response()
 
     def _get_wait_seconds(self, client: str, now: float) -> float:
-        """Seconds until the client's next request is allowed."""
+        """Return the time until the client's next request is allowed; 0 if it is allowed now."""
         wait_seconds = (
             max(self._refilled_at.get(client, now), now) + self._seconds_per_request - now - self._period_seconds
         )
@@ -77,33 +89,40 @@ class RateLimiter:
         return wait_seconds
 
     def store_key(self, client: str) -> str:
-        """The client's key in the store, hashed so that it does not reveal the client."""
+        """Return the client's key in the store, hashed so that it does not reveal the client's identity."""
         return blake2b(f"{self._key_prefix} {client}".encode(), digest_size=16).hexdigest()
 
     def merge_usage(self, client: str, refilled_at: float) -> None:
-        """Merges in the client's usage at all gateways."""
+        """Merge in the client's usage across all replicas, given as the time at which its bucket is full again."""
         if client in self._refilled_at:
             self._refilled_at[client] = max(self._refilled_at[client], refilled_at)
 
 
 class SharedRateLimits:
-    """`clock` returns seconds."""
+    """Synchronises rate limit usage between gateway replicas through the store, in the background.
+
+    Args:
+        store: Holds the total usage of each client.
+        service: The gateway's service name.
+        clock: Returns the current time in seconds.
+    """
 
     def __init__(self, store: Store, service: str, clock: Callable[[], float]) -> None:
         self._store = store
         self._service = service
         self._clock = clock
         self._unsynced_usage: dict[tuple[RateLimiter, str], float] = {}
-        """The usage not yet reported to the store, in seconds."""
+        """Usage not yet reported to the store, in seconds of bucket refill time."""
         self._is_syncing = False
         self._last_error = ""
         self._tasks = BackgroundTasks()
 
     def record_usage(self, limiter: RateLimiter, client: str, seconds: float) -> None:
+        """Queue a client's usage, in seconds of bucket refill time, for the next report to the store."""
         self._unsynced_usage[limiter, client] = self._unsynced_usage.get((limiter, client), 0.0) + seconds
         if not self._is_syncing:
             self._is_syncing = True
-            self._tasks.start(self._sync_loop(), "count the requests of clients with other gateways")
+            self._tasks.start(self._sync_loop(), "synchronise rate limit usage")
 
     async def close(self) -> None:
         await self._tasks.close()
@@ -127,11 +146,11 @@ class SharedRateLimits:
             )
         except StoreUnavailableError as error:
             if not self._last_error:
-                logger.warning("each gateway counts alone how often clients come, until the store answers: %s", error)
+                logger.warning("failed to synchronise rate limits: %s; each replica enforces them separately", error)
             self._last_error = str(error)
             return
         if self._last_error:
-            logger.info("gateways count together again how often clients come")
+            logger.info("rate limits are synchronised between replicas again")
             self._last_error = ""
         now = self._clock()
         for store_key, (limiter, client) in by_store_key.items():

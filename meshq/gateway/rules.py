@@ -1,4 +1,4 @@
-"""The file's rules, prepared for serving: how each changes a request, and where it sends it."""
+"""Compiles the gateway configuration into the lookup tables and rules that serve requests."""
 
 from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
@@ -30,18 +30,21 @@ from meshq.settings import InvalidSettingsError, SettingError
 
 @dataclass(frozen=True, slots=True)
 class HeaderChange:
+    """A compiled header modifier: removes headers, then adds headers."""
+
     names_to_remove: frozenset[bytes] = frozenset()
-    """Lower-case names."""
+    """Header names, in lower case."""
     headers_to_add: tuple[tuple[bytes, bytes], ...] = ()
 
     def apply(self, headers: Headers) -> Headers:
+        """Return the modified headers. The input is never mutated, and is returned as is if the modifier is empty."""
         if self.names_to_remove:
             headers = [header for header in headers if header[0].lower() not in self.names_to_remove]
         return [*headers, *self.headers_to_add] if self.headers_to_add else headers
 
 
 def _compile_header_filters(filters: Sequence[BackendFilter]) -> tuple[HeaderChange, HeaderChange]:
-    """The header changes for the request and for the response."""
+    """Return the header changes for the request and for the response."""
     request = next(
         (rule_filter.request_header_modifier for rule_filter in filters if rule_filter.request_header_modifier), None
     )
@@ -61,21 +64,29 @@ def _compile_header_modifier(modifier: HeaderModifier | None) -> HeaderChange:
 
 @dataclass(frozen=True, slots=True)
 class Backend:
+    """The address of a backend service and its backend-specific header changes."""
+
     address: Address
     request_change: HeaderChange
     response_change: HeaderChange
 
 
 class CompiledRule:
-    """Without a `guard`, everybody may use the rule."""
+    """A routing rule prepared for serving requests.
+
+    Args:
+        route: The route that contains the rule.
+        rule: The rule as configured.
+        guard: Enforces access control. If None, access is unrestricted.
+    """
 
     def __init__(self, route: HttpRoute, rule: Rule, guard: AccessGuard | None = None) -> None:
         self.guard = guard
         self.name = "/".join(name for name in (route.name, rule.name) if name) or "gateway"
-        """For metrics."""
+        """The rule's name in metrics."""
         access = route.access if rule.access is None else rule.access
         self.restriction: AccessRules | Rule | None = None if access == AccessRules() else access
-        """What limits access: the access rules, or the rule itself if it rejects every request."""
+        """The access rules, the rule itself if it rejects every request, or None if access is unrestricted."""
         self.durable = rule.mode is ResponseMode.ASYNC
         self.timeout_ms = rule.timeouts.effective_ms
         self.max_body = rule.max_body
@@ -95,7 +106,14 @@ class CompiledRule:
         self._cumulative_weights = list(accumulate(entry.weight for entry in weighted))
 
     def choose_backend(self, random_fraction: Callable[[], float]) -> Backend | None:
-        """Picks a backend by weight; None if there is none or it is unresolved. `random_fraction` returns 0 to 1."""
+        """Choose a backend at random, by weight.
+
+        Args:
+            random_fraction: Returns a random number between 0 and 1.
+
+        Returns:
+            The backend, or None if the rule has no backends or the chosen one is unresolved.
+        """
         if len(self._backends) < 2:
             return self._backends[0] if self._backends else None
         index = bisect_right(self._cumulative_weights, random_fraction() * self._cumulative_weights[-1])
@@ -103,7 +121,7 @@ class CompiledRule:
 
 
 def rewrite_path(modifier: PathModifier | None, path: bytes, prefix: bytes) -> bytes:
-    """Applies the filter to `path`. `prefix` is the prefix that the rule matched."""
+    """Apply a path modifier to `path`. `prefix` is the path prefix that the rule matched."""
     if modifier is None:
         return path
     if modifier.replace_full_path is not None:
@@ -114,10 +132,10 @@ def rewrite_path(modifier: PathModifier | None, path: bytes, prefix: bytes) -> b
 
 
 def get_forwarded_prefix(modifier: PathModifier | None, prefix: bytes) -> bytes:
-    """The prefix for X-Forwarded-Prefix if the filter only strips it, so that the app can build links for its clients.
+    """Return the `X-Forwarded-Prefix` value, which lets the app build external links.
 
-    It is spelled as in the rule, not as the client sent it: behind `//;@evil.example/shop`, the app's `/login` would
-    link to another host.
+    The value is empty unless the modifier only strips the prefix. It comes from the rule, not from the request: with
+    the prefix `//;@evil.example/shop`, the app's link to `/login` would point to another host.
     """
     if modifier is None or modifier.replace_prefix_match is None or modifier.replace_prefix_match.strip("/"):
         return b""
@@ -125,8 +143,17 @@ def get_forwarded_prefix(modifier: PathModifier | None, prefix: bytes) -> bytes:
 
 
 def build_redirect_url(redirect: Redirect, host: bytes, proto: bytes, path: bytes, query: bytes) -> bytes:
-    """The URL of a redirect. `query` includes its `?`. The request's port is kept unless the redirect sets a port or a
-    scheme: 8080 would be wrong for https.
+    """Build the `Location` URL of a redirect.
+
+    The request's port is kept unless the redirect sets a port or a scheme (8080, for example, would be wrong for
+    https).
+
+    Args:
+        redirect: The redirect filter.
+        host: The request's Host header.
+        proto: The request's scheme.
+        path: The path, already rewritten.
+        query: The query string including its `?`, or empty.
     """
     name, port = split_port(host)
     scheme = proto if redirect.scheme is None else redirect.scheme.encode()
@@ -143,29 +170,35 @@ def build_redirect_url(redirect: Redirect, host: bytes, proto: bytes, path: byte
 
 @dataclass(frozen=True, slots=True)
 class CompiledConfig:
-    """One version of the file, prepared for serving."""
+    """One version of the gateway configuration, prepared for serving requests."""
 
     table: RouteTable[CompiledRule]
     is_trusted_proxy: Callable[[str], bool]
-    """Whether an address is that of a trusted proxy."""
+    """Tests whether an IP address belongs to a trusted proxy."""
     status_path: bytes
     guards_by_limiter_id: Mapping[str, AccessGuard]
-    """The guards of `mode: async` rules that have an address rate, by AccessGuard.limiter_id."""
+    """The guards of `mode: async` rules that set `addressRate`, by `AccessGuard.limiter_id`."""
     auth_guards: tuple[AccessGuard, ...] = ()
-    """The guards of `mode: async` rules, one for each way of authenticating clients."""
+    """The guards of `mode: async` rules, one for each distinct `AccessGuard.auth_realm`."""
     services: frozenset[str] = frozenset()
-    """The services that routes name."""
+    """The names of all backend services."""
     lenient_table: RouteTable[CompiledRule] | None = None
-    """`table` for lookups by `normalize_path_leniently`. None if all rules have the same restriction, so that none can be bypassed.
+    """A variant of `table` for paths from `normalize_path_leniently`, used to detect access control bypasses.
+
+    None if all rules have the same restriction, because there is then nothing to bypass.
     """
 
 
 _RulesByPort = dict[int, dict[str, dict[str, list[tuple[MatchConditions, CompiledRule]]]]]
-"""Port -> hostname of the listener -> hostname of the route -> rules."""
+"""Port -> listener hostname -> route hostname -> (conditions, rule) pairs."""
 
 
 def compile_config(sources: LoadedConfig, guard_factory: AccessGuardFactory) -> CompiledConfig:
-    """Raises InvalidSettingsError."""
+    """Build the route table and the access guards for a configuration.
+
+    Raises:
+        InvalidSettingsError: An `access` section references an unreadable or invalid file.
+    """
     config, identity_headers = sources.config, sources.config.identity_headers
     errors: list[SettingError] = []
 
@@ -237,7 +270,7 @@ def _build_lenient_table(ports: _RulesByPort) -> RouteTable[CompiledRule]:
 
 def _compile_match(match: Match) -> MatchConditions:
     path = normalize_path(match.path.value.encode())
-    assert path is not None, "the file was checked"
+    assert path is not None, "the path was validated when the configuration was parsed"
     exact = match.path.type == "Exact"
     return MatchConditions(
         path if exact else path.rstrip(b"/"),

@@ -1,1 +1,1 @@
-"""Kubernetes manifests: sidecar injection, broker permissions for services, and meshq's own programs."""
+"""Kubernetes support: sidecar injection, per-service credentials, cluster checks and the Helm chart."""

@@ -1,5 +1,4 @@
-"""Derives from the access policy the RabbitMQ and Redis users with their permissions and passwords, and the pods'
-Secrets and NetworkPolicies."""
+"""Renders an access policy as RabbitMQ and Redis users, and as Kubernetes Secrets and NetworkPolicies."""
 
 import hmac
 import re
@@ -24,21 +23,26 @@ SENTINEL_PORT = 26379
 
 
 class PasswordDeriver:
-    """Derives passwords from secrets, so none has to be stored and every run yields the same ones. The first secret
-    gives the current password; where a user can have several, those from the other secrets are valid too.
+    """Derives passwords from root secrets, so that none has to be stored and every run yields the same ones.
+
+    Args:
+        secrets: The root secrets. The first yields the current password. For users that can have several passwords
+            (Redis), those derived from the other secrets are valid too.
     """
 
     def __init__(self, secrets: Sequence[str]) -> None:
         self._secrets = secrets
 
     def derive(self, user: str) -> str:
+        """Return the user's current password."""
         return self.derive_all(user)[0]
 
     def derive_all(self, user: str) -> list[str]:
+        """Return one password for each root secret, the current one first."""
         return [_derive_secret(secret, f"meshq user\0{user}") for secret in self._secrets]
 
     def derive_control_settings(self) -> dict[str, str]:
-        """The control API's settings: the operator token, and the secrets that sign registration tokens."""
+        """Return the control API's settings: the operator token and the secrets that sign registration tokens."""
         token = _derive_secret(self._secrets[0], "meshq operators")
         return {"MESHQ_API_TOKEN": token, "MESHQ_CONTROL_SECRET": ",".join(self._secrets)}
 
@@ -48,7 +52,7 @@ def _derive_secret(secret: str, purpose: str) -> str:
 
 
 def build_broker_definitions(access: AccessPolicy, passwords: PasswordDeriver) -> Definitions:
-    """The definitions that the broker needs before the first sidecar starts."""
+    """Build the RabbitMQ definitions (shared topology, users, permissions) needed before any sidecar starts."""
     vhost = access.vhost
     result = definitions.topology_definitions(topology.shared_topology(), vhost) | definitions.permission_definitions(
         access.iter_permissions(), vhost
@@ -63,12 +67,12 @@ def build_broker_definitions(access: AccessPolicy, passwords: PasswordDeriver) -
 
 
 def redis_user(access: AccessPolicy, name: str) -> str:
-    """Redis has no virtual hosts, so user names are prefixed with the mesh."""
+    """Return the Redis user name. It is prefixed with the mesh name, because Redis has no virtual hosts."""
     return f"{access.mesh}.{name}"
 
 
 def build_redis_acls(access: AccessPolicy, passwords: PasswordDeriver, *, cluster: bool) -> dict[str, tuple[str, ...]]:
-    """User -> the arguments of `ACL SETUSER <name>`. They replace all earlier rights of the user."""
+    """Return the arguments of `ACL SETUSER <name>` for each Redis user. They replace the user's previous ACL."""
     rules_by_name = {name: service_acl_rules(access.mesh, name, cluster=cluster) for name in access.services}
     rules_by_name[OPERATOR_NAME] = mesh_acl_rules(access.mesh, cluster=cluster)
     users = {redis_user(access, name): rules for name, rules in rules_by_name.items()}
@@ -86,7 +90,10 @@ def build_redis_acls(access: AccessPolicy, passwords: PasswordDeriver, *, cluste
 def build_cluster_resources(
     access: AccessPolicy, passwords: PasswordDeriver, control_namespace: str
 ) -> list[dict[str, Any]]:
-    """A Secret for each service, one for `meshq control`, and the NetworkPolicies. `access` must have both URLs."""
+    """Build a Secret for each service, a Secret for `meshq control`, and the NetworkPolicies.
+
+    `access` must specify both the broker URL and the registry URL.
+    """
     resources = []
     for name, service in access.services.items():
         broker, registry = _build_server_urls(access, name, passwords)
@@ -121,7 +128,7 @@ def _build_secret(name: str, namespace: str, values: dict[str, str]) -> dict[str
 
 
 def _build_network_policy(access: AccessPolicy, network: Network, namespace: str) -> dict[str, Any]:
-    """Selects every pod with a sidecar. Limits only egress: callers from outside are not meshq's business."""
+    """Build the NetworkPolicy for all pods with a sidecar. It restricts only egress; ingress is out of scope."""
     dns = [{"port": 53, "protocol": protocol} for protocol in ("UDP", "TCP")]
     return {
         "apiVersion": "networking.k8s.io/v1",
@@ -145,28 +152,30 @@ def _build_egress_ports(url: str) -> list[dict[str, Any]]:
     default_port = SENTINEL_PORT if kind == "sentinel" else DEFAULT_PORTS[base]
     ports = {names.parse_host_port(host, default_port)[1] for host in rest.partition("/")[0].split(",")}
     if kind == "sentinel":
-        ports.add(DEFAULT_PORTS[base])  # for the master that the sentinels name
+        ports.add(DEFAULT_PORTS[base])  # for the master that Sentinel points to
     return [{"port": port, "protocol": "TCP"} for port in sorted(ports)]
 
 
-# --- RabbitMQ's messaging topology operator ---------------------------------------------------------------------------
+# --- RabbitMQ Messaging Topology Operator -----------------------------------------------------------------------------
 
 BUNDLED_RABBITMQ = "meshq-rabbitmq"
-"""The RabbitmqCluster of meshq's chart. Its administrator is the control API's user and must keep that role."""
+"""The RabbitmqCluster in meshq's chart. Its administrator is the control API's user, which must keep that role."""
 
 _SERVICE_URL = re.compile(r"amqps?://([a-z][a-z0-9-]*)(?:\.([a-z0-9-]+)(?:\.svc(?:\.[^:/]+)?)?)?(?::\d+)?(?:/.*)?")
 
 
 def build_topology_operator_resources(access: AccessPolicy, passwords: PasswordDeriver) -> list[dict[str, Any]]:
-    """The virtual host, users and permissions as resources of the operator, in the namespace of the RabbitmqCluster.
-    Raises InvalidSettingsError unless `broker` names that cluster's Service.
+    """Build Messaging Topology Operator resources for the virtual host, users and permissions.
 
-    The shared exchanges and queues are left out, because the operator cannot create internal exchanges. `meshq control`
-    declares them when it starts.
+    The resources are in the RabbitmqCluster's namespace. The shared exchanges and queues are omitted, because the
+    operator cannot create internal exchanges; `meshq control` declares them at startup.
+
+    Raises:
+        InvalidSettingsError: `access.broker` is not the URL of a RabbitmqCluster's Service.
     """
     service = _SERVICE_URL.fullmatch(access.broker)
     if service is None:
-        message = "name the Service of a RabbitmqCluster and its namespace, such as amqp://rabbitmq.infra"
+        message = "must name the Service of a RabbitmqCluster and its namespace, such as amqp://rabbitmq.infra"
         raise InvalidSettingsError([SettingError("broker", message)])
     cluster, namespace = service[1], service[2] or access.namespace
 
@@ -178,7 +187,7 @@ def build_topology_operator_resources(access: AccessPolicy, passwords: PasswordD
         return {"apiVersion": "rabbitmq.com/v1beta1", "kind": kind, "metadata": metadata(*names), "spec": spec}
 
     broker_definitions = build_broker_definitions(access, passwords)
-    # Deleting the resource must not delete all messages with it.
+    # `retain`, so that deleting the resource does not delete the virtual host and all its messages.
     resources = [build_resource("Vhost", access.mesh, name=access.vhost, deletionPolicy="retain")]
     users = {entry["name"]: entry["tags"] for entry in broker_definitions["users"]}
     if cluster == BUNDLED_RABBITMQ:

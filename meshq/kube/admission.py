@@ -1,4 +1,4 @@
-"""The webhook's answer for a new pod: a patch that adds the same sidecar as `meshq inject`."""
+"""Handles admission reviews for new pods, with a patch that adds the same sidecar as `meshq inject`."""
 
 import json
 import re
@@ -20,9 +20,11 @@ from meshq.kube.pod import (
 
 
 class AdmissionRequest(BaseModel):
+    """The `request` field of an AdmissionReview."""
+
     uid: str
     pod: dict[str, Any] = Field(alias="object")
-    """Not a model, because the patch must preserve fields that meshq does not know."""
+    """A plain dict instead of a model, because the patch must preserve fields that are unknown to meshq."""
 
     @field_validator("pod")
     @classmethod
@@ -40,11 +42,15 @@ class ReviewRequest(BaseModel):
 
 
 class Rejection(BaseModel):
+    """The reason for rejecting a pod, as a Kubernetes `Status`."""
+
     code: int = 422
     message: str
 
 
 class AdmissionResponse(BaseModel):
+    """The `response` field of an AdmissionReview."""
+
     uid: str
     allowed: bool = True
     status: Rejection | None = None
@@ -54,6 +60,8 @@ class AdmissionResponse(BaseModel):
 
 
 class ReviewResponse(BaseModel):
+    """The AdmissionReview that the webhook returns to the API server."""
+
     apiVersion: str = "admission.k8s.io/v1"
     kind: str = "AdmissionReview"
     response: AdmissionResponse
@@ -68,24 +76,29 @@ def admit(request: AdmissionRequest, defaults: SidecarDefaults) -> AdmissionResp
         injected = inject(pod, get_workload(pod), defaults)
     except InjectionError as error:
         if _has_mesh_metadata(pod["metadata"]):
-            status = Rejection(message=f"meshq cannot give this pod a sidecar: {error}")
+            status = Rejection(message=f"meshq cannot inject a sidecar into this pod: {error}")
             return AdmissionResponse(uid=uid, allowed=False, status=status)
-        return AdmissionResponse(uid=uid, warnings=[f"meshq: no sidecar: {error}"])
+        return AdmissionResponse(uid=uid, warnings=[f"meshq: sidecar not injected: {error}"])
     patch = json.dumps(list(build_json_patch(pod, injected.template))).encode()
     warnings = [f"meshq: {warning}" for warning in injected.warnings]
     return AdmissionResponse(uid=uid, patchType="JSONPatch", patch=b64encode(patch).decode(), warnings=warnings)
 
 
 def _has_mesh_metadata(metadata: dict[str, Any]) -> bool:
-    """A pod with meshq labels or annotations is useless without a sidecar. Others may just share the namespace."""
+    """Return whether the pod has meshq labels or annotations, and so depends on a sidecar.
+
+    Other pods may merely share a namespace that has injection enabled.
+    """
     return any(
         key.startswith(ANNOTATION_PREFIX) for field in ("labels", "annotations") for key in metadata.get(field) or ()
     )
 
 
 def get_workload(pod: dict[str, Any]) -> Workload:
-    """The workload that owns the pod. Kubernetes puts a ReplicaSet between a Deployment and its pods, and a Job between
-    a CronJob and its pods, each with a suffix on the name.
+    """Return the workload that owns the pod.
+
+    The pods of a Deployment are owned by a ReplicaSet, and those of a CronJob by a Job. The workload's name is that
+    owner's name without its generated suffix.
     """
     metadata = pod["metadata"]
     owner = next(
@@ -102,7 +115,7 @@ def get_workload(pod: dict[str, Any]) -> Workload:
 
 
 def build_json_patch(old: dict[str, Any], new: dict[str, Any], path: str = "") -> Iterator[dict[str, Any]]:
-    """A JSON Patch (RFC 6902) from `old` to `new`. Lists are replaced as a whole."""
+    """Yield the JSON Patch (RFC 6902) operations that turn `old` into `new`. Lists are replaced as a whole."""
     for name in {**old, **new}:
         pointer = f"{path}/{name.replace('~', '~0').replace('/', '~1')}"
         if name not in new:

@@ -1,7 +1,7 @@
-"""The webhook's own certificates: one authority shared by all replicas, which signs a certificate for each.
+"""The webhook's self-managed certificates: all replicas share a certificate authority (CA) that signs one for each.
 
-The API server trusts the authorities listed in the webhook's registration. A new authority is listed long before it
-signs anything, and an old one until it expires, so no replica ever presents a certificate that is not trusted.
+The API server trusts the CAs in the webhook configuration's `caBundle`. A new CA is added well before it signs
+anything, and an old one stays until it expires, so a replica never presents an untrusted certificate.
 """
 
 import re
@@ -19,15 +19,19 @@ CERTIFICATE_LIFETIME = timedelta(days=90)
 MAX_CLOCK_SKEW = timedelta(hours=1)
 """How far an API server's clock may lag. Certificates are backdated by this much."""
 CA_PROPAGATION_DELAY = timedelta(hours=1)
-"""The time within which every API server has read a changed registration."""
+"""Time within which every API server is assumed to have read a changed `caBundle`."""
 
 
 class PemPair(NamedTuple):
+    """A certificate and its private key, in PEM format."""
+
     cert: bytes
     key: bytes
 
 
 class IssuedCertificate(NamedTuple):
+    """A certificate and its private key."""
+
     cert: x509.Certificate
     key: ec.EllipticCurvePrivateKey
 
@@ -42,13 +46,13 @@ class IssuedCertificate(NamedTuple):
         return self.cert.not_valid_before_utc + MAX_CLOCK_SKEW
 
     def is_due_for_renewal(self, now: datetime) -> bool:
-        """Whether less than a third of its lifetime is left, so that it is due for renewal."""
+        """Return whether less than a third of the certificate's lifetime remains."""
         not_after = self.cert.not_valid_after_utc
         return now > not_after - (not_after - self.issued_at) / 3
 
 
 def rotate_authorities(authorities: Sequence[IssuedCertificate], now: datetime) -> list[IssuedCertificate]:
-    """The unexpired authorities in `found`, plus a new one if the last is due for renewal. The newest comes last."""
+    """Return the unexpired CAs, oldest first, plus a new CA if none is left or the newest is due for renewal."""
     unexpired = [authority for authority in authorities if authority.cert.not_valid_after_utc > now]
     if not unexpired or unexpired[-1].is_due_for_renewal(now):
         unexpired.append(_issue(f"meshq webhook {now:%Y-%m-%d}", now, CA_LIFETIME))
@@ -56,7 +60,7 @@ def rotate_authorities(authorities: Sequence[IssuedCertificate], now: datetime) 
 
 
 def select_signer(authorities: Sequence[IssuedCertificate], now: datetime) -> IssuedCertificate:
-    """The newest authority that every API server knows."""
+    """Return the newest CA that has propagated to every API server, or the oldest CA if none has."""
     return next(
         (authority for authority in reversed(authorities) if now >= authority.issued_at + CA_PROPAGATION_DELAY),
         authorities[0],
@@ -64,18 +68,22 @@ def select_signer(authorities: Sequence[IssuedCertificate], now: datetime) -> Is
 
 
 def issue_server_certificate(authority: IssuedCertificate, host: str, now: datetime) -> IssuedCertificate:
-    """A server certificate for `host`."""
+    """Issue a server certificate for `host`, signed by `authority`."""
     return _issue(host, now, CERTIFICATE_LIFETIME, authority)
 
 
 def parse_validity(cert: bytes) -> tuple[datetime, datetime]:
-    """The validity period of the first certificate in a PEM file. Raises ValueError."""
+    """Return (not before, not after) of the first certificate in PEM data.
+
+    Raises:
+        ValueError: The data contains no valid certificate.
+    """
     certificate = x509.load_pem_x509_certificate(cert)
     return certificate.not_valid_before_utc, certificate.not_valid_after_utc
 
 
 def _issue(name: str, now: datetime, lifetime: timedelta, issuer: IssuedCertificate | None = None) -> IssuedCertificate:
-    """Issues a self-signed authority if `issuer` is None."""
+    """Issue a certificate for `name`, or a self-signed CA if `issuer` is None."""
     key = ec.generate_private_key(ec.SECP256R1())
     signing_key = key if issuer is None else issuer.key
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name[:64])])
@@ -97,19 +105,19 @@ def _issue(name: str, now: datetime, lifetime: timedelta, issuer: IssuedCertific
     return IssuedCertificate(builder.sign(signing_key, hashes.SHA256()), key)
 
 
-# --- as PEM -----------------------------------------------------------------------------------------------------------------
+# --- Storage in a Secret ----------------------------------------------------------------------------------------------
 
 CA_CERT_FIELD, CA_KEY_FIELD = "ca.crt", "ca.key"
 
 
 def to_secret(authorities: Sequence[IssuedCertificate]) -> dict[str, bytes]:
-    """The authorities as values of the Secret."""
+    """Encode the CAs as the data of a Secret."""
     pairs = [authority.pem for authority in authorities]
     return {CA_CERT_FIELD: b"".join(pair.cert for pair in pairs), CA_KEY_FIELD: b"".join(pair.key for pair in pairs)}
 
 
 def from_secret(values: Mapping[str, bytes]) -> list[IssuedCertificate]:
-    """[] if the Secret is empty or holds something else."""
+    """Decode the CAs from a Secret's data. Return an empty list if the data is missing or invalid."""
     keys = re.findall(rb"-----BEGIN .*?-----END [A-Z ]+-----\n", values.get(CA_KEY_FIELD, b""), re.DOTALL)
     try:
         certs = x509.load_pem_x509_certificates(values.get(CA_CERT_FIELD, b""))

@@ -1,5 +1,6 @@
-"""Checks that a Kubernetes cluster can run a mesh, and that every pod that should have a sidecar has one. Turns the API
-server's answers into findings, without I/O.
+"""Cluster checks of `meshq check`: whether the cluster can run a mesh, and whether pods have their sidecars.
+
+The functions turn API server responses into findings and perform no I/O.
 """
 
 from collections import Counter
@@ -18,34 +19,36 @@ from meshq.core.diagnostics.findings import (
 from meshq.kube.pod import INJECTED_ANNOTATION, is_disabled
 
 MIN_NATIVE_SIDECAR_VERSION = (1, 29)
-"""The first version with native sidecars, which stop after the app."""
+"""The first Kubernetes version with native sidecar containers, which stop after the app."""
 MAX_PENDING_AGE = timedelta(minutes=2)
 CRASH_LOOP_REASON = "CrashLoopBackOff"
 
 KubeResource = Mapping[str, Any]
-"""A resource in the API server's JSON."""
+"""A Kubernetes resource, as JSON from the API server."""
 
 
 class DryRunResult(NamedTuple):
     """The result of creating a pod in a dry run."""
 
     sidecar_version: str
-    """The version of the injected sidecar; "" for none."""
+    """The version of the injected sidecar; empty if none was injected."""
     error: str
-    """The API server's objection."""
+    """The API server's error message, if it rejected the pod."""
 
 
 class ClusterFacts(NamedTuple):
+    """The cluster state that `check_cluster` evaluates."""
+
     version: KubeResource
     injection_namespaces: list[str]
     """Namespaces whose pods should have sidecars."""
     webhook: KubeResource | None
     dry_run: DryRunResult | None
-    """None where there is no webhook."""
+    """None if the webhook is not installed."""
     ca_expires_at: datetime | None
-    """When the webhook's last certificate authority expires."""
+    """Expiry time of the webhook's last CA certificate."""
     component_pods: list[KubeResource]
-    """Pods of `meshq install`."""
+    """Pods of the components that `meshq install` deploys."""
     injected_pods: list[KubeResource]
     """Pods with a sidecar."""
     uninjected_pods: list[KubeResource]
@@ -53,7 +56,7 @@ class ClusterFacts(NamedTuple):
 
 
 def get_excluded_namespaces(webhook: KubeResource | None) -> set[str]:
-    """Namespaces that the webhook never looks at, whatever their labels say."""
+    """Return the namespaces that the webhook's `namespaceSelector` excludes regardless of their labels."""
     selector = webhook["webhooks"][0].get("namespaceSelector") if webhook else None
     return {
         name
@@ -65,34 +68,37 @@ def get_excluded_namespaces(webhook: KubeResource | None) -> set[str]:
 
 def check_version(version: KubeResource) -> Finding:
     text = str(version.get("gitVersion"))
-    hint = "use `meshq inject --classic`, or install the webhook with `webhook.classic: true`; Jobs can have no sidecar"
+    hint = "use `meshq inject --classic`, or install the webhook with `webhook.classic: true`; Jobs cannot be injected"
     return check_that(
         parse_major_minor(text) < MIN_NATIVE_SIDECAR_VERSION,
         f"Kubernetes {text}",
-        Finding(CheckStatus.WARNING, f"Kubernetes {text} has no sidecars of its own", hint),
+        Finding(CheckStatus.WARNING, f"Kubernetes {text} does not support native sidecars", hint),
     )
 
 
 def check_rbac(allowed: Mapping[str, bool]) -> Finding:
-    """`allowed` maps each resource to whether the user may create it."""
+    """Check that the user may install meshq. `allowed` maps each resource to whether the user may create it."""
     missing = [resource for resource, is_allowed in allowed.items() if not is_allowed]
     hint = (
-        f"ask an administrator to install it; `kubectl auth can-i create {missing[0] if missing else ''}` says the same"
+        f"ask an administrator to install it; verify with `kubectl auth can-i create {missing[0] if missing else ''}`"
     )
     return check_that(
         missing,
-        "you may install meshq",
-        Finding(CheckStatus.BAD, f"you may not create {abbreviate_list(missing)}", hint),
+        "you have permission to install meshq",
+        Finding(CheckStatus.BAD, f"you lack permission to create {abbreviate_list(missing)}", hint),
     )
 
 
 def check_dns(servers: list[KubeResource]) -> Finding:
-    """`servers`: the Services of the cluster's DNS in `kube-system`."""
-    hint = "name the pods that are your DNS under `network` in the file of `meshq policy`, else its NetworkPolicy cuts services off from them"
+    """Check that cluster DNS runs in `kube-system`. `servers` lists the DNS Services found in that namespace."""
+    hint = (
+        "select your DNS pods under `network` in the `meshq policy` file, "
+        "or the generated NetworkPolicy will block DNS for your services"
+    )
     return check_that(
         not servers,
         "the cluster's DNS is in kube-system",
-        Finding(CheckStatus.WARNING, "no DNS runs in kube-system", hint),
+        Finding(CheckStatus.WARNING, "no DNS Service found in kube-system", hint),
     )
 
 
@@ -101,10 +107,10 @@ def check_cluster(facts: ClusterFacts, now: datetime) -> Iterator[Finding]:
     yield from _check_webhook(facts, now)
     unready = [pod for pod in facts.component_pods if not _is_ready(pod) and not _is_terminated(pod)]
     if facts.component_pods:
-        hint = f"{_format_kubectl_command(unready, 'describe pod')} says why"
+        hint = f"{_format_kubectl_command(unready, 'describe pod')} shows the cause"
         yield check_that(
             unready,
-            "the programs of meshq are ready",
+            "all meshq components are ready",
             Finding(CheckStatus.BAD, f"{_format_pod_names(unready)} is not ready", hint),
         )
     yield from _check_injected_pods(facts.injected_pods, now)
@@ -114,13 +120,16 @@ def check_cluster(facts: ClusterFacts, now: datetime) -> Iterator[Finding]:
         if not (_is_terminated(pod) or is_disabled(dict(pod)) or _uses_host_network(pod))
     ]
     if facts.injection_namespaces or missing_sidecar:
-        hint = f"the webhook sees new pods only: kubectl -n {_get_first_namespace(missing_sidecar)} rollout restart deployment"
+        hint = (
+            "the webhook injects only new pods: "
+            f"kubectl -n {_get_first_namespace(missing_sidecar)} rollout restart deployment"
+        )
         yield check_that(
             missing_sidecar,
             "every pod that should have a sidecar has one",
             Finding(
                 CheckStatus.BAD,
-                f"{len(missing_sidecar)} pods should have a sidecar and have none: {_format_pod_names(missing_sidecar)}",
+                f"{len(missing_sidecar)} pods are missing their sidecar: {_format_pod_names(missing_sidecar)}",
                 hint,
             ),
         )
@@ -129,10 +138,10 @@ def check_cluster(facts: ClusterFacts, now: datetime) -> Iterator[Finding]:
 def _check_webhook(facts: ClusterFacts, now: datetime) -> Iterator[Finding]:
     if facts.webhook is None or facts.dry_run is None:
         if facts.injection_namespaces:
-            hint = "`meshq install | kubectl apply -f -` brings it"
+            hint = "install it with `meshq install | kubectl apply -f -`"
             yield Finding(
                 CheckStatus.BAD,
-                f"nothing gives the pods of {abbreviate_list(facts.injection_namespaces)} sidecars: no webhook",
+                f"no webhook is installed to inject sidecars in {abbreviate_list(facts.injection_namespaces)}",
                 hint,
             )
         return
@@ -142,17 +151,17 @@ def _check_webhook(facts: ClusterFacts, now: datetime) -> Iterator[Finding]:
     )
     yield check_that(
         not facts.dry_run.sidecar_version,
-        f"the webhook gives pods the sidecar {facts.dry_run.sidecar_version}",
+        f"the webhook injects sidecar version {facts.dry_run.sidecar_version}",
         Finding(
             CheckStatus.BAD,
-            "the webhook gives pods no sidecar",
-            f"{facts.dry_run.error or 'it does not answer'}: {logs_command}",
+            "the webhook does not inject sidecars",
+            f"{facts.dry_run.error or 'it does not respond'}: {logs_command}",
         ),
     )
     if facts.ca_expires_at is not None:
         subject = "the webhook's certificates"
-        hint = f"it should have been renewed long before: {logs_command}"
-        yield check_expiry(f"{subject} are", f"the authority of {subject}", facts.ca_expires_at, now, hint)
+        hint = f"automatic renewal is overdue: {logs_command}"
+        yield check_expiry(f"{subject} are", f"the CA of {subject}", facts.ca_expires_at, now, hint)
 
 
 def _check_injected_pods(pods: list[KubeResource], now: datetime) -> Iterator[Finding]:
@@ -162,13 +171,15 @@ def _check_injected_pods(pods: list[KubeResource], now: datetime) -> Iterator[Fi
     version_summary = ", ".join(f"{number} of {version}" for version, number in sorted(versions.items()))
     if not pods:
         yield Finding(
-            CheckStatus.WARNING, "no pod has a sidecar", "`meshq inject app.yaml | kubectl apply -f -` gives it one"
+            CheckStatus.WARNING, "no pod has a sidecar", "add one with `meshq inject app.yaml | kubectl apply -f -`"
         )
         return
     yield check_that(
         len(versions) > 1,
-        f"all sidecars are of one version: {version_summary}",
-        Finding(CheckStatus.WARNING, f"sidecars differ: {version_summary}", "finish the upgrade: docs/upgrading.md"),
+        f"all sidecars have the same version: {version_summary}",
+        Finding(
+            CheckStatus.WARNING, f"sidecar versions differ: {version_summary}", "finish the upgrade: docs/upgrading.md"
+        ),
     )
     crash_loops = [
         (pod, name)
@@ -180,20 +191,23 @@ def _check_injected_pods(pods: list[KubeResource], now: datetime) -> Iterator[Fi
     hint = f"{_format_kubectl_command(crashing_pods, 'logs')} -c {crash_loops[0][1] if crash_loops else ''} --previous"
     yield check_that(
         crash_loops,
-        "no container restarts again and again",
-        Finding(CheckStatus.BAD, f"containers restart again and again: {_format_pod_names(crashing_pods)}", hint),
+        "no container is in a crash loop",
+        Finding(CheckStatus.BAD, f"containers are in a crash loop: {_format_pod_names(crashing_pods)}", hint),
     )
     stuck = [pod for pod in pods if pod not in crashing_pods and _is_stuck(pod, now)]
     if stuck:
-        hint = f"{_format_kubectl_command(stuck, 'describe pod')} says why; often a Secret is missing, which `meshq policy render` prints"
-        yield Finding(CheckStatus.BAD, f"pods do not start: {_format_pod_names(stuck)}", hint)
+        hint = (
+            f"{_format_kubectl_command(stuck, 'describe pod')} shows the cause; "
+            "often a Secret is missing, which `meshq policy render` generates"
+        )
+        yield Finding(CheckStatus.BAD, f"pods are stuck in Pending: {_format_pod_names(stuck)}", hint)
 
 
-# --- pods -------------------------------------------------------------------------------------------------------------------
+# --- Pod helpers ------------------------------------------------------------------------------------------------------
 
 
 def _iter_waiting_states(pod: KubeResource) -> Iterator[tuple[str, KubeResource]]:
-    """Yields each container's name and its `waiting` state; {} if it is not waiting."""
+    """Yield each container's name and its `waiting` state, which is empty if it is not waiting."""
     status = pod.get("status") or {}
     for container in (*(status.get("initContainerStatuses") or ()), *(status.get("containerStatuses") or ())):
         yield container["name"], (container.get("state") or {}).get("waiting") or {}
@@ -214,7 +228,7 @@ def _is_stuck(pod: KubeResource, now: datetime) -> bool:
 
 
 def _uses_host_network(pod: KubeResource) -> bool:
-    """A pod on the host network cannot have a sidecar."""
+    """Return whether the pod uses the host network, in which case it cannot have a sidecar."""
     return bool(pod["spec"].get("hostNetwork"))
 
 
@@ -227,5 +241,5 @@ def _get_first_namespace(pods: list[KubeResource]) -> str:
 
 
 def _format_kubectl_command(pods: list[KubeResource], subcommand: str) -> str:
-    """A command for the first pod."""
+    """Return a kubectl command for the first pod, or an empty string if there are no pods."""
     return f"kubectl -n {_get_first_namespace(pods)} {subcommand} {pods[0]['metadata']['name']}" if pods else ""

@@ -1,4 +1,4 @@
-"""Finds the service, the version and the port of an app in its pod's manifest."""
+"""Detects an app's service name, version, port and health check path from its pod template."""
 
 import re
 from collections.abc import Iterator, Mapping
@@ -15,27 +15,34 @@ _IMAGE_TAG = re.compile(r"[^@]*:v?(\d+\.\d+\.\d+(?:[+-][^/@]*)?)(?:@.*)?", re.AS
 
 
 class DetectedValue(NamedTuple):
+    """A detected setting and its source."""
+
     value: str
     """Empty if nothing was found."""
     source: str
-    """Where the value came from, for display; "" for an annotation."""
+    """Where the value was found, for display; empty if it was set by an annotation."""
 
     def __str__(self) -> str:
         return f"{self.value} ({self.source})" if self.source else self.value
 
 
 class ContainerPort(NamedTuple):
+    """A TCP port that a container declares."""
+
     number: int
     name: str
     container: dict[str, Any]
 
 
 def detect_service(labels: Mapping[str, Any], workload: str) -> DetectedValue:
-    """The value is "" if neither a label nor the workload's name is a valid service name."""
+    """Detect the service name from the pod's labels, falling back to the workload's name.
+
+    The value is empty if none of them is a valid service name.
+    """
     for label in SERVICE_LABELS:
         if _is_service_name(str(labels.get(label, ""))):
             return DetectedValue(str(labels[label]), f"label {label}")
-    return DetectedValue(workload, "its name") if _is_service_name(workload) else DetectedValue("", "")
+    return DetectedValue(workload, "workload name") if _is_service_name(workload) else DetectedValue("", "")
 
 
 def _is_service_name(text: str) -> bool:
@@ -47,14 +54,17 @@ def _is_service_name(text: str) -> bool:
 
 
 def detect_version(labels: Mapping[str, Any], containers: list[dict[str, Any]]) -> DetectedValue:
-    """A full SemVer version. Labels may be shorter, such as `v2`."""
+    """Detect the version from the pod's labels or the first container's image tag, defaulting to 1.0.0.
+
+    A short version in a label, such as `v2`, is expanded to a full SemVer version.
+    """
     for label in VERSION_LABELS:
         if text := _to_semver(str(labels.get(label, ""))):
             return DetectedValue(text, f"label {label}")
     tag = _IMAGE_TAG.fullmatch(str(containers[0].get("image", ""))) if containers else None
     if tag and (text := _to_semver(tag[1])):
-        return DetectedValue(text, "the image's tag")
-    return DetectedValue(DEFAULT_VERSION, "no label says another")
+        return DetectedValue(text, "image tag")
+    return DetectedValue(DEFAULT_VERSION, "default")
 
 
 def _to_semver(text: str) -> str:
@@ -69,7 +79,7 @@ def _to_semver(text: str) -> str:
 
 
 def detect_port(containers: list[dict[str, Any]]) -> ContainerPort | None:
-    """The first TCP port whose name starts with `http` (but not `https`) or `web`, else the first TCP port."""
+    """Return the first TCP port named `http*` (but not `https*`) or `web*`, or else the first TCP port."""
     ports = list(_iter_tcp_ports(containers))
     http_ports = [port for port in ports if re.match(r"http(?!s)|web", port.name)]
     return next(iter([*http_ports, *ports]), None)
@@ -84,7 +94,7 @@ def _iter_tcp_ports(containers: list[dict[str, Any]]) -> Iterator[ContainerPort]
 
 
 def detect_health_path(app_port: ContainerPort) -> str:
-    """The path of the readiness probe, if it probes the app's port over plain HTTP; else ""."""
+    """Return the readiness probe's path if it probes the app's port over plain HTTP, or an empty string."""
     probe = (app_port.container.get("readinessProbe") or {}).get("httpGet") or {}
     if probe.get("port") in (app_port.number, app_port.name or None) and probe.get("scheme", "HTTP") == "HTTP":
         return str(probe.get("path") or "/")

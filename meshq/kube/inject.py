@@ -1,4 +1,4 @@
-"""Sidecars for the pods of all workloads in a file of manifests: `meshq inject` and `meshq uninject`."""
+"""Adds sidecars to the workloads in a manifest file, or removes them (`meshq inject`, `meshq uninject`)."""
 
 from collections.abc import Iterator
 from typing import Any, NamedTuple
@@ -27,34 +27,42 @@ TEMPLATE_PATHS: dict[str, tuple[str, ...]] = {
     "Job": _TEMPLATE_PATH,
     "CronJob": ("spec", "jobTemplate", *_TEMPLATE_PATH),
 }
-"""Kind -> the path to its pod template."""
+"""Workload kind to the path of its pod template."""
 WORKLOAD_API_GROUPS = frozenset(["", "apps", "batch", "extensions"])
-"""The API groups of TEMPLATES. Other groups reuse these kind names for different schemas."""
+"""The API groups of the kinds in `TEMPLATE_PATHS`. Other groups reuse these kind names for different schemas."""
 
 
 class WorkloadReport(NamedTuple):
-    """One sentence about one workload."""
+    """One line of output about a workload."""
 
     name: str
-    """Such as deployment/orders."""
+    """The workload's kind and name, such as `deployment/orders`."""
     message: str
     failed: bool = False
 
 
 class InjectionResult(NamedTuple):
+    """The edited manifest text, and the messages about its workloads."""
+
     text: str
     reports: list[WorkloadReport]
 
 
 def inject(text: str, defaults: SidecarDefaults) -> InjectionResult:
-    """Replaces existing sidecars. Leaves workloads that cannot have one unchanged. Raises InvalidYamlError."""
+    """Add a sidecar to each workload in `text`, replacing any that was injected earlier.
+
+    A workload that cannot be injected is left unchanged and reported as failed.
+
+    Raises:
+        InvalidYamlError: `text` is not valid YAML or JSON.
+    """
     manifest = Manifest(text)
     reports: list[WorkloadReport] = []
     services: dict[tuple[str, int], str] = {}
     for resource, template in _iter_pod_templates(manifest):
         document, name = resource.value, _format_resource_name(resource)
         if is_disabled(template):
-            reports.append(WorkloadReport(name, f"left as it is: annotation {INJECT_KEY}"))
+            reports.append(WorkloadReport(name, f"skipped: disabled by annotation {INJECT_KEY}"))
             continue
         workload = Workload(resource.kind, str((document.get("metadata") or {}).get("name", "")))
         try:
@@ -67,21 +75,25 @@ def inject(text: str, defaults: SidecarDefaults) -> InjectionResult:
         first_workload = services.setdefault((injected.service, injected.major), name)
         if first_workload != name:
             injected.warnings.append(
-                f"{first_workload} is service {injected.service} too, so the two share its calls; if they are different apps, give one of "
-                f"them another name by the annotation {ANNOTATION_PREFIX}service"
+                f"{first_workload} is also service {injected.service}, so the two share its calls; "
+                f"if they are different apps, rename one with the annotation {ANNOTATION_PREFIX}service"
             )
         if template is not document and any(
             key.startswith(ANNOTATION_PREFIX) for key in (document["metadata"].get("annotations") or ())
         ):
             injected.warnings.append(
-                f"annotations {ANNOTATION_PREFIX}... count in the pod's template only, not in the {resource.kind}'s"
+                f"{ANNOTATION_PREFIX}* annotations apply only in the pod template, not on the {resource.kind} itself"
             )
         reports += [WorkloadReport(name, f"warning: {warning}") for warning in injected.warnings]
     return InjectionResult(manifest.render(), reports)
 
 
 def uninject(text: str) -> InjectionResult:
-    """Raises InvalidYamlError."""
+    """Remove the injected sidecar from each workload in `text`.
+
+    Raises:
+        InvalidYamlError: `text` is not valid YAML or JSON.
+    """
     manifest = Manifest(text)
     reports: list[WorkloadReport] = []
     for resource, template in _iter_pod_templates(manifest):
@@ -98,7 +110,7 @@ def uninject(text: str) -> InjectionResult:
 
 
 def _iter_pod_templates(manifest: Manifest) -> Iterator[tuple[Resource, dict[str, Any]]]:
-    """Each resource that makes pods, and the pod template in it."""
+    """Yield each workload resource and its pod template."""
     for resource in manifest.resources(TEMPLATE_PATHS):
         template: Any = resource.value
         for name in TEMPLATE_PATHS[resource.kind]:

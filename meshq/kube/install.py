@@ -1,7 +1,8 @@
-"""Renders the Helm chart beside this file, so that `meshq install` prints the same as `helm template`.
+"""Renders the bundled Helm chart without Helm, so that `meshq install` prints the same as `helm template`.
 
-The chart keeps to the subset of Helm's language that is implemented here: plain values, `toJson`, `indent 4`, and `if`,
-`else`, `range` and `end` alone on their lines. A `range` holds one line, in which `.` is the item.
+The chart must use only the subset of Helm's template language that is implemented here: plain values, `toJson`, `indent
+4`, and `if`, `else`, `range` and `end` on lines of their own. The body of a `range` is a single line, in which `.` is
+the item.
 """
 
 import json
@@ -23,8 +24,16 @@ _VALUE_ACTION = re.compile(r"\{\{ (toJson |indent 4 )?(?:\(\.Files\.Get \"(\S+)\
 
 
 def render_manifests(namespace: str, *overrides: Mapping[str, Any], names_only: bool = False) -> str:
-    """YAML documents. `overrides` overrides the default values; the last one wins. With `names_only`, required URLs and
-    passwords may be empty, because no resource is named after them. Raises InvalidSettingsError."""
+    """Render the chart as a multi-document YAML string.
+
+    Args:
+        namespace: The release namespace.
+        *overrides: Values that override the chart's defaults. Later mappings take precedence.
+        names_only: Allow required URLs and passwords to be empty, for callers that need only the resource names.
+
+    Raises:
+        InvalidSettingsError: The values do not match the chart's schema.
+    """
     chart = _read_chart_file("Chart.yaml")
     context = {
         "Values": resolve_values(*overrides, names_only=names_only),
@@ -38,7 +47,11 @@ def render_manifests(namespace: str, *overrides: Mapping[str, Any], names_only: 
 
 
 def resolve_values(*overrides: Mapping[str, Any], names_only: bool = False) -> dict[str, Any]:
-    """All values, checked by the chart's schema. Raises InvalidSettingsError."""
+    """Merge `overrides` into the chart's default values and validate the result. See `render_manifests`.
+
+    Raises:
+        InvalidSettingsError: The values do not match the chart's schema.
+    """
     from jsonschema import Draft7Validator
 
     merged = reduce(_merge_values, overrides, _read_chart_file("values.yaml"))
@@ -53,9 +66,9 @@ def resolve_values(*overrides: Mapping[str, Any], names_only: bool = False) -> d
 
 
 def _format_validation_error(error: "ValidationError") -> str:
-    """Prefers the schema's example to the validator's message, which quotes the value and so may show a password."""
+    """Format a schema error. Prefers the schema's example, as the validator's message could quote a password."""
     examples = error.schema.get("examples")
-    return f"give something such as {examples[0]}" if examples else error.message
+    return f"expected a value such as {examples[0]}" if examples else error.message
 
 
 def _read_chart_file(name: str) -> dict[str, Any]:
@@ -66,7 +79,7 @@ def _read_chart_file(name: str) -> dict[str, Any]:
 
 
 def _merge_values(defaults: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
-    """Merges as Helm does: maps are merged, null removes a key, and any other value replaces the default."""
+    """Merge values as Helm does: maps are merged, null removes a key, and other values replace the default."""
     merged = dict(defaults)
     for name, value in overrides.items():
         if value is None:

@@ -1,7 +1,7 @@
-"""Edits YAML and JSON in place, so that every other byte stays as its author wrote it.
+"""Edits YAML and JSON text in place, leaving everything outside the edits byte-for-byte unchanged.
 
-A YAML emitter would impose its own indentation, folding and spacing. So the parser only supplies positions, and the
-text between the edits is copied unchanged.
+A YAML emitter would impose its own indentation, folding and spacing. The parser is therefore used only to find
+positions, and the text between edits is copied.
 """
 
 import json
@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, TypeVar
 import yaml
 from yaml.nodes import MappingNode, Node, ScalarNode, SequenceNode
 
-_Loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)  # PyYAML without libyaml takes twenty times as long
+_Loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)  # the pure-Python loader is 20 times slower
 
 _ALIAS = re.compile(r"(?:[^*#]|#[^\n]*)*\*[^\s,\[\]{}]+")
 _BLOCK_LIST = re.compile(r"^( *)[^\s#-][^\n#]*:[ \t]*\r?\n( *)- ", re.MULTILINE)
@@ -27,15 +27,15 @@ KeyT = TypeVar("KeyT")
 
 
 class InvalidYamlError(ValueError):
-    """The message says where and why."""
+    """The text is not valid YAML or JSON. The message gives the cause and, if known, the line."""
 
 
 class AliasedValueError(ValueError):
-    """The value is an alias or comes from a `<<` merge. Changing it at its anchor would change other values too."""
+    """A value to edit is an alias or comes from a `<<` merge, so editing its anchor would change other values."""
 
 
 class Resource(NamedTuple):
-    """One object, alone in its document or in a List."""
+    """A Kubernetes object in the file: a whole document or an item of a List."""
 
     node: MappingNode
     kind: str
@@ -47,14 +47,18 @@ class _Edit(NamedTuple):
     end: int
     text: str
     column: int = 0
-    """The indentation of new lines. At one position deeper lines go first, because they belong to the text above."""
+    """Indentation of inserted lines. At the same offset, deeper lines go first: they belong to the text above."""
 
 
 class Manifest:
-    """One file, of any number of documents. Raises InvalidYamlError."""
+    """An editable YAML or JSON file with any number of documents.
+
+    Raises:
+        InvalidYamlError: `text` cannot be parsed.
+    """
 
     def __init__(self, text: str) -> None:
-        # Editors on Windows begin a file with a byte-order mark, which the parser does not count.
+        # Windows editors may start a file with a byte-order mark, which the parser's offsets do not include.
         self._bom = BYTE_ORDER_MARK if text.startswith(BYTE_ORDER_MARK) else ""
         text = text.removeprefix(BYTE_ORDER_MARK)
         self._newline = "\r\n" if "\r\n" in text else "\n"
@@ -78,7 +82,11 @@ class Manifest:
             yield from _iter_resources(document, kinds)
 
     def update(self, resource: Resource, new: dict[str, Any]) -> None:
-        """Edits `resource` so that it parses as `new`. Raises AliasedValueError, in which case nothing is changed."""
+        """Edit the text of `resource` so that it parses as `new`.
+
+        Raises:
+            AliasedValueError: A changed value is an alias or is merged in. No edit is made.
+        """
         edit_count = len(self._edits)
         try:
             self._update_node(resource.node, resource.value, new)
@@ -87,7 +95,7 @@ class Manifest:
             raise
 
     def render(self) -> str:
-        """The text with all edits applied."""
+        """Return the text with all edits applied."""
         pieces, offset = [], 0
         for edit in sorted(self._edits, key=lambda edit: (edit.start, -edit.column)):
             pieces += [self._text[offset : edit.start], edit.text]
@@ -95,7 +103,7 @@ class Manifest:
         text = "".join((self._bom, *pieces, self._text[offset:]))
         return text.removesuffix(self._newline) if self._lacks_final_newline else text
 
-    # --- what differs -------------------------------------------------------------------------------------------------------
+    # --- Diffing ------------------------------------------------------------------------------------------------------
 
     def _update_node(self, node: Node, old: Any, new: Any) -> None:
         if isinstance(node, MappingNode) and isinstance(new, dict):
@@ -109,13 +117,13 @@ class Manifest:
         index_by_key = {key.value: index for index, (key, _) in enumerate(node.value)}
         changed = [name for name in old if name not in new or old[name] != new[name]]
         if merged := [name for name in changed if name not in index_by_key]:
-            raise AliasedValueError(f"{merged[0]} comes in by a `<<`: write it out where it is needed")
+            raise AliasedValueError(f"{merged[0]} comes from a YAML merge key (`<<`): write the value inline")
         self._remove_entries(node, {index_by_key[name] for name in changed if name not in new})
         for name in changed:
             if name in new:
                 key, value = node.value[index_by_key[name]]
                 if value.start_mark.index < key.start_mark.index:
-                    raise AliasedValueError(f"{name} is an alias: write out what it means")
+                    raise AliasedValueError(f"{name} is a YAML alias: replace it with its value")
                 next_line = self._find_next_line(key.end_mark.index)
                 if value.start_mark.index == value.end_mark.index and not node.flow_style:
                     self._insert_lines(next_line, _format_nested(new[name], self._list_indent), key.start_mark.column)
@@ -129,22 +137,22 @@ class Manifest:
             self._add_entries(node, next_index, {name: new[name] for name in names})
 
     def _update_sequence(self, node: SequenceNode, old: list[Any], new: list[Any]) -> None:
-        """Items are matched by name; those that stay keep their order."""
+        """Update a list. Items are matched by name, and the remaining items keep their order."""
         index_by_key = {name: index for index, name in enumerate(_build_item_keys(old))}
         new_items = dict(zip(_build_item_keys(new), new, strict=True))
         self._remove_entries(node, {index for name, index in index_by_key.items() if name not in new_items})
         for name, index in index_by_key.items():
             if name in new_items and new_items[name] != old[index]:
                 if node.value[index].start_mark.index < node.start_mark.index:
-                    raise AliasedValueError(f"{name[0]} is an alias: write out what it means")
+                    raise AliasedValueError(f"{name[0]} is a YAML alias: replace it with its value")
                 self._update_node(node.value[index], old[index], new_items[name])
         for next_index, names in _find_added_runs(new_items, index_by_key):
             self._add_entries(node, next_index, [new_items[name] for name in names])
 
-    # --- in the text --------------------------------------------------------------------------------------------------------
+    # --- Text edits ---------------------------------------------------------------------------------------------------
 
     def _add_entries(self, node: CollectionNode, next_index: int | None, entries: dict[str, Any] | list[Any]) -> None:
-        """Inserts `entries` before the child at index `next_index`, or at the end if that is None."""
+        """Insert `entries` before the child at `next_index`, or at the end if that is None."""
         spans = self._get_spans(node)
         if node.flow_style or not spans:
             text = self._format_inline(entries)[1:-1]
@@ -190,7 +198,7 @@ class Manifest:
             self._edits.append(_Edit(start, end, ""))
 
     def _get_spans(self, node: CollectionNode) -> list[tuple[int, int]]:
-        """The start and end offset of each entry or item. A block item starts at its dash."""
+        """Return the start and end offset of each entry or item. A block item starts at its dash."""
         spans: list[tuple[int, int]] = []
         for child in node.value:
             if isinstance(node, MappingNode):
@@ -205,7 +213,10 @@ class Manifest:
         return spans
 
     def _find_end(self, node: Node, previous_end: int) -> int:
-        """The end offset of `node`, whose text starts after `before`. A node that starts earlier is an alias."""
+        """Return the end offset of `node`, whose text follows `previous_end`.
+
+        A node that starts before `previous_end` is an alias, because the parser reports the position of its anchor.
+        """
         if node.start_mark.index < previous_end:
             alias = _ALIAS.match(self._text, previous_end)
             assert alias is not None
@@ -221,7 +232,7 @@ class Manifest:
         return end
 
     def _find_line_start(self, offset: int) -> int:
-        """The offset of the line that contains `at`."""
+        """Return the start offset of the line that contains `offset`."""
         return self._text.rfind("\n", 0, max(offset, 0)) + 1
 
     def _find_next_line(self, offset: int) -> int:
@@ -245,7 +256,7 @@ def _iter_resources(node: Node, kinds: Container[str]) -> Iterator[Resource]:
 
 
 def _to_python(node: Node) -> Any:
-    """The node's value as Kubernetes reads it: all keys are strings."""
+    """Convert a node to a Python value as Kubernetes interprets it: all keys are strings."""
     if isinstance(node, MappingNode):
         mapping: dict[str, Any] = {}
         for key, value in node.value:
@@ -269,7 +280,7 @@ def _to_python(node: Node) -> Any:
 
 
 def _build_item_keys(items: list[Any]) -> list[tuple[str, int]]:
-    """A key for each item: its name or else its JSON, plus a counter, because YAML allows duplicate names."""
+    """Return a key for each item: its name (or else its JSON) and a counter, because names may repeat."""
     keys: list[tuple[str, int]] = []
     for item in items:
         name = str(item["name"]) if isinstance(item, dict) and "name" in item else _format_json(item)
@@ -278,7 +289,10 @@ def _build_item_keys(items: list[Any]) -> list[tuple[str, int]]:
 
 
 def _find_added_runs(new: Iterable[KeyT], index_by_key: Mapping[KeyT, int]) -> Iterable[tuple[int | None, list[KeyT]]]:
-    """The runs of names in `new` that `at` lacks, each with the index of the known name that follows it."""
+    """Yield each run of consecutive keys in `new` that `index_by_key` lacks.
+
+    Each run is paired with the index of the existing key that follows it, or with None at the end.
+    """
     run: list[KeyT] = []
     for name in new:
         if name not in index_by_key:
@@ -290,11 +304,11 @@ def _find_added_runs(new: Iterable[KeyT], index_by_key: Mapping[KeyT, int]) -> I
         yield None, run
 
 
-# --- new text ---------------------------------------------------------------------------------------------------------------
+# --- Formatting new text ----------------------------------------------------------------------------------------------
 
 
 def _format_block(value: Any, list_indent: int) -> list[str]:
-    """The block-style lines of a non-empty map or list."""
+    """Return the block-style lines of a non-empty map or list."""
     lines: list[str] = []
     if isinstance(value, list):
         for item in value:
@@ -312,7 +326,7 @@ def _format_block(value: Any, list_indent: int) -> list[str]:
 
 
 def _format_nested(value: Any, list_indent: int) -> list[str]:
-    """The lines of `value`, indented to go below its key."""
+    """Return the lines of `value`, indented to go below its key."""
     indent = " " * (list_indent if isinstance(value, list) else 2)
     return [indent + line for line in _format_block(value, list_indent)]
 

@@ -1,7 +1,7 @@
-"""Adds a sidecar to a pod template, and removes it again. Templates are plain dicts.
+"""Adds a sidecar to a pod template, or removes it. Templates are plain dicts.
 
-`uninject` recognises the added parts by name. The annotation `meshq.io/kept` lists the parts that look added but were
-there before, mostly empty fields, so that `uninject` restores exactly the original manifest.
+`uninject` recognises injected parts by name. The annotation `meshq.io/kept` lists the parts that look injected but were
+in the original (mostly empty fields), so that `uninject` restores the original manifest exactly.
 """
 
 import re
@@ -28,7 +28,7 @@ SETTINGS_DIR = "/etc/meshq"
 SETTINGS_FILE = "sidecar.yaml"
 UNPRIVILEGED_PORT_SYSCTL = "net.ipv4.ip_unprivileged_port_start"
 NULL_SUFFIX = "=null"
-"""In `meshq.io/kept`, the suffix of a field that was null."""
+"""Suffix in `meshq.io/kept` that marks a field whose original value was null."""
 DRAINED_PATH_PREFIX = "/drained?timeout="
 
 DEFAULT_GRACE_PERIOD_SECONDS = 30
@@ -38,24 +38,24 @@ EXIT_MARGIN_SECONDS = 5
 SIDECAR_UID = 65532
 
 OPTION_ANNOTATIONS = {
-    "inject": "`disabled` leaves the pod as it is",
-    "secret": "the Secret with the sidecar's settings; by default `meshq-` and the service",
+    "inject": "`disabled` skips injection for this pod",
+    "secret": "the Secret with the sidecar's settings; by default `meshq-<service>`",
     "sidecar-image": "the sidecar's image",
     "sidecar-cpu-request": "by default `50m`",
-    "sidecar-cpu-limit": "by default none: a limit slows calls down long before the node is busy",
+    "sidecar-cpu-limit": "by default none: a limit throttles calls long before the node is busy",
     "sidecar-memory-request": "by default `64Mi`",
-    "sidecar-memory-limit": "by default `256Mi`; half of it is `MESHQ_MAX_MEMORY`",
+    "sidecar-memory-limit": "by default `256Mi`; `MESHQ_MAX_MEMORY` is set to half of it",
 }
-"""Annotations besides those of the settings."""
+"""The annotations that configure injection itself instead of a sidecar setting, with their descriptions."""
 DEFAULT_RESOURCES = {"sidecar-cpu-request": "50m", "sidecar-memory-request": "64Mi", "sidecar-memory-limit": "256Mi"}
 
 
 class InjectionError(ValueError):
-    """The pod cannot have a sidecar as it is; the message says why and what to do."""
+    """A sidecar cannot be injected into the pod. The message gives the cause and the fix."""
 
 
 class SidecarDefaults(NamedTuple):
-    """The defaults for all pods."""
+    """Injection options that apply to all pods."""
 
     image: str = f"meshq-sidecar:{__version__}"
     native: bool = True
@@ -63,7 +63,7 @@ class SidecarDefaults(NamedTuple):
 
 
 class Workload(NamedTuple):
-    """The owner of pods."""
+    """The resource that owns a pod, such as a Deployment."""
 
     kind: str
     name: str
@@ -71,6 +71,8 @@ class Workload(NamedTuple):
 
 
 class InjectedPod(NamedTuple):
+    """A pod template with its sidecar, and a summary and warnings for the user."""
+
     template: dict[str, Any]
     service: str
     major: int
@@ -83,7 +85,7 @@ def is_injected(template: dict[str, Any]) -> bool:
 
 
 def is_disabled(template: dict[str, Any]) -> bool:
-    """Whether an annotation or a label disables injection."""
+    """Return whether an annotation or a label disables injection."""
     metadata = _get_mapping(template, "metadata")
     return any(
         str(_get_mapping(metadata, field).get(INJECT_KEY)).lower() in ("disabled", "false")
@@ -91,11 +93,15 @@ def is_disabled(template: dict[str, Any]) -> bool:
     )
 
 
-# --- in ---------------------------------------------------------------------------------------------------------------------
+# --- Injection --------------------------------------------------------------------------------------------------------
 
 
 def inject(template: dict[str, Any], workload: Workload, defaults: SidecarDefaults) -> InjectedPod:
-    """`template` must not have a sidecar yet. Raises InjectionError."""
+    """Return a copy of a pod template with a sidecar added. The template must not have one already.
+
+    Raises:
+        InjectionError: The pod cannot have a sidecar, or its meshq annotations are invalid.
+    """
     _validate_structure(template)
     _check_injectable(_get_mapping(template, "spec"), workload, defaults)
     grace_seconds = template["spec"].get("terminationGracePeriodSeconds")
@@ -105,25 +111,28 @@ def inject(template: dict[str, Any], workload: Workload, defaults: SidecarDefaul
     new_template, warnings = _with_sidecar(template, sidecar_config, defaults)
     warnings += _find_ignored_config(template, sidecar_config)
     if grace_seconds <= EXIT_MARGIN_SECONDS:
-        warnings.append(f"terminationGracePeriodSeconds of {grace_seconds} leaves running requests no time to finish")
-    summary = f"service {sidecar_config.service}, version {sidecar_config.version}, {sidecar_config.port_description}, settings from Secret {sidecar_config.secret}"
+        warnings.append(f"terminationGracePeriodSeconds of {grace_seconds} leaves in-flight requests no time to finish")
+    summary = (
+        f"service {sidecar_config.service}, version {sidecar_config.version}, {sidecar_config.port_description}, "
+        f"settings from Secret {sidecar_config.secret}"
+    )
     return InjectedPod(
         new_template, sidecar_config.service.value, sidecar_config.settings.service_version.major, summary, warnings
     )
 
 
 class _SidecarConfig(NamedTuple):
-    """The sidecar that the pod should have, by its annotations and the rest of its manifest."""
+    """The sidecar's configuration, derived from the pod's annotations and the rest of its manifest."""
 
     service: detect.DetectedValue
     version: detect.DetectedValue
     port_description: str
-    """A description for the summary."""
+    """The app port as shown in the summary."""
     values: dict[str, str]
-    """The settings, by field name."""
+    """The settings as strings, by `Settings` field name."""
     settings: Settings
     options: dict[str, str]
-    """The annotations that are not settings."""
+    """The values of the annotations in `OPTION_ANNOTATIONS`."""
 
     @property
     def secret(self) -> str:
@@ -131,7 +140,7 @@ class _SidecarConfig(NamedTuple):
 
 
 def _resolve_sidecar_config(template: dict[str, Any], workload: Workload, grace_seconds: int) -> _SidecarConfig:
-    """Raises InjectionError."""
+    """Combine the pod's annotations with the detected values, and validate them. Raises InjectionError."""
     metadata, spec = _get_mapping(template, "metadata"), template["spec"]
     labels = _get_mapping(metadata, "labels")
     annotated, options = _parse_annotations(_get_mapping(metadata, "annotations"))
@@ -142,10 +151,10 @@ def _resolve_sidecar_config(template: dict[str, Any], workload: Workload, grace_
     )
     if labels.get(SERVICE_KEY, name.value) != name.value:
         raise InjectionError(
-            f"its label {SERVICE_KEY} is {labels[SERVICE_KEY]}, which should be {name.value}: leave the label out"
+            f"label {SERVICE_KEY} is {labels[SERVICE_KEY]}, but the service is {name.value}: remove the label"
         )
     if not name.value:
-        raise InjectionError(f"its service has no name: give it the annotation {SERVICE_KEY}")
+        raise InjectionError(f"cannot detect the service name: set the annotation {SERVICE_KEY}")
     version = detect.detect_version(labels, spec["containers"])
     if "service_version" in annotated:
         version = detect.DetectedValue(annotated["service_version"], "")
@@ -162,27 +171,30 @@ def _resolve_sidecar_config(template: dict[str, Any], workload: Workload, grace_
     if "sidecar-memory-limit" in options:
         values["max_memory"] = str(_parse_quantity(options["sidecar-memory-limit"]) // 2)
     if "127.0.0.1" in (_get_mapping(spec, "dnsConfig").get("nameservers") or ()):
-        values["dns_port"] = "53"  # resolv.conf cannot name another port
+        values["dns_port"] = "53"  # resolv.conf cannot specify a port
     values |= annotated
     settings = _validate_settings(values)
     if "drain_timeout" in annotated and settings.drain_timeout >= grace_seconds:
         raise InjectionError(
-            f"it has {grace_seconds} s to end, and its sidecar takes up to {settings.drain_timeout:g} s to drain: "
+            f"grace period is {grace_seconds} s, but the sidecar takes up to {settings.drain_timeout:g} s to drain: "
             f"set terminationGracePeriodSeconds to {settings.drain_timeout + EXIT_MARGIN_SECONDS:g}"
         )
     if port is not None:
         port_description = f"port {port.number}" + (f" ({port.name})" if port.name else "")
     else:
-        port_description = "no port: it only calls out" if settings.app_port is None else f"port {settings.app_port}"
+        port_description = "no port (outbound calls only)" if settings.app_port is None else f"port {settings.app_port}"
     return _SidecarConfig(name, version, port_description, values, settings, options)
 
 
 def _find_ignored_config(template: dict[str, Any], sidecar_config: _SidecarConfig) -> Iterator[str]:
-    """A warning for each part of the pod that looks like sidecar configuration but has no effect."""
+    """Yield a warning for each part of the pod that looks like sidecar configuration but has no effect."""
     yield from map(_format_annotation_error, find_ineffective_settings(sidecar_config.settings))
     otel = [name for name in sidecar_config.values if name.startswith("otel_")]
     if otel and not any(name.endswith("_endpoint") for name in otel):
-        yield f"annotation {_annotation_key(otel[0])} has no effect without {ANNOTATION_PREFIX}otel-exporter-otlp-endpoint"
+        yield (
+            f"annotation {_annotation_key(otel[0])} has no effect "
+            f"without {ANNOTATION_PREFIX}otel-exporter-otlp-endpoint"
+        )
     metadata = _get_mapping(template, "metadata")
     for key in map(str, _get_mapping(metadata, "labels")):
         if key.startswith(ANNOTATION_PREFIX) and key not in (INJECT_KEY, SERVICE_KEY):
@@ -199,7 +211,7 @@ def _find_ignored_config(template: dict[str, Any], sidecar_config: _SidecarConfi
             else {}
         )
         for variable, name in find_misplaced_variables(values):
-            # The SDK reads MESHQ_APP_PORT too, and a value that the sidecar has anyway misleads nobody.
+            # No warning for MESHQ_APP_PORT, which the SDK also reads, or for a value that equals the sidecar's.
             if variable != "MESHQ_APP_PORT" and (
                 name not in sidecar_config.values or sidecar_config.values[name] != values[variable]
             ):
@@ -210,14 +222,14 @@ def _find_ignored_config(template: dict[str, Any], sidecar_config: _SidecarConfi
 
 
 def _annotation_key(name: str) -> str:
-    """The annotation for a field of Settings."""
+    """Return the annotation key for a `Settings` field."""
     return ANNOTATION_PREFIX + name.replace("_", "-")
 
 
 def _with_sidecar(
     template: dict[str, Any], sidecar_config: _SidecarConfig, defaults: SidecarDefaults
 ) -> tuple[dict[str, Any], list[str]]:
-    """Returns the new template, and warnings."""
+    """Return a copy of the template with the sidecar added, and a list of warnings."""
     new_template, settings = deepcopy(template), sidecar_config.settings
     preserved = [SERVICE_KEY] if SERVICE_KEY in _get_mapping(_get_mapping(template, "metadata"), "labels") else []
     metadata = _ensure_field(new_template, "metadata", {}, preserved, before="spec")
@@ -249,7 +261,7 @@ def _with_sidecar(
 
 
 def _validate_structure(template: dict[str, Any]) -> None:
-    """Checks only the fields that are read here; Kubernetes checks the rest."""
+    """Check the types of the fields that this module reads. Kubernetes validates the rest."""
     spec, metadata = template.get("spec"), template.get("metadata")
     for parent, names, expected_type in (
         (template, ("metadata", "spec"), dict),
@@ -263,16 +275,16 @@ def _validate_structure(template: dict[str, Any]) -> None:
                 isinstance(value, expected_type)
                 and (expected_type is dict or all(isinstance(item, dict) for item in value))
             ):
-                raise InjectionError(f"its {name} does not have the form that Kubernetes expects")
+                raise InjectionError(f"the pod's {name} field does not have the structure that Kubernetes expects")
 
 
 def _check_injectable(spec: dict[str, Any], workload: Workload, defaults: SidecarDefaults) -> None:
     if not spec.get("containers"):
-        raise InjectionError("it has no containers")
+        raise InjectionError("the pod has no containers")
     if spec.get("hostNetwork"):
         raise InjectionError(
-            "it has the node's network (hostNetwork), where every pod of the node could use its sidecar, and their ports would "
-            f"collide. Take hostNetwork out, or leave the pod out of the mesh: annotation {INJECT_KEY}: disabled"
+            "the pod uses hostNetwork, so other pods on the node could use its sidecar and their ports would collide: "
+            f"remove hostNetwork, or exclude the pod from the mesh with the annotation {INJECT_KEY}: disabled"
         )
     existing_names = {
         (kind, str(item.get("name")))
@@ -283,13 +295,13 @@ def _check_injectable(spec: dict[str, Any], workload: Workload, defaults: Sideca
         existing_names
         & {("container", SIDECAR_CONTAINER), ("volume", SETTINGS_VOLUME), ("volume", EPHEMERAL_SPOOL_VOLUME)}
     ):
-        raise InjectionError(f"it has a {kind} {name} that `meshq inject` did not make: take that one out")
+        raise InjectionError(f"the pod has a {kind} named {name} that `meshq inject` did not add: remove it")
     if not defaults.native and workload.kind in ("Job", "CronJob"):
-        raise InjectionError("a Job with a classic sidecar never ends: it needs Kubernetes 1.29 and no --classic")
+        raise InjectionError("a Job with a classic sidecar never completes: use Kubernetes 1.29+ without --classic")
 
 
 def _parse_annotations(annotations: dict[str, Any]) -> tuple[dict[str, str], dict[str, str]]:
-    """Returns the settings by field name, and the other options."""
+    """Split the meshq annotations into sidecar settings (by field name) and injection options."""
     annotated: dict[str, str] = {}
     options: dict[str, str] = {}
     for key, value in annotations.items():
@@ -297,9 +309,9 @@ def _parse_annotations(annotations: dict[str, Any]) -> tuple[dict[str, str], dic
             continue
         name = key.removeprefix(ANNOTATION_PREFIX)
         if not isinstance(value, str):
-            raise InjectionError(f'annotations are text: write {key}: "{value}"')
+            raise InjectionError(f'annotation values must be strings: write {key}: "{value}"')
         if key == INJECT_KEY and value.lower() not in ("enabled", "true", "disabled", "false"):
-            raise InjectionError(f"annotation {key} is {value[:40]!r}: give enabled or disabled")
+            raise InjectionError(f"annotation {key} is {value[:40]!r}: use enabled or disabled")
         if name in OPTION_ANNOTATIONS:
             options[name] = value
         elif name.replace("-", "_") in RULES or name.startswith("otel-"):
@@ -309,14 +321,14 @@ def _parse_annotations(annotations: dict[str, Any]) -> tuple[dict[str, str], dic
                 name, [*OPTION_ANNOTATIONS, *(rule.replace("_", "-") for rule in RULES)], n=1
             )
             raise InjectionError(
-                f"there is no annotation {key}"
+                f"unknown annotation {key}"
                 + (f"; did you mean {ANNOTATION_PREFIX}{suggestions[0]}?" if suggestions else "")
             )
     return annotated, options
 
 
 def _validate_settings(values: dict[str, str]) -> Settings:
-    """Validates by the sidecar's own rules, except for TLS files (in the pod) and server URLs (in the Secret)."""
+    """Validate settings as the sidecar would, except TLS files (in the pod) and server URLs (in the Secret)."""
     placeholders = {"broker_url": "embedded:", "registry_url": "embedded:"}
     checkable = {name: value for name, value in values.items() if not name.startswith("tls_")}
     try:
@@ -330,12 +342,12 @@ def _format_annotation_error(error: SettingError) -> str:
 
 
 def _env_var_name(name: str) -> str:
-    """OpenTelemetry's variables have no `MESHQ_` prefix."""
+    """Return the environment variable for a setting. OpenTelemetry variables have no `MESHQ_` prefix."""
     return name.upper() if name.startswith("otel_") else f"MESHQ_{name.upper()}"
 
 
 def _add_pre_stop_hooks(containers: list[dict[str, Any]], settings: Settings, preserved: list[str]) -> list[str]:
-    """Adds preStop hooks that keep every app container running until the last request is answered. Returns warnings."""
+    """Add preStop hooks that keep the app containers running until the sidecar has drained. Return warnings."""
     path, port = f"{DRAINED_PATH_PREFIX}{settings.drain_timeout:g}s", settings.admin_port
     warnings = []
     for container in containers:
@@ -348,13 +360,14 @@ def _add_pre_stop_hooks(containers: list[dict[str, Any]], settings: Settings, pr
             preserved.append(f"preStop/{name}")
         else:
             warnings.append(
-                f"container {name} keeps its own preStop hook; it should end only once port {port} has answered GET {path}"
+                f"container {name} keeps its own preStop hook; "
+                f"the hook should wait for the response to GET {path} on port {port}"
             )
     return warnings
 
 
 def _allow_privileged_ports(spec: dict[str, Any], settings: Settings, preserved: list[str]) -> None:
-    """Lets the non-root sidecar bind ports below 1024, through a sysctl that Kubernetes considers safe."""
+    """Allow the non-root sidecar to bind ports below 1024, using a sysctl that Kubernetes considers safe."""
     lowest_port = min(settings.port, settings.admin_port, settings.dns_port, *settings.intercept, *settings.host_ports)
     existing_sysctls = [
         item
@@ -366,7 +379,8 @@ def _allow_privileged_ports(spec: dict[str, Any], settings: Settings, preserved:
         value = str(sysctl.get("value"))
         if value.isdecimal() and int(value) > lowest_port:
             raise InjectionError(
-                f"its sysctl {UNPRIVILEGED_PORT_SYSCTL} is {value}, and its sidecar has port {lowest_port}: set it to {lowest_port}"
+                f"sysctl {UNPRIVILEGED_PORT_SYSCTL} is {value}, but the sidecar listens on port {lowest_port}: "
+                f"set it to {lowest_port}"
             )
     if not existing_sysctls and lowest_port < 1024:
         sysctls = _ensure_field(_ensure_field(spec, "securityContext", {}, preserved), "sysctls", [], preserved)
@@ -382,7 +396,7 @@ def _build_sidecar_container(sidecar_config: _SidecarConfig, defaults: SidecarDe
             resources[f"{kind}s"][resource] = amount
     liveness = {"httpGet": {"path": "/livez", "port": "meshq-admin"}}
     lifecycle: dict[str, Any] = {"preStop": {"exec": {"command": ["meshq-sidecar", "drain"]}}}
-    if not defaults.native:  # the kubelet starts the next container once this hook has ended
+    if not defaults.native:  # the kubelet starts the next container only after this hook completes
         lifecycle = {"postStart": {"exec": {"command": ["meshq-sidecar", "wait"]}}, **lifecycle}
     env: list[dict[str, Any]] = [{"name": _env_var_name(name), "value": value} for name, value in values.items()]
     if "instance" not in values:
@@ -413,17 +427,17 @@ def _build_sidecar_container(sidecar_config: _SidecarConfig, defaults: SidecarDe
 
 
 def _parse_quantity(quantity: str) -> int:
-    """Parses a Kubernetes quantity such as `256Mi`."""
+    """Parse a Kubernetes memory quantity such as `256Mi` into bytes."""
     if not re.fullmatch(r"[0-9]{1,12}([KMG]i|[kMG])?", quantity):
-        raise InjectionError(f"annotation {ANNOTATION_PREFIX}sidecar-memory-limit: give a whole amount such as 256Mi")
+        raise InjectionError(f"annotation {ANNOTATION_PREFIX}sidecar-memory-limit: use a whole number such as 256Mi")
     return parse_size(f"{quantity}B")
 
 
-# --- out --------------------------------------------------------------------------------------------------------------------
+# --- Removal ----------------------------------------------------------------------------------------------------------
 
 
 def uninject(template: dict[str, Any]) -> dict[str, Any]:
-    """`template` without the sidecar that `inject` put in."""
+    """Return a copy of a pod template without the parts that `inject` added."""
     new_template = deepcopy(template)
     metadata, spec = new_template["metadata"], new_template["spec"]
     annotations, security = metadata["annotations"], _get_mapping(spec, "securityContext")
@@ -457,7 +471,7 @@ def uninject(template: dict[str, Any]) -> dict[str, Any]:
 
 
 def _is_drain_hook(hook: dict[str, Any]) -> bool:
-    """Whether this is the hook that `inject` gives the app's containers."""
+    """Return whether this is the preStop hook that `inject` adds to app containers."""
     return str(_get_mapping(hook, "httpGet").get("path")).startswith(DRAINED_PATH_PREFIX)
 
 
@@ -474,11 +488,11 @@ def _drop_empty(parent: dict[str, Any], name: str, preserved_key: str, preserved
             del parent[name]
 
 
-# --- both -------------------------------------------------------------------------------------------------------------------
+# --- Helpers ----------------------------------------------------------------------------------------------------------
 
 
 def _get_mapping(parent: dict[str, Any], name: str) -> dict[str, Any]:
-    """A field to read; {} if it is missing or empty."""
+    """Return a mapping field for reading, or an empty dict if it is missing or null."""
     mapping: dict[str, Any] = parent.get(name) or {}
     return mapping
 
@@ -486,14 +500,18 @@ def _get_mapping(parent: dict[str, Any], name: str) -> dict[str, Any]:
 def _ensure_field(
     parent: dict[str, Any], name: str, empty: Any, preserved: list[str], preserved_key: str = "", before: str = ""
 ) -> Any:
-    """Returns a field to add to. A missing field is created before the field `before`, or at the end."""
+    """Return `parent[name]` for modification, setting it to `empty` if it is missing or empty.
+
+    A missing field is inserted before the field `before`, or at the end. An existing empty field is recorded in
+    `preserved`, so that `uninject` keeps it.
+    """
     if not parent.get(name):
         if name in parent:
             preserved.append((preserved_key or name) + (NULL_SUFFIX if parent[name] is None else ""))
         following = (
             {key: parent.pop(key) for key in list(parent)[list(parent).index(before) :]} if before in parent else {}
         )
-        if name in following:  # it already came after `before`, and keeps its place
+        if name in following:  # the field already follows `before`, so keep its position
             following[name] = empty
         else:
             parent[name] = empty

@@ -1,4 +1,4 @@
-"""The `meshq webhook` program: an HTTPS admission webhook that adds sidecars to new pods."""
+"""The injection webhook (`meshq webhook`): an HTTPS admission webhook that adds sidecars to new pods."""
 
 import asyncio
 import logging
@@ -42,24 +42,29 @@ logger = logging.getLogger(__name__)
 WEBHOOK_NAME = "meshq-webhook"
 """The name of the webhook's Service, Secret and MutatingWebhookConfiguration."""
 CERTIFICATE_POLL_INTERVAL_SECONDS = 10.0
-"""Seconds between checks for a new certificate."""
+"""Interval between checks for a new certificate."""
 INITIAL_RETRY_DELAY_SECONDS = 1.0
-"""Seconds before a failed first check is retried; doubles up to LOOK."""
+"""Delay before the first retry at startup. It doubles up to `CERTIFICATE_POLL_INTERVAL_SECONDS`."""
 IDLE_TIMEOUT_SECONDS = 150.0
-"""Seconds. Longer than the 90 s after which the API server closes an idle connection: if the webhook closed it first, a
-request could be in flight.
+"""Timeout for idle connections.
+
+It exceeds the API server's idle timeout of 90 s. If the webhook closed the connection first, a request could be in
+flight.
 """
 SHUTDOWN_TIMEOUT_SECONDS = 5.0
 INVALID_REVIEW_MESSAGE = (
-    "this is for the Kubernetes API server, which sends an AdmissionReview of admission.k8s.io/v1 with a Pod"
+    "expected an admission.k8s.io/v1 AdmissionReview for a Pod, as sent by the Kubernetes API server"
 )
 
 CertificateSource = Callable[[], Awaitable[PemPair]]
-"""Returns the current certificate. Raises KubernetesApiError or OSError, whose message says what to do."""
+"""Returns the current certificate. Raises KubernetesApiError or OSError, with a message that gives the fix."""
 
 
 class SelfManagedCertificate:
-    """A `CertificateSource` whose authority all replicas share through a Secret and register with the API server."""
+    """A `CertificateSource` that issues its own certificates.
+
+    The replicas share the CA through a Secret, and publish it in the webhook configuration's `caBundle`.
+    """
 
     def __init__(self, cluster: "KubernetesClient", namespace: str, clock: Clock) -> None:
         self._cluster = cluster
@@ -76,7 +81,7 @@ class SelfManagedCertificate:
         secret_values = certificates.to_secret(authorities)
         if authorities != stored:
             await self._cluster.set_secret(self._namespace, WEBHOOK_NAME, secret._replace(values=secret_values))
-            logger.info("there is a new authority for the webhook's certificates")
+            logger.info("updated the CA certificates in the webhook's Secret")
         await self._cluster.set_webhook_ca_bundle(WEBHOOK_NAME, secret_values[certificates.CA_CERT_FIELD])
         signer = certificates.select_signer(authorities, now)
         if (
@@ -94,7 +99,7 @@ class SelfManagedCertificate:
 
 @dataclass(frozen=True, slots=True)
 class CertificateFiles:
-    """A `CertificateSource`: the files of a mounted Secret, which cert-manager, for instance, renews."""
+    """A `CertificateSource` that reads the files of a mounted Secret, such as one that cert-manager renews."""
 
     cert: Path
     key: Path
@@ -115,7 +120,7 @@ def create_app(defaults: SidecarDefaults) -> FastAPI:
     )
     async def inject(request: Request) -> ReviewResponse | Response:
         try:
-            # As a body parameter, it would be rejected unless its Content-Type is JSON.
+            # Parsed by hand: FastAPI would reject a body parameter unless the Content-Type is JSON.
             review = ReviewRequest.model_validate_json(await request.body())
         except ValidationError:
             return web.to_response(problem_response(400, "Bad request", INVALID_REVIEW_MESSAGE))
@@ -131,7 +136,7 @@ def create_app(defaults: SidecarDefaults) -> FastAPI:
 
 
 class Webhook:
-    """One replica. Polls `source` for the certificate; a new certificate does not close open connections."""
+    """One webhook replica. It polls `source` and switches certificates without closing open connections."""
 
     def __init__(self, source: CertificateSource, defaults: SidecarDefaults) -> None:
         self._source = source
@@ -143,7 +148,11 @@ class Webhook:
         self._ready = asyncio.Event()
 
     async def start(self, listen: str, port: int) -> int:
-        """Waits for a certificate, then listens. Returns the port. Raises OSError."""
+        """Wait for a certificate, start listening, and return the bound port.
+
+        Raises:
+            OSError: The address cannot be bound.
+        """
         self._tasks.start(self._poll_certificate(), "renew the certificate")
         await self._ready.wait()
         return await self._server.listen(listen, port, self._app, self._tls)
@@ -153,15 +162,19 @@ class Webhook:
         await self._server.close(SHUTDOWN_TIMEOUT_SECONDS)
 
     async def reload_certificate(self) -> None:
-        """Loads the certificate if it has changed. Raises KubernetesApiError or OSError."""
+        """Load the certificate if it has changed.
+
+        Raises:
+            KubernetesApiError: A Kubernetes API request for a self-managed certificate failed.
+            OSError: The certificate files are unreadable or invalid.
+        """
         pem = await self._source()
         if pem != self._certificate:
-            _load_cert_chain(
-                create_server_context(), pem
-            )  # a trial run: a mismatched pair would leave the live context without a key
+            # Try a throwaway context first: a mismatched pair would leave the live context without a key.
+            _load_cert_chain(create_server_context(), pem)
             _load_cert_chain(self._tls, pem)
             self._certificate = pem
-            logger.info("the webhook shows a new certificate")
+            logger.info("loaded a new webhook certificate")
 
     async def _poll_certificate(self) -> None:
         delay, last_error = INITIAL_RETRY_DELAY_SECONDS, ""
@@ -172,16 +185,16 @@ class Webhook:
                 delay, last_error = CERTIFICATE_POLL_INTERVAL_SECONDS, ""
             except (KubernetesApiError, OSError) as error:
                 if str(error) != last_error:
-                    logger.warning("the webhook's certificate: %s; trying again", error)
+                    logger.warning("failed to load the webhook certificate: %s; retrying", error)
                 last_error = str(error)
             except Exception:
-                logger.exception("the webhook's certificate could not be looked at; trying again")
+                logger.exception("unexpected error while loading the webhook certificate; retrying")
             await asyncio.sleep(delay)
             delay = min(2 * delay, CERTIFICATE_POLL_INTERVAL_SECONDS)
 
 
 def _load_cert_chain(context: ssl.SSLContext, pem: PemPair) -> None:
-    """Raises OSError. The `ssl` module loads certificates only from files."""
+    """Load a PEM pair through temporary files, because `ssl` reads only files. Raises OSError."""
     with TemporaryDirectory(prefix="meshq-") as temp_dir:
         cert, key = Path(temp_dir, "cert"), Path(temp_dir, "key")
         cert.write_bytes(pem.cert)
@@ -189,14 +202,25 @@ def _load_cert_chain(context: ssl.SSLContext, pem: PemPair) -> None:
         try:
             context.load_cert_chain(cert, key, "")
         except ssl.SSLError as error:
-            raise OSError(f"these are not a PEM certificate and its key: {error}") from error
+            raise OSError(f"invalid PEM certificate or private key: {error}") from error
 
 
-# --- the program ------------------------------------------------------------------------------------------------------------
+# --- Entry point ------------------------------------------------------------------------------------------------------
 
 
 def run(listen: str, port: int, defaults: SidecarDefaults, files: CertificateFiles | None) -> None:
-    """Raises InvalidSettingsError."""
+    """Run the webhook until it receives a shutdown signal.
+
+    Args:
+        listen: The address to listen on.
+        port: The TCP port.
+        defaults: Injection options for all pods.
+        files: The certificate files, or None to use a self-managed certificate.
+
+    Raises:
+        InvalidSettingsError: A setting is invalid, the port cannot be bound, or a self-managed certificate is needed
+            outside a cluster.
+    """
     errors: list[SettingError] = []
     values = parse_values(get_variables(os.environ, "log_level", "log_format"), errors)
     if errors:
@@ -217,14 +241,14 @@ async def _run(listen: str, port: int, defaults: SidecarDefaults, files: Certifi
             raise InvalidSettingsError(
                 [SettingError("--port", f"{listen} port {port}: {error.strerror or error}")]
             ) from error
-        stop = create_shutdown_event()  # only now, because until here there is nothing to finish
-        logger.info("the webhook listens on %s port %d", listen, bound_port)
+        stop = create_shutdown_event()  # installed late: until now there is nothing to shut down gracefully
+        logger.info("webhook listening on %s port %d", listen, bound_port)
         await stop.wait()
         logger.info("stopping")
 
 
 async def _create_self_managed_certificate(stack: AsyncExitStack) -> SelfManagedCertificate:
-    """Imports the Kubernetes client lazily, because a webhook that is given a certificate does not need it."""
+    """Create the self-managed certificate source. The Kubernetes client is imported here, its only use."""
     from meshq.adapters.kubernetes import SERVICE_ACCOUNT_DIR, KubernetesClient, load_service_account
 
     try:
@@ -233,5 +257,5 @@ async def _create_self_managed_certificate(stack: AsyncExitStack) -> SelfManaged
         return SelfManagedCertificate(cluster, (SERVICE_ACCOUNT_DIR / "namespace").read_text().strip(), SystemClock())
     except (KubernetesApiError, OSError) as error:
         raise InvalidSettingsError(
-            [SettingError("--tls-cert", f"without it meshq makes the certificate, but {error}")]
+            [SettingError("--tls-cert", f"is not set, and meshq cannot manage the certificate itself: {error}")]
         ) from error

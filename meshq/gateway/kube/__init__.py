@@ -1,1 +1,1 @@
-"""Listeners and routes from Kubernetes objects instead of the gateway's file."""
+"""Gateway API and Ingress controller: reads the gateway's listeners and routes from Kubernetes objects."""

@@ -1,8 +1,9 @@
 """Decides which annotations the gateway can ignore without widening access.
 
-Ingress controllers take authentication, allow-lists and arbitrary proxy configuration from annotations, and no list of
-those is ever complete. So a controller's annotation counts as a restriction unless it is known to be harmless. Any
-other annotation counts as one only if it suggests access control, because unrelated tools annotate live objects.
+Ingress controllers read authentication, allow lists and arbitrary proxy configuration from annotations, and no list of
+such annotations is ever complete. An ingress controller's annotation is therefore treated as an access restriction
+unless it is known to be harmless. Any other annotation is treated as one only if it suggests access control, because
+unrelated tools also annotate live objects.
 """
 
 import re
@@ -32,12 +33,12 @@ _TOOL_METADATA_KEY = re.compile(
         checksum/.+
     """)
 )
-"""Keys of well-known tools, which ask nothing of a proxy."""
+"""Annotation keys of well-known tools, which do not configure a proxy."""
 _INGRESS_CONTROLLER_KEY = re.compile(
     r"[^/]*(ingress|nginx|traefik|haproxy|konghq|contour|apisix|ambassador|skipper|f5\.com|citrix|pomerium|ngrok).*"
     r"|.*/(backend-config|skipper-.*)"
 )
-"""Keys of well-known ingress controllers."""
+"""Annotation keys of well-known ingress controllers."""
 _EDGE_DOMAINS = _any_of(r"""
     kubernetes\.io k8s\.io gke\.io google\.com amazonaws\.com k8s\.aws azure\.com azure\.io oraclecloud\.com
     alibabacloud\.com ibm\.com openshift\.io vmware\.com cloudflare\.com tailscale\.com istio\.io cilium\.io
@@ -45,13 +46,13 @@ _EDGE_DOMAINS = _any_of(r"""
     zalando\.org openappsec\.io
 """)
 _EDGE_PROXY_KEY = re.compile(rf"([^/]+\.)?{_EDGE_DOMAINS}/.+")
-"""Keys of load balancers, meshes and API gateways. On a Service, these configure traffic that is not the gateway's."""
+"""Annotation keys of load balancers, meshes and API gateways. On a Service, they concern non-gateway traffic."""
 _DESCRIPTIVE_NAMES = _any_of("""
     owners? team (.*-)?contact maintainers? description docs documentation runbook revision version
     (created|generated|managed)-by
 """)
 _DESCRIPTIVE_KEY = re.compile(f".*/{_DESCRIPTIVE_NAMES}")
-"""Keys that are harmless under any prefix, such as `security.example.com/owner`."""
+"""Annotation keys that are harmless under any prefix, such as `security.example.com/owner`."""
 _ACCESS_STEMS = _any_of(r"""
     auth(?!or(s|ed)?\b) allow deny white-?list black-?list block-?list cidr source-?range oidc openid jwt saml ldap
     log-?in sign-?in passw credential api-?key tls ssl https firewall secur protect guard restrict permi enforce
@@ -62,7 +63,7 @@ _ACCESS_NAME_WORDS = _any_of("""
     ips? roles? users groups secrets? tokens? certs? certificates? ca private internal public exposed? visibility
     scheme plugins? filters? block(ed)? require[sd]? verify trusted geo countries networks? only
 """)
-"""These count only after the prefix, because domains such as `internal.example.ca` contain them too."""
+"""Words that are matched only after the key's prefix, because domains such as `internal.example.ca` contain them."""
 _ACCESS_KEY = re.compile(rf"{_ACCESS_STEMS}|\b{_ACCESS_WORDS}\b|\b{_ACCESS_NAME_WORDS}\b(?!.*/)")
 _ADDRESS_RANGE = re.compile(r"\b([0-9]{1,3}\.){3}[0-9]{1,3}/[0-9]|::/[0-9]")
 _WORD_BREAK = re.compile(r"_|(?<=[a-z])(?=[A-Z])")
@@ -82,7 +83,7 @@ _TUNING_SETTING = re.compile(
     """),
     re.DOTALL,
 )
-"""Settings, as `name=value`, that restrict nothing. cert-manager puts the last one on its HTTP-01 solvers."""
+"""Settings, as `name=value`, that do not restrict access. cert-manager sets the last one on its HTTP-01 solvers."""
 _HTTPS_ONLY_SETTING = re.compile(
     _any_of(r"""
         (force-)?ssl-redirect=true redirect-to-https=true ingress\.allow-http=false
@@ -92,14 +93,14 @@ _HTTPS_ONLY_SETTING = re.compile(
 
 
 class AnnotationReview(NamedTuple):
-    """The keys of an object's annotations that ask something of the gateway."""
+    """An object's annotation keys, grouped by how the gateway treats them."""
 
     ignored: list[str]
-    """Not implemented, and harmless to ignore."""
+    """Unsupported annotations that are safe to ignore."""
     unsupported: list[str]
-    """Not implemented, and possibly a restriction."""
+    """Unsupported annotations that may restrict access."""
     https_only: list[str]
-    """Forbid plain HTTP. Only an Ingress can enforce this."""
+    """Annotations that forbid plain HTTP. The gateway enforces them only on an Ingress."""
 
     @property
     def warnings(self) -> list[str]:
@@ -108,7 +109,7 @@ class AnnotationReview(NamedTuple):
 
     @property
     def errors(self) -> list[str]:
-        """One message for each annotation that may be a restriction."""
+        """One message for each annotation that may restrict access."""
         return [describe_unsupported(key) for key in (*self.unsupported, *self.https_only)]
 
 
@@ -122,13 +123,13 @@ def describe_unsupported(key: str) -> str:
 def review_annotations(
     annotations: Mapping[str, str], ignored_patterns: Sequence[str], *, proxy_keys_only: bool = False
 ) -> AnnotationReview:
-    """Sorts annotations by the effect of ignoring them.
+    """Classify annotations by the effect that ignoring them would have.
 
     Args:
         annotations: The annotations of one object.
         ignored_patterns: Glob patterns for the keys that the operator has declared harmless.
-        proxy_keys_only: Consider only the keys of well-known ingress controllers. This is for Services, whose
-            annotations are mostly addressed to other software.
+        proxy_keys_only: Whether to consider only the keys of well-known ingress controllers. Used for Services, whose
+            annotations are mostly meant for other software.
     """
     review = AnnotationReview([], [], [])
     for key, value in sorted(annotations.items()):

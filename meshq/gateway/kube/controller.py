@@ -1,7 +1,7 @@
 """Watches Kubernetes objects, applies them to the gateway, and writes their statuses.
 
-Every replica reads all objects, but only the ready one with the lowest id writes. Otherwise two replicas with different
-pictures of the mesh would overwrite each other forever.
+Every replica reads all objects, but only the leader (the ready replica with the lowest instance ID) writes. Otherwise,
+two replicas with different registry snapshots would overwrite each other's statuses indefinitely.
 """
 
 import asyncio
@@ -35,68 +35,78 @@ from meshq.tasks import BackgroundTasks, wait_for_event
 logger = logging.getLogger(__name__)
 
 MESH_POLL_INTERVAL_SECONDS = 1.0
-"""Seconds between two looks at the mesh."""
+"""Interval between checks for a change in `ReplicaState`, such as a newly registered service."""
 DEBOUNCE_SECONDS = 0.1
-"""Seconds to wait for further changes before applying one."""
+"""Time to wait for further changes before reconciling."""
 RETRY_DELAY_SECONDS = 1.0
-"""Seconds before a retry after a Kubernetes API error."""
+"""Delay before a retry after a Kubernetes API error."""
 MAX_BACKOFF_SECONDS = 60.0
-"""The longest backoff for a refused write, in seconds."""
+"""Maximum backoff for a failed write."""
 MISSING_KIND_POLL_INTERVAL_SECONDS = 10.0
-"""Seconds between checks for a kind that is not installed."""
+"""Interval between checks for a resource kind whose CRD is not installed."""
 EVENT_REFRESH_INTERVAL_SECONDS = 600.0
-"""Seconds between attempts to recreate the Events, which Kubernetes deletes after an hour."""
+"""Interval at which warning Events are recreated, because Kubernetes deletes them after an hour."""
 TMPFS_DIR = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
-"""An in-memory folder for private keys; None means the default temporary folder."""
+"""In-memory directory for private keys; None selects the default temporary directory."""
 
 
 class KubernetesApi(Protocol):
-    """The Kubernetes API. Every method may raise KubernetesApiError."""
+    """The Kubernetes API operations that the controller uses. Every method may raise KubernetesApiError."""
 
     async def list_objects(self, path: str) -> tuple[Sequence[KubeObject], str]:
-        """All objects at `path`, and the resource version to pass to `watch` ("" if the kind is not installed)."""
+        """Return the objects at `path` and the resource version for `watch` (empty if the kind is not installed)."""
 
     def watch(self, path: str, version: str) -> AsyncIterator[tuple[str, KubeObject]]:
-        """Yields `ADDED`, `MODIFIED` or `DELETED` with the object. Ends after a few minutes."""
+        """Yield (event type, object) pairs: `ADDED`, `MODIFIED` or `DELETED`. The watch ends after a few minutes."""
 
     async def apply(self, path: str, manifest: KubeObject) -> None:
-        """Creates or updates the object."""
+        """Create or update the object at `path`."""
 
     async def delete(self, path: str) -> None:
-        """Does nothing if the object does not exist."""
+        """Delete the object at `path`, if it exists."""
 
     async def set_status(self, path: str, version: str, status: KubeObject) -> None:
-        """Does nothing if the object's resource version is no longer `version`."""
+        """Set the object's status, unless its resource version has changed from `version`."""
 
     async def create_warning_event(self, ingress: KubeObject, message: str) -> None:
-        """Creates an Event, unless an identical one exists."""
+        """Create a warning Event for an Ingress, unless an identical one exists."""
 
 
 class ReplicaState(NamedTuple):
-    """The state of the mesh and of this replica that statuses depend on."""
+    """The state outside Kubernetes that object statuses depend on: the mesh's services and this replica's ports."""
 
     services: frozenset[str]
     port_errors: Mapping[int, str]
-    """The ports that this replica cannot open, and why."""
+    """Port number to error message, for each port that this replica cannot open."""
     is_leader: bool
-    """Whether this replica writes the statuses."""
+    """Whether this replica is the one that writes statuses."""
 
 
 class FailedWrite(NamedTuple):
+    """The last error and the backoff state of a write to the Kubernetes API."""
+
     error: str = ""
     backoff_seconds: float = RETRY_DELAY_SECONDS / 2
     retry_at: float = 0.0
-    """When to retry, by the event loop's clock."""
+    """Event loop time of the next retry, in seconds."""
 
 
 ConfigApplier = Callable[[LoadedConfig], Awaitable[None]]
 """Applies a configuration to the gateway. Raises InvalidSettingsError."""
 KeyPairValidator = Callable[[Path, Path], bool]
-"""Whether the two files are a certificate and its key."""
+"""Returns whether two files contain a certificate and its matching private key."""
 
 
 class KubernetesController:
-    """`file` holds the settings that do not come from Kubernetes, and names the Service in front of the gateway."""
+    """Keeps the gateway's configuration in sync with Kubernetes objects, and writes their statuses.
+
+    Args:
+        cluster: The Kubernetes API client.
+        clock: Provides the timestamps of status conditions.
+        base_config: The settings that do not come from Kubernetes, including the name of the gateway's Service.
+        apply_config: Called with each new configuration.
+        is_valid_key_pair: Validates the certificate and key from a TLS Secret.
+    """
 
     def __init__(
         self,
@@ -113,21 +123,25 @@ class KubernetesController:
         self._is_valid_key_pair = is_valid_key_pair
         self._object_cache: dict[Kind, dict[NamespacedName, KubeObject]] = {}
         self._changed = asyncio.Event()
-        """Set when the file or an object in use changes."""
+        """Set when the base configuration or an object that the routes depend on changes."""
         self._applied_config: tuple[GatewayFile, frozenset[tuple[int, str]]] | None = None
         """The configuration in use, and its reserved hosts."""
         self._applied_objects: ObjectSnapshot | None = None
-        """The objects behind `_applied_config`. None during an update, when every change counts."""
+        """The objects that produced `_applied_config`. None while reconciling, when every change is relevant."""
         self._translation: Translation | None = None
-        """The translation to write back to Kubernetes. None while another replica writes."""
+        """The translation to write back to Kubernetes. None unless this replica is the leader."""
         self._write_needed = asyncio.Event()
         self._created_events: set[tuple[str, str]] = set()
         """The Events already created, as (Ingress uid, message)."""
         self._tasks = BackgroundTasks()
 
     async def initial_sync(self) -> None:
-        """Lists and applies all objects once. Raises KubernetesApiError."""
-        # The definition affects only one status, so startup does not depend on the right to read it.
+        """List all objects and apply them once.
+
+        Raises:
+            KubernetesApiError: The objects cannot be listed, or the resulting configuration is invalid.
+        """
+        # The CRD affects only the GatewayClass status, so startup does not require permission to read it.
         await asyncio.gather(*(self._list(kind) for kind in Kind if kind is not Kind.DEFINITION))
         try:
             await self._reconcile(ReplicaState(frozenset(), {}, is_leader=False))
@@ -135,10 +149,10 @@ class KubernetesController:
             raise KubernetesApiError(str(error)) from error
 
     def start(self, get_replica_state: Callable[[], ReplicaState]) -> None:
-        """Starts watching for changes."""
+        """Start the background tasks that watch objects, reconcile them and write statuses."""
         for kind in Kind:
-            self._tasks.start(self._watch(kind), f"follow objects of Kubernetes: {kind.name}")
-        self._tasks.start(self._reconcile_loop(get_replica_state), "use the objects of Kubernetes")
+            self._tasks.start(self._watch(kind), f"watch Kubernetes objects: {kind.name}")
+        self._tasks.start(self._reconcile_loop(get_replica_state), "reconcile Kubernetes objects")
         self._tasks.start(self._write_loop(), "write statuses to Kubernetes")
         self._tasks.start(self._refresh_events(), "recreate expired Kubernetes Events")
 
@@ -149,10 +163,10 @@ class KubernetesController:
         self._base_config = base_config
         self._changed.set()
 
-    # --- reading -----------------------------------------------------------------------------------------------------------
+    # --- Watching -----------------------------------------------------------------------------------------------------
 
     def _mark_changed(self, kind: Kind, names: Iterable[NamespacedName]) -> None:
-        """Notes a change if the configuration depends on one of these objects."""
+        """Trigger reconciliation if the configuration depends on one of these objects."""
         applied = self._applied_objects
         if any(applied is None or applied.is_dependency(kind, name) for name in names):
             self._changed.set()
@@ -170,7 +184,7 @@ class KubernetesController:
         return version
 
     async def _watch(self, kind: Kind) -> None:
-        """Lists all objects again whenever the watch ends, so that no change stays missed."""
+        """Keep the cache of one kind current. Relists whenever the watch ends, to recover any missed change."""
         last_error = ""
         while True:
             try:
@@ -187,11 +201,11 @@ class KubernetesController:
                 last_error = ""
             except KubernetesApiError as error:
                 if str(error) != last_error:
-                    logger.warning("routes stay as they are: %s; trying again", error)
+                    logger.warning("Kubernetes watch failed: %s; keeping the current routes and retrying", error)
                 last_error = str(error)
                 await asyncio.sleep(RETRY_DELAY_SECONDS)
 
-    # --- using -------------------------------------------------------------------------------------------------------------
+    # --- Reconciling --------------------------------------------------------------------------------------------------
 
     async def _reconcile_loop(self, get_replica_state: Callable[[], ReplicaState]) -> None:
         reconciled_state, last_error = None, ""
@@ -202,26 +216,26 @@ class KubernetesController:
             if state == reconciled_state and not self._changed.is_set():
                 continue
             self._changed.clear()
-            reconciled_state = None  # so that a failure is tried again
+            reconciled_state = None  # forces a retry if reconciliation fails
             try:
                 translation = await self._reconcile(state)
             except InvalidSettingsError as error:
                 if str(error) != last_error:
-                    logger.error("the changed objects of Kubernetes are not used: %s; trying again", error)
+                    logger.error("failed to apply the changed Kubernetes objects: %s; retrying", error)
                 last_error = str(error)
                 continue
             except Exception:
-                logger.exception("the objects of Kubernetes could not be used; trying again")
+                logger.exception("failed to reconcile Kubernetes objects; retrying")
                 continue
             reconciled_state, last_error = state, ""
             if get_replica_state().port_errors != state.port_errors:
-                self._changed.set()  # the statuses must report that a new port cannot be opened
+                self._changed.set()  # reconcile again, so that the statuses reflect the new port errors
             else:
                 self._translation = translation if state.is_leader else None
                 self._write_needed.set()
 
     async def _reconcile(self, state: ReplicaState) -> Translation:
-        """Raises InvalidSettingsError if the objects cannot be used."""
+        """Translate the cached objects and apply the result if it has changed. Raises InvalidSettingsError."""
         base_config, settings = self._base_config, self._base_config.config.kubernetes
         assert settings is not None
         self._applied_objects = None
@@ -235,7 +249,7 @@ class KubernetesController:
             try:
                 translation = await asyncio.shield(future)
             finally:
-                await asyncio.wait({future})  # a thread cannot be cancelled, and this one writes into the folder
+                await asyncio.wait({future})  # the thread cannot be cancelled, and it writes to temp_dir
             entries = {"listeners": tuple(translation.listeners), "routes": tuple(translation.routes)}
             config = base_config.config.model_copy(update=entries)
             if (config, translation.reserved_hosts) != self._applied_config:
@@ -246,11 +260,13 @@ class KubernetesController:
         self._applied_objects = objects
         return translation
 
-    # --- writing -----------------------------------------------------------------------------------------------------------
+    # --- Writing ------------------------------------------------------------------------------------------------------
 
     async def _write_loop(self) -> None:
-        """Runs as its own task, because a thousand new routes take seconds. The API may refuse a write permanently, so
-        each failed write has its own exponential backoff and blocks no other.
+        """Write statuses, Services and Events to Kubernetes.
+
+        This is a separate task because writing the statuses of a thousand new routes takes seconds. The API server may
+        reject a write permanently, so each failed write has its own exponential backoff and does not block the others.
         """
         clock = asyncio.get_running_loop().time
         failed: dict[tuple[str, str], FailedWrite] = {}
@@ -275,7 +291,7 @@ class KubernetesController:
                 {failure.error for failure in failed.values()}
                 - {failure.error for failure in previously_failed.values()}
             ):
-                logger.warning("objects in Kubernetes are not up to date: %s; trying again", message)
+                logger.warning("failed to update a Kubernetes object: %s; retrying", message)
 
     async def _refresh_events(self) -> None:
         while True:
@@ -286,7 +302,7 @@ class KubernetesController:
     def _iter_pending_writes(
         self, translation: Translation
     ) -> Iterator[tuple[tuple[str, str], Callable[[], Awaitable[None]]]]:
-        """The pending writes, keyed by path and version, so that a new version starts without backoff."""
+        """Yield the pending writes, keyed by path and version so that a new version starts without backoff."""
         cluster = self._cluster
         for item in translation.services_to_apply:
             path = Kind.SERVICE.object_path(get_namespaced_name(item))
@@ -310,7 +326,10 @@ class KubernetesController:
 
 
 def _store_certificate(temp_dir: Path, is_valid_key_pair: KeyPairValidator, secret: KubeObject) -> Certificate | None:
-    """Writes the Secret to files, as `ssl` requires. Their names are digests, so a renewal changes them."""
+    """Write a TLS Secret to files, as the `ssl` module requires. Return None if the key pair is invalid.
+
+    The file names are content digests, so a renewed certificate changes the configuration.
+    """
     data = secret.get("data") or {}
     pair = [b64decode(data.get(key) or "") for key in ("tls.crt", "tls.key")]
     name = sha256(b"\0".join(pair)).hexdigest()

@@ -1,6 +1,7 @@
-"""Translates the listeners of Kubernetes Gateways into listeners of this gateway.
+"""Translates the listeners of Kubernetes Gateway objects into listeners of this gateway.
 
-All Gateways of our classes share its ports and addresses. If two want the same port and hostname, the older one wins.
+All Gateways of meshq's GatewayClasses share this gateway's ports and addresses. If two Gateways specify the same port
+and hostname, the older one wins.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -31,7 +32,7 @@ from meshq.gateway.kube.objects import (
 )
 
 CertificateStore = Callable[[KubeObject], Certificate | None]
-"""Stores a Secret's certificate where a listener can load it. Returns None if the Secret has no valid one."""
+"""Stores a Secret's certificate where a listener can load it. Returns None if the certificate is invalid."""
 HTTP_ROUTE_KIND = {"group": GATEWAY_API_GROUP, "kind": "HTTPRoute"}
 SUPPORTED_FEATURES = (
     *(
@@ -50,28 +51,34 @@ SUPPORTED_FEATURES = (
 )
 """The supported Gateway API features, sorted as the API requires. `make conformance` tests each."""
 MAX_STATUS_ADDRESSES = 16
-"""The API refuses a status with more."""
-NO_PARAMETERS_MESSAGE = "leave out {}: this gateway has no parameters"
+"""The Gateway API's limit on the number of addresses in a status."""
+NO_PARAMETERS_MESSAGE = "remove {}: this gateway does not support parameters"
 
-UNUSABLE_ADDRESSES_MESSAGE = "the gateway has only the addresses of Service {}, so leave out `addresses`"
+UNUSABLE_ADDRESSES_MESSAGE = "the gateway can use only the addresses of Service {}: remove `addresses`"
 
 
 class FrontendService(NamedTuple):
-    """The Service in front of the gateway: clients see its ports and addresses."""
+    """The Kubernetes Service that exposes the gateway. Clients connect to its addresses and ports."""
 
     name: str
-    """`namespace/name`"""
+    """The Service's name, as `namespace/name`."""
     exists: bool
     ports: Mapping[int, int]
-    """Service port -> gateway port."""
+    """Service port to the port on which the gateway listens (`targetPort`)."""
     port_errors: Mapping[int, str]
-    """Service port -> why the gateway cannot open its target port."""
+    """Service port to error message, for each target port that the gateway cannot open."""
     addresses: tuple[tuple[str, str], ...]
-    """(`IPAddress` or `Hostname`, the address)."""
+    """(type, address) pairs. The type is `IPAddress` or `Hostname`."""
 
 
 def build_frontend(name: str, service: KubeObject | None, port_errors: Mapping[int, str]) -> FrontendService:
-    """`port_errors`: the ports that the gateway cannot open, and why."""
+    """Extract the ports and addresses of the Service that exposes the gateway.
+
+    Args:
+        name: The Service's name, as `namespace/name`.
+        service: The Service object, or None if it does not exist.
+        port_errors: Port number to error message, for each port that the gateway cannot open.
+    """
     if service is None:
         return FrontendService(name, exists=False, ports={}, port_errors={}, addresses=())
     spec = service["spec"]
@@ -95,30 +102,31 @@ def _get_service_addresses(spec: KubeObject, status: KubeObject) -> list[tuple[s
 
 
 class PortOwners:
-    """Assigns each port and hostname of the gateway to the first owner that asks."""
+    """Assigns each (port, hostname) pair of the gateway to the first listener that claims it."""
 
     def __init__(self) -> None:
         self._owners: dict[tuple[int, str], str] = {}
         self._is_tls_by_port: dict[int, bool] = {}
 
     def claim(self, port: int, hostname: str, is_tls: bool, owner: str) -> Condition | None:
-        """Returns the conflict, if there is one. `is_tls` means TLS."""
+        """Claim a port and hostname for `owner`. Return a condition that describes the conflict, or None."""
         if self._is_tls_by_port.setdefault(port, is_tls) is not is_tls:
-            return rejected_condition("ProtocolConflict", f"others use this port with{'out' if is_tls else ''} TLS")
+            usage = "without" if is_tls else "with"
+            return rejected_condition("ProtocolConflict", f"other listeners use this port {usage} TLS")
         current_owner = self._owners.setdefault((port, hostname), owner)
         if current_owner != owner:
             return rejected_condition(
-                "HostnameConflict", f"{current_owner} has this port and hostname: give another hostname"
+                "HostnameConflict", f"{current_owner} already uses this port and hostname: choose another hostname"
             )
         return None
 
     def reserve(self, port: int, hostname: str, owner: str) -> None:
-        """Holds the port and hostname of an invalid listener, so that no other listener serves its requests."""
+        """Reserve the port and hostname of an invalid listener, so that no other listener serves its requests."""
         self._owners.setdefault((port, hostname), owner)
 
     @property
     def hosts(self) -> frozenset[tuple[int, str]]:
-        """Each port and hostname that is taken or reserved."""
+        """Every (port, hostname) pair that is claimed or reserved."""
         return frozenset(self._owners)
 
 
@@ -131,17 +139,17 @@ class GatewayListener:
     route_kinds: Sequence[KubeObject]
     """The route kinds that may attach."""
     config: Listener | None
-    """None if the listener is invalid. A port that cannot be opened leaves it set, because the gateway retries."""
+    """None if the listener is invalid. It stays set if the port cannot be opened, because the gateway retries."""
     conditions: Sequence[Condition]
     attached_routes: set[NamespacedName] = field(default_factory=set)
-    """The HTTPRoutes that use the listener."""
+    """The HTTPRoutes that are attached to the listener."""
 
     @property
     def is_programmed(self) -> bool:
         return any(condition.type == "Programmed" and condition.is_true for condition in self.conditions)
 
     def allows_routes_from(self, namespace: str, labels: Mapping[str, str]) -> bool:
-        """Whether HTTPRoutes of this namespace may use it."""
+        """Return whether HTTPRoutes may attach from `namespace`, whose labels are `labels`."""
         allowed = (self.spec.get("allowedRoutes") or {}).get("namespaces") or {}
         if not self.route_kinds:
             return False
@@ -169,7 +177,7 @@ def list_managed_gateways(objects: ObjectSnapshot) -> Sequence[KubeObject]:
 
 def build_class_status(gateway_class: KubeObject, objects: ObjectSnapshot, now: str) -> StatusUpdate:
     previous_conditions = (gateway_class.get("status") or {}).get("conditions") or ()
-    accepted = Condition("Accepted", True, "Accepted", "meshq gateway serves it")
+    accepted = Condition("Accepted", True, "Accepted", "this class is handled by meshq gateway")
     if gateway_class["spec"].get("parametersRef"):
         accepted = rejected_condition("InvalidParameters", NO_PARAMETERS_MESSAGE.format("parametersRef"))
     status = {
@@ -180,8 +188,10 @@ def build_class_status(gateway_class: KubeObject, objects: ObjectSnapshot, now: 
 
 
 def _get_supported_features(objects: ObjectSnapshot) -> KubeObject:
-    """`supportedFeatures` in the form that the installed Gateway API release accepts. Some releases lack the field. The
-    experimental channels of 1.0 and 1.1 take strings, and 1.0 only the ones it knows.
+    """Return `supportedFeatures` in the form that the installed Gateway API release accepts.
+
+    Some releases lack the field. The experimental channels of 1.0 and 1.1 expect strings, and 1.0 accepts only the
+    feature names in its own schema.
     """
     definition = objects.get(Kind.DEFINITION, "", GATEWAY_CLASS_CRD)
     versions = () if definition is None else definition["spec"]["versions"]
@@ -200,11 +210,14 @@ def _get_supported_features(objects: ObjectSnapshot) -> KubeObject:
     }
 
 
-# --- listeners -------------------------------------------------------------------------------------------------------------
+# --- Listeners --------------------------------------------------------------------------------------------------------
 
 
 def review_gateway(gateway: KubeObject, objects: ObjectSnapshot, settings: KubernetesSettings) -> Condition:
-    """The `Accepted` condition for the settings that affect all listeners. Its message names the ignored ones."""
+    """Validate the Gateway-wide settings and return the `Accepted` condition.
+
+    If the Gateway is accepted, the condition's message lists the settings that are ignored.
+    """
     spec = gateway["spec"]
     gateway_class = objects.get(Kind.GATEWAY_CLASS, "", spec["gatewayClassName"])
     if has_parameters(gateway):
@@ -230,9 +243,9 @@ def review_gateway(gateway: KubeObject, objects: ObjectSnapshot, settings: Kuber
     }
     warnings = review.warnings
     if not settings.service_per_gateway:
-        # These annotations often ask for an internal load balancer, and the shared one may be public.
+        # These annotations often request an internal load balancer, but the shared one may be public.
         review = review_annotations(infrastructure.get("annotations") or {}, settings.ignored_annotations)
-        errors += [f"infrastructure needs servicePerGateway: {error}" for error in review.errors]
+        errors += [f"infrastructure requires servicePerGateway: {error}" for error in review.errors]
         ignored |= {f"infrastructure.{key}": infrastructure.get(key) for key in ("annotations", "labels")}
     warnings += [f"{name} is not supported and is ignored" for name, value in ignored.items() if value]
     return (
@@ -248,7 +261,7 @@ def translate_listeners(
     ports: PortOwners,
     store_certificate: CertificateStore,
 ) -> Sequence[GatewayListener]:
-    """`review` comes from `review_gateway`."""
+    """Translate each listener of a Gateway. `review` is the condition returned by `review_gateway`."""
     return [
         _translate_listener(gateway, listener_spec, review, objects, frontend, ports, store_certificate)
         for listener_spec in gateway["spec"]["listeners"]
@@ -303,7 +316,7 @@ def _translate_listener(
 
 
 def build_listener(name: str, port: int, hostname: str, certificate: Certificate | None) -> Listener:
-    """An empty `hostname` matches all remaining hosts."""
+    """Build a listener. An empty `hostname` matches every host that no other listener matches."""
     listener = Listener(name=name, port=port, tls=certificate)
     return listener.model_copy(update={"hostname": hostname})
 
@@ -311,47 +324,46 @@ def build_listener(name: str, port: int, hostname: str, certificate: Certificate
 def _check_listener(gateway: KubeObject, listener_spec: KubeObject, frontend: FrontendService) -> Condition:
     port, protocol = listener_spec["port"], listener_spec["protocol"]
     if protocol not in ("HTTP", "HTTPS"):
-        return rejected_condition("UnsupportedProtocol", f"{protocol} is not supported: give HTTP or HTTPS")
+        return rejected_condition("UnsupportedProtocol", f"{protocol} is not supported: use HTTP or HTTPS")
     if not frontend.exists:
-        message = f"there is no Service {frontend.name}, which gateway.yaml names as the one before the gateway"
+        message = f"the gateway's Service {frontend.name} (kubernetes.service in gateway.yaml) does not exist"
         return rejected_condition("PortUnavailable", message)
     if port not in frontend.ports:
-        message = (
-            f"Service {frontend.name}, which is before the gateway, needs a port {port} with a number as its targetPort"
-        )
+        message = f"the gateway's Service {frontend.name} needs a port {port} with a numeric targetPort"
         return rejected_condition("PortUnavailable", message)
     if protocol == "HTTPS" and _requires_client_certificates(gateway, port):
-        # Serving it anyway would let everybody in.
-        message = "certificates of clients (tls.frontend) are not supported here"
+        # Serving the listener without verification would admit every client.
+        message = "client certificate validation (tls.frontend) is not supported"
         return rejected_condition("UnsupportedValue", message)
     tls = listener_spec.get("tls") or {}
     errors = check_unknown_fields(listener_spec, "name hostname port protocol tls allowedRoutes", "listener")
     errors += check_unknown_fields(tls, "mode certificateRefs options", "tls")
     errors += check_unknown_fields(tls.get("options") or {}, "", "tls.options")
     if tls and (protocol, tls.get("mode") or "Terminate") != ("HTTPS", "Terminate"):
-        errors.append("tls needs the protocol HTTPS and the mode Terminate")
+        errors.append("tls requires protocol HTTPS and mode Terminate")
     if _has_unusable_addresses(gateway, frontend):
-        # The requested address may be private, and the Service's public.
+        # The requested address may be private while the Service's address is public.
         errors.append(UNUSABLE_ADDRESSES_MESSAGE.format(frontend.name))
     return rejected_condition("UnsupportedValue", "; ".join(errors)) if errors else ACCEPTED
 
 
 def _has_unusable_addresses(gateway: KubeObject, frontend: FrontendService) -> bool:
-    """An entry without a value accepts any address."""
+    """Return whether the Gateway requests an address that the Service lacks. Entries without a value match any."""
     requested = {address["value"] for address in gateway["spec"].get("addresses") or () if address.get("value")}
     return not requested <= {value for _, value in frontend.addresses}
 
 
 def _find_protocol_conflict(gateway: KubeObject, listener_spec: KubeObject) -> Condition | None:
-    """The listener's conflict with others in its Gateway, if it has one. None of them wins, because the Gateway
-    API gives their order no meaning.
+    """Return a conflict if the Gateway uses the listener's port for both HTTP and HTTPS.
+
+    All of those listeners are rejected, because the Gateway API assigns no meaning to their order.
     """
     protocols = {
         sibling["protocol"] for sibling in gateway["spec"]["listeners"] if sibling["port"] == listener_spec["port"]
     }
     if not protocols >= {"HTTP", "HTTPS"}:
         return None
-    detail = f"the Gateway wants HTTP and HTTPS on port {listener_spec['port']}: give one of them another port"
+    detail = f"the Gateway has both HTTP and HTTPS on port {listener_spec['port']}: move one to another port"
     return rejected_condition("ProtocolConflict", detail)
 
 
@@ -367,7 +379,7 @@ def _requires_client_certificates(gateway: KubeObject, port: int) -> bool:
 
 def _resolve_route_kinds(listener_spec: KubeObject) -> tuple[Sequence[KubeObject], Condition]:
     if listener_spec["protocol"] not in ("HTTP", "HTTPS"):
-        return [], unresolved_condition("InvalidRouteKinds", "no route can use this protocol")
+        return [], unresolved_condition("InvalidRouteKinds", "no supported route kind can use this protocol")
     requested = [
         {"group": GATEWAY_API_GROUP, **kind}
         for kind in (listener_spec.get("allowedRoutes") or {}).get("kinds") or [HTTP_ROUTE_KIND]
@@ -375,7 +387,7 @@ def _resolve_route_kinds(listener_spec: KubeObject) -> tuple[Sequence[KubeObject
     unsupported = [kind["kind"] for kind in requested if kind != HTTP_ROUTE_KIND]
     kinds = [HTTP_ROUTE_KIND] if HTTP_ROUTE_KIND in requested else []
     if unsupported:
-        message = f"{', '.join(unsupported)} cannot use this listener, only HTTPRoute"
+        message = f"{', '.join(unsupported)} cannot use this listener: only HTTPRoute is supported"
         return kinds, unresolved_condition("InvalidRouteKinds", message)
     return kinds, RESOLVED
 
@@ -385,11 +397,13 @@ def _resolve_certificate_ref(
 ) -> tuple[Certificate | None, Condition]:
     refs: Sequence[KubeObject] = (listener_spec.get("tls") or {}).get("certificateRefs") or ()
     if len(refs) != 1 or refs[0].get("group") or refs[0].get("kind", "Secret") != "Secret":
-        return None, unresolved_condition("InvalidCertificateRef", "give one Secret in tls.certificateRefs")
+        return None, unresolved_condition(
+            "InvalidCertificateRef", "tls.certificateRefs must contain exactly one Secret"
+        )
     gateway_namespace, name = get_namespaced_name(gateway)[0], refs[0]["name"]
     namespace = refs[0].get("namespace") or gateway_namespace
     if not objects.is_reference_allowed((GATEWAY_API_GROUP, "Gateway", gateway_namespace), "Secret", (namespace, name)):
-        message = f"no ReferenceGrant in {namespace} lets Gateways of {gateway_namespace} name Secret {name}"
+        message = f"no ReferenceGrant in {namespace} allows Gateways in {gateway_namespace} to reference Secret {name}"
         return None, unresolved_condition("RefNotPermitted", message)
     certificate, error = load_secret_certificate(objects, namespace, name, store_certificate)
     if certificate is None:
@@ -400,15 +414,15 @@ def _resolve_certificate_ref(
 def load_secret_certificate(
     objects: ObjectSnapshot, namespace: str, name: str, store_certificate: CertificateStore
 ) -> tuple[Certificate | None, str]:
-    """The certificate, or why there is none."""
+    """Load the certificate from a TLS Secret. Return (certificate, "") or (None, error message)."""
     secret = objects.get(Kind.SECRET, namespace, name)
     if secret is None:
-        return None, f"there is no Secret {name} of the type kubernetes.io/tls in {namespace}"
+        return None, f"there is no Secret {name} of type kubernetes.io/tls in {namespace}"
     certificate = store_certificate(secret)
-    return certificate, "" if certificate else f"Secret {name} in {namespace} has no certificate with its key"
+    return certificate, "" if certificate else f"Secret {name} in {namespace} has no valid certificate and key"
 
 
-# --- the status ------------------------------------------------------------------------------------------------------------
+# --- Status -----------------------------------------------------------------------------------------------------------
 
 
 def build_gateway_status(
@@ -421,7 +435,7 @@ def build_gateway_status(
     invalid_names = [listener.spec["name"] for listener in gateway_listeners if not listener.is_programmed]
     accepted = review
     if invalid_names and review.is_true:
-        message = "; ".join(filter(None, [f"listeners with a fault: {', '.join(invalid_names)}", review.message]))
+        message = "; ".join(filter(None, [f"invalid listeners: {', '.join(invalid_names)}", review.message]))
         accepted = Condition("Accepted", len(invalid_names) < len(gateway_listeners), "ListenersNotValid", message)
     programmed = Condition("Programmed", True, "Programmed")
     if frontend.addresses and _has_unusable_addresses(gateway, frontend):

@@ -1,8 +1,8 @@
-"""Translates Kubernetes HTTPRoutes into routes of this gateway. Their rules have the same form as in the gateway's
-file, except for the backends.
+"""Translates Kubernetes HTTPRoutes into routes of this gateway.
 
-A Kubernetes Service stands for the mesh service of the same name. `group: meshq.io, kind: Service` names a mesh service
-directly, with an optional selector (`orders@2`), and needs no Kubernetes Service.
+HTTPRoute rules have the same form as the rules in the gateway configuration file, except for their backends. A
+Kubernetes Service refers to the mesh service of the same name. `group: meshq.io, kind: Service` refers to a mesh
+service directly, with an optional selector (`orders@2`), and needs no Kubernetes Service.
 """
 
 import re
@@ -48,11 +48,17 @@ _MS_PER_UNIT = {"h": 3_600_000, "m": 60_000, "s": 1000, "ms": 1}
 
 
 ResolvedBackend = tuple[str | None, Condition | None]
-"""An address, and the condition if the reference is unresolved. A backend without an address answers 500."""
+"""A mesh address, and a condition if the reference is unresolved. Without an address, requests get a 500 response."""
 
 
 class BackendResolver:
-    """`services`: the names that the mesh knows. `ignored_annotations`: the operator's patterns for harmless keys."""
+    """Resolves backend references to mesh addresses.
+
+    Args:
+        objects: The cluster's objects.
+        services: Names of the services in the registry.
+        ignored_annotations: Glob patterns for the annotation keys that the operator has declared harmless.
+    """
 
     def __init__(self, objects: ObjectSnapshot, services: frozenset[str], ignored_annotations: Sequence[str]) -> None:
         self._objects = objects
@@ -60,30 +66,33 @@ class BackendResolver:
         self.ignored_annotations = ignored_annotations
 
     def review_service(self, ref: KubeObject, namespace: str) -> tuple[list[str], list[str]]:
-        """The errors and the warnings about the Kubernetes Service of a resolved reference."""
+        """Check the Kubernetes Service behind a resolved reference, and return (errors, warnings)."""
         service = self._objects.get(Kind.SERVICE, ref.get("namespace") or namespace, ref["name"])
         if ref.get("group") or service is None:
             return [], []
         review = review_annotations(get_annotations(service), self.ignored_annotations, proxy_keys_only=True)
         warnings = review.warnings
         if len(service["spec"].get("ports") or ()) > 1:
-            warnings.append("the port is ignored, because requests go to the app port of the sidecar")
+            warnings.append("the port is ignored, because requests go to the sidecar's app port")
         prefix = f"Service {ref['name']}: "
         return [prefix + message for message in review.errors], [prefix + message for message in warnings]
 
     def resolve(self, ref: KubeObject, namespace: str) -> ResolvedBackend:
-        """`namespace` is the route's namespace."""
+        """Resolve a backend reference of a route in `namespace`."""
         group, kind, name = ref.get("group") or "", ref.get("kind") or "Service", ref["name"]
         if kind != "Service" or group not in ("", MESH_API_GROUP):
             qualified_kind = f"{group}/{kind}" if group else kind
             return None, unresolved_condition(
-                "InvalidKind", f"{qualified_kind} {name} is no backend for meshq: name a Service"
+                "InvalidKind", f"{qualified_kind} {name} is not a supported backend: reference a Service"
             )
         if group == "":
             target_namespace = ref.get("namespace") or namespace
             referrer = (GATEWAY_API_GROUP, "HTTPRoute", namespace)
             if not self._objects.is_reference_allowed(referrer, "Service", (target_namespace, name)):
-                message = f"no ReferenceGrant in {target_namespace} lets HTTPRoutes of {namespace} name Service {name}"
+                message = (
+                    f"no ReferenceGrant in {target_namespace} allows HTTPRoutes in {namespace} "
+                    f"to reference Service {name}"
+                )
                 return None, unresolved_condition("RefNotPermitted", message)
             if self._objects.get(Kind.SERVICE, target_namespace, name) is None:
                 return None, unresolved_condition(
@@ -92,22 +101,24 @@ class BackendResolver:
         try:
             service = parse_address(name).service
         except ValueError as error:
-            return None, unresolved_condition("BackendNotFound", f"{name} cannot be a service of the mesh: {error}")
+            return None, unresolved_condition("BackendNotFound", f"{name} is not a valid mesh address: {error}")
         if service in self._services:
             return name, None
-        # Keep the address: the first instance may be starting, and requests then succeed without any object changing.
-        message = f"{service} is outside the mesh, which never had an instance of it: give its pods a sidecar"
+        # Keep the address: the first instance may be starting, and requests must then succeed without an object change.
+        message = f"{service} has never registered with the mesh: inject a sidecar into its pods"
         return name, unresolved_condition("BackendNotFound", message)
 
 
 @dataclass(slots=True)
 class ParsedRules:
+    """The translated rules of an HTTPRoute, with the problems that were found in them."""
+
     rules: list[Rule] = field(default_factory=list)
-    """One for each given rule. An invalid rule becomes a RejectingRule."""
+    """One rule for each rule of the HTTPRoute. An invalid rule becomes a `RejectingRule`."""
     valid_count: int = 0
     """The number of valid rules."""
     errors: list[str] = field(default_factory=list)
-    """The faults of the invalid rules."""
+    """Error messages for the invalid rules."""
     unresolved_refs: list[Condition] = field(default_factory=list)
     """One condition for each unresolved reference."""
     warnings: list[str] = field(default_factory=list)
@@ -117,7 +128,14 @@ class ParsedRules:
 def parse_rules(
     rule_specs: Sequence[KubeObject], namespace: str, backends: BackendResolver, route_errors: Sequence[str] = ()
 ) -> ParsedRules:
-    """`given` are rules of an HTTPRoute. Any `route_errors` make all of them invalid."""
+    """Translate the rules of an HTTPRoute.
+
+    Args:
+        rule_specs: The route's `spec.rules`.
+        namespace: The route's namespace.
+        backends: Resolves the backend references.
+        route_errors: Errors in the route as a whole. If there are any, every rule is invalid.
+    """
     parsed = ParsedRules(errors=list(route_errors))
 
     def resolve(ref: KubeObject) -> str | None:
@@ -138,7 +156,7 @@ def parse_rules(
             validation_errors = YamlDocument({"rules": list(rule_specs)}).convert_errors(error, ("rules", index))
             errors += [f"{problem.location}: {problem.message}" for problem in validation_errors]
         except (AttributeError, KeyError, TypeError) as error:  # another Gateway API release may allow other forms
-            errors.append(f"rules[{index}] cannot be read: {error!r}")
+            errors.append(f"rules[{index}] cannot be parsed: {error!r}")
         parsed.errors += errors
         if rule is None or errors or route_errors:
             parsed.rules.append(build_rejecting_rule(rule_spec.get("matches") or [{}]))
@@ -149,12 +167,12 @@ def parse_rules(
 
 
 def build_rejecting_rule(matches: Sequence[KubeObject]) -> RejectingRule:
-    """A rule that rejects at least the requests that these HTTPRoute matches select, even if they are invalid."""
+    """Build a rule that rejects at least the requests selected by these HTTPRoute matches, even invalid ones."""
     return RejectingRule(conditions=tuple(map(_build_covering_conditions, matches)))
 
 
 def _build_covering_conditions(match: KubeObject) -> MatchConditions:
-    """Leaves out every condition that it cannot interpret, which can only select more requests."""
+    """Convert a match to conditions. Any that cannot be interpreted are dropped, which only widens the match."""
     patterns: list[RegexMatch] = []
 
     def exact_values(key: str, part: Literal["header", "query"]) -> Iterator[tuple[bytes, bytes]]:
@@ -181,7 +199,7 @@ def _build_covering_conditions(match: KubeObject) -> MatchConditions:
 
 
 def _parse_rule(rule_spec: KubeObject, resolve: Callable[[KubeObject], str | None]) -> Rule:
-    """Raises ValidationError."""
+    """Convert an HTTPRoute rule to a `Rule`, resolving its backends. Raises ValidationError."""
     refs = rule_spec.get("backendRefs") or ()
     addresses = [resolve(ref) for ref in refs]
     data = {key: value for key, value in rule_spec.items() if is_set(value)}
@@ -203,7 +221,7 @@ def _parse_rule(rule_spec: KubeObject, resolve: Callable[[KubeObject], str | Non
 def _resolve_filters(
     filter_specs: Sequence[KubeObject], resolve: Callable[[KubeObject], str | None]
 ) -> Iterator[KubeObject]:
-    """Resolves the mirrors and drops those without a backend."""
+    """Yield the filters with their mirror backends resolved, dropping mirrors that cannot be resolved."""
     for filter_spec in filter_specs:
         mirror = filter_spec.get("requestMirror")
         if mirror is None:
@@ -213,11 +231,11 @@ def _resolve_filters(
 
 
 def _convert_duration(text: str) -> str:
-    """`1h30m` -> `5400000ms`"""
+    """Convert a Gateway API duration to milliseconds: `1h30m` becomes `5400000ms`."""
     return f"{sum(int(number) * _MS_PER_UNIT[unit] for number, unit in _DURATION_PART.findall(text))}ms"
 
 
-# --- where they are attached -------------------------------------------------------------------------------------------------
+# --- Attaching routes to listeners ------------------------------------------------------------------------------------
 
 
 def translate_route(
@@ -227,7 +245,18 @@ def translate_route(
     backends: BackendResolver,
     now: str,
 ) -> tuple[HttpRoute | None, StatusUpdate]:
-    """Also adds the route to `attached_routes` of each listener that accepts it. `gateways` holds only our own Gateways."""
+    """Translate an HTTPRoute, and add it to `attached_routes` of each listener that accepts it.
+
+    Args:
+        route_object: The HTTPRoute.
+        gateways: The listeners of each Gateway that this controller manages.
+        objects: The cluster's objects.
+        backends: Resolves the backend references.
+        now: RFC 3339 timestamp for conditions that change.
+
+    Returns:
+        The route (None if no valid listener serves it) and the HTTPRoute's status.
+    """
     namespace, name = get_namespaced_name(route_object)
     hostnames = tuple(route_object["spec"].get("hostnames") or ())
     review = review_annotations(get_annotations(route_object), backends.ignored_annotations)
@@ -263,7 +292,7 @@ def translate_route(
     if listeners:
         route_name = f"{namespace}/{name}"
         route = HttpRoute(name=route_name, hostnames=hostnames, listeners=tuple(listeners), rules=tuple(parsed.rules))
-    for gateway_listener in attached:  # last, because a route that cannot be read must not count
+    for gateway_listener in attached:  # done last, so that a route that fails to translate is not counted
         gateway_listener.attached_routes.add((namespace, name))
     return route, StatusUpdate(
         Kind.HTTP_ROUTE, route_object, {"parents": _preserve_parent_order(parents, current_parents)}
@@ -273,7 +302,10 @@ def translate_route(
 def _preserve_parent_order(
     parents: Sequence[KubeObject], current_parents: Sequence[KubeObject]
 ) -> Sequence[KubeObject]:
-    """Keeps the order of `current_parents`: two controllers that each put their own last would overwrite each other forever."""
+    """Sort `parents` into the order of `current_parents`.
+
+    Two controllers that each moved their own entries to the end would overwrite each other indefinitely.
+    """
     keys = [(parent["controllerName"], parent["parentRef"]) for parent in current_parents]
 
     def get_position(parent: KubeObject) -> int:
@@ -302,7 +334,7 @@ def _select_listeners(
     namespace: str,
     objects: ObjectSnapshot,
 ) -> tuple[Sequence[GatewayListener], Condition]:
-    """The listeners that the route may use, or why there is none."""
+    """Return the listeners that the route may attach to, and the `Accepted` condition for this parent."""
     referenced = [
         listener
         for listener in listeners
@@ -316,7 +348,7 @@ def _select_listeners(
         if listener.allows_routes_from(namespace, objects.get_namespace_labels(namespace))
     ]
     if not allowed:
-        message = f"the allowedRoutes of the listener leave out HTTPRoutes of {namespace}"
+        message = f"the listener's allowedRoutes excludes HTTPRoutes from namespace {namespace}"
         return [], rejected_condition("NotAllowedByListeners", message)
     matched = [
         listener
@@ -325,13 +357,13 @@ def _select_listeners(
         or any(_hostnames_overlap(listener.spec.get("hostname") or "", hostname) for hostname in hostnames)
     ]
     if not matched:
-        message = "no host fits both the route and the listener"
+        message = "no hostname matches both the route and the listener"
         return [], rejected_condition("NoMatchingListenerHostname", message)
     return matched, ACCEPTED
 
 
 def _hostnames_overlap(first: str, second: str) -> bool:
-    """Whether some host matches both patterns. "" matches every host."""
+    """Return whether any host matches both patterns. An empty pattern matches every host."""
     if not first or not second or first == second:
         return True
     return (first.startswith("*") and second.endswith(first[1:])) or (

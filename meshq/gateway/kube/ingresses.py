@@ -29,7 +29,7 @@ from meshq.gateway.kube.objects import (
 
 HTTP_PORT, HTTPS_PORT = 80, 443
 INGRESS_OWNER = "ingress"
-"""All Ingresses count as one owner of ports and hostnames."""
+"""The owner name in `PortOwners` that all Ingresses share."""
 CLASS_ANNOTATION = "kubernetes.io/ingress.class"
 """The predecessor of `ingressClassName`."""
 _HOST_WIDE_ANNOTATION = re.compile(r"auth-tls|client-ca|mtls|mutual|tls\.options|passthrough|server-snippet|mergeable")
@@ -52,7 +52,10 @@ def _get_class_name(ingress: KubeObject) -> str:
 
 
 class IngressTranslator:
-    """`ports` is shared with the Gateways, so that the older object wins a conflict."""
+    """Collects the listeners, routes, statuses and warnings of Ingresses, which are added one at a time.
+
+    `ports` is shared with the Gateway translation, so that the older object wins a conflict.
+    """
 
     def __init__(
         self,
@@ -68,10 +71,10 @@ class IngressTranslator:
         self._store_certificate = store_certificate
         self._backends = backends
         self.listeners: dict[str, Listener] = {}
-        """By name. Ingresses share them."""
+        """Listeners by name. Ingresses with the same host share a listener."""
         self.routes: list[HttpRoute] = []
         self.default_routes: list[HttpRoute] = []
-        """The default backends. They must follow `routes`, or they would win against another Ingress's path `/`."""
+        """Routes for default backends. They must come after `routes`, or they would shadow another Ingress's `/`."""
         self.statuses: list[StatusUpdate] = []
         self.warnings: list[IngressWarning] = []
         self._host_errors = {
@@ -84,6 +87,7 @@ class IngressTranslator:
         }
 
     def add(self, ingress: KubeObject) -> None:
+        """Translate one Ingress. Add Ingresses oldest first, because the first one wins a conflict."""
         spec, review = ingress["spec"], self._review_annotations(ingress)
         errors = [*map(describe_unsupported, review.unsupported), *self._check_ingress_class(ingress)]
         errors += check_unknown_fields(spec, "ingressClassName defaultBackend tls rules", "spec")
@@ -127,9 +131,9 @@ class IngressTranslator:
         if _PATTERN_SYNTAX.search(text) and (is_rejected or not is_literal or "*" in text):
             warnings.append(
                 f"path {text} is a pattern, which is not supported, so its requests are rejected: "
-                "use a plain path with the pathType Prefix or Exact"
+                "use a plain path with pathType Prefix or Exact"
             )
-            # Controllers read it as a regular expression or as a glob.
+            # Other controllers interpret the path as a regular expression or as a glob, so reject both readings.
             glob = re.escape(text).replace(r"\*", ".*").replace(r"\?", ".")
             return build_rejecting_rule([_build_regex_match(text), _build_regex_match(f"^{glob}")])
         if not is_rejected:
@@ -140,13 +144,13 @@ class IngressTranslator:
                 return parsed.rules[0]
         has_regex = any(key.endswith(("/use-regex", "/rewrite-target")) for key in get_annotations(ingress))
         if (has_regex or not is_literal) and not text.endswith("/"):
-            # To most controllers this is a string prefix: `/admin` also covers `/admin.php`.
+            # Most controllers treat this as a string prefix: `/admin` also covers `/admin.php`.
             return build_rejecting_rule([*rule["matches"], _build_regex_match(f"^{re.escape(text)}[^/]")])
         return build_rejecting_rule(rule["matches"])
 
     def _add_tls_listener(self, ingress: KubeObject, host: str, tls: KubeObject, warnings: list[str]) -> bool:
-        """Returns whether the entry of `tls` has a valid certificate."""
-        certificate, error = None, f"host {host or '*'} is not served over HTTPS: give its tls entry a secretName"
+        """Add the HTTPS listener for a host. Return whether the `tls` entry has a valid certificate."""
+        certificate, error = None, f"host {host or '*'} is not served over HTTPS: set secretName in its tls entry"
         if tls.get("secretName"):
             certificate, error = load_secret_certificate(
                 self._objects, get_namespaced_name(ingress)[0], tls["secretName"], self._store_certificate
@@ -160,7 +164,7 @@ class IngressTranslator:
         return False
 
     def _add_listener(self, port: int, host: str, certificate: Certificate | None, warnings: list[str]) -> None:
-        """Adds the listener if there can be one. A host's first certificate serves all its Ingresses."""
+        """Add a listener, or a warning if that is not possible. A host's first certificate serves all Ingresses."""
         name = _listener_name(port, host)
         if port in self._frontend.port_errors:
             warnings.append(f"port {port}: {self._frontend.port_errors[port]}")
@@ -168,7 +172,7 @@ class IngressTranslator:
             if self.listeners[name].tls != certificate:
                 warnings.append(f"the certificate for host {host or '*'} is ignored: an older Ingress provides another")
         elif port not in self._frontend.ports:
-            warnings.append(f"Service {self._frontend.name}, which is before the gateway, has no port {port}")
+            warnings.append(f"the gateway's Service {self._frontend.name} has no port {port}")
         elif conflict := self._ports.claim(self._frontend.ports[port], host, certificate is not None, INGRESS_OWNER):
             warnings.append(f"port {port}: {conflict.message}")
         else:
@@ -182,12 +186,12 @@ def _listener_name(port: int, host: str) -> str:
 def _build_routes(
     ingress: KubeObject, host: str, rules: Sequence[Rule], is_secure: bool, https_only: bool
 ) -> Iterator[HttpRoute]:
-    """The routes for one host's rules. They may name listeners that do not exist."""
+    """Yield the routes for one host's rules. They may refer to listeners that do not exist."""
     http_listener, https_listener = _listener_name(HTTP_PORT, host), _listener_name(HTTPS_PORT, host)
     rejecting = [rule for rule in rules if isinstance(rule, RejectingRule)]
     served = [rule for rule in rules if not isinstance(rule, RejectingRule)]
     redirects = [Rule(matches=rule.matches, filters=(_HTTPS_REDIRECT,)) for rule in served]
-    # Another Ingress may serve this host over HTTPS, also by a wildcard, even if this one does not.
+    # Even if this Ingress does not serve the host over HTTPS, another one may, possibly through a wildcard.
     wildcards = [f"*{host[dot.start() :]}" for dot in re.finditer(r"\.", host)]
     wildcard_listeners = [_listener_name(HTTPS_PORT, hostname) for hostname in (*wildcards, "")]
     for group, listeners in (
@@ -201,7 +205,7 @@ def _build_routes(
 
 
 def _group_paths_by_host(spec: KubeObject) -> dict[str, list[KubeObject]]:
-    """A default backend adds the host "", which stands for all other hosts."""
+    """Group an Ingress's paths by host. A default backend adds the host "", which matches all other hosts."""
     paths: dict[str, list[KubeObject]] = {"": []} if spec.get("defaultBackend") else {}
     for rule in spec.get("rules") or ():
         paths.setdefault(rule.get("host") or "", []).extend((rule.get("http") or {}).get("paths") or ())
@@ -213,7 +217,7 @@ def _build_regex_match(expression: str) -> KubeObject:
 
 
 def _to_http_route_rule(path: KubeObject) -> KubeObject:
-    """An Ingress path as an HTTPRoute rule. `ImplementationSpecific` is treated as a prefix."""
+    """Convert an Ingress path to an HTTPRoute rule. `ImplementationSpecific` is treated as a prefix."""
     kind = "Exact" if path.get("pathType") == "Exact" else "PathPrefix"
     backend = path["backend"]
     resource = backend.get("resource")
@@ -225,7 +229,7 @@ def _to_http_route_rule(path: KubeObject) -> KubeObject:
 
 
 def _find_tls_entry(spec: KubeObject, host: str) -> KubeObject | None:
-    """The entry of `tls` for this host. One with a Secret is preferred."""
+    """Return the `tls` entry for a host, preferring one that names a Secret."""
     names = (host, f"*.{host.partition('.')[2]}")
     entries = [entry for name in names for entry in spec.get("tls") or () if name in (entry.get("hosts") or [name])]
     return min(entries, key=lambda entry: not entry.get("secretName"), default=None)

@@ -1,4 +1,4 @@
-"""Kubernetes objects as JSON: the kinds that a gateway reads, cross-namespace references, and status conditions."""
+"""Helpers for Kubernetes objects in JSON form: watched kinds, cross-namespace references and status conditions."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from enum import Enum
@@ -6,21 +6,21 @@ from typing import Any, NamedTuple
 
 KubeObject = Mapping[str, Any]
 NamespacedName = tuple[str, str]
-"""The namespace ("" for an object without one) and the name."""
+"""(namespace, name). The namespace is empty for a cluster-scoped object."""
 
 CONTROLLER_NAME = "meshq.io/gateway"
-"""The `controllerName` of our GatewayClasses."""
+"""The `controllerName` of the GatewayClasses that meshq manages."""
 INGRESS_CLASS_NAME = "meshq"
-"""The `ingressClassName` of our Ingresses."""
+"""The `ingressClassName` of the Ingresses that meshq manages."""
 GATEWAY_API_GROUP = "gateway.networking.k8s.io"
 GATEWAY_CLASS_CRD = f"gatewayclasses.{GATEWAY_API_GROUP}"
 """The name of the GatewayClass CRD, whose schema differs between Gateway API releases."""
 MAX_MESSAGE_CHARS = 32_768
-"""The API's limit for a message in a status, in characters."""
+"""The API's limit on the length of a condition message."""
 
 
 class Kind(Enum):
-    """Each value is the API path that lists the objects of that kind."""
+    """A kind of object that the gateway watches. The value is the API path that lists its objects."""
 
     DEFINITION = (
         f"/apis/apiextensions.k8s.io/v1/customresourcedefinitions?fieldSelector=metadata.name%3D{GATEWAY_CLASS_CRD}"
@@ -36,7 +36,7 @@ class Kind(Enum):
     SECRET = "/api/v1/secrets?fieldSelector=type%3Dkubernetes.io/tls"
 
     def object_path(self, name: NamespacedName) -> str:
-        """The API path of one object."""
+        """Return the API path of one object of this kind."""
         group_path, _, plural = self.value.partition("?")[0].rpartition("/")
         namespace = f"/namespaces/{name[0]}" if name[0] else ""
         return f"{group_path}{namespace}/{plural}/{name[1]}"
@@ -52,13 +52,19 @@ def get_annotations(obj: KubeObject) -> Mapping[str, str]:
 
 
 def check_unknown_fields(spec: KubeObject, known_fields: str, prefix: str) -> list[str]:
-    """One error message for each field that is set but is not among the space-separated names in `known_fields`."""
+    """Return an error message for each unknown field that is set in `spec`.
+
+    Args:
+        spec: The object or sub-object to check.
+        known_fields: The supported field names, separated by spaces.
+        prefix: The path of `spec`, for the messages.
+    """
     names = [name for name, value in spec.items() if name not in known_fields.split() and is_set(value)]
     return [f"{prefix}.{name} is not supported and may restrict access: remove it" for name in names]
 
 
 def is_set(value: object) -> bool:
-    """An empty map counts as set, because it can enable a feature with its defaults."""
+    """Return whether a field is set. An empty map counts, because it can enable a feature with its defaults."""
     return value not in (None, "", [])
 
 
@@ -67,10 +73,13 @@ def creation_order_key(obj: KubeObject) -> tuple[str, NamespacedName]:
 
 
 class ObjectSnapshot:
-    """A snapshot of all objects."""
+    """A snapshot of the watched objects, which records the objects that are looked up.
+
+    Args:
+        objects_by_kind: The objects of each kind. Kinds that are not installed in the cluster are absent.
+    """
 
     def __init__(self, objects_by_kind: Mapping[Kind, Mapping[NamespacedName, KubeObject]]) -> None:
-        """`found` has only kinds that are installed."""
         self._objects_by_kind = objects_by_kind
         self._looked_up: set[tuple[Kind, NamespacedName]] = set()
 
@@ -82,13 +91,14 @@ class ObjectSnapshot:
         return self._objects_by_kind.get(kind, {}).get((namespace, name))
 
     def is_dependency(self, kind: Kind, name: NamespacedName) -> bool:
-        """Whether a change to this object can affect the translation. Services, Secrets and Namespaces are many, so
-        they count only if they were looked up.
+        """Return whether a change to this object can affect the translation.
+
+        A cluster has many Services, Secrets and Namespaces, so they count only if they were looked up with `get`.
         """
         return kind not in (Kind.SERVICE, Kind.SECRET, Kind.NAMESPACE) or (kind, name) in self._looked_up
 
     def list_objects(self, kind: Kind) -> Sequence[KubeObject]:
-        """Oldest first, because the older object wins a conflict."""
+        """Return the objects of a kind, oldest first, because the older object wins a conflict."""
         return sorted(self._objects_by_kind.get(kind, {}).values(), key=creation_order_key)
 
     def get_namespace_labels(self, namespace: str) -> Mapping[str, str]:
@@ -96,8 +106,14 @@ class ObjectSnapshot:
         return {} if namespace_object is None else namespace_object["metadata"].get("labels") or {}
 
     def is_reference_allowed(self, referrer: tuple[str, str, str], kind: str, target: NamespacedName) -> bool:
-        """Whether an object may refer to `target`; across namespaces that needs a ReferenceGrant in the target's.
-        `referrer` is the object's (group, kind, namespace). `kind` is `Service` or `Secret`.
+        """Return whether an object may refer to `target`.
+
+        A cross-namespace reference requires a ReferenceGrant in the target's namespace.
+
+        Args:
+            referrer: The referring object's (group, kind, namespace).
+            kind: The target's kind, `Service` or `Secret`.
+            target: The target's namespace and name.
         """
         group, referrer_kind, namespace = referrer
         if namespace == target[0]:
@@ -116,7 +132,7 @@ class ObjectSnapshot:
 
 
 def matches_selector(selector: KubeObject, labels: Mapping[str, str]) -> bool:
-    """Whether a label selector matches these labels."""
+    """Return whether a label selector matches these labels."""
     if any(labels.get(key) != value for key, value in (selector.get("matchLabels") or {}).items()):
         return False
     return all(_matches_expression(expression, labels) for expression in selector.get("matchExpressions") or ())
@@ -136,10 +152,12 @@ def _matches_expression(expression: KubeObject, labels: Mapping[str, str]) -> bo
     return False
 
 
-# --- statuses --------------------------------------------------------------------------------------------------------------
+# --- Statuses ---------------------------------------------------------------------------------------------------------
 
 
 class Condition(NamedTuple):
+    """A status condition, without its timestamp and generation."""
+
     type: str
     is_true: bool
     reason: str
@@ -159,14 +177,22 @@ def unresolved_condition(reason: str, message: str) -> Condition:
 
 
 MANAGED_CONDITION_TYPES = frozenset({"Accepted", "Conflicted", "PartiallyInvalid", "Programmed", "ResolvedRefs"})
-"""The types of conditions that this gateway writes."""
+"""The condition types that this controller writes."""
 
 
 def serialize_conditions(
     conditions: Iterable[Condition], obj: KubeObject, previous: Sequence[KubeObject], now: str
 ) -> list[KubeObject]:
-    """The conditions for the status of `of`, whose present conditions are `previous`. An unchanged condition keeps its
-    transition time. Other controllers' conditions are kept, because those would rewrite them forever.
+    """Build the `conditions` list of an object's status.
+
+    An unchanged condition keeps its transition time. Other controllers' conditions are preserved, because those
+    controllers would otherwise restore them in an endless loop.
+
+    Args:
+        conditions: The conditions that this controller sets.
+        obj: The object, which provides `observedGeneration`.
+        previous: The conditions that are currently in the status.
+        now: RFC 3339 timestamp for conditions that change.
     """
     transition_times = {
         (condition["type"], condition["status"]): condition["lastTransitionTime"] for condition in previous
@@ -187,7 +213,7 @@ def serialize_conditions(
 
 
 class StatusUpdate(NamedTuple):
-    """The status that an object should have."""
+    """The desired status of an object."""
 
     kind: Kind
     obj: KubeObject
@@ -200,7 +226,7 @@ class StatusUpdate(NamedTuple):
 
 
 class IngressWarning(NamedTuple):
-    """An Ingress has no conditions, so its owner learns of a fault by an Event."""
+    """A problem with an Ingress. It is reported as an Event, because an Ingress has no status conditions."""
 
     ingress: KubeObject
     message: str

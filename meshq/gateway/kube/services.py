@@ -1,8 +1,8 @@
-"""One Service for each Gateway if `servicePerGateway` is set, so that each has its own address.
+"""Provisions a Service for each Gateway if `servicePerGateway` is set, so that each has its own address.
 
-These Services copy the operator's Service, share its namespace and select the same pods. Each Gateway port maps to a
-pod port of its own, which tells the gateway which Gateway a request is for. The mapping is stored in the Services'
-`targetPort`, so all replicas agree on it.
+These Services are copies of the template Service (`kubernetes.service`): they share its namespace and select the same
+pods. Each Gateway port maps to a distinct pod port, which identifies the Gateway that a request is for. The mapping is
+stored in the Services' `targetPort`, so all replicas agree on it.
 """
 
 import json
@@ -22,15 +22,17 @@ from meshq.gateway.kube.objects import (
 )
 
 POD_PORT_RANGE = range(10_000, 32_768)
-"""The pod ports for Gateways, below the ephemeral range."""
+"""The pod ports that can be assigned to Gateways. They are below the ephemeral port range."""
 MANAGED_BY_LABELS = {"app.kubernetes.io/managed-by": "meshq-gateway"}
 GATEWAY_NAME_LABEL = "gateway.networking.k8s.io/gateway-name"
-"""A label that the Gateway API demands."""
+"""A label that the Gateway API requires on generated resources."""
 OWNER_ANNOTATION = "meshq.io/gateway"
-"""The annotation that marks such a Service. Its value is the Gateway's `namespace/name`."""
+"""The annotation that marks a provisioned Service. Its value is the Gateway's `namespace/name`."""
 DIGEST_ANNOTATION = "meshq.io/digest"
-"""The annotation with a digest of the last applied Service. A Service is written only when the digest changes: other
-controllers add to it, and they and this one would overwrite each other forever.
+"""The annotation that holds a digest of the Service as it was last applied.
+
+A Service is written only when the digest changes. Other controllers add fields to it, so comparing contents would make
+the controllers overwrite each other indefinitely.
 """
 _NON_COPYABLE_FIELDS = frozenset(
     {"clusterIP", "clusterIPs", "externalIPs", "healthCheckNodePort", "loadBalancerIP", "ports"}
@@ -39,7 +41,13 @@ _NON_COPYABLE_FIELDS = frozenset(
 
 
 class ServiceProvisioner:
-    """`pattern` is the operator's Service, as `namespace/name`. `port_errors` are the ports that the gateway cannot open, and why."""
+    """Computes the per-Gateway Services to create, update and delete.
+
+    Args:
+        objects: The cluster's objects.
+        template_name: The Service to copy, as `namespace/name`.
+        port_errors: Port number to error message, for each port that the gateway cannot open.
+    """
 
     def __init__(self, objects: ObjectSnapshot, template_name: str, port_errors: Mapping[int, str]) -> None:
         self._objects = objects
@@ -56,7 +64,7 @@ class ServiceProvisioner:
         self._service_names = {
             get_annotations(service)[OWNER_ANNOTATION]: get_namespaced_name(service)[1] for service in self._existing
         }
-        """Gateway -> the name of its Service, which keeps its name and address even if the operator's is renamed."""
+        """Gateway to the name of its Service, which keeps its name and address even if the template is renamed."""
         self._assigned_ports = set(build_frontend(template_name, self._template, {}).ports.values())
         """The pod ports assigned so far."""
         self._reserved_ports = self._assigned_ports.union(
@@ -64,10 +72,13 @@ class ServiceProvisioner:
         )
         """`_assigned_ports` plus the ports of existing Services, which their Gateways may still claim."""
         self.services_to_apply: list[KubeObject] = []
-        """Services that have to be made or changed."""
+        """Services to create or update."""
 
     def provision(self, gateway: KubeObject) -> FrontendService:
-        """Call for the oldest Gateway first: it keeps its pod ports in a conflict."""
+        """Return a Gateway's Service, and add it to `services_to_apply` if it is missing or out of date.
+
+        Call this for the oldest Gateway first, so that it keeps its pod ports in a conflict.
+        """
         listeners = () if has_parameters(gateway) else gateway["spec"]["listeners"]
         ports = {listener["port"] for listener in listeners if listener["protocol"] in ("HTTP", "HTTPS")}
         name = self._service_names.get("/".join(get_namespaced_name(gateway))) or _service_name(
@@ -86,7 +97,7 @@ class ServiceProvisioner:
         return build_frontend(f"{self._namespace}/{name}", merged, self._port_errors)
 
     def _assign_pod_ports(self, ports: set[int], previous: Mapping[int, int]) -> Mapping[int, int]:
-        """Gateway port -> pod port. A port is left out if no pod port is free."""
+        """Map Gateway ports to pod ports, keeping `previous` assignments. A port is omitted if none is free."""
         assigned = {}
         for port in sorted(ports):
             target = previous.get(port)
@@ -129,8 +140,9 @@ class ServiceProvisioner:
 
     @property
     def orphaned_services(self) -> Sequence[NamespacedName]:
-        """Services whose Gateway is gone or now belongs to another controller. Empty while the Gateway kind is not
-        installed, because deleting a Service loses its address.
+        """The Services whose Gateway was deleted or now belongs to another controller.
+
+        Empty while the Gateway CRD is not installed, because deleting a Service releases its address.
         """
         if not self._objects.has_kind(Kind.GATEWAY):
             return []
@@ -150,7 +162,7 @@ def _get_target_ports(service: KubeObject) -> Mapping[int, int]:
 
 
 def _service_name(prefix: str, gateway: NamespacedName) -> str:
-    """A name of at most 63 characters that is unique to the Gateway."""
+    """Return a Service name of at most 63 characters that is unique to the Gateway."""
     digest = sha256("/".join(gateway).encode()).hexdigest()[:10]
     readable = re.sub("[^a-z0-9-]", "-", f"{prefix}-{gateway[1]}")[:52].rstrip("-")
     return f"{readable}-{digest}"

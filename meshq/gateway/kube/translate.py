@@ -26,15 +26,17 @@ logger = logging.getLogger(__name__)
 
 
 class Translation(NamedTuple):
+    """The listeners and routes derived from Kubernetes objects, and the changes to write back to the cluster."""
+
     listeners: Sequence[Listener] = ()
     routes: Sequence[HttpRoute] = ()
     statuses: Sequence[StatusUpdate] = ()
-    """Only the statuses that change."""
+    """The statuses that differ from those in the cluster."""
     warnings: Sequence[IngressWarning] = ()
     services_to_apply: Sequence[KubeObject] = ()
     """Services to create or update."""
     services_to_delete: Sequence[NamespacedName] = ()
-    """Services to be deleted."""
+    """Services to delete."""
     reserved_hosts: frozenset[tuple[int, str]] = frozenset()
     """The port and hostname of each listener, including the invalid ones."""
 
@@ -47,8 +49,15 @@ def translate_objects(
     store_certificate: CertificateStore,
     now: str,
 ) -> Translation:
-    """`services` names the mesh's services, `port_errors` maps the ports that cannot be opened to the reason, and `now` is
-    an RFC 3339 timestamp.
+    """Translate Gateways, HTTPRoutes and Ingresses into listeners, routes and statuses.
+
+    Args:
+        objects: The cluster's objects.
+        settings: The `kubernetes` section of the gateway configuration.
+        services: Names of the services in the registry.
+        port_errors: Port number to error message, for each port that the gateway cannot open.
+        store_certificate: Stores a TLS Secret's certificate where a listener can load it.
+        now: RFC 3339 timestamp for conditions that change.
     """
     service, ports = settings.service, PortOwners()
     shared_frontend = build_frontend(service, objects.get(Kind.SERVICE, *service.split("/")), port_errors)
@@ -107,10 +116,11 @@ def translate_objects(
 
 @contextmanager
 def _skip_on_error(obj: KubeObject) -> Iterator[None]:
-    """Logs and skips an unreadable object, so that the others are still served. Other Gateway API releases may allow
-    forms that this code does not know.
+    """Log and skip an object that fails to translate, so that the others are still served.
+
+    Other Gateway API releases may allow forms that this code does not handle.
     """
     try:
         yield
     except Exception:
-        logger.exception("%s is left out, because it cannot be read", "/".join(get_namespaced_name(obj)))
+        logger.exception("failed to translate Kubernetes object %s; skipping it", "/".join(get_namespaced_name(obj)))

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: meshq
-description: A message-queue service mesh - control API, scaling signals, and the webhook that puts sidecars into pods
+description: A message-queue service mesh - control API, autoscaling service and sidecar injection webhook
 type: application
 version: 0.1.0
 appVersion: 0.1.0

@@ -52,13 +52,17 @@ def test_pre_install_check_reports_version_permissions_dns_and_unreachable_clust
 ) -> None:
     version = json.loads(dedicated_cluster.kubectl("get", "--raw", "/version"))["gitVersion"]
     findings = check(dedicated_cluster.kubeconfig, "--pre")[1]
-    assert list(findings)[-1] == "warning: no DNS runs in kube-system"
+    assert list(findings)[-1] == "warning: no DNS Service found in kube-system"
     dedicated_cluster.kubectl("-n", "kube-system", "create", "service", "clusterip", "kube-dns", "--tcp=53")
     dedicated_cluster.kubectl("-n", "kube-system", "label", "service", "kube-dns", "k8s-app=kube-dns")
     exit_code, findings = check(dedicated_cluster.kubeconfig, "--pre")
     assert (exit_code, list(findings)) == (
         0,
-        [f"good: Kubernetes {version}", "good: you may install meshq", "good: the cluster's DNS is in kube-system"],
+        [
+            f"good: Kubernetes {version}",
+            "good: you have permission to install meshq",
+            "good: the cluster's DNS is in kube-system",
+        ],
     )
 
     other = json.loads(dedicated_cluster.kubeconfig.read_text())
@@ -66,7 +70,7 @@ def test_pre_install_check_reports_version_permissions_dns_and_unreachable_clust
     (tmp_path / "jane").write_text(json.dumps(other))
     exit_code, findings = check(tmp_path / "jane", "--pre")
     missing = "deployments.apps, secrets, poddisruptionbudgets.policy and 4 more"
-    assert (exit_code, list(findings)[1]) == (1, f"bad: you may not create {missing}")
+    assert (exit_code, list(findings)[1]) == (1, f"bad: you lack permission to create {missing}")
 
     other["clusters"][0]["cluster"]["server"] = "https://127.0.0.1:1"
     (tmp_path / "away").write_text(json.dumps(other))
@@ -93,13 +97,12 @@ def test_check_reports_missing_webhook_crash_loops_missing_sidecars_and_mixed_ve
     )
     exit_code, findings = check(dedicated_cluster.kubeconfig)
     assert exit_code == 1
-    assert "bad: nothing gives the pods of shop sidecars: no webhook" in findings
+    assert "bad: no webhook is installed to inject sidecars in shop" in findings
     assert (
-        findings["bad: containers restart again and again: shop/orders"]
-        == "kubectl -n shop logs orders -c app --previous"
+        findings["bad: containers are in a crash loop: shop/orders"] == "kubectl -n shop logs orders -c app --previous"
     )
-    assert "bad: 1 pods should have a sidecar and have none: shop/lonely" in findings
-    assert any(each.startswith("warning: sidecars differ: 1 of 0.0.9, 1 of ") for each in findings)
+    assert "bad: 1 pods are missing their sidecar: shop/lonely" in findings
+    assert any(each.startswith("warning: sidecar versions differ: 1 of 0.0.9, 1 of ") for each in findings)
 
 
 def test_check_reports_unreachable_webhook(dedicated_cluster: KubernetesCluster) -> None:
@@ -113,9 +116,9 @@ def test_check_reports_unreachable_webhook(dedicated_cluster: KubernetesCluster)
         "sideEffects": "None",
     }
     kind = {"apiVersion": "admissionregistration.k8s.io/v1", "kind": "MutatingWebhookConfiguration"}
-    silent = "bad: the webhook gives pods no sidecar"
+    silent = "bad: the webhook does not inject sidecars"
     for policy, reason in (
-        ("Ignore", "it does not answer: "),
+        ("Ignore", "it does not respond: "),
         ("Fail", 'failed calling webhook "pods.inject.meshq.io"'),
     ):
         webhook = {**kind, "metadata": {"name": "meshq-webhook"}, "webhooks": [registered | {"failurePolicy": policy}]}

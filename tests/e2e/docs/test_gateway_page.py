@@ -29,7 +29,7 @@ routes:
 """
 HTML = (b"Content-Type", b"text/html")
 PENDING_HEADING, FINISHED_HEADING = (
-    "h1:text-is('Your request is being worked on')",
+    "h1:text-is('Your request is being processed')",
     "h1:text-is('Your request is finished')",
 )
 

@@ -162,7 +162,7 @@ def test_gateway_applies_kubernetes_objects_and_writes_their_status(
 
                 async def is_expiry_reported() -> bool:
                     error = gateway.gateway.sidecar.registration.instance.metadata.get("error", "")
-                    return f"renew the certificates of port {secure} (until " in error
+                    return f"renew the certificates of port {secure} (expires " in error
 
                 await poll_until(is_expiry_reported)
 
@@ -186,13 +186,13 @@ def test_gateway_applies_kubernetes_objects_and_writes_their_status(
                         "parents"
                     ]
                     found = {each["type"]: each for each in parent["conditions"]}["ResolvedRefs"]
-                    return found["reason"] == "BackendNotFound" and "outside the mesh" in found["message"]
+                    return found["reason"] == "BackendNotFound" and "never registered with the mesh" in found["message"]
 
                 await poll_until(is_unresolved)
 
                 async def warned() -> bool:
                     events = (await in_thread(kube.get, "events", "--namespace=web"))["items"]
-                    return any("database is outside the mesh" in each["message"] for each in events)
+                    return any("database has never registered with the mesh" in each["message"] for each in events)
 
                 await poll_until(warned)
 

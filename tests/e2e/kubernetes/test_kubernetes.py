@@ -311,7 +311,7 @@ def test_check_reports_working_webhook(
 ) -> None:
     monkeypatch.setenv("KUBECONFIG", str(kube.kubeconfig))
     monkeypatch.setenv("PATH", str(Path(require_executable("kubectl")).parent), prepend=os.pathsep)
-    wanted = f"the webhook gives pods the sidecar {__version__}"
+    wanted = f"the webhook injects sidecar version {__version__}"
     with replica(account, SystemClock(), "meshq-sidecar:1") as webhook:
         route_webhook_to(kube, webhook.port)
         wait_for(

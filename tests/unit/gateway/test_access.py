@@ -48,7 +48,7 @@ def test_networks_allow_list_rejects_other_addresses() -> None:
     assert [get_status(near.admit([], each)) for each in behind_azure] == [200, 200, 403]
     rejection = near.admit([], "11.0.0.1")
     assert isinstance(rejection, HttpResponse)
-    assert b"access.networks of shop does not name 11.0.0.1" in rejection.body
+    assert b"access.networks of shop does not allow 11.0.0.1" in rejection.body
 
 
 def test_other_spellings_of_a_restricted_path_do_not_reach_a_broader_rule(tmp_path: Path) -> None:
@@ -103,8 +103,8 @@ def test_api_key_is_accepted_as_basic_bearer_or_header_and_app_gets_client_name(
 
 def test_invalid_clients_file_is_reported_without_leaking_keys(tmp_path: Path) -> None:
     for text, expected in (
-        ("acme: secret key\n", "line 1: write a client as"),
-        ("a: b\na: c\n", "line 2: a is there twice"),
+        ("acme: secret key\n", "line 1: expected `name: key`"),
+        ("a: b\na: c\n", "line 2: duplicate client name a"),
     ):
         (tmp_path / "clients").write_text(text)
         with pytest.raises(ValueError, match=expected) as error:
@@ -121,7 +121,7 @@ def test_rate_limit_is_tracked_per_client(monkeypatch: pytest.MonkeyPatch) -> No
     rejection = limited.admit([], "10.0.0.1")
     assert isinstance(rejection, HttpResponse)
     assert get_header(rejection.headers, b"retry-after") == b"10"
-    assert b"access.rate of shop allows 3 requests in 30s: come again in 10 s" in rejection.body
+    assert b"access.rate of shop allows 3 requests in 30s: retry in 10 s" in rejection.body
     assert [get_status(limited.admit([], f"::ffff:10.0.0.{host}")) for host in range(1, 6)] == [429, 200, 200, 200, 200]
     assert get_status(limited.admit([], "10.0.0.1:49152")) == 429, "another port makes no other client"
     # A customer has a whole /64.
@@ -184,11 +184,11 @@ def test_gateways_share_rate_limit_and_count_locally_while_store_is_unavailable(
         store.unavailable = True
         assert [passes(each, "eve") for each in (here, there) for _ in range(5)] == [*[True] * 4, False] * 2
         await until(lambda: len(caplog.messages) == 2)
-        assert "each gateway counts alone" in caplog.messages[0]
+        assert "each replica enforces them separately" in caplog.messages[0]
         store.unavailable = False
         assert passes(here, "joe")
         await until(lambda: len(caplog.messages) == 3)
-        assert "count together again" in caplog.messages[2]
+        assert "synchronised between replicas again" in caplog.messages[2]
         for each in gateways:
             await each.close()
 
@@ -264,14 +264,14 @@ def test_only_valid_tokens_from_configured_issuer_are_accepted(tmp_path: Path) -
     ]
     for wrong, expected in (
         (create_token(other), "Signature verification failed"),
-        (create_token(key, "k2"), "its key is not one of the issuer's"),
+        (create_token(key, "k2"), "the signing key is not in the issuer's JWKS"),
         (create_token(key, exp=1000), "expired"),
         (create_token(key, exp=None), "exp"),
         (create_token(key, aud="other"), "Audience"),
         (create_token(key, iss="https://evil.example/"), "issuer"),
         (
             jwt.encode({"sub": "ann"}, "secret-secret-secret-secret-secret-s", "HS256", {"kid": "secret"}).encode(),
-            "its key",
+            "the signing key",
         ),
         (jwt.encode({"sub": "ann"}, None, "none", {"kid": "k1"}).encode(), ""),
         (b"x.y.z", ""),
@@ -299,7 +299,7 @@ def test_only_valid_tokens_from_configured_issuer_are_accepted(tmp_path: Path) -
         for claims in credentials
     ] == [200, 200, 429, 200, 200, 200, 429, 200]
     (tmp_path / "wrong").write_text("{}")
-    with pytest.raises(ValueError, match="is no set of public keys"):
+    with pytest.raises(ValueError, match="is not a valid JSON Web Key Set"):
         guards.create(AccessRules.model_validate({"tokens": {**rules, "jwks": "wrong"}}), "shop", tmp_path)
 
 

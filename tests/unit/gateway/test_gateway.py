@@ -329,15 +329,15 @@ def test_config_reload_keeps_connections_open_and_ignores_invalid_file(
 
                 assert await status("/added") == 404
                 gateway.write_config("routes: [{rules: [{backendRefs: [Orders]}]}]")
-                await poll_until(partial(is_logged, "is not used"))
+                await poll_until(partial(is_logged, "failed to reload"))
                 assert await status("/orders") == 200
                 registration = gateway.gateway.sidecar.registration
-                await until(lambda: "is not used" in registration.instance.metadata.get("error", ""))
+                await until(lambda: "failed to reload" in registration.instance.metadata.get("error", ""))
                 other = free_port()
                 gateway.write_config(
                     f"listeners: [{{port: PORT}}, {{port: {other}}}]\nroutes: [{{rules: [{{backendRefs: [orders]}}]}}]"
                 )
-                await poll_until(partial(is_logged, "is used"))
+                await poll_until(partial(is_logged, "reloaded configuration"))
                 assert await status("/added") == 200
                 assert (await gateway.request("GET /", port=other)).status == 200
 
@@ -704,10 +704,10 @@ def test_gateway_drains_cleanly_after_port_changes_protocol(tmp_path: Path, capl
             gateway.write_config("trustedProxies: [127.0.0.1]\nlisteners: [{port: PORT, proxyProtocol: true}]" + routes)
 
             async def is_reloaded() -> bool:
-                return "has changed and is" in caplog.text
+                return "reloaded configuration" in caplog.text or "failed to reload" in caplog.text
 
             await poll_until(is_reloaded)
-            assert "is not used" not in caplog.text
+            assert "failed to reload" not in caplog.text
             await gateway.gateway.drain()
 
     caplog.set_level("INFO")

@@ -213,12 +213,12 @@ def test_status_entries_of_other_controllers_cause_no_rewrite() -> None:
 
 def test_invalid_listeners_report_conditions_while_valid_ones_are_served() -> None:
     listeners = {
-        "tcp": ("port: 80, protocol: TCP", "Accepted", "UnsupportedProtocol", "give HTTP or HTTPS"),
+        "tcp": ("port: 80, protocol: TCP", "Accepted", "UnsupportedProtocol", "use HTTP or HTTPS"),
         "port": ("port: 82, protocol: HTTP", "Accepted", "PortUnavailable", "needs a port 82"),
-        "named": ("port: 81, protocol: HTTP", "Accepted", "PortUnavailable", "a number as its targetPort"),
+        "named": ("port: 81, protocol: HTTP", "Accepted", "PortUnavailable", "a numeric targetPort"),
         "taken": ("port: 90, protocol: HTTP", "Accepted", "PortUnavailable", "cannot listen on 3601"),
         "none": ("port: 443, hostname: a, protocol: HTTPS, tls: {certificateRefs: [{name: absent}]}", "ResolvedRefs", "InvalidCertificateRef", "no Secret absent"),
-        "bad": ("port: 443, hostname: b, protocol: HTTPS, tls: {certificateRefs: [{name: bad}]}", "ResolvedRefs", "InvalidCertificateRef", "no certificate with its key"),
+        "bad": ("port: 443, hostname: b, protocol: HTTPS, tls: {certificateRefs: [{name: bad}]}", "ResolvedRefs", "InvalidCertificateRef", "no valid certificate and key"),
         "other": ("port: 443, hostname: c, protocol: HTTPS, tls: {certificateRefs: [{name: good, namespace: shop}]}", "ResolvedRefs", "RefNotPermitted", "no ReferenceGrant in shop"),
         "grpc": ("port: 80, hostname: d, protocol: HTTP, allowedRoutes: {kinds: [{kind: GRPCRoute}]}", "ResolvedRefs", "InvalidRouteKinds", "GRPCRoute cannot"),
         "plain": ("port: 85, protocol: HTTP", "Conflicted", "ProtocolConflict", "HTTP and HTTPS on port 85"),
@@ -391,7 +391,7 @@ def test_gateway_infrastructure_labels_and_annotations_are_copied_to_service() -
 
 def test_unresolved_backend_is_reported_in_resolved_refs_condition() -> None:
     cases = {
-        "{name: outside}": ("BackendNotFound", "outside the mesh", "outside"),
+        "{name: outside}": ("BackendNotFound", "never registered with the mesh", "outside"),
         "{name: absent}": ("BackendNotFound", "there is no Service absent in shop", "None"),
         "{kind: Bucket, group: example.com, name: orders}": ("InvalidKind", "example.com/Bucket", "None"),
         "{name: parts, namespace: stock}": ("RefNotPermitted", "no ReferenceGrant in stock", "None"),
@@ -531,8 +531,8 @@ def test_ingress_translates_to_listeners_and_routes_per_host() -> None:
     assert [outcome(result, *each) for each in requests] == ["orders", "outside", "orders@2", "outside"]
     assert get_status(result, "INGRESS") == {"loadBalancer": {"ingress": [{"ip": "203.0.113.7"}]}}
     assert [each.message.partition(":")[0] for each in result.warnings] == [
-        "outside is outside the mesh, which never had an instance of it",
-        "there is no Secret absent of the type kubernetes.io/tls in shop",
+        "outside has never registered with the mesh",
+        "there is no Secret absent of type kubernetes.io/tls in shop",
     ]
 
 
@@ -544,7 +544,7 @@ def test_ingress_status_is_not_written_without_address() -> None:
 
 def test_ingress_cannot_take_port_and_hostname_from_gateway() -> None:
     result = translate_yaml(GATEWAY, INGRESS)
-    assert "port 80: infra/edge/http has this port and hostname: give another hostname" in [
+    assert "port 80: infra/edge/http already uses this port and hostname: choose another hostname" in [
         each.message for each in result.warnings
     ]
     assert [outcome(result, "/v2", host) for host in ("b.test", "other.test")] == ["orders@2", 404]
@@ -737,7 +737,7 @@ def test_rejecting_pattern_does_not_backtrack() -> None:
     [
         (f"{TO_ORDERS}, auth: {{}}", "", "", "rules[0].auth"),
         ("backendRefs: [{name: orders, auth: {}}]", "", "", "backendRefs[0].auth"),
-        ("backendRefs: [{}]", "", "", "rules[0] cannot be read"),
+        ("backendRefs: [{}]", "", "", "rules[0] cannot be parsed"),
         (TO_ORDERS, "auth: {}", "", "spec.auth"),
         (TO_ORDERS, "", "konghq.com/plugins: login", "konghq.com/plugins"),
     ],

@@ -72,7 +72,7 @@ def test_config_errors_give_location_and_fix() -> None:
 @pytest.mark.parametrize(
     ("rule", "expected"),
     [
-        ("{matches: [{path: /a}]}", "name the services"),
+        ("{matches: [{path: /a}]}", "list the services"),
         ("{backendRefs: [a], matches: [{path: a}]}", "is not a path such as /orders"),
         ("{backendRefs: [a], matches: [{path: /a/../b}]}", "is not a path such as /orders"),
         ("{backendRefs: [a], matches: [{path: {type: RegularExpression, value: /a}}]}", "RegularExpression is not"),
@@ -80,7 +80,7 @@ def test_config_errors_give_location_and_fix() -> None:
         ("{backendRefs: [a], timeouts: {request: 2}}", "2 has no unit"),
         ("{backendRefs: [{name: a, weight: true}]}", "give a whole number"),
         ("{backendRefs: [a], mode: later}", "give 'wait' or 'async'"),
-        ("{backendRefs: [a], filters: [{requestRedirect: {}}]}", "leave out backendRefs"),
+        ("{backendRefs: [a], filters: [{requestRedirect: {}}]}", "cannot be combined with backendRefs"),
         ("{backendRefs: [a], access: {networks: []}}", "access.networks: is empty"),
         ("{backendRefs: [a], access: {clients: }}", "access.clients: is empty"),
         ("{backendRefs: [{name: a, filters: [{requestHeaderModifier: {}}, {requestHeaderModifier: {}}]}]}", "twice"),
@@ -88,15 +88,15 @@ def test_config_errors_give_location_and_fix() -> None:
             "{backendRefs: [a], filters: [{requestMirror: {backendRef: b, percent: 1, fraction: {numerator: 1}}}]}",
             "either",
         ),
-        ("{backendRefs: [a], filters: [{}]}", "give one filter in each item"),
+        ("{backendRefs: [a], filters: [{}]}", "must contain exactly one filter"),
         ("{backendRefs: [a], filters: [{cors: {allowOrigins: ['https://*a.example']}}]}", "or https://*.shop.example"),
-        ("{backendRefs: [a], filters: [{urlRewrite: {path: {}}}]}", "give either replaceFullPath or"),
+        ("{backendRefs: [a], filters: [{urlRewrite: {path: {}}}]}", "set exactly one of replaceFullPath and"),
         ("{backendRefs: [a], filters: [{requestHeaderModifier: {remove: [Meshq-Caller]}}]}", "is not a header that"),
         ("{backendRefs: [a], filters: [{requestHeaderModifier: {remove: [Connection]}}]}", "is not a header that"),
         ("{backendRefs: [a], filters: [{requestHeaderModifier: {set: [{name: Host, value: x}]}}]}", "use urlRewrite"),
         (
             "{backendRefs: [a], matches: [{path: {type: Exact, value: /a}}], filters: [{urlRewrite: {path: {replacePrefixMatch: /}}}]}",
-            "needs a PathPrefix",
+            "path type PathPrefix",
         ),
     ],
 )
@@ -112,7 +112,7 @@ def test_conflicting_listeners_are_reported() -> None:
     )
     assert [text.partition(": ")[2] for text in found] == [
         "listeners[1]: another listener has port 1 and the same hostname",
-        "listeners[3]: all listeners of port 2 need tls, or none",
+        "listeners[3]: either all listeners on port 2 must set tls, or none",
         "routes[0].listeners: there is no listener with the name 'web'",
     ]
     found = get_config_errors(
@@ -120,9 +120,9 @@ def test_conflicting_listeners_are_reported() -> None:
         "routes: [{rules: [{backendRefs: [a]}]}]"
     )
     assert [text.partition(": ")[2] for text in found] == [
-        "listeners[1]: all listeners of port 2 need the same clientCa",
-        "listeners[1]: all listeners of port 2 need proxyProtocol, or none",
-        "listeners[1]: proxyProtocol is believed only from trustedProxies: name the addresses of the load balancers there",
+        "listeners[1]: all listeners on port 2 must have the same clientCa",
+        "listeners[1]: either all listeners on port 2 must set proxyProtocol, or none",
+        "listeners[1]: proxyProtocol requires trustedProxies: list the load balancers' addresses there",
     ]
 
 
@@ -141,7 +141,7 @@ def test_http2_defaults_to_tls_listeners_and_must_match_within_port() -> None:
     (error,) = get_config_errors(
         f"listeners: [{{port: 2, {tls}}}, {{port: 2, hostname: a.b, {tls}, http2: false}}]" + rest
     )
-    assert error.endswith("listeners[1]: all listeners of port 2 need the same http2")
+    assert error.endswith("listeners[1]: all listeners on port 2 must have the same http2 setting")
 
 
 def test_gateway_docs_mention_every_config_key() -> None:

@@ -261,7 +261,7 @@ def test_policy_render_reports_missing_secret_and_invalid_broker_url() -> None:
     for broker in ("", "amqp://10.0.0.7", "amqp://rabbit-0,rabbit-1", "amqp://rabbitmq.example.com"):
         elsewhere = render("--for", "topology-operator", broker=broker)
         assert (elsewhere.exit_code, elsewhere.stdout) == (64, "")
-        assert "broker: name the Service of a RabbitmqCluster" in elsewhere.stderr
+        assert "broker: must name the Service of a RabbitmqCluster" in elsewhere.stderr
 
 
 def test_passwords_differ_by_user_and_come_from_the_first_secret() -> None:

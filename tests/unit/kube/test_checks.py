@@ -59,7 +59,7 @@ def test_healthy_cluster_has_only_good_findings() -> None:
         (
             {"injected_pods": [pod("orders-1", "Pending", "False")]},
             CheckStatus.BAD,
-            "pods do not start: shop/orders-1",
+            "pods are stuck in Pending: shop/orders-1",
             "kubectl -n shop describe pod orders-1",
         ),
     ],

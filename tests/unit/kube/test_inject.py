@@ -139,23 +139,26 @@ def test_annotations_override_sidecar_settings() -> None:
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        (with_pod_field("hostNetwork: true"), "the node's network (hostNetwork)"),
-        (ORDERS.replace("name: migrate", "name: meshq"), "a container meshq that `meshq inject` did not make"),
+        (with_pod_field("hostNetwork: true"), "the pod uses hostNetwork"),
+        (ORDERS.replace("name: migrate", "name: meshq"), "a container named meshq that `meshq inject` did not add"),
         (
             with_pod_field("volumes: [{name: meshq-settings, emptyDir: {}}]"),
-            "a volume meshq-settings that `meshq inject` did not",
+            "a volume named meshq-settings that `meshq inject` did not",
         ),
         (
             with_pod_field(
                 "securityContext: {sysctls: [{name: net.ipv4.ip_unprivileged_port_start, value: '1024'}]}",
                 with_annotations(host_ports="80"),
             ),
-            "port_start is 1024, and its sidecar has port 80: set it to 80",
+            "port_start is 1024, but the sidecar listens on port 80: set it to 80",
         ),
-        (with_annotations(app_prot="80"), "no annotation meshq.io/app-prot; did you mean meshq.io/app-port?"),
+        (with_annotations(app_prot="80"), "unknown annotation meshq.io/app-prot; did you mean meshq.io/app-port?"),
         (with_annotations(app_port="eighty"), "annotation meshq.io/app-port: 'eighty' is not a whole number"),
         (with_annotations(drain_timeout="60s"), "set terminationGracePeriodSeconds to 65"),
-        (with_annotations(app_port="80").replace('"80"', "80"), 'annotations are text: write meshq.io/app-port: "80"'),
+        (
+            with_annotations(app_port="80").replace('"80"', "80"),
+            'annotation values must be strings: write meshq.io/app-port: "80"',
+        ),
         (
             ORDERS.replace("{app: orders, version: v2}", "&labels {app: orders}").replace(
                 "spec:\n      #", "spec:\n      x: *labels\n      #"
@@ -186,7 +189,7 @@ def test_otel_annotations_become_otel_environment_variables() -> None:
 
 def test_inject_rejects_labels_defined_by_yaml_alias() -> None:
     text = "common: &labels {app: a}\n" + ORDERS.split("---")[0].replace("{app: orders, version: v2}", "*labels")
-    assert "labels is an alias" in get_injection_error(text)
+    assert "labels is a YAML alias" in get_injection_error(text)
 
 
 def test_uninject_rejects_annotations_defined_by_yaml_alias() -> None:
@@ -197,7 +200,7 @@ def test_uninject_rejects_annotations_defined_by_yaml_alias() -> None:
     result = uninject(text)
     (report,) = result.reports
     assert (result.text, report.failed) == (text, True)
-    assert "annotations is an alias" in report.message
+    assert "annotations is a YAML alias" in report.message
 
 
 def test_inject_skips_pod_with_disabled_annotation() -> None:
@@ -207,7 +210,7 @@ def test_inject_skips_pod_with_disabled_annotation() -> None:
 
 def test_classic_sidecar_is_regular_container_and_rejected_for_jobs() -> None:
     job = ORDERS.split("---")[0].replace("apps/v1", "batch/v1").replace("Deployment", "Job")
-    assert "a classic sidecar never ends" in get_injection_error(job, native=False)
+    assert "a classic sidecar never completes" in get_injection_error(job, native=False)
     pod = get_pod_spec(inject(ORDERS, SidecarDefaults(native=False)))
     assert [container["name"] for container in pod["containers"]] == ["meshq", "orders"]
     assert "restartPolicy" not in pod["containers"][0]
@@ -233,7 +236,7 @@ def test_inject_warns_when_two_workloads_share_service_name() -> None:
         if "warning" in report.message
     ]
     assert len(warned) == 1
-    assert "deployment/cart is service orders too" in warned[0]
+    assert "deployment/cart is also service orders" in warned[0]
 
 
 @pytest.mark.parametrize("native", [True, False])
@@ -274,7 +277,7 @@ def test_inject_exits_1_when_one_workload_fails_and_still_injects_others(tmp_pat
     file.write_text(ORDERS + "---\n" + with_annotations(drain_timeout="1h").replace("orders-v2", "slow"))
     result = CliRunner().invoke(app, ["inject", str(file)])
     assert result.exit_code == 1
-    assert "deployment/slow NOT injected: it has 30 s to end" in result.stderr
+    assert "deployment/slow NOT injected: grace period is 30 s" in result.stderr
     assert result.stdout.count(f"image: meshq-sidecar:{__version__}") == 1
 
 

@@ -45,8 +45,8 @@ def test_install_reports_invalid_values_without_leaking_passwords() -> None:
         app, ["install", "--set", "brokerUrl=secret@rabbitmq", "--set", "webhook.replicas=none"]
     )
     assert (result.exit_code, result.stdout) == (64, "")
-    assert "meshq: brokerUrl: give something such as amqp://" in result.stderr
-    assert "meshq: registryUrl: give something such as redis://" in result.stderr
+    assert "meshq: brokerUrl: expected a value such as amqp://" in result.stderr
+    assert "meshq: registryUrl: expected a value such as redis://" in result.stderr
     assert "meshq: webhook.replicas: 'none' is not of type 'integer'" in result.stderr
     assert "secret@" not in result.stderr
 

@@ -56,7 +56,7 @@ def test_uninjectable_pod_is_rejected_only_if_it_has_mesh_annotations() -> None:
     response = review({"name": "agent"}, hostNetwork=True)
     assert response["allowed"]
     assert "patch" not in response
-    assert "no sidecar: it has the node's network" in response["warnings"][0]
+    assert "sidecar not injected: the pod uses hostNetwork" in response["warnings"][0]
     response = review({"name": "orders", "annotations": {"meshq.io/app-prot": "80"}})
     assert not response["allowed"]
     assert "did you mean meshq.io/app-port?" in response["status"]["message"]

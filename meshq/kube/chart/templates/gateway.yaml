@@ -80,7 +80,7 @@ spec:
           readinessProbe:
             httpGet: {path: /readyz, port: admin}
             timeoutSeconds: 5
-          lifecycle: # requests may come for as long as it is among the Service's addresses
+          lifecycle: # keep serving until the pod has been removed from the Service's endpoints
             preStop: {exec: {command: [sleep, "5"]}}
           securityContext: {{ toJson .Values.securityContext }}
           resources: {{ toJson .Values.gateway.resources }}
@@ -147,9 +147,9 @@ spec:
         - {port: http}
         - {port: https}
         {{- if .Values.gateway.servicePerGateway }}
-        - {port: 10000, endPort: 32767} # of the Gateways
+        - {port: 10000, endPort: 32767} # pod ports of the per-Gateway Services
         {{- end }}
-    # Metrics are for the cluster alone.
+    # Metrics are reachable only from inside the cluster.
     - from:
         - namespaceSelector: {}
       ports:

@@ -6,7 +6,7 @@ metadata:
   namespace: {{ .Release.Namespace }}
   labels: {app.kubernetes.io/name: meshq-rabbitmq, app.kubernetes.io/part-of: meshq}
 stringData:
-  # The user of the control API, whom services know by this name. `meshq policy apply` leaves it as it is.
+  # The control API's user; services recognise the control API by this name. `meshq policy apply` does not change it.
   username: meshq-control
   password: {{ toJson .Values.password }}
   # The Erlang cookie, with which the nodes authenticate each other.
@@ -62,7 +62,7 @@ data:
     cluster_formation.classic_config.nodes.1 = rabbit@meshq-rabbitmq-0.meshq-rabbitmq-nodes
     cluster_formation.classic_config.nodes.2 = rabbit@meshq-rabbitmq-1.meshq-rabbitmq-nodes
     cluster_formation.classic_config.nodes.3 = rabbit@meshq-rabbitmq-2.meshq-rabbitmq-nodes
-    # Queues that are declared before all three are there get their other replicas later.
+    # Queues that are declared before all three nodes have joined gain their other replicas later.
     cluster_formation.target_cluster_size_hint = 3
     quorum_queue.continuous_membership_reconciliation.enabled = true
     quorum_queue.continuous_membership_reconciliation.target_group_size = 3
@@ -88,7 +88,7 @@ metadata:
   labels: {app.kubernetes.io/name: meshq-rabbitmq, app.kubernetes.io/part-of: meshq}
 spec:
   clusterIP: None
-  publishNotReadyAddresses: true # the nodes find each other before they are ready
+  publishNotReadyAddresses: true # the nodes must discover each other before they are ready
   selector: {app.kubernetes.io/name: meshq-rabbitmq}
   ports:
     - {name: epmd, port: 4369, targetPort: epmd}
@@ -114,7 +114,7 @@ spec:
       terminationGracePeriodSeconds: 600
       enableServiceLinks: false
       imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
-      # The user of the image, to whom its folders belong.
+      # The image's user, which owns the image's directories.
       securityContext: {runAsNonRoot: true, runAsUser: 999, runAsGroup: 999, fsGroup: 999, seccompProfile: {type: RuntimeDefault}}
       nodeSelector: {{ toJson .Values.nodeSelector }}
       tolerations: {{ toJson .Values.tolerations }}
@@ -128,7 +128,7 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
           labelSelector: {matchLabels: {app.kubernetes.io/name: meshq-rabbitmq}}
       initContainers:
-        - name: cookie # Erlang takes it only from a file that nobody else may read
+        - name: cookie # Erlang accepts the cookie only from a file that other users cannot read
           image: {{ toJson .Values.rabbitmq.image }}
           command: [sh, -c, "cat /secret/cookie > /var/lib/rabbitmq/.erlang.cookie && chmod 600 /var/lib/rabbitmq/.erlang.cookie"]
           securityContext: {{ toJson .Values.securityContext }}
@@ -155,7 +155,7 @@ spec:
           readinessProbe:
             tcpSocket: {port: amqp}
             timeoutSeconds: 5
-          lifecycle: # hand over queue leadership first, and wait while a quorum depends on this node
+          lifecycle: # wait until no quorum depends on this node, then transfer its queue leadership
             preStop: {exec: {command: [sh, -c, "rabbitmq-upgrade await_online_quorum_plus_one -t 300; rabbitmq-upgrade drain -t 60"]}}
           securityContext: {{ toJson .Values.securityContext }}
           resources: {{ toJson .Values.rabbitmq.resources }}

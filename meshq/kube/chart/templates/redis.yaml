@@ -46,18 +46,18 @@ spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
       imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
-      # The user of the image.
+      # The image's user.
       securityContext: {runAsNonRoot: true, runAsUser: 999, runAsGroup: 999, fsGroup: 999, seccompProfile: {type: RuntimeDefault}}
       nodeSelector: {{ toJson .Values.nodeSelector }}
       tolerations: {{ toJson .Values.tolerations }}
       initContainers:
-        - name: users # `meshq policy apply` adds the services'; the administrator's password is that of the Secret
+        - name: users # sets the admin password from the Secret; `meshq policy apply` adds the service users
           image: {{ toJson .Values.redis.image }}
           command:
             - sh
             - -c
             - |
-              set -eu # else Redis would start without users, and so without a password, when the disk is full
+              set -eu # otherwise a full disk would make Redis start without users, and so without a password
               touch /data/users.acl
               sed '/^user default /d' /data/users.acl > /data/users.new
               echo "user default on >$PASSWORD ~* &* +@all" >> /data/users.new

@@ -47,7 +47,7 @@ spec:
           envFrom:
             - configMapRef: {name: meshq-ca}
           {{- end }}
-          env: # not the whole Secret: the services' passwords follow from MESHQ_CONTROL_SECRET
+          env: # not the whole Secret, because the services' passwords can be derived from MESHQ_CONTROL_SECRET
             {{- if .Values.secret }}
             - {name: MESHQ_MESH, valueFrom: {secretKeyRef: {name: {{ .Values.secret }}, key: MESHQ_MESH, optional: true}}}
             - {name: MESHQ_BROKER_URL, valueFrom: {secretKeyRef: {name: {{ .Values.secret }}, key: MESHQ_BROKER_URL}}}

@@ -67,7 +67,7 @@ spec:
           readinessProbe:
             httpGet: {path: /readyz, port: https, scheme: HTTPS}
             timeoutSeconds: 5
-          lifecycle: # the API server may ask it for as long as it is among the Service's addresses
+          lifecycle: # keep serving until the pod has been removed from the Service's endpoints
             preStop: {exec: {command: [sleep, "5"]}}
           securityContext: {{ toJson .Values.securityContext }}
           resources: {{ toJson .Values.webhook.resources }}
@@ -131,36 +131,36 @@ metadata:
   annotations: {cert-manager.io/inject-ca-from: {{ .Release.Namespace }}/meshq-webhook}
   {{- end }}
 webhooks:
-  # In a marked namespace: every pod that does not opt out.
+  # In namespaces labelled meshq.io/inject=enabled: every pod that does not opt out.
   - name: namespaces.inject.meshq.io
     namespaceSelector:
       matchExpressions:
         - {key: meshq.io/inject, operator: In, values: [enabled]}
-        - &elsewhere
+        - &excludeSystemNamespaces
           key: kubernetes.io/metadata.name
           operator: NotIn
           values: [kube-system, kube-public, kube-node-lease, {{ .Release.Namespace }}]
     objectSelector:
       matchExpressions:
         - {key: meshq.io/inject, operator: NotIn, values: [enabled, disabled]}
-    clientConfig: &server
+    clientConfig: &clientConfig
       service: {name: meshq-webhook, namespace: {{ .Release.Namespace }}, path: /inject, port: 443}
-    rules: &pods
+    rules: &podRules
       - {apiGroups: [""], apiVersions: [v1], resources: [pods], operations: [CREATE], scope: Namespaced}
     admissionReviewVersions: [v1]
     sideEffects: None
     failurePolicy: {{ .Values.webhook.failurePolicy }}
     timeoutSeconds: {{ .Values.webhook.timeoutSeconds }}
-  # Elsewhere the pods that ask for it.
+  # In any namespace that does not opt out: pods labelled meshq.io/inject=enabled.
   - name: pods.inject.meshq.io
     namespaceSelector:
       matchExpressions:
         - {key: meshq.io/inject, operator: NotIn, values: [disabled]}
-        - *elsewhere
+        - *excludeSystemNamespaces
     objectSelector:
       matchLabels: {meshq.io/inject: enabled}
-    clientConfig: *server
-    rules: *pods
+    clientConfig: *clientConfig
+    rules: *podRules
     admissionReviewVersions: [v1]
     sideEffects: None
     failurePolicy: {{ .Values.webhook.failurePolicy }}
@@ -188,8 +188,8 @@ spec:
   issuerRef: {name: meshq-webhook}
 {{- else }}
 ---
-# The authority of the webhook's certificates, which its replicas share. They write it: it begins empty, so that nobody needs the right
-# to create Secrets.
+# Holds the CA that the webhook's replicas share. It is created empty and the replicas fill it in, so that they do not
+# need permission to create Secrets.
 apiVersion: v1
 kind: Secret
 metadata:
