@@ -1,8 +1,11 @@
 """A message-queue service mesh for loosely coupled pods.
 
-Apps use the client SDK; each name is loaded when it is first used, so that the mesh's own programs load none of it:
+This package exports the client SDK:
 
-    from meshq import Mesh, Service, Context, Problem"""
+    from meshq import Mesh, Service, Context, Problem
+
+Each name is imported on first use, so that the sidecar and the servers do not load the SDK.
+"""
 
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
@@ -50,10 +53,10 @@ _EXPORT_MODULES = {
     "run": "meshq.sdk.server",
 }
 
-__all__ = ["__version__", *_EXPORT_MODULES]  # noqa: PLE0604 - names too
+__all__ = ["__version__", *_EXPORT_MODULES]  # noqa: PLE0604 - the unpacked keys are strings
 
 
-if not TYPE_CHECKING:  # type checkers report any other name as a mistake
+if not TYPE_CHECKING:  # hidden from type checkers, so that they still report unknown names
 
     def __getattr__(name: str) -> Any:
         if name not in _EXPORT_MODULES:

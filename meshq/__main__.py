@@ -1,4 +1,4 @@
-"""`meshq`, and `python -m meshq`."""
+"""The entry point of the `meshq` command and of `python -m meshq`."""
 
 import sys
 
@@ -6,7 +6,7 @@ from meshq.extras import require_extra
 
 
 def main() -> None:
-    if sys.argv[1:] == ["--version"]:  # scripts ask this often, and it needs no parser
+    if sys.argv[1:] == ["--version"]:  # fast path: scripts run this often, and it needs no argument parser
         from meshq import __version__
 
         print(f"meshq {__version__}")

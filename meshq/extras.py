@@ -1,4 +1,7 @@
-"""`pip install meshq` installs the SDK alone. The packages that programs need are in extras."""
+"""Reports missing optional dependencies.
+
+`pip install meshq` installs only the SDK. The dependencies of the sidecar, servers and CLI are in extras.
+"""
 
 import sys
 from collections.abc import Iterator
@@ -7,7 +10,12 @@ from contextlib import contextmanager
 
 @contextmanager
 def require_extra(extra: str, command: str) -> Iterator[None]:
-    """End `command` with a sentence instead of a traceback if a package of `extra` is not installed."""
+    """Exit with an installation hint instead of a traceback if the block imports a missing package.
+
+    Args:
+        extra: The name of the extra that provides the packages.
+        command: The command name that prefixes the message.
+    """
     try:
         yield
     except ModuleNotFoundError as error:

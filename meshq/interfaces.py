@@ -1,9 +1,14 @@
-"""The interfaces between the programs and the outside. Each has an adapter for the real server and one inside this
-process. One contract suite (tests/contract/) tests both.
+"""The Protocols through which meshq's components access the broker, the registry and other external systems.
 
-Two rules hold for all methods. A method on the path of a message (`send`, `publish`, `request`, `ack`) returns at once
-and reports through a callback, never through an awaitable, so that no message costs a task. And no callback may raise:
-an exception in a broker's or parser's callback can close a connection that others use."""
+The broker, registry and store each have an adapter for the real server and an in-process (embedded) adapter. The
+contract tests in tests/contract/ run against both.
+
+Two rules apply to all interfaces:
+
+- Methods on the per-message path (`send`, `publish`, `request`, `ack`) return immediately and report their result
+  through a callback instead of an awaitable, so that no message needs an asyncio task.
+- Callbacks must not raise. An exception in a broker or parser callback can close a shared connection.
+"""
 
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from enum import Enum
@@ -29,210 +34,284 @@ from meshq.core.subscriptions.records import SubscriptionRecord
 
 
 class Publication(NamedTuple):
-    """One message to publish. `body` is an encoded meshq.core.protocol.message, or a plain one if there are `native_properties`
-    properties."""
+    """A message to publish, with its destination and AMQP properties."""
 
     exchange: str
     routing_key: str
     body: bytes
+    """An encoded `meshq.core.protocol.message`, or the raw payload if `native_properties` is set."""
     message_id: str
-    """A reply has the id of its request."""
+    """The AMQP `message_id`. A reply has the ID of its request."""
     kind: str
-    """`call`, `reply`, ...: the AMQP `type`, for people who look at the queue."""
+    """The AMQP `type` property, such as `call` or `reply`. It helps operators who inspect a queue."""
     reply_to: str = ""
+    """The routing key for the reply; "" if no reply is expected."""
     expiration_ms: int | None = None
-    """How long the message may wait in its queue. None: no limit."""
+    """Maximum time that the message may wait in its queue, or None for no limit."""
     priority: int | None = None
     native_properties: dict[str, Any] | None = None
-    """For a client without meshq: the other properties by their AMQP names, including the `headers` table
-    (core/interop/amqp_mapping.py)."""
+    """For a native AMQP message to an external client: the remaining properties by their AMQP names, including the
+    `headers` table (see core/interop/amqp_mapping.py). None for a meshq message.
+    """
     deadline_ms: int | None = None
-    """The deadline in mesh time, for a durable message to a client without meshq. Such a client checks no deadline, so
-    the time left at sending becomes the `expiration_ms`."""
+    """The deadline of a durable message to an external AMQP client, in mesh time. Such a client does not check
+    deadlines, so the time remaining at publication becomes `expiration_ms`.
+    """
     encoded_properties: bytes | None = None
-    """For a native message that is republished: its properties as on the wire, sent in place of all others. `native_properties` is
-    then empty."""
+    """For a republished native message: its properties in wire format, which are sent instead of all other properties.
+    `native_properties` is then empty.
+    """
 
 
 class PublishOutcome(Enum):
     """The outcome of `Broker.publish`."""
 
-    CONFIRMED = "confirmed"
-    UNROUTABLE = "unroutable"  # no queue took it
-    REJECTED = "refused"  # the broker refused it because of a limit or a missing right
-    UNKNOWN = "unknown"  # the confirm timed out or the connection was lost: the broker may have the message
-    UNAVAILABLE = "away"  # not sent: no connection, or the broker blocks publishers
+    CONFIRMED = "confirmed"  # the broker has taken responsibility for the message
+    UNROUTABLE = "unroutable"  # the message was not routed to any queue
+    REJECTED = "refused"  # the broker rejected it because of a limit or a missing permission
+    UNKNOWN = "unknown"  # confirm timeout or lost connection: the broker may or may not have the message
+    UNAVAILABLE = "away"  # not sent: there is no connection, or the broker is blocking publishers
     FULL = "full"  # not sent: too many messages are in flight
-    TOO_LARGE = "too large"  # not sent, and never will be: it has more bytes than `Broker.max_message_bytes`
+    TOO_LARGE = "too large"  # not sent, and not retryable: it exceeds `Broker.max_message_bytes`
 
 
 class Delivery(Protocol):
-    """One message from a queue. Settle it once, with `ack` or `requeue`; after its connection is gone both do nothing,
-    because the broker has taken the message back."""
+    """A message received from a queue.
+
+    Settle it once, with `ack` or `requeue`. After the connection is lost, both methods do nothing, because the broker
+    has already requeued the message.
+    """
 
     attachment: object
-    """The consumer may keep an object here, which then lives as long as the delivery."""
+    """Arbitrary consumer data that lives as long as the delivery."""
 
     body: bytes
     user_id: str
-    """The publisher's user, verified by the broker; "" if the message names none. The consumer replaces this and the
-    body when it takes a message out of an envelope."""
+    """The publisher's user name, as verified by the broker; "" if it is absent or cannot be trusted. The consumer
+    replaces this and `body` when it unwraps an envelope.
+    """
 
     @property
-    def message_id(self) -> str: ...
+    def message_id(self) -> str:
+        """The AMQP `message_id` property; "" if absent."""
 
     content_type: str
-    """The consumer clears this if the message only claims to come from the mesh."""
+    """The AMQP `content_type` property. The consumer clears it if the message falsely claims to be a meshq message."""
 
     @property
-    def reply_to(self) -> str: ...
+    def reply_to(self) -> str:
+        """The AMQP `reply_to` property; "" if absent."""
+
     @property
-    def priority(self) -> int | None: ...
+    def priority(self) -> int | None:
+        """The AMQP `priority` property; None if absent."""
+
     @property
     def redelivered(self) -> bool:
-        """The message was delivered before, with an unknown outcome."""
+        """Whether the message was delivered before. The outcome of that delivery is unknown."""
 
     @property
     def delivery_count(self) -> int | None:
         """The number of earlier deliveries; None if the broker does not count them."""
 
     queue: str
-    """Where the message came from, and where it returns to when it is tried again."""
+    """The source queue, to which the message also returns for a retry."""
 
     @property
     def can_settle(self) -> bool:
-        """Whether the delivery can still be settled, because its connection is still open."""
+        """Whether `ack` and `requeue` still have an effect. False once the connection is lost."""
 
     @property
     def encoded_properties(self) -> bytes:
-        """The properties as on the wire (core/interop/amqp_properties.py)."""
+        """The AMQP properties in wire format (see core/interop/amqp_properties.py)."""
 
     def properties(self) -> dict[str, Any]:
-        """Every property and header, decoded, for messages that meshq did not make. Raises DecodeError."""
+        """Decode all AMQP properties, including the `headers` table. Used for native AMQP messages.
 
-    def ack(self) -> None: ...
-    def requeue(self) -> None: ...
+        Raises:
+            DecodeError: The properties cannot be decoded.
+        """
+
+    def ack(self) -> None:
+        """Acknowledge the message, which removes it from its queue."""
+
+    def requeue(self) -> None:
+        """Return the message to its queue for redelivery."""
 
 
 class BrowseResult(NamedTuple):
-    """Messages read from the head of a queue. `ack` removes one; `release` returns the rest to their old places."""
+    """Messages read from the head of a queue by `Broker.browse`."""
 
     deliveries: Sequence[Delivery]
+    """The messages, in queue order. Acknowledging one removes it from the queue."""
     remaining: int
-    """How many more messages are in the queue."""
+    """The number of further messages in the queue."""
     release: Callable[[], Awaitable[None]]
+    """Returns the unacknowledged messages to their original positions in the queue."""
 
 
 class ConsumerHandle(Protocol):
+    """A consumer started by `Broker.subscribe`."""
+
     def cancel(self) -> None:
-        """Stop deliveries. Messages in transit still arrive, and every delivered message can still be settled.
-        Idempotent."""
+        """Stop consuming. Calling this again has no effect.
+
+        Messages in transit are still delivered, and all delivered messages can still be settled.
+        """
 
 
 class BrokerState(NamedTuple):
+    """The health of the connection to the broker."""
+
     can_publish: bool
-    """Publishing works, although too many messages in flight may delay it."""
+    """Whether publishing is possible. Backpressure may still delay it."""
     can_consume: bool
     error: str
-    """What is wrong and what to do about it; "" when all is well."""
+    """A description of the current problem and its fix; "" if the connection is healthy."""
 
 
 class QueueStats(NamedTuple):
-    """Figures of one queue. None means unknown, and never 0."""
+    """The statistics of one queue. A value of None means unknown, and must not be treated as 0."""
 
     queue: str
     ready: int | None = None
+    """The number of messages waiting for delivery."""
     in_flight: int | None = None
+    """The number of delivered but unacknowledged messages."""
     consumers: int | None = None
     oldest_age_seconds: float | None = None
     in_rate: float | None = None
-    """Messages a second, as is `out_rate`."""
+    """Incoming messages per second."""
     out_rate: float | None = None
+    """Outgoing messages per second."""
     dequeued_total: float | None = None
-    """Messages that left the queue for good: a counter, which may reset. Only messages that a consumer took count,
-    not those that expired or that the broker dead-lettered."""
+    """The cumulative number of messages that consumers have permanently removed from the queue. The counter may reset.
+    It excludes messages that expired or that the broker dead-lettered.
+    """
     single_active_consumer: bool | None = None
-    """Only one consumer at a time gets messages."""
+    """Whether the queue delivers to only one consumer at a time."""
 
 
 class ReplyHandler(Protocol):
-    def on_reply(self, correlation_id: str, delivery: Delivery) -> None: ...
+    """Callbacks for replies, and for failures of messages published with `Broker.send`."""
+
+    def on_reply(self, correlation_id: str, delivery: Delivery) -> None:
+        """Handle a message from the reply queue. `correlation_id` is the message ID of the request."""
+
     def on_unroutable(self, message_id: str) -> None:
-        """No queue took this message from `send`."""
+        """Handle a sent message that was not routed to any queue."""
 
     def on_unconfirmed(self, message_id: str) -> None:
-        """The broker did not confirm that this message from `send` reached its queue."""
+        """Handle a sent message that the broker did not confirm. It may or may not have reached its queue."""
 
     def on_replies_lost(self) -> None:
-        """The reply queue and its connection are gone: replies to earlier calls can no longer arrive."""
+        """Handle the loss of the reply queue. Replies to earlier calls can no longer arrive."""
 
     def on_rejected(self, exchange: str, routing_key: str, reason: str) -> None:
-        """The broker refuses messages for this exchange and routing key ("": for any key) because a right is
-        missing. `reason` is a sentence. `on_sends_lost` follows, unless the message was for a client without meshq."""
+        """Handle the broker's rejection of a destination, for example because of a missing permission.
+
+        `on_sends_lost` is called next, unless the rejected message was addressed to an external AMQP client.
+
+        Args:
+            exchange: The exchange to which publishing failed.
+            routing_key: The rejected routing key; "" if all keys are rejected.
+            reason: A human-readable explanation.
+        """
 
     def on_sends_lost(self) -> None:
-        """The connection for `send` was lost: the latest messages may not have reached the broker."""
+        """Handle the loss of the publishing channel. Recently sent messages may not have reached the broker."""
 
 
 class BrokerUnavailableError(Exception):
-    """The broker does not answer. The message says why and what to do."""
+    """The broker is unreachable, or the operation failed. The message states the cause and the fix."""
 
 
 class PrioritySupport(Enum):
-    """How the broker treats the priority of a message."""
+    """The broker's level of support for message priorities."""
 
     STRICT = "strict"
-    TWO_LEVELS = "two levels"  # high priorities are preferred two to one
+    TWO_LEVELS = "two levels"  # high-priority messages are preferred at a ratio of 2:1
     IGNORED = "ignored"
 
 
 class Broker(Protocol):
-    """A connection to the message broker that reconnects by itself. Topology and subscriptions are desired state: every
-    new connection asserts them again."""
+    """A connection to the message broker that reconnects automatically.
+
+    The topology and the subscriptions are desired state: they are restored on every new connection.
+    """
 
     user: str
-    """Our broker user, which consumers see as `Delivery.user_id`."""
+    """This client's broker user, which consumers see as `Delivery.user_id`."""
     secret: bytes
-    """At most 64 bytes. All clients of this user have the same secret, and nobody else knows it."""
+    """A secret of at most 64 bytes that is shared by all clients of this broker user, and only by them."""
 
     async def open(self) -> None:
-        """Connect in the background. Returns after the first attempt; a failure is in `state.error` and is never
-        raised."""
+        """Start connecting in the background, and return after the first attempt.
+
+        A connection failure is reported in `state.error` and is never raised.
+        """
 
     async def close(self) -> None:
         """Flush the write buffer, then disconnect."""
 
     @property
-    def state(self) -> BrokerState: ...
+    def state(self) -> BrokerState:
+        """The current health of the connection."""
+
     def on_state_change(self, callback: Callable[[BrokerState], None]) -> None:
-        """Call back on every change of `state`, and also when `send` has room again after it returned False, so that
-        no sender has to poll."""
+        """Register a callback for every change of `state`.
+
+        It is also called when capacity becomes available after `send` has returned False, so that senders need not
+        poll.
+        """
 
     async def declare(self, topology: Topology) -> None:
-        """Add to the desired topology, and declare it now if connected. A fault (other arguments, a missing right)
-        appears in `state.error`, and the next connection tries again."""
+        """Add exchanges, queues and bindings to the desired topology, and declare them now if connected.
+
+        A failure, such as mismatched arguments or a missing permission, is reported in `state.error` and retried on the
+        next connection.
+        """
 
     @property
     def max_message_bytes(self) -> int | None:
-        """The largest message that the broker accepts, in bytes; None until a large message has revealed the limit."""
+        """The broker's maximum message size; None until a large message has revealed it."""
 
     def send(self, publication: Publication) -> bool:
-        """Publish without a confirm, for waited calls: their reply confirms them. False: not sent (no connection,
-        blocked, too many messages in flight). The reply handler is told of unroutable messages."""
+        """Publish a request-reply message without reporting a publisher confirm: the reply serves as one.
+
+        Unroutable messages are reported to the `ReplyHandler`.
+
+        Returns:
+            False if the message was not sent: there is no connection, the broker is blocking publishers, or too many
+            messages are in flight.
+        """
 
     def publish(self, publication: Publication, on_done: Callable[[PublishOutcome], None]) -> None:
-        """Publish durably. `done` is called exactly once, maybe before this returns."""
+        """Publish a durable message with a publisher confirm.
+
+        Args:
+            publication: The message.
+            on_done: Called exactly once with the outcome, possibly before this method returns.
+        """
 
     async def undeclare(self, topology: Topology) -> None:
-        """Remove bindings and queues from the desired topology and from the broker. A queue with messages or a
-        consumer stays."""
+        """Remove bindings and queues from the desired topology and from the broker.
+
+        A queue that has messages or a consumer is not deleted.
+        """
 
     def forget_topology(self, topology: Topology) -> None:
-        """Remove a declaration from the desired topology, but leave it on the broker, where other clients use it."""
+        """Remove a declaration from the desired topology, but leave it on the broker for other clients."""
 
     async def delete_queue(self, queue: str) -> int | None:
-        """Delete a queue with its messages, and return their number. None: the queue has a consumer or does not
-        exist. Raises BrokerUnavailableError, also if a right is missing."""
+        """Delete a queue and its messages.
+
+        Returns:
+            The number of deleted messages, or None if the queue has a consumer or does not exist.
+
+        Raises:
+            BrokerUnavailableError: The broker is unreachable, or a permission is missing.
+        """
 
     def subscribe(
         self,
@@ -243,113 +322,151 @@ class Broker(Protocol):
         offset: int | str | None = None,
         in_order: bool = False,
     ) -> ConsumerHandle:
-        """Consume `queue`, with at most `prefetch` unsettled messages at once. `offset` says where every new connection
-        begins to read a log: at the number of a message, "first", "next" or a time such as 2026-11-01T00:00:00Z. In a
-        log, `properties()["headers"]["x-stream-offset"]` is the number of a message. `in_order`: after a cancellation,
-        unsettled messages return to the queue in order."""
+        """Consume a queue or stream, on this and every later connection.
+
+        Args:
+            queue: The name of the queue or stream.
+            prefetch: Maximum number of unsettled messages.
+            on_delivery: Called for each message.
+            offset: For a stream, the position at which each new connection starts reading: a numeric offset, "first",
+                "next" or a timestamp such as 2026-11-01T00:00:00Z. The offset of a delivery is in
+                `properties()["headers"]["x-stream-offset"]`.
+            in_order: Return unsettled messages to the queue in their original order after a cancellation.
+
+        Raises:
+            ValueError: `offset` is invalid.
+        """
 
     async def browse(self, queue: str, max_messages: int) -> BrowseResult:
-        """Read the first `max_messages` messages of `queue`; none if there is no such queue. Raises BrokerUnavailableError."""
+        """Read up to `max_messages` messages from the head of a queue without removing them.
+
+        The caller must call the result's `release`. A queue that does not exist is treated as empty.
+
+        Raises:
+            BrokerUnavailableError: The broker is unreachable, or a permission is missing.
+        """
 
     def open_reply_queue(self, service: str, instance: str, handler: ReplyHandler) -> None:
-        """Ask for a reply queue of our own. Every connection has a new one, with the address `reply_to`."""
+        """Request an exclusive reply queue for this instance, and pass its messages to `handler`.
+
+        Each connection gets a new queue. Its address is `reply_to`.
+        """
 
     @property
     def reply_to(self) -> str:
-        """The address for replies to us; "" while there is no reply queue."""
+        """The routing key of this client's reply queue; "" while there is none."""
 
     @property
     def priority_support(self) -> PrioritySupport | None:
-        """None before the first connection."""
+        """The broker's support for message priorities; None before the first connection."""
 
     async def stats(self, queues: Sequence[str]) -> list[QueueStats]:
-        """The figures of these queues, in this order, omitting queues that do not exist. A queue that does not answer
-        in time has unknown figures. Without a connection the list is empty."""
+        """Return the statistics of the given queues, in the same order.
+
+        Queues that do not exist are omitted. A queue that does not respond in time has None for all values. Without a
+        connection, the list is empty.
+        """
 
 
 class SpoolOutcome(Enum):
     """The outcome of `Spool.append`."""
 
-    WRITTEN = "written"  # and synced: the message survives a crash and a power failure
+    WRITTEN = "written"  # synced to disk: the message survives a crash or power failure
     FULL = "full"  # MESHQ_SPOOL_LIMIT is reached
-    FAILED = "failed"  # the disk cannot be written
+    FAILED = "failed"  # the write failed
 
 
 class Spool(Protocol):
-    """Messages that wait on this pod's disk for the broker, in order."""
+    """A store-and-forward buffer on the pod's disk that holds messages, in order, until the broker accepts them."""
 
     def append(self, publication: Publication, on_done: Callable[[SpoolOutcome], None]) -> None:
-        """`done` is called exactly once, maybe before this returns: with WRITTEN when the message is durable. After
-        FAILED the message is not in the spool."""
+        """Append a message to the spool.
+
+        Args:
+            publication: The message.
+            on_done: Called exactly once, possibly before this method returns. WRITTEN means that the message is
+                durable. After any other outcome, the message is not in the spool.
+        """
 
     def read_next(self) -> "SpoolRecord | None":
-        """The oldest message that was not taken yet, or None. Unreadable messages are reported and left out."""
+        """Return the oldest unread message, or None if there is none. Corrupt messages are logged and skipped."""
 
     def remove(self, record: "SpoolRecord") -> None:
-        """Remove a message that the broker has confirmed. Until then it is taken again after a restart or `rewind`."""
+        """Remove a message that the broker has confirmed.
+
+        A message that is not removed is read again after a restart or `rewind`.
+        """
 
     def rewind(self) -> None:
-        """Let `read_next` return again, in order, the messages that were taken but not removed."""
+        """Reset the read position, so that `read_next` returns all remaining messages again, in order."""
 
     @property
     def message_count(self) -> int:
-        """Messages in the spool."""
+        """The number of messages in the spool."""
 
     @property
     def size_bytes(self) -> int:
-        """Bytes that the spool takes on the disk."""
+        """The disk space that the spool occupies."""
 
     @property
     def lost_count(self) -> int:
-        """A lower bound on the messages that the disk damaged or lost since this process started."""
+        """A lower bound on the number of messages lost to disk corruption since this process started."""
 
     @property
     def error(self) -> str:
-        """Why the spool cannot write, and what to do; "" when all is well. The spool tries again by itself."""
+        """The current write error and its fix; "" if the spool is healthy. The spool recovers automatically."""
 
     async def close(self) -> None:
-        """Sync to disk. The next process finds all messages that were not removed."""
+        """Sync to disk and close. All messages that were not removed remain available to the next process."""
 
 
 class SpoolRecord(NamedTuple):
+    """A message read from the spool."""
+
     sequence: int
-    """Grows in the order of `append`, and stays the same through a restart."""
+    """An identifier that increases in the order of `append` and is stable across restarts."""
     publication: Publication
 
 
 class StoreUnavailableError(Exception):
-    """The store did not answer in time."""
+    """The store is unreachable or did not respond in time."""
 
 
 class ClaimState(Enum):
-    NEW = "new"  # ours to handle: `done` or `release_key` follows
+    """The state of an idempotency key, as returned by `Store.claim_key`."""
+
+    NEW = "new"  # the caller holds the claim, and must call `complete_key` or `release_key`
     RUNNING = "running"  # another delivery with this key is being handled
-    DONE = "done"
-    NOT_STORED = "not kept"  # done, but its response could not be stored
-    REUSED = "reused"  # the key was used with another body
+    DONE = "done"  # the request was handled, and its response is stored
+    NOT_STORED = "not kept"  # the request was handled, but its response could not be stored
+    REUSED = "reused"  # the key was already used with a different body
 
 
 class IdempotencyClaim(NamedTuple):
+    """The result of `Store.claim_key`. Each optional field applies to one state."""
+
     state: ClaimState
     response: bytes = b""
-    """DONE: an encoded Response."""
+    """For DONE: the encoded `Response`."""
     status: int = 0
-    """NOT_STORED: the status of that answer."""
+    """For NOT_STORED: the HTTP status of the response."""
     expires_at_ms: int = 0
-    """RUNNING: when the claim ends, by the store's clock. Every renewal changes this time."""
+    """For RUNNING: the expiry time of the claim, by the store's clock. Every renewal changes it."""
     retry_state: str = ""
-    """NEW: the text that an earlier attempt left for this one."""
+    """For NEW: the state that an earlier attempt passed to `Store.release_key`."""
 
 
 class RequestRecord(NamedTuple):
+    """The stored state of a durable call."""
+
     result: bytes | None
-    """An encoded Response or Fault; None: there is no result yet."""
+    """The encoded `Response` or `ErrorReply`; None if the call is pending, or its result expired or was not stored."""
     callee: str
     """The called service."""
     expired: bool = False
-    """The call had a result, which has expired."""
+    """Whether the call had a result that has since expired."""
     status: int | None = None
-    """The status of a result that was not kept: it was too large, or there was no room."""
+    """The HTTP status of a result that was not stored because it was too large or exceeded the quota."""
 
 
 class FailedAttempt(NamedTuple):
@@ -357,90 +474,145 @@ class FailedAttempt(NamedTuple):
 
     attempt: int
     status: int | None
-    """The app's answer; None: the app did not answer."""
+    """The HTTP status of the app's response; None if the app did not respond."""
     next_attempt_ms: int
-    """When the next attempt may begin, in mesh time."""
+    """The earliest time of the next attempt, in mesh time."""
 
 
 class Store(Protocol):
-    """State that the instances of a service share: idempotency keys, results of durable calls, which instance copies a
-    log, and the usage of rate limits. Every method but `open` and `close` may raise StoreUnavailableError."""
+    """State shared by the instances of a service.
 
-    async def open(self) -> None: ...
-    async def close(self) -> None: ...
+    The store holds idempotency keys, the results of durable calls, leases and offsets for stream replay, and rate limit
+    usage. Every method except `open` and `close` may raise `StoreUnavailableError`.
+    """
+
+    async def open(self) -> None:
+        """Prepare the store for use."""
+
+    async def close(self) -> None:
+        """Close the connection to the store."""
 
     async def claim_key(
         self, key: IdempotencyKey, owner: str, lease_seconds: float, lost_claim_expiry_ms: int = 0
     ) -> IdempotencyClaim:
-        """Claim `key` for `lease_seconds` seconds. NEW: `owner` has acquired or renewed the claim. An expired claim is free,
-        and so is one that ends at `lost_claim_expiry_ms`, because its owner was lost."""
+        """Acquire or renew the claim on an idempotency key. An expired claim can be taken over.
+
+        Args:
+            key: The idempotency key.
+            owner: A token that identifies the claimant.
+            lease_seconds: Time until the claim expires unless it is renewed.
+            lost_claim_expiry_ms: The `expires_at_ms` of a claim whose owner is known to be lost. A claim with exactly
+                this expiry time is taken over immediately.
+
+        Returns:
+            The state of the key: NEW if `owner` now holds the claim.
+        """
 
     async def complete_key(
         self, key: IdempotencyKey, owner: str, response: bytes, status: int, ttl_seconds: float
     ) -> None:
-        """The message was handled: keep the answer for `ttl_seconds` seconds, or only its status if it exceeds the
-        quota. Nothing happens if another owner has the claim."""
+        """Mark a key as handled and store the encoded response for `ttl_seconds`.
+
+        If the response exceeds the quota, only `status` is stored. The call has no effect if another owner holds the
+        claim.
+        """
 
     async def release_key(self, key: IdempotencyKey, owner: str, retry_state: str = "") -> None:
-        """The message was not handled: another owner may claim the key, and gets the text `retry_state` within a day. Nothing
-        happens if another owner has the claim."""
+        """Release the claim on a key whose message was not handled, so that another attempt can claim it.
+
+        The next claim within a day receives `retry_state`. The call has no effect if another owner holds the claim.
+        """
 
     async def record_accepted(self, caller: str, callee: str, message_ids: Sequence[str], ttl_seconds: float) -> None:
-        """Record these durable calls as accepted, for `ttl_seconds` seconds or until they have a result."""
+        """Record durable calls as accepted. Each record lasts for `ttl_seconds` or until a result replaces it."""
 
     async def put_result(self, caller: str, message_id: str, callee: str, result: bytes, status: int) -> None:
-        """Keep a result for an hour, and a tombstone for another day (core/delivery/idempotency.py). A later result replaces
-        only one that failed (a status from 400 on), because a failed call may be replayed."""
+        """Store the result of a durable call for an hour, and a tombstone for another day.
+
+        The retention periods are defined in core/delivery/idempotency.py. An existing result is replaced only if it is
+        a failure (status 400 or above), because a failed call may be replayed.
+
+        Args:
+            caller: The calling service.
+            message_id: The ID of the call.
+            callee: The called service.
+            result: The encoded `Response` or `ErrorReply`.
+            status: The HTTP status of the result.
+        """
 
     async def get_request(self, caller: str, message_id: str) -> RequestRecord | None:
-        """The record of a durable call; None if the call is unknown."""
+        """Return the record of a durable call, or None if the call is unknown."""
 
     async def record_failed_attempt(
         self, callee: str, message_id: str, attempt: FailedAttempt, ttl_seconds: float
     ) -> None:
-        """Record a failed attempt for `ttl_seconds` seconds, or until there is a result or a later attempt."""
+        """Record a failed attempt. It lasts for `ttl_seconds`, or until a result or later attempt replaces it."""
 
     async def get_failed_attempt(self, callee: str, message_id: str) -> FailedAttempt | None:
-        """None: no attempt has failed, or the call is unknown."""
+        """Return the latest failed attempt, or None if no attempt has failed or the call is unknown."""
 
     async def mark_started(self, callee: str, message_ids: Sequence[str]) -> list[bool]:
-        """Mark these durable calls as started. Returns False for each that was cancelled."""
+        """Mark durable calls as started, after which they cannot be cancelled.
+
+        Returns:
+            One value per message ID: False if that call was already cancelled.
+        """
 
     async def cancel(self, callee: str, message_id: str) -> bool:
-        """True: the call had not started, and never will. False: it had started."""
+        """Cancel a durable call that has not started.
+
+        Returns:
+            True if the call will never start; False if it has already started.
+        """
 
     async def acquire_lease(self, name: str, owner: str, ttl_seconds: float) -> bool:
-        """Acquire or renew the leadership of `name` for `seconds`. False: another owner has it."""
+        """Acquire or renew the leader lease `name` for `ttl_seconds`.
+
+        Returns:
+            False if another owner holds the lease.
+        """
 
     async def put_offset(self, name: str, offset: int, ttl_seconds: float | None = None) -> None:
-        """Store the progress of `name` (a copy of a log, the attempts at a message) for `ttl_seconds` seconds; None: for
-        ever."""
+        """Store a named progress counter, such as a stream offset or the number of attempts at a message.
 
-    async def get_offset(self, name: str) -> int | None: ...
+        It expires after `ttl_seconds`, or never if that is None.
+        """
+
+    async def get_offset(self, name: str) -> int | None:
+        """Return the value stored by `put_offset`, or None if it is absent or has expired."""
 
     async def add_usage(self, service: str, usage_seconds: Mapping[str, float]) -> Mapping[str, float]:
-        """Add `seconds` to the accounts that the instances of `service` share, and return their balances. Each account
-        drains by one second per second, down to 0."""
+        """Add usage to the leaky buckets that the instances of a service share for rate limiting.
+
+        Each bucket drains by one second per second, down to 0.
+
+        Args:
+            service: The service that owns the buckets.
+            usage_seconds: The amount to add, by bucket name.
+
+        Returns:
+            The new level of each of these buckets, in seconds.
+        """
 
 
 class RegistryUnavailableError(Exception):
-    """The registry did not answer."""
+    """The registry is unreachable or did not respond."""
 
 
 class RegistryPermissionError(RegistryUnavailableError):
-    """Our user lacks a right at the registry."""
+    """The registry's ACL denies the operation to this user."""
 
 
 class FencedError(Exception):
-    """Another process has registered with our id: this one must stop using it."""
+    """Another process has registered with the same instance ID, so this process must stop using it."""
 
 
 class BroadcastChannel(Enum):
-    """The kinds of announcements that the registry passes on to any number of followers."""
+    """A channel on which the registry relays messages to any number of readers."""
 
-    ACTIVATIONS = "wakes"  # topics and subscription queues that get messages but have no instance to take them
+    ACTIVATIONS = "wakes"  # topics and subscription queues that receive messages but have no instance
     SCALING_DECISIONS = "answers"  # the decisions of one replica of `meshq signals`, for the other replicas
-    TAP_PERMITS = "permits"  # operators' permits for all sidecars (core/diagnostics/tap.py)
+    TAP_PERMITS = "permits"  # operators' tap permits, for all sidecars (core/diagnostics/tap.py)
 
 
 MAX_RETAINED_BROADCASTS = {
@@ -448,220 +620,360 @@ MAX_RETAINED_BROADCASTS = {
     BroadcastChannel.SCALING_DECISIONS: 1,
     BroadcastChannel.TAP_PERMITS: 20,
 }
+"""The number of recent broadcasts that the registry retains on each channel."""
 BROADCAST_START = "0"
-"""The position before the first announcement."""
+"""The position before the first broadcast."""
 
 
 class Registry(Protocol):
-    """The instances of the mesh, and operators' commands to them. Every method but `close` may raise RegistryUnavailableError.
-    No message waits for any of them. Connections are made when they are needed."""
+    """The service registry: instances, versions, route policies, subscriptions and operator commands.
 
-    async def close(self) -> None: ...
+    A change that appears in the snapshot increases the registry's revision, which ends `wait_for_change`. The registry
+    is never on the per-message path, and it connects on demand. Every method except `close` may raise
+    `RegistryUnavailableError`.
+    """
 
-    # For the instance itself, with the `generation` that `register` returned. Each method may raise Fenced, and does
-    # nothing for an unknown instance.
+    async def close(self) -> None:
+        """Close the connections to the registry."""
+
+    # Registration. An instance calls these methods with the `generation` that `register` returned. They raise
+    # FencedError if the generation is stale, and do nothing for an unknown instance.
 
     async def register(self, instance: Instance) -> int:
-        """Register `instance`. This replaces an earlier instance with the same id, and clears its own pause and any
-        command to drain. Returns the generation: the fencing token for later calls.
+        """Register an instance, replacing any earlier instance with the same ID.
 
-        The operator's pause stays while the registry knows the id. If the registry may have lost it, the pause is taken
-        from `instance.commands`."""
+        This clears the instance's own pause and any drain command. An operator's pause persists while the registry has
+        a record of the ID. If the registry may have lost that record, the pause is restored from `instance.commands`.
+
+        Returns:
+            The generation, which is the fencing token for later calls.
+        """
 
     async def heartbeat(
         self, service: str, instance: str, generation: int, load: InstanceLoad, report: LoadReport | None = None
     ) -> HeartbeatAck | None:
-        """Renew the lease, even if the instance was given up. None: the registry does not know the instance, which has
-        to register again. `report` replaces the instance's last report; no picture shows it."""
+        """Renew an instance's lease, even if the instance has been evicted.
 
-    async def set_state(self, service: str, instance: str, generation: int, state: InstanceState) -> None: ...
+        Args:
+            service: The service name.
+            instance: The instance ID.
+            generation: The fencing token from `register`.
+            load: The instance's current load.
+            report: Replaces the instance's latest load report, if given. Reports are not part of the snapshot.
+
+        Returns:
+            The registry's time and revision, or None if the instance is unknown and must register again.
+        """
+
+    async def set_state(self, service: str, instance: str, generation: int, state: InstanceState) -> None:
+        """Set the state that the instance reports for itself."""
 
     async def set_metadata(self, service: str, instance: str, generation: int, metadata: Mapping[str, str]) -> None:
-        """Replace the metadata. If they differ, this is a visible change, as are the changes by the following
-        methods."""
+        """Replace the instance's metadata. The revision increases if the metadata differs."""
 
     async def deregister(self, service: str, instance: str, generation: int) -> None:
-        """Remove the instance at once. An operator's pause of its id stays for PAUSE_RETENTION_MS."""
+        """Remove the instance immediately. An operator's pause of its ID is retained for `PAUSE_RETENTION_MS`."""
 
-    # The instance passes its generation, an operator None; each has a separate pause. False: no such instance.
+    # Pausing and draining. The instance and the operator each have a separate pause.
 
     async def pause(
         self, service: str, instance: str, reason: str, duration_ms: int | None, generation: int | None
     ) -> bool:
-        """Begin or replace a pause; `duration_ms` None: until `resume`. The expiry of a pause is a visible change."""
+        """Start or replace a pause. The revision increases now, and again when the pause expires.
+
+        Args:
+            service: The service name.
+            instance: The instance ID.
+            reason: A human-readable reason.
+            duration_ms: The length of the pause; None pauses until `resume`.
+            generation: The fencing token for the instance's own pause; None for the operator's pause.
+
+        Returns:
+            False if the instance is unknown.
+        """
 
     async def resume(self, service: str, instance: str, generation: int | None) -> bool:
-        """End the caller's own pause."""
+        """End the instance's own pause or, if `generation` is None, the operator's pause.
+
+        Returns:
+            False if the instance is unknown.
+        """
 
     async def request_drain(self, service: str, instance: str) -> bool:
-        """Tell the process that is registered now to drain."""
+        """Send a drain command to the process that is currently registered with this instance ID.
 
-    # The picture.
+        Returns:
+            False if the instance is unknown.
+        """
+
+    # Snapshots.
 
     async def snapshot(self) -> Snapshot:
-        """The whole picture. It includes every service with a major or an instance."""
+        """Return a snapshot of the registry, with every service that has a major version or an instance."""
 
     async def wait_for_change(self, revision: int, timeout: float) -> int:
-        """Wait until the revision differs from `revision`, at most `timeout` seconds. Returns the revision. If it went
-        backwards the registry lost data: that also calls for a new snapshot."""
+        """Wait up to `timeout` seconds for the registry's revision to differ from `revision`.
 
-    # Versions.
+        Returns:
+            The current revision. A lower value means that the registry has lost data, which also requires a new
+            snapshot.
+        """
+
+    # Versions, route policies and subscriptions.
 
     async def put_policy(self, service: str, policy: Policy | None) -> None:
-        """Set the route policy of a service, or remove it with None. This is always a visible change, because
-        readers may hold a later policy that the registry lost. The service need not be registered."""
+        """Set the route policy of a service, or remove it if `policy` is None.
+
+        The service need not be registered. The revision always increases, because readers may hold a newer policy that
+        the registry has lost.
+        """
 
     async def restore(self, service: str, lost_data: LostServiceData) -> None:
-        """Restore data that the registry lost. Data that it still has, and later policies, are kept."""
+        """Write back data that the registry has lost, without overwriting existing data or newer policies."""
 
     async def put_current_version(self, service: str, current: CurrentVersionRecord) -> None:
-        """Set the record of the current major, unless there is a later one. A visible change."""
+        """Store the service's current major version and increase the revision, unless a newer record exists."""
 
     async def record_calls(self, caller: str, topics: Sequence[str]) -> None:
-        """Record that `caller` calls these topics, whether or not they exist. No visible change."""
+        """Record that the service `caller` calls these topics, which need not exist. The revision is unchanged."""
 
     async def get_callers(self, service: str) -> Mapping[tuple[int, str], int]:
-        """(Major, caller) -> the time of the last `called`, Unix milliseconds by the registry's clock. Kept for a
-        day."""
+        """Return the callers of a service in the last day.
+
+        Returns:
+            A mapping from (major version, caller) to the time of the latest `record_calls`, in Unix milliseconds by the
+            registry's clock.
+        """
 
     async def sync_subscriptions(
         self, service: str, reported: Sequence[SubscriptionRecord] = ()
     ) -> Sequence[SubscriptionRecord]:
-        """All subscriptions that instances of `service` reported and nobody removed. `held` reports the current
-        subscriptions of one instance. A new one is a visible change: snapshots hold its declaration."""
+        """Record an instance's subscriptions, and return all recorded subscriptions of its service.
+
+        A record persists until `remove_subscription`. A new record increases the revision, because snapshots include
+        subscription declarations.
+
+        Args:
+            service: The subscribing service.
+            reported: The current subscriptions of one instance. If it is empty, the call only reads.
+        """
 
     async def list_subscriptions(self, services: Sequence[str]) -> Sequence[Sequence[SubscriptionRecord]]:
-        """`sync_subscriptions` of several services in one request, in the order given."""
+        """Return the recorded subscriptions of several services in one request, in the given order."""
 
     async def remove_subscription(self, service: str, record: SubscriptionRecord) -> bool:
-        """Remove one major version's record of a subscription, which is a visible change. False: there is none."""
+        """Remove one major version's record of a subscription, and increase the revision.
+
+        Returns:
+            False if there is no such record.
+        """
 
     async def retire(self, service: str, major: int) -> bool:
-        """Forget the major version if all its instances are down; with its last major the service is forgotten. False:
-        an instance serves it. An unknown version gives True."""
+        """Remove a major version whose instances are all down. Removing the last one also removes the service.
 
-    # For scaling, and announcements. None of these is a visible change.
+        Returns:
+            False if an instance still serves the version; otherwise True, even if the version is unknown.
+        """
+
+    # Load reports and broadcasts. These methods do not change the revision.
 
     async def get_reports(self) -> Sequence[InstanceReport]:
-        """The last report of each instance that is not down, and of each replay subscription."""
+        """Return the latest load report of each instance that is not down, and of each replay subscription."""
 
     async def put_replay_progress(self, service: str, queue: str, progress: Mapping[str, int] | None) -> None:
-        """Record how far a replay subscription has copied its log (Report.replay_progress); None: the subscription is gone."""
+        """Record a replay subscription's position in its stream (see `LoadReport.replay_progress`).
+
+        A `progress` of None deletes the record.
+        """
 
     async def broadcast(self, channel: BroadcastChannel, messages: Sequence[str]) -> None:
-        """A word has no spaces. Services have the right to announce WAKES only."""
+        """Send messages to all readers of a channel.
+
+        Messages must not contain spaces. The ACL allows services to broadcast only on `ACTIVATIONS`.
+        """
 
     async def read_broadcasts(self, channel: BroadcastChannel, after: str, timeout: float) -> tuple[str, Sequence[str]]:
-        """Wait for announcements after the position `after` ("": now), at most `timeout` seconds. Returns the position
-        for the next call, and the words, each once."""
+        """Wait for broadcasts on a channel.
+
+        Args:
+            channel: The channel to read.
+            after: The position returned by the previous call. `BROADCAST_START` reads all retained broadcasts, and ""
+                only new ones.
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            The position for the next call, and the messages without duplicates.
+        """
 
 
 class HttpExchange(Protocol):
-    """One request that has no answer yet."""
+    """An incoming HTTP request that awaits its response."""
 
     @property
-    def request(self) -> HttpRequest: ...
+    def request(self) -> HttpRequest:
+        """The request. Only its method is available after `release_request`."""
 
     def respond(self, response: HttpResponse) -> None:
-        """Answer once. Does nothing if the client has hung up."""
+        """Send the response. Call this once; it does nothing if the client has disconnected."""
 
     def on_disconnect(self, callback: Callable[[], object]) -> None:
-        """Call back if the client hangs up before the answer. Only the last callback counts."""
+        """Set the callback for a client that disconnects before the response. It replaces any earlier one."""
 
     def release_request(self) -> None:
-        """Drop all of `request` but its method, to save memory: thousands of exchanges may be waiting for answers."""
+        """Discard everything in `request` except the method, to save memory.
+
+        Thousands of exchanges may be waiting for their responses at the same time.
+        """
 
     def upgrade(self, protocol: str, upgraded: "UpgradedConnection") -> bool:
-        """Answer 101 and give the connection to `upgraded`. False, without any effect, if the connection has other
-        requests or cannot be handed over, as with HTTP/2."""
+        """Respond with 101 Switching Protocols and transfer the connection to `upgraded`.
+
+        Returns:
+            False, without any effect, if the connection has other requests or cannot be upgraded, as with HTTP/2.
+        """
 
 
 class UpgradedConnection(Protocol):
-    """Continues a connection of the HTTP server in another protocol. An asyncio.Protocol, which gets
-    `connection_made` and, in `data_received`, the bytes that follow the request. The server still counts and closes the
-    connection."""
+    """The handler of a server connection after an HTTP upgrade.
 
-    def connection_made(self, transport: Any) -> None: ...
-    def data_received(self, data: bytes) -> None: ...
-    def pause_writing(self) -> None: ...
+    This is an `asyncio.Protocol`. The HTTP server still counts the connection and closes it on shutdown.
+    """
+
+    def connection_made(self, transport: Any) -> None:
+        """Take over the connection's transport."""
+
+    def data_received(self, data: bytes) -> None:
+        """Handle bytes that follow the upgrade request."""
+
+    def pause_writing(self) -> None:
+        """Stop writing, because the transport's write buffer is full."""
+
     def on_close(self, callback: "Callable[[UpgradedConnection], None]") -> None:
-        """Call back when the connection is lost."""
+        """Register a callback for the loss of the connection."""
 
     def drain(self) -> None:
-        """Accept no more requests, finish the open ones, then close."""
+        """Stop accepting requests, finish the requests in flight, then close."""
 
-    def abort(self) -> None: ...
+    def abort(self) -> None:
+        """Close the connection immediately."""
+
     def check_timeouts(self, now: float) -> None:
-        """Check the time limits. `now` is the loop's time."""
+        """Enforce the connection's timeouts. `now` is the event loop's time, in seconds."""
 
 
 HttpHandler = Callable[[HttpExchange], None]
-"""A handler may raise Refused instead of responding."""
+"""A request handler. It may raise `ProblemError` instead of responding."""
 
 
 class HttpServer(Protocol):
+    """An HTTP server that can listen on several addresses."""
+
     async def listen(self, host: str, port: int, handler: HttpHandler) -> int:
-        """Serve on one more address. Port 0 picks a free port. Returns the port. Raises OSError if the port is
-        taken."""
+        """Start serving on an additional address.
+
+        Returns:
+            The bound port, which is a free port if `port` is 0.
+
+        Raises:
+            OSError: The port is in use.
+        """
 
     async def close(self, timeout: float) -> None:
-        """Accept no more requests, close idle connections, and answer open requests within `timeout` seconds."""
+        """Stop accepting requests, close idle connections, and allow `timeout` seconds for requests in flight."""
 
 
 class HttpClient(Protocol):
-    """Requests to one app on this machine, over connections that are kept alive."""
+    """A client for one app on this machine, using keep-alive connections."""
 
     def request(
         self, request: HttpRequest, timeout: float, on_done: Callable[[HttpResponse | RequestFailure], None]
     ) -> Callable[[], None]:
-        """Send a request. `done` is called exactly once. `request.target` is in origin-form, and `request.headers`
-        are sent unchanged, with the framing added. Returns a function that cancels: `done` then gets CANCELLED."""
+        """Send a request.
 
-    async def close(self) -> None: ...
+        Args:
+            request: The request. Its target must be in origin-form. Its headers are sent unchanged, and framing headers
+                are added.
+            timeout: Time allowed for the response, in seconds.
+            on_done: Called exactly once, with the response or the failure.
+
+        Returns:
+            A function that cancels the request. `on_done` then receives a failure of kind `CANCELLED`.
+        """
+
+    async def close(self) -> None:
+        """Close all connections."""
 
 
 class NameServer(Protocol):
-    """Mesh DNS."""
+    """The DNS server that resolves mesh service names."""
 
     async def listen(self, host: str, port: int) -> int:
-        """Like `HttpServer.listen`, over UDP and TCP."""
+        """Start serving over UDP and TCP. The result and errors are those of `HttpServer.listen`."""
 
-    async def close(self) -> None: ...
+    async def close(self) -> None:
+        """Stop serving."""
 
 
 class Clock(Protocol):
-    """The only source of time, so that tests can control it."""
+    """The source of time for all components, so that tests can control it."""
 
     def monotonic(self) -> float:
-        """Seconds since some moment. Never goes backwards."""
+        """Return the seconds since an arbitrary starting point. The value never decreases."""
 
     def mesh_ms(self) -> int:
-        """Mesh time, Unix milliseconds: the monotonic clock plus an offset. Steps of the wall clock change nothing."""
+        """Return mesh time (the registry's clock, as estimated locally) in Unix milliseconds.
+
+        It is computed as the monotonic clock plus an offset, so steps of the wall clock do not affect it.
+        """
 
     def synchronize(self, mesh_ms: int) -> None:
-        """Synchronise with the current mesh time from the registry."""
+        """Adjust the offset, given the current mesh time from a registry response."""
 
     @property
     def is_synchronized(self) -> bool:
-        """Whether `synchronize` was ever called. Two synchronised clocks can be compared."""
+        """Whether `synchronize` has been called. The times of two synchronised clocks are comparable."""
 
 
 class Tracer(Protocol):
-    """Spans for a trace collector. A message belongs to the trace in its `traceparent`, or starts one if it has none.
-    Without a collector, None takes the place of this object, and trace headers are neither added nor changed."""
+    """Records spans for distributed tracing.
+
+    A message belongs to the trace in its `traceparent` header, or starts a trace if it has none. If no collector is
+    configured, components hold None instead of a tracer, and trace headers are neither added nor changed.
+    """
 
     def start_call(self, call: Call, message_id: str) -> Call:
-        """Begin the span of a call, which `end_send` ends. Returns the call with that span's trace context."""
+        """Start the sender's span for a call, and return the call with that span's trace context.
+
+        `end_send` ends the span.
+        """
 
     def start_publish(self, headers: Headers, message_id: str, event_topic: str) -> Headers:
-        """Like `call`, for an event with these headers."""
+        """Start the publisher's span for an event, and return the headers with that span's trace context.
+
+        `end_send` ends the span.
+        """
 
     def end_send(self, message_id: str, topic: str, code: str) -> None:
-        """End the span: the sender has an answer or a receipt. `code` is a status, a mesh error code or `client-closed`."""
+        """End the sender's span, after the response has arrived or the message has been accepted.
+
+        Args:
+            message_id: The ID that was passed to `start_call` or `start_publish`.
+            topic: The destination topic; "" if it is unknown.
+            code: An HTTP status, a mesh error code or `client-closed`.
+        """
 
     def start_attempt(self, attempt_key: Hashable, request: Request, topic: str, fetched_at: float) -> Request:
-        """Begin the span of an attempt, which `tried` ends. Returns the request with that span's trace context.
-        `fetched_at` is the monotonic time at which the request left its queue."""
+        """Start the span of one attempt to handle a request.
+
+        Args:
+            attempt_key: Identifies the attempt in `end_attempt`.
+            request: The request.
+            topic: The topic to which the request was sent.
+            fetched_at: The monotonic time at which the request was received from its queue.
+
+        Returns:
+            The request with the span's trace context.
+        """
 
     def end_attempt(
         self,
@@ -671,25 +983,57 @@ class Tracer(Protocol):
         outcome: HttpResponse | RequestFailure,
         decision: object,
     ) -> None:
-        """`decision` is the decision of core/delivery/decisions.py."""
+        """End the span of an attempt.
+
+        Args:
+            attempt_key: The key that was passed to `start_attempt`.
+            request: The request.
+            topic: The topic to which the request was sent.
+            outcome: The app's response, or the reason why there is none.
+            decision: The settlement decision (see core/delivery/decisions.py). A retry adds a span for its delay.
+        """
 
     def record_event(self, headers: Headers, event: str, topic: str, message_id: str, error: str = "") -> None:
-        """Record another step of the message with these fields: `dead`, `replay` or `result`."""
+        """Record an instantaneous span in a message's trace.
+
+        Args:
+            headers: The message's headers, which carry its trace context.
+            event: `dead`, `replay` or `result`.
+            topic: The message's topic.
+            message_id: The message's ID.
+            error: If not empty, marks the span as failed with this description.
+        """
 
     async def close(self) -> None:
-        """Flush the pending spans, within a few seconds."""
+        """Export the pending spans, waiting at most a few seconds."""
 
 
 class Metrics(Protocol):
-    """The metrics of one sidecar. A label never holds text that a caller chose."""
+    """The metrics of one sidecar. Label values must never contain caller-controlled text."""
 
     def count(self, event: str) -> None:
-        """Count a rare event. The names are in meshq.adapters.metrics.EVENTS; a reason may follow a colon:
-        `late_reply`, `released_message_ids:selector`."""
+        """Increment the counter of an infrequent event.
+
+        Args:
+            event: A key of `meshq.adapters.metrics.EVENTS`, optionally followed by a colon and a reason, such as
+                `late_reply` or `requeued:selector`.
+        """
 
     def record_call(self, service: str, route: str, code: str, seconds: float) -> None:
-        """A waited call of this app was answered. `route` says how it reached the sidecar; `code` is a status, an error
-        code of the mesh, or `client-closed`."""
+        """Record a completed outbound request-reply call.
+
+        Args:
+            service: The called service.
+            route: The addressing mode by which the call reached the sidecar.
+            code: An HTTP status, a mesh error code or `client-closed`.
+            seconds: The duration of the call.
+        """
 
     def record_handled(self, topic: str, code: str, seconds: float) -> None:
-        """This app handled a message in `seconds`. `code` is a status or the name of a Failure."""
+        """Record an inbound message that the app has handled.
+
+        Args:
+            topic: The message's topic.
+            code: An HTTP status or the label of a `FailureKind`.
+            seconds: The app's processing time.
+        """

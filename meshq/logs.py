@@ -1,4 +1,4 @@
-"""Logging of the servers: one line per record on stderr, as text or as JSON."""
+"""Logging setup for meshq's servers: one line per record on stderr, as text or JSON."""
 
 import json
 import logging
@@ -8,20 +8,27 @@ from typing import Any
 
 
 def configure_logging(level: str, log_format: str) -> None:
-    """`log_format` is `json`, `text` or "", which means text on a terminal and JSON elsewhere."""
+    """Configure the root logger.
+
+    Args:
+        level: The name of a log level, in any case.
+        log_format: `json`, `text`, or "" for text on a terminal and JSON otherwise.
+    """
     handler = logging.StreamHandler(sys.stderr)
     as_text = log_format == "text" or (not log_format and sys.stderr.isatty())
     handler.setFormatter(
         logging.Formatter("%(asctime)s %(levelname)-7s %(message)s") if as_text else JsonLinesFormatter()
     )
     logging.basicConfig(level=level.upper(), handlers=[handler], force=True)
-    # pika logs every event of a connection as ERROR. Our adapter explains each once.
+    # pika logs every connection event as ERROR. The AMQP adapter logs each problem once, with an explanation.
     logging.getLogger("pika").setLevel(logging.CRITICAL)
     for name in ("asyncio", "httpx2", "httpcore2"):  # the last two log every Kubernetes API request
         logging.getLogger(name).setLevel(logging.WARNING)
 
 
 class JsonLinesFormatter(logging.Formatter):
+    """Formats a record as one line of JSON, including the items of its optional `fields` attribute."""
+
     def format(self, record: logging.LogRecord) -> str:
         line: dict[str, Any] = {
             "time": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds"),

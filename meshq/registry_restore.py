@@ -1,5 +1,8 @@
-"""Writes data back to a registry that lost them: route policies, and versions without an instance. Every process with
-the right to write does this. Newer data are never overwritten."""
+"""Writes lost route policies and versions back to the registry.
+
+Running instances register again by themselves, but policies and versions without an instance survive only in cached
+snapshots. Every process with write permission restores them. Newer data is never overwritten.
+"""
 
 import logging
 from collections.abc import Mapping
@@ -10,18 +13,23 @@ from meshq.interfaces import Registry, RegistryPermissionError, RegistryUnavaila
 logger = logging.getLogger(__name__)
 
 NO_PERMISSION_HINT = "`meshq control` restores it if it has a copy; otherwise use `meshq route set`"
-"""The advice in the log if this process may not write to the registry."""
+"""The hint that is logged if this process lacks permission to write to the registry."""
 
 
 class RegistryRestorer:
+    """Restores lost registry data, and logs each distinct failure once."""
+
     def __init__(self, registry: Registry) -> None:
         self._registry = registry
         self._errors: dict[str, str] = {}
-        """Service -> why its data could not be written back."""
+        """The latest restore error by service."""
 
     async def restore(self, lost: Mapping[str, LostServiceData]) -> None:
-        """Write back the lost data of each service. After a failure the next picture still lacks them, so the write is
-        retried."""
+        """Write back the lost data, given by service name.
+
+        A failed write is logged, not raised. The data is then still missing from the next snapshot, which triggers a
+        retry.
+        """
         self._errors = {service: reason for service, reason in self._errors.items() if service in lost}
         for service, lost_data in lost.items():
             description = _describe_lost_data(service, lost_data)
@@ -33,15 +41,19 @@ class RegistryRestorer:
             except RegistryUnavailableError as error:
                 reason = NO_PERMISSION_HINT if isinstance(error, RegistryPermissionError) else str(error)
                 if self._errors.get(service) != reason:
-                    logger.warning("the registry lost %s, which this process still applies: %s", description, reason)
+                    logger.warning(
+                        "the registry lost %s; this process still uses its copy but cannot restore it: %s",
+                        description,
+                        reason,
+                    )
                 self._errors[service] = reason
                 if not isinstance(error, RegistryPermissionError):
                     return
             else:
-                logger.warning("the registry lost %s, which was put back", description)
+                logger.warning("the registry lost %s; restored from this process's copy", description)
 
 
 def _describe_lost_data(service: str, lost: LostServiceData) -> str:
     parts = ["the route policy"] if lost.policy_updated_ms else []
-    parts += ["the current major"] if lost.current is not None else []
+    parts += ["the current major version"] if lost.current is not None else []
     return f"{' and '.join([*parts, *(f'v{major}' for major in lost.majors)])} of {service}"

@@ -1,4 +1,7 @@
-"""Starts tasks and timers. Each has an owner and ends with it, and every failure is logged."""
+"""Helpers for asyncio tasks, timers and callbacks.
+
+Every task and timer has an owner that cancels it on close, and every failure is logged.
+"""
 
 import asyncio
 import logging
@@ -12,7 +15,7 @@ T = TypeVar("T")
 
 
 def create_shutdown_event() -> asyncio.Event:
-    """An event that is set on SIGTERM or SIGINT."""
+    """Return an event that is set on SIGTERM or SIGINT."""
     stop = asyncio.Event()
     for signum in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(signum, stop.set)
@@ -26,7 +29,7 @@ def resolve_future(future: "asyncio.Future[T]", result: T) -> None:
 
 
 async def run_with_timeout(awaitable: Awaitable[object], timeout: float | None) -> bool:
-    """Wait for `work`, and cancel it after `timeout` seconds. Returns whether it ended in time."""
+    """Await `awaitable`, cancelling it after `timeout` seconds. Return False if it timed out."""
     try:
         async with asyncio.timeout(timeout):
             await awaitable
@@ -36,41 +39,46 @@ async def run_with_timeout(awaitable: Awaitable[object], timeout: float | None) 
 
 
 async def wait_for_event(event: asyncio.Event, timeout: float | None) -> bool:
-    """Wait until the event is set, for at most `timeout` seconds. Returns False after a timeout."""
+    """Wait up to `timeout` seconds for the event to be set. Return False if the wait timed out."""
     return await run_with_timeout(event.wait(), timeout)
 
 
 def noop(*_: object) -> None:
-    """Ignore any arguments."""
+    """Do nothing, whatever the arguments."""
 
 
 def call_logging_errors(callback: Callable[..., object], *args: Any) -> None:
-    """Call back, and log an exception instead of raising it."""
+    """Call `callback(*args)`, and log any exception instead of raising it."""
     try:
         callback(*args)
     except Exception:
-        logger.exception("a callback failed")
+        logger.exception("unhandled exception in a callback")
 
 
 def call_soon_if_open(loop: asyncio.AbstractEventLoop, callback: Callable[[], None]) -> None:
-    """Call back in the loop's next turn, unless the loop is closed. The garbage collector may call this at any time."""
+    """Schedule `callback` for the next event loop iteration, unless the loop is closed.
+
+    Intended for finalizers, which the garbage collector may run at any time.
+    """
     if not loop.is_closed():
         loop.call_soon(callback)
 
 
 class BackgroundTasks:
-    """Background tasks of one owner. `close` cancels them and waits until they have ended."""
+    """A group of background tasks that are cancelled together. Task failures are logged."""
 
     def __init__(self) -> None:
         self._running: set[asyncio.Task[Any]] = set()
 
     def start(self, coroutine: Coroutine[Any, Any, Any], name: str) -> asyncio.Task[Any]:
+        """Run `coroutine` as a task of this group. `name` identifies the task in the log if it fails."""
         task = asyncio.get_running_loop().create_task(coroutine, name=name)
         self._running.add(task)
         task.add_done_callback(self._on_task_done)
         return task
 
     async def close(self) -> None:
+        """Cancel all tasks and wait for them to finish."""
         for task in self._running:
             task.cancel()
         await asyncio.gather(*self._running, return_exceptions=True)
@@ -78,18 +86,18 @@ class BackgroundTasks:
     def _on_task_done(self, task: asyncio.Task[Any]) -> None:
         self._running.discard(task)
         if not task.cancelled() and task.exception() is not None:
-            logger.error("%s failed", task.get_name(), exc_info=task.exception())
+            logger.error("background task '%s' failed", task.get_name(), exc_info=task.exception())
 
 
 class TimerGroup:
-    """Timers of one owner."""
+    """A group of timers that are cancelled together."""
 
     def __init__(self) -> None:
         self._running: set[asyncio.TimerHandle] = set()
         self._closed = False
 
     def call_later(self, seconds: float, callback: Callable[..., None], *args: object) -> None:
-        """Call back `seconds` from now, unless `close` comes first."""
+        """Call `callback(*args)` after `seconds`, unless the group is closed first."""
         if self._closed:
             return
 
@@ -101,7 +109,7 @@ class TimerGroup:
         self._running.add(timer)
 
     def close(self) -> None:
-        """Cancel all timers. Later ones never start."""
+        """Cancel all timers. Later calls of `call_later` do nothing."""
         self._closed = True
         for timer in self._running:
             timer.cancel()

@@ -1,7 +1,8 @@
 """The FastAPI setup that meshq's own HTTP APIs share: every error is problem+json (RFC 9457).
 
 Endpoints and dependencies must be `async def`. FastAPI runs plain functions in threads, and meshq's objects are not
-thread-safe."""
+thread-safe.
+"""
 
 from collections.abc import Sequence
 from http import HTTPStatus
@@ -50,7 +51,7 @@ def create_app(title: str, **options: Any) -> FastAPI:
 
 
 async def allow_anonymous() -> None:
-    """The dependency of a router whose endpoints need no credentials."""
+    """Mark a router as requiring no credentials. Use this function as a router dependency."""
 
 
 def get_auth_dependency(route: Any) -> Any:
@@ -63,17 +64,17 @@ def get_auth_dependency(route: Any) -> Any:
 
 
 async def deny_by_default(request: Request) -> None:
-    """An application's dependency: rejects requests to endpoints whose router has no authorisation dependency."""
+    """Reject requests to endpoints that have no authorisation dependency. Use as an application dependency."""
     if get_auth_dependency(request.scope["route"]) is None:
         raise problem_error(Code.DENIED, "this endpoint has no authorisation rule")
 
 
 def to_response(response: HttpResponse, *, is_head: bool = False) -> Response:
-    """Convert a response. Its end-to-end headers keep their order, case and duplicates.
+    """Convert to a Starlette response, preserving the order, case and duplicates of end-to-end headers.
 
     Args:
         response: The response.
-        is_head: It is a relayed response to HEAD, so its Content-Length describes a body that it does not have.
+        is_head: Whether this is a relayed response to HEAD, whose Content-Length must be preserved.
     """
     status, headers, body = response
     keeps_length = status == 304 or (is_head and not body and status != 204)
@@ -102,7 +103,7 @@ async def _handle_problem_error(_: Request, error: ProblemError) -> Response:
 
 
 async def handle_http_error(request: Request, error: HTTPException) -> Response:
-    """The handler of Starlette's own errors, such as 404 and 405."""
+    """Convert Starlette's own errors, such as 404 and 405, to problem+json."""
     routes = list(iter_route_contexts(request.app.routes))
     if error.status_code == 404:
         paths = dict.fromkeys(route.path_format for route in routes if getattr(route, "include_in_schema", False))
@@ -131,7 +132,7 @@ def describe_errors(errors: Sequence[Any]) -> str:
 
 
 async def _handle_internal_error(_: Request, __: Exception) -> Response:
-    """Starlette raises the exception again after this response, and the server logs it."""
+    """Respond with status 500. Starlette then re-raises the exception, and the server logs it."""
     return to_response(
         problem_response(500, "Internal error", "this is a bug in meshq; its log has the details", "internal")
     )

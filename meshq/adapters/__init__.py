@@ -1,1 +1,1 @@
-"""Adapters to the outside world: one module or package for each external library."""
+"""Adapters for external systems: one module or package per third-party library."""

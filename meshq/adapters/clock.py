@@ -1,17 +1,21 @@
-"""The clocks: the machine's own, and one that tests control. No other code reads the system's clocks."""
+"""The `Clock` implementations: the system clock, and a manual clock for tests."""
 
 import time
 from collections import deque
 
 OFFSET_SAMPLE_COUNT = 8
-"""The number of registry answers from which the offset is estimated: 40 s of renewals."""
+"""The number of registry responses from which the clock offset is estimated: 40 s of heartbeats."""
 MAX_SAMPLE_LAG_MS = 4000
-"""A registry call takes 2 s at most. So if an answer seems older than this, the registry's clock has moved."""
+"""A registry request takes at most 2 s, so a sample that lags by more than this means that the registry's clock has
+stepped back.
+"""
 
 
 class SystemClock:
-    """`ports.Clock` on the monotonic clock. The wall clock is read once, at the start, so a later clock step has no
-    effect."""
+    """A `Clock` based on the system's monotonic clock.
+
+    The wall clock is read only once, at construction, so later clock steps have no effect.
+    """
 
     def __init__(self) -> None:
         self._offset = time.time() * 1000 - time.monotonic() * 1000
@@ -23,8 +27,11 @@ class SystemClock:
         return int(time.monotonic() * 1000 + self._offset)
 
     def synchronize(self, mesh_ms: int) -> None:
-        """Each sample lags by the time that the registry's answer spent in transit. The largest recent sample had the
-        shortest transit, so it becomes the offset."""
+        """Add a sample of the registry's time, and update the offset.
+
+        Each sample lags by the transit time of the registry's response. The largest recent offset had the shortest
+        transit time, so it is used.
+        """
         sample = mesh_ms - time.monotonic() * 1000
         if self._offsets and max(self._offsets) - sample > MAX_SAMPLE_LAG_MS:
             self._offsets.clear()
@@ -37,7 +44,7 @@ class SystemClock:
 
 
 class ManualClock:
-    """`ports.Clock` for tests. It moves only when told to."""
+    """A `Clock` for tests that moves only when `advance` is called."""
 
     def __init__(self, monotonic: float = 1000.0, mesh_ms: int = 1_700_000_000_000) -> None:
         self._monotonic = monotonic
@@ -45,9 +52,9 @@ class ManualClock:
         self.is_synchronized = False
 
     def advance(self, seconds: float) -> None:
-        """Raises ValueError for a negative number: no clock here goes backwards."""
+        """Move the clock forward. Raise `ValueError` if `seconds` is negative."""
         if seconds < 0:
-            raise ValueError(f"a monotonic clock does not go back {-seconds} s")
+            raise ValueError(f"cannot move a monotonic clock back by {-seconds} s")
         self._monotonic += seconds
 
     def monotonic(self) -> float:

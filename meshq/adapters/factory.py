@@ -1,4 +1,7 @@
-"""Picks adapters by the URLs in the settings. Only the chosen ones are imported, so a sidecar loads no unused code."""
+"""Creates adapters from the URLs in the settings.
+
+Adapters are imported on demand, so that a sidecar loads no unused code.
+"""
 
 import logging
 from collections.abc import Callable, Mapping
@@ -16,8 +19,20 @@ PasswordProvider = Callable[[], str]
 def create_broker(
     url: str, name: str, service: str, clock: Clock, tls: ClientTlsFiles, password: PasswordProvider | None = None
 ) -> Broker:
-    """`name` appears in the broker's own tools. The embedded broker knows its clients by `service`. Raises ValueError
-    for an invalid URL, OSError for an unreadable certificate."""
+    """Create a broker client, which is not open yet.
+
+    Args:
+        url: An AMQP URL, or `embedded:` for an in-process broker.
+        name: The client name shown in the broker's management tools.
+        service: The user name on the embedded broker.
+        clock: The clock for timeouts and timestamps.
+        tls: The certificate files for an amqps URL.
+        password: Overrides the password in the URL.
+
+    Raises:
+        ValueError: The URL is invalid.
+        OSError: A certificate file cannot be loaded.
+    """
     if url == "embedded:":
         from meshq.adapters.embedded.broker import EmbeddedHub
 
@@ -31,7 +46,12 @@ def create_broker(
 def create_registry(
     url: str, mesh: str, clock: Clock, tls: ClientTlsFiles = SYSTEM_TLS_FILES, password: PasswordProvider | None = None
 ) -> Registry:
-    """Raises ValueError for an unsupported URL, OSError for an unreadable certificate."""
+    """Create a registry client for a Redis URL, or an in-process registry for `embedded:`.
+
+    Raises:
+        ValueError: The URL is not supported.
+        OSError: A certificate file cannot be loaded.
+    """
     if url == "embedded:":
         from meshq.adapters.embedded.registry import EmbeddedRegistry
 
@@ -44,7 +64,10 @@ def create_registry(
 def create_store(
     url: str, mesh: str, clock: Clock, tls: ClientTlsFiles = SYSTEM_TLS_FILES, password: PasswordProvider | None = None
 ) -> Store:
-    """The store is on the registry's server, with a connection of its own. Raises the same errors as `create_registry`."""
+    """Create a store client, which uses a separate connection to the registry's server.
+
+    The arguments and errors are those of `create_registry`.
+    """
     if url == "embedded:":
         from meshq.adapters.embedded.store import EmbeddedStore
 
@@ -55,7 +78,11 @@ def create_store(
 
 
 def create_spool(directory: Path | None, limit: int) -> Spool | None:
-    """Raises meshq.adapters.lock.StorageUnavailableError."""
+    """Open the spool in `directory`, limited to `limit` bytes. Return None if `directory` is None.
+
+    Raises:
+        StorageUnavailableError: The directory is locked by another process or cannot be used.
+    """
     if directory is None:
         return None
     from meshq.adapters.spool.disk import DiskSpool
@@ -66,9 +93,18 @@ def create_spool(directory: Path | None, limit: int) -> Spool | None:
 def create_tracer(
     environment: Mapping[str, str], resource_attributes: Mapping[str, str], clock: Clock, broker: str = ""
 ) -> Tracer | None:
-    """The tracer, or None unless OpenTelemetry's environment variables name a collector. `resource_attributes` holds resource
-    attributes. They override OTEL_SERVICE_NAME, which may be meant for the app: a sidecar reports under its service's
-    name. `broker` is the value of `messaging.system`. The SDK reads the other variables itself."""
+    """Create a tracer from OpenTelemetry's environment variables.
+
+    Args:
+        environment: The variables that determine whether tracing is enabled. The SDK reads the others itself.
+        resource_attributes: Resource attributes. They override OTEL_SERVICE_NAME, which may be meant for the app: a
+            sidecar reports under its service's name.
+        clock: The source of span timestamps.
+        broker: The value of the `messaging.system` attribute.
+
+    Returns:
+        None if no OTLP endpoint is set, tracing is disabled, or the `tracing` extra is not installed.
+    """
     if not any(environment.get(f"OTEL_EXPORTER_OTLP_{infix}ENDPOINT") for infix in ("", "TRACES_")):
         return None
     disabled = environment.get("OTEL_SDK_DISABLED", "").strip().lower() == "true"

@@ -1,7 +1,8 @@
-"""The gRPC server of KEDA's external scaler contract (keda_proto/externalscaler.proto), with all five calls.
+"""The gRPC server for KEDA's external scaler API (keda_proto/externalscaler.proto), with all five methods.
 
-A stream ends with its client, or when the client no longer answers pings. When this server stops, it ends its streams
-without an error, because KEDA then reconnects after two seconds; after an error KEDA backs off."""
+A stream ends when its client disconnects or stops responding to keepalive pings. On shutdown, the server ends its
+streams without an error, because KEDA then reconnects after two seconds; after an error, KEDA backs off.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping
@@ -17,10 +18,10 @@ from meshq.core.names import format_host_port
 
 GRPC_SERVICE_NAME = "externalscaler.ExternalScaler"
 METRIC_NAME = "desired_replicas"
-"""The only metric. Its target is 1 for each replica."""
+"""The name of the only metric. Its target value is 1 per replica."""
 MAX_STREAMS = 10_000
 SHUTDOWN_GRACE_SECONDS = 2.0
-"""Seconds that running calls get to finish when the server stops."""
+"""Time allowed for calls in flight to finish when the server stops."""
 GRPC_SERVER_OPTIONS = (
     ("grpc.so_reuseport", 0),  # otherwise a second server on the same port would silently take half of the calls
     ("grpc.max_receive_message_length", 64 * 1024),
@@ -36,8 +37,11 @@ _GRPC_STATUS_BY_CODE = {
 
 
 class ExternalScaler(Protocol):
-    """meshq.scaling.keda.KedaScaler. `metadata` is the KEDA trigger's. The methods raise Refused with a code in
-    _STATUS."""
+    """The scaling logic behind the server, implemented by `meshq.scaling.keda.KedaScaler`.
+
+    `metadata` is the metadata of the KEDA trigger. Methods may raise `ProblemError` with one of the codes in
+    `_GRPC_STATUS_BY_CODE`.
+    """
 
     def close(self) -> None: ...
     def validate_metadata(self, metadata: Mapping[str, str]) -> None: ...
@@ -46,7 +50,7 @@ class ExternalScaler(Protocol):
 
 
 class KedaServer:
-    """A server on one address. `close` also closes the scaler."""
+    """Serves an `ExternalScaler` over gRPC on one address. `close` also closes the scaler."""
 
     def __init__(self, scaler: ExternalScaler) -> None:
         self._scaler = scaler
@@ -55,7 +59,14 @@ class KedaServer:
         self._server: Any = None
 
     async def start(self, host: str, port: int, tls: ServerTlsConfig | None = None) -> int:
-        """Returns the port; port 0 takes a free one. Raises OSError if the port is in use."""
+        """Start serving.
+
+        Returns:
+            The bound port, which is a free port if `port` is 0.
+
+        Raises:
+            OSError: The port is in use, or `host` is not a local address.
+        """
         server = grpc.aio.server(options=GRPC_SERVER_OPTIONS)
         server.add_generic_rpc_handlers(
             (grpc.method_handlers_generic_handler(GRPC_SERVICE_NAME, self._build_method_handlers()),)
@@ -70,7 +81,8 @@ class KedaServer:
         except RuntimeError as error:
             await server.stop(None)
             raise OSError(
-                f"{host} port {port} cannot be opened: does another program use it, or is {host!r} not an address of this machine?"
+                f"{host} port {port} cannot be opened: is it in use by another process, or is {host!r} not an address "
+                "of this machine?"
             ) from error
         await server.start()
         self._server = server
@@ -116,7 +128,7 @@ class KedaServer:
         return pb.IsActiveResponse(result=self._scaler.get_desired_replicas(request.scalerMetadata) > 0)
 
     def _get_metrics(self, request: pb.GetMetricsRequest) -> pb.GetMetricsResponse:
-        """There is one metric. KEDA expects it under the name that its HPA asks for."""
+        """Return the only metric, under the name that KEDA's HPA requested."""
         replicas = self._scaler.get_desired_replicas(request.scaledObjectRef.scalerMetadata)
         value = pb.MetricValue(
             metricName=request.metricName or METRIC_NAME, metricValue=replicas, metricValueFloat=float(replicas)
@@ -129,7 +141,7 @@ class KedaServer:
                 yield pb.IsActiveResponse(result=active)
 
     async def _stream_metric_spec(self, request: pb.ScaledObjectRef) -> AsyncIterator[pb.GetMetricSpecResponse]:
-        """The specification never changes."""
+        """Send the metric specification, which never changes, and keep the stream open until shutdown."""
         yield self._get_metric_spec(request)
         await self._closing.wait()
 
@@ -150,7 +162,7 @@ def _wrap_unary(handler: Callable[[Any], Any], request_type: Any, response_type:
 
 
 async def _abort(context: Any, error: ProblemError) -> None:
-    """Never returns."""
+    """End the call with the gRPC status for `error`. This function never returns."""
     await context.abort(_GRPC_STATUS_BY_CODE[error.problem.code], error.problem.detail)
 
 

@@ -1,8 +1,8 @@
-"""A client for the parts of the Kubernetes API that direct scaling, the webhook and the gateway use from inside a pod.
+"""An in-cluster client for the Kubernetes API operations that direct scaling, the webhook and the gateway use.
 
-It sends plain JSON requests, because a client library would add more than it replaces. The official one takes over
-three times the memory. lightkube 1.0 never notices a dead watch connection, reads a rotated token only after a 401, and
-has no setting for the CA certificates that Python 3.13 rejects.
+It sends plain JSON requests, because a client library would cost more than it saves. The official client uses over
+three times the memory. lightkube 1.0 does not detect a dead watch connection, reads a rotated token only after a 401,
+and cannot be configured to accept the CA certificates that Python 3.13 rejects.
 """
 
 import asyncio
@@ -26,16 +26,22 @@ HOST_ENV_VAR, PORT_ENV_VAR = "KUBERNETES_SERVICE_HOST", "KUBERNETES_SERVICE_PORT
 
 
 class ServiceAccount(NamedTuple):
+    """The address of the API server and the pod's credentials for it."""
+
     url: str
-    """`https://host:port`"""
+    """The API server's URL, as `https://host:port`."""
     token: Path
-    """The file with the token. Kubernetes renews it while this process runs."""
+    """The token file, which the kubelet rotates while this process runs."""
     ca: Path
     """The CA certificate of the API server."""
 
 
 def load_service_account(environment: Mapping[str, str], folder: Path = SERVICE_ACCOUNT_DIR) -> ServiceAccount:
-    """The account of this process's pod. Raises KubernetesApiError outside of a pod."""
+    """Locate the service account of this process's pod.
+
+    Raises:
+        KubernetesApiError: The process is not running in a pod, or the token is not mounted.
+    """
     host, port = environment.get(HOST_ENV_VAR), environment.get(PORT_ENV_VAR)
     if not host or not port:
         raise KubernetesApiError(
@@ -57,7 +63,7 @@ REQUEST_TIMEOUT_SECONDS = 5.0
 DELETION_COST_ANNOTATION = "controller.kubernetes.io/pod-deletion-cost"
 EXTERNAL_METRICS_API_SERVICE = "v1beta1.external.metrics.k8s.io"
 AUTOSCALER_APIS = {"HorizontalPodAutoscaler": "autoscaling/v2", "ScaledObject": "keda.sh/v1alpha1"}
-"""Kind -> its API. A cluster without KEDA does not know the second."""
+"""The API group and version of each autoscaler kind. ScaledObject exists only if KEDA is installed."""
 _SCALE_PATH = "/apis/apps/v1/namespaces/{}/deployments/{}/scale"
 _SECRET_PATH = "/api/v1/namespaces/{}/secrets/{}"
 JSON = "application/json"
@@ -66,23 +72,28 @@ APPLY_PATCH = "application/apply-patch+yaml"
 LIST_TIMEOUT_SECONDS = 30.0
 """The timeout for listing all objects of a kind."""
 WATCH_TIMEOUT_SECONDS = 300
-"""How long one watch lasts."""
+"""The server-side duration of one watch request."""
 WATCH_READ_TIMEOUT_SECONDS = 90.0
-"""Seconds of silence after which a watch's connection counts as dead. Kubernetes sends a bookmark about once a
-minute."""
+"""Time without data after which a watch connection is considered dead. Kubernetes sends a bookmark about once a minute.
+"""
 MAX_EVENT_MESSAGE_CHARS = 1000
-"""Most characters in an Event's message. Kubernetes accepts 1024."""
+"""Maximum length of an Event's message. Kubernetes accepts 1024 characters."""
 STRATEGIC_MERGE_PATCH = "application/strategic-merge-patch+json"
 """A patch that merges list items by name."""
 
 
 class Secret(NamedTuple):
+    """The decoded data of a Kubernetes Secret, and its `resourceVersion`."""
+
     values: Mapping[str, bytes]
     version: str
 
 
 class KubernetesClient:
-    """Use it within a running event loop. Every method may raise KubernetesApiError, whose message says what to do."""
+    """An asynchronous Kubernetes API client.
+
+    Every method may raise `KubernetesApiError`, whose message states the cause and the fix.
+    """
 
     def __init__(self, account: ServiceAccount) -> None:
         self._account = account
@@ -106,19 +117,19 @@ class KubernetesClient:
     async def get_scale(self, namespace: str, deployment: str) -> DeploymentScale:
         with self._translate_errors(f"Deployment {namespace}/{deployment}"):
             resource = await self._request("GET", _SCALE_PATH.format(namespace, deployment))
-            replicas = int(resource.get("spec", {}).get("replicas", 0))  # the answer leaves out a count of 0
+            replicas = int(resource.get("spec", {}).get("replicas", 0))  # the response omits a count of 0
             return DeploymentScale(
                 replicas, resource.get("status", {}).get("selector", ""), resource["metadata"]["resourceVersion"]
             )
 
     async def set_replicas(self, namespace: str, deployment: str, replicas: int, resource_version: str) -> None:
-        """Raises KubernetesApiError also if another client has changed the Deployment since `version`."""
+        """Set a Deployment's replica count. This fails if it was modified since `resource_version`."""
         patch = {"metadata": {"resourceVersion": resource_version}, "spec": {"replicas": replicas}}
         with self._translate_errors(f"Deployment {namespace}/{deployment}"):
             await self._request("PATCH", _SCALE_PATH.format(namespace, deployment), patch, MERGE_PATCH)
 
     async def list_pods(self, namespace: str, selector: str) -> Sequence[Pod]:
-        """The matching pods, except finished ones."""
+        """Return the pods that match the label selector, except for those that have succeeded or failed."""
         with self._translate_errors(f"the pods {selector} of {namespace}"):
             resource = await self._request(
                 "GET", f"/api/v1/namespaces/{namespace}/pods?labelSelector={quote(selector)}"
@@ -132,7 +143,7 @@ class KubernetesClient:
             await self._request("PATCH", f"/api/v1/namespaces/{namespace}/pods/{pod}", patch, MERGE_PATCH)
 
     async def list_autoscalers(self, namespace: str, deployment: str) -> Sequence[str]:
-        """Other programs that scale the Deployment: `HorizontalPodAutoscaler orders`, `ScaledObject orders`."""
+        """Return the autoscalers that target the Deployment, such as `HorizontalPodAutoscaler orders`."""
         names = []
         for kind, api in AUTOSCALER_APIS.items():
             with self._translate_errors(f"the {kind}s of {namespace}", ignore={404}):
@@ -144,7 +155,7 @@ class KubernetesClient:
         return names
 
     async def get_external_metrics_server(self) -> str | None:
-        """`namespace/service` of the server of the external metrics API; None if there is none."""
+        """Return the `namespace/service` that serves the external metrics API, or None if it is not installed."""
         with self._translate_errors(f"APIService {EXTERNAL_METRICS_API_SERVICE}", ignore={404}):
             resource = await self._request(
                 "GET", f"/apis/apiregistration.k8s.io/v1/apiservices/{EXTERNAL_METRICS_API_SERVICE}"
@@ -160,7 +171,7 @@ class KubernetesClient:
             return Secret(values, resource["metadata"]["resourceVersion"])
 
     async def set_secret(self, namespace: str, name: str, new: Secret) -> None:
-        """Raises KubernetesApiError also if another client has changed the Secret since `new.version`."""
+        """Update a Secret's data. This fails if the Secret was modified since `new.version`."""
         data = {key: b64encode(value).decode() for key, value in new.values.items()}
         patch = {"metadata": {"resourceVersion": new.version}, "data": data}
         with self._translate_errors(f"Secret {namespace}/{name}"):
@@ -177,7 +188,7 @@ class KubernetesClient:
                 patch = {"webhooks": [{"name": item, "clientConfig": {"caBundle": bundle}} for item in outdated]}
                 await self._request("PATCH", path, patch, STRATEGIC_MERGE_PATCH)
 
-    # --- meshq.gateway.kube.controller.KubernetesApi ----------------------------------------------------------------------
+    # The following methods implement meshq.gateway.kube.controller.KubernetesApi.
 
     async def list_objects(self, path: str) -> tuple[Sequence[Any], str]:
         with self._translate_errors(path, ignore={404}):

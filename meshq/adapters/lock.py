@@ -8,13 +8,22 @@ from pathlib import Path
 
 
 class StorageUnavailableError(Exception):
-    """The data on disk cannot be used, for example because another process has locked them or they are damaged. The
-    message says why and what to do."""
+    """The data on disk cannot be used, for example because it is corrupt or locked by another process.
+
+    The message states the cause and the fix.
+    """
 
 
 def acquire_file_lock(lock_path: Path, data_path: Path) -> int:
-    """Lock the file `lock_path` until this process ends or closes the returned descriptor. The file and its folder are
-    created if necessary and never removed. Raises StorageUnavailableError, whose message names the protected data as `data_path`."""
+    """Acquire an exclusive lock, which lasts until the returned descriptor is closed or the process exits.
+
+    Args:
+        lock_path: The lock file. It and its directory are created if necessary, and never removed.
+        data_path: The data that the lock protects, for error messages.
+
+    Raises:
+        StorageUnavailableError: Another process holds the lock, or the file cannot be opened.
+    """
     try:
         lock_path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         fd = _open(lock_path)

@@ -1,10 +1,13 @@
-"""ports.Metrics on prometheus-client: `/metrics` of the sidecar and of `meshq signals`.
+"""Prometheus metrics for the `/metrics` endpoints of the sidecar and of `meshq signals`.
 
-Buckets start below a millisecond, because a call between pods of one node takes less. Labels hold only registered
-services, topics, statuses and codes, never a path or a caller's text. An unknown figure has no series.
+Latency buckets start below a millisecond, because a call between pods on one node can be that fast. Labels hold only
+registered services, topics, statuses and error codes, never a path or caller-controlled text. A series whose value is
+unknown is omitted.
 
-Counts are kept in plain lists, and become metrics when they are read. The library's own counters and histograms take a
-lock for every value, which costs more than parsing the message, and each adds a `_created` series."""
+Counts are stored in plain lists and dicts, and converted to metrics on each scrape. prometheus-client's own counters
+and histograms take a lock for every update, which costs more than parsing the message, and each adds a `_created`
+series.
+"""
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -20,65 +23,67 @@ LATENCY_BUCKETS_SECONDS = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1,
 CONTENT_TYPE = CONTENT_TYPE_PLAIN_0_0_4
 
 EVENTS = {
-    "late_reply": ("late_replies", "Replies that came after their call was answered or given up"),
+    "late_reply": ("late_replies", "Replies that arrived after their call had completed or been abandoned"),
     "forged_reply": (
         "forged_replies",
-        "Replies and results dropped because they answer no call, or come from a service that was not called",
+        "Replies and results dropped because they match no call, or come from a service that was not called",
     ),
     "reply_dropped": (
         "dropped_replies",
-        "Replies dropped because the broker took none for too long, or because the user may not answer their caller",
+        "Replies dropped because the broker was unavailable for too long, or publishing to the caller is not permitted",
     ),
-    "undecodable": ("undecodable_replies", "Replies that could not be read"),
+    "undecodable": ("undecodable_replies", "Replies that could not be decoded"),
     "unsupported_wire_version": (
         "unsupported_wire_version",
-        "Messages of a later version of meshq, left for instances that can read them",
+        "Messages from a newer version of meshq, deferred for instances that can decode them",
     ),
-    "unroutable": ("unroutable", "Calls that no queue took"),
-    "outbound_resent": ("outbound_resent", "Calls sent again after a lost connection"),
+    "unroutable": ("unroutable", "Calls that were not routed to any queue"),
+    "outbound_resent": ("outbound_resent", "Calls resent after a lost broker connection"),
     "expired": ("expired", "Messages not started because their deadline had passed"),
-    "redelivered": ("redelivered", "Messages delivered again after their consumer was lost"),
-    "requeued": ("requeued", "Messages given back: not-ready, selector, or repeat for another attempt"),
+    "redelivered": ("redelivered", "Messages redelivered after their consumer was lost"),
+    "requeued": ("requeued", "Messages returned to their queue, by reason: not-ready, selector or repeat (a retry)"),
     "deduplicated": ("deduplicated", "Messages not handled because their idempotency key was already used"),
     "key_reprocessed": (
         "idempotency_reprocessed",
-        "Calls with an SDK-generated idempotency key that were processed again because no stored response was available",
+        "Calls with an SDK-generated idempotency key that were reprocessed because no stored response was available",
     ),
-    "store_unavailable": ("store_unavailable", "Times that the store of idempotency keys did not answer for a message"),
-    "dead_lettered": ("dead_lettered", "Messages moved to the dead letters"),
-    "retried": ("retries", "Durable messages to be tried again"),
+    "store_unavailable": ("store_unavailable", "Idempotency store operations that failed because it was unavailable"),
+    "dead_lettered": ("dead_lettered", "Messages moved to the dead-letter queue"),
+    "retried": ("retries", "Retries scheduled for durable messages"),
     "cancelled": ("cancelled", "Durable calls not started because they were cancelled"),
     "circuit_opened": (
         "circuit_openings",
-        "Times that durable messages were held back because the app had failed several times in a row",
+        "Times that the circuit breaker paused durable messages after consecutive app failures",
     ),
-    "fallback": ("fallbacks", "Calls sent to a fallback version because theirs had no ready instance"),
-    "panic": ("panic_mode_calls", "Calls queued for a service all of whose instances are unhealthy"),
-    "mirrored": ("mirrored", "Copies of calls sent because a route policy says so"),
-    "mirror_dropped": ("mirror_dropped", "Copies of calls that a route policy asks for and that could not be sent"),
-    "mirror_failed": (
-        "mirror_failed",
-        "Copies of calls that arrived and could not be handled",
-    ),
-    "event_unrouted": ("events_unrouted", "Events that nobody subscribes to"),
+    "fallback": ("fallbacks", "Calls sent to a fallback version because the requested version had no ready instance"),
+    "panic": ("panic_mode_calls", "Calls queued for a service whose instances are all unhealthy"),
+    "mirrored": ("mirrored", "Mirrored calls sent under a route policy"),
+    "mirror_dropped": ("mirror_dropped", "Mirrored calls that could not be sent"),
+    "mirror_failed": ("mirror_failed", "Mirrored calls that were received but could not be handled"),
+    "event_unrouted": ("events_unrouted", "Events that had no subscriber"),
     "event_forwarded": ("events_forwarded", "Events forwarded to the major version that the route policy selected"),
-    "event_filtered": ("events_filtered", "Events that a subscription's filter did not take"),
-    "result_unroutable": ("results_unroutable", "Results dropped because their caller has no queue for them any more"),
-    "broker_lost": ("broker_reconnects", "Times that publishing to the broker broke off"),
+    "event_filtered": ("events_filtered", "Events that did not match a subscription's filter"),
+    "result_unroutable": ("results_unroutable", "Results dropped because the caller's results queue no longer exists"),
+    "broker_lost": ("broker_reconnects", "Times that the publishing connection to the broker was lost"),
 }
-"""Event -> the name of its counter, without prefix and `_total`, and its help text."""
+"""The counter name (without `meshq_` and `_total`) and the help text for each event."""
 EVENTS_WITH_REASON = frozenset({"requeued", "dead_lettered", "mirror_failed"})
 
 
 MAX_LABEL_SETS = 2000
-"""Most label sets of one metric. Publishers choose event names and apps choose statuses, so nothing else bounds
-them."""
+"""Cardinality limit: the maximum number of label sets per metric. Publishers choose event names and apps choose status
+codes, so the number is otherwise unbounded.
+"""
 OVERFLOW_LABEL_VALUE = "other"
 """The value of every label once MAX_LABEL_SETS is reached."""
 
 
 class _RequestMetrics:
-    """`<name>_requests_total{<labels>}` and `<name>_request_duration_seconds{<first label>}`."""
+    """A request counter and its latency histogram.
+
+    They are exported as `meshq_<name>_requests_total`, with all labels, and `meshq_<name>_request_duration_seconds`,
+    with only the first label.
+    """
 
     def __init__(self, name: str, labels: tuple[str, ...], counter_help: str, histogram_help: str) -> None:
         self._name = f"meshq_{name}"
@@ -87,7 +92,7 @@ class _RequestMetrics:
         self._histogram_help = histogram_help
         self._counts: dict[tuple[str, ...], int] = {}
         self._histograms: dict[str, tuple[list[int], list[float]]] = {}
-        """First label -> (observations by bucket, [sum of seconds])."""
+        """(Count per bucket, [sum in seconds]) for each value of the first label."""
 
     def observe(self, labels: tuple[str, ...], seconds: float) -> None:
         if len(self._counts) >= MAX_LABEL_SETS and labels not in self._counts:
@@ -123,20 +128,25 @@ def _build_info(**labels: str) -> Metric:
 
 
 class PrometheusMetrics:
+    """The sidecar's `Metrics` implementation, which is also a Prometheus collector."""
+
     def __init__(self) -> None:
         self._outbound = _RequestMetrics(
             "outbound",
             ("service", "route", "code"),
-            "Calls of this app that were answered",
-            "From the app's request to its answer",
+            "Completed outbound calls from this app",
+            "Duration of outbound calls, from the app's request to the response",
         )
         self._inbound = _RequestMetrics(
-            "inbound", ("topic", "code"), "Messages this app handled", "Time that the app took for a message"
+            "inbound",
+            ("topic", "code"),
+            "Inbound messages handled by this app",
+            "The app's processing time per message",
         )
         self._events = dict.fromkeys(EVENTS.keys() - EVENTS_WITH_REASON, 0)
-        """`<event>` or `<event>:<reason>` -> its count."""
+        """Counts by `<event>` or `<event>:<reason>`."""
         self._collectors: list[Callable[[], Metric]] = []
-        """Each function makes one metric at each scrape."""
+        """Functions that each produce one metric per scrape."""
 
     def count(self, event: str) -> None:
         self._events[event] = self._events.get(event, 0) + 1
@@ -148,12 +158,19 @@ class PrometheusMetrics:
         self._inbound.observe((topic, code), seconds)
 
     def register_gauge(self, name: str, help: str, value: Callable[[], float]) -> None:
-        """A gauge that is computed at each scrape."""
+        """Register the gauge `meshq_<name>`, which calls `value` on each scrape."""
         self._collectors.append(lambda: GaugeMetricFamily(f"meshq_{name}", help, value=float(value())))
 
     def register_counters(self, name: str, help: str, label: str, value: Callable[[], Mapping[str, int]]) -> None:
-        """Counters kept elsewhere and read at each scrape: `meshq_<name>_total{<label>}`. Labels never come from
-        callers."""
+        """Register the counter `meshq_<name>_total`, whose values are maintained elsewhere.
+
+        Args:
+            name: The metric name, without the prefix and suffix.
+            help: The help text.
+            label: The name of the counter's only label.
+            value: Called on each scrape; returns the count for each label value. Label values must not be
+                caller-controlled.
+        """
 
         def compute() -> Metric:
             counter = CounterMetricFamily(f"meshq_{name}", help, labels=[label])
@@ -180,7 +197,7 @@ class PrometheusMetrics:
         yield from (compute() for compute in self._collectors)
 
     def render(self) -> bytes:
-        """The text exposition format 0.0.4."""
+        """Return all metrics in the Prometheus text exposition format 0.0.4."""
         return generate_latest(self)
 
 
@@ -192,8 +209,16 @@ GaugeRowSource = Callable[[], Iterable[tuple[tuple[str, ...], Mapping[str, float
 
 @dataclass(eq=False)
 class SignalMetrics:
-    """`gauges` maps names without their prefix to help texts. `is_leader` returns None if no replica scales, because then
-    there is no leader."""
+    """The metrics of `meshq signals`.
+
+    Attributes:
+        gauges: The help text of each gauge, by its name without the `meshq_scale_` prefix.
+        labels: The label names of those gauges.
+        rows: Provides the gauge values on each scrape.
+        is_leader: Returns whether this replica is the leader, or None if no replica scales workloads and there is
+            therefore no leader.
+        version: The meshq version, for `meshq_build_info`.
+    """
 
     gauges: Mapping[str, str]
     labels: tuple[str, ...]
@@ -220,13 +245,13 @@ class SignalMetrics:
         yield from families.values()
         is_leader = self.is_leader()
         if is_leader is not None:
-            help = "1 if this replica acts for all replicas"
+            help = "1 if this replica is the leader, otherwise 0"
             yield GaugeMetricFamily("meshq_signals_leader", help, value=float(is_leader))
-        durations = HistogramMetricFamily("meshq_signals_evaluation_duration_seconds", "Time to look at every topic")
+        durations = HistogramMetricFamily("meshq_signals_evaluation_duration_seconds", "Time to evaluate all topics")
         durations.add_metric([], _to_cumulative_buckets(EVALUATION_BUCKETS_SECONDS, self._buckets), self._total)
         yield durations
         yield _build_info(version=self.version)
 
     def render(self) -> bytes:
-        """The text exposition format 0.0.4 (metrics.CONTENT_TYPE)."""
+        """Return all metrics in the Prometheus text exposition format 0.0.4."""
         return generate_latest(self)

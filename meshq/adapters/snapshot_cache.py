@@ -1,7 +1,8 @@
-"""Keeps the picture of the mesh in a file, for a sidecar that starts while the registry is away.
+"""Caches the registry snapshot on disk, for a sidecar that starts while the registry is unavailable.
 
-The file is a cache: nothing needs it, and it is not synced. A faulty file is logged and ignored. The file tells the
-sidecar where services are, so a file that other users may write is not read."""
+The file is optional and is not synced. An invalid file is logged and ignored. The snapshot controls routing, so a file
+that other users can write is not read.
+"""
 
 import hashlib
 import logging
@@ -21,11 +22,13 @@ MAX_SNAPSHOT_BYTES = 32 * 2**20
 """Enough for about 100,000 instances."""
 
 _WRITE_LOCK = threading.Lock()
-"""The temporary file is named after the process, and `meshq dev` runs several sidecars in one process."""
+"""Serialises writes. The temporary file is named after the process, and `meshq dev` runs several sidecars in one
+process.
+"""
 
 
 def get_cache_dir(environment: Mapping[str, str]) -> Path | None:
-    """This user's folder for caches (XDG base directory specification); None if no home is set."""
+    """Return meshq's cache directory under the XDG Base Directory Specification, or None if no home is set."""
     base = environment.get("XDG_CACHE_HOME", "")
     if os.path.isabs(base):
         return Path(base) / "meshq"
@@ -34,9 +37,17 @@ def get_cache_dir(environment: Mapping[str, str]) -> Path | None:
 
 
 class SnapshotCache:
-    """The file of one mesh at one registry. Several sidecars may share it; the last one to write wins. `private`
-    requires that only this user can write to the folder, which a pod's volume may not satisfy. `load` and `save` may be
-    called from one thread at a time, and never raise."""
+    """The snapshot cache file for one mesh and registry.
+
+    Several sidecars may share the file; the last write wins. `load` and `save` never raise, and must be called from one
+    thread at a time.
+
+    Args:
+        folder: The cache directory.
+        registry_url: The registry's URL, from which the file name is derived.
+        mesh: The mesh name, from which the file name is also derived.
+        private: Require that only this user can write to the directory. A pod's volume may not satisfy that.
+    """
 
     def __init__(self, folder: Path, registry_url: str, mesh: str, *, private: bool) -> None:
         # Hashed, because the URL may hold a password.
@@ -47,16 +58,17 @@ class SnapshotCache:
         """The last write error, so that it is logged only once."""
 
     def load(self) -> CachedSnapshot | None:
-        """None if there is no usable file."""
+        """Return the cached snapshot, or None if there is no usable file."""
         try:
             return decode_snapshot(self._read())
         except FileNotFoundError:
             return None
         except (OSError, ValueError) as error:
-            logger.warning("the saved picture of the mesh in %s is not used: %s", self._path, error)
+            logger.warning("ignoring the cached registry snapshot %s: %s", self._path, error)
             return None
 
     def save(self, snapshot: Snapshot, saved_ms: int) -> None:
+        """Write the snapshot, stamped with the time `saved_ms`. A failure is logged."""
         try:
             with _WRITE_LOCK:
                 self._write(encode_snapshot(snapshot, saved_ms))
@@ -64,8 +76,8 @@ class SnapshotCache:
             previous_error, self._last_error = self._last_error, getattr(error, "strerror", None) or str(error)
             if self._last_error != previous_error:
                 logger.warning(
-                    "the picture of the mesh cannot be kept in %s (%s), so a start without the registry begins with none; "
-                    "set MESHQ_SPOOL_DIR to a directory that can be written",
+                    "cannot cache the registry snapshot in %s (%s), so it will be missing after a restart during a "
+                    "registry outage; set MESHQ_SPOOL_DIR to a writable directory",
                     self._path,
                     self._last_error,
                 )
@@ -73,7 +85,7 @@ class SnapshotCache:
             self._last_error = ""
 
     def _read(self) -> bytes:
-        """Raises OSError, ValueError."""
+        """Read the file. Raise `ValueError` if it is untrusted or too large, and `OSError` if reading fails."""
         self._check_folder()
         descriptor = os.open(self._path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
         with os.fdopen(descriptor, "rb") as file:
@@ -84,7 +96,7 @@ class SnapshotCache:
             return file.read(MAX_SNAPSHOT_BYTES)
 
     def _write(self, data: bytes) -> None:
-        """Write the whole file or nothing. Raises OSError, ValueError."""
+        """Replace the file atomically. May raise `OSError` or `ValueError`."""
         if len(data) > MAX_SNAPSHOT_BYTES:
             raise ValueError(f"it has {len(data)} bytes, more than the limit of {MAX_SNAPSHOT_BYTES}")
         self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -107,6 +119,6 @@ class SnapshotCache:
 
 
 def _check_ownership(file_stat: os.stat_result, subject: str) -> None:
-    """Raises ValueError."""
+    """Raise `ValueError` unless the current user owns the file and no other user can write to it."""
     if file_stat.st_uid != os.geteuid() or file_stat.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
         raise ValueError(f"{subject} belongs to another user, or others may write to it")

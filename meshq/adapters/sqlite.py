@@ -1,9 +1,9 @@
-"""An SQLite file in WAL mode, synced at every commit, and the thread that writes it. The embedded broker and the spool
-use it.
+"""Group commit for SQLite files, used by the embedded broker, the embedded store and the spool.
 
-New changes gather during a commit, so under load many changes share one sync (group commit). If a commit fails, for
-example on a full disk, all its changes are undone. New messages among them are refused, because their senders wait for
-an answer. The other changes are retried until they are written."""
+Files use WAL mode and are synced at every commit. New changes accumulate during a commit, so under load many changes
+share one sync. If a commit fails, for example on a full disk, it is rolled back. Its new messages are rejected, because
+their senders are waiting for the outcome. Its other changes are retried until they succeed.
+"""
 
 import asyncio
 import logging
@@ -16,7 +16,7 @@ from typing import Generic, NamedTuple, Protocol, Self, TypeVar
 log = logging.getLogger(__name__)
 
 RETRY_INTERVAL_SECONDS = 1.0
-"""Seconds between attempts to write after a failure."""
+"""Interval between write attempts after a failure."""
 
 
 def prepare_database(db: sqlite3.Connection, tables: str, *pragmas: str) -> sqlite3.Connection:
@@ -35,33 +35,37 @@ class CommitCallback(NamedTuple):
     """A callback that waits for a commit."""
 
     on_done: Callable[[bool], None]
-    """Gets True if the changes were written."""
+    """Called with True if the changes were written, or False if the commit failed."""
     retry: bool
-    """True if the changes are retried until they are written, so `on_done` never gets False."""
+    """Whether the changes are retried until they succeed, in which case `on_done` never receives False."""
 
 
 class Transaction(Protocol):
-    """Changes that are written together; false if there are none."""
+    """Changes that are committed together. An instance is falsy if it has no changes."""
 
     callbacks: list[CommitCallback]
 
     def __bool__(self) -> bool: ...
 
     def merge_for_retry(self, newer: Self) -> Self:
-        """After a failure: the changes that are still to be written, followed by those of `newer`."""
+        """Return this failed transaction's retryable changes, followed by the changes of `newer`."""
 
 
 C = TypeVar("C", bound=Transaction)
 
 
 class GroupCommitter(Generic[C]):
-    """The thread that writes the file at `path`. `commit` writes changes in one transaction; if it raises, it has
-    written nothing. While `last_error` is set, `commit` is also called without changes, and must test whether writing
-    works again.
+    """A writer thread that commits accumulated changes in batches.
 
-    `on_error` gets an error when writing begins to fail, and "" when it works again.
+    Add changes with `with committer as changes: ...`, which locks the pending transaction.
 
-    To change something: `with committer as changes: changes.add(...)`."""
+    Args:
+        path: The database file, for log messages and the thread name.
+        new_transaction: Creates an empty transaction.
+        commit: Writes a transaction atomically, or raises. While `last_error` is set, it is also called with empty
+            transactions, and must then test whether writing has recovered.
+        on_error: Called with an error message when writes start to fail, and with "" when they recover.
+    """
 
     def __init__(
         self, path: Path, new_transaction: Callable[[], C], commit: Callable[[C], None], on_error: Callable[[str], None]
@@ -73,7 +77,7 @@ class GroupCommitter(Generic[C]):
         self._changes = new_transaction()
         self._closing = False
         self.last_error = ""
-        """Why the last commit failed."""
+        """The error of the latest commit; "" if it succeeded."""
         self._loop: asyncio.AbstractEventLoop | None = None
         self._on_error = on_error
         self._thread = threading.Thread(target=self._run, name=f"meshq-{path.stem}", daemon=True)
@@ -110,8 +114,10 @@ class GroupCommitter(Generic[C]):
             self._write(changes)
 
     def _wait_for_changes(self) -> C | None:
-        """Wait for changes; while writing fails, at most RETRY_INTERVAL_SECONDS. Returns None once the committer is closing and
-        everything is written."""
+        """Wait for the next transaction. Return None once the committer is closing and everything is written.
+
+        While writes are failing, this returns after `RETRY_INTERVAL_SECONDS` even without new changes.
+        """
         with self._condition:
             if self.last_error and not self._closing and all(w.retry for w in self._changes.callbacks):
                 self._condition.wait(RETRY_INTERVAL_SECONDS)
@@ -128,7 +134,7 @@ class GroupCommitter(Generic[C]):
             with self._condition:
                 if self._closing:
                     log.error(
-                        "%s: closed with changes unwritten (%s); some messages will come again", self._path, error
+                        "%s: closed with unwritten changes (%s); some messages will be redelivered", self._path, error
                     )
                 else:
                     self._changes = changes.merge_for_retry(self._changes)
@@ -149,4 +155,4 @@ class GroupCommitter(Generic[C]):
             try:
                 self._loop.call_soon_threadsafe(report)
             except RuntimeError:  # the loop was closed before the file
-                log.debug("no event loop to report to")
+                log.debug("cannot report a commit result: the event loop is closed")

@@ -1,5 +1,7 @@
-"""TLS contexts from files: for connections to the broker and the registry, whose files may be renewed at any time, and
-for meshq's own servers."""
+"""Loads TLS contexts from files, for broker and registry clients and for meshq's own servers.
+
+Client certificates may be rotated at any time, and are reloaded for new connections.
+"""
 
 import logging
 import socket
@@ -11,15 +13,23 @@ from typing import NamedTuple
 logger = logging.getLogger(__name__)
 
 ClientTlsFiles = tuple[Path | None, Path | None, Path | None]
-"""MESHQ_TLS_CA, MESHQ_TLS_CERT, MESHQ_TLS_KEY."""
+"""The paths in MESHQ_TLS_CA, MESHQ_TLS_CERT and MESHQ_TLS_KEY."""
 SYSTEM_TLS_FILES: ClientTlsFiles = (None, None, None)
 """Trust the system's CAs and present no client certificate."""
 
 
 def create_client_context(ca: Path | None, cert: Path | None, key: Path | None) -> ssl.SSLContext:
-    """A client context. `ca` verifies the server's certificate (default: the system's CAs); `cert` and `key` are the
-    client's. Raises OSError if a file cannot be read, ssl.SSLError if a file holds no certificate or the key does not
-    match."""
+    """Create a client context that requires TLS 1.2 or later.
+
+    Args:
+        ca: The CA certificates that verify the server; None selects the system's CAs.
+        cert: The client certificate, if any.
+        key: The client's private key; None if it is in `cert`.
+
+    Raises:
+        OSError: A file cannot be read.
+        ssl.SSLError: A file contains no certificate, or the key does not match.
+    """
     ssl_context = ssl.create_default_context(cafile=None if ca is None else str(ca))
     ssl_context.minimum_version = ssl.TLSVersion.TLSv1_2
     if cert is not None:
@@ -28,8 +38,12 @@ def create_client_context(ca: Path | None, cert: Path | None, key: Path | None) 
 
 
 def fetch_certificate_expiry(address: tuple[str, int], ssl_context: ssl.SSLContext, timeout: float) -> datetime:
-    """The expiry time of the certificate that the server at `address` presents. Raises ssl.SSLError if the certificate
-    is not valid for this host or the server does not speak TLS, and OSError if the server cannot be reached."""
+    """Connect to `address` and return the expiry time of the server's certificate.
+
+    Raises:
+        ssl.SSLError: The certificate is not valid for this host, or the server does not support TLS.
+        OSError: The server is unreachable within `timeout` seconds.
+    """
     with (
         socket.create_connection(address, timeout) as tcp_socket,
         ssl_context.wrap_socket(tcp_socket, server_hostname=address[0]) as tls_socket,
@@ -39,8 +53,11 @@ def fetch_certificate_expiry(address: tuple[str, int], ssl_context: ssl.SSLConte
 
 
 class ReloadingTlsContext:
-    """A callable that returns a context for the current files. The constructor raises the same errors as `context`. If
-    the files later fail to load, as in the middle of a renewal, the old context stays in use."""
+    """A callable that returns a client TLS context, and reloads it when the files change.
+
+    The constructor raises the same errors as `create_client_context`. If a later reload fails, for example in the
+    middle of a rotation, the previous context remains in use.
+    """
 
     def __init__(self, files: ClientTlsFiles) -> None:
         self._files = files
@@ -54,7 +71,7 @@ class ReloadingTlsContext:
                 self._context = create_client_context(*self._files)
                 self._fingerprints = fingerprints
             except OSError as error:
-                logger.warning("the renewed TLS files are not used: %s", error)
+                logger.warning("failed to reload the changed TLS files: %s; keeping the previous ones", error)
         return self._context
 
     def _read_fingerprints(self) -> list[tuple[int, int, int] | None]:
@@ -62,8 +79,10 @@ class ReloadingTlsContext:
 
 
 def get_file_fingerprint(file: Path) -> tuple[int, int, int] | None:
-    """A value that changes with the file's content, also when a symlink is repointed. None if the file does not
-    exist."""
+    """Return the file's (inode, size, modification time), or None if it does not exist.
+
+    The result changes when the file is rewritten, and when a symbolic link is repointed.
+    """
     try:
         file_stat = file.stat()
     except OSError:
@@ -72,13 +91,13 @@ def get_file_fingerprint(file: Path) -> tuple[int, int, int] | None:
 
 
 class ServerTlsFiles(NamedTuple):
-    """PEM files."""
+    """The paths of a server's PEM files."""
 
     cert: Path
     """The certificate, followed by its intermediate certificates."""
     key: Path
     client_ca: Path | None = None
-    """The CA that must have issued the clients' certificates. None: clients need no certificate."""
+    """The CA that must have issued client certificates; None if clients need no certificate."""
 
 
 class ServerTlsConfig(NamedTuple):
@@ -91,7 +110,7 @@ class ServerTlsConfig(NamedTuple):
 
 
 def create_server_context() -> ssl.SSLContext:
-    """A context for HTTPS, without a certificate yet."""
+    """Create an HTTPS server context that has no certificate yet."""
     ssl_context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     ssl_context.minimum_version = ssl.TLSVersion.TLSv1_2
     ssl_context.set_alpn_protocols(["http/1.1"])
@@ -99,12 +118,16 @@ def create_server_context() -> ssl.SSLContext:
 
 
 def load_server_files(files: ServerTlsFiles) -> ServerTlsConfig:
-    """Raises OSError, which names the bad file and the fault."""
+    """Read and validate a server's TLS files.
+
+    Raises:
+        OSError: A file is unreadable or invalid; the message names the file and the cause.
+    """
     cert, key = _read(files.cert), _read(files.key)
     client_ca = None if files.client_ca is None else _read(files.client_ca)
     ssl_context = create_server_context()
     try:
-        # With "" an encrypted key is an error. Without it OpenSSL would ask for a password at the terminal.
+        # The empty password makes an encrypted key an error. Without it, OpenSSL would prompt on the terminal.
         ssl_context.load_cert_chain(files.cert, files.key, "")
     except ssl.SSLError as error:
         raise OSError(f"{files.cert} and {files.key} are not a PEM certificate and its key: {error}") from error

@@ -1,18 +1,18 @@
-"""ports.Spans on the OpenTelemetry SDK, which exports spans to a collector over OTLP.
+"""The `Tracer` implementation on the OpenTelemetry SDK, which exports spans to a collector over OTLP.
 
-The spans of one message, all in the trace of its sender:
+A message produces these spans, all in the trace of its sender:
 
-    call or send   the sender's sidecar: until the answer, or until the message is accepted
-    wait           from then until an instance hands the message to its app; has the event `fetched`
-    handle         one attempt at the app; the parent of the app's own spans
+    call or send   in the sender's sidecar: until the response arrives or the message is accepted
+    wait           queue time, until an instance passes the message to its app; has the event `fetched`
+    handle         one attempt in the app; the parent of the app's own spans
     retry          the delay before the next attempt
-    dead, replay, result    moments without a duration
+    dead, replay, result    instantaneous spans
 
-A message without a valid `traceparent` starts a trace, at the first sidecar that has tracing enabled. The id of that
-trace is derived from the message id, so that all attempts share one trace and one sampling decision.
+A message without a valid `traceparent` starts a trace at the first sidecar that has tracing enabled. The trace ID is
+derived from the message ID, so that all attempts share one trace and one sampling decision.
 
-Most messages are not sampled. They cost only a look at `traceparent`, or a sampling decision if that header is missing.
-They get no span, because one SDK span takes longer than everything else a sidecar does with a message.
+Most messages are not sampled. They cost only a check of `traceparent`, or a sampling decision if that header is
+missing. They get no span, because creating one SDK span takes longer than all of the sidecar's other work on a message.
 """
 
 import asyncio
@@ -45,19 +45,20 @@ from meshq.core.protocol.message import Request
 from meshq.interfaces import Clock
 
 FLUSH_TIMEOUT_SECONDS = 2.0
-"""Most seconds that `close` waits for the last spans to be exported."""
+"""Maximum time that `close` waits for the remaining spans to be exported."""
 CLOCK_SLACK_SECONDS = 0.002
-"""Seconds by which a reading of mesh time may lag through rounding to whole milliseconds. Within this slack the largest
-offset is the most accurate."""
+"""Maximum lag of a mesh time reading that is caused by rounding to milliseconds. Within this tolerance, the largest
+observed clock offset is the most accurate.
+"""
 _TRACEPARENT_HEADER = b"traceparent"
 
 Attributes = dict[str, str | int]
 Parent = bytes | int
-"""A valid `traceparent`, or the id of the trace to start."""
+"""A valid `traceparent` header value, or the ID of the trace to start."""
 
 
 class _PresetIdGenerator(RandomIdGenerator):
-    """Gives the SDK a trace id that was chosen beforehand, because the sampling decision was made on that id."""
+    """An ID generator that returns a preset trace ID, because the sampling decision was based on that ID."""
 
     trace_id = 0
 
@@ -66,7 +67,13 @@ class _PresetIdGenerator(RandomIdGenerator):
 
 
 class OtelTracer:
-    """`system` is the broker's name for the attribute `messaging.system`, or "" if unknown."""
+    """A `Tracer` that exports spans over OTLP/HTTP.
+
+    Args:
+        resource: OpenTelemetry resource attributes.
+        clock: The source of span timestamps.
+        system: The value of the `messaging.system` attribute; "" omits it.
+    """
 
     def __init__(self, resource: Mapping[str, str], clock: Clock, system: str) -> None:
         self._id_generator = _PresetIdGenerator()
@@ -80,9 +87,9 @@ class OtelTracer:
         self._clock = clock
         self._system = system
         self._offset = 0.0
-        """Seconds from the monotonic clock to mesh time."""
+        """Offset from the monotonic clock to mesh time, in seconds."""
         self._send_spans: dict[str, Span] = {}
-        """Message id -> its open span at the sender."""
+        """Open sender-side spans by message ID."""
         self._attempt_spans: dict[Hashable, Span] = {}
 
     async def close(self) -> None:
@@ -90,7 +97,7 @@ class OtelTracer:
         shutdown_thread.start()
         await asyncio.to_thread(shutdown_thread.join, FLUSH_TIMEOUT_SECONDS)
 
-    # --- sending --------------------------------------------------------------------------------------------------------
+    # --- sending ------------------------------------------------------------------------------------------------------
 
     def start_call(self, call: Call, message_id: str) -> Call:
         parent = _get_parent(call.headers, message_id)
@@ -131,13 +138,13 @@ class OtelTracer:
         return _inject_span(headers, parent, span)
 
     def _is_sampled(self, parent: Parent) -> bool:
-        """The sampling decision, as far as it is known without a span."""
+        """Return whether the message may be sampled, as far as can be determined without creating a span."""
         if isinstance(parent, bytes):
             return not self._is_parent_based or parent[53:55] != b"00"
         return bool(self._sampler.should_sample(None, parent, "").decision.is_sampled())
 
     def _build_unsampled_headers(self, headers: Headers, parent: Parent) -> Headers:
-        """The headers of a message without a span. A new trace carries the decision not to sample it."""
+        """Return the headers for an unsampled message. A new trace gets a `traceparent` with sampling off."""
         if isinstance(parent, bytes):
             return headers
         return _replace_parent(headers, parent, _format_traceparent(parent, self._id_generator.generate_span_id(), 0))
@@ -154,7 +161,7 @@ class OtelTracer:
             _set_error(span, code)
         span.end(self._to_mesh_ns(self._clock.monotonic()))
 
-    # --- receiving ------------------------------------------------------------------------------------------------------
+    # --- receiving ----------------------------------------------------------------------------------------------------
 
     def start_attempt(self, attempt_key: Hashable, request: Request, topic: str, fetched_at: float) -> Request:
         parent = _get_parent(request.headers, request.id)
@@ -197,7 +204,10 @@ class OtelTracer:
                 retry_span.end(now + decision.delay * 10**9)
 
     def _record_wait_span(self, parent: Parent, request: Request, topic: str, fetched_ns: int, now: int) -> None:
-        """The time of a requeue is unknown, so the wait of a retried or replayed message starts at its fetch."""
+        """Record the queue time. For a retried or replayed message it starts at the fetch.
+
+        The time at which such a message re-entered its queue is unknown.
+        """
         sent_at_ms = get_sent_ms(request) if request.attempt == 1 and not request.replays else None
         fetched_ns = min(fetched_ns, now)  # the offset to mesh time may have grown between their conversions
         start_ns = fetched_ns if sent_at_ms is None else min(sent_at_ms * 10**6, fetched_ns)
@@ -214,12 +224,12 @@ class OtelTracer:
                 _set_error(span, event, error)
             span.end(self._to_mesh_ns(self._clock.monotonic()))
 
-    # --- spans ----------------------------------------------------------------------------------------------------------
+    # --- spans --------------------------------------------------------------------------------------------------------
 
     def _start_span(
         self, parent: Parent, name: str, kind: SpanKind, attributes: Attributes, at_ns: int | None = None
     ) -> Span | None:
-        """None if the span is not sampled."""
+        """Start a span. Return None if it is not sampled."""
         context = None
         if isinstance(parent, int):
             self._id_generator.trace_id = parent
@@ -270,13 +280,13 @@ def _get_parent(headers: Headers, message_id: str) -> Parent:
 
 
 def _inject_span(headers: Headers, parent: Parent, span: Span) -> Headers:
-    """The headers with a `traceparent` that names `span` as the parent."""
+    """Return the headers with a `traceparent` that names `span` as the parent."""
     context = span.get_span_context()
     return _replace_parent(headers, parent, _format_traceparent(context.trace_id, context.span_id, context.trace_flags))
 
 
 def _replace_parent(headers: Headers, parent: Parent, traceparent: bytes) -> Headers:
-    """A new trace also drops `tracestate` (W3C Trace Context, section 4.2)."""
+    """Replace `traceparent`. A new trace also drops `tracestate` (W3C Trace Context, section 4.2)."""
     dropped = (_TRACEPARENT_HEADER,) if isinstance(parent, bytes) else TRACE_CONTEXT_HEADERS
     return [*(pair for pair in headers if pair[0].lower() not in dropped), (_TRACEPARENT_HEADER, traceparent)]
 

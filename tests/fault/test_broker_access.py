@@ -45,7 +45,7 @@ def test_sidecar_recovers_when_its_password_and_its_virtual_host_are_set_up(
     without_password = processes.sidecar("a", broker_url=rabbitmq.url(vhost, user, "s3cret"))
     without_vhost = processes.sidecar("b", broker_url=rabbitmq.url(missing))
 
-    reasons = [f"refuses the user '{user}'", f"may not use virtual host '{missing}'"]
+    reasons = [f"rejected the user '{user}'", f"may not use virtual host '{missing}'"]
     with ThreadPoolExecutor() as threads:
         list(threads.map(assert_unavailable, [without_password, without_vhost], reasons))
     assert "s3cret" not in without_password.output
@@ -59,7 +59,7 @@ def test_sidecar_recovers_when_its_password_and_its_virtual_host_are_set_up(
 
 @pytest.mark.parametrize(
     ("response", "reason"),
-    [(b"HTTP/1.1 400 Bad Request\r\n\r\n", "does not speak AMQP"), (b"", "does not answer with AMQP 0-9-1 in time")],
+    [(b"HTTP/1.1 400 Bad Request\r\n\r\n", "does not speak AMQP"), (b"", "AMQP 0-9-1 handshake timed out")],
     ids=["HTTP server", "silent server"],
 )
 def test_sidecar_reports_non_amqp_server_and_exits_promptly_on_sigterm(

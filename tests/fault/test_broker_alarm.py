@@ -230,7 +230,7 @@ def test_leaderless_queue_is_not_deleted_as_empty(node: Cluster, monkeypatch: py
         try:
             assert [(stats.ready, stats.consumers) for stats in await other.stats([ORDERS])] == [(0, 0)]
             await client.undeclare(queue(ORDERS))
-            with pytest.raises(BrokerUnavailableError, match=r"does not answer"):
+            with pytest.raises(BrokerUnavailableError, match=r"did not respond"):
                 await other.browse(ORDERS, 10)
         finally:
             await asyncio.to_thread(node.nodes[0].rabbitmqctl, "eval", leader.replace("{}", "resume"))

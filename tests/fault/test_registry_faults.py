@@ -83,7 +83,9 @@ def test_snapshot_cache_that_other_users_can_write_is_ignored(processes: Process
         file.chmod(0o666)
 
     shop.start()
-    shop.wait(lambda: "is not used" in shop.output and shop.checks(), "the rejection of the file")
+    shop.wait(
+        lambda: "ignoring the cached registry snapshot" in shop.output and shop.checks(), "the rejection of the file"
+    )
     response = http_request(shop.port, "/v1/services")
     assert (response.status, response.code, shop.ready) == (503, "unavailable", False)
 

@@ -96,7 +96,7 @@ def test_spool_rejects_appends_on_full_disk_and_recovers_when_space_is_freed(dis
             assert await append_all(spool, *large) == [SpoolOutcome.FAILED] * 5
             assert str(disk.path) in spool.error
             assert "cannot be written" in spool.error
-            assert "free some space there" in spool.error
+            assert "free some disk space" in spool.error
             assert await append_all(spool, make_publication(15, bytes(20_000))) == [SpoolOutcome.FAILED]
             assert record_numbers(take_all(spool)) == [0, 1, 2, 3, 4], "what is there can be had"
         await fill(spool, 20, 21)
@@ -200,7 +200,7 @@ def test_spool_drains_on_read_only_disk_and_accepts_appends_once_writable(disk: 
         assert record_numbers(records) == [1, 2]
         spool.remove(records[0])
         assert await append_all(spool, make_publication(3)) == [SpoolOutcome.FAILED]
-        assert "see that this process may write there" in spool.error
+        assert "check the directory's permissions" in spool.error
         disk.set_writable(writable=True)
         await fill(spool, 4)
         assert spool.error == ""

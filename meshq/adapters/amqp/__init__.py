@@ -1,1 +1,1 @@
-"""RabbitMQ: `ports.Broker` over AMQP, and figures of its queues from the management API and from Prometheus endpoints."""
+"""RabbitMQ adapters: `Broker` over AMQP, and queue statistics from the management API or Prometheus."""

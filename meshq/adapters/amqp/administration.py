@@ -1,5 +1,7 @@
-"""Manages users, rights and the shared part of a mesh through RabbitMQ's management API, because managed brokers have
-no `rabbitmqctl`."""
+"""Manages RabbitMQ users, permissions and the mesh's shared topology.
+
+It uses the management API, because managed brokers do not offer `rabbitmqctl`.
+"""
 
 import json
 import time
@@ -12,28 +14,41 @@ from meshq.core.acl.definitions import IDENTITY_KEYS, Definitions, Difference, a
 from meshq.interfaces import Clock
 
 CHANGE_TIMEOUT_SECONDS = 60.0
-"""Seconds for a change. A cluster needs several to create all queues of a mesh."""
+"""Timeout of one change. A cluster needs several seconds to create all queues of a mesh."""
 POLL_INTERVAL_SECONDS = 0.2
 
 
 class BrokerAdmin:
-    """The user in the URLs must be an administrator. Invalid URLs raise ValueError. The methods block; their OSError
-    says what to do."""
+    """A blocking client for administrative operations on RabbitMQ's management API.
+
+    Methods raise `OSError` with a message that states the fix.
+
+    Args:
+        broker_url: The AMQP URL of the broker.
+        management_url: The URL of the management API; "" derives it from `broker_url`. The user in these URLs must be
+            an administrator.
+        clock: The clock for timeouts.
+
+    Raises:
+        ValueError: A URL is invalid.
+    """
 
     def __init__(self, broker_url: str, management_url: str, clock: Clock) -> None:
         self._clock = clock
         self._endpoint = create_management_endpoint(broker_url, management_url, clock)
 
     def get_json(self, path: str, timeout: float | None = None) -> Any:
-        """The JSON at `/api/<path>`."""
+        """Fetch `/api/<path>` and return the decoded JSON. `timeout` is in seconds."""
         try:
             return json.loads(self._endpoint.request(f"/api/{path}", timeout=timeout))
         except (ValueError, RecursionError) as error:
             raise self._endpoint.wrong_server_error() from error
 
     def diff(self, desired: Definitions) -> list[Difference]:
-        """How the broker differs from `desired`. The user who asks is left out: another password or fewer rights would
-        lock this administrator out."""
+        """Return the differences between the broker's definitions and `desired`.
+
+        The current user is excluded, because changing its password or tags could lock the administrator out.
+        """
         actual = self.get_json("definitions", timeout=CHANGE_TIMEOUT_SECONDS)
         if not isinstance(actual, dict):
             raise self._endpoint.wrong_server_error()
@@ -45,8 +60,10 @@ class BrokerAdmin:
         ]
 
     def apply(self, changes: Iterable[Difference]) -> None:
-        """Make all additions and changes at once. A new virtual host comes first, and must run on every node before it
-        gets queues."""
+        """Apply all additions and changes in one definitions import.
+
+        New virtual hosts are created first, because each must be running on every node before it can have queues.
+        """
         definitions: Definitions = {kind: [] for kind in IDENTITY_KEYS}
         for difference in changes:
             definitions[difference.kind].append(difference.item)
@@ -72,7 +89,7 @@ class BrokerAdmin:
         self._endpoint.request(f"/api/{path}", method, data, CHANGE_TIMEOUT_SECONDS)
 
     def remove(self, changes: Iterable[Difference]) -> None:
-        """Remove these permissions, and each user who then has none in any virtual host."""
+        """Delete the given permissions, and each user that is left without permissions in any virtual host."""
         for difference in changes:
             vhost, user = (quote(difference.item[name], safe="") for name in ("vhost", "user"))
             self._send_change(f"permissions/{vhost}/{user}", "DELETE")

@@ -1,8 +1,9 @@
-"""ports.Broker over AMQP 0-9-1.
+"""The `Broker` implementation for AMQP 0-9-1.
 
-There are two connections: a broker that is short of memory or disk blocks every connection that publishes, but not
-those that only consume. This module keeps the wanted topology, consumers and reply queue, and restores them on every
-new connection. Each connection gets a new reply queue, because the old one ends with its connection."""
+Publishing and consuming use separate connections, because a memory or disk alarm blocks every connection that
+publishes, but not consume-only connections. The desired topology, the consumers and the reply queue are restored on
+every new connection. The reply queue is exclusive to its connection, so each connection gets a new one.
+"""
 
 import asyncio
 import logging
@@ -54,7 +55,14 @@ logger = logging.getLogger(__name__)
 
 
 class ReplyQueue:
-    """The reply queue of one instance. `lost` is called after the handler was told that the queue is gone."""
+    """The exclusive reply queue of one instance.
+
+    Args:
+        service: The service name.
+        instance: The instance ID.
+        handler: Receives the replies.
+        on_lost: Called when the queue is lost, after `handler` has been notified.
+    """
 
     def __init__(self, service: str, instance: str, handler: ReplyHandler, on_lost: Callable[[], None]) -> None:
         self.handler = handler
@@ -65,7 +73,13 @@ class ReplyQueue:
         self._on_lost = on_lost
 
     async def open(self, connection: FastConnection, declarer: TopologyDeclarer) -> None:
-        """Raises ConnectionError if the broker refuses the queue; ChannelClosedError, TimeoutError."""
+        """Declare a new reply queue on `connection` and start consuming it.
+
+        Raises:
+            ConnectionError: The broker rejected the declaration.
+            ChannelClosedError: The channel or connection was closed.
+            TimeoutError: The broker did not respond.
+        """
         epoch = secrets.token_hex(4)
         reply_topology = topology.reply_queue_topology(self._service, self._instance, epoch)
         errors = await declarer.declare_all(reply_topology)
@@ -84,7 +98,7 @@ class ReplyQueue:
         self.routing_key = topology.reply_routing_key(self._service, self._instance, epoch)
 
     def mark_lost(self) -> None:
-        """Tell the handler that the queue is gone. Idempotent."""
+        """Notify the handler that the queue is lost. Calling this again has no effect."""
         if not self.routing_key:
             return
         self.routing_key = ""
@@ -93,9 +107,14 @@ class ReplyQueue:
 
 
 def detect_priority_support(server_properties: Mapping[str, object]) -> PrioritySupport:
-    """The priorities of quorum queues: strict since 4.3, two levels since 4.0, none before (RabbitMQ's guide on quorum
-    queues, and the release notes of 4.0 and 4.3). meshq expects none of an unknown version or product. `server_properties` has the
-    properties that the server sends first on a connection."""
+    """Return the priority support of the broker's quorum queues, based on its version.
+
+    Priorities are strict since RabbitMQ 4.3, have two levels since 4.0, and are ignored before that (see RabbitMQ's
+    quorum queue guide and the release notes of 4.0 and 4.3). An unknown version or product is assumed to ignore them.
+
+    Args:
+        server_properties: The server properties from the AMQP handshake.
+    """
     version_match = re.match(r"(\d+)\.(\d+)", _to_text(server_properties.get("version")))
     if version_match is None or _to_text(server_properties.get("product")) != "RabbitMQ":
         return PrioritySupport.IGNORED
@@ -110,21 +129,35 @@ def _to_text(value: object) -> str:
 
 
 RETRY_INTERVAL_SECONDS = 5.0
-"""Seconds between attempts to declare or consume something that the broker refused."""
+"""Interval between retries of a declaration or consumer that the broker rejected."""
 QUEUE_CHECK_INTERVAL_SECONDS = 10.0
-"""Seconds between checks that the consumed queues still exist. When a quorum queue is deleted soon after its
-declaration, the broker does not always cancel its consumers (seen a dozen times in 25 deletions under load, with three
-nodes of 3.10)."""
+"""Interval between checks that the consumed queues still exist. When a quorum queue is deleted soon after its
+declaration, the broker does not always cancel its consumers (observed in 12 of 25 deletions under load, on a three-node
+RabbitMQ 3.10 cluster).
+"""
 QUEUES_PER_STATS_CHANNEL, MAX_STATS_CHANNELS = 50, 8
-"""The broker answers the requests of one channel in turn, so the figures of many queues are fetched over several
-channels."""
+"""The broker serves the requests of one channel sequentially, so the statistics of many queues are fetched over several
+channels.
+"""
 STATS_TIMEOUT_SECONDS = 30.0
-"""After this many seconds no further queue is asked, and the remaining figures are unknown. One queue without a leader
-takes half of this time."""
+"""Time after which no further queues are queried and their statistics are reported as unknown. One queue without a
+leader uses up half of this time.
+"""
 
 
 class AmqpBroker:
-    """`name` appears in the broker's own tools: the service and the instance."""
+    """A `Broker` for RabbitMQ, with one connection for publishing and one for consuming.
+
+    Args:
+        url: The AMQP URL, which may list several hosts.
+        name: The client name shown in the broker's management tools: the service and the instance.
+        clock: The clock for timeouts and message timestamps.
+        tls: Returns the TLS context for an amqps URL; called for every connection.
+        password: Returns the password; called for every connection. Defaults to the password in the URL.
+
+    Raises:
+        ValueError: The URL is invalid.
+    """
 
     def __init__(
         self,
@@ -135,7 +168,6 @@ class AmqpBroker:
         tls: Callable[[], ssl.SSLContext] | None = None,
         password: Callable[[], str] | None = None,
     ) -> None:
-        """`tls` and `password` are called for every connection. Without `password`, the password in the URL is used."""
         self._url = amqp_url.parse_amqp_url(url)
         get_password = password or (lambda: self._url.password)
         self.user = self._url.user
@@ -151,13 +183,12 @@ class AmqpBroker:
         self._topology_lock = asyncio.Lock()
         """Held while queues are declared or deleted."""
         self._declared: Topology | None = None
-        """The topology that is known to exist on the broker. It is declared again if the wanted one differs."""
+        """The topology that is known to exist on the broker. It is redeclared if the desired topology differs."""
         self._declare_attempted = asyncio.Event()
         """Set after each attempt to declare the topology."""
         self.priority_support: PrioritySupport | None = None
-        """None before the first connection."""
         self._browsers: dict[str, QueueBrowser] = {}
-        """Queue -> its readers on the present connection."""
+        """The browsers on the current connection, by queue name."""
         self._subscriptions = ConsumerManager(name, self.user, self._desired, self._changed)
         self._reply_queue: ReplyQueue | None = None
         self._topology_errors: list[str] = []
@@ -190,7 +221,10 @@ class AmqpBroker:
     def state(self) -> BrokerState:
         publish_error, consume_error = self._publish_connection.error, self._consume_connection.error
         if self._publisher.blocked:
-            publish_error = "the broker blocks publishers because it is short of memory or disk (rabbitmq-diagnostics alarms shows which)"
+            publish_error = (
+                "the broker blocks publishers because it is low on memory or disk space "
+                "(see rabbitmq-diagnostics alarms)"
+            )
         error = publish_error or consume_error or "; ".join(self._topology_errors)
         return BrokerState(self._publisher.can_publish, not consume_error, error)
 
@@ -198,7 +232,7 @@ class AmqpBroker:
         self._state_callbacks.append(callback)
 
     def abort_connections(self) -> None:
-        """Drop both connections as if the network had failed. They are opened again."""
+        """Abort both connections as if the network had failed. They reconnect automatically."""
         self._publish_connection.abort()
         self._consume_connection.abort()
 
@@ -238,7 +272,7 @@ class AmqpBroker:
         connection.add_on_connection_blocked_callback(lambda *_: self._set_blocked(True))
         connection.add_on_connection_unblocked_callback(lambda *_: self._set_blocked(False))
         await self._wait_for_exchanges(connection)
-        external_task = self._tasks.start(self._run_external_publisher(connection), f"{self._name} publish outside")
+        external_task = self._tasks.start(self._run_external_publisher(connection), f"{self._name} external publisher")
         try:
             await self._run_mesh_publisher(connection)
         finally:
@@ -257,12 +291,13 @@ class AmqpBroker:
                 if error.code == 0:
                     raise
                 self._notify_state()
-                if error.code == NOT_FOUND:  # an exchange is gone: the next session waits until it is declared again
+                if error.code == NOT_FOUND:  # an exchange is missing: the next session waits until it is redeclared
                     raise ConnectionError(error.text) from error
             except TimeoutError:
                 if self._reply_queue is not None:
                     self._reply_queue.handler.on_sends_lost()
-                self._publish_connection.abort()  # the broker does not read from this connection, so it would not read a goodbye either
+                # The broker has stopped reading this connection, so a graceful close would hang.
+                self._publish_connection.abort()
                 raise
 
     async def _run_external_publisher(self, connection: FastConnection) -> None:
@@ -272,15 +307,17 @@ class AmqpBroker:
             self._publish_connection.abort()
 
     def _on_publish_rejected(self, error: ChannelClosedError) -> None:
-        """The broker refuses a message by closing its channel. All messages in flight on that channel are lost."""
-        logger.error("%s: the publishing channel was lost: %s", self._name, error)
+        """Handle a channel that the broker closed to reject a message. Its messages in flight are lost."""
+        logger.error("%s: the broker closed the publishing channel: %s", self._name, error)
         self._size_probe.update_limit_from_error(error)
         if self._reply_queue is not None:
             self._notify_rejected(error, self._reply_queue.handler)
 
     async def _wait_for_exchanges(self, connection: FastConnection) -> None:
-        """Wait until the consuming session has declared the exchanges. If a message is published to a missing exchange,
-        the channel closes and loses all messages on their way."""
+        """Wait until the consuming session has declared the exchanges.
+
+        Publishing to a missing exchange would close the channel and lose all of its messages in flight.
+        """
         declarer = TopologyDeclarer(connection, self.user)
         has_waited = False
         while True:
@@ -310,7 +347,7 @@ class AmqpBroker:
             logging.WARNING if blocked else logging.INFO,
             "%s: publishing %s by the broker",
             self._name,
-            "blocked" if blocked else "allowed again",
+            "blocked" if blocked else "unblocked",
         )
         self._notify_state()
 
@@ -323,8 +360,11 @@ class AmqpBroker:
             await waiter
 
     async def undeclare(self, topology: Topology) -> None:
-        """A queue stays if another declaration still needs it. This method takes up to a few seconds: messages that are
-        still on their way to a queue keep it alive."""
+        """Remove bindings and queues, except those that another declaration still needs.
+
+        This can take a few seconds, because it waits for messages in transit, which prevent the deletion of their
+        queue.
+        """
         removed = self._desired.remove(topology)
         connection = self._consume_connection.connection
         if connection is None:
@@ -332,18 +372,18 @@ class AmqpBroker:
         declarer = TopologyDeclarer(connection, self.user)
         try:
             async with self._topology_lock:
-                self._declared = None  # otherwise, declaring the same parts again would look like no change
-                self._changed.set()  # clears the faults of the withdrawn parts
+                self._declared = None  # otherwise a later declaration of the same parts would be skipped
+                self._changed.set()  # clears the errors of the removed parts
                 errors = await declarer.unbind_all(subtract(removed, self._desired.combined))
             for queue in await amqp_topology.find_idle_queues(declarer, [queue.name for queue in removed.queues]):
                 async with self._topology_lock:
                     if all(queue != desired_queue.name for desired_queue in self._desired.combined.queues):
                         errors += await amqp_topology.delete_queue_if_empty(connection, queue, self.user)
         except (ChannelClosedError, TimeoutError) as error:
-            errors = [str(error) or "the broker does not answer"]
+            errors = [str(error) or "the broker did not respond"]
         declarer.close()
         for reason in errors:
-            logger.warning("%s: queues that are not needed any more were not deleted: %s", self._name, reason)
+            logger.warning("%s: failed to delete unused queues: %s", self._name, reason)
 
     def forget_topology(self, topology: Topology) -> None:
         self._desired.remove(topology)
@@ -363,7 +403,6 @@ class AmqpBroker:
         offset: int | str | None = None,
         in_order: bool = False,
     ) -> ConsumerHandle:
-        """Raises ValueError for an invalid offset."""
         start = None if offset is None else parse_offset(offset)
         subscription = ChannelSubscription(queue, prefetch, on_delivery, start, in_order, self._changed)
         self._subscriptions.add(subscription)
@@ -404,7 +443,7 @@ class AmqpBroker:
                     self._declared = None if errors else desired
                 if self._reply_queue is not None and not self._reply_queue.routing_key:
                     await self._reply_queue.open(connection, declarer)
-                    self._last_notified_state = None  # the new reply queue is news for callers too
+                    self._last_notified_state = None  # force a notification: callers wait for the new reply queue
                 consume_errors = await self._subscriptions.consume_all(connection)
                 if consume_errors:
                     self._declared = None
@@ -434,7 +473,7 @@ class AmqpBroker:
         self._notify_state()
 
     async def stats(self, queues: Sequence[str]) -> list[QueueStats]:
-        """The numbers of ready messages and of consumers. AMQP tells no more; the management API does."""
+        """Return the ready message and consumer counts. Other statistics require the management API."""
         connection = self._consume_connection.connection
         if connection is None:
             return []

@@ -1,16 +1,17 @@
-"""Reads the messages of a queue, and puts each back in its place.
+"""Reads messages from a queue and returns each to its original position.
 
-The messages are consumed, because no other way keeps their order. When a channel closes, RabbitMQ 3.10 and 4.0 return
-the messages of its consumers, consumer by consumer and oldest first. Other ways were tried: a nack of more than 32
-messages shuffles them on 3.10; Basic.Get shuffles them on both versions, and on 3.10 it even returned acknowledged
-messages if the channel closed at once.
+The messages are consumed and then released by closing the channel, because only that preserves their order: RabbitMQ
+3.10 and 4.0 then requeue them consumer by consumer, oldest first. The alternatives do not work. On 3.10, a nack of more
+than 32 messages reorders them. Basic.Get reorders them on both versions, and on 3.10 it even requeued acknowledged
+messages if the channel closed immediately.
 
-The broker delivers returned messages before all others, but behind messages that were returned earlier. So before a
-channel closes it fetches those too, up to a limit. For the same reason all readers of a queue share one channel, which
-closes with the last reader.
+The broker delivers requeued messages before all others, but after messages that were requeued earlier. So before a
+channel closes, it also fetches those earlier messages, up to a limit. For the same reason, all readers of a queue share
+one channel, which closes when the last reader finishes.
 
-The broker does not tell a consumer that its queue is empty, so this code asks for the queue's length. During an
-election the broker answers "empty, no consumer". That is known to be wrong, because this code consumes the queue."""
+AMQP does not notify a consumer that its queue is empty, so this module polls the queue length. During a leader election
+the broker reports zero messages and zero consumers. That result is ignored, because this module is itself a consumer.
+"""
 
 import asyncio
 from contextlib import suppress
@@ -24,22 +25,24 @@ from meshq.interfaces import BrokerUnavailableError, BrowseResult
 from meshq.tasks import wait_for_event
 
 MAX_BROWSE_BYTES = 64 * 2**20
-"""The most bytes that one reader keeps here. Messages beyond that are not read."""
+"""Maximum total body size that one reader holds in memory. Further messages are not read."""
 INITIAL_BATCH_SIZE = 16
 MAX_BATCH_SIZE = 1000
-"""The most messages to consume at once. The first batch is small, and shows how large the messages are. A quorum queue
-gives a consumer 2,000 at most."""
+"""Maximum number of messages per consumer. The first batch is small, to measure the message size. A quorum queue
+delivers at most 2,000 unacknowledged messages to a consumer.
+"""
 MAX_REQUEUED_TO_FETCH = 10_000
-"""The most messages that are fetched only to keep the order. If more were returned earlier, the released messages go
-behind them."""
+"""Maximum number of previously requeued messages that are fetched only to preserve the order. If there are more, the
+released messages end up behind the remainder.
+"""
 DELIVERY_GRACE_SECONDS = 0.1
-"""If a queue has no ready message, none is on its way after this many seconds."""
+"""Time after which no delivery is assumed to be in transit from a queue that has no ready messages."""
 RELEASE_DELAY_SECONDS = 1.0
-"""Seconds in which other readers of the queue may release their messages too, so that all return in order."""
+"""Time to wait for other readers of the queue to release their messages, so that all are requeued in order."""
 
 
 class QueueBrowser:
-    """All readers of one queue on one connection."""
+    """Browses one queue on one connection, for any number of concurrent readers."""
 
     def __init__(self, connection: FastConnection, queue: str, user: str) -> None:
         self._connection = connection
@@ -50,7 +53,7 @@ class QueueBrowser:
         self._browse_channel: _BrowseChannel | None = None
 
     async def browse(self, max_messages: int) -> BrowseResult:
-        """See ports.Broker."""
+        """Read up to `max_messages` messages, as described in `Broker.browse`."""
         async with self._lock:
             try:
                 if self._browse_channel is None or not self._browse_channel.is_open:
@@ -62,7 +65,8 @@ class QueueBrowser:
                     self._batches.append(batch)
             except TimeoutError:
                 raise BrokerUnavailableError(
-                    f"queue {self._queue} does not answer: is a majority of its members running (rabbitmq-queues quorum_status)?"
+                    f"queue {self._queue} did not respond: check that a majority of its members is running "
+                    "(rabbitmq-queues quorum_status)"
                 ) from None
             except ChannelClosedError as error:
                 raise BrokerUnavailableError(
@@ -88,12 +92,12 @@ class QueueBrowser:
 
 
 class _BrowsedBatch:
-    """The messages of one reader."""
+    """The messages fetched for one reader."""
 
     def __init__(self, browse_channel: "_BrowseChannel") -> None:
         self.deliveries: list[AmqpDelivery] = []
         self.unsettled: dict[int, None] = {}
-        """Delivery tags in order, including those of messages that were not read."""
+        """The unsettled delivery tags in order, including those of messages beyond `MAX_BROWSE_BYTES`."""
         self.released = False
         self._browse_channel = browse_channel
 
@@ -107,14 +111,14 @@ class _BrowsedBatch:
             self._browse_channel.settle(tag, requeue)
 
     def requeue_unsettled(self) -> None:
-        """Return the unsettled messages. Those of other readers will go behind them."""
+        """Requeue the unsettled messages. Messages of other readers are requeued behind them."""
         if self._browse_channel.is_open:
             for tag in self.unsettled:
                 self._browse_channel.settle(tag, requeue=True)
 
 
 class _BrowseChannel:
-    """The channel that holds messages of one queue."""
+    """The channel that holds the unacknowledged messages of a browsed queue."""
 
     def __init__(self, connection: FastConnection, channel: Channel, queue: str) -> None:
         self._connection = connection
@@ -123,15 +127,14 @@ class _BrowseChannel:
         self._ack_batcher = AckBatcher(connection, channel)
         self._consumer_count = 0
         self._unsettled_count = 0
-        """Unsettled deliveries."""
         self._delivered_count = 0
-        """Deliveries to the present consumer."""
+        """The number of deliveries to the current consumer."""
         self._batch: _BrowsedBatch | None = None
-        """The reader that gets the deliveries. With None they are only held."""
+        """The batch that receives deliveries. If it is None, deliveries are only held unacknowledged."""
         self._bytes = 0
         self._largest_body_bytes = 1
         self._last_was_redelivered = False
-        """The last delivery had been returned before, so more such messages may follow."""
+        """Whether the latest delivery was a requeued message, in which case more of them may follow."""
         self._delivery_event = asyncio.Event()
         self._acknowledged = False
         self._closing = False
@@ -150,7 +153,15 @@ class _BrowseChannel:
             self._ack_batcher.ack(tag)
 
     async def fetch(self, max_messages: int) -> tuple[_BrowsedBatch, int]:
-        """The messages, and how many more the queue has. A missing queue has none. Raises ChannelClosedError, TimeoutError."""
+        """Fetch up to `max_messages` messages. A queue that does not exist is treated as empty.
+
+        Returns:
+            The batch, and the number of further messages in the queue.
+
+        Raises:
+            ChannelClosedError: The channel or connection was closed.
+            TimeoutError: The queue did not respond.
+        """
         self._batch = batch = _BrowsedBatch(self)
         self._bytes = fetched = 0
         remaining, batch_size = 1, min(INITIAL_BATCH_SIZE, max_messages)
@@ -168,7 +179,7 @@ class _BrowseChannel:
         return batch, remaining + fetched - len(batch.deliveries)
 
     async def close(self) -> None:
-        """Return everything. When this method ends the queue has all messages again, unless the broker is away."""
+        """Close the channel and wait until its messages are back in the queue, unless the broker is unavailable."""
         with suppress(ChannelClosedError, TimeoutError):
             if self._acknowledged:
                 await self._wait_for_acknowledgements()
@@ -186,13 +197,14 @@ class _BrowseChannel:
         self._channel.close()
 
     async def _wait_for_acknowledgements(self) -> None:
-        """Wait until the queue has all acknowledgements.
+        """Wait until the queue has received all acknowledgements.
 
-        A channel sends a quorum queue 32 commands ahead and keeps the rest. When the channel closes, it forgets the
-        rest: of 200 scattered acknowledgements, 167 were lost (3.10.8 and 4.0). The start and the end of a consumer are
-        answered after the earlier commands, and meanwhile the channel sends the rest. So when a second consumer has
-        ended, the queue has everything. Each of these consumers may get a message, which returns when the channel
-        closes."""
+        A channel sends at most 32 unconfirmed commands to a quorum queue and buffers the rest. Closing the channel
+        discards that buffer: 167 of 200 non-contiguous acknowledgements were lost in a test (RabbitMQ 3.10.8 and 4.0).
+        The broker responds to Basic.Consume and Basic.Cancel only after the earlier commands, and the channel drains
+        its buffer meanwhile. So once two consumers have been started and cancelled, the queue has received everything.
+        Each of them may receive a message, which is requeued when the channel closes.
+        """
         self._ack_batcher.flush()
         for _ in range(2):
             await self._consume(1)
@@ -204,8 +216,10 @@ class _BrowseChannel:
             fetched += self._delivered_count
 
     async def _wait_for_consumer_removal(self, consumer_count: int) -> None:
-        """Wait until the queue knows that the channel has closed. Until then the holder of a message of a quorum queue
-        counts as a consumer."""
+        """Wait until the queue has processed the channel's closure.
+
+        Until then, a quorum queue counts a channel with unacknowledged messages as a consumer.
+        """
         channel = await Channel.open(self._connection)
         try:
             for _ in range(20):
@@ -216,9 +230,9 @@ class _BrowseChannel:
             channel.close()
 
     async def _consume(self, max_messages: int) -> int:
-        """Take up to `max_messages` messages with a new consumer. Returns the number of messages left in the queue."""
+        """Fetch up to `max_messages` messages with a new consumer. Return the number left in the queue."""
         self._delivered_count = 0
-        tag = f"meshq-look-{self._consumer_count:06}"  # consumers return their messages in the order of their names
+        tag = f"meshq-look-{self._consumer_count:06}"  # the broker requeues messages in consumer tag order
         self._consumer_count += 1
         await self._channel.call(self._channel.inner.basic_qos, prefetch_count=max_messages)
         await self._channel.consume(self._queue, consumer_tag=tag)

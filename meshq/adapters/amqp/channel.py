@@ -1,7 +1,7 @@
-"""A pika channel whose operations can be awaited. Each ends with its answer, with the end of the channel, or after a
-timeout.
+"""Awaitable wrappers for pika channels, with and without publisher confirms.
 
-A channel with publisher confirms also tracks the unconfirmed messages, and reports the outcome of each."""
+Each operation completes with the broker's response, or fails when the channel closes or the operation times out.
+"""
 
 import asyncio
 from collections.abc import Callable
@@ -20,11 +20,13 @@ from meshq.tasks import noop, resolve_future
 T = TypeVar("T")
 
 OPERATION_TIMEOUT = 15.0
-"""Seconds. When a quorum queue is declared, a majority of its members must start, and maybe elect a leader."""
+"""Timeout of a channel operation, in seconds. Declaring a quorum queue can be slow: a majority of its members must
+start, and may have to elect a leader.
+"""
 
 
 class ChannelClosedError(Exception):
-    """The broker closed the channel with an AMQP code (404, 403, 405, 406), or the connection ended (code 0)."""
+    """The broker closed the channel with an AMQP reply code (403 to 406), or the connection ended (code 0)."""
 
     def __init__(self, code: int, text: str) -> None:
         super().__init__(f"{code} {text}" if code else text)
@@ -33,17 +35,23 @@ class ChannelClosedError(Exception):
 
 
 class Channel:
+    """A pika channel with awaitable operations.
+
+    Operations raise `ChannelClosedError` if the channel closes, and `TimeoutError` after `OPERATION_TIMEOUT`.
+    """
+
     def __init__(self, inner: PikaChannel) -> None:
         self.inner = inner
         self.number: int = inner.channel_number
         self.closed: asyncio.Future[ChannelClosedError] = asyncio.get_running_loop().create_future()
         self.on_closed_by_broker: Callable[[], None] = lambda: None
-        """Called at once when the broker closes the channel. A later write to it would cost the connection."""
+        """Called synchronously when the broker closes the channel. Writing to a closed channel is a connection error.
+        """
         inner.add_on_close_callback(self._on_close)
 
     @classmethod
     async def open(cls, connection: FastConnection) -> "Channel":
-        """Raises ChannelClosedError, TimeoutError."""
+        """Open a new channel on `connection`."""
         opened: asyncio.Future[PikaChannel] = asyncio.get_running_loop().create_future()
         try:
             inner = connection.channel(on_open_callback=partial(resolve_future, opened))
@@ -54,7 +62,7 @@ class Channel:
         return channel
 
     async def call(self, operation: Callable[..., Any], **arguments: Any) -> Any:
-        """Run an operation of the inner channel and return the broker's answer. Raises ChannelClosedError, TimeoutError."""
+        """Call a method of the pika channel `inner`, and return the broker's response."""
         future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         try:
             operation(callback=partial(resolve_future, future), **arguments)
@@ -63,11 +71,15 @@ class Channel:
         return await self._wait(future)
 
     async def consume(self, queue: str, **arguments: Any) -> None:
-        """Start a consumer. Its deliveries go to FastConnection.on_deliver. Raises like `call`."""
+        """Start a consumer. Its deliveries are passed to `FastConnection.on_deliver`."""
         await self.call(self.inner.basic_consume, queue=queue, on_message_callback=noop, **arguments)
 
     async def get_queue_counts(self, queue: str) -> tuple[int, int]:
-        """(ready messages, consumers). Raises ChannelClosedError with code 404 if the queue does not exist."""
+        """Return the queue's (ready messages, consumers) counts.
+
+        Raises:
+            ChannelClosedError: The channel closed; the code is 404 if the queue does not exist.
+        """
         declare_ok = await self.call(self.inner.queue_declare, queue=queue, passive=True)
         return declare_ok.method.message_count, declare_ok.method.consumer_count
 
@@ -96,26 +108,34 @@ class Channel:
 
 
 class UnconfirmedMessage(NamedTuple):
+    """A published message that awaits its publisher confirm."""
+
     publication: Publication
     on_done: Callable[[PublishOutcome], None]
     sent_at: float
     returned: bool = False
-    """No queue took the message. The broker still confirms it."""
+    """Whether the broker returned the message as unroutable. It still confirms such a message."""
 
 
 ConfirmBatchCallback = Callable[["ConfirmedChannel", list[UnconfirmedMessage], bool], None]
 
 
 class ConfirmedChannel:
-    """`on_confirm` gets the messages that the broker confirmed (True) or refused (False) in one frame: at least one,
-    the oldest first."""
+    """A channel with publisher confirms that tracks its unconfirmed messages.
+
+    Args:
+        connection: The channel's connection.
+        channel: A channel in confirm mode.
+        on_confirm: Called for each confirm frame with this channel, the messages that the frame covers (at least one,
+            oldest first), and True for an ack or False for a nack.
+    """
 
     def __init__(self, connection: FastConnection, channel: Channel, on_confirm: ConfirmBatchCallback) -> None:
         self.number = channel.number
         self.closed = channel.closed
         self.close = channel.close
         self.unconfirmed: dict[int, UnconfirmedMessage] = {}
-        """Delivery tag -> message, the oldest first."""
+        """Unconfirmed messages by delivery tag, oldest first."""
         self._tag = 0
         self._last_returned_tag = 0
         self._on_confirm = on_confirm
@@ -126,27 +146,30 @@ class ConfirmedChannel:
     async def open(
         cls, connection: FastConnection, on_confirm: ConfirmBatchCallback, on_closed_by_broker: Callable[[], None]
     ) -> "ConfirmedChannel":
-        """Raises ChannelClosedError, TimeoutError."""
+        """Open a channel and enable publisher confirms. Errors are those of `Channel` operations."""
         channel = await Channel.open(connection)
         channel.on_closed_by_broker = on_closed_by_broker
         await channel.call(channel.inner.confirm_delivery, ack_nack_callback=lambda _: None)
         return cls(connection, channel, on_confirm)
 
     def track(self, message: UnconfirmedMessage) -> None:
-        """Call this for each message on this channel, in order."""
+        """Track a published message. Must be called for every message on this channel, in publishing order."""
         self._tag += 1
         self.unconfirmed[self._tag] = message
 
     def pop_overdue(self, sent_before: float) -> list[UnconfirmedMessage]:
-        """Forget the messages that were written before that time, and return them."""
+        """Stop tracking the messages that were sent before the monotonic time `sent_before`, and return them."""
         overdue = list(takewhile(lambda entry: entry[1].sent_at < sent_before, self.unconfirmed.items()))
         for tag, _ in overdue:
             del self.unconfirmed[tag]
         return [message for _, message in overdue]
 
     def _on_return(self, method: bytes, header: bytes) -> None:
-        """Messages come back in the order in which they were sent, so the search continues where the last one ended.
-        The id alone is not enough: a message, its dead letter and its result share it."""
+        """Mark the message of a Basic.Return as unroutable.
+
+        Messages are returned in publishing order, so the search resumes after the previous match. The destination is
+        compared too, because a message, its dead letter and its result have the same ID.
+        """
         message_id, destination = frames.parse_header(header).message_id, frames.parse_return(method)
         for tag in range(max(self._last_returned_tag + 1, next(iter(self.unconfirmed), 1)), self._tag + 1):
             message = self.unconfirmed.get(tag)

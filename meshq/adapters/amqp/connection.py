@@ -1,17 +1,19 @@
-"""One AMQP connection: pika's, without pika's codec on the hot path.
+"""An AMQP connection that extends pika's, and bypasses pika's codec on the hot path.
 
-pika logs in, negotiates, sends heartbeats and runs every channel operation. This module changes four
-things of pika's AsyncioConnection. tests/unit/adapters/amqp/test_connection.py fails if a new release of pika moves what they
-rely on:
+pika handles authentication, negotiation, heartbeats and all channel operations. This module changes four aspects of its
+`AsyncioConnection`. tests/unit/adapters/amqp/test_connection.py fails if a pika release changes the internals that they
+rely on.
 
-- The event loop opens the socket, and its transport carries the stream. pika's transport reads 4 KiB at a time and
-  needs one send for each frame, and pika's attempt to connect may go on after it was aborted.
-- `_on_data_available` cuts the stream into frames and reads those of the hot path itself: deliveries, returned messages
-  and publisher confirms. It hands all other frames to pika.
-- Frames of pika and of meshq go through one buffer, which is written once per loop turn. So they keep their order.
-- A silent broker is noticed after the heartbeat's time, not after up to three times that.
+- The event loop opens the socket and provides the transport. pika's transport reads 4 KiB at a time and makes one
+  system call per frame, and its connection attempt may continue after it is aborted.
+- `_on_data_available` splits the stream into frames and parses deliveries, returned messages and publisher confirms
+  itself. It passes all other frames to pika.
+- pika's and meshq's frames share one write buffer, which preserves their order and is flushed once per event loop
+  iteration.
+- An unresponsive broker is detected after one heartbeat timeout instead of up to three.
 
-An exception in a callback would close the connection for all its users. So every callback runs in `call_logging_errors`."""
+An exception in a callback would close the connection for all of its users, so callbacks run in `call_logging_errors`.
+"""
 
 import asyncio
 import logging
@@ -31,18 +33,19 @@ from meshq.tasks import call_logging_errors, resolve_future, wait_for_event
 logger = logging.getLogger(__name__)
 
 CONNECT_TIMEOUT, LOGIN_TIMEOUT = 5.0, 10.0
-"""Seconds for TCP and TLS, and then for the AMQP handshake: RabbitMQ's own `ssl_handshake_timeout` and
-`handshake_timeout`."""
+"""Timeouts in seconds for the TCP and TLS handshakes, and for the AMQP handshake. They match RabbitMQ's
+`ssl_handshake_timeout` and `handshake_timeout`.
+"""
 WRITE_HIGH_WATER_BYTES = 8 * 2**20
-"""`is_writable` is false while more bytes than this wait for the socket: two of the largest messages. pika itself has no
-limit."""
+"""Write buffer size above which `is_writable` is false: enough for two maximum-size messages. pika itself has no limit.
+"""
 
 DeliverCallback = Callable[[int, bool, bytes, bytes, bytes, bytes], None]
-"""(delivery tag, redelivered, header payload, body, exchange, routing key)"""
+"""Arguments: delivery tag, redelivered flag, content header payload, body, exchange and routing key."""
 ConfirmCallback = Callable[[int, bool, bool], None]
-"""(delivery tag, multiple, positive)"""
+"""Arguments: delivery tag, `multiple` flag, and True for an ack or False for a nack."""
 ReturnCallback = Callable[[bytes, bytes], None]
-"""(method payload, header payload)"""
+"""Arguments: the payloads of the method frame and of the content header frame."""
 
 
 @dataclass(slots=True, eq=False)
@@ -56,7 +59,7 @@ class _PartialMessage:
 
 
 class _StreamProtocol(asyncio.Protocol):
-    """The event loop's transport behind the interface that pika expects."""
+    """Adapts the event loop's transport to the interface that pika expects."""
 
     def __init__(self, connection: "FastConnection") -> None:
         self._connection = connection
@@ -74,7 +77,7 @@ class _StreamProtocol(asyncio.Protocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         if error is None and self._connection._error is None and not self._connection._got_eof:
-            error = ConnectionAbortedError("the connection was cut")  # pika asserts that there is a reason
+            error = ConnectionAbortedError("the connection was aborted")  # pika asserts that there is a reason
         self._connection._proto_connection_lost(error)
 
     def pause_writing(self) -> None:
@@ -85,8 +88,11 @@ class _StreamProtocol(asyncio.Protocol):
 
 
 class _Heartbeat(HeartbeatChecker):
-    """The broker sends something at least every half heartbeat. This class counts seconds of silence, not the time
-    between two checks. So a process that stood still itself does not blame the broker."""
+    """A heartbeat checker that counts one-second intervals without incoming data.
+
+    The broker sends data at least twice per heartbeat timeout. Counting intervals instead of elapsed time avoids a
+    false timeout after this process was itself suspended.
+    """
 
     def _start_check_timer(self) -> None:
         self._check_interval = 1
@@ -98,7 +104,14 @@ class _Heartbeat(HeartbeatChecker):
 
 
 class FastConnection(AsyncioConnection):
-    """`open` makes one. `on_writable` is called whenever `is_writable` becomes true again."""
+    """A pika connection with a fast path for deliveries and confirms. Create one with `open`.
+
+    Attributes:
+        on_writable: Called whenever `is_writable` becomes true again.
+        on_confirm: Publisher confirm callbacks by channel number.
+        on_return: Returned message callbacks by channel number.
+        on_deliver: Delivery callbacks by channel number.
+    """
 
     def __init__(self, parameters: pika.ConnectionParameters) -> None:
         self.on_writable: Callable[[], None] = lambda: None
@@ -107,13 +120,13 @@ class FastConnection(AsyncioConnection):
         self.on_deliver: dict[int, DeliverCallback] = {}
         self._loop = asyncio.get_running_loop()
         self.closed: asyncio.Future[BaseException] = self._loop.create_future()
-        """Its result is the reason."""
+        """Resolves with the reason when the connection closes."""
         self._handshake_done = asyncio.Event()
         self._stream_buffer = b""
         self._write_buffer: list[bytes] = []
         self._write_buffer_bytes = 0
         self._writing_paused = False
-        """The transport accepts no more for now."""
+        """Whether the transport's write buffer is full."""
         self._partial_messages: dict[int, _PartialMessage] = {}
         super().__init__(
             parameters,
@@ -126,8 +139,14 @@ class FastConnection(AsyncioConnection):
 
     @classmethod
     async def open(cls, parameters: pika.ConnectionParameters) -> "FastConnection":
-        """Connect to the first address of the host that accepts, and log in. A failed or cancelled attempt leaves no
-        connection behind. Raises OSError (TimeoutError too) and pika's AMQPError."""
+        """Try the host's addresses in order, and log in on the first that accepts the connection.
+
+        A failed or cancelled attempt leaves no open socket.
+
+        Raises:
+            OSError: The connection failed or timed out.
+            pika.exceptions.AMQPError: The AMQP handshake failed.
+        """
         loop = asyncio.get_running_loop()
         *other_addresses, last_address = await loop.getaddrinfo(
             parameters.host, parameters.port, type=socket.SOCK_STREAM
@@ -173,7 +192,7 @@ class FastConnection(AsyncioConnection):
 
     @property
     def is_writable(self) -> bool:
-        """Whether there is room for more frames. `write` does not check."""
+        """Whether the write buffer has capacity for more frames. `write` does not check this."""
         return not self._writing_paused and self._write_buffer_bytes < WRITE_HIGH_WATER_BYTES
 
     def set_writing_paused(self, paused: bool) -> None:
@@ -182,7 +201,7 @@ class FastConnection(AsyncioConnection):
             call_logging_errors(self.on_writable)
 
     def write(self, data: bytes) -> None:
-        """Send whole frames, with the one write of this loop turn."""
+        """Buffer complete frames. The buffer is flushed once per event loop iteration."""
         self._adapter_emit_data(data)
         self._write_buffer_bytes += len(data)
         self.bytes_sent += len(data)
@@ -205,20 +224,18 @@ class FastConnection(AsyncioConnection):
         try:
             self._parse_frames(data_in)
         except Exception as error:
-            # Nobody can tell where the next frame begins, so the connection ends. If it was not open yet, the server
-            # may be no broker at all: `url.explain` says so.
+            # The frame boundaries are lost, so the connection must close. If it was not open yet, the server may not be
+            # an AMQP broker at all; `describe_connection_error` reports that case.
             if self.is_open:
-                logger.exception("the broker sent bytes that cannot be read")
+                logger.exception("received a malformed AMQP frame from the broker; closing the connection")
             self._stream_buffer = b""
             self._partial_messages.clear()
             if not (self.is_closed or self.is_closing):
-                self._terminate_stream(
-                    pika.exceptions.StreamLostError(f"the broker sent bytes that cannot be read: {error}")
-                )
+                self._terminate_stream(pika.exceptions.StreamLostError(f"received a malformed AMQP frame: {error}"))
 
     def _parse_frames(self, data_in: bytes) -> None:
         data = self._stream_buffer + data_in if self._stream_buffer else data_in
-        if data.startswith(b"A"):  # "AMQP" and four bytes: the server speaks another version, and pika explains that
+        if data.startswith(b"A"):  # "AMQP" plus four bytes: a protocol version mismatch, which pika reports
             self._stream_buffer = data if len(data) < 8 else b""
             if len(data) >= 8:
                 super()._on_data_available(data)
@@ -227,7 +244,7 @@ class FastConnection(AsyncioConnection):
         while (frame := frames.parse_frame(data, offset)) is not None:
             kind, channel, start, end = frame
             if data[end] != frames.FRAME_END:
-                raise pika.exceptions.InvalidFrameError("a frame does not end where its length says")
+                raise pika.exceptions.InvalidFrameError("the frame-end marker is missing")
             payload = data[start:end]
             if not (
                 self._handle_method_frame(channel, payload)
@@ -240,10 +257,10 @@ class FastConnection(AsyncioConnection):
             offset = end + 1
         self._stream_buffer = data[offset:]
         if frames.peek_frame_size(data, offset) > self.params.frame_max:
-            raise pika.exceptions.InvalidFrameError("a frame is larger than was agreed")
+            raise pika.exceptions.InvalidFrameError("the frame exceeds the negotiated frame_max")
 
     def _handle_content_frame(self, kind: int, channel: int, payload: bytes) -> bool:
-        """Handle a header or a body of the hot path. Returns false for all other frames."""
+        """Handle a content header or body frame on the hot path. Return False if pika must handle the frame."""
         content = self._partial_messages.get(channel)
         if content is None:
             return False
@@ -259,7 +276,7 @@ class FastConnection(AsyncioConnection):
         return True
 
     def _handle_method_frame(self, channel: int, payload: bytes) -> bool:
-        """Handle a method of the hot path. Returns false for all others."""
+        """Handle a method frame on the hot path. Return False if pika must handle the frame."""
         method = int.from_bytes(payload[:4], "big")
         if (method == frames.DELIVER and channel in self.on_deliver) or (
             method == frames.RETURN and channel in self.on_return
@@ -285,7 +302,10 @@ class FastConnection(AsyncioConnection):
 
 
 def forget_consumers(channel: Any) -> None:
-    """Keep pika from cancelling the consumers before it closes the channel. If a queue with a single active consumer
-    sees a cancellation, it turns to the next consumer before it has the unsettled messages back, and their order is
-    lost (RabbitMQ 3.10 and 4.0). If the channel just closes, the messages come back first."""
+    """Prevent pika from cancelling a channel's consumers before it closes the channel.
+
+    On a cancellation, a single-active-consumer queue activates the next consumer before it has requeued the unsettled
+    messages, which breaks their order (RabbitMQ 3.10 and 4.0). If the channel closes without a cancellation, the
+    messages are requeued first.
+    """
     channel._consumers.clear()

@@ -1,15 +1,4 @@
-"""Consumes one queue on a channel of its own, and checks who sent each message.
-
-RabbitMQ names the publisher of a message (`user_id`). That does not prove that this user may send to this queue:
-RabbitMQ checks the user's topic permissions only at the exchange to which the message is published. Every service may
-declare its own queues and exchanges, and may publish anything to a shared exchange. So a service can bypass the
-permissions in two ways: by a queue of its own whose dead letters go to the shared exchange, or by an exchange of its
-own that is bound to the shared one or has it as its alternate. No right in RabbitMQ prevents this (tried on 3.10 and
-4.0). But the message shows it: it was published to a foreign exchange, or has been in a foreign queue. The delay queues
-do not count as foreign.
-
-RabbitMQ 3 lets clients forge the list of queues that a message has been in (`x-death`). So there a service can hide an
-exchange of its own that leads into the delay queues. RabbitMQ 4 accepts no forged list."""
+"""Consumes one queue on a dedicated channel, and stops without disturbing message order or redelivery flags."""
 
 import asyncio
 from collections import deque
@@ -31,7 +20,7 @@ from meshq.tasks import resolve_future
 
 
 class DeliverySettler(Protocol):
-    """The consumer that received a delivery."""
+    """The consumer through which a delivery is acknowledged or requeued."""
 
     @property
     def is_open(self) -> bool: ...
@@ -49,7 +38,18 @@ _SETTLED = _Settled()
 
 
 class AmqpDelivery:
-    """`settler` is None if the delivery needs no acknowledgement."""
+    """A `Delivery` received over AMQP.
+
+    Args:
+        settler: The consumer that received the message; None if the message needs no acknowledgement.
+        queue: The source queue.
+        tag: The delivery tag.
+        redelivered: The AMQP redelivered flag.
+        header: The payload of the content header frame.
+        body: The message body.
+        exchange: The exchange to which the message was published.
+        key: The routing key with which it was published.
+    """
 
     __slots__ = (
         "_exchange",
@@ -130,61 +130,70 @@ class AmqpDelivery:
 
 
 ACK_LINGER_SECONDS = 1.0
-"""Seconds from the last acknowledgement until its channel closes. The channel tells a quorum queue of 32
-acknowledgements at a time. If it closes earlier, it loses the rest: closed at once after 300, it gave back 268
-acknowledged messages (3.10)."""
+"""Delay between the last acknowledgement and closing the channel. A channel forwards acknowledgements to a quorum queue
+32 at a time, and closing it discards the rest: closing immediately after 300 acknowledgements requeued 268 of the
+messages (RabbitMQ 3.10).
+"""
 COMMAND_WINDOW = 32
 """Unconfirmed commands that a channel sends to a quorum queue before it buffers the rest (RabbitMQ's
 `quorum_commands_soft_limit`)."""
 MAX_CANCEL_DELAY_SECONDS = 5.0
-"""The most seconds from stopping a consumer of calls to cancelling it, if calls keep coming without using up its
-prefetch."""
+"""Maximum delay between stopping and cancelling a call queue's consumer, if calls keep arriving without filling its
+prefetch window.
+"""
 QUIET_PERIOD_SECONDS = 0.25
-"""No call is on its way after this many seconds without a new one, if the broker has answered a request in between."""
+"""Time without deliveries after which no call is assumed to be in transit, provided that a round trip to the broker has
+also completed without a delivery.
+"""
 CONSUMER_STOP_TIMEOUT_SECONDS = MAX_CANCEL_DELAY_SECONDS + QUIET_PERIOD_SECONDS + ACK_LINGER_SECONDS + 2.0
-"""The most seconds until a responsive broker knows that a stopped consumer is gone."""
+"""Upper bound on the time until a responsive broker has removed a stopped consumer."""
 MIN_UNSETTLED_FOR_ACK_BATCHING = 64
-"""A consumer lets acknowledgements wait for each other while it has this many unsettled messages, and half of its
-prefetch. A quorum queue writes each frame of acknowledgements to the disks of all its members, which costs as much as
-delivering 50 messages."""
+"""Acknowledgements are delayed for batching only while a consumer has at least this many unsettled messages, and at
+least half of its prefetch count. A quorum queue writes each acknowledgement frame to disk on all of its members, which
+costs as much as delivering 50 messages.
+"""
 MAX_ACK_DELAY_SECONDS = 0.02
-"""The most seconds that an acknowledgement waits for others."""
+"""Maximum time that an acknowledgement is delayed for batching."""
 MAX_REDELIVERED_BYTES = 16 * 2**20
-"""The most bytes of calls that are kept until their consumer is cancelled."""
+"""Maximum total size of the redelivered calls that a stopped consumer holds until it is cancelled."""
 
 
 @dataclass(slots=True, eq=False)
 class _PendingCancel:
-    """The messages that reach a consumer of calls after it was stopped."""
+    """The state of a call queue's consumer between `stop` and its cancellation."""
 
     deadline: float
     done: "asyncio.Future[None]"
     cancelled: bool = False
-    """The cancellation was sent."""
+    """Whether Basic.Cancel has been sent."""
     tags: set[int] = field(default_factory=set)
     message_ids: set[str] = field(default_factory=set)
     redelivered: list[AmqpDelivery] = field(default_factory=list)
-    """Messages that came back after they were returned. No other consumer took them, so they would go round for
-    ever."""
+    """Messages that were returned to the queue and then delivered to this consumer again. No other consumer received
+    them, so returning them again would loop indefinitely.
+    """
     redelivered_bytes: int = 0
     deferred_settlements: list[tuple[int, bool]] = field(default_factory=list)
-    """(tag, requeue)"""
+    """The (delivery tag, requeue) pairs to settle after the cancellation."""
 
 
 class ChannelConsumer:
-    """One consumer on one channel. It ends with `channel.lost`, or with `cancelled` if the broker cancels it.
+    """A consumer on a dedicated channel.
 
-    `in_order`: the queue has a single active consumer. When RabbitMQ 3.10 or 4.0 sees a cancellation, it turns to the
-    next consumer even if messages are unsettled. So this consumer is never cancelled. Once its messages are settled the
-    channel closes, which returns the rest in order before the next consumer gets anything.
+    It ends when `channel.closed` resolves, or when the broker cancels it, which resolves `cancelled`. Three kinds of
+    queue need special handling:
 
-    A queue of calls: a call that is delivered a second time may have been started before, and is refused if that
-    matters. But a quorum queue marks messages in the same way if they were on their way to a consumer that is being
-    cancelled (RabbitMQ 3.10 and 4.0), and no client sees those. So this consumer is cancelled only when no message can
-    be on its way: after a stop it settles nothing more until its prefetch is used up.
-
-    A log: before 3.11 it sends a whole chunk even for a prefetch of one. So this consumer holds back the deliveries
-    beyond the prefetch."""
+    - Single-active-consumer queues (`in_order`). On a cancellation, RabbitMQ 3.10 and 4.0 activate the next consumer
+      even if messages are unsettled. So this consumer is never cancelled. Once its deliveries are settled it closes the
+      channel, which requeues the remaining messages in order before the next consumer receives any.
+    - Call queues. A redelivered call may already have been started, and is rejected if repeating it is unsafe. But a
+      quorum queue also sets the redelivered flag on messages that were in transit to a consumer during its
+      cancellation, although no client received them (RabbitMQ 3.10 and 4.0). So this consumer is cancelled only when no
+      message can be in transit: after `stop`, it leaves new deliveries unsettled until its prefetch window is full or
+      the queue is quiet.
+    - Streams. Before RabbitMQ 3.11, a stream delivers a whole chunk even with a prefetch count of 1. So this consumer
+      buffers the deliveries that exceed the prefetch count.
+    """
 
     def __init__(
         self,
@@ -201,26 +210,35 @@ class ChannelConsumer:
         self._loop = asyncio.get_running_loop()
         self._prefetch = 0
         self._last_delivery_at = 0.0
-        """When the last delivery came; at first, when the consumer began."""
+        """The event loop time of the latest delivery, or initially of the consumer's start."""
         self._pending_cancel: _PendingCancel | None = None
-        """Set between stop and cancellation."""
+        """Set between `stop` and the cancellation."""
         self._has_late_deliveries = False
         self._is_stream = False
         self._buffered: deque[AmqpDelivery] = deque()
-        """The deliveries of a log beyond the prefetch."""
+        """Stream deliveries that exceed the prefetch count."""
         self._consuming = False
         self._ack_batcher = AckBatcher(connection, channel)
         self._outstanding = 0
         self._stopped = False
         self._ended = False
-        """No more messages can come."""
+        """Whether no further deliveries can arrive."""
         self._closing = False
         self.cancelled: asyncio.Future[None] = self._loop.create_future()
         channel.inner.add_on_cancel_callback(lambda _: self.on_queue_deleted())
         connection.on_deliver[channel.number] = self._on_content
 
     async def start(self, prefetch: int, offset: Offset | None) -> None:
-        """Only a log has an `offset`. `stop` may be called meanwhile. Raises ChannelClosedError, TimeoutError."""
+        """Start consuming. `stop` may be called while this method is running.
+
+        Args:
+            prefetch: Maximum number of unsettled messages.
+            offset: The start position in a stream; None for a queue.
+
+        Raises:
+            ChannelClosedError: The broker rejected the consumer, or the connection closed.
+            TimeoutError: The broker did not respond.
+        """
         await self.channel.call(self.channel.inner.basic_qos, prefetch_count=prefetch)
         if self._stopped:
             return
@@ -236,8 +254,11 @@ class ChannelConsumer:
         return not self.channel.closed.done()
 
     def stop(self) -> None:
-        """Take only the deliveries that are on their way. The channel closes once all are settled. If they were
-        returned here, they would come back marked as redelivered, as if they might have started."""
+        """Stop consuming, and close the channel once all deliveries are settled.
+
+        Deliveries in transit are still passed on. Requeueing them would mark them as redelivered, as if their
+        processing might have started.
+        """
         if self._stopped or not self.is_open:
             return
         self._stopped = True
@@ -251,7 +272,7 @@ class ChannelConsumer:
             self._cancel()
 
     async def wait_stopped(self) -> None:
-        """After `stop`: wait for the cancellation, and until the queue knows the outcome of all settled messages."""
+        """Wait, after `stop`, until the consumer is cancelled and the queue has received all settlements."""
         if self._pending_cancel is not None:
             await asyncio.wait((self._pending_cancel.done, self.channel.closed), return_when=asyncio.FIRST_COMPLETED)
         if self.is_open:
@@ -259,8 +280,11 @@ class ChannelConsumer:
             await asyncio.sleep(ACK_LINGER_SECONDS if self._has_late_deliveries else self._ack_batcher.close_delay)
 
     def _cancel_when_quiet(self, *, just_delivered: bool = False) -> None:
-        """Cancel the consumer if no message is on its way. If that takes too long to find out, cancel it just after a
-        message came: the next one goes to another consumer, because the queue serves them in turn."""
+        """Cancel the consumer once no message is in transit.
+
+        If that cannot be established by the deadline, cancel right after a delivery. The queue dispatches round-robin,
+        so its next message goes to another consumer.
+        """
         pending_cancel = self._pending_cancel
         if pending_cancel is None or pending_cancel.cancelled:
             return
@@ -271,7 +295,7 @@ class ChannelConsumer:
             self._cancel()
         elif now < last_delivery_at + QUIET_PERIOD_SECONDS:
             self._loop.call_later(QUIET_PERIOD_SECONDS, self._cancel_when_quiet)
-        else:  # the broker sends the messages of this channel before its answer
+        else:  # round trip: the broker sends this channel's pending deliveries before its response
 
             def on_qos_ok(_: object) -> None:
                 if self._last_delivery_at == last_delivery_at:
@@ -310,7 +334,7 @@ class ChannelConsumer:
                 self._stopped or self._in_order
             )
             self._ack_batcher.ack(tag, self._prefetch // 4 if can_batch else 1)
-        elif not (self._stopped and self._in_order):  # such a message would come back behind the others
+        elif not (self._stopped and self._in_order):  # a nacked message would be requeued out of order
             self._ack_batcher.requeue(tag)
         if self._buffered:
             self._loop.call_soon(self._deliver_buffered)
@@ -319,7 +343,7 @@ class ChannelConsumer:
 
     def _on_content(self, tag: int, redelivered: bool, header: bytes, body: bytes, exchange: bytes, key: bytes) -> None:
         if self._stopped and (self._in_order or self._is_stream):
-            return  # the queue gets it back when the channel closes
+            return  # it is requeued when the channel closes
         delivery = AmqpDelivery(self, self._queue, tag, redelivered, header, body, exchange, key)
         if not self._is_stream:
             self._outstanding += 1
@@ -353,7 +377,7 @@ class ChannelConsumer:
             self._on_delivery(self._buffered.popleft())
 
     def on_queue_deleted(self) -> None:
-        """The queue was deleted. Settling its deliveries has no effect."""
+        """End the consumer because its queue was deleted. Settling its deliveries has no effect."""
         resolve_future(self.cancelled, None)
         self._end()
 
@@ -374,18 +398,34 @@ _TRUSTED_EXCHANGES_ENCODED = frozenset(name.encode() for name in _TRUSTED_EXCHAN
 
 
 def is_user_id_trusted(queue: str, exchange: bytes, header: bytes) -> bool:
-    """Whether `user_id` can be trusted (see the module's docstring). `exchange` is that of the delivery, `header` the
-    payload of its content header frame."""
+    """Return whether a message's `user_id` proves that this user may send to the queue.
+
+    RabbitMQ verifies that `user_id` is the publisher, but it checks topic permissions only on the exchange to which the
+    message is first published. Every service may declare its own queues and exchanges, and publish anything to its own
+    exchanges. A service can therefore bypass topic permissions through a queue that dead-letters to a shared exchange,
+    or through an exchange that is bound to a shared exchange or uses it as its alternate exchange. No RabbitMQ
+    permission prevents this (tested on 3.10 and 4.0). The bypass is detectable, however: the message was published to a
+    foreign exchange, or has passed through a foreign queue. The delay queues do not count as foreign.
+
+    RabbitMQ 3 lets clients forge the `x-death` header, which lists the queues that a message has passed through. On
+    that version, a service can hide its own exchange if the exchange routes to the delay queues. RabbitMQ 4 does not
+    accept a forged header.
+
+    Args:
+        queue: The queue from which the message was delivered.
+        exchange: The exchange named in the delivery.
+        header: The payload of the content header frame.
+    """
     return exchange in _TRUSTED_EXCHANGES_ENCODED and not (
         b"x-death" in header and frames.has_headers(header) and _has_foreign_hop(queue, header)
     )
 
 
 def _has_foreign_hop(queue: str, header: bytes) -> bool:
-    """Whether the message has been in a queue, or was published to an exchange, that belongs to another service."""
+    """Return whether `x-death` lists a queue or exchange that belongs to another service."""
     try:
         deaths = (read_properties(header).headers or {}).get("x-death")
-    except DecodeError:  # an unreadable list proves nothing
+    except DecodeError:  # an undecodable header cannot be verified
         return True
     service_prefix = ".".join(queue.split(".")[:2]) + "."
     return not isinstance(deaths, list) or not all(
@@ -403,9 +443,12 @@ def _is_trusted_hop(death: dict[str, object], service_prefix: str) -> bool:
 
 
 class AckBatcher:
-    """Collects the acknowledgements of one channel. One frame (`multiple`) acknowledges all settled
-    tags from the lowest up to the first gap; with quorum queues this more than doubles the speed. Tags beyond a gap get
-    a frame each, so that one slow message does not hold up the others."""
+    """Batches the acknowledgements of one channel.
+
+    One frame with the `multiple` flag acknowledges all settled tags up to the first gap, which more than doubles the
+    throughput of quorum queues. Each tag beyond a gap gets its own frame, so that one slow message does not delay the
+    others.
+    """
 
     def __init__(self, connection: FastConnection, channel: Channel) -> None:
         self._connection = connection
@@ -416,20 +459,24 @@ class AckBatcher:
         """Settled tags above `_settled_up_to`; `_unsent` has the acknowledgements that are not sent yet."""
         self._unsent: list[int] = []
         self._flush_scheduled = False
-        """Whether the next turn of the loop sends `_unsent`."""
+        """Whether `_unsent` will be flushed in the next event loop iteration."""
         self._timer: asyncio.TimerHandle | None = None
         self._sent_at: deque[float] = deque(maxlen=COMMAND_WINDOW)
-        """The event loop's time at each of the last frames."""
+        """The event loop times at which the most recent frames were sent."""
 
     @property
     def close_delay(self) -> float:
-        """Seconds until the channel can close without losing acknowledgements that were flushed (see ACK_LINGER_SECONDS)."""
+        """Seconds until the channel can close without losing flushed acknowledgements (see `ACK_LINGER_SECONDS`)."""
         if len(self._sent_at) < COMMAND_WINDOW:
             return 0.0
         return max(0.0, self._sent_at[0] + ACK_LINGER_SECONDS - asyncio.get_running_loop().time())
 
     def ack(self, tag: int, batch_size: int = 1) -> None:
-        """Send in the next turn once `batch_size` acknowledgements are unsent, and after GATHER at the latest."""
+        """Queue an acknowledgement.
+
+        The batch is sent in the next event loop iteration once it has `batch_size` entries, or after
+        `MAX_ACK_DELAY_SECONDS` at the latest.
+        """
         self._unsent.append(tag)
         if self._flush_scheduled:
             return
@@ -475,17 +522,24 @@ class AckBatcher:
 
 
 def read_properties(header: bytes) -> BasicProperties:
-    """`header` is the payload of a content header frame. Raises DecodeError: a broker passes on tables that pika cannot
-    decode, such as one that is nested more than 32 deep."""
+    """Decode all properties from the payload of a content header frame.
+
+    Raises:
+        DecodeError: The properties are undecodable. The broker forwards tables that pika cannot decode, such as one
+            that is nested more than 32 levels deep.
+    """
     try:
         return BasicProperties().decode(header[12:])
     except Exception as error:
-        raise DecodeError(f"its properties cannot be read: {type(error).__name__}: {str(error)[:200]}") from error
+        raise DecodeError(f"cannot decode the AMQP properties: {type(error).__name__}: {str(error)[:200]}") from error
 
 
 def _fix_negative_timestamps(value: Any) -> Any:
-    """Decode timestamps before 1970. Clients write them as signed numbers, and pika returns them as unsigned integers,
-    which no other field type can make so large."""
+    """Decode timestamps before 1970 in a header value, recursively.
+
+    Clients write them as signed integers, and pika returns them as unsigned integers. No other AMQP field type can
+    produce so large a value.
+    """
     match value:
         case dict():
             return {name: _fix_negative_timestamps(item) for name, item in value.items()}

@@ -1,12 +1,14 @@
-"""The AMQP 0-9-1 frames of the hot path, written and read without pika's codec.
+"""Encodes and parses the AMQP 0-9-1 frames of the hot path without pika's codec.
 
-pika builds an object for every frame and calls a function for each property: 20 to 50 us per message. meshq needs
-little of that. To publish, it sends a method frame that repeats (kept ready), a header frame with a fixed set of
-properties, and the body. To consume, it reads Basic.Deliver. pika handles all other frames, and writes the properties
-of messages for clients without meshq. Property tests compare both directions with pika's codec.
+pika builds an object for every frame and calls a function for every property, which costs 20 to 50 microseconds per
+message. meshq needs much less. To publish, it sends a cached method frame, a content header with a fixed set of
+properties, and the body. To consume, it parses Basic.Deliver. pika handles all other frames, and encodes the properties
+of native AMQP messages. Property-based tests compare both directions with pika's codec.
 
-Frame: type u8, channel u16, size u32, payload, 0xCE. Content header payload: class u16, weight u16, body size u64,
-flags u16, then the properties whose flags are set, in the order of the FLAG constants."""
+A frame consists of type u8, channel u16, size u32, the payload and 0xCE. A content header payload consists of class
+u16, weight u16, body size u64, flags u16, and the properties whose flags are set, in the order of the `FLAG_*`
+constants.
+"""
 
 import codecs
 import struct
@@ -59,7 +61,11 @@ class Properties(NamedTuple):
 
 
 def encode_shortstr(text: str) -> bytes:
-    """A short string: its length in a byte, then UTF-8. Raises ValueError over 255 bytes."""
+    """Encode an AMQP short string: a length byte followed by UTF-8.
+
+    Raises:
+        ValueError: The encoded text exceeds 255 bytes.
+    """
     data = text.encode()
     if len(data) > 255:
         raise ValueError(f"{text[:60]!r}... is longer than the 255 bytes that AMQP allows here")
@@ -67,7 +73,7 @@ def encode_shortstr(text: str) -> bytes:
 
 
 def encode_publish(channel: int, exchange: str, key: str, mandatory: bool) -> bytes:
-    """A whole Basic.Publish frame."""
+    """Encode a complete Basic.Publish frame."""
     payload = (
         b"\x00\x3c\x00\x28\x00\x00"
         + encode_shortstr(exchange)
@@ -78,7 +84,15 @@ def encode_publish(channel: int, exchange: str, key: str, mandatory: bool) -> by
 
 
 def encode_content(channel: int, flags: int, properties: bytes, body: bytes, frame_max: int) -> bytes:
-    """The header frame and the body frames of a message. `properties` are encoded in the order of the flags."""
+    """Encode the content header frame and the body frames of a message.
+
+    Args:
+        channel: The channel number.
+        flags: The `FLAG_*` bits of the properties that are present.
+        properties: The encoded properties, in the order of their flags.
+        body: The message body.
+        frame_max: The connection's maximum frame size, in bytes.
+    """
     size = len(body)
     header = _HEADER.pack(FRAME_HEADER, channel, 14 + len(properties), 60, 0, size, flags)
     max_chunk_bytes = frame_max - FRAME_OVERHEAD
@@ -98,12 +112,16 @@ def encode_ack(channel: int, tag: int, multiple: bool) -> bytes:
 
 
 def encode_requeue(channel: int, tag: int) -> bytes:
-    """Basic.Nack for one message, which returns to its queue."""
+    """Encode a Basic.Nack frame that requeues one message."""
     return _ACK.pack(FRAME_METHOD, channel, 13, NACK, tag, 0b10, FRAME_END)
 
 
 def parse_frame(data: bytes, offset: int) -> tuple[int, int, int, int] | None:
-    """(type, channel, start of payload, end of payload) of the frame at `offset`; None if a part is still to come."""
+    """Locate the frame at `offset`.
+
+    Returns:
+        (frame type, channel, payload start, payload end), or None if the frame is incomplete.
+    """
     if len(data) - offset < 7:
         return None
     kind, channel, size = _FRAME.unpack_from(data, offset)
@@ -113,12 +131,15 @@ def parse_frame(data: bytes, offset: int) -> tuple[int, int, int, int] | None:
 
 
 def peek_frame_size(data: bytes, offset: int) -> int:
-    """The length of the frame at `offset`, as its head claims; 0 if the head is incomplete."""
+    """Return the declared total size of the frame at `offset`, or 0 if its frame header is incomplete."""
     return 0 if len(data) - offset < 7 else int.from_bytes(data[offset + 3 : offset + 7], "big") + FRAME_OVERHEAD
 
 
 def parse_deliver(payload: bytes) -> tuple[int, bool, bytes, bytes]:
-    """(delivery tag, redelivered, exchange, routing key) of a Basic.Deliver. The channel identifies the consumer."""
+    """Parse a Basic.Deliver payload into (delivery tag, redelivered, exchange, routing key).
+
+    The consumer tag is skipped, because the channel identifies the consumer.
+    """
     offset = 5 + payload[4]
     end = offset + 10 + payload[offset + 9]
     key = payload[end + 1 : end + 1 + payload[end]]
@@ -131,7 +152,7 @@ def parse_deliver(payload: bytes) -> tuple[int, bool, bytes, bytes]:
 
 
 def parse_return(payload: bytes) -> tuple[str, str]:
-    """(exchange, routing key) of a Basic.Return."""
+    """Parse a Basic.Return payload into (exchange, routing key)."""
     offset = 7 + payload[6]
     end = offset + 1 + payload[offset]
     exchange, key = payload[offset + 1 : end], payload[end + 1 : end + 1 + payload[end]]
@@ -139,13 +160,15 @@ def parse_return(payload: bytes) -> tuple[str, str]:
 
 
 def has_headers(header: bytes) -> bool:
-    """Whether a content header has a table of headers. The broker adds one when it dead-letters or redelivers a
-    message."""
+    """Return whether a content header payload has a `headers` table.
+
+    The broker adds one when it dead-letters or redelivers a message.
+    """
     return bool(header[12] & FLAG_HEADERS >> 8)
 
 
 def parse_confirm(payload: bytes) -> tuple[int, bool]:
-    """(delivery tag, multiple) of a Basic.Ack or Basic.Nack."""
+    """Parse a Basic.Ack or Basic.Nack payload into (delivery tag, multiple)."""
     return int.from_bytes(payload[4:12], "big"), bool(payload[12] & 1)
 
 
@@ -154,14 +177,19 @@ def _replace_with_question_mark(error: UnicodeError) -> tuple[str, int]:
     return "?", error.end
 
 
-# Unlike "replace", this never makes a text longer. A reply_to must fit again when it is written.
+# Unlike "replace", this handler never lengthens the text. A reply_to must still fit in 255 bytes when re-encoded.
 _DECODE_ERROR_HANDLER = "meshq.question_mark"
 codecs.register_error(_DECODE_ERROR_HANDLER, _replace_with_question_mark)
 
 
 def parse_header(payload: bytes) -> Properties:
-    """The properties in a content header. Raises IndexError if the header is cut off. Three more flags exist,
-    but nothing here needs them."""
+    """Parse the properties that meshq uses from a content header payload.
+
+    Properties after `user_id` are not parsed.
+
+    Raises:
+        IndexError: The payload is truncated.
+    """
     flags = payload[12] << 8 | payload[13]
     offset = 14
     content_type = correlation_id = reply_to = message_id = user_id = ""
@@ -206,7 +234,7 @@ _REQUIRED_FLAGS = (
 
 
 class _MessageTemplate(NamedTuple):
-    """The parts that are the same for all messages of one kind to one place."""
+    """The pre-encoded parts that all messages of one kind to one destination have in common."""
 
     method: bytes
     flags: int
@@ -247,8 +275,20 @@ def _build_template(
 def encode_publication(
     publication: Publication, channel: int, mandatory: bool, user: str, app_id: str, timestamp: int, frame_max: int
 ) -> bytes:
-    """All frames of one message. A reply's correlation id is the id of its request. Raises ValueError if a property is
-    longer than AMQP allows."""
+    """Encode all frames of one message. A reply's correlation ID is set to the ID of its request.
+
+    Args:
+        publication: The message.
+        channel: The channel number.
+        mandatory: Whether the broker must return the message if it is unroutable.
+        user: The `user_id` property.
+        app_id: The `app_id` property.
+        timestamp: The `timestamp` property, in Unix seconds.
+        frame_max: The connection's maximum frame size, in bytes.
+
+    Raises:
+        ValueError: A property is longer than AMQP allows.
+    """
     exchange, key, body, message_id, kind, reply_to, expiration_ms, priority, native_properties, _, encoded = (
         publication
     )

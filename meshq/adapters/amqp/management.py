@@ -1,17 +1,20 @@
-"""Figures of RabbitMQ's queues from its management API.
+"""Reads queue statistics from RabbitMQ's management API.
 
-One request gets all queues of the virtual host, with only the needed columns. The figures are up to 5 s old, and even
-those of one queue may come from different moments.
+One request fetches the required columns for all queues of the virtual host. The values are up to 5 s old, and even the
+values of one queue may have been sampled at different times.
 
-If the API leaves out a figure, it is unknown, never 0 (KEDA issue 7180): the queue has no leader, its node is down, or
-its statistics were lost. If a queue's leader has just moved, the queue has no `state` for some seconds, and shows 0
-messages whatever it holds.
+A value that the API omits is treated as unknown, not as 0 (KEDA issue 7180): the queue has no leader, its node is down,
+or its statistics were lost. For a few seconds after a leader change, a queue has no `state` and reports 0 messages
+regardless of its contents.
 
-In two cases a missing figure is 0: acknowledgements of a queue that never had a consumer, and all statistics of a queue
-that is empty and was not used since the broker started. If such statistics were lost after all, the counter falls and
-comes back, which meshq.core.scaling.counters recognises. With `management.rates_mode = none` the broker keeps no
-statistics of any queue. So if no queue has any, this adapter asks for the mode. If statistics are disabled
-altogether, listing fails, so that callers report it and fall back to AMQP."""
+A missing value does mean 0 in two cases: the acknowledgement count of a queue that never had a consumer, and all
+statistics of an empty queue that has not been used since the broker started. If those statistics were in fact lost, the
+counter drops and later recovers, which `meshq.core.scaling.counters` detects.
+
+With `management.rates_mode = none`, the broker records no message statistics. So if no queue has any, this adapter
+queries the mode. If statistics are disabled altogether, the listing fails, so that callers report it and fall back to
+AMQP.
+"""
 
 import asyncio
 import base64
@@ -55,13 +58,13 @@ STATISTICS_DISABLED = (
     "management.disable_stats from rabbitmq.conf"
 )
 DEQUEUE_COUNTERS = ("ack", "deliver_no_ack", "get_no_ack")
-"""The three ways in which a consumer takes a message from a queue."""
+"""The counters of messages that consumers have removed from a queue."""
 UNRELIABLE_QUEUE_STATES = frozenset({None, "down", "minority", "crashed", "stopped", "terminated"})
-"""In these states a queue's figures are missing or old."""
+"""Queue states in which the statistics are missing or stale."""
 
 
 class ManagementQueueStats:
-    """Reads the figures of queues. The URLs are as for `create_management_endpoint`."""
+    """A source of queue statistics. The arguments are those of `create_management_endpoint`."""
 
     def __init__(self, broker_url: str, management_url: str, clock: Clock) -> None:
         self._clock = clock
@@ -71,7 +74,11 @@ class ManagementQueueStats:
         )
 
     async def queues(self) -> list[QueueStats]:
-        """Every queue of the virtual host. Raises OSError, whose message says why there are no figures."""
+        """Return the statistics of every queue in the virtual host.
+
+        Raises:
+            OSError: The statistics are unavailable; the message states the cause.
+        """
         return await run_in_daemon_thread(self._fetch_queues)
 
     def _fetch_queues(self) -> list[QueueStats]:
@@ -95,7 +102,6 @@ class ManagementQueueStats:
             return {}
 
     def _get_json(self, target: str) -> Any:
-        """Raises OSError."""
         body = self._endpoint.request(target)
         try:
             return json.loads(body)
@@ -104,7 +110,7 @@ class ManagementQueueStats:
 
 
 def _parse_queue_stats(queues: Iterable[dict[str, Any]], now: float, has_counters: bool) -> Iterable[QueueStats]:
-    """`has_counters` says whether the broker counts the messages that leave its queues."""
+    """Convert the API's queue objects. `has_counters` is whether the broker counts dequeued messages."""
     for queue in queues:
         name = str(queue.get("name", ""))
         single_active_consumer = (
@@ -150,24 +156,28 @@ def to_count(value: Any) -> int | None:
 
 
 REQUEST_TIMEOUT_SECONDS = 5.0
-"""Seconds. A node under an alarm, or with thousands of queues, still answers in this time."""
+"""Default HTTP timeout. It is sufficient even for a node with an active alarm or thousands of queues."""
 MAX_RESPONSE_BYTES = 64 * 2**20
 _READ_CHUNK_BYTES = 2**18
 RETRY_DELAYS_SECONDS = (0.2, 1.0)
-"""Seconds before each repeat of a request. RabbitMQ answers 500 if something that it is reading is deleted meanwhile.
-All of meshq's requests are idempotent."""
+"""The delay before each retry of a request that failed with status 500. RabbitMQ returns 500 if an object is deleted
+while the API is reading it. All of meshq's requests are idempotent.
+"""
 MAX_ERROR_BODY_BYTES = 1000
-"""The most bytes that are read of a refusal."""
+"""Maximum number of bytes read from the body of an error response."""
 SUCCESS_STATUSES = range(200, 300)
 
 T = TypeVar("T")
 
 
 async def run_in_daemon_thread(func: Callable[[], T]) -> T:
-    """Run `func` in a thread that does not keep the program alive. A thread of asyncio.to_thread would, for as long as
-    it waits for a silent node."""
+    """Run `func` in a daemon thread and return its result.
+
+    Unlike with `asyncio.to_thread`, a request to an unresponsive node does not delay the exit of the process.
+    """
     future = Future[T]()
-    future.set_running_or_notify_cancel()  # after this nobody can cancel the future, so the thread may always set its result
+    # Make the future uncancellable, so that the thread can always set its result.
+    future.set_running_or_notify_cancel()
 
     def run() -> None:
         try:
@@ -175,20 +185,29 @@ async def run_in_daemon_thread(func: Callable[[], T]) -> T:
         except BaseException as error:  # noqa: BLE001 - raised where it is awaited
             future.set_exception(error)
 
-    threading.Thread(target=run, name="ask RabbitMQ", daemon=True).start()
+    threading.Thread(target=run, name="rabbitmq-http", daemon=True).start()
     return await asyncio.wrap_future(future)
 
 
 class BrokerHttpEndpoint:
-    """An HTTP endpoint of the broker, called `description` in errors. `setting` is the setting that its URL came from. An
-    invalid URL raises ValueError.
+    """A blocking client for one of the broker's HTTP endpoints.
 
-    It follows no redirect and uses no proxy of the environment: the broker's password must not go to another address."""
+    It ignores redirects and proxy environment variables, so that the broker password is never sent to another address.
+
+    Args:
+        url: The base URL.
+        description: The name of the endpoint in error messages.
+        setting: The name of the setting that provides the URL, for error messages.
+        clock: The clock for timeouts.
+        credentials: The user name and password to use if the URL has none.
+
+    Raises:
+        ValueError: The URL is invalid.
+    """
 
     def __init__(
         self, url: str, description: str, setting: str, clock: Clock, credentials: tuple[str, str] | None = None
     ) -> None:
-        """`user` is the name and password to use if the URL has none."""
         parts = urlsplit(url)
         if parts.scheme not in ("http", "https") or not parts.hostname:
             raise ValueError(f"{description}'s URL must begin with http:// or https://")
@@ -204,7 +223,17 @@ class BrokerHttpEndpoint:
     def request(
         self, target: str, method: str = "GET", body: bytes | None = None, timeout: float | None = None
     ) -> bytes:
-        """Ask for a path and query below the URL. Blocks. The OSError says why there is no answer."""
+        """Send a request and return the response body. Status 500 is retried.
+
+        Args:
+            target: The path and query, relative to the base URL.
+            method: The HTTP method.
+            body: A JSON request body.
+            timeout: Time allowed for each attempt, in seconds. Defaults to `REQUEST_TIMEOUT_SECONDS`.
+
+        Raises:
+            OSError: The request failed or the status is not 2xx; the message states the cause.
+        """
         for delay in (0, *RETRY_DELAYS_SECONDS):
             time.sleep(delay)
             status, response_body = self._request_once(target, method, body, timeout or REQUEST_TIMEOUT_SECONDS)
@@ -213,12 +242,14 @@ class BrokerHttpEndpoint:
             if status != HTTPStatus.INTERNAL_SERVER_ERROR:
                 break
         reason = (
-            "refuses the user" if status in (401, 403) else f"answers {status} {response_body.decode(errors='replace')}"
+            "rejected the credentials"
+            if status in (401, 403)
+            else f"returned {status} {response_body.decode(errors='replace')}"
         )
         raise OSError(f"{self._description} at {self._address} {reason.rstrip()}; set {self._setting}")
 
     def _request_once(self, target: str, method: str, body: bytes | None, timeout: float) -> tuple[int, bytes]:
-        """The status and the body. The body of a refusal is read only if a change was refused."""
+        """Return the status and the body. The body of an error response to GET is not read."""
         headers = self._headers if body is None else {**self._headers, "Content-Type": "application/json"}
         try:
             with closing(self._connection_class(self._host, self._port, timeout=timeout)) as connection:
@@ -228,12 +259,14 @@ class BrokerHttpEndpoint:
                         return response.status, self._read_body(response, self._clock.monotonic() + timeout)
                     return response.status, b"" if method == "GET" else response.read(MAX_ERROR_BODY_BYTES)
         except http.client.HTTPException as error:
-            raise self.no_response_error("the answer broke off or is not HTTP") from error
+            raise self.no_response_error("the response is truncated or is not HTTP") from error
         except OSError as error:
             raise self.no_response_error(error) from error
 
     def no_response_error(self, reason: object) -> OSError:
-        return OSError(f"{self._description} at {self._address} gives no answer ({reason}); set {self._setting}")
+        return OSError(
+            f"{self._description} at {self._address} returned no valid response ({reason}); set {self._setting}"
+        )
 
     def wrong_server_error(self) -> OSError:
         return OSError(f"the server at {self._address} is not {self._description}; set {self._setting}")
@@ -245,17 +278,25 @@ class BrokerHttpEndpoint:
             chunks.append(chunk)
             size += len(chunk)
             if size > MAX_RESPONSE_BYTES:
-                raise OSError(f"its answer is over {MAX_RESPONSE_BYTES // 2**20} MiB")
+                raise OSError(f"the response exceeds {MAX_RESPONSE_BYTES // 2**20} MiB")
             if self._clock.monotonic() > deadline:
                 raise TimeoutError("timed out")
-        if response.length:  # the answer is shorter than announced
+        if response.length:  # the body is shorter than its Content-Length
             raise http.client.IncompleteRead(b"")
         return b"".join(chunks)
 
 
 def create_management_endpoint(broker_url: str, management_url: str, clock: Clock) -> BrokerHttpEndpoint:
-    """The management API. Without `management_url` it is on port 15672 of the broker's first host. Without a user in
-    that URL, the broker's own user is taken. An invalid URL raises ValueError."""
+    """Create a client for the management API.
+
+    Args:
+        broker_url: The AMQP URL. Its credentials are used if `management_url` has none.
+        management_url: The URL of the API; "" selects port 15672 on the broker's first host.
+        clock: The clock for timeouts.
+
+    Raises:
+        ValueError: A URL is invalid.
+    """
     broker = amqp_url.parse_amqp_url(broker_url)
     url = management_url or f"http://{format_host_port(broker.hosts[0][0], MANAGEMENT_PORT)}"
     return BrokerHttpEndpoint(

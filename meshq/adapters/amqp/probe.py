@@ -1,8 +1,9 @@
-"""Tries each RabbitMQ operation that a mesh depends on, for `meshq check`.
+"""Tests each RabbitMQ operation that a mesh depends on, for `meshq check`.
 
-The probe has queues and exchanges of its own, `meshq.check-<random>.*`, so it is safe next to a running mesh. Their
-prefix and arguments are those of the mesh's queues, so the same policies and limits apply. The probe deletes them. If
-it is killed, the broker does, except for the stream, which cannot expire and exists only for a moment."""
+The probe uses its own queues and exchanges, `meshq.check-<random>.*`, so it is safe to run alongside a live mesh. They
+have the same prefix and arguments as the mesh's queues, so the same policies and limits apply. The probe deletes them
+when it finishes. If it is killed, they expire, except for the stream, which cannot expire but exists only briefly.
+"""
 
 import asyncio
 import secrets
@@ -73,7 +74,7 @@ async def probe_broker(url: AmqpUrl, tls: ssl.SSLContext | None, statistics: Map
 
 
 async def _connect(url: AmqpUrl, tls: ssl.SSLContext | None) -> FastConnection:
-    """Connect to the first host that accepts. Raises ConnectionError."""
+    """Connect to the first host that accepts the connection, or raise `ConnectionError`."""
     errors = []
     for host, port in url.hosts:
         try:
@@ -86,7 +87,7 @@ async def _connect(url: AmqpUrl, tls: ssl.SSLContext | None) -> FastConnection:
 
 
 async def _delete(connect: Connect, declared: list[tuple[str, str]]) -> list[str]:
-    """Delete these (kind, name) pairs, the latest first. Returns the names that may remain."""
+    """Delete these (kind, name) pairs in reverse order. Return the names that may still exist."""
     remaining = {name for _, name in declared}
     with suppress(ConnectionError):
         connection = await connect()
@@ -156,7 +157,7 @@ class _Probe:
             _Step(
                 f"open the {BROKER_CONNECTIONS} connections and {BROKER_CHANNELS} channels of a sidecar",
                 self._check_connection_limits,
-                "raise channel_max in rabbitmq.conf, and the connection and channel limits of the user and virtual host",
+                "raise channel_max in rabbitmq.conf, and the user's and virtual host's connection and channel limits",
             ),
         ]
         findings = []
@@ -175,14 +176,18 @@ class _Probe:
                 reason, hint = "the broker blocks publishers", "free memory or disk: rabbitmq-diagnostics alarms"
             elif isinstance(error, ChannelClosedError) and error.code == ACCESS_REFUSED:
                 hint = f"give the user {self._user!r} all three permissions on ^meshq\\. (rabbitmqctl set_permissions)"
-            severity = step.severity if self.connection.is_open else CheckStatus.BAD  # the later steps are not tried
+            severity = step.severity if self.connection.is_open else CheckStatus.BAD  # the later steps are skipped
             return Finding(severity, f"cannot {step.name}", f"{reason}. {hint}".strip())
         return good_finding(f"can {step.name}")
 
     async def _declare(self) -> None:
-        """in -> routes (internal) -> work or dead; what `routes` cannot route goes through `lost` to dead."""
+        """Declare the test topology.
+
+        The exchange `in` is bound to the internal exchange `routes`, which routes to the queues `work` and `dead`.
+        Unroutable messages reach `dead` through the alternate exchange `lost`.
+        """
         templates = {queue.name: queue for queue in topology.service_topology(_TOPIC, ordered=True).queues}
-        # A leader on another node can crash a process of RabbitMQ 3.10 that all dead-lettering queues need.
+        # In RabbitMQ 3.10, a leader on another node can crash a process that all dead-lettering queues depend on.
         common_arguments = {"x-expires": EXPIRES_MS, "x-queue-leader-locator": "client-local"}
         work_arguments = {
             "x-dead-letter-exchange": self._exchange,
@@ -251,7 +256,7 @@ class _Probe:
     async def _declare_queue(self, name: str, template: topology.Queue, overrides: Mapping[str, object]) -> None:
         arguments = {**dict(template.arguments), **overrides}
         options = {"durable": template.durable, "exclusive": template.exclusive, "arguments": arguments}
-        if template.exclusive:  # it ends with the connection, and no other may delete it
+        if template.exclusive:  # deleted with its connection; no other connection may delete it
             await self._call("queue_declare", queue=name, **options)
         else:
             await self._create("queue", name, **options)
@@ -260,7 +265,7 @@ class _Probe:
         await self._create("exchange", name, durable=True, auto_delete=True, **options)
 
     async def _create(self, kind: str, name: str, **options: Any) -> None:
-        self.declared.append((kind, name))  # first, because a declaration that times out may still succeed
+        self.declared.append((kind, name))  # recorded first, because a declaration that times out may still succeed
         try:
             await self._call(f"{kind}_declare", **{kind: name}, **options)
         except ChannelClosedError as error:
@@ -274,7 +279,7 @@ class _Probe:
         await _close(channel)
 
     async def _publish(self, key: str, body: bytes, *, mandatory: bool = False, expiration: str | None = None) -> bool:
-        """Publish and wait for the confirm. Returns False if the broker returned the message."""
+        """Publish and wait for the confirm. Return False if the broker returned the message as unroutable."""
         channel = await Channel.open(self.connection)
         returned: list[object] = []
         channel.inner.add_on_return_callback(lambda *message: returned.append(message))
@@ -293,7 +298,7 @@ class _Probe:
         return not returned
 
     async def _receive(self, queue: str, body: bytes, *, ack: bool = True, **options: Any) -> None:
-        """Wait for this message. Without `ack` it is requeued, as when a sidecar crashes."""
+        """Wait for a message with this body. If `ack` is False it is requeued, as after a sidecar crash."""
         channel = await Channel.open(self.connection)
 
         def consume(callback: Callable[[Any], None]) -> None:
@@ -313,7 +318,7 @@ class _Probe:
 
 
 async def _close(channel: Channel) -> None:
-    """Close the channel and wait for that, so that the other steps also work under a low channel limit."""
+    """Close the channel and wait until it is closed, so that later steps work under a low channel limit."""
     channel.close()
     await asyncio.wait([channel.closed], timeout=CLOSE_TIMEOUT_SECONDS)
 

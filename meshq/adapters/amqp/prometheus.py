@@ -1,17 +1,22 @@
-"""Figures of RabbitMQ's queues from the Prometheus endpoints of all its nodes. They cost the broker less than the
-management API. The figures of each queue are up to 5 s old.
+"""Reads queue statistics from the Prometheus endpoints of all RabbitMQ nodes.
 
-Each node reports the contents of the queues that it leads, and the messages taken over its own channels. So:
-- The contents of a queue come from its leader. If two nodes report a queue, its leader has moved, and its figures are
-  unknown: for seconds, or for the 2 min until RabbitMQ cleans up after the old leader. If no node reports a queue, it
-  is listed without figures while a node is missing, or for LEADERLESS seconds if all nodes answer. After that it counts
-  as deleted.
-- The number of messages taken from a queue is the sum over all nodes. It is unknown while a node is missing: while one
-  does not answer in time, breaks off, or answers something else.
+This puts less load on the broker than the management API. The values are up to 5 s old.
 
-RabbitMQ 3.10 counts taken messages by channel, and forgets the count with the channel. Later versions count by queue.
-So this module sums up `done` since the first listing. If a part disappears, its last count is unknown, and the sum
-begins anew. If a channel opens and closes between two listings, nobody sees its messages."""
+Each node reports the gauges (ready, unacknowledged, consumers) of the queues that it leads, and the number of messages
+dequeued through its own channels. Therefore:
+
+- A queue's gauges come from its leader. If two nodes report a queue, its leader has moved, and its statistics are
+  unknown for a few seconds, or for the 2 minutes until RabbitMQ removes the old leader's metrics. If no node reports a
+  queue, it is listed with unknown statistics while a node is unavailable, or for `MAX_LEADERLESS_SECONDS` if all nodes
+  respond. After that it is considered deleted.
+- A queue's dequeue count is the sum over all nodes. It is unknown while any node times out, resets the connection or
+  returns an invalid response.
+
+RabbitMQ 3.10 counts dequeued messages per channel, and discards the count when the channel closes. Later versions count
+per queue. So this module accumulates `dequeued_total` from the first scrape onwards. If a series disappears, its final
+value is unknown, and the total restarts at 0. Messages on a channel that opens and closes between two scrapes are not
+counted.
+"""
 
 import asyncio
 import logging
@@ -38,16 +43,16 @@ DEQUEUE_METRICS = ("queue_messages_acked_total", "queue_messages_delivered_total
 CHANNEL_DEQUEUE_METRICS = ("channel_messages_acked_total", "channel_messages_delivered_total", "channel_get_total")
 METRIC_FAMILIES = ("queue_coarse_metrics", "queue_consumer_count", "queue_delivery_metrics")
 CHANNEL_METRIC_FAMILY = "channel_queue_metrics"
-"""Nodes without `queue_delivery_metrics` are asked for this family too."""
+"""An additional metric family, requested from nodes that do not export `queue_delivery_metrics`."""
 
 MAX_LEADERLESS_SECONDS = 30.0
-"""Seconds. A new leader is elected within this time, and reports the queue with its next statistics."""
+"""Time within which a new queue leader is elected and reports its first statistics."""
 
 _NODE_PATTERN = re.compile(r'^rabbitmq_identity_info\{rabbitmq_node="([^"]+)"', re.MULTILINE)
 _PER_QUEUE_COUNTER_MARKER = f"# TYPE rabbitmq_detailed_{DEQUEUE_METRICS[0]} "
-"""A node that counts by queue writes this line even without any queue."""
-# A parser of the format would not do: RabbitMQ 3.10 escapes nothing in labels, so one quote in a queue's name would
-# make the whole answer unreadable.
+"""A line that is present, even without any queues, if the node counts dequeued messages per queue."""
+# A standard Prometheus parser is unsuitable: RabbitMQ 3.10 does not escape label values, so one quote in a queue name
+# would make the whole response unparsable.
 _SAMPLE_PATTERN = re.compile(
     rf"^rabbitmq_detailed_({'|'.join((*GAUGE_METRICS, *DEQUEUE_METRICS, *CHANNEL_DEQUEUE_METRICS))})"
     r'\{(?:channel="([^"]*)",)?vhost="(.*?)",queue="(.*?)"(?:,\w+="[^"]*")*\} (\S+)$',
@@ -57,42 +62,54 @@ _ESCAPES = {"\\\\": "\\", '\\"': '"', "\\n": "\n"}
 
 
 class NodeMetrics(NamedTuple):
-    """One node's figures for the virtual host. An unreadable figure is NaN."""
+    """One node's metrics for the virtual host. An unparsable value is NaN."""
 
     node: str
     gauges: Mapping[str, Mapping[str, float]]
-    """Queue -> its contents, by the names in GAUGE_METRICS."""
+    """Gauge values by queue and then by metric name (see `GAUGE_METRICS`)."""
     dequeued: Mapping[str, Mapping[str, float]]
-    """Queue -> `<node> <channel>` -> messages taken. The channel is "" if the node counts by queue."""
+    """Dequeue counts by queue and then by `<node> <channel>`. The channel is "" if the node counts per queue."""
     counts_by_channel: bool
-    """The node counts by channel, not by queue."""
+    """Whether the node counts dequeued messages per channel instead of per queue."""
 
 
 class PrometheusQueueStats:
-    """`urls` has one URL for each node, separated by commas, such as `http://rabbit-0:15692,http://rabbit-1:15692`. An
-    invalid one raises ValueError."""
+    """A source of queue statistics that scrapes every RabbitMQ node.
+
+    Args:
+        broker_url: The AMQP URL, which determines the virtual host.
+        urls: One URL per node, separated by commas, such as `http://rabbit-0:15692,http://rabbit-1:15692`.
+        clock: The clock for timeouts and scrape times.
+
+    Raises:
+        ValueError: `urls` is empty or a URL is invalid.
+    """
 
     def __init__(self, broker_url: str, urls: str, clock: Clock) -> None:
         node_urls = [url.strip() for url in urls.split(",") if url.strip()]
         if not node_urls:
             raise ValueError(
-                f"{SETTING} names no node: give the Prometheus endpoint of each, such as http://rabbit-0:15692"
+                f"{SETTING} is empty: list the Prometheus endpoint of each node, such as http://rabbit-0:15692"
             )
         self._vhost = amqp_url.parse_amqp_url(broker_url).vhost
         self._clock = clock
         self._nodes = [BrokerHttpEndpoint(url, "RabbitMQ's Prometheus endpoint", SETTING, clock) for url in node_urls]
         self._counts_by_channel: dict[BrokerHttpEndpoint, bool] = {}
-        """Whether a node counted by channel in its last answer."""
+        """Whether each node counted per channel in its latest response."""
         self._dequeue_counters: dict[str, _DequeueCounter] = {}
         self._counted_at: float | None = None
-        """The time of the last complete listing."""
+        """The monotonic time of the latest scrape to which all nodes responded."""
         self._last_seen: dict[str, float] = {}
-        """Queue -> when a node last reported it."""
+        """The monotonic time at which any node last reported each queue."""
         self.error = ""
-        """Why the last listing lacks figures, and what to do; "" if all is well."""
+        """The reason why the latest scrape was incomplete, and the fix; "" if it was complete."""
 
     async def queues(self) -> list[QueueStats]:
-        """Every queue of the virtual host. Raises OSError if no node answers, or if two URLs lead to the same node."""
+        """Return the statistics of every queue in the virtual host.
+
+        Raises:
+            OSError: No node responded, or two URLs point to the same node.
+        """
         now = self._clock.monotonic()
         scrapes: list[NodeMetrics] = []
         errors: list[str] = []
@@ -109,14 +126,15 @@ class PrometheusQueueStats:
             raise OSError(self.error)
         if self.error and self.error != previous_error:
             log.warning(
-                "%s. Until it answers, the contents of the queues that it leads, and the messages taken from all queues, are unknown",
+                "%s. Until the node responds, the depth of the queues that it leads and the dequeue counts of all "
+                "queues are unknown",
                 self.error,
             )
         _check_distinct_nodes([scrape.node for scrape in scrapes])
         return list(self._build_stats(now, scrapes, complete=not errors))
 
     def _scrape(self, node: BrokerHttpEndpoint) -> NodeMetrics:
-        """Blocks. Raises OSError."""
+        """Fetch one node's metrics. This call blocks, and raises `OSError` on failure."""
         with_channels = self._counts_by_channel.get(node, False)
         query = "&".join(
             f"family={family}"
@@ -138,7 +156,7 @@ class PrometheusQueueStats:
         self._last_seen.update(dict.fromkeys(leaders, now))
         dequeued = self._count_dequeued(now, scrapes) if complete else {}
         if not any(scrape.dequeued for scrape in scrapes):
-            dequeued = {}  # with `management.rates_mode = none` the broker counts for no queue
+            dequeued = {}  # with `management.rates_mode = none`, the broker has no dequeue counters
         if complete:
             self._forget_deleted_queues(now)
         for queue in sorted(self._last_seen):
@@ -153,7 +171,10 @@ class PrometheusQueueStats:
             )
 
     def _count_dequeued(self, now: float, scrapes: list[NodeMetrics]) -> dict[str, float | None]:
-        """Queues without a leader are counted too. Otherwise their old counts would look new later."""
+        """Update and return the dequeue total of each queue.
+
+        Queues without a leader are included. Otherwise their existing counts would later be mistaken for new messages.
+        """
         previous_scrape_at, self._counted_at = self._counted_at, now
         totals: dict[str, float | None] = {}
         for queue in {*self._last_seen, *(queue for scrape in scrapes for queue in scrape.dequeued)}:
@@ -177,10 +198,14 @@ class PrometheusQueueStats:
 
 
 class _DequeueCounter:
-    """The messages taken from one queue, as one counter."""
+    """Combines a queue's per-node and per-channel dequeue counts into one counter.
+
+    Args:
+        previous_scrape_at: The time of the previous scrape, at which the queue's count was still 0; None if this is the
+            first scrape.
+    """
 
     def __init__(self, previous_scrape_at: float | None) -> None:
-        """`before` is the time of the last listing. Nothing had been taken from the queue then."""
         self.counts: Mapping[str, float] | None = None
         """The latest counts."""
         self._counters = CounterSet()
@@ -199,7 +224,7 @@ class _DequeueCounter:
 
 
 def parse_node_metrics(body: bytes, vhost: str) -> NodeMetrics | None:
-    """Read a node's answer; None if it is not RabbitMQ's."""
+    """Parse a node's Prometheus response. Return None if it is not from RabbitMQ."""
     try:
         text = body.decode()
     except UnicodeDecodeError:
@@ -224,12 +249,13 @@ def _check_distinct_nodes(nodes: list[str]) -> None:
     duplicates = sorted({node for node in nodes if nodes.count(node) > 1})
     if duplicates:
         raise OSError(
-            f"two of the URLs lead to the node {duplicates[0]}, so another node may be missing; set {SETTING} to each node's own address"
+            f"two of the URLs point to the node {duplicates[0]}, so another node may be missing; "
+            f"set {SETTING} to each node's own address"
         )
 
 
 def _get_dequeue_counts(queue: str, scrapes: Iterable[NodeMetrics]) -> dict[str, float] | None:
-    """The messages taken from the queue, by node and channel. None if a part is unknown."""
+    """Return the queue's dequeue counts by node and channel, or None if any of them is unknown."""
     counts = {source: value for scrape in scrapes for source, value in scrape.dequeued.get(queue, {}).items()}
     return counts if all(map(isfinite, counts.values())) else None
 

@@ -1,18 +1,23 @@
-"""Publishes on one connection: waited calls and replies on a channel without confirms, durable messages on channels
-with confirms.
+"""Publishes messages on one connection, and works around quorum queue leader changes.
 
-The first message from a channel to a quorum queue decides what happens to all that follow:
-- If the queue's leader has just gone, RabbitMQ 3.10 may refuse this channel for as long as that node is away. Other
-  channels reach the new leader.
-- If the message arrives during an election, it is lost, and all that follow wait for it for ever (before 4.2,
-  rabbitmq-server pull request 14589).
-- A queue without a majority blocks the whole channel for a minute. Elections come with the loss of a node, and so do
-  our own reconnections.
+Request-reply calls and replies use a channel without publisher confirms. Durable messages use channels with confirms.
 
-So if a queue refuses a message, or does not confirm it in time, the queue gets a channel of its own. Once the broker
-confirms a message there, that channel replaces the failed one for all queues. If the queue itself is at fault, no other
-messages wait for it. A channel without confirms notices none of this. So calls to a queue are confirmed at first; they
-go without confirms only if the broker has just confirmed one there."""
+A channel's first message to a quorum queue determines the outcome of all later ones:
+
+- If the queue has just lost its leader, RabbitMQ 3.10 may nack this channel's messages for as long as that node is
+  down, while other channels reach the new leader.
+- If the message arrives during a leader election, it is lost, and all later messages wait for it indefinitely (before
+  RabbitMQ 4.2; rabbitmq-server pull request 14589). Elections follow the loss of a node, and so do this client's
+  reconnections.
+- A queue without a majority blocks the whole channel for a minute.
+
+So a destination that nacks a message, or does not confirm it in time, becomes a suspect and gets a dedicated channel.
+Once the broker confirms a message on that channel, it replaces the failed shared channel for all destinations. If the
+queue itself is failing, it no longer delays other messages.
+
+A channel without confirms cannot detect any of these failures. So calls to a destination use confirms at first, and
+switch to the channel without confirms only immediately after a successful confirm.
+"""
 
 import asyncio
 import logging
@@ -31,53 +36,71 @@ logger = logging.getLogger(__name__)
 
 MAX_UNCONFIRMED_MESSAGES = 1000
 MAX_UNCONFIRMED_BYTES = 64 * 2**20
-"""The most durable messages and bytes that are unconfirmed at once. A window of 1,000 doubles the speed of one of 32;
-larger windows gained nothing."""
+"""The confirm window: the maximum number and total size of unconfirmed durable messages. A window of 1,000 has twice
+the throughput of a window of 32, and larger windows brought no gain.
+"""
 
 STABILIZATION_SECONDS = 10.0
-"""Seconds after a new connection or a refusal in which calls still need confirms: longer than an election takes."""
+"""Time after a new connection or a nack during which calls keep using confirms. It exceeds the duration of a leader
+election.
+"""
 RECENT_CONFIRM_SECONDS = 0.05
-"""Seconds after a confirm in which the queue surely has the same leader."""
+"""Time after a confirm during which the queue is assumed to have the same leader."""
 CONFIRM_CHECK_INTERVAL_SECONDS = 1.0
 INITIAL_RESEND_DELAY_SECONDS, MAX_RESEND_DELAY_SECONDS = 0.1, 1.0
-"""Seconds before a refused call is sent again, doubled after each attempt. The queue may have a leader by then."""
+"""Exponential backoff for resending a nacked call, which gives the queue time to elect a leader."""
 INITIAL_REOPEN_BACKOFF_SECONDS, MAX_REOPEN_BACKOFF_SECONDS = 1.0, 8.0
-"""Seconds before a place gets yet another channel, doubled each time: a queue may refuse for good, because of a
-limit."""
+"""Exponential backoff for opening another channel to a suspect destination. A queue that has reached a limit may nack
+permanently.
+"""
 CHANNEL_OPEN_TIMEOUT_SECONDS = 3.0
-"""Seconds. When some hundred messages wait for one channel, for example for a queue without a majority, RabbitMQ stops
-reading the whole connection. Then only a new connection helps."""
+"""Timeout for opening a channel. When several hundred messages back up on one channel, for example behind a queue
+without a majority, RabbitMQ stops reading the whole connection. Only reconnecting resolves that.
+"""
 MAX_SUSPECT_DESTINATIONS = 16
-"""The most places that have a channel of their own. If more fail at once, the cause is their common channel, and the
-first confirm replaces it."""
+"""Maximum number of destinations with a dedicated channel. If more fail at the same time, the cause is the shared
+channel, which the first successful confirm replaces.
+"""
 MAX_UNCONFIRMED_PER_SUSPECT = 10
-"""The most unconfirmed messages on such a channel, so that one failing queue does not fill the window for all."""
+"""Maximum number of unconfirmed messages on a dedicated channel, so that one failing queue cannot fill the confirm
+window.
+"""
 MAX_TRACKED_DESTINATIONS = 10_000
-"""The most places in each table of places that calls go to. A client without meshq may get each call with another
-routing key. A full table is cleared, and the next call to each place is confirmed again."""
+"""Maximum size of each table of call destinations. Calls to an external AMQP client may each have a different routing
+key. A full table is cleared, and the next call to each destination uses a confirm again.
+"""
 
 Destination = tuple[str, str]
-"""(exchange, routing key), which the code calls a place."""
+"""An (exchange, routing key) pair."""
 
 
 @dataclass(slots=True, eq=False)
 class _SuspectDestination:
-    """A place that refused a message, or did not confirm one in time."""
+    """The state of a destination that nacked a message or did not confirm it in time."""
 
     reopen_at: float
     failed_channel: ConfirmedChannel | None = None
-    """The common channel that failed for this place."""
+    """The shared channel on which publishing to this destination failed."""
     channel: ConfirmedChannel | None = None
-    """The place's own channel, until the broker confirms a message on it."""
+    """The destination's dedicated channel, until the broker confirms a message on it."""
     needs_channel: bool = False
-    """The place needs a new channel from `reopen_at` on."""
+    """Whether to open a new channel for the destination once `reopen_at` has passed."""
     backoff: float = INITIAL_REOPEN_BACKOFF_SECONDS
 
 
 class Publisher:
-    """`run_session` gives the publisher a connection; without one it refuses everything. `on_unroutable` gets the id of a
-    call given to `send` that no queue took, `on_unconfirmed` the id of one that may be lost. `external` publishes the
-    messages for clients without meshq; without it they share the channels of all others."""
+    """Implements `Broker.send` and `Broker.publish` on the connection passed to `run_session`.
+
+    Outside a session, all messages are rejected.
+
+    Args:
+        user: The `user_id` property of published messages.
+        app_id: The `app_id` property, which also prefixes log messages.
+        clock: The clock for timeouts and message timestamps.
+        on_unroutable: Called with the ID of a call from `send` that was not routed to any queue.
+        on_unconfirmed: Called with the ID of a call from `send` that may have been lost.
+        external: The publisher for native AMQP messages. Without it, they share this publisher's channels.
+    """
 
     def __init__(
         self,
@@ -97,18 +120,19 @@ class Publisher:
         self._connection: FastConnection | None = None
         self._blocked = False
         self._unblocked_at = 0.0
-        """When the broker last stopped blocking this connection. While it blocked, it read nothing and could confirm
-        nothing."""
+        """The time at which the broker last unblocked this connection. A blocked connection receives no confirms, so
+        confirm timeouts are measured from this time at the earliest.
+        """
         self._confirm_timeout = AdaptiveConfirmTimeout()
         self._no_confirm_channel = 0
         self._no_confirm_destinations: set[Destination] = set()
-        """Places whose calls go without confirms."""
+        """Destinations whose calls are sent without confirms."""
         self._confirmed_at: dict[Destination, float] = {}
-        """For all other places: when the broker last confirmed a call there."""
+        """The time of the latest confirmed call to each of the other destinations."""
         self._stable_at = 0.0
-        """Until then no place joins `_no_confirm_destinations`."""
+        """The time before which no destination is added to `_no_confirm_destinations`."""
         self._shared_channel: ConfirmedChannel | None = None
-        """The channel with confirms for all places that have none of their own."""
+        """The channel with confirms for all destinations that have no dedicated channel."""
         self._channels: list[ConfirmedChannel] = []
         """All open channels with confirms. An unused one stays open until its messages are settled."""
         self._suspects: dict[Destination, _SuspectDestination] = {}
@@ -119,13 +143,23 @@ class Publisher:
         self._all_confirmed.set()
 
     async def wait_for_confirms(self, timeout: float) -> None:
-        """Wait until every published message is confirmed or refused, at most `timeout` seconds. A channel that closes
-        earlier may lose messages."""
+        """Wait up to `timeout` seconds for all published messages to be confirmed or nacked.
+
+        Closing a channel earlier may lose messages.
+        """
         await wait_for_event(self._all_confirmed, timeout)
 
     async def run_session(self, connection: FastConnection, on_ready: Callable[[], None]) -> None:
-        """Publish on this connection until it or a channel ends. Raises ChannelClosedError, and TimeoutError if the broker
-        does not read from this connection."""
+        """Publish on `connection` until it or one of the channels closes.
+
+        Args:
+            connection: An open connection.
+            on_ready: Called once the channels are open.
+
+        Raises:
+            ChannelClosedError: A channel or the connection closed.
+            TimeoutError: The broker has stopped reading from the connection.
+        """
         no_confirm_channel, shared_channel = await Channel.open(connection), await self._open_confirmed(connection)
         no_confirm_channel.on_closed_by_broker = self._stop_writing
         connection.on_return[no_confirm_channel.number] = lambda _, header: self._on_unroutable(
@@ -158,7 +192,7 @@ class Publisher:
 
     @property
     def blocked(self) -> bool:
-        """The broker is short of memory or disk, and reads nothing from this connection."""
+        """Whether the broker has blocked this connection because of a memory or disk alarm."""
         return self._blocked
 
     @blocked.setter
@@ -186,7 +220,7 @@ class Publisher:
             self._write(publication, self._no_confirm_channel, mandatory=False)
         elif publication[:2] in self._no_confirm_destinations or self._try_skip_confirms(publication[:2]):
             self._write(publication, self._no_confirm_channel, mandatory=True)
-        else:  # The window does not count calls: a table of limited size holds their callers.
+        else:  # Calls bypass the confirm window: the table of pending calls already limits their number.
             on_done = partial(self._on_call_outcome, publication, self._clock.monotonic(), resend_delay)
             self._write_confirmed(publication, on_done)
         return True
@@ -207,7 +241,7 @@ class Publisher:
             self._write_confirmed(publication, on_done)
 
     def _try_skip_confirms(self, destination: Destination) -> bool:
-        """Whether calls to this place need no confirms from now on."""
+        """Switch a destination to publishing without confirms if that is safe now. Return whether it was."""
         now = self._clock.monotonic()
         if now < self._stable_at or now - self._confirmed_at.get(destination, -math.inf) > RECENT_CONFIRM_SECONDS:
             return False
@@ -226,7 +260,7 @@ class Publisher:
             self._on_unroutable(publication.message_id)
         elif outcome is PublishOutcome.UNKNOWN:
             self._on_unconfirmed(publication.message_id)
-        else:  # no queue has the call, so sending it again cannot run it twice
+        else:  # no queue has the call, so resending cannot duplicate it
             asyncio.get_running_loop().call_later(delay, self._resend, publication, sent_at, delay)
 
     def _resend(self, publication: Publication, sent_at: float, delay: float) -> None:
@@ -236,7 +270,7 @@ class Publisher:
             if remaining_ms <= 0:
                 return
             retry = publication._replace(expiration_ms=remaining_ms)
-        if not self.send(retry, delay) and self.can_publish:  # the connection has no room at the moment
+        if not self.send(retry, delay) and self.can_publish:  # the write buffer is full
             asyncio.get_running_loop().call_later(delay, self._resend, publication, sent_at, delay)
 
     def _write_confirmed(self, publication: Publication, on_done: Callable[[PublishOutcome], None]) -> None:
@@ -267,13 +301,13 @@ class Publisher:
         if outcome in (PublishOutcome.REJECTED, PublishOutcome.UNKNOWN):
             self._mark_suspect(publication[:2], channel)
             if publication.native_properties is not None and publication.exchange and publication.kind == "call":
-                outcome = PublishOutcome.UNKNOWN  # one queue of that exchange refused it, another may have it
+                outcome = PublishOutcome.UNKNOWN  # one bound queue nacked it, but another may have it
         elif self._suspects:
             self._clear_suspect(publication[:2], channel)
         call_logging_errors(message.on_done, outcome)
 
     def _check_confirms(self) -> None:
-        """Give up messages that were not confirmed in time, and close unused channels."""
+        """Time out overdue confirms, remove stale suspects and close unused channels."""
         self._confirm_timeout.tick()
         now = self._clock.monotonic()
         cutoff = now - self._confirm_timeout.seconds
@@ -296,10 +330,10 @@ class Publisher:
             channel.close()
 
     def _mark_suspect(self, destination: Destination, channel: ConfirmedChannel) -> None:
-        """The broker refused, or did not confirm, a message for this place on this channel."""
+        """Record a nack or confirm timeout for this destination on this channel."""
         suspect = self._suspects.get(destination)
         if channel is not (self._shared_channel if suspect is None else suspect.channel or self._shared_channel):
-            return  # the place has a newer channel
+            return  # the destination already has a newer channel
         if suspect is None:
             if len(self._suspects) >= MAX_SUSPECT_DESTINATIONS:
                 return
@@ -307,14 +341,16 @@ class Publisher:
             suspect = self._suspects[destination] = _SuspectDestination(now)
             self._stable_at = now + STABILIZATION_SECONDS
             logger.warning(
-                "%s: the broker refuses messages for %s; trying on a new channel", self._app_id, destination[1]
+                "%s: the broker rejected or did not confirm a message (routing_key=%s); switching to a new channel",
+                self._app_id,
+                destination[1],
             )
         suspect.needs_channel = True
         if channel is self._shared_channel:
             suspect.failed_channel = channel
 
     def _clear_suspect(self, destination: Destination, channel: ConfirmedChannel) -> None:
-        """The broker confirmed a message for this place on this channel."""
+        """Record a successful confirm for this destination on this channel."""
         suspect = self._suspects.get(destination)
         if suspect is not None and suspect.channel is channel:
             if suspect.failed_channel is self._shared_channel:
@@ -337,7 +373,7 @@ class Publisher:
         return await ConfirmedChannel.open(connection, self._on_confirm, self._stop_writing)
 
     def _stop_writing(self) -> None:
-        """Refuse everything until the next session, which opens new channels."""
+        """Reject all messages until the next session opens new channels."""
         self._connection = None
 
     def _write(self, publication: Publication, channel: int, mandatory: bool) -> None:
@@ -355,7 +391,7 @@ class Publisher:
         messages = [message for channel in channels for message in channel.pop_overdue(math.inf)]
         self._unconfirmed_count = self._unconfirmed_bytes = 0
         self._all_confirmed.set()
-        for suspect in self._suspects.values():  # such a place may hold up the next connection's common channel too
+        for suspect in self._suspects.values():  # keep them off the next connection's shared channel too
             suspect.failed_channel = suspect.channel = None
             suspect.needs_channel, suspect.reopen_at = True, 0.0
         self._no_confirm_destinations.clear()
@@ -367,16 +403,20 @@ class Publisher:
 
 
 class ExternalPublisher:
-    """Publishes messages to clients without meshq on channels that no other message shares. The broker closes a channel
-    if an exchange or a right is missing, and all messages in flight on that channel are lost.
+    """Publishes native AMQP messages for external clients on separate channels.
 
-    The channels are opened for the first such message, so that a service without such clients has none."""
+    The broker closes a channel if an exchange or a permission is missing, which loses all messages in flight on it.
+    Separate channels keep such errors from affecting mesh traffic. They are opened on first use, so a service without
+    external clients has none.
+    """
 
     def __init__(self, publisher: Publisher) -> None:
         self.publisher = publisher
         self._needed = asyncio.Event()
         self._pending: list[tuple[Publication, Callable[[PublishOutcome], None]]] = []
-        """Messages that came before the channels. Their senders keep them too, within bounds of their own."""
+        """Messages that wait for the channels to open. The list is unbounded, because the senders limit their own
+        pending messages.
+        """
 
     def send(self, publication: Publication) -> bool:
         self._needed.set()
@@ -395,8 +435,16 @@ class ExternalPublisher:
         on_ready: Callable[[], None],
         on_rejected: Callable[[ChannelClosedError], None],
     ) -> None:
-        """Publish on this connection until it ends. `on_ready` is called whenever `send` may work again, `on_rejected`
-        whenever the broker closed a channel. Raises TimeoutError if the broker does not read from this connection."""
+        """Publish on `connection` until it closes.
+
+        Args:
+            connection: An open connection.
+            on_ready: Called whenever `send` may succeed again.
+            on_rejected: Called whenever the broker closes a channel.
+
+        Raises:
+            TimeoutError: The broker has stopped reading from the connection.
+        """
         try:
             await self._needed.wait()
             while True:
@@ -419,26 +467,26 @@ class ExternalPublisher:
 
 
 MIN_CONFIRM_TIMEOUT_SECONDS, MAX_CONFIRM_TIMEOUT_SECONDS = 3.0, 30.0
-"""Seconds. A majority writes to disk in milliseconds, and an election is over in a few seconds."""
+"""Bounds of the confirm timeout. A majority writes to disk in milliseconds, and an election takes a few seconds."""
 CONFIRM_TIMEOUT_MULTIPLIER = 4.0
-"""The patience is this multiple of the slowest confirm of the last second."""
+"""The ratio of the timeout to the highest confirm latency of the last second."""
 CONFIRM_TIMEOUT_DECAY = 0.8
-"""The patience shrinks by at most this factor per second."""
+"""The timeout falls to no less than this fraction of its previous value each second."""
 
 
 class AdaptiveConfirmTimeout:
-    """How long the publisher waits for a confirm before it gives up the channel.
+    """A publisher confirm timeout that adapts to recent confirm latency.
 
-    An overloaded broker confirms late, but it does confirm. If its channels were given up, every message would be sent
-    twice, and the load would double. So the patience follows the recent times of confirms. It doubles if the publisher
-    gives up while the broker confirms nothing at all. One silent queue among others with quick confirms changes
-    nothing."""
+    An overloaded broker confirms late, but it does confirm. A fixed timeout would then cause every message to be sent
+    twice, doubling the load. The timeout also doubles if it expires while the broker confirms nothing at all. One
+    unresponsive queue does not affect it while other queues confirm quickly.
+    """
 
     def __init__(self) -> None:
         self.seconds = MIN_CONFIRM_TIMEOUT_SECONDS
         self._max_latency: float | None = None
         self._no_recent_confirms = False
-        """The broker confirmed nothing in the last second."""
+        """Whether no confirm arrived in the last second."""
 
     def record_confirm(self, latency: float) -> None:
         """Record that a confirm took `latency` seconds."""
@@ -446,7 +494,7 @@ class AdaptiveConfirmTimeout:
             self._max_latency = latency
 
     def tick(self) -> None:
-        """Call this once a second."""
+        """Recompute the timeout. Must be called once per second."""
         max_latency, self._max_latency = self._max_latency, None
         self._no_recent_confirms = max_latency is None
         if max_latency is not None:
@@ -460,6 +508,6 @@ class AdaptiveConfirmTimeout:
             )
 
     def record_timeout(self) -> None:
-        """The publisher gave up messages."""
+        """Record that at least one confirm has timed out."""
         if self._no_recent_confirms:
             self.seconds = min(MAX_CONFIRM_TIMEOUT_SECONDS, 2 * self.seconds)

@@ -1,7 +1,9 @@
-"""Keeps one connection to the broker alive: connects, runs a session, waits for its end, begins again.
+"""The reconnect loop, which maintains one connection to the broker.
 
-It tries the hosts in turn, from a random one on, with jittered backoff. A session is the work on one connection: open
-channels, declare topology, consume. Each connection is a new object, because pika's cannot be used twice."""
+Hosts are tried round-robin from a random starting point, with jittered exponential backoff. Each connection runs a
+session, which opens channels, declares the topology, and publishes or consumes. Every attempt creates a new connection
+object, because pika's connections cannot be reused.
+"""
 
 import asyncio
 import logging
@@ -21,8 +23,9 @@ logger = logging.getLogger(__name__)
 
 CLOSE_TIMEOUT_SECONDS = 3.0
 HEARTBEAT_TIMEOUT_SECONDS = 10
-"""Seconds of silence after which a broker counts as dead: a node that is cut off or stopped sends no reset. RabbitMQ's
-guide calls 5 to 20 s optimal for most; below 5 s false alarms are likely."""
+"""Time without incoming data after which the broker is considered dead. A partitioned or frozen node sends no TCP
+reset. RabbitMQ's heartbeat guide recommends 5 to 20 s, and warns of false positives below 5 s.
+"""
 INITIAL_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.1, 5.0
 
 Session = Callable[[FastConnection], Awaitable[None]]
@@ -30,6 +33,17 @@ Session = Callable[[FastConnection], Awaitable[None]]
 
 @dataclass(eq=False, repr=False)  # a repr would show the password of `url`
 class ReconnectingConnection:
+    """A connection that is reopened whenever it fails.
+
+    Attributes:
+        url: The broker's hosts, user and virtual host.
+        name: The connection name shown by the broker and in log messages.
+        password: Returns the password for each attempt.
+        tls: Returns the TLS context for each attempt; None disables TLS.
+        session: Runs on each new connection. It must call `mark_ready` once it is set up.
+        on_change: Called when `error` may have changed.
+    """
+
     url: AmqpUrl
     name: str
     password: Callable[[], str]
@@ -43,10 +57,11 @@ class ReconnectingConnection:
         """None while there is no open connection."""
         self._next_host_index = random.randrange(len(self.url.hosts))
         self.first_attempt_done = asyncio.Event()
-        """Set after the first connection, or after every host failed."""
+        """Set after the first successful connection, or after every host has failed once."""
         self._stop = asyncio.Event()
 
     async def run(self) -> None:
+        """Connect, run the session and reconnect, until `close` is called."""
         failures = 0
         while not self._stop.is_set():
             host, port = self.url.hosts[self._next_host_index % len(self.url.hosts)]
@@ -54,10 +69,10 @@ class ReconnectingConnection:
             error = await self._connect_and_run(host, port)
             if self._stop.is_set():
                 return
-            # `mark_ready` clears the fault, so without one this is the first failure of a new series.
+            # `mark_ready` clears the error, so an empty error means that this is the first consecutive failure.
             failures = failures + 1 if self.error else 1
             self._set_error(describe_connection_error(error, self.url, host, port))
-            # The next host may be up, so it is tried soon. After a pass over all hosts the pause grows.
+            # The next host may be up, so it is tried quickly. The backoff grows after each pass over all hosts.
             rounds, remainder = divmod(failures, len(self.url.hosts))
             if rounds:
                 self.first_attempt_done.set()
@@ -67,12 +82,14 @@ class ReconnectingConnection:
             await wait_for_event(self._stop, backoff * random.uniform(0.5, 1.5))
 
     async def close(self, timeout: float) -> None:
-        """Close the connection properly, for at most `timeout` seconds. Cancel `run` afterwards: that ends an attempt to
-        connect."""
+        """Close the connection gracefully, waiting up to `timeout` seconds.
+
+        The caller must then cancel `run`, to end any connection attempt in progress.
+        """
         self._stop.set()
         self.error = "closed"
         if self.connection is not None and not await close_gracefully(self.connection, timeout):
-            logger.warning("%s: the broker did not confirm the end of the connection in %.0f s", self.name, timeout)
+            logger.warning("%s: the broker did not confirm the connection close within %.0f s", self.name, timeout)
 
     def abort(self) -> None:
         """Drop the connection as if the network had failed."""
@@ -82,14 +99,14 @@ class ReconnectingConnection:
     async def _connect_and_run(self, host: str, port: int) -> BaseException:
         try:
             connection = self.connection = await FastConnection.open(self._build_parameters(host, port))
-        except Exception as error:  # noqa: BLE001 - `run` reports every reason and tries again
+        except Exception as error:  # noqa: BLE001 - `run` logs the error and retries
             return error
         try:
             reason = await self._run_session(connection)
             await close_gracefully(connection, CLOSE_TIMEOUT_SECONDS)
             return reason
         finally:
-            connection.abort()  # never two connections at once
+            connection.abort()  # never keep two connections open
             self.connection = None
 
     async def _run_session(self, connection: FastConnection) -> BaseException:
@@ -110,7 +127,7 @@ class ReconnectingConnection:
             await asyncio.gather(session_task, return_exceptions=True)
 
     def mark_ready(self) -> None:
-        """The session is ready for work."""
+        """Report that the session is set up, and clear the error."""
         self.first_attempt_done.set()
         if self._stop.is_set():
             return
@@ -120,13 +137,13 @@ class ReconnectingConnection:
         self.on_change()
 
     def report_rejection(self, error: str) -> None:
-        """The broker answers, but refuses something that the session needs."""
+        """Report that the broker is reachable but rejects an operation that the session requires."""
         self._set_error(error)
         self.first_attempt_done.set()
 
     def _set_error(self, error: str) -> None:
         if error != self.error:
-            logger.warning("%s: %s; trying again", self.name, error)
+            logger.warning("%s: %s; retrying", self.name, error)
         self.error = error
         self.on_change()
 
@@ -151,7 +168,7 @@ def build_connection_parameters(
 
 
 async def close_gracefully(connection: FastConnection, timeout: float) -> bool:
-    """Close the connection. Returns whether the broker confirmed that within `timeout` seconds."""
+    """Close the connection. Return whether the broker confirmed the close within `timeout` seconds."""
     if connection.is_open:
         connection.close()
     await asyncio.wait((connection.closed,), timeout=timeout)

@@ -1,9 +1,10 @@
-"""The largest message that the broker accepts (`max_message_size`: 16 MiB by default since RabbitMQ 4.0; some providers
-set 512 KiB).
+"""Discovers the broker's maximum message size.
 
-If a message is larger, the broker closes its channel, and all other messages on that channel are lost. So before the
-first large message of a connection, this module sends a message of that size to no queue, on a channel of its own. If
-the broker refuses it, the refusal names the limit, and no other message is lost."""
+RabbitMQ's `max_message_size` defaults to 16 MiB since 4.0, and some providers set it to 512 KiB. An oversized message
+makes the broker close the channel, which loses all other messages on it. So before the first large message on a
+connection, this module publishes an unroutable probe of that size on a separate channel. If the broker rejects the
+probe, the error contains the limit, and no real message is lost.
+"""
 
 import logging
 import re
@@ -20,38 +21,44 @@ from meshq.tasks import BackgroundTasks
 logger = logging.getLogger(__name__)
 
 MAX_UNPROBED_BYTES = 256 * 1024
-"""Smaller messages are sent without a trial: half of the smallest usual limit."""
+"""Messages up to this size are sent without a probe. It is half of the smallest common limit."""
 PROBE_STEP_BYTES = 2**20
-"""Trials use multiples of this size, so that not every slightly larger message needs another."""
+"""Probe sizes are rounded up to a multiple of this, so that a slightly larger message needs no new probe."""
 PRECONDITION_FAILED = 406
 
 _SIZE_LIMIT_PATTERN = re.compile(r"message size \d+ is larger than .*max size (\d+)")
-"""RabbitMQ's words since 3.8 (rabbit_channel:check_msg_size)."""
+"""Matches RabbitMQ's error text since 3.8 (rabbit_channel:check_msg_size)."""
 
 
 class MessageSizeProbe:
-    """Wraps a publisher, and holds back large messages until the limit is known. `on_probe_done` is called when `send` may
-    work again."""
+    """Wraps a publisher, and defers large messages until a probe has shown whether the broker accepts them.
+
+    Args:
+        publisher: The publisher to wrap.
+        user: The broker user, from which the probe's routing key is derived.
+        tasks: The task group that runs the probes.
+        on_probe_done: Called after each probe, when `send` may succeed again.
+    """
 
     def __init__(
         self, publisher: Publisher, user: str, tasks: BackgroundTasks, on_probe_done: Callable[[], None]
     ) -> None:
         self.max_message_bytes: int | None = None
-        """The broker's limit in bytes; None until a message on the present connection has exceeded it."""
+        """The broker's limit; None until a message on the current connection has exceeded it."""
         self._publisher = publisher
         self._user = user
         self._tasks = tasks
         self._on_probe_done = on_probe_done
         self._connection: FastConnection | None = None
         self._max_accepted_bytes = MAX_UNPROBED_BYTES
-        """Messages up to this size need no trial."""
+        """Messages up to this size need no probe."""
         self._probing = False
         self._pending: list[tuple[Publication, Callable[[PublishOutcome], None]]] = []
-        """Messages that wait for a trial's result, in order."""
+        """Messages that wait for the result of a probe, in order."""
         self._pending_bytes = 0
 
     def on_connected(self, connection: FastConnection) -> None:
-        """Forget the limit: it may have changed, or this may be another broker."""
+        """Reset the known limit, which may have changed or may differ on the new node."""
         self._connection, self._max_accepted_bytes, self.max_message_bytes = connection, MAX_UNPROBED_BYTES, None
 
     def send(self, publication: Publication) -> bool:
@@ -75,8 +82,7 @@ class MessageSizeProbe:
             self._start_probe(size)
 
     def update_limit_from_error(self, error: ChannelClosedError) -> bool:
-        """Read the limit from the loss of a channel. Returns whether the channel was lost because of a message's
-        size."""
+        """Extract the size limit from a channel error. Return whether the error contained one."""
         limit_match = _SIZE_LIMIT_PATTERN.search(error.text) if error.code == PRECONDITION_FAILED else None
         if limit_match is not None:
             self._max_accepted_bytes = self.max_message_bytes = int(limit_match[1])
@@ -89,7 +95,7 @@ class MessageSizeProbe:
         if self.max_message_bytes is None and not self._probing and self._connection is not None:
             self._probing = True
             self._tasks.start(
-                self._run_probe(self._connection, -(-size // PROBE_STEP_BYTES) * PROBE_STEP_BYTES), "try a size"
+                self._run_probe(self._connection, -(-size // PROBE_STEP_BYTES) * PROBE_STEP_BYTES), "message size probe"
             )
 
     async def _run_probe(self, connection: FastConnection, size: int) -> None:
@@ -98,7 +104,7 @@ class MessageSizeProbe:
             if accepted and connection is self._connection:
                 self._max_accepted_bytes = size
         except TimeoutError:
-            logger.warning("the broker does not tell whether it accepts a message of %d bytes", size)
+            logger.warning("the message size probe timed out (size=%d bytes)", size)
         finally:
             self._probing = False
             pending, self._pending, self._pending_bytes = self._pending, [], 0
@@ -107,7 +113,7 @@ class MessageSizeProbe:
             self._on_probe_done()
 
     async def _is_size_accepted(self, connection: FastConnection, size: int) -> bool:
-        """Raises TimeoutError."""
+        """Publish a probe of `size` bytes and return whether the broker accepted it. May raise `TimeoutError`."""
         try:
             channel = await Channel.open(connection)
             unbound_key = topology.reply_routing_key(self._user, "size", "tried")
@@ -115,14 +121,13 @@ class MessageSizeProbe:
             connection.write(
                 frames.encode_publish(channel.number, topology.REPLIES_EXCHANGE, unbound_key, mandatory=False) + message
             )
-            # The broker answers this after the earlier message.
+            # Round trip: the broker responds to this only after it has processed the probe.
             await channel.call(channel.inner.confirm_delivery, ack_nack_callback=lambda _: None)
             channel.close()
         except ChannelClosedError as error:
             if error.code == PRECONDITION_FAILED and not self.update_limit_from_error(error):
-                self.max_message_bytes = (
-                    self._max_accepted_bytes
-                )  # the text names no limit, so use the largest size known to work
-            # The broker checks the size first, so another refusal means that the size is accepted.
+                # The error does not state the limit, so use the largest size that is known to work.
+                self.max_message_bytes = self._max_accepted_bytes
+            # The broker checks the size first, so any other rejection means that the size is accepted.
             return error.code not in (0, PRECONDITION_FAILED)
         return True

@@ -1,5 +1,4 @@
-"""The queues to consume. Each new connection gets their consumers, and so does a queue whose consumer the broker
-cancelled."""
+"""Tracks the queues to consume, and restarts their consumers after a reconnect or a cancellation by the broker."""
 
 import asyncio
 import logging
@@ -20,7 +19,7 @@ logger = logging.getLogger(__name__)
 
 @dataclass(slots=True, eq=False)
 class ChannelSubscription:
-    """A queue to consume. `consumer` is the one on the present connection."""
+    """A subscription that outlives connections. `consumer` is its consumer on the current connection."""
 
     queue: str
     prefetch: int
@@ -38,12 +37,12 @@ class ChannelSubscription:
 
     @property
     def is_cancelled_by_broker(self) -> bool:
-        """The broker cancelled the consumer, as it does when its queue is deleted."""
+        """Whether the broker has cancelled the consumer, as it does when the queue is deleted."""
         return self.consumer is not None and self.consumer.cancelled.done() and not self.cancelled
 
     @property
     def is_finished(self) -> bool:
-        """Cancelled, and the channel is closed."""
+        """Whether the subscription is cancelled and its channel is closed."""
         return self.cancelled and (self.consumer is None or not self.consumer.is_open)
 
     def cancel(self) -> None:
@@ -54,7 +53,14 @@ class ChannelSubscription:
 
 
 class ConsumerManager:
-    """The wanted consumers. `changed` is set when `consume_all` has work to do."""
+    """Maintains a consumer for each subscription.
+
+    Args:
+        name: The client name, for log messages.
+        user: The broker user, for error messages.
+        desired: The desired topology, which shows whether a queue has a single active consumer.
+        changed: An event that this class sets when `consume_all` needs to run.
+    """
 
     def __init__(self, name: str, user: str, desired: DesiredTopology, changed: asyncio.Event) -> None:
         self._name = name
@@ -72,7 +78,7 @@ class ConsumerManager:
         return any(subscription.is_cancelled_by_broker for subscription in self._subscriptions)
 
     async def consume_all(self, connection: FastConnection) -> list[str]:
-        """Start every missing consumer. Returns the broker's refusals."""
+        """Start every missing consumer. Return an error message for each one that the broker rejected."""
         self._subscriptions = [s for s in self._subscriptions if not s.is_finished]
         errors = []
         for subscription in self._subscriptions:
@@ -81,20 +87,24 @@ class ConsumerManager:
         return errors
 
     async def check_queues_exist(self, declarer: TopologyDeclarer) -> None:
-        """Drop each consumer whose queue was deleted without notice."""
+        """End each consumer whose queue was deleted without a cancellation from the broker."""
         for subscription in self._subscriptions:
             consumer = subscription.consumer
             if subscription.is_running and await declarer.stats(subscription.queue) is None and consumer is not None:
-                logger.error("%s: queue %s was deleted without notice from the broker", self._name, subscription.queue)
+                logger.error(
+                    "%s: queue %s was deleted, but the broker did not cancel its consumer",
+                    self._name,
+                    subscription.queue,
+                )
                 consumer.on_queue_deleted()
 
     async def wait_stopped(self) -> None:
-        """Wait until the broker knows of all cancellations. After that the connection may close."""
+        """Wait until the broker has processed all cancellations, after which the connection may close."""
         stopped = (s.consumer.wait_stopped() for s in self._subscriptions if s.cancelled and s.consumer is not None)
         await run_with_timeout(asyncio.gather(*stopped), CONSUMER_STOP_TIMEOUT_SECONDS)
 
     def on_connection_lost(self) -> None:
-        """The connection is gone."""
+        """Discard the consumers of the lost connection."""
         for subscription in self._subscriptions:
             subscription.consumer = None
 
@@ -109,7 +119,7 @@ class ConsumerManager:
         )
         in_order = subscription.in_order or single_active_consumer
         consumer = ChannelConsumer(connection, channel, queue, subscription.on_delivery, in_order)
-        subscription.consumer = consumer  # deliveries, and even a cancellation, may come before the answer is handled
+        subscription.consumer = consumer  # set first: deliveries or a cancellation may arrive before `start` returns
         try:
             await consumer.start(subscription.prefetch, subscription.offset)
         except ChannelClosedError as error:

@@ -1,19 +1,22 @@
-"""Declares the wanted topology, and deletes queues that nobody needs any more.
+"""Declares the desired topology, and deletes queues that are no longer needed.
 
-Declaring: if the broker refuses a declaration, it closes the channel. So each fault costs one channel, and the rest is
-still declared. The shared part (core.topology.shared) belongs to the mesh and usually comes from
-broker-config/definitions.json, so a service's user needs no right to declare or bind it. Its exchanges and queues are
-only looked up. Bindings cannot be looked up, so the rule is: if all shared exchanges and queues exist, so do their
-bindings; if one is missing, it is declared, and all bindings with it. The exchange of events is declared last, after
-the bindings. So if a process dies half-way, something is still missing. The service's own part is always declared,
-because only a declaration shows a different argument.
+The broker rejects a declaration by closing the channel. The declarer then opens a new channel and continues with the
+remaining declarations.
 
-Deleting: a queue that holds a message is never deleted, unless an operator orders it (`delete_queue_with_messages`). RabbitMQ's own
-flags for that (if-empty, if-unused) do not work for quorum queues: they close the whole connection with NOT_IMPLEMENTED
-(rabbitmq-server issue 10543). So this code asks for the numbers of ready messages and of consumers. A client that holds
-messages of a quorum queue counts as a consumer, even after a cancellation (tried on 3.10 and 4.0). During an election
-the broker answers 0 and 0, whatever the queue holds. To rule that out, this code consumes the queue itself: the broker
-must then report one consumer, and none afterwards."""
+The shared topology (`shared_topology`) belongs to the mesh and is usually loaded from broker-config/definitions.json,
+so a service's user needs no permission to declare or bind it. Its exchanges and queues are first checked with passive
+declarations. Bindings cannot be checked over AMQP, so they are assumed to exist if all shared exchanges and queues do.
+If any of those is missing, it is declared, followed by all bindings. The events exchange is declared last, after the
+bindings, so that an interrupted declaration is detected as incomplete. The service's own queues are always declared,
+because only a declaration reveals mismatched arguments.
+
+A queue that holds messages is deleted only at an operator's request (`delete_queue_with_messages`). Quorum queues do
+not support the if-empty and if-unused flags, which close the whole connection with NOT_IMPLEMENTED (rabbitmq-server
+issue 10543). So this module checks the ready message and consumer counts instead. A client with unacknowledged messages
+from a quorum queue counts as a consumer, even after a cancellation (tested on 3.10 and 4.0). During a leader election,
+the broker reports both counts as 0 regardless of the queue's contents. To rule that out, this module briefly consumes
+the queue: the broker must then report one consumer, and none afterwards.
+"""
 
 import asyncio
 import re
@@ -41,7 +44,7 @@ NOT_FOUND, ACCESS_REFUSED = 404, 403
 _SHARED_TOPOLOGY = shared_topology()
 
 RequiredPermissions = Mapping[str, str]
-"""Queue or exchange -> the right (configure, write or read) that an operation needs on it."""
+"""The permission (configure, write or read) that an operation requires, by queue or exchange name."""
 
 _PUBLISH_DENIED_PATTERN = re.compile(r"access to (?:topic '([^']+)' in )?exchange '([^']+)'")
 _ACCESS_DENIED_PATTERN = re.compile(r"access to (\w+ '([^']+)')")
@@ -50,7 +53,11 @@ _INEQUIVALENT_ARG_PATTERN = re.compile(r"inequivalent arg '([^']+)' for \w+ '([^
 
 
 class TopologyDeclarer:
-    """Declares on one connection. It has a channel of its own, and opens a new one after a fault."""
+    """Declares topology on a dedicated channel, which it reopens after each rejection.
+
+    Methods raise `ChannelClosedError` with code 0 if the connection closes, and `TimeoutError` if the broker does not
+    respond.
+    """
 
     def __init__(self, connection: FastConnection, user: str) -> None:
         self._connection = connection
@@ -58,14 +65,14 @@ class TopologyDeclarer:
         self._channel: Channel | None = None
 
     async def declare_all(self, desired: Topology) -> list[str]:
-        """Returns the faults, each a sentence. Raises ChannelClosedError with code 0 if the connection ended; TimeoutError."""
+        """Declare the topology. Return an error message for each declaration that the broker rejected."""
         service_part = subtract(desired, _SHARED_TOPOLOGY)
         return await self._declare_shared(subtract(desired, service_part)) + await self._declare_service_part(
             service_part
         )
 
     async def _declare_shared(self, shared: Topology) -> list[str]:
-        """The module's docstring explains the order."""
+        """Declare missing parts of the shared topology, in the order explained in the module docstring."""
         marker_exchanges = tuple(exchange for exchange in shared.exchanges if exchange.name == EVENTS_EXCHANGE)
         complete = not await self.find_missing_exchange(marker_exchanges)
         errors = []
@@ -97,22 +104,21 @@ class TopologyDeclarer:
         return errors
 
     async def find_missing_exchange(self, exchanges: Sequence[ExchangeSpec]) -> str:
-        """The first of these exchanges that does not exist; "" if all do. Raises ChannelClosedError with code 0,
-        TimeoutError."""
+        """Return the name of the first of these exchanges that does not exist, or "" if all exist."""
         for exchange in exchanges:
             if await self._query(_declare_exchange_passively, exchange.name) is None:
                 return exchange.name
         return ""
 
     async def unbind_all(self, obsolete: Topology) -> list[str]:
-        """Remove the bindings. Returns the faults; a missing binding is no fault."""
+        """Remove the bindings, and return an error message for each failure. A missing binding is not an error."""
         errors = []
         for binding in obsolete.bindings:
             errors += await self._bind(binding, "unbind")
         return errors
 
     async def stats(self, queue: str) -> QueueStats | None:
-        """The numbers of ready messages and consumers; None if the queue does not exist."""
+        """Return the queue's ready message and consumer counts, or None if it does not exist."""
         counts = await self._query(Channel.get_queue_counts, queue)
         return None if counts is None else QueueStats(queue, ready=counts[0], consumers=counts[1])
 
@@ -144,7 +150,7 @@ class TopologyDeclarer:
         )
 
     async def _bind(self, binding: Binding, verb: str = "bind") -> list[str]:
-        """`verb` may also be "unbind"."""
+        """Create the binding, or remove it if `verb` is "unbind"."""
         source, destination = binding.source, binding.destination
         subject, permissions = f"binding of {destination} to {source}", {destination: "write", source: "read"}
         if binding.to_exchange:
@@ -154,8 +160,7 @@ class TopologyDeclarer:
         return await self._try_operation(subject, permissions, operation, routing_key=binding.key, **endpoints)
 
     async def _query(self, operation: Callable[[Channel, str], Awaitable[T]], name: str) -> T | None:
-        """The answer about this queue or exchange; None if it does not exist. Raises ChannelClosedError with code 0,
-        TimeoutError."""
+        """Run a query on the named queue or exchange. Return None if it does not exist."""
         try:
             return await operation(await self._get_channel(), name)
         except ChannelClosedError as error:
@@ -163,7 +168,7 @@ class TopologyDeclarer:
                 raise
             return None
         except TimeoutError:
-            self.close()  # until the late answer comes, the broker answers nothing else on this channel
+            self.close()  # the channel is unusable until the overdue response arrives
             self._channel = None
             raise
 
@@ -175,7 +180,7 @@ class TopologyDeclarer:
     async def _try_operation(
         self, subject: str, permissions: RequiredPermissions, operation: str, **arguments: Any
     ) -> list[str]:
-        """Run this operation of the channel. Returns the broker's refusal, if any."""
+        """Run the named channel operation. Return a list with one error message if the broker rejected it."""
         channel = await self._get_channel()
         try:
             await channel.call(getattr(channel.inner, operation), **arguments)
@@ -191,69 +196,90 @@ async def _declare_exchange_passively(channel: Channel, name: str) -> object:
 
 
 def describe_channel_error(subject: str, error: ChannelClosedError, user: str, permissions: RequiredPermissions) -> str:
-    """Names the refused thing, and says what to do."""
+    """Return an error message that explains a channel error and its fix.
+
+    Args:
+        subject: The object of the failed operation, such as `queue meshq.orders.v1`.
+        error: The error with which the broker closed the channel.
+        user: The broker user.
+        permissions: The permissions that the operation requires.
+    """
     match error.code:
         case 406 if matched := _INEQUIVALENT_ARG_PATTERN.search(error.text):
             argument, name, difference = matched.groups()
             return (
-                f"{subject} exists with another {argument} ({difference}). Arguments cannot be changed: once it is empty, "
-                f"delete it (rabbitmqctl delete_queue {name}), and meshq declares it again"
+                f"{subject} exists with a different {argument} ({difference}). Arguments cannot be changed: once it is "
+                f"empty, delete it (rabbitmqctl delete_queue {name}), and meshq will recreate it"
             )
         case 403 if "publish to internal" in error.text:
-            return f"{subject} takes messages only from other exchanges ({error.text})"
+            return f"{subject} is internal and accepts messages only from other exchanges ({error.text})"
         case 403 if "in exclusive use" in error.text:
-            return f"{subject} has a consumer that wants it for itself alone: stop that one ({error.text})"
+            return f"{subject} has an exclusive consumer: stop that consumer ({error.text})"
         case 403:
             return f"{subject}: {describe_access_error(error.text, user, permissions)}"
         case 404 if f"'{NAME_PREFIX}" not in error.text:
-            return (
-                f"{subject}: {error.text}; whoever owns it has to declare it, in the virtual host of MESHQ_BROKER_URL"
-            )
+            return f"{subject}: {error.text}; its owner must declare it in the virtual host of MESHQ_BROKER_URL"
         case 405:
             return f"{subject} belongs to another connection ({error.text})"
-    return f"{subject}: the broker says {error}"
+    return f"{subject}: the broker returned {error}"
 
 
 def describe_access_error(text: str, user: str, permissions: RequiredPermissions) -> str:
-    """Names the right that `user` lacks. RabbitMQ before 3.11 names only the queue or exchange, so `permissions` has the
-    rest."""
+    """Return an error message that names the permission that `user` lacks.
+
+    Args:
+        text: The broker's ACCESS_REFUSED text. Before RabbitMQ 3.11, it names only the queue or exchange.
+        user: The broker user.
+        permissions: The permissions that the operation requires, from which the missing one is looked up.
+    """
     matched = _ACCESS_DENIED_PATTERN.search(text)
     missing = (
-        f"the {permissions[matched[2]]} right on {matched[1]}" if matched and matched[2] in permissions else "a right"
+        f"the {permissions[matched[2]]} permission on {matched[1]}"
+        if matched and matched[2] in permissions
+        else "a permission"
     )
     return (
-        f"the broker's user {user!r} lacks {missing} ({text}): load broker-config/definitions.json for the shared parts, and "
-        "give the user its service's rights (rabbitmqctl set_permissions)"
+        f"the broker user {user!r} lacks {missing} ({text}): load broker-config/definitions.json for the shared "
+        "topology, and grant the user its service's permissions (rabbitmqctl set_permissions)"
     )
 
 
 def parse_denied_destination(text: str) -> tuple[str, str] | None:
-    """(exchange, routing key) if this refusal is about publishing. The key is "" if the user may not publish to the
-    exchange at all. The exchange "" is called amq.default in the text."""
+    """Extract the destination from the broker's ACCESS_REFUSED text for a publish.
+
+    Returns:
+        (exchange, routing key), or None for any other error. The key is "" if the user may not publish to the exchange
+        at all. The default exchange, which the text calls amq.default, is returned as "".
+    """
     matched = _PUBLISH_DENIED_PATTERN.search(text)
     return None if matched is None else (matched[2].replace("amq.default", ""), matched[1] or "")
 
 
 def parse_unusable_exchange(text: str) -> str:
-    """The foreign exchange that this refusal calls missing or internal; "" for any other refusal."""
+    """Return the non-meshq exchange that the error text reports as missing or internal, or "" if there is none."""
     matched = _UNUSABLE_EXCHANGE_PATTERN.search(text)
     return "" if matched is None or matched[1].startswith(NAME_PREFIX) else matched[1]
 
 
 IDLE_POLL_INTERVAL_SECONDS = 0.1
 MIN_IDLE_POLLS = 5
-"""This many checks in a row must find a queue empty and unused. Messages that were routed to the queue before it was
-unbound may still come from another node."""
+"""The number of consecutive polls that must find a queue empty and unused. Messages that were routed before the queue
+was unbound may still be in transit from another node.
+"""
 MAX_IDLE_POLLS = 30
 MAX_COUNT_LATENCY_SECONDS = 0.25
-"""Seconds. If a queue has no leader, the broker waits at least as long before it answers 0 and 0."""
+"""Slower queue counts are not trusted: for a queue without a leader, the broker waits at least this long and then
+reports both counts as 0.
+"""
 MAX_EMPTY_CHECKS = 5
-"""Attempts to prove that a queue is empty. A busy broker may be too slow for one."""
+"""The number of attempts to verify that a queue is empty. A busy broker may respond too slowly in one attempt."""
 
 
 async def find_idle_queues(declarer: TopologyDeclarer, queues: Sequence[str]) -> list[str]:
-    """Watch these queues for a few seconds. Returns those that stayed empty and unused for half a second. Raises
-    ChannelClosedError with code 0, TimeoutError."""
+    """Poll the queues for up to a few seconds, and return the ones that stay empty and unused for 0.5 s.
+
+    Errors are those of `TopologyDeclarer` methods.
+    """
     idle_polls = dict.fromkeys(queues, 0)
     idle_queues = []
     for _ in range(MAX_IDLE_POLLS):
@@ -273,7 +299,15 @@ async def find_idle_queues(declarer: TopologyDeclarer, queues: Sequence[str]) ->
 
 
 async def delete_queue_if_empty(connection: FastConnection, queue: str, user: str) -> list[str]:
-    """Delete the queue if it is empty and unused. Returns the faults. Raises ChannelClosedError with code 0, TimeoutError."""
+    """Delete the queue if it is empty and has no consumers.
+
+    Returns:
+        A list with one error message if the broker rejected the deletion; otherwise an empty list.
+
+    Raises:
+        ChannelClosedError: The connection closed (code 0).
+        TimeoutError: The broker did not respond.
+    """
     channel = await Channel.open(connection)
     try:
         for _ in range(MAX_EMPTY_CHECKS):
@@ -294,7 +328,7 @@ async def delete_queue_if_empty(connection: FastConnection, queue: str, user: st
 
 
 async def delete_queue_with_messages(connection: FastConnection, queue: str, user: str) -> int | None:
-    """See ports.Broker.delete_queue."""
+    """Delete a queue and its messages, as described in `Broker.delete_queue`."""
     try:
         channel = await Channel.open(connection)
         _, consumers = await channel.get_queue_counts(queue)
@@ -307,12 +341,12 @@ async def delete_queue_with_messages(connection: FastConnection, queue: str, use
             describe_channel_error(f"queue {queue}", error, user, {queue: "configure"})
         ) from error
     except TimeoutError as timeout_error:
-        raise BrokerUnavailableError(f"the broker does not answer for queue {queue}: try again") from timeout_error
+        raise BrokerUnavailableError(f"timed out deleting queue {queue}: retry the operation") from timeout_error
     return None if deleted is None else int(deleted.method.message_count)
 
 
 async def _is_empty_and_unused(connection: FastConnection, channel: Channel, queue: str) -> bool:
-    """Whether the queue is certainly empty and has no other consumer."""
+    """Return whether the queue is verifiably empty and has no other consumer."""
     deliveries: list[None] = []
     connection.on_deliver[channel.number] = lambda *_: deliveries.append(None)
     inner = channel.inner
@@ -327,7 +361,7 @@ async def _is_empty_and_unused(connection: FastConnection, channel: Channel, que
 
 
 async def _get_timely_counts(channel: Channel, queue: str) -> tuple[int, int] | None:
-    """The queue's figures; None if the answer took so long that it may be wrong."""
+    """Return (ready messages, consumers), or None if the response was too slow to be trusted."""
     loop = asyncio.get_running_loop()
     started_at = loop.time()
     counts = await channel.get_queue_counts(queue)

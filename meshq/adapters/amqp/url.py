@@ -14,6 +14,8 @@ _ESCAPING_HINT = "and write / ? # @ : in names and passwords as %2F %3F %23 %40 
 
 @dataclass(frozen=True, slots=True)
 class AmqpUrl:
+    """The parts of an AMQP URL. `hosts` holds (host, port) pairs."""
+
     hosts: tuple[tuple[str, int], ...]
     user: str
     password: str
@@ -22,8 +24,13 @@ class AmqpUrl:
 
 
 def parse_amqp_url(url: str) -> AmqpUrl:
-    """Raises ValueError, whose message repeats no part of the URL, which may hold a password. Missing parts are
-    RabbitMQ's defaults: guest, guest, the port of the scheme, the virtual host `/`."""
+    """Parse an AMQP URL with one or more hosts.
+
+    Missing parts get RabbitMQ's defaults: user and password `guest`, the scheme's port, and the virtual host `/`.
+
+    Raises:
+        ValueError: The URL is invalid. The message never quotes the URL, which may contain a password.
+    """
     parts = urlsplit(url)
     if parts.scheme not in ("amqp", "amqps"):
         raise ValueError("the broker's URL must begin with amqp:// or amqps://")
@@ -62,24 +69,24 @@ def _parse_host(text: str, default_port: int) -> tuple[str, int]:
 
 
 def describe_connection_error(cause: BaseException, url: AmqpUrl, host: str, port: int) -> str:
-    """Why the connection failed, and what to do about it."""
+    """Return an error message that explains a connection failure and its fix."""
     broker = f"the broker at {host}:{port}"
     match cause:
         case pika.exceptions.ProbableAuthenticationError() | pika.exceptions.AuthenticationError():
-            return f"{broker} refuses the user {url.user!r}: check user and password in MESHQ_BROKER_URL"
+            return f"{broker} rejected the user {url.user!r}: check user and password in MESHQ_BROKER_URL"
         case pika.exceptions.ProbableAccessDeniedError():
             return (
-                f"user {url.user!r} may not use virtual host {url.vhost!r} of {broker}: create it, or give the user rights there "
-                f"(rabbitmqctl add_vhost, set_permissions)"
+                f"user {url.user!r} may not use virtual host {url.vhost!r} of {broker}: create it, or grant the user "
+                "permissions on it (rabbitmqctl add_vhost, set_permissions)"
             )
         case pika.exceptions.IncompatibleProtocolError():
             return (
-                f"the server on {host}:{port} does not speak AMQP 0-9-1: is it another program, or a TLS port (amqps)?"
+                f"the server on {host}:{port} does not speak AMQP 0-9-1: is it another service, or a TLS port (amqps)?"
             )
         case pika.exceptions.ConnectionOpenAborted():
             return (
-                f"the server on {host}:{port} accepts connections but does not answer with AMQP 0-9-1 in time: is it another program, "
-                "a TLS port (amqps), or a broker that hangs?"
+                f"the server on {host}:{port} accepts connections, but the AMQP 0-9-1 handshake timed out: is it "
+                "another service, a TLS port (amqps), or an unresponsive broker?"
             )
         case ssl.SSLCertVerificationError():
             return f"{broker} has a certificate that meshq does not trust: {cause.verify_message}; set MESHQ_TLS_CA"
@@ -90,7 +97,7 @@ def describe_connection_error(cause: BaseException, url: AmqpUrl, host: str, por
         case ConnectionRefusedError():
             return f"nothing listens on {host}:{port}: is the broker running?"
         case TimeoutError() | pika.exceptions.AMQPHeartbeatTimeout():
-            return f"{broker} does not answer"
+            return f"{broker} is not responding"
         case pika.exceptions.ConnectionClosedByBroker():
             return f"{broker} closed the connection: {cause.reply_text}"
         case pika.exceptions.StreamLostError():

@@ -1,1 +1,1 @@
-"""Broker, registry and store inside this process, for `meshq dev` and for tests."""
+"""In-process implementations of the broker, registry and store, for `meshq dev` and tests."""

@@ -1,18 +1,22 @@
-"""The broker inside this process, for `meshq dev` and for tests. It behaves like RabbitMQ, as far as meshq uses it.
+"""An in-process broker for `meshq dev` and tests, which emulates the RabbitMQ features that meshq uses.
 
-`EmbeddedHub` is the broker. An `EmbeddedBroker` is one client's connection to it, and keeps the client's wanted
-topology. Everything happens on one event loop. `send` queues a message at once, and the next turn of the loop delivers
-it, so no consumer runs inside another one's `send`. Only durable messages leave the loop: they go to the store's
-thread, and enter their queues (and are confirmed) after its commit. Their acknowledgements are written later, in order.
+`EmbeddedHub` is the broker. An `EmbeddedBroker` is one client's connection to it, and holds that client's desired
+topology. Everything runs on one event loop. `send` enqueues a message immediately, and the next loop iteration delivers
+it, so a consumer never runs inside another client's `send`. Durable messages are first written by the storage thread,
+and are enqueued and confirmed after the commit. Their acknowledgements are written later, in order.
 
-Exchanges and queues are declared in exchange.py. A message's life cycle is in messages.py and delivery.py, queues and
-logs in queue.py and log.py, scheduling in turns.py, storage in file.py.
+exchange.py implements declarations and routing, messages.py and delivery.py the message life cycle, queue.py and log.py
+queues and streams, scheduler.py dispatch and expiry, and storage.py persistence.
 
 Differences from RabbitMQ:
-- Users have no rights, so `user_id` is the name given to `connect`.
-- A requeued message gets its old position back. RabbitMQ puts it behind messages that were requeued earlier.
-- A dead letter without a queue blocks no others. It is tried again after each declaration, not every few minutes.
-- A delay lasts exactly as long as its levels together, even through restarts. In RabbitMQ each level begins anew."""
+
+- There is no authentication or access control. `user_id` is the name passed to `connect`.
+- A requeued message returns to its original position. RabbitMQ puts it behind messages that were requeued earlier.
+- An unroutable dead letter does not block other dead letters. It is retried after each declaration, not every few
+  minutes.
+- A delay lasts exactly the sum of its delay queues' TTLs, even across restarts. In RabbitMQ, each TTL starts only when
+  the message enters that queue.
+"""
 
 import asyncio
 import logging
@@ -54,11 +58,11 @@ from meshq.tasks import call_logging_errors, noop
 
 log = logging.getLogger(__name__)
 UNLIMITED_PREFETCH = 2**31
-"""Replies are settled at once, so they need no limit."""
+"""The prefetch count of reply consumers. Replies are acknowledged immediately, so they need no limit."""
 
 
 class EmbeddedBroker:
-    """`ports.Broker` for one client of a hub."""
+    """A `Broker` that is one client's connection to an `EmbeddedHub`."""
 
     def __init__(self, hub: "EmbeddedHub", user: str) -> None:
         self.user = user
@@ -98,7 +102,7 @@ class EmbeddedBroker:
         self.disconnect("closed")
 
     def disconnect(self, reason: str) -> None:
-        """Break the connection, as a network failure would. `open` reconnects. For tests and drills."""
+        """Drop the connection as if the network had failed, for failure testing. `open` reconnects."""
         if not self._connected:
             return
         self._connected, self._disconnect_reason = False, reason
@@ -133,7 +137,7 @@ class EmbeddedBroker:
             self.notify_state()
 
     def notify_state(self) -> None:
-        """Also called when there is room for messages again, so that senders retry."""
+        """Call the state callbacks. Also used when capacity becomes available again, so that senders retry."""
         for callback in self._state_callbacks:
             call_logging_errors(callback, self.state)
 
@@ -143,7 +147,7 @@ class EmbeddedBroker:
             self._declare_desired()
 
     async def undeclare(self, topology: Topology) -> None:
-        """A queue or binding that another declaration needs stays."""
+        """Remove queues and bindings, except those that another declaration still needs."""
         removed = self._desired.remove(topology)
         if self._connected:
             self._hub.router.undeclare(removed, self)
@@ -168,9 +172,9 @@ class EmbeddedBroker:
         if not self._connected:
             return False
         outcome = self._hub.messages.send(publication, self.user)
-        # Nobody waits for the outcome of a reply.
+        # Unroutable replies are not reported.
         if outcome is PublishOutcome.UNROUTABLE and self._reply_config is not None and publication.kind != "reply":
-            # The caller does not yet expect an answer, so it hears of this in the next turn.
+            # Deferred to the next loop iteration, because the caller is not ready for an outcome yet.
             asyncio.get_running_loop().call_soon(
                 call_logging_errors, self._reply_config[2].on_unroutable, publication.message_id
             )
@@ -191,9 +195,9 @@ class EmbeddedBroker:
         offset: int | str | None = None,
         in_order: bool = False,
     ) -> "EmbeddedSubscription":
-        """`in_order` has no effect: requeued messages always get their old positions back."""
+        """Start a consumer. `in_order` has no effect, because requeued messages always keep their positions."""
         if prefetch < 1:
-            raise ValueError(f"prefetch {prefetch}: a consumer that may hold nothing gets nothing")
+            raise ValueError(f"prefetch must be at least 1, got {prefetch}")
         subscription = EmbeddedSubscription(
             self._hub.router, queue, ConsumerState(prefetch, self._wrap_consumer(on_delivery), parse_offset(offset))
         )
@@ -204,7 +208,7 @@ class EmbeddedBroker:
         return subscription
 
     def _wrap_consumer(self, on_delivery: Callable[[Delivery], None]) -> Callable[[Delivery], None]:
-        """Lets a subclass choose the context of its deliveries, which otherwise run in the publisher's."""
+        """Wrap a delivery callback. A subclass can use this to run it outside the publisher's context."""
         return on_delivery
 
     async def browse(self, queue: str, max_messages: int) -> BrowseResult:
@@ -251,7 +255,7 @@ class EmbeddedSubscription:
 
     @property
     def is_finished(self) -> bool:
-        """Cancelled, and all its messages are settled."""
+        """Whether the subscription is cancelled and all of its messages are settled."""
         return self.cancelled and not self.consumer.unsettled
 
 
@@ -261,12 +265,21 @@ def _dispatch_reply(handler: ReplyHandler, delivery: Delivery) -> None:
 
 
 MAX_MEMORY_STREAM_BYTES = 16 * 1024 * 1024
-"""The largest size of a log in a hub without a file, whatever the log's own limit is."""
+"""Maximum size of a stream in an in-memory hub, regardless of the stream's own limit."""
 
 
 class EmbeddedHub:
-    """The broker. `path` is the file of its durable queues, created if necessary, with a `.lock` file beside it. None
-    keeps the queues in memory. `limits` are passed to Messages. Raises meshq.adapters.lock.StorageUnavailableError."""
+    """The in-process broker, which owns the exchanges, queues and messages.
+
+    Args:
+        path: The SQLite file for durable queues. It is created if necessary, along with a `.lock` file. None keeps the
+            queues in memory.
+        clock: The clock for expiry and statistics.
+        **limits: Keyword arguments for `MessageManager`.
+
+    Raises:
+        StorageUnavailableError: The file is locked by another process or cannot be used.
+    """
 
     def __init__(self, path: Path | None, clock: Clock, **limits: int) -> None:
         self._clock = clock
@@ -283,7 +296,7 @@ class EmbeddedHub:
         self._shared_topology_errors = self.declare(shared_topology(), None)
 
     def connect(self, user: str) -> EmbeddedBroker:
-        """A new client, not yet open. Others see `user` as the sender of its messages."""
+        """Create a client, which is not open yet. `user` becomes the `user_id` of its messages."""
         return EmbeddedBroker(self, user)
 
     async def close(self) -> None:
@@ -308,12 +321,12 @@ class EmbeddedHub:
         self._clients.append(client)
 
     def detach(self, client: EmbeddedBroker) -> None:
-        """Forget the client and delete its exclusive queues."""
+        """Remove the client and delete its exclusive queues."""
         self._clients.remove(client)
         self.router.delete_exclusive_queues(client)
 
     async def flush(self) -> None:
-        """Return when all earlier messages are on the disk or refused, and their senders know."""
+        """Wait until all earlier messages are written or rejected, and their publishers have been notified."""
         if self._store is not None and self._store.started:
             written = asyncio.Event()
             self._store.append([], lambda _: written.set())
@@ -323,15 +336,15 @@ class EmbeddedHub:
         self._store_error = ""
         if error:
             self._store_error = (
-                f"the queues in {path.parent} cannot be written ({error}): free some space there; "
-                "durable messages are refused until the queues can be written again"
+                f"the queues in {path.parent} cannot be written ({error}): free some disk space; "
+                "durable messages are rejected until writing succeeds again"
             )
             log.error("%s", self._store_error)
         for client in list(self._clients):
             client.notify_if_state_changed()
 
     def _on_capacity(self) -> None:
-        """Tell the clients in the next turn of the loop, because the code that freed the room is still running."""
+        """Notify the clients in the next loop iteration, because the code that freed capacity is still running."""
         if self._loop is not None:
             self._loop.call_soon(self._notify_capacity)
 
@@ -340,14 +353,17 @@ class EmbeddedHub:
             client.notify_state()
 
     def declare(self, topology: Topology, client: EmbeddedBroker | None) -> dict[str, str]:
-        """Declare everything that does not exist. Returns name -> fault for each declaration that failed."""
+        """Declare the missing parts of a topology. Return the errors by queue or exchange name."""
         errors = self.router.declare(topology, client)
         self.messages.retry_dead_letters()
         return errors
 
     def browse(self, name: str, max_messages: int, client: EmbeddedBroker | None) -> tuple[ConsumerState, int]:
-        """A holder with the first `max_messages` messages of a queue, and the number of messages behind them. A queue that does
-        not exist counts as empty."""
+        """Take up to `max_messages` messages from the head of a queue. A missing queue is treated as empty.
+
+        Returns:
+            A consumer that holds the messages unsettled, and the number of further messages in the queue.
+        """
         consumer, queue = ConsumerState(max_messages, noop), self.router.get_accessible_queue(name, client)
         if not isinstance(queue, EmbeddedQueue):
             return consumer, 0

@@ -1,6 +1,8 @@
-"""A message of the embedded broker: in its queue or log, and at its consumer.
+"""The embedded broker's data model: messages, deliveries, consumers and the base class of queues and streams.
 
-Dead letters follow the rules of RabbitMQ's quorum queues. Nothing searches for cycles, because meshq declares none."""
+Dead-lettering follows the rules of RabbitMQ's quorum queues. There is no cycle detection, because meshq declares no
+dead-letter cycles.
+"""
 
 import logging
 from abc import ABC, abstractmethod
@@ -23,13 +25,13 @@ DELIVERY_LIMIT = "delivery_limit"
 
 
 class DeadLetterTarget(NamedTuple):
-    """Where a queue sends its dead letters."""
+    """The destination of a queue's dead letters."""
 
     exchange: str
     key: str | None
-    """None: each message keeps its own key."""
+    """The dead-letter routing key; None keeps each message's own key."""
     at_least_once: bool
-    """True for at-least-once: a dead letter that no queue takes waits for one instead of being dropped."""
+    """Whether an unroutable dead letter is retained until it can be routed, instead of being dropped."""
 
 
 class DeathRecord(NamedTuple):
@@ -41,18 +43,18 @@ class DeathRecord(NamedTuple):
     """The exchange to which the message had been published, with `key`."""
     key: str
     at_ms: int
-    """When this first happened, in mesh time."""
+    """The time of the first such dead-lettering, in mesh time."""
     expiration_ms: int | None
     """The message's original expiration, which dead-lettering removes."""
     death_count: int = 1
 
 
 DeathHistory = tuple[DeathRecord, ...]
-"""The deaths of one message, the latest first. Each pair of queue and reason appears once."""
+"""The `x-death` entries of one message, newest first. Each pair of queue and reason appears once."""
 
 
 def parse_dead_letter_target(arguments: Mapping[str, str | int]) -> DeadLetterTarget | None:
-    """None: the queue drops its dead letters."""
+    """Return the dead-letter target in a queue's arguments, or None if the queue drops its dead letters."""
     if "x-dead-letter-exchange" not in arguments:
         return None
     key = arguments.get("x-dead-letter-routing-key")
@@ -69,7 +71,7 @@ def record_death(history: DeathHistory, death: DeathRecord) -> DeathHistory:
 
 
 def build_x_death_header(deaths: DeathHistory) -> list[dict[str, Any]]:
-    """The header `x-death`."""
+    """Return the value of the `x-death` header, in RabbitMQ's format."""
     return [
         {
             "count": death.death_count,
@@ -93,38 +95,40 @@ def unpack_deaths(packed: bytes | None) -> DeathHistory:
 
 
 MESSAGE_OVERHEAD_BYTES = 512
-"""The approximate bytes that a message takes besides its body."""
+"""The approximate memory that a message uses in addition to its body."""
 
 
 @dataclass(slots=True, eq=False)
 class DiskBody:
-    """A body in the store. Several messages may share it."""
+    """A message body on disk, which several messages may share."""
 
     body_id: int
     size: int
     cached: bool
-    """The body is also in memory, in the publications of its messages. Otherwise their publications have no body."""
+    """Whether the body is also held in memory. If not, the `publication` of its messages has an empty body."""
     ref_count: int = 0
     """The number of messages that share the body."""
 
 
 @dataclass(slots=True, eq=False)
 class QueuedMessage:
-    """A message in one queue, until it is acknowledged, moved or dropped. Also a log record while it is being written
-    or held by a reader."""
+    """A message in one queue, until it is acknowledged, dead-lettered or dropped.
+
+    It also represents a stream record while that record is being written or delivered.
+    """
 
     seq: int
-    """Grows in the order of arrival; in a log it is the record's number."""
+    """A sequence number that increases in arrival order. In a stream, it is the record's offset."""
     queue: "BaseQueue"
     publication: Publication
     user: str
     arrived_at: float
-    """In monotonic time, like `expires_at`."""
+    """The arrival time on the monotonic clock, which `expires_at` also uses."""
     disk_body: DiskBody | None = None
     """None if the message is only in memory."""
     deaths: DeathHistory = ()
     delivery_count: int = 0
-    """How often the message was requeued after a delivery."""
+    """The number of times that the message was requeued after a delivery."""
     expires_at: float | None = field(init=False)
     size: int = field(init=False)
 
@@ -139,7 +143,7 @@ class QueuedMessage:
 
 
 class EmbeddedDelivery:
-    """`ports.Delivery`. It belongs to its holder until it is settled or the holder loses it."""
+    """A `Delivery` from the embedded broker. `consumer` is None once it is settled or requeued."""
 
     content_type = CONTENT_TYPE
     encoded_properties = bytes(2)  # no flags: this broker has no native AMQP messages
@@ -185,23 +189,23 @@ class EmbeddedDelivery:
 
 @dataclass(slots=True, eq=False)
 class ConsumerState:
-    """A consumer with its unsettled messages, at most `prefetch` at once."""
+    """A consumer and its unsettled messages, of which there are at most `prefetch`."""
 
     prefetch: int
     on_delivery: Callable[[Delivery], None]
     offset: Offset = "next"
-    """Where the consumer begins to read, if it consumes a log."""
+    """The start position, if the consumer reads a stream."""
     queue: "BaseQueue | None" = None
-    """The queue or log that is consumed. None before it exists, and after the consumer has ended."""
+    """The consumed queue or stream. None until the queue exists, and after the consumer is cancelled."""
     draining_from: "BaseQueue | None" = None
-    """The consumer has ended, but other consumers wait until its messages are settled."""
+    """The single-active-consumer queue that waits for this cancelled consumer to settle its messages."""
     unsettled: dict[int, EmbeddedDelivery] = field(default_factory=dict)
     requeued: list[QueuedMessage] = field(default_factory=list)
-    """Messages requeued after the consumer ended. They go back together, to keep their order."""
+    """Messages requeued after the cancellation. They return to the queue together, which preserves their order."""
 
     @property
     def free_slots(self) -> int:
-        """How many more messages the consumer may get."""
+        """The number of further messages that the consumer can receive."""
         return self.prefetch - len(self.unsettled) if self.draining_from is None else 0
 
     def deliver(self, entry: QueuedMessage, body: bytes) -> None:
@@ -210,9 +214,9 @@ class ConsumerState:
         try:
             self.on_delivery(delivery)
         except Exception:
-            # A faulty consumer must not hold up others. It may or may not have handled this message.
+            # A failing consumer must not block the others. It may or may not have handled this message.
             log.exception(
-                "the callback of a consumer of %s raised; the message stays unsettled",
+                "unhandled exception in a consumer of queue %s; the message stays unsettled",
                 entry.queue.spec.name,
             )
 
@@ -249,32 +253,34 @@ RATE_WINDOW_SECONDS = 5
 
 
 class QueueHooks(Protocol):
-    """The broker's interface for its queues and logs."""
+    """The broker services that queues and streams depend on."""
 
     def now(self) -> float: ...
     def mesh_ms(self) -> int: ...
     def schedule_dispatch(self, queue: "BaseQueue") -> None:
-        """Service this queue in the next turn of the loop: it may have something to deliver."""
+        """Dispatch the queue's messages in the next event loop iteration."""
 
     def schedule_expiry(self, queue: "BaseQueue", when: float) -> None:
-        """Service this queue at `when`, in monotonic time. This replaces an earlier request."""
+        """Check the queue for expired messages at the monotonic time `when`, replacing any earlier schedule."""
 
     def read_body(self, entry: QueuedMessage) -> bytes | None:
-        """The body of a message. None if it cannot be read now; the reason is logged."""
+        """Return the message's body. If it cannot be read now, log the error and return None."""
 
     def on_delivered(self, entry: QueuedMessage) -> None:
         """Record that a stored message is being delivered."""
 
     def on_removed(self, entry: QueuedMessage) -> None:
-        """The message was acknowledged, or deleted with its queue."""
+        """Release a message that was acknowledged, or deleted with its queue."""
 
     def dead_letter(self, entry: QueuedMessage, reason: str) -> None:
         """Dead-letter the message, for one of the reasons in `x-death`."""
 
 
 class BaseQueue(ABC):
+    """The common base class of queues and streams."""
+
     ttl_ms: int | None = None
-    """The longest time that a message may wait here."""
+    """The queue's message TTL (`x-message-ttl`)."""
     dead_letter_target: DeadLetterTarget | None = None
     is_stream = False
 
@@ -282,25 +288,25 @@ class BaseQueue(ABC):
         self.spec = spec
         self.closed = False
         self.dispatch_scheduled = False
-        """The next turn of the loop will service this queue."""
+        """Whether a dispatch is scheduled for the next event loop iteration."""
         self.next_expiry_at: float | None = None
-        """When the broker will next check this queue for expired messages."""
+        """The monotonic time of the next check for expired messages."""
         self.pending_writes = 0
-        """Messages that are still being written."""
+        """The number of incoming messages that are still being written to disk."""
         self.pending_dead_letters = 0
-        """Dead letters that have not reached their next queue."""
+        """The number of dead letters that have not reached their target queue yet."""
         self._hooks = hooks
         self._arrivals = RateMeter(now)
         self._departures = RateMeter(now)
 
     @property
     def is_persistent(self) -> bool:
-        """The queue and its durable messages outlive the process."""
+        """Whether the queue and its durable messages survive a restart."""
         return self.spec.durable and not self.spec.exclusive
 
     @property
     def is_unused(self) -> bool:
-        """The queue has no consumers and no messages, counting those that are still arriving or leaving."""
+        """Whether the queue has no consumers and no messages, including pending writes and dead letters."""
         stats = self.current_stats
         return not (
             self.pending_writes or self.pending_dead_letters or stats.ready or stats.in_flight or stats.consumers
@@ -322,15 +328,15 @@ class BaseQueue(ABC):
     def attach(self, consumer: ConsumerState) -> None: ...
     @abstractmethod
     def detach(self, consumer: ConsumerState) -> None:
-        """End the consumer. It can still settle its messages."""
+        """Cancel the consumer. It can still settle its messages."""
 
     @abstractmethod
     def remove_consumer(self, consumer: ConsumerState) -> None:
-        """A consumer that was `leaving` has settled everything."""
+        """Remove a cancelled consumer that the queue no longer has to wait for."""
 
     @abstractmethod
     def deliver(self, now: float, max_messages: int) -> bool:
-        """Deliver at most `max_messages` messages. Returns whether there is more to deliver now."""
+        """Deliver up to `max_messages` messages. Return whether more can be delivered now."""
 
     @abstractmethod
     def expire(self, now: float) -> None:
@@ -338,20 +344,20 @@ class BaseQueue(ABC):
 
     @abstractmethod
     def close(self) -> None:
-        """Delete the queue and its messages. It has no consumers."""
+        """Delete the queue and its messages. The queue must have no consumers."""
 
     @abstractmethod
     def stats(self, now: float) -> QueueStats: ...
 
 
 class RateMeter:
-    """Events per second, over the last RATE_WINDOW_SECONDS whole seconds."""
+    """Measures events per second, averaged over the last `RATE_WINDOW_SECONDS` whole seconds."""
 
     __slots__ = ("_buckets", "_start")
 
     def __init__(self, now: float) -> None:
         self._start = int(now) + 1
-        """The first whole second."""
+        """The start of the first complete one-second bucket."""
         self._buckets: deque[list[int]] = deque(maxlen=RATE_WINDOW_SECONDS + 1)
 
     def count(self, now: float) -> None:
@@ -362,7 +368,7 @@ class RateMeter:
             self._buckets.append([second, 1])
 
     def per_second(self, now: float) -> float | None:
-        """None before the end of the first whole second."""
+        """Return the rate, or None until one complete second has been measured."""
         end = int(now)
         begin = max(self._start, end - RATE_WINDOW_SECONDS)
         if begin >= end:

@@ -1,5 +1,4 @@
-"""The declared exchanges, bindings, queues and logs of the embedded broker, and the clients that use them. Messages are
-routed by AMQP's rules."""
+"""The embedded broker's topology (exchanges, bindings, queues and streams) and its AMQP routing rules."""
 
 import re
 from collections.abc import Callable, Sequence
@@ -11,12 +10,17 @@ from meshq.core.protocol.topology import Binding, ExchangeSpec, Queue, Topology
 Client = object
 """The owner of a connection. Only its identity matters."""
 MAX_CACHED_ROUTES = 10_000
-"""Most cached routes. Some keys are used only once (replies, delays)."""
+"""Maximum size of the route cache. Some routing keys, such as those of replies and delays, are used only once."""
 
 
 class MessageRouter:
+    """Holds the declared topology, routes messages and attaches consumers.
+
+    Args:
+        create_queue: Creates the queue or stream for a declaration.
+    """
+
     def __init__(self, create_queue: Callable[[Queue], BaseQueue]) -> None:
-        """`create_queue` creates a queue or a log."""
         self._create_queue = create_queue
         self._store: MessageStore | None = None
         self._exchanges: dict[str, _Exchange] = {}
@@ -26,15 +30,15 @@ class MessageRouter:
         self._pending_consumers: list[tuple[str, ConsumerState, Client]] = []
         """Consumers whose queue does not exist yet, or belongs to another client."""
         self._route_cache: dict[tuple[str, str], tuple[BaseQueue, ...]] = {}
-        """(exchange, key) -> the last answer of `route`. Every change of a binding clears this cache."""
+        """The results of `route` by (exchange, routing key). Every binding change clears this cache."""
 
     def can_publish_to(self, exchange: str) -> bool:
-        """Whether clients may publish to this exchange."""
+        """Return whether the exchange exists and is not internal."""
         declared = self._exchanges.get(exchange)
         return exchange == "" or (declared is not None and not declared.spec.internal)
 
     def route(self, exchange: str, key: str) -> Sequence[BaseQueue]:
-        """The queues and logs that get a message."""
+        """Return the queues and streams that receive a message with this exchange and routing key."""
         if exchange == "":  # AMQP's default exchange, where the key is the name of a queue
             return [self.queues[key]] if key in self.queues else []
         targets = self._route_cache.get((exchange, key))
@@ -63,7 +67,7 @@ class MessageRouter:
         return queues
 
     def declare(self, topology: Topology, client: Client | None) -> dict[str, str]:
-        """Declare everything that does not exist. Returns name -> fault for each declaration that failed."""
+        """Declare the missing parts of a topology. Return the errors by queue or exchange name."""
         errors: dict[str, str] = {}
         for exchange in topology.exchanges:
             if error := self._declare_exchange(exchange):
@@ -81,7 +85,7 @@ class MessageRouter:
         return errors
 
     def undeclare(self, topology: Topology, client: Client) -> None:
-        """Delete the bindings, and the queues that are empty and unused. Exchanges stay."""
+        """Delete the bindings, and the queues that are empty and unused. Exchanges are not deleted."""
         for binding in topology.bindings:
             self._unbind(binding)
         for queue in topology.queues:
@@ -90,8 +94,12 @@ class MessageRouter:
                 self._delete(existing)
 
     def delete(self, name: str, client: Client) -> int | None:
-        """Delete a queue and its messages, and return their number. None: the queue has a consumer, or this client may
-        not use it."""
+        """Delete a queue and its messages.
+
+        Returns:
+            The number of deleted messages, or None if the queue does not exist, has a consumer or is exclusive to
+            another client.
+        """
         queue = self.get_accessible_queue(name, client)
         if queue is None or (stats := queue.current_stats).consumers:
             return None
@@ -99,7 +107,7 @@ class MessageRouter:
         return (stats.ready or 0) + (stats.in_flight or 0)
 
     def restore(self, store: MessageStore) -> None:
-        """Declare everything that an earlier process left in the store, and write later durable declarations there."""
+        """Restore the topology from `store`, and persist later durable declarations in it."""
         self.declare(store.load_topology(), None)
         self._store = store
 
@@ -111,8 +119,8 @@ class MessageRouter:
                 self._store.put_exchange(spec)
         elif existing.spec != spec:
             return (
-                f"exchange {spec.name!r} is {_describe_exchange(existing.spec)}, this needs {_describe_exchange(spec)}: "
-                "run the same version of meshq everywhere, or delete the exchange"
+                f"exchange {spec.name!r} is {_describe_exchange(existing.spec)} and should be "
+                f"{_describe_exchange(spec)}: run the same version of meshq everywhere, or delete the exchange"
             )
         return ""
 
@@ -129,17 +137,17 @@ class MessageRouter:
                 self.consume(name, consumer, consumer_client)
             return ""
         if existing.spec.exclusive and self._owners.get(spec.name) is not client:
-            return f"queue {spec.name!r} belongs to another connection: give each instance an id of its own"
+            return f"queue {spec.name!r} belongs to another connection: give each instance a unique ID"
         return _describe_queue_mismatch(existing.spec, spec)
 
     def _find_missing_endpoint(self, binding: Binding) -> str:
-        """The end of the binding that does not exist; "" if both do."""
+        """Return the name of the binding's missing source or destination, or "" if both exist."""
         if binding.destination not in (self._exchanges if binding.to_exchange else self.queues):
             return binding.destination
         return "" if binding.source in self._exchanges else binding.source
 
     def _bind(self, binding: Binding) -> None:
-        """Both ends of the binding must exist."""
+        """Add a binding whose source and destination both exist."""
         exchange = self._exchanges[binding.source]
         if binding not in exchange.bindings:
             exchange.add(binding)
@@ -172,7 +180,7 @@ class MessageRouter:
             self._store.delete_queue(name)
 
     def delete_exclusive_queues(self, client: Client) -> None:
-        """Delete the exclusive queues of a client that is gone. Its consumers must have ended."""
+        """Delete the exclusive queues of a disconnected client. Its consumers must already be cancelled."""
         for name in [name for name, owner in self._owners.items() if owner is client]:
             self._delete(self.queues[name])
 
@@ -195,7 +203,7 @@ class MessageRouter:
 
 
 def _describe_queue_mismatch(existing: Queue, desired: Queue) -> str:
-    """How the existing queue differs from the wanted one, with a remedy; "" if they are the same."""
+    """Describe how the existing queue differs from the desired one, and the fix. Return "" if they match."""
     existing_arguments, desired_arguments = dict(existing.arguments), dict(desired.arguments)
     mismatches = [
         f"{name} is {existing_arguments.get(name, 'unset')} and should be {desired_arguments.get(name, 'unset')}"
@@ -209,8 +217,8 @@ def _describe_queue_mismatch(existing: Queue, desired: Queue) -> str:
     if not mismatches:
         return ""
     return (
-        f"queue {desired.name!r} exists with other arguments: {', '.join(mismatches)}. Run the same version of meshq "
-        "everywhere, or drain the queue, delete it and restart, which makes it again"
+        f"queue {desired.name!r} exists with different arguments: {', '.join(mismatches)}. "
+        "Run the same version of meshq everywhere, or drain the queue, delete it and restart to recreate it"
     )
 
 
@@ -248,8 +256,11 @@ _WILDCARD_PATTERNS = {"*": r"[^.]*\.", "#": r"(?:[^.]*\.)*"}
 
 
 def compile_topic_pattern(key: str) -> re.Pattern[str]:
-    """The pattern of a topic binding. A routing key is matched with a dot appended to it. `*` stands for one word, `#`
-    for any number of words, even none."""
+    """Compile the key of a topic binding to a regular expression.
+
+    `*` matches exactly one word, and `#` matches zero or more. Append a dot to a non-empty routing key before matching
+    it.
+    """
     return re.compile("".join(_WILDCARD_PATTERNS.get(word, re.escape(word) + r"\.") for word in key.split(".") if key))
 
 

@@ -1,5 +1,4 @@
-"""The leases of the embedded registry. They decide how readers see each instance, when that changes by itself, and
-which instances are given up."""
+"""Instance leases of the embedded registry: visible states, expiry and eviction."""
 
 from collections import deque
 from collections.abc import Iterator, Mapping
@@ -25,7 +24,7 @@ from meshq.core.registry.instances import (
 from meshq.core.registry.load_reports import InstanceReport, LoadReport
 
 NEVER_MS = 2**63
-"""A time that never comes, in Unix milliseconds."""
+"""A timestamp that is never reached, in Unix milliseconds."""
 
 
 @dataclass(slots=True)
@@ -37,11 +36,11 @@ class Lease:
     ttl_ms: int
     deadline_ms: int
     published_state: InstanceState
-    """The last state that readers saw."""
+    """The state that snapshots currently show."""
     evicted_at_ms: int | None = None
-    """When the instance was given up."""
+    """The time of the instance's eviction; None if it has not been evicted."""
     report: LoadReport | None = None
-    """The last report."""
+    """The latest load report."""
     reported_ms: int = 0
 
     @property
@@ -49,7 +48,7 @@ class Lease:
         return self.record.pause, self.record.commands.pause
 
     def refresh_state(self, now_ms: int) -> bool:
-        """Update `published_state`. Returns whether it changed."""
+        """Recompute `published_state`. Return whether it changed."""
         record = self.record
         state = visible_state(
             record.state,
@@ -63,7 +62,7 @@ class Lease:
         return changed
 
     def clear_expired_pauses(self, now_ms: int) -> bool:
-        """Remove the pauses that have ended. Returns whether there were any."""
+        """Remove the pauses that have expired. Return whether there were any."""
         own_pause, operator_pause = (
             pause if pause is None or pause.is_active(now_ms) else None for pause in self.pauses
         )
@@ -76,7 +75,7 @@ class Lease:
 
     @property
     def earliest_eviction_ms(self) -> int:
-        """The earliest time at which the instance can be given up."""
+        """The earliest time at which the instance can be evicted."""
         return self.deadline_ms + self.ttl_ms
 
     def get_eviction_time(self, in_self_preservation: bool, grace_until_ms: int) -> int:
@@ -89,8 +88,7 @@ class Lease:
         )
 
     def next_change_times(self, now_ms: int, in_self_preservation: bool, grace_until_ms: int) -> Iterator[int]:
-        """The times at which this lease may change next. A time in the past means that the instance waits to be given
-        up."""
+        """Yield the times at which this lease may change next. A time in the past means that eviction is due."""
         yield from (pause.until_ms for pause in self.pauses if pause is not None and pause.until_ms is not None)
         if self.evicted_at_ms is not None:
             yield self.evicted_at_ms + DOWN_RETENTION_MS
@@ -101,25 +99,28 @@ class Lease:
 
 
 class LeaseTable:
-    """All instances. Call `advance` with the current time before any read."""
+    """The leases of all instances. Call `advance` with the current time before any read.
+
+    Args:
+        ttl_ms: The lease TTL for instances that do not set one.
+        rng: Selects the instances to evict first when more are due than the rate limit allows.
+    """
 
     def __init__(self, ttl_ms: int, rng: Random) -> None:
-        """`ttl_ms` is the default for instances that set none. If too many instances are due to be given up, `rng`
-        picks which go first."""
         self._ttl_ms = ttl_ms
         self._rng = rng
         self._services: dict[str, dict[str, Lease]] = {}
         self._retained_pauses: dict[tuple[str, str], tuple[Pause, int]] = {}
-        """(service, id) of an instance that is gone -> the operator's pause, and when it is forgotten."""
+        """The operator's pauses of removed instances, each with the end of its retention, by (service, instance ID)."""
         self._recent_evictions: deque[tuple[int, int]] = deque()
-        """(time, count) for each group of instances given up in the last second."""
+        """The (time, count) of each batch of evictions in the last second."""
         self._any_expired = False
         self._too_many_expired = False
-        """Too many leases have expired, so no instance is given up."""
+        """Whether so many leases have expired that evictions are suspended (self-preservation mode)."""
         self._grace_until_ms = 0
-        """An instance came back, so none is given up before this time."""
+        """The end of the grace period without evictions that starts when an expired lease is renewed."""
         self.next_change_ms = NEVER_MS
-        """Before this time nothing changes by itself."""
+        """The earliest time at which a lease or pause can change state without a request."""
         self.self_preservation = False
 
     def for_service(self, service: str) -> Mapping[str, Lease]:
@@ -135,7 +136,7 @@ class LeaseTable:
         self.touch(lease, now_ms)
 
     def renew(self, lease: Lease, load: InstanceLoad, now_ms: int) -> bool:
-        """Returns whether readers see a change: the instance was suspect or down."""
+        """Renew the lease. Return whether the visible state changed, because it was suspect or down."""
         guard_ms = EVICTION_GRACE_MS * self._ttl_ms // LEASE_TTL_MS
         if now_ms >= lease.deadline_ms and now_ms >= self._grace_until_ms + (GRACE_SPACING_FACTOR - 1) * guard_ms:
             self._grace_until_ms = now_ms + guard_ms
@@ -146,7 +147,7 @@ class LeaseTable:
         return changed
 
     def reports(self) -> list[InstanceReport]:
-        """The last report of each instance that was not given up since."""
+        """Return the latest load report of each instance. Eviction discards an instance's report."""
         return [
             InstanceReport(lease.record.service, lease.record.id, lease.reported_ms, lease.report)
             for lease in self
@@ -163,7 +164,7 @@ class LeaseTable:
         self._force_reevaluation()
 
     def pop_retained_pause(self, service: str, instance: str, now_ms: int) -> Pause | None:
-        """Return and forget the operator's pause of an instance that is gone."""
+        """Remove and return the retained operator's pause of a removed instance, if it has not expired."""
         pause, expires_at_ms = self._retained_pauses.pop((service, instance), (None, 0))
         return pause if now_ms < expires_at_ms else None
 
@@ -172,7 +173,7 @@ class LeaseTable:
         self._force_reevaluation()
 
     def touch(self, lease: Lease, now_ms: int) -> None:
-        """Call this after every change of the lease."""
+        """Recompute the lease's state and `next_change_ms`. Must be called after every change to a lease."""
         lease.refresh_state(now_ms)
         self.next_change_ms = min(
             self.next_change_ms, *lease.next_change_times(now_ms, self._too_many_expired, self._grace_until_ms)
@@ -180,7 +181,7 @@ class LeaseTable:
         self._force_reevaluation()
 
     def advance(self, now_ms: int) -> set[str]:
-        """Apply the changes that are due by `now_ms`. Returns the services that changed for readers."""
+        """Apply the changes that are due by `now_ms`. Return the services whose visible state changed."""
         if now_ms < self.next_change_ms:
             return set()
         changed = self._forget_evicted(now_ms)
@@ -204,7 +205,7 @@ class LeaseTable:
         return (lease for leases in self._services.values() for lease in leases.values())
 
     def _force_reevaluation(self) -> None:
-        """While any lease is expired, each registration or removal may change whether its instance is given up."""
+        """Make `advance` re-evaluate expired leases, whose eviction depends on the number of instances."""
         if self._any_expired:
             self.next_change_ms = 0
 
@@ -219,7 +220,7 @@ class LeaseTable:
         return {record.service for record in forgotten}
 
     def _evict_expired(self, now_ms: int) -> None:
-        """Give up the instances whose time has come, as far as core/registry/instances.py allows."""
+        """Evict the instances that are due, within the limits defined in core/registry/instances.py."""
         active = [lease for lease in self if lease.evicted_at_ms is None]
         expired = [lease for lease in active if now_ms >= lease.deadline_ms]
         in_self_preservation = should_self_preserve(len(active), len(expired))
@@ -240,7 +241,7 @@ class LeaseTable:
         self.self_preservation = self._too_many_expired or in_grace_period
 
     def _remaining_eviction_budget(self, lease_count: int, now_ms: int) -> int:
-        """The number of instances that may be given up now."""
+        """Return the number of instances that the eviction rate limit allows now."""
         while self._recent_evictions and self._recent_evictions[0][0] <= now_ms - SECOND_MS:
             self._recent_evictions.popleft()
         return max(0, eviction_limit(lease_count) - sum(count for _, count in self._recent_evictions))

@@ -1,7 +1,8 @@
-"""A log of the embedded broker, like a RabbitMQ stream. Records stay after they are read. Every reader has its own
-offset, and a limit of unsettled records. Old records are deleted by age and size, a segment at a time.
+"""The embedded broker's equivalent of a RabbitMQ stream.
 
-A requeued record counts as settled, because it stays in the log anyway."""
+Reading a record does not remove it. Each consumer has its own offset and prefetch limit. Old records are deleted by age
+and total size, one segment at a time. Requeueing a record only settles it, because it stays in the stream anyway.
+"""
 
 from collections import deque
 from collections.abc import Iterable
@@ -21,34 +22,35 @@ from meshq.core.protocol.topology import Queue
 from meshq.interfaces import Publication, QueueStats
 
 SEGMENT_BYTES = 1024 * 1024
-"""Bytes after which a new segment starts. A small log uses an eighth of its size limit instead."""
+"""The size at which a new segment starts, or an eighth of the stream's size limit if that is smaller."""
 MAX_RECORDS_PER_READ = 64
-"""Most records in one read."""
 _SECONDS_PER_UNIT = {"s": 1, "m": 60, "h": 3600, "D": 86_400, "M": 30 * 86_400, "Y": 365 * 86_400}
 
 
 class StreamRecord(NamedTuple):
+    """A message stored in a stream."""
+
     offset: int
     at_ms: int
-    """When the record was written, in mesh time."""
+    """The time at which the record was written, in mesh time."""
     publication: Publication
     user: str
 
 
 class StreamStorage(Protocol):
-    """The storage of one log."""
+    """The storage backend of one stream."""
 
     def add(self, record: StreamRecord) -> None:
         """Make the record readable. Durable records are already on the disk."""
 
     def read(self, start: int, max_records: int) -> list[StreamRecord]:
-        """At most `most` records from the number `start` on, fewer if they are large."""
+        """Return up to `max_records` records from the offset `start`, or fewer if they are large."""
 
     def find_offset(self, start: int, at_ms: int) -> int | None:
-        """The number of the first record from `start` on that was written at this time or later."""
+        """Return the first offset from `start` whose record was written at or after `at_ms`, or None."""
 
     def truncate_before(self, start: int) -> None:
-        """Delete the records before this number."""
+        """Delete the records before the offset `start`."""
 
 
 @dataclass(slots=True)
@@ -60,12 +62,21 @@ class _Segment:
 
 
 class EmbeddedStream(BaseQueue):
+    """An append-only log with retention limits.
+
+    Args:
+        spec: The stream's declaration.
+        hooks: The broker services.
+        records: The storage backend.
+        max_bytes: A size limit that applies in addition to the declared one; None for no additional limit.
+        now: The current monotonic time.
+    """
+
     is_stream = True
 
     def __init__(
         self, spec: Queue, hooks: QueueHooks, records: StreamStorage, max_bytes: int | None, now: float
     ) -> None:
-        """The log keeps at most `max_bytes`, whatever its arguments allow."""
         super().__init__(spec, hooks, now)
         arguments = dict(spec.arguments)
         limits = [int(limit) for limit in (arguments.get("x-max-length-bytes"), max_bytes) if limit is not None]
@@ -75,15 +86,15 @@ class EmbeddedStream(BaseQueue):
         self._segment_bytes = min(SEGMENT_BYTES, (self._max_bytes or 8 * SEGMENT_BYTES) // 8)
         self._records = records
         self._readers: dict[ConsumerState, int] = {}
-        """Reader -> the number of its next record."""
+        """The offset of the next record for each consumer."""
         self._segments: deque[_Segment] = deque()
         self._bytes = 0
         self._end_offset = 0
-        """The number after the last record."""
+        """The offset after the last readable record."""
         self._next_offset = 0
 
     def reserve_offset(self) -> int:
-        """The number for a record that is still being written. If the write fails, the number stays unused."""
+        """Allocate the offset for a record that is about to be written. If the write fails, it stays unused."""
         offset, self._next_offset = self._next_offset, self._next_offset + 1
         return offset
 
@@ -97,7 +108,7 @@ class EmbeddedStream(BaseQueue):
         self._schedule_dispatch()
 
     def restore(self, records: Iterable[tuple[int, int, int]]) -> None:
-        """Count the records of an earlier process. Each is (number, time, size of the body), in order."""
+        """Rebuild the segment index from stored records, given in order as (offset, time in ms, body size)."""
         for offset, at_ms, size in records:
             self._add_to_segment(offset, at_ms, MESSAGE_OVERHEAD_BYTES + size)
         self._next_offset = self._end_offset
@@ -114,7 +125,7 @@ class EmbeddedStream(BaseQueue):
         self._end_offset = offset + 1
 
     def _trim(self, now_ms: int) -> None:
-        """The last segment always stays, as in RabbitMQ."""
+        """Delete the segments that exceed the retention limits. As in RabbitMQ, the last one is always kept."""
         first = self._first_offset
         while len(self._segments) > 1 and self._exceeds_retention(now_ms):
             self._bytes -= self._segments.popleft().bytes
@@ -169,11 +180,11 @@ class EmbeddedStream(BaseQueue):
             return False
         records = self._records.read(start, min(max_messages, consumer.free_slots, MAX_RECORDS_PER_READ))
         for offset, _, publication, user in records:
-            if consumer not in self._readers:  # the reader ended while handling the previous record
+            if consumer not in self._readers:  # the consumer was cancelled while handling the previous record
                 return False
             self._readers[consumer] = offset + 1
             consumer.deliver(QueuedMessage(offset, self, publication, user, now), publication.body)
-        # If no record could be read, wait until something new comes.
+        # If no record could be read, wait for the next scheduled dispatch.
         return (
             bool(records)
             and self._readers.get(consumer, self._end_offset) < self._end_offset
@@ -195,14 +206,14 @@ class EmbeddedStream(BaseQueue):
             self._hooks.schedule_dispatch(self)
 
     def expire(self, now: float) -> None:
-        """Records do not expire by themselves; see `_trim`."""
+        """Do nothing: records have no TTL, and `_trim` enforces retention."""
 
     def close(self) -> None:
         self.closed = True
         self._records.truncate_before(self._end_offset)
 
     def stats(self, now: float) -> QueueStats:
-        """All records count as ready. None of them waits, so they have no age."""
+        """Return the statistics. All records count as ready, and the age of the oldest is not reported."""
         return QueueStats(
             self.spec.name,
             ready=sum(segment.record_count for segment in self._segments),
@@ -214,7 +225,7 @@ class EmbeddedStream(BaseQueue):
 
 
 class MemoryStreamStorage:
-    """The records of a log without a file."""
+    """A `StreamStorage` that keeps its records in memory."""
 
     def __init__(self) -> None:
         self._records: list[StreamRecord] = []
@@ -233,5 +244,5 @@ class MemoryStreamStorage:
         del self._records[: self._to_index(start)]
 
     def _to_index(self, offset: int) -> int:
-        """The index of a record. Numbers in memory have no gaps."""
+        """Convert an offset to a list index. In-memory offsets are contiguous."""
         return max(0, offset - self._records[0].offset) if self._records else 0

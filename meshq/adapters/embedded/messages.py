@@ -1,9 +1,9 @@
-"""Accepts the embedded broker's messages within its limits, writes durable ones to disk, moves dead letters, and drops
-finished messages.
+"""The embedded broker's message life cycle: admission, persistence, dead-lettering and removal.
 
-A message enters its queues after one transaction has written it for all of them. A dead letter stays in its queue until
-one transaction has moved it, so it is never in two queues or in none. If no queue takes a dead letter, it waits until
-such a queue is declared."""
+A durable message enters its queues after one transaction has written it for all of them. A dead letter is moved in one
+transaction, so it is never in both queues or in neither. An unroutable dead letter is retained until a matching queue
+is declared.
+"""
 
 import logging
 from collections.abc import Callable, Sequence
@@ -30,9 +30,9 @@ from meshq.tasks import noop
 log = logging.getLogger(__name__)
 
 MAX_MESSAGES = 200_000
-"""The limit over all queues of a hub. A message in three queues counts three times."""
+"""Maximum number of messages across all queues of a hub. A message in three queues counts three times."""
 MAX_BYTES = 256 * 1024 * 1024
-"""The limit over all queues. Each message counts as its body and 512 bytes. Logs do not count."""
+"""Maximum total size of all queues, excluding streams. Each message counts as its body plus 512 bytes."""
 MAX_MESSAGE_BYTES = 16 * 1024 * 1024
 """RabbitMQ's default since 4.0."""
 BODY_CACHE_BYTES = 32 * 1024 * 1024
@@ -40,7 +40,19 @@ BODY_CACHE_BYTES = 32 * 1024 * 1024
 
 
 class MessageManager:
-    """Also implements `Hooks` for queues and logs. `on_capacity` is called when there is room again."""
+    """Accepts, stores and dead-letters messages. It also implements `QueueHooks`.
+
+    Args:
+        clock: The clock for expiry and timestamps.
+        router: The topology.
+        scheduler: Schedules dispatch and expiry.
+        store: The disk storage; None keeps all messages in memory.
+        on_capacity: Called when capacity is freed after a message was rejected as FULL.
+        max_messages: Maximum number of messages across all queues.
+        max_bytes: Maximum total size of all queues.
+        max_message: Maximum size of one message body, in bytes.
+        kept_bytes: Maximum total size of the persisted bodies that are also cached in memory.
+    """
 
     def __init__(
         self,
@@ -63,7 +75,7 @@ class MessageManager:
         self._store = store
         self._on_capacity = on_capacity
         self._was_full = False
-        """A message was refused, and no room has been freed since."""
+        """Whether a message was rejected as FULL and no capacity has been freed since."""
         self.max_message_bytes = max_message
         self._max_messages = max_messages
         self._max_bytes = max_bytes
@@ -73,10 +85,10 @@ class MessageManager:
         self._bytes = 0
         self._cached_bytes = 0
         self._unroutable_dead_letters: list[tuple[QueuedMessage, str]] = []
-        """Dead letters that no queue takes, with their reasons."""
+        """Unroutable dead letters, each with its dead-letter reason."""
 
     def send(self, publication: Publication, user: str) -> PublishOutcome:
-        """Queue a message that need not be durable."""
+        """Enqueue a transient message. It is persisted only if it is routed to a stream."""
         queues = self._admit(publication)
         if isinstance(queues, PublishOutcome):
             return queues
@@ -100,7 +112,7 @@ class MessageManager:
         self._persist_and_enqueue(self._create_entries(queues, publication, user, self.now(), body), bodies, on_done)
 
     def _admit(self, publication: Publication) -> Sequence[BaseQueue] | PublishOutcome:
-        """The queues and logs that get the message, or the reason why none does."""
+        """Return the queues and streams that receive the message, or the reason for rejecting it."""
         if len(publication.body) > self.max_message_bytes:
             return PublishOutcome.TOO_LARGE
         if not self._router.can_publish_to(publication.exchange):
@@ -139,7 +151,7 @@ class MessageManager:
         body: DiskBody | None,
         deaths: DeathHistory = (),
     ) -> list[QueuedMessage]:
-        """One entry for each queue or log. `body` is for the durable queues."""
+        """Create one entry per queue or stream. Only persistent queues use the on-disk `body`."""
         bodyless = publication._replace(body=b"") if body is not None and not body.cached else publication
         entries = []
         for queue in queues:
@@ -186,7 +198,7 @@ class MessageManager:
         original = entry.publication
         key = original.routing_key if target.key is None else target.key
         queues = self._router.route(target.exchange, key)
-        # Logs and queues in memory need a copy of the body.
+        # Streams and non-persistent queues need the body in memory.
         body = self.read_body(entry) if any(p.is_stream or not p.is_persistent for p in queues) else original.body
         if queues and body is not None:
             moved = original._replace(exchange=target.exchange, routing_key=key, body=body, expiration_ms=None)
@@ -195,7 +207,10 @@ class MessageManager:
             if not self._unroutable_dead_letters:
                 name = entry.queue.spec.name
                 log.warning(
-                    "dead letters of %s wait: no queue is bound with key %r to exchange %r", name, key, target.exchange
+                    "dead letters from queue %s are unroutable (routing_key=%r, exchange=%r); retaining them",
+                    name,
+                    key,
+                    target.exchange,
                 )
             entry.queue.pending_dead_letters += 1
             self._unroutable_dead_letters.append((entry, reason))
@@ -207,7 +222,7 @@ class MessageManager:
         death = DeathRecord(
             source.spec.name, reason, original.exchange, original.routing_key, self.mesh_ms(), original.expiration_ms
         )
-        # The next wait starts when this one was due, not when the timer fired, so a chain of waits does not drift.
+        # The next TTL starts at the scheduled expiry, not when the timer fired, so that chained delays do not drift.
         wait_started_at = entry.expires_at if reason == EXPIRED and entry.expires_at is not None else self.now()
         entries = self._create_entries(
             queues, moved, entry.user, wait_started_at, body, record_death(entry.deaths, death)
@@ -226,7 +241,7 @@ class MessageManager:
         self._enqueue(entries, noop, True)
 
     def retry_dead_letters(self) -> None:
-        """Retry the stuck dead letters: a declaration may have created a queue for them."""
+        """Retry the unroutable dead letters, because a declaration may have created a queue for them."""
         pending, self._unroutable_dead_letters = self._unroutable_dead_letters, []
         for entry, reason in pending:
             entry.queue.pending_dead_letters -= 1
@@ -260,7 +275,7 @@ class MessageManager:
             self._on_capacity()
 
     def _release_body(self, body: DiskBody | None) -> int | None:
-        """Drop one reference to the body. Returns its number if that was the last one."""
+        """Drop one reference to the body. Return its ID if that was the last reference, or else None."""
         if body is None:
             return None
         body.ref_count -= 1
@@ -270,8 +285,8 @@ class MessageManager:
         return body.body_id
 
     def restore(self, store: MessageStore) -> None:
-        """Take over all confirmed, unacknowledged messages of an earlier process, in order."""
-        self._seq = store.last_seq()  # a restored dead letter may need a new number
+        """Load all confirmed but unacknowledged messages from `store`, in order."""
+        self._seq = store.last_seq()  # a message that is dead-lettered while loading needs a new number
         queues = {name: queue for name, queue in self._router.queues.items() if isinstance(queue, EmbeddedQueue)}
         for entry in store.load_messages(queues, self.now(), self.mesh_ms()):
             self._add_usage(entry)

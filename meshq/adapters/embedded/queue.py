@@ -1,4 +1,4 @@
-"""A queue of the embedded broker: its waiting messages, its consumers, and its expired messages."""
+"""The embedded broker's queue: ordering, dispatch to consumers, and expiry."""
 
 import heapq
 from collections import deque
@@ -23,10 +23,11 @@ DEFAULT_PRIORITY = 4
 
 
 class EmbeddedQueue(BaseQueue):
-    """Messages in the order of priority, then of arrival. A requeued message gets its old position back.
+    """A queue that orders messages by priority and then by arrival.
 
-    As in RabbitMQ, only the first message can expire; others wait for their turn. A queue with a TTL of its own ignores
-    priorities, so its messages expire in order of arrival."""
+    A requeued message returns to its original position. As in RabbitMQ, a message expires only at the head of the
+    queue. A queue with a message TTL ignores priorities, so its messages expire in arrival order.
+    """
 
     def __init__(self, spec: Queue, hooks: QueueHooks, now: float) -> None:
         super().__init__(spec, hooks, now)
@@ -41,8 +42,9 @@ class EmbeddedQueue(BaseQueue):
         self._in_flight: dict[int, QueuedMessage] = {}
         self._consumers: deque[ConsumerState] = deque()
         self._dequeued_total = 0
-        """The number of messages settled by consumers in this process. As in RabbitMQ, expired messages do not count:
-        the autoscaler adds the expired calls that callers report."""
+        """The number of messages acknowledged since this process started. As in RabbitMQ, expired messages are not
+        counted: the autoscaler adds the expired calls that callers report.
+        """
 
     def put(self, entry: QueuedMessage, now: float) -> None:
         self._arrivals.count(now)
@@ -94,8 +96,11 @@ class EmbeddedQueue(BaseQueue):
         self._schedule_dispatch()
 
     def detach(self, consumer: ConsumerState) -> None:
-        """With a single active consumer, the next one gets messages only after this one has settled all of its own.
-        Otherwise it would overtake messages that may come back."""
+        """Cancel the consumer.
+
+        With a single active consumer, the next consumer is activated only after this one has settled all of its
+        messages. Otherwise later messages could overtake requeued ones.
+        """
         consumer.queue = None
         if self._single_active_consumer and consumer.unsettled:
             consumer.draining_from = self
@@ -107,7 +112,7 @@ class EmbeddedQueue(BaseQueue):
         self._schedule_dispatch()
 
     def deliver(self, now: float, max_messages: int) -> bool:
-        """Deliver at most `max_messages` messages, to the consumers in turn. Expired messages count too."""
+        """Deliver up to `max_messages` messages round-robin. Expired messages count towards the limit."""
         ready = self._ready
         while ready:
             expires_at = ready[0][2].expires_at
@@ -128,14 +133,14 @@ class EmbeddedQueue(BaseQueue):
         return False
 
     def browse(self, consumer: ConsumerState, max_messages: int, now: float) -> None:
-        """Give the holder the first `max_messages` messages. It is not a consumer, and gets no others."""
+        """Deliver the first `max_messages` messages to `consumer` without attaching it to the queue."""
         self.expire(now)
         while max_messages > 0 and self._ready and self._deliver_head(consumer):
             max_messages -= 1
             self.expire(now)
 
     def _deliver_head(self, consumer: ConsumerState) -> bool:
-        """Give the first message to the holder. Returns false if the message cannot be read now."""
+        """Deliver the first message to `consumer`. Return False if its body cannot be read now."""
         entry = self._ready[0][2]
         body = self._hooks.read_body(entry)
         if body is None:
@@ -170,8 +175,7 @@ class EmbeddedQueue(BaseQueue):
         self._hooks.dead_letter(entry, reason)
 
     def _schedule_expiry(self) -> None:
-        """Ask to be serviced when the first message expires. Being serviced early does no harm, so an earlier request
-        stays."""
+        """Schedule an expiry check for the first message, unless an earlier check is already scheduled."""
         expires_at = self._ready[0][2].expires_at if self._ready else None
         if expires_at is not None and (self.next_expiry_at is None or expires_at < self.next_expiry_at):
             self._hooks.schedule_expiry(self, expires_at)

@@ -1,8 +1,9 @@
-"""The registry inside this process, for `meshq dev` and for tests. It behaves like the registry on Redis.
+"""An in-process registry for `meshq dev` and tests, which behaves like the Redis registry.
 
-A file keeps major versions (even those without an instance), route policies and subscriptions across restarts:
-`{"majors": {service: {major: version}}, "policies": {service: policy}, "policyMs": {service: time of the policy},
-"subscriptions": {service: [subscription]}}`. Instances are not kept, because they register again."""
+An optional JSON file persists major versions (even without instances), route policies and subscriptions: `{"majors":
+{service: {major: version}}, "policies": {service: policy}, "policyMs": {service: update time}, "subscriptions":
+{service: [subscription]}}`. Instances are not persisted, because they register again.
+"""
 
 import asyncio
 import json
@@ -41,7 +42,7 @@ from meshq.tasks import wait_for_event
 
 log = logging.getLogger(__name__)
 CALLER_TTL_MS = 24 * 3_600_000
-"""Callers are forgotten after a day, so a version without calls for a day can be retired."""
+"""Caller records expire after a day, so a version without calls for a day can be retired."""
 
 
 class _Broadcast(NamedTuple):
@@ -50,8 +51,14 @@ class _Broadcast(NamedTuple):
 
 
 class EmbeddedRegistry:
-    """`ports.Registry` for all clients in this process. `path` is its file. `rng` picks the instances that are given
-    up first, and generates the id of the epoch."""
+    """A `Registry` shared by all clients in this process.
+
+    Args:
+        clock: The registry's clock.
+        path: The file that persists the registry; None keeps it in memory only.
+        ttl_ms: The lease TTL for instances that do not set one.
+        rng: Generates the epoch ID, and selects the instances to evict first.
+    """
 
     def __init__(
         self, clock: Clock, path: Path | None = None, *, ttl_ms: int = LEASE_TTL_MS, rng: Random | None = None
@@ -64,25 +71,25 @@ class EmbeddedRegistry:
         self._current: dict[str, CurrentVersionRecord] = {}
         self._replay_progress: dict[tuple[str, str], InstanceReport] = {}
         self._majors: dict[str, dict[int, Version]] = {}
-        """Each service that has a major version, or had an instance."""
+        """The major versions of each service that has one, or that has had an instance."""
         self._policies: dict[str, Policy] = {}
         self._policy_ms: dict[str, int] = {}
         self._subscriptions: dict[str, dict[str, tuple[SubscriptionRecord, int]]] = {}
-        """Service -> field -> the subscription, and when an instance last reported it."""
+        """Subscription records with the time of their latest report, by service and then by record key."""
         self._path = path
         self._saved_content: dict[str, Any] = {}
         self._load()
         self._revision = clock.mesh_ms() if self._majors or self._policies else 0
         self._generation = 0
         self._changed = asyncio.Event()
-        """Set and replaced at each change and each announcement."""
+        """An event that is set and replaced on every change and every broadcast."""
         self._broadcasts = {
             channel: deque[_Broadcast](maxlen=max_retained) for channel, max_retained in MAX_RETAINED_BROADCASTS.items()
         }
         self._broadcast_count = 0
 
     async def close(self) -> None:
-        """There is nothing to close."""
+        """Do nothing, because there is no connection to close."""
 
     async def register(self, instance: Instance) -> int:
         now = self._advance()
@@ -160,7 +167,7 @@ class EmbeddedRegistry:
         return self._revision
 
     def tick(self) -> None:
-        """Wake the callers of `changed` and `read_broadcasts`. Tests call this after they advance the clock."""
+        """Make `wait_for_change` and `read_broadcasts` check again. Tests call this after advancing the clock."""
         self._changed.set()
         self._changed = asyncio.Event()
 
@@ -279,7 +286,11 @@ class EmbeddedRegistry:
         return now
 
     def _get_lease(self, service: str, instance: str, generation: int | None) -> Lease | None:
-        """None for an unknown instance. Operators have no generation. Raises FencedError."""
+        """Return the instance's lease, or None if the instance is unknown.
+
+        Raises:
+            FencedError: `generation` is stale. Operators pass None, which skips this check.
+        """
         self._advance()
         lease = self._leases.get(service, instance)
         if lease is not None and generation not in (None, lease.record.generation):
@@ -304,7 +315,7 @@ class EmbeddedRegistry:
         return True
 
     def _get_operator_pause(self, instance: Instance, now_ms: int) -> Pause | None:
-        """The operator's pause that applies to a registering instance."""
+        """Return the operator's pause that applies to a registering instance."""
         lease = self._leases.get(instance.service, instance.id)
         if lease is not None:
             return lease.record.commands.pause
@@ -359,13 +370,13 @@ class EmbeddedRegistry:
                 for name, entries in content.get("subscriptions", {}).items()
             }
         except (OSError, ValueError, AttributeError, KeyError, TypeError) as error:
-            log.warning("%s is not used: %s", self._path, error)
+            log.warning("ignoring the registry file %s: %s", self._path, error)
             return
         self._saved_content, self._majors, self._policies = content, majors, policies
         self._policy_ms, self._subscriptions = policy_ms, subscriptions
 
     def _save(self) -> None:
-        """Write the file. A failure is only logged: it costs the next start these data."""
+        """Write the file. A failure is only logged, because it affects nothing until the next start."""
         if self._path is None:
             return
         subscriptions = {

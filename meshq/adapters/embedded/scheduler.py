@@ -1,5 +1,4 @@
-"""Decides when the embedded broker services a queue: in the next turn of its loop if there may be something to deliver,
-or when a message expires. All deadlines share one heap and one timer."""
+"""Schedules message dispatch and expiry for the embedded broker's queues."""
 
 import asyncio
 import heapq
@@ -9,24 +8,25 @@ from meshq.adapters.embedded.delivery import BaseQueue
 from meshq.interfaces import Clock
 
 MAX_MESSAGES_PER_DISPATCH = 256
-"""Most messages of one queue in one turn of the loop, so that a long queue does not hold up others."""
+"""Maximum number of messages per queue and event loop iteration, so that a long queue cannot starve the others."""
 MIN_TIMER_SECONDS = 0.001
-"""Seconds. A timer may fire a little early and is then set again. This minimum prevents a busy loop."""
+"""Minimum timer delay. A timer may fire slightly early and is then set again; this minimum prevents a busy loop."""
 
 
 class QueueScheduler:
+    """Runs dispatch in the next event loop iteration, and expiry from one heap of deadlines with one timer."""
+
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._loop: asyncio.AbstractEventLoop | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._scheduled: list[BaseQueue] = []
         self._deadlines: list[tuple[float, int, BaseQueue]] = []
-        """(time, counter, queue). The counter keeps queues from being compared. An entry is stale if its queue has
-        since been armed for another time."""
+        """A heap of (time, tiebreaker, queue). An entry is stale if its queue has since been rescheduled."""
         self._tiebreaker = count()
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Before this call, deadlines are recorded but no timer runs."""
+        """Start scheduling on `loop`. Before this call, deadlines are recorded but no timer runs."""
         self._loop = loop
         self._set_timer()
 

@@ -1,13 +1,16 @@
-"""The embedded broker's queues on disk, and the kind of file that they share with the embedded store: SQLite in WAL mode,
-synced at every commit. Only one process at a time can open a file.
+"""SQLite persistence for the embedded broker, and the base class that it shares with the embedded store.
 
-One thread writes (meshq/adapters/sqlite.py). In a batch, new messages come last. A message is delivered only after its
-commit, so a deletion always concerns an earlier batch. A dead letter moves by an addition and a deletion in one batch.
+Files use WAL mode and are synced at every commit. Only one process at a time can open a file.
 
-If a batch cannot be written, only its new messages are refused. The rest is tried again: after a lost deletion a
-message would be handled twice, and after a lost move it would stay too long.
+One thread performs all writes (see meshq/adapters/sqlite.py). New messages are written last in each batch. That is safe
+because a message is delivered only after its commit, so a deletion always refers to an earlier batch. A dead letter is
+moved by an insert and a delete in the same batch.
 
-If a body is not in memory, the event loop reads it over a connection of its own."""
+If a commit fails, only its new messages are rejected. The other statements are retried: a lost deletion would cause a
+duplicate delivery, and a lost move would leave a message in its old queue.
+
+Bodies that are not cached in memory are read on the event loop, over a separate connection.
+"""
 
 import logging
 import os
@@ -40,7 +43,7 @@ Statement = tuple[str, Sequence[object]]
 @dataclass
 class _Batch:
     retryable: list[Statement] = field(default_factory=list)
-    """Statements that are tried again if the commit fails."""
+    """Statements that are retried if the commit fails."""
     rejectable: list[Statement] = field(default_factory=list)
     """Statements that are dropped if the commit fails."""
     callbacks: list[CommitCallback] = field(default_factory=list)
@@ -54,9 +57,16 @@ class _Batch:
 
 
 class SqliteFile:
-    """A file that only this process has open, with a thread that writes it and a connection for the event loop's
-    reads. `tables` is SQL that creates missing tables. `on_error` gets an error when writing begins to fail, and ""
-    when it works again. Raises StorageUnavailableError."""
+    """An exclusively locked SQLite file, with a writer thread and a read connection for the event loop.
+
+    Args:
+        path: The file, which is created if necessary.
+        tables: SQL that creates any missing tables.
+        on_error: Called with an error message when writes start to fail, and with "" when they recover.
+
+    Raises:
+        StorageUnavailableError: The file is locked, corrupt or from a newer version of meshq.
+    """
 
     def __init__(self, path: Path, tables: str, on_error: Callable[[str], None]) -> None:
         self._path = path
@@ -89,19 +99,19 @@ class SqliteFile:
     def _commit(self, batch: _Batch) -> None:
         with self._db:
             cursor = self._db.execute("BEGIN IMMEDIATE")
-            if self._committer.last_error:  # the batch may be empty, and would not show whether writing works again
+            if self._committer.last_error:  # force a write: an empty batch would not show whether writes have recovered
                 cursor.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
             for sql, parameters in batch.retryable + batch.rejectable:
                 cursor.execute(sql, parameters)
 
     @contextmanager
     def _translate_errors(self, error_type: type[Exception] = StorageUnavailableError) -> Iterator[None]:
-        """Turns SQLite's errors into errors of this kind."""
+        """Convert SQLite errors to `error_type`."""
         try:
             yield
         except sqlite3.Error as error:
             raise error_type(
-                f"{self._path} cannot be used ({error}): move it away to start empty, or put a good copy in its place"
+                f"{self._path} cannot be used ({error}): move it elsewhere to start empty, or restore it from a backup"
             ) from error
 
 
@@ -111,8 +121,9 @@ CREATE TABLE IF NOT EXISTS queue (name TEXT PRIMARY KEY, arguments BLOB) WITHOUT
 CREATE TABLE IF NOT EXISTS binding (source TEXT, destination TEXT, key TEXT, to_exchange INTEGER,
     PRIMARY KEY (source, destination, key, to_exchange)) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS body (number INTEGER PRIMARY KEY, content BLOB);
-CREATE TABLE IF NOT EXISTS message (seq INTEGER PRIMARY KEY, queue TEXT, exchange TEXT, key TEXT, message_id TEXT, kind TEXT,
-    reply_to TEXT, user TEXT, expiration_ms INTEGER, arrived_ms INTEGER, priority INTEGER, deaths BLOB, body INTEGER);
+CREATE TABLE IF NOT EXISTS message (seq INTEGER PRIMARY KEY, queue TEXT, exchange TEXT, key TEXT, message_id TEXT,
+    kind TEXT, reply_to TEXT, user TEXT, expiration_ms INTEGER, arrived_ms INTEGER, priority INTEGER, deaths BLOB,
+    body INTEGER);
 CREATE TABLE IF NOT EXISTS delivered (seq INTEGER PRIMARY KEY, times INTEGER);
 CREATE TABLE IF NOT EXISTS record (log TEXT, number INTEGER, exchange TEXT, key TEXT, message_id TEXT, kind TEXT,
     reply_to TEXT, user TEXT, at_ms INTEGER, priority INTEGER, body BLOB, PRIMARY KEY (log, number));
@@ -132,11 +143,15 @@ _SELECT_OFFSET_BY_TIME = (
 )
 
 MAX_READ_BYTES = 4 * 1024 * 1024
-"""One read of a log ends with the record that reaches this size."""
+"""A stream read stops after the record that takes its total size above this limit."""
 
 
 def build_inserts(entries: list[QueuedMessage], now: float, now_ms: int) -> list[Statement]:
-    """The statements that store those entries that are durable. The file has all times in mesh time."""
+    """Return the statements that persist the durable entries.
+
+    The file stores times in mesh time. `now` (monotonic seconds) and `now_ms` (mesh time) are the same instant, and are
+    used for the conversion.
+    """
     statements: list[Statement] = []
     for entry in entries:
         name, p = entry.queue.spec.name, entry.publication
@@ -158,7 +173,10 @@ def build_inserts(entries: list[QueuedMessage], now: float, now_ms: int) -> list
 
 
 class MessageStore(SqliteFile):
-    """First read the state that an earlier process left, then call `start`, and write from that event loop."""
+    """The embedded broker's topology, messages and stream records on disk.
+
+    Load the existing state first, then call `start`, and write only from the event loop that called it.
+    """
 
     def __init__(self, path: Path, on_error: Callable[[str], None]) -> None:
         super().__init__(path, TABLES, on_error)
@@ -187,7 +205,7 @@ class MessageStore(SqliteFile):
             return self._db.execute("SELECT max(seq) FROM message").fetchone()[0] or 0
 
     def load_messages(self, queues: Mapping[str, BaseQueue], now: float, now_ms: int) -> Iterator[QueuedMessage]:
-        """The messages of these queues, in the order of their arrival. Their bodies stay on the disk."""
+        """Yield the stored messages of these queues in arrival order, without loading their bodies."""
         execute = self._db.execute
         with self._translate_errors():
             delivered = dict(execute("SELECT seq, times FROM delivered"))
@@ -204,7 +222,7 @@ class MessageStore(SqliteFile):
                 yield entry
 
     def load_record_sizes(self, log_name: str) -> Iterator[tuple[int, int, int]]:
-        """(number, time, bytes) of each record of a log, in order. Call this before `start`."""
+        """Yield (offset, time in ms, body size) for each record of a stream, in order. Call before `start`."""
         with self._translate_errors():
             sql = "SELECT number, at_ms, length(body) FROM record WHERE log = ? ORDER BY number"
             yield from self._db.execute(sql, (log_name,))
@@ -214,13 +232,15 @@ class MessageStore(SqliteFile):
         return self._committer.started
 
     def read_body(self, number: int) -> bytes | None:
-        """None if the body cannot be read now; the reason is logged."""
+        """Return the body with this ID. If it cannot be read now, log the error and return None."""
         rows = self.query("SELECT content FROM body WHERE number = ?", (number,))
         return rows[0][0] if rows else None
 
     def query(self, sql: str, parameters: tuple[object, ...], max_bytes: int = 0) -> list[Any]:
-        """Run a query and return its rows. With `max_bytes`, the last column must be a body, and reading stops once
-        the bodies exceed that size."""
+        """Run a query and return its rows. Errors are logged, not raised.
+
+        If `max_bytes` is set, the last column must be a body, and reading stops once the bodies exceed that size.
+        """
         rows = []
         size = 0
         try:
@@ -232,7 +252,7 @@ class MessageStore(SqliteFile):
                     break
             cursor.close()  # an unfinished read would keep SQLite from resetting its WAL
         except sqlite3.Error as error:
-            log.error("%s cannot be read (%s); its messages wait until it can", self._path, error)
+            log.error("%s cannot be read (%s); its messages are delayed until it is readable", self._path, error)
         return rows
 
     def put_exchange(self, spec: ExchangeSpec) -> None:
@@ -246,7 +266,7 @@ class MessageStore(SqliteFile):
         self.write("INSERT OR REPLACE INTO binding VALUES (?, ?, ?, ?)", astuple(binding))
 
     def delete_queue(self, name: str) -> None:
-        """The queue must be empty."""
+        """Delete the declaration of a queue, which must be empty."""
         self.write("DELETE FROM queue WHERE name = ?", (name,))
 
     def delete_binding(self, binding: Binding) -> None:
@@ -254,14 +274,20 @@ class MessageStore(SqliteFile):
         self.write(sql, astuple(binding))
 
     def append(self, statements: list[Statement], on_done: Callable[[bool], None]) -> None:
-        """`on_done` gets True once the rows are on the disk, or False if they could not be written."""
+        """Write new rows. `on_done` receives True once they are on disk, or False if the commit failed."""
         with self._committer as batch:
             batch.rejectable += statements
             batch.callbacks.append(CommitCallback(on_done, retry=False))
 
     def move(self, statements: list[Statement], seq: int | None, body: int | None, on_done: Callable[[], None]) -> None:
-        """Replace the message `seq` and its body by these rows. `on_done` is called once they are on the disk, however
-        long that takes."""
+        """Atomically replace a message with new rows, retrying until the commit succeeds.
+
+        Args:
+            statements: The inserts.
+            seq: The message to delete; None if it is not on disk.
+            body: The ID of the body to delete; None if it is still referenced.
+            on_done: Called after the commit.
+        """
         with self._committer as batch:
             batch.retryable += statements if seq is None else statements + _build_deletes(seq, body)
             batch.callbacks.append(CommitCallback(lambda _: on_done(), retry=True))
@@ -271,25 +297,25 @@ class MessageStore(SqliteFile):
             batch.retryable.append((_INCREMENT_DELIVERY_COUNT, (seq,)))
 
     def delete(self, seq: int, body: int | None) -> None:
-        """Delete a message. `body` is the number of its body, or None if other messages still share that."""
+        """Delete a message. `body` is the ID of its body, or None if other messages still share it."""
         with self._committer as batch:
             batch.retryable += _build_deletes(seq, body)
 
     def write(self, sql: str, row: tuple[object, ...]) -> None:
-        """Run a statement with the next commit, and again until it is written."""
+        """Add a statement to the next commit. It is retried until it succeeds."""
         with self._committer as batch:
             batch.retryable.append((sql, row))
 
 
 class DiskStreamStorage:
-    """`Records` of one log in the file."""
+    """A `StreamStorage` in the broker's SQLite file."""
 
     def __init__(self, store: MessageStore, log: str) -> None:
         self._store = store
         self._log = log
 
     def add(self, record: StreamRecord) -> None:
-        """Nothing to do: the record was written with the other rows of its publication."""
+        """Do nothing, because the record was written together with the other rows of its publication."""
 
     def read(self, start: int, max_records: int) -> list[StreamRecord]:
         return [

@@ -1,16 +1,17 @@
-"""The store inside this process, for `meshq dev` and for tests. It behaves like the store on Redis.
+"""An in-process store for `meshq dev` and tests, which behaves like the Redis store.
 
-With a file the store outlives a restart, and entries that are kept for hours take no memory: answers, durable calls,
-results, marks and offsets. Claims and leases stay in memory, because their owners are in this process too. Without a
-file, everything is in memory.
+With a file, long-lived entries survive a restart and use no memory: responses, durable call records, results, start and
+cancellation markers, and offsets. Claims and leases stay in memory, because their owners are in this process too.
+Without a file, everything is in memory.
 
-An operation that makes a promise to its caller returns only after the change is on the disk. Only marks of started
-calls and offsets are written later: otherwise every message would wait for them, and losing one does no more harm than
-a crash (a started call can be cancelled, copied events are copied again).
+An operation that guarantees durability returns only after its change is on disk. Start markers and offsets are written
+asynchronously, so that messages need not wait for them. Losing one does no more harm than a crash: a started call can
+be cancelled, or replayed events are copied again.
 
-The SQLite file has keys with values and expiry times. If changes cannot be written, the callers that wait for them get
-the error, and the changes are tried again. Only unwritten changes are in memory; the event loop reads all others over a
-connection of its own."""
+The SQLite file holds keys with values and expiry times. If a commit fails, the waiting callers receive the error, and
+the changes are retried. Only unwritten changes are held in memory; the event loop reads all other entries over a
+separate connection.
+"""
 
 import asyncio
 import logging
@@ -44,34 +45,37 @@ CREATE INDEX IF NOT EXISTS key_until ON key (until_ms);
 _SELECT_ALL = "SELECT name, value, until_ms FROM key"
 
 MAX_EXPIRED_KEYS_PER_SWEEP = 200
-"""Most expired keys in one step, so that the event loop is not blocked."""
+"""Maximum number of expired keys deleted in one sweep, so that the event loop is not blocked."""
 MAX_EXPIRED_BYTES_PER_SWEEP = 4 * 1024 * 1024
-"""A step also ends when the values reach this size."""
+"""A sweep also ends when the total size of its values exceeds this limit."""
 
 
 class _Entry(NamedTuple):
     value: Any
     until_ms: int | None
-    """Mesh time in Unix milliseconds; None: for ever."""
+    """The expiry time in mesh time; None if the entry never expires."""
 
 
 class KeyStore(SqliteFile):
-    """The constructor opens the file (raises Unusable). Use the object from one event loop. An unreadable entry counts
-    as None."""
+    """A key-value table with expiry times in an SQLite file, for use from one event loop.
+
+    An entry that cannot be decoded is returned as None. The constructor and `load` raise `StorageUnavailableError` if
+    the file is unusable; `get`, `find_expired` and `sync` raise `StoreUnavailableError`.
+    """
 
     def __init__(self, path: Path) -> None:
         super().__init__(path, _SCHEMA, noop)
         self._unwritten: dict[str, _Entry | None] = {}
-        """Name -> a change that is not in the file yet; None: the key is deleted."""
+        """Uncommitted changes by key name. None marks a deletion."""
 
     def load(self, now_ms: int) -> Iterator[tuple[str, _Entry | None]]:
-        """The keys of an earlier process. Expired ones are deleted. Call this before any change. Raises Unusable."""
+        """Delete the expired keys and yield all others. Must be called before any write."""
         with self._translate_errors():
             self._db.execute("DELETE FROM key WHERE until_ms <= ?", (now_ms,))
             yield from ((row[0], _decode_entry(*row)) for row in self._read_db.execute(_SELECT_ALL))
 
     def get(self, name: str) -> _Entry | None:
-        """The last entry, even if it has expired. Raises StoreUnavailableError."""
+        """Return the key's latest entry, even if it has expired."""
         if name in self._unwritten:
             return self._unwritten[name]
         with self._translate_errors(StoreUnavailableError):
@@ -79,7 +83,7 @@ class KeyStore(SqliteFile):
         return _decode_entry(*rows[0]) if rows else None
 
     def find_expired(self, now_ms: int) -> dict[str, _Entry | None]:
-        """Some expired keys; none if there are no more. Raises StoreUnavailableError."""
+        """Return one batch of expired keys, which is empty if there are none."""
         expired = {}
         size = 0
         with self._translate_errors(StoreUnavailableError):
@@ -94,7 +98,7 @@ class KeyStore(SqliteFile):
         return expired
 
     def put(self, name: str, entry: _Entry | None) -> None:
-        """None deletes the key."""
+        """Write the entry asynchronously, or delete the key if `entry` is None."""
         statement: Statement = ("DELETE FROM key WHERE name = ?", (name,))
         if entry is not None:
             fields = entry.value if isinstance(entry.value, tuple) else (entry.value,)
@@ -109,14 +113,14 @@ class KeyStore(SqliteFile):
             del self._unwritten[name]
 
     async def sync(self) -> None:
-        """Return when all earlier changes are on the disk. Raises StoreUnavailableError."""
+        """Wait until all earlier changes are on disk."""
         if self._unwritten:
             written: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
             with self._committer as batch:
                 batch.callbacks.append(CommitCallback(partial(resolve_future, written), retry=False))
             if not await written:
                 raise StoreUnavailableError(
-                    f"{self._path} cannot be written ({self._committer.last_error}): free some space there"
+                    f"{self._path} cannot be written ({self._committer.last_error}): free some disk space"
                 )
 
 
@@ -140,7 +144,7 @@ class _CallEntry(NamedTuple):
 V = TypeVar("V")
 
 SWEEP_INTERVAL_MS = 1000
-"""How long to wait before searching the file again, after a search that found nothing expired."""
+"""The delay before the next sweep, after a sweep that found no expired keys."""
 
 _VALUE_TYPES: dict[str, type[Any]] = {
     "once": _IdempotencyEntry,
@@ -152,13 +156,22 @@ _VALUE_TYPES: dict[str, type[Any]] = {
     "lead": str,
     "offset": int,
 }
-"""The first word of a name -> the type of its value. `retry_state` is an attempt's note for the next attempt with the same
-key; `claim` says whether a durable call was cancelled before it started."""
+"""The value type for each key prefix. `left` holds the retry state for the next attempt with the same idempotency key.
+`claim` is True for a cancelled durable call, and False for a started one.
+"""
 
 
 class EmbeddedStore:
-    """`ports.Store` for all clients in this process. `path` is its file; None keeps everything in memory. Raises
-    Unusable."""
+    """A `Store` shared by all clients in this process.
+
+    Args:
+        clock: The clock for expiry.
+        path: The SQLite file; None keeps everything in memory.
+        retention: The TTLs and quotas; None selects the defaults.
+
+    Raises:
+        StorageUnavailableError: The file is locked by another process or cannot be used.
+    """
 
     def __init__(self, clock: Clock, path: Path | None = None, *, retention: RetentionLimits | None = None) -> None:
         self._clock = clock
@@ -166,10 +179,10 @@ class EmbeddedStore:
         self._entries: dict[str, _Entry] = {}
         """The entries in memory. Each name is either here or in the file."""
         self._expiry_heap: list[tuple[int, str]] = []
-        """A heap of the times at which entries end. Old times of changed entries stay in it."""
+        """A heap of (expiry time, name). Stale items of overwritten entries are skipped when they are popped."""
         self._next_sweep_ms = 0
         self._used_bytes: Counter[str] = Counter()
-        """Service -> bytes of its answers and results."""
+        """The total size of the stored responses and results, by service."""
         self._tombstones = 0
         """The number of durable calls whose record outlives their result."""
         self._file = None if path is None else KeyStore(path)
@@ -177,10 +190,10 @@ class EmbeddedStore:
             self._restore(self._file)
 
     async def open(self) -> None:
-        """There is nothing to open."""
+        """Do nothing, because there is no connection to open."""
 
     async def close(self) -> None:
-        """Does nothing, because other clients may still use the store. `shutdown` closes the file."""
+        """Do nothing, because other clients may still use the store. `shutdown` closes the file."""
 
     async def shutdown(self) -> None:
         """Write all changes and close the file."""
@@ -188,7 +201,7 @@ class EmbeddedStore:
             await self._file.close()
 
     async def _sync(self) -> None:
-        """Return when all changes are on the disk. Raises StoreUnavailableError."""
+        """Wait until all changes are on disk, or raise `StoreUnavailableError`."""
         if self._file is not None:
             await self._file.sync()
 
@@ -229,8 +242,10 @@ class EmbeddedStore:
                 self._put(_retry_state_name(key), retry_state, KEY_TTL_SECONDS, on_disk=True)
 
     def _find_key(self, key: IdempotencyKey) -> tuple[str, _IdempotencyEntry | None]:
-        """The name and the entry of this key, if there is one. A key may apply to a single call or to all calls in its
-        scope, so both names are looked up."""
+        """Return the storage name of an idempotency key, and its entry if there is one.
+
+        A key may apply to one request digest or to all requests in its scope, so both names are looked up.
+        """
         name = f"once:{key.service}:{key.scope}"
         per_call_name = f"{name}:{key.digest}"
         if existing := self._get(per_call_name, _IdempotencyEntry):
@@ -339,7 +354,7 @@ class EmbeddedStore:
         return entry.value if isinstance(entry.value, value_type) else None
 
     def _get_entry(self, name: str) -> _Entry | None:
-        """The last entry, even if it has expired."""
+        """Return the latest entry, even if it has expired."""
         if name in self._entries or self._file is None:
             return self._entries.get(name)
         return self._file.get(name)
@@ -391,7 +406,7 @@ class EmbeddedStore:
     def _restore(self, file: KeyStore) -> None:
         for name, entry in file.load(self._clock.mesh_ms()):
             if entry is None:
-                log.warning("this version cannot read the stored entry %s, which is left out", name)
+                log.warning("ignoring stored entry %s: this version of meshq cannot decode it", name)
             else:
                 self._update_usage(name, entry, 1)
 
@@ -401,7 +416,7 @@ def _retry_state_name(key: IdempotencyKey) -> str:
 
 
 def _decode_entry(name: str, value: bytes, until_ms: int | None) -> _Entry | None:
-    """None if the entry is unreadable, as when another version of meshq wrote it."""
+    """Decode a row. Return None if that fails, for example because another version of meshq wrote it."""
     value_type = _VALUE_TYPES.get(name.partition(":")[0])
     try:
         return None if value_type is None else _Entry(value_type(*msgpack.unpackb(value)), until_ms)

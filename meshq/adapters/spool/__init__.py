@@ -1,1 +1,1 @@
-"""`ports.Spool` in an SQLite file on this pod's disk."""
+"""The `Spool` implementation, backed by an SQLite file on the pod's disk."""

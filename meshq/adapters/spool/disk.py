@@ -1,15 +1,16 @@
-"""ports.Spool in an SQLite file, `spool.db`, on this pod's disk. The file has a folder of its own.
+"""The `Spool` implementation, which stores messages in `spool.db` in a dedicated directory.
 
-Messages that are committed together are one row: one large row takes half the time of many small ones, because SQLite
-releases and retakes the GIL for every row. Each message is prefixed with its length and a checksum, because SQLite has
-no checksums and a disk may corrupt data.
+Messages that are committed together share one row. Writing one large row takes half the time of many small ones,
+because the sqlite3 module releases and reacquires the GIL for every row. Each message is prefixed with its length and a
+checksum, because SQLite does not detect corrupted data.
 
-A row is deleted when all its messages are removed. Until then the table `remaining_count` lists the positions of the remaining
-ones. Removals are written within REMOVE_SECONDS, so after a crash the most recently removed messages reappear and may
-be sent twice. None is skipped.
+A row is deleted when all of its messages are removed. Until then, the table `rest` lists the positions of the remaining
+ones. Removals are written within `REMOVAL_FLUSH_DELAY_SECONDS`, so after a crash the most recently removed messages
+reappear and may be sent twice. No message is skipped.
 
-A full disk accepts no deletions either. So when no message in the file is needed any more, the file itself is deleted,
-and a new one begins. That also frees the disk after a long backlog."""
+On a full disk, even deletions fail. So when the file has no remaining messages, the file itself is deleted and
+recreated. That also frees the disk space after a long backlog.
+"""
 
 import asyncio
 import logging
@@ -35,16 +36,16 @@ from meshq.tasks import call_logging_errors
 log = logging.getLogger(__name__)
 
 MAX_ROW_BYTES = 2**20
-"""A row ends with the message that reaches this size."""
+"""A new row is started once the current row has reached this size."""
 MAX_UNSYNCED_BYTES = 64 * 2**20
-"""Most bytes that may wait to be written."""
+"""Maximum total size of the messages that are waiting to be written."""
 REMOVAL_FLUSH_DELAY_SECONDS = 0.1
 POSITIONS_PER_ROW = 2**20
-"""A message's number is its row's number times this, plus its position in the row."""
+"""A message's sequence number is its row number times this constant, plus its position in the row."""
 _RECORD_HEADER = struct.Struct(">II")
-"""Length and checksum."""
+"""The prefix of each message: its length and its CRC-32 checksum."""
 _NO_POSITIONS = set[int]()
-"""Shared by all finished rows: on a full disk there may be many."""
+"""One empty set shared by all finished rows, to save memory: they accumulate while the disk is full."""
 
 
 @dataclass(slots=True)
@@ -57,7 +58,15 @@ class _CommitGroup:
 
 
 class DiskSpool:
-    """ports.Spool, for one event loop. `limit` is in bytes on the disk. Raises Unusable."""
+    """A `Spool` in an SQLite file, for use from one event loop.
+
+    Args:
+        directory: The spool's directory, which is locked until `close`.
+        limit: Maximum disk usage, in bytes.
+
+    Raises:
+        StorageUnavailableError: The directory is locked by another process or cannot be used.
+    """
 
     def __init__(self, directory: Path, limit: int) -> None:
         self._lock_fd = lock.acquire_file_lock(directory / "lock", directory)
@@ -75,21 +84,21 @@ class DiskSpool:
         # For writing:
         self._pending_groups = deque[_CommitGroup]()
         self._unsynced_bytes = 0
-        """Bytes that are not on the disk yet."""
+        """The total size of the appended messages that are not on disk yet."""
         self._writing = False
-        """A group is being written. The next ones gather."""
+        """Whether a group is being written. Meanwhile, new messages accumulate in `_pending_groups`."""
         self._last_submitted_row = self._last_written_row
-        """The number of the last row that was given to the writing thread."""
+        """The number of the last row that was submitted to the writer thread."""
         # For reading. `_last_written_row` is the number of the last row on the disk.
         self._read_db: sqlite3.Connection | None = None
         self._last_read_row = 0
         """The number of the last row that was read."""
         self._unread_count = self.message_count
-        """Messages in the rows after `_last_read_row`."""
+        """The number of messages in the rows after `_last_read_row`."""
         self._row_records: Iterator[SpoolRecord] = iter(())
-        """The rest of the row that was read last."""
+        """The unread messages of the most recently loaded row."""
         self._remaining_positions: dict[int, set[int]] = {}
-        """Row -> the positions of its remaining messages, for all rows that were read."""
+        """The positions of the remaining messages, for each row that has been read."""
         self._dirty_rows = set[int]()
         """Rows whose removals are not written yet."""
 
@@ -137,7 +146,7 @@ class DiskSpool:
         self._submit_next_group()
 
     def read_next(self) -> SpoolRecord | None:
-        """Reads a row at a time from the disk."""
+        """Return the oldest unread message, loading one row at a time from disk."""
         while True:
             record = next(self._row_records, None)
             if record is not None or not self._read_row():
@@ -158,7 +167,7 @@ class DiskSpool:
         if not remaining:
             self._remaining_positions[row] = _NO_POSITIONS
         self.message_count -= len(positions)
-        if row > self._last_read_row:  # the message was taken before a `rewind`
+        if row > self._last_read_row:  # the message was read before a `rewind`
             self._unread_count -= len(positions)
         if not self._dirty_rows and not self._closed:
             asyncio.get_running_loop().call_later(REMOVAL_FLUSH_DELAY_SECONDS, self._flush_removals)
@@ -181,14 +190,16 @@ class DiskSpool:
             self._remaining_positions.pop(row, None)
 
     def _read_row(self) -> bool:
-        """Returns whether there is another row that can be read now."""
+        """Load the next row. Return False if no further row can be read now."""
         while self._last_read_row < self._last_written_row:
             is_new_connection = self._read_db is None
             try:
                 self._read_db = self._read_db or connect(self._file.path)
                 row = read_next_row(self._read_db, self._last_read_row)
             except sqlite3.Error as error:
-                log.error("%s cannot be read (%s); its messages wait until it can", self._file.path, error)
+                log.error(
+                    "%s cannot be read (%s); its messages are delayed until it is readable", self._file.path, error
+                )
                 self._close_reader()
                 return False
             if row is not None and row.number <= self._last_written_row:
@@ -216,7 +227,7 @@ class DiskSpool:
             if missing:
                 self._unread_count -= missing
                 self.message_count -= missing
-                self._report_lost(max(missing, 1), "their lengths are wrong")
+                self._report_lost(max(missing, 1), "invalid length prefix")
                 self._remove(row.number, set())
         remaining = self._remaining_positions[row.number]
         self._unread_count -= len(remaining)
@@ -239,14 +250,14 @@ class DiskSpool:
                     )
         if damaged:
             self._report_lost(
-                len(damaged), f"their checksums are wrong; ids that can be made out: {', '.join(damaged_ids) or 'none'}"
+                len(damaged), f"checksum mismatch; recoverable message IDs: {', '.join(damaged_ids) or 'none'}"
             )
             self._remove(row_number, damaged)
 
     def _report_lost(self, count: int, reason: str) -> None:
         self.lost_count += count
         log.error(
-            "%d messages in the spool are lost: the disk under %s gives back other bytes than were written (%s)",
+            "%d messages in the spool are lost: the data in %s is corrupt (%s)",
             count, self._directory, reason,
         )  # fmt: skip
 
@@ -260,7 +271,7 @@ class DiskSpool:
         return self._file.size
 
     async def close(self) -> None:
-        """Write all changes, and release the folder."""
+        """Write all changes and release the directory lock."""
         if self._closed:
             return
         self._closed = True
@@ -276,8 +287,8 @@ class DiskSpool:
     def _on_write_error(self, error: str) -> None:
         if error:
             self.error = (
-                f"the spool in {self._directory} cannot be written ({error}): free some space there, and see that this process may "
-                "write there; until then, messages that need the spool are refused; no restart is needed"
+                f"the spool in {self._directory} cannot be written ({error}): free some disk space and check the "
+                "directory's permissions; until then, messages that need the spool are rejected; no restart is needed"
             )
             log.error("%s", self.error)
         else:
@@ -286,7 +297,7 @@ class DiskSpool:
 
 
 def _split_row(content: bytes) -> list[tuple[bytes, int]]:
-    """The messages of a row, each with its checksum. An impossible length ends the list."""
+    """Split a row into (message, checksum) pairs, stopping at the first invalid length prefix."""
     records, offset = list[tuple[bytes, int]](), 0
     while offset + _RECORD_HEADER.size <= len(content):
         length, checksum = _RECORD_HEADER.unpack_from(content, offset)
@@ -302,8 +313,8 @@ MAX_SHARED_PACKER_BYTES = 64 * 1024
 
 
 def pack_publication(publication: Publication) -> bytes:
-    """Not thread-safe: the packer is shared."""
-    # A new packer costs a third more, but the shared one would keep as much memory as the largest message took.
+    """Serialise a publication with MessagePack. Not thread-safe, because the packer is shared."""
+    # A new packer is a third slower, but the shared one would retain a buffer as large as the largest message.
     packer = _packer if len(publication.body) <= MAX_SHARED_PACKER_BYTES else msgpack.Packer()
     try:
         packed: bytes = packer.pack(publication)
@@ -313,7 +324,7 @@ def pack_publication(publication: Publication) -> bytes:
 
 
 def unpack_publication(content: bytes) -> Publication | None:
-    """None if the content is not a message. Fields added by a later version are ignored."""
+    """Deserialise a publication, or return None if it is invalid. Fields from newer versions are ignored."""
     try:
         try:
             fields = msgpack.unpackb(content)

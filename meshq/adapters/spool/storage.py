@@ -1,5 +1,8 @@
-"""The SQLite file of the spool. One thread writes it, and DiskSpool reads it over a connection of its own. A damaged
-file is copied as far as it can be read."""
+"""The spool's SQLite file, and its recovery from corruption.
+
+One thread writes the file, and `DiskSpool` reads it over a separate connection. The readable rows of a corrupt file are
+copied to a new file.
+"""
 
 import json
 import logging
@@ -19,7 +22,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 MAX_SKIPPED_ROWS = 10_000
-"""How many further row numbers are tried after an unreadable row."""
+"""Maximum number of row numbers that are tried after an unreadable row."""
 
 _TABLES = """
 BEGIN;
@@ -31,13 +34,13 @@ _SELECT_NEXT_ROW = """
 SELECT number, messages.count, content, rest.count, places FROM messages LEFT JOIN rest USING (number)
 WHERE number > ? AND typeof(content) = 'blob' AND typeof(places) IN ('blob', 'null') ORDER BY number LIMIT 1
 """
-"""A damaged row may have values of other types."""
+"""Selects the next row. The type checks skip corrupt rows, whose values may have other types."""
 _INSERT_ROW = "INSERT INTO messages VALUES (?, ?, ?)"
 _UPSERT_REMAINING = "INSERT OR REPLACE INTO rest VALUES (?, ?, ?)"
 
 
 class SpoolRow(NamedTuple):
-    """A row of `message_count`, with its entry in `rest`."""
+    """A row of the table `messages`, joined with its entry in the table `rest`."""
 
     number: int
     message_count: int
@@ -48,7 +51,7 @@ class SpoolRow(NamedTuple):
     """One byte for each position: 1 if its message remains, else 0."""
 
     def get_remaining_positions(self, message_count: int) -> set[int]:
-        """The positions of the remaining messages. `found` is the number of messages in `content`."""
+        """Return the positions of the remaining messages, given the number of messages found in `content`."""
         return {
             position
             for position in range(message_count)
@@ -58,12 +61,14 @@ class SpoolRow(NamedTuple):
 
 @dataclass
 class SpoolChanges:
+    """The changes that the writer thread commits in one transaction."""
+
     added: list[tuple[int, int, bytes]] = field(default_factory=list)
-    """Rows of `message_count`."""
+    """New rows of the table `messages`, as (row number, message count, content)."""
     remaining_positions: dict[int, set[int]] = field(default_factory=dict)
-    """Row -> the positions of its remaining messages; empty if the row is finished."""
+    """The positions of the remaining messages by row number. An empty set deletes the row."""
     damaged: bool = False
-    """Some rows cannot be read."""
+    """Whether the reader found unreadable rows, so that the file needs a repair."""
     callbacks: list[CommitCallback] = field(default_factory=list)
 
     def __bool__(self) -> bool:
@@ -77,15 +82,15 @@ class SpoolChanges:
 
 
 class SpoolFile:
-    """The file, as the writing thread uses it."""
+    """The writer thread's handle on the spool file. `limit` is the maximum disk usage, in bytes."""
 
     def __init__(self, path: Path, limit: int) -> None:
         self.path = path
         self._limit = limit
         self._wal_limit_bytes = min(limit // 32, 2**23)
-        """Bytes of WAL at which SQLite checkpoints."""
+        """The WAL size at which SQLite checkpoints."""
         self._page_size = 16384 if limit >= 2**24 else 4096
-        """Bytes of a page. Large pages are quicker, but a small spool has no room for them."""
+        """The page size in bytes. Large pages are faster, but waste too much of a small spool."""
         self._used_bytes = 0
         """Bytes in use in the file, without the WAL."""
         self._db: sqlite3.Connection | None = None
@@ -93,7 +98,7 @@ class SpoolFile:
 
     @property
     def size(self) -> int:
-        """Bytes on the disk."""
+        """The combined size of the file and its WAL, in bytes."""
         total = 0
         for file in (self.path, _wal_path(self.path)):
             with suppress(OSError):
@@ -101,14 +106,21 @@ class SpoolFile:
         return total
 
     def has_capacity(self, size: int) -> bool:
-        """New messages take space twice: first in the WAL, then in the file."""
+        """Return whether `size` more bytes fit. They count twice: once in the WAL and once in the file."""
         return self._used_bytes + 2 * (self._wal_limit_bytes + size) <= self._limit
 
     def scan(self) -> tuple[int, int]:
-        """Returns how many messages an earlier process left, and the number of the last row. Raises StorageUnavailableError."""
+        """Inspect an existing file, repairing it if necessary.
+
+        Returns:
+            The number of messages and the number of the last row; (0, 0) if there is no file.
+
+        Raises:
+            StorageUnavailableError: The file is a symbolic link or cannot be read.
+        """
         if self.path.is_symlink():
             raise StorageUnavailableError(
-                f"{self.path} is a link, which is not followed: put the file itself there, or move the link away"
+                f"{self.path} is a symbolic link, which is not followed: replace it with the file, or remove it"
             )
         if not self.path.exists():
             return 0, 0
@@ -116,13 +128,14 @@ class SpoolFile:
             return self._run_with_repair(self._count_messages)
         except (*SQLITE_ERRORS, OSError) as error:
             raise StorageUnavailableError(
-                f"the spool in {self.path} cannot be read ({error}): repair the disk, or move the file away to start without it"
+                f"the spool in {self.path} cannot be read ({error}): fix the disk, or move the file elsewhere to "
+                "start with an empty spool"
             ) from error
 
     def _count_messages(self) -> tuple[int, int]:
         with closing(connect(self.path)) as db:
             (pages,) = db.execute("PRAGMA page_count").fetchone()
-            if pages <= 1:  # an earlier process was killed while it made the file
+            if pages <= 1:  # an earlier process was killed while creating the file
                 return 0, 0
             counts: tuple[int, int] = db.execute(
                 "SELECT coalesce(sum(coalesce(rest.count, messages.count)), 0), coalesce(max(number), 0) "
@@ -132,7 +145,12 @@ class SpoolFile:
             return counts
 
     def write(self, changes: SpoolChanges) -> None:
-        """Write all changes or none. Raises sqlite3.Error, OSError."""
+        """Write the changes atomically.
+
+        Raises:
+            sqlite3.Error: The commit failed.
+            OSError: The file cannot be created, replaced or deleted.
+        """
         try:
             if changes.damaged:
                 self._repair()
@@ -161,8 +179,11 @@ class SpoolFile:
             self._db = None
 
     def _update_used_bytes(self, db: sqlite3.Connection) -> None:
-        """Raises FileNotFoundError if the file was deleted, because the next process would not find messages written to
-        it."""
+        """Measure the space in use.
+
+        Raises:
+            FileNotFoundError: The file was deleted, so messages written to it would not survive a restart.
+        """
         self._used_bytes = os.stat(self.path).st_size
         if self._used_bytes > self._limit // 2:
             (free_pages,), (page_size,) = (
@@ -177,7 +198,7 @@ class SpoolFile:
         return self._db
 
     def _run_with_repair(self, operation: Callable[[], T]) -> T:
-        """If `operation` finds the file damaged, repair the file and do the work again."""
+        """Run `operation`. If it fails because the file is corrupt, repair the file and run it again."""
         try:
             return operation()
         except SQLITE_ERRORS as error:
@@ -202,14 +223,14 @@ class SpoolFile:
         new_path.replace(self.path)
         self.repair_count += 1
         log.error(
-            "%s was damaged: the disk gives back other bytes than were written. %d messages in it could be read and are kept. The "
-            "damaged file is %s now: `sqlite3 %s .recover` may find more; delete it when you no longer need it",
+            "%s was corrupt; recovered %d messages. The corrupt file was moved to %s: "
+            "`sqlite3 %s .recover` may find more; delete it when you no longer need it",
             self.path, recovered, damaged_path, damaged_path,
         )  # fmt: skip
 
 
 def _wal_path(path: Path) -> Path:
-    """The path of SQLite's write-ahead log."""
+    """Return the path of the file's write-ahead log."""
     return path.with_name(path.name + "-wal")
 
 
@@ -230,14 +251,14 @@ def _create_database(path: Path, page_size: int) -> sqlite3.Connection:
 
 
 def _has_remaining_messages(db: sqlite3.Connection, changes: SpoolChanges) -> bool:
-    """Whether the file still has a needed message after these changes."""
+    """Return whether the file still holds any message after these changes."""
     finished_rows = json.dumps([row for row, remaining in changes.remaining_positions.items() if not remaining])
     sql = "SELECT 1 FROM messages WHERE number NOT IN (SELECT value FROM json_each(?)) LIMIT 1"
     return db.execute(sql, (finished_rows,)).fetchone() is not None
 
 
 def _write(db: sqlite3.Connection, changes: SpoolChanges) -> None:
-    with db:  # undoes everything if a part fails
+    with db:  # rolls back if any statement fails
         if changes.remaining_positions:
             db.execute("BEGIN IMMEDIATE")
             partial_rows = [
@@ -262,8 +283,10 @@ def _encode_position_flags(positions: set[int]) -> bytes:
 
 
 def read_next_row(db: sqlite3.Connection, after: int) -> SpoolRow | None:
-    """The first readable row after this number. Damage to a page costs only the rows in it, unless it is an interior
-    page of the B-tree."""
+    """Return the first readable row whose number is greater than `after`, or None.
+
+    A corrupt page loses only its own rows, unless it is an interior page of the B-tree.
+    """
     for number in range(after, after + MAX_SKIPPED_ROWS):
         try:
             row = db.execute(_SELECT_NEXT_ROW, (number,)).fetchone()
@@ -279,9 +302,9 @@ def read_next_row(db: sqlite3.Connection, after: int) -> SpoolRow | None:
 
 
 def _copy_readable_rows(damaged: sqlite3.Connection, target: sqlite3.Connection) -> int:
-    """Copy all readable messages. Returns their number."""
+    """Copy all readable rows, and return the number of messages in them."""
     recovered = after = 0
-    damaged.execute("PRAGMA writable_schema = ON")  # otherwise SQLite refuses to read a truncated file
+    damaged.execute("PRAGMA writable_schema = ON")  # otherwise SQLite rejects a truncated file
     target.execute("BEGIN")
     while (row := read_next_row(damaged, after)) is not None:
         target.execute(_INSERT_ROW, row[:3])
@@ -294,11 +317,11 @@ def _copy_readable_rows(damaged: sqlite3.Connection, target: sqlite3.Connection)
 
 
 SQLITE_ERRORS = (sqlite3.Error, UnicodeDecodeError)
-"""SQLite's errors. Python raises the second if an error text quotes damaged data."""
+"""The exceptions that sqlite3 raises. `UnicodeDecodeError` occurs if an error message quotes corrupt data."""
 
 
 def _is_corruption(error: Exception) -> bool:
-    """Whether the error means a damaged file, rather than a full disk or a missing permission."""
+    """Return whether the error indicates a corrupt file, rather than a full disk or a missing permission."""
     code: int = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_CORRUPT)
     return code == sqlite3.SQLITE_IOERR_READ or code & 0xFF not in _NON_CORRUPTION_CODES
 

@@ -134,7 +134,7 @@ async def test_restricted_user_reports_missing_permission_until_shared_topology_
     await client.open()
 
     async def reports_missing_permission() -> bool:  # a slow broker first shows only that the exchange is missing
-        return "lacks the configure right on exchange 'meshq.calls'" in client.state.error
+        return "lacks the configure permission on exchange 'meshq.calls'" in client.state.error
 
     await eventually(reports_missing_permission)
     assert "broker-config/definitions.json" in client.state.error

@@ -202,7 +202,7 @@ def test_password_rotation_under_load_loses_no_call(policy_file: PolicyFile, tmp
         assert [shop.call(orders.service).status for _ in range(20)] == [200] * 20
         for sidecar in (shop, orders):
             sidecar.wait_ready()
-            assert "refuses the user" not in sidecar.output
+            assert "rejected the user" not in sidecar.output
 
 
 def close_connections(policy_file: PolicyFile) -> None:
@@ -251,4 +251,4 @@ def test_diff_reports_missing_administrator_permissions(policy_file: PolicyFile)
     }
     result = CliRunner(env=environment).invoke(app, ["policy", "diff", str(policy_file.file)])
     assert result.exit_code == 69
-    assert "refuses the user; set MESHQ_MANAGEMENT_URL" in result.stderr
+    assert "rejected the credentials; set MESHQ_MANAGEMENT_URL" in result.stderr

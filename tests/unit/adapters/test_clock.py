@@ -68,5 +68,5 @@ def test_manual_clock_moves_only_on_advance_or_synchronize() -> None:
     clock.advance(0.25)
     assert (clock.monotonic(), clock.mesh_ms()) == (11.75, 5_000_250)
     assert clock.is_synchronized
-    with pytest.raises(ValueError, match="does not go back"):
+    with pytest.raises(ValueError, match="cannot move a monotonic clock back"):
         clock.advance(-1)

@@ -81,7 +81,7 @@ def test_truncated_cache_file_is_ignored(file: SnapshotCache, cut: int, caplog: 
     file.save(SNAPSHOT, 1)
     get_cache_path(file).write_bytes(get_cache_path(file).read_bytes()[:cut])
     assert file.load() is None
-    assert "is not used" in caplog.text
+    assert "ignoring the cached registry snapshot" in caplog.text
 
 
 def test_single_bit_corruption_is_detected() -> None:

@@ -278,7 +278,7 @@ def test_failing_append_callback_does_not_affect_others(tmp_path: Path, caplog: 
         assert record_numbers(take_all(spool)) == [1, 2]
 
     run_with_spool(tmp_path, scenario)
-    assert "a callback failed" in caplog.text
+    assert "unhandled exception in a callback" in caplog.text
 
 
 # --- the directory ----------------------------------------------------------------------------------------------------------
@@ -302,7 +302,7 @@ def test_symlinked_spool_file_is_rejected(tmp_path: Path) -> None:
     run_with_spool(directory, lambda spool: fill(spool, 1))
     (directory / "spool.db").rename(tmp_path / "elsewhere")
     (directory / "spool.db").symlink_to(tmp_path / "elsewhere")
-    with pytest.raises(StorageUnavailableError, match=r"spool\.db is a link"):
+    with pytest.raises(StorageUnavailableError, match=r"spool\.db is a symbolic link"):
         read_remaining(directory)
 
 
@@ -355,8 +355,8 @@ def test_corrupted_message_is_skipped_and_logged_once(tmp_path: Path, caplog: py
         assert (spool.message_count, spool.lost_count) == (99, 1)
 
     run_with_spool(tmp_path, scenario)
-    assert f"1 messages in the spool are lost: the disk under {tmp_path} gives back other bytes" in caplog.text
-    assert "ids that can be made out: m42" in caplog.text
+    assert f"1 messages in the spool are lost: the data in {tmp_path} is corrupt" in caplog.text
+    assert "recoverable message IDs: m42" in caplog.text
     caplog.clear()
     assert read_remaining(tmp_path) == [n for n in range(100) if n != 42]
     assert not caplog.text
@@ -409,7 +409,7 @@ def test_readable_messages_are_recovered_from_corrupted_file(
     assert found == sorted(found)
     assert 40 <= len(found) < 101
     assert found[-1] == 200
-    assert "gives back other bytes than were written" in caplog.text
+    assert " is corrupt (" in caplog.text or " was corrupt; " in caplog.text
     caplog.clear()
     assert read_remaining(tmp_path) == found
     assert not caplog.text

@@ -32,18 +32,21 @@ def test_access_error_names_user_permission_and_resource(text: str) -> None:
     description = describe_channel_error(
         "queue meshq.orders.v1.call", ChannelClosedError(403, text), "ada", {"meshq.orders.v1.call": "configure"}
     )
-    assert "'ada' lacks the configure right on queue 'meshq.orders.v1.call'" in description
+    assert "'ada' lacks the configure permission on queue 'meshq.orders.v1.call'" in description
     assert text in description
 
 
 def test_internal_exchange_error_is_not_reported_as_missing_permission() -> None:
     description = describe_channel_error("exchange shop", ChannelClosedError(403, INTERNAL_EXCHANGE_ERROR), "ada", {})
-    assert description == f"exchange shop takes messages only from other exchanges ({INTERNAL_EXCHANGE_ERROR})"
+    assert (
+        description
+        == f"exchange shop is internal and accepts messages only from other exchanges ({INTERNAL_EXCHANGE_ERROR})"
+    )
 
 
 def test_access_error_for_unknown_resource_includes_broker_text() -> None:
     description = describe_access_error(RABBITMQ_3_ERROR, "ada", {"meshq.billing.v1.call": "configure"})
-    assert "'ada' lacks a right" in description
+    assert "'ada' lacks a permission" in description
     assert RABBITMQ_3_ERROR in description
 
 

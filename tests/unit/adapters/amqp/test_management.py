@@ -189,20 +189,20 @@ def test_single_active_consumer_is_read_from_queue_arguments() -> None:
 
 
 FAILURE_CASES = [
-    (ScriptedResponse(b"{}", 401), "refuses the user"),
-    (ScriptedResponse(b"{}", 404), "answers 404"),
-    (ScriptedResponse(b"{}", 500), "answers 500"),
-    (ScriptedResponse(b"{}", 503), "answers 503"),
-    (ScriptedResponse(b"<html>"), "gives no answer"),
-    (ScriptedResponse(b""), "gives no answer"),
-    (ScriptedResponse(b"\xff\xfe["), "gives no answer"),
-    (ScriptedResponse(b"[" * 100_000), "gives no answer"),
+    (ScriptedResponse(b"{}", 401), "rejected the credentials"),
+    (ScriptedResponse(b"{}", 404), "returned 404"),
+    (ScriptedResponse(b"{}", 500), "returned 500"),
+    (ScriptedResponse(b"{}", 503), "returned 503"),
+    (ScriptedResponse(b"<html>"), "returned no valid response"),
+    (ScriptedResponse(b""), "returned no valid response"),
+    (ScriptedResponse(b"\xff\xfe["), "returned no valid response"),
+    (ScriptedResponse(b"[" * 100_000), "returned no valid response"),
     (ScriptedResponse(b"{}"), "is not the broker's management API"),
     (ScriptedResponse(b"[1]"), "is not the broker's management API"),
-    (ScriptedResponse(b'[{"name": "q", "messages_re'), "gives no answer"),
-    (ScriptedResponse(b"[]", missing_bytes=7), "broke off"),
-    (ScriptedResponse(b"[]", chunked=True), "broke off"),
-    (ScriptedResponse(raw=b"SSH-2.0-OpenSSH_9.6\r\n"), "broke off or is not HTTP"),
+    (ScriptedResponse(b'[{"name": "q", "messages_re'), "returned no valid response"),
+    (ScriptedResponse(b"[]", missing_bytes=7), "truncated"),
+    (ScriptedResponse(b"[]", chunked=True), "truncated"),
+    (ScriptedResponse(raw=b"SSH-2.0-OpenSSH_9.6\r\n"), "truncated or is not HTTP"),
     (ScriptedResponse(silent=True), "timed out"),
     (ScriptedResponse(b"[]", missing_bytes=10_000, trickling=True), "timed out"),
 ]
@@ -236,7 +236,7 @@ def test_oversized_response_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr(management, "MAX_RESPONSE_BYTES", 2**20)
     with scripted_http_server(lambda _: ScriptedResponse(b"[" + b" " * 2**20 + b"]")) as (port, _):
         stats = ManagementQueueStats("amqp://h/v", f"http://127.0.0.1:{port}", ManualClock())
-        with pytest.raises(OSError, match="its answer is over 1 MiB"):
+        with pytest.raises(OSError, match="the response exceeds 1 MiB"):
             asyncio.run(stats.queues())
 
 

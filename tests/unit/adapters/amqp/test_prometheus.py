@@ -197,13 +197,13 @@ def test_other_vhosts_are_ignored_and_unusual_queue_names_are_parsed(cluster: Fa
 
 
 FAILURE_CASES = [
-    (ScriptedResponse(b"", 503), "answers 503"),
-    (ScriptedResponse(b"", 401), "refuses the user"),
+    (ScriptedResponse(b"", 503), "returned 503"),
+    (ScriptedResponse(b"", 401), "rejected the credentials"),
     (ScriptedResponse(b"<html>"), "is not RabbitMQ's Prometheus endpoint"),
     (ScriptedResponse(b"\xff\xfe"), "is not RabbitMQ's Prometheus endpoint"),
-    (ScriptedResponse(b"", missing_bytes=10), "broke off"),
+    (ScriptedResponse(b"", missing_bytes=10), "truncated"),
     (ScriptedResponse(b"", chunked=True), "gives no answer|is not RabbitMQ's"),
-    (ScriptedResponse(raw=b"SSH-2.0-OpenSSH_9.6\r\n"), "broke off or is not HTTP"),
+    (ScriptedResponse(raw=b"SSH-2.0-OpenSSH_9.6\r\n"), "truncated or is not HTTP"),
 ]
 
 
@@ -252,7 +252,7 @@ def test_keda_7180_truncated_response_is_an_error() -> None:
     whole = node.respond(RecordedRequest("", {"family": []}, "")).body
     with scripted_http_server(lambda _: ScriptedResponse(whole[:-30], missing_bytes=30)) as (port, _):
         stats = PrometheusQueueStats("amqp://h/shop", f"http://127.0.0.1:{port}", SystemClock())
-        with pytest.raises(OSError, match="broke off"):
+        with pytest.raises(OSError, match="truncated"):
             asyncio.run(stats.queues())
 
 
@@ -298,7 +298,7 @@ def test_queue_of_unavailable_node_does_not_count_as_deleted(cluster: FakeCluste
 
 def test_two_urls_for_same_node_are_rejected(cluster: FakeCluster) -> None:
     cluster.nodes[1].name = "rabbit@a"
-    with pytest.raises(OSError, match=r"two of the URLs lead to the node rabbit@a, .* set MESHQ_PROMETHEUS_URLS"):
+    with pytest.raises(OSError, match=r"two of the URLs point to the node rabbit@a, .* set MESHQ_PROMETHEUS_URLS"):
         cluster.scrape()
 
 

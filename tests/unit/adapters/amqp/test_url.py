@@ -44,12 +44,12 @@ def test_invalid_amqp_url_error_omits_password(text: str) -> None:
 @pytest.mark.parametrize(
     ("error", "says"),
     [
-        (pika.exceptions.ProbableAuthenticationError("x"), "refuses the user 'orders'"),
+        (pika.exceptions.ProbableAuthenticationError("x"), "rejected the user 'orders'"),
         (pika.exceptions.ProbableAccessDeniedError("x"), "may not use virtual host 'shop'"),
         (pika.exceptions.IncompatibleProtocolError("x"), "does not speak AMQP 0-9-1"),
-        (pika.exceptions.ConnectionOpenAborted(), "accepts connections but does not answer"),
+        (pika.exceptions.ConnectionOpenAborted(), "accepts connections, but the AMQP 0-9-1 handshake timed out"),
         (ConnectionRefusedError(), "nothing listens on rabbit-0:5672"),
-        (TimeoutError(), "does not answer"),
+        (TimeoutError(), "is not responding"),
         (socket.gaierror(-2, "x"), "'rabbit-0' is unknown"),
         (ssl.SSLError(1, "WRONG_VERSION_NUMBER"), "TLS with the broker at rabbit-0:5672 failed"),
         (

@@ -269,7 +269,7 @@ def test_failed_declarations_are_reported_and_others_succeed() -> None:
             )
         )
         error = broker.state.error
-        assert "exchange 'meshq.calls' is topic, this needs fanout" in error
+        assert "exchange 'meshq.calls' is topic and should be fanout" in error
         assert "'meshq.absent' does not exist" in error
         assert "'meshq.missing' does not exist" in error
         assert len(await broker.stats(["meshq.billing.v1.work"])) == 1
@@ -291,7 +291,7 @@ def test_unroutable_reply_is_not_reported_to_sender() -> None:
 
 def test_zero_prefetch_is_rejected() -> None:
     async def scenario(hub: EmbeddedHub, clock: ManualClock) -> None:
-        with pytest.raises(ValueError, match="prefetch 0"):
+        with pytest.raises(ValueError, match="prefetch must be at least 1, got 0"):
             (await connect_client(hub)).subscribe(NAME, 0, lambda _: None)
 
     run_scenario(scenario)

@@ -156,7 +156,7 @@ def test_unroutable_dead_letter_waits_until_queue_is_declared(
     else:
         run_with_hub(first, file, before, clock=ManualClock(mesh_ms=START_MS))
         run_with_hub(second, file, clock=ManualClock(mesh_ms=START_MS + 1000))
-    assert "dead letters of kept wait: no queue is bound with key 'kept' to exchange 'late'" in caplog.text
+    assert "dead letters from queue kept are unroutable (routing_key='kept', exchange='late')" in caplog.text
 
 
 def test_delivery_count_survives_restarts(tmp_path: Path) -> None:
@@ -228,7 +228,7 @@ def test_message_due_while_disk_is_full_is_delivered_after_recovery(tmp_path: Pa
             states = Recorder[object]()
             harness.broker.on_state_change(states)
             await states.wait_for_count(1)
-            assert "free some space" in harness.broker.state.error
+            assert "free some disk space" in harness.broker.state.error
             assert inbox.seen == []
         assert [delivery.body[:1] for delivery in await inbox.wait_for_count(5)] == [b"%d" % n for n in range(5)]
         assert harness.broker.state.error == ""

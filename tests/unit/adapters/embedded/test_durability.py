@@ -228,7 +228,7 @@ def test_invalid_broker_file_raises_error_naming_path(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
     path.write_bytes(b"no database at all" * 100)
     for _ in range(2):  # and the lock is let go again
-        with pytest.raises(StorageUnavailableError, match=f"{path} cannot be used .* move it away"):
+        with pytest.raises(StorageUnavailableError, match=f"{path} cannot be used .* move it elsewhere"):
             EmbeddedHub(path, ManualClock())
     assert path.read_bytes().startswith(b"no database")
 
@@ -251,7 +251,7 @@ def test_full_disk_rejects_durable_messages_then_recovers(tmp_path: Path) -> Non
             (state,) = await states.wait_for_count(1)
             assert state.can_publish
             assert str(tmp_path) in state.error
-            assert "free some space" in state.error
+            assert "free some disk space" in state.error
             assert broker.send(message(NAME, b"waited call")), "what needs no disk goes on"
             for delivery in await inbox.wait_for_count(2):
                 delivery.ack()

@@ -131,7 +131,9 @@ def test_unwritable_disk_raises_unavailable_and_changes_are_written_after_recove
         with sqlite3.connect(store_harness.path) as stranger:
             stranger.execute("CREATE TRIGGER full BEFORE INSERT ON key BEGIN SELECT RAISE(ABORT, 'no space'); END")
         await store.put_offset("copy", 1)
-        with pytest.raises(StoreUnavailableError, match=r"store\.db cannot be written \(no space\): free some space"):
+        with pytest.raises(
+            StoreUnavailableError, match=r"store\.db cannot be written \(no space\): free some disk space"
+        ):
             await store.put_result("shop", "r1", "orders", b"result", 200)
         with stranger:
             stranger.execute("DROP TRIGGER full")
@@ -205,7 +207,7 @@ def test_unreadable_entries_from_other_version_are_skipped(
     with caplog.at_level(logging.WARNING):
         store_harness.run(verify)
     assert [record.getMessage() for record in caplog.records] == [
-        f"this version cannot read the stored entry {name}, which is left out"
+        f"ignoring stored entry {name}: this version of meshq cannot decode it"
         for name in ("req:shop:r", "req:shop:s", "colour:x")
     ]
 
@@ -220,7 +222,7 @@ def test_second_process_cannot_open_store_file(store_harness: StoreHarness) -> N
 
 def test_invalid_store_file_raises_error_naming_path(tmp_path: Path) -> None:
     (tmp_path / "store.db").write_bytes(b"not a database, but long enough to look like one" * 100)
-    with pytest.raises(StorageUnavailableError, match=r"store\.db cannot be used .*move it away"):
+    with pytest.raises(StorageUnavailableError, match=r"store\.db cannot be used .*move it elsewhere"):
         uvloop.run(EmbeddedStore(ManualClock(), tmp_path / "store.db").shutdown())
     (tmp_path / "store.db").unlink()
     uvloop.run(EmbeddedStore(ManualClock(), tmp_path / "store.db").shutdown())
