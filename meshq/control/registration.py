@@ -5,7 +5,7 @@ Such an instance has no queues (it serves no major version), so it never gets ca
 here and by DNS. Nothing is kept here between two requests: the registry knows which instances are registered and under
 which generation, so any replica of the control API can take the next request.
 
-The next PUT is due within the answer's `renewWithin`; after `ttl` without one the instance is `suspect`. `orders` holds
+The next PUT is due within the answer's `renewWithin`; after `ttl` without one the instance is `suspect`. `commands` holds
 the operators' commands to the instance, which reports in `state` that it obeys.
 """
 

@@ -61,7 +61,7 @@ def test_sidecars_work_through_a_redis_outage_and_register_again(
     # A sidecar that starts now has only the snapshot cache on disk.
     shop.stop()
     shop.start().wait_ready()
-    snapshot = get_self_status(shop)["picture"]
+    snapshot = get_self_status(shop)["snapshot"]
     assert (snapshot["fromDisk"], snapshot["stale"], shop.call("orders").status) == (True, True, 200)
 
     http_request(orders.sidecar.port, "/v1/self/pause", "POST", API_HEADERS, b'{"reason": "during the outage"}')

@@ -83,9 +83,9 @@ class SidecarStatus:
             "capacityLearned": self.learned_capacity(),
             "pending": len(self.request_reply) + len(self.durable_publisher),
             "checks": {name: error or "ok" for name, error in self.checks().items()},
-            "identity": "proved"
+            "identity": "authenticated"
             if self.broker.user == self.settings.service
-            else "claimed: the broker's user is not named as the service, so nothing is proved",
+            else "claimed: the broker user name differs from the service name, so the broker cannot verify it",
             "dns": self.dns_status(),
             "priorities": None if priorities is None else priorities.value,
             "largestMessage": self.broker.max_message_bytes,

@@ -176,12 +176,12 @@ class Membership:
             "endpoints": dict(instance.endpoints),
             "metadata": dict(instance.metadata),
             "pause": self._pause_as_json(),
-            "orders": {"pause": self.operator_pause.as_json(), "drain": self.commands.drain},
+            "commands": {"pause": self.operator_pause.as_json(), "drain": self.commands.drain},
             "waitFor": {
                 str(dependency): "missing" if dependency in missing else "ready"
                 for dependency in self._settings.wait_for
             },
-            "picture": self._snapshot_as_json(),
+            "snapshot": self._snapshot_as_json(),
         }
 
     def _pause_as_json(self) -> dict[str, Any] | None:

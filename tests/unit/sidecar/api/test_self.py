@@ -55,7 +55,7 @@ async def test_status_describes_the_instance_and_its_load(harness: Harness) -> N
         "pending": 0,
         "capacity": 8,
         "maxCapacity": 8,
-        "identity": "proved",
+        "identity": "authenticated",
         "checks": {"broker": "ok", "registry": "ok", "app": "ok"},
     }
     server, client = await orders.status(), await checkout.status()

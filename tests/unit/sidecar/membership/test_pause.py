@@ -170,7 +170,7 @@ async def test_restarted_instance_inherits_an_operator_pause_but_not_a_drain(har
     await pause(harness, old, "operator")
     await harness.control("POST /v1/instances/orders-1/drain")
     await harness.sync()
-    assert (await state(old), (await old.status())["orders"]["drain"]) == ("draining", True)
+    assert (await state(old), (await old.status())["commands"]["drain"]) == ("draining", True)
     await old.kill()
 
     new = harness.create("orders", MESHQ_INSTANCE="orders-1")
@@ -181,4 +181,4 @@ async def test_restarted_instance_inherits_an_operator_pause_but_not_a_drain(har
     await harness.until(new.is_ready)
     await harness.sync()
 
-    assert (await state(new), (await new.status())["orders"]["drain"]) == ("paused", False)
+    assert (await state(new), (await new.status())["commands"]["drain"]) == ("paused", False)

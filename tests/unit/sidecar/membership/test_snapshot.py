@@ -60,7 +60,7 @@ async def test_sidecar_without_a_snapshot_is_not_ready_until_the_registry_respon
         await asyncio.sleep(10)
         readiness = await orders.admin("GET /readyz")
         assert (readiness.status, readiness.json()["checks"]["registry"]) == (503, "injected registry outage")
-        assert (await orders.status())["picture"] is None
+        assert (await orders.status())["snapshot"] is None
     await asyncio.sleep(MAX_RETRY_SECONDS)
 
     assert await orders.is_ready()
@@ -114,7 +114,7 @@ async def test_unchanged_snapshot_is_confirmed_every_five_seconds_and_read_every
 
     await asyncio.sleep(47)
     assert checkout.registry.calls.count("snapshot") == 0
-    assert (await checkout.status())["picture"]["age"] == pytest.approx(2, abs=0.3)
+    assert (await checkout.status())["snapshot"]["age"] == pytest.approx(2, abs=0.3)
     await asyncio.sleep(26)
     assert checkout.registry.calls.count("snapshot") == 1
 
@@ -132,7 +132,7 @@ async def test_stale_snapshot_is_used_during_a_registry_outage(harness: Harness)
         await asyncio.sleep(40)
         assert 7 <= checkout.registry.calls.count("snapshot") <= 14, "it retries every 2 to 6 s"
         assert await services(checkout) == ({"orders", "batch", "checkout"}, True)
-        assert (await checkout.status())["picture"]["age"] == pytest.approx(60, abs=1)
+        assert (await checkout.status())["snapshot"]["age"] == pytest.approx(60, abs=1)
         assert await checkout.metric("meshq_registry_stale") == 1
         assert await checkout.is_ready()
         assert (await checkout.call("orders")).status == 200
@@ -289,7 +289,7 @@ async def test_sidecar_starts_from_the_saved_snapshot_during_a_registry_outage(
         orders = await restart_orders(harness, tmp_path)
         self_status = await orders.status()
         assert (
-            self_status["picture"].items() >= {"fromDisk": True, "stale": True, "age": pytest.approx(40, abs=1)}.items()
+            self_status["snapshot"].items() >= {"fromDisk": True, "stale": True, "age": pytest.approx(40, abs=1)}.items()
         )
         assert (await orders.is_ready(), self_status["registered"]) == (True, False)
         assert await services(orders) == ({"orders", "batch"}, True)
@@ -299,7 +299,7 @@ async def test_sidecar_starts_from_the_saved_snapshot_during_a_registry_outage(
     await asyncio.sleep(MAX_RETRY_SECONDS)
 
     assert await services(orders) == ({"orders"}, False)
-    assert not (await orders.status())["picture"]["fromDisk"]
+    assert not (await orders.status())["snapshot"]["fromDisk"]
 
 
 async def test_available_registry_takes_precedence_over_the_saved_snapshot(harness: Harness, tmp_path: Path) -> None:
@@ -343,4 +343,4 @@ async def test_saved_snapshot_is_used_only_for_the_same_mesh_and_from_a_trusted_
     await checkout.start()
     await harness.settle()
 
-    assert ((await checkout.status())["picture"] is not None) is is_used
+    assert ((await checkout.status())["snapshot"] is not None) is is_used
