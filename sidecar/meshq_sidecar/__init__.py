@@ -1,1 +1,1 @@
-"""The sidecar: it sends the calls of its app, and gives the app the calls of others."""
+"""The meshq sidecar: sends its app's outbound calls through the broker and delivers inbound messages to it."""

@@ -1,5 +1,7 @@
-"""The program `meshq-sidecar`: one sidecar, with its settings from the environment, until SIGTERM. `meshq-sidecar
-drain` and `meshq-sidecar wait` talk to a running sidecar."""
+"""Entry point of `meshq-sidecar`, which runs one sidecar, configured from the environment, until SIGTERM.
+
+The subcommands `drain` and `wait` are clients of a running sidecar.
+"""
 
 import gc
 import os
@@ -11,15 +13,13 @@ from meshq.settings import EXIT_INVALID_SETTINGS, InvalidSettingsError, load_set
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Exits with 0 after a drain, and with 64 if a setting is wrong."""
+    """Run the command. It exits with 0 after a graceful shutdown, and with 64 if a setting is invalid."""
     args = list(sys.argv[1:] if arguments is None else arguments)
     with require_extra("sidecar", "meshq-sidecar"):
-        import uvloop  # noqa: F401 - reports a missing extra before any wrong setting
+        import uvloop  # noqa: F401 - reports a missing extra before any invalid setting
 
         if args not in ([], ["drain"], ["wait"]):
-            sys.exit(
-                "usage: meshq-sidecar [drain|wait]\nSettings are in MESHQ_* and in the file that MESHQ_CONFIG names."
-            )
+            sys.exit("usage: meshq-sidecar [drain|wait]\nConfigure it with MESHQ_* variables or a MESHQ_CONFIG file.")
         try:
             settings = with_instance_defaults(load_settings(os.environ))
         except InvalidSettingsError as settings_error:
@@ -32,9 +32,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
             try:
                 return hooks.drain(settings) if args == ["drain"] else hooks.wait(settings)
             except OSError as error:
-                sys.exit(f"meshq-sidecar {args[0]}: the sidecar does not answer: {error}")
-        gc.disable()  # imports make little garbage; `run` turns the collector on again
-        from meshq_sidecar.runner import run  # imported late, so that a wrong setting is reported at once
+                sys.exit(f"meshq-sidecar {args[0]}: the sidecar is not responding: {error}")
+        gc.disable()  # imports create little garbage; `run` re-enables the collector
+        from meshq_sidecar.runner import run  # imported late, so that invalid settings are reported quickly
 
     sys.exit(run(settings))
 

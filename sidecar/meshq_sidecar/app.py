@@ -1,4 +1,4 @@
-"""Puts one sidecar together."""
+"""The `Sidecar` class, which wires the components together and controls their lifecycle."""
 
 import asyncio
 import logging
@@ -66,20 +66,31 @@ from meshq_sidecar.subscriptions.orphans import OrphanCleaner
 logger = logging.getLogger(__name__)
 
 ADMIN_LIMITS = HttpLimits(max_body=1, body_grace_period=0.0, max_connections=64, max_pipelined=1, idle_timeout=5.0)
-"""Every pod can reach the admin port, so it takes few connections, one request at a time on each and no bodies, and
-closes unused connections soon."""
+"""Strict limits for the admin port, which any pod can reach: few connections, no pipelining and no bodies."""
 PROBE_TIMEOUT_SECONDS = 2.0
 MIN_SHUTDOWN_GRACE_SECONDS = 1.0
-"""The least number of seconds that a stopping sidecar waits for answers to its app."""
+"""Minimum time that a stopping sidecar waits for the app's outbound calls to complete."""
 DEREGISTER_TIMEOUT_SECONDS = 0.5
-"""Seconds to deregister. If it takes longer, the mesh finds out when the lease ends."""
+"""Time allowed for deregistering. After a timeout, the instance is removed when its lease expires."""
 TOO_MANY_REQUESTS = 429
 
 
 class Sidecar:
-    """One sidecar. Use `start`, then `drain` and `stop`. `settings.instance` must be set. `listeners` None: it opens
-    its own ports. `rng` returns numbers from 0 to 1, which spread retries. Raises
-    meshq.adapters.lock.StorageUnavailableError."""
+    """One sidecar. Call `start`, and later `drain` and then `stop`.
+
+    Args:
+        settings: The configuration. `settings.instance` must be set.
+        broker: The message broker, which the sidecar opens and closes.
+        registry: The service registry.
+        store: The store for results, idempotency keys and leases.
+        clock: Source of monotonic time and mesh time.
+        listeners: The ports to listen on; None for the standard sidecar ports.
+        rng: Returns a random number between 0 and 1, for retry jitter and event splitting.
+        tracer: Records spans; None disables tracing.
+
+    Raises:
+        StorageUnavailableError: The spool directory cannot be used.
+    """
 
     def __init__(
         self,
@@ -107,7 +118,7 @@ class Sidecar:
         self._majors = settings.served_majors
         self._topics = tuple(names.topic_name(settings.service, major) for major in self._majors)
         self._serving = asyncio.Event()
-        """Set once the app takes messages: from the start if it has a port, otherwise by its first link that serves."""
+        """Set once the app can receive messages: at startup if it has a port, otherwise by its first serving link."""
         if settings.app_port is not None:
             self._serving.set()
         self._verifies_callers = broker.user == settings.service
@@ -236,7 +247,7 @@ class Sidecar:
         self._result_writer = ResultWriter(
             self._store, clock, metrics, settings.service, broker.secret, verifies_callers=self._verifies_callers
         )
-        # The SDK says how many handlers it runs at once, so the pace need not be learned for it.
+        # The SDK declares its concurrency, so an app without a port starts at the maximum limit.
         concurrency_limit = AdaptiveConcurrencyLimit(
             max_concurrency,
             settings.app_timeout,
@@ -380,7 +391,7 @@ class Sidecar:
             self.caller.request_reply,
             (self.request_reply_pipeline, self.durable_pipeline),
             self.requests,
-            DebugRequestLimiter(self._tasks, "tell the way of a message"),
+            DebugRequestLimiter(self._tasks, "trace a message"),
         )
         tap = TapApi(self._clock, self._sender.journal, self._registry, self._identity, self._tasks)
         self._admin = AdminApi(
@@ -388,20 +399,25 @@ class Sidecar:
         )
 
     async def start(self) -> None:
-        """The ports are opened first, so that a taken port is found before the mesh hears of this instance. Raises
-        PortUnavailableError."""
+        """Open the ports, connect to the broker and the registry, and start the background tasks.
+
+        The ports are opened first, so that a port conflict is detected before the instance registers.
+
+        Raises:
+            PortUnavailableError: A port cannot be opened.
+        """
         settings = self.settings
         await self._listeners.open(settings, self._outbound, self._admin)
         if not self._listeners.dns_error:
             self._resolver.log_config_warnings(settings, self._upstream_resolvers)
-        await self._queues.open()  # before the broker, so that everything is declared on its first connection
+        await self._queues.open()  # before opening the broker, so that its first connection declares everything
         if settings.app_port is not None:
             await self._queues.serve()
         await self._store.open()
         await self._membership.open(self._tasks)
-        self._tasks.start(self._backlog.watch(), "look at what waits")
-        self._tasks.start(self._shovel.run(), "move what ended majors left behind")
-        self._tasks.start(self._capacity.run(), "see how long the app takes")
+        self._tasks.start(self._backlog.watch(), "monitor queue backlogs")
+        self._tasks.start(self._shovel.run(), "move messages from stopped versions")
+        self._tasks.start(self._capacity.run(), "measure the app's service time")
         await self._broker.open()
         if self._forwarder is not None:
             self._forwarder.start()
@@ -410,15 +426,15 @@ class Sidecar:
         await self._subscriptions.open(settings.subscribe, settings.log_events)
         self._tasks.start(self._subscriptions.run(), "route events among major versions")
         if not (settings.durable and settings.ordered):
-            self._tasks.start(self._adopt_existing_queues(), "look for queues from before")
-        self._tasks.start(self._orphan_cleaner.run(), "look for subscriptions that nobody has")
+            self._tasks.start(self._adopt_existing_queues(), "adopt queues from an earlier run")
+        self._tasks.start(self._orphan_cleaner.run(), "clean up orphaned subscriptions")
         if settings.app_port is None:
             self._tasks.start(self._serve_links(), "serve the app's links")
         else:
             await self._membership.wait_for_first_snapshot()
             self._tasks.start(self.health.run(), "probe the app")
         logger.info(
-            "%s %s as %s: port %d, admin on %d, %s",
+            "started %s %s as instance %s: port %d, admin on %d, %s",
             settings.service, settings.service_version, settings.instance, settings.port, settings.admin_port,
             "no mesh DNS" if self._listeners.dns_error else f"DNS on {settings.dns_port}",
         )  # fmt: skip
@@ -452,18 +468,23 @@ class Sidecar:
         return self._subscriptions_api.seconds_since_change
 
     async def drain_inbound(self) -> None:
-        """Take no new messages, return those that have not started, and wait for those at the app, at most
-        MESHQ_DRAIN_TIMEOUT. The app can still call others, because it may need them to finish."""
+        """Stop consuming, requeue unstarted messages, and wait up to MESHQ_DRAIN_TIMEOUT for in-flight ones.
+
+        The app can still make outbound calls, which it may need in order to finish.
+        """
         self._drain.begin()
         if not await self._drain.wait(self.settings.drain_timeout):
-            logger.warning("%d requests still at the app after MESHQ_DRAIN_TIMEOUT", self._drain.in_flight)
+            logger.warning("%d requests are still in flight after MESHQ_DRAIN_TIMEOUT", self._drain.in_flight)
 
     async def drain(self) -> None:
-        """`drain_inbound`, then answer the app's own calls and close its ports, all within MESHQ_DRAIN_TIMEOUT."""
+        """Drain inbound messages, then complete the app's outbound calls and flush the spool.
+
+        The app-facing ports are closed. All steps share MESHQ_DRAIN_TIMEOUT.
+        """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self.settings.drain_timeout
         await self.drain_inbound()
-        self._services_api.close()  # not earlier: a client that reads in a loop would be answered at once, again and again
+        self._services_api.close()  # not earlier: a client that long-polls in a loop would start to spin
         await self._listeners.close_app_ports(max(MIN_SHUTDOWN_GRACE_SECONDS, deadline - loop.time()))
         if self._forwarder is not None:
             await self._forwarder.close(max(0.0, deadline - loop.time()))
@@ -471,9 +492,9 @@ class Sidecar:
     async def stop(self) -> None:
         await run_with_timeout(self.registration.deregister(), DEREGISTER_TIMEOUT_SECONDS)
         await self._listeners.close(MIN_SHUTDOWN_GRACE_SECONDS if len(self.caller.request_reply) else 0.1)
-        await self._tasks.close()  # first, so that no request changes a subscription meanwhile
+        await self._tasks.close()  # first, so that no request changes a subscription during shutdown
         await self._subscriptions.close()
-        await self._tasks.close()  # those that began meanwhile
+        await self._tasks.close()  # tasks that were started in the meantime
         self._services_api.close()
         await self._membership.close()
         await self._passthrough.close()
@@ -495,31 +516,31 @@ class Sidecar:
 
     @property
     def _app_connection_limit(self) -> int | None:
-        """The number of connections that the app was seen to serve at once. None if it takes messages over a link."""
+        """The observed number of connections that the app serves concurrently; None if unknown or it uses links."""
         return None if self._http_client is None or self._links.is_serving else self._http_client.app_connection_limit
 
     def _get_learned_capacity(self) -> int | None:
-        """The learned limit of concurrent messages; None unless the app handles fewer at once than it may get."""
+        """Return the learned concurrency limit, or None unless it is below the configured one."""
         return min(
             (limit for limit in (self._app_connection_limit, self.durable_pipeline.learned_limit) if limit is not None),
             default=None,
         )
 
     def _on_link_serving_changed(self, serving: bool) -> None:
-        """`serve`: the app opened its first link that takes messages. Otherwise it closed the last one."""
+        """Handle the opening of the app's first serving link (`serving` is True) or the closing of its last."""
         self._update_connection_limit()
         if not serving:
-            logger.info("the app has no open link that takes messages")
+            logger.info("the app closed its last serving link")
             if not self._drain.is_draining:  # during a drain the sidecar closes the links itself
                 self.health.on_connection_refused()
             return
-        logger.info("the app takes messages over its link, as %s", ", ".join(self._topics))
+        logger.info("the app is receiving messages over its link (topics: %s)", ", ".join(self._topics))
         self.caller.has_app = self._subscriptions_api.receives_events = True
         self._serving.set()
         self.health.request_probe()
 
     async def _serve_links(self) -> None:
-        """An app without a port counts as one that only calls out, until it opens a link that takes messages."""
+        """Start serving once an app without a port opens a serving link. Until then it is only a client."""
         await self._serving.wait()
         self.registration.set_majors(self._majors)
         self._membership.state_machine.update(serves=True)
@@ -551,7 +572,7 @@ class Sidecar:
                 "the app is ready, %s",
                 "over its link" if self._links.is_serving else f"on port {self.settings.app_port}",
             )
-        elif not self._drain.is_draining:  # an app that ends during a drain is no fault
+        elif not self._drain.is_draining:  # an app is expected to exit during a drain
             logger.warning("the app is not ready: %s; its messages stay in the queue", reason)
         self._membership.state_machine.update(healthy=healthy, ever_healthy=self.health.was_ever_healthy)
 
@@ -571,7 +592,7 @@ class Sidecar:
         return InstanceLoad(self._drain.in_flight, self._effective_capacity)
 
     def _activate_dependencies(self, snapshot: Snapshot) -> None:
-        """Wakes the services that this one waits for, even while `meshq signals` has no figures from the broker."""
+        """Signal scale-from-zero for missing dependencies, which works even without the broker's queue statistics."""
         for topic in get_awaited_topics(self._membership.missing_dependencies, snapshot):
             self._activate(topic)
 
@@ -609,7 +630,7 @@ class Sidecar:
 
 
 def create_tracer(settings: Settings, clock: Clock) -> Tracer | None:
-    """None where no collector is configured."""
+    """Return a tracer, or None if no OpenTelemetry collector is configured."""
     resource_attributes = {
         "service.name": settings.service,
         "service.version": str(settings.service_version),
@@ -621,7 +642,7 @@ def create_tracer(settings: Settings, clock: Clock) -> Tracer | None:
 
 
 def _create_snapshot_cache(settings: Settings) -> SnapshotCache | None:
-    """None for the embedded registry, which keeps its own picture, and if no folder is known."""
+    """Return the on-disk snapshot cache, or None if the registry is embedded or there is no cache directory."""
     folder = settings.spool_dir or get_cache_dir(os.environ)
     if settings.registry_url == "embedded:" or folder is None:
         return None

@@ -1,7 +1,8 @@
-"""Draining: the sidecar takes no new messages, returns those that have not started, and finishes those that run.
+"""Draining: the sidecar stops consuming, requeues unstarted messages and completes in-flight ones.
 
-The app, an operator (a preStop hook) or SIGTERM begins it, and it lasts until the process ends. The app can still call
-others, because it may need them to finish."""
+A drain is started by the app, an operator, a preStop hook or SIGTERM, and lasts until the process exits. The app can
+still make outbound calls, which it may need in order to finish.
+"""
 
 import asyncio
 import logging
@@ -22,11 +23,11 @@ logger = logging.getLogger(__name__)
 MAX_WAIT_SECONDS = 3600.0
 DEFAULT_WAIT_SECONDS = 30.0
 MAX_WAITING_HOOKS = 16
-"""Requests that wait on the admin port at once. Every pod can reach that port, and the probes need room there."""
+"""Maximum concurrent `/drained` requests. Any pod can reach the admin port, and probes need its connections."""
 
 
 class DrainController:
-    """`on_begin` is called when the drain begins."""
+    """Drains both inbound pipelines and serves the drain endpoints. `on_begin` is called when a drain starts."""
 
     def __init__(
         self,
@@ -41,7 +42,7 @@ class DrainController:
         self._idle = asyncio.Event()
         self._tasks = tasks
         self._hook_tasks: dict[HttpExchange, asyncio.Task[Any]] = {}
-        """The waiting requests of the admin port, in the order in which they came."""
+        """Pending `/drained` requests, in arrival order."""
         self.is_draining = False
 
     @property
@@ -52,14 +53,14 @@ class DrainController:
         if self.is_draining:
             return
         self.is_draining = True
-        logger.info("draining: %d messages at the app; the sidecar takes no new ones", self.in_flight)
+        logger.info("draining: stopped consuming, %d messages are in flight", self.in_flight)
         self._on_begin()
         self.request_reply_pipeline.pause()
         self.durable_pipeline.stop()
         self.request_reply_pipeline.call_when_idle(lambda: self.durable_pipeline.call_when_idle(self._idle.set))
 
     async def wait(self, seconds: float) -> bool:
-        """Wait until every message is settled, at most `seconds`. Returns whether that is so."""
+        """Wait up to `seconds` for the drain to settle every message, and return whether it did."""
         return await wait_for_event(self._idle, seconds)
 
     def handle(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
@@ -70,8 +71,10 @@ class DrainController:
         self._respond_when_drained(exchange)
 
     def handle_hook(self, exchange: HttpExchange) -> None:
-        """`GET /drained` on the admin port: the preStop hook of the app's container. If too many requests wait, the
-        oldest is refused, so that long waits cannot lock the hook out."""
+        """Handle `GET /drained` on the admin port, for the app container's preStop hook.
+
+        If too many requests are waiting, the oldest is rejected, so that other clients cannot lock out the hook.
+        """
         wait_task = self._respond_when_drained(exchange)
         if wait_task is None:
             return
@@ -80,11 +83,16 @@ class DrainController:
         if len(self._hook_tasks) > MAX_WAITING_HOOKS:
             oldest = next(iter(self._hook_tasks))
             self._hook_tasks.pop(oldest).cancel()
-            oldest.respond(Problem(Code.UNAVAILABLE, f"{MAX_WAITING_HOOKS} later requests wait here too").as_response())
+            oldest.respond(
+                Problem(Code.UNAVAILABLE, f"displaced by {MAX_WAITING_HOOKS} newer waiting requests").as_response()
+            )
 
     def _respond_when_drained(self, exchange: HttpExchange) -> asyncio.Task[Any] | None:
-        """`?timeout=30s`. Answers 200 once nothing is in flight, and 504 after the timeout. Returns the task that
-        waits, unless the request is wrong."""
+        """Respond with 200 once drained, or with 504 after the time in `?timeout=`.
+
+        Returns:
+            The waiting task, or None if the request was invalid.
+        """
         raw_timeout = parse_qs(exchange.request.target.partition(b"?")[2].decode("latin-1")).get("timeout", [""])[-1]
         try:
             seconds = parse_duration_ms(raw_timeout) / 1000 if raw_timeout else DEFAULT_WAIT_SECONDS
@@ -99,9 +107,7 @@ class DrainController:
         if await self.wait(seconds):
             exchange.respond(_drain_response(200, 0, drained=True))
         else:
-            reason = (
-                "still at the app" if self.is_draining else "and nobody told the sidecar to drain (POST /v1/self/drain)"
-            )
+            reason = "still in flight" if self.is_draining else "in flight and no drain requested (POST /v1/self/drain)"
             detail = f"{self.in_flight} messages {reason} after {seconds:g} s"
             exchange.respond(Problem(Code.DEADLINE, detail, retryable=True).as_response())
 

@@ -1,5 +1,7 @@
-"""`meshq-sidecar drain` and `meshq-sidecar wait`, for the lifecycle hooks of a pod. Both raise OSError if the sidecar
-does not answer."""
+"""`meshq-sidecar drain` and `meshq-sidecar wait`, for a pod's lifecycle hooks.
+
+Both raise OSError if the sidecar does not respond.
+"""
 
 import time
 from urllib.request import ProxyHandler, Request, build_opener
@@ -17,8 +19,8 @@ def drain(settings: Settings) -> None:
 
 
 def wait(settings: Settings) -> None:
-    """Wait until the sidecar's ports are open (`/livez` answers)."""
-    deadline = time.monotonic() + STARTUP_TIMEOUT_SECONDS  # noqa: TID251 - a process of its own, which does nothing but wait
+    """Wait until the sidecar's ports are open, that is, until `/livez` responds."""
+    deadline = time.monotonic() + STARTUP_TIMEOUT_SECONDS  # noqa: TID251 - a separate process that only waits
     while True:
         try:
             return _send(Request(f"http://127.0.0.1:{settings.admin_port}/livez"))
@@ -29,5 +31,5 @@ def wait(settings: Settings) -> None:
 
 
 def _send(request: Request) -> None:
-    """Without the environment's proxies, because the sidecar is on this machine."""
+    """Send a request to the local sidecar, bypassing any proxy configured in the environment."""
     build_opener(ProxyHandler({})).open(request, timeout=REQUEST_TIMEOUT_SECONDS).close()

@@ -1,4 +1,4 @@
-"""Runs one sidecar or one gateway, with the adapters that its settings name, until SIGTERM."""
+"""Runs a sidecar or a gateway until SIGTERM, with the adapters selected by its settings."""
 
 import asyncio
 import ctypes
@@ -30,23 +30,32 @@ logger = logging.getLogger(__name__)
 M_MMAP_THRESHOLD = -3
 """From malloc.h, for mallopt(3)."""
 MMAP_THRESHOLD_BYTES = 128 * 1024
-"""Bytes. glibc returns blocks of at least this size to the system as soon as they are freed. This is its initial
-threshold, and also the size of the largest AMQP frame."""
+"""Size from which glibc returns freed blocks to the system immediately.
+
+This is glibc's initial threshold, and also the size of the largest AMQP frame.
+"""
 
 TRIM_INTERVAL_SECONDS = 30
 
 
 class Component(Protocol):
-    """A sidecar, or a program that contains one."""
+    """A sidecar, or a server that embeds one, such as the gateway."""
 
     async def start(self) -> None:
-        """Raises PortUnavailableError, KubernetesApiError."""
+        """Start the component.
+
+        Raises:
+            PortUnavailableError: A port cannot be opened.
+            KubernetesApiError: The Kubernetes API cannot be used.
+        """
 
     async def drain(self) -> None: ...
     async def stop(self) -> None: ...
 
 
 class ComponentFactory(Protocol):
+    """Creates a `Component` from the settings and adapters."""
+
     def __call__(
         self,
         settings: Settings,
@@ -60,7 +69,7 @@ class ComponentFactory(Protocol):
 
 
 def run(settings: Settings, create_component: ComponentFactory = Sidecar, name: str = "meshq-sidecar") -> int:
-    """Returns the exit code."""
+    """Run the component until SIGTERM and return the exit code. `name` prefixes startup errors."""
     logs.configure_logging(settings.log_level, settings.log_format)
     log_warnings([*find_unknown_variables(os.environ), *find_ineffective_settings(settings)])
     _pin_mmap_threshold()
@@ -69,8 +78,10 @@ def run(settings: Settings, create_component: ComponentFactory = Sidecar, name: 
 
 @contextmanager
 def _without_opentelemetry() -> Iterator[None]:
-    """If redis-py finds OpenTelemetry, it loads the SDK for metrics, which meshq never uses. That costs 2 MB and a
-    tenth of the start."""
+    """Hide OpenTelemetry from redis-py, which would load its metrics SDK.
+
+    meshq never uses that SDK, and it costs 2 MB of memory and a tenth of the startup time.
+    """
     loaded = sys.modules.setdefault("opentelemetry", None)  # type: ignore[arg-type]  # None makes an import fail
     try:
         yield
@@ -80,22 +91,27 @@ def _without_opentelemetry() -> Iterator[None]:
 
 
 def _freeze_and_tune_gc() -> None:
-    """Modules and constants stay for ever. Without `freeze` the collector would look at them again and again, because
-    each message makes more containers than it frees before its reply comes."""
+    """Exclude startup objects from garbage collection, and collect less often.
+
+    Each in-flight message allocates more containers than it frees until its reply arrives, which triggers frequent
+    collections. Without `gc.freeze`, these would keep rescanning modules and constants.
+    """
     gc.freeze()
     gc.set_threshold(10_000, 20, 50)
     gc.enable()
 
 
 def _pin_mmap_threshold() -> None:
-    """Keep glibc from raising its threshold when the first large block is freed. Later large blocks would then come
-    from the heap, which cannot shrink below a small block that lies behind them."""
+    """Prevent glibc from raising its mmap threshold when the first large block is freed.
+
+    Later large blocks would otherwise come from the heap, which cannot shrink past a small block allocated after them.
+    """
     with suppress(AttributeError):
         ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES)
 
 
 def _trim_heap_periodically() -> None:
-    """Trim the heap periodically: glibc keeps free memory between used blocks, as after thousands of connections."""
+    """Return free heap memory to the system. glibc retains it otherwise, for example after a connection spike."""
     with suppress(AttributeError):
         ctypes.CDLL(None).malloc_trim(0)
         asyncio.get_running_loop().call_later(TRIM_INTERVAL_SECONDS, _trim_heap_periodically)
@@ -127,7 +143,7 @@ async def _run(settings: Settings, create_component: ComponentFactory, name: str
         print(f"{name}: {startup_error}", file=sys.stderr)
         return EXIT_INVALID_SETTINGS
     await stop.wait()
-    logger.info("stopping after a drain")
+    logger.info("shutting down: draining first")
     await component.drain()
     await component.stop()
     return 0

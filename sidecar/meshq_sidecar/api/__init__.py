@@ -1,1 +1,1 @@
-"""The sidecar's own API, on ports 3600 and 3601."""
+"""The sidecar's HTTP API: the app-facing API (port 3600) and the admin API (port 3601)."""

@@ -1,12 +1,11 @@
-"""The access log (MESHQ_ACCESS_LOG): a line for each call or event that the app sends, and for each attempt to deliver
-a message to the app."""
+"""The access log (MESHQ_ACCESS_LOG): one line per outbound call or event, and per inbound delivery attempt."""
 
 import logging
 
 from meshq.core.diagnostics.journal import DECISION_NAMES, AttemptEntry, SendEntry
 
 logger = logging.getLogger("meshq.access")
-logger.setLevel(logging.INFO)  # MESHQ_LOG_LEVEL must not silence a log that was switched on
+logger.setLevel(logging.INFO)  # once enabled, the access log is independent of MESHQ_LOG_LEVEL
 
 
 def log_entry(entry: SendEntry | AttemptEntry, *_: object) -> None:
@@ -25,5 +24,8 @@ def log_entry(entry: SendEntry | AttemptEntry, *_: object) -> None:
             "waited": queued_seconds,
             "then": DECISION_NAMES[entry.decision],
         }
-    line = f"{fields['direction']} {entry.topic or '-'} {description} {entry.code or '-'} {seconds * 1000:.1f}ms {entry.id}"
+    line = (
+        f"{fields['direction']} {entry.topic or '-'} {description} {entry.code or '-'} "
+        f"{seconds * 1000:.1f}ms {entry.id}"
+    )
     logger.info("%s", line, extra={"fields": fields})

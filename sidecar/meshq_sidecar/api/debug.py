@@ -1,5 +1,7 @@
-"""`/trace/<id>` and `/tap` on port 3601. The answers are costly and every pod can ask, so only a few requests are
-answered at once."""
+"""The debug endpoints `/trace/<id>` and `/tap` on the admin port.
+
+These requests are expensive and any pod can send them, so their concurrency is limited.
+"""
 
 import asyncio
 import logging
@@ -37,7 +39,7 @@ MAX_CONCURRENT_REQUESTS = 8
 
 
 class DebugRequestLimiter:
-    """Limits the concurrent requests of one kind. `task_name` names their tasks in the log."""
+    """Limits the concurrent requests to one debug endpoint. `task_name` identifies their tasks in the log."""
 
     def __init__(self, tasks: BackgroundTasks, task_name: str) -> None:
         self._tasks = tasks
@@ -47,7 +49,7 @@ class DebugRequestLimiter:
     def submit(self, exchange: HttpExchange, build_response: Callable[[], Awaitable[HttpResponse]]) -> None:
         if self._in_flight == MAX_CONCURRENT_REQUESTS:
             exchange.respond(
-                Problem(Code.UNAVAILABLE, f"{MAX_CONCURRENT_REQUESTS} such requests are being answered").as_response()
+                Problem(Code.UNAVAILABLE, f"{MAX_CONCURRENT_REQUESTS} requests are already in progress").as_response()
             )
         else:
             self._in_flight += 1
@@ -62,12 +64,12 @@ class DebugRequestLimiter:
 
 TRACE_PATH = b"/trace/"
 DURABLE_CALL_ID_LENGTH = 48
-"""Characters in the id of a durable call. The store knows no other messages."""
+"""Length of a durable call's id. The store has no records of other messages."""
 
 
 @dataclass
 class TraceApi:
-    """`GET /trace/<id>`: what this sidecar knows of one message, for `meshq trace`, which asks all sidecars."""
+    """`GET /trace/<id>`: this sidecar's record of one message. `meshq trace` queries it on all sidecars."""
 
     clock: Clock
     journal: Journal
@@ -77,26 +79,26 @@ class TraceApi:
     limiter: DebugRequestLimiter
 
     def handle(self, exchange: HttpExchange) -> None:
-        """Answer a request whose path begins with TRACE."""
+        """Handle a request whose path starts with `TRACE_PATH`."""
         message_id = exchange.request.target.partition(b"?")[0][len(TRACE_PATH) :].decode("latin-1")
         if is_valid_id(message_id):
             self.limiter.submit(exchange, partial(self._build_response, message_id))
         else:
-            exchange.respond(Problem(Code.BAD_REQUEST, "give the id of a message: /trace/<id>").as_response())
+            exchange.respond(Problem(Code.BAD_REQUEST, "invalid message id: use /trace/<id>").as_response())
 
     async def _build_response(self, message_id: str) -> HttpResponse:
         steps: list[dict[str, Any]] = []
         to_mesh_time = make_mesh_time_converter(self.clock.monotonic(), self.clock.mesh_ms())
         for batch in self.journal.scan_steps(message_id, to_mesh_time):
             steps += batch
-            await asyncio.sleep(0)  # lets messages be handled in between
+            await asyncio.sleep(0)  # yield to the event loop, so that messages keep flowing
         steps += self._get_current_steps(message_id, to_mesh_time)
         if len(message_id) == DURABLE_CALL_ID_LENGTH:
             steps += await self._get_stored_steps(message_id)
         return json_response(steps)
 
     def _get_current_steps(self, message_id: str, to_mesh_time: MeshTimeConverter) -> Iterator[dict[str, Any]]:
-        """The message's present step in this sidecar, if the message is here."""
+        """Yield the message's current step, if this sidecar is processing it or waiting for its reply."""
         for pending_call in self.request_reply.find(message_id):
             yield {
                 "id": pending_call.id,
@@ -115,7 +117,7 @@ class TraceApi:
                 }
 
     async def _get_stored_steps(self, message_id: str) -> list[dict[str, Any]]:
-        """The store's record of a durable call of this service."""
+        """Return the stored record of one of this service's durable calls, as a trace step."""
         try:
             response = await self.requests.get_outcome(message_id)
         except StoreUnavailableError:
@@ -142,11 +144,11 @@ def _summarize_outcome(response: HttpResponse, status: str) -> dict[str, Any]:
 TAP_PATH = b"/tap"
 MAX_TAPS = 5
 PERMIT_REFRESH_INTERVAL_SECONDS = 0.5
-"""The least seconds between two reads of the permits. Every pod can ask, and must not cause a read each time."""
+"""Minimum interval between reads of the tap permits, so that unauthorized requests cannot overload the registry."""
 
 
 class TapApi:
-    """`GET /tap`: the messages of this instance since the last such request, for `meshq tap` (core/diagnostics/tap.py)."""
+    """`GET /tap`: the messages that this instance handled since the previous poll, for `meshq tap`."""
 
     def __init__(
         self, clock: Clock, journal: Journal, registry: Registry, identity: InstanceIdentity, tasks: BackgroundTasks
@@ -155,7 +157,7 @@ class TapApi:
         self._journal = journal
         self._registry = registry
         self._identity = identity
-        self._limiter = DebugRequestLimiter(tasks, "answer a tap")
+        self._limiter = DebugRequestLimiter(tasks, "handle a tap request")
         self._taps: dict[str, Tap] = {}
         self._permits: Sequence[str] = ()
         self._permits_read_at = float("-inf")
@@ -174,7 +176,7 @@ class TapApi:
                 )
         if self._is_permitted(token):
             return await self._poll_tap(request.target)
-        return Problem(Code.DENIED, "only the control API may tap, by a permit").as_response()
+        return Problem(Code.DENIED, "tapping requires a permit from the control API").as_response()
 
     def _is_permitted(self, token: str) -> bool:
         return is_permitted(self._permits, self._identity.service, token, self._clock.mesh_ms())
@@ -189,19 +191,19 @@ class TapApi:
         self._expire_idle_taps(now)
         if (tap := self._taps.get(name)) is None:
             if not is_valid_id(name) or len(self._taps) == MAX_TAPS:
-                return Problem(Code.OVERLOADED, f"{MAX_TAPS} taps are open here").as_response()
+                return Problem(Code.OVERLOADED, f"{MAX_TAPS} taps are already open").as_response()
             tap = self._taps[name] = Tap(tap_options, self._identity.version, now)
             if len(self._taps) == 1:
                 self._journal.listeners.append(self._on_journal_entry)
             logger.info(
-                "an operator taps the messages of this instance%s",
+                "an operator is tapping the messages of this instance%s",
                 ", with bodies" if tap_options.include_payload else "",
             )
         captured, dropped_count = tap.poll(now)
         to_mesh_time, messages = make_mesh_time_converter(now, self._clock.mesh_ms()), []
         for entry in captured:
             messages.append(tapped_message_as_json(entry, to_mesh_time))
-            await asyncio.sleep(0)  # lets messages be handled in between: a body takes milliseconds
+            await asyncio.sleep(0)  # yield to the event loop: encoding a body takes milliseconds
         return json_response({"messages": messages, "leftOut": dropped_count})
 
     def _on_journal_entry(
@@ -212,7 +214,7 @@ class TapApi:
             tap.on_entry(entry, request, outcome)
 
     def _expire_idle_taps(self, now: float) -> None:
-        """Clients do not close their taps: a tap ends when it is no longer polled."""
+        """Remove taps that are no longer polled. Clients do not close them explicitly."""
         if any(now > tap.last_poll_at + IDLE_TIMEOUT_SECONDS for tap in self._taps.values()):
             self._taps = {
                 name: tap for name, tap in self._taps.items() if now <= tap.last_poll_at + IDLE_TIMEOUT_SECONDS

@@ -1,5 +1,7 @@
-"""The ports of a sidecar. Those for the app listen on loopback, over IPv4 and IPv6. The admin port listens on all
-addresses."""
+"""Opens the sidecar's ports.
+
+The app-facing ports listen on IPv4 and IPv6 loopback. The admin port listens on all interfaces.
+"""
 
 import asyncio
 import logging
@@ -15,30 +17,34 @@ from meshq_sidecar.outbound.proxy import OutboundProxy
 logger = logging.getLogger(__name__)
 
 ListenFunction = Callable[[str, int], Awaitable[object]]
-"""Listens on a host and a port. Raises OSError."""
+"""Function that listens on a host and port, and raises OSError if it cannot."""
 
 
 class PortUnavailableError(Exception):
-    """The sidecar cannot open one of its ports. The message says which setting changes the port."""
+    """The sidecar cannot open one of its ports. The message names the setting that changes the port."""
 
 
 class SidecarPorts(Protocol):
-    """Where a sidecar listens. A gateway (meshq.gateway) has other ports than an app's sidecar."""
+    """The set of ports that a sidecar listens on. The gateway implements it with different ports."""
 
     dns_error: str
-    """Why mesh DNS does not answer; "" if it does."""
+    """Why mesh DNS is not running; "" if it is."""
 
     async def open(self, settings: Settings, outbound: OutboundProxy, admin: AdminApi) -> None:
-        """Raises PortUnavailableError; then every port is closed again."""
+        """Open all ports.
+
+        Raises:
+            PortUnavailableError: A port cannot be opened. All ports are then closed again.
+        """
 
     async def close_app_ports(self, timeout: float) -> None:
-        """Answer open requests, for at most `timeout` seconds."""
+        """Close the app-facing ports, after waiting up to `timeout` seconds for open requests."""
 
     async def close(self, timeout: float) -> None: ...
 
 
 class SidecarListeners:
-    """The ports of a sidecar beside an app."""
+    """The ports of a sidecar that runs next to an app."""
 
     def __init__(self, server: HttpServer, admin_server: HttpServer, dns_server: NameServer) -> None:
         self._server = server
@@ -62,8 +68,11 @@ class SidecarListeners:
             raise
 
     async def _listen_for_dns(self, settings: Settings) -> None:
-        """Several sidecars on one machine share the default DNS port. The first one gets it, and the others run without
-        mesh DNS, unless a setting needs it."""
+        """Open the DNS port, tolerating a conflict on the default port.
+
+        If several sidecars run on one machine, the first gets the default port. The others run without mesh DNS, unless
+        a setting requires it.
+        """
         try:
             await _listen_on_loopback(self._dns_server.listen, settings.dns_port, "MESHQ_DNS_PORT")
         except PortUnavailableError as error:
@@ -71,7 +80,7 @@ class SidecarListeners:
                 raise
             await self._dns_server.close()
             self.dns_error = str(error)
-            logger.warning("no mesh DNS here: %s", error)
+            logger.warning("running without mesh DNS: %s", error)
 
     async def close_app_ports(self, timeout: float) -> None:
         await self._server.close(timeout)
@@ -84,7 +93,11 @@ class SidecarListeners:
 
 
 async def listen_for_admin(server: HttpServer, port: int, admin: AdminApi) -> None:
-    """On all addresses, because kubelets and Prometheus may use either protocol. Raises PortUnavailableError."""
+    """Open the admin port on all interfaces, over IPv4 and IPv6: the kubelet and Prometheus may use either.
+
+    Raises:
+        PortUnavailableError: The port cannot be opened.
+    """
     for host in ("0.0.0.0", "::") if has_ipv6_loopback() else ("0.0.0.0",):
         await listen_at(lambda host, port: server.listen(host, port, admin.handle), host, port, "MESHQ_ADMIN_PORT")
 
@@ -96,17 +109,23 @@ async def _listen_on_loopback(listen: ListenFunction, port: int, setting: str) -
 
 
 async def listen_at(listen: ListenFunction, host: str, port: int, setting: str) -> None:
-    """`setting` names the variable that sets the port, for the error message. Raises PortUnavailableError."""
+    """Listen on `host` and `port`.
+
+    Raises:
+        PortUnavailableError: The port cannot be opened. The message suggests changing `setting`.
+    """
     try:
         await listen(host, port)
     except PermissionError as error:
         raise PortUnavailableError(
-            f"cannot listen on {host}:{port}: this user may not use ports below 1024. Set the sysctl net.ipv4.ip_unprivileged_port_start to "
-            f"{port} or less (a pod may, in its securityContext), or set {setting} to a port from 1024 on"
+            f"cannot listen on {host}:{port}: this user may not use ports below 1024. Set the sysctl "
+            f"net.ipv4.ip_unprivileged_port_start to {port} or less (in a pod's securityContext), "
+            f"or set {setting} to 1024 or higher"
         ) from error
     except OSError as error:
         raise PortUnavailableError(
-            f"cannot listen on {host}:{port}: {error.strerror or error}. Stop the program that uses the port, or set {setting} to another port"
+            f"cannot listen on {host}:{port}: {error.strerror or error}. "
+            f"Stop the process that uses the port, or set {setting} to another port"
         ) from error
 
 

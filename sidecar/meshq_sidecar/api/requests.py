@@ -1,7 +1,9 @@
-"""`/v1/requests/<id>`: the outcome of a durable call, and its cancellation.
+"""`/v1/requests/<id>`: returns the outcome of a durable call, or cancels the call.
 
-The store is shared by all instances of the service. This sidecar tells it of accepted calls in groups, a moment later,
-so that no call waits for the store. While the store is away, the sidecar still knows its own calls."""
+Calls are recorded in the store, which all instances of the service share. Accepted calls are written in background
+batches, so that no call waits for the store. During a store outage, the sidecar can still report the calls that it
+accepted itself as pending.
+"""
 
 import asyncio
 import logging
@@ -29,38 +31,37 @@ logger = logging.getLogger(__name__)
 
 PATH = b"/v1/requests/"
 MAX_UNRECORDED_CALLS = 100_000
-"""The most calls that wait to be recorded in the store. Beyond this number the oldest are forgotten."""
+"""Maximum number of calls waiting to be written to the store. Above it, the oldest are dropped."""
 MAX_RECORDED_CALLS = 10_000
-"""How many recorded calls the sidecar still remembers, because a store can lose data."""
+"""Number of recorded calls that are also kept in memory, in case the store loses data."""
 PENDING_CALL_TTL_SECONDS = 14 * 24 * 3600.0
-"""Seconds for which the store remembers a call without a result: longer than the longest delay and all retries."""
+"""How long the store keeps a call that has no result. It exceeds the longest delay plus all retries."""
 FLUSH_INTERVAL_SECONDS = 0.05
 FLUSH_RETRY_SECONDS = 1.0
-"""Seconds between two groups: normally, and after the store was away."""
+"""Delay before the next batch after the store was unavailable."""
 LOOKUP_RETRY_SECONDS = 0.1
-"""Seconds after which the sidecar asks the store again for an unknown call, which another instance may just have
-accepted."""
+"""Delay before looking up an unknown call once more. Another instance may have just accepted it."""
 FLUSH_BATCH_SIZE = 1000
 MAX_CONCURRENT_READS = 16
-"""The most concurrent reads of outcomes. Each may be megabytes large, and at a gateway outside clients ask for them."""
+"""Maximum concurrent reads of outcomes. Each can be megabytes, and on a gateway external clients trigger them."""
 
 
 class RequestsApi:
-    """Before a DELETE reaches this class, its sender's right to change the sidecar has been checked."""
+    """Handles `/v1/requests/<id>`. `ApiRouter` authorizes DELETE requests before they get here."""
 
     def __init__(self, store: Store, service: str) -> None:
         self._store = store
         self._service = service
         self._unrecorded: OrderedDict[str, str] = OrderedDict()
-        """Id of the call -> the called service."""
+        """Call id to the called service, for calls not yet written to the store."""
         self._recorded: OrderedDict[str, str] = OrderedDict()
         self._read_semaphore = asyncio.Semaphore(MAX_CONCURRENT_READS)
         self._flushing = False
         self._tasks = BackgroundTasks()
 
     async def close(self) -> None:
-        """Tell the store of the calls that it does not know yet."""
-        self._flushing = True  # so that no new task begins
+        """Write the remaining accepted calls to the store."""
+        self._flushing = True  # prevents a new flush task from starting
         await self._tasks.close()
         while self._unrecorded and await self._flush_batch():
             pass
@@ -71,10 +72,10 @@ class RequestsApi:
             self._unrecorded.popitem(last=False)
         if not self._flushing:
             self._flushing = True
-            self._tasks.start(self._flush_loop(), "mark accepted requests")
+            self._tasks.start(self._flush_loop(), "record accepted calls")
 
     def get_callee(self, call_id: str) -> str:
-        """The service that a call went to; "" if this sidecar did not accept the call."""
+        """Return the service that a call was sent to, or "" if this sidecar did not accept the call."""
         return self._unrecorded.get(call_id) or self._recorded.get(call_id, "")
 
     def handle(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
@@ -82,21 +83,19 @@ class RequestsApi:
         call_id = target.partition(b"?")[0][len(PATH) :].decode("latin-1")
         if method not in (b"GET", b"HEAD", b"DELETE"):
             exchange.respond(
-                method_not_allowed_response(b"GET, HEAD, DELETE", "send GET for a request, or DELETE to cancel it")
+                method_not_allowed_response(b"GET, HEAD, DELETE", "use GET to read the outcome, or DELETE to cancel")
             )
         elif not is_valid_id(call_id):
             exchange.respond(_not_found_response(call_id))
         else:
             pending_response = self._cancel(call_id) if method == b"DELETE" else self.get_outcome(call_id)
-            self._tasks.start(self._respond(exchange, call_id, pending_response), "answer about a request")
+            self._tasks.start(self._respond(exchange, call_id, pending_response), "handle /v1/requests")
 
     async def _respond(self, exchange: HttpExchange, call_id: str, pending_response: Awaitable[HttpResponse]) -> None:
         try:
             response = await pending_response
         except StoreUnavailableError as store_error:
-            detail = (
-                f"the outcomes of requests are stored in the registry's server, which does not answer: {store_error}"
-            )
+            detail = f"the registry server, which stores request outcomes, is unavailable: {store_error}"
             response = Problem(Code.UNAVAILABLE, detail).as_response()
         except DecodeError as error:
             response = Problem(Code.BAD_GATEWAY, f"the stored result cannot be decoded: {error}").as_response()
@@ -115,7 +114,11 @@ class RequestsApi:
             return await self._store.get_request(self._service, call_id)
 
     async def get_outcome(self, call_id: str) -> HttpResponse:
-        """The answer to a GET. Raises StoreUnavailableError."""
+        """Return the response to `GET /v1/requests/<call_id>`.
+
+        Raises:
+            StoreUnavailableError: The store is unavailable, and this sidecar did not accept the call itself.
+        """
         try:
             record = await self._lookup(call_id)
             # An operator may have replayed a failed call.
@@ -135,7 +138,7 @@ class RequestsApi:
             return _pending_response(call_id, failed_attempt)
         self._recorded.pop(call_id, None)
         if record.expired:
-            return problem_response(410, "Gone", "its result was kept for an hour and is deleted", Code.ANSWER_NOT_KEPT)
+            return problem_response(410, "Gone", "the result expired after one hour", Code.ANSWER_NOT_KEPT)
         if record.status is not None:
             return _not_stored_response(record.status)
         assert record.result is not None
@@ -168,7 +171,7 @@ class RequestsApi:
             self._flushing = False
 
     async def _flush_batch(self) -> bool:
-        """Returns False if the store is away."""
+        """Write one batch of accepted calls to the store. Return False if the store is unavailable."""
         batch = dict(islice(self._unrecorded.items(), FLUSH_BATCH_SIZE))
         by_service: defaultdict[str, list[str]] = defaultdict(list)
         for call_id, callee in batch.items():
@@ -177,7 +180,7 @@ class RequestsApi:
             for callee, call_ids in by_service.items():
                 await self._store.record_accepted(self._service, callee, call_ids, PENDING_CALL_TTL_SECONDS)
         except StoreUnavailableError as store_error:
-            logger.debug("the store was not told of accepted requests: %s", store_error)
+            logger.debug("failed to record accepted calls in the store: %s", store_error)
             return False
         for call_id, callee in batch.items():
             self._unrecorded.pop(call_id, None)
@@ -192,7 +195,7 @@ def _is_finished(record: RequestRecord) -> bool:
 
 
 def _is_dead_lettered(record: RequestRecord) -> bool:
-    """Whether its message became a dead letter."""
+    """Return whether the call's message was dead-lettered."""
     if record.result is not None:
         return _decode_result(record.result).failure_reason not in ("", CANCELLED)
     return record.status is not None and record.status >= 400
@@ -215,16 +218,16 @@ def _result_response(result: bytes) -> HttpResponse:
 
 
 def _not_stored_response(status: int) -> HttpResponse:
-    detail = f"the app answered {status}, but the answer was too large to store, or there was no room for it"
+    detail = f"the app returned {status}, but the response was not stored: it was too large, or the store was full"
     response = Problem(Code.ANSWER_NOT_KEPT, detail).as_response()
-    # A message that the app answered with 400 or above is dead.
+    # A status of 400 or above means that the message was dead-lettered.
     response.headers.append((b"Meshq-Request-Status", b"failed" if status >= 400 else b"done"))
     response.headers.append((b"Meshq-Request-Code", b"%d" % status))
     return response
 
 
 def _pending_response(call_id: str, failed_attempt: FailedAttempt | None = None) -> HttpResponse:
-    """`failed_attempt` is the last attempt, if another one follows."""
+    """Build the 202 response for a pending call. `failed_attempt` is the last attempt, if a retry is scheduled."""
     body: dict[str, Any] = {"id": call_id, "status": "pending"}
     if failed_attempt is not None:
         body |= {
@@ -239,5 +242,7 @@ def _pending_response(call_id: str, failed_attempt: FailedAttempt | None = None)
 
 def _not_found_response(call_id: str) -> HttpResponse:
     return problem_response(
-        404, "No such request", f"there is no durable request {call_id[:64]!r} of this service, or it is forgotten"
+        404,
+        "No such request",
+        f"there is no durable request {call_id[:64]!r} of this service, or its record has expired",
     )

@@ -1,5 +1,7 @@
-"""The paths of the sidecar's API on port 3600, and the check whether a request may change the sidecar. Also the paths
-of port 3601: `/livez`, `/readyz`, `/drained`, `/metrics`, `/trace/<id>` and `/tap`."""
+"""Request routing for the app-facing API (port 3600) and the admin API (port 3601).
+
+The admin API serves `/livez`, `/readyz`, `/drained`, `/metrics`, `/trace/<id>` and `/tap`.
+"""
 
 import json
 from collections.abc import Callable
@@ -25,19 +27,22 @@ from meshq_sidecar.api.subscriptions import PATH as SUBSCRIPTIONS
 SELF_PATH = b"/v1/self"
 
 RouteHandler = Callable[[HttpExchange, SplitHeaders, bytes], None]
-"""Answers a request. The arguments are the exchange, its split header fields, and its target with the query."""
+"""Handler of one route. It receives the exchange, the parsed headers, and the target including the query."""
 
 _STATEFUL_PATHS = (SELF_PATH, SUBSCRIPTIONS, REQUESTS)
-"""Paths with the sidecar's own state. Calls and events do not change it."""
+"""Paths that can change the sidecar's state, and therefore need CSRF protection. Calls and events do not."""
 
 
 @dataclass(kw_only=True)
 class ApiRouter:
-    """Checks the right to change the sidecar, and the methods of `/v1/self`, `/v1/services` and `/v1/link`. Then calls
-    the handler of the path."""
+    """Dispatches requests under `/v1/` to their handlers.
+
+    It applies CSRF protection to state-changing requests, and checks the method for `/v1/self`, `/v1/services` and
+    `/v1/link`.
+    """
 
     has_token: bool
-    """Whether MESHQ_API_TOKEN is set. Then every request that arrives here has shown it."""
+    """Whether MESHQ_API_TOKEN is set. If so, every request that gets here has already presented it."""
     requests: RouteHandler
     publish: RouteHandler
     subscriptions: RouteHandler
@@ -61,7 +66,11 @@ class ApiRouter:
         }
 
     def handle(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
-        """Raises Refused."""
+        """Dispatch a request to its handler.
+
+        Raises:
+            ProblemError: The CSRF check or the handler rejected the request.
+        """
         path = target.partition(b"?")[0]
         if exchange.request.method not in READ_METHODS and path.startswith(_STATEFUL_PATHS):
             check_csrf_header(parsed_headers, self.has_token)
@@ -77,7 +86,7 @@ class ApiRouter:
                 handler(exchange, parsed_headers, target)
             else:
                 allowed = b", ".join(methods)
-                exchange.respond(method_not_allowed_response(allowed, f"this path takes only {allowed.decode()}"))
+                exchange.respond(method_not_allowed_response(allowed, f"this path allows only {allowed.decode()}"))
         else:
             exchange.respond(
                 not_found_response(
@@ -88,23 +97,34 @@ class ApiRouter:
 
 
 def check_csrf_header(parsed_headers: SplitHeaders, has_token: bool) -> None:
-    """A change needs a header that neither a web page nor a fetched URL can send. Raises Refused."""
+    """Require `Meshq-Api: 1`, which a web page or a plain URL fetch cannot send, unless an API token is set.
+
+    Raises:
+        ProblemError: The header is missing.
+    """
     if not has_token and parsed_headers.control.get(b"meshq-api") != b"1":
         raise problem_error(
             Code.DENIED,
-            "this request changes the sidecar: send the header Meshq-Api: 1, which proves that it does not come from a web page",
+            "this request changes the sidecar's state: send the header Meshq-Api: 1 (CSRF protection)",
         )
 
 
 ReadinessChecks = Callable[[], dict[str, str]]
-"""Name of a check -> what is wrong, or ""."""
+"""Function that returns each readiness check's name and error, where "" means that the check passed."""
 
 
 @dataclass
 class AdminApi:
-    """The admin port. `drained_hook(exchange)` answers once the sidecar is drained: the preStop hook of the app's
-    container waits for that with an HTTP probe, because the app's image may have no program for it.
-    `trace` answers `/trace/<id>`, and `tap` answers `/tap`."""
+    """Handles requests to the admin port.
+
+    Attributes:
+        checks: Runs the checks of `/readyz`.
+        metrics: Renders the body of `/metrics`.
+        drained_hook: Handles `/drained`, which responds once the sidecar has drained. The app container's preStop hook
+            waits for it with an HTTP GET, because the app's image may have no suitable command.
+        trace: Handles `/trace/<id>`.
+        tap: Handles `/tap`.
+    """
 
     checks: ReadinessChecks
     metrics: Callable[[], bytes]
@@ -118,7 +138,7 @@ class AdminApi:
         path = request.target.partition(b"?")[0]
         if path not in (b"/livez", b"/readyz", b"/drained", b"/metrics", TAP_PATH) and not path.startswith(TRACE_PATH):
             exchange.respond(
-                text_response(b"here are /livez, /readyz, /drained, /metrics, /tap and /trace/<id>\n", 404)
+                text_response(b"available paths: /livez, /readyz, /drained, /metrics, /tap and /trace/<id>\n", 404)
             )
         elif request.method not in READ_METHODS:
             response = text_response(b"read-only\n", 405)

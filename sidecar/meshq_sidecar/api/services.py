@@ -1,7 +1,8 @@
-"""`GET /v1/services[/<service>]`: the picture of the mesh, now or at its next change.
+"""`GET /v1/services[/<service>]`: the registry snapshot, immediately or after its next change.
 
-With `?index=<n>&wait=<duration>` a request waits until the picture's revision differs from `n`, like Consul's blocking
-queries. A waiting request costs a timer and no task."""
+With `?index=<n>&wait=<duration>`, the request blocks until the snapshot's revision differs from `n`, like a Consul
+blocking query. A blocked request uses a timer, not a task.
+"""
 
 import asyncio
 from urllib.parse import parse_qsl
@@ -14,20 +15,20 @@ from meshq.interfaces import HttpExchange
 
 PATH = b"/v1/services"
 DEFAULT_WAIT_SECONDS = 300.0
-"""Seconds, the same as Consul's."""
+"""Default timeout of a blocking query, the same as Consul's."""
 MAX_BLOCKING_QUERIES = 200
-"""Each waiting request holds a connection, and the app needs connections for its calls."""
+"""Limited because each blocking query holds a connection, and the app needs connections for its calls."""
 
 
 class ServicesApi:
-    """`on_snapshot` must be called with every new picture."""
+    """Handles `/v1/services`. Every new registry snapshot must be passed to `on_snapshot`."""
 
     def __init__(self) -> None:
         self._snapshot = EMPTY_SNAPSHOT
         self._response_cache: dict[str, HttpResponse] = {}
-        """Answers made from the present picture, by service."""
+        """Responses built from the current snapshot, by service name."""
         self._blocking_queries: dict[HttpExchange, tuple[str, asyncio.TimerHandle]] = {}
-        """Waiting requests, each with the service that it asks for and its timer."""
+        """Blocked requests, each with the requested service name and its timeout timer."""
         self._closed = False
 
     @property
@@ -46,7 +47,11 @@ class ServicesApi:
         self._respond_to_all()
 
     def handle(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
-        """Raises ProblemError."""
+        """Respond now, or register a blocking query.
+
+        Raises:
+            ProblemError: The query string is invalid, or there are too many blocking queries.
+        """
         path, _, query = target.partition(b"?")
         name = path[len(PATH) + 1 :].decode("latin-1")
         seconds = self._get_wait_seconds(query.decode("latin-1"))
@@ -54,7 +59,7 @@ class ServicesApi:
             exchange.respond(self._get_response(name))
         elif len(self._blocking_queries) >= MAX_BLOCKING_QUERIES:
             raise problem_error(
-                Code.OVERLOADED, f"{MAX_BLOCKING_QUERIES} requests are waiting for a change already: ask without ?wait"
+                Code.OVERLOADED, f"{MAX_BLOCKING_QUERIES} blocking queries are already waiting: retry without ?wait"
             )
         else:
             timer = asyncio.get_running_loop().call_later(seconds, self._respond, exchange)
@@ -62,11 +67,19 @@ class ServicesApi:
             exchange.on_disconnect(lambda: self._remove_query(exchange))
 
     def _get_wait_seconds(self, query: str) -> float:
-        """Seconds that the request may wait. 0 if the picture has another revision than the client's, also an older
-        one: the registry may have lost data. Raises ProblemError."""
+        """Return how long the request may block, in seconds.
+
+        The result is 0 if the snapshot's revision differs from the client's. That includes a lower revision, because
+        the registry may have lost data.
+
+        Raises:
+            ProblemError: The query string is invalid.
+        """
         index, seconds = views.parse_blocking_query(dict(parse_qsl(query)), DEFAULT_WAIT_SECONDS)
         if index is not None and index < 0:
-            raise problem_error(Code.BAD_REQUEST, f"index: {index} is no revision; give that of Meshq-Index")
+            raise problem_error(
+                Code.BAD_REQUEST, f"index: {index} is not a valid revision; use the value of Meshq-Index"
+            )
         return seconds if index == max(self._snapshot.revision, 0) > 0 else 0.0
 
     def _respond_to_all(self) -> None:
@@ -79,7 +92,7 @@ class ServicesApi:
             exchange.respond(self._get_response(name))
 
     def _remove_query(self, exchange: HttpExchange) -> str | None:
-        """The service that the request asks for. None if it was answered or its client hung up."""
+        """Remove a blocking query and return its service name, or None if it had completed or disconnected."""
         query = self._blocking_queries.pop(exchange, None)
         if query is None:
             return None
@@ -90,7 +103,7 @@ class ServicesApi:
     def _get_response(self, name: str) -> HttpResponse:
         snapshot = self._snapshot
         if snapshot is EMPTY_SNAPSHOT:
-            return Problem(Code.UNAVAILABLE, "the registry has not answered yet, so no service is known").as_response()
+            return Problem(Code.UNAVAILABLE, "no registry snapshot has been received yet").as_response()
         response = self._response_cache.get(name)
         if response is None:
             response = _build_response(snapshot, name)

@@ -1,5 +1,7 @@
-"""The state of a sidecar: the checks of /readyz, the gauges, and `/v1/self`, where the app also changes its metadata,
-its capacity and its own pause."""
+"""The sidecar's status: readiness checks, gauges and `/v1/self`.
+
+The app also uses `/v1/self` to change its metadata and capacity, and to pause itself.
+"""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -27,7 +29,7 @@ from meshq_sidecar.subscriptions.manager import SubscriptionManager
 
 
 class GaugeRegistry(Protocol):
-    """meshq.adapters.metrics.PrometheusMetrics: figures that are computed when somebody reads them."""
+    """Registry of metrics that are computed at scrape time, implemented by `PrometheusMetrics`."""
 
     def register_gauge(self, name: str, help: str, value: Callable[[], float]) -> None: ...
     def register_counters(self, name: str, help: str, label: str, value: Callable[[], Mapping[str, int]]) -> None: ...
@@ -36,12 +38,12 @@ class GaugeRegistry(Protocol):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SidecarStatus:
-    """Reads the parts of the sidecar at each request, and stores nothing."""
+    """A read-only view of the sidecar's components. It holds no state of its own."""
 
     settings: Settings
     topics: tuple[str, ...]
     is_serving: Callable[[], bool]
-    """Whether there is an app that takes messages from these topics."""
+    """Returns whether an app is receiving messages for `topics`."""
     link_count: Callable[[], int]
     broker: Broker
     request_reply: RequestReplyClient
@@ -60,7 +62,7 @@ class SidecarStatus:
     dns_queries: Callable[[], Mapping[str, int]]
 
     def checks(self) -> dict[str, str]:
-        """Name of a check of /readyz -> what is wrong, or ""."""
+        """Return each `/readyz` check's name and error, where "" means that the check passed."""
         broker = self.broker.state
         checks = {"broker": broker.error or ("" if broker.can_publish and broker.can_consume else "connecting")}
         checks |= self.membership.checks()
@@ -109,36 +111,36 @@ class SidecarStatus:
             membership.state_machine,
             self.drain.durable_pipeline.consumers,
         )
-        gauge("outbound_in_flight", "Calls of this app that wait for an answer", lambda: len(self.request_reply))
+        gauge("outbound_in_flight", "Outbound calls that are waiting for a reply", lambda: len(self.request_reply))
         gauge(
             "outbound_unconfirmed",
             "Durable messages that the broker has not confirmed",
             lambda: len(self.durable_publisher),
         )
-        gauge("inbound_in_flight", "Messages at the app", lambda: self.drain.in_flight)
+        gauge("inbound_in_flight", "Messages that the app is processing", lambda: self.drain.in_flight)
         gauge("app_ready", "Whether the app is ready", lambda: self.health.is_healthy or not self.is_serving())
         gauge(
             "buffered_bytes",
-            "Bytes of messages that were fetched and are in memory",
+            "Bytes of fetched messages buffered in memory",
             lambda: self.intake.buffered_bytes,
         )
-        gauge("links", "Open links of the app", self.link_count)
+        gauge("links", "Open SDK links from the app", self.link_count)
         gauge(
             "circuit_open",
-            "Whether durable messages are held back from the app",
+            "Whether the circuit breaker for durable messages is open or half-open",
             lambda: queues.breaker.state is not CircuitState.CLOSED,
         )
         gauge("broker_publishing", "Whether messages can be published", lambda: broker.state.can_publish)
         gauge("broker_consuming", "Whether messages can be consumed", lambda: broker.state.can_consume)
         gauge(
             "consumers",
-            "Queues that this sidecar consumes now",
+            "Queues that this sidecar is consuming",
             lambda: self.drain.request_reply_pipeline.consumer_count + queues.consumer_count,
         )
-        gauge("registry_instances", "Instances that this sidecar knows", lambda: watcher.snapshot.instance_count)
+        gauge("registry_instances", "Instances in the registry snapshot", lambda: watcher.snapshot.instance_count)
         gauge(
             "registry_stale",
-            "Whether this sidecar's knowledge of the mesh may be old",
+            "Whether the registry snapshot may be out of date",
             lambda: bool(watcher.error) or watcher.snapshot.stale,
         )
         gauge("service_panic", "Whether every instance of this service is unhealthy", lambda: membership.in_panic_mode)
@@ -149,15 +151,13 @@ class SidecarStatus:
         )
         gauge(
             "blocking_queries",
-            "Requests to /v1/services that wait for a change",
+            "Requests to /v1/services that are waiting for a change",
             lambda: self.services.blocking_query_count,
         )
         if (spool := self.spool) is not None:
-            gauge(
-                "spool_messages", "Messages in the spool that the broker does not have yet", lambda: spool.message_count
-            )
-            gauge("spool_bytes", "Bytes that the spool takes on the disk", lambda: spool.size_bytes)
-            gauge("spool_lost", "Messages lost to a damaged disk", lambda: spool.lost_count)
+            gauge("spool_messages", "Spooled messages not yet confirmed by the broker", lambda: spool.message_count)
+            gauge("spool_bytes", "Size of the spool on disk, in bytes", lambda: spool.size_bytes)
+            gauge("spool_lost", "Spooled messages lost to disk corruption", lambda: spool.lost_count)
         gauges.register_counters("dns_queries", "Queries to mesh DNS by outcome", "result", self.dns_queries)
         gauges.register_build_info(
             version=__version__, service=self.settings.service, service_version=str(self.settings.service_version)
@@ -166,8 +166,12 @@ class SidecarStatus:
 
 @dataclass(eq=False)
 class SelfApi:
-    """ApiRouter has checked the right to change the sidecar. `get_status` returns the body of `/v1/self`. `set_capacity` sets the
-    capacity (None: as in the settings), and may raise ValueError."""
+    """Handles `/v1/self` and its pause and resume endpoints. `ApiRouter` authorizes changes beforehand.
+
+    Attributes:
+        get_status: Returns the body of `/v1/self`.
+        set_capacity: Sets the capacity, where None restores the configured value. May raise ValueError.
+    """
 
     get_status: Callable[[], dict[str, Any]]
     own_pause: PauseState
@@ -176,7 +180,11 @@ class SelfApi:
     set_capacity: Callable[[int | None], None]
 
     def handle(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
-        """GET and PATCH. Raises Refused."""
+        """Handle GET and PATCH.
+
+        Raises:
+            ProblemError: The patch is invalid.
+        """
         if exchange.request.method == b"PATCH":
             with as_problem_error(Code.BAD_REQUEST):
                 self._patch(exchange.request.body)
@@ -189,20 +197,24 @@ class SelfApi:
         exchange.respond(json_response(self.get_status()))
 
     def handle_resume(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
-        """Raises Refused while an operator's pause lasts."""
+        """End the app's own pause.
+
+        Raises:
+            ProblemError: An operator's pause is still in effect.
+        """
         self.own_pause.resume()
         if (operator_pause := self.operator_pause.as_json()) is not None:
             reason_suffix = f" ({operator_pause['reason']})" if operator_pause["reason"] else ""
             until = f"until {operator_pause['until']}" if operator_pause["until"] else "until an operator resumes it"
             raise problem_error(
                 Code.DENIED,
-                f"an operator paused this instance{reason_suffix}, {until}; the app cannot end that pause, "
-                f"`meshq resume {self.registration.instance.id}` does",
+                f"an operator paused this instance{reason_suffix}, {until}; the app cannot end that pause: "
+                f"run `meshq resume {self.registration.instance.id}`",
             )
         exchange.respond(json_response(self.get_status()))
 
     def _patch(self, body: bytes | None) -> None:
-        """Changes everything or nothing. Raises ValueError."""
+        """Apply the patch atomically, or raise ValueError."""
         patch = parse_patch(body)
         metadata = merge_metadata(self.registration.instance.metadata, patch.metadata)
         if patch.sets_capacity:

@@ -1,4 +1,4 @@
-"""`/v1/subscriptions` on port 3600. GET lists all; PUT, GET and DELETE concern one."""
+"""`/v1/subscriptions`: lists subscriptions, and creates, reads and deletes them by name."""
 
 import asyncio
 import json
@@ -30,8 +30,12 @@ PATH = b"/v1/subscriptions"
 
 @dataclass(eq=False)
 class SubscriptionsApi:
-    """ApiRouter has checked the right to change the sidecar. `receives_events`: the app takes events; `durable`: the service takes
-    durable messages (MESHQ_DURABLE)."""
+    """Handles `/v1/subscriptions`. `ApiRouter` authorizes changes beforehand.
+
+    Attributes:
+        receives_events: Whether an app is connected that can receive events.
+        durable: Whether the service accepts durable messages (MESHQ_DURABLE).
+    """
 
     subscriptions: SubscriptionManager
     orphan_cleaner: OrphanCleaner
@@ -55,14 +59,14 @@ class SubscriptionsApi:
             exchange.respond(self._get(name))
         elif not name:
             exchange.respond(
-                method_not_allowed_response(b"GET, HEAD", "send PUT and DELETE to one subscription, by its name")
+                method_not_allowed_response(b"GET, HEAD", "PUT and DELETE require a subscription name in the path")
             )
         elif method == b"PUT":
             self._respond_in_task(exchange, self._put(name, exchange.request.body), f"subscribe as {name[:63]}")
         elif method == b"DELETE":
             self._respond_in_task(exchange, self._delete(name), f"unsubscribe {name[:63]}")
         else:
-            hint = "send PUT to make or change the subscription, DELETE to remove it"
+            hint = "use PUT to create or update the subscription, or DELETE to remove it"
             exchange.respond(method_not_allowed_response(b"GET, HEAD, PUT, DELETE", hint))
 
     def _respond_in_task(
@@ -90,10 +94,11 @@ class SubscriptionsApi:
         if not self.receives_events:
             raise problem_error(
                 Code.BAD_REQUEST,
-                "this sidecar has no app that takes events: set MESHQ_APP_PORT, or open a link that serves",
+                "cannot subscribe: no application is connected to receive events. "
+                "Set MESHQ_APP_PORT, or run a Service with the SDK",
             )
         if not self.durable:
-            raise problem_error(Code.BAD_REQUEST, "this service takes no events: set MESHQ_DURABLE=1")
+            raise problem_error(Code.BAD_REQUEST, "cannot subscribe without durable queues: set MESHQ_DURABLE=1")
         subscription = _parse_subscription(name, body)
         try:
             previous, subscription_json = await self.subscriptions.put(subscription)
@@ -117,7 +122,8 @@ class SubscriptionsApi:
             remaining_events = None
         if remaining_events:
             return conflict_response(
-                f"no instance has {name} any more, but its queue keeps events ({remaining_events} so far): `meshq subscriptions remove` drops them"
+                f"no instance declares {name} any more, but its queue still holds events ({remaining_events} so far): "
+                "run `meshq subscriptions remove` to drop them"
             )
         return _not_found_response(name) if remaining_events is None else HttpResponse(204, [])
 

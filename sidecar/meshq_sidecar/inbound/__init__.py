@@ -1,1 +1,1 @@
-"""Messages from others to this app."""
+"""The inbound path: delivers messages from the broker to the local app."""

@@ -1,4 +1,4 @@
-"""Turns a message into a request to the local app, and reports the app's answer or failure."""
+"""Converts a message into an HTTP request to the local app and reports the response or failure."""
 
 import asyncio
 from collections import Counter, defaultdict, deque
@@ -28,46 +28,52 @@ from meshq_sidecar.inbound.job import QueueSource, RecentMessages, SenderIdentit
 AppOutcomeCallback = Callable[[HttpResponse | RequestFailure], None]
 
 CRASH_WINDOW_SECONDS = 0.1
-"""Seconds within which all connections of a dead process are found broken, on a busy machine too."""
+"""Window in which all connections to a crashed process are seen to reset, even on a busy machine."""
 
 
 @dataclass
 class AppCrash:
+    """A burst of connection resets from the app, all within `CRASH_WINDOW_SECONDS`."""
+
     at: float
     in_flight: int
-    """Requests that were at the app."""
+    """Number of requests in flight at the first reset."""
     reset_count: int = 0
-    """How many of those requests this break ended."""
+    """Number of those requests whose connection was reset."""
 
     @property
     def is_process_crash(self) -> bool:
-        """Whether a process of the app died with all its requests; each of several processes has a share. Handlers that
-        fail one by one hardly ever break a quarter of all requests in one moment."""
+        """Whether an app process crashed, as opposed to individual handlers failing.
+
+        The app may run several processes, each with a share of the requests, so a quarter of the in-flight requests is
+        enough. Independent handler failures rarely reset that many connections at the same moment.
+        """
         return self.reset_count > 1 and 4 * self.reset_count >= self.in_flight
 
 
 StartNext = Callable[[], bool]
-"""Begin one of the waiting requests. Returns False if none may begin now."""
+"""Callback that starts one queued request. It returns False if none can start now."""
 
 _EVENTS_PATH = EVENTS_PATH.encode()
 
 
 class ConcurrencyLimiter:
-    """Room at the app: at most `limit` requests at once, whatever queues they came from.
+    """Limits the number of concurrent requests to the app, across all queues.
 
-    Each owner of waiting requests registers once with `add_source`. When there is room, the owners are asked in turn, so that
-    neither waited calls nor durable messages can shut out the other."""
+    Each pipeline registers once with `add_source`. Free slots are offered to the pipelines round-robin, so that neither
+    request-reply calls nor durable messages can starve the other.
+    """
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
         self.in_flight = 0
         self.became_busy = asyncio.Event()
-        """Set when a request begins after none was there; its reader clears it."""
+        """Set when `in_flight` rises from zero. The task that waits for the event clears it."""
         self._sources: deque[tuple[StartNext, tuple[Sized, ...]]] = deque()
         self._dispatching = False
 
     def set_limit(self, limit: int) -> None:
-        """Requests beyond a lower limit go on. With 0, nothing more begins."""
+        """Change the limit. In-flight requests above a lowered limit continue; a limit of 0 blocks new requests."""
         self._limit = limit
         self.dispatch()
 
@@ -76,6 +82,7 @@ class ConcurrencyLimiter:
         return self.in_flight < self._limit
 
     def add_source(self, start_next: StartNext, *queues: Sized) -> None:
+        """Register a source of requests. `start_next` is called only while one of its `queues` is not empty."""
         self._sources.append((start_next, queues))
 
     def acquire(self) -> None:
@@ -87,7 +94,10 @@ class ConcurrencyLimiter:
         self.in_flight -= 1
 
     def dispatch(self) -> None:
-        """Begin waiting requests while there is room. A request may end at once, so a nested call does nothing."""
+        """Start queued requests until the limit is reached.
+
+        A request can complete synchronously and call this method again. Such a nested call does nothing.
+        """
         if self._dispatching:
             return
         self._dispatching = True
@@ -103,7 +113,7 @@ class ConcurrencyLimiter:
 
 @dataclass(slots=True)
 class _TopicCounters:
-    """The fields of reports.Work, in its order."""
+    """Mutable counterpart of `InboundStats`. The fields must be in the same order."""
 
     busy_seconds: float = 0.0
     busy_seconds_squared: float = 0.0
@@ -115,12 +125,12 @@ class _TopicCounters:
 
 
 class InboundCounters:
-    """How many messages this sidecar's app took and failed, for the scaling of the service (core/registry/load_reports.py)."""
+    """Per-topic counts of handled and failed messages, which the load report provides to the autoscaler."""
 
     def __init__(self) -> None:
         self._topics: defaultdict[str, _TopicCounters] = defaultdict(_TopicCounters)
         self._pending_retries: defaultdict[str, Counter[int]] = defaultdict(Counter)
-        """Topic -> how many messages come back to their queue in each second."""
+        """Topic to a histogram of scheduled retries, keyed by the second in which they are due."""
 
     def record_duration(self, topic: str, seconds: float) -> None:
         counters = self._topics[topic]
@@ -134,21 +144,21 @@ class InboundCounters:
             counters.last_failure = str(outcome.status) if isinstance(outcome, HttpResponse) else outcome.kind.label
 
     def record_response(self, topic: str, response: HttpResponse) -> None:
-        """Count an answer that goes to a waiting caller, and so is not tried again."""
+        """Count a 5xx response that is returned to a waiting caller instead of being retried."""
         if response.status >= HTTPStatus.INTERNAL_SERVER_ERROR and (counters := self._topics.get(topic)) is not None:
             counters.errors += 1
             counters.last_failure = str(response.status)
 
     def record_requeue(self, topic: str) -> None:
-        """A waited call went back to its queue."""
+        """Count a request-reply call that was returned to its queue."""
         self._topics[topic].requeued += 1
 
     def record_retry(self, topic: str, due_at: float) -> None:
-        """A message waits in the broker until `at`, in seconds of the same clock as in `count_pending_retries`."""
+        """Count a retry that the broker delays until `due_at`, on the clock used for `count_pending_retries`."""
         self._pending_retries[topic][int(due_at)] += 1
 
     def count_pending_retries(self, now: float) -> dict[str, int]:
-        """Messages that wait in the broker for another attempt, by topic."""
+        """Return the number of retries that are not due yet at `now` (monotonic seconds), by topic."""
         for topic, counts_by_second in list(self._pending_retries.items()):
             for second in [second for second in counts_by_second if second < now]:
                 del counts_by_second[second]
@@ -158,7 +168,7 @@ class InboundCounters:
 
     @property
     def totals(self) -> tuple[float, int]:
-        """The seconds at the app and the number of messages, summed over all topics."""
+        """Total processing time in seconds and total number of handled messages, over all topics."""
         counts = self._topics.values()
         return sum(counters.busy_seconds for counters in counts), sum(counters.handled for counters in counts)
 
@@ -167,8 +177,17 @@ class InboundCounters:
 
 
 class AppClient:
-    """The app gets at most `limit` requests at once. `timeout` is in seconds. The app recognises its sidecar by `token`
-    ("" for none). `host` replaces the caller's Host, unless it is empty."""
+    """Sends messages to the local app as HTTP requests, within a concurrency limit.
+
+    Args:
+        client: Transport to the app.
+        clock: Clock used to time requests.
+        metrics: Sink for request metrics.
+        limit: Maximum number of concurrent requests.
+        timeout: Time allowed for one request, in seconds.
+        token: Value of `Meshq-App-Token`, with which the app authenticates its sidecar. Empty to omit the header.
+        host: Replacement for the caller's `Host` header. Empty to keep the caller's.
+    """
 
     def __init__(
         self,
@@ -189,25 +208,28 @@ class AppClient:
         self._host = host.encode()
         self.counters = InboundCounters()
         self.on_connection_refused: Callable[[], None] = lambda: None
-        """Called when the app refuses a connection, so that it is probed."""
+        """Called when a connection to the app is refused, to trigger a health check."""
         self.on_unversioned: Callable[[str], None] = lambda topic: None
-        """Called with the topic of each request whose caller named no version."""
+        """Called with the topic of each request whose caller did not specify a version."""
         self.last_crash = AppCrash(-CRASH_WINDOW_SECONDS, 0)
         self._received_keys = RecentMessages(clock)
-        """Hashes of the idempotency keys that the app received; a key itself may be as long as a field."""
+        """Hashes of the idempotency keys recently sent to the app. The keys themselves can be as long as any header."""
 
     def has_received_key(self, key: bytes) -> bool:
-        """Whether the app got this idempotency key with a recent request. The app may send several things with it."""
+        """Return whether a recent request to the app carried this idempotency key.
+
+        The app may reuse such a key for several outbound messages.
+        """
         return self._received_keys.get(hash(key)) is not None
 
     def send(self, request: Request, source: QueueSource, sender: SenderIdentity, on_done: AppOutcomeCallback) -> None:
-        """Takes a place at the gate until `on_done` has been called, exactly once."""
+        """Send a request to the app, holding a concurrency slot until `on_done` has been called (exactly once)."""
         self.limiter.acquire()
         if request.unversioned:
             self.on_unversioned(source.topic)
         message_topic = request.event or source.topic
         headers = self._build_headers(request, message_topic, sender)
-        if source.holds_results:  # our own sidecar made this request of a result, so its fields are the mesh's own
+        if source.holds_results:  # this sidecar built the callback request, so its mesh headers are trusted
             headers += [item for item in request.headers if item[0].lower().startswith(b"meshq-request-")]
         target = request.target if source.path is None else source.path
         if source.path is not None and source.path.startswith(_EVENTS_PATH):
@@ -246,7 +268,7 @@ class AppClient:
             if refused:
                 self.on_connection_refused()
         finally:
-            # The place is free only now, so that requests that follow from this one wait their turn.
+            # Release the slot only after `on_done`, so that follow-up requests queue behind those already waiting.
             self.limiter.release()
             self.limiter.dispatch()
 
@@ -268,11 +290,11 @@ class AppClient:
             mesh_headers.append((b"Meshq-Mirror", b"1"))
         if request.key:
             mesh_headers.append((b"Meshq-Key", request.key.encode()))
-        # The sender's sidecar did this too, but anyone who may publish to this service can write a message.
+        # The sender's sidecar already filtered the headers, but any client with publish permission can craft a message.
         parsed_headers = split_headers(request.headers)
         headers = parsed_headers.headers
         for name, value in ((b"Host", self._host), (b"X-Forwarded-Prefix", request.prefix)):
-            if value:  # instead of the caller's own
+            if value:  # overrides the caller's header
                 lower_name = name.lower()
                 if lower_name in parsed_headers.inspected:
                     headers = [item for item in headers if item[0].lower() != lower_name]

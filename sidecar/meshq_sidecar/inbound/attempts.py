@@ -1,8 +1,9 @@
-"""Records failed attempts at durable messages: in the log, and in the store, where the sender can ask for the result.
+"""Records failed attempts of durable messages in the log and in the store, where the sender can query them.
 
-The store also counts the attempts at ordered messages, for an instance that takes over their queue. An ordered message
-keeps its place while it is tried again, so no copy carries the count. The broker's own count will not do: it includes
-returns of messages that never started."""
+The store also holds the attempt count of ordered messages, for an instance that takes over their queue. An ordered
+message is retried in place, so there is no republished copy to carry the count. The broker's delivery count cannot be
+used, because it includes requeues of messages that never started.
+"""
 
 import logging
 from contextlib import suppress
@@ -15,16 +16,17 @@ from meshq.tasks import BackgroundTasks
 from meshq_sidecar.inbound.consumers import DurableJob
 
 ATTEMPT_COUNT_TTL_SECONDS = 2.0 * MAX_RETRY_AFTER_SECONDS
-"""Seconds: longer than any delay between two attempts."""
+"""Lifetime of a stored attempt count. It exceeds any delay between two attempts."""
 FAILED_ATTEMPT_TTL_SECONDS = 3600.0
-"""Seconds that a failed attempt is remembered after the next one is due, because the message may have to wait for an
-app."""
+"""How long a failed attempt stays in the store after its retry is due. The retry may have to wait for an app."""
 
 logger = logging.getLogger(__name__)
 
 
 @dataclass(eq=False)
 class AttemptRecorder:
+    """Logs failed attempts and writes them to the store in the background."""
+
     store: Store
     tasks: BackgroundTasks
     clock: Clock
@@ -33,16 +35,23 @@ class AttemptRecorder:
     def record_failure(
         self, job: DurableJob, outcome: HttpResponse | RequestFailure, retry: RetryAfterDelay, concurrency_limit: int
     ) -> None:
-        """`concurrency_limit` is the number of durable messages that the app gets at once from now on."""
+        """Log a failed attempt and, if the sender expects a result and the retry is delayed, store it.
+
+        Args:
+            job: The job whose attempt failed.
+            outcome: The app's response, or the transport failure.
+            retry: The scheduled retry.
+            concurrency_limit: The current limit on concurrent durable messages, which is logged after a timeout.
+        """
         request = job.request
         status = outcome.status
-        description = f"was answered {status}"
+        description = f"failed with status {status}"
         if isinstance(outcome, RequestFailure) and status is None:
             description = f"failed: {outcome.detail}"
         if isinstance(outcome, RequestFailure) and outcome.kind is FailureKind.TIMEOUT:
             description = (
-                "had no answer within MESHQ_APP_TIMEOUT and is tried again, although the app may still finish it; the app gets at "
-                f"most {concurrency_limit} durable messages at once now"
+                "exceeded MESHQ_APP_TIMEOUT and will be retried, although the app may still complete it; "
+                f"the concurrency limit for durable messages is now {concurrency_limit}"
             )
         logger.warning(
             "%s (%s) %s; attempt %d follows in %d s",
@@ -53,27 +62,29 @@ class AttemptRecorder:
             failed_attempt = FailedAttempt(request.attempt, status, self.clock.mesh_ms() + retry.delay * 1000)
             self.tasks.start(
                 self._store_failure(request.id, failed_attempt, retry.delay + FAILED_ATTEMPT_TTL_SECONDS),
-                "tell of a failed attempt",
+                "store a failed attempt",
             )
 
     async def _store_failure(self, call_id: str, failed_attempt: FailedAttempt, ttl_seconds: float) -> None:
-        with suppress(StoreUnavailableError):  # the sender then only hears that the call is pending
+        with suppress(StoreUnavailableError):  # the sender then sees only that the call is pending
             await self.store.record_failed_attempt(self.service, call_id, failed_attempt, ttl_seconds)
 
     async def get_attempt_count(self, job: DurableJob) -> int:
-        """The number of attempts that began, here or elsewhere; 0 if the store is away, rather than wait for it."""
+        """Return the number of attempts started on any instance, or 0 if the store is unavailable."""
         try:
             return await self.store.get_offset(_attempt_count_key(job)) or 0
         except StoreUnavailableError:
             return 0
 
     def record_attempt_count(self, job: DurableJob, attempt_count: int) -> None:
-        """Record that `begun` attempts at an ordered message have begun."""
+        """Store the number of attempts started for an ordered message, except on its very first attempt."""
         if job.delivery.redelivered or job.request.attempt > 1:
-            self.tasks.start(self._store_attempt_count(_attempt_count_key(job), attempt_count), "note an attempt")
+            self.tasks.start(
+                self._store_attempt_count(_attempt_count_key(job), attempt_count), "store an attempt count"
+            )
 
     async def _store_attempt_count(self, key: str, attempt_count: int) -> None:
-        with suppress(StoreUnavailableError):  # the next instance then counts too few
+        with suppress(StoreUnavailableError):  # the next instance will undercount
             await self.store.put_offset(key, attempt_count, ATTEMPT_COUNT_TTL_SECONDS)
 
 

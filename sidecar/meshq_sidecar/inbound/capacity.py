@@ -1,10 +1,11 @@
-"""How many messages this instance takes: how many the app gets at once, and how many the sidecar fetches ahead.
+"""Controls the app's concurrency limit and the consumers' prefetch.
 
-The sidecar fetches only a moment's work ahead, and leaves the rest to other instances. Besides, the broker takes back
-messages that are not settled within 30 minutes.
+The sidecar prefetches only about a second of work and leaves the rest to other instances. A small prefetch also avoids
+the broker's consumer timeout, which requeues messages that are not settled within 30 minutes.
 
-The app gets fewer messages at once if it says so (`PATCH /v1/self`), and for a while after its health probe answered
-429."""
+The concurrency limit is lowered when the app requests it (`PATCH /v1/self`), and temporarily after a health check
+returns 429.
+"""
 
 import asyncio
 from collections.abc import Callable
@@ -15,23 +16,33 @@ from meshq_sidecar.inbound.app_client import AppClient
 from meshq_sidecar.inbound.job import CONSUMER_TIMEOUT_SECONDS, IntakeBudget
 
 RECOVERY_STEPS = 16
-"""The number of good probes until the app is back at its full capacity."""
+"""Number of successful health checks over which the app returns to full capacity."""
 
 
 class CapacityThrottle:
-    """`most` is MESHQ_APP_CONCURRENCY. `on_change` is called with each new number of messages that the app may get at
-    once."""
+    """Derives the app's capacity from the limit that it requested and the overload signals of its health checks.
+
+    Args:
+        max_concurrency: Upper bound of the capacity (MESHQ_APP_CONCURRENCY).
+        on_change: Called with the new capacity whenever it changes.
+    """
 
     def __init__(self, max_concurrency: int, on_change: Callable[[int], None]) -> None:
         self._max_concurrency = max_concurrency
         self._on_change = on_change
         self._requested = max_concurrency
         self.current = max_concurrency
-        """The capacity that the app wants and the probes allow."""
+        """The effective capacity: the requested limit, reduced after overload signals."""
 
     def set_limit(self, capacity: int | None) -> None:
-        """The app wants at most `capacity` messages at once. None stands for MESHQ_APP_CONCURRENCY. Raises
-        ValueError."""
+        """Set the concurrency limit that the app requested.
+
+        Args:
+            capacity: Maximum number of concurrent messages, or None to use MESHQ_APP_CONCURRENCY.
+
+        Raises:
+            ValueError: `capacity` exceeds MESHQ_APP_CONCURRENCY.
+        """
         if capacity is not None and capacity > self._max_concurrency:
             raise ValueError(
                 f"capacity: {capacity} is more than MESHQ_APP_CONCURRENCY, {self._max_concurrency}: raise that setting"
@@ -40,8 +51,11 @@ class CapacityThrottle:
         self._set_current(self._requested)
 
     def adjust(self, overloaded: bool) -> bool:
-        """Call after each good probe. Halves the capacity if the app wants `overloaded`, otherwise raises it by one step.
-        Returns whether the app gets fewer than it wants."""
+        """Adjust the capacity after a successful health check: halve it if `overloaded`, else raise it one step.
+
+        Returns:
+            Whether the capacity is still below the requested limit.
+        """
         capacity = max(1, self.current // 2) if overloaded else self.current + max(1, self._requested // RECOVERY_STEPS)
         self._set_current(min(capacity, self._requested))
         return self.current < self._requested
@@ -54,36 +68,45 @@ class CapacityThrottle:
 
 MAX_PREFETCH = 500
 DURABLE_PREFETCH_FACTOR = 8
-"""The most durable messages that are fetched per place at the app. A quorum queue delivers more only after its members
-have stored the acknowledgements, and a quick app is idle meanwhile."""
+"""Maximum prefetch of durable messages per concurrency slot.
+
+A quorum queue delivers more messages only after its members have stored the acknowledgements. Without a large prefetch,
+a fast app would be idle during that time.
+"""
 CALL_PREFETCH_FACTOR = 4
-"""The same for waited calls. More of them would wait here while other instances are idle."""
+"""Maximum prefetch of request-reply calls per concurrency slot. More would wait here while other instances idle."""
 MAX_PREFETCH_SECONDS = 1.0
-"""The most seconds of work that are fetched ahead."""
+"""Maximum amount of work to prefetch, in seconds of the app's processing time."""
 SLOW_MESSAGE_SECONDS = 10.0
-"""If the app takes this many seconds for a message, nothing is fetched ahead."""
+"""Service time from which the prefetch is reduced to the app's capacity."""
 SAMPLE_INTERVAL_SECONDS = 1.0
 WARMUP_CHECKS = 16
-"""How often, before the first look, the sidecar checks whether the app is quick."""
+"""Number of times during the first sample interval that the sidecar checks whether the app is fast."""
 SERVICE_TIME_DECAY = 0.8
-"""The estimated duration of a message falls by at most this factor per second, so one quick message changes little."""
+"""Fraction of the service time estimate retained per sample, so that one fast message has little effect."""
 
 
 class PrefetchingConsumer(Protocol):
-    """Consumes queues: RequestReplyPipeline and DurableConsumers."""
+    """A queue consumer with an adjustable prefetch: `RequestReplyPipeline` or `DurableConsumers`."""
 
     def set_prefetch(self, prefetch: int) -> None: ...
     def apply_backpressure(self) -> None:
-        """Take nothing while the intake is full, and go on when it has room."""
+        """Stop accepting messages while the intake budget is exhausted, and resume when it has capacity."""
 
     def requeue_older_than(self, cutoff: float) -> None:
-        """Return messages that came before this time of the monotonic clock and have not started."""
+        """Requeue unstarted messages that were received before `cutoff` (monotonic seconds)."""
 
 
 def compute_prefetch(
     capacity: int, service_seconds: float | None, prefetch_factor: int = DURABLE_PREFETCH_FACTOR
 ) -> int:
-    """`service_seconds` is the app's time per message; None if unknown."""
+    """Return a prefetch that fills the app's slots, plus up to `MAX_PREFETCH_SECONDS` of extra work.
+
+    Args:
+        capacity: The app's concurrency limit.
+        service_seconds: The app's processing time per message. If None (unknown), no extra work is prefetched.
+        prefetch_factor: Maximum number of messages per slot.
+    """
     extra_per_slot = (
         0.0
         if service_seconds is None
@@ -93,13 +116,19 @@ def compute_prefetch(
 
 
 def max_unstarted_seconds(app_timeout: float) -> float:
-    """Seconds that a message may wait unstarted. If it starts then, it is still settled before the broker takes it
-    back. An ordered queue is returned only when none of its messages runs, so it needs the same time once more."""
+    """Return how long a message may wait before it starts and still be settled within the consumer timeout.
+
+    The time is halved because an ordered queue is released only when none of its messages is in flight, which can take
+    as long again.
+    """
     return (CONSUMER_TIMEOUT_SECONDS - app_timeout) / 2
 
 
 class CapacityController:
-    """`most` is MESHQ_APP_CONCURRENCY. `calls` and `durable_consumer` must start with the prefetch for that number."""
+    """Measures the app's service time, and sets its concurrency limit and the consumers' prefetch.
+
+    Both consumers must start with the prefetch that corresponds to `max_concurrency` (MESHQ_APP_CONCURRENCY).
+    """
 
     def __init__(
         self,
@@ -120,31 +149,35 @@ class CapacityController:
         self._clock = clock
         self._max_unstarted_seconds = max_unstarted_seconds(app.timeout)
         self._service_seconds: float | None = None
-        """The app's time per message; None if unknown."""
+        """Estimated processing time per message; None until the first sample."""
         self._busy_seconds, self._handled = app.counters.totals
         self._last_progress_at = clock.monotonic()
-        """When the app last finished a message, or had none."""
+        """Monotonic time at which the app last completed a message or was idle."""
         self._intake = intake
         intake.on_change = self._on_intake_change
         self.current = max_concurrency
         self._connection_limit = max_concurrency
 
     def set_connection_limit(self, connections: int | None) -> None:
-        """Record how many connections the app serves at once; None if unlimited. The prefetch does not follow, because
-        this number changes too often."""
+        """Limit concurrency to the number of connections that the app accepts, or lift that limit with None.
+
+        The prefetch is not adjusted, because this number changes too often.
+        """
         self._connection_limit = self._max_concurrency if connections is None else connections
         self._apply_limit()
 
     def set_capacity(self, capacity: int) -> None:
-        """Set how many messages the app gets at once. With 0 no queue is consumed, and messages that have not started
-        are returned. Messages at the app go on."""
+        """Set the app's concurrency limit.
+
+        A capacity of 0 stops consuming and requeues unstarted messages. In-flight messages always continue.
+        """
         self.current = min(max(capacity, 0), self._max_concurrency)
-        # Limit the app before the prefetch, so that no waiting message begins in between.
+        # Apply the limit before the prefetch, so that no queued message starts in between.
         self._apply_limit()
         self._update_prefetch()
 
     async def run(self) -> None:
-        """Measure the app until cancelled. Sleeps while the app has no message."""
+        """Sample the app's service time until cancelled. Sampling pauses while the app is idle."""
         while True:
             if not self._limiter.in_flight:
                 self._limiter.became_busy.clear()
@@ -158,15 +191,17 @@ class CapacityController:
             self.sample()
 
     async def _wait_for_first_sample(self) -> None:
-        """Waits for the first look, which comes early for a quick app: until then nothing is fetched ahead, and the
-        app is mostly idle."""
+        """Wait for the first sample interval, or less if the app is fast.
+
+        No extra messages are prefetched before the first sample, which leaves a fast app mostly idle.
+        """
         for _ in range(WARMUP_CHECKS):
             await asyncio.sleep(SAMPLE_INTERVAL_SECONDS / WARMUP_CHECKS)
             if self._counters.totals[1] - self._handled >= 2 * self._max_concurrency:
                 return
 
     def sample(self) -> None:
-        """Measure the app, and return messages that have waited here too long."""
+        """Update the service time estimate and the prefetch, and requeue messages that have waited too long."""
         now = self._clock.monotonic()
         busy_seconds, handled = self._counters.totals
         completed = handled - self._handled
@@ -208,8 +243,12 @@ class CapacityController:
 
 
 class _PrefetchState:
-    """The prefetch of one consumer. For waited calls a new prefetch has a price (see RequestReplyPipeline.apply_backpressure),
-    so it changes only with the capacity and for a slow app."""
+    """The prefetch of one consumer.
+
+    Changing the prefetch requires resubscribing, which can fail request-reply calls (see
+    `RequestReplyPipeline.apply_backpressure`). Their prefetch therefore changes only with the capacity, or when the app
+    is slow.
+    """
 
     def __init__(self, consumer: PrefetchingConsumer, max_concurrency: int, *, is_request_reply: bool) -> None:
         self.consumer = consumer
@@ -228,8 +267,12 @@ class _PrefetchState:
 
 
 def should_resubscribe(prefetch: int, desired: int, max_prefetch: int, service_seconds: float) -> bool:
-    """Whether to subscribe again for another prefetch. That costs the broker two requests per queue, and with a lower
-    prefetch fetched messages are delivered again. So small differences are ignored, unless messages would wait long."""
+    """Return whether the prefetch should change enough to justify resubscribing.
+
+    Resubscribing costs two broker requests per queue, and lowering the prefetch causes fetched messages to be
+    redelivered. Changes by less than a factor of two are therefore ignored, unless they start or stop consuming, reach
+    the maximum, or keep messages from waiting behind a slow app.
+    """
     if prefetch == desired:
         return False
     if (

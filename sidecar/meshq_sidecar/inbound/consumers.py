@@ -1,8 +1,11 @@
-"""Decides which queues of durable messages are consumed. The app must be ready, working, and have room. Results of the
-service's own calls need no app, so their queue is always consumed.
+"""Starts and stops the consumers of durable queues.
 
-When the circuit is half open, one message is tried. Every queue is consumed with a prefetch of 1; the first message
-goes to the app, and the others wait for its outcome."""
+A queue is consumed while the app is ready, the circuit breaker is not open and there is capacity. The queue for the
+results of this service's own calls does not depend on the app.
+
+While the circuit is half-open, unordered queues are consumed with a prefetch of 1. The first message goes to the app as
+a trial, and the others wait for its outcome.
+"""
 
 import logging
 from collections.abc import Callable
@@ -23,35 +26,41 @@ logger = logging.getLogger(__name__)
 
 
 class QueueConsumer:
+    """The consumer of one durable queue, and the jobs that it has received."""
+
     def __init__(self, source: QueueSource, intake: IntakeBudget) -> None:
         self.source = source
         self.intake = intake
         self.subscription: ConsumerHandle | None = None
         self.key_queues: KeyQueues[DurableJob] | None = KeyQueues() if source.ordered else None
         self.unstarted: dict[DurableJob, None] = {}
-        """In the order in which they came."""
+        """Jobs that have not started, in arrival order. The dict serves as an ordered set."""
         self.active_count = 0
-        """Jobs at the app, or on their way out of the queue."""
+        """Number of jobs that are in flight or being settled."""
         self.stopping = False
-        """This ordered queue is given up as soon as none of its jobs is running. Until then nothing more begins here,
-        and no other instance may continue its keys."""
+        """Whether this ordered queue will be released once its active jobs finish.
+
+        Until then no new job starts here, and the subscription is kept so that no other instance processes its keys.
+        """
 
 
 @dataclass(slots=True, eq=False)
 class DurableJob(Job):
+    """A job that was received from a durable queue."""
+
     consumer: QueueConsumer = field(kw_only=True)
     key_queues: "KeyQueues[DurableJob] | None" = field(kw_only=True)
-    """The consumer's lanes at the time when the job came."""
+    """The consumer's per-key queues at the time the job arrived; None for an unordered queue."""
     attempts_loaded_for: Delivery | None = None
-    """The delivery for which the store was asked about earlier attempts."""
+    """The delivery for which the attempt count was loaded from the store."""
     is_active: bool = False
-    """Whether the job is at the app, or on its way out of its queue."""
+    """Whether the job is in flight or being settled."""
     requeued: bool = False
     """Whether the job was returned to the broker."""
     concurrency_at_start: int = 0
-    """The number of messages at the app when this job started, itself included."""
+    """Number of in-flight requests when this job started, including this one."""
     decode_error: str = ""
-    """Why the app must not receive this native message, which is dead-lettered instead."""
+    """Why this native AMQP message could not be decoded. If set, the job is dead-lettered."""
 
     @property
     def expects_result(self) -> bool:
@@ -59,13 +68,16 @@ class DurableJob(Job):
 
     @property
     def native_reply_to(self) -> str:
-        """The queue in which a client without meshq waits for the answer, if any."""
+        """The queue on which an external AMQP client expects the reply, or "" if it expects none."""
         return "" if self.source.celery and not wants_result(self.request.headers) else self.native_reply_queue
 
     @property
     def native_reply_queue(self) -> str:
-        """The `reply_to` of a native message, if this service may reply to it. Among the mesh's own queues only a reply
-        queue is accepted: this service may have rights on the others that the client lacks."""
+        """The `reply_to` of a native AMQP message if this service may reply to it, otherwise "".
+
+        Of the mesh's own queues, only reply queues are allowed. The client could otherwise use this service's
+        permissions to publish to the others.
+        """
         if self.source.template is None or not self.source.sends_replies:
             return ""
         reply_to = self.delivery.reply_to
@@ -75,11 +87,11 @@ class DurableJob(Job):
         return reply_to if name is not None and name.kind == "reply" else ""
 
     def remove_from_unstarted(self) -> None:
-        """Take the job off the list of those that can be returned."""
+        """Remove the job from the set of jobs that can be requeued."""
         self.consumer.unstarted.pop(self, None)
 
     def mark_active(self) -> None:
-        """The job goes to the app or out of its queue, and can no longer be returned."""
+        """Mark the job as in flight or being settled, after which it can no longer be requeued."""
         self.consumer.unstarted.pop(self, None)
         if not self.is_active:
             self.is_active = True
@@ -91,14 +103,26 @@ class DurableJob(Job):
             self.consumer.active_count -= 1
 
     def matches_redelivery(self, delivery: Delivery) -> bool:
-        """Whether `delivery`, whose message has this job's `attempt_key`, repeats one whose connection was lost."""
+        """Return whether `delivery` redelivers this job's message after a connection loss.
+
+        The caller must already have checked that the `attempt_key` matches.
+        """
         previous = self.delivery
         same_route = (previous.queue, previous.reply_to) == (delivery.queue, delivery.reply_to)
         return same_route and not previous.can_settle and hash_content(previous) == hash_content(delivery)
 
 
 class DurableConsumers:
-    """`prefetch` applies to each queue. `on_delivery` gets each delivery. `requeue` returns a job that has not started."""
+    """Manages the consumers of all durable queues, and the circuit breaker that pauses them.
+
+    Args:
+        broker: The broker to consume from.
+        metrics: Sink for circuit breaker metrics.
+        intake: Memory budget for fetched messages.
+        prefetch: Initial prefetch of each queue.
+        on_delivery: Called with each delivery.
+        requeue: Called to return an unstarted job to the broker.
+    """
 
     def __init__(
         self,
@@ -115,18 +139,21 @@ class DurableConsumers:
         self._metrics = metrics
         self._prefetch = prefetch
         self._fixed_prefetch = compute_prefetch(prefetch, 0.0)
-        """The prefetch of queues that keep their subscription: results need no app, and no other instance can take the
-        messages of an ordered or exclusive queue."""
+        """Prefetch for queues that do not resubscribe when the prefetch changes.
+
+        Results do not depend on the app's speed, and no other instance could take the surplus messages of an ordered or
+        exclusive queue.
+        """
         self._intake = intake
         self._results_intake = IntakeBudget(intake.max_bytes // 2, intake.max_body)
-        """Results have their own intake: they wait for the store, and must not stop other messages while it is away."""
+        """Separate memory budget for results, so that they cannot block other messages during a store outage."""
         self._results_intake.on_change = self.apply_backpressure
         self._on_delivery = on_delivery
         self._requeue = requeue
         self._ready = False
         self._stopped = False
         self._trial_in_flight = False
-        """The circuit is half open, and its one message is at the app."""
+        """Whether the trial message of the half-open circuit is in flight."""
         self._timers = TimerGroup()
 
     @property
@@ -139,11 +166,11 @@ class DurableConsumers:
 
     @property
     def can_start(self) -> bool:
-        """Whether the circuit lets one more message go to the app."""
+        """Whether the circuit breaker allows another message to start."""
         return not self._trial_in_flight or self.breaker.state is not CircuitState.HALF_OPEN
 
     def add(self, source: QueueSource) -> None:
-        """Consume a queue while the app takes messages. Replaces an earlier source of that queue."""
+        """Consume a queue whenever the app accepts messages, replacing any earlier source for the same queue."""
         self.remove(source.queue)
         self.consumers[source.queue] = QueueConsumer(
             source, self._results_intake if source.holds_results else self._intake
@@ -156,12 +183,12 @@ class DurableConsumers:
             self._stop_consumer(consumer)
 
     def resume(self) -> None:
-        """The app is ready. Idempotent."""
+        """Start consuming because the app is ready. Idempotent."""
         self._ready = True
         self._start_consumers()
 
     def pause(self) -> None:
-        """The app is not ready: return the messages that have not started. Idempotent."""
+        """Stop consuming all queues except the results queue, and requeue unstarted messages. Idempotent."""
         self._ready = False
         self._stop_all_but_results()
 
@@ -175,11 +202,14 @@ class DurableConsumers:
         self._timers.close()
 
     def set_prefetch(self, prefetch: int) -> None:
-        """With 0 only results are consumed. Fetched messages stay if the new prefetch has room for them."""
+        """Change the prefetch of each queue, and requeue fetched messages that exceed it.
+
+        With a prefetch of 0, only the results queue is consumed.
+        """
         self._prefetch = prefetch
         for consumer in self.consumers.values():
             if consumer.source.holds_results:
-                if not prefetch:  # callbacks, which need the app
+                if not prefetch:  # requeue the callbacks, which need the app
                     self._requeue_excess(consumer, 0)
             elif not prefetch:
                 self._stop_consumer(consumer)
@@ -188,8 +218,10 @@ class DurableConsumers:
         self._start_consumers()
 
     def apply_backpressure(self) -> None:
-        """Cancel the consumers whose intake is full, and start those whose intake has room. An ordered queue is given
-        up as a whole, because messages that were returned must not be overtaken."""
+        """Cancel consumers whose intake budget is exhausted, and restart those that have capacity again.
+
+        An ordered queue is released entirely, so that later messages cannot overtake the requeued ones.
+        """
         for consumer in self.consumers.values():
             if consumer.subscription is not None and consumer.intake.is_full:
                 consumer.subscription.cancel()
@@ -200,8 +232,10 @@ class DurableConsumers:
         self._start_consumers()
 
     def requeue_older_than(self, cutoff: float) -> None:
-        """Return messages that came before this time of the monotonic clock and have not started. An ordered queue is
-        given up as a whole."""
+        """Requeue unstarted messages that were received before `cutoff` (monotonic seconds).
+
+        An ordered queue with such a message is released entirely.
+        """
         for consumer in self.consumers.values():
             overdue = list(takewhile(lambda job: job.received_at < cutoff, consumer.unstarted))
             if overdue and consumer.key_queues is not None:
@@ -218,13 +252,13 @@ class DurableConsumers:
     def on_job_outcome(self, outcome: HttpResponse | RequestFailure) -> None:
         if not is_breaker_failure(outcome):
             if self.breaker.record_success():
-                logger.info("the app works again: the sidecar takes all messages")
+                logger.info("circuit breaker closed: the app has recovered; consuming durable messages again")
                 self._restore_prefetch()
             return
         seconds = self.breaker.record_failure()
         if seconds is not None:
             logger.warning(
-                "the app failed several times in a row: the sidecar takes no durable messages for %g s", seconds
+                "circuit breaker opened: the app failed repeatedly; pausing durable messages for %g s", seconds
             )
             self._metrics.count("circuit_opened")
             self._stop_all_but_results()
@@ -242,7 +276,7 @@ class DurableConsumers:
         self._start_consumers()
 
     def finish_stopping(self, consumer: QueueConsumer) -> None:
-        """A job of a consumer that is `stopping` has ended."""
+        """Stop and restart a `stopping` consumer if its last active job has finished."""
         if not consumer.active_count:
             self._stop_consumer(consumer)
             self._start_consumers()
@@ -263,8 +297,8 @@ class DurableConsumers:
     def _subscribe(self, consumer: QueueConsumer) -> None:
         source = consumer.source
         if source.holds_results or source.ordered:
-            # A quorum queue keeps returned messages apart. If a consumer fetches only some of them and ends after the
-            # first, the second goes behind the rest.
+            # A quorum queue keeps requeued messages in a separate list. If a consumer fetches only some of them and
+            # stops after the first, the second is moved behind the rest, which breaks their order.
             prefetch = self._fixed_prefetch
         elif self.breaker.state is CircuitState.HALF_OPEN:
             prefetch = 1
@@ -276,7 +310,7 @@ class DurableConsumers:
         )
 
     def _resubscribe(self, consumer: QueueConsumer) -> None:
-        """Subscribe again with the present prefetch, and return the messages beyond it."""
+        """Resubscribe with the current prefetch, and requeue the messages that exceed it."""
         if consumer.subscription is None:
             return
         consumer.subscription.cancel()

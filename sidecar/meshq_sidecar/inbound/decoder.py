@@ -1,5 +1,8 @@
-"""Reads the deliveries of durable queues, and hands each message on as a request or a result. An unreadable message
-waits for a later version of this sidecar (later.py), or is dead. A message without room goes back to its queue."""
+"""Decodes deliveries from durable queues, and passes each message on as a request or a result.
+
+A message with a newer wire version is deferred (see version_skew.py), and any other undecodable message is
+dead-lettered. A message that exceeds the intake budget is requeued.
+"""
 
 import logging
 from contextlib import suppress
@@ -33,7 +36,7 @@ logger = logging.getLogger(__name__)
 
 
 class DeliveryHandler(Protocol):
-    """Implemented by durable.DurablePipeline."""
+    """Receiver of decoded messages, implemented by `DurablePipeline`."""
 
     def on_request(
         self, consumer: QueueConsumer, delivery: Delivery, request: Request, selector: Selector | None
@@ -42,10 +45,12 @@ class DeliveryHandler(Protocol):
     def requeue_unstarted(
         self, consumer: QueueConsumer, delivery: Delivery, request: Request, selector: Selector | None
     ) -> None:
-        """Return a message that has not started."""
+        """Return an unstarted message to its queue."""
 
 
 class DeliveryDecoder:
+    """Turns each delivery from a durable queue into calls to a `DeliveryHandler`."""
+
     def __init__(self, context: InboundContext, handler: DeliveryHandler) -> None:
         self._broker = context.broker
         self._clock = context.clock
@@ -60,7 +65,7 @@ class DeliveryDecoder:
         delivery.queue = source.retry_queue or source.forwarded_from or delivery.queue
         if source.template is not None and not self._is_trusted_publisher(source, delivery.user_id):
             delivery.content_type = ""
-        # Without a subscription, the message was already on its way when the consumer was cancelled.
+        # If there is no subscription, the message was already in transit when the consumer was cancelled.
         copies = RESULT_BODY_COPIES if source.holds_results else BODY_COPIES
         if consumer.subscription is None or not consumer.intake.try_reserve(delivery, copies):
             self._requeue_unstarted(consumer, delivery)
@@ -71,8 +76,10 @@ class DeliveryDecoder:
             self._on_undecodable(consumer, delivery, error)
 
     def _is_trusted_publisher(self, source: QueueSource, user: str) -> bool:
-        """Whether `user` may have sent a record of the mesh to a subscription for clients without meshq. Such clients
-        may send any bytes, and a record could ask the app for any method and path."""
+        """Return whether `user` may publish mesh records to a subscription for external AMQP clients.
+
+        External clients can send arbitrary bytes, and a forged record could invoke any method and path of the app.
+        """
         if source.retry_queue or not user:
             return False
         return not self._verifies_callers or user in (self._service, OPERATOR_NAME)
@@ -93,11 +100,14 @@ class DeliveryDecoder:
                 self._handler.on_result(consumer, shared_delivery, message)
 
     def _on_undecodable(self, consumer: QueueConsumer, delivery: Delivery, error: Exception) -> None:
-        """A message of a later wire version waits for an instance that can read it, if its sender may call this
-        service. Any other unreadable message is dead. In an ordered queue both kinds are dead, because other messages
-        would overtake a waiting one."""
+        """Defer or dead-letter a message that could not be decoded.
+
+        A message with a newer wire version is deferred for an upgraded instance, provided that its sender may call this
+        service. All others are dead-lettered. Ordered queues never defer, because later messages would overtake the
+        deferred one.
+        """
         source, now_ms = consumer.source, self._clock.mesh_ms()
-        # Another user's envelope could name any sender.
+        # Trust only this service's own envelopes: another user's could name any sender.
         is_own_envelope = delivery.user_id == self._broker.user and delivery.content_type == CONTENT_TYPE
         wrapped_ms = unwrap_delivery(delivery) if is_own_envelope else None
         since_ms = now_ms if wrapped_ms is None else min(wrapped_ms, now_ms)
@@ -117,17 +127,22 @@ class DeliveryDecoder:
             and now_ms < since_ms + MAX_DEFERRAL_MS
         ):
             if wrapped_ms is None:
-                logger.error("a message of %s waits for a later version of this sidecar: %s", source.queue, error)
+                logger.error(
+                    "deferring a message from queue %s until a newer sidecar can decode it: %s", source.queue, error
+                )
             self._settler.defer_unsupported_version(delivery, source.topic, str(error), since_ms)
         else:
             self._settler.dead_letter_undecodable(delivery, source, error)
 
     def _requeue_unstarted(self, consumer: QueueConsumer, delivery: Delivery) -> None:
-        """A durable message is requeued. A waited call is sent to its queue again, because a requeue would mean that it
-        may have started."""
+        """Return an unstarted message to its queue.
+
+        A durable message is requeued. A request-reply call is republished instead, because the `redelivered` flag would
+        imply that it may have started.
+        """
         source = consumer.source
         if source.ordered and source.holds_calls:
-            with suppress(DecodeError):  # the next instance buries it
+            with suppress(DecodeError):  # the next instance dead-letters it
                 (request, selector), *extra_messages = [
                     parse_request(message, source) for message in decode_delivery(delivery, source)
                 ]
@@ -135,7 +150,7 @@ class DeliveryDecoder:
                     self._handler.requeue_unstarted(consumer, delivery, request, selector)
                     return
         if source.retry_queue and delivery.delivery_count:
-            with suppress(ValueError):  # the next instance buries it; only meshq sends packs
+            with suppress(ValueError):  # the next instance dead-letters it; only meshq sends batches
                 (message,) = decode_delivery(delivery, source)
                 request, selector = parse_request(message, source)
                 self._handler.requeue_unstarted(consumer, delivery, request, selector)
@@ -145,9 +160,15 @@ class DeliveryDecoder:
     def _parse_results_queue_message(
         self, message: Message, delivery: Delivery, source: QueueSource
     ) -> tuple[Request | Response | ErrorReply, Selector | None]:
-        """The queue of results also holds callbacks that are tried again. Raises DecodeError."""
+        """Parse a message from the results queue: a result, or a callback request that is being retried.
+
+        Raises:
+            DecodeError: The message is an invalid request, or a request that another broker user published.
+        """
         if isinstance(message, Response | ErrorReply):
             return message, None
         if self._verifies_callers and delivery.user_id != self._service:
-            raise DecodeError(f"a {type(message).__name__} of {delivery.user_id!r} lies in the queue for results")
+            raise DecodeError(
+                f"unexpected {type(message).__name__} from user {delivery.user_id!r} in the results queue"
+            )
         return parse_request(message, source)

@@ -1,8 +1,9 @@
-"""Durable messages: accepted calls, events, and results of this service's own calls.
+"""The pipeline for durable messages: durable calls, events, and the results of this service's own calls.
 
-A message that has not started can be returned at any time, without counting an attempt. docs/architecture.md,
-"Settling", says how a message leaves its queue. An ordered message that is tried again keeps its place, and the
-messages with the same key wait behind it."""
+An unstarted message can be requeued at any time without counting as an attempt. "Settling" in docs/architecture.md
+describes how a message leaves its queue. An ordered message is retried in place, and later messages with the same
+ordering key wait behind it.
+"""
 
 import asyncio
 from collections import deque
@@ -54,23 +55,37 @@ from meshq_sidecar.inbound.request_reply import RequestReplyPipeline
 from meshq_sidecar.inbound.settlement import PendingSettlement, attempt_key_from_id
 
 RESULT_FLUSH_TIMEOUT_SECONDS = 2.0
-"""Seconds to store the last results when the sidecar stops. Results that the store does not take by then are
-returned."""
+"""Time allowed at shutdown to store pending results. Results that are not stored by then are requeued."""
 DEFER_SECONDS = 5
-"""Seconds that a message waits if it cannot begin now, such as a callback to an app that is not ready."""
+"""Delay for a message that cannot start now, such as a callback to an app that is not ready."""
 REPUBLISH_AFTER_DELIVERIES = DELIVERY_LIMIT // 2
-"""Deliveries after which a message is returned as a copy, because before RabbitMQ 4.3 a requeue counts toward the
-broker's limit. The limit of a queue that belongs to others is unknown, so there the threshold is one delivery."""
+"""Delivery count from which a message is republished instead of requeued.
+
+Before RabbitMQ 4.3, a requeue counts toward the broker's delivery limit. The limit of an external queue is unknown, so
+the threshold there is one delivery.
+"""
 
 Decision = Completion | RetryAfterDelay | SendToDeadLetters | Requeue
 StoreResult = Callable[[Response | ErrorReply, str, Callable[[Request | None], None]], None]
-"""Stores a result. The arguments are the result, its sender according to the broker, and a callback that gets the
-request to the app, if one is due."""
+"""Function that stores a result.
+
+Its arguments are the result, the broker user that published it, and a completion callback. That callback receives the
+callback request to send to the app, or None.
+"""
 
 
 class DurablePipeline(InboundPipeline[DurableJob, Decision]):
-    """`request_reply_pipeline` handles waited calls with an ordering key, which come among the durable messages. `rng` returns
-    numbers from 0 to 1."""
+    """Delivers durable messages to the app, and then acknowledges, retries or dead-letters them.
+
+    Args:
+        context: Dependencies shared with the request-reply pipeline.
+        request_reply_pipeline: Handles request-reply calls that have an ordering key, which arrive on durable queues.
+        store: Holds cancellations and attempt counts.
+        store_result: Stores the result of one of this service's own calls.
+        concurrency_limit: Adaptive limit on concurrent durable messages.
+        prefetch: Initial prefetch of each queue.
+        rng: Returns a random number between 0 and 1, for retry jitter.
+    """
 
     def __init__(
         self,
@@ -93,12 +108,12 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
         self._concurrency_limit = concurrency_limit
         self._rng = rng
         self._awaiting_cancel_check: list[DurableJob] = []
-        """Durable calls of this turn of the event loop that may have been cancelled."""
+        """Durable calls received in this event-loop iteration, to be checked for cancellation in one store request."""
         self._waiting: deque[DurableJob] = deque()
         self._suspects: deque[DurableJob] = deque()
-        """Jobs that were at the app when it broke off. They are tried one at a time, to find the one that breaks it."""
+        """Jobs that were in flight when the app crashed. They are retried one at a time to isolate a poison message."""
         self._running_suspect: DurableJob | None = None
-        """The suspect that is at the app."""
+        """The job from `_suspects` that is currently in flight."""
         self._unstored_results: set[_PendingResult] = set()
         self._timers = TimerGroup()
         self._tasks = BackgroundTasks()
@@ -112,7 +127,7 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
             self._timers.call_later(RESULT_FLUSH_TIMEOUT_SECONDS, self._requeue_results)
 
     async def close(self) -> None:
-        """Messages that are not settled stay in their queues."""
+        """Cancel timers and background tasks. Unsettled messages stay in their queues."""
         self.consumers.close()
         self._settler.close()
         self._timers.close()
@@ -122,7 +137,7 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
     def learned_limit(self) -> int | None:
         return self._concurrency_limit.learned_limit
 
-    # --- received -----------------------------------------------------------------------------------------------------------
+    # --- received -----------------------------------------------------------------------------------------------------
 
     def on_request(
         self, consumer: QueueConsumer, delivery: Delivery, request: Request, selector: Selector | None
@@ -142,9 +157,8 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
             self._dead_letter(job, SendToDeadLetters(dead_letters.DELIVERY_LIMIT, detail))
         elif source.split is not None and (version_queue := source.split.pick(request.headers)):
             self._metrics.count("event_forwarded")
-            self._republish(
-                job, self._as_durable(raw_request), 0, version_queue
-            )  # each version has its own envelope and filter
+            # Forward the raw request: each version applies its own envelope and filter.
+            self._republish(job, self._as_durable(raw_request), 0, version_queue)
         elif source.accepts is not None and not decode_error and not source.accepts(request):
             self._metrics.count("event_filtered")
             delivery.ack()
@@ -154,7 +168,7 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
                 self._admit(job)
 
     def _as_durable(self, request: Request) -> Request:
-        """Make a durable request of a message from a publisher without meshq, who waits for no answer."""
+        """Mark a message from an external AMQP client as durable, and give it a stable id."""
         if request.durable or request.key:
             return request
         return request._replace(id=stable_id(request), accepted_ms=self._clock.mesh_ms())
@@ -168,22 +182,23 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
         )
 
     def _reattach_redelivery(self, consumer: QueueConsumer, delivery: Delivery, request: Request) -> bool:
-        """Whether the message is already here: on its way out, at the app, or waiting. It then goes on with the new
-        delivery."""
+        """Attach a redelivery to the existing job for the same message, and return whether there was one.
+
+        The existing job may be queued, in flight or being settled.
+        """
         attempt_key = request.attempt_key
         if self._settler.reattach_redelivery(attempt_key, delivery):
             return True
-        if not request.durable:  # `request_reply_pipeline` knows whether a waited call had begun
+        if not request.durable:  # `RequestReplyPipeline` tracks whether a request-reply call had started
             return False
         for job in chain(self._running, consumer.unstarted):
-            if job.attempt_key == attempt_key and job.matches_redelivery(
-                delivery
-            ):  # a handover redelivers hundreds, so this must be cheap
+            # Compare the cheap key first: a connection loss redelivers hundreds of messages.
+            if job.attempt_key == attempt_key and job.matches_redelivery(delivery):
                 job.delivery = delivery
                 return True
         return False
 
-    # --- results ------------------------------------------------------------------------------------------------------------
+    # --- results ------------------------------------------------------------------------------------------------------
 
     def on_result(self, consumer: QueueConsumer, delivery: Delivery, message: Response | ErrorReply) -> None:
         if delivery.redelivered and self._settler.reattach_redelivery(attempt_key_from_id(message.id), delivery):
@@ -193,7 +208,7 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
         self._store_result(message, delivery.user_id, partial(self._on_stored, result))
 
     def _on_stored(self, result: "_PendingResult", callback: Request | None) -> None:
-        if result not in self._unstored_results:  # it was returned meanwhile
+        if result not in self._unstored_results:  # it was requeued in the meantime
             return
         self._unstored_results.discard(result)
         consumer, delivery, message = result.consumer, result.delivery, result.message
@@ -217,17 +232,17 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
         self.notify_if_idle()
 
     def _requeue_results(self) -> None:
-        """The store is away: requeue the results, for another instance or the next start of this one."""
+        """Requeue the results that could not be stored, for another instance or for the next start of this one."""
         unstored, self._unstored_results = self._unstored_results, set()
         for result in unstored:
             result.delivery.requeue()
         self.notify_if_idle()
 
-    # --- admitted -----------------------------------------------------------------------------------------------------------
+    # --- admitted -----------------------------------------------------------------------------------------------------
 
     def _admit(self, job: DurableJob) -> None:
-        """Let in a job that has no earlier message with its key before it."""
-        if job.requeued or job.consumer.stopping:  # if the consumer stops, it returns the job
+        """Admit a job. In an ordered queue, all earlier jobs with the same key must have finished."""
+        if job.requeued or job.consumer.stopping:  # a stopping consumer requeues the job itself
             return
         request = job.request
         if not request.durable:
@@ -239,7 +254,7 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
         elif (rejection := self._check_admission(job) or self._apply_path_template(job)) is not None:
             self._reject(job, rejection)
         elif job.source.celery and (seconds := celery.seconds_until_eta(request.headers, self._clock.mesh_ms())):
-            self._republish(job, job.request, seconds)  # even from an ordered queue: its key must not wait for it
+            self._republish(job, job.request, seconds)  # also in an ordered queue: the ETA must not block the key
         elif request.event or request.attempt > 1 or request.mirrored or not job.reply_to:
             self._enqueue(job)
         else:
@@ -248,7 +263,7 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
             self._awaiting_cancel_check.append(job)
 
     def _apply_path_template(self, job: DurableJob) -> Problem | None:
-        """Fill the template of a subscription that has one. Returns a problem if the message lacks a value for it."""
+        """Render the subscription's path template, if any. Return a problem if the message lacks a required field."""
         source, request = job.source, job.request
         if source.template is not None:
             try:
@@ -259,12 +274,12 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
 
     def _check_cancellations(self) -> None:
         jobs, self._awaiting_cancel_check = self._awaiting_cancel_check, []
-        self._tasks.start(self._enqueue_uncancelled(jobs), "ask which durable calls were cancelled")
+        self._tasks.start(self._enqueue_uncancelled(jobs), "check durable calls for cancellation")
 
     async def _enqueue_uncancelled(self, jobs: list[DurableJob]) -> None:
         try:
             start_flags = await self._store.mark_started(self._identity.service, [job.request.id for job in jobs])
-        except StoreUnavailableError:  # messages do not wait for the store
+        except StoreUnavailableError:  # a store outage must not block delivery
             start_flags = [True] * len(jobs)
         for job, may_start in zip(jobs, start_flags, strict=True):
             if job.requeued:
@@ -275,7 +290,7 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
                 self._metrics.count("cancelled")
                 self._settler.ack(self._begin_settlement(job))
 
-    # --- waiting for room ---------------------------------------------------------------------------------------------------
+    # --- waiting for capacity -----------------------------------------------------------------------------------------
 
     def _enqueue(self, job: DurableJob) -> None:
         waiting = self._suspects if job.request.crash_count else self._waiting
@@ -286,9 +301,8 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
             and self._concurrency_limit.has_capacity
             and self.consumers.can_start
         )
-        if (
-            has_capacity or not self.consumers.is_app_accepting
-        ):  # if the app takes nothing, `_dispatch` sends the job elsewhere
+        # If the app is not accepting messages, `_dispatch` defers the job.
+        if has_capacity or not self.consumers.is_app_accepting:
             self._dispatch(job)
         else:
             waiting.append(job)
@@ -307,7 +321,7 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
         if job.consumer.stopping:
             return
         delivery = job.delivery
-        if not self.consumers.is_app_accepting and delivery.can_settle:  # only for callbacks
+        if not self.consumers.is_app_accepting and delivery.can_settle:  # only callbacks can get here
             self._defer(job)
         elif (
             job.key_queues is not None
@@ -316,12 +330,12 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
             and delivery.can_settle
         ):
             job.attempts_loaded_for = delivery
-            self._tasks.start(self._load_attempt_count(job), "ask how often a message was tried")
+            self._tasks.start(self._load_attempt_count(job), "load an attempt count")
         else:
             super()._dispatch(job)
 
     async def _load_attempt_count(self, job: DurableJob) -> None:
-        """Another instance may have tried the message: continue its count of attempts."""
+        """Load the attempt count from the store, because another instance may already have attempted the message."""
         attempt_count = await self._attempts.get_attempt_count(job)
         if job.requeued:
             return
@@ -329,7 +343,7 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
         if attempt_count < max(DELIVERY_LIMIT, self._policy.retry.attempts):
             self._enqueue(job)
         elif not job.consumer.stopping:
-            detail = f"its instance was lost each time: {attempt_count} attempts have no outcome"
+            detail = f"{attempt_count} attempts ended without an outcome: the instance was lost each time"
             self._dead_letter(job, SendToDeadLetters(dead_letters.DELIVERY_LIMIT, detail))
 
     def _decide_start(
@@ -337,7 +351,7 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
     ) -> StartAttempt | RetryAfterDelay | SendToDeadLetters:
         return decide_before_work(job.request, selector, self._identity.version, self._remaining_ms(job))
 
-    # --- at the app ---------------------------------------------------------------------------------------------------------
+    # --- in flight ----------------------------------------------------------------------------------------------------
 
     def _send_to_app(self, job: DurableJob) -> None:
         job.mark_active()
@@ -365,7 +379,7 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
             and outcome.kind is FailureKind.CONNECTION_BROKEN
             and crash.in_flight > 1
         ):
-            # In a moment it is known whether other requests broke off too.
+            # Wait briefly to see whether other connections are reset too, which indicates a process crash.
             self._timers.call_later(CRASH_WINDOW_SECONDS, self._on_connection_reset, job, outcome, crash)
         else:
             super()._on_outcome(job, outcome)
@@ -377,7 +391,7 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
     def _decide_settlement(
         self, job: DurableJob, outcome: HttpResponse | RequestFailure, *, collateral: bool = False
     ) -> Decision:
-        # A success needs no policy, and a client without meshq gets any answer, errors too.
+        # Skip the retry policy on success, and for external AMQP clients, which receive error responses too.
         if isinstance(outcome, HttpResponse) and (outcome.status < 400 or job.native_reply_to):
             return Completion(outcome)
         return self._apply_retry_policy(job, outcome, collateral=collateral)
@@ -391,14 +405,14 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
             case RetryAfterDelay():
                 self._app.counters.record_failure(job.source.topic, outcome)
                 self._attempts.record_failure(job, outcome, decision, self._concurrency_limit.limit)
-                if job.key_queues is None:  # an ordered message keeps its place, where the scaling counts it
+                if job.key_queues is None:  # an ordered message stays in its queue, where the autoscaler counts it
                     self._app.counters.record_retry(job.source.topic, self._clock.monotonic() + decision.delay)
             case SendToDeadLetters():
                 self._app.counters.record_failure(job.source.topic, outcome)
                 return _explain_subscription_404(job, decision)
         return decision
 
-    # --- settled ------------------------------------------------------------------------------------------------------------
+    # --- settled ------------------------------------------------------------------------------------------------------
 
     def _settle(self, job: DurableJob, decision: Decision) -> None:
         match decision:
@@ -408,7 +422,7 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
                 self._retry(job, decision)
             case SendToDeadLetters():
                 self._dead_letter(job, decision)
-            case Requeue() if job.key_queues is not None:  # until the probe finds that the app is not ready
+            case Requeue() if job.key_queues is not None:  # retry until a health check marks the app as not ready
                 self._attempts.record_attempt_count(job, job.request.attempt - 1)
                 self._retry_in_place(job, RetryAfterDelay(job.request, 1))
             case Requeue():
@@ -436,7 +450,10 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
         self._on_job_done(job)
 
     def _on_error_undelivered(self, job: DurableJob, settlement: PendingSettlement, error: HttpResponse) -> None:
-        """No client got the error, so treat the message like one without `reply_to`: some publishers always set it."""
+        """Apply the retry policy to an error response that reached no client.
+
+        Some publishers always set `reply_to`, even if they do not consume replies.
+        """
         job.delivery = settlement.delivery
         self._settle(job, self._apply_retry_policy(job, error))
 
@@ -457,7 +474,7 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
             self._retry_in_place(job, decision)
 
     def _defer(self, job: DurableJob) -> None:
-        """The job cannot begin now, through no fault of its own."""
+        """Retry a job that cannot start now after `DEFER_SECONDS`, without counting an attempt."""
         self._retry(job, RetryAfterDelay(job.request, DEFER_SECONDS))
 
     def _retry_in_place(self, job: DurableJob, decision: RetryAfterDelay) -> None:
@@ -475,7 +492,7 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
 
     def _dead_letter(self, job: DurableJob, decision: SendToDeadLetters) -> None:
         request = job.request
-        if decision.response is not None:  # for the first attempt after a replay
+        if decision.response is not None:  # keep the retry state for the first attempt after a replay
             request = request._replace(retry_state=get_retry_state(decision.response) or request.retry_state)
         description = f"{decision.reason}: {decision.detail}"
         self._journal.record_event(request.id, self._clock.monotonic(), "dead", job.source.topic, description)
@@ -528,11 +545,11 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
     def requeue_unstarted(
         self, consumer: QueueConsumer, delivery: Delivery, request: Request, selector: Selector | None
     ) -> None:
-        """Return a message that came and must not start here."""
+        """Return a received message to its queue without starting it."""
         self.requeue(self._create_job(consumer, delivery, self._as_durable(request), selector))
 
     def requeue(self, job: DurableJob) -> None:
-        """Return a job that has not started. Any instance may get it."""
+        """Return an unstarted job to its queue, for any instance to consume."""
         job.remove_from_unstarted()
         job.mark_inactive()
         job.requeued = True
@@ -540,7 +557,8 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
         self._release_claim(job)
         delivery = job.delivery
         if not job.request.durable:
-            # The call goes to the end of the queue. Its caller still waits, so no later message relies on the order.
+            # The call moves to the end of the queue. This is safe because its caller is still waiting for the reply, so
+            # no later message can depend on its position.
             self._request_reply_pipeline.requeue_unstarted(job)
             return
         self._metrics.count("requeued:not-ready")
@@ -556,36 +574,37 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
             delivery.requeue()
 
     def _republish(self, job: DurableJob, request: Request, delay: int, queue: str = "") -> None:
-        """Send the job as `request` to `queue`, by default its own, after `delay` seconds."""
+        """Replace the job's message with `request` in `queue` (by default its own), after `delay` seconds."""
         request = request._replace(verified_caller=job.sender.verified_name)
         self._settler.publish_retry(self._begin_settlement(job), request, delay, queue or job.delivery.queue)
 
     def _begin_settlement(self, job: DurableJob) -> PendingSettlement:
         job.mark_active()
         if job.key_queues is not None and job.source.template is not None:
-            self._attempts.record_attempt_count(
-                job, 0
-            )  # the client's next message may be identical, and must start at attempt 1
+            # Reset the count: the external client's next message may be identical, and must start at attempt 1.
+            self._attempts.record_attempt_count(job, 0)
         return PendingSettlement(job.attempt_key, job.delivery, job.source.topic, partial(self._on_job_done, job))
 
     def _build_native_reply(self, job: DurableJob, response: HttpResponse | Problem, task_id: str = "") -> Publication:
-        """Build the reply to an external client. `get_task_id` addresses it to another task of the same Celery chain."""
+        """Build the reply to an external AMQP client. `task_id` addresses another task of the same Celery chain."""
         if isinstance(response, Problem):
             response = response.as_response()
         if job.source.celery:
             response = celery.encode_task_result(task_id or celery.get_task_id(job.request.headers), response)
         response_headers = filter_response_headers(response.headers, keep_length=False)
         if not is_within_header_limit(response_headers):
-            detail = f"the app answered {response.status}, with more than the {MAX_TOTAL_HEADER_BYTES} bytes of fields that a plain message has"
+            detail = (
+                f"the app returned {response.status} with more than {MAX_TOTAL_HEADER_BYTES} bytes of headers, "
+                "the limit for a native AMQP message"
+            )
             return self._build_native_reply(job, Problem(Code.BAD_GATEWAY, detail))
         correlation_headers = [item for item in job.request.headers if item[0].lower() == CORRELATION_ID_HEADER]
         reply_properties = to_amqp_properties([*response_headers, *correlation_headers])
         if task_id:
             reply_properties["correlation_id"] = task_id
         reply_properties["headers"][STATUS_HEADER] = response.status
-        if (
-            reply_properties.get("content_type") == CONTENT_TYPE
-        ):  # a waiting sidecar would read the body as a record of the mesh
+        if reply_properties.get("content_type") == CONTENT_TYPE:
+            # A receiving sidecar would otherwise decode the body as a mesh record.
             reply_properties["content_type"] = "application/octet-stream"
         return Publication(
             "", job.native_reply_queue, response.body, job.request.id, "answer", native_properties=reply_properties
@@ -595,7 +614,7 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
         return self._build_native_reply(job, response_too_large(size, self._broker.max_message_bytes or 0))
 
     def _reply_to_waiting_caller(self, job: DurableJob, record: bytes) -> None:
-        """Also tell a caller who waits for a while (`Prefer: wait`)."""
+        """Send a copy of the result to a caller that is waiting for it (`Prefer: wait`), if there is one."""
         reply_address = job.sender.authorize_reply_to(job.request.reply_copy_to)
         if reply_address and self._settler.find_denial(topology.REPLIES_EXCHANGE, reply_address) is None:
             max_message_bytes = self._broker.max_message_bytes
@@ -608,7 +627,7 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
         self._on_job_done(job)
 
     def _on_job_done(self, job: DurableJob) -> None:
-        """The job is settled, or the broker has its message again."""
+        """Release a job's resources after it was settled or returned to the broker."""
         job.mark_inactive()
         self._release_claim(job)
         if job.key_queues is not None:
@@ -616,19 +635,20 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
 
     def _advance_key_queue(self, job: DurableJob, key_queues: KeyQueues[DurableJob]) -> None:
         consumer = job.consumer
-        if consumer.key_queues is not key_queues:  # the queue was given up meanwhile
+        if consumer.key_queues is not key_queues:  # the queue was released in the meantime
             return
         next_job = key_queues.release(job.request.key)
         while next_job is not None and not next_job.delivery.can_settle:
-            # Drop all lost deliveries in this turn: one redelivered in between would end up behind later ones.
+            # Drop all lost deliveries in this event-loop iteration. Otherwise a message redelivered in between would be
+            # queued behind later ones.
             next_job.remove_from_unstarted()
-            if not next_job.request.durable:  # `request_reply_pipeline` must learn that it had not started
+            if not next_job.request.durable:  # lets `RequestReplyPipeline` record that it never started
                 self._request_reply_pipeline.admit(next_job)
             next_job = key_queues.release(job.request.key)
         if consumer.stopping:
             self.consumers.finish_stopping(consumer)
         elif next_job is not None:
-            # In a new turn of the loop: a key may have hundreds of jobs that end as soon as they begin.
+            # Avoid deep recursion: a key may have hundreds of jobs that finish synchronously.
             asyncio.get_running_loop().call_soon(self._admit, next_job)
 
     @property
@@ -648,10 +668,11 @@ class _PendingResult:
 
 
 def _explain_subscription_404(job: DurableJob, decision: SendToDeadLetters) -> SendToDeadLetters:
-    """A 404 means that the path of the subscription is wrong, not the event."""
+    """Reword a 404 from a subscription's handler: it indicates an incorrect subscription path, not a bad event."""
     path, subscription = job.source.path, parse_subscription_name(job.delivery.queue)
     if path is None or subscription is None or decision.status != HTTPStatus.NOT_FOUND:
         return decision
     return decision._replace(
-        detail=f"the app has no path {path.decode('latin-1')} (404), which subscription {subscription[1]} names: correct the path, or delete the subscription"
+        detail=f"the app returned 404 for {path.decode('latin-1')}, the path of subscription {subscription[1]}: "
+        "correct the path, or delete the subscription"
     )

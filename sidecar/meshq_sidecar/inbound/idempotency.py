@@ -1,15 +1,18 @@
-"""Messages with an Idempotency-Key. Each key is handled once in its window, by any instance, and every message with the
-key gets that one answer (promise 2 of docs/behaviour.md). core/delivery/idempotency.py says what a key covers, which answers end
-it, and who gets them.
+"""Deduplicates messages that carry an `Idempotency-Key`.
 
-The first message claims the key in the store and is handled; its claim is renewed until `complete` or `release`. Later
-messages ask the store again and again until there is an answer, the key is free, or the claim is no longer renewed. In
-the last two cases they claim the key themselves. If the SDK generated the key and its stored response is not available,
-the message continues with `derive_retry_key` in the same way.
+Each key is processed once within its retention window, across all instances, and every message with that key receives
+the same response (guarantee 2 in docs/behaviour.md). `meshq.core.delivery.idempotency` defines the scope of a key,
+which responses complete it, and who may read them.
 
-While the store is away nobody knows which keys were handled, so no message with a key begins. A durable message waits
-until the store is back, a waited call for BRIEFLY seconds. A message that had begun goes on, and its answer is stored
-once the store is back. If the lease has ended by then, a later message with the key is handled again."""
+The first message claims the key in the store and is processed. Its claim is renewed until `complete` or `release` is
+called. Later messages poll the store until a response is stored, the key is released, or the claim is no longer
+renewed. In the last two cases they claim the key themselves. If the SDK generated the key and its stored response is
+not available, the procedure is repeated with a key from `derive_retry_key`.
+
+While the store is unavailable, no message with a key starts. A durable message waits until the store recovers, and a
+request-reply call waits for `MAX_STORE_OUTAGE_SECONDS`. A message that has already started continues, and its response
+is stored after the recovery. If its lease has expired by then, a later message with the same key is processed again.
+"""
 
 import asyncio
 import logging
@@ -40,54 +43,66 @@ from meshq.tasks import BackgroundTasks, call_logging_errors
 logger = logging.getLogger(__name__)
 
 LEASE_MARGIN_SECONDS = 30.0
-"""Seconds by which a lease exceeds the app's timeout: time for the work before and after, and for a short outage of the
-store."""
+"""Amount by which a lease exceeds the app's timeout, to cover the sidecar's own work and a short store outage."""
 RENEW_INTERVAL_SECONDS = 5.0
 STALE_CLAIM_SECONDS = 15.0
-"""Seconds without a renewal after which a waiting message assumes that the owner of a claim is lost. The waiting side
-measures this itself, because after an outage of the store the claims of living owners look old too."""
+"""Time without a renewal after which the owner of a claim is presumed lost.
+
+The waiting instance measures this itself, because after a store outage the claims of live owners appear old too.
+"""
 MAX_STORE_OUTAGE_SECONDS = 3.0
-"""Seconds that a waited call waits for a store that is failing over or overloaded."""
+"""How long a request-reply call waits for a store that is failing over or overloaded."""
 MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.05, 1.0
-"""Seconds between two questions to the store; they double from the first to the last."""
+"""Bounds of the exponential backoff between store requests."""
 MAX_UNCERTAIN_CLAIMS = 1000
-"""The most doubtful claims that are tracked and freed. Further ones stay until their lease ends."""
+"""Maximum number of claims with an unknown state that are tracked for release. Others expire with their lease."""
 CLOSE_TIMEOUT_SECONDS = 1.0
-"""Seconds to store the last answers when the sidecar stops."""
+"""Time allowed at shutdown to store pending responses."""
 
 
 class ClaimToken(NamedTuple):
+    """Identifies one message's claim on an idempotency key."""
+
     key: IdempotencyKey
     credentials: str
-    """The credentials of the request."""
+    """Hash of the request's credentials."""
     owner: str
     message_id: str
     attempt: int
 
 
 class ClaimAcquired(NamedTuple):
-    """The key is claimed for this message: handle it, then `complete` or `release`."""
+    """A successful claim. The caller must process the message and then call `complete` or `release`."""
 
     token: ClaimToken
     retry_state: str = ""
-    """The `Meshq-Retry-State` value of an earlier attempt, perhaps at another message with the same key."""
+    """The `Meshq-Retry-State` value from an earlier attempt, possibly of another message with the same key."""
 
 
 class StoredResponse(NamedTuple):
+    """The response stored for an idempotency key, and the instance that produced it."""
+
     response: HttpResponse
     served_by: str
 
 
 ClaimResult = ClaimAcquired | StoredResponse | Problem
-"""A problem says why the message is neither handled nor answered as before."""
+"""Result of a claim. A `Problem` explains why the message can be neither processed nor given a stored response."""
 IsNeeded = Callable[[], bool]
-"""Whether a message is still here."""
+"""Predicate that returns False once a message no longer needs its claim, for example after being requeued."""
 KEY_REUSED_PROBLEM = Problem(Code.KEY_REUSED, "this Idempotency-Key was used before with another body")
 
 
 class IdempotencyGuard:
-    """`owner` is this instance, <service>/<version>/<instance>. `lease` is in seconds: the app's timeout and
-    LEASE_MARGIN_SECONDS."""
+    """Claims idempotency keys in the store, renews the claims, and stores the responses.
+
+    Args:
+        store: Holds the claims and responses.
+        clock: Clock used for leases and timeouts.
+        metrics: Sink for deduplication metrics.
+        owner: This instance, as `<service>/<version>/<instance>`.
+        lease: Duration of a claim in seconds: the app's timeout plus `LEASE_MARGIN_SECONDS`.
+    """
 
     def __init__(self, store: Store, clock: Clock, metrics: Metrics, owner: str, lease: float) -> None:
         self._store = store
@@ -95,18 +110,18 @@ class IdempotencyGuard:
         self._metrics = metrics
         self._owner = owner
         self._lease = lease
-        # Each message claims under its own name, because two messages of this process can have the same key.
+        # Each message gets its own owner name, because two messages in this process can have the same key.
         self._claim_owners = (f"{owner}/{uuid4().hex[:8]}-{n}" for n in count(1))
         self._active_claims: set[ClaimToken] = set()
         self._renewing = False
         self._uncertain_claims: dict[ClaimToken, float] = {}
-        """Claims that may or may not exist because the store went away, each with the end of its lease."""
+        """Claims that may or may not exist because the store became unavailable, each with its lease expiry."""
         self._pending_writes = 0
         self._write_finished = asyncio.Event()
         self._tasks = BackgroundTasks()
 
     async def close(self) -> None:
-        """Wait a moment for answers that are still to be stored. No verdict comes after this."""
+        """Wait briefly for pending responses to be stored, then cancel all tasks. No callback runs afterwards."""
         with suppress(TimeoutError):
             async with asyncio.timeout(CLOSE_TIMEOUT_SECONDS):
                 while self._pending_writes:
@@ -123,24 +138,37 @@ class IdempotencyGuard:
         subscriber: str = "",
         is_needed: IsNeeded = lambda: True,
     ) -> None:
-        """Ask whether `request`, whose key `counts` (core/delivery/idempotency.py), is to be handled. `topic` is the handling
-        service's, even for an event; `subscriber` is the subscriber of an event.
+        """Try to claim the request's idempotency key in the background.
 
-        `on_result` is called once, later. A waited call gets it within one lease and the store's own time. If the message
-        is no longer `is_needed`, `on_result` is not called and nothing stays claimed."""
+        Args:
+            request: A request for which `should_deduplicate` is true.
+            topic: Topic of the receiving service, even if the request is an event.
+            caller: The sender's idempotency scope.
+            on_result: Called once, asynchronously. For a request-reply call this happens within one lease period plus
+                the store's latency.
+            subscriber: The subscriber, if the request is an event.
+            is_needed: If this returns False, `on_result` is not called and any acquired claim is released.
+        """
         key = build_key(request, caller, topic, subscriber)
         token = ClaimToken(
             key, hash_credentials(request.headers), next(self._claim_owners), request.id, request.attempt
         )
         acquisition = self._acquire(token, on_result, is_needed, request.durable, request.key_generated)
-        self._tasks.start(acquisition, f"ask about the key of {request.id}")
+        self._tasks.start(acquisition, f"claim the idempotency key of {request.id}")
 
     def complete(
         self, token: ClaimToken, outcome: HttpResponse | RequestFailure, on_done: Callable[[], None] = lambda: None
     ) -> None:
-        """The message was handled. Its answer is stored if it ends the key (only the status, if the answer is too
-        large); otherwise the key is free. `on_done` is called once, later: when that is done, or when the store is found
-        to be away. In the latter case this object tries again."""
+        """Record the outcome of a processed message.
+
+        A successful response is stored (only its status, if it is too large). Any other outcome releases the key.
+
+        Args:
+            token: The message's claim.
+            outcome: The app's response, or the transport failure.
+            on_done: Called once, asynchronously, after the first write attempt. If the store is unavailable, the write
+                is retried in the background.
+        """
         status = outcome.status
         if status is None or not is_success(status):
             self.release(token, on_done, get_retry_state(outcome) if isinstance(outcome, HttpResponse) else "")
@@ -154,8 +182,13 @@ class IdempotencyGuard:
         self._finish_claim(token, write, on_done)
 
     def release(self, token: ClaimToken, on_done: Callable[[], None] = lambda: None, retry_state: str = "") -> None:
-        """The message was not handled, or nobody knows. The next message with the key is handled, and gets `retry_state` as
-        its `Meshq-Retry-State`. `on_done` is as in `complete`."""
+        """Release the key of a message that was not processed, or whose outcome is unknown.
+
+        Args:
+            token: The message's claim.
+            on_done: As in `complete`.
+            retry_state: The `Meshq-Retry-State` value for the next message with this key.
+        """
         self._finish_claim(token, partial(self._store.release_key, token.key, token.owner, retry_state), on_done)
 
     async def _acquire(
@@ -169,7 +202,7 @@ class IdempotencyGuard:
         repeat_reason = ""
         try:
             result = self._to_claim_result(await self._wait_for_claim(token, is_needed, wait_indefinitely), token)
-            # Each step passes one earlier repeat that succeeded without leaving a response for these credentials.
+            # Each iteration skips one earlier retry that succeeded but stored no response for these credentials.
             while key_generated and isinstance(result, Problem) and result.code is Code.ANSWER_NOT_KEPT:
                 repeat_reason = result.detail
                 token = token._replace(key=derive_retry_key(token.key, token.credentials))
@@ -177,9 +210,9 @@ class IdempotencyGuard:
         except StoreUnavailableError as error:
             self._track_uncertain_claim(token)
             result = unavailable_problem(str(error))
-        except Exception:  # a message must not wait for ever, whatever the error
-            logger.exception("the key of message %s could not be asked about", token.message_id)
-            result = unavailable_problem("the store could not be asked for its key; the log says why")
+        except Exception:  # no error may leave a message waiting forever
+            logger.exception("idempotency key lookup failed for message %s", token.message_id)
+            result = unavailable_problem("the key lookup failed; see the sidecar's log")
         if is_needed():
             if isinstance(result, StoredResponse) or (
                 isinstance(result, Problem) and result.code is Code.ANSWER_NOT_KEPT
@@ -196,7 +229,7 @@ class IdempotencyGuard:
                 self._active_claims.add(token)
                 if not self._renewing:
                     self._renewing = True
-                    self._tasks.start(self._renew_loop(), "renew the claims on keys")
+                    self._tasks.start(self._renew_loop(), "renew idempotency claims")
             call_logging_errors(on_result, result)
         elif isinstance(result, ClaimAcquired):
             self.release(token)
@@ -204,13 +237,22 @@ class IdempotencyGuard:
     async def _wait_for_claim(
         self, token: ClaimToken, is_needed: IsNeeded, wait_indefinitely: bool
     ) -> IdempotencyClaim:
-        """Wait until nobody else handles the key, and return its state. Returns RUNNING if that took a lease and the
-        message is not `wait_indefinitely`, or if it is no longer `is_needed`. Raises StoreUnavailableError likewise."""
+        """Poll the store until no other delivery holds the idempotency key.
+
+        Stops early when `is_needed()` returns False or, unless `wait_indefinitely` is set, after one lease period.
+
+        Returns:
+            The state of the claim: RUNNING if polling stopped early.
+
+        Raises:
+            StoreUnavailableError: The store is unavailable, and either the claim is no longer needed or, without
+                `wait_indefinitely`, the outage has lasted `MAX_STORE_OUTAGE_SECONDS`.
+        """
         now = self._clock.monotonic
         last_response_at = now()
         deadline, backoff = last_response_at + self._lease, MIN_BACKOFF_SECONDS
+        # Expiry of the other owner's claim, and the time at which this instance last saw it renewed.
         claim_expiry_ms, last_renewal_at = 0, now()
-        """The other owner's claim, and since when this instance has not seen it renewed."""
         while True:
             stale_expiry_ms = claim_expiry_ms if now() - last_renewal_at >= STALE_CLAIM_SECONDS else 0
             try:
@@ -219,7 +261,7 @@ class IdempotencyGuard:
                 self._metrics.count("store_unavailable")
                 if not is_needed() or (not wait_indefinitely and now() - last_response_at >= MAX_STORE_OUTAGE_SECONDS):
                     raise
-                claim_expiry_ms = 0  # its owner could not renew it either
+                claim_expiry_ms = 0  # the owner could not renew its claim during the outage either
             else:
                 last_response_at = now()
                 if (
@@ -241,7 +283,7 @@ class IdempotencyGuard:
                 return KEY_REUSED_PROBLEM
             case ClaimState.RUNNING:
                 return unavailable_problem(
-                    f"another message with this key has been handled for more than {self._lease:g} s"
+                    f"another message with this key has been in progress for more than {self._lease:g} s"
                 )
         if claim.state is ClaimState.NOT_STORED:
             return not_stored_problem(
@@ -252,12 +294,12 @@ class IdempotencyGuard:
             original = decode_stored_response(claim.response, token.credentials)
         except DecodeError as error:
             logger.warning(
-                "the answer that is stored for the key of message %s is not used: %s", token.message_id, error
+                "cannot decode the stored response for the idempotency key of message %s: %s", token.message_id, error
             )
-            return not_stored_problem("this key was handled; the stored answer cannot be read")
+            return not_stored_problem("this key was processed, but the stored response cannot be decoded")
         if original is None:
             return not_stored_problem(
-                "this key was handled; the stored answer belongs to other credentials (Authorization, Cookie)"
+                "this key was processed, but the stored response belongs to other credentials (Authorization, Cookie)"
             )
         return StoredResponse(HttpResponse(original.status, original.headers, original.body), original.served_by)
 
@@ -270,7 +312,7 @@ class IdempotencyGuard:
             self._renewing = False
 
     async def _renew_claim(self, token: ClaimToken) -> None:
-        if token not in self._active_claims:  # it was settled meanwhile, and must not be claimed again
+        if token not in self._active_claims:  # settled in the meantime; renewing would claim the key again
             return
         with suppress(StoreUnavailableError):
             if (await self._store.claim_key(token.key, token.owner, self._lease)).state is not ClaimState.NEW:
@@ -278,7 +320,7 @@ class IdempotencyGuard:
 
     def _track_uncertain_claim(self, token: ClaimToken) -> None:
         if not self._uncertain_claims:
-            self._tasks.start(self._release_uncertain_claims(), "free what may be claimed")
+            self._tasks.start(self._release_uncertain_claims(), "release uncertain claims")
         elif len(self._uncertain_claims) >= MAX_UNCERTAIN_CLAIMS:
             return
         self._uncertain_claims[token] = self._clock.monotonic() + self._lease
@@ -297,7 +339,7 @@ class IdempotencyGuard:
     ) -> None:
         self._active_claims.discard(token)
         self._pending_writes += 1
-        self._tasks.start(self._write_with_retries(write, on_done), f"store what became of {token.message_id}")
+        self._tasks.start(self._write_with_retries(write, on_done), f"store the outcome of {token.message_id}")
 
     async def _write_with_retries(self, write: Callable[[], Awaitable[None]], on_done: Callable[[], None]) -> None:
         # `on_done` refers to the job, so a response that waits for the store still counts against MESHQ_MAX_MEMORY.
@@ -317,7 +359,7 @@ class IdempotencyGuard:
             self._write_finished.set()
         if not written:
             logger.error(
-                "the outcome of a message with a key was not stored in time: a repeat of it will be handled again"
+                "the lease of an idempotency key expired before its outcome was stored; a retry will be processed again"
             )
 
     async def _try_write(self, write: Callable[[], Awaitable[None]]) -> bool:
@@ -325,8 +367,8 @@ class IdempotencyGuard:
             await write()
         except StoreUnavailableError:
             return False
-        except Exception:  # a second try would fail too
-            logger.exception("the outcome of a message with a key could not be stored")
+        except Exception:  # a retry would fail too
+            logger.exception("failed to store the outcome for an idempotency key")
         return True
 
 
@@ -335,4 +377,4 @@ def not_stored_problem(detail: str) -> Problem:
 
 
 def unavailable_problem(reason: str) -> Problem:
-    return Problem(Code.UNAVAILABLE, f"it is unknown now whether its Idempotency-Key was handled: {reason}")
+    return Problem(Code.UNAVAILABLE, f"cannot determine whether this Idempotency-Key was processed: {reason}")

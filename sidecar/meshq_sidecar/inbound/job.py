@@ -1,21 +1,4 @@
-"""A received message: its queue, its sender, and its content.
-
-`Job` is one message on its way through this sidecar. One delivery may bring several messages, as a pack. A message that
-meshq did not make comes from another publisher on the same broker. It becomes a request to the app: `POST /` with the
-body as it is and the properties as headers (core/interop/amqp_mapping.py). A subscription to a queue or an exchange of others has a
-template for the path.
-
-`InboundPolicy` applies the route policy of this service on the receiving side: who may call it, and how often a message is
-tried. It is asked for every message, so a change applies from the next message on. The broker proves who a caller is if
-every service has a broker user of its own name. Then an unproved caller is refused too, because anybody could claim an
-allowed name. Where nothing is proved, the caller's claim counts.
-
-The tools of an operator are callers too: `meshq call` and the control API reach a service with an `allow` only if the
-list names `meshq-control`. A replayed dead letter has the present rights of its first sender.
-
-`IntakeBudget` limits how much comes in: the bytes at once, and the size of each message. The broker counts messages, not
-bytes, so the number of fetched messages follows from their recent sizes. If that estimate was too low, the messages
-beyond the bound go back at once, and nothing is fetched until there is room."""
+"""A received message: its queue, its sender and its content."""
 
 import asyncio
 from collections import OrderedDict
@@ -57,58 +40,67 @@ from meshq_sidecar.inbound.idempotency import ClaimToken
 
 
 class QueueSource(NamedTuple):
+    """A queue that the sidecar consumes, and the rules for handling its messages."""
+
     queue: str
     topic: str
-    """The topic of the service, which gets the dead letters."""
+    """This service's topic, whose dead-letter queue receives failed messages."""
     path: bytes | None = None
-    """The path at the app; None if each message names its own."""
+    """Request path at the app; None if each message carries its own."""
     accepts: Callable[[Request], bool] | None = None
-    """A subscription's filter; messages that it does not take are acknowledged."""
+    """The subscription's filter. Messages that do not match are acknowledged and dropped."""
     ordered: bool = False
     """Whether messages with the same key are handled in order."""
     subscriber: str = ""
-    """For a subscription: the subscriber for which each idempotency key is handled once (core/subscriptions/model.py)."""
+    """For a subscription: the subscriber name that scopes its idempotency keys."""
     holds_results: bool = False
-    """Whether the queue holds the results of this service's own calls. They are taken even while the app is not
-    ready."""
+    """Whether the queue holds the results of this service's own calls, which are consumed even if the app is down."""
     template: PathTemplate | None = None
-    """The path at the app for messages of clients without meshq."""
+    """Template of the request path for messages from external AMQP clients."""
     retry_queue: str = ""
-    """For a queue that belongs to others: our own queue for the messages that are tried again."""
+    """For an external queue: this service's own queue for retries."""
     method: str = "POST"
-    """The method of the request, if there is a `template`."""
+    """The HTTP method to use with `template`."""
     sends_replies: bool = True
-    """Whether the app answers such clients."""
+    """Whether the app's responses are sent to external AMQP clients as replies."""
     celery: bool = False
-    """These messages are tasks of Celery."""
+    """Whether the messages are Celery tasks."""
     dead_letters: ExternalSource | None = None
-    """Where such clients want their dead letters."""
+    """External queue or exchange that receives the dead letters."""
     split: EventSplitter | None = None
-    """For a subscription whose events are divided among major versions: picks the version for each event."""
+    """For a subscription whose events are split between major versions: selects the version for each event."""
     forwarded_from: str = ""
-    """For a version queue: its subscription queue, which outlives it. Retries and replayed dead letters go there."""
+    """For a per-version queue: the subscription queue, which outlives it and receives retries and replays."""
     exclusive: bool = False
-    """Whether the queue belongs to an `exclusive` subscription. Subscribing again would pass it to another instance."""
+    """Whether the subscription is `exclusive`. Resubscribing would hand the queue to another instance."""
 
     @property
     def enforces_delivery_limit(self) -> bool:
-        """Whether the sidecar enforces the delivery limit from the broker's count. Ordered queues count attempts in the
-        store instead (attempts.py)."""
+        """Whether the sidecar enforces the delivery limit, based on the broker's delivery count.
+
+        Ordered queues count attempts in the store instead (see `AttemptRecorder`).
+        """
         return bool(self.subscriber) and not (self.ordered or self.retry_queue)
 
     @property
     def external_queue(self) -> str:
-        """The queue, if it belongs to others; otherwise empty."""
+        """The queue name if this is an external queue (not managed by meshq), otherwise ""."""
         return self.queue if self.retry_queue else ""
 
     @property
     def holds_calls(self) -> bool:
-        """Whether the queue holds calls of others, so that the policy of this service says who may send them."""
+        """Whether the queue holds calls, whose senders are checked against this service's route policy."""
         return self.path is None and self.template is None and not self.holds_results
 
 
 def decode_delivery(delivery: Delivery, source: QueueSource) -> list[Message]:
-    """The records of a delivery. A native message becomes one request, still in its envelope. Raises DecodeError."""
+    """Decode a delivery into its records.
+
+    A native AMQP message becomes a single request, whose Celery envelope, if any, is left for `open_envelope`.
+
+    Raises:
+        DecodeError: The records or the AMQP properties are malformed.
+    """
     if delivery.content_type == CONTENT_TYPE:
         return decode(delivery.body)
     request = as_request(delivery, source.external_queue)
@@ -121,7 +113,7 @@ def open_envelope(request: Request, source: QueueSource) -> tuple[Request, str]:
     """Convert a Celery task to the request for the app, unless that was done for an earlier attempt.
 
     Returns:
-        The request, and the reason why the app must not receive it, or "".
+        The request, and a decode error that is "" on success. The app must not receive a request with an error.
     """
     native = request.native
     if native is None or native.body is not None:
@@ -140,14 +132,18 @@ def open_envelope(request: Request, source: QueueSource) -> tuple[Request, str]:
 
 
 def parse_request(message: Message, source: QueueSource) -> tuple[Request, Selector | None]:
-    """Raises DecodeError for a record that is no request or may not be in this queue, and for an invalid selector."""
+    """Validate a record as a request for this queue, and parse its version selector.
+
+    Raises:
+        DecodeError: The record is not a request, is not allowed in this queue, or has an invalid selector.
+    """
     if not isinstance(message, Request):
-        raise DecodeError(f"a {type(message).__name__} lies in a queue for requests")
+        raise DecodeError(f"unexpected {type(message).__name__} in a request queue")
     if source.path is None:
-        if message.event:  # a caller of this service may not publish an event for that subscriber
-            raise DecodeError(f"an event, {message.event}, lies in a queue for calls")
+        if message.event:  # permission to call this service does not include sending it events
+            raise DecodeError(f"unexpected event {message.event} in a call queue")
     elif message.method != "POST":
-        raise DecodeError(f"an event comes as a {message.method}, and can only be a POST")
+        raise DecodeError(f"an event must use POST, not {message.method}")
     try:
         return message, (parse_selector(message.selector) if message.selector else None)
     except InvalidNameError as error:
@@ -155,12 +151,14 @@ def parse_request(message: Message, source: QueueSource) -> tuple[Request, Selec
 
 
 def as_request(delivery: Delivery, external_queue: str = "", error: str = "") -> Request:
-    """Make a request of a native message. It keeps the message's id, if that is valid.
+    """Convert a native AMQP message to a `POST /` request with the same body, and its properties as headers.
+
+    The request keeps the message id if it is valid. A subscription's path template is applied later.
 
     Args:
-        delivery: The message. Its body is never read as a mesh record.
+        delivery: The message. Its body is never decoded as a mesh record.
         external_queue: The queue to which an operator can return the message, if any.
-        error: Why the properties cannot be decoded, if that is known already.
+        error: Why the properties cannot be decoded, if that is already known.
     """
     encoded = delivery.encoded_properties
     properties: dict[str, Any] = {}
@@ -170,7 +168,7 @@ def as_request(delivery: Delivery, external_queue: str = "", error: str = "") ->
         except DecodeError as decode_error:
             error = str(decode_error)
     if error:
-        with suppress(ValueError):  # a waiting client needs its correlation id even so
+        with suppress(ValueError):  # a waiting client still needs its correlation id
             properties = AmqpProperties(encoded).short_strings()
     headers = [(b"Host", b"localhost"), *to_http_headers(properties, rename_request_headers=True)]
     message_id = (
@@ -190,32 +188,35 @@ _DELIVERY_COUNT_HEADERS = frozenset({b"x-delivery-count", b"x-acquired-count"})
 
 
 def stable_id(request: Request) -> str:
-    """The id of a plain message. A message without one gets a hash of its content, so that a redelivery is recognised.
-    Two identical messages then share an id, which does no harm."""
+    """Return an id for a native AMQP message that stays the same across redeliveries.
+
+    A message without its own id gets a hash of its content. Two identical messages then share an id, which is harmless.
+    """
     if not request.id.startswith(NATIVE_ID_PREFIX):
         return request.id
-    parts = [
-        request.body or b"",
-        *chain.from_iterable(_stable_headers(request)),
-    ]  # the one Host tells where the body ends
+    # The first header is always Host, which marks the end of the body.
+    parts = [request.body or b"", *chain.from_iterable(_stable_headers(request))]
     return NATIVE_ID_PREFIX + sha256(b"\0".join(parts)).hexdigest()[:32]
 
 
 def hash_content(delivery: Delivery) -> int:
-    """The same number for every delivery of one message. Clients without meshq may give two messages the same id, and
-    the same body too."""
+    """Return a hash that is equal for all deliveries of one message.
+
+    The headers of a native AMQP message are included, because external clients may give two messages the same id and
+    body.
+    """
     if delivery.content_type != CONTENT_TYPE:
         return hash((delivery.body, *_stable_headers(as_request(delivery))))
     return hash(delivery.body)
 
 
 def _stable_headers(request: Request) -> Headers:
-    """The fields that are the same at each delivery."""
+    """Return the headers that do not change between deliveries."""
     return [item for item in request.headers if item[0].lower() not in _DELIVERY_COUNT_HEADERS]
 
 
 class InstanceIdentity(NamedTuple):
-    """This instance."""
+    """The service, version and instance id of this sidecar."""
 
     service: str
     version: Version
@@ -226,16 +227,20 @@ class InstanceIdentity(NamedTuple):
 
 
 class SenderIdentity(NamedTuple):
-    """Who sent a message, and whether the broker proves it."""
+    """The sender of a message, and whether the broker authenticated it."""
 
     name: str
     verified: bool
     accepts_replies: bool = True
-    """False while the broker refuses too many answers to unproved callers."""
+    """False while the broker is denying too many replies to unauthenticated callers."""
 
     @property
     def idempotency_scope(self) -> str:
-        """The scope of the sender's idempotency keys. Nobody gets the answers of another by claiming its name."""
+        """The scope of the sender's idempotency keys.
+
+        Unauthenticated names have a separate scope, so that a caller cannot read another's stored responses by claiming
+        its name.
+        """
         return self.name if self.verified else f"?{self.name}"
 
     @property
@@ -243,16 +248,26 @@ class SenderIdentity(NamedTuple):
         return self.name if self.verified else ""
 
     def authorize_reply_to(self, reply_to: str) -> str:
-        """`reply_to` if answers sent there reach the sender, otherwise "". This service has rights that the sender may
-        lack, and nobody may borrow them."""
+        """Return `reply_to` if that address belongs to the sender, otherwise "".
+
+        This prevents a sender from using this service's broker permissions to publish elsewhere.
+        """
         reaches_sender = reply_to and self.accepts_replies and self.name and parse_reply_service(reply_to) == self.name
         return reply_to if reaches_sender else ""
 
 
 def identify_sender(request: Request, user: str, own_service: str, verifies_callers: bool) -> SenderIdentity:
-    """The sender according to the broker, which names the publisher (`user`). If our own service published the message
-    again, after a retry or a replay (control/dead_letters/replay.py), the sender that it recorded counts. `verifies_callers`: every
-    service has a broker user of its own name."""
+    """Determine the sender of a request, and whether it is authenticated.
+
+    If this service or an operator republished the message (a retry or a dead-letter replay), the original sender
+    recorded in the request is used.
+
+    Args:
+        request: The received request.
+        user: The broker user that published the message.
+        own_service: Name of this service.
+        verifies_callers: Whether each service connects as a broker user with the service's name.
+    """
     if user and user == request.caller:
         return SenderIdentity(user, True)
     if request.verified_caller and verifies_callers and user in (own_service, OPERATOR_NAME):
@@ -262,23 +277,25 @@ def identify_sender(request: Request, user: str, own_service: str, verifies_call
 
 @dataclass(slots=True, eq=False)
 class Job:
+    """One message and its state as it passes through the sidecar. A batched delivery yields several jobs."""
+
     source: QueueSource
     delivery: Delivery
     request: Request
     selector: Selector | None
     sender: SenderIdentity
     received_at: float
-    """When the job came, in seconds of the monotonic clock, like `started_at`."""
+    """Monotonic time at which the job was received, in seconds."""
     attempt_key: AttemptKey = field(init=False)
-    """Identifies the message in the queue; `request` may be a later attempt."""
+    """Identifies the message as it is in the queue. `request` may have advanced to a later attempt."""
     reply_to: str = field(init=False)
     started_at: float = 0.0
-    """When the job went to the app."""
+    """Monotonic time at which the job was sent to the app, in seconds."""
     lost_deliveries: int = 0
-    """For a waited call: the broker's count of lost receivers that may have started it."""
+    """For a request-reply call: the number of earlier deliveries to lost consumers that may have started it."""
     claim_token: ClaimToken | None = None
     on_settled: Callable[[], None] | None = None
-    """Called when the job is settled, if others wait for that."""
+    """Called when the job is settled, to unblock the next job with the same ordering key."""
 
     def __post_init__(self) -> None:
         self.attempt_key = self.request.attempt_key
@@ -286,8 +303,22 @@ class Job:
 
 
 class InboundPolicy:
-    """`snapshots` hold the present policy of `service`. `retry` applies unless the policy has its own. `verifies_callers` means
-    that the broker proves who a caller is."""
+    """Applies this service's route policy to inbound messages: the allowed callers and the retry policy.
+
+    The policy is read for every message, so a change takes effect immediately. If each service has its own broker user,
+    the broker authenticates callers, and an `allow` list also rejects unauthenticated callers, who could claim any
+    name. Otherwise the claimed name is trusted.
+
+    Operator tools are callers too: `meshq call` and the control API can reach a service that has an `allow` list only
+    if it includes `meshq-control`. A replayed dead letter is checked against the current permissions of its original
+    sender.
+
+    Args:
+        service: Name of this service.
+        snapshots: Provides the registry snapshot with the current route policy.
+        retry: Retry policy to use if the route policy has none.
+        verifies_callers: Whether the broker authenticates callers.
+    """
 
     def __init__(self, service: str, snapshots: SnapshotSource, retry: RetryPolicy, *, verifies_callers: bool) -> None:
         self._service = service
@@ -304,43 +335,49 @@ class InboundPolicy:
         policy = self._snapshots.snapshot.policies.get(self._service)
         if policy is None or policy.allow is None:
             return None
-        name = sender.name or "a caller without a name"
+        name = sender.name or "an anonymous caller"
         if self._verifies_callers and not sender.verified:
             return Problem(
                 Code.DENIED,
-                f"{policy.service} accepts calls of some services only, and the broker does not prove that this one comes from {name}: "
-                "give the caller a broker user of its own name",
+                f"{policy.service} accepts calls only from certain services, and the broker did not authenticate this "
+                f"call as coming from {name}: give the caller a broker user named after its service",
             )
         if sender.name in policy.allow:
             return None
-        return Problem(Code.DENIED, f"the route policy of {policy.service} does not allow calls of {name}")
+        return Problem(Code.DENIED, f"the route policy of {policy.service} does not allow calls from {name}")
 
     def check_publisher(self, user: str) -> Problem | None:
-        """The `check_caller` of an unreadable message. Only its publisher is known, and that is not its first sender if this
-        service or an operator published it again."""
+        """Apply `check_caller` to an undecodable message, of which only the publishing broker user is known.
+
+        The check is skipped if this service or an operator republished the message, because the publisher is then not
+        the original sender.
+        """
         if not self._verifies_callers or user in (self._service, OPERATOR_NAME):
             return None
         return self.check_caller(SenderIdentity(user, bool(user)))
 
 
 def share_delivery(delivery: Delivery, message_count: int) -> Delivery:
-    """The delivery for each message of a pack."""
+    """Return a delivery that each of the `message_count` messages in a batch can settle independently."""
     return delivery if message_count == 1 else cast(Delivery, _BatchDelivery(delivery, message_count))
 
 
 def is_unbatched(delivery: Delivery) -> bool:
-    """Whether the message came alone, so that putting it back puts back nothing else."""
+    """Return whether the delivery holds a single message, so that requeueing it affects no other."""
     return not isinstance(delivery, _BatchDelivery)
 
 
 class _BatchDelivery:
-    """The delivery of a pack. Once all its messages are settled it is acknowledged, or requeued if any of them was."""
+    """A delivery shared by the messages of a batch.
+
+    When all messages are settled, the delivery is acknowledged, or requeued if any message was requeued.
+    """
 
     def __init__(self, delivery: Delivery, message_count: int) -> None:
         self._delivery = delivery
         self._unsettled_count = message_count
         self._requeue = False
-        # Each message of the pack asks for these, and `__getattr__` is ten times as slow.
+        # Copied because every message of the batch reads them, and `__getattr__` is ten times slower.
         self.reply_to, self.redelivered = delivery.reply_to, delivery.redelivered
 
     @property
@@ -367,14 +404,16 @@ class _BatchDelivery:
 
 
 CONSUMER_TIMEOUT_SECONDS = 30 * 60.0
-"""Seconds, as in broker-config/rabbitmq.conf."""
+"""The broker's consumer timeout, as set in broker-config/rabbitmq.conf."""
 MAX_RECENT_MESSAGES = 10_000
-"""More messages than the broker can deliver again after one lost connection (the prefetch of all queues)."""
+"""Exceeds the number of messages that one connection loss can redeliver (the total prefetch of all queues)."""
 
 
 class RecentMessages:
-    """Messages that this process has settled, for as long as the broker may deliver them again because their
-    acknowledgement was lost with its connection. Beyond MOST the oldest are forgotten."""
+    """A bounded cache for recognizing messages that are redelivered because their acknowledgement was lost.
+
+    Entries expire after `CONSUMER_TIMEOUT_SECONDS`. Above `MAX_RECENT_MESSAGES`, the oldest entries are evicted.
+    """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -394,18 +433,25 @@ class RecentMessages:
 
 
 BODY_COPIES = 2
-"""Copies of a body while its message is here: as it came, and as it goes to the app. An answer has two as well."""
+"""Copies of a body held in memory: as received, and as sent to the app. A response also has two."""
 RESULT_BODY_COPIES = 6
-"""Copies of a result, which is also written into a record, a command and a buffer on its way to the store."""
+"""Copies of a result held in memory. Storing it adds a record, a Redis command and a write buffer."""
 MESSAGE_SIZE_DECAY = 0.8
-"""The part of the remembered message size that each look keeps."""
+"""Fraction of the message size estimate that is retained at each tick."""
 SHARE_RECOVERY_FACTOR = 1.05
-"""The factor by which the number of fetched messages grows at each look, after too much had come in."""
+"""Factor by which a queue's share of the budget recovers at each tick, after the budget was exhausted."""
 
 
 class IntakeBudget:
-    """`max_bytes` limits the bytes of fetched messages and their answers, `max_body` those of one message. `on_change` is
-    called when `is_full` or `is_over_budget` changes."""
+    """Limits the memory used by fetched messages, and the size of each message.
+
+    The broker's prefetch counts messages, not bytes, so the prefetch is derived from recent message sizes. If that
+    estimate is too low, the excess messages are requeued immediately and fetching stops until memory is freed.
+
+    Args:
+        max_bytes: Memory budget for fetched messages and their responses.
+        max_body: Maximum body size of one message, in bytes.
+    """
 
     def __init__(self, max_bytes: int, max_body: int) -> None:
         self.max_bytes = max_bytes
@@ -413,28 +459,33 @@ class IntakeBudget:
         self.is_full = False
         """Whether fetching must stop."""
         self.is_over_budget = False
-        """Whether answers took more than the bound: then only one message is at the app at once, until there is
-        room."""
+        """Whether responses have exceeded the budget. Concurrency is then limited to 1 until memory is freed."""
         self.max_prefetch = max_bytes // SMALL_BODY_BYTES
-        """How many messages may be fetched from each queue, by their recent sizes."""
+        """Maximum prefetch per queue, based on recent message sizes."""
         self.on_change: Callable[[], None] = lambda: None
+        """Called when `is_full` or `is_over_budget` changes."""
         self._memory = MemoryBudget(max_bytes)
         self._message_count = self._byte_count = 0
-        """The messages and bytes since the last look."""
+        """Messages and bytes received since the last tick."""
         self._estimated_size = 0.0
         self._deferred_settlements: list[Callable[[], None]] = []
         self._queue_share = 1.0
-        """The share of the bound that one queue gets. It adapts, because any number of queues may have large
-        messages."""
+        """Fraction of the budget available to one queue.
+
+        It adapts, because any number of queues may hold large messages.
+        """
 
     @property
     def buffered_bytes(self) -> int:
-        """The bytes held now."""
+        """Number of bytes currently reserved."""
         return self._memory.reserved_bytes
 
     def try_reserve(self, delivery: Delivery, copies: int = BODY_COPIES) -> bool:
-        """Take room for the message. Without room the intake becomes `is_full` and this returns False: return the
-        message."""
+        """Reserve memory for `copies` copies of the delivery's body.
+
+        Returns:
+            False if the budget is exhausted. `is_full` is then set, and the caller must requeue the message.
+        """
         size = len(delivery.body)
         self._message_count += 1
         self._byte_count += size
@@ -447,8 +498,10 @@ class IntakeBudget:
         return True
 
     def defer_settlement(self, delivery: Delivery) -> Delivery:
-        """Wrap a delivery without room, so that it is settled only when there is room again. Until then it fills its
-        consumer's prefetch, and the broker sends nothing more."""
+        """Wrap a delivery that exceeded the budget, so that it is settled only after memory is freed.
+
+        Until then it occupies its consumer's prefetch, which stops the broker from sending more messages.
+        """
         return cast(Delivery, _DeferredDelivery(self, delivery))
 
     def settle_or_defer(self, settle: Callable[[], None]) -> None:
@@ -458,7 +511,7 @@ class IntakeBudget:
             settle()
 
     def reserve_response(self, delivery: Delivery, outcome: HttpResponse | RequestFailure) -> None:
-        """The app's answer takes room too, until the message and the answer are gone."""
+        """Reserve memory for the app's response, for as long as the delivery is referenced."""
         size = len(outcome.body) if isinstance(outcome, HttpResponse) else 0
         self._byte_count += size
         if size >= SMALL_BODY_BYTES:
@@ -468,15 +521,15 @@ class IntakeBudget:
                 self._mark_full()
 
     def tick(self) -> None:
-        """Call this once a second."""
+        """Update the maximum prefetch. Must be called once per second."""
         self._queue_share = min(1.0, self._queue_share * SHARE_RECOVERY_FACTOR)
         self._update_max_prefetch()
 
     def check_body_size(self, request: Request) -> Problem | None:
-        """Why the message is refused, if it is too large."""
+        """Return a `too-large` problem if the request body exceeds `max_body`, otherwise None."""
         if request.body is None or len(request.body) <= self.max_body:
             return None
-        return Problem(Code.TOO_LARGE, f"its body is over the limit of {self.max_body} bytes (MESHQ_MAX_BODY)")
+        return Problem(Code.TOO_LARGE, f"the body exceeds the limit of {self.max_body} bytes (MESHQ_MAX_BODY)")
 
     def _mark_full(self) -> None:
         if not self.is_full:

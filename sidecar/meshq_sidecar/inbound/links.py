@@ -1,10 +1,10 @@
-"""The links that the app opened. The app sends its calls over them, and gets its messages over them instead of over
-HTTP.
+"""The pool of links: multiplexed connections from the SDK that carry calls in both directions, instead of HTTP.
 
-An app may have several links, for instance one for each worker process. A message goes to the link with the fewest open
-requests, among those that passed the last probe. While a link serves, the app's port gets only the requests that no
-handler takes, and only if the app says that it has a server there. When the last link ends, the port gets everything
-again."""
+An app may open several links, for example one per worker process. Each message goes to the link with the fewest pending
+requests, among those that passed the last health check. While a serving link (one with handlers) is open, the app's
+HTTP port receives only requests that no handler matches, and only if the app announced a server on that port. When the
+last serving link closes, all requests go to the port again.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -23,15 +23,23 @@ _UNHANDLED_HEADER = frames.UNHANDLED_HEADER[0].lower()
 UPGRADE_REQUIRED = 426
 NOT_FOUND = 404
 PORT_STARTUP_GRACE_SECONDS = 3.0
-"""Seconds after the first link within which the app's port must listen: the link is part of the app's start, and the
-port opens after it. If the port stays closed, the app has only its handlers."""
-_NO_LINK_FAILURE = RequestFailure(FailureKind.CONNECTION_REFUSED, "the app has no link open, and no port")
+"""Time that the app's HTTP port has to start listening, counted from the first serving link.
+
+The app opens its link during startup, before its port. If the port stays closed, the app is assumed to have only link
+handlers.
+"""
+_NO_LINK_FAILURE = RequestFailure(FailureKind.CONNECTION_REFUSED, "the app has no open link and no HTTP port")
 
 
 class LinkPool:
-    """The ports.HttpClient over which the app is reached. `port` is None for an app without one. `on_serving(serves)`
-    is called when the first link that serves comes and when the last one goes. `response_budget` limits the bytes of answers
-    that apps have not read yet."""
+    """An `HttpClient` that reaches the app over its links, and falls back to its HTTP port.
+
+    Args:
+        http_client: Client for the app's HTTP port; None if the app has no port.
+        max_body: Maximum body size, in bytes.
+        on_serving: Called with True when the first serving link opens, and with False when the last one closes.
+        response_budget: Limits the memory used by responses that the app has not read yet.
+    """
 
     def __init__(
         self,
@@ -48,9 +56,9 @@ class LinkPool:
         self._serving: list[Link] = []
         self._serving_since = 0.0
         self._port_seen_open = False
-        """Whether a server was seen at the app's port since the first serving link came."""
+        """Whether the app's HTTP port has been seen open since the first serving link opened."""
         self._unhealthy: set[Link] = set()
-        """Links that failed the last probe. They get messages only if all links failed it."""
+        """Links that failed the last health check. They receive messages only if all links failed it."""
 
     @property
     def is_serving(self) -> bool:
@@ -58,14 +66,22 @@ class LinkPool:
 
     @property
     def has_http_fallback(self) -> bool:
-        """Whether the app's port gets the requests that no handler takes."""
+        """Whether requests that match no link handler are sent to the app's HTTP port."""
         return self._http_client is not None and any(link.peer is not None and link.peer.port for link in self._serving)
 
     def __len__(self) -> int:
         return len(self._links)
 
     def accept(self, exchange: HttpExchange, handle: Callable[[LinkExchange], None]) -> None:
-        """`GET /v1/link` with `Upgrade: meshq-link/1`. `handle` gets the app's calls over the link. Raises Refused."""
+        """Handle `GET /v1/link` by upgrading the connection to `meshq-link/1`.
+
+        Args:
+            exchange: The upgrade request. Without the upgrade headers, the response is 426.
+            handle: Called with each request that the app sends over the link.
+
+        Raises:
+            ProblemError: The connection cannot be upgraded.
+        """
         if not _is_link_upgrade(exchange.request):
             exchange.respond(_upgrade_required_response())
             return
@@ -79,7 +95,7 @@ class LinkPool:
         )
         if not exchange.upgrade(frames.PROTOCOL, link):
             raise problem_error(
-                Code.UNAVAILABLE, "this connection cannot become a link: it has other requests, or is closing"
+                Code.UNAVAILABLE, "cannot upgrade this connection to a link: it has other requests, or is closing"
             )
         self._links.append(link)
 
@@ -119,8 +135,13 @@ class LinkPool:
     async def check_health(
         self, timeout: float, probe_port: Callable[[], Awaitable[HealthCheckResult]] | None, *, port_expected: bool
     ) -> HealthCheckResult:
-        """Probe the app over its links and at its port. `probe_port` is None for an app without a port. `port_expected` is
-        as in `evaluate_port_probe`."""
+        """Check the app's health over its links and on its HTTP port.
+
+        Args:
+            timeout: Time allowed for each link to respond, in seconds.
+            probe_port: Runs the health check on the HTTP port; None if the app has no port.
+            port_expected: See `evaluate_port_probe`.
+        """
         if probe_port is not None and not self.is_serving:
             return await probe_port()
         link_result = await self.ping_links(timeout)
@@ -130,10 +151,10 @@ class LinkPool:
         return port_result._replace(overloaded=port_result.overloaded or link_result.overloaded)
 
     async def ping_links(self, timeout: float) -> HealthCheckResult:
-        """Ping all serving links. The app is well if any link says so, and gets less work if any link asks for less."""
+        """Ping all serving links. The app is healthy if any link is healthy, and overloaded if any is overloaded."""
         links = list(self._serving)
         if not links:
-            return HealthCheckResult("the app has no link open")
+            return HealthCheckResult("the app has no open link")
         results = await asyncio.gather(*(link.ping(timeout) for link in links))
         results_by_link = zip(links, results, strict=True)
         self._unhealthy = {
@@ -141,13 +162,19 @@ class LinkPool:
         }
         pongs = [link for link in results if link is not None]
         if not pongs:
-            return HealthCheckResult(f"the app did not answer over its link within {timeout:g} s")
+            return HealthCheckResult(f"the app did not respond over its link within {timeout:g} s")
         error = "" if any(not link.error for link in pongs) else pongs[0].error
         return HealthCheckResult(error, any(link.overloaded for link in pongs))
 
     def evaluate_port_probe(self, port_result: HealthCheckResult, *, port_expected: bool) -> HealthCheckResult:
-        """The health of an app that is well over its links and is `has_http_fallback`. `port_expected` means that a server is
-        known to be at the port, whatever the probe says."""
+        """Return the health of an app that has healthy links and an HTTP fallback.
+
+        After the startup grace period, a failure of a port that has never been open is ignored.
+
+        Args:
+            port_result: Result of the health check on the HTTP port.
+            port_expected: Whether a server is known to exist on the port, regardless of `port_result`.
+        """
         self._port_seen_open = self._port_seen_open or port_expected or not port_result.error
         elapsed = asyncio.get_running_loop().time() - self._serving_since
         return port_result if self._port_seen_open or elapsed < PORT_STARTUP_GRACE_SECONDS else HealthCheckResult()
@@ -160,8 +187,7 @@ class LinkPool:
 
 
 class _FallbackRequest:
-    """One request to an app that has handlers on a link and a server at its port. `port_seen_open`: the server is known to be
-    there."""
+    """A request that is sent over a link first, and to the app's HTTP port if no link handler matches it."""
 
     def __init__(
         self,
@@ -180,7 +206,7 @@ class _FallbackRequest:
 
     def send(self, link: Link) -> Callable[[], None]:
         cancel = link.request(self._request, self._deadline - asyncio.get_running_loop().time(), self._on_link_outcome)
-        self._cancel = self._cancel or cancel  # the request may be at the port already
+        self._cancel = self._cancel or cancel  # the request may already have fallen back to the port
         return self._abort
 
     def _abort(self) -> None:
@@ -195,8 +221,11 @@ class _FallbackRequest:
         self._cancel = self._http_client.request(self._request, remaining, partial(self._on_http_outcome, outcome))
 
     def _on_http_outcome(self, link_response: HttpResponse, outcome: HttpResponse | RequestFailure) -> None:
-        """The link's answer stands if nobody listens at the port, or if it is a document of the SDK for which the port
-        answers 404."""
+        """Return the port's outcome, unless the link's response is more useful.
+
+        The link's response is used if the port has never been open, or if the SDK served a built-in document for which
+        the port returns 404.
+        """
         if isinstance(outcome, RequestFailure):
             unhandled = outcome.kind is FailureKind.CONNECTION_REFUSED and not self._port_seen_open
         else:
@@ -212,7 +241,7 @@ def _is_link_upgrade(request: HttpRequest) -> bool:
 
 
 def _upgrade_required_response() -> HttpResponse:
-    detail = f"an app opens its link here: send Connection: Upgrade and Upgrade: {frames.PROTOCOL}"
+    detail = f"this endpoint opens an SDK link: send Connection: Upgrade and Upgrade: {frames.PROTOCOL}"
     response = problem_response(UPGRADE_REQUIRED, "Upgrade Required", detail)
     response.headers.append((b"Upgrade", frames.PROTOCOL.encode()))
     return response

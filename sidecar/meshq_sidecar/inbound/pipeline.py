@@ -1,8 +1,9 @@
-"""The path of every message to the app: received, admitted, waiting for room, at the app, settled.
+"""The base pipeline, with the stages of every message: received, admitted, queued, in flight, settled.
 
-Waited calls (waited.py) and durable messages (durable.py) share it. They differ in which message is next when there is
-room, and in how a message is settled: a waited call is answered, while a durable message is acknowledged only after the
-broker has confirmed everything that follows from it."""
+`RequestReplyPipeline` and `DurablePipeline` extend it. They differ in which message gets the next free slot, and in how
+a message is settled. A request-reply call is acknowledged once its reply is sent. A durable message is acknowledged
+only after the broker has confirmed its result, retry or dead letter.
+"""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
@@ -36,12 +37,14 @@ DecisionT = TypeVar("DecisionT")
 
 
 class InboundContext(NamedTuple):
+    """The dependencies that both inbound pipelines share."""
+
     broker: Broker
     clock: Clock
     metrics: Metrics
     identity: InstanceIdentity
     policy: InboundPolicy
-    """Who may call, and how often a message is tried."""
+    """The allowed callers and the retry policy."""
     intake: IntakeBudget
     app: AppClient
     idempotency: IdempotencyGuard
@@ -51,12 +54,16 @@ class InboundContext(NamedTuple):
 
     @property
     def verifies_callers(self) -> bool:
-        """Whether every service has a broker user of its own name, so that the broker proves who sent a message."""
+        """Whether each service has a broker user with its own name, so that the broker authenticates senders."""
         return self.broker.user == self.identity.service
 
 
 class InboundPipeline(ABC, Generic[JobT, DecisionT]):
-    """J is the type of the jobs, D that of core/delivery/decisions.py's decisions about them."""
+    """Base class that moves a job through admission, deduplication, the app and settlement.
+
+    `JobT` is the job type, and `DecisionT` is the union of the settlement decisions that apply to it (see
+    `meshq.core.delivery.decisions`).
+    """
 
     def __init__(self, context: InboundContext) -> None:
         self._broker = context.broker
@@ -73,7 +80,7 @@ class InboundPipeline(ABC, Generic[JobT, DecisionT]):
         self._served_by = str(context.identity)
         self._verifies_callers = context.verifies_callers
         self._awaiting_claim: set[JobT] = set()
-        """Jobs that wait for the store's verdict on their idempotency key."""
+        """Jobs that are waiting to claim their idempotency key."""
         self._running: set[JobT] = set()
         self._on_idle: Callable[[], None] | None = None
 
@@ -86,7 +93,7 @@ class InboundPipeline(ABC, Generic[JobT, DecisionT]):
         return (job.request for job in self._running)
 
     def find(self, message_id: str) -> Iterator[tuple[JobT, bool]]:
-        """The jobs whose id matches `message_id` (core/diagnostics/journal.py), and whether each is at the app."""
+        """Yield each job that matches `message_id` (see `matches_id`), with a flag for whether it is in flight."""
         for started, jobs in ((True, self._running), (False, self._unstarted_jobs)):
             yield from ((job, started) for job in jobs if matches_id(job.request.id, message_id))
 
@@ -104,21 +111,21 @@ class InboundPipeline(ABC, Generic[JobT, DecisionT]):
             return sender._replace(accepts_replies=False)
         return sender
 
-    # --- admitted -----------------------------------------------------------------------------------------------------------
+    # --- admitted -----------------------------------------------------------------------------------------------------
 
     def _check_admission(self, job: JobT) -> Problem | None:
         rejection = self._policy.check_caller(job.sender) if job.source.holds_calls else None
         return rejection or self._intake.check_body_size(job.request)
 
-    # --- waiting for room ---------------------------------------------------------------------------------------------------
+    # --- waiting for capacity -----------------------------------------------------------------------------------------
 
     @abstractmethod
     def _enqueue(self, job: JobT) -> None:
-        """Begin the job as soon as there is room, which may be now."""
+        """Start the job now if there is capacity, otherwise queue it."""
 
     @abstractmethod
     def _pop_next_job(self) -> JobT | None:
-        """Take the next of the waiting jobs that may begin."""
+        """Remove and return the next queued job that can start, if any."""
 
     def _dispatch_next(self) -> bool:
         job = self._pop_next_job()
@@ -146,7 +153,7 @@ class InboundPipeline(ABC, Generic[JobT, DecisionT]):
 
     @abstractmethod
     def _decide_start(self, job: JobT, selector: Selector | None) -> StartAttempt | DecisionT:
-        """Whether the job may start."""
+        """Return `StartAttempt` if the job may start, or the decision that settles it instead."""
 
     def _remaining_ms(self, job: JobT) -> int | None:
         if job.request.remaining_ms is None and job.request.deadline_ms is None:
@@ -156,10 +163,10 @@ class InboundPipeline(ABC, Generic[JobT, DecisionT]):
 
     @abstractmethod
     def _abandon(self, job: JobT) -> None:
-        """The job has not started and its connection is lost, so the broker has the message again."""
+        """Drop an unstarted job whose connection was lost. The broker has already requeued its message."""
 
     def _on_claim_result(self, job: JobT, result: ClaimResult) -> None:
-        """The store has said whether a message with this idempotency key was handled before."""
+        """Continue a job after its idempotency key was looked up in the store."""
         self._awaiting_claim.discard(job)
         match result:
             case ClaimAcquired(token, retry_state):
@@ -168,14 +175,14 @@ class InboundPipeline(ABC, Generic[JobT, DecisionT]):
                     job.request = job.request._replace(retry_state=retry_state)
                 self._enqueue(job)
             case StoredResponse(response, served_by):
-                now, description = self._clock.monotonic(), f"{served_by} had answered it"
+                now, description = self._clock.monotonic(), f"{served_by} had already responded"
                 self._journal.record_event(job.request.id, now, "repeated", job.source.topic, description)
                 self._intake.reserve_response(job.delivery, response)
                 self._respond(job, response, served_by)
             case problem:
                 self._reject(job, problem)
 
-    # --- at the app ---------------------------------------------------------------------------------------------------------
+    # --- in flight ----------------------------------------------------------------------------------------------------
 
     def _send_to_app(self, job: JobT) -> None:
         self._running.add(job)
@@ -191,7 +198,7 @@ class InboundPipeline(ABC, Generic[JobT, DecisionT]):
 
     @abstractmethod
     def _decide_settlement(self, job: JobT, outcome: HttpResponse | RequestFailure) -> DecisionT:
-        """Count the app's outcome, and return core/delivery/decisions.py's decision about it."""
+        """Record the app's outcome in the counters, and decide how to settle the job."""
 
     def _record_attempt(self, job: JobT, outcome: HttpResponse | RequestFailure | None, decision: DecisionT) -> None:
         now = self._clock.monotonic()
@@ -204,7 +211,7 @@ class InboundPipeline(ABC, Generic[JobT, DecisionT]):
         self._record_attempt(job, outcome, decision)
         token, job.claim_token = job.claim_token, None
         if token is not None and outcome.status is not None:
-            # The answer is stored before it is sent, so that a call repeated after it finds the answer.
+            # Store the response before sending it, so that a later retry of the call finds it.
             self._idempotency.complete(token, outcome, partial(self._finish_running, job, decision))
             return
         if token is not None:
@@ -216,17 +223,17 @@ class InboundPipeline(ABC, Generic[JobT, DecisionT]):
         self._settle(job, decision)
         self.notify_if_idle()
 
-    # --- settled ------------------------------------------------------------------------------------------------------------
+    # --- settled ------------------------------------------------------------------------------------------------------
 
     @abstractmethod
     def _settle(self, job: JobT, decision: DecisionT) -> None: ...
     @abstractmethod
     def _respond(self, job: JobT, response: HttpResponse, served_by: str) -> None:
-        """Repeat the answer that `served_by` gave to an earlier message with this idempotency key."""
+        """Respond with the stored response that `served_by` produced for the same idempotency key."""
 
     @abstractmethod
     def _reject(self, job: JobT, problem: Problem) -> None:
-        """Settle the message without asking the app."""
+        """Settle the job with an error, without sending it to the app."""
 
     def _release_claim(self, job: JobT) -> None:
         if job.claim_token is not None:
@@ -234,7 +241,7 @@ class InboundPipeline(ABC, Generic[JobT, DecisionT]):
             job.claim_token = None
 
     def call_when_idle(self, callback: Callable[[], None]) -> None:
-        """Call back once nothing runs and everything is settled; at once if that is so already."""
+        """Call `callback` once no job is in flight or unsettled, immediately if that is already the case."""
         self._on_idle = callback
         self.notify_if_idle()
 

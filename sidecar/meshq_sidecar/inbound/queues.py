@@ -1,8 +1,9 @@
-"""Declares and consumes the queues of this service.
+"""Declares this service's queues and registers them for consumption.
 
-With MESHQ_DURABLE=0 a service has no queues for durable messages, results and dead letters. With MESHQ_ORDERED=0 it has
-none for messages with an ordering key. Such queues from an earlier run stay in use: callers may hold receipts for
-messages there, and the broker still routes to them."""
+With MESHQ_DURABLE=0, a service has no queues for durable messages, results and dead letters. With MESHQ_ORDERED=0, it
+has none for messages with an ordering key. If such queues exist from an earlier run, they are still consumed: they may
+hold accepted messages, and the broker still routes to them.
+"""
 
 import asyncio
 from collections.abc import Sequence
@@ -15,13 +16,20 @@ from meshq_sidecar.inbound.consumers import DurableConsumers
 from meshq_sidecar.inbound.job import QueueSource
 
 POLL_INTERVAL_SECONDS = 1.0
-"""Seconds between two looks for queues of an earlier run, while the broker is away."""
+"""Interval between checks for queues from an earlier run, while the broker is unavailable."""
 
 
 @dataclass(eq=False)
 class ServiceQueues:
-    """`topic` is the service's own major version; `topics` are all versions that the app serves. `consumers` gets the
-    queues for durable messages; waited.py consumes those for waited calls."""
+    """The queues of this service.
+
+    Attributes:
+        consumers: Consumes the durable queues. `RequestReplyPipeline` consumes the call queues itself.
+        topic: Topic of the service's own major version.
+        topics: Topics of all major versions that the app serves.
+        durable: Whether the service has durable queues (MESHQ_DURABLE).
+        ordered: Whether the service has queues for ordered messages (MESHQ_ORDERED).
+    """
 
     broker: Broker
     consumers: DurableConsumers
@@ -41,7 +49,7 @@ class ServiceQueues:
             self._consume(QueueSource(topology.results_queue(self.service), self.topic, holds_results=True))
 
     async def serve(self) -> None:
-        """Declare and consume the queues of an app that takes messages."""
+        """Declare and consume the queues of an app that receives messages."""
         if not self.durable:
             await self.broker.declare(sum(map(topology.call_topology, self.topics), Topology()))
             return
@@ -58,8 +66,10 @@ class ServiceQueues:
             self.consumers.add(source)
 
     async def find_existing_queues(self) -> list[str]:
-        """The queues that exist although the settings want none; of ordered ones only the first. Waits for the
-        broker."""
+        """Return the queues that exist although the settings disable them, waiting for the broker if necessary.
+
+        For ordered queues, only the first partition is checked.
+        """
         queues = [] if self.ordered else [topology.key_queue(topic, 0) for topic in self.topics]
         if not self.durable:
             queues += [topology.results_queue(self.service), *map(topology.work_queue, self.topics)]

@@ -1,10 +1,11 @@
-"""Sends the answers to waited calls.
+"""Batches and publishes the replies to request-reply calls.
 
-Answers for one caller that are ready in the same turn of the event loop leave as one message, because the broker's work
-per message limits the speed. A call is acknowledged after its answer was handed to the broker.
+Replies to one caller that are ready in the same event-loop iteration are sent as one message, because the broker's
+per-message cost limits throughput. A call is acknowledged after its reply has been handed to the broker.
 
-Answers are kept while the broker is away. After a lost connection the latest answers are sent again, because they may
-not have arrived. A caller ignores a second answer."""
+Replies are buffered while the broker is unavailable. After a connection loss the most recent replies are resent,
+because they may not have arrived. Callers ignore duplicate replies.
+"""
 
 import asyncio
 from collections import deque
@@ -17,10 +18,10 @@ from meshq.core.traffic.limits import MAX_BATCH_REPLIES, shrink_to_fit, split_in
 from meshq.interfaces import Broker, BrokerState, Clock, Delivery, Metrics, Publication
 
 MAX_UNSENT_BATCHES = 1_000
-"""The most messages kept while the broker is away. Further ones are dropped and counted."""
+"""Maximum number of batches buffered while the broker is unavailable. Further batches are dropped and counted."""
 RESEND_WINDOW_SECONDS = 1.0
 MAX_RESEND_BYTES = 8 * 2**20
-"""Answers from the last second before a lost connection are sent again, up to this many bytes."""
+"""Maximum total size of the recent replies that are kept for resending after a connection loss."""
 
 
 class _ReplyBatch(NamedTuple):
@@ -29,8 +30,16 @@ class _ReplyBatch(NamedTuple):
 
 
 class ReplyBatcher:
-    """`on_idle` is called when every answer has left. `find_denial` is as in settling.Settler. An answer that this service
-    may not send is dropped, because each attempt would close the channel for all others."""
+    """Publishes replies in batches, and then acknowledges their calls.
+
+    Args:
+        broker: The broker to publish to.
+        clock: Clock used for the resend window.
+        metrics: Counts dropped replies.
+        on_idle: Called when all replies have been sent.
+        find_denial: As in `Settler`. A reply that this service lacks permission to publish is dropped, because each
+            attempt would close the channel that all replies share.
+    """
 
     def __init__(
         self,
@@ -46,10 +55,10 @@ class ReplyBatcher:
         self._on_idle = on_idle
         self._find_denial = find_denial
         self._pending: dict[str, list[tuple[str, bytes, Delivery]]] = {}
-        """Reply address -> the answers of this turn of the event loop, each as (id, record, delivery)."""
+        """Reply address to the replies from this event-loop iteration, each as (id, record, delivery)."""
         self._unsent: deque[_ReplyBatch] = deque()
         self._recently_sent: deque[tuple[float, Publication]] = deque()
-        """The latest messages, each with the time when it was sent."""
+        """Recently sent batches, each with the monotonic time at which it was sent."""
         self._recently_sent_bytes = 0
         self._disconnected_at: float | None = None
 
@@ -58,13 +67,13 @@ class ReplyBatcher:
         return not self._pending and not self._unsent
 
     def add(self, message_id: str, record: bytes, reply_to: str, delivery: Delivery) -> None:
-        """Send `record`, the answer to the call `message_id`, and then acknowledge `delivery`."""
+        """Send `record` as the reply to the call `message_id`, and then acknowledge `delivery`."""
         if not self._pending:
             asyncio.get_running_loop().call_soon(self._flush)
         self._pending.setdefault(reply_to, []).append((message_id, record, delivery))
 
     def on_broker_state(self, state: BrokerState) -> None:
-        """When the broker is back, resend the latest answers, then send the kept ones."""
+        """After a reconnect, resend the most recent replies and then send the buffered ones."""
         if not state.can_publish:
             if self._disconnected_at is None:
                 self._disconnected_at = self._clock.monotonic()
@@ -102,7 +111,7 @@ class ReplyBatcher:
         _ack_batch(batch)
 
     def _send(self, batch: _ReplyBatch) -> None:
-        if self._try_send(batch):  # a new answer does not wait behind kept ones
+        if self._try_send(batch):  # a new reply does not wait behind buffered ones
             return
         if len(self._unsent) < MAX_UNSENT_BATCHES:
             self._unsent.append(batch)
@@ -110,7 +119,7 @@ class ReplyBatcher:
             self._drop(batch)
 
     def _try_send(self, batch: _ReplyBatch) -> bool:
-        """Try to send the message, shortened if it is too large. Returns False if it must be kept for later."""
+        """Send the batch, shrinking it if it is too large. Return False if it must be buffered for later."""
         publication, max_message_bytes = batch.publication, self._broker.max_message_bytes
         if self._find_denial(publication.exchange, publication.routing_key) is not None:
             self._drop(batch)

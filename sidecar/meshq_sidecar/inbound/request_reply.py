@@ -1,11 +1,14 @@
-"""Waited calls: the caller waits for the answer, which is sent before the call is acknowledged (core/delivery/decisions.py says
-why, and what happens to a call that comes twice).
+"""The pipeline for request-reply calls.
 
-When the connection is lost, the broker delivers unacknowledged calls again, to any instance. So a call whose delivery
-is no longer `can_settle` is dropped unless it runs already. A call that comes again while it runs here, or after it ran here,
-is recognised by its id.
+The reply is sent before the call is acknowledged. `meshq.core.delivery.decisions` explains why, and how redelivered
+calls are treated.
 
-Nobody waits for the answer to a mirrored call. If it fails, it is counted and never tried again."""
+After a connection loss, the broker redelivers unacknowledged calls to any instance. A call whose delivery can no longer
+be settled is therefore dropped, unless it is already in flight. A redelivery of a call that is in flight here, or was
+completed here, is recognized by its id.
+
+No caller waits for the reply to a mirrored call. If it fails, it is counted and never retried.
+"""
 
 import asyncio
 import logging
@@ -53,13 +56,19 @@ from meshq_sidecar.inbound.settlement import PendingSettlement, republish_call
 logger = logging.getLogger(__name__)
 
 SUSPECT_DELAY_SECONDS = 0.25
-"""Seconds between two calls that may have broken the app, during which other calls go first."""
+"""Interval between two suspected poison requests, during which other calls take priority."""
 
 Decision = HttpResponse | Problem | Republish | DropRequest
 
 
 class RequestReplyPipeline(InboundPipeline[Job, Decision]):
-    """Waited calls to `topics`. `prefetch` is the most calls that are fetched at once from each queue."""
+    """Consumes request-reply calls, delivers them to the app and publishes the replies.
+
+    Args:
+        context: Dependencies shared with the durable pipeline.
+        topics: Topics whose call queues are consumed.
+        prefetch: Initial prefetch of each queue.
+    """
 
     def __init__(self, context: InboundContext, topics: tuple[str, ...], prefetch: int) -> None:
         super().__init__(context)
@@ -70,13 +79,14 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
         self._waiting: deque[Job] = deque()
         self._poison_detector = PoisonRequestDetector()
         self._suspect_delay_timer: asyncio.TimerHandle | None = None
-        """While this timer runs, calls that may have broken the app let others go first."""
+        """While this timer runs, other calls take priority over suspected poison requests."""
         self._reply_batcher = ReplyBatcher(
             self._broker, self._clock, self._metrics, self.notify_if_idle, self._settler.find_denial
         )
         self._recently_replied = RecentMessages(self._clock)
         self._lost_before_start = RecentMessages(self._clock)
-        """Deliveries that were lost with their connection before they started. The broker counts them all the same."""
+        """Per call, the deliveries lost before they started, which the broker's delivery count nevertheless includes.
+        """
         self._broker.on_state_change(self._reply_batcher.on_broker_state)
         self._app.limiter.add_source(self._dispatch_next, self._waiting)
 
@@ -84,7 +94,7 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
     def consumer_count(self) -> int:
         return len(self._subscriptions)
 
-    # --- when to take calls -------------------------------------------------------------------------------------------------
+    # --- consumer lifecycle -------------------------------------------------------------------------------------------
 
     def resume(self) -> None:
         if not self._ready:
@@ -93,13 +103,12 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
         self._start_consumers()
 
     def pause(self) -> None:
-        """Take no more calls and give back those that have not started. Running calls go on. Idempotent."""
+        """Stop consuming and requeue unstarted calls. In-flight calls continue. Idempotent."""
         self._ready = False
         self._stop_consuming()
 
     def set_prefetch(self, prefetch: int) -> None:
-        """Set the most calls fetched at once from each queue; 0 fetches none. Fetched calls stay if the new prefetch
-        has room for them."""
+        """Change the prefetch of each queue, and requeue fetched calls that exceed it. 0 stops consuming."""
         self._prefetch = prefetch
         if not prefetch:
             self._stop_consuming()
@@ -109,13 +118,16 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
         self._start_consumers()
 
     def apply_backpressure(self) -> None:
-        """While the intake is full, the consumers stay: RabbitMQ marks the calls on their way to a cancelled consumer
-        as redelivered, and a call with that mark may be refused. So new calls go back as copies, until the prefetch is
-        used up."""
+        """Start the consumers if the intake budget has capacity, but never cancel them.
+
+        RabbitMQ marks calls in transit to a cancelled consumer as redelivered, and a redelivered call may be rejected.
+        While the budget is exhausted, new calls are therefore republished, and their deliveries are left unacknowledged
+        until they fill the prefetch.
+        """
         self._start_consumers()
 
     def requeue_older_than(self, cutoff: float) -> None:
-        """Give back the calls that came before this time of the monotonic clock and have not started."""
+        """Requeue unstarted calls that were received before `cutoff` (monotonic seconds)."""
         for job in [job for job in self._waiting if job.received_at < cutoff]:
             self._waiting.remove(job)
             self._requeue_or_reject(job)
@@ -141,8 +153,10 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
             self._requeue_or_reject(job)
 
     def _requeue_excess(self, max_calls: int) -> None:
-        """Give back the latest calls. Those that came among durable messages (`on_settled`) stay, because their queue has
-        its own prefetch."""
+        """Requeue the newest calls until at most `max_calls` remain.
+
+        Ordered calls (those with `on_settled`) are kept, because their durable queue has its own prefetch.
+        """
         free_slots = max_calls - len(self._running) - len(self._awaiting_claim)
         waiting = list(self._waiting)
         self._waiting.clear()
@@ -153,7 +167,7 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
             else:
                 self._requeue_or_reject(job)
 
-    # --- received -----------------------------------------------------------------------------------------------------------
+    # --- received -----------------------------------------------------------------------------------------------------
 
     def _on_delivery(self, source: QueueSource, delivery: Delivery) -> None:
         try:
@@ -174,13 +188,13 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
             job = Job(source, shared_delivery, request, selector, sender, self._clock.monotonic())
             if reserved:
                 self.admit(job)
-            else:  # it was on its way when this sidecar stopped taking calls, or there is no room
+            else:  # the call was in transit when consuming stopped, or the intake budget is exhausted
                 self.requeue_unstarted(job)
 
     def _reject_unsupported_version(
         self, source: QueueSource, delivery: Delivery, version_error: UnsupportedWireVersionError
     ) -> None:
-        """The caller waits, so it gets the error now."""
+        """Reply with an error to a call with a newer wire version. It cannot be deferred: its caller is waiting."""
         reply_to, message_id = delivery.reply_to, delivery.message_id
         if self._verifies_callers:
             reply_to = SenderIdentity(delivery.user_id, True).authorize_reply_to(reply_to)
@@ -188,12 +202,15 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
             self._settler.dead_letter_undecodable(delivery, source, version_error)
             return
         self._metrics.count("unsupported_wire_version")
-        detail = f"an instance of {self._identity.service} has an older version of meshq, which cannot read this call: upgrade its sidecar"
+        detail = (
+            f"an instance of {self._identity.service} runs an older version of meshq that cannot decode this call: "
+            "upgrade its sidecar"
+        )
         error_reply = ErrorReply(message_id, Code.UNAVAILABLE, detail, True, self._served_by)
         self._reply_batcher.add(message_id, encode_error_reply(error_reply), reply_to, delivery)
 
     def admit(self, job: Job) -> None:
-        """Admit a call. Calls with an ordering key, which come among the durable messages, enter here too."""
+        """Admit a call. This is also the entry point for ordered calls, which arrive on durable queues."""
         self._count_lost_deliveries(job)
         if not job.delivery.can_settle:
             self._abandon(job)
@@ -205,20 +222,23 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
         rejection = self._check_admission(job)
         if rejection is None:
             self._enqueue(job)
-        else:  # the call may have started while it was still allowed, and its caller must hear that instead
+        else:  # if an earlier delivery may have started the call, report that to the caller instead of the rejection
             decision = self._decide_start(job, None)
             self._reject(job, decision if isinstance(decision, Problem) else rejection)
 
     def requeue_unstarted(self, job: Job) -> None:
-        """Return a call that came but must not start here."""
+        """Return a received call to its queue without starting it."""
         self._count_lost_deliveries(job)
         if not (job.delivery.redelivered and self._absorb_duplicate(job)):
             self._requeue_or_reject(job)
 
     def _count_lost_deliveries(self, job: Job) -> None:
-        """Count the lost receivers that may have started the call. The first loss proves little, because RabbitMQ also
-        counts calls on their way to a cancelled consumer. Each further one was an attempt, and the call itself may be
-        the cause. A copy starts without the broker's count, so it carries the count itself."""
+        """Count the earlier deliveries to lost consumers that may have started the call.
+
+        One lost delivery is weak evidence, because RabbitMQ also counts calls in transit to a cancelled consumer. With
+        more than one, each counts as an attempt and as a crash that the call may have caused. The counts are stored in
+        the request, because republishing resets the broker's count.
+        """
         delivery = job.delivery
         if not delivery.redelivered:
             return
@@ -229,10 +249,10 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
             job.request = request._replace(attempt=request.attempt + lost, crash_count=request.crash_count + lost)
 
     def _absorb_duplicate(self, job: Job) -> bool:
-        """Whether this call runs here or was answered here, and was delivered again after a lost connection."""
+        """Merge a redelivered call into its in-flight or completed original, and return whether there was one."""
         for running in self._running:
             if running.attempt_key == job.attempt_key:
-                if running.delivery.can_settle:  # the sender repeated the call, and gets the same answer
+                if running.delivery.can_settle:  # the sender published the call twice; one reply serves both
                     job.delivery.ack()
                 else:
                     running.delivery = job.delivery
@@ -244,7 +264,7 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
             return True
         return False
 
-    # --- waiting for room ---------------------------------------------------------------------------------------------------
+    # --- waiting for capacity -----------------------------------------------------------------------------------------
 
     def _enqueue(self, job: Job) -> None:
         if self._app.limiter.has_capacity and not self._waiting and not self._is_suspect(job):
@@ -266,9 +286,12 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
         return job
 
     def _select_next_job(self) -> Job | None:
-        """Choose the next waiting call. One that may have broken the app goes last, and only when the app is idle: then
-        a crash harms no other call, and shows which call caused it. On a busy app it goes after SUSPECT_DELAY_SECONDS, but not
-        beside a less suspect call on its last try."""
+        """Select the next queued call, isolating suspected poison requests.
+
+        A suspect runs last and only when the app is idle, so that a crash harms no other call and identifies its cause.
+        If the app stays busy, the suspect runs after `SUSPECT_DELAY_SECONDS`, but not alongside a call with fewer
+        crashes that is on its last attempt.
+        """
         if not self._poison_detector.has_recent_crash(self._clock.monotonic()):
             return self._waiting[0]
         suspicion_levels = [self._poison_detector.get_crash_count(job.request) for job in self._waiting]
@@ -303,7 +326,7 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
             job.request, job.lost_deliveries > 0, selector, self._identity.version, self._remaining_ms(job)
         )
 
-    # --- at the app ---------------------------------------------------------------------------------------------------------
+    # --- in flight ----------------------------------------------------------------------------------------------------
 
     def _send_to_app(self, job: Job) -> None:
         now = self._clock.monotonic()
@@ -335,11 +358,11 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
             )
             if seconds is not None:
                 logger.warning(
-                    "the app breaks off whenever it gets %s %s: the sidecar holds such requests back for %g s",
+                    "poison request detected: the app resets the connection on every %s %s; blocking it for %g s",
                     request.method, request.target.partition(b"?")[0].decode("latin-1"), seconds,
                 )  # fmt: skip
 
-    # --- settled ------------------------------------------------------------------------------------------------------------
+    # --- settled ------------------------------------------------------------------------------------------------------
 
     def _settle(self, job: Job, decision: Decision) -> None:
         match decision:
@@ -363,7 +386,7 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
         self._reply(job, encode_response(message))
 
     def _reject(self, job: Job, problem: Problem) -> None:
-        """Answer with an error of the mesh."""
+        """Reply with a mesh error, or dead-letter the call if it has no reply address."""
         request = job.request
         if request.mirrored:
             self._metrics.count(f"mirror_failed:{problem.code.value}")
@@ -374,7 +397,7 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
                 job,
                 encode_error_reply(ErrorReply(request.id, problem.code, problem.detail, retryable, self._served_by)),
             )
-        else:  # nobody can be told, so the call must not vanish
+        else:  # the error cannot be reported to a caller, so keep the call as a dead letter
             settlement = PendingSettlement(job.attempt_key, job.delivery, job.source.topic)
             self._settler.dead_letter(
                 settlement, SendToDeadLetters(problem.code.value, problem.detail), 0, job.sender, (), request
@@ -382,7 +405,7 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
             self._on_job_done(job)
 
     def _reply(self, job: Job, body: bytes) -> None:
-        if not job.reply_to or job.request.mirrored:  # nobody wants the answer
+        if not job.reply_to or job.request.mirrored:  # no caller is waiting for the reply
             self._ack_without_reply(job)
             return
         self._recently_replied.put(job.attempt_key)
@@ -395,8 +418,10 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
         self._on_job_done(job)
 
     def _requeue_or_reject(self, job: Job) -> None:
-        """Give the call back unstarted. Refuse it instead if an earlier receiver may have started it, because a copy
-        would hide that."""
+        """Republish an unstarted call, or reject it if an earlier consumer may have started it.
+
+        A republished copy has no `redelivered` flag, so it would hide the earlier attempt.
+        """
         decision = self._decide_start(job, None)
         if isinstance(decision, Problem) and job.delivery.can_settle:
             self._reject(job, decision)
@@ -415,7 +440,7 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
             self._app.counters.record_requeue(job.source.topic)
             self._on_job_done(job)
         else:
-            detail = "an instance had no room for the call and could not return it; the call was not started"
+            detail = "an instance had no capacity for the call and could not requeue it; the call was not started"
             self._reject(job, Problem(Code.UNAVAILABLE, detail))
 
     def _abandon(self, job: Job) -> None:
@@ -425,7 +450,7 @@ class RequestReplyPipeline(InboundPipeline[Job, Decision]):
         self._on_job_done(job)
 
     def _on_job_done(self, job: Job) -> None:
-        """The delivery is settled, or replaced by another."""
+        """Release a job's resources after its delivery was settled or replaced by a redelivery."""
         self._release_claim(job)
         on_settled, job.on_settled = job.on_settled, None
         if on_settled is not None:

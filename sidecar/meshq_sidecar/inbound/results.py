@@ -1,7 +1,8 @@
-"""Results of this service's durable calls: stored, then posted to the app if it asked for that.
+"""Stores the results of this service's durable calls, and builds the callback requests for the app.
 
-While the store is away, a result stays unacknowledged and is tried again every second. Giving it back would count
-toward the broker's limit of deliveries. The consumer's prefetch limits how many results are here at once."""
+While the store is unavailable, a result stays unacknowledged and the write is retried every second. Requeueing it would
+count toward the broker's delivery limit. The consumer's prefetch bounds the number of pending results.
+"""
 
 import asyncio
 import logging
@@ -16,16 +17,24 @@ from meshq.tasks import BackgroundTasks
 logger = logging.getLogger(__name__)
 
 MAX_CONCURRENT_WRITES = 64
-"""Results that are stored at once: commands of the same moment go to Redis together (adapters/redis/batching.py)."""
+"""Number of results written concurrently. The Redis adapter batches concurrent commands."""
 RETRY_INTERVAL_SECONDS = 1.0
-"""Seconds."""
 
 StoredCallback = Callable[[Request | None], None]
-"""Called once the result may be acknowledged. It gets the callback to post to the app first, if any."""
+"""Called once a result may be acknowledged, with the callback request to send to the app first, or None."""
 
 
 class ResultWriter:
-    """`secret` is the broker's (ports.Broker). `verifies_callers`: every service has a broker user of its own name."""
+    """Verifies results and writes them to the store.
+
+    Args:
+        store: The store to write to.
+        clock: Provides the mesh time for callback requests.
+        metrics: Counts forged results.
+        service: Name of this service.
+        secret: The key with which call ids are signed (`Broker.secret`).
+        verifies_callers: Whether each service has a broker user with its own name.
+    """
 
     def __init__(
         self, store: Store, clock: Clock, metrics: Metrics, service: str, secret: bytes, *, verifies_callers: bool
@@ -42,11 +51,11 @@ class ResultWriter:
         self._tasks = BackgroundTasks()
 
     async def close(self) -> None:
-        """Results that are not stored yet stay in the queue."""
+        """Cancel pending writes. Results that are not stored yet stay in the queue."""
         await self._tasks.close()
 
     def submit(self, message: Response | ErrorReply, user_id: str, on_stored: StoredCallback) -> None:
-        """`user_id`: the sender according to the broker."""
+        """Queue a result for storing. `user_id` is the broker user that published it."""
         self._waiting.append((message, user_id, on_stored))
         if self._worker_count < MAX_CONCURRENT_WRITES:
             self._worker_count += 1
@@ -61,14 +70,14 @@ class ResultWriter:
             self._worker_count -= 1
 
     async def _store_result(self, message: Response | ErrorReply, user_id: str) -> Request | None:
-        """Store the result. Returns the callback to the app, if one is due."""
+        """Store the result, and return the callback request for the app, if there is one."""
         callee = user_id if self._verifies_callers else get_serving_service(message)
         is_authentic = verify_call_id(self._secret, message.id, callee, message.callback)
         while True:
             try:
                 if not is_authentic and not await self._is_known_call(message.id, callee):
                     logger.warning(
-                        "ignoring a result of %s that %r was not asked for; it came from %r",
+                        "ignoring the result of call %s: no such call was sent to %r (broker user %r)",
                         message.id,
                         callee,
                         user_id,
@@ -79,7 +88,7 @@ class ResultWriter:
                 await self._store.put_result(self._service, message.id, callee, encode(message), status)
             except StoreUnavailableError as error:
                 if not self._store_unavailable:
-                    logger.warning("results wait in their queue: %s", error)
+                    logger.warning("cannot store results: %s; they stay in their queue until the store recovers", error)
                 self._store_unavailable = True
                 await asyncio.sleep(RETRY_INTERVAL_SECONDS)
             else:
@@ -89,12 +98,15 @@ class ResultWriter:
             return None
         if not is_authentic:
             logger.warning(
-                "the result of %s is kept, and not posted to a callback that is not proved to be ours", message.id
+                "stored the result of call %s, but skipped its callback, whose signature is not valid", message.id
             )
             return None
         return as_callback_request(message, callee, self._clock.mesh_ms())
 
     async def _is_known_call(self, call_id: str, callee: str) -> bool:
-        """Whether the store knows this call, for calls from before the broker's password was changed."""
+        """Return whether the store has a record of this call.
+
+        This covers calls whose signature is invalid because the broker password has been rotated since.
+        """
         record = await self._store.get_request(self._service, call_id)
         return record is not None and record.callee == callee

@@ -1,12 +1,12 @@
-"""How a delivery is settled. First everything that follows from it (a result, a retry, a dead letter) is published and
-confirmed, then it is acknowledged. If anything fails in between, the message is still in its queue.
+"""Settles deliveries: publishes the result, retry or dead letter, waits for the confirm, then acknowledges.
 
-A publication that the broker does not take is kept and tried again. When the connection is lost, the broker delivers
-the message again; if it comes back to this sidecar, the publications go on for the new delivery and the app is not
-asked twice. If this service lacks the right to publish a result, a dead letter keeps the result and the message is
-settled.
+If any step fails, the message is still in its queue. A publication that the broker does not confirm is retried. After a
+connection loss the broker redelivers the message. If it returns to this sidecar, the pending publications are attached
+to the new delivery, and the app is not called twice. If this service lacks permission to publish a result, the result
+is dead-lettered and the message is settled.
 
-Results to one service that are ready in the same turn of the event loop leave as one message (a pack)."""
+Results for one service that are ready in the same event-loop iteration are published as one batch.
+"""
 
 import asyncio
 import logging
@@ -39,36 +39,35 @@ from meshq_sidecar.inbound.version_skew import build_deferral
 logger = logging.getLogger(__name__)
 
 MIN_RETRY_DELAY_SECONDS, MAX_RETRY_DELAY_SECONDS = 1.0, 15.0
-"""Seconds before a refused publication is tried again, doubled up to the second number."""
+"""Bounds of the exponential backoff for retrying a failed publication."""
 WINDOW_FULL_RETRY_SECONDS = 0.05
-"""The same pause if only the window of unconfirmed messages was full."""
+"""Retry delay if a publication failed only because too many messages were unconfirmed."""
 MAX_EXTERNAL_DEAD_LETTER_ATTEMPTS = 5
-"""Attempts to publish a dead letter to an exchange of others, whose queue may be electing a leader."""
+"""Attempts to publish a dead letter to an external exchange, whose queue may be electing a leader."""
 REPLY_EXCHANGES = (topology.REPLIES_EXCHANGE, "")
-"""Exchanges for answers: to services, and to clients without meshq."""
+"""Exchanges that carry replies: the mesh's own, and the default exchange for external AMQP clients."""
 DIRECT_REPLY_TO_PREFIX = "amq.rabbitmq.reply-to."
-"""The prefix of RabbitMQ's direct reply-to. The broker reports such an answer as unroutable even if the client got
-it."""
+"""Prefix of RabbitMQ's direct reply-to addresses. The broker reports such replies as unroutable even if delivered."""
 
 
 @dataclass(eq=False)
 class PendingSettlement:
-    """One message on its way out of its queue; `unconfirmed` publications are not confirmed yet."""
+    """A message that will be acknowledged once its `unconfirmed` publications have been confirmed."""
 
     attempt_key: AttemptKey
     delivery: Delivery
     topic: str = ""
-    """The topic of the service, which would get the dead letter."""
+    """This service's topic, which determines the dead-letter queue."""
     on_settled: Callable[[], None] | None = None
-    """Called once the message is acknowledged, or the broker has it again."""
+    """Called once the message is acknowledged, or would have been if its connection had not been lost."""
     unconfirmed: int = 0
     dead_lettered: bool = False
     on_undelivered: Callable[[], None] | None = None
-    """Called instead of `on_settled` if no client gets the answer. The message stays unsettled then."""
+    """Called instead of `on_settled` if the reply reaches no client. The message then stays unsettled."""
     build_too_large_reply: Callable[[], Publication] | None = None
-    """Makes the substitute for a plain answer that is too large."""
+    """Builds the error reply that replaces a native AMQP reply that is too large for the broker."""
     native_dead_letter: Publication | None = None
-    """The dead letter for an exchange or a queue of others. The mesh keeps its own only if this one is not taken."""
+    """Dead letter for an external exchange or queue. The mesh's dead-letter queue is used only if this one fails."""
 
     @property
     def message_id(self) -> str:
@@ -84,12 +83,21 @@ def _get_message_id(delivery: Delivery) -> str:
 
 
 def attempt_key_from_id(message_id: str) -> AttemptKey:
-    """The identity of a message without attempts and replays: a result, or an unreadable message."""
+    """Return the attempt key for a message that has no attempts or replays: a result or an undecodable message."""
     return message_id, 0, 0, 0
 
 
 class Settler:
-    """`denial(exchange, key)` says why this service may not publish there, as far as is known."""
+    """Publishes a message's result, retry or dead letter, and acknowledges the message after the confirm.
+
+    Args:
+        broker: The broker to publish to.
+        clock: Provides the timestamps of dead letters.
+        metrics: Sink for settlement metrics.
+        identity: This instance, as recorded in dead letters.
+        find_denial: Takes an exchange and a routing key. Returns a problem if this service is known to lack permission
+            to publish there, otherwise None.
+    """
 
     def __init__(
         self,
@@ -104,36 +112,38 @@ class Settler:
         self._metrics = metrics
         self._identity = identity
         self.on_idle: Callable[[], None] = lambda: None
-        """Called whenever the last move has ended."""
+        """Called whenever the last pending settlement completes."""
         self.find_denial = find_denial
         self.has_dead_letter_queue = True
-        """Whether the service has a queue for dead letters. Without one it takes only waited calls, and just logs the
-        dead ones."""
+        """Whether the service has a dead-letter queue.
+
+        A service without one handles only request-reply calls, and its dead letters are only logged.
+        """
         self._timers = TimerGroup()
         self._pending: set[PendingSettlement] = set()
         self._by_key: dict[tuple[str, AttemptKey], PendingSettlement] = {}
         self._settled_without_ack = RecentMessages(clock)
-        """Settled messages that could not be acknowledged."""
+        """Messages that were settled but could not be acknowledged, because their connection was lost."""
         self._pending_results: dict[str, list[tuple[bytes, PendingSettlement]]] = {}
-        """reply_to -> the results of this turn of the event loop."""
+        """Reply address to the results from this event-loop iteration."""
 
     @property
     def is_idle(self) -> bool:
         return not self._pending
 
     def close(self) -> None:
-        """Nothing is tried again after this. Messages that are not settled stay in their queues."""
+        """Cancel all retries. Unsettled messages stay in their queues."""
         self._timers.close()
 
     def publish_result(self, settlement: PendingSettlement, reply_to: str, record: bytes) -> None:
-        """The message is handled: send its result, a record, to `reply_to`."""
+        """Publish the encoded result `record` to `reply_to`, and then acknowledge the message."""
         self._track(settlement, 1)
         if not self._pending_results:
             asyncio.get_running_loop().call_soon(self._flush_results)
         self._pending_results.setdefault(reply_to, []).append((record, settlement))
 
     def publish_retry(self, settlement: PendingSettlement, request: Request, delay: int, queue: str) -> None:
-        """Send the message to `queue` as `request`, after `delay` seconds in the broker."""
+        """Publish `request` to `queue` with a broker-side delay of `delay` seconds, then acknowledge the message."""
         key, reply_to, priority = (
             topology.delay_routing_key(delay, queue),
             settlement.delivery.reply_to,
@@ -159,9 +169,17 @@ class Settler:
         results: Sequence[Publication],
         request: Request | None = None,
     ) -> None:
-        """Send the message to the dead letters of its topic, and results that say so to its sender. The dead letter
-        holds `request` instead of the delivered body in two cases: a replay could not restore a message of another
-        publisher, and `Meshq-Retry-State` must reach the next attempt."""
+        """Publish the message to its topic's dead-letter queue, notify its sender, and acknowledge it.
+
+        Args:
+            settlement: The message to settle.
+            decision: The reason for dead-lettering.
+            attempts: Number of attempts made.
+            sender: The message's original sender.
+            results: Publications that report the failure to the sender.
+            request: The decoded request. It replaces the delivered body for a native AMQP message, which a replay could
+                not restore otherwise, and when its `Meshq-Retry-State` must reach the next attempt.
+        """
         delivery = settlement.delivery
         body = (
             encode_request(request)
@@ -182,12 +200,14 @@ class Settler:
                 self._publish([settlement], result, 0)
 
     def dead_letter_undecodable(self, delivery: Delivery, source: QueueSource, error: Exception) -> None:
-        """Bury a message that could not be read, whatever the error. Unsettled it would keep its place in the prefetch,
-        and enough of them would stop the service."""
+        """Dead-letter a message that could not be decoded, whatever the error.
+
+        An unsettled message would occupy a prefetch slot, and enough of them would stall the service.
+        """
         detail = str(error)
         if not isinstance(error, DecodeError):
-            logger.error("taking a message of %s failed", delivery.queue, exc_info=error)
-            detail = f"it could not be taken: {type(error).__name__}: {detail[:200]}"
+            logger.error("failed to process a message from queue %s", delivery.queue, exc_info=error)
+            detail = f"processing failed: {type(error).__name__}: {detail[:200]}"
         message_id, request = _get_message_id(delivery), None
         if delivery.content_type != CONTENT_TYPE:  # a replay would take the bare body for a mesh record
             request = as_request(delivery, source.external_queue, detail)
@@ -198,14 +218,14 @@ class Settler:
         )
 
     def defer_unsupported_version(self, delivery: Delivery, topic: str, reason: str, since_ms: int) -> None:
-        """The message is of a later wire version. It comes back to its queue for an instance that can read it."""
+        """Return a message with a newer wire version to its queue after a delay, for an upgraded instance."""
         self._metrics.count("unsupported_wire_version")
         message_id = _get_message_id(delivery)
         publication = build_deferral(delivery, message_id, reason, since_ms, self._clock.mesh_ms(), self._identity)
         self.publish_all(PendingSettlement(attempt_key_from_id(message_id), delivery, topic), publication)
 
     def ack(self, settlement: PendingSettlement) -> None:
-        """Acknowledge the message: nothing more follows from it."""
+        """Acknowledge a message that has nothing left to publish."""
         if settlement.delivery.can_settle:
             settlement.delivery.ack()
         else:
@@ -213,7 +233,7 @@ class Settler:
         self._untrack(settlement, settlement.on_settled)
 
     def reattach_redelivery(self, attempt_key: AttemptKey, delivery: Delivery) -> bool:
-        """Whether this message, delivered again, is on its way out already. If so, it goes on with this delivery."""
+        """Attach a redelivery to the message's pending or completed settlement, and return whether there was one."""
         key, content_hash = (delivery.queue, attempt_key), hash_content(delivery)
         if self._settled_without_ack.get(key) == content_hash:
             self._settled_without_ack.discard(key)
@@ -221,7 +241,7 @@ class Settler:
             return True
         settlement = self._by_key.get(key)
         if settlement is None or settlement.delivery.can_settle or hash_content(settlement.delivery) != content_hash:
-            return False  # if the first is live, the sender sent a second message with this id
+            return False  # if the first delivery is still live, this is a second message with the same id
         settlement.delivery = delivery
         return True
 
@@ -239,8 +259,13 @@ class Settler:
         attempts: int,
         sender: SenderIdentity,
     ) -> Publication:
-        """`queue` is the message's queue, or the routing key to which it could not be sent."""
-        logger.error("a message of %s is dead (%s): %s", settlement.delivery.queue, decision.reason, decision.detail)
+        """Log, count and build a dead letter. `queue` is the source queue, or the routing key that was denied."""
+        logger.error(
+            "dead-lettering a message from queue %s (%s): %s",
+            settlement.delivery.queue,
+            decision.reason,
+            decision.detail,
+        )
         self._metrics.count(f"dead_lettered:{decision.reason}")
         settlement.dead_lettered = True
         dead_letter = DeadLetter(
@@ -276,7 +301,7 @@ class Settler:
         def fall_back(reason: str) -> None:
             destination = describe_destination(native_dead_letter.exchange, native_dead_letter.routing_key)
             logger.error(
-                "%s did not confirm a dead letter (%s), so the mesh keeps it: see `meshq dead list`",
+                "%s did not confirm a dead letter (%s); using the mesh's dead-letter queue: see `meshq dead list`",
                 destination,
                 reason,
             )
@@ -332,8 +357,11 @@ class Settler:
     def _dead_letter_results(
         self, settlements: list[PendingSettlement], publication: Publication, problem: Problem
     ) -> None:
-        """Bury results that may not be sent. If the message itself is dead, its own dead letter is enough."""
-        logger.error("results for %s are not sent: %s", publication.routing_key, problem.detail)
+        """Dead-letter results that this service lacks permission to publish.
+
+        No second dead letter is created for a message that was itself dead-lettered.
+        """
+        logger.error("cannot publish results to %s: %s", publication.routing_key, problem.detail)
         if publication.native_properties is not None:
             for settlement in settlements:
                 self._on_undelivered(settlement)
@@ -345,7 +373,7 @@ class Settler:
             else:
                 decision = SendToDeadLetters(
                     dead_letters.UNSENDABLE,
-                    f"its message was handled, and its result may not be sent: {problem.detail}",
+                    f"the message was processed, but publishing its result is not permitted: {problem.detail}",
                 )
                 body, anonymous = encode(records[settlement.message_id]), SenderIdentity("", False)
                 self._publish(
@@ -361,7 +389,7 @@ class Settler:
     ) -> None:
         if outcome is PublishOutcome.UNROUTABLE and publication.exchange in REPLY_EXCHANGES:
             if not publication.routing_key.startswith(DIRECT_REPLY_TO_PREFIX):
-                # The sender has no queue for results any more, so nobody is left to tell.
+                # The sender's results queue no longer exists, so there is no recipient.
                 self._metrics.count("result_unroutable")
                 for settlement in settlements:
                     self._on_undelivered(settlement)
@@ -392,7 +420,7 @@ class Settler:
             caller = record.verified_caller if isinstance(record, Request) else ""
             decision = SendToDeadLetters(
                 dead_letters.UNSENDABLE,
-                "it was to be tried again, but with the data for that it is too large for the broker",
+                "the message cannot be retried: with its retry metadata it is too large for the broker",
             )
             publication = self._build_dead_letter(
                 settlement,
@@ -416,12 +444,15 @@ class Settler:
     def _retry(
         self, settlements: list[PendingSettlement], publication: Publication, retry_count: int, outcome: PublishOutcome
     ) -> None:
-        """Try again later, even if the delivery's connection is gone: the message is handled, but any instance may get
-        it again."""
+        """Schedule another attempt to publish, even if the delivery's connection is lost.
+
+        The message has been processed, and its redelivery may go to another instance.
+        """
         if retry_count == 0 and outcome in (PublishOutcome.UNROUTABLE, PublishOutcome.REJECTED):
             logger.error(
-                "the %s of a message of %s was not taken (%s): exchange %s, key %s; trying again",
-                publication.kind, settlements[0].delivery.queue, outcome.value, publication.exchange, publication.routing_key,
+                "failed to publish %s for a message from queue %s: %s (exchange=%s, routing_key=%s); retrying",
+                publication.kind, settlements[0].delivery.queue, outcome.value,
+                publication.exchange, publication.routing_key,
             )  # fmt: skip
         delay = (
             WINDOW_FULL_RETRY_SECONDS
@@ -431,7 +462,7 @@ class Settler:
         self._timers.call_later(delay, self._publish, settlements, publication, min(retry_count + 1, 8))
 
     def _on_undelivered(self, settlement: PendingSettlement) -> None:
-        """Nobody gets the answer."""
+        """Handle a reply or result that reached no recipient."""
         if settlement.on_undelivered is None:
             self._on_confirmed(settlement)
         else:
@@ -448,10 +479,21 @@ class Settler:
 
 
 def republish_call(broker: Broker, topic: str, delivery: Delivery, request: Request) -> bool:
-    """Put a waited call back into its queue, as a copy. A requeue would set the broker's flag for a redelivery, and a
-    call that must not be repeated is refused with that flag; the copy also carries the counts of attempts. `copy` is
-    the call with the time that it has left. If nothing can be published now, a call that is safe to repeat is requeued;
-    for any other this returns False. A call whose time is over ends here."""
+    """Return a request-reply call to its queue by publishing a copy and acknowledging the original.
+
+    A requeue would set the `redelivered` flag, which causes non-idempotent calls to be rejected. The copy also carries
+    the attempt counts. If publishing is not possible, an idempotent call is requeued instead. An expired call is
+    acknowledged and dropped.
+
+    Args:
+        broker: The broker to publish to.
+        topic: The destination topic.
+        delivery: The original delivery.
+        request: The copy to publish, with `remaining_ms` updated.
+
+    Returns:
+        False if the call could be neither published nor requeued. The delivery is then still unsettled.
+    """
     if is_expired(request.remaining_ms):
         delivery.ack()
         return True

@@ -1,9 +1,9 @@
-"""Moves messages that name no version to the current major version, from the queues of a major version that has ended
-or lost its instances.
+"""Moves unversioned messages from the queues of a stopped major version to the current major version.
 
-Callers learn of the end within half a minute and send to the old queues until then, and retries come back from the
-delay queues much later. So one instance of the current major version checks the old queues after each change, and
-periodically."""
+A major version is stopped if it receives no default traffic and has no available instances. Callers may keep sending to
+its queues for up to 30 seconds, and retries return from the delay queues much later. One instance of the current major
+version therefore sweeps the old queues after each change, and periodically.
+"""
 
 import asyncio
 import logging
@@ -32,28 +32,33 @@ from meshq_sidecar.inbound.settlement import republish_call
 logger = logging.getLogger(__name__)
 
 SWEEP_DELAY_AFTER_CHANGE_SECONDS, SWEEP_INTERVAL_SECONDS = 2.0, 60.0
-"""Seconds until the next look: after a change, and otherwise."""
+"""Delay before the next sweep: the first applies after the set of stopped versions changed, the second otherwise."""
 MAX_MESSAGES_PER_SWEEP = 1000
-"""The most messages in one look."""
 REPUBLISH_AFTER_DELIVERIES = topology.DELIVERY_LIMIT // 2
-"""Each look counts as a delivery. After this many, a message that stays is replaced by a copy, so that it never reaches
-the broker's limit."""
+"""Delivery count from which a remaining message is replaced by a copy.
+
+Each sweep counts as a delivery, so the message would otherwise reach the broker's delivery limit.
+"""
 
 
 class StoppedVersionShovel:
-    """`on_snapshot` must be called with every new picture. `run` moves messages until it is cancelled."""
+    """Sweeps the queues of stopped major versions.
+
+    Pass every new registry snapshot to `on_snapshot`. `run` moves messages until it is cancelled.
+    """
 
     def __init__(self, broker: Broker, clock: Clock, identity: InstanceIdentity) -> None:
         self._broker = broker
         self._clock = clock
         self._identity = identity
         self._stopped_topics: tuple[str, ...] = ()
-        """The topics whose queues this instance looks after."""
+        """The stopped topics whose queues this instance sweeps."""
         self._current_topic = ""
-        """The topic that gets their messages."""
+        """The topic to which messages are moved."""
         self._changed = asyncio.Event()
         self._pinned_counts: dict[str, int] = {}
-        """Queue -> the number of messages that name their version and stay. They alone cause no further look."""
+        """Queue name to the number of messages pinned to the stopped version. A queue is swept only if it holds more.
+        """
 
     def on_snapshot(self, snapshot: Snapshot) -> None:
         stopped_topics = tuple(self._find_stopped_topics(snapshot))
@@ -92,7 +97,9 @@ class StoppedVersionShovel:
                     await self._sweep(stopped_topic)
             except BrokerUnavailableError as error:
                 logger.info(
-                    "messages that %s left behind cannot be moved now: %s", ", ".join(self._stopped_topics), error
+                    "cannot move messages from stopped versions %s: %s; will retry",
+                    ", ".join(self._stopped_topics),
+                    error,
                 )
             if not self._stopped_topics:
                 timeout = None
@@ -108,21 +115,25 @@ class StoppedVersionShovel:
             self._pinned_counts[queue] = ready
 
     async def _move_all(self, queue: str, stopped_topic: str) -> int:
-        """Returns the number of moved messages. Raises BrokerUnavailableError."""
+        """Move the unversioned messages of one queue, and return their number.
+
+        Raises:
+            BrokerUnavailableError: The queue could not be read.
+        """
         browsed = await self._broker.browse(queue, MAX_MESSAGES_PER_SWEEP)
         try:
             moved = await asyncio.gather(*(self._move(delivery, stopped_topic) for delivery in browsed.deliveries))
         finally:
             await browsed.release()
         if any(moved):
-            logger.info(
-                "%d messages went from %s to %s, because they named no version", sum(moved), queue, self._current_topic
-            )
+            logger.info("moved %d unversioned messages from %s to %s", sum(moved), queue, self._current_topic)
         return sum(moved)
 
     async def _move(self, delivery: Delivery, stopped_topic: str) -> int:
-        """Returns the number of moved requests. A request that named its version stays in its queue, or goes to its
-        end."""
+        """Move the unversioned requests of one delivery, and return their number.
+
+        A request that specifies a version stays in its queue, or is republished to the end of it.
+        """
         source = QueueSource(delivery.queue, stopped_topic)
         try:
             requests = [parse_request(message, source)[0] for message in decode_delivery(delivery, source)]
@@ -155,7 +166,7 @@ class StoppedVersionShovel:
         return republish_call(self._broker, target_topic, delivery, request._replace(remaining_ms=remaining_ms))
 
     async def _republish_durable(self, request: Request, target_topic: str, delivery: Delivery) -> bool:
-        """The message leaves its queue once the broker has confirmed the copy."""
+        """Publish a copy, and acknowledge the original once the broker confirms it. Return whether it did."""
         destination = work_destination(target_topic, request.key)
         outcome: asyncio.Future[PublishOutcome] = asyncio.get_running_loop().create_future()
         publication = Publication(

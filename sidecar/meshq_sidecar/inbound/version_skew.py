@@ -1,9 +1,9 @@
-"""Durable messages of a later wire version. They wait in the broker for an instance that can read them
-(docs/upgrading.md).
+"""Defers durable messages with a newer wire version until an upgraded instance can decode them.
 
-Such a message goes through the delay queues and comes back to its queue, again and again. The broker then names this
-service as its sender. So the message travels in an envelope that names the first sender: the record of a dead letter,
-with a reason of its own."""
+A deferred message cycles through the delay queues and back to its own queue (see docs/upgrading.md). Republishing makes
+this service the message's broker user, so the message is wrapped in an envelope that records the original sender. The
+envelope is a dead-letter record with the reason `ENVELOPE_REASON`.
+"""
 
 from meshq.core.protocol import topology
 from meshq.core.protocol.message import DeadLetter, DecodeError, decode, encode_dead_letter, is_valid_id
@@ -11,21 +11,30 @@ from meshq.interfaces import Delivery, Publication
 
 ENVELOPE_REASON = "later-version"
 MIN_DELAY_SECONDS, MAX_DELAY_SECONDS = 2**6, 2**13
-"""Seconds from one look to the next. All services share the delay queues, so the pause grows with the time that the
-message has waited."""
+"""Bounds of the delay between deliveries. It grows with the message's age, because all services share the delay queues.
+"""
 MAX_DEFERRAL_MS = 7 * 24 * 3600 * 1000
-"""Milliseconds after which a message that nobody can read counts as damaged, not as one of a later version."""
+"""Age at which a message that no instance can decode is considered corrupt and is dead-lettered."""
 
 
 def compute_delay(elapsed_ms: int) -> int:
-    """Seconds until the next look. A power of two passes through one delay queue only."""
+    """Return the delay before the next delivery, in seconds: a power of two, which needs only one delay queue."""
     return min(max(MIN_DELAY_SECONDS, (1 << (elapsed_ms // 1000).bit_length()) // 2), MAX_DELAY_SECONDS)
 
 
 def build_deferral(
     delivery: Delivery, message_id: str, detail: str, first_seen_ms: int, now_ms: int, identity: str
 ) -> Publication:
-    """The message that brings the delivery back to its queue. `first_seen_ms` is when it was first found unreadable."""
+    """Build the publication that returns the delivery to its queue after a delay.
+
+    Args:
+        delivery: The undecodable delivery.
+        message_id: Its message id.
+        detail: The decode error.
+        first_seen_ms: Mesh time at which the message first failed to decode.
+        now_ms: The current mesh time.
+        identity: This instance, as recorded in the envelope.
+    """
     key = topology.delay_routing_key(compute_delay(now_ms - first_seen_ms), delivery.queue)
     body = wrap_delivery(delivery, message_id, first_seen_ms, detail, identity)
     return Publication(
@@ -36,8 +45,9 @@ def build_deferral(
 def wrap_delivery(
     delivery: Delivery, message_id: str, first_seen_ms: int, detail: str = "", identity: str = ""
 ) -> bytes:
-    """The record that holds the delivery's body and names its sender. `unwrap_delivery` restores both."""
-    user = delivery.user_id if is_valid_id(delivery.user_id) else ""  # no service has a longer name
+    """Return an envelope with the delivery's body and sender, which `unwrap_delivery` restores."""
+    # truncated below to the maximum length of a service name
+    user = delivery.user_id if is_valid_id(delivery.user_id) else ""
     record = DeadLetter(
         message_id, ENVELOPE_REASON, detail, delivery.queue, first_seen_ms, identity, delivery.body, sender=user[:63]
     )
@@ -45,8 +55,11 @@ def wrap_delivery(
 
 
 def unwrap_delivery(delivery: Delivery) -> int | None:
-    """Give the delivery its first body and sender back. Returns when it was first found unreadable, in mesh time; None
-    if it has no envelope."""
+    """Restore the original body and sender of a deferred delivery, in place.
+
+    Returns:
+        The mesh time at which the message first failed to decode, or None if the delivery has no envelope.
+    """
     try:
         record, *extra_records = decode(delivery.body)
     except DecodeError:

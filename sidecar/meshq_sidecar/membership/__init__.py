@@ -1,1 +1,1 @@
-"""This instance in the registry, and its picture of the others."""
+"""Mesh membership: this instance's registration and health, and its view of the registry."""

@@ -1,5 +1,8 @@
-"""The app's health. The sidecar probes the app, with thresholds, and marks it unwell at once when it refuses a
-connection. An app that answers its probe with 429 is well, but gets less work."""
+"""Health checks of the local app.
+
+The app becomes unhealthy after several failed probes, or immediately when a connection to it is refused. If a probe
+returns 429, the app stays healthy but its capacity is reduced.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -9,34 +12,40 @@ from meshq.tasks import wait_for_event
 
 
 class HealthCheckResult(NamedTuple):
+    """The result of one health probe."""
+
     error: str = ""
-    """Why the app is not well; "" when it is."""
+    """Why the app is unhealthy; "" if it is healthy."""
     overloaded: bool = False
 
 
 Probe = Callable[[], Awaitable[HealthCheckResult]]
 
 UNHEALTHY_PROBE_INTERVAL_SECONDS = 0.25
-"""Seconds between probes while the app is not well, so that its recovery is seen soon."""
+"""Probe interval while the app is unhealthy or failing probes. It is short, to detect a recovery quickly."""
 THROTTLED_PROBE_INTERVAL_SECONDS = 1.0
-"""Seconds between probes while the app gets less work than it could: each good probe gives it a little more."""
+"""Probe interval while the app's capacity is reduced. Each successful probe restores part of it."""
 HEALTHY_PROBE_INTERVAL_SECONDS = 5.0
-"""Seconds between probes otherwise."""
 FAILURE_THRESHOLD = 3
-"""Failed probes in a row that make a well app unwell. One good probe makes it well again."""
+"""Consecutive failed probes that mark the app unhealthy. One successful probe marks it healthy again."""
 
 
 class AppHealthMonitor:
-    """`on_change(well, reason)` is called when the state changes, first after the first good probe. `ease(less)` is
-    called with every probe of a well app and says whether to give the app less work; it returns whether the app still
-    gets less than it could."""
+    """Probes the app periodically and tracks whether it is healthy.
+
+    Args:
+        probe: Runs one health check.
+        on_change: Called with the new health and the failure reason on each change. The app starts as unhealthy.
+        adjust_capacity: Called after each successful probe with whether the app is overloaded. Returns whether its
+            capacity is still reduced.
+    """
 
     def __init__(
         self, probe: Probe, on_change: Callable[[bool, str], None], adjust_capacity: Callable[[bool], bool]
     ) -> None:
         self.is_healthy = False
         self.was_ever_healthy = False
-        self.reason = "the app was not probed yet"
+        self.reason = "the app has not been probed yet"
         self._probe = probe
         self._on_change = on_change
         self._adjust_capacity = adjust_capacity
@@ -54,7 +63,7 @@ class AppHealthMonitor:
         self._probe_requested.set()
 
     def on_connection_refused(self) -> None:
-        """The app refused a connection. That is proof enough without more probes."""
+        """Mark the app unhealthy immediately because a connection to it was refused."""
         self._failures = FAILURE_THRESHOLD
         self._set_health(False, "the app refuses connections")
         self._probe_requested.set()

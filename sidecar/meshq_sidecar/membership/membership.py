@@ -1,10 +1,11 @@
-"""The membership of this instance: its state, its registration, and its picture of the others.
+"""This instance's membership in the mesh: its state, its registration and its registry snapshot.
 
-core/registry/instances.py decides from the registration, the picture and the pauses whether the instance takes messages, and the
-mesh is told its state.
+`evaluate_readiness` derives from the registration, the snapshot and the pauses whether the instance consumes messages.
+The resulting state is reported to the registry.
 
-The picture also tells this instance an operator's commands, whether the services of MESHQ_WAIT_FOR are ready, and
-whether every instance of its own service is unhealthy."""
+The snapshot also provides operator commands, the readiness of the services in MESHQ_WAIT_FOR, and whether all instances
+of this service are unhealthy (panic mode).
+"""
 
 import logging
 from collections.abc import Callable
@@ -34,13 +35,23 @@ from meshq_sidecar.membership.watcher import RegistryWatcher, SnapshotStorage
 
 logger = logging.getLogger(__name__)
 FIRST_SNAPSHOT_TIMEOUT_SECONDS = 3.0
-"""The most seconds to wait for the first picture. A silent registry times out after 2 s; then the disk's copy is
-used."""
+"""Maximum wait for the first snapshot. An unresponsive registry times out after 2 s, and the disk cache is used."""
 
 
 class Membership:
-    """`start` and `stop_consuming` begin and end consuming; `drain` begins the drain; `load` and `report` go to the registry with
-    every renewal."""
+    """Connects this instance's state machine, pauses, registration and registry watcher.
+
+    Args:
+        settings: The sidecar's configuration.
+        registry: The service registry.
+        clock: Source of monotonic time and mesh time.
+        snapshot_cache: On-disk cache of the snapshot, if any.
+        start_consuming: Called when the instance should start consuming messages.
+        stop_consuming: Called when it should stop.
+        drain: Called when an operator requests a drain.
+        load: Returns the current load, which is sent with each heartbeat.
+        report: Returns the load report, which is sent with each heartbeat.
+    """
 
     def __init__(
         self,
@@ -86,8 +97,10 @@ class Membership:
             lambda: self.state_machine.update(fenced=True),
         )
         self.missing_dependencies = settings.wait_for
-        """The services of MESHQ_WAIT_FOR that are not ready. Stays () once all were ready: a service that goes away
-        later does not stop this instance."""
+        """The services in MESHQ_WAIT_FOR that are not ready.
+
+        It stays empty once all have been ready, so a later outage of a dependency does not stop this instance.
+        """
         self.in_panic_mode = False
         self.commands = OperatorCommands()
         self.watcher = RegistryWatcher(registry, clock, snapshot_cache, settings.service)
@@ -99,16 +112,16 @@ class Membership:
         endpoints = {} if port is None else {"http": format_host_port(address, port)}
         endpoints[ADMIN_ENDPOINT] = format_host_port(address, self._settings.admin_port)
         self.registration.set_address(format_host_port(address, self._settings.port), endpoints)
-        tasks.start(self.registration.run(), "keep the registration")
-        tasks.start(self.watcher.watch(), "follow the registry")
-        tasks.start(self.watcher.run_save_loop(), "keep the picture of the mesh")
+        tasks.start(self.registration.run(), "send heartbeats")
+        tasks.start(self.watcher.watch(), "watch the registry")
+        tasks.start(self.watcher.run_save_loop(), "save the registry snapshot")
 
     async def wait_for_first_snapshot(self) -> None:
-        """Wait a moment for the first picture, which says who may call."""
+        """Wait briefly for the first snapshot, which contains the policy on allowed callers."""
         await wait_for_event(self.watcher.first_attempt_done, FIRST_SNAPSHOT_TIMEOUT_SECONDS)
 
     async def close(self) -> None:
-        """To be called after the tasks were closed."""
+        """Stop the pause timers and save the snapshot. Call this after the background tasks are closed."""
         self.own_pause.stop_timer()
         self.operator_pause.stop_timer()
         await self.watcher.save()
@@ -122,7 +135,7 @@ class Membership:
         service = snapshot.services.get(self._settings.service)
         instances = () if service is None else service.instances
         own_record = next((instance for instance in instances if instance.id == self._settings.instance), None)
-        if own_record is not None:  # earlier commands hold while the registry does not know this instance
+        if own_record is not None:  # the previous commands stay in effect while the instance is unregistered
             self._apply_commands(own_record, snapshot.stale)
         self._set_panic_mode(service is not None and is_in_panic_mode(service))
         if self.missing_dependencies:
@@ -132,10 +145,11 @@ class Membership:
                 self.state_machine.update(waiting=False)
 
     def _apply_commands(self, own_record: Instance, stale: bool) -> None:
-        # A pause is for the id of an instance, a drain for the process that was registered when it was ordered.
+        # A pause applies to the instance id. A drain applies only to the process that was registered when it was
+        # requested.
         drain = own_record.commands.drain and own_record.generation == self.registration.generation
         self.commands = own_record.commands._replace(drain=drain)
-        if not stale:  # stale commands are obeyed, but not sent back to a registry that may have newer ones
+        if not stale:  # apply stale commands, but do not write them back over possibly newer ones
             self.registration.set_commands(self.commands)
         self.operator_pause.apply_command(self.commands.pause)
         if drain:
@@ -151,12 +165,15 @@ class Membership:
     def checks(self) -> dict[str, str]:
         checks = {"registry": self._get_registry_error()}
         if self.missing_dependencies:
-            checks["waitFor"] = f"no ready instance yet of {', '.join(map(str, self.missing_dependencies))}"
+            checks["waitFor"] = f"waiting for a ready instance of {', '.join(map(str, self.missing_dependencies))}"
         return checks
 
     def _get_registry_error(self) -> str:
-        """An absent registry is no fault once this instance has been registered, or while the disk's picture is in
-        use."""
+        """Return the error of the `registry` readiness check, or "".
+
+        A registry outage does not fail the check once this instance has registered, or while it uses the snapshot from
+        disk.
+        """
         if not self.watcher.has_snapshot:
             return self.watcher.error
         if self.registration.fenced or not (self.registration.was_registered or self.watcher.from_disk):
@@ -204,7 +221,11 @@ class Membership:
 
 
 class InstanceStateMachine:
-    """`start` and `stop_consuming` are called alternately, `start` first; `report_state` gets every state to report to the registry."""
+    """Derives the instance's state from its readiness inputs, and calls back on changes.
+
+    `start_consuming` and `stop_consuming` are called alternately, beginning with the former. `report_state` receives
+    each new state to report to the registry.
+    """
 
     def __init__(
         self,
@@ -220,7 +241,7 @@ class InstanceStateMachine:
         self.status = evaluate_readiness(initial_inputs)._replace(consumes=False)
 
     def update(self, **changes: bool) -> None:
-        """Change some of the Circumstances, by their names."""
+        """Update fields of `ReadinessInputs` by name, and re-evaluate the state."""
         self.inputs = self.inputs._replace(**changes)
         previous, self.status = self.status, evaluate_readiness(self.inputs)
         if self.status.reported_state is not previous.reported_state:

@@ -1,5 +1,8 @@
-"""An instance has two pauses: its own, and an operator's, which its app cannot end. Each ends at its time by the
-monotonic clock, with or without the registry."""
+"""Pause state with expiry.
+
+An instance has two independent pauses: its own, and an operator's, which the app cannot end. Each expires by the
+monotonic clock, even if the registry is unavailable.
+"""
 
 import asyncio
 from collections.abc import Callable
@@ -11,9 +14,11 @@ from meshq.interfaces import Clock
 
 
 class ActivePause(NamedTuple):
+    """A pause that is in effect."""
+
     reason: str
     ends_at: float | None
-    """By the monotonic clock; None if it lasts until it is lifted."""
+    """Monotonic time at which the pause expires; None if it lasts until it is ended explicitly."""
 
 
 class PauseState:
@@ -26,7 +31,7 @@ class PauseState:
         self._timer: asyncio.TimerHandle | None = None
 
     def begin(self, reason: str, duration_ms: int | None) -> None:
-        """Begin a pause, in place of an earlier one."""
+        """Start a pause, replacing any current one. If `duration_ms` is None, it does not expire."""
         self._set_pause(
             ActivePause(reason, None if duration_ms is None else self._clock.monotonic() + duration_ms / 1000)
         )
@@ -42,7 +47,7 @@ class PauseState:
             self.begin(command.reason, None if command.until_ms is None else command.until_ms - now_ms)
 
     def as_json(self) -> dict[str, Any] | None:
-        """The reason, and the end in mesh time; None without a pause."""
+        """Return the pause's reason and its expiry in mesh time, or None if there is no pause."""
         if self.active is None:
             return None
         reason, ends_at = self.active

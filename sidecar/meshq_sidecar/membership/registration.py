@@ -1,11 +1,12 @@
-"""The registration of this instance: made, renewed, and updated at once after each change.
+"""Registers this instance, sends heartbeats, and reports each change immediately.
 
-The sidecar is the authority on its instance. If the registry does not know the instance, the sidecar registers it again
-with its state, its own pause, and the operators' commands. Nothing else waits for this, and one request to the registry
-runs at a time.
+The sidecar is the source of truth for its instance. If the registry loses the instance, the sidecar registers it again
+with its state, its own pause and the operator commands. Registration runs in the background, with one registry request
+at a time.
 
-The address of the instance is this machine's own address on the way to the registry, because a pod may have several
-networks. The kernel tells the address when a UDP socket is connected to the registry, which sends nothing."""
+A pod may have several networks, so the advertised address is the source address of the route to the registry. It is
+found by connecting a UDP socket to the registry, which sends no packets.
+"""
 
 import asyncio
 import ipaddress
@@ -40,17 +41,21 @@ from meshq_sidecar.membership.throttle import TokenBucket, describe_registry_err
 logger = logging.getLogger(__name__)
 
 MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.5, 4.0
-"""Seconds until an absent registry is told again: doubled each time, and spread by 50 % either way. The longest is
-below the time between renewals, so that every instance is back within two renewals."""
+"""Bounds of the exponential backoff while the registry is unavailable, before a jitter of 50 % in each direction.
+
+The maximum is below the heartbeat interval, so that every instance re-registers within two heartbeats.
+"""
 REGISTRATIONS_PER_SECOND, REGISTRATION_BURST = 1.0, 2
-"""Limits how often this instance registers if the registry keeps forgetting it."""
+"""Rate limit on registering, in case the registry keeps losing this instance."""
 
 
 class CurrentVersionWriter:
-    """The registry's record of this service's current major version, which its instances update (core/registry/current_version.py).
+    """Keeps the registry's record of this service's current major version up to date.
 
-    Callers do not wait for the record. One instance writes a change at once; the others write it with their next
-    renewal if it is still wrong. `request_sync` is called when this instance should `tell` at once."""
+    Callers do not wait for the record. One instance writes a change immediately, and the others write it with their
+    next heartbeat if it is still out of date. `request_sync` is called when this instance should `flush` immediately.
+    The rules are in `meshq.core.registry.current_version`.
+    """
 
     def __init__(self, registry: Registry, service: str, instance: str, request_sync: Callable[[], None]) -> None:
         self._registry = registry
@@ -59,7 +64,8 @@ class CurrentVersionWriter:
         self._request_sync = request_sync
         self._snapshot = EMPTY_SNAPSHOT
         self._first_called_major: int | None = None
-        """The major version that got the first call without a version; None if there was none, or if it is recorded."""
+        """The major version that received the first unversioned call; None if there was none or it is already recorded.
+        """
         self._is_decided = False
 
     def on_snapshot(self, snapshot: Snapshot) -> None:
@@ -75,13 +81,17 @@ class CurrentVersionWriter:
             self._request_sync()
 
     def on_unversioned_call(self, topic: str) -> None:
-        """A call without a version came to this major version."""
+        """Record that an unversioned call arrived for `topic`."""
         if not self._is_decided and self._first_called_major is None:
             self._first_called_major = parse_topic(topic)[1]
             self._request_sync()
 
     async def flush(self) -> None:
-        """Raises RegistryUnavailableError."""
+        """Write the record to the registry if it is out of date.
+
+        Raises:
+            RegistryUnavailableError: The write failed.
+        """
         record = self._get_pending_record()
         if record is not None:
             await self._registry.put_current_version(self._service, record)
@@ -99,13 +109,20 @@ class CurrentVersionWriter:
 
 @dataclass(eq=False)
 class Registration:
-    """`load` and `report` are called for every renewal; `usage` records the topics that this service sends to;
-    `current.tell` runs after each renewal; `on_fenced` is called when another process has taken this id."""
+    """This instance's record in the registry, kept alive by heartbeats.
+
+    Attributes:
+        load: Returns the current load for each heartbeat.
+        report: Returns the load report for each heartbeat.
+        usage: The topics that this service has sent messages to.
+        current_version: Flushed after each heartbeat.
+        on_fenced: Called when another process has registered with the same instance id.
+    """
 
     registry: Registry
     clock: Clock
     instance: Instance
-    """The desired record in the registry, without the pause, which is sent as its remaining time."""
+    """The desired registry record. It excludes the pause, which is sent separately as a remaining duration."""
     load: Callable[[], InstanceLoad]
     report: Callable[[], LoadReport]
     usage: TopicUsage
@@ -114,13 +131,13 @@ class Registration:
 
     def __post_init__(self) -> None:
         self.error = "no connection to the registry yet"
-        """Why this instance is not registered; "" when it is."""
+        """Why the last registration or heartbeat failed; "" if it succeeded."""
         self.fenced = False
         self.generation: int | None = None
-        """None while it is not registered."""
+        """Generation number of the current registration; None while unregistered."""
         self.was_registered = False
         self.state_changed_at = self.clock.monotonic()
-        """When `instance.state` changed, in seconds of the monotonic clock."""
+        """Monotonic time at which `instance.state` last changed, in seconds."""
         self._pause: ActivePause | None = None
         initial = self.instance
         self._reported: tuple[InstanceState, ActivePause | None, Mapping[str, str]] = (
@@ -136,7 +153,7 @@ class Registration:
         self._registration_bucket = TokenBucket(REGISTRATIONS_PER_SECOND, REGISTRATION_BURST)
 
     def set_address(self, address: str, endpoints: Mapping[str, str]) -> None:
-        """Set the address, before the first registration."""
+        """Set the advertised address and endpoints. Must be called before the first registration."""
         self.instance = replace(self.instance, address=address, endpoints=endpoints)
 
     def set_majors(self, majors: tuple[int, ...]) -> None:
@@ -165,7 +182,7 @@ class Registration:
             self._changed.set()
 
     async def run(self) -> None:
-        """Register, renew and tell changes, until cancelled, fenced or gone."""
+        """Register, send heartbeats and report changes, until cancelled, fenced or deregistered."""
         self._heartbeat_task = asyncio.current_task()
         backoff = MIN_BACKOFF_SECONDS
         while not self._leaving:
@@ -177,14 +194,14 @@ class Registration:
                 backoff = MIN_BACKOFF_SECONDS
             except FencedError:
                 self.error = (
-                    f"another process registered as {self.instance.id} later, so this one takes no more messages: "
+                    f"another process has since registered as {self.instance.id}, so this one has stopped consuming: "
                     "give each process its own MESHQ_INSTANCE, or none"
                 )
                 logger.error("%s", self.error)
                 self.fenced = True
                 self.on_fenced()
                 return
-            except Exception as error:  # noqa: BLE001 - no error may stop the renewals
+            except Exception as error:  # noqa: BLE001 - no error may stop the heartbeats
                 self._set_error(describe_registry_error(error, self.error))
                 await asyncio.sleep(backoff * random.uniform(0.5, 1.5))
                 backoff = min(2 * backoff, MAX_BACKOFF_SECONDS)
@@ -195,8 +212,10 @@ class Registration:
         self._changed.set()
 
     async def deregister(self) -> None:
-        """Wait for a request that is under way, then deregister if the registry answers. The instance does not register
-        again, even if this call is cancelled."""
+        """Wait for any pending registry request, then deregister on a best-effort basis.
+
+        The instance never registers again, even if this call is cancelled.
+        """
         self._leaving = True
         try:
             async with self._request_lock:
@@ -210,8 +229,8 @@ class Registration:
             return
         try:
             await self.registry.deregister(self.instance.service, self.instance.id, self.generation)
-        except Exception as error:  # noqa: BLE001 - the process ends anyway, and its lease runs out
-            logger.info("not deregistered: %s", error)
+        except Exception as error:  # noqa: BLE001 - the process is exiting, and its lease will expire
+            logger.info("failed to deregister: %s", error)
 
     async def _sync(self) -> None:
         generation = self.generation
@@ -223,7 +242,7 @@ class Registration:
         await self._push_changes(generation)
         desired = self.instance
         heartbeat = await self.registry.heartbeat(desired.service, desired.id, generation, self.load(), self.report())
-        if heartbeat is None:  # the registry lost its data or gave this instance up, so register at once
+        if heartbeat is None:  # the registry lost its data or evicted this instance: register again immediately
             self.generation = None
             self._changed.set()
             return
@@ -237,7 +256,7 @@ class Registration:
 
     async def _register(self) -> int:
         desired, pause = self.instance, self._pause
-        # The registry's clock decides when the pause ends, so `_push_changes` tells the time it has left.
+        # The registry's clock determines when the pause expires, so `_push_changes` sends the remaining duration.
         record = replace(desired, load=self.load(), pause=None if pause is None else Pause(pause.reason))
         generation = self.generation = await self.registry.register(record)
         self._registered_majors = desired.majors
@@ -265,18 +284,18 @@ class Registration:
 
     def _set_error(self, error: str) -> None:
         if error and error != self.error:
-            logger.warning("not registered: %s" if self.generation is None else "not renewed: %s", error)
+            logger.warning("registration failed: %s" if self.generation is None else "heartbeat failed: %s", error)
         self.error = error
 
 
 RESOLVE_TIMEOUT_SECONDS = 1.0
 DEFAULT_ROUTE_PROBE_ADDRESSES = ("192.0.2.1", "2001:db8::1")
-"""Addresses for documentation (RFC 5737, RFC 3849). Nobody has them, but the default route leads there."""
+"""Documentation addresses (RFC 5737, RFC 3849). They are never assigned, so they match the default route."""
 _DISCARD_PORT = 9
 
 
 async def detect_own_address(registry_url: str) -> str:
-    """An IP address. It is a loopback address only if the machine has no other."""
+    """Return the IP address to advertise. It is a loopback address only if the machine has no other."""
     loopback = "127.0.0.1"
     registry_addresses, host_addresses = await asyncio.gather(
         _resolve_hosts(parse_url_hosts(registry_url)), _resolve_hosts([socket.gethostname()])
@@ -290,7 +309,7 @@ async def detect_own_address(registry_url: str) -> str:
 
 
 async def _resolve_hosts(hosts: Sequence[str]) -> list[str]:
-    """The addresses that are known within RESOLVE_TIMEOUT_SECONDS."""
+    """Return the IP addresses of the hosts that resolve within `RESOLVE_TIMEOUT_SECONDS`."""
     loop = asyncio.get_running_loop()
     addresses: list[str] = []
     with suppress(TimeoutError):
@@ -304,7 +323,7 @@ async def _resolve_hosts(hosts: Sequence[str]) -> list[str]:
 
 
 def _get_source_address(address: str) -> str:
-    """ "" if no route leads there."""
+    """Return the local IP address used to reach `address`, or "" if there is no route."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as sock:

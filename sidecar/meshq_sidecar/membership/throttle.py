@@ -1,4 +1,4 @@
-"""Logging of registry faults, and a token bucket that limits how often others can cause an action."""
+"""A token bucket and error reporting, shared by the loops that poll the registry."""
 
 import logging
 
@@ -8,18 +8,21 @@ logger = logging.getLogger(__name__)
 
 
 def describe_registry_error(error: Exception, previous_message: str) -> str:
-    """The fault in one line. An error other than RegistryUnavailableError is a mistake in meshq or in the registry's data, so it is
-    logged with its traceback, unless it is the same as `previous_message`."""
+    """Return a one-line description of an error from the registry client.
+
+    Any error other than `RegistryUnavailableError` indicates a bug or corrupt registry data. It is logged with its
+    traceback, unless its description equals `previous_message`.
+    """
     if isinstance(error, RegistryUnavailableError):
         return str(error)
-    message = f"the registry's answer could not be used: {error!r}"
+    message = f"cannot process the registry's response: {error!r}"
     if message != previous_message:
         logger.error("%s", message, exc_info=error)
     return message
 
 
 class TokenBucket:
-    """`burst` tokens at once, then `rate` a second. `now` is in seconds of any clock that does not go back."""
+    """A token bucket rate limiter that holds up to `burst` tokens and gains `rate` tokens per second."""
 
     def __init__(self, rate: float, burst: int) -> None:
         self._rate = rate
@@ -28,7 +31,7 @@ class TokenBucket:
         self._refilled_at: float | None = None
 
     def reserve(self, now: float) -> float:
-        """Take a token. Returns the seconds to wait before it may be used."""
+        """Reserve a token at `now` (monotonic seconds), and return how many seconds to wait before using it."""
         if self._refilled_at is not None:
             self._tokens = min(self._burst, self._tokens + (now - self._refilled_at) * self._rate)
         self._refilled_at = now

@@ -1,5 +1,8 @@
-"""Follows the registry's picture of the mesh. While the registry is away, the last picture is used, marked as stale;
-before the registry's first answer, the picture from the disk."""
+"""Watches the registry and keeps the latest snapshot.
+
+While the registry is unavailable, the last snapshot is used and marked stale. If the registry is unavailable at
+startup, the snapshot cached on disk is used.
+"""
 
 import asyncio
 import logging
@@ -19,42 +22,50 @@ from meshq_sidecar.membership.throttle import TokenBucket, describe_registry_err
 logger = logging.getLogger(__name__)
 
 MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.5, 4.0
-"""Seconds until an absent registry is asked again: doubled each time, and spread by 50 % either way."""
+"""Bounds of the exponential backoff while the registry is unavailable, before a jitter of 50 % in each direction."""
 LONG_POLL_TIMEOUT_SECONDS = 5.0
 RESYNC_INTERVAL_SECONDS = 60.0
-"""Seconds after which the whole picture is taken again, even without news of a change."""
+"""Interval at which the full snapshot is read again, even without a change notification."""
 SNAPSHOTS_PER_SECOND, SNAPSHOT_BURST = 4.0, 2
-"""Limits for a mesh that changes fast. The first two changes after a quiet time are seen at once."""
+"""Rate limit on reading snapshots. The first two changes after a quiet period are read immediately."""
 SAVE_INTERVAL_SECONDS = 5.0
-"""The least number of seconds between two writes of the picture to the disk."""
+"""Minimum interval between writes of the snapshot to disk."""
 
 
 class SnapshotStorage(Protocol):
-    """Keeps the picture for the next start. Both methods do I/O, in a thread, and never raise."""
+    """Persists the snapshot for the next start. Both methods block, are run in a thread, and never raise."""
 
     def load(self) -> CachedSnapshot | None: ...
     def save(self, snapshot: Snapshot, saved_ms: int) -> None: ...
 
 
 class RegistryWatcher:
-    """`watch` and `run_save_loop` run until cancelled; `run_save_loop` does nothing without a disk. `own_service`: the service whose route
-    policy is sent again to a registry that lost it."""
+    """Keeps the registry snapshot up to date and notifies listeners of changes.
+
+    `watch` and `run_save_loop` run until they are cancelled.
+
+    Args:
+        registry: The registry to watch.
+        clock: Source of monotonic time and mesh time.
+        cache: On-disk cache of the snapshot. If None, `run_save_loop` returns immediately.
+        own_service: The service whose route policy is restored if the registry loses it.
+    """
 
     def __init__(self, registry: Registry, clock: Clock, cache: SnapshotStorage | None, own_service: str) -> None:
         self.snapshot: Snapshot = EMPTY_SNAPSHOT
         self.error = "no connection to the registry yet"
-        """Why the picture may be old; "" when it is not."""
+        """Why the snapshot may be out of date; "" if it is current."""
         self.from_disk = False
         self.first_attempt_done = asyncio.Event()
-        """Set once the registry has answered, or has failed to and the disk was read."""
+        """Set once the first snapshot has arrived, or the first attempt has failed and the disk cache was read."""
         self._registry = registry
         self._clock = clock
         self._cache = cache
         self._own_service = own_service
         self._cached: CachedSnapshot | None = None
-        """The picture that was on the disk at the start."""
+        """The snapshot that was read from disk at startup."""
         self._confirmed_at = 0.0
-        """When the registry last confirmed this picture, by the monotonic clock."""
+        """Monotonic time at which the registry last confirmed that the snapshot is current."""
         self._bucket = TokenBucket(SNAPSHOTS_PER_SECOND, SNAPSHOT_BURST)
         self._recovery = SnapshotRecovery()
         self._restorer = RegistryRestorer(registry)
@@ -68,11 +79,11 @@ class RegistryWatcher:
 
     @property
     def age(self) -> float:
-        """Seconds since the registry confirmed this picture."""
+        """Seconds since the registry last confirmed that the snapshot is current."""
         return self._clock.monotonic() - self._confirmed_at
 
     def on_change(self, callback: Callable[[Snapshot], None]) -> None:
-        """Call back with every new picture, also with one that only became stale."""
+        """Register a callback for every new snapshot, including one that has only been marked stale."""
         self._callbacks.append(callback)
 
     async def watch(self) -> None:
@@ -94,7 +105,7 @@ class RegistryWatcher:
                     }
                 )
                 await self._wait_for_change()
-            except Exception as error:  # noqa: BLE001 - no error may stop following the registry
+            except Exception as error:  # noqa: BLE001 - no error may stop the watch loop
                 self._set_error(describe_registry_error(error, self.error))
                 self._fall_back_to_stale()
                 self.first_attempt_done.set()
@@ -108,7 +119,7 @@ class RegistryWatcher:
             await asyncio.sleep(SAVE_INTERVAL_SECONDS)
 
     async def save(self) -> None:
-        """Write the last picture, unless it is on the disk already."""
+        """Write the latest snapshot to disk, unless it is already saved."""
         snapshot, self._unsaved = self._unsaved, None
         self._save_requested.clear()
         if self._cache is not None and snapshot is not None:
@@ -118,7 +129,7 @@ class RegistryWatcher:
         now = self._clock.monotonic()
         if self._recovery.on_snapshot(snapshot, now):
             logger.warning(
-                "the registry lost data; the sidecar keeps the lost instances for %g s, so that they can register again",
+                "the registry lost data; keeping the lost instances for %g s, so that they can register again",
                 REREGISTRATION_WINDOW_SECONDS,
             )
         self._confirmed_at = now
@@ -146,7 +157,7 @@ class RegistryWatcher:
                 self._set_snapshot(replace(self.snapshot, stale=True))
         elif self._cached is not None:
             age_seconds = max(0.0, (self._clock.mesh_ms() - self._cached.saved_ms) / 1000)
-            logger.warning("using the state of the mesh of %.0f s ago, from the disk", age_seconds)
+            logger.warning("using the registry snapshot cached on disk (age: %.0f s)", age_seconds)
             self._confirmed_at = self._clock.monotonic() - age_seconds
             self.from_disk = True
             self._recovery.snapshot = self._cached.snapshot
@@ -159,7 +170,7 @@ class RegistryWatcher:
 
     def _set_error(self, error: str) -> None:
         if error and error != self.error:
-            logger.warning("%s; using the last known state of the mesh", error)
+            logger.warning("%s; using the last registry snapshot", error)
         elif self.error and not error:
-            logger.info("the registry answers; it knows %d services", len(self.snapshot.services))
+            logger.info("the registry is available (%d services)", len(self.snapshot.services))
         self.error = error

@@ -1,1 +1,1 @@
-"""This app calls others."""
+"""The outbound path: sends the local app's calls to other services."""

@@ -1,8 +1,11 @@
-"""Requests to hosts outside the mesh: proxy requests to the hosts in MESHQ_PASSTHROUGH, and requests to the captured
-names of services that left the mesh.
+"""Forwards HTTP requests to hosts outside the mesh.
 
-The name is looked up once per request and the connection goes to the checked address, so a name that changes a moment
-later gains nothing. The sidecar never connects to this machine or to the metadata service of a cloud."""
+This covers proxy requests to the hosts in MESHQ_PASSTHROUGH, and requests to the captured DNS names of services that
+have left the mesh.
+
+To prevent DNS rebinding, a name is resolved once per request and the connection goes to the checked address. The
+sidecar never connects to this machine or to a cloud metadata service.
+"""
 
 import asyncio
 import socket
@@ -24,13 +27,18 @@ from meshq.tasks import BackgroundTasks
 REQUEST_TIMEOUT_SECONDS = 60.0
 MAX_CLIENTS = 64
 CONNECT_PROBE_TIMEOUT_SECONDS = 0.5
-"""Seconds to find out whether a host of the cluster takes connections."""
+"""Time allowed for checking whether a cluster host accepts connections."""
 PROBE_CACHE_TTL_SECONDS = 5.0
-"""Seconds for which the result is remembered."""
+"""How long the result of that check is cached."""
 
 
 class PassthroughProxy:
-    """`connect(ip, port)` makes a client for one address; `lookup` asks the cluster for the address of a host."""
+    """A forward proxy for hosts outside the mesh.
+
+    Args:
+        connect: Creates an HTTP client for an IP address and port.
+        lookup: Resolves a host name through the cluster's DNS. Returns None if it has no address.
+    """
 
     def __init__(
         self, connect: Callable[[str, int], HttpClient], lookup: Callable[[str], Awaitable[str | None]]
@@ -39,7 +47,7 @@ class PassthroughProxy:
         self._lookup = lookup
         self._clients: dict[tuple[str, int], HttpClient] = {}
         self._probe_cache: dict[tuple[str, int], tuple[str | None, float]] = {}
-        """Host and port -> the address that took a connection, and until when that is remembered."""
+        """(host, port) to the reachable IP address, or None, and the expiry time of the entry."""
         self._tasks = BackgroundTasks()
 
     def forward(self, exchange: HttpExchange, host: str, port: int, target: bytes) -> None:
@@ -48,8 +56,10 @@ class PassthroughProxy:
     def try_forward(
         self, exchange: HttpExchange, host: str, port: int, target: bytes, on_connection_refused: Callable[[], None]
     ) -> None:
-        """Forward to a host of the cluster. `on_connection_refused` is called if nobody takes the connection there."""
-        self._tasks.start(self._try_forward(exchange, host, port, target, on_connection_refused), f"offer to {host}")
+        """Forward a request to a cluster host, or call `on_connection_refused` if it accepts no connections."""
+        self._tasks.start(
+            self._try_forward(exchange, host, port, target, on_connection_refused), f"try to reach {host}"
+        )
 
     async def close(self) -> None:
         await self._tasks.close()
@@ -73,8 +83,10 @@ class PassthroughProxy:
             await self._send(exchange, host, (ip, port), target, on_connection_refused)
 
     async def _find_reachable_address(self, host: str, port: int) -> str | None:
-        """The address at which a host of the cluster takes connections, or None. A network policy may drop packets
-        without an answer, so the attempt is short and its result is remembered."""
+        """Return the IP address at which a cluster host accepts connections, or None.
+
+        A network policy may drop packets silently, so the attempt has a short timeout and its result is cached.
+        """
         now = asyncio.get_running_loop().time
         ip, expires_at = self._probe_cache.get((host, port), (None, 0.0))
         if now() < expires_at:
@@ -132,22 +144,22 @@ async def _resolve(host: str, port: int) -> str | Problem:
     try:
         address_infos = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except OSError as error:
-        return Problem(Code.BAD_GATEWAY, f"{host} is unknown: {error.strerror or error}")
+        return Problem(Code.BAD_GATEWAY, f"cannot resolve {host}: {error.strerror or error}")
     ip = str(address_infos[0][4][0])
     try:
         forbidden = is_forbidden(ip) or _is_local_address(ip)
     except OSError as error:  # no IPv6 here, or too many open files
-        return Problem(Code.BAD_GATEWAY, f"{host} is {ip}, which the sidecar cannot reach: {error.strerror}")
+        return Problem(Code.BAD_GATEWAY, f"{host} resolves to {ip}, which the sidecar cannot reach: {error.strerror}")
     if forbidden:
         return Problem(
             Code.MISDIRECTED,
-            f"{host} is {ip}, an address of this machine or its network, to which the sidecar never connects",
+            f"{host} resolves to {ip}, an address of this machine or its network, to which the sidecar never connects",
         )
     return ip
 
 
 def _is_local_address(ip: str) -> bool:
-    """Whether the address is one of this machine (or pod), where the sidecar itself may listen."""
+    """Return whether `ip` belongs to this machine or pod, where the sidecar itself may be listening."""
     with socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET, socket.SOCK_DGRAM) as sock:
         try:
             sock.bind((ip, 0))

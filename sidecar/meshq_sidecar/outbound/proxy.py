@@ -1,5 +1,8 @@
-"""The app's calls to others: five ways in, all with the same behaviour. docs/architecture.md has the whole path of a
-call."""
+"""The outbound proxy, which turns the app's HTTP requests into mesh calls.
+
+It supports five addressing modes with the same behaviour: by path, `Host` header, HTTP proxy, port and DNS name.
+docs/architecture.md describes the full path of a call.
+"""
 
 from collections.abc import Callable, Iterable
 from functools import lru_cache
@@ -29,18 +32,24 @@ from meshq_sidecar.outbound.passthrough import PassthroughProxy
 from meshq_sidecar.outbound.resolver import HostResolver
 
 ApiHandler = Callable[[HttpExchange, SplitHeaders, bytes], None]
-"""Answers the other requests under /v1/, from the fields that `split_headers` read and the target. May raise Refused."""
+"""Handler of the other `/v1/` requests. It takes the exchange, parsed headers and target, and may raise ProblemError.
+"""
 
 _HOST_INDEPENDENT_PREFIXES = (PATH_PREFIX, PUBLISH_PREFIX)
-"""The Host does not decide for these paths, because the app may have passed on the Host of its own caller. Otherwise an
-app that was called by a mesh host name would call itself again and again."""
+"""Paths for which the `Host` header does not select the destination.
+
+The app may have forwarded the `Host` of its own caller. An app that was called by its mesh host name would then call
+itself in a loop.
+"""
 
 
 class AddressingMode(NamedTuple):
+    """The method by which an outbound request identifies its destination."""
+
     route: str
-    """The name of this way in the metrics."""
+    """The mode's label in metrics."""
     transparent: bool
-    """Whether this way is for apps that do not know of the mesh."""
+    """Whether the mode is meant for apps that are unaware of the mesh."""
 
 
 BY_PATH = AddressingMode("/v1/call/{address}/{path}", transparent=False)
@@ -53,9 +62,20 @@ CONNECT_UNSUPPORTED_DETAIL = "CONNECT is not supported: the mesh carries HTTP re
 
 
 class OutboundProxy:
-    """`handle` is for port 3600, `make_intercept_handler` for the ports of MESHQ_INTERCEPT, `handle_host_port` for those of
-    MESHQ_HOST_PORTS. `received(key)` tells whether the app got this idempotency key from another service. `in_flight_requests()`
-    gives the requests that the app works on."""
+    """Resolves the destination of each request from the app, and makes the call.
+
+    `handle` serves MESHQ_PORT, `make_intercept_handler` the ports in MESHQ_INTERCEPT, and `handle_host_port` those in
+    MESHQ_HOST_PORTS. All handlers reject a request by raising `ProblemError`.
+
+    Args:
+        settings: The sidecar's configuration.
+        caller: Sends the calls.
+        api: Handles requests to the sidecar's own API.
+        resolver: Maps captured cluster DNS names to services.
+        passthrough: Forwards requests to hosts outside the mesh.
+        has_received_key: Returns whether the app received this idempotency key from another service.
+        in_flight_requests: Returns the inbound requests that the app is processing.
+    """
 
     def __init__(
         self,
@@ -76,15 +96,15 @@ class OutboundProxy:
         self._token = settings.api_token.encode()
         self._intercept = settings.intercept
         self._checks_origin = settings.origins == "local"
-        """Whether this machine may have a browser, so that requests of foreign web pages are refused."""
+        """Whether to reject cross-origin requests, because a browser may be running on this machine."""
         self._has_received_key = has_received_key
         self._in_flight_requests = in_flight_requests
-        # Apps use the same few hosts and origins again and again.
+        # Cached because apps use the same few hosts and origins repeatedly.
         self._parse_host = lru_cache(maxsize=1024)(classify_host)
         self._is_foreign_origin = lru_cache(maxsize=1024)(is_foreign_origin)
 
     def handle(self, exchange: HttpExchange) -> None:
-        """Raises ProblemError, like the handlers of the other ports."""
+        """Handle a request to MESHQ_PORT: a call, a proxy request or an API request."""
         request = exchange.request
         target = request.target
         if request.method == b"CONNECT":
@@ -92,7 +112,7 @@ class OutboundProxy:
         parsed_headers = split_headers(request.headers)
         self._check_origin(exchange, parsed_headers)
         if self._token and not compare_digest(parsed_headers.control.get(b"meshq-token", b""), self._token):
-            raise problem_error(Code.DENIED, "this sidecar needs a token: send its MESHQ_API_TOKEN as Meshq-Token")
+            raise problem_error(Code.DENIED, "this sidecar requires a token: send its MESHQ_API_TOKEN as Meshq-Token")
         if target.startswith(b"/") or target == b"*":
             self._route_by_host(exchange, parsed_headers, target)
         else:
@@ -112,8 +132,11 @@ class OutboundProxy:
         return handle
 
     def handle_host_port(self, exchange: HttpExchange) -> None:
-        """Only the Host decides: these ports serve names of services, never this sidecar's own API. No token is needed,
-        because the URLs are those of an unmodified app. Requests of foreign web pages are still refused."""
+        """Handle a request to one of MESHQ_HOST_PORTS, routing it by its `Host` header alone.
+
+        These ports serve service names only, never the sidecar's own API. No token is required, because the requests
+        come from an unmodified app. Cross-origin requests are still rejected.
+        """
         request = exchange.request
         if request.method == b"CONNECT":
             raise problem_error(Code.MISDIRECTED, CONNECT_UNSUPPORTED_DETAIL)
@@ -140,7 +163,7 @@ class OutboundProxy:
             )
 
     def _call_scaled_to_zero(self, exchange: HttpExchange, address: Address, target: bytes) -> None:
-        """The service sleeps: its queue takes the call, and wakes it."""
+        """Call a service that is scaled to zero. The call waits in its queue and activates the service."""
         try:
             self._call(exchange, split_headers(exchange.request.headers), address, target, BY_NAME)
         except ProblemError as error:
@@ -160,11 +183,12 @@ class OutboundProxy:
         else:
             raise problem_error(
                 Code.MISDIRECTED,
-                f"{_quote_truncated(host.decode('latin-1'))} is not a host of the mesh: use a name under .{self._domain}, or {PATH_PREFIX.decode()}<address>/",
+                f"{_quote_truncated(host.decode('latin-1'))} is not a host of the mesh: "
+                f"use a name under .{self._domain}, or {PATH_PREFIX.decode()}<address>/",
             )
 
     def _route_proxy_request(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
-        """An absolute-form target: its authority names the destination (the server has set Host to match)."""
+        """Route a request with an absolute-form target by its authority, which the server has copied to `Host`."""
         url = _parse_absolute_url(target)
         name, port = url.hostname or "", url.port or 80
         if {name, f"{name}:{port}"} & self._passthrough_hosts:
@@ -178,7 +202,8 @@ class OutboundProxy:
         else:
             raise problem_error(
                 Code.MISDIRECTED,
-                f"{name[:100]!r} is outside the mesh and MESHQ_PASSTHROUGH does not name it: put the host into NO_PROXY, or into MESHQ_PASSTHROUGH",
+                f"{name[:100]!r} is outside the mesh and not listed in MESHQ_PASSTHROUGH: "
+                "add the host to NO_PROXY or to MESHQ_PASSTHROUGH",
             )
 
     def _handle_local(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
@@ -188,9 +213,8 @@ class OutboundProxy:
         else:
             deadline_ms = parse_deadline_header(parsed_headers.control)
             if deadline_ms is not None and self._is_propagated_deadline(deadline_ms):
-                del parsed_headers.control[
-                    b"meshq-deadline"
-                ]  # copied from the app's own caller, and not meant for the event
+                # The app copied this deadline from an inbound request. It does not apply to the event.
+                del parsed_headers.control[b"meshq-deadline"]
             self._api(exchange, parsed_headers, target)
 
     def _call(
@@ -203,7 +227,7 @@ class OutboundProxy:
         prefix: bytes = b"",
     ) -> None:
         inbound_request = self._find_inbound_request(parsed_headers)
-        # A `Prefer` copied from the app's own caller was meant for the app.
+        # Ignore a `Prefer` header that the app copied from its inbound request: it was meant for the app.
         transparent = mode.transparent or (
             inbound_request is not None
             and parsed_headers.inspected.get(b"prefer") == get_header(inbound_request.headers, b"prefer")
@@ -214,7 +238,7 @@ class OutboundProxy:
         if (key := parsed_headers.inspected.get(b"idempotency-key")) is not None and self._has_received_key(key):
             call = call._replace(key_forwarded=True)
         if call.durable is None:
-            # The received message holds its place in the order while it is at the app.
+            # Drop a copied ordering key: the inbound request blocks that key while the app is processing it.
             if inbound_request is not None and call.key == inbound_request.key:
                 call = call._replace(key="")
         elif call.deadline_ms is not None and self._is_propagated_deadline(call.deadline_ms):
@@ -226,15 +250,18 @@ class OutboundProxy:
         return any(request.deadline_ms == deadline_ms for request in self._in_flight_requests())
 
     def _find_inbound_request(self, parsed_headers: SplitHeaders) -> Request | None:
-        """The request at the app whose id this call carries: the app copied its fields to this call."""
+        """Return the in-flight inbound request whose headers the app copied to this call, matched by message id."""
         message_id = parsed_headers.control.get(b"meshq-message-id")
         if message_id is None:
             return None
         return next((request for request in self._in_flight_requests() if request.id.encode() == message_id), None)
 
     def _check_origin(self, exchange: HttpExchange, parsed_headers: SplitHeaders, *, check_host: bool = False) -> None:
-        """Refuse requests of foreign web pages. With `check_host`, also refuse a page whose own host name leads to this
-        address; the other ports check the Host anyway."""
+        """Reject cross-origin requests from web pages.
+
+        With `check_host`, also reject a page whose own host name resolves to this address (DNS rebinding). The other
+        ports validate `Host` during routing.
+        """
         if not self._checks_origin:
             return
         method, _, headers, _ = exchange.request
@@ -245,8 +272,9 @@ class OutboundProxy:
         if cross_origin and (is_preflight(method, headers) or not has_preflighted_header(headers)):
             raise problem_error(
                 Code.DENIED,
-                f"a page of another website ({_quote_truncated(origin or host)}) may not call the sidecar; an app that passes on headers of its own callers "
-                "should add X-Forwarded-For or traceparent, or set MESHQ_ORIGINS=any if no browser runs here",
+                f"a page of another website ({_quote_truncated(origin or host)}) may not call the sidecar; "
+                "an app that forwards its callers' headers should add X-Forwarded-For or traceparent, "
+                "or set MESHQ_ORIGINS=any if no browser runs here",
             )
 
     def _is_cross_origin(self, origin: str) -> bool:
@@ -256,7 +284,7 @@ class OutboundProxy:
         )
 
     def _resolve_host(self, host: str) -> Address | HostKind:
-        """The destination that a Host field names. Raises ProblemError."""
+        """Return the destination for a `Host` header, or raise ProblemError."""
         destination = self._parse_host(host, self._domain)
         service = self._get_captured_service(host) if destination is HostKind.EXTERNAL else None
         return destination if service is None else Address(service, None)
@@ -267,10 +295,10 @@ class OutboundProxy:
 
 
 def _parse_absolute_url(target: bytes) -> SplitResult:
-    """The parts of an absolute-form target. Raises ProblemError."""
+    """Parse an absolute-form target, or raise ProblemError if it is not a valid http:// URL."""
     try:
         url = urlsplit(target.decode("latin-1"))
-        _ = url.port  # checked only when it is read
+        _ = url.port  # the port is validated only on access
     except ValueError as error:
         raise problem_error(Code.BAD_REQUEST, f"the target is not a URL: {error}") from error
     if url.scheme != "http":

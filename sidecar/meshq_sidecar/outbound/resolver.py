@@ -1,4 +1,4 @@
-"""Which service a name means, for mesh DNS and for the Host of a request alike."""
+"""Maps host names to services, consistently for mesh DNS and for the `Host` header."""
 
 import logging
 from collections.abc import Callable, Sequence
@@ -16,7 +16,13 @@ HTTP_PORT = 80
 
 
 class HostResolver:
-    """`picture` gives the latest picture: the same object until there is another. `own_service` is this sidecar's service."""
+    """Resolves captured cluster DNS names (MESHQ_DNS_CAPTURE) to mesh services.
+
+    Args:
+        zone: The names that the mesh is responsible for.
+        get_snapshot: Returns the latest registry snapshot, as the same object until it changes.
+        own_service: Name of this sidecar's service.
+    """
 
     def __init__(self, zone: Zone, get_snapshot: Callable[[], Snapshot], own_service: str = "") -> None:
         self.zone = zone
@@ -24,8 +30,11 @@ class HostResolver:
         self._get_snapshot = get_snapshot
 
     def get_captured_service(self, host: str) -> str | None:
-        """The service of the mesh that the cluster would mean by `host` (lower case); None for any other host. Raises
-        Refused until the names of the cluster are known."""
+        """Return the mesh service that the lower-case cluster name `host` refers to, or None.
+
+        Raises:
+            ProblemError: `host` could be a service, but no registry snapshot has been received yet.
+        """
         snapshot, cluster = self._get_snapshot(), self.zone.cluster
         if cluster is None:
             return None
@@ -34,13 +43,18 @@ class HostResolver:
             if service is not None and service not in self.zone.excluded_services:
                 raise problem_error(
                     Code.UNAVAILABLE,
-                    f"the registry has not answered yet, so it is unknown whether {host[:100]!r} is a service",
+                    f"cannot resolve {host[:100]!r}: no registry snapshot has been received yet",
                 )
         return self.zone.match_captured_service(host, snapshot)
 
     def get_fallback_host(self, service: str) -> str | None:
-        """The cluster's own name of a captured service that no instance serves. The service may sleep, or have lost its
-        sidecar and still answer in the cluster. None if it is served, or if this service may not call it."""
+        """Return the cluster DNS name of a captured service that has no instances in the mesh.
+
+        Such a service may be scaled to zero, or may still be running in the cluster without a sidecar.
+
+        Returns:
+            The fully qualified name, or None if the service has instances or this service may not call it.
+        """
         snapshot, cluster = self._get_snapshot(), self.zone.cluster
         record = snapshot.services.get(service)
         if (
@@ -53,7 +67,7 @@ class HostResolver:
         return cluster_fqdn(service, cluster)
 
     def as_json(self, port: int, resolvers: Sequence[str]) -> dict[str, Any]:
-        """For `/v1/self`. `port` is mesh DNS's port; `resolvers` answer for names outside the mesh."""
+        """Return the DNS status for `/v1/self`, given mesh DNS's port and the upstream resolvers."""
         cluster = self.zone.cluster
         return {
             "port": port,
@@ -62,34 +76,40 @@ class HostResolver:
         }
 
     def log_config_warnings(self, settings: Settings, resolvers: Sequence[str]) -> None:
-        """Log settings that work, but perhaps not as intended."""
+        """Warn about DNS settings that are valid but may not work as intended."""
         if not resolvers:
             logger.warning(
-                "/etc/resolv.conf names no resolver besides this sidecar, so mesh DNS refuses names outside the mesh: "
-                "name the cluster's own as the second"
+                "/etc/resolv.conf names no resolver besides this sidecar, so mesh DNS cannot resolve names outside "
+                "the mesh: add the cluster's resolver as the second nameserver"
             )
         if self.zone.cluster is None:
             return
         if self.zone.cluster.namespace is None:
             logger.warning(
-                "MESHQ_DNS_CAPTURE: /etc/resolv.conf has no search list of a pod, so the namespace is unknown: "
+                "MESHQ_DNS_CAPTURE: /etc/resolv.conf has no Kubernetes search list, so the namespace is unknown: "
                 "<service> and <service>.<any namespace>.svc.%s are captured",
                 self.zone.cluster.domain,
             )
         if not settings.host_ports:
             logger.warning(
-                "MESHQ_DNS_CAPTURE without MESHQ_HOST_PORTS: captured names lead to the loopback address, where only port %d "
-                "takes them",
+                "MESHQ_DNS_CAPTURE without MESHQ_HOST_PORTS: captured names resolve to the loopback address, "
+                "where the sidecar serves them only on port %d",
                 settings.port,
             )
 
 
 def build_zone(settings: Settings, search: Sequence[str], *, ipv6: bool) -> Zone:
-    """`search` is the search list of the pod's resolv.conf. `ipv6` says whether this sidecar listens on ::1."""
+    """Build the mesh DNS zone.
+
+    Args:
+        settings: The sidecar's configuration.
+        search: The search list from the pod's resolv.conf.
+        ipv6: Whether the sidecar listens on ::1.
+    """
     cluster = detect_cluster_zone(search) if settings.dns_capture else None
     excluded = frozenset[str]()
     if cluster is not None:
-        # The broker and the registry are looked up by the same names, but are not services of the mesh.
+        # The broker, the registry and passthrough hosts have cluster names too, but must not be captured.
         hosts = map(
             _normalize_host,
             (*parse_url_hosts(settings.broker_url), *parse_url_hosts(settings.registry_url), *settings.passthrough),

@@ -1,21 +1,23 @@
-"""Sends messages from the spool to the broker: those accepted while the broker was away, or all with MESHQ_ACK=spool. A
-message leaves the disk when the broker has confirmed it.
+"""Forwards messages from the spool to the broker, and removes them from disk once they are confirmed.
 
-Up to WINDOW messages are under way at once. When one fails, no more are sent until the others are settled. After a
-pause the forwarder starts again with the oldest message alone, and widens the window by one with each confirm. A
-message that makes the broker close the channel takes all others with it, so it can be identified only when it is sent
-alone. Messages with the same `Meshq-Key` are sent one at a time, because the broker may refuse one and take the next.
+The spool holds the messages accepted while the broker was unavailable, or all messages with MESHQ_ACK=spool.
 
-A broker that comes back may not know every queue yet, and a queue that lost its leader refuses for a moment. So
-refusals are counted by destination, and a message is moved to this service's own dead letters only when the count
-reaches PATIENCE. The next message for that destination gets one try, until the destination takes one. If the dead
-letters take nothing either, the messages for that destination rest on the disk for a while and the others go on. A
-message that fails after the rest is buried alone. An event that no queue takes has no subscriber; it is counted and
-dropped.
+Up to `MAX_IN_FLIGHT` messages are in flight. After a failure, no more are sent until the others have completed. After a
+backoff, the forwarder restarts with the oldest message alone and widens the window by one per confirm. A message that
+makes the broker close the channel fails all others in flight, so it can be identified only when it is sent alone.
+Messages with the same `Meshq-Key` are sent one at a time, because the broker may reject one and accept the next.
 
-The broker keeps the delay of a message, so the delay begins when the message is forwarded: after an hour in the spool
-it comes an hour late. A deadline begins when the app sends the message, and is checked where the message is handled;
-for a message to a client without meshq, it is checked here."""
+A restarted broker may not have every queue yet, and a queue that lost its leader rejects messages briefly. Rejections
+are therefore scored per destination, and a message goes to this service's dead-letter queue only when the score reaches
+`MAX_REJECTION_SCORE`. Further messages for that destination get one attempt each, until it accepts one. If
+dead-lettering fails too, the destination is suspended: its messages stay on disk for a while and the others continue. A
+message that fails again after the suspension no longer holds back the others for its destination. An unroutable event
+has no subscriber, so it is counted and dropped.
+
+Delays are implemented by the broker and start when a message is forwarded: after an hour in the spool, a delayed
+message arrives an hour late. A deadline starts when the app sends the message, and is checked by the receiver. For a
+message to an external AMQP client, it is checked here.
+"""
 
 import asyncio
 import logging
@@ -56,33 +58,41 @@ from meshq.messaging.durable_publisher import DEADLINE_PASSED_DETAIL, with_expir
 logger = logging.getLogger(__name__)
 
 MAX_IN_FLIGHT = 500
-"""Messages under way at once: half of the window of the broker's adapter, so that others can publish meanwhile."""
+"""Maximum unconfirmed messages: half of the broker adapter's window, which leaves capacity for other publishers."""
 MAX_IN_FLIGHT_BYTES = 32 * 2**20
 MAX_SENDS_PER_ITERATION = 256
-"""Messages given to the broker in one turn of the loop."""
+"""Maximum messages published in one event-loop iteration."""
 MAX_QUEUE_NAME_LENGTH = 255
-"""Characters of the destination that a dead letter shows."""
+"""Maximum length of the destination recorded in a dead letter."""
 ExchangeAndKey = tuple[str, str]
 OrderingScope = tuple[str, str, str]
-"""Exchange, routing key and ordering key: messages that share them are sent one at a time."""
+"""Exchange, routing key and ordering key. Messages that share all three are sent one at a time."""
 
 
 class _InFlightRecord(NamedTuple):
     record: SpoolRecord
     ordering_scopes: frozenset[OrderingScope]
     sent_alone: bool
-    """Whether no other message was sent before this one was settled."""
+    """Whether this was the only message in flight until it completed."""
 
 
 class _PendingRecord(NamedTuple):
     record: SpoolRecord
     dead_letter_detail: str = ""
-    """Why the message is buried instead of sent."""
+    """If not empty, the message is dead-lettered with this detail instead of being sent."""
 
 
 class SpoolForwarder:
-    """`identity` is <service>/<version>/<instance>; dead letters go to the dead queue of `own_topic`. Use `start`,
-    later `close`. The owner of the spool closes it."""
+    """Stores messages in the spool and forwards them to the broker. Call `start`, and later `close`.
+
+    Args:
+        spool: The on-disk buffer. Its owner closes it.
+        broker: The broker to publish to.
+        clock: Used for deadlines and dead-letter timestamps.
+        metrics: Counts dropped and dead-lettered messages.
+        own_topic: This service's topic, whose dead-letter queue receives unsendable messages.
+        identity: This instance, as `<service>/<version>/<instance>`.
+    """
 
     def __init__(
         self, spool: Spool, broker: Broker, clock: Clock, metrics: Metrics, own_topic: str, identity: str
@@ -95,44 +105,43 @@ class SpoolForwarder:
         self._dead_letter_queue = topology.dead_letter_queue(own_topic)
         self._identity = identity
         self._error = ""
-        """Why the oldest message does not leave."""
+        """Why the oldest message cannot be forwarded."""
         self.counts = SpoolCounts(spool)
         self._pending_appends = 0
-        # Destinations and messages that nobody takes, not even the dead letters:
+        # Destinations and messages that can be neither forwarded nor dead-lettered:
         self._suspended_destinations: set[ExchangeAndKey] = set()
         self._skipped_records: set[int] = set()
-        """Numbers of records that are not sent for now."""
+        """Sequence numbers of the records that are skipped during the suspension."""
         self._failed_records: set[int] = set()
-        """The numbers of the messages that made their destination rest."""
+        """Sequence numbers of the records that caused their destination to be suspended."""
         self._suspension_reason = ""
         self._suspension_timer: asyncio.TimerHandle | None = None
-        # Messages under way:
+        # Messages in flight:
         self._in_flight: dict[int, _InFlightRecord] = {}
-        """By record number."""
+        """Keyed by sequence number."""
         self._in_flight_bytes = 0
         self._busy_scopes: set[OrderingScope] = set()
         self._next_record: _PendingRecord | None = None
-        """A message that was taken from the spool, and is sent before the next one."""
+        """A record that was already read from the spool and must be sent first."""
         self._window = MAX_IN_FLIGHT
         # After a failure:
         self._stalled = False
-        """Whether nothing is sent until the messages under way are settled."""
+        """Whether sending is stopped until all in-flight messages have completed."""
         self._consecutive_failures = 0
-        """Failures in a row."""
         self._consecutive_polls = 0
-        """Looks in a row that found the broker away or full."""
+        """Consecutive attempts that found the broker unavailable or its confirm window full."""
         self._rejection_scores: dict[ExchangeAndKey, int] = {}
-        """The WEIGHT of the refusals of each destination since it last took a message."""
+        """Per destination, the sum of `REJECTION_WEIGHTS` since it last accepted a message."""
         self._timer: asyncio.TimerHandle | None = None
         self._polling_broker = False
-        """Whether the timer is for a look at the broker, not for a pause."""
+        """Whether `_timer` is polling for the broker's availability, as opposed to backing off after a failure."""
         self._pumping = False
         self._closed = False
         self._emptied = asyncio.Event()
         broker.on_state_change(self._on_broker_state)
 
     def accept(self, publication: Publication, done: Callable[[SpoolOutcome], None]) -> None:
-        """Keep the message on the disk and forward it when its turn comes; `done` says whether it is kept."""
+        """Append a message to the spool for forwarding, and call `done` with the outcome of the write."""
         self._pending_appends += 1
         self._spool.append(publication, partial(self._on_spooled, publication, done))
 
@@ -149,26 +158,28 @@ class SpoolForwarder:
 
     @property
     def is_idle(self) -> bool:
-        """Whether the spool holds nothing but resting messages."""
+        """Whether the spool is empty, apart from suspended messages."""
         return not self._pending_appends and self._spool.message_count == len(self._skipped_records)
 
     def should_spool(self, publication: Publication) -> bool:
-        """See meshq.messaging.durable_publisher.StoreAndForward."""
+        """Return whether the message must go through the spool to stay behind earlier ones."""
         return not self.is_idle or get_destination(publication) in self._suspended_destinations
 
     @property
     def error(self) -> str:
-        """Why messages do not leave, and what to do; "" when all is well or the broker is only away."""
+        """Why messages cannot be forwarded and how to fix it; "" if they can, or if the broker is just unavailable."""
         return self._error or (self._suspension_reason if self._failed_records else "")
 
     def start(self) -> None:
         if self._spool.message_count:
-            logger.info("%d messages wait in the spool for the broker", self._spool.message_count)
+            logger.info("%d spooled messages are waiting to be forwarded to the broker", self._spool.message_count)
         self._pump()
 
     async def close(self, timeout: float) -> None:
-        """Try for `timeout` seconds to empty the spool, then stop. The rest stays on the disk. The next process resends
-        the unconfirmed messages."""
+        """Wait up to `timeout` seconds for the spool to empty, then stop forwarding.
+
+        Remaining messages, including unconfirmed ones, stay on disk for the next process.
+        """
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout):
                 while not self.is_idle:
@@ -194,7 +205,7 @@ class SpoolForwarder:
                 self._emptied.set()
 
     def _send_batch(self) -> bool:
-        """Send up to TURN messages. Returns whether more may be ready."""
+        """Send up to `MAX_SENDS_PER_ITERATION` messages, and return whether more may be ready."""
         for _ in range(MAX_SENDS_PER_ITERATION):
             if not self._can_send():
                 return False
@@ -221,7 +232,7 @@ class SpoolForwarder:
         return len(self._in_flight) < self._window and self._in_flight_bytes < MAX_IN_FLIGHT_BYTES
 
     def _send(self, record: SpoolRecord) -> None:
-        """Give the message to the broker, or hold it until it may go."""
+        """Publish the record, or hold it back while a message with the same ordering key is in flight."""
         scopes = _get_ordering_scopes(record.publication)
         if not self._busy_scopes.isdisjoint(scopes):
             self._next_record = _PendingRecord(record)
@@ -233,10 +244,10 @@ class SpoolForwarder:
         self._track_in_flight(_InFlightRecord(record, scopes, self._window == 1))
         try:
             self._broker.publish(publication, partial(self._on_publish_outcome, record.sequence))
-        except (ValueError, OverflowError) as error:  # the record has something that no message can have
+        except (ValueError, OverflowError) as error:  # the record has a value that AMQP cannot encode
             if record.sequence in self._in_flight:
                 self._pop_in_flight(record.sequence)
-                self._dead_letter(record, f"the broker cannot carry it: {error}")
+                self._dead_letter(record, f"the message cannot be encoded for the broker: {error}")
 
     def _track_in_flight(self, entry: _InFlightRecord) -> None:
         self._in_flight[entry.record.sequence] = entry
@@ -273,14 +284,14 @@ class SpoolForwarder:
         self._failed_records.discard(record.sequence)
         self.counts.decrement(record.publication)
         if not self._spool.message_count:
-            self.counts.by_topic.clear()  # damaged records are never reported as gone
+            self.counts.by_topic.clear()  # corrupt records are never decremented
         if not self._stalled:
             self._window = min(self._window + 1, MAX_IN_FLIGHT)
             self._consecutive_failures = self._consecutive_polls = 0
             self._error = ""
 
     def _wait_for_broker(self, pending: _PendingRecord) -> None:
-        """The message was not sent: the broker is away, or the window is full."""
+        """Hold a record that was not sent because the broker is unavailable or its confirm window is full."""
         self._next_record = pending
         if not self._in_flight and self._timer is None:
             self._polling_broker = True
@@ -291,7 +302,7 @@ class SpoolForwarder:
             self._error = ""
 
     def _on_publish_failed(self, entry: _InFlightRecord, outcome: PublishOutcome) -> None:
-        if self._stalled:  # it was under way with one that failed before, and is sent again anyway
+        if self._stalled:  # it was in flight with an earlier failure, and will be resent anyway
             return
         if outcome is PublishOutcome.TOO_LARGE:
             self._dead_letter(entry.record, FAILURE_DETAILS[outcome])
@@ -304,16 +315,17 @@ class SpoolForwarder:
             return
         self._stall()
         if not exhausted:
-            # A message that was not alone may be all right, and only have lost its connection.
+            # A message that was not sent alone may be valid, and may only have lost its channel.
             self._back_off(
-                f"the broker refuses a message for {publication.routing_key}: {FAILURE_DETAILS[outcome]}"
-                if score
-                else ""
+                f"failed to forward a message to {publication.routing_key}: {FAILURE_DETAILS[outcome]}" if score else ""
             )
 
     def _record_rejection(self, exchange_and_key: ExchangeAndKey, outcome: PublishOutcome, sent_alone: bool) -> int:
-        """Returns the sum; at PATIENCE the destination is hopeless. `sent_alone`: no other message was under way, so this
-        one is the cause."""
+        """Add a rejection to the destination's score, and return the new score.
+
+        An unknown outcome counts only if the message was `sent_alone`, because otherwise another message may have
+        caused it.
+        """
         score = self._rejection_scores.pop(exchange_and_key, 0)
         if sent_alone or outcome is not PublishOutcome.UNKNOWN:
             score = min(score + REJECTION_WEIGHTS[outcome], MAX_REJECTION_SCORE)
@@ -351,9 +363,8 @@ class SpoolForwarder:
             self._clock.mesh_ms(),
         )
         content = publication.body
-        if (
-            publication.native_properties is not None
-        ):  # as a request, so that people can read it and replay it to a service
+        if publication.native_properties is not None:
+            # Wrap the message in a request, so that operators can read it and replay it to a service.
             headers = to_http_headers(
                 {
                     **publication.native_properties,
@@ -365,7 +376,8 @@ class SpoolForwarder:
                 Request(message_id, "POST", b"/", headers, content, self._service, accepted_ms=now_ms)
             )
         dead_letter = DeadLetter(
-            message_id, _dead_letter_reason(detail), detail, publication.routing_key[:MAX_QUEUE_NAME_LENGTH], now_ms, self._identity, content, sender=self._service,
+            message_id, _dead_letter_reason(detail), detail, publication.routing_key[:MAX_QUEUE_NAME_LENGTH],
+            now_ms, self._identity, content, sender=self._service,
         )  # fmt: skip
         body, max_message_bytes = encode_dead_letter(dead_letter), self._broker.max_message_bytes
         if max_message_bytes is not None and len(body) > max_message_bytes:
@@ -380,12 +392,12 @@ class SpoolForwarder:
         record = self._pop_in_flight(number).record
         key, queue = record.publication.routing_key, self._dead_letter_queue
         if outcome is PublishOutcome.CONFIRMED:
-            logger.error("message %s for %s is dead: %s", record.publication.message_id, key, detail)
+            logger.error("dead-lettered message %s for %s: %s", record.publication.message_id, key, detail)
             self._metrics.count(f"dead_lettered:{_dead_letter_reason(detail)}")
             self._rejection_scores.pop((topology.DEAD_LETTER_EXCHANGE, queue), None)
             self._remove_record(record)
         elif outcome in (PublishOutcome.UNAVAILABLE, PublishOutcome.FULL, PublishOutcome.TOO_LARGE):
-            # After TOO_LARGE, `_dead_letter` knows the limit.
+            # After TOO_LARGE the broker's size limit is known, so the next `_dead_letter` call shrinks the message.
             self._wait_for_broker(_PendingRecord(record, detail))
         elif (
             self._record_rejection((topology.DEAD_LETTER_EXCHANGE, queue), outcome, sent_alone=True)
@@ -393,22 +405,24 @@ class SpoolForwarder:
         ):
             self._stall()
             self._back_off(
-                f"a message for {key} cannot be sent ({detail}), and {queue} does not take it either: {FAILURE_DETAILS[outcome]}"
+                f"a message for {key} cannot be sent ({detail}), "
+                f"and dead-lettering it to {queue} failed too: {FAILURE_DETAILS[outcome]}"
             )
         else:
             self._suspension_reason = (
-                f"messages stay in the spool: those for {key} cannot be sent ({detail}), and {queue} does not take them either "
-                f"({FAILURE_DETAILS[outcome]}). Correct the cause; the sidecar tries again every {SUSPENSION_SECONDS:.0f} s"
+                f"messages stay in the spool: those for {key} cannot be sent ({detail}), and dead-lettering them to "
+                f"{queue} failed too ({FAILURE_DETAILS[outcome]}). "
+                f"Correct the cause; the sidecar retries every {SUSPENSION_SECONDS:.0f} s"
             )
             self._suspend_destination(record)
         self._resume()
 
     def _suspend_destination(self, record: SpoolRecord) -> None:
-        """Let the message rest, and with it those that follow to the same destination."""
+        """Skip the record for `SUSPENSION_SECONDS`. On its first failure, suspend its whole destination too."""
         self._error = ""
         self._skipped_records.add(record.sequence)
         if record.sequence not in self._failed_records:
-            logger.error("message %s is left: %s", record.publication.message_id, self._suspension_reason)
+            logger.error("skipping spooled message %s: %s", record.publication.message_id, self._suspension_reason)
             self._failed_records.add(record.sequence)
             self._suspended_destinations.add(get_destination(record.publication))
         if self._suspension_timer is None:
@@ -417,7 +431,7 @@ class SpoolForwarder:
             )
 
     def _on_suspension_elapsed(self) -> None:
-        """Begin with the oldest message again after the rest."""
+        """End the suspension and restart from the oldest message."""
         self._suspension_timer = None
         self._suspended_destinations.clear()
         self._skipped_records.clear()
@@ -443,19 +457,19 @@ class SpoolForwarder:
 
 
 def _dead_letter_reason(detail: str) -> str:
-    """The reason of a dead letter with this detail."""
+    """Return the dead-letter reason that corresponds to `detail`."""
     return dead_letters.DEADLINE_EXCEEDED if detail == DEADLINE_PASSED_DETAIL else dead_letters.UNSENDABLE
 
 
 def _may_be_unroutable(publication: Publication) -> bool:
-    """Whether the message is an event for an exchange, which needs no subscriber."""
+    """Return whether the message is an event published to an exchange, which may have no subscribers."""
     if publication.native_properties is None:
         return publication.exchange == topology.EVENTS_EXCHANGE
     return publication.kind == "event" and bool(publication.exchange)
 
 
 def _get_ordering_scopes(publication: Publication) -> frozenset[OrderingScope]:
-    """The lanes in which this message must keep its place; usually none."""
+    """Return the ordering scopes that the message belongs to. Most messages have none."""
     exchange, key = publication.exchange, publication.routing_key
     if publication.native_properties is not None:
         ordering_key = publication.native_properties.get("headers", {}).get(ORDERING_KEY_HEADER)
@@ -472,14 +486,18 @@ def _get_ordering_scopes(publication: Publication) -> frozenset[OrderingScope]:
 
 
 MAX_STARTUP_SCAN_RECORDS = 10_000
-"""The most messages of an earlier process that are counted at the start. They take a tenth of a second; if there are
-more, the counts are too low until they have left."""
+"""Maximum number of records from an earlier process that are counted at startup, which takes about 0.1 s.
+
+If there are more, the counts are too low until those records have been forwarded.
+"""
 
 
 class SpoolCounts:
-    """How many durable calls for each topic lie in the spool, for the scaling of services (core/registry/load_reports.py). Events are
-    not counted, because the spool does not know their subscribers, nor are delayed messages, which are no work yet.
-    Create this before anything is taken out of the spool."""
+    """Counts the spooled durable calls per topic, which the load report provides to the autoscaler.
+
+    Events are not counted, because their subscribers are unknown here. Delayed messages are not counted, because they
+    are not due yet. Create this object before any record is read from the spool.
+    """
 
     def __init__(self, spool: Spool) -> None:
         self.by_topic: dict[str, int] = {}
@@ -503,33 +521,33 @@ class SpoolCounts:
             del self.by_topic[topic]
 
 
-@lru_cache(maxsize=1024)  # apps send to the same few destinations again and again
+@lru_cache(maxsize=1024)  # apps send to the same few destinations repeatedly
 def _get_topic(exchange: str, key: str) -> str | None:
     name = parse_queue_name(f"{NAME_PREFIX}{key}") if exchange == topology.CALLS_EXCHANGE else None
     return None if name is None else name.topic
 
 
 MAX_REJECTION_SCORE = 30
-"""A destination is hopeless when its refusals add up to this WEIGHT: ten of weight 3, in about half a minute."""
+"""Score at which a destination's messages are dead-lettered: ten rejections of weight 3, in about 30 seconds."""
 REJECTION_WEIGHTS = {
     PublishOutcome.REJECTED: 3,
-    PublishOutcome.UNROUTABLE: 6,  # five times, about ten seconds: the called service may be reconnecting too
+    PublishOutcome.UNROUTABLE: 6,  # five attempts, about 10 s: the called service may be reconnecting too
     PublishOutcome.UNKNOWN: 1,  # the connection may be the cause
 }
 FAILURE_DETAILS = {
-    PublishOutcome.REJECTED: "the broker refuses it: a queue has reached a limit or has no leader",
-    PublishOutcome.UNROUTABLE: "no queue takes it: its address never existed",
-    PublishOutcome.UNKNOWN: "the broker closes the channel over it, as where a right is missing, or does not confirm it",
+    PublishOutcome.REJECTED: "the broker rejected it: a queue has reached a limit or has no leader",
+    PublishOutcome.UNROUTABLE: "it is unroutable: no queue exists for its address",
+    PublishOutcome.UNKNOWN: "the broker closed the channel (a permission may be missing) or did not confirm it",
     PublishOutcome.TOO_LARGE: "it is larger than the broker accepts (its max_message_size)",
 }
 MAX_DESTINATIONS = 1_000
 MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 1.0, 5.0
-"""Seconds after one failure, and after many in a row."""
+"""Bounds of the exponential backoff after a failed publication."""
 MIN_POLL_INTERVAL_SECONDS, MAX_POLL_INTERVAL_SECONDS = 0.05, 5.0
-"""Seconds between two checks whether the broker takes messages again."""
+"""Bounds of the interval between checks of whether the broker is available again."""
 
 SUSPENSION_SECONDS = 60.0
-"""Seconds that a destination rests if neither it nor the dead letters take its messages."""
+"""How long a destination is suspended when its messages can be neither forwarded nor dead-lettered."""
 
 
 def get_destination(publication: Publication) -> ExchangeAndKey:

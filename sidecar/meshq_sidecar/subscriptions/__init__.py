@@ -1,1 +1,1 @@
-"""Subscriptions: the events that this app gets."""
+"""Event subscriptions: their queues, replays and cleanup."""

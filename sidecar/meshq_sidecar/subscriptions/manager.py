@@ -1,9 +1,11 @@
-"""The subscriptions of this app: desired state, and their queues and consumers on the broker.
+"""Reconciles this app's subscriptions with the queues and consumers on the broker.
 
-A subscription belongs to the service: all instances of all major versions that declare it share its queues, and
-core/subscriptions/routing.py decides which of those queues this instance consumes. If an instance deletes a subscription that no
-other major version declares, it gets no more events. A subscription that the app made through the API lasts as long as
-this sidecar; its queue stays, so the app gets the missed events when it subscribes again."""
+A subscription belongs to the service. All instances of all major versions that declare it share its queues, and
+`meshq.core.subscriptions.routing` determines which of them this instance consumes. If an instance deletes a
+subscription that no other major version declares, the subscription receives no more events. A subscription created
+through the API lasts as long as this sidecar. Its queue remains, so the app receives the missed events when it
+subscribes again.
+"""
 
 import asyncio
 import logging
@@ -44,15 +46,15 @@ logger = logging.getLogger(__name__)
 
 MAX_SUBSCRIPTIONS = 200
 BROKER_TIMEOUT_SECONDS = 10.0
-"""Seconds for the broker to declare or to remove a subscription. Slower work goes on in the background."""
+"""Time to wait for the broker to declare or remove a subscription. After that, the work continues in the background."""
 POLL_INTERVAL_SECONDS = 5.0
-"""Seconds between checks of the queues that are assigned to a major version without instances."""
+"""Interval between checks of queues that are assigned to a major version without instances."""
 SNAPSHOT_TIMEOUT_SECONDS = 2.0
-"""The most seconds that a change waits for the snapshot to show the latest declarations of other major versions."""
+"""Maximum time that a change waits for the snapshot to include other major versions' latest declarations."""
 
 
 class SubscriptionConflictError(Exception):
-    """The subscription is impossible; the message says why and what to do."""
+    """The subscription conflicts with another one or with the broker's state. The message includes the fix."""
 
 
 @dataclass
@@ -61,7 +63,7 @@ class _ActiveSubscription:
     declaration: SubscriptionDeclaration
     topology: Topology
     queues: list[str]
-    """The mesh's queues in which new events arrive."""
+    """The mesh queues that receive the subscription's new events."""
     created_by_app: bool
     split: EventSplitter | None
     version_queues: list[str] = field(default_factory=list)
@@ -72,9 +74,13 @@ class _ActiveSubscription:
 
 @dataclass(eq=False)
 class SubscriptionManager:
-    """Use `open` with the subscriptions of the settings, then `run` until `close`. `on_snapshot` must get every new snapshot.
+    """Creates, updates and deletes this instance's subscriptions, and consumes their queues.
 
-    `rng` returns random numbers from 0 to 1.
+    Call `open` with the configured subscriptions, then `run` until `close`. Every new registry snapshot must be passed
+    to `on_snapshot`.
+
+    Attributes:
+        rng: Returns a random number between 0 and 1, for splitting events between major versions.
     """
 
     broker: Broker
@@ -91,24 +97,24 @@ class SubscriptionManager:
         self.topic = names.topic_name(self.service, self.major)
         self._active: dict[str, _ActiveSubscription] = {}
         self._blocked: dict[str, tuple[Subscription, str]] = {}
-        """Subscriptions of the settings that conflict with another major version's, and the error of each."""
+        """Configured subscriptions that conflict with another major version's, each with its error message."""
         self._stopped_versions = StoppedVersions()
         self._outdated = asyncio.Event()
         self._snapshot_changed = asyncio.Event()
         self._change_lock = asyncio.Lock()
-        """One change at a time, because each takes several requests to the broker."""
+        """Serializes changes, because each takes several broker requests."""
         self.broker.on_state_change(self._on_broker_state)
 
     def __len__(self) -> int:
         return len(self._active)
 
     async def open(self, subscribe: Iterable[Subscription], log_events: Iterable[EventAddress]) -> None:
-        """Make the subscriptions of the settings. An error shows in the broker's state, or in `error`."""
+        """Create the configured subscriptions and event logs. Failures appear in the broker's state or in `error`."""
         async with self._change_lock:
             await self._start(subscribe, [topology.log_topology(event.topic) for event in log_events])
 
     async def close(self) -> None:
-        """Hand this instance's replays over to other instances. Consuming is stopped elsewhere, by the drain."""
+        """Hand this instance's replays over to other instances. The drain, not this method, stops the consumers."""
         await asyncio.gather(*map(_stop_copier, self._active.values()))
 
     def on_snapshot(self, _: Snapshot) -> None:
@@ -116,7 +122,7 @@ class SubscriptionManager:
         self._snapshot_changed.set()
 
     async def run(self) -> None:
-        """Follow the route policy and the service's major versions, until cancelled."""
+        """Reconcile the queues whenever the route policy or the service's major versions change, until cancelled."""
         is_polling = True
         while True:
             await wait_for_event(self._outdated, POLL_INTERVAL_SECONDS if is_polling else None)
@@ -129,8 +135,8 @@ class SubscriptionManager:
 
     @property
     def error(self) -> str:
-        """Describes the subscriptions whose mode conflicts with another major version's; "" if there are none."""
-        # Versions that start at the same moment do not see each other's declarations. Then the higher one reports it.
+        """Description of the subscriptions whose mode conflicts with another major version's; "" if there are none."""
+        # Versions that start simultaneously miss each other's declarations. The higher one then reports the conflict.
         late_conflicts = (
             self._find_mode_conflict(active.declaration, below_major=self.major) for active in self._active.values()
         )
@@ -141,7 +147,7 @@ class SubscriptionManager:
 
     @property
     def external_queues(self) -> list[str]:
-        """The queues of clients without meshq from which the app gets messages."""
+        """The external queues (not managed by meshq) that this instance is consuming."""
         active_subscriptions = self._active.values()
         return [
             active.subscription.external_queue
@@ -157,16 +163,17 @@ class SubscriptionManager:
         return None if active is None else self._to_json(active)
 
     async def put(self, subscription: Subscription) -> tuple[SubscriptionRecord | None, dict[str, Any]]:
-        """Make the subscription, or replace the one of its name.
+        """Create the subscription, or replace the one with the same name.
 
-        Returns once the broker has everything. If the broker is unavailable, the subscription follows later.
+        Waits until the broker has declared its queues and bindings. If the broker is unavailable, they are declared
+        later.
 
         Returns:
-            The previous subscription of this name, if any, and the JSON of the new one.
+            The previous subscription with this name, if any, and the JSON form of the new one.
 
         Raises:
-            Conflict: The subscription conflicts with an existing one or with the broker's state.
-            Refused: There are too many subscriptions, or a broker permission is missing.
+            SubscriptionConflictError: The subscription conflicts with an existing one or with the broker's state.
+            ProblemError: There are too many subscriptions, or a broker permission is missing.
         """
         async with self._change_lock:
             previous = self._active.get(subscription.name)
@@ -186,15 +193,15 @@ class SubscriptionManager:
             return None if previous is None else self._to_record(previous), self._to_json(active, confirmed=is_declared)
 
     async def delete(self, name: str) -> SubscriptionRecord | None:
-        """End the subscription in this instance, and on the broker unless another major version declares it.
+        """Delete the subscription from this instance, and from the broker unless another major version declares it.
 
         Its queues are removed only if they are empty and no other instance consumes them.
 
         Returns:
-            The removed subscription, or None if there is none.
+            The deleted subscription, or None if there was none.
 
         Raises:
-            Refused: The broker is unavailable.
+            ProblemError: The broker is unavailable.
         """
         async with self._change_lock:
             active = self._active.get(name)
@@ -209,30 +216,30 @@ class SubscriptionManager:
             return self._to_record(active)
 
     def is_declared_by_other_version(self, declaration: SubscriptionDeclaration) -> bool:
-        """Whether another major version uses the queues of this declaration."""
+        """Return whether another major version uses the queues of this declaration."""
         queues = declaration.queues(self.service)
         return any(other.queues(self.service) == queues for other in self._get_other_version_declarations(declaration))
 
     def get_queues(self, declaration: SubscriptionDeclaration) -> list[str]:
-        """All durable queues that may hold events of this subscription."""
+        """Return all durable queues that may hold events for this subscription."""
         return declaration.queues(self.service) + declaration.version_queues(
             self.service, self._get_service_record().majors
         )
 
     async def consume_orphan(self, subscription: Subscription) -> None:
-        """Give the app the waiting events of a subscription that no instance has any more, but no new ones."""
+        """Unbind an orphaned subscription, and deliver the events that remain in its queues to the app."""
         bindings = build_subscription_topology(subscription, self.service, self.major).bindings
         if await run_with_timeout(self.broker.undeclare(Topology(bindings=bindings)), BROKER_TIMEOUT_SECONDS):
             for stats in await self.broker.stats(self.get_queues(subscription.to_declaration(self.major))):
                 self.consumers.add(self._build_source(subscription, stats.queue))
 
     def release_orphan(self, subscription: Subscription) -> None:
-        """Stop the consuming that `consume_orphan` began, except for queues that a current subscription uses."""
+        """Stop the consumers that `consume_orphan` started, except on queues that an active subscription uses."""
         for queue in self.get_queues(subscription.to_declaration(self.major)):
             if not any(queue in active.consumed_queues for active in self._active.values()):
                 self.consumers.remove(queue)
 
-    # --- making and ending subscriptions ------------------------------------------------------------------------------
+    # --- creating and deleting subscriptions---------------------------------------------------------------------------
 
     async def _start(self, subscribe: Iterable[Subscription], logs: Iterable[Topology] = ()) -> None:
         created = []
@@ -249,14 +256,15 @@ class SubscriptionManager:
             *([topology.dead_letter_topology(self.topic)] if created else []),
             *(active.topology for active in created),
         ]
-        # Each is declared by itself, so that each can be withdrawn, and all at once, so that the broker is asked once.
+        # Declare each topology separately, so that it can be withdrawn separately, but concurrently to save round
+        # trips.
         await run_with_timeout(asyncio.gather(*map(self.broker.declare, topologies)), BROKER_TIMEOUT_SECONDS)
         for active in created:
             self._activate(active)
         await self._reconcile_queues()
 
     async def _sync_with_registry(self, *report: SubscriptionRecord) -> None:
-        """Report these subscriptions, and wait until the snapshot agrees with the registry on other versions' ones.
+        """Report subscriptions to the registry, and wait until the snapshot has other versions' declarations.
 
         Snapshots lag behind the registry. Without this, a DELETE could unbind the queue of another version's new
         subscription, and a PUT could miss a conflict with it.
@@ -302,7 +310,10 @@ class SubscriptionManager:
         )
 
     def _find_mode_conflict(self, own_declaration: SubscriptionDeclaration, below_major: float = inf) -> str:
-        """Each mode has its own queues, so two modes of one subscription would both get every event."""
+        """Describe a mode conflict with another major version, or return "".
+
+        Each mode has its own queues, so a subscription with two modes would receive every event twice.
+        """
         conflicting = (
             declaration
             for declaration in self._get_other_version_declarations(own_declaration)
@@ -311,9 +322,9 @@ class SubscriptionManager:
         if (other := next(conflicting, None)) is None:
             return ""
         return (
-            f"subscription {own_declaration.name} is {other.mode.value} in {names.topic_name(self.service, other.major)}, so it cannot be "
-            f"{own_declaration.mode.value} in {self.topic}: use the same mode or another name, or first run "
-            f"`meshq retire {self.service}@{other.major}`"
+            f"subscription {own_declaration.name} is {other.mode.value} in "
+            f"{names.topic_name(self.service, other.major)}, so it cannot be {own_declaration.mode.value} in "
+            f"{self.topic}: use the same mode or another name, or first run `meshq retire {self.service}@{other.major}`"
         )
 
     def _get_other_version_declarations(
@@ -335,8 +346,14 @@ class SubscriptionManager:
         return _ActiveSubscription(subscription, declaration, declared, queues, created_by_app, split)
 
     async def _declare(self, active: _ActiveSubscription, previous: _ActiveSubscription | None) -> bool:
-        """Whether the broker answered in time. Raises SubscriptionConflictError, or Refused if a right is missing on the broker; then
-        nothing is left of the subscription."""
+        """Declare the subscription's topology, and return whether the broker responded in time.
+
+        On an error, the topology is withdrawn again.
+
+        Raises:
+            SubscriptionConflictError: The broker rejected the topology, or the external queue cannot be consumed.
+            ProblemError: A broker permission is missing.
+        """
         if previous is not None and previous.topology == active.topology:
             return True
         declared = await run_with_timeout(self.broker.declare(active.topology), BROKER_TIMEOUT_SECONDS)
@@ -361,7 +378,7 @@ class SubscriptionManager:
             active.tasks.start(active.copier.run(), f"copy the log for {subscription.name}")
 
     async def _deactivate(self, active: _ActiveSubscription, successor: _ActiveSubscription | None) -> None:
-        """The queues and their events stay if `successor` uses them."""
+        """Stop consuming a subscription, and withdraw its topology unless `successor` has the same one."""
         await _stop_copier(active)
         for queue in active.consumed_queues:
             self.consumers.remove(queue)
@@ -384,7 +401,7 @@ class SubscriptionManager:
     # --- choosing the queues to consume -------------------------------------------------------------------------------
 
     def _get_service_record(self) -> ServiceRecord:
-        """The service in the latest snapshot, which may not list this instance's version yet."""
+        """Return this service's record from the latest snapshot, adding this instance's version if it is missing."""
         service = self.snapshots.snapshot.services.get(self.service) or ServiceRecord(self.service, {})
         return replace(service, majors={self.major: self.identity.version, **service.majors})
 
@@ -409,9 +426,8 @@ class SubscriptionManager:
             declared = asyncio.gather(
                 *(self.broker.declare(topology.subscription_topology(queue)) for _, queue in missing)
             )
-            if not await run_with_timeout(
-                declared, BROKER_TIMEOUT_SECONDS
-            ):  # no event may be forwarded to a queue that does not exist yet
+            # Do not continue before the queues exist: events could be forwarded to a missing queue.
+            if not await run_with_timeout(declared, BROKER_TIMEOUT_SECONDS):
                 self._outdated.set()
                 return
             for active, queue in missing:
@@ -471,7 +487,11 @@ class SubscriptionManager:
         return source
 
     async def _detect_stopped_versions(self) -> bool:
-        """Return whether a queue is assigned to another version without instances, so that this must be repeated."""
+        """Detect major versions that have queued events but no instances.
+
+        Returns:
+            Whether any queue is assigned to another version without instances, in which case polling must continue.
+        """
         if not self._active:
             return False
         routes = self._build_routes()
@@ -488,7 +508,8 @@ class SubscriptionManager:
         )
         for major in self._stopped_versions.majors - previously_stopped:
             logger.warning(
-                "no instance of %s has started for its queued events; other versions take them where the route policy allows",
+                "no instance of %s has started to handle its queued events; "
+                "other versions will consume them where the route policy allows",
                 names.topic_name(self.service, major),
             )
             self._outdated.set()
@@ -500,29 +521,29 @@ class SubscriptionManager:
         return SubscriptionRecord(self.major, active.subscription, active.created_by_app)
 
     async def _check_external_queue(self, active: _ActiveSubscription) -> str:
-        """Why the subscription's existing queue cannot be consumed, or ""."""
+        """Return why the subscription's external queue cannot be consumed, or ""."""
         queue = active.subscription.external_queue
         if not queue:
             return ""
         other_subscriptions = (other for name, other in self._active.items() if name != active.subscription.name)
         if any(other.subscription.external_queue == queue for other in other_subscriptions):
-            return f"another subscription of this app takes the messages of the queue {queue!r}"
+            return f"another subscription of this app already consumes the queue {queue!r}"
         if not self.broker.state.can_consume or await self.broker.stats([queue]):
             return ""
-        return f"there is no queue {queue!r} in the virtual host of MESHQ_BROKER_URL: whoever owns it has to declare it"
+        return f"there is no queue {queue!r} in the virtual host of MESHQ_BROKER_URL: its owner must declare it"
 
     def _get_broker_rejection(self, active: _ActiveSubscription) -> str:
-        """The broker's fault if it names one of the subscription's queues, else ""."""
+        """Return the broker's error if it mentions one of the subscription's queues, otherwise ""."""
         state, queues = self.broker.state, filter(None, [*active.queues, active.subscription.external_queue])
         names_queue = any(re.search(rf"(?<![\w.-]){re.escape(queue)}(?!\.?[\w-])", state.error) for queue in queues)
         return state.error if state.can_consume and names_queue else ""
 
     def _to_json(self, active: _ActiveSubscription, *, confirmed: bool = True) -> dict[str, Any]:
-        """The JSON of the API. `detail` says why a pending subscription delivers nothing yet."""
+        """Return the subscription's API representation. For a pending one, `detail` gives the reason."""
         pending_reason = (
             self._get_unavailable_reason()
             or self._get_broker_rejection(active)
-            or ("" if confirmed else "the broker has not answered yet")
+            or ("" if confirmed else "the broker has not responded yet")
         )
         body = active.subscription.as_json()
         body |= {"state": "pending", "detail": pending_reason} if pending_reason else {"state": "active"}
@@ -531,7 +552,7 @@ class SubscriptionManager:
         return body
 
     def _get_unavailable_reason(self) -> str:
-        """Why the broker cannot be asked, or ""."""
+        """Return why the broker is unavailable, or "" if it is available."""
         state = self.broker.state
         return "" if state.can_consume else state.error or "the connection to the broker is not ready"
 

@@ -1,13 +1,15 @@
-"""Subscriptions that no instance of this service has any more, because they were renamed or removed from the settings.
-Their queues still collect events, and nobody handles them.
+"""Cleans up orphaned subscriptions: those that no instance declares any more after a rename or removal.
 
-Every instance regularly reports its subscriptions to the registry. A subscription that was not reported for a while is
-removed from the broker if its queue is empty; otherwise an error is logged until it is removed or used again. Only
-ready instances judge the subscriptions of others, so a new version that never becomes ready removes nothing. Each
-major version removes only its own declarations, and the queues stay while another major version declares them.
+The queue of an orphaned subscription keeps collecting events that are never consumed. Every instance therefore reports
+its subscriptions to the registry periodically. A subscription that has not been reported for a while is removed from
+the broker if its queue is empty. Otherwise an error is logged until it is removed or declared again.
 
-An app on the SDK identifies its subscriptions by their events. So events that an earlier release of the app left in a
-subscription with another name or mode go to the present release."""
+Only ready instances clean up, so a new version that never becomes ready removes nothing. Each major version removes
+only its own declarations, and queues remain while another major version declares them.
+
+An SDK app dispatches by event rather than by subscription name. Events that an earlier release left in a subscription
+with another name or mode are therefore delivered to the current release.
+"""
 
 import asyncio
 import logging
@@ -25,15 +27,19 @@ from meshq_sidecar.subscriptions.manager import SubscriptionManager
 logger = logging.getLogger(__name__)
 
 RESUBSCRIBE_GRACE_MS = 600_000
-"""An app that subscribes by the API gets this long to subscribe again after a restart, so that it misses no event."""
+"""Time that an app has to recreate its API subscriptions after a restart without missing events."""
 LOG_INTERVAL_SECONDS = 600.0
-"""Seconds between repeated log lines about a subscription without a reader."""
+"""Interval between repeated log messages about the same orphaned subscription."""
 
 
 @dataclass(eq=False)
 class OrphanCleaner:
-    """The leftovers of this instance's service and major version. `subscriptions` are this instance's; `is_ready` returns
-    whether this instance is ready."""
+    """Finds and removes the orphaned subscriptions of this instance's service and major version.
+
+    Attributes:
+        subscriptions: This instance's subscriptions.
+        is_ready: Returns whether this instance is ready.
+    """
 
     broker: Broker
     registry: Registry
@@ -47,18 +53,19 @@ class OrphanCleaner:
         self._next_log_at: dict[str, float] = {}
         self._changed = asyncio.Event()
         self._last_change_at = self.clock.monotonic()
-        """When the app last made or changed a subscription, by the monotonic clock."""
+        """Monotonic time at which the app last created or changed a subscription."""
         self._draining: dict[str, tuple[SubscriptionRecord, float]] = {}
-        """Leftover subscriptions whose events this instance's app gets, and since when (monotonic seconds)."""
+        """Orphans whose remaining events are being delivered to the app, each with the monotonic start time."""
 
     def on_subscription_changed(self) -> None:
         self._last_change_at = self.clock.monotonic()
         self._changed.set()
 
     async def on_subscription_removed(self, record: SubscriptionRecord, *, replaced: bool = False) -> None:
-        """The app deleted the subscription, or `replaced` it with one of the same name for other events.
+        """Handle a subscription that the app deleted, or `replaced` with one of the same name for other events.
 
-        Its waiting events are left over, unless another instance has it. After a replacement the app still gets them.
+        Any queued events are orphaned, unless another instance declares the subscription. After a replacement they are
+        still delivered to the app.
         """
         own_queues, _ = self._partition_queues(record)
         if not await self.broker.stats(own_queues):
@@ -78,11 +85,15 @@ class OrphanCleaner:
             try:
                 await self.sweep()
             except RegistryUnavailableError as error:
-                logger.debug("the subscriptions of the mesh are unknown now: %s", error)
+                logger.debug("cannot check for orphaned subscriptions: %s", error)
             await wait_for_event(self._changed, REPORT_INTERVAL_SECONDS)
 
     async def sweep(self) -> None:
-        """Raises RegistryUnavailableError."""
+        """Report this instance's subscriptions, and drain, log or delete each orphan.
+
+        Raises:
+            RegistryUnavailableError: The subscription records cannot be read or written.
+        """
         records = await self._sync_records()
         await self._release_drained({record.record_key: record for record in records})
         for record in (candidate for candidate in records if candidate.is_orphaned) if self.is_ready() else ():
@@ -90,7 +101,7 @@ class OrphanCleaner:
             replaced = record.is_dispatched_by_event and self._is_app_fully_subscribed
             if backlog and replaced:
                 logger.info(
-                    "the app gets the %d events that wait in %s of an earlier release", backlog, record.record_key
+                    "delivering %d events that an earlier release left in subscription %s", backlog, record.record_key
                 )
                 await self._start_draining(record)
             elif backlog:
@@ -99,19 +110,18 @@ class OrphanCleaner:
                 await self._delete_orphan(record)
 
     def _may_resubscribe(self, record: SubscriptionRecord) -> bool:
-        """Whether the app may still subscribe again, and would miss events if the subscription were removed now."""
+        """Return whether the app may still resubscribe, and would miss events if the subscription were removed."""
         is_still_declared = self.subscriptions.is_declared_by_other_version(record.declaration)
         return record.created_by_app and record.idle_ms < RESUBSCRIBE_GRACE_MS and not is_still_declared
 
     @property
     def _is_app_fully_subscribed(self) -> bool:
-        """Whether the app is on the SDK and has made all its subscriptions, which it makes one after the other."""
+        """Whether the app uses the SDK and has finished creating its subscriptions, which it does one at a time."""
         settled = 1000 * (self.clock.monotonic() - self._last_change_at) >= ORPHANED_AFTER_MS
         return settled and any(record.is_dispatched_by_event for record in self.subscriptions.list_records())
 
     async def _release_drained(self, records: Mapping[str, SubscriptionRecord]) -> None:
-        """Let go of subscriptions that are empty or that an instance has again. The empty ones are removed like any
-        other."""
+        """Stop draining orphans that are empty or declared again. `sweep` later deletes the empty ones."""
         for field, (record, started_at) in list(self._draining.items()):
             own_queues, _ = self._partition_queues(record)
             latest = records.get(field)
@@ -124,8 +134,14 @@ class OrphanCleaner:
                 self.subscriptions.release_orphan(record.subscription)
 
     async def remove(self, name: str) -> int | None:
-        """Remove the leftover subscription of this name if it is empty. Returns the number of events that keep it in
-        place, or None if there is no such subscription. Raises RegistryUnavailableError."""
+        """Remove the orphaned subscription with this name if its queues are empty.
+
+        Returns:
+            The number of queued events that prevent the removal, or None if there is no such orphan.
+
+        Raises:
+            RegistryUnavailableError: The subscription records cannot be read or written.
+        """
         orphans = [
             record for record in await self._sync_records() if record.is_orphaned and record.subscription.name == name
         ]
@@ -141,8 +157,10 @@ class OrphanCleaner:
         return [record for record in records if record.major == self._major]
 
     def _partition_queues(self, record: SubscriptionRecord) -> tuple[list[str], set[str]]:
-        """The queues that only this record uses, and those that it shares with a subscription of this instance, which
-        happens when the mode changes between `shared_queues` and `replay`."""
+        """Return the queues that only this record uses, and those that it shares with an active subscription.
+
+        Queues are shared when a subscription's mode changes between `shared` and `replay`.
+        """
         subscriptions = self.subscriptions
         if subscriptions.is_declared_by_other_version(record.declaration):
             return [], set()
@@ -153,8 +171,11 @@ class OrphanCleaner:
         return sorted(record_queues - active_queues), record_queues & active_queues
 
     async def _count_backlog(self, record: SubscriptionRecord) -> int | None:
-        """The number of events in the queue. None if the broker does not say, or if somebody consumes it, like a
-        sidecar that does not report its subscriptions yet."""
+        """Return the number of events in the orphan's queues.
+
+        The result is None if the broker reports no count, or if a queue has a consumer, such as a sidecar that has not
+        reported its subscriptions yet.
+        """
         own_queues, _ = self._partition_queues(record)
         queue_stats = await self.broker.stats(own_queues)
         if not self.broker.state.can_consume or any(stats.consumers or stats.ready is None for stats in queue_stats):
@@ -162,10 +183,13 @@ class OrphanCleaner:
         return sum(stats.ready or 0 for stats in queue_stats)
 
     async def _delete_orphan(self, record: SubscriptionRecord) -> None:
-        """The broker removes a queue with its bindings in one step. So an instance that starts with this subscription
-        now finds no queue at all and makes a new one."""
+        """Delete an orphan's record, queues and bindings.
+
+        The broker deletes a queue and its bindings atomically, so an instance that declares the subscription at the
+        same time finds no queue and creates a new one.
+        """
         if not await self.registry.remove_subscription(self._service, record):
-            return  # another instance does it
+            return  # another instance is removing it
         own_queues, shared_queues = self._partition_queues(record)
         if self.subscriptions.is_declared_by_other_version(record.declaration):
             return
@@ -180,7 +204,7 @@ class OrphanCleaner:
             await self.registry.sync_subscriptions(self._service, [record])
             return
         logger.warning(
-            "subscription %s (%s) was removed from the broker: no instance of %s has it any more, and its queue was empty",
+            "removed orphaned subscription %s (%s): no instance of %s declares it, and its queue was empty",
             record.subscription.name, record.subscription.events, self._topic,
         )  # fmt: skip
 
@@ -191,7 +215,7 @@ class OrphanCleaner:
         self._next_log_at[record.record_key] = now + LOG_INTERVAL_SECONDS
         name = record.subscription.name
         logger.error(
-            "subscription %s (%s) has no reader: no instance of %s has it any more, and its queue keeps every event (%d so far). "
-            "Subscribe by this name again, or drop them with `meshq subscriptions remove %s %s`",
+            "subscription %s (%s) is orphaned: no instance of %s declares it, and events are accumulating in its queue "
+            "(%d so far). Subscribe with this name again, or drop them with `meshq subscriptions remove %s %s`",
             name, record.subscription.events, self._topic, backlog, self._service, name,
         )  # fmt: skip

@@ -1,13 +1,14 @@
-"""Replays: one instance of the service copies an event's log into the subscription's own queue, which all instances
-share. The copy is needed because a log has no competing consumers.
+"""Replay subscriptions: one instance copies an event log (a stream) into the subscription's shared queue.
 
-The copying instance holds a lease in the store, and renews it; after its death another one takes over within LEASE.
-Each message is read from the log, published to the queue and confirmed; then the store records the position; then the
-log may send more. So nothing is left out whenever an instance dies, and at most a window of messages is copied twice.
-An instance that shuts down gracefully records its exact position, so nothing is copied twice.
+The copy is needed because streams do not support competing consumers.
 
-The registry also learns how far a log was copied. So the scaling of the service sees that the log has more events, also
-while no instance runs.
+The copying instance holds and renews a lease in the store. If it dies, another takes over within `LEASE_SECONDS`. Each
+message is read from the log, published to the queue and confirmed. Its offset is then stored, and only then is it
+acknowledged so that the log sends more. A crash therefore loses no message, and duplicates at most one window of
+messages. A graceful shutdown stores the exact offset and causes no duplicates.
+
+The progress is also reported to the registry, so that the autoscaler can detect uncopied events even while no instance
+is running.
 """
 
 import asyncio
@@ -41,28 +42,30 @@ from meshq_sidecar.inbound.version_skew import wrap_delivery
 
 logger = logging.getLogger(__name__)
 MAX_UNCONFIRMED = 200
-"""Messages read from the log and not yet confirmed in the queue."""
+"""Maximum number of messages read from the log and not yet confirmed in the queue."""
 RETRY_DELAY_SECONDS, WINDOW_FULL_RETRY_SECONDS = 1.0, 0.05
-"""Seconds to pause after a failed publication; WINDOW_FULL_RETRY_SECONDS if only the window of unconfirmed messages was full."""
+"""Delay after a failed publication. The second applies if it failed only because the confirm window was full."""
 
 
 class ReplaySpec(NamedTuple):
+    """The source log, destination queue and start position of one replay."""
+
     log: str
     queue: str
     event_topic: str
-    """"" for a stream of clients without meshq."""
+    """The event's topic, or "" for an external stream (not managed by meshq)."""
     start: ReplayStart
     major: int
     """The major version that declares this `start`."""
 
     @property
     def name(self) -> str:
-        """The key of the replay's lease and offset, which all major versions share."""
+        """Store key of the replay's lease and offset, which all major versions share."""
         return f"replay:{self.queue}"
 
     @property
     def start_key(self) -> str:
-        """The key of the checksum of this major version's last `start`."""
+        """Store key of the checksum of this major version's last `start`."""
         return f"{self.name}:start:{self.major}"
 
     @property
@@ -71,7 +74,7 @@ class ReplaySpec(NamedTuple):
 
     @property
     def started_at_key(self) -> str:
-        """The key under which the store keeps the time when the replay began."""
+        """Store key of the time at which the replay started."""
         return f"began:{self.name}"
 
 
@@ -79,13 +82,13 @@ def build_replay_spec(subscription: Subscription, queue: str, major: int) -> Rep
     events = subscription.events
     if isinstance(events, ExternalSource):
         return ReplaySpec(events.stream, queue, "", subscription.start, major)
-    event_topic = events.binding_pattern  # the event of a replay has no wildcards, so this is its topic
+    event_topic = events.binding_pattern  # a replay's event has no wildcards, so the pattern is its topic
     return ReplaySpec(topology.log_queue(event_topic), queue, event_topic, subscription.start, major)
 
 
 @dataclass(slots=True, eq=False)
 class _PendingCopy:
-    """One message of the log on its way into the queue."""
+    """A log message that is being copied to the queue."""
 
     delivery: Delivery
     offset: int
@@ -94,8 +97,16 @@ class _PendingCopy:
 
 
 class LogReader:
-    """Reads the log from `start`, over one connection, for the replay that began at `started_ms`. Sets `changed` when
-    `confirmed` advances or the reader ends."""
+    """Reads an event log over one broker connection, and publishes each message to the replay's queue.
+
+    Args:
+        broker: The broker to read from and publish to.
+        clock: Provides the mesh time for the copies.
+        replay: The replay to perform.
+        start: The position at which to start reading.
+        started_ms: Mesh time at which the replay first started.
+        changed: Set when `confirmed_offset` advances or the reader closes.
+    """
 
     def __init__(
         self,
@@ -113,14 +124,17 @@ class LogReader:
         self._changed = changed
         self._routing_key = topology.delay_routing_key(0, replay.queue)
         self._unacked: deque[_PendingCopy] = deque()
-        """In the order of the log."""
+        """Messages not yet acknowledged to the log, in log order."""
         self._unsent: deque[_PendingCopy] = deque()
         self._last_offset = start - 1 if isinstance(start, int) else -1
         """The offset of the last message received."""
         self._in_flight = 0
         self._window = MAX_UNCONFIRMED
-        """The most unconfirmed messages. Resending the whole window would slow a slow broker further, so each failure
-        halves this number and each success raises it by one."""
+        """Maximum number of unconfirmed publications.
+
+        Each failure halves it and each success adds one, because resending a full window would further slow an
+        overloaded broker.
+        """
         self._paused = False
         self._sending = False
         self.closed = False
@@ -132,14 +146,14 @@ class LogReader:
         return not self._unacked
 
     async def flush(self) -> None:
-        """After `close`: wait for the outcome of every publication that is in flight."""
+        """Wait for the outcome of all in-flight publications. Call this after `close`."""
         while self._in_flight:
             self._changed.clear()
             await self._changed.wait()
 
     @property
     def confirmed_offset(self) -> int | None:
-        """The offset up to which all messages are in the queue; None if the first open one is not."""
+        """The offset up to which all copies are confirmed; None if the oldest unacknowledged one is not."""
         last_offset = None
         for pending in self._unacked:
             if not pending.confirmed:
@@ -148,7 +162,7 @@ class LogReader:
         return last_offset
 
     def acknowledge(self, last_offset: int) -> None:
-        """Acknowledge up to this message, so that the log sends as many more."""
+        """Acknowledge messages up to and including `last_offset`, so that the log delivers more."""
         while self._unacked and self._unacked[0].offset <= last_offset:
             self._unacked.popleft().delivery.ack()
 
@@ -174,8 +188,7 @@ class LogReader:
         self._send()
 
     def _send(self) -> None:
-        """Publish as many messages as there is room for. `publish` may call back before it returns, so re-entry is
-        guarded against."""
+        """Publish messages until the window is full. `publish` may call back synchronously, hence the guard."""
         if self._sending:
             return
         self._sending = True
@@ -191,9 +204,9 @@ class LogReader:
         self._in_flight -= 1
         if self.closed:
             self._changed.set()
-        if outcome is PublishOutcome.TOO_LARGE:  # only a message of another publisher comes so near to the limit
+        if outcome is PublishOutcome.TOO_LARGE:  # only a native AMQP message can be this close to the limit
             logger.error(
-                "event %s is left out of a replay: it is larger than the broker accepts", pending.publication.message_id
+                "skipping event %s in a replay: it is larger than the broker accepts", pending.publication.message_id
             )
         if outcome in (PublishOutcome.CONFIRMED, PublishOutcome.TOO_LARGE):
             pending.confirmed = True
@@ -216,7 +229,7 @@ class LogReader:
 
 
 def _get_offset(delivery: Delivery, default: int) -> int:
-    """The message's offset in the log; `default` if its headers are unreadable."""
+    """Return the message's offset in the log, or `default` if its headers cannot be decoded."""
     try:
         return int(delivery.properties()["headers"]["x-stream-offset"])
     except DecodeError:
@@ -224,9 +237,12 @@ def _get_offset(delivery: Delivery, default: int) -> int:
 
 
 def _build_copy_body(delivery: Delivery, message_id: str, event_topic: str, now_ms: int, started_ms: int) -> bytes:
-    """The body of the copy. It records the sender that the broker proved, because the broker will name this service as
-    the copy's sender. Messages in a stream of clients without meshq are never read as mesh records. Anything but
-    a single request travels in an envelope: copied unchanged, it could name any sender, and would be believed."""
+    """Return the body of the copy, which records the original authenticated sender.
+
+    The broker will report this service as the copy's publisher, so receivers trust the sender named in the body.
+    Anything other than a single request is therefore wrapped in an envelope: copied unchanged, it could name any
+    sender. Messages from an external stream are never decoded as mesh records.
+    """
     if not event_topic or delivery.content_type != CONTENT_TYPE:
         request = as_request(delivery)._replace(id=message_id, accepted_ms=now_ms, event=event_topic)
         return encode_request(request._replace(replay_ms=started_ms))
@@ -242,31 +258,45 @@ def _build_copy_body(delivery: Delivery, message_id: str, event_topic: str, now_
 
 
 CopyProgressCallback = Callable[[str, Mapping[str, int] | None], Awaitable[None]]
-"""ports.Registry.put_replay_progress, for one queue."""
+"""`Registry.put_replay_progress`, bound to this service. It takes the queue and the copied count per log."""
 
 LEASE_SECONDS = 15.0
 RENEW_INTERVAL_SECONDS = 5.0
-"""Seconds that a lease lasts, and between renewals. A leader that cannot renew its lease stops when the lease ends."""
+"""Interval between lease renewals. A leader that cannot renew stops copying when its lease expires."""
 POLL_INTERVAL_SECONDS = 1.0
-"""Seconds between checks of an absent store or log, and of the log's length. Messages published before one check are
-assumed to have been read by the next."""
+"""Interval between checks of an unavailable store, a missing log, or the log's length.
+
+Messages published before one check are assumed to have been read by the next.
+"""
 RELEASE_TIMEOUT_SECONDS = 0.5
-"""The most seconds to spend on releasing the lease."""
+"""Time allowed for releasing the lease."""
 FLUSH_TIMEOUT_SECONDS = 2.0
-"""The most seconds to wait for outstanding confirms, and to store the position, before the lease is released."""
+"""Time allowed for awaiting outstanding confirms and storing the offset, before the lease is released."""
 
 NO_OFFSET = -1
-"""The stored offset while nothing has been copied. A lower number is a negated time in Unix milliseconds: a copy of the
-`next` messages began then, and has found nothing yet."""
+"""The stored offset while nothing has been copied.
+
+A lower value is a negated Unix time in milliseconds: a replay from `next` started then and has copied nothing yet.
+"""
 NOT_STARTED = 0
 """The stored start time of a replay that has not begun."""
 COPY_INCOMPLETE = -1
-"""The count that the registry gets while the log has messages that are not copied."""
+"""The count reported to the registry while the log has uncopied messages."""
 
 
 class ReplayCopier:
-    """One replay; `owner` is this instance, `on_progress` gets its progress. `run` it until it is cancelled, then `release_lease` or
-    `clear_position`."""
+    """Competes for the lease of one replay, and copies the log while it is the leader.
+
+    Call `run` until it is cancelled, then `release_lease` or `clear_position`.
+
+    Args:
+        broker: The broker to read from and publish to.
+        store: Holds the lease and the offset.
+        clock: Source of monotonic time and mesh time.
+        replay: The replay to perform.
+        owner: This instance's id, used as the lease holder.
+        on_progress: Reports the progress to the registry.
+    """
 
     def __init__(
         self,
@@ -287,12 +317,12 @@ class ReplayCopier:
         self._lease_expires_at = clock.monotonic()
         self._changed = asyncio.Event()
         self._reader: LogReader | None = None
-        """The latest reader of this lease; it may have ended."""
-        self.status = "starts"
+        """The most recent reader under this lease, which may be closed."""
+        self.status = "starting"
 
     def on_broker_state(self) -> None:
         if self._reader is not None and not self._broker.state.can_consume:
-            # End the reader now: on a new connection its consumer would start again at its first offset.
+            # Close the reader now: after a reconnect, its consumer would restart at its initial offset.
             self._reader.close()
         self._changed.set()
 
@@ -301,16 +331,16 @@ class ReplayCopier:
             try:
                 if await self._acquire_lease(LEASE_SECONDS):
                     await self._run_as_leader()
-                    self._set_status("another instance copies the log now")
+                    self._set_status("another instance took over copying")
                 else:
-                    self._set_status("another instance copies")
+                    self._set_status("another instance is copying")
                 await self._wait_for_change(RENEW_INTERVAL_SECONDS)
             except StoreUnavailableError as error:
-                self._set_status(f"waits for the store: {error}")
+                self._set_status(f"waiting for the store: {error}")
                 await self._wait_for_change(POLL_INTERVAL_SECONDS)
 
     async def release_lease(self) -> None:
-        """Let another instance go on at once, after the last message that this one copied."""
+        """Store the exact offset and release the lease, so that another instance can continue immediately."""
         if self._is_leader:
             with suppress(StoreUnavailableError):
                 if self._reader is not None:
@@ -323,8 +353,10 @@ class ReplayCopier:
             await self._store.put_offset(self._replay.name, last_offset + 1)
 
     async def clear_position(self) -> None:
-        """Forget the position, so that a new subscription of this name begins at its start. Does nothing if another
-        instance holds the lease."""
+        """Clear the stored offset, so that a new subscription with this name begins at its start position.
+
+        Does nothing if another instance holds the lease.
+        """
         with suppress(StoreUnavailableError):
             await run_with_timeout(self._clear_position(), RELEASE_TIMEOUT_SECONDS)
 
@@ -340,8 +372,11 @@ class ReplayCopier:
         await self._store.put_offset(self._replay.started_at_key, NOT_STARTED)
 
     async def _reset_if_start_changed(self) -> None:
-        """A major version that changes its start asks for a new replay. Two versions that merely have different starts
-        do not: an upgrade or a rollback must not repeat events."""
+        """Restart the replay if this major version changed its start position.
+
+        A difference between two versions' start positions does not restart it, because an upgrade or a rollback must
+        not repeat events.
+        """
         key, checksum = self._replay.start_key, crc32(str(self._replay.start).encode())
         stored = await self._store.get_offset(key)
         if stored != checksum:
@@ -360,7 +395,11 @@ class ReplayCopier:
         return acquired
 
     async def _run_as_leader(self) -> None:
-        """Copy until the lease is lost. Raises StoreUnavailableError if the store is still away when the lease ends."""
+        """Copy until the lease is lost.
+
+        Raises:
+            StoreUnavailableError: The store is still unavailable when the lease expires.
+        """
         while self._is_leader:
             try:
                 await self._copy_log()
@@ -372,19 +411,19 @@ class ReplayCopier:
             await self._wait_for_change(POLL_INTERVAL_SECONDS)
 
     async def _copy_log(self) -> None:
-        """Read from the stored position on, until the connection or the lease is lost."""
+        """Copy from the stored offset until the connection or the lease is lost."""
         self._reader = None
         log_stats = await self._broker.stats([self._replay.log])
         if not log_stats:
             if self._broker.state.can_consume:
                 status = (
-                    f"waits for a log: name {self._replay.event_topic} in MESHQ_LOG_EVENTS of any sidecar to begin it"
+                    f"waiting for a log: add {self._replay.event_topic} to MESHQ_LOG_EVENTS of any sidecar to create it"
                     if self._replay.event_topic
-                    else f"waits for the stream {self._replay.log}, which does not exist"
+                    else f"waiting for the stream {self._replay.log}, which does not exist"
                 )
                 self._set_status(status, logging.WARNING)
             else:
-                self._set_status("waits for the broker")
+                self._set_status("waiting for the broker")
             return
         await self._reset_if_start_changed()
         offset = await self._store.get_offset(self._replay.name)
@@ -394,7 +433,7 @@ class ReplayCopier:
         started_ms = await self._get_start_time_ms()
         length = log_stats[0].ready if start == "next" or log_stats[0].ready == 0 else None
         await self._report_progress(COPY_INCOMPLETE if length is None else length)
-        self._set_status("copies")
+        self._set_status("copying")
         reader = self._reader = LogReader(self._broker, self._clock, self._replay, start, started_ms, self._changed)
         try:
             await self._track_progress(reader, length)
@@ -402,14 +441,20 @@ class ReplayCopier:
             reader.close()
 
     async def _get_start_time_ms(self) -> int:
-        """When the replay began, in mesh time in milliseconds; another leader finds the same time. Events that were
-        handled for an earlier replay are handled again for this one."""
+        """Return the mesh time at which the replay started, storing it so that later leaders use the same value.
+
+        The time identifies the replay, so events that were handled in an earlier replay are not deduplicated in this
+        one.
+        """
         started_ms = await self._store.get_offset(self._replay.started_at_key) or self._clock.mesh_ms()
         await self._store.put_offset(self._replay.started_at_key, started_ms)
         return started_ms
 
     async def _track_progress(self, reader: LogReader, length: int | None) -> None:
-        """`length`: the messages in the log, if none of them is left to copy."""
+        """Store offsets, renew the lease and report progress until the reader closes or the lease is lost.
+
+        `length` is the number of messages in the log if all of them are copied, otherwise None.
+        """
         now = self._clock.monotonic
         renew_at, poll_at = now() + RENEW_INTERVAL_SECONDS, now() + POLL_INTERVAL_SECONDS
         while self._is_leader and not reader.closed:
@@ -429,7 +474,7 @@ class ReplayCopier:
                 await self._wait_for_change(min(remaining, poll_at - now()))
 
     async def _poll_log_length(self, previous_length: int | None) -> int | None:
-        """The length of the log. If the last look found the same length, the whole log is copied."""
+        """Return the log's length. If it is unchanged since the previous poll, report the log as fully copied."""
         log_stats = await self._broker.stats([self._replay.log])
         length = log_stats[0].ready if log_stats else None
         if length is not None and length == previous_length:
@@ -438,7 +483,7 @@ class ReplayCopier:
 
     async def _report_progress(self, copied_count: int) -> None:
         if copied_count != self._reported_count:
-            with suppress(RegistryUnavailableError):  # the next look tells it again
+            with suppress(RegistryUnavailableError):  # the next poll reports it again
                 await self._on_progress(self._replay.queue, {self._replay.log: copied_count})
                 self._reported_count = copied_count
 

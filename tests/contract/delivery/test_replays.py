@@ -39,7 +39,7 @@ async def replay_state(pod: Pod) -> str:
 
 async def wait_until_reading_log(harness: Harness, pod: Pod) -> None:
     async def is_copying() -> bool:
-        return await replay_state(pod) == "copies"
+        return await replay_state(pod) == "copying"
 
     await harness.until(is_copying)
 
@@ -136,7 +136,7 @@ async def test_one_instance_reads_the_log_and_all_instances_share_the_events(har
 
     assert sorted(get_numbers(*pods)) == list(range(10))
     assert all(pod.app.requests for pod in pods)
-    assert [await replay_state(pod) for pod in pods] == ["copies", "another instance copies"]
+    assert [await replay_state(pod) for pod in pods] == ["copying", "another instance is copying"]
 
 
 async def test_progress_is_reported_to_the_registry_for_autoscaling(harness: Harness) -> None:
@@ -193,7 +193,7 @@ async def test_reconnected_instance_does_not_copy_the_log_again(harness: Harness
     await asyncio.sleep(1)
     with harness.faults.outage("broker", shop):
         await asyncio.sleep(3)
-        assert await replay_state(shop) == "waits for the broker"
+        assert await replay_state(shop) == "waiting for the broker"
     await publish_numbers(payments, [3])
     await asyncio.sleep(5)
 
@@ -206,12 +206,12 @@ async def test_leader_stops_when_its_lease_ends_during_a_store_outage(harness: H
 
     with harness.faults.outage("store", leader):
         await asyncio.sleep(21)
-        assert (await replay_state(leader)).startswith("waits for the store")
+        assert (await replay_state(leader)).startswith("waiting for the store")
         await publish_numbers(payments, range(4))
     await asyncio.sleep(6)
 
     assert sorted(get_numbers(leader, standby)) == [0, 1, 2, 3]
-    assert [await replay_state(pod) for pod in (leader, standby)] == ["another instance copies", "copies"]
+    assert [await replay_state(pod) for pod in (leader, standby)] == ["another instance is copying", "copying"]
 
 
 async def test_recreated_replay_starts_again_with_new_idempotency_records(harness: Harness) -> None:

@@ -125,7 +125,7 @@ def test_frozen_app_is_marked_unhealthy_without_using_up_attempts(pod: Pod) -> N
     pod.wait_ready()
     app.process.pause()
     pod.sidecar.wait(lambda: pod.sidecar.checks()["app"] != "ok", "the frozen app found")
-    assert pod.sidecar.checks()["app"] == "the app did not answer over its link within 2 s"
+    assert pod.sidecar.checks()["app"] == "the app did not respond over its link within 2 s"
     sent = [pod.send(f"n{n}") for n in range(5)]
     assert pod.sidecar.metric("inbound_in_flight") == 0
     assert app.handled() == []

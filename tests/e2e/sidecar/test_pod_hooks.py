@@ -40,4 +40,4 @@ def test_wait_hook_returns_once_sidecar_is_up_and_drain_hook_drains_it(tmp_path:
         [*hook, "drain"], env=hook_env, timeout=WAIT_TIMEOUT_SECONDS, check=False, capture_output=True, text=True
     )
     assert result.returncode == 1
-    assert "meshq-sidecar drain: the sidecar does not answer" in result.stderr
+    assert "meshq-sidecar drain: the sidecar is not responding" in result.stderr

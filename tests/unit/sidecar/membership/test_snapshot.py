@@ -289,7 +289,8 @@ async def test_sidecar_starts_from_the_saved_snapshot_during_a_registry_outage(
         orders = await restart_orders(harness, tmp_path)
         self_status = await orders.status()
         assert (
-            self_status["snapshot"].items() >= {"fromDisk": True, "stale": True, "age": pytest.approx(40, abs=1)}.items()
+            self_status["snapshot"].items()
+            >= {"fromDisk": True, "stale": True, "age": pytest.approx(40, abs=1)}.items()
         )
         assert (await orders.is_ready(), self_status["registered"]) == (True, False)
         assert await services(orders) == ({"orders", "batch"}, True)

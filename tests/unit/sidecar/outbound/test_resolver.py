@@ -74,7 +74,7 @@ def _private_cache(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.Tem
     [
         (SEARCH + "nameserver 10.96.0.10\n", {"MESHQ_HOST_PORTS": "80"}, []),
         (SEARCH, {"MESHQ_HOST_PORTS": "80"}, ["no resolver"]),
-        ("nameserver 10.96.0.10\n", {"MESHQ_HOST_PORTS": "80"}, ["no search list"]),
+        ("nameserver 10.96.0.10\n", {"MESHQ_HOST_PORTS": "80"}, ["no Kubernetes search list"]),
         (SEARCH + "nameserver 10.96.0.10\n", {}, ["MESHQ_HOST_PORTS"]),
     ],
 )

@@ -223,7 +223,7 @@ async def test_undecodable_message_of_an_earlier_process_is_forwarded(
 @pytest.mark.parametrize(
     ("outcome", "attempts", "detail"),
     # The first unknown outcome does not count, because other messages may have been in flight.
-    [(REJECTED, 10, "refuses"), (UNROUTABLE, 5, "no queue"), (UNKNOWN, 31, "closes the channel")],
+    [(REJECTED, 10, "rejected"), (UNROUTABLE, 5, "no queue"), (UNKNOWN, 31, "closed the channel")],
 )
 async def test_message_is_dead_lettered_after_its_last_attempt(
     harness: Harness, start: Start, outcome: PublishOutcome, attempts: int, detail: str
