@@ -1,1 +1,1 @@
-"""Decisions: code without I/O, clock, randomness or asyncio."""
+"""Pure domain logic: no I/O, clock, randomness or asyncio."""

@@ -1,8 +1,11 @@
-"""The destination of a request by its Host: the sidecar's own API, a service of the mesh, or a host outside the mesh.
-And its source: a foreign web page, or an app, which passes on the `Origin` of its own callers.
+"""Classifies requests by their Host and Origin headers.
 
-A browser sends a page's request to another origin at once only if it has just the few fields that any form could send
-(Fetch standard, section 2.2.2). For all others it asks first, in a preflight, which the sidecar refuses."""
+The Host is the sidecar's own API, a mesh service, or a host outside the mesh. A request with an `Origin` comes either
+from a foreign web page, or from an app that forwards the `Origin` of its own callers.
+
+A browser sends a cross-origin request directly only if it has just the few headers that any form could send (Fetch
+standard, section 2.2.2). Otherwise it sends a CORS preflight first, which the sidecar rejects.
+"""
 
 import ipaddress
 from contextlib import suppress
@@ -16,12 +19,18 @@ from meshq.core.selectors import Address, major_selector
 
 
 class HostKind(Enum):
+    """The kind of a host that is not a mesh service."""
+
     LOCAL = "local"  # localhost or a loopback address
     EXTERNAL = "stranger"  # anything else outside the mesh
 
 
 def classify_host(host: str, domain: str) -> Address | HostKind:
-    """`host` is a Host field. Raises Refused for a malformed name in the mesh's domain."""
+    """Return the service address in a Host header value, or the kind of host if it names no service.
+
+    Raises:
+        ProblemError: The name is in the mesh's domain but malformed (`bad-address`).
+    """
     with as_problem_error(Code.BAD_ADDRESS):
         name = parse_host(host, domain)
     if name is not None:
@@ -33,7 +42,7 @@ def _to_address(name: HostName) -> Address:
     if name.instance is not None:
         raise problem_error(
             Code.BAD_ADDRESS,
-            f"{name.instance}.{name.service} is one instance, and calls go to services: call {name.service}",
+            f"{name.instance}.{name.service} names an instance, but calls go to services: call {name.service}",
         )
     return Address(name.service, None if name.major is None else major_selector(name.major))
 
@@ -47,7 +56,7 @@ def is_ip_address(text: str) -> bool:
 
 
 def is_loopback(host: str) -> bool:
-    """`host` may have a port. No name is looked up."""
+    """Return whether `host`, which may include a port, is localhost or a loopback address. No DNS lookup is made."""
     name = bare_host(host)
     if name is None or name == "localhost":
         return name is not None
@@ -55,12 +64,12 @@ def is_loopback(host: str) -> bool:
         address = ipaddress.ip_address(name)
     except ValueError:
         return False
-    # Not every version of Python knows ::ffff:127.0.0.1 as a loopback address.
+    # Not every Python version recognises ::ffff:127.0.0.1 as a loopback address.
     return (getattr(address, "ipv4_mapped", None) or address).is_loopback
 
 
 def parse_url_hosts(url: str) -> list[str]:
-    """All hosts of a URL such as `redis://u:p@h1:1,h2,[::1]:2/0`; none for `embedded:`."""
+    """Return all hosts in a URL such as `redis://u:p@h1:1,h2,[::1]:2/0`; an empty list for `embedded:`."""
     hosts = []
     for host in urlsplit(url).netloc.rpartition("@")[2].split(","):
         with suppress(ValueError):
@@ -73,8 +82,10 @@ _PREFLIGHT_HEADER_PREFIXES = (b"x-forwarded-", b"meshq-")
 
 
 def is_foreign_origin(origin: str, domain: str) -> bool:
-    """Whether a web page from elsewhere made a request with this `Origin`. `null` (a sandboxed page, a file) counts as
-    foreign."""
+    """Return whether an `Origin` is neither in the mesh nor on loopback.
+
+    `null`, which a sandboxed page or a local file sends, counts as foreign.
+    """
     scheme, separator, host = origin.partition("://")
     if not separator or scheme not in ("http", "https"):
         return True
@@ -89,14 +100,17 @@ def is_preflight(method: bytes, headers: Headers) -> bool:
 
 
 def is_cross_site(headers: Headers) -> bool:
-    """For requests without `Origin`: links and images. Browsers send `Sec-Fetch-Site` only to hosts that they trust: to
-    localhost, but not to `[::ffff:7f00:1]`, which is the same machine."""
+    """Return whether a request without `Origin`, such as a link or an image, may come from another site.
+
+    Browsers send `Sec-Fetch-Site` only to hosts that they trust. That includes localhost, but not `[::ffff:7f00:1]`,
+    which is the same machine.
+    """
     host = get_header(headers, b"host") or b""
     return get_header(headers, b"sec-fetch-site") == b"cross-site" or host.startswith(b"[::ffff:")
 
 
 def has_preflighted_header(headers: Headers) -> bool:
-    """Whether the request has a field that a page can send only after a preflight."""
+    """Return whether the request has a header that a web page can send only after a CORS preflight."""
     return any(_requires_preflight(name.lower(), value) for name, value in headers)
 
 

@@ -1,18 +1,19 @@
-"""HTTP requests and responses, without their framing.
+"""HTTP requests and responses without their framing: types, validation and header filtering.
 
 All parts are bytes, as on the wire. Header names keep their case; compare them lower-cased.
 
-One rule decides which methods, targets and header fields are valid: for the HTTP server, the link, messages of the
-broker and requests to an app. If two of them differed, one request could become two. The rule is the strict reading of
-RFC 9110 (sections 5.5 and 5.6.2) and RFC 9112 (section 3.2).
+The HTTP server, the link, broker messages and requests to an app all validate methods, targets and headers with the
+same rules. Any difference between them would allow request smuggling. The rules are the strict reading of RFC 9110
+(sections 5.5 and 5.6.2) and RFC 9112 (section 3.2).
 
-End-to-end fields cross the mesh unchanged and in order. Hop-by-hop fields (RFC 9110 section 7.6.1), fields that
-`Connection` names, and all `Meshq-*` fields do not. `Meshq-*` fields instruct the app's own sidecar, and no other app
-should trust them.
+End-to-end headers cross the mesh unchanged and in order. Hop-by-hop headers (RFC 9110 section 7.6.1), headers named in
+`Connection`, and all `Meshq-*` headers are removed. `Meshq-*` headers are instructions to the app's own sidecar, and no
+other app should trust them.
 
-An app that is called by path, `/v1/call/<address>/…`, does not see that prefix. So the prefix is added to the app's own
-URLs in its answer, and the caller can follow them. Reverse proxies do the same (Apache's ProxyPassReverse, nginx's
-proxy_redirect)."""
+With path-based addressing, the called app does not see the prefix `/v1/call/<address>`. So the prefix is added to the
+app's own URLs in its response headers, which lets the caller follow them. Reverse proxies do the same (Apache's
+ProxyPassReverse, nginx's proxy_redirect).
+"""
 
 import ipaddress
 import json
@@ -29,15 +30,17 @@ READ_METHODS = (b"GET", b"HEAD")
 
 
 class HttpRequest(NamedTuple):
-    """One whole request. `target` is from the request line (origin-form, absolute-form or `*`)."""
+    """A fully buffered request. `target` is from the request line (origin-form, absolute-form or `*`)."""
 
     method: bytes
     target: bytes
     headers: Headers
-    """Every field as sent and in order, framing fields included."""
+    """All headers as sent and in order, including framing headers."""
     body: bytes | None
-    """The body without its transfer coding. None: the request had no body; b"": an empty one. The app sees the same
-    difference."""
+    """The body without its transfer coding: None if there was no body, b"" if it was empty.
+
+    The distinction is preserved for the app.
+    """
 
 
 RAW_REQUEST_KEY = "meshq.request"
@@ -46,12 +49,12 @@ RAW_REQUEST_KEY = "meshq.request"
 
 @lru_cache(maxsize=64)
 def method_only_request(method: bytes) -> HttpRequest:
-    """A request with only its method, for `Exchange.release_request`."""
+    """Return a shared placeholder request with only a method, for `HttpExchange.release_request`."""
     return HttpRequest(method, b"", [], None)
 
 
 class HttpResponse(NamedTuple):
-    """One whole response. The server writes the framing; `headers` are the end-to-end fields."""
+    """A fully buffered response. `headers` are the end-to-end headers; the server adds the framing."""
 
     status: int
     headers: Headers
@@ -59,14 +62,16 @@ class HttpResponse(NamedTuple):
 
 
 class BaseHttpExchange:
-    """The part of meshq.interfaces.HttpExchange that HTTP/1, HTTP/2 and the link share. Each has a subclass, which sets the
-    three attributes and adds `respond`. Only HTTP/1 can hand its connection to a successor."""
+    """The base implementation of `meshq.interfaces.HttpExchange` for HTTP/1, HTTP/2 and the link.
+
+    Each subclass sets the three attributes and adds `respond`. Only HTTP/1 supports `upgrade`.
+    """
 
     __slots__ = ("_connection", "_disconnect_callback", "request")
 
     request: HttpRequest
     _connection: object
-    """None once the request is answered, or the client has hung up."""
+    """None once the response is sent or the client has disconnected."""
     _disconnect_callback: Callable[[], object] | None
 
     def on_disconnect(self, callback: Callable[[], object]) -> None:
@@ -74,7 +79,7 @@ class BaseHttpExchange:
             self._disconnect_callback = callback
 
     def notify_disconnect(self) -> None:
-        """The connection calls this when nobody will read the answer. Raises whatever the callback raises."""
+        """Run the disconnect callback, propagating its exceptions. Called when the client can no longer be reached."""
         callback, self._connection, self._disconnect_callback = self._disconnect_callback, None, None
         if callback is not None:
             callback()
@@ -87,7 +92,7 @@ class BaseHttpExchange:
 
 
 def get_header(headers: Headers, name: bytes) -> bytes | None:
-    """The value of the first field with this lower-case name."""
+    """Return the first value of a header, or None if it is missing. `name` must be in lower case."""
     size = len(name)
     for key, value in headers:
         if len(key) == size and key.lower() == name:
@@ -100,13 +105,13 @@ IDEMPOTENT_METHODS = frozenset({"GET", "HEAD", "PUT", "DELETE", "OPTIONS"})
 
 
 class FailureKind(Enum):
-    """Why a request to the app has no response."""
+    """Why a request to the app produced no response."""
 
-    CONNECTION_REFUSED = "refused"  # it did not connect: the app never saw the request
+    CONNECTION_REFUSED = "refused"  # no connection was made, so the app never saw the request
     CONNECTION_BROKEN = "broken"  # the connection broke, or the response is not HTTP: the outcome is unknown
-    TIMEOUT = "timeout"  # no whole response in time: the outcome is unknown
-    TOO_LARGE = "too-large"  # the response is over the limit, or has no end
-    CANCELLED = "cancelled"  # we stopped waiting
+    TIMEOUT = "timeout"  # no complete response in time: the outcome is unknown
+    TOO_LARGE = "too-large"  # the response exceeds the size limit, or is an endless stream
+    CANCELLED = "cancelled"  # the sidecar stopped waiting
 
     @property
     def label(self) -> str:
@@ -115,12 +120,14 @@ class FailureKind(Enum):
 
 
 class RequestFailure(NamedTuple):
+    """The outcome of a request to the app that produced no usable response."""
+
     kind: FailureKind
     detail: str
     status: int | None = None
     """The status of a response that was TOO_LARGE."""
     possible_starts: int = 1
-    """How often the app may have started the request: twice if a kept-alive connection broke first."""
+    """How many times the app may have started the request: 2 if it was resent after a keep-alive connection broke."""
 
 
 def json_response(body: object, status: int = 200) -> HttpResponse:
@@ -133,12 +140,12 @@ def text_response(body: bytes, status: int = 200) -> HttpResponse:
 
 
 def not_found_response(detail: str) -> HttpResponse:
-    """`detail` says which paths there are."""
+    """Return a 404 problem response. `detail` should list the valid paths."""
     return problem_response(404, "No such path", detail)
 
 
 def conflict_response(detail: str) -> HttpResponse:
-    """`detail` says what to do."""
+    """Return a 409 problem response. `detail` should explain how to resolve the conflict."""
     return problem_response(409, "Conflict", detail)
 
 
@@ -154,8 +161,11 @@ PROBLEM_TYPE_PREFIX = "https://meshq.io/problems/"  # an identifier (RFC 9457 3.
 def problem_response(
     status: int, title: str, detail: str, code: str = "bad-request", *, retryable: bool = False, **extensions: object
 ) -> HttpResponse:
-    """An error of meshq itself (RFC 9457). The codes are in core/errors.py; `status` may be more exact than the code's.
-    Callers tell an app's errors from these by the field `Meshq-Error`."""
+    """Build the response for one of meshq's own errors (RFC 9457).
+
+    The codes are listed in core/errors.py, and `status` may be more specific than the code's default. The `Meshq-Error`
+    header lets callers distinguish these errors from an app's.
+    """
     body = {"type": PROBLEM_TYPE_PREFIX + code, "title": title, "status": status, "detail": detail, "code": code}
     data = json.dumps(body | {"retryable": retryable, **extensions}, ensure_ascii=False).encode()
     headers = [(b"Content-Type", b"application/problem+json"), (b"Meshq-Error", code.encode())]
@@ -163,26 +173,25 @@ def problem_response(
 
 
 def get_error_code(response: HttpResponse) -> str:
-    """The code of an error that `problem_response` made; "" for any other response."""
+    """Return the error code of a response built by `problem_response`, or "" for any other response."""
     code = get_header(response.headers, b"meshq-error") if response.status >= 400 else None
     return "" if code is None else code.decode("latin-1")
 
 
 TOKEN_PATTERN = rb"[!#$%&'*+\-.^_`|~0-9A-Za-z]+"
 TARGET_CHAR_PATTERN = rb'[!"$-~]'
-"""The characters of a target. "#" is excluded, because a fragment never belongs on the request line."""
+"""The characters allowed in a request target. "#" is excluded, because a fragment is never sent."""
 MAX_METHOD_LENGTH = 32
 MAX_HEADER_NAME_BYTES = 1024
-"""Bytes of a field name. Senders choose the names, and caches keep thousands of them."""
+"""Header names are limited because senders choose them, and caches hold thousands of them."""
 
 _IS_TOKEN = bytes(re.fullmatch(TOKEN_PATTERN, bytes((byte,))) is not None for byte in range(256))
 _IS_CONTROL = bytes(byte == 127 or (byte < 32 and byte != ord("\t")) for byte in range(256))
-"""Tables for bytes.translate: 1 for a matching byte, else 0. This is several times quicker than a regular
-expression."""
+"""Tables for bytes.translate: 1 for a matching byte, else 0. Several times faster than a regular expression."""
 _PATH = re.compile(rb"/" + TARGET_CHAR_PATTERN + rb"*")
 _HOST = re.compile(rb"(?:(?:[\w\-.~!$&'()*+,;=]|%[0-9A-Fa-f]{2})+|\[([0-9A-Fa-f:.]+)\])(?::([0-9]{0,5}))?")
 MAX_HOST_BYTES = 255 + len(":65535")
-"""Bytes of a host with its port (RFC 3986 section 3.2.2)."""
+"""The maximum length of a host with its port (RFC 3986 section 3.2.2)."""
 
 
 def is_valid_method(method: bytes) -> bool:
@@ -194,13 +203,16 @@ def is_valid_path(path: bytes) -> bool:
 
 
 def is_valid_target(target: bytes, method: bytes) -> bool:
-    """Whether a request to an app may have this target."""
+    """Return whether `target` is valid in a request to an app: a path, or `*` with OPTIONS."""
     return _PATH.fullmatch(target) is not None or (target == b"*" and method == b"OPTIONS")
 
 
 def is_valid_host(value: bytes) -> bool:
-    """Whether `value` is the authority of an http URL, as in a Host header: a name or an IP address, and an optional
-    TCP port (RFC 3986 section 3.2). An empty host and userinfo are invalid (RFC 9110 sections 4.2.1 and 4.2.4)."""
+    """Return whether `value` is a valid Host header: a name or IP address with an optional port.
+
+    The syntax is that of RFC 3986 section 3.2. An empty host and userinfo are invalid (RFC 9110 sections 4.2.1 and
+    4.2.4).
+    """
     return len(value) <= MAX_HOST_BYTES and _matches_host(value)
 
 
@@ -218,7 +230,7 @@ def _matches_host(value: bytes) -> bool:
 
 
 def to_origin_form(target: bytes) -> bytes:
-    """`http://host/path?query` -> `/path?query`, byte for byte."""
+    """Convert `http://host/path?query` to `/path?query`, without normalising the rest."""
     if target.startswith(b"/") or target == b"*":
         return target
     rest = target[target.find(b"://") + 3 :]
@@ -228,7 +240,6 @@ def to_origin_form(target: bytes) -> bytes:
 
 
 def are_valid_header_names(names: list[bytes]) -> bool:
-    """Whether all `names` are valid field names."""
     joined = b"".join(names)
     if len(joined) > MAX_HEADER_NAME_BYTES and max(map(len, names)) > MAX_HEADER_NAME_BYTES:
         return False
@@ -236,7 +247,7 @@ def are_valid_header_names(names: list[bytes]) -> bool:
 
 
 def has_control_chars(data: bytes) -> bool:
-    """Whether the data has a control character other than a tab. No field may have one."""
+    """Return whether `data` has a control character other than a tab, which no header may contain."""
     return 1 in data.translate(_IS_CONTROL)
 
 
@@ -257,7 +268,7 @@ _PROTECTED_HEADERS = frozenset(
     b"host authorization cookie x-api-key content-type content-encoding forwarded "
     b"x-forwarded-for x-forwarded-host x-forwarded-port x-forwarded-proto x-forwarded-user client-cert".split()
 )
-"""Fields that `Connection` may not remove, because they identify the caller or frame its body."""
+"""Headers that `Connection` may not remove, because they identify the caller or describe its body."""
 
 TRACE_CONTEXT_HEADERS = frozenset({b"traceparent", b"tracestate"})
 """The headers of W3C Trace Context."""
@@ -271,16 +282,16 @@ _FORWARD, _INSPECT, _STRIP, _CONNECTION, _CONTROL = range(5)
 _INSPECTED_HEADERS = frozenset(
     {b"host", b"origin", b"traceparent", b"idempotency-key", b"prefer", b"x-forwarded-prefix"}
 )
-"""Fields that the mesh itself reads. `Connection` may not remove them either."""
+"""Headers that the mesh itself reads. `Connection` may not remove them either."""
 
 
 _CGI_NAME_TABLE = bytes.maketrans(b"-.", b"__")
-"""CGI, WSGI and PHP rename fields like this, so their apps cannot tell `Meshq_Caller` from `Meshq-Caller`."""
+"""CGI, WSGI and PHP rename headers like this, so their apps cannot distinguish `Meshq_Caller` from `Meshq-Caller`."""
 
 
 @lru_cache(maxsize=1024)
 def _classify_header(name: bytes) -> tuple[int, bytes]:
-    """(what to do with this field, its name in lower case)."""
+    """Return the action for a header, and its name in lower case."""
     lowered = name.lower()
     if lowered == b"connection":
         return _CONNECTION, lowered
@@ -294,16 +305,18 @@ def _classify_header(name: bytes) -> tuple[int, bytes]:
 
 
 class SplitHeaders(NamedTuple):
+    """The result of `split_headers`."""
+
     headers: Headers
-    """End-to-end fields."""
+    """The end-to-end headers."""
     control: dict[bytes, bytes]
-    """`meshq-*` fields by lower-case name, the last of each."""
+    """The `meshq-*` headers by lower-case name. The last value of each counts."""
     inspected: dict[bytes, bytes]
-    """The end-to-end fields in _NOTED by lower-case name, the first of each."""
+    """The headers in `_INSPECTED_HEADERS` by lower-case name. The first value of each counts."""
 
 
 def split_headers(headers: Headers) -> SplitHeaders:
-    """Split the fields into those that cross the mesh and those for the mesh."""
+    """Separate end-to-end headers from `Meshq-*` control headers, and drop hop-by-hop headers."""
     forwarded: Headers = []
     control: dict[bytes, bytes] = {}
     inspected: dict[bytes, bytes] = {}
@@ -324,8 +337,10 @@ def split_headers(headers: Headers) -> SplitHeaders:
 
 
 def filter_response_headers(headers: Headers, keep_length: bool) -> Headers:
-    """A response's end-to-end fields. `keep_length` is for answers to HEAD and 304: their Content-Length describes a
-    body that is not there."""
+    """Return a response's end-to-end headers.
+
+    Set `keep_length` for a response to HEAD or a 304, whose Content-Length describes a body that is not sent.
+    """
     forwarded = split_headers(headers).headers
     if keep_length:
         forwarded += [pair for pair in headers if pair[0].lower() == b"content-length"]
@@ -342,7 +357,7 @@ def _strip_connection_options(headers: Headers, connection_options: list[bytes])
 
 
 def is_valid_traceparent(value: bytes | None) -> bool:
-    """W3C Trace Context level 1, section 3.2."""
+    """Return whether `value` is a valid `traceparent` (W3C Trace Context level 1, section 3.2)."""
     return value is not None and len(value) <= 200 and _TRACEPARENT.fullmatch(value) is not None
 
 
@@ -350,31 +365,33 @@ _LOCATION_HEADERS = frozenset({b"location", b"content-location"})
 _SET_COOKIE = b"set-cookie"
 _SCHEME = re.compile(rb"[a-z][a-z0-9+.-]*:", re.IGNORECASE)
 _DUMMY_ORIGIN = "http://app"
-"""Put before a path, so that `urljoin` does not take the path for a host."""
+"""Prepended to a path, so that `urljoin` does not mistake the path for a host."""
 _URL_ORIGIN = re.compile(rb"(?:(?:https?:)?//([^/?#]*))?", re.IGNORECASE)
 _PATH_WITHOUT_QUERY = re.compile(rb"[^?#]*")
 _COOKIE_PATH = re.compile(rb"""(;[ \t]*path[ \t]*=[ \t]*"?)(/[^;"]*)""", re.IGNORECASE)
 
 
 class Mount(NamedTuple):
+    """The information needed to rewrite the URLs in the response to a path-based call."""
+
     prefix: bytes
     """`/v1/call/<address>` as the caller wrote it."""
     caller_host: bytes
-    """The caller's Host field."""
+    """The caller's Host header."""
     app_host: bytes
-    """The Host field that the app got."""
+    """The Host header that the app received."""
     target: bytes
     """Path and query of the request to the app."""
 
 
 def has_rewritable_headers(headers: Headers) -> bool:
-    """Whether an answer has a field that `add_mount_prefix` may change."""
+    """Return whether a response has a header that `add_mount_prefix` may change."""
     names = {name.lower() for name, _ in headers}
     return _SET_COOKIE in names or not names.isdisjoint(_LOCATION_HEADERS)
 
 
 def add_mount_prefix(headers: Headers, mount: Mount) -> Headers:
-    """An answer's fields, with links that the caller can follow."""
+    """Add the mount prefix to the app's own URLs in Location and Content-Location, and to cookie paths."""
     rewritten = []
     for name, value in headers:
         if name.lower() in _LOCATION_HEADERS:
@@ -386,8 +403,10 @@ def add_mount_prefix(headers: Headers, mount: Mount) -> Headers:
 
 
 def strip_mount_prefix(headers: Headers, host: bytes | None = None) -> Headers:
-    """Undo `add_mount_prefix`, for callers that name a service and its own paths. `host` is the caller's Host header, unless
-    that is localhost."""
+    """Undo `add_mount_prefix` in URLs, for callers that address a service by its name and its own paths.
+
+    `host` is the caller's Host header, or None for localhost.
+    """
     authority = re.escape(host) if host else rb"localhost(?::\d+)?"
     mounted = re.compile(rb"\A((?:(?:https?:)?//%b)?)/v1/call/[^/?#]+(?=/)" % authority)
     return [
@@ -402,7 +421,7 @@ def _rewrite_url(url: bytes, mount: Mount) -> bytes:
     if host is None:
         if not url or _SCHEME.match(url):
             return url
-        if not path.startswith(b"/"):  # resolve it now, because a stored answer is read at another URL
+        if not path.startswith(b"/"):  # resolve it now, because a stored response is read at another URL
             path = urljoin(_DUMMY_ORIGIN + mount.target.decode("latin-1"), url.decode("latin-1"))[
                 len(_DUMMY_ORIGIN) :
             ].encode("latin-1")
@@ -413,7 +432,7 @@ def _rewrite_url(url: bytes, mount: Mount) -> bytes:
 
 
 def _with_prefix(path: bytes, prefix: bytes) -> bytes:
-    """An app that knows X-Forwarded-Prefix adds the prefix itself, perhaps with other characters escaped."""
+    """Prepend `prefix` unless the app already has, from X-Forwarded-Prefix, possibly with different escaping."""
     bare = _PATH_WITHOUT_QUERY.match(path)
     assert bare is not None
     if unquote_to_bytes(bare[0] + b"/").startswith(unquote_to_bytes(prefix + b"/")):

@@ -1,5 +1,7 @@
-"""IP addresses: which belong to one client, and which are forbidden for requests that leave the mesh (loopback,
-link-local, and the metadata services of clouds)."""
+"""IP address parsing, client identity, and the SSRF deny list for requests that leave the mesh.
+
+The deny list covers loopback and link-local addresses, and cloud metadata services.
+"""
 
 from collections.abc import Iterator
 from functools import lru_cache
@@ -10,13 +12,18 @@ _CLOUD_METADATA_ADDRESSES = frozenset(
 )
 """Alibaba Cloud, Azure, Oracle Cloud; AWS and Google Cloud over IPv6. The usual one, 169.254.169.254, is link-local."""
 _IPV4_EMBEDDING_NETWORKS = tuple(map(ip_network, ("::/96", "64:ff9b::/96", "64:ff9b:1::/48")))
-"""Networks whose last 32 bits are an IPv4 address: the old compatible form (RFC 4291) and NAT64 (RFC 6052, RFC
-8215)."""
+"""Networks whose last 32 bits are an IPv4 address: IPv4-compatible (RFC 4291) and NAT64 (RFC 6052, RFC 8215)."""
 
 
 def parse_ip_address(text: str) -> IPv4Address | IPv6Address:
-    """Parse an address. Dual-stack sockets write ::ffff:192.0.2.7 for 192.0.2.7, and some load balancers append the
-    client's port: 192.0.2.7:49152 or [2001:db8::7]:49152. Raises ValueError."""
+    """Parse an IP address, ignoring a port and unwrapping an IPv4-mapped address.
+
+    Dual-stack sockets report 192.0.2.7 as ::ffff:192.0.2.7, and some load balancers append the client's port:
+    192.0.2.7:49152 or [2001:db8::7]:49152.
+
+    Raises:
+        ValueError: The text is not an IP address.
+    """
     if text.startswith("["):
         text = text[1:].partition("]")[0]
     elif text.count(":") == 1:
@@ -27,7 +34,7 @@ def parse_ip_address(text: str) -> IPv4Address | IPv6Address:
 
 @lru_cache(maxsize=4096)
 def get_client_id(text: str) -> str:
-    """The identity of the client at this address. An IPv6 client owns a whole /64."""
+    """Return a key that identifies the client at an address: the IPv4 address, or the IPv6 /64 prefix."""
     try:
         address = parse_ip_address(text)
     except ValueError:
@@ -36,7 +43,7 @@ def get_client_id(text: str) -> str:
 
 
 def is_forbidden(address: str) -> bool:
-    """`address` is an IP literal. An IPv4 address embedded in an IPv6 address is checked too."""
+    """Return whether an IP literal, or an IPv4 address embedded in it, is on the SSRF deny list."""
     parsed = ip_address(address.partition("%")[0])
     return _is_forbidden(parsed) or any(map(_is_forbidden, _embedded_ipv4_addresses(parsed)))
 

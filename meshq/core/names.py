@@ -1,7 +1,8 @@
-"""Names of services, versions, topics, instances, addresses, hosts and events (`payments.settled@1`, with the topic
-`payments.settled.v1`).
+"""Parses and validates the names of services, versions, topics, instances, hosts and events.
 
-Each parser takes text from outside and returns a value, or raises InvalidNameError, whose message says which rule was broken."""
+A topic is one major version of a service or event: the event `payments.settled@1` has the topic `payments.settled.v1`.
+Each parser takes untrusted text and returns a value, or raises InvalidNameError with the rule that was violated.
+"""
 
 import re
 from typing import NamedTuple
@@ -10,7 +11,7 @@ RESERVED_NAMES = frozenset(["reply", "log", "delay", "dead", "return", "lost", "
 """Words that would be ambiguous in names of queues and exchanges."""
 
 OPERATOR_NAME = "meshq-control"
-"""The name under which the control API and the command line appear at the broker and to the apps that they call."""
+"""The identity of the control API and the CLI, at the broker and towards the apps that they call."""
 
 MAX_EVENT_NAME_LENGTH = 120
 MAX_INSTANCE_ID_LENGTH = 63
@@ -24,7 +25,7 @@ _EVENT = re.compile(EVENT_PATTERN, re.ASCII)
 _MAJOR = re.compile(r"0|[1-9][0-9]{0,9}", re.ASCII)
 _HOST = re.compile(r"(?:\[([0-9a-f:.]+)\]|([^:@/?#\[\]\\\s]*))(?::[0-9]{0,5})?", re.ASCII)
 _POD = re.compile(r"(.+)-[bcdfghjklmnpqrstvwxz2456789]{6,10}-[bcdfghjklmnpqrstvwxz2456789]{5}", re.ASCII)
-"""Kubernetes makes random names from these characters."""
+"""Matches the name of a Deployment's pod. Kubernetes builds its random suffixes from these characters."""
 _VERSION_LIKE = re.compile(r"v[0-9]+", re.ASCII)
 # SemVer 2.0.0, the expression that semver.org suggests (section "Is there a suggested regular expression").
 SEMVER_PATTERN = (
@@ -36,7 +37,7 @@ _SEMVER = re.compile(SEMVER_PATTERN, re.ASCII)
 
 
 class InvalidNameError(ValueError):
-    """The message says which rule the name breaks."""
+    """A name is invalid. The message states the rule that it violates."""
 
 
 class Version(NamedTuple):
@@ -49,7 +50,7 @@ class Version(NamedTuple):
     build: str = ""
 
     def sort_key(self) -> tuple[int, int, int, bool, tuple[tuple[bool, int, str], ...]]:
-        """The precedence by SemVer 2.0, section 11."""
+        """Return a key that orders versions by precedence (SemVer 2.0, section 11)."""
         identifiers = tuple((False, int(part), "") if part.isdecimal() else (True, 0, part) for part in self.prerelease)
         return (self.major, self.minor, self.patch, not self.prerelease, identifiers)
 
@@ -77,7 +78,8 @@ def parse_major(text: str) -> int:
 def validate_service_name(text: str) -> str:
     if _SERVICE.fullmatch(text) is None:
         raise InvalidNameError(
-            f"{text[:80]!r} is not a service name: up to 40 lower-case letters, digits and hyphens, first a letter, last no hyphen"
+            f"{text[:80]!r} is not a service name: use up to 40 lower-case letters, digits and hyphens, "
+            "starting with a letter and not ending with a hyphen"
         )
     if text in RESERVED_NAMES:
         raise InvalidNameError(f"{text!r} is a reserved word and cannot name a service")
@@ -87,16 +89,18 @@ def validate_service_name(text: str) -> str:
 def validate_event_name(text: str) -> str:
     if len(text) > MAX_EVENT_NAME_LENGTH or _EVENT.fullmatch(text) is None:
         raise InvalidNameError(
-            f"{text[:130]!r} is not an event name: dotted lower-case labels, at most {MAX_EVENT_NAME_LENGTH} characters"
+            f"{text[:130]!r} is not an event name: use dotted lower-case labels, "
+            f"at most {MAX_EVENT_NAME_LENGTH} characters"
         )
     return text
 
 
 def validate_instance_id(text: str) -> str:
-    """Check an instance id from outside. `sanitize_instance_id` makes one."""
+    """Return `text` if it is a valid instance id; otherwise raise InvalidNameError."""
     if not text or text != sanitize_instance_id(text):
         raise InvalidNameError(
-            f"{text[:80]!r} is not an instance id: up to {MAX_INSTANCE_ID_LENGTH} of a-z, 0-9 and hyphens, and not like v1"
+            f"{text[:80]!r} is not an instance id: use up to {MAX_INSTANCE_ID_LENGTH} lower-case letters, digits and "
+            "hyphens, and not a version such as v1"
         )
     return text
 
@@ -108,24 +112,24 @@ def sanitize_instance_id(text: str) -> str:
 
 
 def make_instance_id(host: str, random_base32: str) -> str:
-    """`<pod or host name>-<6 random base32 characters>`, with the host part cut if necessary."""
+    """Return `<pod or host name>-<6 random base32 characters>`, truncating the host part if necessary."""
     suffix = "-" + random_base32[:6].lower()
     return sanitize_instance_id(host)[: MAX_INSTANCE_ID_LENGTH - len(suffix)] + suffix
 
 
 def infer_workload(pod: str) -> str:
-    """The Deployment of a pod, by the pod's name: `orders` for `orders-7d9f8c6b5d-kxm2q`; "" for other names."""
+    """Return the Deployment name in a pod name (`orders` for `orders-7d9f8c6b5d-kxm2q`), or "" if there is none."""
     match = _POD.fullmatch(pod)
     return "" if match is None else match[1]
 
 
 def topic_name(service: str, major: int) -> str:
-    """The topic of a major version of a service or an event."""
+    """Return the topic of one major version of a service or event, such as `orders.v2`."""
     return f"{service}.v{major}"
 
 
 def parse_topic(text: str) -> tuple[str, int]:
-    """`orders.v2` -> ("orders", 2); an event's topic likewise."""
+    """Split a service or event topic into name and major version: `orders.v2` gives ("orders", 2)."""
     name, dot, major = text.rpartition(".v")
     if not dot:
         raise InvalidNameError(f"{text[:130]!r} is not a topic such as orders.v2")
@@ -133,14 +137,19 @@ def parse_topic(text: str) -> tuple[str, int]:
 
 
 class HostName(NamedTuple):
+    """The parts of a mesh host name: `orders.mesh`, `v2.orders.mesh` or `<instance>.orders.mesh`."""
+
     service: str
     major: int | None = None
     instance: str | None = None
 
 
 def bare_host(host: str) -> str | None:
-    """The lower-case name or address in a Host field, without port, brackets and one trailing dot. None: malformed,
-    like `localhost:x@evil.com`."""
+    """Return the lower-case name or address in a Host header, without port, brackets or a trailing dot.
+
+    Returns:
+        None if the header is malformed, such as `localhost:x@evil.com`.
+    """
     match = _HOST.fullmatch(host.lower()) if host.isascii() else None
     if match is None:
         return None
@@ -148,8 +157,14 @@ def bare_host(host: str) -> str | None:
 
 
 def parse_host(host: str, domain: str) -> HostName | None:
-    """`v2.orders.mesh`, `v2.orders.localhost:3600` -> HostName; None for hosts outside the mesh. Raises InvalidNameError for
-    a name in the mesh's domain that no service can have; under `localhost` such a name is just not ours."""
+    """Parse a mesh host name such as `v2.orders.mesh` or `v2.orders.localhost:3600`.
+
+    Returns:
+        None for a host outside the mesh, which includes an invalid name under `localhost`.
+
+    Raises:
+        InvalidNameError: The name is in the mesh's `domain` but invalid.
+    """
     name = bare_host(host)
     if name is None:
         return None
@@ -177,14 +192,14 @@ def _parse_labels(name: str, host: str) -> HostName:
 
 
 class EventAddress(NamedTuple):
-    """`payments.settled@1`"""
+    """An event name with its major version, written `payments.settled@1`."""
 
     name: str
     major: int = 1
 
     @property
     def topic(self) -> str:
-        """`payments.settled.v1`"""
+        """The event's topic, such as `payments.settled.v1`."""
         return topic_name(self.name, self.major)
 
     def __str__(self) -> str:
@@ -192,14 +207,18 @@ class EventAddress(NamedTuple):
 
 
 def parse_event(text: str) -> EventAddress:
-    """`<event>[@<major>]`, by default @1. Raises InvalidNameError."""
+    """Parse `<event>[@<major>]`. The default major version is 1."""
     name, at, major = text.partition("@")
     return EventAddress(validate_event_name(name), parse_major(major) if at else 1)
 
 
 def parse_host_port(text: str, default_port: int) -> tuple[str, int]:
-    """`rabbit-0`, `rabbit-0:5672`, `[::1]:5672` -> host and port. Raises ValueError, which omits the text: it may be
-    part of a password that contains a /."""
+    """Split `rabbit-0`, `rabbit-0:5672` or `[::1]:5672` into host and port.
+
+    Raises:
+        ValueError: The text is invalid. The message omits it, because it may be part of a password that contains a
+            slash.
+    """
     if text.startswith("["):
         name, _, port = text[1:].partition("]")
         port = port.removeprefix(":")
@@ -211,5 +230,5 @@ def parse_host_port(text: str, default_port: int) -> tuple[str, int]:
 
 
 def format_host_port(host: str, port: int) -> str:
-    """`10.1.2.3:80`, `[fd00::1]:80`"""
+    """Join a host and port, as in `10.1.2.3:80` or `[fd00::1]:80`."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -1,8 +1,9 @@
-"""Selectors accept versions of a service: `2`, `^2.1`, `~2.1.3`, `>=2.1,<3`, `2.3.1`, `is_latest`.
+"""Version selectors, such as `2`, `^2.1`, `~2.1.3`, `>=2.1,<3`, `2.3.1` and `latest`.
 
-A number or pair is a prefix (`2` is every 2.x.y, `2.1` every 2.1.y); a full version is just that version; comparators
-with commas between them must all hold. A pre-release is accepted only if the selector names one of the same
-major.minor.patch, as in npm's semver. So `^2` never picks 2.4.0-rc.1 by surprise."""
+A partial version is a prefix: `2` matches every 2.x.y, and `2.1` every 2.1.y. A full version matches only itself.
+Comma-separated comparators must all match. As in npm's semver, a pre-release matches only if the selector names a
+pre-release of the same major.minor.patch, so `^2` never selects 2.4.0-rc.1 by surprise.
+"""
 
 import re
 from collections.abc import Iterable
@@ -35,19 +36,19 @@ class VersionBound(NamedTuple):
 
 
 class Selector(NamedTuple):
-    """The part after the @ of an address. Messages carry its `text`."""
+    """A version selector: the part of an address after the @. Messages carry its `text`."""
 
     text: str
     bounds: tuple[VersionBound, ...] = ()
     major: int | None = None
-    """Set for a bare major, which the topic alone decides."""
+    """Set if the selector is just a major version, in which case the topic alone satisfies it."""
 
     @property
     def is_latest(self) -> bool:
         return self.text == "latest"
 
     def matches(self, version: Version) -> bool:
-        """Whether an instance of this version may take the message."""
+        """Return whether an instance of this version satisfies the selector."""
         if self.is_latest:
             return True
         if self.major is not None:
@@ -59,6 +60,8 @@ class Selector(NamedTuple):
 
 
 class Address(NamedTuple):
+    """The target of a call: a service name and an optional version selector."""
+
     service: str
     selector: Selector | None = None
 
@@ -66,9 +69,9 @@ class Address(NamedTuple):
         return self.service if self.selector is None else f"{self.service}@{self.selector.text}"
 
 
-@lru_cache(maxsize=4096)  # an app calls the same few addresses again and again
+@lru_cache(maxsize=4096)  # an app calls the same few addresses repeatedly
 def parse_address(text: str) -> Address:
-    """`orders`, `orders@2`, `orders@^2.1` -> Address. Raises InvalidNameError."""
+    """Parse an address such as `orders`, `orders@2` or `orders@^2.1`. Raise InvalidNameError if it is invalid."""
     service, at, selector = text.partition("@")
     validate_service_name(service)
     return Address(service, parse_selector(selector) if at else None)
@@ -125,7 +128,7 @@ def _parse_comparator(part: str, selector_text: str) -> Iterable[VersionBound]:
 
 
 def _parse_operand(text: str, selector_text: str) -> tuple[Version, Version | None]:
-    """The lowest version of `text`, and for a partial one (`2`, `2.1`) the first version above."""
+    """Return the lowest version that `text` matches and, if it is partial (`2`, `2.1`), the first version above."""
     partial = _PARTIAL.fullmatch(text)
     try:
         if partial is None:
@@ -143,7 +146,7 @@ def _parse_operand(text: str, selector_text: str) -> tuple[Version, Version | No
 
 
 def _caret_end(floor: Version, operand: str) -> Version:
-    """The first version not compatible with `floor`: the leftmost non-zero part may not change (npm's semver)."""
+    """Return the first version incompatible with `floor`. As in npm, the leftmost non-zero part must not change."""
     if floor.major > 0 or (_PARTIAL.fullmatch(operand) and "." not in operand):
         return Version(floor.major + 1, 0, 0)
     if floor.minor > 0 or _PARTIAL.fullmatch(operand):
@@ -156,7 +159,6 @@ def _lower_bound(version: Version) -> VersionBound:
 
 
 def _upper_bound(version: Version) -> VersionBound:
-    """Below `version` and below its pre-releases: 3.0.0-rc.1 is not compatible with ^2."""
-    return VersionBound(
-        version._replace(prerelease=("0",)), is_lower=False, inclusive=False
-    )  # -0 is the lowest pre-release there is
+    """Return a bound that excludes `version` and its pre-releases: 3.0.0-rc.1 is not compatible with ^2."""
+    # "0" is the lowest possible pre-release.
+    return VersionBound(version._replace(prerelease=("0",)), is_lower=False, inclusive=False)

@@ -1,5 +1,4 @@
-"""Durations, sizes and numbers as people write them: `250ms`, `2s`, `1m`, `4MiB`. Times are in RFC 3339, such as
-2026-11-01T00:00:00Z."""
+"""Parses and formats durations (`250ms`, `2s`, `1m`), sizes (`4MiB`) and RFC 3339 timestamps."""
 
 import math
 import re
@@ -12,7 +11,7 @@ _UNIT_BYTES = {"B": 1, "KiB": 2**10, "MiB": 2**20, "GiB": 2**30, "kB": 10**3, "M
 
 
 def parse_duration_ms(text: str) -> int:
-    """`1.5s` -> 1500. Raises ValueError, which names the units."""
+    """Convert a duration such as `1.5s` to milliseconds. Raise ValueError if it is invalid or over a year."""
     match = _DURATION.fullmatch(text.strip())
     if match is None:
         raise ValueError(f"{text[:40]!r} is not a duration such as 250ms, 2s, 1m or 1h")
@@ -24,7 +23,7 @@ def parse_duration_ms(text: str) -> int:
 
 
 def format_duration_ms(milliseconds: int) -> str:
-    """In the largest unit that gives a whole number: 120000 -> `2m`, 1500 -> `1500ms`."""
+    """Format a duration in the largest unit that yields a whole number: 120000 as `2m`, 1500 as `1500ms`."""
     if not milliseconds:
         return "0s"
     unit = next(unit for unit, size in reversed(_UNIT_MS.items()) if milliseconds % size == 0)
@@ -32,7 +31,7 @@ def format_duration_ms(milliseconds: int) -> str:
 
 
 def parse_size(text: str) -> int:
-    """`4MiB` -> 4194304; a bare number is bytes. Raises ValueError, which names the units."""
+    """Convert a size such as `4MiB` to bytes. A bare number means bytes. Raise ValueError if it is invalid."""
     match = _SIZE.fullmatch(text.strip())
     if match is None:
         raise ValueError(f"{text[:40]!r} is not a size such as 65536, 512KiB or 4MiB")
@@ -47,7 +46,7 @@ _TIMESTAMP = re.compile(
 
 
 def parse_timestamp(text: str) -> datetime:
-    """In UTC; digits beyond microseconds are cut off. Raises ValueError."""
+    """Parse an RFC 3339 time into UTC, truncated to microseconds. Raise ValueError if it is invalid."""
     if _TIMESTAMP.fullmatch(text) is not None:
         try:
             return datetime.fromisoformat(text.upper()).astimezone(UTC)
@@ -57,14 +56,14 @@ def parse_timestamp(text: str) -> datetime:
 
 
 def format_timestamp(time: datetime) -> str:
-    """The shortest exact form. Raises ValueError for a time without a zone."""
+    """Format a time as RFC 3339 in UTC. Raise ValueError if it has no time zone."""
     if time.tzinfo is None:
         raise ValueError(f"{time} names no time zone: write it as 2026-11-01T00:00:00Z")
     return time.astimezone(UTC).isoformat().replace("+00:00", "Z")
 
 
 def pluralize(number: int | None, noun: str) -> str:
-    """`1 event`, `1,200 events`"""
+    """Format a count with its noun, as in `1 event` or `1,200 events`. None means an unknown number."""
     return f"{'an unknown number of' if number is None else f'{number:,}'} {noun}{'' if number == 1 else 's'}"
 
 

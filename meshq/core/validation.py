@@ -1,4 +1,4 @@
-"""Reads a hand-written map from YAML or JSON, and collects every fault in it."""
+"""Validates hand-written YAML or JSON mappings, collecting all errors instead of stopping at the first."""
 
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, TypeVar
@@ -7,7 +7,7 @@ _T = TypeVar("_T")
 
 
 class MappingValidationError(ValueError):
-    """All faults of a map, as (key, message)."""
+    """A mapping is invalid. `errors` lists every problem as (key, message)."""
 
     def __init__(self, errors: list[tuple[str, str]]) -> None:
         super().__init__("; ".join(f"{key}: {message}" if key else message for key, message in errors))
@@ -15,15 +15,25 @@ class MappingValidationError(ValueError):
 
 
 class MappingReader:
-    """Reads a map key by key and gathers the faults."""
+    """Parses a mapping key by key and collects the errors.
+
+    Args:
+        raw: The decoded YAML or JSON value.
+        keys: The allowed keys. Any other key is an error.
+        example: A valid mapping, shown in the error if `raw` is not a mapping.
+
+    Raises:
+        MappingValidationError: `raw` is not a mapping.
+    """
 
     def __init__(self, raw: object, keys: tuple[str, ...], example: str) -> None:
         if not isinstance(raw, Mapping):
-            raise MappingValidationError([("", f"give a map such as {example}")])
+            raise MappingValidationError([("", f"expected a map such as {example}")])
         self._mapping = raw
         self.errors = [(abbreviate(key), _unknown_key_message(key, keys)) for key in raw if key not in keys]
 
     def get(self, key: str, parse: Callable[[Any], _T], default: _T) -> _T:
+        """Return the parsed value of `key`, or `default` if it is missing, null or invalid. Record any error."""
         value = self._mapping.get(key)
         if value is None:
             return default
@@ -50,8 +60,17 @@ def parse_each(
     find_conflicts: Callable[[list[_T]], list[str]] = lambda found: [],
     error_prefix: Callable[[int, Any], str] = lambda number, item: "",
 ) -> tuple[_T, ...]:
-    """Read a list. `find_conflicts` finds conflicts among the valid items; `error_prefix` begins the fault of an item. Raises
-    ValueError with every fault."""
+    """Parse every item of a list.
+
+    Args:
+        items: The raw items.
+        parse: Parses one item, and raises ValueError if it is invalid.
+        find_conflicts: Returns error messages for conflicts among the valid items.
+        error_prefix: Returns the prefix of an item's error message, given its 1-based position and the raw item.
+
+    Raises:
+        ValueError: There are invalid items or conflicts. The message lists all of them.
+    """
     parsed, errors = [], []
     for number, item in enumerate(items, 1):
         try:
@@ -65,7 +84,7 @@ def parse_each(
 
 
 def _prefix_errors(key: str, error: ValueError) -> list[tuple[str, str]]:
-    """The faults of the value at `key`, which may be a map itself."""
+    """Return the errors of the value at `key`, which may be a nested mapping, with their full key paths."""
     errors = error.errors if isinstance(error, MappingValidationError) else [("", str(error))]
     return [(f"{key}.{inner}" if inner else key, message) for inner, message in errors]
 
@@ -85,5 +104,5 @@ def _unknown_key_message(key: object, keys: tuple[str, ...]) -> str:
 
 def parse_flag(value: object) -> bool:
     if not isinstance(value, bool):
-        raise ValueError("give true or false")  # noqa: TRY004 - as for wrong values
+        raise ValueError("must be true or false")  # noqa: TRY004
     return value

@@ -1,7 +1,8 @@
 """The sidecar's settings.
 
-`load_settings` reads them from the environment (`MESHQ_*`) and from the YAML file that `MESHQ_CONFIG` names. Both use the same
-names: `MESHQ_APP_PORT` is `appPort` in YAML. The environment wins over the file."""
+`load_settings` reads them from the environment (`MESHQ_*`) and from the YAML file that `MESHQ_CONFIG` names. Both use
+the same names: `MESHQ_APP_PORT` is `appPort` in YAML. The environment overrides the file.
+"""
 
 import secrets
 import socket
@@ -27,8 +28,7 @@ EXIT_INVALID_SETTINGS = 64
 
 
 def with_instance_defaults(settings: Settings) -> Settings:
-    """The settings with a workload and an instance id. By default both come from the host name; the id also gets six
-    random characters."""
+    """Fill in a missing workload and instance id from the host name. The id also gets six random characters."""
     host, random = socket.gethostname(), b32encode(secrets.token_bytes(5)).decode()
     workload = settings.workload or names.infer_workload(settings.instance or host)
     return replace(settings, workload=workload, instance=settings.instance or names.make_instance_id(host, random))

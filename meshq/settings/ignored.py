@@ -1,5 +1,7 @@
-"""Finds settings that are valid but have no effect. They cause warnings, not errors, because one environment is often
-shared by several processes."""
+"""Finds settings that are valid but have no effect.
+
+They cause warnings, not errors, because several processes often share one environment.
+"""
 
 import logging
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -21,7 +23,7 @@ def log_warnings(warnings: Iterable[SettingError]) -> None:
 
 
 def find_unknown_variables(environment: Mapping[str, str]) -> Iterator[SettingError]:
-    """The `MESHQ_*` variables that no component of meshq reads."""
+    """Yield a warning for each `MESHQ_*` variable that no component of meshq reads."""
     for variable in meshq_variables(environment):
         if variable not in VARIABLES and variable not in OTHER_COMPONENT_VARIABLES:
             suggestion = closest_variable(variable, [*VARIABLES, *OTHER_COMPONENT_VARIABLES])
@@ -32,7 +34,7 @@ def find_unknown_variables(environment: Mapping[str, str]) -> Iterator[SettingEr
 def find_unused_variables(
     environment: Mapping[str, str], command: str, used: Collection[str]
 ) -> Iterator[SettingError]:
-    """The unknown variables, and the sidecar settings that `command` does not read. `used` holds fields of Settings."""
+    """Yield warnings for unknown variables, and for sidecar settings other than the `Settings` fields in `used`."""
     yield from find_unknown_variables(environment)
     for variable, text in meshq_variables(environment).items():
         if text and (variable == "MESHQ_CONFIG" or (variable in VARIABLES and VARIABLES[variable] not in used)):
@@ -40,7 +42,7 @@ def find_unused_variables(
 
 
 def find_misplaced_variables(app_environment: Iterable[str]) -> Iterator[tuple[str, str]]:
-    """(variable, field of Settings) for each variable of an app that is, or looks like, a sidecar setting."""
+    """Yield (variable, `Settings` field) for each app variable that is, or resembles, a sidecar setting."""
     for variable in app_environment:
         if (
             variable.startswith("MESHQ_")
@@ -53,7 +55,7 @@ def find_misplaced_variables(app_environment: Iterable[str]) -> Iterator[tuple[s
 
 
 def find_non_default_fields(settings: Settings, names: Collection[str]) -> Iterator[str]:
-    """The fields among `names` that differ from their defaults."""
+    """Yield the fields among `names` that differ from their defaults."""
     for field in fields(Settings):
         default = field.default if field.default_factory is MISSING else field.default_factory()
         if field.name in names and getattr(settings, field.name) != default:
@@ -61,7 +63,7 @@ def find_non_default_fields(settings: Settings, names: Collection[str]) -> Itera
 
 
 def find_ineffective_settings(settings: Settings) -> Iterator[SettingError]:
-    """The settings that apply only together with another one, which is missing."""
+    """Yield a warning for each setting that has no effect because another setting is missing or off."""
     has_tls = settings.broker_url.startswith("amqps:") or settings.registry_url.startswith("rediss")
     for names, applies, reason in (
         (("ack", "spool_limit"), settings.spool_dir is not None, "without MESHQ_SPOOL_DIR"),

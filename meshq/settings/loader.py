@@ -1,4 +1,4 @@
-"""How each setting is written, which values are valid, and how the environment and the settings file are read."""
+"""Parses and validates the settings from the environment and the YAML settings file."""
 
 import math
 import os
@@ -19,7 +19,7 @@ from meshq.core.validation import parse_each
 from meshq.settings.model import InvalidSettingsError, SettingError, Settings
 
 MAX_APP_TIMEOUT_SECONDS = 20 * 60.0
-"""RabbitMQ takes a message back from a consumer after 30 min. This leaves time to settle it."""
+"""The upper bound of MESHQ_APP_TIMEOUT. It leaves time to settle within RabbitMQ's 30-minute consumer timeout."""
 
 BROKER_SCHEMES = ("amqp", "amqps", "embedded")
 REGISTRY_SCHEMES = (
@@ -33,22 +33,24 @@ Item = TypeVar("Item")
 
 
 class SettingRule(NamedTuple):
+    """The type and parser of one setting."""
+
     kind: str
-    """For docs/settings.md."""
+    """The type as shown in docs/settings.md."""
     parse: Callable[[Any], Any]
-    """Parses a string, or a value from YAML. Raises ValueError, which says what to give instead."""
+    """Parses a string or a YAML value. Raises ValueError with a description of the valid values."""
 
 
 def _parse_text(value: Any) -> str:
     if not isinstance(value, str):
-        raise ValueError("give text")  # noqa: TRY004 - as for wrong text
+        raise ValueError("expected text")  # noqa: TRY004
     return value
 
 
 def _pattern_rule(pattern: str, meaning: str) -> SettingRule:
     def parse_value(value: Any) -> str:
         if not re.fullmatch(pattern, _parse_text(value), re.ASCII):
-            raise ValueError(f"give {meaning}")
+            raise ValueError(f"expected {meaning}")
         return str(value)
 
     return SettingRule("text", parse_value)
@@ -57,7 +59,7 @@ def _pattern_rule(pattern: str, meaning: str) -> SettingRule:
 def _choice_rule(*choices: str) -> SettingRule:
     def parse_value(value: Any) -> str:
         if value not in choices:
-            raise ValueError(f"give one of {', '.join(choices)}")
+            raise ValueError(f"expected one of {', '.join(choices)}")
         return str(value)
 
     return SettingRule(", ".join(f"`{choice}`" for choice in choices), parse_value)
@@ -66,7 +68,7 @@ def _choice_rule(*choices: str) -> SettingRule:
 def _parse_flag(value: Any) -> bool:
     text = str(value).lower()
     if text not in ("0", "false", "no", "off", "1", "true", "yes", "on"):
-        raise ValueError("give 0 or 1")
+        raise ValueError("expected 0 or 1")
     return text in ("1", "true", "yes", "on")
 
 
@@ -87,7 +89,7 @@ def _duration_rule(maximum: float = math.inf) -> SettingRule:
         is_number = isinstance(value, int | float) and not isinstance(value, bool)
         seconds = float(value) if is_number else parse_duration_ms(str(value)) / 1000
         if not 0 < seconds <= maximum or seconds == math.inf:
-            raise ValueError(f"give a duration above 0{bound and ','}{bound}")
+            raise ValueError(f"expected a duration above 0{bound and ','}{bound}")
         return seconds
 
     return SettingRule("duration" + bound, parse_value)
@@ -100,7 +102,7 @@ def _size_rule(minimum: str = "", maximum: str = "") -> SettingRule:
     def parse_value(value: Any) -> int:
         size = parse_size(str(value))
         if not min_bytes <= size <= max_bytes:
-            raise ValueError(f"give a size{bounds or ' above 0'}")
+            raise ValueError(f"expected a size{bounds or ' above 0'}")
         return size
 
     return SettingRule("size" + bounds, parse_value)
@@ -111,57 +113,61 @@ def _url_rule(schemes: tuple[str, ...], example: str) -> SettingRule:
         url = _parse_text(value)
         if url.rstrip("/") == "embedded:" or url == "embedded":
             return "embedded:"
-        # The message does not repeat the value, which may hold a password.
+        # The message does not quote the value, which may hold a password.
         try:
             parts = urlsplit(url)
         except ValueError:
-            raise ValueError(f"not a URL; give one such as {example}, or embedded:") from None
+            raise ValueError(f"not a URL; expected one such as {example}, or embedded:") from None
         if parts.scheme not in schemes or not parts.netloc:
-            raise ValueError(f"give a URL such as {example}, or embedded:")
+            raise ValueError(f"expected a URL such as {example}, or embedded:")
         return url
 
     return SettingRule("text", parse_value)
 
 
 def _list_parser(parse: Callable[[str], Item], example: str) -> Callable[[Any], tuple[Item, ...]]:
-    """Reads comma-separated text, or a YAML list. The error names every wrong item."""
+    """Return a parser for comma-separated text or a YAML list. Its error names every invalid item."""
 
     def parse_value(value: Any) -> tuple[Item, ...]:
         items = value.split(",") if isinstance(value, str) else [value] if isinstance(value, int) else value
         if not isinstance(items, list | tuple):
-            raise ValueError(f"give {example}")  # noqa: TRY004 - as for wrong text
+            raise ValueError(f"expected {example}")  # noqa: TRY004
         return parse_each((text for item in items if (text := str(item).strip())), parse)
 
     return parse_value
 
 
 def _parse_majors(value: Any) -> tuple[int, ...]:
-    return tuple(sorted(set(_list_parser(names.parse_major, "majors such as 1,2")(value))))
+    return tuple(sorted(set(_list_parser(names.parse_major, "major versions such as 1,2")(value))))
 
 
 def _parse_address(text: str) -> Address:
-    """Also accepts a space after a comma, as in `orders@>=2, <3`."""
+    """Parse an address, allowing a space after a comma, as in `orders@>=2, <3`."""
     return parse_address(re.sub(r",\s+", ",", text.strip()))
 
 
 def _parse_addresses(value: Any) -> tuple[Address, ...]:
-    """Reads `orders@^2,billing` or a list of addresses. A service begins with a letter, so `orders@>=2,<3` is one
-    address."""
+    """Parse `orders@^2,billing` or a list of addresses.
+
+    A service name begins with a letter, so `orders@>=2,<3` is one address.
+    """
     items = re.split(r",(?!\s*[^A-Za-z\s,])", value) if isinstance(value, str) else value
     addresses = _list_parser(_parse_address, "services such as orders@^2,billing")(items)
     return tuple(dict.fromkeys(addresses))
 
 
 def _parse_intercepts(value: Any) -> dict[int, Address]:
-    """`8081=billing@1,8082=orders` or {8081: billing@1} -> {port: Address}. `8081=orders@>=2,<3` is one port: the next
-    item begins with a number."""
+    """Parse `8081=billing@1,8082=orders` or `{8081: billing@1}` into addresses by port.
+
+    An item begins with a digit, so `8081=orders@>=2,<3` is one item.
+    """
     if isinstance(value, str):
         items = re.split(r",(?!\s*[^\d\s,])", value)
         pairs = [item.partition("=")[::2] for item in items if item.strip()]
     elif isinstance(value, Mapping):
         pairs = [(str(port), str(address)) for port, address in value.items()]
     else:
-        raise ValueError("give ports and addresses such as 8081=billing@1")  # noqa: TRY004 - as for wrong text
+        raise ValueError("expected ports and addresses such as 8081=billing@1")  # noqa: TRY004
     intercepts: dict[int, Address] = {}
     for text, address in pairs:
         port = _parse_port(text)
@@ -172,7 +178,7 @@ def _parse_intercepts(value: Any) -> dict[int, Address]:
 
 
 def _parse_host(text: str) -> str:
-    """Lower-cased and without brackets, because it is compared with the hosts of URLs."""
+    """Return the host in lower case and without brackets, for comparison with the hosts of URLs."""
     v6 = r"[0-9A-Fa-f]*:[0-9A-Fa-f]*:[0-9A-Fa-f:.]*"
     if not re.fullmatch(rf"([A-Za-z0-9._-]{{1,255}}|{v6}|\[{v6}\])(:\d{{1,5}})?", text, re.ASCII):
         raise ValueError(f"{text[:40]!r} is not a host such as example.com or api.example.com:8080")
@@ -233,20 +239,23 @@ RULES = {
     "log_level": _choice_rule("debug", "info", "warning", "error"),
     "log_format": _choice_rule("json", "text"),
 }
-"""Field of Settings -> the rule for its value."""
+"""Maps each `Settings` field to the rule for its value."""
 
 
 def variable_name(name: str) -> str:
-    """The environment variable for a field of Settings."""
+    """Return the environment variable for a `Settings` field."""
     return f"MESHQ_{name.upper()}"
 
 
 VARIABLES = {variable_name(name): name for name in RULES}
-"""Environment variable -> field of Settings."""
+"""Maps each environment variable to its `Settings` field."""
 _SECRET_FIELDS = {"api_token", "app_token", "broker_url", "registry_url"}
 _SERVICE_LINK = re.compile(r"_SERVICE_HOST=|_SERVICE_PORT(_[^=]*)?=|_PORT_\d+_(TCP|UDP|SCTP)|_PORT=(tcp|udp|sctp)://")
-"""Kubernetes gives every pod variables for each Service. If a Service's name begins with meshq, they look like
-settings: `meshq` gives MESHQ_PORT, `meshq-app` gives MESHQ_APP_PORT. Their values are addresses."""
+"""Matches the service link variables that Kubernetes sets in every pod, given as `name=value`.
+
+If a Service's name begins with meshq, they resemble settings: the Service `meshq` yields MESHQ_PORT, and `meshq-app`
+yields MESHQ_APP_PORT. Their values are addresses.
+"""
 
 
 OTHER_COMPONENT_VARIABLES = {
@@ -266,11 +275,11 @@ OTHER_COMPONENT_VARIABLES = {
     "MESHQ_SIGNALS_CLIENT_CA",
     "MESHQ_SIGNALS_SERVICE",
 }
-"""Variables that other programs of meshq read."""
+"""Variables that other meshq components read."""
 
 
 def meshq_variables(environment: Mapping[str, str]) -> dict[str, str]:
-    """The `MESHQ_*` variables, without Kubernetes service links and those that configure meshq's own test suite."""
+    """Return the `MESHQ_*` variables, except Kubernetes service links and `MESHQ_TEST_*`."""
     return {
         variable: text
         for variable, text in environment.items()
@@ -281,8 +290,15 @@ def meshq_variables(environment: Mapping[str, str]) -> dict[str, str]:
 
 
 def load_settings(environment: Mapping[str, str], **defaults: str) -> Settings:
-    """Settings from `environment` and the YAML file that its MESHQ_CONFIG names. `defaults` apply to the fields that
-    neither sets. Raises InvalidSettingsError with every fault."""
+    """Load the settings from the environment and from the YAML file that MESHQ_CONFIG names.
+
+    Args:
+        environment: The environment variables.
+        **defaults: Raw values by field name, used where neither source sets the field.
+
+    Raises:
+        InvalidSettingsError: A setting is missing, invalid or in conflict with another. All errors are listed.
+    """
     errors: list[SettingError] = []
     raw_values: dict[str, Any] = {}
     config = environment.get("MESHQ_CONFIG")
@@ -315,14 +331,14 @@ _REQUIRED_PLACEHOLDERS: dict[str, Any] = {
     "broker_url": "embedded:",
     "registry_url": "embedded:",
 }
-"""Placeholders for required settings that are missing or wrong, so that conflicts among the others are found too."""
+"""Placeholders for required settings that are missing or invalid, so that other conflicts are still found."""
 
 
 def parse_values(raw_values: Mapping[str, Any], errors: list[SettingError], from_file: bool = False) -> dict[str, Any]:
-    """Field of Settings -> its value. Missing and wrong settings are left out."""
+    """Parse raw values by `Settings` field name. Omit empty and invalid values, and append errors to `errors`."""
     values = {}
     for name, value in raw_values.items():
-        if value is None or value == "":  # manifests write "not set" this way
+        if value is None or value == "":  # Kubernetes manifests use an empty value for "not set"
             continue
         try:
             values[name] = RULES[name].parse(value)
@@ -347,13 +363,13 @@ def camel_case(name: str) -> str:
 
 
 def find_conflicts(settings: Settings) -> list[SettingError]:
-    """Conflicts between settings that are each valid."""
+    """Return the errors in combinations of individually valid settings, and for unreadable TLS files."""
     errors = []
     if settings.tls_key is not None and settings.tls_cert is None:
-        errors.append(SettingError("MESHQ_TLS_KEY", "needs MESHQ_TLS_CERT: a client certificate is both"))
+        errors.append(SettingError("MESHQ_TLS_KEY", "needs MESHQ_TLS_CERT: set both for a client certificate"))
     errors += find_unreadable_files((settings.tls_ca, settings.tls_cert, settings.tls_key))
     errors += [
-        SettingError("MESHQ_WAIT_FOR", f"{address} is this service itself: it would wait for ever")
+        SettingError("MESHQ_WAIT_FOR", f"{address} is this service itself: it would wait forever")
         for address in settings.wait_for
         if address.service == settings.service
         and (address.selector is None or address.selector.matches(settings.service_version))
@@ -363,7 +379,8 @@ def find_conflicts(settings: Settings) -> list[SettingError]:
     errors += [
         SettingError(
             "MESHQ_PORT",
-            f"port {port} is used twice among MESHQ_PORT, MESHQ_ADMIN_PORT, MESHQ_DNS_PORT, MESHQ_INTERCEPT and MESHQ_HOST_PORTS",
+            f"port {port} is used twice among MESHQ_PORT, MESHQ_ADMIN_PORT, MESHQ_DNS_PORT, MESHQ_INTERCEPT "
+            "and MESHQ_HOST_PORTS",
         )
         for port in sorted({port for port in used_ports if used_ports.count(port) > 1})
     ]
@@ -380,7 +397,7 @@ def find_conflicts(settings: Settings) -> list[SettingError]:
 
 
 def find_unreadable_files(files: tuple[Path | None, Path | None, Path | None]) -> list[SettingError]:
-    """`files` are the TLS authority, the certificate and the key."""
+    """Return an error for each of the CA, certificate and key files that is set but unreadable."""
     variables = ("MESHQ_TLS_CA", "MESHQ_TLS_CERT", "MESHQ_TLS_KEY")
     return [
         SettingError(variable, f"{file} cannot be read")
@@ -390,7 +407,8 @@ def find_unreadable_files(files: tuple[Path | None, Path | None, Path | None]) -
 
 
 def read_yaml(path: Path, errors: list[SettingError]) -> dict[str, Any]:
-    from ruamel.yaml import YAML  # only users with a file pay for the parser
+    """Return the top-level mapping of a settings file. On failure, append to `errors` and return {}."""
+    from ruamel.yaml import YAML  # imported lazily: needed only with a settings file
     from ruamel.yaml.error import YAMLError
 
     try:
@@ -405,21 +423,30 @@ def read_yaml(path: Path, errors: list[SettingError]) -> dict[str, Any]:
         if isinstance(values, dict):
             return {str(key): value for key, value in values.items()}
         if values is not None:
-            errors.append(SettingError("MESHQ_CONFIG", f"{path} has no map of settings at its top"))
+            errors.append(SettingError("MESHQ_CONFIG", f"{path} must have a map of settings at the top level"))
     return {}
 
 
 def closest_variable(variable: str, candidates: Iterable[str], cutoff: float = 0.8) -> str:
-    """The known variable that `variable` is, or probably misspells; "" if none has a similarity of `cutoff` (0 to 1)."""
-    from difflib import get_close_matches  # only a misspelt setting pays for this import
+    """Return the candidate most similar to `variable`, or "" if none reaches the similarity `cutoff` (0 to 1)."""
+    from difflib import get_close_matches  # imported lazily: needed only for a misspelt setting
 
     return next(iter(get_close_matches(variable, list(candidates), n=1, cutoff=cutoff)), "")
 
 
 def make_password_reader(environment: Mapping[str, str], variable: str, setting: str) -> Callable[[], str] | None:
-    """Follows the password in the URL `setting` of the file that MESHQ_CONFIG names: Kubernetes rewrites that file when
-    a Secret changes. The result gives the password for the next connection. None if there is no file, or `variable`
-    overrides it: then the password cannot change."""
+    """Return a function that re-reads a URL's password from the settings file, to support password rotation.
+
+    Kubernetes rewrites the file when its Secret changes, so call the function before each new connection.
+
+    Args:
+        environment: The environment variables, in which MESHQ_CONFIG names the file.
+        variable: The environment variable that overrides the URL.
+        setting: The URL's key in the file.
+
+    Returns:
+        None if the password cannot change, because there is no file or `variable` is set.
+    """
     file = environment.get("MESHQ_CONFIG")
     if not file or environment.get(variable):
         return None

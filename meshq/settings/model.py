@@ -1,4 +1,4 @@
-"""The sidecar's settings as one frozen value."""
+"""The `Settings` class and its error types."""
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -17,10 +17,10 @@ DEFAULT_DNS_PORT = 3602
 
 
 class SettingError(NamedTuple):
-    """A fault in a variable, an option or a file: where it is, and what to do."""
+    """An error or warning about an environment variable, a command-line option or a file."""
 
     location: str
-    """`MESHQ_PORT`, `--port`, `apps[0] (orders).port`; "" if the message says it, or for a file as a whole."""
+    """For example `MESHQ_PORT`, `--port` or `apps[0] (orders).port`; "" for a whole file or if the message names it."""
     message: str
     line: int | None = None
 
@@ -31,7 +31,7 @@ class SettingError(NamedTuple):
 
 @contextmanager
 def collect_errors(errors: list[SettingError], name: str) -> Iterator[None]:
-    """Appends a ValueError or OSError to `errors`, as a fault of the setting `name`."""
+    """Catch a ValueError or OSError, and append it to `errors` as an error in the setting `name`."""
     try:
         yield
     except (ValueError, OSError) as error:
@@ -39,7 +39,7 @@ def collect_errors(errors: list[SettingError], name: str) -> Iterator[None]:
 
 
 class InvalidSettingsError(Exception):
-    """Reports all faults of the settings at once."""
+    """The settings are invalid. `errors` lists every problem."""
 
     def __init__(self, errors: list[SettingError]) -> None:
         super().__init__("; ".join(map(str, errors)))
@@ -48,128 +48,169 @@ class InvalidSettingsError(Exception):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
-    """The settings of one sidecar. Durations are seconds, sizes bytes.
+    """The settings of one sidecar. Durations are in seconds, and sizes in bytes.
 
-    The text under a field is its meaning in docs/settings.md: `make docs` writes it there."""
+    Each field's docstring is its description in docs/settings.md, which `make docs` generates.
+    """
 
     service: str
     """The name of the service: a DNS label such as `orders`."""
     service_version: Version
-    """The app's version, by SemVer. Its major version decides which queues the sidecar consumes."""
+    """The app's SemVer version. Its major version determines which queues the sidecar consumes."""
     broker_url: str
-    """`amqp[s]://user:password@host1,host2,host3/vhost`. Name every node of the cluster."""
+    """The RabbitMQ URL: `amqp[s]://user:password@host1,host2,host3/vhost`. List every node of the cluster."""
     registry_url: str
-    """`redis[s]://host:6379/0`, `redis[s]+sentinel://h1,h2,h3/name` or `redis[s]+cluster://h1,h2,h3`. Sentinels with a password of
-    their own: `?sentinel_password=`."""
+    """The Redis URL: `redis[s]://host:6379/0`, `redis[s]+sentinel://h1,h2,h3/name` or `redis[s]+cluster://h1,h2,h3`. If
+    the Sentinels have their own password, add `?sentinel_password=`.
+    """
     serves: tuple[int, ...] = ()
-    """Further majors that this app serves. List an old one for as long as the app still understands its callers."""
+    """Additional major versions that this app serves. List an old version for as long as the app remains compatible
+    with its callers.
+    """
     app_port: int | None = None
-    """The port on which the app listens. Leave it out for an app that only calls out, or that takes messages over the SDK's link."""
+    """The port on which the app listens. Omit it for a client-only app, or for an app that receives messages over the
+    SDK's link.
+    """
     app_health: str = ""
-    """The path of the app's health probe. Choose one that is cheap and says whether the app can work now, not whether its dependencies
-    can. Without a path the probe is a TCP connect."""
+    """The path of the app's health probe. Choose a cheap endpoint that reports the app's own health, not that of its
+    dependencies. Without a path, the probe is a TCP connect.
+    """
     app_host: str = ""
-    """The `Host` that the app and its probe get, for an app that answers to one name only. Without it the app gets the caller's, and
-    the probe `localhost:<port>`."""
+    """The `Host` header of requests and probes to the app, for an app that accepts only one host name. By default,
+    requests carry the caller's `Host`, and probes `localhost:<port>`.
+    """
     app_concurrency: int = 16
-    """The most requests at the app at once: the number of its threads or workers. With more, messages wait in the app."""
+    """The maximum number of concurrent requests to the app. Set it to the app's number of threads or workers: with a
+    higher value, requests queue inside the app.
+    """
     app_timeout: float = 60.0
-    """How long the app may take to answer. Choose a little more than its slowest good answer takes."""
+    """The timeout for the app's response. Set it slightly above the duration of the slowest successful request."""
     mesh: str = "default"
-    """The name of the mesh: the prefix of its keys in the registry. On the broker a mesh is a virtual host, which the broker's URL names."""
+    """The name of the mesh, used as the prefix of its registry keys. On the broker, a mesh is the virtual host in the
+    broker URL.
+    """
     port: int = 3600
-    """The port for the app, on loopback: calls, the API and the SDK's link."""
+    """The loopback port that the app connects to, for calls, the sidecar API and the SDK's link."""
     admin_port: int = 3601
-    """The port for health and metrics, on all addresses: `/livez`, `/readyz`, `/metrics`, `/trace/<id>`, `/tap`."""
+    """The port for health checks and metrics, on all interfaces: `/livez`, `/readyz`, `/metrics`, `/trace/<id>`,
+    `/tap`.
+    """
     dns_port: int = DEFAULT_DNS_PORT
-    """The port of mesh DNS on loopback, UDP and TCP. Choose 53 where the pod's resolv.conf names the sidecar, because that file cannot
-    name a port."""
+    """The loopback port of mesh DNS, for UDP and TCP. Use 53 if the pod's resolv.conf points to the sidecar, because
+    that file cannot specify a port.
+    """
     intercept: Mapping[int, Address] = field(default_factory=dict)
-    """Ports on loopback that lead to a service, such as `8081=billing@1,8082=orders`."""
+    """Loopback ports that each forward to one service, such as `8081=billing@1,8082=orders`."""
     host_ports: tuple[int, ...] = ()
-    """Ports on loopback where the `Host` of a request chooses the service. Name the ports of the app's own URLs: 80 for
-    `http://orders/`. The app itself cannot listen on them."""
+    """Loopback ports on which a request's `Host` header selects the service. List the ports in the URLs that the app
+    calls, such as 80 for `http://orders/`. The app itself cannot listen on them.
+    """
     passthrough: tuple[str, ...] = ()
-    """Hosts outside the mesh that the app may reach through the sidecar as its HTTP proxy, each `name` or `name:port`."""
+    """External hosts that the app may reach through the sidecar as its HTTP proxy, each `name` or `name:port`."""
     origins: str = "any"
-    """Which web pages may call through the sidecar. Set `local` where a browser runs beside it: requests of pages from elsewhere get 403.
-    `meshq dev` sets `local`."""
+    """Cross-origin protection. Set `local` if a browser runs on the same machine: requests from web pages of other
+    origins are then rejected with 403. `meshq dev` sets `local`.
+    """
     domain: str = "mesh"
-    """The last label of the mesh's host names: `orders.mesh`."""
+    """The last label of mesh host names, as in `orders.mesh`."""
     dns_capture: bool = False
-    """Whether mesh DNS also answers the cluster's own names of services. Turn it on for an app whose URLs have those names, if all
-    these services speak HTTP at `MESHQ_HOST_PORTS`."""
+    """Whether mesh DNS also resolves the Kubernetes names of services. Enable it for an app whose URLs use those names,
+    provided that all these services use HTTP on a port in `MESHQ_HOST_PORTS`.
+    """
     subscribe: tuple[Subscription, ...] = ()
-    """Events that the app always wants: `name:event@1=/path[:mode]`. In YAML also with patterns and filters, and `from` an
-    existing queue or exchange."""
+    """The app's static subscriptions, each as `name:event@1=/path[:mode]`. The YAML form also supports patterns,
+    filters, and consuming `from` an existing queue or exchange.
+    """
     publish: tuple[EventSink, ...] = ()
-    """Events of the app that go as plain messages to an existing exchange or queue, and not to the mesh: a list in YAML, or the same as JSON, of
-    `{event: orders.placed, to: {exchange: shop}}`."""
+    """Events to publish as native AMQP messages to an existing exchange or queue, instead of to the mesh. A YAML or
+    JSON list of entries such as `{event: orders.placed, to: {exchange: shop}}`.
+    """
     call: tuple[ExternalWorker, ...] = ()
-    """Services that are still plain AMQP clients and answer to `reply_to`: a list in YAML, or the same as JSON, of
-    `{service: thumbnails, to: {queue: thumbnails}}`."""
+    """Services that are external AMQP clients and reply to `reply_to`. A YAML or JSON list of entries such as
+    `{service: thumbnails, to: {queue: thumbnails}}`.
+    """
     ordered: bool = False
-    """Whether the service takes messages with `Meshq-Key`. It then has eight more queues, each with one consumer at a time."""
+    """Whether the service accepts messages with an ordering key (`Meshq-Key`). This adds eight queues, each with a
+    single active consumer.
+    """
     durable: bool = True
-    """Whether the service takes and makes durable calls, and subscribes to events. With `0` it has one queue for waited
-    calls and one per instance for answers, instead of five."""
+    """Whether the service can receive and make durable calls, and subscribe to events. With `0`, it needs only a
+    request-reply queue and one reply queue per instance, instead of five queues.
+    """
     max_body: int = 4 * 2**20
-    """The largest body of a request or an answer. A broker with a smaller `max_message_size` lowers it."""
+    """The maximum size of a request or response body. A smaller `max_message_size` on the broker lowers the limit."""
     max_header: int = 64 * 2**10
-    """The most bytes that the header fields of a message may take, and the longest request line."""
+    """The maximum total size of a message's headers, and the maximum length of the request line."""
     max_memory: int = 128 * 2**20
-    """Memory for messages under way; the sidecar itself takes 50 MiB more. Give it half of the container's memory. Beyond it messages stay
-    in their queues, and large requests of the app wait to be read."""
+    """The memory budget for in-flight messages; the sidecar itself needs another 50 MiB. Set it to half of the
+    container's memory. When it is exhausted, messages stay in their queues, and the sidecar delays reading large
+    requests from the app.
+    """
     retry: RetryPolicy = RetryPolicy()  # noqa: RUF009 - a NamedTuple: immutable
-    """Attempts of a durable message, and the delays before the second, the third and so on. `retry` in the service's route policy
-    takes its place."""
+    """The number of attempts for a durable message, and the delay before each retry. `retry` in the service's route
+    policy overrides it.
+    """
     instance: str = ""
-    """The id of this instance. Set it only if the platform has a better one than host name and six random characters."""
+    """The id of this instance. The default is the host name plus six random characters; set it only if the platform
+    provides a better id.
+    """
     workload: str = ""
-    """The Deployment that runs this instance: majors of one Deployment replace each other. By default it is derived
-    from the pod's name."""
+    """The Deployment that runs this instance. Major versions in the same Deployment replace each other. By default it
+    is derived from the pod name.
+    """
     wait_for: tuple[Address, ...] = ()
-    """Services without which the app cannot begin: the sidecar is not ready before each has a ready instance. Two that wait for each
-    other wait for ever."""
+    """Services that the app needs in order to start. The sidecar is not ready until each has a ready instance. Two
+    services that wait for each other never become ready.
+    """
     log_events: tuple[EventAddress, ...] = ()
-    """Events that the broker logs, so that subscriptions can replay them: the last 7 days of each event, at most 1
-    GiB."""
+    """Events that the broker retains in a stream, so that subscriptions can replay them. Each event's stream holds the
+    last 7 days, up to 1 GiB.
+    """
     tls_ca: Path | None = None
-    """The certificate authorities for `amqps` and `rediss`. By default the system's. The three files are read again
-    when they change."""
+    """The CA certificates for `amqps` and `rediss`. The default is the system's trust store. All three TLS files are
+    reloaded when they change.
+    """
     tls_cert: Path | None = None
-    """The client's certificate for broker and registry."""
+    """The client certificate for the broker and the registry."""
     tls_key: Path | None = None
-    """The key of that certificate."""
+    """The private key of the client certificate."""
     ack: str = "confirm"
-    """When a durable message is accepted: `confirm`, when a majority of the broker's nodes has it; `spool`, when this disk has it."""
+    """When a durable message counts as accepted: with `confirm`, once a majority of the broker's nodes has stored it;
+    with `spool`, once it is in the local spool.
+    """
     spool_dir: Path | None = None
-    """A directory that keeps durable messages while the broker is away. Put it on a volume that outlives the pod if the messages must.
-    Without it there is no spool."""
+    """The directory of the spool, which buffers durable messages while the broker is unavailable. Use a persistent
+    volume if the messages must outlive the pod. If unset, there is no spool.
+    """
     spool_limit: int = 256 * 2**20
-    """The most that the spool takes on its disk."""
+    """The maximum size of the spool on disk."""
     drain_timeout: float = 25.0
-    """How long the sidecar waits for running requests after SIGTERM. Choose a few seconds less than the pod's
-    `terminationGracePeriodSeconds`."""
+    """How long the sidecar waits for in-flight requests after SIGTERM. Set it a few seconds below the pod's
+    `terminationGracePeriodSeconds`.
+    """
     api_token: str = ""
-    """The token that requests have to show in `Meshq-Token`: on the sidecar's port, and at the control API. The app never receives it."""
+    """The token that requests to the sidecar's port and to the control API must send in `Meshq-Token`. It is never
+    forwarded to the app.
+    """
     app_token: str = ""
-    """A token that the app receives in `Meshq-App-Token` with every request, so that it can tell its sidecar from others. Set it for an
-    app on the SDK too, which then refuses `Meshq-*` fields without it."""
+    """A token that the sidecar sends to the app in `Meshq-App-Token` with every request, so that the app can
+    authenticate its sidecar. Set it for an SDK app too, which then rejects `Meshq-*` headers in requests without it.
+    """
     log_level: str = "info"
-    """The lowest level that is logged."""
+    """The minimum log level."""
     log_format: str = ""
-    """The format of the log. By default `text` on a terminal and `json` elsewhere."""
+    """The log format. The default is `text` on a terminal and `json` otherwise."""
     access_log: bool = False
-    """Whether the log has a line for each call and event of the app, and for each attempt. The lines are JSON if the
-    log is."""
+    """Whether to log a line for each call and event that the app sends, and for each attempt that it handles. The lines
+    follow the log format.
+    """
 
     @property
     def majors(self) -> tuple[int, ...]:
-        """The majors whose topics this instance consumes; () for an app that only calls out."""
+        """The major versions whose topics this instance consumes; empty if there is no `app_port`."""
         return () if self.app_port is None else self.served_majors
 
     @property
     def served_majors(self) -> tuple[int, ...]:
-        """The majors that the app serves, also without a port once it has opened a link that takes messages."""
+        """The major versions that the app serves, whether on `app_port` or over the SDK's link."""
         return tuple(sorted({self.service_version.major, *self.serves}))

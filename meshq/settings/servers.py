@@ -11,6 +11,8 @@ from meshq.settings.model import InvalidSettingsError, SettingError
 
 @dataclass(frozen=True, slots=True)
 class ServerSettings:
+    """The settings of `meshq control` and `meshq signals`. The fields are as in `Settings`."""
+
     broker_url: str
     registry_url: str
     mesh: str = "default"
@@ -22,7 +24,11 @@ class ServerSettings:
 
 
 def load_server_settings(environment: Mapping[str, str], extra_errors: list[SettingError]) -> ServerSettings:
-    """Raises InvalidSettingsError with `extra_errors` and every fault that can be found without a server."""
+    """Load the server settings from the environment.
+
+    Raises:
+        InvalidSettingsError: A setting is invalid, or `extra_errors` is not empty. All errors are listed.
+    """
     errors: list[SettingError] = []
     urls = get_variables(environment, "broker_url", "registry_url")
     values = parse_values(urls, errors)
@@ -48,11 +54,11 @@ def warn_about_unused(environment: Mapping[str, str], command: str) -> None:
 
 
 def get_variables(environment: Mapping[str, str], *names: str) -> dict[str, str | None]:
-    """Field of Settings -> the text of its variable."""
+    """Return the raw environment value, or None, for each `Settings` field in `names`."""
     return {name: environment.get(f"MESHQ_{name.upper()}") for name in names}
 
 
 def tls_files(environment: Mapping[str, str]) -> tuple[Path | None, Path | None, Path | None]:
-    """The authority, the certificate and the key for connections to the broker and the registry."""
+    """Return the CA, certificate and key files for connections to the broker and the registry."""
     ca, cert, key = (environment.get(name) for name in ("MESHQ_TLS_CA", "MESHQ_TLS_CERT", "MESHQ_TLS_KEY"))
     return Path(ca) if ca else None, Path(cert) if cert else None, Path(key) if key else None

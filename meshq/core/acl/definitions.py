@@ -1,5 +1,7 @@
-"""The wanted state of a broker, in the format in which RabbitMQ exports and imports it (rabbitmq.com/docs/definitions),
-and its differences from the actual state."""
+"""RabbitMQ definitions: the desired state of a broker, and its differences from the actual state.
+
+The format is the one that RabbitMQ exports and imports (rabbitmq.com/docs/definitions).
+"""
 
 from base64 import b64encode
 from collections.abc import Iterable, Iterator, Mapping
@@ -10,10 +12,10 @@ from meshq.core.acl.permissions import UserPermissions
 from meshq.core.protocol.topology import Topology
 
 Definitions = dict[str, list[dict[str, Any]]]
-"""Kind -> the objects of that kind."""
+"""Maps an object kind, such as "queues", to the objects of that kind."""
 
 MESHQ_USER_TAG = "meshq"
-"""The tag of users that meshq made. meshq removes no other users."""
+"""The tag on users that meshq created. meshq never removes a user without it."""
 
 IDENTITY_KEYS = {
     "vhosts": ("name",),
@@ -24,17 +26,20 @@ IDENTITY_KEYS = {
     "permissions": ("vhost", "user"),
     "topic_permissions": ("vhost", "user", "exchange"),
 }
-"""Kind -> the keys that identify an object, with the kinds in the order of creation."""
+"""Maps an object kind to the keys that identify an object. Kinds are listed in creation order."""
 
 
 def as_object(value: object) -> dict[str, Any]:
-    """A JSON object from the management API, which may omit an empty one or encode it as `[]` (rabbitmq-server issue
-    2684). That also happens to a response or a list item in which none of the requested columns exists."""
+    """Return a management API value as a dict, or {} if it is not a JSON object.
+
+    The API may omit an empty object or encode it as `[]` (rabbitmq-server issue 2684). The same happens to a response
+    or list item that has none of the requested columns.
+    """
     return value if isinstance(value, dict) else {}
 
 
 def has_message_stats(overview: Mapping[str, Any]) -> bool:
-    """Whether the broker counts published and consumed messages, according to its `/api/overview`."""
+    """Return whether the broker counts published and consumed messages, given its `/api/overview`."""
     return overview.get("rates_mode") in ("basic", "detailed") and not overview.get("disable_stats")
 
 
@@ -76,7 +81,7 @@ def topology_definitions(topology: Topology, vhost: str) -> Definitions:
 
 
 def permission_definitions(all_permissions: Iterable[UserPermissions], vhost: str) -> Definitions:
-    """Each user is named after its service."""
+    """Convert permissions to RabbitMQ definitions. Each user is named after its service."""
     resource_entries, topic_entries = [], []
     for permissions in all_permissions:
         identity = {"user": permissions.service, "vhost": vhost}
@@ -88,7 +93,10 @@ def permission_definitions(all_permissions: Iterable[UserPermissions], vhost: st
 
 
 def user_definition(name: str, password: str, *tags: str) -> dict[str, Any]:
-    """The salt is derived from the password, so that the output is reproducible."""
+    """Build the definition of a RabbitMQ user.
+
+    The password salt is derived from the password, so that the output is reproducible.
+    """
     salt = sha256(f"meshq salt\0{password}".encode()).digest()[:4]
     hashed = b64encode(salt + sha256(salt + password.encode()).digest()).decode()
     algorithm = "rabbit_password_hashing_sha256"
@@ -96,16 +104,20 @@ def user_definition(name: str, password: str, *tags: str) -> dict[str, Any]:
 
 
 class Difference(NamedTuple):
+    """One change needed to bring the broker to the desired state."""
+
     change: Literal["add", "change", "remove"]
     kind: str
-    """A key of IDENTITY."""
+    """A key of `IDENTITY_KEYS`."""
     item: dict[str, Any]
     """The desired object; the existing one if it should be removed."""
 
 
 def diff_definitions(desired: Definitions, actual: Definitions) -> Iterator[Difference]:
-    """`actual` is the broker's whole state. The only removals reported are the permissions of our own users in this
-    virtual host."""
+    """Yield the changes that turn the broker's whole state, `actual`, into `desired`.
+
+    The only removals reported are obsolete permissions of meshq's own users in the desired virtual host.
+    """
     (vhost,) = (entry["name"] for entry in desired["vhosts"])
     for kind, identity in IDENTITY_KEYS.items():
         unmatched = {tuple(item.get(name) for name in identity): item for item in actual.get(kind, ())}
@@ -115,14 +127,14 @@ def diff_definitions(desired: Definitions, actual: Definitions) -> Iterator[Diff
                 yield Difference("add", kind, item)
             elif not _is_up_to_date(item, existing):
                 yield Difference("change", kind, item)
-        if kind == "permissions":  # without them, topic permissions allow nothing
+        if kind == "permissions":  # removing these is enough: topic permissions alone allow nothing
             managed_users = {entry["name"] for entry in actual.get("users", ()) if MESHQ_USER_TAG in _get_tags(entry)}
             obsolete = (item for item in unmatched.values() if item["vhost"] == vhost and item["user"] in managed_users)
             yield from (Difference("remove", kind, item) for item in obsolete)
 
 
 def _is_up_to_date(desired: dict[str, Any], actual: dict[str, Any]) -> bool:
-    """The broker's object may have more keys."""
+    """Return whether `actual` has all values of `desired`. Extra keys are ignored."""
     for name, value in desired.items():
         if name == "tags":
             if set(value) != set(_get_tags(actual)):
@@ -136,6 +148,6 @@ def _is_up_to_date(desired: dict[str, Any], actual: dict[str, Any]) -> bool:
 
 
 def _get_tags(user: dict[str, Any]) -> list[str]:
-    """RabbitMQ 3.8 exports tags as one comma-separated string."""
+    """Return a user's tags, which RabbitMQ 3.8 exports as one comma-separated string."""
     tags = user.get("tags") or []
     return tags.split(",") if isinstance(tags, str) else list(tags)

@@ -1,22 +1,25 @@
-"""RabbitMQ permissions (docs/architecture.md, "The broker") and Redis ACL rules for services. Each service has a user
-with its name in the mesh's virtual host. tests/contract/broker/test_permissions.py checks every expression against real
-brokers.
+"""RabbitMQ permissions and Redis ACL rules for services.
 
-RabbitMQ checks twice (rabbitmq.com/docs/access-control, "How Permissions Work" and "Topic Authorisation"):
+Each service has a RabbitMQ user of the same name in the mesh's virtual host (docs/architecture.md, "The broker").
+tests/contract/broker/test_permissions.py checks every expression against real brokers.
 
-- **permissions**: three expressions over names of queues and exchanges. Declaring and deleting needs *configure*,
-  publishing *write* on the exchange, consuming *read* on the queue, binding *write* on the queue and *read* on the
-  exchange, a dead-letter exchange *read* on the queue and *write* on that exchange.
-- **topic permissions**: two expressions over routing keys for each topic exchange, *write* for publishing and *read*
-  for binding. An exchange without any is open, so every exchange that a service may use has them here.
+RabbitMQ applies two checks (rabbitmq.com/docs/access-control, "How Permissions Work" and "Topic Authorisation"):
 
-An expression matches anywhere in a name unless it is anchored, so each begins with ^ and ends with $ or with the dot
-after a prefix that only one service has.
+- **Permissions** are three regular expressions over queue and exchange names. Declaring and deleting need *configure*.
+  Publishing needs *write* on the exchange, and consuming *read* on the queue. Binding needs *write* on the queue and
+  *read* on the exchange. A dead-letter exchange needs *read* on the queue and *write* on that exchange.
+- **Topic permissions** are two regular expressions over the routing keys of each topic exchange: *write* for publishing
+  and *read* for binding. An exchange without topic permissions is unrestricted, so this module defines them for every
+  exchange that a service may use.
 
-In Redis there is one user for each service, and one for programs that look after the whole mesh (`meshq control`,
-`meshq signals`, the command line). tests/contract/registry/test_redis_acl.py checks them against real servers. A service
-writes its own records and reads those of all. The shared records of the mesh cannot be protected from it, because every
-service writes them."""
+An unanchored expression matches anywhere in a name. So each one begins with ^, and ends with $ or with the dot after a
+prefix that is unique to one service.
+
+Redis has one user per service, and one for the components that manage the whole mesh (`meshq control`, `meshq signals`
+and the CLI). tests/contract/registry/test_redis_acl.py checks the rules against real servers. A service can write its
+own records and read those of all services. The mesh-wide records cannot be protected from a service, because every
+service writes them.
+"""
 
 import re
 from collections.abc import Iterable, Iterator, Sequence
@@ -36,7 +39,7 @@ from meshq.core.protocol.topology import (
 from meshq.core.subscriptions.model import ExternalSource
 
 MATCH_NOTHING = "(?!)"
-"""Matches nothing, not even an empty routing key."""
+"""A regular expression that matches nothing, not even an empty routing key."""
 
 _SERVICE = "[a-z][a-z0-9-]*"
 _LABEL = "[a-z0-9-]+"
@@ -50,15 +53,17 @@ class TopicPermissions(NamedTuple):
 
     exchange: str
     write: str
-    """Keys that the user may publish."""
+    """Routing keys with which the user may publish."""
     read: str
-    """Keys that the user may bind."""
+    """Routing keys with which the user may bind."""
 
 
 @dataclass(frozen=True, slots=True)
 class UserPermissions:
-    """The rights of one user in one virtual host. `configure`, `write` and `read` are regular expressions for names
-    of queues and exchanges."""
+    """The permissions of one user in one virtual host.
+
+    `configure`, `write` and `read` are regular expressions over queue and exchange names.
+    """
 
     service: str
     configure: str
@@ -79,19 +84,26 @@ def build_permissions(
     external_destinations: Sequence[ExternalSource] = (),
     replies_externally: bool = False,
 ) -> UserPermissions:
-    """The least rights that `service` needs. None means all.
+    """Build the least-privilege RabbitMQ permissions for a service.
 
-    may_call: the services that it may call, waited or durably. called_by: the services that may call it, and that it
-    may therefore answer. Both always include the service itself. may_publish, may_subscribe: events, or patterns as in
-    subscriptions (`payments.*`, `payments.#`); no subscription may be wider than its pattern here. logs: the events
-    whose log it keeps (MESHQ_LOG_EVENTS). It may read the log of any event that it may subscribe to.
+    Args:
+        service: The service name, which is also the user name.
+        may_call: Services that it may call, by request-reply or durably, in addition to itself. None allows all.
+        called_by: Services that may call it, and to which it may therefore reply, in addition to itself. None allows
+            all.
+        may_publish: Event names or patterns (`payments.*`, `payments.#`) that it may publish. None allows all.
+        may_subscribe: Event names or patterns that it may subscribe to, and whose event logs it may read. A
+            subscription must not be wider than its pattern here. None allows all.
+        logs: Events whose event log it maintains (MESHQ_LOG_EVENTS).
+        external_sources: Queues, exchanges and streams of external AMQP clients that it may subscribe to.
+        external_destinations: External exchanges, each with a routing key pattern, and external queues that it may
+            publish to. RabbitMQ cannot restrict publishing to particular queues, so listing one queue allows all.
+        replies_externally: Whether it may reply to external AMQP clients. This also allows publishing to any queue by
+            name.
 
-    For clients without meshq: takes: their queues, exchanges and streams that it may subscribe to. sends: their
-    exchanges to which it may publish, each with a pattern of routing keys, and their queues. answers: whether it may
-    answer such clients. RabbitMQ cannot limit this or `destinations` to some queues: the service may then publish to every
-    queue by its name.
-
-    Raises meshq.core.names.InvalidNameError."""
+    Raises:
+        InvalidNameError: A service name or event pattern is invalid.
+    """
     service_name = validate_service_name(service)
     callees, callers = _services_regex(service_name, may_call), _services_regex(service_name, called_by)
     published = _events_regex(may_publish, _LABEL, _LABEL)
@@ -144,8 +156,11 @@ def build_permissions(
 def _external_topic_permissions(
     sources: Sequence[ExternalSource], destinations: Sequence[ExternalSource]
 ) -> Iterator[TopicPermissions]:
-    """Topic permissions for the exchanges of others; RabbitMQ checks them only on topic exchanges. The right to read a
-    queue also allows binding to an exchange of the same name, so each queue gets an entry that allows no binding."""
+    """Yield the topic permissions for external exchanges. RabbitMQ checks them only on topic exchanges.
+
+    Read permission on a queue also allows binding to an exchange of the same name, so each queue gets an entry that
+    denies all bindings.
+    """
     names = [external.queue or external.exchange or external.stream for external in sources]
     names += [external.exchange for external in destinations if external.exchange]
     for name in dict.fromkeys(names):
@@ -177,7 +192,10 @@ def _services_regex(own_service: str, names: Sequence[str] | None) -> str:
 
 
 def _events_regex(patterns: Sequence[str] | None, star_regex: str, hash_regex: str) -> str:
-    """`star_regex` replaces a `*`, `more` each label of a `#`."""
+    """Build a regular expression for event patterns; None matches every event.
+
+    `star_regex` replaces a `*`, and `hash_regex` each label that a `#` matches.
+    """
     if patterns is None:
         return rf"{hash_regex}(\.{hash_regex})*"
     return (
@@ -188,13 +206,13 @@ def _events_regex(patterns: Sequence[str] | None, star_regex: str, hash_regex: s
 
 
 def check_event_pattern(pattern: str) -> str:
-    """Returns the event name or pattern. Raises InvalidNameError."""
+    """Return `pattern` if it is a valid event name or event pattern; otherwise raise InvalidNameError."""
     sample_name = ".".join("x" if label in ("*", "**", "#") else label for label in pattern.split("."))
     try:
         validate_event_name(sample_name)
     except InvalidNameError as error:
         raise InvalidNameError(
-            f"{pattern[:130]!r} is neither an event nor a pattern of events such as payments.*"
+            f"{pattern[:130]!r} is neither an event name nor an event pattern such as payments.*"
         ) from error
     return pattern
 
@@ -206,7 +224,7 @@ def _event_regex(pattern: str, star_regex: str, hash_regex: str) -> str:
 
 
 def _labels_regex(labels: Sequence[str], star_regex: str, hash_regex: str) -> str:
-    """An expression for a pattern of dotted words. `star_regex` and `more` as for `_events_regex`."""
+    """Build a regular expression for the labels of one dotted pattern. See `_events_regex`."""
     if labels == ["#"]:
         return rf"{hash_regex}(\.{hash_regex})*"
     regex = ""
@@ -222,7 +240,7 @@ def _labels_regex(labels: Sequence[str], star_regex: str, hash_regex: str) -> st
 REDIS_COMMANDS = (
     # sent by the adapters
     *("fcall", "fcall_ro", "xread", "xrevrange", "srandmember", "hmget", "ping", "role", "select"),
-    # used by their Redis functions, which run with the caller's rights
+    # used by their Redis functions, which run with the caller's ACL
     *("time", "info", "exists", "del", "pexpire"),
     *("get", "set"),
     *("hget", "hgetall", "hkeys", "hlen", "hexists", "hset", "hsetnx", "hdel", "hincrby"),
@@ -230,21 +248,28 @@ REDIS_COMMANDS = (
     *("zadd", "zrem", "zscore", "zcard", "zrange", "zrangebyscore", "zrangebylex"),
     *("xadd", "xrange"),
 )
-"""Without `info` a restart of Redis goes unnoticed, so instances may be given up before they can renew. Without `role`
-the master that Sentinels name cannot be verified."""
+"""The Redis commands that every meshq user needs.
+
+Without `info`, a Redis restart goes undetected, so instances may be evicted before their next heartbeat. Without
+`role`, the master reported by Sentinel cannot be verified.
+"""
 SHARED_KEY_COMMANDS = (
     *("fcall", "xread", "xrevrange", "xadd", "xrange", "srandmember", "sismember", "sadd", "exists"),
     *("hmget", "hget", "hexists", "hset", "hsetnx", "hdel"),
 )
-"""A service's rights on the shared keys: it cannot remove other services from the list of services."""
+"""The commands that a service may run on mesh-wide keys. They cannot remove a service from the service list."""
 FUNCTION_LOAD_COMMAND = "function|load"
-"""This right allows any code in Redis."""
+"""Loads Redis functions, and therefore lets the user run arbitrary code in Redis."""
 CLUSTER_COMMANDS = ("cluster|slots", "asking")
-"""Only for a Redis Cluster."""
+"""Additional commands needed on Redis Cluster."""
 
 
 def service_acl_rules(mesh: str, service: str, *, cluster: bool = False) -> tuple[str, ...]:
-    """The rules after `ACL SETUSER <name> on ><password>` for the sidecars of `service`. Raises InvalidNameError."""
+    """Return the Redis ACL rules for a service's sidecars, to follow `ACL SETUSER <name> on ><password>`.
+
+    Raises:
+        InvalidNameError: The service name is invalid.
+    """
     service_name, store = validate_service_name(service), f"~meshq:{mesh}"
     return _acl_rules(
         cluster,
@@ -253,8 +278,8 @@ def service_acl_rules(mesh: str, service: str, *, cluster: bool = False) -> tupl
         f"~mq:{{{mesh}:*}}:callers",  # to register as a caller of other services
         f"({' '.join(f'+{command}' for command in SHARED_KEY_COMMANDS)} ~mq:{{{mesh}}}:*)",
         *(f"{store}:{kind}:{{{service_name}}}:*" for kind in ("once", "req", "result", "spent")),
-        f"{store}:claim:*",  # other services' too, to cancel calls; finding a claim takes the call's id
-        f"{store}:{{room}}:*",  # the bytes stored
+        f"{store}:claim:*",  # of all services, to cancel calls; the key contains the call id
+        f"{store}:{{room}}:*",  # storage quota usage
         *(
             f"{store}:{kind}:meshq.{service_name}.*"
             for kind in ("lead:{replay", "offset:{replay", "offset:{began:replay")
@@ -264,7 +289,7 @@ def service_acl_rules(mesh: str, service: str, *, cluster: bool = False) -> tupl
 
 
 def mesh_acl_rules(mesh: str, *, cluster: bool = False) -> tuple[str, ...]:
-    """Like `service_acl_rules`, for programs that manage the whole mesh and load the Redis functions."""
+    """Return the Redis ACL rules for components that manage the whole mesh and load the Redis functions."""
     return _acl_rules(cluster, f"+{FUNCTION_LOAD_COMMAND}", f"~mq:{{{mesh}}}:*", f"~mq:{{{mesh}:*", f"~meshq:{mesh}:*")
 
 

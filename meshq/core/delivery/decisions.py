@@ -1,22 +1,22 @@
-"""Decides what happens to a delivery before and after an attempt at the app. docs/architecture.md has the whole path of
-a call.
+"""Decides what happens to a delivery before and after each attempt at the app.
 
-`decide_before_call` and `decide_after_call` are for waited calls, `decide_before_work` and `decide_after_work` for durable messages. The receiver
-carries out the decision in an order that loses nothing: it publishes the reply or the copy before it acknowledges the
-original.
+`decide_before_call` and `decide_after_call` handle request-reply calls. `decide_before_work` and `decide_after_work`
+handle durable messages. The receiver applies a decision in an order that cannot lose a message: it publishes the reply
+or the copy before it acknowledges the original. docs/architecture.md describes the whole path of a call.
 
-If the outcome of a waited call is unknown, the call is repeated only if that is safe (promise 3 of docs/behaviour.md).
-If a consumer died, the only trace is the broker's `redelivered` flag. So a call that must not be repeated is refused if
-it has this flag. For the same reason such a call is never requeued, which would set the flag; a fresh copy is published
-instead.
+**Retries.** A request-reply call whose outcome is unknown is retried only if it is idempotent (guarantee 3 in
+docs/behaviour.md). The only evidence that a consumer died is the broker's `redelivered` flag, so a non-idempotent call
+with that flag is rejected. For the same reason such a call is never requeued, which would set the flag. It is
+republished as a new message instead.
 
-The circuit breaker stops durable messages to an app that fails several times in a row. While it is open, messages stay
-in their queue. After a while it lets one message at a time through (half-open): a success closes it, a failure opens it
-again for twice as long. Only `is_breaker_failure` counts as a failure: no answer, or an answer that says that the app cannot work
-now. A 500 does not count, because apps answer that to a bad message.
+**Circuit breaker.** After several consecutive failures the circuit opens, and durable messages stay in their queue.
+After a pause it becomes half-open and admits one message at a time. A success closes it, and a failure reopens it for
+twice as long. `is_breaker_failure` defines a failure: no response, or a status that means the app is unavailable. A 500
+does not count, because apps also return it for an invalid message.
 
-The app handles at most one message of a key at a time, in the order of arrival; other keys proceed in parallel. A
-failed message that waits for its next attempt still blocks its key."""
+**Ordering.** The app handles at most one message per ordering key at a time, in arrival order. Other keys proceed in
+parallel. A failed message blocks its key while it waits for its retry.
+"""
 
 from collections import OrderedDict, deque
 from collections.abc import Hashable
@@ -36,53 +36,60 @@ from meshq.core.selectors import Selector
 from meshq.core.traffic.routing import MAX_SELECTOR_MISSES
 
 MAX_CRASHES_PER_CALL = 2
-"""How many instances a waited call may break. The first instance may be at fault itself; after the second the call is
-to blame."""
+"""The number of instances that may crash on one request-reply call before it is no longer retried.
+
+The first crash may be the instance's own problem. After the second, the call is the likely cause.
+"""
 
 
 class RepublishReason(Enum):
-    NOT_READY = "not-ready"  # the app did not take the call, so no attempt is used up
-    SELECTOR = "selector"  # this instance is outside the selector
-    RETRY = "repeat"  # the outcome is unknown and repeating is safe: another attempt
+    """Why a request-reply call is returned to its queue."""
+
+    NOT_READY = "not-ready"  # the app did not accept the call; does not count as an attempt
+    SELECTOR = "selector"  # this instance's version does not match the selector
+    RETRY = "repeat"  # the outcome is unknown and the call is idempotent; counts as an attempt
 
 
 class Republish(NamedTuple):
-    """Return the call to its queue, for any instance. `request` has its attempts and misses updated."""
+    """Decision: republish the call to its queue for any instance. `request` has updated counters."""
 
     request: Request
     reason: RepublishReason
 
 
 class DropRequest(NamedTuple):
-    """No caller waits for the answer any more."""
+    """Decision: drop the request, because the caller is no longer waiting for the reply."""
 
 
 class StartAttempt(NamedTuple):
-    """The app gets the message."""
+    """Decision: deliver the message to the app."""
 
 
 START_ATTEMPT = StartAttempt()
 
 
 class Completion(NamedTuple):
-    """The message was handled."""
+    """Decision: the message is complete, and `response` is its result."""
 
     response: HttpResponse | Problem
 
 
 class RetryAfterDelay(NamedTuple):
-    """Back to the queue after `delay` whole seconds in the broker."""
+    """Decision: republish the message so that it returns to its queue after `delay` seconds."""
 
     request: Request
     delay: int
 
 
 class Requeue(NamedTuple):
-    """The app did not take the message, or could not finish. The message stays in its queue and uses up no attempt."""
+    """Decision: requeue the message without counting an attempt. The app did not accept it or could not finish."""
 
 
 class SendToDeadLetters(NamedTuple):
-    """To the dead letters, for a reason of meshq.core.protocol.dead_letters. `response` is the app's last one."""
+    """Decision: dead-letter the message.
+
+    `reason` is a constant from `meshq.core.protocol.dead_letters`, and `response` is the app's last response.
+    """
 
     reason: str
     detail: str
@@ -98,21 +105,30 @@ class SendToDeadLetters(NamedTuple):
 
 
 def is_safe_to_retry(request: Request) -> bool:
-    """A mirrored copy is not worth a second attempt."""
+    """Return whether the request is idempotent. Mirrored requests are never retried."""
     if request.mirrored:
         return False
     return request.method in IDEMPOTENT_METHODS or get_header(request.headers, b"idempotency-key") is not None
 
 
 def is_expired(remaining_ms: int | None) -> bool:
-    """Messages are not started after their deadline. `remaining_ms` is from `get_remaining_ms`."""
+    """Return whether the deadline has passed, given the result of `get_remaining_ms`."""
     return remaining_ms is not None and remaining_ms <= 0
 
 
 def get_remaining_ms(request: Request, mesh_ms: int, synchronised: bool, local_wait_ms: int) -> int | None:
-    """Milliseconds until the deadline; None: no deadline. This is the time left at sending minus the wait here (the
-    broker's `expiration` bounds the time in the queue), or less by mesh time if both ends are synchronised. Without
-    `remaining_ms` only mesh time counts."""
+    """Return the milliseconds until the request's deadline, or None if it has none.
+
+    The result is the time that remained when the request was sent, minus the wait in this instance. (The AMQP
+    `expiration` property bounds the time in the queue.) If both ends are synchronised, the absolute deadline can
+    shorten it. A request without `remaining_ms` uses only the absolute deadline.
+
+    Args:
+        request: The received request.
+        mesh_ms: The current mesh time, in Unix milliseconds.
+        synchronised: Whether `mesh_ms` is comparable with the sender's clock.
+        local_wait_ms: How long the request has waited in this instance.
+    """
     remaining_ms, deadline_ms = request.remaining_ms, request.deadline_ms
     if remaining_ms is None:
         return None if deadline_ms is None else deadline_ms - mesh_ms
@@ -124,23 +140,36 @@ def get_remaining_ms(request: Request, mesh_ms: int, synchronised: bool, local_w
 def decide_before_call(
     request: Request, instance_lost: bool, selector: Selector | None, version: Version, remaining_ms: int | None
 ) -> StartAttempt | DropRequest | Republish | Problem:
-    """Whether a waited call may start, or what its caller is told. `lost`: an instance that may have started it was
-    lost."""
+    """Decide whether a request-reply call may start.
+
+    Args:
+        request: The received call.
+        instance_lost: Whether an instance that may have started the call was lost.
+        selector: The version selector that this instance must match, if any.
+        version: This instance's version.
+        remaining_ms: The result of `get_remaining_ms`.
+
+    Returns:
+        A decision, or the `Problem` to return to the caller.
+    """
     if is_expired(remaining_ms):
         return DropRequest()
     if instance_lost and not is_safe_to_retry(request):
         return Problem(
             Code.BAD_GATEWAY,
-            f"the instance that had this {request.method} was lost before it answered, so its outcome is unknown; "
-            "the mesh does not repeat it, because the app might handle it twice (an Idempotency-Key makes that safe)",
+            f"the instance handling this {request.method} was lost before it responded, so its outcome is unknown; "
+            "it is not retried, because the app might handle it twice (send an Idempotency-Key to allow retries)",
             retryable=False,
         )
     if request.crash_count >= MAX_CRASHES_PER_CALL:
-        detail = f"{request.crash_count} instances broke off or were lost while they had this {request.method}: no other instance gets it"
+        detail = (
+            f"{request.crash_count} instances crashed or were lost while handling this {request.method}; "
+            "it is not retried on another instance"
+        )
         return Problem(Code.BAD_GATEWAY, detail, retryable=False)
     if selector is not None and not selector.matches(version):
         if request.selector_misses >= MAX_SELECTOR_MISSES:
-            return Problem(Code.NO_SUCH_VERSION, f"no instance that satisfies {selector.text!r} took the call")
+            return Problem(Code.NO_SUCH_VERSION, f"no instance that satisfies {selector.text!r} accepted the call")
         return Republish(request._replace(selector_misses=request.selector_misses + 1), RepublishReason.SELECTOR)
     return START_ATTEMPT
 
@@ -148,8 +177,10 @@ def decide_before_call(
 def decide_after_call(
     request: Request, outcome: HttpResponse | RequestFailure, max_attempts: int
 ) -> HttpResponse | Problem | Republish:
-    """The caller's answer after an attempt, or Republish to try another instance. `attempts` and MAX_CRASHES_PER_CALL both limit
-    the attempts at a call that is safe to repeat."""
+    """Return the caller's response after an attempt, or `Republish` to retry on another instance.
+
+    Retries of an idempotent call are limited by both `max_attempts` and `MAX_CRASHES_PER_CALL`.
+    """
     if isinstance(outcome, HttpResponse):
         return outcome
     failure, detail, _, possible_starts = outcome
@@ -169,15 +200,16 @@ def decide_after_call(
 def decide_before_work(
     request: Request, selector: Selector | None, version: Version, remaining_ms: int | None
 ) -> StartAttempt | RetryAfterDelay | SendToDeadLetters:
+    """Decide whether an attempt at a durable message may start. See `decide_before_call` for the arguments."""
     if is_expired(remaining_ms):
         return SendToDeadLetters(
             dead_letters.DEADLINE_EXCEEDED,
-            f"its deadline passed {-(remaining_ms or 0) / 1000:g} s before it could be started",
+            f"the deadline passed {-(remaining_ms or 0) / 1000:g} s before processing could start",
         )
     if selector is not None and not selector.matches(version):
         if request.selector_misses >= MAX_SELECTOR_MISSES:
             return SendToDeadLetters(
-                dead_letters.NO_SUCH_VERSION, f"no instance that satisfies {selector.text!r} took it"
+                dead_letters.NO_SUCH_VERSION, f"no instance that satisfies {selector.text!r} accepted the message"
             )
         return RetryAfterDelay(request._replace(selector_misses=request.selector_misses + 1), 0)
     return START_ATTEMPT
@@ -191,16 +223,24 @@ def decide_after_work(
     now_ms: int,
     shared_failure: bool = False,
 ) -> Completion | RetryAfterDelay | Requeue | SendToDeadLetters:
-    """Decide on a durable message. `jitter` is random, from 0 to 1; `now_ms` is for a Retry-After with a date.
-    `shared_failure`: the app broke off other messages too, so this one may not be to blame, and its first such failure uses up
-    no attempt."""
+    """Decide what happens to a durable message after an attempt.
+
+    Args:
+        request: The message that was attempted.
+        outcome: The app's response, or the reason that there was none.
+        retry: The retry limit and backoff delays.
+        jitter: A random number from 0 to 1.
+        now_ms: The current Unix time in milliseconds, used if `Retry-After` is a date.
+        shared_failure: Whether other in-flight messages failed in the same crash. This message may not be the cause, so
+            its first such failure does not count against the retry limit.
+    """
     if request.mirrored:
         retry = retry._replace(attempts=1)
     if isinstance(outcome, HttpResponse):
         return _decide_after_response(request, outcome, retry, jitter, now_ms)
-    if outcome.kind in (FailureKind.CONNECTION_REFUSED, FailureKind.CANCELLED):  # the latter: this sidecar stops
+    if outcome.kind in (FailureKind.CONNECTION_REFUSED, FailureKind.CANCELLED):  # CANCELLED: the sidecar is stopping
         return Requeue()
-    if outcome.status is not None:  # the answer is too large to carry, but its status is known
+    if outcome.status is not None:  # the response is too large to deliver, but its status is known
         decision = _decide_after_response(request, HttpResponse(outcome.status, []), retry, jitter, now_ms)
         too_large = Problem(Code.BAD_GATEWAY, outcome.detail, retryable=False)
         return Completion(too_large) if isinstance(decision, Completion) else decision
@@ -224,10 +264,10 @@ def _decide_after_response(
         is_retry_requested or response.status >= 500 or response.status in (408, 425, 429)
     ):
         return SendToDeadLetters(
-            dead_letters.REJECTED, f"the app answered {response.status}: the message is wrong", response
+            dead_letters.REJECTED, f"the app rejected the message with status {response.status}", response
         )
     if request.attempt >= retry.attempts:
-        detail = f"the app answered {response.status} to the last of {request.attempt} attempts"
+        detail = f"the app returned {response.status} on the last of {request.attempt} attempts"
         return SendToDeadLetters(dead_letters.ATTEMPTS_EXHAUSTED, detail, response)
     retry_after = get_header(response.headers, b"retry-after")
     wait_seconds = None if retry_after is None else _parse_retry_after(retry_after.decode("latin-1"), now_ms)
@@ -249,25 +289,25 @@ def get_retry_state(response: HttpResponse) -> str:
 
 
 MAX_RETRY_AFTER_SECONDS = 24 * 3600
-"""Seconds; apps cannot ask for more."""
+"""The upper bound applied to an app's `Retry-After`."""
 
 
 def _backoff_seconds(request: Request, retry: RetryPolicy, jitter: float) -> int:
-    """Seconds before the next attempt."""
+    """Return the delay before the next attempt."""
     delay = retry.delays[min(request.attempt, len(retry.delays)) - 1] if retry.delays else 0.0
     # Up to 20 % of jitter, so that messages that failed together are not retried together.
     return int(min(delay * (1 + jitter / 5) + 0.5, MAX_DELAY_SECONDS))
 
 
 def _parse_retry_after(text: str, now_ms: int) -> float | None:
-    """Seconds (RFC 9110 section 10.2.3: a number or a date); None if invalid."""
+    """Parse a `Retry-After` number or date (RFC 9110 section 10.2.3) into seconds, or None if it is invalid."""
     if text.isascii() and text.isdigit():
         return float(min(int(text[:9]), MAX_RETRY_AFTER_SECONDS))
-    from email.utils import parsedate_to_datetime  # costs a megabyte, and is rarely needed
+    from email.utils import parsedate_to_datetime  # imported lazily: uses 1 MB and is rarely needed
 
     try:
         retry_at = parsedate_to_datetime(text)
-    except (ValueError, OverflowError):  # the latter for a year out of range
+    except (ValueError, OverflowError):  # OverflowError: the year is out of range
         return None
     if retry_at.tzinfo is None:
         retry_at = retry_at.replace(tzinfo=UTC)
@@ -276,30 +316,35 @@ def _parse_retry_after(text: str, now_ms: int) -> float | None:
 
 
 BREAKER_FAILURE_THRESHOLD = 10
-"""Failures in a row that open the breaker."""
+"""The number of consecutive failures that opens the circuit."""
 INITIAL_OPEN_SECONDS, MAX_OPEN_SECONDS = 1.0, 30.0
 
 
 class CircuitState(Enum):
+    """The state of a `CircuitBreaker`."""
+
     CLOSED = "closed"
     OPEN = "open"
     HALF_OPEN = "half-open"
 
 
 def is_breaker_failure(outcome: HttpResponse | RequestFailure) -> bool:
+    """Return whether an attempt's outcome counts towards opening the circuit."""
     if isinstance(outcome, HttpResponse):
         return outcome.status in (429, 502, 503, 504)
     return outcome.kind not in (FailureKind.TOO_LARGE, FailureKind.CANCELLED)
 
 
 class CircuitBreaker:
+    """Pauses durable messages after consecutive app failures. The caller runs the timer."""
+
     def __init__(self) -> None:
         self.state = CircuitState.CLOSED
         self._failures = 0
         self._open_seconds = INITIAL_OPEN_SECONDS
 
     def record_success(self) -> bool:
-        """Returns whether this closed the breaker."""
+        """Reset the failure count, and return whether this closed the circuit."""
         if not self._failures:
             return False
         self._failures, self._open_seconds = 0, INITIAL_OPEN_SECONDS
@@ -307,7 +352,7 @@ class CircuitBreaker:
         return closed
 
     def record_failure(self) -> float | None:
-        """If this failure opens the breaker, returns for how many seconds."""
+        """Count a failure. Return the seconds to stay open if it opens the circuit, otherwise None."""
         self._failures += 1
         if self.state is CircuitState.OPEN or (
             self.state is CircuitState.CLOSED and self._failures < BREAKER_FAILURE_THRESHOLD
@@ -318,7 +363,7 @@ class CircuitBreaker:
         return seconds
 
     def enter_half_open(self) -> None:
-        """Go half-open, unless an earlier message has closed the breaker meanwhile."""
+        """Make the circuit half-open, unless an in-flight message has closed it in the meantime."""
         if self.state is CircuitState.OPEN:
             self.state = CircuitState.HALF_OPEN
 
@@ -327,13 +372,13 @@ T = TypeVar("T")
 
 
 class KeyQueues(Generic[T]):
-    """A queue for each key. One item per key has its turn; the others wait in order."""
+    """A FIFO queue per ordering key. One item per key is active, and the others wait behind it."""
 
     def __init__(self) -> None:
         self._queues: dict[str, deque[T]] = {}
 
     def enqueue(self, key: str, item: T) -> bool:
-        """Returns whether the item has its turn now."""
+        """Add an item, and return whether it is active immediately."""
         queue = self._queues.get(key)
         if queue is None:
             self._queues[key] = deque()
@@ -342,7 +387,7 @@ class KeyQueues(Generic[T]):
         return False
 
     def release(self, key: str) -> T | None:
-        """End the present turn. Returns the next item of the key, which has its turn now."""
+        """Finish the key's active item, and return the next active item, or None if no item is waiting."""
         queue = self._queues[key]
         if queue:
             return queue.popleft()
@@ -354,17 +399,17 @@ class KeyQueues(Generic[T]):
         self._queues.clear()
 
     def __len__(self) -> int:
-        """How many keys have a turn."""
+        """Return the number of keys with an active item."""
         return len(self._queues)
 
 
 BLOCK_THRESHOLD = 2.0
-"""The total blame at which a request is kept out. A request that was alone at the app when it broke off gets 1."""
+"""The blame score at which a request is blocked. A crash adds 1, divided by the number of requests in flight."""
 MIN_BLAME_PER_CRASH = 0.25
-"""The least blame for a request that was one of many at the app."""
+"""The minimum score that a crash adds, however many requests were in flight."""
 INITIAL_BLOCK_SECONDS, MAX_BLOCK_SECONDS = 5.0, 60.0
 SUSPECT_TTL_SECONDS = 2 * MAX_BLOCK_SECONDS
-"""Seconds after which a request is forgotten."""
+"""How long a suspect request is remembered after its last crash."""
 MAX_SUSPECTS = 1000
 
 
@@ -373,27 +418,30 @@ class _Suspect:
     crash_count: int = 0
     blame: float = 0.0
     responses_at_crash: int = -1
-    """`PoisonRequestDetector._response_count` when this request last broke the app."""
+    """The detector's `_response_count` when this request last crashed the app."""
     block_seconds: float = INITIAL_BLOCK_SECONDS
     blocked_until: float = 0.0
     last_crash_at: float = 0.0
 
 
 class PoisonRequestDetector:
-    """Tracks requests that make the app break off every time, although it answers others.
+    """Detects and blocks poison requests: requests that always crash an app that serves others normally.
 
-    A URL that crashes its app, requested once a second, would take one instance after the other away from all callers.
-    So a request that made the app break off twice is kept out, and tried again after a while. If the app answers
-    nothing at all, the fault is the app's, and every request goes through."""
+    A URL that crashes its app, requested once a second, would take down one instance after another. So a request that
+    has crashed the app twice is blocked, and admitted again after a pause. If the app responds to no request at all,
+    the app itself is broken, and nothing is blocked.
+
+    A crash is a connection that the app resets or closes without a response. `now` is monotonic time in seconds.
+    """
 
     def __init__(self) -> None:
         self._suspects: OrderedDict[Hashable, _Suspect] = OrderedDict()
         self._response_count = 0
         self._responses_at_last_crash = -1
-        """The number of answers at the last break."""
+        """`_response_count` at the most recent crash."""
 
     def has_recent_crash(self, now: float) -> bool:
-        """Whether the app broke off recently."""
+        """Return whether the app crashed within the last `SUSPECT_TTL_SECONDS`."""
         while self._suspects and next(iter(self._suspects.values())).last_crash_at < now - SUSPECT_TTL_SECONDS:
             self._suspects.popitem(last=False)
         return bool(self._suspects)
@@ -405,19 +453,22 @@ class PoisonRequestDetector:
                 self._suspects.pop(fingerprint, None)
 
     def get_crash_count(self, request: Request) -> int:
-        """How often the app broke off with this request since it last answered it."""
+        """Return how often this request has crashed the app since it last got a response."""
         return max(
             (suspect.crash_count for suspect in map(self._suspects.get, _fingerprints(request)) if suspect), default=0
         )
 
     @property
     def is_app_suspect(self) -> bool:
-        """The app has answered nothing since the last break, so it may be at fault itself."""
+        """Whether the app has sent no response since the last crash, so that the app itself may be broken."""
         return self._response_count == self._responses_at_last_crash
 
     def record_crash(self, request: Request, in_flight: int, now: float) -> float | None:
-        """The app broke off with `in_flight` requests in flight. Returns the seconds for which this one is kept out, or
-        None."""
+        """Record that the app crashed while handling `in_flight` requests, including this one.
+
+        Returns:
+            The seconds for which this request is blocked, or None if it is not.
+        """
         self._responses_at_last_crash = self._response_count
         for fingerprint in _fingerprints(request):
             suspect = self._suspects.setdefault(fingerprint, _Suspect())
@@ -444,8 +495,10 @@ class PoisonRequestDetector:
         )
 
     def get_block_reason(self, request: Request, now: float) -> str:
-        """Why the app does not get the request, or "". Once the ban has expired, only a request that broke no other
-        instance is tried."""
+        """Return why the request is blocked, or "" if it may be delivered.
+
+        After the block expires, a request is admitted only if it has not already crashed another instance.
+        """
         for suspect in map(self._suspects.get, _fingerprints(request)):
             if (
                 suspect is not None
@@ -453,13 +506,14 @@ class PoisonRequestDetector:
                 and (now < suspect.blocked_until or request.crash_count)
             ):
                 return (
-                    f"the app broke off each of the {suspect.crash_count} times that it got this {request.method}, and answers others: "
-                    f"the sidecar tries again in {max(1, round(suspect.blocked_until - now))} s"
+                    f"this {request.method} crashed the app all {suspect.crash_count} times that it was delivered, "
+                    "while other requests succeed; "
+                    f"the sidecar blocks it for another {max(1, round(suspect.blocked_until - now))} s"
                 )
         return ""
 
 
 def _fingerprints(request: Request) -> tuple[Hashable, ...]:
-    """The path, and the exact request: the query or the body may be to blame."""
+    """Return one key for the path and one for the exact request, since the query or body may cause the crash."""
     path = request.target.partition(b"?")[0]
     return (request.method, path), (request.method, request.target, hash(request.body))

@@ -1,17 +1,22 @@
-"""Handling a message once per Idempotency-Key: which messages are the same, which answers are stored, and who may get
-them.
+"""Deduplication by Idempotency-Key: which requests are duplicates, and which responses are stored for whom.
 
-A key belongs to one caller and, if the request is made for a user, to that user. Nobody has verified the user, so the
-key only decides which requests are the same. A stored answer goes only to the credentials that got it before.
+A key is scoped to one caller and, if the request is made on behalf of a user, to that principal. The principal is
+unverified, so it only determines which requests are duplicates. A stored response is returned only to a request with
+the same credentials as the original.
 
-A key that the SDK generated must not make a retry fail, because the app never asked for it. If its stored response is
-not available, the request is processed again under `derive_retry_key`.
+An SDK-generated key must not make a retry fail, because the app never requested deduplication. If its stored response
+is not available, the request is processed again under the key from `derive_retry_key`.
 
-All adapters of ports.Store have the same limits for one mesh. Large entries (stored answers, results) count against
-`max_bytes`; without room only the status is stored. Small entries do not count. On Redis an idempotency key takes 200 bytes,
-a durable call 230, and its mark 200. So besides `max_bytes` a mesh needs memory for the keys of the last day, the durable
-calls of the last hour or under way, up to `max_tombstones` calls of the last day, and the marks of started calls without a
-`settled_ttl` result."""
+All `interfaces.Store` adapters apply the same `RetentionLimits` per mesh. Large entries (stored responses and results)
+count against `max_bytes`, and when that quota is exhausted only the status is stored. Small entries do not count. On
+Redis an idempotency key takes 200 bytes, a durable call 230, and its start marker 200. So in addition to `max_bytes`, a
+mesh needs memory for:
+
+- the idempotency keys of the last day,
+- the durable calls that are in flight or completed in the last hour,
+- up to `max_tombstones` expired calls of the last day,
+- the start markers of calls without a result.
+"""
 
 import json
 from base64 import b64decode, urlsafe_b64decode
@@ -29,23 +34,27 @@ MAX_STORED_BODY_BYTES = 15 * 1024 * 1024
 LARGE_RESPONSE_BYTES = 64 * 1024
 """A stored response above this size counts as large."""
 MAX_OVERHEAD_BYTES = 128 * 1024
-"""Bytes of an encoded answer besides its body. The HTTP adapters take at most 64 KiB of fields."""
+"""The allowance for an encoded response apart from its body. The HTTP adapters accept at most 64 KiB of headers."""
 
 
 class RetentionLimits(NamedTuple):
+    """The store's size limit and retention times for one mesh. All times are in seconds."""
+
     max_bytes: int = 256 * 1024 * 1024
-    """Bytes for answers and results of one mesh, shared by its services (`is_within_quota`). Keep Redis's `maxmemory` above
-    this and the small entries."""
+    """The quota for stored responses and results, shared by all services (see `is_within_quota`).
+
+    Keep Redis's `maxmemory` above this plus the small entries.
+    """
     result_ttl: float = 3600.0
-    """How long a result is stored, in seconds, like all times here."""
+    """How long a result is stored."""
     tombstone_ttl: float = DAY_SECONDS
     """How long an expired result is remembered as expired."""
     max_tombstones: int = 200_000
-    """The most expired results that are remembered. Beyond that, their calls become unknown."""
+    """The maximum number of expired results remembered. Calls beyond it are reported as unknown."""
     started_ttl: float = DAY_SECONDS
     """How long a call without a result stays marked as started, so that it cannot be cancelled."""
     settled_ttl: float = 60.0
-    """How long that mark outlives the result, for a cancellation that is under way."""
+    """How long the start marker outlives the result, to cover a cancellation that is in flight."""
     cancelled_ttl: float = 26 * DAY_SECONDS
     """How long a cancellation is remembered: longer than the longest delay and all retries."""
 
@@ -54,63 +63,86 @@ SERVICE_QUOTA_FACTOR = 3
 
 
 def is_within_quota(size: int, service_bytes: int, total_bytes: int, max_bytes: int) -> bool:
-    """Whether a service with `service_bytes` of the `total_bytes` stored bytes may store `size` more: at most SHARE times the room
-    that is then free. So one service alone gets three quarters of the room, and there is always some left for the
-    next."""
+    """Return whether a service may store `size` more bytes.
+
+    A service may use at most `SERVICE_QUOTA_FACTOR` times the space that would remain free. So a single service can
+    fill three quarters of the quota, and some space always remains for the next service.
+
+    Args:
+        size: The size of the new entry, in bytes.
+        service_bytes: The bytes already stored by this service.
+        total_bytes: The bytes already stored by all services.
+        max_bytes: The mesh's quota.
+    """
     return service_bytes + size <= SERVICE_QUOTA_FACTOR * (max_bytes - total_bytes - size)
 
 
 def is_storable(encoded: bytes) -> bool:
-    """Whether to store this response, or this result of a durable call."""
+    """Return whether an encoded response or durable call result is within the size limit for one entry."""
     return 0 < len(encoded) <= MAX_STORED_BODY_BYTES + MAX_OVERHEAD_BYTES
 
 
 def response_quota(size: int, max_bytes: int) -> int:
-    """The part of `max_bytes` that is available to a response of `size` bytes. Large responses leave a quarter free.
-    Otherwise a few dozen of them would keep all small responses and results out of the store for a day."""
+    """Return the part of `max_bytes` that is available to a response of `size` bytes.
+
+    Large responses must leave a quarter free. Otherwise a few dozen of them would keep all small responses and results
+    out of the store for a day.
+    """
     return max_bytes * 3 // 4 if size > LARGE_RESPONSE_BYTES else max_bytes
 
 
 KEY_TTL_SECONDS = DAY_SECONDS
-"""Seconds for which an idempotency key is remembered."""
+"""How long an idempotency key is remembered."""
 READ_ONLY_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
-"""Methods that are handled every time, because the answer may change."""
+"""Methods that are never deduplicated, because their response may change."""
 _CREDENTIAL_HEADERS = frozenset(
     alias
     for name in (b"authorization", b"cookie", b"x-api-key", b"x-forwarded-user", b"client-cert")
     for alias in header_aliases(name)
 )
-"""For a known client the gateway sends the client's name in place of its key. The headers of a native AMQP message
-arrive under their aliases."""
+"""The headers that identify a client.
+
+The gateway replaces an authenticated client's API key with the client's name. The headers of a native AMQP message
+arrive under their aliases.
+"""
 _DIGEST_HEX_DIGITS = 32
-"""Hex digits of a digest (128 bits). A collision takes 2^64 tries and harms only its maker, whose name is in the
-digest."""
+"""The length of a digest (128 bits).
+
+A collision takes 2^64 tries and harms only the caller that creates it, because the caller's name is hashed too.
+"""
 
 
 class IdempotencyKey(NamedTuple):
-    """The identity of a keyed request in a store."""
+    """The identity in the store of a request with an Idempotency-Key."""
 
     service: str
     """The handling service."""
     scope: str
-    """32 hex digits: the scope in which the key must be unique."""
+    """A hash of the caller, principal, operation, path and key value, as 32 hex digits."""
     digest: str
-    """16 hex digits of the query and body. A repeat must have the same digest."""
+    """A hash of the query and body, as 16 hex digits. A duplicate must have the same digest."""
     per_digest: bool = False
-    """The caller passed on a key that it had received, so each digest counts as a separate request."""
+    """Whether each digest counts as a separate request, because the caller forwarded a key that it had received."""
 
 
 def should_deduplicate(request: Request) -> bool:
-    """Whether `request` is handled only once."""
+    """Return whether the request has an Idempotency-Key and a method that is deduplicated."""
     return request.method not in READ_ONLY_METHODS and get_header(request.headers, b"idempotency-key") is not None
 
 
 def build_key(request: Request, caller: str, topic: str, reader: str = "") -> IdempotencyKey:
-    """`topic` is the topic of the handling service; `reader` is the subscription of an event.
+    """Build the key under which a request is deduplicated.
 
-    A service handles a call once, whatever the version. Each version handles a mirrored copy once, because the copy
-    should show what that version does. Each reader handles an event once, whatever the version, and once more in each
-    replay."""
+    A call is handled once per service, regardless of version. A mirrored request is handled once per major version,
+    because it should show what that version does. An event is handled once per subscription, regardless of version, and
+    once more in each replay.
+
+    Args:
+        request: The received request.
+        caller: The name of the calling service.
+        topic: The topic of the handling service.
+        reader: For an event, the subscription that receives it.
+    """
     service = parse_topic(topic)[0]
     if request.event:
         operation = f"{service} {reader} {request.replay_ms} {request.event}"
@@ -125,20 +157,24 @@ def build_key(request: Request, caller: str, topic: str, reader: str = "") -> Id
 
 
 def derive_retry_key(key: IdempotencyKey, credentials_digest: str) -> IdempotencyKey:
-    """The key under which a request is processed again if the response for `key` is not available to it.
+    """Return the key under which a request is reprocessed if the response stored for `key` is unavailable to it.
 
-    The record of `key` stays unchanged, so a request with a forged token cannot replace or release it."""
+    The record of `key` stays unchanged, so a request with a forged token cannot replace or release it.
+    """
     return key._replace(scope=_digest(key.scope.encode(), credentials_digest.encode()))
 
 
 def hash_credentials(headers: Headers) -> str:
-    """32 hex digits: a digest of the request's credentials."""
+    """Return a hash of the request's credential headers, as 32 hex digits."""
     lowered = [(name.lower(), value) for name, value in headers]
     return _digest(*(part for pair in lowered if pair[0] in _CREDENTIAL_HEADERS for part in pair))
 
 
 def get_principal(headers: Headers) -> bytes:
-    """The user that a request claims, unverified. A refreshed token gives the same user."""
+    """Return the unverified user identity that a request claims. A refreshed token yields the same principal.
+
+    This is the issuer and subject of a JWT, the Basic user name, or else a hash of all credentials.
+    """
     authorization = get_header(headers, b"authorization") or get_header(headers, b"amqp-header-authorization")
     scheme, _, token = (authorization or b"").partition(b" ")
     try:
@@ -151,7 +187,7 @@ def get_principal(headers: Headers) -> bytes:
                 if colon:
                     return name
     except (ValueError, LookupError, AttributeError, RecursionError):
-        pass  # a token of another kind
+        pass  # not a JWT or valid Basic credentials
     return hash_credentials(headers).encode()
 
 
@@ -164,21 +200,25 @@ def _digest(*parts: bytes) -> str:
 
 
 def is_success(status: int) -> bool:
-    """Whether the answer reports success. After any other answer, the next message with the key is handled."""
+    """Return whether a status completes the idempotency key. After any other status, a duplicate is processed."""
     return 200 <= status < 400
 
 
 def encode_stored_response(
     credentials_digest: str, message_id: str, response: HttpResponse, served_by: str, attempt: int
 ) -> bytes:
-    """`response` as stored for these credentials. `message_id` is the id of the handled message."""
+    """Encode the response to message `message_id` for the store, tagged with the credentials that may read it."""
     record = Response(message_id, response.status, response.headers, response.body, served_by, attempt)
     return credentials_digest.encode() + encode_response(record)
 
 
 def decode_stored_response(stored: bytes, credentials_digest: str) -> Response | None:
-    """None: other credentials got the answer. Raises DecodeError, also for the format of another version."""
+    """Decode a stored response, or return None if it was stored for other credentials.
+
+    Raises:
+        DecodeError: The data is corrupt or has another wire version.
+    """
     message, *extra_records = decode(stored[_DIGEST_HEX_DIGITS:])
     if extra_records or not isinstance(message, Response):
-        raise DecodeError("the stored answer is damaged")
+        raise DecodeError("the stored response is corrupt")
     return message if stored[:_DIGEST_HEX_DIGITS] == credentials_digest.encode() else None

@@ -1,8 +1,9 @@
-"""Results: the outcome of a durable call, as a record for the service that made it and as an answer for its app.
+"""Results of durable calls, as wire records for the calling service and as HTTP responses for its app.
 
-A result may come back days later, to another instance, when stores have forgotten the call. So the id of a durable call
-itself proves that this service made the call: it ends with a MAC over the called service and the callback path, which
-only the calling service can compute. No other source of these two values is trusted."""
+A result may arrive days later, at another instance, after the store has expired the call. So the call id itself proves
+that this service made the call: it ends with a MAC over the called service and the callback path, which only the
+calling service can compute. No other source of these two values is trusted.
+"""
 
 import re
 from hashlib import blake2b
@@ -29,17 +30,17 @@ _CODES_BY_REASON = {
     dead_letters.TOO_LARGE: Code.TOO_LARGE,
     dead_letters.DENIED: Code.DENIED,
 }
-"""Reason -> the error code if the app gave no answer. Other reasons are `bad-gateway`."""
+"""Maps a dead-letter reason to the error code used if the app did not respond. The default is `bad-gateway`."""
 
 
 def encode_failed_result(request: Request, decision: SendToDeadLetters, served_by: str) -> bytes:
-    """The result of a failed call, with the app's last answer if there was one."""
+    """Encode the result of a dead-lettered call, with the app's last response if there was one."""
     problem = Problem(_CODES_BY_REASON.get(decision.reason, Code.BAD_GATEWAY), decision.detail, retryable=False)
     return encode_result(request, decision.response or problem, served_by, decision.reason)
 
 
 def encode_result(request: Request, response: HttpResponse | Problem, served_by: str, reason: str = "") -> bytes:
-    """The result as a record. `reason`: why the call became a dead letter, if it did."""
+    """Encode a call's result as a wire record. `reason` is the dead-letter reason, or "" if there is none."""
     result_fields = (reason, request.callback, *_trace_headers(request))
     if isinstance(response, Problem):
         retryable = CODE_INFO[response.code].retryable if response.retryable is None else response.retryable
@@ -52,7 +53,7 @@ def encode_result(request: Request, response: HttpResponse | Problem, served_by:
 
 
 def _trace_headers(request: Request) -> tuple[str, str, str]:
-    """The request's `traceparent`, `tracestate` and `baggage`, each "" if it would make the result undecodable."""
+    """Return the request's `traceparent`, `tracestate` and `baggage`; "" for any that a result cannot carry."""
 
     def join_values(header_name: bytes) -> str:
         text = b",".join([value for name, value in request.headers if name.lower() == header_name]).decode("latin-1")
@@ -65,13 +66,13 @@ def _trace_headers(request: Request) -> tuple[str, str, str]:
 
 
 CANCELLED = "cancelled"
-"""The reason of a call that was cancelled before its start; the others are in meshq.core.protocol.dead_letters."""
+"""The failure reason of a call cancelled before it started. Other reasons are in `protocol.dead_letters`."""
 
 _CONTENT_HEADERS = (b"content-type", b"content-encoding")
 
 
 def as_result_response(message: Response | ErrorReply, method: str) -> HttpResponse:
-    """The result as an answer for the caller's app, with fields that say whether the call is done or failed."""
+    """Convert a result to a response for the caller's app, with `Meshq-Request-Status: done` or `failed`."""
     response = as_response(message, method)
     response.headers.append((b"Meshq-Request-Status", b"failed" if message.failure_reason else b"done"))
     if message.failure_reason:
@@ -80,7 +81,7 @@ def as_result_response(message: Response | ErrorReply, method: str) -> HttpRespo
 
 
 def as_callback_request(message: Response | ErrorReply, callee: str, accepted_ms: int) -> Request:
-    """The request that posts the result to the caller's app. `callee` is the called service."""
+    """Build the request that posts a result to the caller's callback. `callee` is the called service."""
     response = as_result_response(message, "POST")
     headers = [(b"Host", b"localhost")]
     headers += [pair for pair in response.headers if pair[0].lower() in _CONTENT_HEADERS]
@@ -97,22 +98,29 @@ def as_callback_request(message: Response | ErrorReply, callee: str, accepted_ms
 
 
 def get_serving_service(message: Response | ErrorReply) -> str:
-    """The service that claims to have served this, or ""."""
+    """Return the unverified name of the service that produced the reply, or ""."""
     return message.served_by.partition("/")[0]
 
 
 MAC_BYTES = 8
-"""Guessing a code takes 2^63 results on average, each sent over the broker."""
+"""The MAC length. Forging a MAC takes 2^63 attempts on average, each a result sent through the broker."""
 
 
 def make_call_id(secret: bytes, random: bytes, callee: str, callback: bytes) -> str:
-    """`secret` has at most 64 bytes, `random` 16. `callee` is a service; `callback` may be b""."""
+    """Create the id of a durable call: a nonce followed by a MAC.
+
+    Args:
+        secret: The calling service's MAC key, at most 64 bytes.
+        random: 16 random bytes.
+        callee: The name of the called service.
+        callback: The callback path, or b"".
+    """
     nonce = random.hex()
     return nonce + _compute_mac(secret, nonce, callee, callback)
 
 
 def verify_call_id(secret: bytes, call_id: str, callee: str, callback: bytes) -> bool:
-    """Whether the owner of `secret` made a call with this id, service and callback."""
+    """Return whether `make_call_id` created `call_id` with this secret, callee and callback."""
     return compare_digest(call_id[32:].encode(), _compute_mac(secret, call_id[:32], callee, callback).encode())
 
 

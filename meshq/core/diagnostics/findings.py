@@ -1,4 +1,4 @@
-"""The findings of `meshq check`: one sentence each, with a hint."""
+"""The findings of `meshq check`: a status, a one-sentence message and a hint."""
 
 import re
 from collections.abc import Iterable
@@ -7,11 +7,15 @@ from enum import Enum
 from typing import NamedTuple
 
 BROKER_CONNECTIONS, BROKER_CHANNELS = 2, 7
-"""Per sidecar whose app serves one major version. docs/deploying.md, "What a mesh takes of the broker", lists what adds
-to these."""
+"""Broker connections and channels per sidecar whose app serves one major version.
+
+docs/deploying.md, "What a mesh takes of the broker", lists the features that need more.
+"""
 
 
 class CheckStatus(Enum):
+    """The outcome of a check. The value is the symbol printed for it."""
+
     GOOD = "√"
     WARNING = "‼"
     BAD = "×"
@@ -22,10 +26,12 @@ EXPIRY_WARNING_PERIOD = timedelta(days=30)
 
 
 class Finding(NamedTuple):
+    """The result of one check."""
+
     status: CheckStatus
     message: str
     hint: str = ""
-    """What to do about it."""
+    """How to fix the problem."""
 
 
 def good_finding(message: str) -> Finding:
@@ -33,29 +39,41 @@ def good_finding(message: str) -> Finding:
 
 
 def check_that(problem: object, ok_message: str, failure: Finding) -> Finding:
+    """Return `failure` if `problem` is truthy, otherwise a passing finding with `ok_message`."""
     return failure if problem else good_finding(ok_message)
 
 
 def check_expiry(certificates: str, authority: str, not_after: datetime, now: datetime, hint: str) -> Finding:
-    """`authority` names the certificate that expires at `not_after`: a CA's, or the `certificates` themselves."""
+    """Warn about a certificate that expires soon, and fail if it has expired.
+
+    Args:
+        certificates: The subject and verb of the success message, which continues with "valid until".
+        authority: The name of the certificate that expires at `not_after`, which may be a CA's.
+        not_after: The expiry time.
+        now: The current time.
+        hint: How to renew the certificate.
+    """
     expiring = Finding(
-        CheckStatus.BAD if not_after < now else CheckStatus.WARNING, f"{authority} ends on {not_after:%Y-%m-%d}", hint
+        CheckStatus.BAD if not_after < now else CheckStatus.WARNING,
+        f"{authority} expires on {not_after:%Y-%m-%d}",
+        hint,
     )
     return check_that(
-        not_after < now + EXPIRY_WARNING_PERIOD, f"{certificates} good until {not_after:%Y-%m-%d}", expiring
+        not_after < now + EXPIRY_WARNING_PERIOD, f"{certificates} valid until {not_after:%Y-%m-%d}", expiring
     )
 
 
 def is_renewal_overdue(not_before: datetime, not_after: datetime, now: datetime) -> bool:
-    """Whether the certificate's renewal is overdue. Automatic renewal happens when a third of its life is left."""
+    """Return whether a certificate should have been renewed, which normally happens with a third of its life left."""
     return not_after - now < min(EXPIRY_WARNING_PERIOD, (not_after - not_before) / 4)
 
 
 def parse_major_minor(version: str) -> tuple[int, ...]:
-    """The first two numbers of the version."""
+    """Return the first two numbers in a version string."""
     return tuple(int(number) for number in re.findall(r"\d+", version)[:2])
 
 
 def abbreviate_list(names: Iterable[str], max_items: int = 3) -> str:
+    """Join the first `max_items` names, as in "a, b, c and 4 more"."""
     items = list(names)
     return ", ".join(items[:max_items]) + (f" and {len(items) - max_items} more" if len(items) > max_items else "")

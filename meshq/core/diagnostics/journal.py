@@ -1,8 +1,11 @@
-"""One instance's record of its latest messages: when it sent them, how each attempt at its app went, and their outcome.
+"""The message journal: one instance's in-memory record of its recent sends, attempts and their outcomes.
+
 `meshq trace` merges the entries of all instances for one message.
 
-Every call makes two entries, so an entry is a plain tuple of existing values, and becomes a `SendEntry` or `AttemptEntry` only when
-it is read. Failures are kept separately: they are looked up most, and thousands of successes must not push them out."""
+Every call adds two entries, so an entry is stored as a plain tuple of existing values, and becomes a `SendEntry` or
+`AttemptEntry` only when it is read. Failures are stored separately: they are looked up most often, and thousands of
+successes must not evict them.
+"""
 
 import re
 from collections import deque
@@ -24,14 +27,14 @@ from meshq.core.protocol.message import Request
 
 MAX_JOURNAL_BYTES = 16 * 2**20
 MAX_ENTRY_BYTES = 800
-"""Bytes of one entry with a path of LONGEST_PATH and an id of 64 characters."""
+"""The memory used by one entry with a path of `MAX_PATH_BYTES` and an id of 64 characters."""
 MAX_PATH_BYTES = 200
 MAX_ENTRIES = MAX_JOURNAL_BYTES // MAX_ENTRY_BYTES // 5
-"""Entries of each of the five kinds."""
+"""The capacity of each of the journal's five ring buffers."""
 MIN_ID_PREFIX_LENGTH = 12
-"""The shortest prefix that finds an id. With fewer characters the messages of others could be found by guessing."""
+"""The shortest id prefix accepted in a search. A shorter one would expose other users' messages to guessing."""
 _GENERATED_ID = re.compile(r"[0-9a-f]{32}")
-"""The beginning of every id that meshq makes."""
+"""Matches the beginning of every id that meshq generates."""
 SCAN_BATCH_SIZE = 500
 
 DECISION_NAMES = {
@@ -44,23 +47,23 @@ DECISION_NAMES = {
     Problem: "refused",
     DropRequest: "expired",
 }
-"""The name of each decision that follows or replaces an attempt."""
+"""Maps a decision type to its name in the `then` field of trace and tap output."""
 
 
 class SendEntry(NamedTuple):
-    """A call or an event of this app. Times are seconds of the monotonic clock."""
+    """A call or event sent by this app. Times are monotonic, in seconds."""
 
     id: str
     started_at: float
     ended_at: float
-    """When the sender got an answer or a receipt."""
+    """When the sender received the reply, or the confirmation that the message was accepted."""
     topic: str
     code: str
     """A status, a mesh error code or `client-closed`, as in the metrics."""
     method: str
     path: bytes
     delay: int | None
-    """Seconds before the delivery; None: a waited call."""
+    """The delivery delay in seconds, or None for a request-reply call."""
 
 
 class AttemptEntry(NamedTuple):
@@ -77,15 +80,15 @@ class AttemptEntry(NamedTuple):
     attempt: int
     replays: int
     code: int | str | None
-    """The app's status, or the kind of failure (http.Failure); None: the app was not called."""
+    """The app's status or a `FailureKind.label`; None if the app was not called."""
     decision: type
-    """A key of THEN."""
+    """A key of `DECISION_NAMES`."""
     delay: int
     """Seconds until the next attempt."""
 
 
 class EventEntry(NamedTuple):
-    """Something else that happened to a message."""
+    """An occurrence in a message's life other than a send or an attempt."""
 
     id: str
     at: float
@@ -95,7 +98,7 @@ class EventEntry(NamedTuple):
 
 
 def get_sent_ms(request: Request) -> int | None:
-    """When the request was first sent, in mesh time; None if it does not say."""
+    """Return the mesh time at which the request was first sent, or None if it cannot be derived."""
     if request.accepted_ms is not None:
         return request.accepted_ms
     if request.deadline_ms is None or request.remaining_ms is None:
@@ -104,8 +107,11 @@ def get_sent_ms(request: Request) -> int | None:
 
 
 def matches_id(message_id: str, id_or_prefix: str) -> bool:
-    """Whether `id_or_prefix` is the id `message_id`, or a prefix of it. Prefixes match only ids that meshq made, because other
-    publishers' ids could be guessed. A callback's id begins with the id of its call, so a prefix finds both."""
+    """Return whether `id_or_prefix` equals `message_id` or is a long enough prefix of it.
+
+    Prefixes match only ids that meshq generated, because other publishers' ids could be guessed. A callback's id begins
+    with the id of its call, so a prefix finds both.
+    """
     if message_id == id_or_prefix:
         return True
     return (
@@ -116,7 +122,7 @@ def matches_id(message_id: str, id_or_prefix: str) -> bool:
 
 
 JournalListener = Callable[[SendEntry | AttemptEntry, Request | None, HttpResponse | RequestFailure | None], None]
-"""Gets each entry and, for an attempt, also the request and its outcome."""
+"""Called with each new entry and, for an attempt, also with the request and its outcome."""
 
 
 MeshTimeConverter = Callable[[float], int]
@@ -128,16 +134,18 @@ def make_mesh_time_converter(now: float, now_ms: int) -> MeshTimeConverter:
 
 
 class Journal:
+    """Bounded ring buffers of this instance's recent sends, attempts and other message events."""
+
     def __init__(self) -> None:
         self._successful_calls: deque[tuple[Any, ...]] = deque(maxlen=MAX_ENTRIES)
-        """Waited calls that succeeded."""
+        """Request-reply calls that succeeded."""
         self._other_sends: deque[tuple[Any, ...]] = deque(maxlen=MAX_ENTRIES)
-        """Durable messages, and waited calls that failed."""
+        """Durable messages, and request-reply calls that failed."""
         self._successful_attempts: deque[tuple[Any, ...]] = deque(maxlen=MAX_ENTRIES)
         self._failed_attempts: deque[tuple[Any, ...]] = deque(maxlen=MAX_ENTRIES)
         self._events: deque[EventEntry] = deque(maxlen=MAX_ENTRIES)
         self.listeners: list[JournalListener] = []
-        """The access log, if one is written, and open taps."""
+        """The access log, if enabled, and the open taps."""
 
     def record_send(
         self,
@@ -150,7 +158,10 @@ class Journal:
         path: bytes,
         delay: int | None,
     ) -> None:
-        """The arguments are the fields of Sent. Failure codes sort from "4" on, because letters come after digits."""
+        """Record a sent message. The arguments are the fields of `SendEntry`.
+
+        A code counts as a failure if it sorts from "4" on. That includes error codes, because digits sort first.
+        """
         entries = self._successful_calls if code < "4" and delay is None else self._other_sends
         entry = message_id, started_at, ended_at, topic, code, method, path[:MAX_PATH_BYTES], delay
         entries.append(entry)
@@ -203,12 +214,17 @@ class Journal:
         self._events.append(EventEntry(message_id, at, kind, topic, detail))
 
     def find_steps(self, message_id: str, now: float, now_ms: int) -> Iterator[dict[str, Any]]:
-        """The entries of a message, as JSON with times in Unix milliseconds. `message_id`: see `matches_id`. `now` is
-        monotonic time, `now_ms` mesh time."""
+        """Return the entries of a message as JSON objects, with times in Unix milliseconds.
+
+        Args:
+            message_id: A message id or a prefix of one (see `matches_id`).
+            now: The current monotonic time, in seconds.
+            now_ms: The current mesh time.
+        """
         return chain.from_iterable(self.scan_steps(message_id, make_mesh_time_converter(now, now_ms)))
 
     def scan_steps(self, message_id: str, to_mesh_ms: MeshTimeConverter) -> Iterator[list[dict[str, Any]]]:
-        """Like `find_steps`, but yields a list per SCAN_BATCH_SIZE entries, so that the event loop can run in between."""
+        """Yield the result of `find_steps` per `SCAN_BATCH_SIZE` entries, so that the event loop can run in between."""
         kinds: tuple[tuple[deque[Any], Callable[[Any, MeshTimeConverter], dict[str, Any]]], ...] = (
             (self._successful_calls, _send_as_json),
             (self._other_sends, _send_as_json),
@@ -223,7 +239,7 @@ class Journal:
 
 
 def format_request(method: str, target: bytes) -> str:
-    """`GET /orders/7`, without the query."""
+    """Format a request as in `GET /orders/7`, without the query."""
     return f"{method} {target.partition(b'?')[0].decode('latin-1')}".strip()
 
 

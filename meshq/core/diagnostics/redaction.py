@@ -1,7 +1,8 @@
-"""Redacts credentials from bodies and header fields that are shown to people.
+"""Redacts credentials from bodies and headers before they are displayed.
 
-A credential is recognised by the name beside it: `Authorization: …`, `"password": "…"`, `<token>…</token>`, or by its
-place in a URL: `amqp://shop:…@rabbit`. Any other credential looks like ordinary text."""
+A credential is recognised by the name next to it (`Authorization: …`, `"password": "…"`, `<token>…</token>`) or by its
+position in a URL (`amqp://shop:…@rabbit`). Any other credential is indistinguishable from ordinary text.
+"""
 
 import json
 import re
@@ -11,7 +12,6 @@ from meshq.core.http import Headers, get_header
 
 REDACTED = "[redacted]"
 MAX_DISPLAYED_BODY_BYTES = 16 * 1024
-"""The largest body that is shown, in bytes."""
 _SECRET_NAMES = (
     r"auth(?!ors?\b)|cookie|token|secret|passw|passphrase|pwd|credential|session|api[-_]?key|private[-_]?key|signature"
 )
@@ -24,20 +24,23 @@ _SECRET_ASSIGNMENT = re.compile(
     r"""))(?:(?<=")[^"\n]++|(?<=')[^'\n]++|(?<=>)[^<]++|[^\s"'&;,<]++)""",
     re.IGNORECASE,
 )
-"""Credentials outside JSON: forms, XML, multipart, settings. The pattern scans each word once and never backtracks
-(`++`); otherwise a body of one long word would block the sidecar for minutes."""
+"""Matches credentials outside JSON: in forms, XML, multipart bodies and configuration files.
+
+The pattern scans each word once and never backtracks (`++`). Otherwise a body of one long word would block the sidecar
+for minutes.
+"""
 _SECRET_XML_ELEMENT = re.compile(
     rf"""(<(?=[\w.:-]*?(?:{_SECRET_NAMES}))[^<>]*+(?<!/)>\s*+)"""
     r"""(?:<!\[CDATA\[[\s\S]*?(?:\]\]>|\Z)|[^<]++)""",
     re.IGNORECASE,
 )
-"""The text of an XML element, which may have attributes."""
+"""Matches the text of an XML element with a secret name. The element may have attributes."""
 _AUTH_SCHEME = re.compile(r"\b(basic|bearer|digest)\s+[\w.~+/=-]{6,}", re.IGNORECASE)
-"""The value of Authorization, wherever it appears."""
+"""Matches the value of an Authorization header, wherever it appears."""
 _URL_USERINFO = re.compile(r"""(?<=://)[^\s/?#"'<>]*@""")
-"""User and password in a URL. A user alone may be a token."""
+"""Matches the user and password in a URL. A user name alone may be a token."""
 _NAME_KEYS = ("name", "key", "type")
-"""`{"name": "password", "value": …}`"""
+"""JSON keys whose value names a sibling `value`, as in `{"name": "password", "value": …}`."""
 
 
 def redact_text(text: str) -> str:
@@ -51,7 +54,7 @@ def redact_headers(headers: Headers) -> list[list[str]]:
 
 
 def redact_body(headers: Headers, body: bytes | None) -> str | None:
-    """None if the body is empty, too large, compressed or not text."""
+    """Return the body as redacted text, or None if it is empty, too large, compressed or binary."""
     if not body or len(body) > MAX_DISPLAYED_BODY_BYTES or get_header(headers, b"content-encoding") is not None:
         return None
     try:
@@ -62,7 +65,7 @@ def redact_body(headers: Headers, body: bytes | None) -> str | None:
         redacted = json.dumps(_redact_json(json.loads(text)), ensure_ascii=False)
     except (ValueError, RecursionError):
         return None if "\0" in text else redact_text(text)
-    # An escape may name half of a surrogate pair, which cannot be encoded.
+    # A JSON escape may produce a lone surrogate, which UTF-8 cannot encode.
     return redacted.encode(errors="backslashreplace").decode()
 
 

@@ -1,9 +1,10 @@
-"""Messages as they pass, for `meshq tap`: which of them an operator wants to see, and how each is shown.
+"""Live message capture for `meshq tap`: filtering, buffering and JSON output.
 
-A sidecar records nothing until a tap is open, and then at most MOST messages between two polls. The instance that
-handled a message reports it. The sender reports messages that the mesh refused or that timed out.
+A sidecar captures nothing until a tap is open, and then at most `MAX_MESSAGES_PER_POLL` messages between two polls. The
+instance that handled a message reports it. The sender reports messages that the mesh rejected or that timed out.
 
-Every pod can reach the admin port, so a poll needs a token (docs/architecture.md, "Watching messages")."""
+Every pod can reach the admin port, so a poll needs a token (docs/architecture.md, "Watching messages").
+"""
 
 import hashlib
 from collections.abc import Iterable, Mapping
@@ -26,22 +27,27 @@ _SUCCESS_CODES = ("no-subscriber",)
 
 
 class TapFilter(NamedTuple):
-    """A message must meet every condition that is given."""
+    """Selects the messages to capture. A message must meet every condition that is set."""
 
     name: str = ""
-    """A service or an event."""
+    """A service or event name."""
     selector: Selector | None = None
     status: str = ""
-    """`404`, `5xx`, `timeout`"""
+    """A status, status class or error code, such as `404`, `5xx` or `timeout`."""
     min_seconds: float = 0.0
-    """The shortest duration, in seconds."""
+    """The minimum duration of a captured message."""
     failed_only: bool = False
     include_payload: bool = False
-    """Whether to show header fields and bodies too."""
+    """Whether to capture headers and bodies too."""
 
     def matches(self, entry: SendEntry | AttemptEntry, event: str, version: Version | None) -> bool:
-        """`event` is the topic of a handled event. `version` is the handling instance's; None if the sender reports the
-        message."""
+        """Return whether a journal entry passes the filter.
+
+        Args:
+            entry: The journal entry.
+            event: The topic of the handled event, or "" for a call.
+            version: The handling instance's version, or None if the sender reports the message.
+        """
         code = str(entry.code)
         if self.failed_only and (code < "4" or code in _SUCCESS_CODES):
             return False
@@ -65,19 +71,19 @@ class TapFilter(NamedTuple):
 
 
 def parse_tap_filter(query: Mapping[str, str]) -> TapFilter:
-    """Read the filter from the query of a URL. Raises ValueError."""
+    """Parse a filter from URL query parameters. Raise ValueError if one is invalid."""
     name, at, selector_text = query.get("of", "").partition("@")
     if name:
         (validate_event_name if "." in name else validate_service_name)(name)
     for flag in ("failed", "payload"):
         if query.get(flag, "false") not in ("true", "false"):
-            raise ValueError(f"{flag}: give true or false")
+            raise ValueError(f"{flag}: must be true or false")
     status = query.get("status", "")
     if status and not (status.isascii() and len(status) <= 40):
-        raise ValueError("status: give one such as 404, 5xx or timeout")
+        raise ValueError("status: expected a value such as 404, 5xx or timeout")
     selector = parse_selector(selector_text) if at else None
     if selector is not None and "." in name and selector.major is None:
-        raise InvalidNameError(f"an event has only major versions: {name}@1")
+        raise InvalidNameError(f"an event has only major versions, such as {name}@1")
     return TapFilter(
         name,
         selector,
@@ -89,22 +95,24 @@ def parse_tap_filter(query: Mapping[str, str]) -> TapFilter:
 
 
 class Payload(NamedTuple):
-    """A request or its answer."""
+    """The captured headers and body of a request or response."""
 
     headers: Headers
     body: bytes | None
-    """None: there is no body, or it is too large to show."""
+    """None if there is no body, or it is too large to display."""
     size: int
 
 
 class TappedMessage(NamedTuple):
+    """One captured message, not yet redacted."""
+
     entry: SendEntry | AttemptEntry
     request: str
     caller: str
     event: str
     query: bytes
     payloads: tuple[Payload, ...]
-    """Empty unless the filter asks for payloads."""
+    """The request and, if there is one, the response. Empty unless the filter sets `include_payload`."""
 
 
 class Tap:
@@ -120,9 +128,9 @@ class Tap:
     def on_entry(
         self, entry: SendEntry | AttemptEntry, request: Request | None, outcome: HttpResponse | RequestFailure | None
     ) -> None:
-        """`request` is None if the sender reports the message."""
+        """Capture a journal entry if it matches. `request` is None if the sender reports the message."""
         if request is None and str(entry.code).isdigit():
-            return  # the instance that answered reports it
+            return  # the instance that responded reports it
         if (
             entry.code is None
             and isinstance(entry, AttemptEntry)
@@ -155,7 +163,7 @@ class Tap:
         )
 
     def poll(self, now: float) -> tuple[list[TappedMessage], int]:
-        """The messages since the last poll, and the number of those left out."""
+        """Return the messages captured since the last poll, and the number dropped because the buffer was full."""
         messages, self._messages, dropped, self._dropped = self._messages, [], self._dropped, 0
         self.last_poll_at = now
         return messages, dropped
@@ -167,7 +175,7 @@ def _make_payload(headers: Headers, body: bytes | None) -> Payload:
 
 
 def tapped_message_as_json(message: TappedMessage, to_mesh_ms: MeshTimeConverter) -> dict[str, Any]:
-    """The message as JSON."""
+    """Convert a captured message to JSON, with credentials redacted."""
     entry, at = message.entry, to_mesh_ms(message.entry.started_at)
     result: dict[str, Any] = {
         "id": entry.id,
@@ -206,11 +214,11 @@ def _payload_as_json(payload: Payload) -> dict[str, Any]:
     }
 
 
-# --- who may ask --------------------------------------------------------------------------------------------------------------
+# --- authorisation ----------------------------------------------------------------------------------------------------
 
 
 def make_permit(service: str, token: str, until_ms: int) -> str:
-    """The permit that makes sidecars of `service` accept `token` until `until_ms`."""
+    """Create a permit that makes the sidecars of `service` accept `token` until `until_ms`."""
     return f"{service}:{until_ms}:{_digest(token)}"
 
 

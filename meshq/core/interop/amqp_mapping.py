@@ -1,5 +1,8 @@
-"""Plain AMQP messages, which clients without meshq send: their properties and headers as fields of a request, and
-templates that are filled from such a message. docs/from-rabbitmq.md describes both."""
+"""Maps native AMQP messages, which external clients send, to HTTP requests and back.
+
+Properties and headers become HTTP headers. Path and routing key templates are filled from those headers.
+docs/from-rabbitmq.md describes both.
+"""
 
 import json
 import math
@@ -27,11 +30,11 @@ from meshq.core.http import (
 
 MAX_HEADERS = 100
 MAX_VALUE_BYTES = 8000
-"""Bytes of a field's value. Many servers refuse a longer line."""
+"""The maximum size of a header value. Many HTTP servers reject longer lines."""
 MAX_TOTAL_HEADER_BYTES = 64 * 1024
-"""Bytes of all fields together. A message with more could not be retried."""
+"""The maximum size of all headers together. A message with more could not be retried."""
 MAX_EXPIRATION_MS = 2**32 - 1
-"""Milliseconds. For a longer one RabbitMQ closes the channel (rabbitmq.com/docs/ttl)."""
+"""The maximum message TTL. RabbitMQ closes the channel on a larger one (rabbitmq.com/docs/ttl)."""
 
 HEADER_PREFIX = b"Amqp-Header-"
 """Precedes the percent-encoded name of a header that cannot keep its own name in HTTP."""
@@ -48,13 +51,13 @@ _REQUEST_SEMANTICS = re.compile(
 )
 """Names that describe an HTTP request or its client, so that servers and frameworks act on them."""
 _TRUSTED_NAMES = re.compile(rb"(meshq|x-forwarded|client-cert)(-.*)?|forwarded|x-real-ip")
-"""Names that the mesh or its gateway vouches for. A client must not be able to set them by adding HEADER_PREFIX."""
+"""Headers that the mesh or its gateway sets. A client must not be able to forge them by adding HEADER_PREFIX."""
 _AS_HYPHENS = bytes.maketrans(b"_.", b"--")
-"""CGI, WSGI and PHP cannot tell `Content_Type` from `Content-Type`."""
+"""CGI, WSGI and PHP cannot distinguish `Content_Type` from `Content-Type`."""
 _BYTE_SEQUENCE = re.compile(rb":((?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{4}|[A-Za-z0-9+/]{3}=|[A-Za-z0-9+/]{2}==)):")
 """A non-empty byte sequence of RFC 9651, section 3.3.5."""
 CORRELATION_ID_HEADER = b"amqp-correlation-id"
-"""The field for the correlation id, which must return to its client byte for byte."""
+"""The HTTP header for the correlation id, which must be returned to its client byte for byte."""
 _ESCAPED = re.compile(rb"[\0-\x1f\x7f%]")
 
 
@@ -102,7 +105,7 @@ def to_http_headers(properties: Mapping[str, Any], *, rename_request_headers: bo
 
 
 _CONTENT_PROPERTIES = {b"content-type": "content_type", b"content-encoding": "content_encoding"}
-"""Headers that stand in for a missing property."""
+"""AMQP headers that serve as the fallback for a missing property."""
 
 
 @lru_cache(maxsize=1024)
@@ -133,14 +136,16 @@ def _quote_name(name: bytes) -> bytes:
 def header_aliases(name: bytes) -> tuple[bytes, ...]:
     """Return the lower-case HTTP names to look for when a path template or a filter names a header."""
     lowered, prefixed = name.lower(), (HEADER_PREFIX + _quote_name(name)).lower()
-    if lowered.startswith(b"amqp-"):  # a header must not pass for a property that the broker vouches for
+    if lowered.startswith(b"amqp-"):  # a header must not impersonate a broker-validated property
         return (lowered,)
     return (prefixed,) if lowered == b"host" else (lowered, prefixed)
 
 
 _CODINGS = frozenset(("gzip", "x-gzip", "deflate", "compress", "x-compress", "br", "zstd", "identity"))
-"""The codings that HTTP allows in `Content-Encoding`. Many AMQP clients put the charset into `content_encoding`, and
-web frameworks refuse a request with a coding that they do not know."""
+"""The codings that HTTP allows in `Content-Encoding`.
+
+Many AMQP clients put the charset into `content_encoding`, and web frameworks reject an unknown coding.
+"""
 
 
 def _property_header_name(name: str, value: object) -> bytes:
@@ -158,7 +163,7 @@ def _to_header_case(name: str) -> bytes:
 
 
 def _encode_value(value: object) -> bytes:
-    """Return a lossless HTTP field value. Tables and arrays become JSON."""
+    """Return a lossless HTTP header value. Tables and arrays become JSON."""
     if isinstance(value, str | bytes):
         data = _as_bytes(value)
     else:
@@ -170,13 +175,13 @@ def _encode_value(value: object) -> bytes:
 
 
 def decode_value(value: bytes) -> bytes:
-    """Return the bytes of a string that `to_http_headers` has made an HTTP field value."""
+    """Return the original bytes of a string that `to_http_headers` encoded as an HTTP header value."""
     encoded = _BYTE_SEQUENCE.fullmatch(value)
     return value if encoded is None else b64decode(encoded[1])
 
 
 def _restore_value(value: bytes) -> str | bytes:
-    """Return the AMQP string or byte array for an HTTP field value: the reverse of `_encode_value`."""
+    """Return the AMQP string or byte array for an HTTP header value: the reverse of `_encode_value`."""
     data = decode_value(value)
     if data == value or _encode_value(data) != value:
         return as_text(value)
@@ -216,14 +221,13 @@ def _as_bytes(value: object) -> bytes:
 
 
 def _encode_correlation_id(value: object) -> bytes:
-    """A lossless encoding, because a client matches its answer by these bytes. Control bytes and % are
-    percent-encoded."""
+    """Percent-encode control bytes and `%`. This must be lossless, because clients match replies by these bytes."""
     return _ESCAPED.sub(lambda match: b"%%%02X" % ord(match[0]), _as_bytes(value))
 
 
 _STRING_PROPERTIES = frozenset(("content_type", "content_encoding", "correlation_id", "message_id", "type", "app_id"))
 _INTEGER_PROPERTIES = {"delivery_mode": range(1, 3), "priority": range(256), "timestamp": range(2**63)}
-"""Property -> its valid range."""
+"""Maps each integer property to its valid range."""
 _PROPERTIES_BY_HEADER = {
     _property_header_name(name, "").lower(): name for name in (*_STRING_PROPERTIES, *_INTEGER_PROPERTIES)
 }
@@ -231,13 +235,17 @@ _PROPERTIES_BY_HEADER[b"content-encoding"] = "content_encoding"
 _EXCLUDED_HEADERS = frozenset(
     b"date server host cc bcc amqp-exchange amqp-routing-key amqp-user-id amqp-expiration amqp-reply-to".split()
 )
-"""Fields that mean nothing outside HTTP, or that the broker fills in or checks. After a wrong value the broker closes
-the channel, with all messages in flight on it."""
+"""Headers that have no meaning outside HTTP, or that the broker sets or validates.
+
+On an invalid value the broker closes the channel, which fails all messages in flight on it.
+"""
 
 
 def as_text(value: bytes) -> str:
-    """Decode `value`; the text never grows, even from invalid UTF-8. The properties of a message are one frame, and
-    RabbitMQ closes the connection if a frame is too large."""
+    """Decode UTF-8, replacing invalid bytes with "?" so that the result is never longer than the input.
+
+    A message's properties must fit in one frame, and RabbitMQ closes the connection if a frame is too large.
+    """
     try:
         return value.decode()
     except UnicodeDecodeError:
@@ -245,13 +253,15 @@ def as_text(value: bytes) -> str:
 
 
 def is_within_header_limit(headers: Headers) -> bool:
-    """Whether a message has room for these fields."""
+    """Return whether the headers fit within `MAX_TOTAL_HEADER_BYTES`."""
     return sum(len(name) + len(value) for name, value in headers) <= MAX_TOTAL_HEADER_BYTES
 
 
 def to_amqp_properties(headers: Headers) -> dict[str, Any]:
-    """The reverse of `to_http_headers`, for a message to a client without meshq. Values that AMQP does not allow are left
-    out."""
+    """Map HTTP headers to the properties of a native AMQP message: the reverse of `to_http_headers`.
+
+    Values that AMQP does not allow are omitted.
+    """
     properties: dict[str, Any] = {}
     table: dict[str, bytes] = {}
     for name, value in headers:
@@ -278,12 +288,12 @@ def to_amqp_properties(headers: Headers) -> dict[str, Any]:
 
 
 STATUS_HEADER = "http-status"
-"""The header that carries the status of an answer."""
+"""The AMQP header that carries the HTTP status of a reply."""
 _ROUTING_PROPERTIES = frozenset(("exchange", "routing_key", "correlation_id"))
 
 
 def to_http_response(properties: Mapping[str, Any], body: bytes) -> HttpResponse:
-    """The answer of a client without meshq. It is a 200 unless its header `http-status` says otherwise."""
+    """Convert an external client's reply to a response. The status is its `http-status` header, by default 200."""
     headers = to_http_headers({name: value for name, value in properties.items() if name not in _ROUTING_PROPERTIES})
     raw_status = get_header(headers, STATUS_HEADER.encode()) or b""
     status = int(raw_status) if len(raw_status) == 3 and raw_status.isdigit() and raw_status >= b"200" else 200
@@ -292,7 +302,7 @@ def to_http_response(properties: Mapping[str, Any], body: bytes) -> HttpResponse
 
 
 class MissingFieldError(ValueError):
-    """The message lacks something that a template needs. The text says what."""
+    """A native AMQP message cannot be converted, for example because it lacks a value that a template needs."""
 
 
 _PLACEHOLDER = re.compile(r"\{([^{}]*)\}")
@@ -303,8 +313,11 @@ _EXAMPLES = "{key} (the routing key), {key:2} (its second word), {type}, {id} or
 
 @dataclass(frozen=True, slots=True)
 class PathTemplate:
-    """`/orders/{key:2}`. The placeholders are filled from the fields of a request that was a plain message. Raises
-    ValueError for an unknown placeholder."""
+    """A request path with placeholders, such as `/orders/{key:2}`, filled from a native AMQP message.
+
+    Raises:
+        ValueError: The template has an unknown placeholder or an unmatched brace.
+    """
 
     text: str
 
@@ -312,7 +325,7 @@ class PathTemplate:
         _validate_template(self.text, _is_path_placeholder, _EXAMPLES)
 
     def render(self, headers: Headers) -> bytes:
-        """The path for the message with these fields. Raises MissingFieldError."""
+        """Return the path for a message's HTTP headers. Raise MissingFieldError if they yield no valid path."""
         path = self.text
         if "{" in path:
             path = _PLACEHOLDER.sub(
@@ -325,15 +338,19 @@ class PathTemplate:
 def _validate_path(path: str, template: str) -> bytes:
     encoded = path.encode()
     if len(encoded) > MAX_VALUE_BYTES or not is_valid_path(encoded):
-        raise MissingFieldError(f"{template} gives no path that a request can have")
-    if {b".", b".."} & set(encoded.partition(b"?")[0].split(b"/")):  # it would lead out of the template
-        raise MissingFieldError(f"{template} would become {path[:200]}, which leads to another path")
+        raise MissingFieldError(f"path template {template} does not produce a valid request path")
+    if {b".", b".."} & set(encoded.partition(b"?")[0].split(b"/")):  # path traversal
+        raise MissingFieldError(f"path template {template} produces {path[:200]}, which has a . or .. segment")
     return encoded
 
 
 @dataclass(frozen=True, slots=True)
 class KeyTemplate:
-    """`order.{type}`: the routing key for a plain message. Raises ValueError for an unknown placeholder."""
+    """A routing key with placeholders, such as `order.{type}`, for publishing a native AMQP message.
+
+    Raises:
+        ValueError: The template has an unknown placeholder or an unmatched brace.
+    """
 
     text: str
 
@@ -341,21 +358,21 @@ class KeyTemplate:
         _validate_template(self.text, _is_property_placeholder, "{type}, {id} or {header:x-tenant}")
 
     def render(self, headers: Headers) -> str:
-        """The key for the message with these fields. Raises MissingFieldError."""
+        """Return the routing key for these HTTP headers. Raise MissingFieldError if they yield no valid key."""
         key = _PLACEHOLDER.sub(
             lambda match: _resolve_placeholder(match[1], headers, "routing key").decode("utf-8", "replace"), self.text
         )
         if len(key.encode()) > 255:
-            raise MissingFieldError(f"{self.text} gives a routing key of more than 255 bytes")
+            raise MissingFieldError(f"{self.text} produces a routing key of more than 255 bytes")
         return key
 
 
 def _validate_template(text: str, is_known: Callable[[str], bool], examples: str) -> None:
     for placeholder in _PLACEHOLDER.findall(text):
         if not is_known(placeholder):
-            raise ValueError(f"{{{placeholder[:80]}}} is not a part of a message: choose from {examples}")
+            raise ValueError(f"{{{placeholder[:80]}}} is not a known placeholder: choose from {examples}")
     if "{" in (rest := _PLACEHOLDER.sub("", text)) or "}" in rest:
-        raise ValueError(f"a brace has no partner: write {examples}")
+        raise ValueError(f"unmatched brace: use placeholders such as {examples}")
 
 
 def _is_path_placeholder(placeholder: str) -> bool:
@@ -367,7 +384,7 @@ def _is_path_placeholder(placeholder: str) -> bool:
 
 
 def _is_property_placeholder(placeholder: str) -> bool:
-    """Whether the placeholder names a property or header, not the routing key."""
+    """Return whether the placeholder names a property or header, not the routing key."""
     return placeholder in (_TYPE, _ID) or (
         placeholder.startswith(_HEADER) and are_valid_header_names([placeholder.removeprefix(_HEADER).encode()])
     )

@@ -3,7 +3,8 @@
 Decoding and encoding again would change a message, because AMQP has more field types than Python: a short would become
 a long, and a float a double. It would also fail for tables that are nested too deeply to decode.
 
-Encoded properties are a 16-bit flag word, followed by the properties whose flags are set (AMQP 0-9-1, 4.2.6.1)."""
+Encoded properties are a 16-bit flag word, followed by the properties whose flags are set (AMQP 0-9-1, 4.2.6.1).
+"""
 
 import struct
 from collections.abc import Collection, Mapping
@@ -79,11 +80,11 @@ class AmqpProperties:
             self.remove("headers")
 
     def encode(self) -> bytes:
-        """Return the encoded properties. Raises ValueError if they exceed MAX_BYTES."""
+        """Return the encoded properties. Raises ValueError if they exceed MAX_PROPERTIES_BYTES."""
         flags = sum(_FLAGS[name] for name in self._values)
         encoded = flags.to_bytes(2, "big") + b"".join(self._values.get(name, b"") for name in _PROPERTY_SIZES)
         if len(encoded) > MAX_PROPERTIES_BYTES:
-            raise ValueError(f"the properties have {len(encoded)} bytes, and a frame holds {MAX_PROPERTIES_BYTES}")
+            raise ValueError(f"the properties take {len(encoded)} bytes, but a frame holds only {MAX_PROPERTIES_BYTES}")
         return encoded
 
     def _header_entries(self) -> list[tuple[bytes, bytes]]:

@@ -1,7 +1,9 @@
-"""Celery tasks: an app handles them in place of a worker, or sends them to workers (docs/from-celery.md).
+"""Celery interoperability: an app handles tasks in place of a worker, or sends tasks to workers.
 
-This is version 2 of Celery's protocol, the default since Celery 4. A task is a plain message whose headers name it, and
-whose body is JSON: [args, kwargs, embed]. An app receives and sends {"args": [...], "kwargs": {...}}."""
+This implements version 2 of Celery's message protocol, the default since Celery 4. A task is a native AMQP message with
+the task name in a header and a JSON body: [args, kwargs, embed]. An app receives and sends {"args": [...], "kwargs":
+{...}}. See docs/from-celery.md.
+"""
 
 import json
 import re
@@ -18,46 +20,51 @@ from meshq.core.protocol.topology import MAX_DELAY_SECONDS
 
 JSON_CONTENT_TYPE = (b"Content-Type", b"application/json")
 _FOLLOW_UP_KEYS = ("callbacks", "errbacks", "chain", "chord")
-"""Follow-up tasks. Celery's settings route them, so only its own workers can send them."""
+"""Follow-up tasks. They are routed by Celery's configuration, so only a Celery worker can send them."""
 _TERMINAL_STATES = ("SUCCESS", "FAILURE", "REVOKED")
 """The states of a task that has a result. Other states report that the task started or is being retried."""
 MAX_CHAINED_TASKS = 1000
-_ARGUMENTS_HINT = 'a task has a body such as {"args": [2, 2], "kwargs": {"unit": "cm"}}'
+_ARGUMENTS_HINT = 'a task needs a body such as {"args": [2, 2], "kwargs": {"unit": "cm"}}'
 
 
-# --- tasks for an app -------------------------------------------------------------------------------------------------------
+# --- tasks for an app -------------------------------------------------------------------------------------------------
 
 
 def unwrap_task(request: Request) -> Request:
-    """The request for a task. Raises MissingFieldError for one that only a worker can handle."""
+    """Convert a Celery task to a request for the app.
+
+    Raises:
+        MissingFieldError: The task is malformed, or only a Celery worker can handle it.
+    """
     headers = request.headers
     if not _get_task_header(headers, b"task"):
-        raise MissingFieldError("it is no task of Celery's protocol 2: it has no header task")
+        raise MissingFieldError("the message is not a Celery protocol 2 task: the task header is missing")
     if get_header(headers, b"content-type") != JSON_CONTENT_TYPE[1] or _get_task_header(headers, b"compression"):
         raise MissingFieldError(
-            "its arguments are not plain JSON: its sender needs task_serializer = 'json' and no task_compression"
+            "the task arguments are not plain JSON: the sender needs task_serializer = 'json' and no task_compression"
         )
     text, parsed = _parse_json(request.body)
     if not isinstance(parsed, list) or len(parsed) != 3:
-        raise MissingFieldError("its body is not [args, kwargs, embed], as Celery's protocol 2 has it")
+        raise MissingFieldError("the body is not [args, kwargs, embed], as Celery protocol 2 requires")
     follow_ups = [name for name in _FOLLOW_UP_KEYS if isinstance(parsed[2], dict) and parsed[2].get(name)]
     if follow_ups:
-        raise MissingFieldError(f"only a worker of Celery can go on with its {' and '.join(follow_ups)}")
-    _parse_time_header(headers, b"eta")  # `seconds_until_eta` reads it, and must not raise
+        raise MissingFieldError(f"only a Celery worker can run the task's {' and '.join(follow_ups)}")
+    _parse_time_header(headers, b"eta")  # validate now, so that `seconds_until_eta` cannot raise
     args, kwargs, _ = _raw_items(text)
     body = f'{{"args": {args}, "kwargs": {kwargs}}}'.encode()
     return request._replace(body=body, deadline_ms=_parse_time_header(headers, b"expires"))
 
 
 def get_task_id(headers: Headers) -> str:
-    """Return the id of a task, or "". The correlation id has it too if the headers are undecodable or of protocol 1."""
+    """Return a task's id, or "". Falls back to the correlation id if the headers are undecodable or of protocol 1."""
     return _get_task_header(headers, b"id") or _get_task_header(headers, CORRELATION_ID_HEADER)
 
 
 def chained_task_ids(body: bytes | None) -> list[str]:
-    """Return the ids of the tasks that follow this one in a chain, the last task first, at most MAX_CHAINED_TASKS.
+    """Return up to `MAX_CHAINED_TASKS` ids of the tasks that follow this one in a chain, the last task first.
 
-    The client of a chain waits for its last task, so a worker reports a failure for each of them too."""
+    The client of a chain waits for its last task, so a worker reports a failure for each of them too.
+    """
     try:
         _, parsed = _parse_json(body)
     except MissingFieldError:
@@ -79,7 +86,7 @@ def chained_task_ids(body: bytes | None) -> list[str]:
 
 
 def seconds_until_eta(headers: Headers, now_ms: int) -> int:
-    """Seconds until the task with these fields may begin; 0: now."""
+    """Return the seconds until the task's `eta`, or 0 if it may start now."""
     due_ms = _parse_time_header(headers, b"eta")
     return 0 if due_ms is None else min(max(0, -((now_ms - due_ms) // 1000)), MAX_DELAY_SECONDS)
 
@@ -89,21 +96,24 @@ def wants_result(headers: Headers) -> bool:
 
 
 def encode_task_result(task_id: str, response: HttpResponse) -> HttpResponse:
-    """The app's answer to the task with this id, as Celery's rpc backend expects the result."""
+    """Convert the app's response to a task result in the format of Celery's rpc backend."""
     state, value = "SUCCESS", _body_as_json(response)
     if response.status >= 400:
         source = "meshq" if get_error_code(response) else "the app"
         error_message = (
-            f"{source} answered {response.status}: {response.body[:MAX_EXCERPT_BYTES].decode('utf-8', 'replace')}"
+            f"{source} returned {response.status}: {response.body[:MAX_EXCERPT_BYTES].decode('utf-8', 'replace')}"
         )
         state = "FAILURE"
         value = json.dumps({"exc_type": "RuntimeError", "exc_message": [error_message], "exc_module": "builtins"})
-    body = f'{{"task_id": {json.dumps(task_id)}, "status": "{state}", "result": {value}, "traceback": null, "children": []}}'
+    body = (
+        f'{{"task_id": {json.dumps(task_id)}, "status": "{state}", "result": {value}, '
+        '"traceback": null, "children": []}'
+    )
     return HttpResponse(response.status, [JSON_CONTENT_TYPE, (b"Amqp-Content-Encoding", b"utf-8")], body.encode())
 
 
 def _body_as_json(response: HttpResponse) -> str:
-    """The body as JSON: unchanged if it is JSON already, else as a string."""
+    """Return the body unchanged if it is JSON, otherwise encoded as a JSON string."""
     if (get_header(response.headers, b"content-type") or b"").partition(b";")[0].strip() == JSON_CONTENT_TYPE[1]:
         with suppress(MissingFieldError):
             return _parse_json(response.body)[0]
@@ -111,24 +121,24 @@ def _body_as_json(response: HttpResponse) -> str:
 
 
 def _get_task_header(headers: Headers, name: bytes) -> str:
-    """A header of the task; "" if it is missing or null."""
+    """Return a task header, or "" if it is missing or null."""
     value = get_header(headers, name) or b"null"
     return "" if value == b"null" else value.decode("utf-8", "replace")
 
 
 def _parse_time_header(headers: Headers, name: bytes) -> int | None:
-    """A header with a time, as Unix milliseconds from 0 on. Without a time zone it is in UTC. Raises MissingFieldError."""
+    """Parse an ISO 8601 header into non-negative Unix milliseconds, or None if absent. The default zone is UTC."""
     text = _get_task_header(headers, name)
     if not text:
         return None
     try:
         parsed = datetime.fromisoformat(text)
     except ValueError as error:
-        raise MissingFieldError(f"its header {name.decode()} is no time: {text[:40]}") from error
+        raise MissingFieldError(f"the {name.decode()} header is not a valid timestamp: {text[:40]}") from error
     return max(0, round((parsed if parsed.tzinfo else parsed.replace(tzinfo=UTC)).timestamp() * 1000))
 
 
-# --- tasks for workers ------------------------------------------------------------------------------------------------------
+# --- tasks for workers ------------------------------------------------------------------------------------------------
 
 
 def wrap_task(
@@ -140,10 +150,21 @@ def wrap_task(
     *,
     awaits_result: bool,
 ) -> bytes:
-    """Turn the plain message with the properties `properties` into a task named by its `type`, and return the task's body.
-    `awaits_result`: the caller waits for the result. Raises Refused."""
+    """Turn a native AMQP message into a Celery task, and return the task's body.
+
+    Args:
+        properties: The message's AMQP properties, updated in place. `type` is the task name.
+        body: The app's JSON body, with `args` and `kwargs`.
+        task_id: The id to give the task.
+        due_ms: The earliest start time in Unix milliseconds, if any.
+        expires_ms: The expiry time in Unix milliseconds, if any.
+        awaits_result: Whether the caller waits for the result.
+
+    Raises:
+        ProblemError: The task name is missing or the body is invalid (`bad-request`).
+    """
     if not properties.get("type"):
-        raise problem_error(Code.BAD_REQUEST, "the path names the task, as in /v1/call/thumbnails/shop.resize")
+        raise problem_error(Code.BAD_REQUEST, "the path must name the task, as in /v1/call/thumbnails/shop.resize")
     try:
         text, arguments = _parse_json(body or b"{}")
     except MissingFieldError as error:
@@ -155,7 +176,7 @@ def wrap_task(
     properties |= {"content_type": "application/json", "content_encoding": "utf-8", "correlation_id": task_id}
     properties["headers"] |= {"lang": "py", "task": properties["type"], "id": task_id, "root_id": task_id, "retries": 0}
     properties["headers"] |= {"eta": _format_time(due_ms), "expires": _format_time(expires_ms)}
-    if awaits_result:  # whatever the task's own setting says
+    if awaits_result:  # overrides the task's own setting
         properties["headers"]["ignore_result"] = False
     members = _raw_members(text)
     args, kwargs = members.get("args", "[]"), members.get("kwargs", "{}")
@@ -167,7 +188,7 @@ MAX_TIMESTAMP_MS = 253_370_764_800_000
 
 
 def _format_time(time_ms: int | None) -> str | None:
-    """None also for a time that never comes: some apps write a deadline of nines."""
+    """Format a time as ISO 8601. Return None from the year 9999 on: some apps send all nines for "no deadline"."""
     return (
         None
         if time_ms is None or time_ms >= MAX_TIMESTAMP_MS
@@ -176,10 +197,14 @@ def _format_time(time_ms: int | None) -> str | None:
 
 
 def decode_task_result(body: bytes) -> HttpResponse | None:
-    """The caller's response for a task's result message; None: the task has not finished. Raises MissingFieldError."""
+    """Convert a Celery result message to a response, or return None if the task has not finished.
+
+    Raises:
+        MissingFieldError: The message is not a Celery result.
+    """
     text, parsed = _parse_json(body)
     if not isinstance(parsed, dict) or not {"status", "result"} <= parsed.keys():
-        raise MissingFieldError("that is no result of Celery")
+        raise MissingFieldError("the message is not a Celery result")
     if parsed["status"] not in _TERMINAL_STATES:
         return None
     return HttpResponse(
@@ -199,7 +224,7 @@ def _parse_json(body: bytes | None) -> tuple[str, Any]:
         text = (body or b"").decode()
         return text, json.loads(text)
     except (ValueError, RecursionError) as error:
-        raise MissingFieldError(f"its body is not JSON: {error}") from error
+        raise MissingFieldError(f"the body is not JSON: {error}") from error
 
 
 def _raw_items(text: str) -> list[str]:

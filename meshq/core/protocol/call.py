@@ -1,12 +1,14 @@
-"""Converts between HTTP and calls: an app's request becomes a Call (the called service, the content that crosses the
-mesh, the timeout), and the mesh's answer becomes a response. The sidecar's entry points differ only in where the
-address and the target come from.
+"""Converts an app's HTTP request to a `Call`, and the reply from the mesh to an HTTP response.
 
-The `Meshq-*` fields are a caller's instructions to its own sidecar. Each parser takes the `control` of
-meshq.core.http.SplitHeaders, and raises Refused with `bad-header`, which names the field.
+A `Call` holds the target service, the content that crosses the mesh, and options such as the timeout. The sidecar's
+addressing modes differ only in where the address and the request target come from.
 
-The Prefer field (RFC 7240) is read for `respond-async` and `wait`. Unknown or malformed preferences are ignored, and
-the first of two duplicates counts. The field itself is end-to-end and crosses the mesh unchanged."""
+The `Meshq-*` headers are a caller's instructions to its own sidecar. Each `parse_*_header` function takes
+`SplitHeaders.control`, and raises a `bad-header` ProblemError that names the header if its value is invalid.
+
+The Prefer header (RFC 7240) is read for `respond-async` and `wait`. Unknown or malformed preferences are ignored, and
+the first of two duplicates counts. The header itself is end-to-end and crosses the mesh unchanged.
+"""
 
 import re
 from functools import lru_cache
@@ -37,14 +39,16 @@ class DurableOptions(NamedTuple):
     """The options of a durable call."""
 
     delay: int = 0
-    """Seconds before the delivery."""
+    """The delivery delay, in seconds."""
     callback: bytes = b""
-    """The path of the caller's app that gets the result."""
+    """The path in the caller's app that receives the result, or b""."""
     wait: int = 0
-    """Seconds for which the caller waits for the answer anyway."""
+    """How long the caller waits for the response before it receives 202 Accepted, in seconds."""
 
 
 class Call(NamedTuple):
+    """An outbound call, parsed from an app's HTTP request."""
+
     address: Address
     method: str
     target: bytes
@@ -52,26 +56,27 @@ class Call(NamedTuple):
     """End-to-end headers."""
     body: bytes | None
     timeout_ms: int | None
-    """None: the caller set no timeout."""
+    """None if the caller set no timeout."""
     deadline_ms: int | None
-    """The caller's own deadline, mesh time."""
+    """The caller's own deadline, in mesh time (Unix milliseconds)."""
     route: str = ""
-    """How the call reached the sidecar, for metrics."""
+    """The addressing mode by which the call reached the sidecar, as a metric label."""
     key: str = ""
+    """The ordering key, or ""."""
     priority: int | None = None
-    """As in AMQP; None: the broker's default, the same as `normal`."""
+    """The AMQP priority. None selects the broker's default, which equals `normal`."""
     durable: DurableOptions | None = None
-    """None: the caller waits for the answer."""
+    """None for a request-reply call."""
     prefix: bytes = b""
-    """`/v1/call/<address>` as the caller wrote it, if it called by path."""
+    """`/v1/call/<address>` as the caller wrote it, for a path-based call."""
     key_forwarded: bool = False
-    """The caller did not choose the idempotency key, but received it with another request."""
+    """Whether the caller forwarded an idempotency key that it received with another request."""
     key_generated: bool = False
-    """The caller's SDK generated the idempotency key."""
+    """Whether the caller's SDK generated the idempotency key."""
 
 
 def without_content(call: Call) -> Call:
-    """The call without its fields and body, which its message now holds."""
+    """Return a copy without headers and body, to free their memory once the message has been encoded."""
     return Call(
         call.address, call.method, call.target, _NO_HEADERS, None, None, None, call.route, call.key, call.priority,
         call.durable,
@@ -82,11 +87,11 @@ _NO_HEADERS: Headers = []
 
 
 def as_response(message: Response | ErrorReply, method: str) -> HttpResponse:
-    """`method` is the method of the request on the wire."""
+    """Convert a reply to an HTTP response. `method` is the method of the request that was sent."""
     if isinstance(message, ErrorReply):
         response = message.as_problem().as_response()
     else:
-        # The other sidecar filtered the fields too, but no peer may forge mesh fields or frame our response.
+        # The other sidecar filtered the headers too, but a peer must not be able to forge mesh or framing headers.
         headers = filter_response_headers(message.headers, keep_length=method == "HEAD" or message.status == 304)
         response = HttpResponse(message.status, headers, message.body)
         response.headers.append((b"Meshq-Attempt", b"%d" % message.attempt))
@@ -96,14 +101,19 @@ def as_response(message: Response | ErrorReply, method: str) -> HttpResponse:
 
 
 class PathAddress(NamedTuple):
+    """The parts of a path-based call: the address, the app's path and query, and the prefix before that path."""
+
     address: Address
     target: bytes
     prefix: bytes
 
 
 def split_path(target: bytes) -> PathAddress:
-    """`/v1/call/<address>/<path>?<query>` -> the address, the unchanged path for the app, and the prefix before that
-    path. Raises Refused."""
+    """Split `/v1/call/<address>/<path>?<query>`, leaving the app's path and query unchanged.
+
+    Raises:
+        ProblemError: The address is invalid (`bad-address`).
+    """
     rest = target[len(PATH_PREFIX) :]
     segment = rest.partition(b"?")[0].partition(b"/")[0]
     path = rest[len(segment) :]
@@ -112,7 +122,7 @@ def split_path(target: bytes) -> PathAddress:
     )
 
 
-@lru_cache(maxsize=4096)  # an app calls the same few again and again
+@lru_cache(maxsize=4096)  # an app calls the same few addresses repeatedly
 def _parse_address_segment(segment: bytes) -> Address:
     try:
         text = unquote_to_bytes(segment).decode("ascii")
@@ -124,7 +134,7 @@ def _parse_address_segment(segment: bytes) -> Address:
 
 
 def parse_call_address(text: str) -> Address:
-    """Raises Refused with `bad-address`."""
+    """Parse `<service>[@<selector>]`. Raise a `bad-address` ProblemError if it is invalid."""
     with as_problem_error(Code.BAD_ADDRESS):
         return parse_address(text)
 
@@ -139,8 +149,20 @@ def parse_call(
     *,
     transparent: bool = False,
 ) -> Call:
-    """`prefix` is `PathAddress.prefix`. `split` is the result of `split_headers`, if that has run already. `transparent`: the
-    caller is unaware of the mesh, so its `Preferences` is meant for the app. Raises Refused."""
+    """Build a `Call` from an app's HTTP request.
+
+    Args:
+        request: The app's request.
+        address: The service to call. A `Meshq-Version` header overrides its selector.
+        target: The path and query for the called app.
+        prefix: `PathAddress.prefix`, for a path-based call.
+        split: The result of `split_headers`, if it is already available.
+        route: The addressing mode, as a metric label.
+        transparent: Whether the caller is unaware of the mesh, so that its Prefer header is meant for the app.
+
+    Raises:
+        ProblemError: The method or a `Meshq-*` header is invalid.
+    """
     if len(request.method) > MAX_METHOD_LENGTH:
         raise problem_error(Code.BAD_REQUEST, f"the method is longer than {MAX_METHOD_LENGTH} characters")
     headers, control, inspected = split or split_headers(request.headers)
@@ -193,13 +215,13 @@ def _parse_durable_options(headers: Headers, control: dict[bytes, bytes]) -> Dur
         if name in control:
             header_name = name.decode().title()
             raise problem_error(
-                Code.BAD_HEADER, f"{header_name} needs Meshq-Async: 1: a waited call gets its answer at once"
+                Code.BAD_HEADER, f"{header_name} needs Meshq-Async: 1, because it applies only to durable calls"
             )
     return None
 
 
 MAX_WAIT_SECONDS = 24 * 3600
-"""Seconds. A longer `wait` is cut to this."""
+"""The upper bound applied to the `wait` preference."""
 
 _PREFERENCE = re.compile(rb'(?:[^",]|"(?:[^"\\]|\\.)*"?)+', re.DOTALL)
 """Matches up to the next comma outside quotes."""
@@ -208,14 +230,16 @@ _PREFERENCE_TOKEN = re.compile(rb"""[ \t]*([!#$%&'*+.^_`|~0-9A-Za-z-]+)[ \t]*(?:
 
 
 class Preferences(NamedTuple):
+    """The preferences of a Prefer header (RFC 7240) that the mesh supports."""
+
     respond_async: bool = False
     wait: int | None = None
     """Seconds, at most MAX_WAIT_SECONDS."""
 
 
-@lru_cache(maxsize=256)  # an app sends the same few
+@lru_cache(maxsize=256)  # an app sends the same few values
 def parse_prefer(value: bytes) -> Preferences:
-    """`respond-async, wait=10` -> Prefer(True, 10). Join several fields with commas first."""
+    """Parse a Prefer header such as `respond-async, wait=10`. Join multiple headers with commas first."""
     preferences: dict[bytes, bytes] = {}
     for preference in _PREFERENCE.findall(value):
         if match := _PREFERENCE_TOKEN.match(preference):
@@ -231,10 +255,12 @@ DEFAULT_TIMEOUT_MS = 30_000
 MAX_TIMEOUT_MS = 24 * 3_600_000
 MAX_CALLBACK_LENGTH = 2000
 MAX_CALL_DELAY_SECONDS = 12 * 86_400
-"""Seconds."""
 PRIORITIES = {b"low": 1, b"normal": 4, b"high": 8}
-"""RabbitMQ's quorum queues treat a message without a priority as a 4. From 4.3 on the number decides strictly;
-before, 5 and more is preferred two to one."""
+"""Maps a `Meshq-Priority` value to its AMQP priority.
+
+Quorum queues treat a message without a priority as 4. From RabbitMQ 4.3 on, priorities are strict. Earlier versions
+prefer priorities of 5 and above at a ratio of two to one.
+"""
 
 ControlHeaders = dict[bytes, bytes]
 
@@ -250,7 +276,7 @@ def parse_version_header(control: ControlHeaders) -> Selector | None:
 
 
 def parse_async_header(control: ControlHeaders) -> Preferences | None:
-    """`1` or `wait=<seconds>`: like `Prefer: respond-async`, but hidden from the app."""
+    """Parse `Meshq-Async: 1` or `wait=<seconds>`, which acts like `Prefer: respond-async` but is not forwarded."""
     value = control.get(b"meshq-async")
     if value is None:
         return None
@@ -263,7 +289,7 @@ def parse_async_header(control: ControlHeaders) -> Preferences | None:
 
 
 def parse_timeout_header(control: ControlHeaders) -> int | None:
-    """Milliseconds that the caller waits."""
+    """Return `Meshq-Timeout` in milliseconds, or None if it is absent."""
     value = control.get(b"meshq-timeout")
     if value is None:
         return None
@@ -274,7 +300,7 @@ def parse_timeout_header(control: ControlHeaders) -> int | None:
 
 
 def parse_deadline_header(control: ControlHeaders) -> int | None:
-    """Mesh time, Unix milliseconds."""
+    """Return `Meshq-Deadline` in mesh time (Unix milliseconds), or None if it is absent."""
     value = control.get(b"meshq-deadline")
     if value is None:
         return None
@@ -286,7 +312,7 @@ def parse_deadline_header(control: ControlHeaders) -> int | None:
 
 
 def parse_key_header(control: ControlHeaders) -> str:
-    """The ordering key, "" where there is none."""
+    """Return the ordering key in `Meshq-Key`, or "" if it is absent."""
     value = control.get(b"meshq-key")
     if value is None:
         return ""
@@ -297,7 +323,7 @@ def parse_key_header(control: ControlHeaders) -> str:
     if not 0 < len(key) <= MAX_ORDERING_KEY_LENGTH or not key.isprintable():
         raise problem_error(
             Code.BAD_HEADER,
-            f"Meshq-Key: an ordering key is 1 to {MAX_ORDERING_KEY_LENGTH} printable characters (UTF-8)",
+            f"Meshq-Key: an ordering key must be 1 to {MAX_ORDERING_KEY_LENGTH} printable characters (UTF-8)",
         )
     return key
 
@@ -310,7 +336,7 @@ def parse_key_generated_header(control: ControlHeaders) -> bool:
 
 
 def parse_delay_header(control: ControlHeaders) -> int:
-    """Whole seconds, rounded up."""
+    """Return `Meshq-Delay` rounded up to whole seconds, or 0 if it is absent."""
     value = control.get(b"meshq-delay")
     if value is None:
         return 0
@@ -330,15 +356,15 @@ def parse_priority_header(control: ControlHeaders) -> int | None:
 
 
 def parse_callback_header(control: ControlHeaders) -> bytes:
-    """A path of the caller's app, or b""."""
+    """Return the path in `Meshq-Callback`, or b"" if it is absent."""
     path = control.get(b"meshq-callback")
     if path is None:
         return b""
     if not is_valid_path(path) or len(path) > MAX_CALLBACK_LENGTH:
         raise problem_error(
             Code.BAD_HEADER,
-            f"Meshq-Callback: {_decode_truncated(path)!r} is not a path of this app: it begins with / and is at most {MAX_CALLBACK_LENGTH} "
-            "visible ASCII characters, none of them #",
+            f"Meshq-Callback: {_decode_truncated(path)!r} is not a path of this app: it must begin with / and have "
+            f"at most {MAX_CALLBACK_LENGTH} visible ASCII characters, none of them #",
         )
     return path
 

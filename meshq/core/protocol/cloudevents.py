@@ -1,9 +1,10 @@
 """Parses CloudEvents 1.0 from publishers.
 
-Events travel in the binary mode of the HTTP binding: attributes are `ce-*` fields, the body is the data. A publisher
+Events travel in the binary mode of the HTTP binding: attributes are `ce-*` headers, the body is the data. A publisher
 may also send the structured mode (`application/cloudevents+json`: a JSON object with attributes and data), or a batch
 (`application/cloudevents-batch+json`: an array of such objects). This module converts both. Section numbers refer to
-the HTTP protocol binding and the JSON event format, both 1.0.2."""
+the HTTP protocol binding and the JSON event format, both 1.0.2.
+"""
 
 import json
 import re
@@ -19,17 +20,16 @@ from meshq.core.protocol.message import MAX_ORDERING_KEY_LENGTH
 from meshq.core.units import parse_timestamp
 
 MAX_BATCH_SIZE = 1000
-"""Events in one batch."""
+"""The maximum number of events in one batch."""
 MAX_ATTRIBUTES = 64
 MAX_ATTRIBUTE_BYTES = 32 * 1024
-"""The total size of one structured event's attributes as header fields. (In the binary mode the HTTP server bounds
-them.)"""
+"""The maximum total size of a structured event's attributes. In binary mode the HTTP server's limit applies."""
 
 SPECVERSION = "1.0"
 JSON_MEDIA_TYPE = b"application/json"
 
 _NAME = re.compile(r"[a-z0-9]{1,64}", re.ASCII)
-# Section 3.1.3.2 of the HTTP binding: all but visible ASCII without the double quote and the percent sign is encoded.
+# HTTP binding, section 3.1.3.2: percent-encode the double quote, the percent sign, and anything but visible ASCII.
 _UNESCAPED_VALUE = re.compile(r"[!#$&-~]+", re.ASCII)
 _SAFE_CHARS = "".join(chr(code) for code in range(0x21, 0x7F) if chr(code) not in '"%')
 _JSON_TYPE = re.compile(r"application/json|text/json|[^/]+/[^/]+\+json", re.ASCII)
@@ -39,7 +39,7 @@ _encode_ascii = json.JSONEncoder(ensure_ascii=True, allow_nan=False, separators=
 
 
 class ContentMode(Enum):
-    """How a publisher writes events (section 1.3 of the HTTP binding)."""
+    """How events are encoded in a request (section 1.3 of the HTTP binding)."""
 
     BINARY = "binary"
     STRUCTURED = "structured"
@@ -47,7 +47,7 @@ class ContentMode(Enum):
 
 
 def detect_content_mode(content_type: bytes | None) -> ContentMode:
-    """Raises Refused for an unsupported format of CloudEvents."""
+    """Return the content mode for a Content-Type. Raise ProblemError for an unsupported CloudEvents format."""
     media = b"" if content_type is None else content_type.partition(b";")[0].strip().lower()
     if not media.startswith(b"application/cloudevents"):
         return ContentMode.BINARY
@@ -57,8 +57,9 @@ def detect_content_mode(content_type: bytes | None) -> ContentMode:
         return ContentMode.BATCHED
     raise problem_error(
         Code.BAD_HEADER,
-        f"Content-Type {media[:80].decode('latin-1')} is not supported for CloudEvents: send application/cloudevents+json "
-        "or application/cloudevents-batch+json, or use the binary mode, which takes any content type",
+        f"Content-Type {media[:80].decode('latin-1')} is not supported for CloudEvents: "
+        "send application/cloudevents+json or application/cloudevents-batch+json, "
+        "or use the binary mode, which accepts any content type",
     )
 
 
@@ -71,7 +72,7 @@ class AttributeDefaults(NamedTuple):
 
 
 class EncodedEvent(NamedTuple):
-    """One event as subscribers get it."""
+    """An event in binary mode, as subscribers receive it."""
 
     headers: Headers
     body: bytes | None
@@ -80,14 +81,18 @@ class EncodedEvent(NamedTuple):
 
 
 def from_binary(headers: Headers, body: bytes | None, event_id: str, defaults: AttributeDefaults) -> EncodedEvent:
-    """`headers` are the end-to-end fields. Raises Refused with `bad-header`."""
+    """Validate a binary-mode event, given its end-to-end headers, and add missing attributes.
+
+    Raises:
+        ProblemError: An attribute is invalid or repeated (`bad-header`).
+    """
     names: set[str] = set()
     attributes: dict[str, str] = {}
     for header_name, value in headers:
         name = _to_attribute_name(header_name)
         if name:
             if name in names:
-                raise problem_error(Code.BAD_HEADER, f"ce-{name}: give an attribute only once")
+                raise problem_error(Code.BAD_HEADER, f"ce-{name}: an attribute may appear only once")
             names.add(name)
             if name in _INSPECTED_ATTRIBUTES:
                 attributes[name] = unquote(value.decode("latin-1").strip().strip('"'))
@@ -98,7 +103,7 @@ def from_binary(headers: Headers, body: bytes | None, event_id: str, defaults: A
 
 
 def parse_batch(body: bytes | None) -> list[Any]:
-    """The unchecked members of a batch. Raises Refused."""
+    """Return the members of a batch, unvalidated. Raise ProblemError if the batch is malformed or too large."""
     value = parse_json(body)
     if not isinstance(value, list):
         raise problem_error(Code.BAD_REQUEST, "a batch must be a JSON array of events")
@@ -110,7 +115,17 @@ def parse_batch(body: bytes | None) -> list[Any]:
 
 
 def from_structured(value: Any, common_headers: Headers, event_id: str, defaults: AttributeDefaults) -> EncodedEvent:
-    """`value` is from `parse_json` or a member of a batch. `common_headers` are fields to add. Raises Refused."""
+    """Convert a structured-mode event to binary mode.
+
+    Args:
+        value: The result of `parse_json`, or a member of a batch.
+        common_headers: Headers to add to the event.
+        event_id: The id to use if the event has none.
+        defaults: Values for other missing attributes.
+
+    Raises:
+        ProblemError: The event is invalid (`bad-request`).
+    """
     if not isinstance(value, dict):
         raise problem_error(Code.BAD_REQUEST, "an event must be a JSON object with its attributes and its data")
     headers, size = list(common_headers), 0
@@ -121,7 +136,7 @@ def from_structured(value: Any, common_headers: Headers, event_id: str, defaults
         text = raw_value if type(raw_value) is str else _attribute_text(name, raw_value)
         try:
             encoded = (text if _UNESCAPED_VALUE.fullmatch(text) is not None else percent_encode(text)).encode()
-        except UnicodeEncodeError:  # half of a surrogate pair
+        except UnicodeEncodeError:  # a lone surrogate
             raise problem_error(Code.BAD_REQUEST, f"the attribute {name[:80]!r} is not Unicode text") from None
         headers.append((_to_header_name(name), encoded))
         size += len(name) + len(encoded)
@@ -130,7 +145,8 @@ def from_structured(value: Any, common_headers: Headers, event_id: str, defaults
     if len(headers) - len(common_headers) > MAX_ATTRIBUTES or size > MAX_ATTRIBUTE_BYTES:
         raise problem_error(
             Code.BAD_REQUEST,
-            f"an event has at most {MAX_ATTRIBUTES} attributes of {MAX_ATTRIBUTE_BYTES} bytes in all; put the rest into its data",
+            f"an event may have at most {MAX_ATTRIBUTES} attributes and {MAX_ATTRIBUTE_BYTES} attribute bytes; "
+            "move the rest into its data",
         )
     _validate_attributes(attributes, Code.BAD_REQUEST)
     raw_content_type = value.get("datacontenttype")
@@ -152,7 +168,7 @@ _INSPECTED_ATTRIBUTES = frozenset({"specversion", "id", "source", "type", "time"
 
 @lru_cache(maxsize=4096)  # the same names come with every event
 def _to_attribute_name(header_name: bytes) -> str:
-    """The attribute in this field; "" if the field holds none. Raises Refused."""
+    """Return the attribute name in a `ce-*` header name, or "" for any other header."""
     lowered = header_name.lower()
     if not lowered.startswith(b"ce-"):
         return ""
@@ -160,17 +176,17 @@ def _to_attribute_name(header_name: bytes) -> str:
     if _NAME.fullmatch(name) is None:
         raise problem_error(
             Code.BAD_HEADER,
-            f"{header_name[:80].decode('latin-1')}: the name of an attribute may have only letters and digits",
+            f"{header_name[:80].decode('latin-1')}: an attribute name may contain only letters and digits",
         )
     return name
 
 
 @lru_cache(maxsize=4096)
 def _to_header_name(name: str) -> bytes:
-    """The field for this attribute. Raises Refused."""
+    """Return the `ce-*` header name for an attribute."""
     if _NAME.fullmatch(name) is None:
         raise problem_error(
-            Code.BAD_REQUEST, f"{name[:80]!r}: the name of an attribute may have only lower-case letters and digits"
+            Code.BAD_REQUEST, f"{name[:80]!r}: an attribute name may contain only lower-case letters and digits"
         )
     return b"ce-" + name.encode()
 
@@ -187,7 +203,7 @@ def _validate_attributes(attributes: dict[str, str], code: Code) -> None:
             raise problem_error(code, f"ce-time: {error}") from error
     for name in ("id", "source", "type"):
         if attributes.get(name) == "":
-            raise problem_error(code, f"ce-{name} is empty: leave it out, and the sidecar fills it in")
+            raise problem_error(code, f"ce-{name} is empty: omit it to use the sidecar's default")
 
 
 def _add_defaults(headers: Headers, attributes: dict[str, str], event_id: str, defaults: AttributeDefaults) -> None:
@@ -209,14 +225,14 @@ def _get_ordering_key(attributes: dict[str, str], code: Code) -> str:
         if key:
             if len(key) > MAX_ORDERING_KEY_LENGTH or not key.isprintable():
                 raise problem_error(
-                    code, f"ce-{name}: an ordering key has at most {MAX_ORDERING_KEY_LENGTH} printable characters"
+                    code, f"ce-{name}: an ordering key may have at most {MAX_ORDERING_KEY_LENGTH} printable characters"
                 )
             return key
     return ""
 
 
 def percent_encode(text: str) -> str:
-    """Encode an attribute's value for a header field. Raises UnicodeEncodeError."""
+    """Encode an attribute value for use in a header. Raise UnicodeEncodeError for a lone surrogate."""
     return quote(text, safe=_SAFE_CHARS)
 
 
@@ -232,16 +248,14 @@ def parse_json(body: bytes | None) -> Any:
 
 
 def _attribute_text(name: str, value: Any) -> str:
-    """Section 2.2: an attribute's JSON value as text."""
+    """Convert an attribute's JSON value to text (JSON event format, section 2.2)."""
     if isinstance(value, str):
         return value
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, int):
         return str(value)
-    raise problem_error(
-        Code.BAD_REQUEST, f"the attribute {name[:80]!r} is neither text, nor a whole number, nor true or false"
-    )
+    raise problem_error(Code.BAD_REQUEST, f"the attribute {name[:80]!r} must be a string, an integer or a boolean")
 
 
 def _encode_content_type(text: str) -> bytes:
@@ -251,7 +265,10 @@ def _encode_content_type(text: str) -> bytes:
 
 
 def _encode_data(value: dict[str, Any], content_type: str | None) -> bytes | None:
-    """Section 3.1: `data_base64` is bytes; `data` is JSON or, with a content type other than JSON, text."""
+    """Return the event's body (JSON event format, section 3.1).
+
+    `data_base64` holds bytes. `data` holds JSON, or text if the content type is not JSON.
+    """
     data, encoded = value.get("data"), value.get("data_base64")
     if encoded is not None:
         if data is not None:
@@ -267,10 +284,12 @@ def _encode_data(value: dict[str, Any], content_type: str | None) -> bytes | Non
             return data.encode()
         try:
             return _encode_json(data).encode()
-        except UnicodeEncodeError:  # half of a surrogate pair: JSON can say it, UTF-8 cannot
+        except UnicodeEncodeError:  # a lone surrogate, which JSON can escape but UTF-8 cannot encode
             return _encode_ascii(data).encode()
     except ValueError:  # a number that no double can hold, or text that is not Unicode
-        raise problem_error(Code.BAD_REQUEST, "the data has a number or a text that JSON cannot carry") from None
+        raise problem_error(
+            Code.BAD_REQUEST, "the data contains a number or string that cannot be encoded as JSON"
+        ) from None
 
 
 @lru_cache(maxsize=256)

@@ -1,10 +1,13 @@
-"""Dead letters: their reasons, and reading a dead letter queue.
+"""Dead-letter reasons, and parsing of the messages in a dead-letter queue.
 
-Such a queue has three kinds of messages: records that a sidecar made (kind "x" of meshq.core.protocol.message); messages that
-the broker gave up, because of too many deliveries or because no queue took them after a delay; and unreadable messages.
-`parse_dead_letter` makes a Letter of each.
+A dead-letter queue holds three kinds of messages, and `parse_dead_letter` converts each to a `DeadLetterEntry`:
 
-Filters and alerts use the reasons, so these words never change."""
+- `DeadLetter` records that a sidecar published,
+- messages that the broker dead-lettered, at the delivery limit or because they were unroutable after a delay,
+- undecodable messages.
+
+Filters and alerts depend on the reason strings, so they never change.
+"""
 
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
@@ -30,83 +33,83 @@ from meshq.core.protocol.topology import (
 )
 
 REJECTED = "rejected"
-"""The app answered with a 4xx: the message is wrong."""
+"""The app rejected the message as invalid, typically with a 4xx status."""
 ATTEMPTS_EXHAUSTED = "attempts"
 """Every attempt failed."""
 DEADLINE_EXCEEDED = "deadline"
-"""The deadline passed before the start."""
+"""The deadline passed before processing started."""
 UNDECODABLE = "undecodable"
 NO_SUCH_VERSION = "no-such-version"
-"""No instance that satisfies the selector took the message."""
+"""No instance that satisfies the selector accepted the message."""
 KEY_REUSED = "key-reused"
 """The idempotency key was used with another body."""
 TOO_LARGE = "too-large"
-"""The service takes no body of this size."""
+"""The body exceeds the service's size limit."""
 BAD_REQUEST = "bad-request"
-"""A plain message lacks what the subscription's path needs."""
+"""A native AMQP message lacks a value that the subscription's path template needs."""
 DENIED = "denied"
 """The route policy of the service does not allow the sender."""
 UNSENDABLE = "unsendable"
-"""The broker permanently refused a spooled message or a result."""
+"""The broker permanently rejected a spooled message or a result."""
 DELIVERY_LIMIT = "delivery-limit"
 """The broker's delivery limit was reached: every sidecar that got the message was lost."""
 QUEUE_GONE = "queue-gone"
-"""The queue was deleted before the next attempt, or nobody subscribes to the delayed event."""
+"""The queue was deleted before the next attempt, or a delayed event has no subscription."""
 REPLAY_LOOP = "loop"
 """The message was replayed MAX_REPLAYS times."""
 
 MAX_REPLAYS = 10
-"""How often a message can be replayed, unless an operator insists."""
+"""The maximum number of replays of one message, unless an operator forces another."""
 
 LOST_TOPIC = "lost"
-"""The topic shown for dead letters without a queue (topology.LOST)."""
+"""The topic shown for unroutable messages (`topology.LOST_QUEUE`)."""
 
 UNKNOWN_ID = "unknown"
-"""The id of an unreadable message."""
+"""The id of an undecodable message."""
 
 
 class DeadLetterEntry(NamedTuple):
-    """One dead letter."""
+    """A parsed message from a dead-letter queue."""
 
     id: str
     topic: str | None
-    """None: unknown, which happens in topology.LOST."""
+    """None if it is unknown, which can happen in `topology.LOST_QUEUE`."""
     reason: str
     detail: str
     at_ms: int | None
-    """When the message died, Unix milliseconds; None: unknown."""
+    """When the message was dead-lettered, in Unix milliseconds; None if unknown."""
     queue: str
-    """The message's source or destination: a queue or `event.<event key>`; "": unknown."""
+    """The message's source or destination: a queue name or `event.<event key>`; "" if unknown."""
     stored_in: str
-    """The queue that has the message now."""
+    """The queue that currently holds the message."""
     body: bytes
-    """The body of the broker message that died."""
+    """The body of the original broker message."""
     records: tuple[Message, ...]
-    """The records in `body`; () if it is unreadable."""
+    """The records in `body`; empty if it is undecodable."""
     status: int | None = None
-    """The status of the app's last answer."""
+    """The status of the app's last response."""
     excerpt: bytes = b""
-    """The beginning of that answer."""
+    """The beginning of that response's body."""
     attempts: int | None = None
     served_by: str = ""
-    """<service>/<version>/<instance> that gave up."""
+    """The instance that dead-lettered the message, as <service>/<version>/<instance>."""
     sender: str = ""
-    """The proved sender."""
+    """The authenticated sender."""
     reply_to: str = ""
     truncated: bool = False
-    """`body` is truncated, because the broker accepts no larger message."""
+    """Whether `body` was truncated to fit the broker's message size limit."""
     encoded_properties: bytes | None = None
     """The properties of `body`, if that is a native AMQP message which the broker itself dead-lettered."""
 
     @property
     def request(self) -> Request | None:
-        """None if the letter is not a single request."""
+        """The original request, or None if the body is not a single request."""
         first = self.records[0] if len(self.records) == 1 else None
         return first if isinstance(first, Request) else None
 
     @property
     def native(self) -> NativeMessage | None:
-        """The native AMQP message that died, with its body; None for a message of the mesh."""
+        """The original native AMQP message with its body, or None for a mesh message."""
         if self.encoded_properties is not None:
             return NativeMessage("", self.encoded_properties, body=self.body)
         request = self.request
@@ -128,7 +131,7 @@ def parse_dead_letter(
     reply_to: str,
     headers: Mapping[str, Any],
 ) -> DeadLetterEntry:
-    """A message from the queue `stored_in`, with its AMQP properties. Any bytes and headers give a Letter."""
+    """Parse a message from the queue `stored_in`, given its body and AMQP properties. Accepts any input."""
     records, decode_error = _decode_records(body, content_type)
     first = records[0] if len(records) == 1 else None
     if isinstance(first, DeadLetter):
@@ -141,9 +144,9 @@ def parse_dead_letter(
 
 
 def _decode_records(body: bytes, content_type: str) -> tuple[tuple[Message, ...], str]:
-    """The records, or why they cannot be read."""
+    """Return the records and "", or no records and the decoding error."""
     if content_type != CONTENT_TYPE:
-        return (), f"meshq did not make this message: its content type is {content_type[:100] or 'missing'}"
+        return (), f"not a meshq message: its content type is {content_type[:100] or 'missing'}"
     try:
         return tuple(decode(body)), ""
     except DecodeError as error:
@@ -162,7 +165,7 @@ def _get_queue_topic(queue: str) -> str | None:
 
 def _from_record(record: DeadLetter, stored_in: str, reply_to: str) -> DeadLetterEntry:
     inner_records, _ = _decode_records(record.body, CONTENT_TYPE)
-    # Pick the dead record out of its pack.
+    # Pick the dead-lettered record out of its batch.
     records = tuple(message for message in inner_records if message.id == record.id) or inner_records
     return DeadLetterEntry(
         _choose_id(record.id, records, record.body),
@@ -186,7 +189,7 @@ def _from_record(record: DeadLetter, stored_in: str, reply_to: str) -> DeadLette
 
 
 def _from_broker_death(entry: DeadLetterEntry, headers: Mapping[str, Any]) -> DeadLetterEntry:
-    """The broker moved this message to the dead letters. The x-death header says why."""
+    """Complete the entry for a message that the broker dead-lettered, from its x-death header."""
     entry = entry._replace(topic=_get_queue_topic(entry.stored_in))
     deaths = _get_deaths(headers)
     if not deaths:
@@ -195,29 +198,29 @@ def _from_broker_death(entry: DeadLetterEntry, headers: Mapping[str, Any]) -> De
     queue, broker_reason = str(last.get("queue", "")), str(last.get("reason", ""))
     reason = broker_reason.replace("_", "-")
     if reason == DELIVERY_LIMIT:
-        detail = "the broker delivered it as often as it may, and each time the sidecar that had it was lost"
+        detail = "the broker's delivery limit was reached: every sidecar that received the message was lost"
     else:
-        detail = f"the broker gave it up: {broker_reason}"
+        detail = f"dead-lettered by the broker: {broker_reason}"
     entry = entry._replace(reason=reason, detail=detail, at_ms=_get_death_time_ms(last), queue=queue)
     request, service = entry.request, (entry.topic or "").rpartition(".v")[0]
     if request is None:
         return entry
-    # The service itself publishes retries, which name the first sender.
+    # Retries are published by the service itself, and carry the original sender in `verified_caller`.
     sender = request.verified_caller if entry.sender == service else ""
     return entry._replace(attempts=request.attempt, sender=sender or entry.sender)
 
 
 def _from_unroutable(entry: DeadLetterEntry, headers: Mapping[str, Any]) -> DeadLetterEntry:
-    """A message that came out of the delay levels and found no queue. Its routing keys name the missing queue."""
+    """Complete the entry for a message that was unroutable after its delay. Its routing key names the queue."""
     deaths = _get_deaths(headers)
     queue = _find_delay_destination(deaths)
     event = delayed_event_topic(queue)
     if event is not None:
-        detail = f"{event} had no subscription when the delay of this event was over"
+        detail = f"{event} had no subscription when the event's delay ended"
     elif queue:
-        detail = f"the queue {queue} did not exist any more when the next attempt was due"
+        detail = f"the queue {queue} no longer existed when the next attempt was due"
     else:
-        detail = "its queue did not exist any more"
+        detail = "the destination queue no longer existed"
     request = entry.request
     attempts = None if request is None else request.attempt - 1
     return entry._replace(
@@ -231,7 +234,7 @@ def _from_unroutable(entry: DeadLetterEntry, headers: Mapping[str, Any]) -> Dead
 
 
 def _get_deaths(headers: Mapping[str, Any]) -> list[Mapping[str, Any]]:
-    """RabbitMQ's x-death header: one entry for each queue and reason, the latest first."""
+    """Return the entries of RabbitMQ's x-death header: one per queue and reason, the latest first."""
     deaths = headers.get("x-death")
     return [death for death in deaths if isinstance(death, Mapping)] if isinstance(deaths, list) else []
 

@@ -1,86 +1,87 @@
 """The body of a broker message: wire version 1.
 
-A body has one or more records, one after the other. This version sends one and reads up to MAX_RECORDS:
+A body is a sequence of one or more records. A reader accepts up to MAX_RECORDS. Each record is:
 
     u8   wire version, 1
     u32  length of the header, big-endian
     u32  length of the payload, big-endian
-    header   a msgpack map with short string keys, below
-    payload  the HTTP body, raw; empty if there is none
+    header   a msgpack map with short string keys, listed below
+    payload  the raw HTTP body; empty if there is none
 
-The payload is not part of the map. So a large one is neither scanned nor copied twice, and msgpack never parses more
-than MAX_RECORD_HEADER_BYTES. Strings are msgpack str (UTF-8), bytes are bin. A reader ignores unknown keys; a missing key means the
-default. A `word` is a str of visible ASCII, because it becomes the value of a header. Test vectors:
-tests/data/vectors/message-v1.json.
+The payload is outside the map, so a large one is neither scanned nor copied twice, and msgpack never parses more than
+MAX_RECORD_HEADER_BYTES. Strings are msgpack str (UTF-8) and bytes are bin. A `word` is a str of visible ASCII, because
+it becomes an HTTP header value. A reader ignores unknown keys, and a missing key has its default value. Test vectors
+are in tests/data/vectors/message-v1.json.
 
-So a release may add keys and error codes, and older ones still understand its messages. Any other change needs wire
-version 2: one release reads it, and only the next one writes it. The first byte and CONTENT_TYPE mean the same in every
-version.
+A release may therefore add keys and error codes without breaking older releases. Any other change needs wire version
+2, rolled out in two steps: one release reads it, and only the next one writes it. The first byte and CONTENT_TYPE have
+the same meaning in every version.
 
     every record
-      k   str   kind: "q" request, "r" response, "f" fault (an error by meshq itself), "x" dead letter
-      i   str   message id, 1 to 64 characters of [A-Za-z0-9_-]; an answer has the id of its request
+      k   str   kind: "q" request, "r" response, "f" error reply (an error of meshq itself), "x" dead letter
+      i   str   message id, 1 to 64 characters of [A-Za-z0-9_-]; a reply has the id of its request
     request
       m   str   method
       p   bin   origin-form target: path and query as the caller wrote them
-      h   array field names and values in turn, all bin
+      h   array alternating header names and values, all bin
       e   bool  the request had a body (possibly empty); default: payload is not empty
-      f   word  the calling service, as it claims; unverified
-      s   str   selector that the receiver must satisfy; absent if the topic is enough
-      d   uint  deadline, mesh time in Unix milliseconds; absent: none
+      f   word  the calling service, unverified
+      s   str   selector that the receiver must satisfy; absent if any instance of the topic will do
+      d   uint  deadline, mesh time in Unix milliseconds; absent if there is none
       w   uint  milliseconds left until the deadline when the message was sent
       n   uint  attempt, default 1
-      o   uint  how often receivers outside the selector returned the message, default 0
-      c   word  the proved caller; trusted only in a message that the receiving service or an operator published
-      a   uint  a durable message: when it was accepted, mesh time in Unix milliseconds. It is retried, and in the
-                end becomes a dead letter. Absent: a waited call, which has no v, b, r, j or y
+      o   uint  how often receivers that do not satisfy the selector republished the message, default 0
+      c   word  the authenticated caller; trusted only if the receiving service or an operator published the message
+      a   uint  durable message: when it was accepted, mesh time in Unix milliseconds. A durable message is retried
+                and finally dead-lettered. Absent in a request-reply call, which also has no v, b, r, j or y
       x   str   ordering key, 1 to 200 characters without control characters
-      z   bool  a copy for a route policy's `mirror`, whose answer nobody gets; default false
-      l   uint  an event from a log: when the replay began that copied it, mesh time in Unix milliseconds; default 0
-      g   bool  the caller received the Idempotency-Key with another request and passed it on; default false
+      z   bool  mirrored by a route policy's `mirror`, so the response is discarded; default false
+      l   uint  event copied from an event log: when the replay began, mesh time in Unix milliseconds; default 0
+      g   bool  the caller forwarded an Idempotency-Key that it received with another request; default false
       gk  bool  the caller's SDK generated the Idempotency-Key; default false
-      v   word  an event's topic; the receiver's subscription has the path, and p does not count
-      b   bin   the path of the caller's app that gets the result
-      r   word  routing key on the replies exchange for a copy of the answer, if the caller waits a while
-      j   uint  how often the message was replayed from the dead letters, default 0
+      v   word  an event's topic; the path comes from the receiver's subscription, and p is ignored
+      b   bin   the callback path in the caller's app that receives the result
+      r   word  routing key on the replies exchange for a copy of the result, if the caller set `wait`
+      j   uint  how often the message was replayed from the dead-letter queue, default 0
       u   bin   the path prefix under which the caller sees the app, if any; the app sees only the rest of the path
-      t   uint  how often an instance broke off or was lost, maybe because of this message; default 0
-      q   bool  the caller named no version, so the topic is the current major or its substitute; default false
-      y   word  a durable message: the `Meshq-Retry-State` of its last attempt, at most MAX_RETRY_STATE_LENGTH characters
-      am  array made from a native AMQP message: its external queue (str), its encoded properties (bin), why they cannot
-                be decoded (str), and the size of its body (uint) if that differs from the HTTP body, else nil. That
-                body is then the end of the payload
+      t   uint  how often an instance crashed or was lost, possibly because of this message; default 0
+      q   bool  the caller named no version, so the topic is the current major version or its fallback; default false
+      y   word  durable message: the `Meshq-Retry-State` of its last attempt, at most MAX_RETRY_STATE_LENGTH characters
+      am  array the original native AMQP message: its external queue (str), its encoded properties (bin), their
+                decoding error (str), and the size of its body (uint) if that differs from the HTTP body, else nil.
+                That body is then the end of the payload
     response
       s   uint  status
       h   array as above
-      y   word  <service>/<version>/<instance> that answered
+      y   word  <service>/<version>/<instance> that responded
       n   uint  attempt, default 1
-      f   word  a result: the reason of the request's dead letter; absent if there is none
-      b   bin   a result: the callback of its request, which the id proves (meshq.core.delivery.results)
-      p   word  a result: the `traceparent` of its request
-      g   str   a result with a callback: the `tracestate` of its request, at most MAX_TRACE_LIST_LENGTH printable characters
-      a   str   a result with a callback: the `baggage` of its request, likewise
-    fault
+      f   word  result: the request's dead-letter reason; absent if there is none
+      b   bin   result: the request's callback path, authenticated by the id (meshq.core.delivery.results)
+      p   word  result: the request's `traceparent`
+      g   str   result with a callback: the request's `tracestate`, at most MAX_TRACE_LIST_LENGTH printable characters
+      a   str   result with a callback: the request's `baggage`, with the same limit
+    error reply
       c   word  code, as in meshq.core.errors; an unknown one counts as `bad-gateway`
-      t   str   detail, for people
-      r   bool  whether repeating the request may succeed
-      y   word  the source of the fault
+      t   str   human-readable detail
+      r   bool  whether a retry may succeed
+      y   word  the instance that reported the error
       f, b, p, g, a   as in a response
-    dead letter; its payload is the unchanged body of the broker message that nobody could handle
+    dead letter; its payload is the unchanged body of the broker message that failed
       c   word  reason, as in meshq.core.protocol.dead_letters
-      t   str   detail, for people
+      t   str   human-readable detail
       q   str   the message's queue
-      a   uint  the time of death, mesh time in Unix milliseconds
-      y   word  <service>/<version>/<instance> that gave up
-      s   uint  status of the app's last answer, absent if there was none
-      e   bin   the beginning of that answer, at most MAX_EXCERPT_BYTES bytes
+      a   uint  when the message was dead-lettered, mesh time in Unix milliseconds
+      y   word  <service>/<version>/<instance> that dead-lettered it
+      s   uint  status of the app's last response, absent if there was none
+      e   bin   the beginning of that response's body, at most MAX_EXCERPT_BYTES bytes
       n   uint  attempts made, default 0
-      u   word  the sender, if the broker or our own service proved it
-      g   uint  the size of the broker message, if the payload is only its beginning; default 0: it is complete
+      u   word  the sender, if the broker or the receiving service authenticated it
+      g   uint  the size of the broker message, if the payload is truncated; default 0, meaning complete
 
-AMQP properties repeat the fields that brokers and operators need (message_id, type, reply_to, expiration, user_id). A
-header table would cost more to encode than all of this. meshq makes no message with another content type than
-CONTENT_TYPE."""
+AMQP properties duplicate the values that brokers and operators need (message_id, type, reply_to, expiration, user_id).
+An AMQP header table would cost more to encode than this whole format. Every message in this format has the content
+type CONTENT_TYPE.
+"""
 
 import re
 import struct
@@ -102,9 +103,9 @@ from meshq.core.http import (
 CONTENT_TYPE = "application/vnd.meshq.v1+msgpack"
 WIRE_VERSION = 1
 NEWER_WIRE_VERSIONS = range(WIRE_VERSION + 1, 9)
-"""From 9 (a tab) on, the first byte may be that of a plain text."""
+"""First bytes that indicate a newer release. From 9 (a tab) on, the byte may be the start of plain text."""
 MAX_RECORD_HEADER_BYTES = 256 * 1024
-"""Bytes of one record's header. The HTTP adapters accept at most 64 KiB of fields, so later versions have room."""
+"""The size limit of a record's header. HTTP headers take at most 64 KiB, which leaves space for future keys."""
 MAX_HTTP_HEADERS = 512
 MAX_RECORDS = 1000
 MAX_EXCERPT_BYTES = 1024
@@ -121,25 +122,27 @@ _VISIBLE_ASCII = re.compile(r"[\x21-\x7e]*", re.ASCII)
 
 
 def is_valid_retry_state(text: str) -> bool:
-    """Whether an attempt can leave this text for the next one."""
+    """Return whether `text` is a valid `Meshq-Retry-State` value."""
     return 0 < len(text) <= MAX_RETRY_STATE_LENGTH and _VISIBLE_ASCII.fullmatch(text) is not None
 
 
 class DecodeError(ValueError):
-    """Not wire version 1. The message says where and why."""
+    """The data is not valid in wire version 1. The message gives the position and the reason."""
 
 
 class UnsupportedWireVersionError(DecodeError):
-    """A later release wrote this message. Another instance may be able to read it."""
+    """A newer release wrote this message. Another instance may be able to read it."""
 
 
 AttemptKey = tuple[str, int, int, int]
-"""The id, the attempt, `replays` and `replay_ms`. Together they identify a message."""
+"""A request's `id`, `attempt`, `replays` and `replay_ms`, which together identify one attempt."""
 
 
 class NativeMessage(NamedTuple):
-    """The native AMQP message that a request was made from. It travels with every retry and dead letter, because the
-    mapping to HTTP is not reversible."""
+    """The native AMQP message that a request was converted from.
+
+    It is included in every retry and dead letter, because the mapping to HTTP is not reversible.
+    """
 
     queue: str
     """The external queue that it was consumed from; "" if it came from an exchange, a stream or a mesh queue."""
@@ -152,6 +155,8 @@ class NativeMessage(NamedTuple):
 
 
 class Request(NamedTuple):
+    """A call or an event as it crosses the mesh. The wire format documents the fields."""
+
     id: str
     method: str
     target: bytes
@@ -171,22 +176,30 @@ class Request(NamedTuple):
     reply_copy_to: str = ""
     replays: int = 0
     mirrored: bool = False
-    """A copy of a call that another version handles. Nobody gets its answer, and if it cannot be handled it is dropped.
-    So it has no `reply_to`, `callback` or `reply_copy_to`. The app sees `Meshq-Mirror: 1`."""
+    """Whether this is a mirrored copy of a call, for another version. The app sees `Meshq-Mirror: 1`.
+
+    Its response is discarded, and it is dropped on failure, so it has no `reply_to`, `callback` or `reply_copy_to`.
+    """
     replay_ms: int = 0
-    """When the replay began that copied this event from a log, in mesh time; 0 for any other message."""
+    """For an event copied from an event log, the mesh time at which the replay began; otherwise 0."""
     key_forwarded: bool = False
-    """The caller got this idempotency key with another request, and did not choose it."""
+    """Whether the caller forwarded an idempotency key that it received with another request."""
     prefix: bytes = b""
     crash_count: int = 0
-    """How often an instance broke off with this message. For a waited call every break counts; for a durable message
-    only a break that cut off other messages too."""
+    """How often an instance crashed while handling this message.
+
+    Every crash counts for a request-reply call. For a durable message, only a crash that also failed other messages
+    counts.
+    """
     unversioned: bool = False
     retry_state: str = ""
-    """The app's `Meshq-Retry-State` from the last attempt. The app gets it back with the next one. For a waited call the
-    store keeps it, under the idempotency key."""
+    """The app's `Meshq-Retry-State` from the last attempt, which is passed to the next attempt.
+
+    For a request-reply call it is held in the store instead, under the idempotency key.
+    """
     key_generated: bool = False
-    """The caller's SDK generated the idempotency key: see core/delivery/idempotency.py. The receiving app does not see this."""
+    """Whether the caller's SDK generated the idempotency key (see core/delivery/idempotency.py). Hidden from the app.
+    """
     native: NativeMessage | None = None
 
     @property
@@ -205,6 +218,8 @@ class Request(NamedTuple):
 
 
 class Response(NamedTuple):
+    """An app's response as it crosses the mesh. The fields from `failure_reason` on are set only in results."""
+
     id: str
     status: int
     headers: Headers
@@ -219,6 +234,8 @@ class Response(NamedTuple):
 
 
 class ErrorReply(NamedTuple):
+    """A reply that carries one of meshq's own errors instead of an app's response."""
+
     id: str
     code: Code
     detail: str
@@ -235,6 +252,8 @@ class ErrorReply(NamedTuple):
 
 
 class DeadLetter(NamedTuple):
+    """The record that a sidecar publishes to a dead-letter queue. `body` is the failed broker message."""
+
     id: str
     reason: str
     detail: str
@@ -247,25 +266,25 @@ class DeadLetter(NamedTuple):
     attempts: int = 0
     sender: str = ""
     original_size: int = 0
-    """The size of the whole message, if `body` is only its beginning because the broker accepts no larger one."""
+    """The original size of `body` if it was truncated to fit the broker's message size limit; otherwise 0."""
 
 
 Message = Request | Response | ErrorReply | DeadLetter
 
 
 def is_valid_id(text: str) -> bool:
-    """Whether this is a valid message id."""
     return _ID.fullmatch(text) is not None
 
 
 def _optional_fields(record: type[Message], **keys: str) -> list[tuple[str, int, Any]]:
-    """(key, index in the tuple, default) for the keys that are written only if the value is not the default."""
+    """Return (wire key, tuple index, default) for fields that are written only if they differ from the default."""
     return [(key, record._fields.index(name), record._field_defaults[name]) for key, name in keys.items()]
 
 
 _REQUEST_FIELDS = _optional_fields(
-    Request, s="selector", d="deadline_ms", w="remaining_ms", n="attempt", o="selector_misses", c="verified_caller", x="key",
-    z="mirrored", l="replay_ms", g="key_forwarded", u="prefix", t="crash_count", q="unversioned", gk="key_generated",
+    Request, s="selector", d="deadline_ms", w="remaining_ms", n="attempt", o="selector_misses", c="verified_caller",
+    x="key", z="mirrored", l="replay_ms", g="key_forwarded", u="prefix", t="crash_count", q="unversioned",
+    gk="key_generated",
 )  # fmt: skip
 _DURABLE_FIELDS = _optional_fields(
     Request, a="accepted_ms", v="event", b="callback", r="reply_copy_to", j="replays", y="retry_state"
@@ -284,7 +303,7 @@ def _add_optional_fields(
 ) -> dict[str, Any]:
     for key, index, default in optional_fields:
         value = message[index]
-        if value is not default and value != default:  # the first test is quicker, and mostly enough
+        if value is not default and value != default:  # the identity test is faster and usually sufficient
             header[key] = value
     return header
 
@@ -345,24 +364,32 @@ def encode(message: Message) -> bytes:
 
 
 def decode(data: bytes) -> list[Message]:
-    """The records of one body, at least one. Raises DecodeError. Time and memory are linear in the number of bytes:
-    lengths are checked before anything is read, and msgpack sees at most MAX_RECORD_HEADER_BYTES bytes at a time."""
+    """Decode the records in a message body. There is always at least one.
+
+    Time and memory are linear in the input size: lengths are checked before anything is read, and msgpack parses at
+    most `MAX_RECORD_HEADER_BYTES` at a time.
+
+    Raises:
+        DecodeError: The body is malformed or has an unsupported wire version.
+    """
     end = len(data)
     messages: list[Message] = []
     offset = 0
     while True:
         if end - offset < _PREFIX.size:
             raise DecodeError(
-                f"cut off: {end - offset} bytes at offset {offset}, where a record begins with {_PREFIX.size}"
+                f"truncated record: {end - offset} bytes at offset {offset}, expected at least {_PREFIX.size}"
             )
         version, header_size, payload_size = _PREFIX.unpack_from(data, offset)
         if version != WIRE_VERSION:
             error_type = UnsupportedWireVersionError if version in NEWER_WIRE_VERSIONS else DecodeError
-            raise error_type(f"wire version {version} at offset {offset}; this reads version {WIRE_VERSION}")
+            raise error_type(
+                f"wire version {version} at offset {offset}; this release reads only version {WIRE_VERSION}"
+            )
         start = offset + _PREFIX.size
         if header_size > MAX_RECORD_HEADER_BYTES or start + header_size + payload_size > end:
             raise DecodeError(
-                f"record at offset {offset} claims {header_size} + {payload_size} bytes, {end - start} are there"
+                f"record at offset {offset} claims {header_size} + {payload_size} bytes, but only {end - start} remain"
             )
         payload_offset = start + header_size
         offset = payload_offset + payload_size
@@ -408,7 +435,9 @@ def _decode_record(header: bytes, payload: bytes) -> Message:
         return _decode_error_reply(message_id, fields)
     if kind == "x":
         return _decode_dead_letter(message_id, fields, payload)
-    raise DecodeError(f"field k is {kind[:20]!r}, not q, r, f or x" if isinstance(kind, str) else "field k is no str")
+    raise DecodeError(
+        f"field k is {kind[:20]!r}, not q, r, f or x" if isinstance(kind, str) else "field k is not a str"
+    )
 
 
 def _decode_request(message_id: str, fields: dict[str, Any], payload: bytes) -> Request:
@@ -462,7 +491,7 @@ def _decode_native(value: Any, payload: bytes) -> tuple[NativeMessage, bytes]:
     if size is None:
         return native, payload
     if size > len(payload):
-        raise DecodeError(f"field am claims a body of {size} bytes, and the payload has {len(payload)}")
+        raise DecodeError(f"field am claims a body of {size} bytes, but the payload has only {len(payload)}")
     start = len(payload) - size
     return native._replace(body=payload[start:]), payload[:start]
 
@@ -508,7 +537,7 @@ def _decode_result_fields(fields: dict[str, Any]) -> tuple[str, bytes, str, str,
 
 
 def is_valid_trace_list(text: str) -> bool:
-    """Whether a result can carry this value of `tracestate` or `baggage`."""
+    """Return whether a result can carry this value of `tracestate` or `baggage`."""
     return len(text) <= MAX_TRACE_LIST_LENGTH and text.isascii() and text.replace("\t", "").isprintable()
 
 
@@ -574,25 +603,25 @@ def decode_headers(flat: Any) -> Headers:
     names, values = flat[::2], flat[1::2]
     try:
         if has_control_chars(b"".join(values)):
-            raise DecodeError("field h has a control character in it")
+            raise DecodeError("field h contains a control character")
         if not are_valid_header_names(names):
-            raise DecodeError("field h has a name in it that no header field can have")
+            raise DecodeError("field h contains an invalid header name")
     except TypeError:  # join accepts no msgpack type but bytes
-        raise DecodeError("field h has something other than bytes in it") from None
+        raise DecodeError("field h contains an item that is not bytes") from None
     return list(zip(names, values))  # noqa: B905 - they are equally long, and the keyword costs time
 
 
 def _decode_text(value: Any, name: str, max_length: int) -> str:
     if not isinstance(value, str) or len(value) > max_length:
-        raise DecodeError(f"field {name} is not a text of at most {max_length} characters")
+        raise DecodeError(f"field {name} is not a string of at most {max_length} characters")
     return value
 
 
 def _decode_token(value: Any, name: str, max_length: int) -> str:
-    """A text that becomes a header's value. A line break in it would begin another header."""
+    """Decode a string that becomes an HTTP header value, where a line break would allow header injection."""
     text = _decode_text(value, name, max_length)
     if not text.isascii() or not text.isprintable() or " " in text:
-        raise DecodeError(f"field {name} has something other than visible ASCII in it")
+        raise DecodeError(f"field {name} contains a character that is not visible ASCII")
     return text
 
 

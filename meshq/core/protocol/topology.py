@@ -1,12 +1,14 @@
-"""The exchanges, queues and bindings on the broker (docs/architecture.md, "The broker"). Only this module knows their
-names and arguments. Both adapters declare them from here, and a test compares broker-config/definitions.json with
+"""The names and declarations of meshq's exchanges, queues and bindings (docs/architecture.md, "The broker").
+
+Both broker adapters declare them from here, and a test compares broker-config/definitions.json with
 `shared_topology()`.
 
-The arguments of a queue cannot be changed without deleting it. So all of them are explicit: another version of RabbitMQ
-may have other defaults (the delivery limit is 20 since 4.0, and was unlimited before).
+A queue's arguments cannot be changed without deleting the queue. So all arguments are explicit, because defaults differ
+between RabbitMQ versions (the delivery limit is 20 since 4.0, and was unlimited before).
 
-No queue here has a maximum length, but managed brokers set one by a policy. So each queue says what happens when it is
-full: REFUSES or DROPS. These take precedence over a policy."""
+No queue here has a maximum length, but managed brokers set one by policy. So each queue declares its overflow
+behaviour, `OVERFLOW_REJECT_PUBLISH` or `OVERFLOW_DROP_HEAD`, which takes precedence over a policy.
+"""
 
 import re
 from collections.abc import Iterator, Sequence
@@ -25,7 +27,7 @@ DELAY_EXCHANGE = "meshq.delay"
 RETURN_EXCHANGE = "meshq.return"
 LOST_QUEUE = "meshq.lost"
 CONSUMER_TAG = "meshq"
-"""The tag of every sidecar's consumer. Its channel has no other consumer."""
+"""The consumer tag of every sidecar consumer. It can be constant because each consumer has its own channel."""
 
 DELAY_LEVELS = 20
 """Level i waits 2^i seconds, so the longest delay is 2^20 - 1 s: 12 days and 3 hours."""
@@ -34,26 +36,35 @@ MAX_DELAY_SECONDS = 2**DELAY_LEVELS - 1
 DELAY_QUEUES = tuple(f"{DELAY_EXCHANGE}.{level}" for level in range(DELAY_LEVELS))
 
 PARTITIONS = 8
-"""Queues for messages with ordering keys. Keys of one partition share a consumer, so at most this many instances work
-at once."""
+"""The number of queues for messages with an ordering key.
+
+Each partition has one active consumer, so at most this many instances handle such messages concurrently.
+"""
 
 DELIVERY_LIMIT = 50
-"""The delivery limit of work queues and subscriptions. Our own count in the message ends retries much sooner, but does
-not see sidecars that crash with a message."""
+"""The delivery limit of work queues and subscriptions.
+
+The attempt counter in the message ends retries much sooner, but it does not count sidecars that crash while holding the
+message.
+"""
 UNLIMITED_DELIVERIES = 1_000_000
 
 Arguments = tuple[tuple[str, str | int], ...]
 """Names and values, in a hashable form."""
 
 OVERFLOW_REJECT_PUBLISH = ("x-overflow", "reject-publish")
-"""For messages that must not be lost: a full queue takes no more, and the sender waits."""
+"""For messages that must not be lost: a full queue rejects new messages, and the publisher retries."""
 OVERFLOW_DROP_HEAD = ("x-overflow", "drop-head")
-"""For messages that have a deadline or whose answer nobody awaits, and for queues that would hold up others: a full
-queue drops its oldest message."""
+"""A full queue drops its oldest message.
+
+For messages that have a deadline or whose reply is not awaited, and for queues that would otherwise block others.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class ExchangeSpec:
+    """The declaration of an exchange."""
+
     name: str
     kind: str = "topic"
     internal: bool = False
@@ -62,6 +73,8 @@ class ExchangeSpec:
 
 @dataclass(frozen=True, slots=True)
 class Queue:
+    """The declaration of a queue."""
+
     name: str
     arguments: Arguments
     durable: bool = True
@@ -70,6 +83,8 @@ class Queue:
 
 @dataclass(frozen=True, slots=True)
 class Binding:
+    """A binding from the exchange `source` to a queue or, if `to_exchange` is set, to another exchange."""
+
     source: str
     destination: str
     key: str
@@ -78,6 +93,8 @@ class Binding:
 
 @dataclass(frozen=True, slots=True)
 class Topology:
+    """A set of exchanges, queues and bindings to declare. `+` forms the union and preserves the order."""
+
     exchanges: tuple[ExchangeSpec, ...] = ()
     queues: tuple[Queue, ...] = ()
     bindings: tuple[Binding, ...] = ()
@@ -106,12 +123,12 @@ def reply_queue(service: str, instance: str, epoch: str) -> str:
 
 
 def reply_routing_key(service: str, instance: str, epoch: str) -> str:
-    """The routing key on the replies exchange, and the `reply_to` of waited calls."""
+    """Return an instance's routing key on the replies exchange, which is the `reply_to` of its request-reply calls."""
     return f"{service}.{instance}.{epoch}"
 
 
 def reply_queue_from_key(reply_to: str) -> str:
-    """The queue behind this `reply_routing_key`, for clients that reply through the default exchange."""
+    """Return the queue for a `reply_routing_key`, for clients that reply through the default exchange."""
     return reply_queue(*reply_to.split("."))
 
 
@@ -140,26 +157,26 @@ def results_queue(service: str) -> str:
 
 
 def results_routing_key(service: str) -> str:
-    """The routing key on the replies exchange, and the `reply_to` of durable calls."""
+    """Return a service's routing key on the replies exchange, which is the `reply_to` of its durable calls."""
     return f"{service}.results"
 
 
 def subscription_queue(service: str, name: str, source: str) -> str:
-    """The queue of a subscription, shared by all major versions of the service.
+    """Return the queue of a subscription, which all major versions of the service share.
 
-    `source` identifies the subscribed events (`Subscription.source`). The name has only its checksum, because a routing
-    key of the delay exchange must hold the whole name within 255 bytes.
+    `source` identifies the subscribed events (`Subscription.source`). The name contains only its checksum, because the
+    whole name must fit in a 255-byte routing key of the delay exchange.
     """
     return f"meshq.{service}.on.{name}.{crc32(source.encode()):08x}"
 
 
 def partition_queue(queue: str, partition: int) -> str:
-    """One of the queues that replace the subscription queue `queue` in `ordered` mode."""
+    """Return one of the queues that replace the subscription queue `queue` in `ordered` mode."""
     return f"{queue}.k{partition}"
 
 
 def version_queue(queue: str, major: int) -> str:
-    """The queue for events that other major versions forward from the subscription queue `queue` to `major`."""
+    """Return the queue for events that other major versions forward from the subscription queue to `major`."""
     return f"{queue}.v{major}"
 
 
@@ -168,7 +185,7 @@ def broadcast_queue(topic: str, name: str, instance: str) -> str:
 
 
 def event_routing_key(event_topic: str, partition: int = 0) -> str:
-    """The routing key on the events exchange."""
+    """Return the routing key on the events exchange."""
     return f"{event_topic}.{partition}"
 
 
@@ -177,20 +194,28 @@ def log_queue(event_topic: str) -> str:
 
 
 def get_partition(key: str) -> int:
-    """The partition of an ordering key; 0 without one. Every process and version must agree, or order would be lost."""
+    """Return the partition of an ordering key, or 0 for no key.
+
+    All processes and releases must compute the same result, or message order would be lost.
+    """
     return crc32(key.encode()) % PARTITIONS if key else 0
 
 
 def delay_routing_key(seconds: int, destination: str) -> str:
-    """The routing key on the delay exchange that leads to `destination`, a queue name or `event.<event key>`, after
-    `seconds`. Raises ValueError beyond MAX_DELAY_SECONDS."""
+    """Return the routing key on the delay exchange that delivers to `destination` after `seconds`.
+
+    `destination` is a queue name or `event.<event key>`.
+
+    Raises:
+        ValueError: The delay is negative or exceeds `MAX_DELAY_SECONDS`.
+    """
     if not 0 <= seconds <= MAX_DELAY_SECONDS:
         raise ValueError(f"a delay of {seconds} s is not between 0 and {MAX_DELAY_SECONDS} s")
     return f"{'.'.join(f'{seconds:0{DELAY_LEVELS}b}')}.{destination}"
 
 
 def delayed_event_destination(event_key: str) -> str:
-    """The destination of a delayed event."""
+    """Return the `destination` of `delay_routing_key` for an event."""
     return f"event.{event_key}"
 
 
@@ -216,12 +241,12 @@ def _next_delay_exchange(level: int) -> str:
 
 
 def base_topology() -> Topology:
-    """The exchanges for calls, replies and dead letters. Every client checks these first."""
+    """Return the exchanges for calls, replies and dead letters, which every client checks first."""
     return Topology(tuple(ExchangeSpec(name) for name in (CALLS_EXCHANGE, REPLIES_EXCHANGE, DEAD_LETTER_EXCHANGE)))
 
 
 def shared_topology() -> Topology:
-    """The parts that the whole mesh shares: broker-config/definitions.json."""
+    """Return the topology that the whole mesh shares, as in broker-config/definitions.json."""
     exchanges = [
         ExchangeSpec(name)
         for name in (CALLS_EXCHANGE, EVENTS_EXCHANGE, REPLIES_EXCHANGE, DEAD_LETTER_EXCHANGE, DELAY_EXCHANGE)
@@ -230,7 +255,7 @@ def shared_topology() -> Topology:
     exchanges.append(ExchangeSpec(RETURN_EXCHANGE, internal=True, arguments=(("alternate-exchange", LOST_QUEUE),)))
     exchanges.append(ExchangeSpec(LOST_QUEUE, kind="fanout", internal=True))
     queues = [_delay_queue(i) for i in range(DELAY_LEVELS - 1, -1, -1)]
-    # If this queue refused messages, the delay levels would stop for everybody.
+    # If this queue rejected messages, the delay queues would stall for all services.
     queues.append(_quorum_queue(LOST_QUEUE, UNLIMITED_DELIVERIES, OVERFLOW_DROP_HEAD))
     return Topology(tuple(exchanges), tuple(queues), (*_delay_bindings(), Binding(LOST_QUEUE, LOST_QUEUE, "")))
 
@@ -243,8 +268,12 @@ def _delay_queue(level: int) -> Queue:
 
 
 def _delay_bindings() -> Iterator[Binding]:
-    """A routing key for the delay levels has 20 bits of seconds, most significant first, each followed by a dot, and
-    then the destination. Each level looks at its own bit: a 1 waits here, a 0 goes on at once."""
+    """Yield the bindings that route a message through the delay levels.
+
+    The routing key is the delay in seconds as 20 dot-separated bits, most significant first, followed by the
+    destination. Each level tests its own bit: on 1 the message waits in that level's queue, and on 0 it passes straight
+    to the next level.
+    """
     for level in range(DELAY_LEVELS - 1, -1, -1):
         higher_bits = "*." * (DELAY_LEVELS - 1 - level)
         yield Binding(_delay_exchange(level), DELAY_QUEUES[level], f"{higher_bits}1.#")
@@ -252,21 +281,26 @@ def _delay_bindings() -> Iterator[Binding]:
 
 
 def dead_letter_topology(topic: str) -> Topology:
-    """The dead letters of a topic. An app that only sends needs them too, for messages that the broker refuses for
-    good."""
+    """Return a topic's dead-letter queue.
+
+    An app that only sends needs one too, for messages that the broker permanently rejects.
+    """
     queue = _quorum_queue(dead_letter_queue(topic), UNLIMITED_DELIVERIES, OVERFLOW_REJECT_PUBLISH)
     return Topology(queues=(queue,), bindings=(Binding(DEAD_LETTER_EXCHANGE, queue.name, queue.name),))
 
 
 def call_topology(topic: str) -> Topology:
-    """The queue of a service for waited calls."""
-    # Waited calls go without confirms, so their senders would not hear of a refusal.
+    """Return a topic's queue for request-reply calls."""
+    # Request-reply calls are published without confirms, so their senders would not notice a rejection.
     queue = _quorum_queue(call_queue(topic), DELIVERY_LIMIT, OVERFLOW_DROP_HEAD)
     return Topology(queues=(queue,), bindings=(Binding(CALLS_EXCHANGE, queue.name, call_routing_key(topic)),))
 
 
 def service_topology(topic: str, ordered: bool = False) -> Topology:
-    """The queues of a service for calls, durable messages and dead letters. `ordered`: also for messages with a key."""
+    """Return a topic's queues for request-reply calls, durable messages and dead letters.
+
+    If `ordered` is set, the partition queues for messages with an ordering key are included.
+    """
     topology = dead_letter_topology(topic)
     work, dead_letters = work_queue(topic), ("x-dead-letter-routing-key", dead_letter_queue(topic))
     topology += Topology(
@@ -281,14 +315,17 @@ def service_topology(topic: str, ordered: bool = False) -> Topology:
 
 
 def _key_queue_topology(name: str, key: str) -> Topology:
-    """One queue for messages with a key. Expired waited calls must end here as in the call queue, so the broker
-    makes no dead letters of this queue; the sidecar does. Durable messages do not expire in it."""
+    """Return one partition queue for messages with an ordering key.
+
+    The queue has no dead-letter exchange, because expired request-reply calls must be discarded as in the call queue.
+    The sidecar dead-letters failed messages itself. Durable messages do not expire in this queue.
+    """
     queue = _quorum_queue(name, UNLIMITED_DELIVERIES, OVERFLOW_REJECT_PUBLISH, SINGLE_ACTIVE_CONSUMER)
     return Topology(queues=(queue,), bindings=(Binding(CALLS_EXCHANGE, name, key), _return_binding(name, name)))
 
 
 def results_topology(service: str) -> Topology:
-    """The queue for results of this service's durable calls, whatever version made them."""
+    """Return the queue for the results of a service's durable calls, shared by all its versions."""
     queue = _quorum_queue(results_queue(service), UNLIMITED_DELIVERIES, OVERFLOW_REJECT_PUBLISH)
     binding = Binding(REPLIES_EXCHANGE, queue.name, results_routing_key(service))
     return Topology(queues=(queue,), bindings=(binding, _return_binding(queue.name, queue.name)))
@@ -298,22 +335,25 @@ SINGLE_ACTIVE_CONSUMER = ("x-single-active-consumer", True)
 
 
 def _return_binding(queue: str, destination: str) -> Binding:
-    """The binding out of the delay levels. Each bit of the key is a word, and the pattern counts them, so that no
-    destination with a similar end matches."""
+    """Return the binding that delivers a message to `queue` after its delay.
+
+    The pattern has one `*` per delay bit instead of `#`, so that another destination with the same suffix cannot match.
+    """
     return Binding(RETURN_EXCHANGE, queue, f"{'*.' * DELAY_LEVELS}{destination}")
 
 
 def subscription_topology(
     queue: str, bindings: Sequence[Binding] = (), *, single_active_consumer: bool = False
 ) -> Topology:
-    """A durable queue of a subscription, and the binding through which retries return to it.
+    """Return a durable subscription queue, and the binding through which retries return to it.
 
     The broker dead-letters nothing from this queue, because dead-letter queues belong to major versions and this queue
-    does not. The sidecar enforces DELIVERY_LIMIT instead.
+    does not. The sidecar enforces `DELIVERY_LIMIT` instead.
 
     Args:
+        queue: The queue name.
         bindings: The bindings through which new messages arrive.
-        single: Whether the queue has a single active consumer.
+        single_active_consumer: Whether the queue has a single active consumer.
     """
     spec = _quorum_queue(
         queue,
@@ -325,8 +365,11 @@ def subscription_topology(
 
 
 def broadcast_topology(topic: str, name: str, pattern: str, instance: str) -> Topology:
-    """The queue ends with its connection. Retries come back to it; those still delayed when it ends go to LOST. DROPS,
-    so that a slow instance does not hold up the others."""
+    """Return one instance's exclusive queue for a `broadcast` subscription.
+
+    The queue is deleted when its connection closes, and retries that are still delayed then go to `LOST_QUEUE`. A full
+    queue drops its oldest message, so that a slow instance does not block the others.
+    """
     queue = Queue(broadcast_queue(topic, name, instance), (OVERFLOW_DROP_HEAD,), durable=False, exclusive=True)
     bindings = [*event_bindings(queue.name, pattern), _return_binding(queue.name, queue.name)]
     return Topology(queues=(queue,), bindings=tuple(bindings))
@@ -343,15 +386,17 @@ MAX_LOG_BYTES = 2**30
 
 
 def log_topology(event_topic: str) -> Topology:
-    """The log of an event for replays: a stream, bounded by age and size."""
+    """Return the event log used for replays: a stream that is bounded by age and size."""
     arguments = (("x-queue-type", "stream"), ("x-max-age", MAX_LOG_AGE), ("x-max-length-bytes", MAX_LOG_BYTES))
     queue = Queue(log_queue(event_topic), arguments)
     return Topology(queues=(queue,), bindings=tuple(event_bindings(queue.name, event_topic)))
 
 
 def reply_queue_topology(service: str, instance: str, epoch: str) -> Topology:
-    """The queue for replies: classic, exclusive, and gone with its connection. It is nearly empty, because its
-    consumer takes all messages at once."""
+    """Return an instance's reply queue: an exclusive classic queue that is deleted when its connection closes.
+
+    It stays nearly empty, because its consumer receives all messages immediately.
+    """
     queue = Queue(reply_queue(service, instance, epoch), (OVERFLOW_DROP_HEAD,), durable=False, exclusive=True)
     return Topology(
         queues=(queue,), bindings=(Binding(REPLIES_EXCHANGE, queue.name, reply_routing_key(service, instance, epoch)),)
@@ -362,10 +407,12 @@ T = TypeVar("T")
 
 
 class DesiredTopology:
+    """The topologies that a client currently needs declared."""
+
     def __init__(self, initial: Topology) -> None:
         self._declared = [initial]
         self.combined = initial
-        """The sum of all declarations."""
+        """The union of all added topologies."""
 
     def add(self, topology: Topology) -> None:
         if topology not in self._declared:
@@ -373,7 +420,7 @@ class DesiredTopology:
             self.combined += topology
 
     def remove(self, topology: Topology) -> Topology:
-        """Returns the parts that no other declaration needs. Parts of an unknown declaration stay."""
+        """Remove a topology, and return its parts that no remaining topology needs."""
         if topology in self._declared:
             self._declared.remove(topology)
             self.combined = sum(self._declared, Topology())
@@ -381,7 +428,7 @@ class DesiredTopology:
 
 
 def subtract(topology: Topology, excluded: Topology) -> Topology:
-    """`some` without the parts of `excluded`."""
+    """Return `topology` without the parts of `excluded`."""
     return Topology(
         _difference(topology.exchanges, excluded.exchanges),
         _difference(topology.queues, excluded.queues),
@@ -395,19 +442,22 @@ def _difference(items: Sequence[T], excluded: Sequence[T]) -> tuple[T, ...]:
 
 
 class Destination(NamedTuple):
+    """The exchange and routing key to publish to, and the queue that the message will reach."""
+
     exchange: str
     key: str
     queue: str
 
 
 def call_destination(topic: str, ordering_key: str) -> Destination:
+    """Return the destination of a request-reply call. `ordering_key` may be ""."""
     return _calls_exchange_destination(
         partition_routing_key(topic, get_partition(ordering_key)) if ordering_key else call_routing_key(topic)
     )
 
 
 def work_destination(topic: str, ordering_key: str, delay: int = 0) -> Destination:
-    """For a durable call, after `delay` seconds."""
+    """Return the destination of a durable call that is delivered after `delay` seconds."""
     target = _calls_exchange_destination(
         partition_routing_key(topic, get_partition(ordering_key)) if ordering_key else work_routing_key(topic)
     )
@@ -416,7 +466,7 @@ def work_destination(topic: str, ordering_key: str, delay: int = 0) -> Destinati
     return target
 
 
-@lru_cache(maxsize=4096)  # an app sends to the same few again and again
+@lru_cache(maxsize=4096)  # an app sends to the same few keys repeatedly
 def _calls_exchange_destination(key: str) -> Destination:
     return Destination(CALLS_EXCHANGE, key, NAME_PREFIX + key)
 
@@ -433,9 +483,11 @@ _EVENT_KEY = re.compile(r".+\.v[0-9]+\.[0-9]+", re.ASCII)
 
 
 class QueueName(NamedTuple):
+    """The topic and kind of a meshq queue. `topic` is None for a queue that belongs to no single topic."""
+
     topic: str | None
     kind: str
-    """call work key event results delay dead lost log reply"""
+    """One of call, work, key, event, results, delay, dead, lost, log and reply."""
 
 
 class SubscriptionQueue(NamedTuple):
@@ -451,7 +503,7 @@ class SubscriptionQueue(NamedTuple):
 
 
 def parse_subscription_queue(queue: str) -> SubscriptionQueue | None:
-    """Return None for any other queue, including that of a `broadcast` subscription."""
+    """Parse the name of a durable subscription queue. Return None for other queues, including `broadcast` ones."""
     match = _SUBSCRIPTION_QUEUE.fullmatch(queue)
     if match is None:
         return None
@@ -460,7 +512,7 @@ def parse_subscription_queue(queue: str) -> SubscriptionQueue | None:
 
 
 def parse_queue_name(queue: str) -> QueueName | None:
-    """`meshq.orders.v2.call` -> (`orders.v2`, `call`); None for a queue that is not meshq's.
+    """Parse a name such as `meshq.orders.v2.call` into topic and kind. Return None if it is not a meshq queue.
 
     The durable queues of a subscription have no topic: the route policy decides which major version consumes them.
     """
@@ -485,7 +537,7 @@ def parse_queue_name(queue: str) -> QueueName | None:
 
 
 def _validate_queue_name(topic: str, kind: str) -> QueueName | None:
-    """None for an invalid topic: a service may declare `meshq.<service>.<anything>`."""
+    """Return None if the topic is invalid, which can happen because a service may declare `meshq.<service>.*`."""
     try:
         parse_topic(topic)
     except InvalidNameError:
@@ -494,7 +546,7 @@ def _validate_queue_name(topic: str, kind: str) -> QueueName | None:
 
 
 def parse_results_service(queue: str) -> str | None:
-    """`meshq.orders.results` -> `orders`; None for another kind of queue."""
+    """Return the service of a results queue (`orders` for `meshq.orders.results`), or None for other queues."""
     name = parse_queue_name(queue)
     if name is None or name.kind != "results":
         return None
@@ -503,32 +555,34 @@ def parse_results_service(queue: str) -> str | None:
 
 @lru_cache(maxsize=1024)  # the same few callers recur
 def parse_reply_service(key: str) -> str:
-    """The service that gets replies with this routing key: `orders.results`, `orders.<instance>.<epoch>`; "" for an
-    invalid key."""
+    """Return the service that receives replies with this routing key, or "" if the key is invalid.
+
+    Valid keys are `<service>.results` and `<service>.<instance>.<epoch>`.
+    """
     match = _REPLY_KEY.fullmatch(key)
     return "" if match is None else match["service"]
 
 
 def parse_partition(queue: str) -> int | None:
-    """`meshq.orders.v2.key.5` -> 5; None for another kind of queue."""
+    """Return the partition of a key queue (5 for `meshq.orders.v2.key.5`), or None for other queues."""
     name = parse_queue_name(queue)
     return int(queue.rpartition(".")[2]) if name is not None and name.kind == "key" else None
 
 
 def is_partition_queue(queue: str) -> bool:
-    """Whether the queue has messages that are ordered by key."""
+    """Return whether the queue holds messages that are ordered by key."""
     parsed = parse_subscription_queue(queue)
     return (parse_partition(queue) if parsed is None else parsed.partition) is not None
 
 
 def is_call_queue(queue: str) -> bool:
-    """Whether the queue is for waited calls."""
+    """Return whether the queue is for request-reply calls."""
     name = parse_queue_name(queue)
     return name is not None and name.kind == "call"
 
 
 def parse_subscription_name(queue: str) -> tuple[str, str] | None:
-    """The service and the name of a queue's subscription, in any mode; None for another kind of queue."""
+    """Return the service and subscription name of a subscription queue in any mode, or None for other queues."""
     if (parsed := parse_subscription_queue(queue)) is not None:
         return parsed.service, parsed.name
     if not is_broadcast_queue(queue):
@@ -538,27 +592,26 @@ def parse_subscription_name(queue: str) -> tuple[str, str] | None:
 
 
 def is_broadcast_queue(queue: str) -> bool:
-    """Whether a `broadcast` subscription has this queue for one instance:
-    `meshq.orders.v2.on.audit.orders-7d9f-k3m2qa`."""
+    """Return whether this is an instance's `broadcast` queue, such as `meshq.orders.v2.on.audit.<instance>`."""
     name = parse_queue_name(queue)
     return name is not None and name.topic is not None and name.kind == "event" and queue.count(".") == 5
 
 
 def parse_delay_destination(key: str) -> str | None:
-    """The destination in a routing key of the delay exchange: a queue or `event.<event key>`; None for other keys."""
+    """Return the destination in a delay routing key (a queue or `event.<event key>`), or None for other keys."""
     match = _DELAY_KEY.fullmatch(key)
     return None if match is None else match["destination"]
 
 
 def resolve_destination(key: str) -> str:
-    """The destination of a message with this routing key: a queue or `event.<event key>`."""
+    """Return the destination of a message with this routing key: a queue name or `event.<event key>`."""
     if delayed := parse_delay_destination(key):
         return delayed
     return delayed_event_destination(key) if _EVENT_KEY.fullmatch(key) else f"{NAME_PREFIX}{key}"
 
 
 def delayed_event_topic(destination: str) -> str | None:
-    """`event.payments.settled.v1.0` -> `payments.settled.v1`; None for a queue."""
+    """Return the topic in a destination such as `event.payments.settled.v1.0`, or None if it is a queue."""
     if not destination.startswith("event."):
         return None
     return destination.removeprefix("event.").rpartition(".")[0] or None

@@ -1,27 +1,31 @@
-"""The current major version of a service. It gets the calls without a version, unless the route policy has weights.
+"""Selects a service's current major version, which receives unversioned calls unless the route policy has weights.
 
-A new major version breaks callers of the older one, so it must not get calls just because it has started. The registry
-keeps a record of the current version. Every sidecar computes the current version from this record and the running
-instances. If the result changes, instances of the service update the record. So no call waits for the record."""
+A new major version breaks callers of the older one, so it must not receive calls just because it has started. The
+registry holds a record of the current version. Every sidecar computes the current version from this record and the
+running instances, and the service's own instances update the record when the result changes. So no call waits for the
+record to be written.
+
+In this module, `pinned` is the major version that an operator chose (`current` in the route policy), or None.
+"""
 
 from collections.abc import Collection, Mapping
 
 from meshq.core.registry.instances import CurrentVersionRecord, InstanceState, ServiceRecord
 
 UNAVAILABLE_STATES = frozenset({InstanceState.SUSPECT, InstanceState.DOWN, InstanceState.DRAINING})
-"""States of instances that probably take no messages now."""
+"""States of instances that are probably not consuming messages."""
 RESUMABLE_STATES = frozenset({InstanceState.PAUSED, InstanceState.UNHEALTHY})
-"""States of instances that will take calls again, so calls wait for them."""
+"""States of instances that are expected to resume, so calls wait for them."""
 
 
 def current_major(service: ServiceRecord, pinned: int | None = None) -> int:
-    """`chosen` is an operator's choice (`current` in the route policy). The service must have a major."""
+    """Return the current major version. The service must have at least one."""
     if pinned is not None and pinned in service.majors:
         return pinned
     record = service.current
     if record is None or record.pinned or record.major not in service.majors:
         return highest_major(service)
-    # A workload that was scaled to zero may come back with another major.
+    # A workload that was scaled to zero may restart with another major version.
     replaced = any(
         instance.state is InstanceState.READY and instance.workload == record.workload != ""
         for instance in service.instances
@@ -32,8 +36,11 @@ def current_major(service: ServiceRecord, pinned: int | None = None) -> int:
 
 
 def get_default_weights(service: ServiceRecord, pinned: int | None = None) -> Mapping[int, int]:
-    """Major -> its weight, for calls without a version now. Majors of one workload share the calls by their ready
-    instances, so that the newer takes over gradually."""
+    """Return the traffic weight of each major version for unversioned calls, if the route policy has no weights.
+
+    Major versions of one workload share the calls in proportion to their ready instances, so that the newer one takes
+    over gradually during a rolling update.
+    """
     current = current_major(service, pinned)
     ready = _count_ready(service)
     rollout_majors = {current} if current == pinned else get_rollout_majors(service, current)
@@ -46,15 +53,17 @@ def get_default_weights(service: ServiceRecord, pinned: int | None = None) -> Ma
 
 
 def get_rollout_majors(service: ServiceRecord, major: int) -> set[int]:
-    """`major` and the other majors of its workload."""
+    """Return `major` and the other major versions that run in the same workload."""
     workloads = _get_workloads(service, major)
     return {major} | {other for other in service.majors if _get_workloads(service, other) & workloads}
 
 
 def get_record_update(service: ServiceRecord, pinned: int | None) -> CurrentVersionRecord | None:
-    """The record that should replace the registry's; None: the registry's is up to date. Nothing is recorded until a
-    call or an operator has decided which major is current. Withdrawing a choice also updates the record, so that a call
-    still in transit to the formerly chosen major cannot decide."""
+    """Return the record that should replace the registry's, or None if that is up to date.
+
+    Nothing is recorded until a call or an operator has determined the current version. Removing a pin also updates the
+    record, so that a call still in flight to the previously pinned version cannot determine it.
+    """
     record = service.current
     is_pinned = pinned in service.majors
     if not is_pinned and (record is None or record.major not in service.majors):
@@ -67,7 +76,10 @@ def get_record_update(service: ServiceRecord, pinned: int | None) -> CurrentVers
 
 
 def get_first_call_record(service: ServiceRecord, pinned: int | None, major: int) -> CurrentVersionRecord | None:
-    """The record after a call without a version came to `major`: the first such call decides which major is current."""
+    """Return the record to write after an unversioned call reached `major`, or None if one is not needed.
+
+    The first such call determines the current version.
+    """
     record = service.current
     if pinned in service.majors or record is not None:
         return None
@@ -80,8 +92,11 @@ def _next_record(service: ServiceRecord, major: int, *, is_pinned: bool) -> Curr
 
 
 def highest_major(service: ServiceRecord, candidates: Collection[int] = ()) -> int:
-    """The highest ready major, else the highest with an instance, else the highest of all: its queue keeps the call.
-    `candidates` restricts the choice."""
+    """Return the highest major version with the best availability, among `candidates` if given.
+
+    Versions with a ready instance come first, then those with any instance that is not down. If there are none, the
+    call waits in the highest version's queue.
+    """
     return max(candidates or service.majors, key=lambda major: (_rank(service, major), major))
 
 
@@ -95,15 +110,14 @@ def _rank(service: ServiceRecord, major: int) -> int:
 
 
 def _find_successor(service: ServiceRecord, major: int, workloads: set[str]) -> int:
-    """The successor of `major`: the highest ready major in these workloads, else in any workload, else `major`
-    itself."""
+    """Return the highest ready major version in `workloads`, else in any workload, else `major` itself."""
     ready = _count_ready(service)
     successors = [other for other in ready if _get_workloads(service, other) & workloads]
     return max(successors or ready, default=major)
 
 
 def _is_unavailable(service: ServiceRecord, major: int) -> bool:
-    """Whether no instance takes this major's calls, now or soon."""
+    """Return whether no instance is serving this major version or expected to serve it soon."""
     states = {instance.state for instance in service.get_instances(major)}
     if not states:
         record = service.current
@@ -112,7 +126,7 @@ def _is_unavailable(service: ServiceRecord, major: int) -> bool:
 
 
 def _count_ready(service: ServiceRecord) -> dict[int, int]:
-    """Major -> its number of ready instances, if there are any."""
+    """Return the number of ready instances per major version, omitting versions with none."""
     counts = {
         major: sum(i.state is InstanceState.READY for i in service.get_instances(major)) for major in service.majors
     }

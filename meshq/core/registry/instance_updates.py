@@ -1,4 +1,4 @@
-"""An app's requests to its sidecar about itself: the bodies of `POST /v1/self/pause` and `PATCH /v1/self`."""
+"""Parses the bodies of `POST /v1/self/pause` and `PATCH /v1/self`, with which an app updates its own instance."""
 
 import json
 from collections.abc import Mapping
@@ -7,90 +7,102 @@ from typing import Any, NamedTuple
 from meshq.core.units import parse_duration_ms
 
 MAX_REASON_LENGTH = 200
-"""Characters."""
 MAX_METADATA_ENTRIES = 64
 MAX_METADATA_BYTES = 4096
-"""Bytes of all names and values in UTF-8. Every sidecar of the mesh keeps them."""
+"""The total UTF-8 size of all names and values. It is limited because every sidecar holds a copy."""
 MAX_CAPACITY = 10_000
-"""The same as for MESHQ_APP_CONCURRENCY."""
+"""The same limit as for MESHQ_APP_CONCURRENCY."""
 
 
 class PauseRequest(NamedTuple):
+    """The body of `POST /v1/self/pause`."""
+
     reason: str
     duration_ms: int | None
-    """None: until `resume`."""
+    """None pauses until the instance is resumed."""
 
 
 class InstancePatch(NamedTuple):
+    """The body of `PATCH /v1/self`."""
+
     metadata: Mapping[str, str | None]
-    """The changes. None removes a name."""
+    """The changed entries. A None value removes the entry."""
     capacity: int | None
     sets_capacity: bool
-    """The patch names `capacity`; None then restores the value from the settings."""
+    """Whether the patch contains `capacity`. If so, None restores the configured value."""
 
 
 def parse_pause(body: bytes | None) -> PauseRequest:
-    """`{"reason": "...", "for": "5m"}`, both optional; a number in `for` is seconds. Raises ValueError with every
-    fault."""
+    """Parse `{"reason": "...", "for": "5m"}`. Both keys are optional, and a number in `for` means seconds.
+
+    Raises:
+        ValueError: The body is invalid. The message lists every error.
+    """
     fields = {name: value for name, value in _parse_object(body, {"reason", "for"}).items() if value is not None}
     reason, duration_ms, errors = fields.get("reason", ""), None, []
     if not isinstance(reason, str) or len(reason) > MAX_REASON_LENGTH or not reason.isprintable():
-        errors.append(f"reason: give a line of at most {MAX_REASON_LENGTH} characters")
+        errors.append(f"reason: expected one line of at most {MAX_REASON_LENGTH} characters")
     if "for" in fields:
         try:
             duration_ms = coerce_duration_ms(fields["for"])
         except ValueError as error:
             errors.append(f"for: {error}")
         else:
-            errors += [] if duration_ms > 0 else ["for: give a time above 0, or leave it out to pause until resumed"]
+            errors += [] if duration_ms > 0 else ["for: must be above 0; omit it to pause until resumed"]
     if errors:
         raise ValueError("; ".join(errors))
     return PauseRequest(str(reason), duration_ms)
 
 
 def coerce_duration_ms(value: Any) -> int:
-    """`5m`, or a number of seconds. Raises ValueError."""
+    """Convert a duration such as `5m`, or a number of seconds, to milliseconds. Raise ValueError if it is invalid."""
     is_seconds = type(value) in (int, float) and abs(value) < 1e9  # a larger int may overflow a float
     return parse_duration_ms(f"{value:.3f}s" if is_seconds else str(value))
 
 
 def parse_patch(body: bytes | None) -> InstancePatch:
-    """`{"metadata": {"name": "value"}, "capacity": 8}`, both optional, as a JSON merge patch (RFC 7396): null removes a
-    name, or restores the configured capacity. Raises ValueError with every fault."""
+    """Parse a JSON merge patch (RFC 7396) such as `{"metadata": {"name": "value"}, "capacity": 8}`.
+
+    Both keys are optional. A null removes a metadata entry, or restores the configured capacity.
+
+    Raises:
+        ValueError: The body is invalid. The message lists every error.
+    """
     fields = _parse_object(body, {"metadata", "capacity"})
     metadata, capacity, errors = fields.get("metadata", {}), fields.get("capacity"), []
     if not isinstance(metadata, dict):
-        errors.append('metadata: give an object such as {"zone": "a"}')
+        errors.append('metadata: expected an object such as {"zone": "a"}')
     elif not all(value is None or is_valid_unicode(value) for value in metadata.values()):
-        errors.append("metadata: every value is a text, or null to take it out")
+        errors.append("metadata: every value must be a string, or null to remove the entry")
     elif not all(name and name.isprintable() for name in metadata):
-        errors.append("metadata: every name is a printable text")
+        errors.append("metadata: every name must be a printable string")
     if capacity is not None and (type(capacity) is not int or not 0 <= capacity <= MAX_CAPACITY):
-        errors.append(f"capacity: give a whole number from 0 to {MAX_CAPACITY}, or null for MESHQ_APP_CONCURRENCY")
+        errors.append(f"capacity: expected an integer from 0 to {MAX_CAPACITY}, or null for MESHQ_APP_CONCURRENCY")
     if errors:
         raise ValueError("; ".join(errors))
     return InstancePatch(metadata, capacity, "capacity" in fields)
 
 
 def merge_metadata(metadata: Mapping[str, str], changes: Mapping[str, str | None]) -> dict[str, str]:
-    """Raises ValueError if the result is too large."""
+    """Return `metadata` with `changes` applied. Raise ValueError if the result is too large."""
     merged = {**metadata, **changes}
     result = {name: value for name, value in merged.items() if value is not None}
     size = sum(len(text.encode()) for pair in result.items() for text in pair)
     if len(result) > MAX_METADATA_ENTRIES or size > MAX_METADATA_BYTES:
         raise ValueError(
-            f"metadata: at most {MAX_METADATA_ENTRIES} names and {MAX_METADATA_BYTES} bytes in all; this would be {len(result)} and {size}"
+            f"metadata: at most {MAX_METADATA_ENTRIES} names and {MAX_METADATA_BYTES} bytes are allowed; "
+            f"the result would have {len(result)} names and {size} bytes"
         )
     return result
 
 
 def is_valid_unicode(value: object) -> bool:
-    """JSON allows half of a surrogate pair, which is not valid Unicode."""
+    """Return whether `value` is a string without lone surrogates, which JSON allows but UTF-8 cannot encode."""
     return isinstance(value, str) and not any("\ud800" <= character <= "\udfff" for character in value)
 
 
 def _parse_object(body: bytes | None, allowed_keys: set[str]) -> Mapping[str, Any]:
-    """Raises ValueError."""
+    """Parse a JSON object that has only `allowed_keys`. An empty body counts as an empty object."""
     if not (body or b"").strip():
         return {}
     try:
@@ -102,7 +114,7 @@ def _parse_object(body: bytes | None, allowed_keys: set[str]) -> Mapping[str, An
     unknown = sorted(fields.keys() - allowed_keys)
     if unknown:
         raise ValueError(
-            f"unknown: {', '.join(name[:40] for name in unknown[:5])}; there is {_format_keys(allowed_keys)}"
+            f"unknown: {', '.join(name[:40] for name in unknown[:5])}; valid keys are {_format_keys(allowed_keys)}"
         )
     return fields
 

@@ -1,16 +1,17 @@
-"""Instances with their states, and the picture of the mesh that routing reads.
+"""Instances, their states, and the registry snapshot that routing reads.
 
-A picture is immutable. The registry adapters make a new one after each change, and every reader keeps the latest. A
-picture is small (hundreds of services, thousands of instances), so it is always replaced as a whole.
+A snapshot is immutable. The registry adapters build a new one after each change, and every reader holds the latest. It
+is small (hundreds of services, thousands of instances), so it is always replaced as a whole.
 
-If an instance's lease runs out, it is `suspect`, and later given up: `down`. If many leases run out at once, the fault
-is probably in the registry or the network, not in the instances. Suspects still get calls as a last choice, and their
-messages wait in queues. So keeping them costs little, but giving up a healthy mesh would cost everything. The figures
-are those of Eureka's self-preservation.
+An instance whose lease expires becomes `suspect`, and is later evicted, which makes it `down`. If many leases expire
+together, the registry or the network has probably failed, not the instances, and self-preservation mode suspends
+evictions. Suspect instances still receive calls as a last resort, and their messages wait in queues. So retaining them
+costs little, whereas evicting a healthy mesh would cause a total outage. The thresholds are those of Eureka's
+self-preservation.
 
-One function decides whether an instance takes messages, and its state. Every reason against it is a field of
-`ReadinessInputs`: the app's health, its own pause, an operator's pause, draining, services that it waits for, another
-process with its id."""
+`evaluate_readiness` alone decides an instance's state and whether it consumes messages, from the fields of
+`ReadinessInputs`.
+"""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
@@ -24,13 +25,13 @@ from meshq.core.registry.route_policy import Policy
 from meshq.core.subscriptions.model import SubscriptionDeclaration
 
 LEASE_TTL_MS = 15_000
-"""After this time without a renewal an instance is `suspect`, after twice the time `down`."""
+"""The lease duration. Without a heartbeat, an instance is `suspect` after this time and `down` after twice as long."""
 HEARTBEAT_INTERVAL_SECONDS = 5.0
-"""Seconds between renewals, with 10 % jitter. Two renewals may be lost before the lease runs out."""
+"""The time between heartbeats, with 10 % jitter. Two heartbeats may be lost before the lease expires."""
 DOWN_RETENTION_MS = 600_000
 """An instance that is down is deleted after this time."""
 PAUSE_RETENTION_MS = 30 * 24 * 3_600_000
-"""How long an operator's pause is kept for an instance that left. Most ids never come back."""
+"""How long an operator's pause is retained after its instance has deregistered. Most ids are never reused."""
 
 
 ADMIN_ENDPOINT = "meshq-admin"
@@ -38,44 +39,46 @@ ADMIN_ENDPOINT = "meshq-admin"
 
 
 class InstanceState(Enum):
-    STARTING = "starting"  # its app has not answered a probe yet
+    """The lifecycle state of an instance."""
+
+    STARTING = "starting"  # the app has not passed a health probe yet
     READY = "ready"
-    UNHEALTHY = "unhealthy"  # its app fails the probe
+    UNHEALTHY = "unhealthy"  # the app fails the health probe
     PAUSED = "paused"
     DRAINING = "draining"
-    SUSPECT = "suspect"  # its lease ran out: still used, as the last choice
+    SUSPECT = "suspect"  # the lease has expired; still routed to as a last resort
     DOWN = "down"
 
 
 LIVE_STATES = frozenset({InstanceState.READY, InstanceState.SUSPECT})
-"""States of instances that routing counts on."""
+"""States of instances that routing treats as available."""
 
 
 class InstanceLoad(NamedTuple):
-    """Every renewal reports this."""
+    """An instance's in-flight messages and concurrency limit, as reported with every heartbeat."""
 
     in_flight: int = 0
     capacity: int = 0
 
 
 class Pause(NamedTuple):
-    """An instance gets no messages for a while. Its lease goes on."""
+    """A period during which an instance consumes no messages. It keeps renewing its lease."""
 
     reason: str = ""
     until_ms: int | None = None
-    """By the registry's clock; None: until resumed."""
+    """The end of the pause by the registry's clock, or None to pause until resumed."""
 
     def is_active(self, now_ms: int) -> bool:
         return self.until_ms is None or now_ms < self.until_ms
 
 
 class OperatorCommands(NamedTuple):
-    """An operator's orders to an instance, which the instance cannot revoke."""
+    """An operator's commands to an instance, which the instance cannot revoke."""
 
     pause: Pause | None = None
-    """The pause stays when another process registers with the same id."""
+    """Remains in effect when another process registers with the same id."""
     drain: bool = False
-    """Only for the process that is registered now."""
+    """Applies only to the currently registered process."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,50 +89,52 @@ class Instance:
     id: str
     version: Version
     majors: tuple[int, ...]
-    """The served majors; () for an app that only calls out."""
+    """The major versions that it serves; empty for a client-only app."""
     state: InstanceState
-    """The instance's own state; in a picture the `visible_state`."""
+    """The state that the instance reports. In a snapshot it is the result of `visible_state`."""
     address: str = ""
-    """The sidecar's address, for people. meshq never connects to it."""
+    """The sidecar's address, for display only. meshq never connects to it."""
     metadata: Mapping[str, str] = field(default_factory=lambda: MappingProxyType({}))
     load: InstanceLoad = InstanceLoad()  # noqa: RUF009 - a NamedTuple: immutable
     last_seen_ms: int = 0
     generation: int = 0
     endpoints: Mapping[str, str] = field(default_factory=lambda: MappingProxyType({}))
-    """Protocol -> `host:port` or a URL of the app itself, for DNS and for people."""
+    """Maps a protocol to the app's own `host:port` or URL, for DNS and for display."""
     ttl_ms: int = 0
-    """The duration of its lease; 0: the registry's default."""
+    """The lease duration, or 0 for the registry's default."""
     pause: Pause | None = None
-    """The instance's own pause."""
+    """The pause that the instance requested itself."""
     commands: OperatorCommands = OperatorCommands()  # noqa: RUF009
     workload: str = ""
-    """The Deployment (or the like) of this instance; "": unknown. Majors of one workload replace each other."""
+    """The instance's Deployment or equivalent; "" if unknown. Major versions of one workload replace each other."""
 
 
 class CurrentVersionRecord(NamedTuple):
-    """The registry's record of a service's current major (core/registry/current_version.py)."""
+    """The registry's record of a service's current major version (see core/registry/current_version.py)."""
 
     revision: int
-    """Grows with each change. The later of two records wins; of two changes to the same record, the first wins."""
+    """Incremented with each change. The higher revision wins; of two writes with the same revision, the first wins."""
     major: int
     workload: str = ""
     scaled_to_zero: bool = False
-    """The major was scaled to zero, and has not ended."""
+    """Whether the version has no instances because it was scaled to zero, not because it was removed."""
     pinned: bool = False
-    """An operator chose the major. The record holds while the route policy has this `current`."""
+    """Whether an operator chose the version. The record is valid while the route policy has this `current`."""
 
 
 @dataclass(frozen=True, slots=True)
 class ServiceRecord:
-    """One service with all majors that ever had a topic."""
+    """A service in the registry, with its instances and all major versions that ever had a topic."""
 
     name: str
     majors: Mapping[int, Version]
-    """Major -> the lowest version that was ready when the major last had ready instances, else the first registered
-    one. Selectors are compared with this version while the major has no instance."""
+    """Maps each major version to the full version that selectors are matched against while it has no instance.
+
+    That is the lowest version that was ready when it last had ready instances, or else the first version registered.
+    """
     instances: tuple[Instance, ...] = ()
     current: CurrentVersionRecord | None = None
-    """None: there was no call without a version."""
+    """None until the first unversioned call."""
     subscriptions: tuple[SubscriptionDeclaration, ...] = ()
     """The subscriptions that each major version declares, also while it has no instance."""
 
@@ -137,50 +142,56 @@ class ServiceRecord:
         return [i for i in self.instances if major in i.majors]
 
     def first_ready_id(self, major: int | None = None) -> str:
-        """The lowest id of a ready instance, or "". That instance does the work that only one of them should do."""
+        """Return the lowest id of a ready instance, or "". That instance acts as the leader for singleton tasks."""
         candidates = self.instances if major is None else self.get_instances(major)
         return min((i.id for i in candidates if i.state is InstanceState.READY), default="")
 
 
 class HeartbeatAck(NamedTuple):
-    """The registry's answer to a renewal."""
+    """The registry's response to a heartbeat."""
 
     now_ms: int
     revision: int
-    """The picture's revision. A watcher with another revision is behind."""
+    """The current snapshot revision. A watcher with a different revision is out of date."""
 
 
 @dataclass(frozen=True)
 class Snapshot:
-    """The picture of the mesh at one moment. `revision` grows with every visible change; a renewal is not a visible
-    change."""
+    """The registry's contents at one moment.
+
+    `revision` increases with every visible change. A heartbeat alone is not a visible change.
+    """
 
     revision: int
     services: Mapping[str, ServiceRecord]
     stale: bool = False
-    """The registry did not answer, so this picture may be old."""
+    """Whether the snapshot may be out of date, because the registry is unavailable or recovering."""
     policies: Mapping[str, Policy] = field(default_factory=lambda: MappingProxyType({}))
-    """Service -> its policy, if it has one."""
+    """The route policy of each service that has one."""
     policy_updated_ms: Mapping[str, int] = field(default_factory=lambda: MappingProxyType({}))
-    """Service -> when its policy was set or removed, by the registry's clock. The later of two policies holds, even
-    if the registry lost it."""
+    """When each service's policy was last set or removed, by the registry's clock.
+
+    The newer of two policies applies, even if the registry has lost it.
+    """
     epoch: str = ""
-    """Identifies the registry's data. The epoch changes after a loss; the part before the hyphen changes only if all
-    data were lost."""
+    """An identifier that changes when the registry loses data.
+
+    The part before the hyphen changes only if all data was lost.
+    """
     self_preservation: bool = False
-    """So many leases ran out at once that the registry is probably to blame: their instances stay `suspect`."""
+    """Whether evictions are suspended because many leases expired together. Those instances stay `suspect`."""
 
     @cached_property
     def instance_count(self) -> int:
         return sum(len(s.instances) for s in self.services.values())
 
     def get_policy(self, service: str) -> Policy:
-        """An empty policy if the service has none."""
+        """Return the service's route policy, or an empty policy if it has none."""
         return self.policies.get(service) or Policy(service)
 
 
 EMPTY_SNAPSHOT = Snapshot(-1, MappingProxyType({}))
-"""The picture before the registry's first answer. An empty mesh has revision 0."""
+"""The placeholder used until the registry first responds. A real but empty mesh has revision 0."""
 
 
 def visible_state(
@@ -192,8 +203,18 @@ def visible_state(
     expired: bool,
     evicted: bool,
 ) -> InstanceState:
-    """The visible state of an instance whose own state is `told`. `expired`: its lease ran out; `evicted`: it was given
-    up. Only a ready instance becomes suspect, because suspects still get messages."""
+    """Return an instance's state as shown in the snapshot.
+
+    Only a ready instance becomes suspect, because suspect instances still receive messages.
+
+    Args:
+        reported: The state that the instance itself reported.
+        pause: The instance's own pause, if any.
+        commands: The operator's commands, which may include a pause.
+        now_ms: The registry's current time.
+        expired: Whether the instance's lease has expired.
+        evicted: Whether the instance was evicted.
+    """
     if evicted:
         return InstanceState.DOWN
     if reported is InstanceState.DRAINING:
@@ -209,37 +230,51 @@ def lowest_ready_version(instances: Iterable[Instance], major: int) -> Version |
 
 
 SELF_PRESERVATION_FRACTION = 0.15
-"""If more than this fraction of all leases have run out, no instance is given up."""
+"""Self-preservation mode starts when more than this fraction of all leases has expired."""
 SELF_PRESERVATION_COUNT = 3
-"""This many leases may run out in any mesh."""
+"""Up to this many expired leases never start self-preservation mode, however small the mesh."""
 EVICTION_GRACE_MS = 2 * LEASE_TTL_MS
-"""How long no instance is given up after the registry restarted, or after an expired lease was renewed: both show
-that the registry or the network was at fault, and all instances need time to renew."""
+"""The grace period without evictions after the registry restarts, or after an expired lease is renewed.
+
+Both indicate a registry or network failure, after which all instances need time to send a heartbeat.
+"""
 GRACE_SPACING_FACTOR = 4
-"""Two such quiet times begin at least this many times EVICTION_GRACE_MS apart, so that one flapping instance cannot
-block all evictions."""
+"""Grace periods start at least this many times `EVICTION_GRACE_MS` apart.
+
+This prevents one flapping instance from blocking all evictions.
+"""
 MAX_SELF_PRESERVATION_MS = DOWN_RETENTION_MS
-"""After this silence an instance is given up in any case. A quiet time after a return does not count."""
+"""The time without a heartbeat after which an instance is evicted even in self-preservation mode.
+
+It is counted from the end of the last grace period at the earliest.
+"""
 MAX_EVICTED_FRACTION_PER_SECOND = 0.15
-"""The largest fraction of all leases that is given up within one second, but at least one lease."""
+"""The largest fraction of all instances evicted within one second. At least one eviction is always allowed."""
 SECOND_MS = 1000
 
 
 def should_self_preserve(leases: int, expired: int) -> bool:
-    """Whether too many leases have run out to give up any. `leases` includes the `expired` ones."""
+    """Return whether so many leases have expired that evictions must stop. `leases` includes the `expired` ones."""
     return expired > SELF_PRESERVATION_COUNT and expired > SELF_PRESERVATION_FRACTION * leases
 
 
 def eviction_limit(leases: int) -> int:
-    """How many instances may be given up within one second."""
+    """Return how many instances may be evicted within one second."""
     return max(1, int(MAX_EVICTED_FRACTION_PER_SECOND * leases))
 
 
 def eviction_time_ms(
     last_seen_ms: int, deadline_ms: int, ttl_ms: int, *, self_preservation: bool, grace_until_ms: int = 0
 ) -> int:
-    """When to give up an instance whose lease runs out at `deadline_ms`. `self_preservation`: the guard holds. `grace_until_ms`: the end
-    of the quiet time after the last return, or 0."""
+    """Return the time at which to evict an instance that sends no further heartbeat.
+
+    Args:
+        last_seen_ms: The time of its last heartbeat.
+        deadline_ms: When its lease expires.
+        ttl_ms: The duration of its lease.
+        self_preservation: Whether the registry is in self-preservation mode.
+        grace_until_ms: The end of the last grace period (see `EVICTION_GRACE_MS`), or 0.
+    """
     evict_at_ms = max(deadline_ms + ttl_ms, grace_until_ms)
     return (
         max(evict_at_ms, max(last_seen_ms, grace_until_ms) + MAX_SELF_PRESERVATION_MS)
@@ -249,26 +284,29 @@ def eviction_time_ms(
 
 
 class ReadinessInputs(NamedTuple):
+    """The conditions that determine an instance's state and whether it consumes messages."""
+
     serves: bool
-    """It has an app that takes messages."""
+    """Whether the instance has an app that handles messages."""
     healthy: bool = False
-    """The app answers the probe."""
+    """Whether the app passes its health probe."""
     ever_healthy: bool = False
     paused: bool = False
-    """The instance paused itself."""
+    """Whether the instance paused itself."""
     paused_by_operator: bool = False
-    """An operator paused it."""
     draining: bool = False
-    """An instance that has begun to drain never stops draining."""
+    """Whether the instance is draining, which is irreversible."""
     waiting: bool = False
-    """It waits for services of MESHQ_WAIT_FOR."""
+    """Whether the instance is waiting for the services in MESHQ_WAIT_FOR."""
     fenced: bool = False
-    """Another process has its id."""
+    """Whether another process has registered with the same id."""
 
 
 class Readiness(NamedTuple):
+    """The result of `evaluate_readiness`."""
+
     reported_state: InstanceState
-    """The state for the registry, which stores pauses separately because they have an end and an author."""
+    """The state sent to the registry. Pauses are stored separately, because they have an end time and an author."""
     state: InstanceState
     """The state that readers see."""
     consumes: bool
@@ -290,7 +328,10 @@ def _get_reported_state(inputs: ReadinessInputs) -> InstanceState:
 
 
 def is_in_panic_mode(service: ServiceRecord) -> bool:
-    """Whether all instances are unhealthy, apart from those that are draining or down. Then the probes or a common
-    dependency are probably at fault. Calls wait in their queues, unless the route policy says whenAbsent: fail."""
+    """Return whether all serving instances are unhealthy, not counting those that are draining or down.
+
+    The likely cause is then the health probe or a shared dependency. Calls wait in their queues, unless the route
+    policy sets `whenAbsent: fail`.
+    """
     states = {i.state for i in service.instances if i.majors} - {InstanceState.DOWN, InstanceState.DRAINING}
     return states == {InstanceState.UNHEALTHY}

@@ -1,19 +1,20 @@
-"""The report that a sidecar sends with each renewal of its registration, for scaling services and for operators; and
-the topics that this service calls, for retiring versions (ports.Registry.record_calls).
+"""The load report that a sidecar sends with each heartbeat, for autoscaling and for operators.
 
-    msgpack map
-      w   map   topic of its service -> [busy, busy squares, handled, failed, returned, last failure, errors]
-      c   map   topic that its app calls -> [sent, expired, open, oldest open]
-      s   map   topic -> messages in its spool
-      r   map   topic of its service -> messages that wait in the broker for another attempt
-      n   uint  slots
-      a   array topics that need a ready instance before this one begins
-      l   map   log that a replay subscription copies -> its length when fully copied; -1 while the copy is behind
-      e   array queues of clients without meshq from which the app gets messages
-      u   array why the app is not ready, and for how many seconds its instance has been in that state
+The encoding is a msgpack map:
 
-A reader ignores unknown keys and further elements of an array. A missing key means an empty value. Counters begin at 0
-with the process."""
+    w   map   topic that it serves -> InboundStats as an array
+    c   map   topic that its app calls -> OutboundStats as an array
+    s   map   topic -> messages in its spool
+    r   map   topic that it serves -> messages waiting in the broker for a retry
+    n   uint  the app's concurrency limit
+    a   array topics that need a ready instance before this one starts
+    l   map   event log that a replay subscription copies -> its length when fully copied; -1 while the copy lags
+    e   array external queues from which the app receives messages
+    u   array why the app is not ready, and for how many seconds its instance has been in that state
+
+A reader ignores unknown keys and extra array elements. A missing key means an empty value. Counters start at 0 when the
+process starts.
+"""
 
 import heapq
 from collections.abc import Callable, Iterator, Mapping
@@ -25,51 +26,54 @@ from typing import Any, NamedTuple, TypeVar
 import msgpack
 
 MAX_TOPICS = 200
-"""Each map keeps only this many of the busiest topics, so that a renewal stays small."""
+"""Each map is limited to this many of the busiest topics, so that a heartbeat stays small."""
 MAX_TEXT_LENGTH = 200
-"""Characters."""
 
 T = TypeVar("T")
 
 
 class InboundStats(NamedTuple):
-    """The app's work on the messages of one topic, its subscriptions included."""
+    """Cumulative statistics of the messages that the app handled for one topic, including its subscriptions."""
 
     busy: float = 0.0
-    """Seconds of work on all messages. A counter, like the other numbers here."""
+    """The total processing time of all messages, in seconds."""
     busy_squares: float = 0.0
-    """The sum of the squares of the seconds for each message."""
+    """The sum of the squared processing times, for computing their variance."""
     handled: int = 0
     """Messages that the app accepted."""
     failed: int = 0
-    """Failed messages: retried, dead or unanswered."""
+    """Messages that failed: retried, dead-lettered or left without a response."""
     requeued: int = 0
-    """Waited calls that went back to their queue before the app had them. The broker counts each as one done and one
-    new message."""
+    """Request-reply calls that were republished before they reached the app.
+
+    The broker counts each as one consumed and one newly published message.
+    """
     last_failure: str = ""
-    """The outcome of the latest of `failed` and `errors`: a status, or why there was no answer (http.Failure)."""
+    """The latest outcome counted in `failed` or `errors`: an HTTP status or a `FailureKind.label`."""
     errors: int = 0
-    """Waited calls that got a status of 500 or more. They are not retried, so they do not hold back scaling."""
+    """Request-reply calls with a status of 500 or above. They are not retried, so they do not limit autoscaling."""
 
 
 class OutboundStats(NamedTuple):
-    """The waited calls to one topic, without those with an ordering key, which go to other queues."""
+    """Statistics of the request-reply calls to one topic. Calls with an ordering key are not included."""
 
     sent: int = 0
-    """A counter, like `expired`."""
+    """The cumulative number of calls sent."""
     expired: int = 0
-    """Calls without an answer in time."""
+    """The cumulative number of calls that timed out."""
     pending: int = 0
-    """Calls that wait now."""
+    """The number of calls currently waiting for a reply."""
     oldest_pending_seconds: float = 0.0
-    """For how many seconds the oldest of these has waited."""
+    """The age of the oldest pending call."""
 
 
 class NotReadyStatus(NamedTuple):
+    """Why an instance is not ready, and for how long."""
+
     reason: str
-    """What the last probe found, or which services the instance waits for."""
+    """The result of the last health probe, or the services that the instance is waiting for."""
     seconds: float
-    """For how long the instance has been starting or unhealthy."""
+    """How long the instance has been starting or unhealthy."""
 
     @property
     def reason_line(self) -> str:
@@ -79,39 +83,41 @@ class NotReadyStatus(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class LoadReport:
-    """The report of one sidecar, by topic."""
+    """One sidecar's load report. The maps are keyed by topic, except for `replay_progress`."""
 
     inbound: Mapping[str, InboundStats] = field(default_factory=lambda: MappingProxyType({}))
     outbound: Mapping[str, OutboundStats] = field(default_factory=lambda: MappingProxyType({}))
     spooled: Mapping[str, int] = field(default_factory=lambda: MappingProxyType({}))
     """Durable calls on the sidecar's disk, without delayed ones."""
     slots: int = 0
-    """How many messages the app works on at once."""
+    """The number of messages that the app can handle concurrently."""
     retrying: Mapping[str, int] = field(default_factory=lambda: MappingProxyType({}))
-    """Messages that wait in the broker for another attempt."""
+    """Messages waiting in the broker for a retry."""
     awaited_topics: tuple[str, ...] = ()
-    """Topics that need a ready instance before this app begins (MESHQ_WAIT_FOR)."""
+    """Topics that need a ready instance before this app starts (MESHQ_WAIT_FOR)."""
     external_queues: tuple[str, ...] = ()
-    """Queues of clients without meshq from which the app gets messages."""
+    """Queues of external AMQP clients from which the app receives messages."""
     replay_progress: Mapping[str, int] = field(default_factory=lambda: MappingProxyType({}))
-    """For a replay subscription: its log -> the log's length when it was fully copied; -1 while the copy is behind."""
+    """Maps a replay subscription's event log to its length when it was fully copied; -1 while the copy lags."""
     unready: NotReadyStatus | None = None
-    """None: the app is ready, or there is no app."""
+    """None if the app is ready, or there is no app."""
 
 
 class InstanceReport(NamedTuple):
+    """A load report as stored in the registry, with its sender and arrival time."""
+
     service: str
     instance: str
     """The instance id, or ":" and the queue of a replay subscription, whose report needs no instance."""
     at_ms: int
-    """When the report came, Unix milliseconds of the registry's clock."""
+    """When the report arrived, in Unix milliseconds by the registry's clock."""
     report: LoadReport
 
 
 def truncate_report(report: LoadReport) -> LoadReport:
-    """The report with the MAX_TOPICS busiest topics of each kind."""
+    """Return the report limited to the `MAX_TOPICS` busiest topics of each kind."""
     unready = report.unready
-    if unready is not None:  # a health message that UTF-8 cannot encode must not fail the renewal
+    if unready is not None:  # a health message that UTF-8 cannot encode must not fail the heartbeat
         unready = unready._replace(reason=unready.reason[:MAX_TEXT_LENGTH].encode(errors="replace").decode())
     return replace(
         report,
@@ -147,13 +153,13 @@ def encode_report(report: LoadReport) -> bytes:
 
 
 def decode_report(packed: bytes) -> LoadReport:
-    """Raises ValueError. Topics beyond MAX_TOPICS are left out."""
+    """Decode a load report, ignoring topics beyond `MAX_TOPICS`. Raise ValueError if it is malformed."""
     try:
         content = msgpack.unpackb(packed)
     except (ValueError, msgpack.UnpackException, RecursionError) as error:
-        raise ValueError("it is not msgpack") from error
+        raise ValueError("the report is not msgpack") from error
     if not isinstance(content, dict):
-        raise ValueError("it is not a map")  # noqa: TRY004 - one error for all unreadable input
+        raise ValueError("the report is not a map")  # noqa: TRY004 - one error for all unreadable input
     return LoadReport(
         _decode_topic_map(
             content,
@@ -204,9 +210,9 @@ def _decode_names(content: dict[Any, Any], key: str) -> tuple[str, ...]:
 
 
 def _decode_row(row: Any, min_length: int, *decoders: Callable[[Any], Any]) -> Iterator[Any]:
-    """Read the elements of a row. Earlier versions wrote only the first `min_length`."""
+    """Decode the elements of a row. Older releases wrote only the first `min_length`."""
     if not isinstance(row, list) or len(row) < min_length:
-        raise ValueError(f"it is not an array of {min_length}")
+        raise ValueError(f"a row is not an array of at least {min_length} elements")
     return (decode(value) for decode, value in zip(decoders, row, strict=False))
 
 
@@ -218,11 +224,11 @@ def _decode_count(value: Any) -> int:
 
 def _decode_seconds(value: Any) -> float:
     if type(value) not in (int, float) or not isfinite(value) or value < 0:
-        raise ValueError(f"{value!r} is no number of seconds")
+        raise ValueError(f"{value!r} is not a number of seconds")
     return float(value)
 
 
 def _decode_text(value: Any) -> str:
     if not isinstance(value, str):
-        raise ValueError(f"{value!r} is no text")  # noqa: TRY004 - one error for all unreadable input
+        raise ValueError(f"{value!r} is not a string")  # noqa: TRY004 - one error for all unreadable input
     return value[:MAX_TEXT_LENGTH]

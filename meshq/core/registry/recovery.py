@@ -1,6 +1,8 @@
-"""The picture of the mesh after the registry lost data. Redis may come back empty, with data from some minutes ago, or
-without the data of one server of a cluster. An instance does not disappear because the registry forgot it, and a route
-policy holds until a newer one replaces it."""
+"""Carries the registry snapshot across a loss of registry data.
+
+Redis may restart empty, with data that is some minutes old, or without one shard of a cluster. Instances must not
+disappear just because the registry lost them, and a route policy stays in effect until a newer one replaces it.
+"""
 
 import math
 from collections.abc import Mapping
@@ -14,8 +16,10 @@ from meshq.core.registry.route_policy import Policy
 from meshq.core.subscriptions.model import SubscriptionDeclaration
 
 REREGISTRATION_WINDOW_SECONDS = LEASE_TTL_MS / 1000
-"""Seconds after a loss in which known instances register again, each as soon as it notices. Until then they stay in
-the picture, so that no call to them is refused."""
+"""The time that instances have to register again after a data loss.
+
+Until it ends, they stay in the snapshot, so that no call to them is rejected.
+"""
 
 MajorVersions = Mapping[int, Version]
 
@@ -26,34 +30,39 @@ class LostServiceData(NamedTuple):
     majors: MajorVersions
     """Majors that have queues, but no instance to register them again."""
     policy: Policy | None = None
+    """Major versions that have queues, but no instance that could register them again."""
     policy_updated_ms: int = 0
-    """When the policy was set or removed; 0: the registry has the newest."""
+    """When the policy was set or removed, or 0 if the registry has the newest policy."""
     current: CurrentVersionRecord | None = None
-    """None: the registry has the latest record."""
+    """None if the registry has the latest record."""
 
 
 class SnapshotRecovery:
+    """Detects registry data loss, and fills the gaps in new snapshots from earlier ones."""
+
     def __init__(self) -> None:
         self.snapshot: Snapshot = EMPTY_SNAPSHOT
-        """The last picture, completed with the lost data; EMPTY before the first."""
+        """The latest snapshot, completed with the lost data; `EMPTY_SNAPSHOT` before the first."""
         self._registry_snapshot: Snapshot = EMPTY_SNAPSHOT
-        """The registry's own last picture."""
+        """The latest snapshot as the registry returned it."""
         self._policy_snapshot: Snapshot = EMPTY_SNAPSHOT
-        """A picture with the newest policies."""
+        """A snapshot with the newest known policies."""
         self._pre_loss_snapshot: Snapshot | None = None
-        """The last picture before a loss; None once all instances had time to register again."""
+        """The last snapshot before a loss; None once the re-registration window has ended."""
         self.recovery_deadline = math.inf
-        """The end of that time, by the clock of `on_snapshot`; infinity without a recent loss."""
+        """The end of that window by the clock passed to `on_snapshot`; infinity if there was no recent loss."""
         self._lost_majors: Mapping[str, MajorVersions] = {}
-        """The majors before the loss, without those that the registry has named since."""
+        """Per service, the major versions known before the loss that the registry has not listed since."""
         self._current: Mapping[str, CurrentVersionRecord] = {}
-        """Service -> the latest record of its current major."""
+        """Per service, the latest record of its current major version."""
         self._declarations: Mapping[str, tuple[SubscriptionDeclaration, ...]] = {}
-        """Service -> the subscriptions before the loss, of the major versions that have had no instance since."""
+        """Per service, the pre-loss subscriptions of the major versions that have had no instance since."""
 
     def seed(self, cached: Snapshot) -> None:
-        """Begin with a picture of an earlier process. Its policies hold until there are newer ones, unless the registry
-        was reset in the meantime."""
+        """Start from a snapshot that an earlier process cached.
+
+        Its policies stay in effect until there are newer ones, unless the registry was reset in the meantime.
+        """
         self._policy_snapshot = cached
         self._current = _latest_current_records({}, cached)
 
@@ -63,8 +72,10 @@ class SnapshotRecovery:
         return self._pre_loss_snapshot is not None
 
     def on_snapshot(self, snapshot: Snapshot, now: float) -> bool:
-        """Take the registry's next picture. `now` is in seconds of a monotonic clock. Returns True if the registry
-        lost data."""
+        """Merge in the registry's next snapshot, and return whether it shows a data loss.
+
+        `now` is monotonic time in seconds.
+        """
         has_previous = self.snapshot is not EMPTY_SNAPSHOT
         data_lost = has_previous and (
             snapshot.revision < self.snapshot.revision or snapshot.epoch != self.snapshot.epoch
@@ -92,8 +103,10 @@ class SnapshotRecovery:
 
     @property
     def lost_data(self) -> Mapping[str, LostServiceData]:
-        """Service -> the data to write back. Versions are included only once all instances had time to register
-        again."""
+        """The data to write back to the registry, per service.
+
+        Versions are included only after the re-registration window has ended.
+        """
         lost_majors = {} if self.is_recovering else self._lost_majors
         by_service = {name: LostServiceData(majors) for name, majors in lost_majors.items()}
         for name, updated_ms in self._policy_snapshot.policy_updated_ms.items():
@@ -110,7 +123,7 @@ class SnapshotRecovery:
 
 
 def _lineage(snapshot: Snapshot) -> str:
-    """The part of the epoch that changes only when the registry loses all its data."""
+    """Return the part of the epoch that changes only when the registry loses all its data."""
     return snapshot.epoch.partition("-")[0]
 
 
@@ -156,7 +169,7 @@ def _with_majors(snapshot: Snapshot, lost_majors: Mapping[str, MajorVersions]) -
 def _keep_absent_declarations(
     lost: Mapping[str, tuple[SubscriptionDeclaration, ...]], snapshot: Snapshot
 ) -> dict[str, tuple[SubscriptionDeclaration, ...]]:
-    """Instances report their version's subscriptions again, but a version that is scaled to zero cannot."""
+    """Retain the lost subscriptions of versions that are scaled to zero, and so cannot report them again."""
     retained = {}
     for name in lost.keys() & snapshot.services.keys():
         service = snapshot.services[name]
@@ -180,7 +193,7 @@ def _with_declarations(snapshot: Snapshot, lost: Mapping[str, tuple[Subscription
 def _latest_current_records(
     previous: Mapping[str, CurrentVersionRecord], snapshot: Snapshot
 ) -> dict[str, CurrentVersionRecord]:
-    """A record is forgotten with its major."""
+    """Return each service's latest current-version record, dropping records whose major version is gone."""
     latest: dict[str, CurrentVersionRecord] = {}
     for name, service in snapshot.services.items():
         records = [
@@ -200,7 +213,7 @@ def _with_current(snapshot: Snapshot, latest: Mapping[str, CurrentVersionRecord]
 
 
 def _carry_over_instances(before: Snapshot, after: Snapshot) -> Snapshot:
-    """`after`, with the instances that are only in `before`: the registry forgot them, and they register again."""
+    """Return `after` plus the instances that are only in `before`, which are expected to register again."""
     services = dict(before.services)
     for name, service in after.services.items():
         old = services.get(name)

@@ -1,5 +1,7 @@
-"""The route policy of a service: how calls are spread over its versions, what happens while a version has no ready
-instance, and who may call. `policy_codec` stores policies; `routing` applies them."""
+"""A service's route policy: traffic splitting, behaviour without a ready instance, and allowed callers.
+
+`route_policy_codec` serialises policies, and `meshq.core.traffic.routing` applies them.
+"""
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
@@ -12,15 +14,15 @@ from meshq.core.scaling.model import ScalingPolicies
 MAX_WEIGHT = 1_000_000
 MAX_BACKLOG = 2**31 - 1
 MAX_DELAYS = 98
-"""One before each attempt but the first."""
+"""The maximum number of retry delays: one before each attempt except the first."""
 
 
 class WhenAbsent(Enum):
     """What happens to a call whose version has no ready instance."""
 
-    WAIT = "wait"  # in its queue
-    FALLBACK = "fallback"  # to the first version of `fallback` that has one; else it waits
-    FAIL = "fail"  # `no-instance`
+    WAIT = "wait"  # the call waits in its queue
+    FALLBACK = "fallback"  # route to the first version in `fallback` that has one, else wait
+    FAIL = "fail"  # reject with `no-instance`
 
 
 def default_when_absent(fallback: Collection[int]) -> WhenAbsent:
@@ -28,26 +30,25 @@ def default_when_absent(fallback: Collection[int]) -> WhenAbsent:
 
 
 class Mirror(NamedTuple):
-    """Copies of calls, whose answers are dropped."""
+    """Traffic mirroring: `percent` of the calls are copied to major version `to`, whose responses are discarded."""
 
     to: int
     percent: float
 
 
 class Deprecation(NamedTuple):
-    """Announced to callers in every answer of the version (RFC 9745, RFC 8594)."""
+    """A deprecation notice, added to every response of the version (RFC 9745, RFC 8594)."""
 
     since_ms: int
     """Unix milliseconds."""
     sunset_ms: int | None = None
-    """When the version will end."""
+    """When the version will be removed, in Unix milliseconds."""
     link: str = ""
-    """A page with advice."""
+    """The URL of a page with migration advice."""
 
 
 class RetryPolicy(NamedTuple):
-    """The total number of attempts, and the delays in seconds before the second, the third and so on. The last delay
-    repeats."""
+    """The total number of attempts, and the delay in seconds before each retry. The last delay is reused."""
 
     attempts: int = 5
     delays: tuple[float, ...] = (1.0, 5.0, 30.0, 120.0)
@@ -55,28 +56,28 @@ class RetryPolicy(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Policy:
-    """A field that is None or empty changes nothing."""
+    """The route policy of one service. A field that is None or empty has no effect."""
 
     service: str
     weights: Mapping[int, int] = field(default_factory=lambda: MappingProxyType({}))
-    """Major -> share of the calls without a version. Other majors get none."""
+    """Each major version's share of the unversioned calls. Versions that are not listed receive none."""
     sticky: str = ""
-    """Lower-case name of a header field. Calls with the same value go to the same version."""
+    """A lower-case header name. Calls with the same value in this header go to the same version."""
     mirror: Mirror | None = None
     fallback: tuple[int, ...] = ()
-    """Majors, the first choice first. Only for WhenAbsent.FALLBACK and calls that leave the version open."""
+    """Fallback major versions in order of preference, for unversioned calls under `WhenAbsent.FALLBACK`."""
     when_absent: WhenAbsent = WhenAbsent.WAIT
     deprecated: Mapping[int, Deprecation] = field(default_factory=lambda: MappingProxyType({}))
     timeout_ms: int | None = None
-    """For callers without a timeout of their own."""
+    """The timeout for calls that do not set one."""
     retry: RetryPolicy | None = None
     backlog_limit: int | None = None
     allow: frozenset[str] | None = None
-    """Services that may call it; None: all."""
+    """The services that may call this one; None allows all."""
     scale: ScalingPolicies | None = None
-    """The scaling policy. None: the defaults of ScalingPolicy."""
+    """The scaling policy; None selects the defaults of `ScalingPolicy`."""
     current: int | None = None
-    """The major for calls without a version, if there are no weights. None: core/registry/current_version.py decides."""
+    """The major version for unversioned calls if there are no weights; None selects it automatically."""
 
     def is_allowed(self, caller: str) -> bool:
         return self.allow is None or caller in self.allow

@@ -1,7 +1,8 @@
 """The normalised form of a route policy: the JSON that the registry stores and the control API returns.
 
 `meshq.formats.route_policy` validates what users write. The decoder here reads only the normalised form, so that the
-sidecar needs no pydantic. It checks just enough that a corrupt or newer record cannot break routing."""
+sidecar needs no pydantic. It checks just enough that a corrupt or newer record cannot break routing.
+"""
 
 import re
 from collections.abc import Callable, Mapping
@@ -37,7 +38,7 @@ _T = TypeVar("_T")
 
 
 def policy_as_json(policy: Policy) -> dict[str, Any]:
-    """Returns the normalised form, which omits defaults. It is also valid input for the API."""
+    """Return the normalised form, which omits defaults. It is also valid input for the API."""
     result: dict[str, Any] = {"service": policy.service}
     if policy.current is not None:
         result["current"] = policy.current
@@ -88,7 +89,7 @@ def format_date_or_time(milliseconds: int) -> str:
 
 
 def parse_date_or_time_ms(text: str) -> int:
-    """Converts a date (its start in UTC) or an RFC 3339 time to Unix milliseconds. Raises ValueError."""
+    """Convert a date (midnight UTC) or an RFC 3339 time to Unix milliseconds. Raise ValueError if it is invalid."""
     try:
         moment = parse_timestamp(text if "T" in text.upper() else f"{text}T00:00:00Z")
     except ValueError:
@@ -99,11 +100,11 @@ def parse_date_or_time_ms(text: str) -> int:
 
 
 def parse_retry(value: object) -> RetryPolicy:
-    """`5:1s,5s,30s,2m` or {attempts: 5, delays: [1s, 5s, 30s, 2m]}. Raises ValueError."""
+    """Parse `5:1s,5s,30s,2m` or `{attempts: 5, delays: [1s, 5s, 30s, 2m]}`. Raise ValueError if it is invalid."""
     if isinstance(value, Mapping):
         attempts, raw_delays = str(value.get("attempts", 5)), value.get("delays", ("1s", "5s", "30s", "2m"))
         if not value.keys() <= {"attempts", "delays"} or not isinstance(raw_delays, list | tuple):
-            raise ValueError("give {attempts: 5, delays: [1s, 5s, 30s, 2m]}")
+            raise ValueError("expected a map such as {attempts: 5, delays: [1s, 5s, 30s, 2m]}")
         delays = [str(delay) for delay in raw_delays]
     else:
         attempts, _, rest = str(value).partition(":")
@@ -190,12 +191,12 @@ _DECODERS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "allow": ("allow", lambda value: frozenset(_decode_list(value, validate_service_name))),
     "scale": ("scale", lambda value: _decode_scaling(**value)),
 }
-"""Key -> the field of Policy that it sets, and its decoder."""
+"""Maps each JSON key to the `Policy` field that it sets, and to its decoder."""
 POLICY_KEYS = ("service", *_DECODERS)
 
 
 def decode_policy(service: str, stored: object) -> tuple[Policy, str]:
-    """Decodes the normalised form, skipping the keys that this release cannot read.
+    """Decode the normalised form, skipping the keys that this release cannot read.
 
     Returns:
         The policy and "". If the record or its `allow` list is unreadable, the policy allows only operators, because
@@ -203,7 +204,7 @@ def decode_policy(service: str, stored: object) -> tuple[Policy, str]:
     """
     operators = frozenset({OPERATOR_NAME})
     if not isinstance(stored, dict):
-        return Policy(service, allow=operators), "it is not a map"
+        return Policy(service, allow=operators), "the policy is not a map"
     fields: dict[str, Any] = {}
     allow_error = ""
     for key, (field, decode) in _DECODERS.items():

@@ -1,12 +1,16 @@
-"""The picture of the mesh as bytes, for a sidecar's disk: with it the sidecar can start while the registry is away.
+r"""The on-disk encoding of a registry snapshot, which lets a sidecar start while the registry is unavailable.
 
-    meshq-picture 1\n   the version of the format; other versions are refused
+The file consists of:
+
+    meshq-picture 1\n   the format version; other versions are rejected
     32 bytes            SHA-256 of the rest
     msgpack             {"saved", "revision", "epoch", "services": [[name, [[major, version]...], [instance...]]...],
-                        "policies": {service: a route policy, as JSON}, "policyMs": {service: when it was put},
-                        "current": {service: a Current}, "subscriptions": {service: [a Declaration, as text]}}
+                        "policies": {service: route policy as JSON}, "policyMs": {service: when it was set},
+                        "current": {service: CurrentVersionRecord},
+                        "subscriptions": {service: [SubscriptionDeclaration as text]}}
 
-An instance is a row in the order of `_COLUMNS`. The file is a cache: it is read as a whole or not at all."""
+An instance is a row in the order of `_COLUMNS`. The file is a cache: it is read as a whole or not at all.
+"""
 
 import hashlib
 from collections.abc import Callable, Mapping
@@ -34,6 +38,8 @@ _DIGEST_BYTES = 32
 
 
 class CachedSnapshot(NamedTuple):
+    """A snapshot read from disk, and the time at which it was saved."""
+
     snapshot: Snapshot
     saved_ms: int
     """Mesh time in Unix milliseconds."""
@@ -62,13 +68,13 @@ def encode_snapshot(snapshot: Snapshot, saved_ms: int) -> bytes:
 
 
 def decode_snapshot(data: bytes) -> CachedSnapshot:
-    """The picture is marked as stale. Raises ValueError unless this version's `encode_snapshot` made the bytes."""
+    """Decode a snapshot and mark it as stale. Raise ValueError if the data is corrupt or in another format version."""
     header_size = len(_MAGIC) + _DIGEST_BYTES
     if not data.startswith(_MAGIC):
-        raise ValueError("another version of meshq wrote it")
+        raise ValueError("the file was written by another version of meshq")
     packed = data[header_size:]
     if hashlib.sha256(packed).digest() != data[len(_MAGIC) : header_size]:
-        raise ValueError("it is damaged: its checksum is wrong")
+        raise ValueError("the file is damaged: checksum mismatch")
     try:
         content = msgpack.unpackb(packed)
         services = {name: _decode_service(name, majors, rows, content) for name, majors, rows in content["services"]}
@@ -85,7 +91,7 @@ def decode_snapshot(data: bytes) -> CachedSnapshot:
         )
         return CachedSnapshot(snapshot, int(content["saved"]))
     except (msgpack.UnpackException, LookupError, TypeError, AttributeError, RecursionError, InvalidNameError) as error:
-        raise ValueError(f"it cannot be read: {error!r}") from error
+        raise ValueError(f"the file cannot be read: {error!r}") from error
 
 
 def _decode_service(name: str, majors: list[Any], rows: list[Any], content: dict[str, Any]) -> ServiceRecord:
@@ -101,7 +107,7 @@ def _decode_service(name: str, majors: list[Any], rows: list[Any], content: dict
 
 
 def _to_msgpack(value: Any) -> Any:
-    """The form in which msgpack writes one of our values."""
+    """Convert a value that msgpack cannot serialise natively."""
     match value:
         case Version():
             return str(value)
@@ -137,7 +143,7 @@ _COLUMNS: dict[str, Callable[[Any], Any]] = {
     "commands": lambda row: OperatorCommands(_decode_pause(row[0]), row[1]),
     "workload": str,
 }
-"""The attributes of an instance, in the order of its row, and how each is read. Earlier versions wrote no workload."""
+"""The attributes of an instance in row order, each with its decoder. Older releases wrote no workload."""
 
 
 def _decode_instance(service: str, row: list[Any]) -> Instance:

@@ -1,5 +1,8 @@
-"""The picture of the mesh as JSON, for `meshq services`, `meshq instances`, the sidecar's `/v1/services` and the
-control API. Unknown values are None, never 0."""
+"""JSON views of the registry snapshot.
+
+They serve `meshq services`, `meshq instances`, the sidecar's `/v1/services` and the control API. Unknown values are
+None, never 0.
+"""
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
@@ -17,7 +20,7 @@ from meshq.core.registry.route_policy import Policy
 from meshq.core.units import parse_duration_ms
 
 MAX_BLOCKING_WAIT_SECONDS = 600.0
-"""Seconds that a request may wait for a change, as in Consul."""
+"""The longest time that a blocking query may wait for a change, as in Consul."""
 
 MAX_TIMESTAMP_MS = int(datetime(9999, 12, 31, tzinfo=UTC).timestamp() * 1000)
 
@@ -26,7 +29,7 @@ NOT_READY_STATES = frozenset({InstanceState.STARTING, InstanceState.UNHEALTHY})
 
 
 def services_response(snapshot: Snapshot, body: object) -> HttpResponse:
-    """The response, with the revision for the next request's `?index=`."""
+    """Return `body` as a response, with the snapshot's revision in `Meshq-Index` for the next blocking query."""
     response = body if isinstance(body, HttpResponse) else json_response(body)
     response.headers.append((b"Meshq-Index", b"%d" % snapshot.revision))
     response.headers.append((b"Meshq-Stale", b"true" if snapshot.stale else b"false"))
@@ -34,11 +37,17 @@ def services_response(snapshot: Snapshot, body: object) -> HttpResponse:
 
 
 def parse_blocking_query(query: Mapping[str, str], default_seconds: float) -> tuple[int | None, float]:
-    """`index=7&wait=30s`: returns the revision that the client knows (None: it does not wait) and the seconds to wait.
-    Raises Refused."""
+    """Parse the parameters of a blocking query, such as `index=7&wait=30s`.
+
+    Returns:
+        The revision that the client already has (None if the query does not block), and the seconds to wait.
+
+    Raises:
+        ProblemError: A parameter is invalid (`bad-request`).
+    """
     index, wait = query.get("index"), query.get("wait")
     if index not in (None, "-1") and not (index.isascii() and index.isdigit() and len(index) < 19):
-        raise problem_error(Code.BAD_REQUEST, f"index: {index[:40]!r} is not a number; give that of Meshq-Index")
+        raise problem_error(Code.BAD_REQUEST, f"index: {index[:40]!r} is not a number; use the value of Meshq-Index")
     with as_problem_error(Code.BAD_REQUEST, "wait"):
         seconds = default_seconds if wait is None else parse_duration_ms(wait) / 1000
     return None if index is None else int(index), min(seconds, MAX_BLOCKING_WAIT_SECONDS)
@@ -49,7 +58,7 @@ def services_as_json(snapshot: Snapshot) -> list[dict[str, Any]]:
 
 
 def service_detail_as_json(snapshot: Snapshot, name: str) -> dict[str, Any]:
-    """One service with its instances. Raises Refused."""
+    """Return one service with its instances. Raise an `unknown-service` ProblemError if it is not registered."""
     service = snapshot.services.get(name)
     if service is None:
         raise problem_error(Code.UNKNOWN_SERVICE, f"{name[:60]!r} was never registered")
@@ -57,7 +66,7 @@ def service_detail_as_json(snapshot: Snapshot, name: str) -> dict[str, Any]:
 
 
 def service_as_json(service: ServiceRecord, policy: Policy | None) -> dict[str, Any]:
-    """Includes `current` if there are several majors, and `panic` if all instances are unhealthy."""
+    """Return a service, with `current` if it has several major versions, and `panic` in panic mode."""
     result: dict[str, Any] = {"name": service.name, "versions": versions_as_json(service)}
     if len(service.majors) > 1:
         result["current"] = current_major(service, None if policy is None else policy.current)
@@ -65,7 +74,10 @@ def service_as_json(service: ServiceRecord, policy: Policy | None) -> dict[str, 
 
 
 def versions_as_json(service: ServiceRecord) -> list[dict[str, Any]]:
-    """A row for each version with instances, and for each major without any: its topic may still have messages."""
+    """Return a row for each version with instances, and for each major version without any.
+
+    The latter are included because their queues may still hold messages.
+    """
     by_version: dict[Version, list[Instance]] = {}
     for instance in service.instances:
         by_version.setdefault(instance.version, []).append(instance)
@@ -92,7 +104,7 @@ def instances_as_json(snapshot: Snapshot, service_name: str | None = None) -> li
 
 
 def instance_as_json(instance: Instance) -> dict[str, Any]:
-    """`endpoints` and `pause` are optional; so is the `fault` that `add_not_ready_reasons` adds."""
+    """Return an instance. `endpoints` and `pause` are present only if they apply."""
     result: dict[str, Any] = {
         "id": instance.id,
         "service": instance.service,
@@ -112,18 +124,18 @@ def instance_as_json(instance: Instance) -> dict[str, Any]:
 
 
 def add_not_ready_reasons(instances: Iterable[dict[str, Any]], reports: Iterable[InstanceReport]) -> None:
-    """Add a `fault` to each unready instance: why it is not ready, and since when."""
+    """Add an `error` field to each starting or unhealthy instance: why it is not ready, and since when."""
     unready = {(row["service"], row["id"]): row for row in instances if InstanceState(row["state"]) in NOT_READY_STATES}
     for service, instance_id, at_ms, report in reports:
         row, status = unready.get((service, instance_id)), report.unready
         if row is not None and status is not None:
-            # A service can report any number of seconds.
+            # The reported duration is untrusted, so bound it.
             since_ms = at_ms - round(1000 * min(status.seconds, at_ms / 1000))
             row["error"] = {"reason": status.reason_line, "since": format_unix_ms(since_ms)}
 
 
 def _latest_pause_as_json(instance: Instance) -> dict[str, Any] | None:
-    """The pause that ends last."""
+    """Return the pause that ends last, or None."""
     pauses = [("operator", instance.commands.pause), ("self", instance.pause)]
     candidates = [
         (inf if pause.until_ms is None else pause.until_ms, author, pause)
@@ -137,12 +149,12 @@ def _latest_pause_as_json(instance: Instance) -> dict[str, Any] | None:
 
 
 def pause_as_json(pause: Pause) -> dict[str, Any]:
-    """`until` None: until resumed."""
+    """Return a pause. `until` is None if it lasts until the instance is resumed."""
     return {"reason": pause.reason, "until": format_unix_ms(pause.until_ms)}
 
 
 def format_unix_ms(unix_ms: int | None) -> str | None:
-    """RFC 3339 with milliseconds, in UTC. None for no time, for 0 and for times beyond the calendar."""
+    """Format a time as RFC 3339 in UTC with milliseconds. Return None for None, 0 or an out-of-range time."""
     if unix_ms is None or not 0 < unix_ms < MAX_TIMESTAMP_MS:
         return None
     return datetime.fromtimestamp(unix_ms / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")

@@ -1,8 +1,9 @@
-"""Subscriptions: which events an app gets, on which path, and how its instances share them.
+"""Subscriptions: which events an app receives, on which path, and how its instances share them.
 
-A subscription may also take the messages of a queue or an exchange that belongs to others (`ExternalSource`). The sidecar
-changes neither. For an exchange it binds a queue of its own. For a queue it keeps retries in a queue of its own, so
-that other consumers never see a message that meshq wrote."""
+A subscription may also consume from an external queue or exchange (`ExternalSource`), which the sidecar never modifies.
+For an exchange, the sidecar binds its own queue. For a queue, it holds retries in its own queue, so that other
+consumers never see a message that meshq wrote.
+"""
 
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -23,18 +24,20 @@ MULTI_LABEL_WILDCARDS = ("**", "#")
 
 
 class SubscriptionMode(Enum):
-    """Who gets a message."""
+    """Which instances of the service receive each message."""
 
     SHARED = "shared"  # one instance of the service
     BROADCAST = "broadcast"  # every instance connected at that moment
     ORDERED = "ordered"  # one instance at a time per ordering key
     EXCLUSIVE = "exclusive"  # one instance for the whole subscription
-    REPLAY = "replay"  # like shared, from a point in the event's log
+    REPLAY = "replay"  # like shared, but starting from a position in the event log
 
 
 class EventPattern(NamedTuple):
-    """Events of one major version: `payments.settled`, or with wildcards `payments.*` (one label) and `payments.**`
-    or `payments.#` (any number of labels)."""
+    """An event name or pattern, with a major version.
+
+    In a pattern, `*` matches one label, and `**` or `#` any number of labels, as in `payments.*`.
+    """
 
     text: str
     major: int = 1
@@ -54,12 +57,12 @@ class EventPattern(NamedTuple):
 
 
 class ExternalSource(NamedTuple):
-    """A queue, an exchange or a stream of clients without meshq, on the same virtual host."""
+    """A queue, exchange or stream of external AMQP clients, in the mesh's virtual host."""
 
     queue: str = ""
     exchange: str = ""
     key: str = ""
-    """For the binding to the exchange."""
+    """The routing key or binding key used with `exchange`."""
     stream: str = ""
 
     def as_json(self) -> dict[str, str]:
@@ -70,34 +73,37 @@ class ExternalSource(NamedTuple):
 
 
 ReplayStart = int | str
-"""Where a replay begins: the number of a message in the log, "first", "next" (the next new message), or a time in
-UTC."""
+"""The start of a replay: an offset in the event log, "first", "next" (new messages only), or a UTC time."""
 
 
 @dataclass(frozen=True, slots=True)
 class Subscription:
+    """An app's subscription to events or to an external source."""
+
     name: str
     """With the service and the `source`, this identifies the subscription in all major versions."""
     events: EventPattern | ExternalSource
     path: str
-    """The app gets the events here. For `ExternalSource` it is a template (core/interop/amqp_mapping.py)."""
+    """The app's path that receives the events. For an `ExternalSource` it is a `PathTemplate`."""
     mode: SubscriptionMode = SubscriptionMode.SHARED
     filter: tuple[tuple[str, str], ...] = ()
-    """Lower-case header names and values. The app gets only events that have them all."""
+    """Lower-case header names and values. The app receives only events that match them all."""
     start: ReplayStart = "first"
     method: str = "POST"
     """Only a subscription to `ExternalSource` may set this and the following fields."""
     sends_replies: bool = True
-    """Whether the app answers messages with `reply_to`."""
+    """Whether the app's response is sent as the reply to a message with `reply_to`."""
     celery: bool = False
-    """The messages are tasks of Celery (core/interop/celery.py)."""
+    """Whether the messages are Celery tasks (core/interop/celery.py)."""
     dead_letters: ExternalSource | None = None
-    """The exchange or queue of others that gets dead messages in place of the mesh. Without a key, messages keep their
-    routing key."""
+    """An external exchange or queue that receives the dead letters instead of the mesh's dead-letter queue.
+
+    Without a key, messages keep their routing key.
+    """
 
     @property
     def source(self) -> str:
-        """Identifies the subscribed messages: `payments.*.v1` for events, `queue invoices` for an external source."""
+        """The identity of the subscribed messages: `payments.*.v1` for events, `queue invoices` for an external one."""
         return self.events.binding_pattern if isinstance(self.events, EventPattern) else str(self.events)
 
     def to_declaration(self, major: int) -> "SubscriptionDeclaration":
@@ -105,11 +111,11 @@ class Subscription:
 
     @property
     def external_queue(self) -> str:
-        """The queue of others whose messages the app gets; "" if there is none."""
+        """The external queue that the subscription consumes, or ""."""
         return self.events.queue if isinstance(self.events, ExternalSource) else ""
 
     def as_json(self) -> dict[str, Any]:
-        """`parser.parse` reads the same subscription back."""
+        """Return the JSON form, which `parse_subscription` reads back."""
         events = self.events
         if isinstance(events, ExternalSource):
             source_json: dict[str, Any] = {"from": events.as_json() | ({"offset": self.start} if events.stream else {})}
@@ -132,7 +138,7 @@ class Subscription:
 
 
 class SubscriptionDeclaration(NamedTuple):
-    """States that a major version of a service has a subscription. The registry snapshot holds all declarations."""
+    """A record that a major version of a service has a subscription. The registry snapshot holds all of them."""
 
     major: int
     name: str
@@ -145,13 +151,13 @@ class SubscriptionDeclaration(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> "SubscriptionDeclaration":
-        """The inverse of `str`. Raises ValueError."""
+        """Parse the result of `str(declaration)`. Raise ValueError if it is malformed."""
         major, name, mode, source = text.split(" ", 3)
         return cls(parse_major(major), name, SubscriptionMode(mode), source)
 
     @property
     def is_external(self) -> bool:
-        """Whether the source is a queue, exchange or stream of clients without meshq."""
+        """Whether the source is an external queue, exchange or stream."""
         return " " in self.source
 
     @property
@@ -160,14 +166,14 @@ class SubscriptionDeclaration(NamedTuple):
         return self.mode in (SubscriptionMode.SHARED, SubscriptionMode.REPLAY)
 
     def is_same_subscription(self, other: "SubscriptionDeclaration") -> bool:
-        """Whether both declare one durable subscription. Each instance has its own `broadcast` subscription."""
+        """Return whether both declare the same durable subscription. A `broadcast` subscription is never shared."""
         return (self.name, self.source) == (other.name, other.source) and SubscriptionMode.BROADCAST not in (
             self.mode,
             other.mode,
         )
 
     def queues(self, service: str) -> list[str]:
-        """The durable queues in which new events arrive: one, one per partition, or none in `broadcast` mode."""
+        """Return the durable queues for new events: one, one per partition, or none in `broadcast` mode."""
         if self.mode is SubscriptionMode.BROADCAST:
             return []
         queue = topology.subscription_queue(service, self.name, self.source)
@@ -176,18 +182,18 @@ class SubscriptionDeclaration(NamedTuple):
         return [queue]
 
     def version_queues(self, service: str, majors: Iterable[int]) -> list[str]:
-        """The version queues of these major versions; none unless the subscription `is_split`."""
+        """Return the version queues of these major versions; empty unless the subscription `is_split`."""
         return [topology.version_queue(self.queues(service)[0], major) for major in majors] if self.is_split else []
 
 
 def reader_id(subscription: Subscription, instance: str) -> str:
-    """The reader that handles each event once: all instances together, or in `broadcast` each."""
+    """Return the deduplication scope for events: the subscription, and in `broadcast` mode also the instance."""
     name = f"{subscription.name}.{instance}" if subscription.mode is SubscriptionMode.BROADCAST else subscription.name
     return f"{name} {subscription.source}"
 
 
 def build_subscription_topology(subscription: Subscription, service: str, major: int, instance: str = "") -> Topology:
-    """The subscription's queues and bindings, without its version queues.
+    """Return the subscription's queues and bindings, without its version queues.
 
     `major` and `instance` matter only in `broadcast` mode.
     """
@@ -211,7 +217,7 @@ def build_subscription_topology(subscription: Subscription, service: str, major:
 
 
 def compile_filter(subscription: Subscription) -> Callable[[Request], bool] | None:
-    """A function that tells whether an event passes the filter; None without a filter."""
+    """Return a predicate that tests an event against the subscription's filter, or None if there is no filter."""
     if not subscription.filter:
         return None
     expected = {name.encode(): _accepted_encodings(name, value) for name, value in subscription.filter}
@@ -230,19 +236,21 @@ def compile_filter(subscription: Subscription) -> Callable[[Request], bool] | No
 
 
 def _accepted_encodings(name: str, value: str) -> tuple[bytes, ...]:
-    """The ways to write this value in a field: most publishers percent-encode attributes of CloudEvents, but not
-    all."""
+    """Return the header encodings of a filter value. Most publishers percent-encode CloudEvents attributes, not all."""
     raw = value.encode()
     return (raw, percent_encode(value).encode()) if name.startswith("ce-") else (raw,)
 
 
 Offset = int | datetime | Literal["first", "next"]
-"""Where a reader begins in a log. A number stands for that record, or for the next one if it was deleted. A time
-stands for the first record that was written then or later. "next" means new records only."""
+"""The position at which a consumer starts reading a stream.
+
+A number selects that message, or the next one if it was deleted. A time selects the first message written at or after
+it. "next" selects new messages only.
+"""
 
 
 def parse_offset(raw: int | str | None) -> Offset:
-    """See ports.Broker.subscribe. Raises ValueError."""
+    """Parse the offset passed to `interfaces.Broker.subscribe`; None means "next". Raise ValueError if invalid."""
     if raw is None or raw == "next":
         return "next"
     if raw == "first":
@@ -254,5 +262,5 @@ def parse_offset(raw: int | str | None) -> Offset:
     elif raw >= 0:
         return raw
     raise ValueError(
-        f"offset {raw!r} is neither the number of a message nor first, next or a time such as 2026-11-01T00:00:00Z"
+        f"offset {raw!r} is invalid: expected a message number, first, next or a time such as 2026-11-01T00:00:00Z"
     )

@@ -1,5 +1,4 @@
-"""Parses subscriptions: JSON from the API, YAML in the settings and in mesh.yaml (with the same keys), or the short
-form in MESHQ_SUBSCRIBE."""
+"""Parses subscriptions from API JSON, from YAML with the same keys, and from the short form in MESHQ_SUBSCRIBE."""
 
 import json
 import re
@@ -50,8 +49,15 @@ METHODS = ("POST", "PUT", "PATCH", "DELETE", "GET")
 
 
 def parse_subscription(raw: object, name: str | None = None) -> Subscription:
-    """Read one subscription from JSON or YAML. `name` is from the address of the request; without it, `given` has a
-    name or the events make one. Raises MappingValidationError with every fault."""
+    """Parse one subscription from decoded JSON or YAML.
+
+    Args:
+        raw: The subscription as a map.
+        name: The name from the request URL, if any. Otherwise the name comes from `raw` or is derived from the events.
+
+    Raises:
+        MappingValidationError: The subscription is invalid. All errors are listed.
+    """
     reader = MappingReader(raw, SUBSCRIPTION_KEYS, "{event: payments.settled@1, path: /on/settled}")
     read, is_valid, errors = reader.get, reader.is_valid, reader.errors
     assert isinstance(raw, Mapping)
@@ -69,15 +75,15 @@ def parse_subscription(raw: object, name: str | None = None) -> Subscription:
     dead_letters = read("deadLetters", _parse_dead_letters if is_external else _reject_dead_letters, None)
     parsed_name = read("name", validate_subscription_name, name)
     if name is not None and parsed_name != name:
-        errors.append(("name", f"the name is {parsed_name!r} here and {name!r} in the address"))
+        errors.append(("name", f"the name is {parsed_name!r} in the body but {name!r} in the URL"))
     if raw.get("event") is not None and raw.get("events") is not None:
-        errors.append(("events", "give event or events, not both"))
+        errors.append(("events", "set event or events, not both"))
     elif events is None and is_valid("event") and is_valid("events") and is_valid("from"):
         errors.append(("event", "is required"))
     if not path and is_valid("path"):
         errors.append(("path", "is required"))
     if mode is SubscriptionMode.REPLAY and isinstance(events, EventPattern) and events.has_wildcard:
-        errors.append(("events", "replay reads the log of one event: give its name without wildcards"))
+        errors.append(("events", "replay reads the log of one event: use an event name without wildcards"))
     if start is not None and mode is not SubscriptionMode.REPLAY and is_valid("mode"):
         errors.append(("from", "needs mode: replay"))
     if isinstance(events, ExternalSource):
@@ -105,55 +111,55 @@ def _validate_external(
     header_filter: tuple[tuple[str, str], ...],
 ) -> Iterator[tuple[str, str]]:
     if raw.get("event") is not None or raw.get("events") is not None:
-        yield "from", "a queue or an exchange stands in place of an event: leave the event out"
+        yield "from", "an external queue or exchange cannot be combined with an event: remove the event"
     if source.stream and mode is not SubscriptionMode.REPLAY:
-        yield "mode", "a stream is replayed: leave the mode out"
+        yield "mode", "a stream is always consumed in replay mode: remove mode"
     if source.stream and raw.get("celery"):
         yield "from", "Celery tasks cannot be read from a stream: remove celery"
     if raw.get("deadLetters") and raw.get("celery"):
         yield "deadLetters", "is not supported for Celery tasks: remove deadLetters"
     if raw.get("deadLetters") in _looping_destinations(source):
-        yield "deadLetters", "dead messages would come to the app again and again: name another place, or a key"
+        yield "deadLetters", "dead letters would loop back to this subscription: use another destination or key"
     if not source.stream and mode not in (SubscriptionMode.SHARED, SubscriptionMode.ORDERED):
-        yield "mode", "messages of a queue or an exchange are shared or ordered"
+        yield "mode", "must be shared or ordered for an external queue or exchange"
     if header_filter and source.queue:
-        yield "filter", "the other messages of the queue would be lost: name an exchange and a key instead"
+        yield "filter", "the queue's non-matching messages would be lost: use an exchange and a key instead"
 
 
 def _looping_destinations(source: ExternalSource) -> list[dict[str, str]]:
-    """Values of deadLetters that are certain to lead back to the subscription itself."""
+    """Return the values of deadLetters that are certain to route back to the subscription itself."""
     if source.exchange:
         return [{"exchange": source.exchange}, {"exchange": source.exchange, "key": source.key}]
     return [{"queue": source.queue or source.stream}]
 
 
 def parse_external_source(value: object) -> ExternalSource:
-    """{queue: invoices}, {exchange: shop, key: "order.#"}, {stream: audit, offset: first}. Raises ValueError."""
+    """Parse `{queue: invoices}`, `{exchange: shop, key: "order.#"}` or `{stream: audit, offset: first}`."""
     example = "{queue: invoices}, {exchange: shop, key: order.#} or {stream: audit, offset: first}"
     if not isinstance(value, Mapping):
-        raise ValueError(f"give {example}")  # noqa: TRY004 - as for wrong values
+        raise ValueError(f"expected {example}")  # noqa: TRY004
     if set(value) not in ({"queue"}, {"exchange"}, {"exchange", "key"}, {"stream"}, {"stream", "offset"}):
-        raise ValueError(f"give one of a queue, an exchange and a stream, as in {example}")
+        raise ValueError(f"expected exactly one of queue, exchange and stream, as in {example}")
     fields = {key: name for key, name in value.items() if key != "offset"}
     if not all(isinstance(name, str) and 0 < len(name.encode("utf-8", "replace")) <= 255 for name in fields.values()):
-        raise ValueError(f"names have 1 to 255 bytes, as in {example}")
+        raise ValueError(f"names must be strings of 1 to 255 bytes, as in {example}")
     source = ExternalSource(**fields)
     for resource in (source.queue, source.exchange, source.stream):
         if resource.startswith(topology.NAME_PREFIX):
-            raise ValueError(f"{resource[:80]} belongs to the mesh: subscribe to events")
+            raise ValueError(f"{resource[:80]} belongs to the mesh: subscribe to events instead")
     return source._replace(key=source.key or "#") if source.exchange else source
 
 
 def _parse_dead_letters(value: object) -> ExternalSource:
     if not isinstance(value, Mapping) or set(value) not in ({"queue"}, {"exchange"}, {"exchange", "key"}):
-        raise ValueError("give {exchange: dead}, {exchange: dead, key: invoices} or {queue: invoices.dead}")
+        raise ValueError("expected {exchange: dead}, {exchange: dead, key: invoices} or {queue: invoices.dead}")
     if any(str(value.get(kind, "")).startswith(topology.NAME_PREFIX) for kind in ("queue", "exchange")):
-        raise ValueError("it belongs to the mesh, which keeps dead letters if you leave deadLetters out")
+        raise ValueError("the destination belongs to the mesh: omit deadLetters to use the mesh's dead-letter queue")
     return parse_external_source(value)._replace(key=value.get("key", ""))
 
 
 def _reject_dead_letters(_: object) -> NoReturn:
-    raise ValueError("is for messages of a queue or an exchange: the mesh keeps the dead letters of its events")
+    raise ValueError("applies only to an external queue or exchange: events use the mesh's dead-letter queue")
 
 
 def _parse_offset(value: Mapping[str, object]) -> ReplayStart | None:
@@ -165,7 +171,7 @@ def validate_path_template(value: object) -> str:
 
 
 def parse_subscriptions(raw: object) -> tuple[Subscription, ...]:
-    """MESHQ_SUBSCRIBE (the short form, or a JSON list) or a YAML list. Raises ValueError with every fault."""
+    """Parse MESHQ_SUBSCRIBE (the short form or a JSON list) or a YAML list. Raise ValueError listing all errors."""
     entries: Iterable[object]
     if isinstance(raw, str):
         short_forms = (item.strip() for item in raw.split(",") if item.strip())
@@ -173,7 +179,7 @@ def parse_subscriptions(raw: object) -> tuple[Subscription, ...]:
     elif isinstance(raw, list | tuple):
         entries = raw
     else:
-        raise ValueError("give a list, or text such as settled:payments.settled@1=/on/settled")  # noqa: TRY004 - as for wrong values
+        raise ValueError("expected a list, or text such as settled:payments.settled@1=/on/settled")  # noqa: TRY004
     return parse_each(
         entries,
         _parse_entry,
@@ -187,18 +193,18 @@ def _parse_entry(entry: object) -> Subscription:
 
 
 def find_duplicates(subscriptions: Iterable[Subscription]) -> list[str]:
-    """An error message for each name and each existing queue that occurs twice."""
+    """Return an error message for each name and each external queue that occurs more than once."""
     items = list(subscriptions)
     name_counts = Counter(subscription.name for subscription in items)
     queue_counts = Counter(subscription.external_queue for subscription in items if subscription.external_queue)
     return [
         *(
-            f"{count} subscriptions are called {name!r}: give each a name of its own"
+            f"{count} subscriptions are called {name!r}: names must be unique"
             for name, count in name_counts.items()
             if count > 1
         ),
         *(
-            f"{count} subscriptions take messages of the queue {queue!r}: only one can get each message"
+            f"{count} subscriptions consume the queue {queue!r}: each message would reach only one of them"
             for queue, count in queue_counts.items()
             if count > 1
         ),
@@ -206,7 +212,7 @@ def find_duplicates(subscriptions: Iterable[Subscription]) -> list[str]:
 
 
 def parse_short_form(text: str) -> Subscription:
-    """`name:event@1=/path[:mode]`. Raises MappingValidationError."""
+    """Parse `name:event@1=/path[:mode]`. Raise MappingValidationError if it is invalid."""
     head, equals, rest = text.partition("=")
     name, colon, events = head.partition(":")
     if not colon or not equals:
@@ -231,13 +237,14 @@ def _parse_json_list(text: str) -> list[object]:
 def validate_subscription_name(value: object) -> str:
     if not isinstance(value, str) or _NAME.fullmatch(value) is None:
         raise ValueError(
-            f"{str(value)[:80]!r} is not a name: up to {MAX_NAME_LENGTH} lower-case letters, digits and hyphens, first and last no hyphen"
+            f"{str(value)[:80]!r} is not a name: use up to {MAX_NAME_LENGTH} lower-case letters, digits and hyphens, "
+            "not starting or ending with a hyphen"
         )
     return value
 
 
 def default_subscription_name(events: EventPattern | ExternalSource, *suffixes: str) -> str:
-    """The default name of a subscription, always the same for the same events and `suffixes`."""
+    """Derive a deterministic subscription name from the events and `suffixes`."""
     if isinstance(events, ExternalSource):
         text = events.queue or events.stream or f"{events.exchange}-{events.key}"
         slug = re.sub("[^a-z0-9]+", "-", text.lower()).strip("-") or "from"
@@ -255,23 +262,23 @@ def default_subscription_name(events: EventPattern | ExternalSource, *suffixes: 
 
 def _parse_exact_event(value: object) -> EventPattern:
     if not isinstance(value, str):
-        raise ValueError("give an event such as payments.settled@1")  # noqa: TRY004 - as for wrong values
+        raise ValueError("expected an event such as payments.settled@1")  # noqa: TRY004
     if _has_wildcard(value):
-        raise ValueError(f"{value[:130]!r} is a pattern: give it as events")
+        raise ValueError(f"{value[:130]!r} is a pattern: use the key events instead of event")
     return EventPattern(*parse_event(value))
 
 
 def parse_pattern(value: object) -> EventPattern:
-    """`payments.*`, `payments.#@2`. Raises ValueError."""
+    """Parse an event pattern such as `payments.*` or `payments.#@2`. Raise ValueError if it is invalid."""
     if not isinstance(value, str):
-        raise ValueError("give a pattern such as payments.*")  # noqa: TRY004 - as for wrong values
+        raise ValueError("expected a pattern such as payments.*")  # noqa: TRY004
     text, at, major = value.partition("@")
     labels = text.split(".")
     is_valid = all(label == "*" or label in MULTI_LABEL_WILDCARDS or _LABEL.fullmatch(label) for label in labels)
     if not is_valid or len(text) > names.MAX_EVENT_NAME_LENGTH:
         raise InvalidNameError(
-            f"{text[:130]!r} is not a pattern of events: dotted lower-case labels, * for any one, ** or # for any number of them, "
-            f"at most {names.MAX_EVENT_NAME_LENGTH} characters"
+            f"{text[:130]!r} is not an event pattern: use dotted lower-case labels, * for one label, "
+            f"** or # for any number of labels, and at most {names.MAX_EVENT_NAME_LENGTH} characters"
         )
     return EventPattern(text, names.parse_major(major) if at else 1)
 
@@ -300,16 +307,16 @@ def parse_mode(value: object) -> SubscriptionMode:
 
 def parse_method(value: object) -> str:
     if value not in METHODS:
-        raise ValueError(f"{str(value)[:40]!r} is not a method for messages; choose from {', '.join(METHODS)}")
+        raise ValueError(f"{str(value)[:40]!r} is not a supported method; choose from {', '.join(METHODS)}")
     return str(value)
 
 
 def _reject_method(_: object) -> str:
-    raise ValueError("an event always comes as a POST: leave the method out")
+    raise ValueError("an event is always delivered as a POST: remove method")
 
 
 def _reject_external_option(_: object) -> NoReturn:
-    raise ValueError("is for messages of a queue or an exchange: a mesh event is never a Celery task and gets no reply")
+    raise ValueError("applies only to an external queue or exchange: an event is not a Celery task and has no reply")
 
 
 _NO_FILTER: tuple[tuple[str, str], ...] = ()
@@ -317,12 +324,12 @@ _NO_FILTER: tuple[tuple[str, str], ...] = ()
 
 def parse_filter(value: object) -> tuple[tuple[str, str], ...]:
     if not isinstance(value, Mapping) or len(value) > MAX_FILTER_HEADERS:
-        raise ValueError(f"give at most {MAX_FILTER_HEADERS} header names with the value that each must have")
+        raise ValueError(f"expected a map of at most {MAX_FILTER_HEADERS} header names to their required values")
     filters: dict[str, str] = {}
     for name, expected in value.items():
         lowered = str(name).lower()
         if not (lowered.isascii() and are_valid_header_names([lowered.encode()])):
-            raise ValueError(f"{str(name)[:80]!r} is not the name of a header")
+            raise ValueError(f"{str(name)[:80]!r} is not a valid header name")
         if lowered.startswith("meshq-"):
             raise ValueError(f"{lowered} is not a header of the event: the sidecar adds it at delivery")
         if lowered in filters:
@@ -332,17 +339,17 @@ def parse_filter(value: object) -> tuple[tuple[str, str], ...]:
 
 
 def _filter_value(name: str, value: object) -> str:
-    if isinstance(value, bool):  # as CloudEvents writes one
+    if isinstance(value, bool):  # CloudEvents encodes booleans in lower case
         return str(value).lower()
     if isinstance(value, int):
         return str(value)
     if not isinstance(value, str) or any(character < " " for character in value):
-        raise ValueError(f"{name}: give the value as text")
+        raise ValueError(f"{name}: the value must be a string without control characters")
     return value.strip()
 
 
 def parse_replay_start(value: object) -> ReplayStart:
-    """ "first", "next", the number of a message, or a time."""
+    """Parse the start of a replay: "first", "next", a message offset, or a time."""
     if isinstance(value, datetime):
         return format_timestamp(value)
     if isinstance(value, int) and not isinstance(value, bool) and 0 <= value < 2**63:
@@ -355,5 +362,6 @@ def parse_replay_start(value: object) -> ReplayStart:
         except ValueError:
             pass
     raise ValueError(
-        f"{str(value)[:40]!r} is not a place in a log: first, next, the number of a message, or a time such as 2026-11-01T00:00:00Z"
+        f"{str(value)[:40]!r} is not a log position: expected first, next, a message number, "
+        "or a time such as 2026-11-01T00:00:00Z"
     )

@@ -1,5 +1,8 @@
-"""The subscriptions that the registry remembers. They show which queues still collect events although no instance has
-the subscription any more. The declaration on the broker identifies a subscription; its path and filter may change."""
+"""Subscriptions as stored in the registry.
+
+The records reveal orphaned subscriptions: queues that still collect events although no instance subscribes any more. A
+subscription is identified by its `SubscriptionDeclaration`, so its path and filter may change.
+"""
 
 from typing import Any, NamedTuple
 
@@ -7,19 +10,22 @@ from meshq.core.subscriptions.model import Subscription, SubscriptionDeclaration
 from meshq.core.subscriptions.parser import parse_subscription
 
 ORPHANED_AFTER_MS = 30_000
-"""After this time without a report by an instance, a subscription counts as unwanted. Instances report every
-EVERY_SECONDS."""
+"""A subscription is orphaned after this time without a report. Instances report every `REPORT_INTERVAL_SECONDS`."""
 REPORT_INTERVAL_SECONDS = 10.0
 EVENTS_PATH = "/.meshq/on/"
-"""The sidecar delivers events to an app on the SDK under this path, followed by the subscription's name. The app takes
-every event that it has a handler for, whatever that name."""
+"""The path prefix, followed by the subscription name, under which an SDK app receives events.
+
+The app dispatches by event and ignores the subscription name.
+"""
 
 
 class SubscriptionRecord(NamedTuple):
+    """A subscription of one major version, as stored in the registry."""
+
     major: int
     subscription: Subscription
     created_by_app: bool
-    """The app made the subscription, and may make it again; else it is from the settings."""
+    """Whether the app created the subscription, and so may create it again. Otherwise it is from the settings."""
     idle_ms: int = 0
     """The time since an instance last reported the subscription."""
 
@@ -46,8 +52,8 @@ def record_as_json(record: SubscriptionRecord) -> dict[str, Any]:
 
 
 def parse_record(raw: object, idle_ms: int = 0) -> SubscriptionRecord:
-    """The inverse of `as_json`. Raises ValueError."""
+    """Parse the result of `record_as_json`. Raise ValueError if it is malformed."""
     if not isinstance(raw, dict) or type(raw.get("major")) is not int or type(raw.get("byApp")) is not bool:
-        raise ValueError("it lacks its major version or its origin (major, byApp)")
+        raise ValueError("the record lacks its major version or its origin (major, byApp)")
     fields = {key: value for key, value in raw.items() if key not in ("major", "byApp")}
     return SubscriptionRecord(raw["major"], parse_subscription(fields), raw["byApp"], idle_ms)

@@ -1,13 +1,13 @@
 """Decides which major version of a service consumes the events of each subscription.
 
 A subscription has one set of queues, whichever major versions declare it, so the broker stores each event once. Every
-sidecar computes from the registry snapshot which of those queues its version consumes. Sidecars with different snapshots
-may disagree for a moment. That skews the split, but cannot repeat or lose an event.
+sidecar computes from the registry snapshot which of those queues its version consumes. Sidecars with different
+snapshots may disagree for a moment. That skews the split, but cannot duplicate or lose an event.
 
-- `shared` and `replay`: every selected version consumes the subscription queue, and forwards the other versions' share to
-  their version queues. The primary version (highest weight) consumes the version queues of versions that are not
-  selected, which takes their events back.
-- `ordered`: each partition is assigned to one version. The queue's single active consumer settles its running events
+- `shared` and `replay`: every selected version consumes the subscription queue, and forwards the other versions' share
+  to their version queues. The primary version (highest weight) also consumes the version queues of versions that are
+  not selected, so that their events are not stranded.
+- `ordered`: each partition is assigned to one version. The queue's single active consumer settles its in-flight events
   before the broker activates the next consumer.
 - `exclusive`: the primary version consumes the queue.
 """
@@ -26,20 +26,22 @@ from meshq.core.subscriptions.model import SubscriptionDeclaration, Subscription
 from meshq.core.traffic.routing import DRAW_RANGE, WeightedPicker
 
 Weights = Mapping[int, int]
-"""Major version -> its weight, above 0. Sorted by major version."""
+"""Maps a major version to its positive weight. Sorted by major version."""
 
 ACTIVATION_TIMEOUT_SECONDS = 30.0
-"""Seconds that events wait for a version without instances before another version may take them. An instance counts as
-soon as its sidecar has registered, so this does not include the application's startup time."""
+"""How long events wait for a version without instances before another version may consume them.
+
+An instance counts as soon as its sidecar has registered, so this does not include the app's startup time.
+"""
 
 
 def primary_major(weights: Weights) -> int:
-    """The version with the highest weight; of several, the highest version."""
+    """Return the version with the highest weight. The highest version wins a tie."""
     return max(weights, key=lambda major: (weights[major], major))
 
 
 def present_versions(service: ServiceRecord) -> set[int]:
-    """The major versions that have an instance which takes events now or soon."""
+    """Return the major versions with an instance that is consuming events or expected to soon."""
     return {instance.version.major for instance in service.instances if instance.state not in UNAVAILABLE_STATES}
 
 
@@ -47,7 +49,9 @@ class EventRoutes:
     """Assigns the subscription queues of one service to its major versions.
 
     Args:
-        stopped: Versions whose events have waited for longer than ACTIVATION_TIMEOUT_SECONDS (see `StoppedVersions`).
+        service: The service, with its instances and subscription declarations.
+        policy: The service's route policy.
+        stopped: Versions whose events have waited for longer than `ACTIVATION_TIMEOUT_SECONDS` (see `StoppedVersions`).
     """
 
     def __init__(self, service: ServiceRecord, policy: Policy, stopped: Collection[int] = ()) -> None:
@@ -62,7 +66,7 @@ class EventRoutes:
         self._weights_cache: dict[tuple[frozenset[int], frozenset[int]], Weights] = {}
 
     def consumers(self, queue: str) -> Weights:
-        """The versions that consume a durable subscription queue of this service, and their shares of its events.
+        """Return the versions that consume a durable subscription queue, and their shares of its events.
 
         A queue that no version declares is assigned as if all did: the registry may have lost the declarations. The
         result is empty only for another kind of queue, or if the service has no major version.
@@ -86,7 +90,7 @@ class EventRoutes:
         return {primary_major(weights): 1}
 
     def absent_consumers(self, queue: str) -> set[int]:
-        """The `consumers` that have no instance."""
+        """Return the `consumers` that have no instance."""
         return self.consumers(queue).keys() - self._present
 
     def _weights(self, declaring: frozenset[int], stopped: frozenset[int]) -> Weights:
@@ -143,6 +147,7 @@ class StoppedVersions:
         """Add an observation.
 
         Args:
+            service: The service in the latest snapshot.
             awaited: The versions without instances for which events are queued.
             now: Monotonic time, in seconds.
         """
@@ -158,13 +163,14 @@ class StoppedVersions:
 class EventSplitter:
     """Picks the version for each event that one instance receives from a subscription queue.
 
-    Each event adds every version's weight to its credit, and goes to a version whose credit is positive. That keeps each
-    version's count close to its exact share. The choice among those versions is random, so that a periodic pattern in the
-    events cannot line up with it.
+    Each event adds every version's weight to its credit, and goes to a version whose credit is positive. That keeps
+    each version's count close to its exact share. The choice among those versions is random, so that a periodic pattern
+    in the events cannot line up with it.
 
     Args:
+        queue: The subscription queue.
         major: This instance's version.
-        chance: Returns random numbers from 0 to 1.
+        random: Returns random numbers from 0 to 1.
     """
 
     def __init__(self, queue: str, major: int, random: Callable[[], float]) -> None:
@@ -176,7 +182,7 @@ class EventSplitter:
         self._sticky = b""
 
     def set_weights(self, weights: Weights, sticky: str) -> None:
-        """`sticky` is the route policy's header whose values each stay with one version, or ""."""
+        """Set the weights, and the header (or "") whose values each stick to one version."""
         self._sticky = sticky.encode()
         if weights != self._weights:
             self._weights, self._credits = weights, dict.fromkeys(weights, 0)
@@ -197,7 +203,7 @@ class EventSplitter:
 
 
 def get_queue_consumers(queue: str, snapshot: Snapshot) -> Weights:
-    """`EventRoutes.consumers` for a queue of any service; empty if the snapshot does not have the service."""
+    """Return `EventRoutes.consumers` for a queue of any service; empty if the service is not in the snapshot."""
     parsed = topology.parse_subscription_queue(queue)
     if parsed is None or (service := snapshot.services.get(parsed.service)) is None:
         return {}

@@ -1,40 +1,47 @@
-"""How many durable messages an app gets at once. The number follows from the app's own speed.
+"""An adaptive limit on the durable messages that an app handles concurrently, derived from the app's own speed.
 
-If an app gets more messages than it can work on, the others wait inside it. They time out there, they are delivered
-again, and the app handles them twice. If the n-th message at the app took some time, the app finishes at least n
-messages in that time (Little's law). So it gets as many messages as it finishes, at that rate, in half of the time that
-each message has.
+If an app receives more messages than it can work on, the rest queue up inside it. They time out there and are
+redelivered, so the app handles them twice. If a message that started as the n-th in flight took some time, the app
+finishes at least n messages in that time (Little's law). The limit is the number of messages that the app finishes, at
+that rate, in half the message timeout.
 
-With this rule alone, an app whose messages all take longer would never get more than one at a time. So if a message
-takes no longer beside others than alone, the limit grows by one, as in TCP's slow start (RFC 5681, section 3.1), until
-a message runs out of time."""
+By this rule alone, an app whose messages all take longer than that would never receive more than one at a time. So
+whenever a message takes no longer under concurrency than alone, the limit grows by one, as in TCP slow start (RFC 5681,
+section 3.1), until a message times out.
+"""
 
 from math import ceil
 
 INITIAL_LIMIT = 3
-"""The initial limit. Until the app has answered, each message is assumed to need a third of the timeout."""
+"""The limit until the first message completes. It assumes that a message takes a third of the timeout."""
 UNCONTENDED_LATENCY_FACTOR = 1.5
-"""A message that takes at most this many times as long as a lone one did not wait for others."""
+"""A message that takes at most this multiple of the baseline latency is assumed not to have queued in the app."""
 PROBE_INCREMENT = 1 / 32
-"""How much one message raises a limit that was once too high."""
+"""How much one message raises the limit outside slow start."""
 SMOOTHING_SAMPLES = 8
-"""The mean rate is taken over about this many answers."""
+"""The approximate number of responses in the moving averages."""
 
 
 class AdaptiveConcurrencyLimit:
-    """`max_concurrency` is MESHQ_APP_CONCURRENCY, `timeout` the seconds for each message, `initial_limit` the initial limit."""
+    """Limits concurrent durable messages to what the app can finish in half its timeout.
+
+    Args:
+        max_concurrency: The upper bound of the limit (MESHQ_APP_CONCURRENCY).
+        timeout: The time allowed for one message, in seconds.
+        initial_limit: The limit until the first message completes.
+    """
 
     def __init__(self, max_concurrency: int, timeout: float, initial_limit: int = INITIAL_LIMIT) -> None:
         self._max_concurrency = max_concurrency
         self._timeout = timeout
         self._proven_concurrency = float(min(initial_limit, max_concurrency))
-        """How many messages the app is known to work on at once."""
+        """The number of messages that the app is known to process in parallel."""
         self._overload_threshold = float(max_concurrency)
-        """Above this many messages at once, one timed out."""
+        """The concurrency above which a message has timed out. Slow start ends here."""
         self._baseline_seconds: float | None = None
-        """Seconds for a lone message."""
+        """The average latency of a message that runs alone."""
         self._seconds_per_message: float | None = None
-        """Seconds between two messages, at the lowest rate that the answers prove."""
+        """The inverse of the app's throughput, as a conservative moving average."""
         self._in_flight = 0
         self.limit = int(self._proven_concurrency)
 
@@ -44,7 +51,7 @@ class AdaptiveConcurrencyLimit:
 
     @property
     def learned_limit(self) -> int | None:
-        """The learned limit; None: no limit is known below `max_concurrency`."""
+        """The current limit, or None if it has not been measured or equals `max_concurrency`."""
         return self.limit if self._seconds_per_message is not None and self.limit < self._max_concurrency else None
 
     def on_start(self) -> None:
@@ -53,14 +60,18 @@ class AdaptiveConcurrencyLimit:
             and self._seconds_per_message is not None
             and self._seconds_per_message * self._max_concurrency <= self._timeout / 2
         ):
-            # The app was quick. The next messages may be of another kind.
+            # The app was fast and is now idle. The next messages may be slower, so measure again.
             self._seconds_per_message = None
             self.limit = int(self._proven_concurrency)
         self._in_flight += 1
 
     def on_finish(self, in_flight: int, seconds: float | None) -> None:
-        """A message ended after `seconds` (None: it timed out). When it started, the app had `in_flight` messages,
-        including this one."""
+        """Update the limit after a message has finished.
+
+        Args:
+            in_flight: The number of messages in flight when this one started, including itself.
+            seconds: The message's processing time, or None if it timed out.
+        """
         self._in_flight -= 1
         timed_out = seconds is None
         seconds = self._timeout if seconds is None else seconds
@@ -94,5 +105,5 @@ class AdaptiveConcurrencyLimit:
         )
 
     def on_cancel(self) -> None:
-        """A message ended in a way that says nothing about the app's speed."""
+        """Release a message whose outcome is no measure of the app's speed."""
         self._in_flight -= 1

@@ -1,11 +1,11 @@
-"""Size limits: for one message, for the records in one broker message (a pack, core/protocol/message.py), and for the bodies
-that one process holds.
+"""Size limits for one message, for a batch of records, and for the bodies that one process holds in memory.
 
-The broker's `max_message_size` may be below MESHQ_MAX_BODY. If a request is too large for the broker, it is refused
-before it is sent. An answer that is too large is replaced by a fault, and a dead letter is truncated.
+The broker's `max_message_size` may be below MESHQ_MAX_BODY. A request that is too large for the broker is rejected
+before it is sent. An oversized response is replaced by an error reply, and an oversized dead letter is truncated.
 
-A body counts as long as it exists. Every object that holds a body also holds a `MemoryReservation`, which gives the bytes back when
-the garbage collector takes it."""
+A body counts against the memory budget for as long as it exists. Every object that holds a body also holds a
+`MemoryReservation`, which releases the bytes when it is garbage-collected.
+"""
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
@@ -18,34 +18,38 @@ from meshq.core.protocol.message import DeadLetter, DecodeError, ErrorReply, Mes
 from meshq.core.registry.instances import LIVE_STATES, Snapshot
 
 GROWTH_MARGIN_BYTES = 16 * 1024
-"""How many bytes a durable message may grow by: as a retry, and as a dead letter with its reason."""
+"""The space reserved for a durable message to grow when it is retried or dead-lettered."""
 
 
 def fits_broker_limit(size: int, max_bytes: int | None) -> bool:
-    """Whether the broker accepts a durable request of `size` encoded bytes, and later its retries and dead letter.
-    `max_bytes` is the broker's limit."""
+    """Return whether a durable request of `size` encoded bytes, its retries and its dead letter fit the broker.
+
+    `max_bytes` is the broker's message size limit, or None if it is unknown.
+    """
     return max_bytes is None or size + GROWTH_MARGIN_BYTES <= max_bytes
 
 
 def request_too_large(size: int, max_bytes: int) -> Problem:
-    """Why a request is not sent."""
-    return Problem(Code.TOO_LARGE, f"the request has {size} bytes, and {_describe_limit(max_bytes)}")
+    """Return the error for a request that exceeds the broker's message size limit."""
+    return Problem(Code.TOO_LARGE, f"the request has {size} bytes, but {_describe_limit(max_bytes)}")
 
 
 def response_too_large(size: int, max_bytes: int) -> Problem:
-    """What a client without meshq gets instead of an answer."""
-    return Problem(Code.BAD_GATEWAY, f"the answer has {size} bytes, and {_describe_limit(max_bytes)}", retryable=False)
+    """Return the error that an external AMQP client receives instead of an oversized response."""
+    return Problem(
+        Code.BAD_GATEWAY, f"the response has {size} bytes, but {_describe_limit(max_bytes)}", retryable=False
+    )
 
 
 def shrink_to_fit(body: bytes, max_bytes: int) -> bytes:
-    """The replacement for answers or a dead letter that are larger than `max_bytes`."""
+    """Shrink an oversized broker message: replace responses with error replies, and truncate a dead letter."""
     return b"".join([encode(_shrink_record(record, len(body), max_bytes)) for record in decode(body)])
 
 
 def _shrink_record(record: Message, size: int, max_bytes: int) -> Message:
     match record:
         case Response():
-            detail = f"the answer ({record.status}) has {size} bytes, and {_describe_limit(max_bytes)}"
+            detail = f"the response ({record.status}) has {size} bytes, but {_describe_limit(max_bytes)}"
             error_reply = ErrorReply(record.id, Code.BAD_GATEWAY, detail, False, record.served_by)
             error_reply = error_reply._replace(
                 failure_reason=record.failure_reason, callback=record.callback, traceparent=record.traceparent
@@ -56,7 +60,7 @@ def _shrink_record(record: Message, size: int, max_bytes: int) -> Message:
                 if len(smaller := _without_unwrapped_bodies(record.body)) < len(record.body):
                     return record._replace(body=smaller)
             original_size = len(record.body)
-            detail = f"{record.detail} (only the beginning of its {original_size} bytes is kept: {_describe_limit(max_bytes)})"
+            detail = f"{record.detail} (truncated from {original_size} bytes: {_describe_limit(max_bytes)})"
             return record._replace(
                 detail=detail,
                 body=_truncate_message(record.body, original_size - (size - max_bytes) - GROWTH_MARGIN_BYTES),
@@ -67,12 +71,12 @@ def _shrink_record(record: Message, size: int, max_bytes: int) -> Message:
 
 
 def _without_unwrapped_bodies(body: bytes) -> bytes:
-    """Keep only the published body of a native message: the sidecar can take it out of its envelope again."""
+    """Keep only the published body of each native message. The sidecar can unwrap it again."""
     return b"".join([encode(item.with_native_body() if isinstance(item, Request) else item) for item in decode(body)])
 
 
 def _truncate_message(message: bytes, max_bytes: int) -> bytes:
-    """The beginning of the message, at most `most` bytes; a valid record if possible."""
+    """Truncate a message to `max_bytes`, keeping it a valid record if possible."""
     try:
         (record,) = decode(message)
     except ValueError:
@@ -85,22 +89,24 @@ def _truncate_message(message: bytes, max_bytes: int) -> bytes:
 
 
 def _describe_limit(max_bytes: int) -> str:
-    return f"the broker takes at most {max_bytes} in one message (its max_message_size)"
+    return f"the broker accepts at most {max_bytes} bytes per message (its max_message_size)"
 
 
 T = TypeVar("T")
 
 MAX_BATCH_BYTES = 64 * 1024
 MAX_BATCH_REPLIES = 50
-"""The most answers, or results, in a pack."""
+"""The maximum number of replies or results in a batch."""
 MAX_BATCH_CALLS = 16
 BATCH_CAPACITY_DIVISOR = 4
-"""A pack of calls goes to one instance, so it fills at most 1/SHARE of an instance's capacity. Simultaneous calls then
-still spread over instances, and an app with little capacity gets them one by one."""
+"""A batch of calls goes to one instance, so its size is limited to the instance's capacity divided by this.
+
+Concurrent calls then still spread over instances, and an app with little capacity receives them one by one.
+"""
 
 
 def split_into_batches(items: Iterable[T], size: Callable[[T], int], max_items: int) -> Iterator[list[T]]:
-    """`items` in order, in groups of at most `most` items and MAX_BATCH_BYTES. A larger item goes alone."""
+    """Yield `items` in order, in batches of at most `max_items` and `MAX_BATCH_BYTES`. A larger item goes alone."""
     batch: list[T] = []
     total = 0
     for item in items:
@@ -115,7 +121,7 @@ def split_into_batches(items: Iterable[T], size: Callable[[T], int], max_items: 
 
 
 def get_call_batch_size(topic: str, snapshot: Snapshot) -> int:
-    """How many calls to `topic` may travel in one message; 1 if the capacity of its instances is unknown."""
+    """Return how many calls to `topic` may share one message; 1 if the capacity of its instances is unknown."""
     name, major = parse_topic(topic)
     service = snapshot.services.get(name)
     if service is None:
@@ -129,7 +135,7 @@ SMALL_BODY_BYTES = 16 * 1024
 
 
 class MemoryReservation:
-    """Counts bytes against a Memory for as long as this object exists. `client`: as for `MemoryBudget.has_capacity`."""
+    """Counts `size` bytes against a `MemoryBudget`, on behalf of `client`, for as long as this object exists."""
 
     __slots__ = ("_budget", "_client", "_size")
 
@@ -144,20 +150,20 @@ class MemoryReservation:
 
 
 class MemoryBudget:
-    """A budget of `most` bytes. A larger body fits if nothing else is held.
+    """A budget of `max_bytes` for message bodies. A larger body is admitted if nothing else is reserved.
 
-    A few named clients cannot use up the budget: each may hold only as much as it leaves free. One client can hold a
-    half, a second one then a quarter. Over time both settle at a third."""
+    A few named clients cannot exhaust the budget, because each may hold only as much as it leaves free. One client can
+    hold half, and a second one then a quarter. Over time both settle at a third.
+    """
 
     def __init__(self, max_bytes: int) -> None:
         self.max_bytes = max_bytes
         self.reserved_bytes = 0
         self._bytes_by_client: dict[str, int] = {}
-        """Client -> the bytes that it holds."""
         self._waiters: list[tuple[int, str, Callable[[], None]]] = []
 
     def has_capacity(self, size: int, client: str = "") -> bool:
-        """`client` "": a client without a name, which may take all the room."""
+        """Return whether `size` more bytes fit. An unnamed client ("") is exempt from the per-client share."""
         if not self.reserved_bytes:
             return True
         free = self.max_bytes - self.reserved_bytes - size
@@ -171,11 +177,11 @@ class MemoryBudget:
 
     @property
     def has_waiters(self) -> bool:
-        """Whether a callback is waiting for room."""
+        """Whether a callback is waiting for capacity."""
         return bool(self._waiters)
 
     def call_when_available(self, size: int, callback: Callable[[], None], client: str = "") -> None:
-        """Call back once, when there is room. The callback may run at any time, and may only schedule work."""
+        """Call `callback` once, when `size` bytes fit. It may run from a finalizer, so it must only schedule work."""
         self._waiters.append((size, client, callback))
 
     def release(self, size: int, client: str) -> None:
@@ -194,35 +200,46 @@ class MemoryBudget:
 
 
 class ResponseRecipient(Protocol):
-    """A connection that may be cut off if its client does not read its answers."""
+    """A connection that may be closed if its client does not read its responses."""
 
     client: str
-    """As for `MemoryBudget.has_capacity`."""
+    """The client name for `MemoryBudget.has_capacity`."""
 
     @property
     def unread_bytes(self) -> int: ...
 
     def evict(self) -> None:
-        """Close the connection. The memory of its answers is free when this returns."""
+        """Close the connection. The memory of its responses is released when this returns."""
 
 
 class ResponseBufferBudget(MemoryBudget):
-    """Answers that their clients have not read yet: `most` bytes of bodies together, without SMALL ones.
+    """A budget for responses that clients have not read yet. Bodies below `SMALL_BODY_BYTES` are not counted.
 
-    The size of an answer is unknown until it comes, and one slow reader must not hold up others. So without room the
-    client with the most unread bytes is cut off, if it has more than twice what is needed. Otherwise the answer is
-    dropped. How long a client has read nothing does not matter: a client could always read a little, or reconnect."""
+    A response's size is unknown until it arrives, and one slow reader must not block others. So when the budget is
+    exhausted, the connection with the most unread bytes is closed, provided that it holds more than twice the bytes
+    needed. Otherwise the response is dropped. Idle time is not a criterion, because a client could always read a
+    little, or reconnect.
+    """
 
     def __init__(self, max_bytes: int) -> None:
         super().__init__(max_bytes)
         self.recipients: dict[ResponseRecipient, None] = {}
-        """The recipients with unread answers. Each removes itself."""
+        """The recipients with unread responses, as an ordered set. Each removes itself."""
 
     def admit(
         self, request: HttpRequest, response: HttpResponse, recipient: ResponseRecipient | None = None
     ) -> tuple[HttpResponse, MemoryReservation | None]:
-        """Returns the answer to send, and what to hold until the client has read it. Without room for `response` the
-        answer is an error. `recipient` None: this client is never cut off."""
+        """Reserve memory for a response, evicting slow readers if necessary.
+
+        Args:
+            request: The request, whose method determines whether an error is retryable.
+            response: The response to buffer.
+            recipient: The client's connection, or None if it must never be evicted.
+
+        Returns:
+            The response and a reservation to hold until the client has read it, or an error response and None if the
+            response does not fit.
+        """
         size = len(response.body)
         client = "" if recipient is None else recipient.client
         if self.has_capacity(size, client) or self._evict_slow_readers(size, client):
@@ -230,8 +247,8 @@ class ResponseBufferBudget(MemoryBudget):
                 self.recipients[recipient] = None
             return response, MemoryReservation(self, size, client)
         detail = (
-            f"the answer came, but there was no room for its {size} bytes: this app has not read answers of {self.reserved_bytes} bytes yet "
-            "(MESHQ_MAX_MEMORY)"
+            f"the response was dropped because its {size} bytes do not fit in memory: "
+            f"this app has not yet read {self.reserved_bytes} bytes of earlier responses (MESHQ_MAX_MEMORY)"
         )
         retryable = request.method.decode("latin-1") in IDEMPOTENT_METHODS
         problem = Problem(Code.BAD_GATEWAY, detail, retryable=retryable).as_response()
@@ -240,7 +257,7 @@ class ResponseBufferBudget(MemoryBudget):
 
     def _evict_slow_readers(self, size: int, client: str) -> bool:
         while self.recipients and not self.has_capacity(size, client):
-            # If others still find room, this client is over its share, and cutting them off would not help it.
+            # If the budget has space for others, this client is over its share, and evicting them would not help.
             only_client = client if self.has_capacity(size) else ""
             candidates = [
                 recipient for recipient in self.recipients if not only_client or recipient.client == only_client

@@ -1,40 +1,41 @@
-"""Whether a service can answer one more call in time.
+"""Load shedding: estimates whether a service can reply to one more call before its deadline.
 
-An overloaded service answers calls in queue order. So a new call waits for all calls before it: their number, divided
-by the rate of answers. While the service keeps up, or is away, that rate means nothing, and every call is sent."""
+An overloaded service handles calls in queue order, so a new call's wait is the number of pending calls divided by the
+reply rate. While the service keeps up, or is unavailable, that rate does not reflect its capacity, and no call is shed.
+"""
 
 from math import ceil, inf
 
 MIN_WINDOW_REPLIES, MIN_WINDOW_SECONDS, MAX_WINDOW_SECONDS = 10, 1.0, 10.0
-"""The rate is measured over this many answers, within these limits."""
+"""The reply rate is measured over at least this many replies, in a window between these two durations."""
 MAX_WAIT_FRACTION = 0.8
-"""The fraction of its remaining time that a call's estimated wait may take."""
+"""A call is shed if its estimated wait exceeds this fraction of its remaining time."""
 
 
 QUEUEING_THRESHOLD = 0.25
-"""No call is refused until the last call took longer than the quickest by this fraction of the remaining time."""
+"""No call is shed until the last latency exceeds the minimum latency by this fraction of the remaining time."""
 REORDERING_THRESHOLD = 0.25
-"""If a call is overtaken by one that was sent later by more than this fraction of its duration, the service does not
-answer in queue order (it has long polls, for example). Then the wait cannot be estimated."""
+"""The reordering, as a fraction of a call's latency, beyond which the wait cannot be estimated.
+
+If a call is overtaken by one sent that much later, the service does not reply in queue order. It may serve long polls,
+for example.
+"""
 
 
 class LoadShedder:
-    """The congestion of one service. Times are in seconds of the monotonic clock."""
+    """Estimates the queueing delay of one service. All times are monotonic, in seconds."""
 
     def __init__(self, now: float) -> None:
         self._window_start = now
         self._pending_at_window_start = 0
-        """Calls that were waiting at `_window_start`."""
         self._window_replies = 0
-        """Answers since `_window_start`."""
         self._reply_rate = 0.0
-        """Answers a second; 0: unknown."""
+        """Replies per second, or 0 if unknown."""
         self._min_latency, self._last_latency = inf, 0.0
-        """The durations of the quickest call and of the last one."""
         self._newest_sent_at = 0.0
-        """When the newest of the answered calls was sent."""
+        """The latest send time among the calls that have received a reply."""
         self._is_queueing = False
-        """Calls were slow because they queued, not because of their own work."""
+        """Whether recent calls were slow because they queued, not because of their own processing time."""
 
     def record_reply(self, sent_at: float, now: float) -> None:
         seconds = now - sent_at
@@ -46,13 +47,19 @@ class LoadShedder:
         self._min_latency = min(self._min_latency, seconds)
 
     def get_retry_after(self, pending: int, remaining_seconds: float, now: float) -> int:
-        """Seconds after which to retry a call that has `remaining_seconds` seconds and `pending` calls before it; 0: it can be
-        answered in time. At most `remaining_seconds`: by then the other calls are answered or have timed out."""
+        """Return 0 to send a call, or the seconds after which to retry it if it would miss its deadline.
+
+        Args:
+            pending: The number of earlier calls that are waiting for a reply.
+            remaining_seconds: The time until the call's deadline. It bounds the result, because by then the pending
+                calls have completed or timed out.
+            now: The current time.
+        """
         elapsed = now - self._window_start
         if elapsed >= MAX_WINDOW_SECONDS or (
             elapsed >= MIN_WINDOW_SECONDS and self._window_replies >= MIN_WINDOW_REPLIES
         ):
-            # Every answered call was already waiting, so the service was never idle.
+            # The service was never idle if every call that completed was already pending at the window's start.
             busy = pending > 0 and self._window_replies <= self._pending_at_window_start
             self._reply_rate = self._window_replies / elapsed if busy else 0.0
             if not busy:

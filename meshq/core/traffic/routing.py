@@ -1,19 +1,21 @@
-"""Routing: from an address, the picture of the mesh and the service's route policy to a topic.
+"""Routing: selects the topic for an address, from the registry snapshot and the service's route policy.
 
-Routing may only refuse what it knows to be wrong; the broker has the last word, because it returns a message to a topic
-without a queue. So a call that names a major version is sent even if the registry does not know that version, and works
-even if the registry has lost all its data.
+Routing rejects a call only if it is certain to fail. The broker is the final authority, because it returns a message
+that no queue is bound to. So a call that names a major version is sent even if the registry does not list that version,
+and works even if the registry has lost all its data.
 
-The effect of a policy is computed once per picture and address. For each call there is one look-up and, if several
-versions share the calls, one choice among prepared routes.
+A policy is evaluated once per snapshot and address. Each call then costs one lookup and, if traffic is split, one
+choice among precomputed routes.
 
-Callers of a deprecated version see that in fields of its answers: Deprecation (RFC 9745), Sunset (RFC 8594), Link.
+Responses of a deprecated version get the headers Deprecation (RFC 9745), Sunset (RFC 8594) and Link.
 
-Calls are split among versions by weight: at random, or so that equal values go to the same version. The second way is
-weighted rendezvous hashing (Thaler and Ravishankar 1998 for the highest random weight; Schindelhauer and Schomaker 2005
-for -ln(u)/w). Each version draws a number u in (0, 1) from the value and its own major, and the smallest -ln(u)/weight
-gets the call. So a version with twice the weight gets twice as many calls, and all sidecars agree without talking. If
-the weight of a version grows, values move only to it; if it shrinks, only away from it."""
+Traffic is split among versions by weight, either at random or sticky, so that equal values go to the same version.
+Sticky routing uses weighted rendezvous hashing (Thaler and Ravishankar 1998 for the highest random weight;
+Schindelhauer and Schomaker 2005 for -ln(u)/w). For each version, a number u in (0, 1) is derived from the value and the
+major version, and the smallest -ln(u)/weight wins. So a version with twice the weight receives twice as many calls, and
+all sidecars agree without coordination. If a version's weight grows, values move only to it. If it shrinks, they move
+only from it.
+"""
 
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping
@@ -46,7 +48,7 @@ HeaderPairs = tuple[tuple[bytes, bytes], ...]
 
 
 def deprecation_headers(deprecation: Deprecation) -> HeaderPairs:
-    """`Deprecation: @1688169599`, `Sunset: Sun, 31 Jan 2027 00:00:00 GMT`, `Link: <...>; rel="deprecation"`."""
+    """Return the `Deprecation` header, and `Sunset` and `Link` if the notice has those values."""
     from email.utils import format_datetime  # imported only if a version is deprecated
 
     headers = [(b"Deprecation", b"@%d" % (deprecation.since_ms // 1000))]
@@ -59,8 +61,11 @@ def deprecation_headers(deprecation: Deprecation) -> HeaderPairs:
 
 
 def add_deprecation_headers(headers: Headers, extra_headers: HeaderPairs) -> None:
-    """Add `fields` to an answer. The app's own Deprecation and Sunset stay, because the app knows the resource, while
-    the policy knows only the version. There may be many links."""
+    """Add deprecation headers to a response's `headers`, in place.
+
+    The app's own Deprecation and Sunset take precedence, because they describe the resource and the policy describes
+    only the version. Link may occur several times, so it is always added.
+    """
     if not extra_headers:
         return
     present = {name.lower() for name, _ in headers}
@@ -69,49 +74,51 @@ def add_deprecation_headers(headers: Headers, extra_headers: HeaderPairs) -> Non
 
 MAX_CACHED_ROUTES = 10_000
 TERMINATING_STATES = frozenset({InstanceState.DRAINING, InstanceState.DOWN})
-"""States of instances that will take no more messages."""
+"""States of instances that will consume no more messages."""
 READY_STATES = frozenset({InstanceState.READY})
-"""Preferred instances. LIVE are the usable ones."""
+"""States of preferred instances. `LIVE_STATES` are the usable ones."""
 MAX_SELECTOR_MISSES = 3
-"""How often receivers outside the selector may put a message back."""
+"""How often a message may be republished by receivers that do not satisfy its selector."""
 
 
 class MirrorRoute(NamedTuple):
-    """A policy's `mirror`."""
+    """The topic that receives mirrored calls, and the mirrored share as `threshold` out of `DRAW_RANGE`."""
 
     topic: str
     threshold: int
 
     def should_mirror(self, random: bytes) -> bool:
-        """Whether to copy the call with these 16 random bytes. The choice of a version uses other bytes."""
+        """Return whether to mirror the call with these 16 random bytes. Traffic splitting uses other bytes of them."""
         return int.from_bytes(random[8:12], "big") < self.threshold
 
 
 class Route(NamedTuple):
+    """The topic for a call, and the route policy's settings that apply to it."""
+
     topic: str
     selector: str
-    """The selector for the receiver; "" if the topic is enough."""
+    """The selector that the receiver must satisfy, or "" if any instance of the topic will do."""
     metric_event: str = ""
-    """A metric that counts these calls: `fallback`, `panic`."""
+    """`fallback` or `panic` if the call is counted in that metric, otherwise ""."""
     deprecation_headers: HeaderPairs = ()
-    """Fields that tell callers that the version is deprecated."""
+    """Headers to add to the response if the version is deprecated."""
     timeout_ms: int | None = None
     mirror: MirrorRoute | None = None
     topic_to_activate: str = ""
-    """The wanted topic, if no instance is there or starting. Each such call is reported to `meshq signals`."""
+    """The topic to scale from zero, or "". Each call with such a topic is reported to `meshq signals`."""
     worker: ExternalWorker | None = None
-    """The client without meshq that gets these calls. `topic` is then the name of the service."""
+    """The external AMQP client that receives these calls, if any. `topic` is then the service name."""
 
 
 @dataclass(frozen=True, slots=True)
 class NoInstanceProblem(Problem):
-    """No instance is ready, and the route policy says whenAbsent: fail."""
+    """The error for a version without a ready instance whose route policy sets `whenAbsent: fail`."""
 
     topic_to_activate: str = ""
 
 
 class WeightedRoutes:
-    """Several versions share the calls of an address."""
+    """The routes of an address whose traffic is split among several versions."""
 
     __slots__ = ("_outcomes", "_picker", "_sticky", "primary")
 
@@ -124,9 +131,9 @@ class WeightedRoutes:
 
     def pick(self, call: Call, random: bytes) -> Route | Problem:
         value = get_header(call.headers, self._sticky) if self._sticky else None
-        if not value and call.key:  # messages with one key stay in order, so they stay with one version
+        if not value and call.key:  # messages with the same ordering key must go to the same version
             value = call.key.encode()
-        if not value:  # a repeat must reach the version that handled the first request
+        if not value:  # a retry must reach the version that handled the original request
             value = get_header(call.headers, b"idempotency-key")
         if value:
             return self._outcomes[self._picker.pick_by_hash(value)]
@@ -134,8 +141,10 @@ class WeightedRoutes:
 
 
 class RouteTable:
-    """The routes for all calls of one service, computed once for each picture. Calls to a worker's service go to the
-    worker, unless they name a version: workers have no versions."""
+    """The routes for one service's outbound calls, cached per snapshot.
+
+    Calls to an external worker's service name go to that worker, unless they name a version: workers have no versions.
+    """
 
     def __init__(self, caller: str, workers: Iterable[ExternalWorker] = ()) -> None:
         self._caller = caller
@@ -144,7 +153,7 @@ class RouteTable:
         self._cache: dict[Address, Route | Problem | WeightedRoutes] = {}
 
     def find(self, call: Call, snapshot: Snapshot, random: bytes) -> Route | Problem:
-        """The route of `call`, or why there is none. `random` is the 16 random bytes of the message id."""
+        """Return the route of `call`, or the error to respond with. `random` is the message id's 16 random bytes."""
         if snapshot is not self._snapshot:
             self._snapshot, self._cache = snapshot, {**self._worker_routes}
         resolved = self._cache.get(call.address)
@@ -156,18 +165,19 @@ class RouteTable:
 
 
 def resolve_route(address: Address, snapshot: Snapshot) -> Route | Problem:
-    """The route of an operator's message: to the version with the largest weight, ignoring the policy's `allow`."""
+    """Return the route of an operator's message: to the version with the largest weight, ignoring `allow`."""
     resolved = _resolve(address, snapshot)
     return resolved.primary if isinstance(resolved, WeightedRoutes) else resolved
 
 
 def explain_unroutable(address: Address, snapshot: Snapshot, key: str = "", *, durable: bool = False) -> Problem:
-    """Why no queue took a call. `key` is its ordering key."""
+    """Return the error for a call that the broker returned as unroutable. `key` is its ordering key."""
     service = snapshot.services.get(address.service)
     if key and (snapshot is EMPTY_SNAPSHOT or (service is not None and _has_selected_major(service, address.selector))):
         return Problem(
             Code.BAD_HEADER,
-            f"Meshq-Key: {address.service} accepts no messages with an ordering key: set MESHQ_ORDERED=1 at that service",
+            f"Meshq-Key: {address.service} accepts no messages with an ordering key: "
+            "set MESHQ_ORDERED=1 at that service",
         )
     if service is None or not service.majors:
         return _explain_unknown_service(address, snapshot)
@@ -176,7 +186,7 @@ def explain_unroutable(address: Address, snapshot: Snapshot, key: str = "", *, d
 
 
 def is_starting(target_topic: str, snapshot: Snapshot) -> bool:
-    """Whether an instance for this topic is starting, and may not have declared its queue yet."""
+    """Return whether an instance for this topic is starting, and so may not have declared its queue yet."""
     name, major = parse_topic(target_topic)
     service = snapshot.services.get(name)
     return service is not None and any(
@@ -185,7 +195,10 @@ def is_starting(target_topic: str, snapshot: Snapshot) -> bool:
 
 
 def check_destination_known(address: Address, snapshot: Snapshot) -> Problem | None:
-    """Why to refuse a message that reaches its queue only later, judging by the registry; None: no reason."""
+    """Return an error if the registry does not list the destination, otherwise None.
+
+    This is for messages that reach their queue only later, so that the broker cannot return them immediately.
+    """
     service = snapshot.services.get(address.service)
     if snapshot is EMPTY_SNAPSHOT or (
         service is not None and service.majors and _has_selected_major(service, address.selector)
@@ -198,7 +211,7 @@ def _check_access(address: Address, snapshot: Snapshot, caller: str) -> Problem 
     if snapshot.get_policy(address.service).is_allowed(caller):
         return None
     return Problem(
-        Code.DENIED, f"the route policy of {address.service} does not allow {caller or 'this caller'} (its key `allow`)"
+        Code.DENIED, f"the route policy of {address.service} does not allow {caller or 'this caller'} (see `allow`)"
     )
 
 
@@ -224,7 +237,7 @@ def _resolve(address: Address, snapshot: Snapshot) -> Route | Problem | Weighted
 
 
 def _route_unversioned(service: ServiceRecord, policy: Policy) -> Route | Problem | WeightedRoutes:
-    """The route of calls without a version. A version that never existed gets none; the others share its weight."""
+    """Route unversioned calls. A weighted version that never existed is skipped, and the others share its weight."""
     if not policy.weights:
         return _route_to_current(service, policy)
     weights = {major: weight for major, weight in policy.weights.items() if weight and major in service.majors}
@@ -232,7 +245,8 @@ def _route_unversioned(service: ServiceRecord, policy: Policy) -> Route | Proble
         weighted_versions = ", ".join(f"v{major}" for major, weight in policy.weights.items() if weight)
         return Problem(
             Code.NO_SUCH_VERSION,
-            f"the route policy of {service.name} sends its calls to {weighted_versions}, which never existed; {_describe_versions(service)}",
+            f"the route policy of {service.name} sends its calls to {weighted_versions}, which never existed; "
+            f"{_describe_versions(service)}",
         )
     return _route_by_weight(service, policy, weights)
 
@@ -245,7 +259,7 @@ def _route_by_weight(
 
 
 def _route_to_current(service: ServiceRecord, policy: Policy) -> Route | Problem | WeightedRoutes:
-    """To the current major, and to others while they replace it or while it takes no calls."""
+    """Route to the current major version, or to others while they replace it or while it is unavailable."""
     current = current_major(service, policy.current)
     weights = get_default_weights(service, policy.current)
     resolved = _route_by_weight(service, policy, weights)
@@ -255,8 +269,7 @@ def _route_to_current(service: ServiceRecord, policy: Policy) -> Route | Problem
 
 
 def _route_with_fallback(service: ServiceRecord, policy: Policy, major: int) -> Route | Problem:
-    """To a version that the caller did not choose, so that a fallback is allowed. Ready instances come before
-    suspects."""
+    """Route to a version that the caller did not choose, allowing a fallback. Ready instances beat suspect ones."""
     if policy.when_absent is WhenAbsent.FALLBACK:
         choices = (major, *policy.fallback)
         available = (
@@ -279,8 +292,8 @@ def _route_to_major(service: ServiceRecord, policy: Policy, major: int, selector
     if policy.when_absent is WhenAbsent.FAIL and major in service.majors:
         return NoInstanceProblem(
             Code.NO_INSTANCE,
-            f"no instance of {topic_name(service.name, major)} is ready ({_describe_states(service, major)}), and its route policy says "
-            "whenAbsent: fail",
+            f"no instance of {topic_name(service.name, major)} is ready ({_describe_states(service, major)}), "
+            "and its route policy sets whenAbsent: fail",
             topic_to_activate=_get_topic_to_activate(service, major),
         )
     return _build_route(service, policy, major, selector, metric_event="panic" if is_in_panic_mode(service) else "")
@@ -310,9 +323,8 @@ def _build_mirror_route(service: ServiceRecord, policy: Policy, major: int) -> M
     mirror = policy.mirror
     if mirror is None or mirror.to == major or not mirror.percent:
         return None
-    if not _has_instance_in(
-        service, mirror.to, READY_STATES
-    ):  # copies would pile up, and be stale when an instance starts
+    # Without a ready instance, mirrored calls would pile up and be stale by the time one starts.
+    if not _has_instance_in(service, mirror.to, READY_STATES):
         return None
     return MirrorRoute(topic_name(service.name, mirror.to), round(mirror.percent / 100 * DRAW_RANGE))
 
@@ -322,7 +334,7 @@ def _has_instance_in(service: ServiceRecord, major: int, states: frozenset[Insta
 
 
 def _has_selected_major(service: ServiceRecord, selector: Selector | None) -> bool:
-    """Whether the addressed major exists or existed. All other addresses were routed to an existing one."""
+    """Return whether the addressed major version is registered. Other selectors were already resolved to one."""
     return selector is None or selector.major is None or selector.major in service.majors
 
 
@@ -330,12 +342,12 @@ def _explain_unknown_service(address: Address, snapshot: Snapshot) -> Problem:
     if snapshot is EMPTY_SNAPSHOT:
         return Problem(
             Code.UNAVAILABLE,
-            f"the registry has not answered yet, so the version for {address} is unknown; an address with a major version "
-            f"({address.service}@1) needs no registry",
+            f"the registry has not responded yet, so the version for {address} is unknown; "
+            f"an address with a major version ({address.service}@1) needs no registry",
         )
     if address.service in snapshot.services:
         return Problem(
-            Code.UNKNOWN_SERVICE, f"{address.service!r} is registered, but serves no version: it only calls out"
+            Code.UNKNOWN_SERVICE, f"{address.service!r} is registered, but serves no version: it is a client-only app"
         )
     known_services = ", ".join(sorted(snapshot.services)[:10]) or "none yet"
     return Problem(
@@ -345,8 +357,11 @@ def _explain_unknown_service(address: Address, snapshot: Snapshot) -> Problem:
 
 
 def _find_matching_major(service: ServiceRecord, selector: Selector) -> int | None:
-    """The highest major whose ready instances all satisfy the selector. Without ready instances suspects count, then
-    the version in ServiceRecord.majors."""
+    """Return the highest major version whose ready instances all satisfy the selector, or None.
+
+    Failing that, suspect instances are included, and then versions without instances are matched by their entry in
+    `ServiceRecord.majors`.
+    """
     for states in (READY_STATES, LIVE_STATES):
         for major in sorted(service.majors, reverse=True):
             versions = [i.version for i in service.get_instances(major) if i.state in states]
@@ -363,7 +378,7 @@ def _describe_versions(service: ServiceRecord) -> str:
 
 
 def _describe_states(service: ServiceRecord, major: int) -> str:
-    """`2 paused, 1 starting`"""
+    """Summarise instance states, as in `2 paused, 1 starting`."""
     states = [i.state.value for i in service.get_instances(major)]
     return ", ".join(f"{states.count(state)} {state}" for state in sorted(set(states))) or "there is none"
 
@@ -373,7 +388,7 @@ DRAW_RANGE = 2**32
 
 
 class WeightedPicker:
-    """`weights`: major -> its weight, above 0. There is at least one."""
+    """Picks a major version by weight. `weights` must be non-empty, and all weights positive."""
 
     def __init__(self, weights: Mapping[int, int]) -> None:
         total = sum(weights.values())
@@ -382,10 +397,11 @@ class WeightedPicker:
         self._hash_inputs = tuple((major, major.to_bytes(8, "big"), -1 / weight) for major, weight in weights.items())
 
     def pick_by_draw(self, draw: int) -> int:
-        """The major with this draw: a random number below DRAWS."""
+        """Return the major version for `draw`, a random number below `DRAW_RANGE`."""
         return self._majors[bisect_right(self._upper_bounds, draw)]
 
     def pick_by_hash(self, value: bytes) -> int:
+        """Return the major version for `value`, by weighted rendezvous hashing."""
         best, best_score = self._majors[0], float("inf")
         for major, salt, scale in self._hash_inputs:
             hashed = int.from_bytes(blake2b(value, digest_size=8, salt=salt).digest(), "big")
@@ -396,8 +412,10 @@ class WeightedPicker:
 
 
 def find_unready_addresses(addresses: Iterable[Address], snapshot: Snapshot) -> tuple[Address, ...]:
-    """The addresses without a ready instance in the picture. An old picture counts too, so that an app can start
-    while the registry is away."""
+    """Return the addresses that have no ready instance in the snapshot.
+
+    A stale snapshot is trusted too, so that an app can start while the registry is unavailable.
+    """
     services = snapshot.services
     return tuple(
         address
@@ -408,7 +426,7 @@ def find_unready_addresses(addresses: Iterable[Address], snapshot: Snapshot) -> 
 
 
 def get_awaited_topics(addresses: Iterable[Address], snapshot: Snapshot) -> tuple[str, ...]:
-    """The topics that need an instance for calls to these addresses. An unknown service has none."""
+    """Return the topics that need an instance to serve these addresses. Unknown services are skipped."""
     routes = (resolve_route(address, snapshot) for address in addresses)
     topics = (
         route.topic if isinstance(route, Route) else route.topic_to_activate

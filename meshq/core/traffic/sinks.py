@@ -1,5 +1,4 @@
-"""Events and calls that leave the mesh: they go to clients without meshq, as plain messages that any client reads
-(docs/from-rabbitmq.md)."""
+"""Events and calls that leave the mesh as native AMQP messages for external clients (docs/from-rabbitmq.md)."""
 
 import json
 from collections import Counter
@@ -39,44 +38,45 @@ _EXCLUDED_HEADERS = frozenset(
     b"accept accept-encoding accept-language authorization cookie prefer user-agent x-api-key "
     b"amqp-header-authorization amqp-header-cookie".split()
 )
-"""Fields that were for the sidecar, and credentials: anyone may be reading the exchange."""
+"""Headers meant for the sidecar, and credentials, which any consumer of the exchange could otherwise read."""
 
 
 class EventSink(NamedTuple):
+    """An external exchange or queue to which an event is published instead of the mesh (MESHQ_PUBLISH)."""
+
     event: EventAddress
     exchange: str
-    """Empty for a queue, whose name is then the key."""
+    """"" for a queue, whose name is then in `key`."""
     key: KeyTemplate
     cloudevents: bool = False
     """Whether the event's attributes are sent too, as in the AMQP binding of CloudEvents 1.0.2 (section 3.1.3)."""
     celery: bool = False
-    """Its consumers are Celery workers, and the event is a task (core/interop/celery.py)."""
+    """Whether the event is sent as a Celery task (core/interop/celery.py)."""
 
 
 class ExternalWorker(NamedTuple):
-    """A client without meshq that answers to `reply_to`."""
+    """An external AMQP client that serves calls and replies to `reply_to` (MESHQ_CALL)."""
 
     service: str
     """The name by which apps call it."""
     exchange: str
-    """Empty for a queue, as in Sink."""
+    """"" for a queue, whose name is then in `key`."""
     key: KeyTemplate
     celery: bool = False
-    """A Celery worker, which gets each call as a task."""
+    """Whether each call is sent as a Celery task."""
 
 
 _Target = TypeVar("_Target", EventSink, ExternalWorker)
 _ExchangeAndKey = tuple[str, KeyTemplate]
-"""Exchange and routing key."""
 
 
 def parse_sinks(raw: object) -> tuple[EventSink, ...]:
-    """Read a list in YAML, or the same as JSON. Raises ValueError with every fault."""
+    """Parse MESHQ_PUBLISH from a YAML list or JSON text. Raise ValueError listing all errors."""
     return _parse_list(raw, _parse_sink, SINK_EXAMPLE)
 
 
 def parse_workers(raw: object) -> tuple[ExternalWorker, ...]:
-    """Like `parse_sinks`."""
+    """Parse MESHQ_CALL from a YAML list or JSON text. Raise ValueError listing all errors."""
     return _parse_list(raw, _parse_worker, WORKER_EXAMPLE)
 
 
@@ -85,15 +85,15 @@ def _parse_list(raw: object, parse_entry: Callable[[object], _Target], example: 
         try:
             raw = json.loads(raw)
         except (ValueError, RecursionError) as error:
-            raise ValueError(f"it is not JSON: {error}") from error
+            raise ValueError(f"the value is not JSON: {error}") from error
     if not isinstance(raw, list):
-        raise ValueError(f"give a list such as [{example}]")  # noqa: TRY004 - as for wrong values
+        raise ValueError(f"expected a list such as [{example}]")  # noqa: TRY004
     return parse_each(raw, parse_entry, _find_duplicates, lambda number, entry: f"entry {number}: ")
 
 
 def _find_duplicates(targets: list[_Target]) -> list[str]:
     counts = Counter(str(target[0]) for target in targets)
-    return [f"{name} goes to {count} places: name one" for name, count in counts.items() if count > 1]
+    return [f"{name} has {count} destinations: keep only one" for name, count in counts.items() if count > 1]
 
 
 def _parse_sink(raw: object) -> EventSink:
@@ -112,7 +112,7 @@ def _parse_worker(raw: object) -> ExternalWorker:
 
 
 def _parse_destination(reader: MappingReader, key: str) -> _ExchangeAndKey:
-    """Read `target`, the last key of an entry. Both `target` and `key` are required. Raises MappingValidationError with the entry's faults."""
+    """Parse `to` as an entry's last key, require `to` and `key`, and raise all of the entry's errors."""
     destination = reader.get("to", _parse_queue_or_exchange, ("", KeyTemplate("")))
     reader.require(key, "to")
     reader.raise_if_invalid()
@@ -121,7 +121,7 @@ def _parse_destination(reader: MappingReader, key: str) -> _ExchangeAndKey:
 
 def _parse_event_address(value: object) -> EventAddress:
     if not isinstance(value, str):
-        raise ValueError("give an event such as orders.placed")  # noqa: TRY004 - as for wrong values
+        raise ValueError("expected an event such as orders.placed")  # noqa: TRY004
     return parse_event(value)
 
 
@@ -130,16 +130,16 @@ def _parse_queue_or_exchange(value: object) -> _ExchangeAndKey:
         return _parse_exchange(value)
     queue = value["queue"]
     if not isinstance(queue, str) or not 0 < len(queue.encode()) <= 255:
-        raise ValueError("a queue has a name of 1 to 255 bytes")
+        raise ValueError("a queue name must have 1 to 255 bytes")
     return "", KeyTemplate(_validate_external_name(queue))
 
 
 def _parse_exchange(value: object) -> _ExchangeAndKey:
     if not isinstance(value, Mapping) or set(value) not in ({"exchange"}, {"exchange", "key"}):
-        raise ValueError('give {queue: orders}, or an exchange and a key: {exchange: shop, key: "order.{type}"}')
+        raise ValueError('expected {queue: orders}, or an exchange and a key: {exchange: shop, key: "order.{type}"}')
     exchange, key = value["exchange"], value.get("key", "{type}")
     if not all(isinstance(text, str) and 0 < len(text.encode()) <= 255 for text in (exchange, key)):
-        raise ValueError("an exchange and a key have 1 to 255 bytes")
+        raise ValueError("exchange and key must each have 1 to 255 bytes")
     return _validate_external_name(exchange), KeyTemplate(key)
 
 
@@ -148,7 +148,7 @@ def describe_target(target: EventSink | ExternalWorker) -> str:
 
 
 def describe_destination(exchange: str, key: str) -> str:
-    """Where a plain message with this exchange and routing key goes."""
+    """Describe the destination of a native AMQP message, for error messages."""
     return f"the exchange {exchange}" if exchange else f"the queue {key}"
 
 
@@ -159,15 +159,21 @@ def _validate_external_name(name: str) -> str:
 
 
 class NativeEvent(NamedTuple):
+    """An event converted to a native AMQP message."""
+
     key: str
     """The routing key."""
     properties: dict[str, Any]
-    """By their AMQP names, with the table of `headers`."""
+    """The AMQP properties by name, including the `headers` table."""
     body: bytes
 
 
 def to_native_event(event: EncodedEvent, sink: EventSink, service: str, now_ms: int) -> NativeEvent:
-    """The event of `service` for clients without meshq. Raises ProblemError."""
+    """Convert an event published by `service` to a native AMQP message.
+
+    Raises:
+        ProblemError: The headers are too large, or the routing key template cannot be filled (`bad-header`).
+    """
     attributes: dict[bytes, bytes] = {}
     http_headers: Headers = []
     for name, value in event.headers:
@@ -191,11 +197,16 @@ def to_native_event(event: EncodedEvent, sink: EventSink, service: str, now_ms: 
 def to_native_request(
     headers: Headers, target: bytes, worker: ExternalWorker, service: str, now_ms: int
 ) -> tuple[str, dict[str, Any]]:
-    """The routing key and the properties for a call by `service` with these fields; the body is sent unchanged. The
-    path becomes the message's `type`. Raises ProblemError."""
+    """Return the routing key and AMQP properties for a call from `service` to an external worker.
+
+    The request path becomes the message's `type`. The body is sent unchanged.
+
+    Raises:
+        ProblemError: The path or the headers are too large, or the routing key template cannot be filled.
+    """
     message_type = target[1:]
     if len(message_type) > MAX_TYPE_BYTES:
-        detail = f"{worker.service} gets the path as the type of a message, which has at most {MAX_TYPE_BYTES} bytes"
+        detail = f"{worker.service} receives the path as the AMQP type, which is limited to {MAX_TYPE_BYTES} bytes"
         raise problem_error(Code.BAD_REQUEST, detail)
     _check_size(headers)
     http_headers = _with_default_properties(
@@ -208,7 +219,7 @@ def to_native_request(
 
 
 def explain_unroutable_worker_call(service: str, exchange: str, key: str) -> Problem:
-    """Why no queue took a call to a worker."""
+    """Return the error for a call to an external worker that the broker returned as unroutable."""
     cause = f"the exchange {exchange} has no queue for {key}" if exchange else f"there is no queue {key}"
     return Problem(Code.UNKNOWN_SERVICE, f"calls to {service} leave the mesh (MESHQ_CALL), and {cause}")
 
@@ -219,10 +230,10 @@ def to_native_dead_letter(
     """Restore the native message of `request` for an external dead-letter exchange or queue.
 
     Args:
-        request: The dead request.
-        place: The exchange or queue.
+        request: The request to dead-letter.
+        destination: The exchange or queue.
         reason: A reason from core/protocol/dead_letters.py. It goes into a header, like the remaining arguments.
-        detail: The explanation for people.
+        detail: A human-readable explanation.
         status: The status of the app's last response, if any.
         attempts: The number of attempts made.
 
@@ -257,7 +268,7 @@ def to_native_dead_letter(
 def _check_size(headers: Headers) -> None:
     if not is_within_header_limit(headers):
         raise problem_error(
-            Code.BAD_HEADER, f"a plain message has at most {MAX_TOTAL_HEADER_BYTES} bytes of header fields"
+            Code.BAD_HEADER, f"a native AMQP message may have at most {MAX_TOTAL_HEADER_BYTES} bytes of headers"
         )
 
 

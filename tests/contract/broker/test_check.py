@@ -128,7 +128,7 @@ def test_check_reports_expiring_and_untrusted_certificates() -> None:
         where = server.url.removeprefix("rediss://")
         files = {"MESHQ_TLS_CERT": str(server.cert), "MESHQ_TLS_KEY": str(server.key)}
         for ca, expected in (
-            ({"MESHQ_TLS_CA": str(server.ca)}, f"‼ the certificate of {where} ends on "),
+            ({"MESHQ_TLS_CA": str(server.ca)}, f"‼ the certificate of {where} expires on "),
             ({}, f"× the certificate of {where} is not good"),
         ):
             environment = {"MESHQ_BROKER_URL": "amqp://127.0.0.1:1", "MESHQ_REGISTRY_URL": server.url, **files, **ca}

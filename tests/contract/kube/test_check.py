@@ -127,7 +127,7 @@ def test_check_reports_unreachable_webhook(dedicated_cluster: KubernetesCluster)
         wait_for(lambda expected=reason: expected in check(dedicated_cluster.kubeconfig)[1].get(silent, ""), 60, reason)
     exit_code, findings = check(dedicated_cluster.kubeconfig)
     assert exit_code == 1
-    assert any(each.startswith("good: the webhook's certificates are good until ") for each in findings)
+    assert any(each.startswith("good: the webhook's certificates are valid until ") for each in findings)
 
 
 def _create_pod(dedicated_cluster: KubernetesCluster, text: str) -> None:

@@ -165,8 +165,8 @@ def test_certificate_check_reports_valid_expiring_and_invalid_certificates() -> 
         ServerCertificate("b:5671", None, "Hostname mismatch"),
     ]
     assert [(each.status, each.message) for each in check_certificates(certificates, NOW)] == [
-        (CheckStatus.GOOD, "the certificate of redis:6379 is good until 2026-08-30"),
-        (CheckStatus.WARNING, "the certificate of a:5671 ends on 2026-06-10"),
+        (CheckStatus.GOOD, "the certificate of redis:6379 is valid until 2026-08-30"),
+        (CheckStatus.WARNING, "the certificate of a:5671 expires on 2026-06-10"),
         (CheckStatus.BAD, "the certificate of b:5671 is not good"),
     ]
 

@@ -232,7 +232,10 @@ async def test_ttl_is_accepted_as_duration_or_seconds_and_sets_the_renewal_inter
         ({"state": "down"}, "state: give 'ready', 'starting'"),
         ({"capacity": -1}, "capacity: must be greater"),
         ({"metadata": {"a": 1}}, "metadata.a: give text"),
-        ({"metadata": {"a": "x" * 4096}}, "metadata: at most 64 names and 4096 bytes in all; this would be 1 and 4097"),
+        (
+            {"metadata": {"a": "x" * 4096}},
+            "metadata: at most 64 names and 4096 bytes are allowed; the result would have 1 names and 4097 bytes",
+        ),
         ({"metadata": {"a": "\u00e9" * 2048}}, "metadata: at most 64 names and 4096 bytes"),
         ({"metadata": {f"a{n}": "" for n in range(65)}}, "metadata: at most 64 names"),
         ({"metadata": {"": "x"}}, "metadata: '' is not a printable name"),

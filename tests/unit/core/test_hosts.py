@@ -65,7 +65,7 @@ def test_mesh_host_name_resolves_to_address(host: str, address: str) -> None:
         ("reply.mesh", "reserved"),
         ("a_b.mesh", "not a service name"),
         ("a.b.c.mesh", "too many labels"),
-        ("i-1.orders.mesh", "one instance"),
+        ("i-1.orders.mesh", "names an instance"),
     ],
 )
 def test_invalid_mesh_host_name_is_rejected(host: str, message: str) -> None:

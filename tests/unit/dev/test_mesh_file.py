@@ -171,11 +171,11 @@ def test_every_key_is_parsed() -> None:
         (mesh_with_app("subscribe: [{event: x, pth: /a, path: /b}]"), "line 2: apps[0] (orders).subscribe[0].pth: no such key; did you mean path?"),
         (mesh_with_app("subscribe: [{event: x}]"), "line 2: apps[0] (orders).subscribe[0].path: is required"),
         (mesh_with_app("subscribe: x"), "line 2: apps[0] (orders).subscribe: give a list"),
-        (mesh_with_app("subscribe: [5]"), "line 2: apps[0] (orders).subscribe[0]: give a map such as {event: payments.settled@1, path: /on/settled}"),
+        (mesh_with_app("subscribe: [5]"), "line 2: apps[0] (orders).subscribe[0]: expected a map such as {event: payments.settled@1, path: /on/settled}"),
         (mesh_with_app("subscribe: [x]"), "line 2: apps[0] (orders).subscribe[0]: is not of the form name:event@1=/path[:mode]"),
         (
             mesh_with_app("subscribe: [{event: x, path: /a}, {event: x, path: /b}]"),
-            "line 2: apps[0] (orders).subscribe: 2 subscriptions are called 'x-v1': give each a name of its own",
+            "line 2: apps[0] (orders).subscribe: 2 subscriptions are called 'x-v1': names must be unique",
         ),
         ("apps:\n  - {service: a, command: x}\n", "line 2: apps[0] (a).version: is required"),
         ("apps:\n  - {service: a, version: 1.0.0}\n", "line 2: apps[0] (a).command: is required"),

@@ -175,7 +175,7 @@ def test_redis_user_accepts_old_and_new_password_during_secret_rotation() -> Non
         ),
         ({"services": {"a": {"call": []}}}, "services.a.call: no such key; did you mean calls?"),
         ({"services": {"A": {}}}, "services.A: 'A' is not a service name"),
-        ({"services": {"a": {"publishes": ["a..b"]}}}, "neither an event nor a pattern"),
+        ({"services": {"a": {"publishes": ["a..b"]}}}, "neither an event name nor an event pattern"),
         ({"services": {"a": {"answers": "yes"}}}, "services.a.answers: give true or false"),
         ({"services": {"a": {"from": [{"queue": "meshq.x"}]}}}, "services.a.from[0]: meshq.x belongs to the mesh"),
         ({"services": {"a": {"to": {"stream": "x"}}}}, "give a queue or an exchange"),

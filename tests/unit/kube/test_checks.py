@@ -46,10 +46,10 @@ def test_healthy_cluster_has_only_good_findings() -> None:
         (
             {"ca_expires_at": NOW + timedelta(days=9)},
             CheckStatus.WARNING,
-            "ends on 2026-06-10",
+            " expires on 2026-06-10",
             "kubectl -n mesh logs deployment/meshq-webhook",
         ),
-        ({"ca_expires_at": NOW - timedelta(days=1)}, CheckStatus.BAD, "ends on 2026-05-31", "kubectl -n mesh logs"),
+        ({"ca_expires_at": NOW - timedelta(days=1)}, CheckStatus.BAD, " expires on 2026-05-31", "kubectl -n mesh logs"),
         (
             {"component_pods": [pod("meshq-control-1", ready="False")]},
             CheckStatus.BAD,

@@ -166,17 +166,17 @@ INVALID_SETTINGS: list[tuple[str, str, str]] = [
     ("HOST_PORTS", "80,x", "'x' is not a whole number"),
     ("PASSTHROUGH", "a.example,https://b.example", "'https://b.example' is not a host such as example.com"),
     ("DOMAIN", "my.mesh", "one label"),
-    ("DNS_CAPTURE", "perhaps", "give 0 or 1"),
-    ("ORDERED", "2", "give 0 or 1"),
-    ("DURABLE", "no way", "give 0 or 1"),
+    ("DNS_CAPTURE", "perhaps", "expected 0 or 1"),
+    ("ORDERED", "2", "expected 0 or 1"),
+    ("DURABLE", "no way", "expected 0 or 1"),
     ("MAX_BODY", "16MiB", "up to 15 MiB"),
     ("MAX_BODY", "big", "not a size such as"),
     ("SPOOL_LIMIT", "0", "above 0"),
     ("RETRY", "0:1s", "attempts from 1 to 99"),
     ("RETRY", "5:soon", "not a duration"),
     ("ACK", "maybe", "confirm, spool"),
-    ("PUBLISH", "orders.placed", "it is not JSON"),
-    ("CALL", "{}", "give a list such as"),
+    ("PUBLISH", "orders.placed", "the value is not JSON"),
+    ("CALL", "{}", "expected a list such as"),
     ("SPOOL_LIMIT", "-1", "not a size"),
     ("DRAIN_TIMEOUT", "0s", "above 0"),
     ("LOG_LEVEL", "loud", "debug, info"),
@@ -193,7 +193,7 @@ INVALID_SETTINGS: list[tuple[str, str, str]] = [
     ("SUBSCRIBE", "a:b=/x:shard, c:d=x", "'shard' is not a mode.*path: 'x' is not a path"),
     ("SUBSCRIBE", "a:b=/x, a:c=/y", "2 subscriptions are called 'a'"),
     ("SUBSCRIBE", "[{", "begins like a JSON list, but is not JSON"),
-    ("SUBSCRIBE", '[{"event": "a"}, 5]', "entry 1: path: is required; entry 2: give a map"),
+    ("SUBSCRIBE", '[{"event": "a"}, 5]', "entry 1: path: is required; entry 2: expected a map"),
 ]
 
 
@@ -325,14 +325,14 @@ def test_non_empty_environment_variable_overrides_file(tmp_path: Path) -> None:
     [
         ("appPrt: 8000", "appPrt", "no such setting"),
         ("app_port: 8000", "app_port", "no such setting"),
-        ("retry: {attempts: 3, delays: 5}", "MESHQ_RETRY (retry in the file)", "give {attempts"),
-        ("retry: {attempt: 3}", "MESHQ_RETRY (retry in the file)", "give {attempts"),
+        ("retry: {attempts: 3, delays: 5}", "MESHQ_RETRY (retry in the file)", "expected a map such as {attempts"),
+        ("retry: {attempt: 3}", "MESHQ_RETRY (retry in the file)", "expected a map such as {attempts"),
         ("retry: [1]", "MESHQ_RETRY (retry in the file)", "number of attempts"),
-        ("serves: {a: 1}", "MESHQ_SERVES (serves in the file)", "give majors"),
-        ("intercept: [8081]", "MESHQ_INTERCEPT (intercept in the file)", "give ports and addresses"),
-        ("drainTimeout: .inf", "MESHQ_DRAIN_TIMEOUT (drainTimeout in the file)", "give a duration"),
+        ("serves: {a: 1}", "MESHQ_SERVES (serves in the file)", "expected major versions"),
+        ("intercept: [8081]", "MESHQ_INTERCEPT (intercept in the file)", "expected ports and addresses"),
+        ("drainTimeout: .inf", "MESHQ_DRAIN_TIMEOUT (drainTimeout in the file)", "expected a duration"),
         ("logLevel: 7", "MESHQ_LOG_LEVEL (logLevel in the file)", "debug, info"),
-        ("apiToken: [s3cret]", "MESHQ_API_TOKEN (apiToken in the file)", "give text"),
+        ("apiToken: [s3cret]", "MESHQ_API_TOKEN (apiToken in the file)", "expected text"),
     ],
 )
 def test_invalid_setting_in_file_is_reported(tmp_path: Path, line: str, name: str, message: str) -> None:
@@ -354,8 +354,8 @@ def test_invalid_setting_in_file_is_reported(tmp_path: Path, line: str, name: st
         (b"port: \x00", "is not YAML"),
         (b"port: 2026-13-45", "is not YAML"),
         (b"[" * 400, "is not YAML"),
-        (b"- service", "has no map of settings at its top"),
-        (b"just words", "has no map of settings at its top"),
+        (b"- service", "must have a map of settings at the top level"),
+        (b"just words", "must have a map of settings at the top level"),
     ],
 )
 def test_malformed_settings_file_is_reported_without_leaking_password(

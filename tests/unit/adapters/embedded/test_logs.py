@@ -163,7 +163,7 @@ def test_stream_offset_accepts_number_keyword_or_timestamp() -> None:
         == datetime.fromtimestamp(START_MS // 1000, UTC)
     )
     for wrong in (-1, "", "last", "yesterday"):
-        with pytest.raises(ValueError, match="is neither the number of a message nor first, next or a time"):
+        with pytest.raises(ValueError, match="is invalid: expected a message number, first, next or a time"):
             parse_offset(wrong)
 
 

@@ -211,7 +211,7 @@ def test_408_425_429_and_5xx_are_retried_then_dead_lettered(status: int) -> None
     response = HttpResponse(status, [], b"out of stock")
     for attempt, delay in [(1, 1), (2, 5), (3, 30), (4, 120)]:
         assert decide(response, attempt) == RetryAfterDelay(DURABLE_REQUEST._replace(attempt=attempt + 1), delay)
-    detail = f"the app answered {status} to the last of 5 attempts"
+    detail = f"the app returned {status} on the last of 5 attempts"
     assert decide(response, 5) == SendToDeadLetters(dead_letters.ATTEMPTS_EXHAUSTED, detail, response)
     assert isinstance(decide(response, 6), SendToDeadLetters), (
         "a message may come with more than the setting allows now"
@@ -224,7 +224,7 @@ def test_other_4xx_are_dead_lettered_immediately(status: int, attempt: int) -> N
     response = HttpResponse(status, [], b"no such customer")
     dead_letter = decide(response, attempt)
     assert dead_letter == SendToDeadLetters(
-        dead_letters.REJECTED, f"the app answered {status}: the message is wrong", response
+        dead_letters.REJECTED, f"the app rejected the message with status {status}", response
     )
 
 
@@ -275,14 +275,14 @@ def test_first_failure_shared_with_other_messages_uses_no_attempt() -> None:
             500,
             5,
             SendToDeadLetters(
-                dead_letters.ATTEMPTS_EXHAUSTED, "the app answered 500 to the last of 5 attempts", HttpResponse(500, [])
+                dead_letters.ATTEMPTS_EXHAUSTED, "the app returned 500 on the last of 5 attempts", HttpResponse(500, [])
             ),
         ),
         (
             422,
             1,
             SendToDeadLetters(
-                dead_letters.REJECTED, "the app answered 422: the message is wrong", HttpResponse(422, [])
+                dead_letters.REJECTED, "the app rejected the message with status 422", HttpResponse(422, [])
             ),
         ),
     ],
@@ -456,7 +456,7 @@ def test_unexpired_durable_message_starts(remaining_ms: int | None) -> None:
 @pytest.mark.parametrize(("remaining_ms", "ago"), [(0, "0"), (-1500, "1.5"), (-3_600_000, "3600")])
 def test_expired_durable_message_is_dead_lettered(remaining_ms: int, ago: str) -> None:
     expected = SendToDeadLetters(
-        dead_letters.DEADLINE_EXCEEDED, f"its deadline passed {ago} s before it could be started"
+        dead_letters.DEADLINE_EXCEEDED, f"the deadline passed {ago} s before processing could start"
     )
     assert decide_before_work(DURABLE_REQUEST, None, LOCAL_VERSION, remaining_ms) == expected
     assert decide_before_work(DURABLE_REQUEST, parse_selector("^9"), LOCAL_VERSION, remaining_ms) == expected
@@ -469,5 +469,7 @@ def test_durable_message_outside_selector_is_retried_three_times_then_dead_lette
         assert decision == RetryAfterDelay(request._replace(selector_misses=misses), 0), "at once, and no attempt burnt"
         request = decision.request
     dead_letter = decide_before_work(request, selector, LOCAL_VERSION, None)
-    assert dead_letter == SendToDeadLetters(dead_letters.NO_SUCH_VERSION, "no instance that satisfies '^2.2' took it")
+    assert dead_letter == SendToDeadLetters(
+        dead_letters.NO_SUCH_VERSION, "no instance that satisfies '^2.2' accepted the message"
+    )
     assert decide_before_work(request, parse_selector("^2.1"), LOCAL_VERSION, None) == StartAttempt()

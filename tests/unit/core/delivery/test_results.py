@@ -51,7 +51,7 @@ def test_mesh_error_becomes_error_result(given: bool | None, retryable: bool) ->
 
 def test_result_of_dead_letter_has_last_response_and_reason() -> None:
     decision = SendToDeadLetters(
-        dead_letters.REJECTED, "the app answered 422: the message is wrong", HttpResponse(422, [(b"A", b"b")], b"no")
+        dead_letters.REJECTED, "the app rejected the message with status 422", HttpResponse(422, [(b"A", b"b")], b"no")
     )
     (result,) = decode(results.encode_failed_result(CALL, decision, SERVED_BY))
     assert result == Response("m1", 422, [(b"A", b"b")], b"no", SERVED_BY, 3, "rejected", b"/done")

@@ -58,12 +58,15 @@ def test_task_arguments_become_body_and_metadata_become_headers() -> None:
 @pytest.mark.parametrize(
     ("given", "message"),
     [
-        (make_task(task=None), "it has no header task"),
-        (make_task(content_type="application/x-python-serialize"), "not plain JSON: its sender needs task_serializer"),
+        (make_task(task=None), "the task header is missing"),
+        (make_task(content_type="application/x-python-serialize"), "not plain JSON: the sender needs task_serializer"),
         (make_task(compression="application/x-gzip"), "no task_compression"),
         (make_task({"task": "shop.resize", "args": []}), r"is not \[args, kwargs, embed\]"),
-        (make_task(([], {}, EMBED | {"chain": [{"task": "shop.mail"}], "errbacks": [{}]})), "its errbacks and chain"),
-        (make_task(eta="soon"), "its header eta is no time: soon"),
+        (
+            make_task(([], {}, EMBED | {"chain": [{"task": "shop.mail"}], "errbacks": [{}]})),
+            "the task's errbacks and chain",
+        ),
+        (make_task(eta="soon"), "the eta header is not a valid timestamp: soon"),
     ],
 )
 def test_unsupported_task_is_rejected_with_reason(given: Request, message: str) -> None:
@@ -100,7 +103,7 @@ def test_app_response_is_encoded_as_celery_result() -> None:
     assert failed["status"] == "FAILURE"
     assert failed["result"] == {
         "exc_type": "RuntimeError",
-        "exc_message": ["the app answered 422: no such image"],
+        "exc_message": ["the app returned 422: no such image"],
         "exc_module": "builtins",
     }
 
@@ -142,7 +145,7 @@ def test_call_is_encoded_as_celery_task() -> None:
 
 @pytest.mark.parametrize("body", [b"<x/>", b"[2]", b'{"width": 5}', b'{"args": {}}', b'{"kwargs": []}'])
 def test_body_without_args_and_kwargs_is_rejected(body: bytes) -> None:
-    with pytest.raises(ProblemError, match="a task has a body such as"):
+    with pytest.raises(ProblemError, match="a task needs a body such as"):
         send_task(body)
 
 
@@ -156,5 +159,5 @@ def test_celery_result_becomes_response_once_task_finishes() -> None:
     assert decode("SUCCESS", {"width": 5}) == HttpResponse(200, json_type, b'{"width": 5}')
     failure = {"exc_type": "ValueError", "exc_message": ["no such image"], "exc_module": "builtins"}
     assert decode("FAILURE", failure) == HttpResponse(500, json_type, json.dumps(failure).encode())
-    with pytest.raises(MissingFieldError, match="no result of Celery"):
+    with pytest.raises(MissingFieldError, match="not a Celery result"):
         celery.decode_task_result(b'"done"')

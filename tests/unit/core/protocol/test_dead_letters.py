@@ -103,12 +103,12 @@ def test_broker_delivery_limit_is_read_from_x_death() -> None:
         "shop",
         "shop.results",
     )
-    assert "the sidecar that had it was lost" in entry.detail
+    assert "every sidecar that received the message was lost" in entry.detail
 
 
 def test_other_x_death_reason_is_passed_through() -> None:
     entry = make_entry(encode_request(REQUEST), headers={"x-death": [x_death_entry(WORK_QUEUE, "maxlen")]})
-    assert (entry.reason, entry.detail) == ("maxlen", "the broker gave it up: maxlen")
+    assert (entry.reason, entry.detail) == ("maxlen", "dead-lettered by the broker: maxlen")
 
 
 @pytest.mark.parametrize(("user", "sender"), [("orders", "checkout"), ("shop", "shop")])
@@ -131,7 +131,7 @@ def test_retry_for_deleted_queue_has_reason_queue_gone() -> None:
         DEAD_LETTERED_AT_MS,
     )
     assert entry.attempts == 2, "the third was to come"
-    assert entry.detail == f"the queue {WORK_QUEUE} did not exist any more when the next attempt was due"
+    assert entry.detail == f"the queue {WORK_QUEUE} no longer existed when the next attempt was due"
 
 
 def test_delayed_event_without_subscriber_has_reason_queue_gone() -> None:
@@ -154,9 +154,9 @@ def test_unroutable_message_without_x_death_has_no_topic_or_queue() -> None:
 @pytest.mark.parametrize(
     ("body", "kind", "detail"),
     [
-        (b"anything", "text/plain", "meshq did not make this message: its content type is text/plain"),
-        (b"anything", "", "meshq did not make this message: its content type is missing"),
-        (b"", CONTENT_TYPE, "cut off: 0 bytes at offset 0, where a record begins with 9"),
+        (b"anything", "text/plain", "not a meshq message: its content type is text/plain"),
+        (b"anything", "", "not a meshq message: its content type is missing"),
+        (b"", CONTENT_TYPE, "truncated record: 0 bytes at offset 0, expected at least 9"),
         (encode_request(REQUEST), CONTENT_TYPE, "the reason is unknown"),
     ],
 )

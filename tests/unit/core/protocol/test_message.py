@@ -56,12 +56,15 @@ def test_vector_file_is_up_to_date() -> None:
 @pytest.mark.parametrize(
     ("wire", "expected_error"),
     [
-        (b"", "cut off: 0 bytes at offset 0"),
-        (record(MINIMAL_HEADER, version=7), "wire version 7 at offset 0; this reads version 1"),
+        (b"", "truncated record: 0 bytes at offset 0"),
+        (record(MINIMAL_HEADER, version=7), "wire version 7 at offset 0; this release reads only version 1"),
         (record(MINIMAL_HEADER) + record({"k": "q"}), "field i is not a message id"),
         (record(MINIMAL_HEADER | {"k": "z"}), "field k is 'z', not q, r, f or x"),
-        (record(MINIMAL_HEADER | {"f": "a\nb"}), "field f has something other than visible ASCII"),
-        (b"\x01" + struct.pack(">II", 2**32 - 1, 2**32 - 1), "claims 4294967295 \\+ 4294967295 bytes, 0 are there"),
+        (record(MINIMAL_HEADER | {"f": "a\nb"}), "field f contains a character that is not visible ASCII"),
+        (
+            b"\x01" + struct.pack(">II", 2**32 - 1, 2**32 - 1),
+            "claims 4294967295 \\+ 4294967295 bytes, but only 0 remain",
+        ),
     ],
 )
 def test_decode_error_gives_location_and_reason(wire: bytes, expected_error: str) -> None:

@@ -109,9 +109,9 @@ def test_default_name_is_derived_from_events() -> None:
 @pytest.mark.parametrize(
     ("raw", "found"),
     [
-        ([], [("", "give a map such as {event: payments.settled@1, path: /on/settled}")]),
+        ([], [("", "expected a map such as {event: payments.settled@1, path: /on/settled}")]),
         ({}, [("event", "is required"), ("path", "is required")]),
-        ({"event": "a", "events": "b", "path": "/x"}, [("events", "give event or events, not both")]),
+        ({"event": "a", "events": "b", "path": "/x"}, [("events", "set event or events, not both")]),
         ({"event": "a", "path": "/x", "pth": 1}, [("pth", "no such key; did you mean path?")]),
         (
             {"event": "a", "path": "/x", "from": "first"},
@@ -119,11 +119,11 @@ def test_default_name_is_derived_from_events() -> None:
         ),
         (
             {"events": "a.*", "path": "/x", "mode": "replay"},
-            [("events", "replay reads the log of one event: give its name without wildcards")],
+            [("events", "replay reads the log of one event: use an event name without wildcards")],
         ),
-        ({"event": "a.*", "path": "/x"}, [("event", "'a.*' is a pattern: give it as events")]),
-        ({"event": 5, "path": "/x"}, [("event", "give an event such as payments.settled@1")]),
-        ({"events": 5, "path": "/x"}, [("events", "give a pattern such as payments.*")]),
+        ({"event": "a.*", "path": "/x"}, [("event", "'a.*' is a pattern: use the key events instead of event")]),
+        ({"event": 5, "path": "/x"}, [("event", "expected an event such as payments.settled@1")]),
+        ({"events": 5, "path": "/x"}, [("events", "expected a pattern such as payments.*")]),
     ],
 )
 def test_validation_errors_name_their_key(raw: Any, found: list[tuple[str, str]]) -> None:
@@ -139,18 +139,18 @@ def test_validation_errors_name_their_key(raw: Any, found: list[tuple[str, str]]
         ("path", "/" + "x" * 2000, "is not a path"),
         ("mode", "any", "'any' is not a mode; choose from shared, broadcast, ordered, exclusive, replay"),
         ("mode", ["shared"], "is not a mode"),
-        ("filter", ["a"], "give at most 20 header names"),
-        ("filter", {f"x-{n}": "" for n in range(21)}, "give at most 20 header names"),
-        ("filter", {"a b": "c"}, "'a b' is not the name of a header"),
+        ("filter", ["a"], "expected a map of at most 20 header names"),
+        ("filter", {f"x-{n}": "" for n in range(21)}, "expected a map of at most 20 header names"),
+        ("filter", {"a b": "c"}, "'a b' is not a valid header name"),
         ("filter", {"Meshq-Caller": "x"}, "meshq-caller is not a header of the event"),
         ("filter", {"A": "x", "a": "y"}, "a is named twice"),
-        ("filter", {"a": ["x"]}, "a: give the value as text"),
-        ("filter", {"a": "x\ny"}, "a: give the value as text"),
+        ("filter", {"a": ["x"]}, "a: the value must be a string"),
+        ("filter", {"a": "x\ny"}, "a: the value must be a string"),
         ("name", "A", "'A' is not a name"),
         ("name", "a.b", "'a.b' is not a name"),
         ("name", "x" * 64, "is not a name"),
         ("event", "A", "is not an event name"),
-        ("method", "PUT", "an event always comes as a POST"),
+        ("method", "PUT", "an event is always delivered as a POST"),
     ],
 )
 def test_invalid_value_is_rejected_for_each_key(key: str, value: Any, expected_error: str) -> None:
@@ -162,7 +162,7 @@ def test_invalid_value_is_rejected_for_each_key(key: str, value: Any, expected_e
 def test_name_in_body_must_match_name_in_url() -> None:
     assert parse_subscription({"name": "a", "event": "x", "path": "/x"}, "a").name == "a"
     assert parse_errors({"name": "b", "event": "x", "path": "/x"}, "a") == [
-        ("name", "the name is 'b' here and 'a' in the address")
+        ("name", "the name is 'b' in the body but 'a' in the URL")
     ]
 
 
@@ -227,7 +227,7 @@ def test_subscription_list_reports_every_error() -> None:
         ValueError, match=r"'a': is not of the form.*entry 2: event: is required; 2 subscriptions are called 's'"
     ):
         parse_subscriptions(["a", {"path": "/x"}, "s:a=/x", "s:b=/y"])
-    with pytest.raises(ValueError, match="give a list"):
+    with pytest.raises(ValueError, match="expected a list"):
         parse_subscriptions(5)
 
 
@@ -356,30 +356,30 @@ def test_default_name_is_derived_from_external_source() -> None:
 @pytest.mark.parametrize(
     ("raw", "where", "expected_error"),
     [
-        ({"from": {}}, "from", "give one of a queue, an exchange and a stream"),
-        ({"from": {"queue": "a", "exchange": "b"}}, "from", "give one of a queue, an exchange and a stream"),
-        ({"from": {"queue": "a", "key": "b"}}, "from", "give one of a queue, an exchange and a stream"),
-        ({"from": {"queue": 7}}, "from", "names have 1 to 255 bytes"),
-        ({"from": {"queue": "x" * 256}}, "from", "names have 1 to 255 bytes"),
-        ({"from": {"stream": "a", "offset": "x"}}, "from", "'x' is not a place in a log"),
-        ({"from": {"stream": "a"}, "mode": "shared"}, "mode", "a stream is replayed"),
+        ({"from": {}}, "from", "expected exactly one of queue, exchange and stream"),
+        ({"from": {"queue": "a", "exchange": "b"}}, "from", "expected exactly one of queue, exchange and stream"),
+        ({"from": {"queue": "a", "key": "b"}}, "from", "expected exactly one of queue, exchange and stream"),
+        ({"from": {"queue": 7}}, "from", "names must be strings of 1 to 255 bytes"),
+        ({"from": {"queue": "x" * 256}}, "from", "names must be strings of 1 to 255 bytes"),
+        ({"from": {"stream": "a", "offset": "x"}}, "from", "'x' is not a log position"),
+        ({"from": {"stream": "a"}, "mode": "shared"}, "mode", "a stream is always consumed in replay mode"),
         ({"from": {"queue": "meshq.orders.v1.work"}}, "from", "belongs to the mesh"),
-        ({"event": "payments.settled"}, "from", "leave the event out"),
-        ({"mode": "broadcast"}, "mode", "are shared or ordered"),
+        ({"event": "payments.settled"}, "from", "remove the event"),
+        ({"mode": "broadcast"}, "mode", "must be shared or ordered"),
         ({"filter": {"a": "b"}}, "filter", "would be lost"),
         ({"method": "post"}, "method", "choose from POST, PUT"),
-        ({"path": "/{kind}"}, "path", "{kind} is not a part of a message: choose from {key}"),
-        ({"path": "/{key:0}"}, "path", "is not a part of a message"),
-        ({"path": "/{header:a,b}"}, "path", "is not a part of a message"),
-        ({"path": "/{key"}, "path", "a brace has no partner"),
+        ({"path": "/{kind}"}, "path", "{kind} is not a known placeholder: choose from {key}"),
+        ({"path": "/{key:0}"}, "path", "is not a known placeholder"),
+        ({"path": "/{header:a,b}"}, "path", "is not a known placeholder"),
+        ({"path": "/{key"}, "path", "unmatched brace"),
         ({"unwrap": {"body": "message"}}, "unwrap", "no such key; choose from"),
         ({"from": {"stream": "a"}, "celery": True}, "from", "cannot be read from a stream"),
-        ({"answers": "no"}, "answers", "give true or false"),
-        ({"deadLetters": "dead"}, "deadLetters", "give {exchange: dead}"),
+        ({"answers": "no"}, "answers", "must be true or false"),
+        ({"deadLetters": "dead"}, "deadLetters", "expected {exchange: dead}"),
         ({"deadLetters": {"queue": "meshq.lost"}}, "deadLetters", "belongs to the mesh"),
-        ({"deadLetters": {"queue": "invoices"}}, "deadLetters", "again and again"),
-        ({"from": {"exchange": "shop"}, "deadLetters": {"exchange": "shop"}}, "deadLetters", "again and again"),
-        ({"from": {"stream": "audit"}, "deadLetters": {"queue": "audit"}}, "deadLetters", "again and again"),
+        ({"deadLetters": {"queue": "invoices"}}, "deadLetters", "loop back"),
+        ({"from": {"exchange": "shop"}, "deadLetters": {"exchange": "shop"}}, "deadLetters", "loop back"),
+        ({"from": {"stream": "audit"}, "deadLetters": {"queue": "audit"}}, "deadLetters", "loop back"),
         ({"deadLetters": {"queue": "dead"}, "celery": True}, "deadLetters", "not supported for Celery tasks"),
     ],
 )
@@ -390,7 +390,7 @@ def test_invalid_external_subscription_is_rejected(raw: Any, where: str, expecte
 
 
 def test_two_subscriptions_cannot_consume_one_external_queue() -> None:
-    with pytest.raises(ValueError, match="2 subscriptions take messages of the queue 'invoices'"):
+    with pytest.raises(ValueError, match="2 subscriptions consume the queue 'invoices'"):
         parse_subscriptions([{"name": name, "from": {"queue": "invoices"}, "path": "/x"} for name in "ab"])
 
 

@@ -221,7 +221,7 @@ def test_when_absent_fail_rejects_call_without_live_instance(address: str) -> No
     assert isinstance(problem, Problem)
     assert problem.code is Code.NO_INSTANCE
     assert problem.detail == (
-        "no instance of orders.v2 is ready (2 paused, 1 starting), and its route policy says whenAbsent: fail"
+        "no instance of orders.v2 is ready (2 paused, 1 starting), and its route policy sets whenAbsent: fail"
     )
     for state in (READY, InstanceState.SUSPECT):
         assert (

@@ -48,20 +48,20 @@ def test_sinks_are_parsed_from_list_or_json() -> None:
 @pytest.mark.parametrize(
     ("raw", "message"),
     [
-        ("shop", "it is not JSON"),
-        ("5", "give a list such as"),
-        ([5], "entry 1: give a map such as"),
+        ("shop", "the value is not JSON"),
+        ("5", "expected a list such as"),
+        ([5], "entry 1: expected a map such as"),
         ([{}], "entry 1: event: is required; to: is required"),
         ([{"event": "A", "to": TO}], "is not an event name"),
-        ([{"event": 5, "to": TO}], "give an event such as orders.placed"),
-        ([{"event": "a", "to": {"stream": "b"}}], "to: give {queue: orders}, or an exchange and a key"),
+        ([{"event": 5, "to": TO}], "expected an event such as orders.placed"),
+        ([{"event": "a", "to": {"stream": "b"}}], "to: expected {queue: orders}, or an exchange and a key"),
         ([{"event": "a", "to": {"exchange": ""}}], "have 1 to 255 bytes"),
         ([{"event": "a", "to": {"exchange": "meshq.events"}}], "meshq.events belongs to the mesh"),
-        ([{"event": "a", "to": TO | {"key": "{key}"}}], "{key} is not a part of a message: choose from {type}"),
-        ([{"event": "a", "to": TO | {"key": "{type"}}], "a brace has no partner"),
-        ([{"event": "a", "to": TO, "cloudEvents": 1}], "cloudEvents: give true or false"),
+        ([{"event": "a", "to": TO | {"key": "{key}"}}], "{key} is not a known placeholder: choose from {type}"),
+        ([{"event": "a", "to": TO | {"key": "{type"}}], "unmatched brace"),
+        ([{"event": "a", "to": TO, "cloudEvents": 1}], "cloudEvents: must be true or false"),
         ([{"event": "a", "to": TO, "wrap": {"body": "{body}"}}], "wrap: no such key; choose from"),
-        ([{"event": "a", "to": TO}] * 2, "a@1 goes to 2 places: name one"),
+        ([{"event": "a", "to": TO}] * 2, "a@1 has 2 destinations: keep only one"),
     ],
 )
 def test_invalid_sink_is_rejected_with_reason(raw: Any, message: str) -> None:
@@ -83,9 +83,9 @@ def test_worker_is_parsed_with_queue_or_exchange() -> None:
     ("raw", "message"),
     [
         ({"service": "Mail", "to": {"queue": "mail"}}, "service: 'Mail' is not a service name"),
-        ({"service": "mail", "to": {"queue": ""}}, "to: a queue has a name of 1 to 255 bytes"),
+        ({"service": "mail", "to": {"queue": ""}}, "to: a queue name must have 1 to 255 bytes"),
         ({"service": "mail", "to": {"queue": "meshq.mail.v1.work"}}, "belongs to the mesh"),
-        ({"to": {"stream": "mail"}}, "to: give {queue: orders}, or an exchange and a key"),
+        ({"to": {"stream": "mail"}}, "to: expected {queue: orders}, or an exchange and a key"),
         ({"service": "mail"}, "to: is required"),
     ],
 )
@@ -173,7 +173,7 @@ def test_call_path_becomes_message_type_for_worker() -> None:
     )
     with pytest.raises(ProblemError, match="the message has no type"):
         to_native_request([], b"/", MAIL, "orders", NOW_MS)
-    with pytest.raises(ProblemError, match="at most 255 bytes"):
+    with pytest.raises(ProblemError, match="limited to 255 bytes"):
         to_native_request([], b"/" + bytes(256), MAIL, "orders", NOW_MS)
 
 

@@ -464,7 +464,7 @@ async def test_durable_call_is_delivered_and_retried_during_store_outage(harness
     ("body", "detail"),
     [
         (b"garbage!!", "wire version 103"),
-        (b"", "cut off"),
+        (b"", "truncated record"),
         (encode(Response("m1", 200, [], b"", "")), "Response"),
         (encode(CALL._replace(selector="nonsense")), "field s"),
         (encode(CALL) + encode(CALL)[:-1], "offset"),

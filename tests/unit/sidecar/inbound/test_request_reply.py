@@ -640,7 +640,7 @@ async def test_batch_is_requeued_if_one_of_its_calls_is_requeued(harness: Harnes
     ("body", "message_id", "letter_id", "detail"),
     [
         (b"garbage!!", "m1", "m1", "wire version 103"),
-        (b"", "no id / at all", "unknown", "cut off"),
+        (b"", "no id / at all", "unknown", "truncated record"),
         (b"\xff" * 9, "é" * 64, "unknown", "wire version 255"),
         (b"\x02" + encode(GET)[1:], "m1", "m1", "wire version 2"),
         (encode(Response("m1", 200, [], b"", "")), "m1", "m1", "Response"),
