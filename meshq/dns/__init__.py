@@ -1,1 +1,1 @@
-"""Mesh DNS: resolves the names of services for apps. See docs/architecture.md, "Names"."""
+"""Mesh DNS: resolves service names for apps. See docs/architecture.md, "Names"."""

@@ -1,9 +1,9 @@
-"""Forwards questions outside the mesh to the machine's own resolvers.
+"""Forwards queries for names outside the mesh to the upstream resolvers, and caches their responses.
 
-Concurrent identical questions share one upstream query. So a resolver that sends the question back here causes a
-timeout, not a loop.
+Concurrent identical queries share one upstream query. If a resolver forwards the query back to this server, the result
+is therefore a timeout rather than a loop.
 
-Each attempt has its own socket, and so a random source port, and a random id (RFC 5452).
+To resist spoofing, each attempt uses a random ID and a new socket with a random source port (RFC 5452).
 """
 
 import asyncio
@@ -35,37 +35,36 @@ ServerAddress = tuple[str, int]
 """IP address and port."""
 
 EDNS_PAYLOAD_BYTES = 1232
-"""The UDP payload in bytes that every network carries unfragmented (DNS Flag Day 2020)."""
+"""The UDP payload size that avoids fragmentation on practically any network (DNS Flag Day 2020)."""
 TOTAL_TIMEOUT_SECONDS = 4.0
-"""Seconds for all tries together. Clients ask again after 5 (resolv.conf(5), RES_TIMEOUT)."""
+"""Timeout for all attempts together. Clients retry after 5 s (resolv.conf(5), RES_TIMEOUT)."""
 FIRST_ATTEMPT_TIMEOUT_SECONDS = 1.0
-"""Seconds for each server in the first round. The second round shares the remaining time."""
+"""Timeout for each resolver in the first round. In the second round, they share the remaining time."""
 MAX_IN_FLIGHT_QUERIES = 256
 MAX_WAITING_CLIENTS = 4096
-"""The most waiting clients over all questions. Further clients fail at once."""
+"""Maximum number of client queries waiting for upstream responses. Further queries fail immediately."""
 
 
 class Question(NamedTuple):
-    """The cache key. Names are compared case-insensitively."""
+    """An upstream query, which is also the cache key. Names are compared case-insensitively."""
 
     name: Name
     rdtype: RdataType
     flags: int = int(dns.flags.RD)
-    """Recursion desired, authentic data, checking disabled: as the client set them."""
+    """The client's RD (recursion desired), AD (authentic data) and CD (checking disabled) flags."""
     dnssec_ok: bool = False
 
 
 MAX_ENTRIES = 4096
 MAX_BYTES = 4 * 2**20
 ENTRY_OVERHEAD_BYTES = 400
-"""The approximate bytes of an entry besides its message."""
+"""Approximate memory used by a cache entry in addition to its packet."""
 MAX_TTL_SECONDS = 86_400
-"""Seconds."""
 
 
 class _CacheEntry(NamedTuple):
     packet: bytes
-    """In wire format, because a parsed message takes ten times the memory."""
+    """The response in wire format. A parsed message would take ten times the memory."""
     stored_at: float
     expires_at: float
 
@@ -75,7 +74,7 @@ class _CacheEntry(NamedTuple):
 
 
 class ResponseCache:
-    """An LRU cache of the resolvers' answers that honours their TTLs. Times are monotonic seconds."""
+    """An LRU cache of upstream responses that honours their TTLs. Times are monotonic seconds."""
 
     def __init__(self) -> None:
         self._entries: dict[Question, _CacheEntry] = {}  # in the order of their last use
@@ -114,8 +113,11 @@ class ResponseCache:
 
 
 def get_cache_ttl(response: Message) -> int:
-    """Seconds for which an answer may be kept: the shortest TTL, or for a missing name the time in the SOA record (RFC
-    2308 section 5)."""
+    """Return how long a response can be cached, in seconds.
+
+    This is its shortest TTL, further limited by the SOA minimum for a negative response (RFC 2308 section 5). A
+    negative response without an SOA record is not cached.
+    """
     soas = [rdata for rrset in response.authority for rdata in rrset if isinstance(rdata, dns.rdtypes.ANY.SOA.SOA)]
     if not response.answer and not soas:
         return 0
@@ -124,34 +126,40 @@ def get_cache_ttl(response: Message) -> int:
 
 
 class UpstreamError(Exception):
-    """The server has no answer; the message says why."""
+    """An upstream resolver timed out, was unreachable or returned an error."""
 
 
 async def query_server(server: ServerAddress, question: Question, timeout: float) -> Message:
-    """Raises UpstreamError."""
+    """Query one resolver, and return its NOERROR or NXDOMAIN response.
+
+    Raises:
+        UpstreamError: There was no such response within `timeout` seconds.
+    """
     try:
         async with asyncio.timeout(timeout):
             response = await _send_query(server, question, edns=True)
             if response.rcode() in (Rcode.FORMERR, Rcode.NOTIMP) and response.edns < 0:
-                response = await _send_query(
-                    server, question, edns=False
-                )  # an old server without EDNS (RFC 6891 section 7)
+                # Retry for an old server without EDNS (RFC 6891 section 7).
+                response = await _send_query(server, question, edns=False)
     except TimeoutError:
-        raise UpstreamError(f"no answer in {timeout:.1f} s") from None
+        raise UpstreamError(f"no response within {timeout:.1f} s") from None
     except (OSError, EOFError, DNSException) as error:
         raise UpstreamError(str(error) or type(error).__name__) from error
     if response.rcode() not in (Rcode.NOERROR, Rcode.NXDOMAIN) or response.flags & dns.flags.TC:
-        raise UpstreamError(f"it answered {response.rcode().name}")
+        raise UpstreamError(f"the resolver returned {response.rcode().name}")
     return response
 
 
 async def _send_query(server: ServerAddress, question: Question, *, edns: bool) -> Message:
-    """Asks over UDP, then over TCP if truncated. Ignores invalid UDP answers, so a forged one cannot end the wait."""
+    """Query over UDP, falling back to TCP if the response is truncated.
+
+    Invalid UDP responses are ignored, so that a forged packet cannot abort the query.
+    """
     query = dns.message.make_query(question.name, question.rdtype, flags=question.flags)
     if edns:
         query.use_edns(0, dns.flags.DO if question.dnssec_ok else 0, EDNS_PAYLOAD_BYTES)
     family = dns.inet.af_for_address(server[0])
-    # dnspython would leave the socket unconnected, and the system would then not report a closed port.
+    # dnspython would use an unconnected socket, on which the kernel does not report a closed port.
     udp = await dns.asyncbackend.get_default_backend().make_socket(family, socket.SOCK_DGRAM, destination=server)
     async with udp:
         response, _ = await dns.asyncquery.udp_with_fallback(
@@ -161,11 +169,16 @@ async def _send_query(server: ServerAddress, question: Question, *, edns: bool) 
 
 
 ResponseCallback = Callable[[Message | None, str], None]
-"""Receives the answer (None on failure) and the result: `kept`, `forwarded` or `error`."""
+"""Receives the response (None on failure) and the `result` metric label: `cached`, `forwarded` or `failed`."""
 
 
 class Forwarder:
-    """`servers` in the order of preference. The server that answered last is asked first."""
+    """Resolves queries through upstream resolvers, with caching and failover.
+
+    Args:
+        servers: The resolvers, in order of preference. The one that responded most recently is tried first.
+        clock: The time source for TTLs and timeouts.
+    """
 
     def __init__(self, servers: Sequence[ServerAddress], clock: Clock) -> None:
         self.servers = tuple(servers)
@@ -177,7 +190,7 @@ class Forwarder:
         self._tasks = BackgroundTasks()
 
     def forward(self, question: Question, on_done: ResponseCallback) -> None:
-        """`on_done` is called once, perhaps before this returns."""
+        """Resolve a query, and call `on_done` exactly once, possibly before this method returns."""
         cached = self._cache.get(question, self._clock.monotonic())
         if cached is not None:
             on_done(cached, "cached")
@@ -189,11 +202,11 @@ class Forwarder:
             self._callback_count += 1
             if question not in self._callbacks:
                 self._callbacks[question] = []
-                self._tasks.start(self._fetch(question), "ask a resolver")
+                self._tasks.start(self._fetch(question), "query the upstream resolvers")
             self._callbacks[question].append(on_done)
 
     async def lookup(self, host: str) -> str | None:
-        """An address of the host; None if the resolvers know none."""
+        """Return an IP address of `host`, preferring IPv4, or None if it cannot be resolved."""
         for rdtype in (A, AAAA):
             response = await self._resolve(Question(dns.name.from_text(host), rdtype))
             for rrset in () if response is None else response.answer:
@@ -235,7 +248,7 @@ class Forwarder:
                 try:
                     response = await query_server(self.servers[index], question, timeout)
                 except UpstreamError as error:
-                    logger.debug("%s: %s", self.servers[index], error)
+                    logger.debug("query to resolver %s failed: %s", self.servers[index], error)
                     continue
                 self._preferred_index = index
                 self._cache.put(question, response, self._clock.monotonic())

@@ -1,13 +1,14 @@
-"""The mesh's names as DNS records, from a picture of the mesh.
+"""Builds the DNS records for mesh names from the registry snapshot.
 
-    orders.mesh, v2.orders.mesh        A, AAAA: loopback, where this sidecar is; TXT: one record for each instance
-    <instance>.orders.mesh             A, AAAA: the instance's own address; TXT: its own record
-    _http._tcp.<service>               SRV: that name and the local port; PTR: the instances' endpoints (RFC 6763)
-    <instance>._http._tcp.<service>    SRV: the instance's own name and port; TXT: its own record
+    orders.mesh, v2.orders.mesh        A, AAAA: loopback (this sidecar); TXT: one record per instance
+    <instance>.orders.mesh             A, AAAA: the instance's address; TXT: its record
+    _http._tcp.<service>               SRV: the service name and this sidecar's port; PTR: the instances (RFC 6763)
+    <instance>._http._tcp.<service>    SRV: the instance's name and port; TXT: its record
     <address>.in-addr.arpa, .ip6.arpa  PTR: the instances with that address
 
-The name of a known service exists in any state of its instances, because its queue takes calls. An instance's
-own address is the one that it registered. It is for people, never for calls."""
+A registered service's name resolves regardless of the state of its instances, because its queue still accepts calls. An
+instance's address is the one that it registered. It is provided for diagnostics; the mesh never routes calls to it.
+"""
 
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
@@ -38,12 +39,11 @@ from meshq.core.registry.instances import Instance, InstanceState, Snapshot
 from meshq.dns.resolv import LOOPBACK, Zone
 
 TTL_SECONDS = 5
-"""Seconds. The sidecar learns of every change within a second or two; a longer TTL would show instances that are gone.
-"""
+"""TTL of mesh records. Registry changes arrive within 1-2 s; a longer TTL would keep removed instances visible."""
 NEGATIVE_TTL_SECONDS = 1
-"""Seconds for which a resolver may remember that a name is missing: a new service is called soon after it registers."""
+"""TTL of negative responses. It is short because a new service is often called soon after it registers."""
 MAX_RECORDS = 200
-"""Per answer. This many TXT records take at most 50 KiB, within the 64 KiB of a TCP message."""
+"""Maximum number of records in an answer. This many TXT records take at most 50 KiB of a 64 KiB TCP message."""
 LOOPBACK_V4, LOOPBACK_V6 = LOOPBACK
 
 
@@ -56,20 +56,20 @@ def empty_response(rcode: Rcode) -> Message:
 class _Host(NamedTuple):
     name: str
     instances: list[Instance]
-    """Without those that are down."""
+    """The matching instances, excluding those that are down."""
     is_instance: bool
-    """The name is that of one instance."""
+    """Whether the name identifies a single instance."""
 
 
 class MeshResolver:
-    """The names in one picture. `answer` depends only on the question."""
+    """Resolves mesh names against one registry snapshot. Results depend only on the query, so they can be cached."""
 
     def __init__(self, zone: Zone, snapshot: Snapshot) -> None:
         self.snapshot = snapshot
         self.zone = zone
 
     def resolve(self, name: Name, rdtype: RdataType) -> Message | None:
-        """The records and the rcode; None if the name is not the mesh's, so that the question is forwarded."""
+        """Return a message with the records and the rcode, or None if the query must be forwarded upstream."""
         labels = _split_labels(name)
         if labels[-1] == self.zone.domain:
             if self.snapshot.revision < 0:
@@ -85,7 +85,7 @@ class MeshResolver:
         return None
 
     def _resolve_mesh_name(self, labels: Sequence[str], rdtype: RdataType) -> list[Rdata] | None:
-        """None if there is no such name."""
+        """Return the records of a name in the mesh domain, or None if the name does not exist."""
         if len(labels) == 1:
             return [self._soa_record(self.zone.domain)] if rdtype == SOA else []
         start = labels.index("_tcp") + 1 if "_tcp" in labels else 0
@@ -95,7 +95,7 @@ class MeshResolver:
         match labels[:start]:
             case ():
                 return self._host_records(host, rdtype)
-            case ("_tcp",):  # it exists only because names below it exist (RFC 8020)
+            case ("_tcp",):  # an empty non-terminal: it must exist because names below it do (RFC 8020)
                 return []
             case ("_http", "_tcp"):
                 return self._service_records(host, rdtype)
@@ -104,7 +104,7 @@ class MeshResolver:
         return None
 
     def _find_host(self, text: str) -> _Host | None:
-        """None if there is no such host name."""
+        """Return the instances that a host name refers to, or None if the name does not exist."""
         try:
             name = parse_host(text, self.zone.domain)
         except InvalidNameError:
@@ -181,7 +181,7 @@ class MeshResolver:
 
     @cached_property
     def _instances_by_ip(self) -> dict[str, list[Instance]]:
-        """Address -> the instances that have it."""
+        """The instances that are not down, indexed by IP address."""
         instances_by_ip: defaultdict[str, list[Instance]] = defaultdict(list)
         for service in self.snapshot.services.values():
             for instance in _exclude_down(service.instances):
@@ -191,7 +191,7 @@ class MeshResolver:
         return instances_by_ip
 
     def _build_response(self, name: Name, rdtype: RdataType, records: Sequence[Rdata] | None, zone: str) -> Message:
-        """`records=None` means NXDOMAIN."""
+        """Build an authoritative response: NXDOMAIN if `records` is None, NODATA if it is empty."""
         response = empty_response(Rcode.NXDOMAIN if records is None else Rcode.NOERROR)
         response.flags |= dns.flags.AA
         if records is not None and rdtype == ANY:  # RFC 8482 section 4.2
@@ -209,14 +209,14 @@ class MeshResolver:
         return response
 
     def _soa_record(self, zone: str) -> Rdata:
-        """The SOA record. The zone is never transferred, so its transfer timers only have to be valid."""
+        """Return the SOA record. The zone is never transferred, so its refresh timers are arbitrary valid values."""
         serial = max(self.snapshot.revision, 0) & 0xFFFFFFFF
         names = dns.name.from_text(zone), dns.name.from_text(f"hostmaster.{zone}")
         return _build_rdata(SOA, *names, serial, 3600, 600, 86_400, NEGATIVE_TTL_SECONDS)
 
 
 def _split_labels(name: Name) -> tuple[str, ...]:
-    """The labels in lower case. A dot inside a label is escaped with a backslash, so it matches no name in the mesh."""
+    """Return the lowercased labels. A dot inside a label is escaped with a backslash, so it matches no mesh name."""
     return tuple(name.canonicalize().to_text(omit_final_dot=True).split("."))
 
 
@@ -230,19 +230,21 @@ def _exclude_down(instances: Iterable[Instance]) -> list[Instance]:
 
 
 def _select_instances(instances: Iterable[Instance]) -> list[Instance]:
-    """As many as fit into one answer, ready ones first."""
+    """Return up to `MAX_RECORDS` instances, ready ones first."""
     return sorted(instances, key=lambda i: (i.state is not InstanceState.READY, i.id))[:MAX_RECORDS]
 
 
 def _txt_record(instance: Instance) -> Rdata:
-    """Keys and values as in RFC 6763 section 6."""
+    """Return the instance's TXT record, with key=value attributes as in RFC 6763 section 6."""
     attributes = (f"instance={instance.id}", f"version={instance.version}", f"state={instance.state.value}")
     return _build_rdata(TXT, [attribute[:255] for attribute in attributes])
 
 
 def get_instance_ips(instance: Instance) -> list[str]:
-    """The IP addresses of an instance, each once: those of its endpoints, or else its sidecar's. Names are never looked
-    up."""
+    """Return the distinct IP addresses of an instance's endpoints or, if there are none, of its sidecar.
+
+    Host names are ignored rather than resolved.
+    """
     for addresses in (instance.endpoints.values(), [instance.address]):
         ips = dict.fromkeys(ip for ip in (_normalize_ip(_split_host_port(address)[0]) for address in addresses) if ip)
         if ips:
@@ -251,13 +253,13 @@ def get_instance_ips(instance: Instance) -> list[str]:
 
 
 def get_http_port(instance: Instance) -> int | None:
-    """The app's own HTTP port; None if the instance did not register one."""
+    """Return the app's HTTP port, or None unless the instance registered an endpoint with an IP address and port."""
     host, port = _split_host_port(instance.endpoints.get("http", ""))
     return port if port and _normalize_ip(host) else None
 
 
 def _split_host_port(endpoint: str) -> tuple[str, int | None]:
-    """Reads `10.0.0.7:8080`, `[fd00::7]:8080`, a bare address or a URL."""
+    """Parse `10.0.0.7:8080`, `[fd00::7]:8080`, a bare address or a URL into host and port."""
     if endpoint.count(":") > 1 and "[" not in endpoint and "//" not in endpoint:
         return endpoint, None
     try:
@@ -268,7 +270,7 @@ def _split_host_port(endpoint: str) -> tuple[str, int | None]:
 
 
 def _normalize_ip(host: str) -> str:
-    """The address in canonical form; "" unless it identifies one machine."""
+    """Return the IP address in canonical form, or "" if it is invalid, unspecified, multicast or scoped."""
     try:
         ip = parse_ip_address(host)
     except ValueError:

@@ -1,6 +1,4 @@
-"""Reads the resolvers and the cluster's DNS zone from a pod's /etc/resolv.conf, and decides which of the cluster's
-service names belong to the mesh.
-"""
+"""Parses a pod's /etc/resolv.conf, and maps Kubernetes Service names to mesh services."""
 
 from collections.abc import Iterable
 from typing import NamedTuple
@@ -10,50 +8,57 @@ from meshq.core.ip import parse_ip_address
 from meshq.core.registry.instances import Snapshot
 
 MAX_NAMESERVERS = 3
-"""glibc reads only this many nameservers (resolv.conf(5), MAXNS), so the app would never ask a later one."""
+"""glibc uses only this many nameservers (resolv.conf(5), MAXNS), so the app would never query a later one."""
 DEFAULT_CLUSTER_DOMAIN = "cluster.local"
-"""The default of kubeadm and of the managed clusters."""
+"""The default in kubeadm and in managed Kubernetes clusters."""
 DNS_PORT = 53
 LOOPBACK = ("127.0.0.1", "::1")
 
 
 class ResolvConf(NamedTuple):
+    """The nameservers and search domains from resolv.conf."""
+
     servers: tuple[str, ...] = ()
     """IP addresses; an IPv6 address may end in `%interface`."""
     search: tuple[str, ...] = ()
 
 
 class ClusterZone(NamedTuple):
+    """The pod's namespace and the cluster's DNS domain."""
+
     namespace: str | None
-    """None if the search list does not tell. Then full names of any namespace belong to the cluster."""
+    """None if the search list does not reveal it. Names with `.svc` then match in any namespace."""
     domain: str = DEFAULT_CLUSTER_DOMAIN
 
 
 class Zone(NamedTuple):
-    """The names that this sidecar answers."""
+    """The names that this sidecar resolves itself."""
 
     domain: str
     port: int
-    """The port at which an app on this machine reaches the mesh by Host."""
+    """The local port on which the sidecar accepts host-based calls."""
     has_ipv6: bool
     cluster: ClusterZone | None = None
-    """The cluster whose service names are answered too (MESHQ_DNS_CAPTURE), if any."""
+    """The Kubernetes cluster whose Service names are captured (MESHQ_DNS_CAPTURE), or None if capture is off."""
     excluded_services: frozenset[str] = frozenset()
-    """Names of services that are never captured: those of the broker and the registry."""
+    """Service names that are never captured: those of the broker and the registry."""
 
     def match_captured_service(self, name: str, snapshot: Snapshot) -> str | None:
-        """The mesh service that this cluster host name (lower case) refers to; None if there is none or capture is off.
-        Also None before the first picture, because the broker and the registry are looked up by such names.
+        """Return the mesh service for a lowercase Kubernetes host name, or None if the name is not captured.
+
+        Nothing is captured before the first registry snapshot, because the broker and the registry are resolved by such
+        names.
         """
         service = None if self.cluster is None else parse_cluster_name(name, self.cluster)
         if service is None or service in self.excluded_services:
             return None
         record = snapshot.services.get(service)
-        return service if record is not None and record.majors else None  # without majors it cannot be called
+        # A service without any major version cannot be called.
+        return service if record is not None and record.majors else None
 
 
 def parse_resolv_conf(text: str) -> ResolvConf:
-    """As in resolv.conf(5): the last `search` or `domain` counts. Unreadable lines are skipped."""
+    """Parse resolv.conf(5), skipping invalid lines. The last `search` or `domain` line takes precedence."""
     servers: list[str] = []
     search: tuple[str, ...] = ()
     for line in text.splitlines():
@@ -68,14 +73,19 @@ def parse_resolv_conf(text: str) -> ResolvConf:
 
 
 def filter_upstream_servers(servers: Iterable[str], own_port: int) -> tuple[str, ...]:
-    """`servers` without this sidecar itself, which listens on loopback at `own_port`; resolv.conf always means port 53.
-    0.0.0.0 and :: are this machine too. 127.0.0.53 is another server, because the sidecar listens on 127.0.0.1
-    alone."""
+    """Return `servers` without this sidecar itself, which listens on loopback at `own_port`.
+
+    Servers in resolv.conf always use port 53. 0.0.0.0 and :: count as this sidecar, but 127.0.0.53 does not, because
+    127.0.0.1 is the only IPv4 address that the sidecar binds.
+    """
     return tuple(server for server in servers if own_port != DNS_PORT or not _is_local_address(server))
 
 
 def detect_cluster_zone(search: Iterable[str]) -> ClusterZone:
-    """From a search list as the kubelet writes it: `shop.svc.cluster.local svc.cluster.local cluster.local`."""
+    """Derive the namespace and cluster domain from the kubelet's search list.
+
+    The list looks like `shop.svc.cluster.local svc.cluster.local cluster.local`.
+    """
     for domain in search:
         namespace, _, rest = domain.partition(".")
         kind, _, cluster = rest.partition(".")
@@ -85,8 +95,10 @@ def detect_cluster_zone(search: Iterable[str]) -> ClusterZone:
 
 
 def parse_cluster_name(name: str, cluster: ClusterZone) -> str | None:
-    """The service that `name` (lower case, no trailing dot) refers to in the cluster: `orders`, `orders.shop`,
-    `orders.shop.svc` or `orders.shop.svc.cluster.local`. None for other names.
+    """Return the Service name in a Kubernetes host name, or None if `name` is not one.
+
+    `name` must be lowercase, without a trailing dot. The accepted forms are `orders`, `orders.shop`, `orders.shop.svc`
+    and `orders.shop.svc.cluster.local`.
     """
     service, dot, rest = name.partition(".")
     if not rest:
@@ -100,7 +112,7 @@ def parse_cluster_name(name: str, cluster: ClusterZone) -> str | None:
 
 
 def cluster_fqdn(service: str, cluster: ClusterZone) -> str | None:
-    """None if the namespace is unknown."""
+    """Return the fully qualified Kubernetes name of a Service, or None if the namespace is unknown."""
     return None if cluster.namespace is None else f"{service}.{cluster.namespace}.svc.{cluster.domain}"
 
 

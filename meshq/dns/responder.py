@@ -1,9 +1,12 @@
-"""Turns a query into an answer, for UDP and TCP alike. Questions about the mesh are answered from the picture, others
-are forwarded. Nothing here waits or raises.
+"""Builds and caches the responses to DNS queries, for both UDP and TCP.
 
-An answer about the mesh depends only on the query's bytes and the picture, so it is cached by those bytes until the
-picture changes. Forwarded answers are cached for one second, because TTLs are whole seconds. EDNS options are stripped
-from queries: they change nothing here, and a client with a new cookie each time would always miss the cache.
+Mesh names are resolved from the registry snapshot, and other names are forwarded. Handling a query never blocks or
+raises.
+
+The response for a mesh name depends only on the query's bytes and the snapshot, so it is cached under those bytes until
+the snapshot changes. Forwarded responses are cached here for one second, because TTLs count down in whole seconds. EDNS
+options are stripped from queries: they have no effect here, and a client that sends a new cookie each time would always
+miss the cache.
 """
 
 import math
@@ -28,29 +31,38 @@ ReplyCallback = Callable[[bytes], None]
 
 HEADER_BYTES = 12
 OPCODE_MASK = 0x78
-"""Mask for the third byte."""
+"""The opcode bits in the third byte of the DNS header."""
 MAX_UDP_BYTES = 4096
-"""The largest UDP message in bytes, in both directions. Loopback carries 64 KiB unfragmented, unlike a network, which
-may fragment above 1,232 bytes.
+"""Maximum size of a UDP query or response.
+
+Loopback carries 64 KiB without fragmentation, whereas a network can fragment messages above 1,232 bytes.
 """
 MAX_UDP_BYTES_WITHOUT_EDNS = 512
 MAX_TCP_BYTES = 65_535
-"""Bytes of a message over TCP, whose length has 16 bits (RFC 1035 section 4.2.2)."""
+"""Maximum size of a message over TCP, which has a 16-bit length prefix (RFC 1035 section 4.2.2)."""
 MAX_CACHE_ENTRIES = 4096
 MAX_CACHE_BYTES = 4 * 2**20
-"""Limits of the answer cache, which is cleared when one is reached. Packing an answer again takes 0.3 ms."""
+"""The response cache is cleared when it reaches either limit. Rebuilding a response takes 0.3 ms."""
 
 
 class _CachedResponse(NamedTuple):
     packet: bytes
-    """Without its id."""
+    """The response in wire format, without the 2-byte message ID."""
     result: str
-    """Its name in the metrics."""
+    """The value of the `result` metric label."""
     expires_at: float
 
 
 class Responder:
-    """`picture` returns the latest picture, which must be the same object until it changes."""
+    """Turns DNS queries into responses.
+
+    Args:
+        zone: The names to resolve locally.
+        get_snapshot: Returns the latest registry snapshot. It must return the same object until the snapshot changes.
+        forwarder: Resolves all other names.
+        clock: The time source for cache expiry.
+        counts: Query counters by `result` label, which the responder increments.
+    """
 
     def __init__(
         self,
@@ -65,13 +77,20 @@ class Responder:
         self._get_snapshot = get_snapshot
         self._resolver = MeshResolver(zone, get_snapshot())
         self._cache: dict[tuple[bytes, bool], _CachedResponse] = {}
-        """By the query without its id, and whether it came over TCP."""
+        """Keyed by the query without its message ID, and by whether it arrived over TCP."""
         self._cache_bytes = 0
         self._counts = counts
 
     def handle_query(self, packet: bytes, reply: ReplyCallback, *, tcp: bool = False) -> bool:
-        """Calls `reply` once, now or later, or returns False and never does. `tcp` means TCP, which allows long
-        answers.
+        """Respond to one query.
+
+        Args:
+            packet: The query in wire format.
+            reply: Called once with the response, either before this method returns or later.
+            tcp: Whether the query arrived over TCP, which allows larger responses.
+
+        Returns:
+            False if the packet was dropped, in which case `reply` is never called.
         """
         if self._get_snapshot() is not self._resolver.snapshot:
             self._resolver = MeshResolver(self._resolver.zone, self._get_snapshot())
@@ -87,7 +106,7 @@ class Responder:
         try:
             query = _parse_query(packet)
         except DNSException:
-            # The answer is only a header, because the query could not be read or is of another kind.
+            # Reply with only a header, because the packet is malformed or has an unsupported opcode.
             rcode = Rcode.NOTIMP if packet[2] & OPCODE_MASK else Rcode.FORMERR
             self._counts["malformed"] += 1
             reply(packet[:2] + bytes([0x80 | packet[2] & (OPCODE_MASK | 1), rcode]) + bytes(HEADER_BYTES - 4))
@@ -106,7 +125,7 @@ class Responder:
         return True
 
     def _resolve_locally(self, query: Message) -> tuple[Message | None, str]:
-        """The answer and its result label for the metrics. The answer is None if the query must be forwarded."""
+        """Return the response (None if the query must be forwarded) and its `result` metric label."""
         question = query.question[0]
         if query.edns > 0:
             return empty_response(Rcode.BADVERS), "refused"
@@ -149,12 +168,12 @@ class Responder:
 
 
 def _parse_query(packet: bytes) -> Message:
-    """A query with one question. Raises DNSException."""
+    """Parse a standard query with exactly one question. Raise `DNSException` for any other packet."""
     if packet[2] & OPCODE_MASK:
-        raise FormError("no query")
+        raise FormError("the opcode is not QUERY")
     query = dns.message.from_wire(packet, keyring=False)
     if len(query.question) != 1 or query.question[0].rdtype == OPT:
-        raise FormError("not one question")
+        raise FormError("expected exactly one question")
     return query
 
 
@@ -163,13 +182,15 @@ def _is_dnssec_requested(query: Message) -> bool:
 
 
 def _to_wire(source: Message, query: Message, tcp: bool) -> bytes:
-    """Packs `source` for the client that sent `query`: with the question as the client spelled it, with EDNS only if the
-    client used it, and truncated to the client's limit.
+    """Serialise the records of `source` as the response to `query`.
+
+    The response repeats the question in the client's letter case, uses EDNS only if the client did, and is truncated to
+    the client's size limit.
     """
     response = dns.message.make_response(query, recursion_available=True, our_payload=MAX_UDP_BYTES)
     response.flags |= query.flags & dns.flags.CD | source.flags & dns.flags.AA
     if _is_dnssec_requested(query):
-        response.want_dnssec()  # repeated in the answer, although the mesh signs nothing (RFC 3225 section 3)
+        response.want_dnssec()  # echo the DO bit, although mesh records are unsigned (RFC 3225 section 3)
     if query.flags & dns.flags.AD or _is_dnssec_requested(query):  # RFC 6840 section 5.8
         response.flags |= source.flags & dns.flags.AD
     response.set_rcode(source.rcode())

@@ -1,8 +1,9 @@
-"""The server of mesh DNS, over UDP and TCP. responding.py makes the answers, names.py knows the mesh's names,
-forwarding.py resolves the others.
+"""The mesh DNS server, over UDP and TCP.
 
-These modules are loaded with the first question: dnspython would take a tenth of the sidecar's start-up time, and many
-sidecars are never asked."""
+responder.py builds the responses, names.py resolves mesh names, and forwarder.py resolves all others. These modules are
+imported on the first query, because dnspython would take a tenth of the sidecar's startup time and many sidecars never
+receive a query.
+"""
 
 import asyncio
 import logging
@@ -24,11 +25,11 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 MAX_QUERY_BYTES = 4096
-"""The longest query in bytes. A longer one is cut off (UDP) or closes the connection (TCP)."""
+"""Maximum size of a query. A larger one is truncated (UDP) or closes the connection (TCP)."""
 MAX_PENDING_QUERIES = 32
-"""The most pending queries per TCP client. At this limit the server stops reading from the client."""
+"""Maximum number of pending queries per TCP connection. At this limit, the server stops reading from it."""
 TCP_IDLE_TIMEOUT_SECONDS = 10.0
-"""Seconds for a client over TCP to read its answers and to send the next query (RFC 7766 section 6.2.3)."""
+"""Time allowed for a TCP client to read its responses and send the next query (RFC 7766 section 6.2.3)."""
 
 
 RESULT_LABELS = (
@@ -43,27 +44,35 @@ RESULT_LABELS = (
     "malformed",
     "dropped",
 )
-"""The results of queries, for the metrics: `early` before the first picture; `kept` and `forwarded` from the resolvers;
-`failed` if none of them answered."""
+"""Values of the `result` label of `meshq_dns_queries_total`.
+
+`not-ready`: there is no registry snapshot yet. `cached` and `forwarded`: the response came from an upstream resolver.
+`failed`: no upstream resolver provided one.
+"""
 MAX_TCP_CONNECTIONS = 64
-"""The most concurrent TCP clients. The server disconnects further ones."""
+"""Maximum number of concurrent TCP connections. Further ones are closed immediately."""
 MAX_BIND_RETRIES = 5
-"""Retries with port 0, for when the TCP port that the system picked is taken for UDP."""
+"""Retries when binding port 0, in case the port that the kernel picked for TCP is in use for UDP."""
 RESOLV_CONF = Path("/etc/resolv.conf")
 
 
 def read_system_resolv_conf(path: Path = RESOLV_CONF) -> ResolvConf:
-    """The machine's present resolvers; empty if the file cannot be read."""
+    """Read and parse resolv.conf. If it cannot be read, log a warning and return an empty configuration."""
     try:
         return parse_resolv_conf(path.read_text(errors="replace"))
     except OSError as error:
-        logger.warning("%s cannot be read: %s", path, error.strerror)
+        logger.warning("failed to read %s: %s", path, error.strerror)
         return ResolvConf()
 
 
 class DnsServer:
-    """Implements meshq.interfaces.NameServer. `get_snapshot` returns the latest picture, which must be the same object until it
-    changes. `resolvers` are the (address, port) pairs to forward other names to.
+    """Implementation of `interfaces.NameServer`.
+
+    Args:
+        zone: The names to resolve locally.
+        get_snapshot: Returns the latest registry snapshot. It must return the same object until the snapshot changes.
+        resolvers: The (address, port) pairs of the upstream resolvers for all other names.
+        clock: The time source for caches and timeouts.
     """
 
     def __init__(
@@ -90,12 +99,12 @@ class DnsServer:
         return self._responder
 
     async def lookup(self, host: str) -> str | None:
-        """An address of a host outside the mesh; None if the resolvers know none."""
+        """Return an IP address of a host outside the mesh, or None if it cannot be resolved."""
         return await self.responder.forwarder.lookup(host)
 
     async def listen(self, host: str, port: int) -> int:
         for _ in range(0 if port else MAX_BIND_RETRIES):
-            with suppress(OSError):  # the port that the system picked is taken for UDP
+            with suppress(OSError):  # the port that the kernel picked for TCP is in use for UDP
                 return await self._listen(host, port)
         return await self._listen(host, port)
 
@@ -103,7 +112,7 @@ class DnsServer:
         loop = asyncio.get_running_loop()
         listener = await asyncio.start_server(self._accept, host, port, backlog=128)
         bound_port = int(listener.sockets[0].getsockname()[1])
-        # Some event loops would make a socket that silently shares its port with another one.
+        # Create the socket here, because some event loops would let it silently share its port with another socket.
         udp_socket = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM)
         try:
             udp_socket.setblocking(False)
@@ -126,12 +135,12 @@ class DnsServer:
     def _accept(self, reader: StreamReader, writer: StreamWriter) -> None:
         if len(self._tcp_writers) < MAX_TCP_CONNECTIONS:
             self._tcp_writers.add(writer)
-            self._tasks.start(self._serve_tcp_client(reader, writer), "answer a DNS client over TCP")
+            self._tasks.start(self._serve_tcp_client(reader, writer), "serve a DNS client over TCP")
         else:
             writer.transport.abort()
 
     async def _serve_tcp_client(self, reader: StreamReader, writer: StreamWriter) -> None:
-        """Serves one TCP client. Messages are length-prefixed and answers may come out of order (RFC 7766)."""
+        """Serve one TCP connection. Messages are length-prefixed, and responses can be out of order (RFC 7766)."""
         query_slots = asyncio.Semaphore(MAX_PENDING_QUERIES)
 
         def reply(response: bytes) -> None:
@@ -150,14 +159,14 @@ class DnsServer:
                     query = await reader.readexactly(size)
                 if not self.responder.handle_query(query, reply, tcp=True):
                     query_slots.release()
-        except EOFError:  # a client that has half-closed still gets its answers
+        except EOFError:  # a client that has half-closed still gets its responses
             with suppress(TimeoutError):
                 async with asyncio.timeout(TCP_IDLE_TIMEOUT_SECONDS):
                     for _ in range(MAX_PENDING_QUERIES - 1):
                         await query_slots.acquire()
             writer.close()
         except OSError as error:
-            logger.debug("a DNS client over TCP is disconnected: %s", str(error) or "it was idle")
+            logger.debug("closing a DNS client's TCP connection: %s", str(error) or "idle timeout")
         finally:
             self._tcp_writers.discard(writer)
             if not writer.is_closing():

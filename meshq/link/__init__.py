@@ -1,1 +1,1 @@
-"""The link: one connection between an SDK and its sidecar, with many calls at once in both directions."""
+"""The link: a single connection between an SDK and its sidecar that multiplexes requests in both directions."""

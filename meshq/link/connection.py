@@ -1,18 +1,22 @@
-"""One end of a link (frames.py has its frames): requests both ways over one connection, answered in any order.
+"""One endpoint of a link, which multiplexes requests in both directions. See frames.py for the wire protocol.
 
-Both ends run this: the sidecar on a connection that its HTTP server handed over, the SDK on one that it opened.
-Everything happens in callbacks of one asyncio.Protocol; the frames of one turn of the event loop leave in one write.
+Both peers use this module: the sidecar on a connection upgraded by its HTTP server, the SDK on a connection that it
+opened. All work happens in the callbacks of one `asyncio.Protocol`, and the frames of one event-loop iteration are sent
+in one write.
 
-Everything here has a bound:
+Flow control bounds every buffer:
 
-- Each end says in its HELLO how many requests the other end may have open. One more is a fault that ends the link.
-- Requests beyond that number wait here, at most MAX_QUEUED_REQUESTS. More are REFUSED.
-- While the other end's socket is full, no new request is sent. A request stays open until the other end has read its
-  answer, so at most as many answers lie here unread as requests were granted, and MAX_PIPELINED_PINGS more. If an end sends
-  more all the same, this end stops reading from it until it has read its answers.
+- Each peer's HELLO announces how many concurrent requests it accepts. Exceeding that limit is a protocol error that
+  closes the link.
+- Requests over the peer's limit are queued locally, up to `MAX_QUEUED_REQUESTS`. Further ones fail with
+  CONNECTION_REFUSED.
+- No new requests are sent while the write buffer is full. The peer counts a request as in flight until it has read the
+  response, so the number of unread responses cannot exceed the announced limit plus `MAX_PIPELINED_PINGS`. If it does,
+  reading pauses until the peer has read its responses.
 
-An end that keeps to these numbers is always read from. If each end stopped reading whenever it cannot write, two ends
-that send each other large frames would deadlock."""
+Reading never pauses for a peer that observes these limits. If each peer stopped reading whenever it could not write,
+two peers sending each other large frames would deadlock.
+"""
 
 import asyncio
 import logging
@@ -36,21 +40,21 @@ logger = logging.getLogger(__name__)
 ResponseCallback = Callable[[HttpResponse | RequestFailure], None]
 
 DEFAULT_MAX_CONCURRENT_REQUESTS = 4096
-"""How many requests the other end may have open, by default. An app's real limit is its capacity."""
+"""Default limit on the peer's concurrent requests. In practice, an app is limited by its capacity instead."""
 MAX_QUEUED_REQUESTS = 10_000
 HELLO_TIMEOUT_SECONDS = 10.0
 WRITE_STALL_TIMEOUT_SECONDS = 60.0
-"""The link ends if the other end reads nothing for this many seconds."""
+"""The link is aborted if the peer reads nothing for this long."""
 MAX_PIPELINED_PINGS = 64
-"""The most unread answers to PINGs and to cancelled requests."""
+"""Allowance for unread PONGs and unread responses to cancelled requests, on top of the request limit."""
 
 _LINK_CLOSED = RequestFailure(FailureKind.CONNECTION_REFUSED, "the link is closed")
-_LINK_BROKEN = RequestFailure(FailureKind.CONNECTION_BROKEN, "the link broke before the answer came")
-_CANCELLED = RequestFailure(FailureKind.CANCELLED, "not waited for any more")
+_LINK_BROKEN = RequestFailure(FailureKind.CONNECTION_BROKEN, "the link was disconnected before the response arrived")
+_CANCELLED = RequestFailure(FailureKind.CANCELLED, "the caller cancelled the request")
 
 
 class LinkExchange(BaseHttpExchange):
-    """meshq.interfaces.HttpExchange for one request that came over a link."""
+    """Implementation of `interfaces.HttpExchange` for a request received over a link."""
 
     __slots__ = ("request_id",)
 
@@ -82,7 +86,7 @@ class LinkExchange(BaseHttpExchange):
 
 @dataclass(slots=True, eq=False)
 class _PendingRequest:
-    """One of our requests that has no answer yet."""
+    """An outbound request that is queued or waiting for its response."""
 
     request_id: int
     request: HttpRequest
@@ -91,9 +95,20 @@ class _PendingRequest:
 
 
 class Link(asyncio.Protocol):
-    """`on_request` gets the other end's requests. `on_hello` is called once; `on_goodbye` when the other end wants no
-    more requests; `on_disconnect` when the connection is gone. `get_health` returns our state. `unread` limits the bytes of large
-    answers that the other end has not read; None sets no limit."""
+    """One endpoint of a link.
+
+    Args:
+        on_request: Handles the peer's requests.
+        serves: Announced in HELLO: whether this app has request handlers.
+        has_port: Announced in HELLO: whether this app also runs an HTTP server, for requests that match no handler.
+        max_concurrent_requests: Announced in HELLO: how many requests the peer can have in flight.
+        max_body: Maximum size of a received request or response body, in bytes.
+        get_health: Returns the health status to send in a PONG.
+        response_budget: Memory budget for large responses that the peer has not read yet, or None for no limit.
+        on_hello: Called when the peer's HELLO arrives.
+        on_goodbye: Called when the peer stops accepting new requests.
+        on_disconnect: Called when the connection has closed.
+    """
 
     def __init__(
         self,
@@ -110,7 +125,7 @@ class Link(asyncio.Protocol):
         on_disconnect: Callable[["Link"], None] = noop,
     ) -> None:
         self.peer: Hello | None = None
-        """The other end's HELLO."""
+        """The peer's HELLO, or None until it arrives."""
         self.is_draining = False
         self.is_peer_draining = False
         self.closed = asyncio.Event()
@@ -126,32 +141,34 @@ class Link(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._transport = cast(asyncio.Transport, None)
         self._reader = frames.FrameReader()
-        # Since when this end waits for HELLO, or for the other end to read any of the `_unsent_bytes` bytes.
+        # Start of the current timeout: the wait for HELLO, or for the peer to read some of `_unsent_bytes`.
         self._timeout_started_at = self._loop.time()
         self._unsent_bytes = 0
-        # Our requests.
+        # Outbound requests.
         self._last_id = 0
         self._in_flight: dict[int, _PendingRequest] = {}
         self._queued_requests: dict[int, _PendingRequest] = {}
-        """Requests that wait until the other end takes more, in order."""
+        """Requests waiting until they can be sent to the peer, in FIFO order."""
         self._pings: dict[int, asyncio.Future[Pong | None]] = {}
         self._goodbye_ping_id = 0
-        """The number of the PING after our GOODBYE."""
+        """ID of the PING that follows the local GOODBYE."""
         self._is_goodbye_acked = False
-        """That PING was answered: no more requests can come."""
-        # Their requests.
+        """Whether the PONG for that PING has arrived, after which the peer sends no more requests."""
+        # Inbound requests.
         self._exchanges: dict[int, LinkExchange] = {}
-        # Bytes.
+        # Output buffering.
         self._output: list[bytes] = []
         self._written_bytes = 0
-        """All bytes written so far."""
+        """Total bytes queued for writing."""
         self._flushed_bytes = 0
-        """The bytes handed to the transport so far."""
+        """Total bytes passed to the transport."""
         self._write_paused = False
         self._read_paused = False
         self._unread_responses: deque[tuple[int, MemoryReservation | None]] = deque()
-        """The end offset (as in `_written_bytes`) of each answer that is large or was written while the other end did not
-        read."""
+        """End offset (as in `_written_bytes`) and reservation of each unsent response that is tracked.
+
+        A response is tracked if it is large, or if it was queued while writing was paused.
+        """
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -166,16 +183,16 @@ class Link(asyncio.Protocol):
                 handler = _FRAME_HANDLERS.get(frame[0])
                 if handler is not None:
                     if self.peer is None and frame[0] != FrameKind.HELLO:
-                        raise DecodeError(f"a frame of kind {frame[0]} came before HELLO")
+                        raise DecodeError(f"a frame of kind {frame[0]} arrived before HELLO")
                     handler(self, frame)
                 if self._transport.is_closing():
                     return
         except DecodeError as error:
-            logger.warning("the link is closed: %s", error)
+            logger.warning("protocol error on the link: %s; closing it", error)
             self.abort()
 
     def eof_received(self) -> None:
-        """The other end has gone. An end that leaves in order closes only after the answers."""
+        """Let the transport close. EOF means the peer is gone: a graceful shutdown waits for all responses."""
 
     def pause_writing(self) -> None:
         self._write_paused = True
@@ -215,19 +232,22 @@ class Link(asyncio.Protocol):
 
     @property
     def pending_count(self) -> int:
-        """The number of our requests without an answer."""
+        """The number of outbound requests that are queued or in flight."""
         return len(self._in_flight) + len(self._queued_requests)
 
     def request(self, request: HttpRequest, timeout: float | None, on_done: ResponseCallback) -> Callable[[], None]:
-        """As ports.HttpClient, but `on_done` may be called before this returns. REFUSED means that the other end never saw
-        the request."""
+        """Send a request like `interfaces.HttpClient`, and return a function that cancels it.
+
+        Unlike with that interface, `on_done` can be called before this method returns. A CONNECTION_REFUSED failure
+        means that the peer has not processed the request.
+        """
         if self.is_peer_draining or self._transport.is_closing():
             on_done(_LINK_CLOSED)
             return noop
         if len(self._queued_requests) >= MAX_QUEUED_REQUESTS:
             on_done(
                 RequestFailure(
-                    FailureKind.CONNECTION_REFUSED, f"{MAX_QUEUED_REQUESTS} requests wait for the other end of the link"
+                    FailureKind.CONNECTION_REFUSED, f"{MAX_QUEUED_REQUESTS} requests are already queued on the link"
                 )
             )
             return noop
@@ -242,7 +262,7 @@ class Link(asyncio.Protocol):
         return lambda: self._abandon(pending, _CANCELLED)
 
     async def ping(self, timeout: float) -> Pong | None:
-        """The other end's state; None if it does not answer within `timeout` seconds."""
+        """Return the peer's health, or None if the link closes or no PONG arrives within `timeout` seconds."""
         if self._transport.is_closing():
             return None
         self._last_id += 1
@@ -278,11 +298,11 @@ class Link(asyncio.Protocol):
                 pending,
                 RequestFailure(
                     FailureKind.CONNECTION_REFUSED,
-                    f"the other end of the link had no room for the request within {timeout:g} s",
+                    f"the link's peer had no capacity for the request within {timeout:g} s",
                 ),
             )
         else:
-            self._abandon(pending, RequestFailure(FailureKind.TIMEOUT, f"no answer within {timeout:g} s"))
+            self._abandon(pending, RequestFailure(FailureKind.TIMEOUT, f"no response within {timeout:g} s"))
 
     def _abandon(self, pending: _PendingRequest, failure: RequestFailure) -> None:
         if self._in_flight.pop(pending.request_id, None) is not None:
@@ -300,7 +320,7 @@ class Link(asyncio.Protocol):
 
     def _handle_hello(self, frame: list[object]) -> None:
         if self.peer is not None:
-            raise DecodeError("HELLO came twice")
+            raise DecodeError("received a second HELLO")
         self.peer = frames.decode_hello(frame)
         self._on_hello(self)
         self._send_queued()
@@ -308,17 +328,17 @@ class Link(asyncio.Protocol):
     def _handle_request(self, frame: list[object]) -> None:
         request_id = frames.decode_id(frame)
         if request_id in self._exchanges or len(self._exchanges) >= self._hello.requests:
-            raise DecodeError(f"REQUEST {request_id} is open already, or more requests are open than were granted")
+            raise DecodeError(f"REQUEST {request_id} reuses an ID in flight, or exceeds the concurrency limit")
         try:
             request = frames.decode_request(frame)
-        except DecodeError as error:  # only this request fails; the link goes on
+        except DecodeError as error:  # fail only this request, not the link
             rejection = Problem(Code.BAD_REQUEST, str(error)).as_response()
             self._write_response(frames.encode_response(request_id, rejection))
             return
         exchange = LinkExchange(self, request_id, request)
         self._exchanges[request_id] = exchange
         if self.is_draining:
-            exchange.fail(RequestFailure(FailureKind.CONNECTION_REFUSED, "this end of the link takes no more requests"))
+            exchange.fail(RequestFailure(FailureKind.CONNECTION_REFUSED, "the link's peer is shutting down"))
         elif request.body is not None and len(request.body) > self._max_body:
             detail = f"the body is over {self._max_body} bytes, the limit of MESHQ_MAX_BODY"
             exchange.respond(_too_large_response(detail))
@@ -328,12 +348,12 @@ class Link(asyncio.Protocol):
             except ProblemError as problem_error:
                 exchange.respond(problem_error.problem.as_response())
             except Exception:
-                logger.exception("a request over the link could not be handled")
-                exchange.fail(RequestFailure(FailureKind.CONNECTION_BROKEN, "an internal error"))
+                logger.exception("unhandled error in the handler for a link request")
+                exchange.fail(RequestFailure(FailureKind.CONNECTION_BROKEN, "internal error"))
 
     def _handle_response(self, frame: list[object]) -> None:
         pending = self._in_flight.pop(frames.decode_id(frame), None)
-        if pending is None:  # cancelled meanwhile
+        if pending is None:  # already cancelled or timed out
             return
         try:
             response: HttpResponse | RequestFailure = frames.decode_response(frame)
@@ -387,20 +407,20 @@ class Link(asyncio.Protocol):
     def reserve_response(
         self, request: HttpRequest, response: HttpResponse
     ) -> tuple[HttpResponse, MemoryReservation | None]:
-        """See ResponseBufferBudget.admit."""
+        """Reserve memory for a large response; see `ResponseBufferBudget.admit`."""
         if self._response_budget is None or len(response.body) < SMALL_BODY_BYTES:
             return response, None
         self._release_sent_responses()
         return self._response_budget.admit(request, response)
 
     def send_response(self, request_id: int, frame: bytes, reservation: MemoryReservation | None = None) -> None:
-        """`reservation` counts until the other end has read the answer."""
+        """Send an encoded response. `reservation` is held until the response has left the write buffer."""
         if self._exchanges.pop(request_id, None) is not None:
             self._write_response(frame, reservation)
             self._close_if_done()
 
     def send_goodbye(self) -> None:
-        """Accept no more requests, answer the others, wait for our answers, then close. Idempotent."""
+        """Start a graceful shutdown: reject new requests, and close once none are in flight. Idempotent."""
         if not self.is_draining and not self._transport.is_closing():
             self.is_draining = True
             self._last_id += 1
@@ -409,7 +429,7 @@ class Link(asyncio.Protocol):
             self._write(frames.encode_ping(self._goodbye_ping_id))
 
     def _close_if_done(self) -> None:
-        """Close if this end leaves and nothing is open or can come any more."""
+        """Close the connection if the peer has acknowledged GOODBYE and no requests remain in either direction."""
         if self._is_goodbye_acked and not (self._exchanges or self._in_flight or self._queued_requests):
             self._flush()
             self._reset_write_timeout()
@@ -425,7 +445,7 @@ class Link(asyncio.Protocol):
         self.send_goodbye()
 
     def check_timeouts(self, now: float) -> None:
-        """Check the time limits, about once a second."""
+        """Enforce the HELLO and write timeouts. Call this about once a second."""
         self._release_sent_responses()
         if self._write_paused or self._transport.is_closing():
             unsent_bytes = self._transport.get_write_buffer_size()
@@ -440,7 +460,7 @@ class Link(asyncio.Protocol):
         self._timeout_started_at, self._unsent_bytes = self._loop.time(), self._transport.get_write_buffer_size()
 
     def _write_response(self, frame: bytes, reservation: MemoryReservation | None = None) -> None:
-        """Write an answer. Reading pauses if the other end sends more without reading answers."""
+        """Queue a response frame, and pause reading if the peer has too many unread responses."""
         self._write(frame)
         if reservation is None and not self._write_paused:
             return

@@ -1,41 +1,49 @@
-"""The link between an app and its sidecar: the frames of version 1, `meshq-link/1`.
+"""The wire format of the link between an app and its sidecar: `meshq-link/1`.
 
 An app opens the link on the sidecar's port with `GET /v1/link`, `Connection: Upgrade` and `Upgrade: meshq-link/1`.
-After the 101 both ends send frames, and each may send requests to the other: the app calls and publishes, the sidecar
-delivers. A frame is
+After the 101 response, both peers exchange frames and both can send requests: the app makes calls and publishes events,
+and the sidecar delivers messages.
 
-    u32  length of the rest, big-endian, at most MAX_FRAME_BYTES
-    a msgpack array, whose first element is its kind
+A frame is a big-endian u32 length (at most `MAX_FRAME_BYTES`), followed by a msgpack array whose first element is the
+frame kind:
 
-    HELLO     [0, {"requests": uint, "serves": bool}]   first from each end, once: how many requests the other end may have open, and
-                                                        (from an app) whether it has handlers. With "port": true the app also has a
-                                                        server at its port, for requests that no handler takes
-    REQUEST   [1, id, method, target, fields, body]     all bin; fields: names and values in turn; body: bin, or nil if there is none
-    RESPONSE  [2, id, status, fields, body]
-    FAILED    [3, id, failure, detail, status]          instead of a response: a value of core.http.Failure, a sentence, and the
-                                                        status of a response that was too large, else nil
-    CANCEL    [4, id]                                   the answer is not wanted any more; none need follow
-    GOODBYE   [6]                                       send no new requests; open ones are still answered
-    PING      [7, number]                               is answered with a PONG, in its turn
-    PONG      [8, number, fault, less]                  the PING's number; "" or why this end is not well; whether it wants less work
+    HELLO     [0, {"requests": uint, "serves": bool, "port": true}]
+              The first frame from each peer, sent once. `requests`: how many concurrent requests the sender
+              accepts. `serves`: whether the app has handlers. `port` (optional): the app also runs an HTTP server
+              on its port, for requests that match no handler.
+    REQUEST   [1, id, method, target, headers, body]
+              Strings are bin. `headers` is a flat array of names and values. `body` is nil if there is none.
+    RESPONSE  [2, id, status, headers, body]
+    FAILED    [3, id, failure, detail, status]
+              Sent instead of a response. `failure` is a `FailureKind` value and `detail` an error message.
+              `status` is the status of a response that was too large, otherwise nil.
+    CANCEL    [4, id]
+              The response is no longer needed and can be omitted.
+    GOODBYE   [6]
+              The sender accepts no new requests. Requests in flight still get responses.
+    PING      [7, id]
+              Requests a PONG, which is sent in order with the other frames.
+    PONG      [8, id, error, overloaded]
+              `error` is "" or the reason why the sender is unhealthy. `overloaded` requests less traffic.
 
-An id is a uint below 2^53, chosen by the end that sends the request and unique among its open ones. A request is open
-from REQUEST until RESPONSE, FAILED or CANCEL. An end with as many open requests as it was granted waits. A reader
-ignores unknown kinds, further elements and unknown keys. Test vectors: tests/data/vectors/link-v1.json.
+A request ID is a uint below 2^53, chosen by the sender and unique among its requests in flight. A request is in flight
+from REQUEST until RESPONSE, FAILED or CANCEL. A sender that has reached the peer's limit must wait. Receivers ignore
+unknown frame kinds, extra elements and unknown keys. Test vectors: tests/data/vectors/link-v1.json.
 
-After GOODBYE an end sends a PING. It closes the connection when the PONG has come and nothing is open in either
-direction. A REQUEST that crossed the GOODBYE arrives before the PONG, and is FAILED as refused, so that it can be sent
-elsewhere.
+Shutdown: a peer sends GOODBYE followed by a PING, and closes the connection once the PONG has arrived and no requests
+are in flight in either direction. A REQUEST that was sent before the GOODBYE arrived precedes the PONG. It gets FAILED
+with the value of CONNECTION_REFUSED, so that it can be retried elsewhere.
 
-A RESPONSE with the field `Meshq-Unhandled` says that no handler took the request. If HELLO announced a port, the
-request goes there.
+A RESPONSE with the header `Meshq-Unhandled` means that no handler matched the request. If HELLO announced a port, the
+sidecar then sends the request there.
 
-A REQUEST with an invalid field or target is answered with 400, and an invalid RESPONSE counts as none. Every other
-violation (a malformed frame, a frame before HELLO, an id that is open already, more open requests than granted) ends
-the link.
+Errors: an invalid REQUEST, such as one with an invalid header or target, gets a 400, and an invalid RESPONSE fails its
+request. Every other violation (a malformed frame, a frame before HELLO, an ID that is already in flight, too many
+concurrent requests) closes the link.
 
-Requests and responses mean the same as over HTTP (at the sidecar's port, and at the app's). Framing fields, `Host` and
-`Connection` are not needed."""
+Requests and responses have the same meaning as over HTTP, on the sidecar's port and on the app's. Framing headers,
+`Host` and `Connection` are not required.
+"""
 
 import struct
 from collections.abc import Iterator
@@ -61,18 +69,20 @@ PROTOCOL = "meshq-link/1"
 PATH = b"/v1/link"
 UNHANDLED_HEADER = (b"Meshq-Unhandled", b"1")
 MAX_FRAME_BYTES = 17 * 2**20
-"""The largest body (15 MiB) and its fields."""
+"""Large enough for the largest configurable body (15 MiB) and its headers."""
 MAX_BODY_BYTES = 16 * 2**20
 MAX_HEADER_BYTES = 128 * 1024
-"""The HTTP adapters take 64 KiB, and the mesh adds some fields."""
+"""The HTTP adapters accept 64 KiB of headers, and the mesh adds some of its own."""
 MAX_TARGET_BYTES = 8 * 1024
 MAX_NON_BODY_BYTES = 256 * 1024
-"""Bytes of a frame besides its largest bin. No request or response has more, and many small objects would cost much
-memory."""
+"""Maximum size of a frame excluding its largest bin element.
+
+No valid request or response needs more, and decoding many small objects would take a lot of memory.
+"""
 
 _LENGTH = struct.Struct(">I")
-_MAX_ARRAY_LENGTH = 2 * (MAX_HTTP_HEADERS + 64)  # of fields; there is room for what the mesh adds
-_MSGPACK_BIN_MARKERS = (0xC4, 0xC5, 0xC6)  # how a msgpack bin begins
+_MAX_ARRAY_LENGTH = 2 * (MAX_HTTP_HEADERS + 64)  # header names and values, with headroom for the mesh's own
+_MSGPACK_BIN_MARKERS = (0xC4, 0xC5, 0xC6)  # the first byte of bin 8, bin 16 and bin 32
 _FAILURES = {failure.value: failure for failure in FailureKind}
 
 
@@ -81,6 +91,8 @@ class FrameTooLargeError(ValueError):
 
 
 class FrameKind(IntEnum):
+    """The frame type, which is the first element of every frame."""
+
     HELLO = 0
     REQUEST = 1
     RESPONSE = 2
@@ -92,13 +104,17 @@ class FrameKind(IntEnum):
 
 
 class Hello(NamedTuple):
+    """The contents of a HELLO frame. See the module docstring for the fields."""
+
     requests: int
-    """How many requests the other end may have open."""
+    """How many concurrent requests the sender accepts."""
     serves: bool = False
     port: bool = False
 
 
 class Pong(NamedTuple):
+    """The health status in a PONG frame. `error` is "" if the sender is healthy."""
+
     error: str = ""
     overloaded: bool = False
 
@@ -109,7 +125,7 @@ def encode_hello(hello: Hello) -> bytes:
 
 
 def encode_request(request_id: int, request: HttpRequest) -> bytes:
-    """Raises FrameTooLargeError."""
+    """Encode a REQUEST frame. Raise `FrameTooLargeError` if the body or headers exceed the link's limits."""
     flat_headers = list(chain.from_iterable(request.headers))
     return _check_size(
         _encode_frame([1, request_id, request.method, request.target, flat_headers, request.body]),
@@ -119,7 +135,7 @@ def encode_request(request_id: int, request: HttpRequest) -> bytes:
 
 
 def encode_response(request_id: int, response: HttpResponse) -> bytes:
-    """Raises FrameTooLargeError."""
+    """Encode a RESPONSE frame. Raise `FrameTooLargeError` if the body or headers exceed the link's limits."""
     flat_headers = list(chain.from_iterable(response.headers))
     return _check_size(
         _encode_frame([2, request_id, response.status, flat_headers, response.body]), flat_headers, response.body
@@ -156,22 +172,26 @@ def _encode_frame(elements: list[Any]) -> bytes:
 
 def _check_size(frame: bytes, flat_headers: list[bytes], body: bytes) -> bytes:
     if len(body) > MAX_BODY_BYTES:
-        raise FrameTooLargeError(f"the body is over {MAX_BODY_BYTES} bytes, the most that a link carries")
+        raise FrameTooLargeError(f"the body exceeds the link's limit of {MAX_BODY_BYTES} bytes")
     if len(frame) - len(body) > MAX_NON_BODY_BYTES or len(flat_headers) > _MAX_ARRAY_LENGTH:
         raise FrameTooLargeError(
-            f"{len(flat_headers) // 2} fields of {sum(map(len, flat_headers))} bytes are more than a link carries"
+            f"{len(flat_headers) // 2} headers of {sum(map(len, flat_headers))} bytes in total exceed the link's limits"
         )
     return frame
 
 
 class FrameReader:
-    """Cuts the stream into frames: arrays whose first element is a uint."""
+    """Splits a byte stream into frames and decodes each as a msgpack array."""
 
     def __init__(self) -> None:
         self._buffer = bytearray()
 
     def feed(self, data: bytes) -> Iterator[list[Any]]:
-        """Yields the whole frames. After a DecodeError the rest of the stream is unreadable."""
+        """Yield each frame that `data` completes.
+
+        Raises:
+            DecodeError: A frame is too large or malformed. The rest of the stream cannot be read.
+        """
         if self._buffer:
             self._buffer += data
             buffer: bytes | bytearray = self._buffer
@@ -182,7 +202,7 @@ class FrameReader:
             while size - offset >= 4:
                 (length,) = _LENGTH.unpack_from(view, offset)
                 if length > MAX_FRAME_BYTES:
-                    raise DecodeError(f"a frame of {length} bytes: at most {MAX_FRAME_BYTES} are taken")
+                    raise DecodeError(f"a frame of {length} bytes exceeds the limit of {MAX_FRAME_BYTES}")
                 if size - offset - 4 < length:
                     break
                 offset += 4 + length
@@ -208,8 +228,10 @@ def _unpack(packed: memoryview) -> list[Any]:
 
 
 def _check_non_body_size(packed: memoryview) -> None:
-    """Raises DecodeError for a large frame that is not mainly one bin: every other byte can become an object that takes
-    far more memory."""
+    """Raise `DecodeError` if a frame exceeds `MAX_NON_BODY_BYTES` outside its largest bin element.
+
+    Each of those bytes could decode to a Python object that takes far more memory.
+    """
     reader = msgpack.Unpacker(max_buffer_size=len(packed))
     reader.feed(packed)
     largest = 0
@@ -220,31 +242,31 @@ def _check_non_body_size(packed: memoryview) -> None:
             largest = max(largest, reader.tell() - start)
     if len(packed) - largest > MAX_NON_BODY_BYTES:
         raise DecodeError(
-            f"a frame has {len(packed) - largest} bytes beside a body: at most {MAX_NON_BODY_BYTES} are taken"
+            f"a frame has {len(packed) - largest} bytes outside its body: the limit is {MAX_NON_BODY_BYTES}"
         )
 
 
 def decode_id(frame: list[Any]) -> int:
-    """The number in a frame's second element. Raises DecodeError, like all `read_` functions."""
+    """Return a frame's request or ping ID. Like all `decode_*` functions, raise `DecodeError` on invalid input."""
     frame_id = frame[1] if len(frame) > 1 else None
     if not _is_uint(frame_id):
-        raise DecodeError(f"a frame of kind {frame[0]} has no number")
+        raise DecodeError(f"a frame of kind {frame[0]} has no valid ID")
     return frame_id
 
 
 def decode_hello(frame: list[Any]) -> Hello:
     options = frame[1] if len(frame) > 1 else None
     if not isinstance(options, dict) or not _is_uint(options.get("requests")):
-        raise DecodeError("HELLO does not say how many requests it takes")
+        raise DecodeError("HELLO has no valid `requests` limit")
     return Hello(options["requests"], options.get("serves") is True, options.get("port") is True)
 
 
 def decode_request(frame: list[Any]) -> HttpRequest:
     if len(frame) < 6:
-        raise DecodeError("REQUEST is cut short")
+        raise DecodeError("REQUEST has too few elements")
     _, _, method, target, flat_headers, body = frame[:6]
     if not isinstance(method, bytes) or not is_valid_method(method):
-        raise DecodeError("REQUEST has no method")
+        raise DecodeError("REQUEST has no valid method")
     if not isinstance(target, bytes) or len(target) > MAX_TARGET_BYTES or not is_valid_target(target, method):
         raise DecodeError(f"REQUEST has no origin-form target of at most {MAX_TARGET_BYTES} bytes")
     if body is not None and not isinstance(body, bytes):
@@ -257,10 +279,10 @@ def decode_request(frame: list[Any]) -> HttpRequest:
 
 def decode_response(frame: list[Any]) -> HttpResponse:
     if len(frame) < 5:
-        raise DecodeError("RESPONSE is cut short")
+        raise DecodeError("RESPONSE has too few elements")
     _, _, status, flat_headers, body = frame[:5]
     if not _is_status(status):
-        raise DecodeError("RESPONSE has no status")
+        raise DecodeError("RESPONSE has no valid status")
     if not isinstance(body, bytes):
         raise DecodeError("the body of a RESPONSE is not bin")
     return HttpResponse(status, _decode_headers(flat_headers), body)
@@ -268,14 +290,14 @@ def decode_response(frame: list[Any]) -> HttpResponse:
 
 def decode_failed(frame: list[Any]) -> RequestFailure:
     if len(frame) < 4 or not isinstance(frame[2], str) or not isinstance(frame[3], str):
-        raise DecodeError("FAILED does not say what failed")
+        raise DecodeError("FAILED has no valid failure kind and detail")
     status = frame[4] if len(frame) > 4 and _is_status(frame[4]) else None
     return RequestFailure(_FAILURES.get(frame[2], FailureKind.CONNECTION_BROKEN), frame[3], status)
 
 
 def decode_pong(frame: list[Any]) -> Pong:
     if len(frame) < 4 or not isinstance(frame[2], str):
-        raise DecodeError("PONG is cut short")
+        raise DecodeError("PONG is malformed")
     return Pong(frame[2], frame[3] is True)
 
 
@@ -284,13 +306,13 @@ def _decode_headers(flat: Any) -> Headers:
     if not headers:
         return headers
     if len(headers) > MAX_HTTP_HEADERS:
-        raise DecodeError(f"{len(headers)} fields: at most {MAX_HTTP_HEADERS} are taken")
+        raise DecodeError(f"{len(headers)} headers exceed the limit of {MAX_HTTP_HEADERS}")
     if sum(map(len, flat)) > MAX_HEADER_BYTES:
-        raise DecodeError(f"more than {MAX_HEADER_BYTES} bytes of fields")
+        raise DecodeError(f"the headers exceed {MAX_HEADER_BYTES} bytes in total")
     return headers
 
 
-@lru_cache(maxsize=4096)  # the same few come again and again
+@lru_cache(maxsize=4096)  # the same few header names recur in most requests
 def _is_host(name: bytes) -> bool:
     return name.lower() == b"host"
 

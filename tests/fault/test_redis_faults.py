@@ -297,7 +297,7 @@ def test_registry_switches_to_new_slot_owner_when_cluster_master_hangs() -> None
             async with registries(cluster.url, 1) as (registry,):
                 assert (await registry.snapshot()).services == {}
                 silent.process.pause()
-                with pytest.raises(RegistryUnavailableError, match="did not answer"):
+                with pytest.raises(RegistryUnavailableError, match="did not respond"):
                     await registry.snapshot()
                 with others[0].client() as client:
                     heir = client.execute_command("CLUSTER", "MYID")

@@ -1,7 +1,8 @@
-"""Accepts connections whose clients must do something before their first request: a TLS handshake, or a PROXY header.
+"""Accepts connections that start with a TLS handshake or a PROXY protocol header.
 
-The event loop's own servers do not limit concurrent handshakes, and each holds a file descriptor and memory for as long
-as its client is silent. Here, at the limit, a new client evicts another one's handshake."""
+The event loop's own servers do not limit concurrent handshakes, and each handshake holds a file descriptor and memory
+for as long as its client stays silent. This module limits them: at the limit, a new connection evicts a pending one.
+"""
 
 import asyncio
 import logging
@@ -18,18 +19,20 @@ from meshq.tasks import BackgroundTasks, TimerGroup
 log = logging.getLogger(__name__)
 
 HANDSHAKE_TIMEOUT_SECONDS = 10.0
-"""Seconds for a TLS handshake, and for a PROXY header."""
+"""Timeout for the PROXY header and, separately, for the TLS handshake."""
 LISTEN_BACKLOG = 1024
 ACCEPT_RETRY_SECONDS = 0.1
-"""Seconds until the next accept, when this process or the machine is out of file descriptors."""
+"""Delay before accepting again after the process or the host has run out of file descriptors."""
 
 ProtocolFactory = Callable[[str | None], asyncio.Protocol]
-"""Creates the protocol for a client. The argument is the client's address, if a load balancer names one."""
+"""Creates the protocol for a connection, given the client address from the PROXY header, or None."""
 
 
 class PendingHandshakes:
-    """The pending handshakes of one or several acceptors, at most `max_handshakes`. At the limit, the address with the most
-    handshakes loses its oldest."""
+    """Limits the number of concurrent handshakes across one or more acceptors.
+
+    At the limit, the oldest handshake of the client address with the most handshakes is cancelled.
+    """
 
     def __init__(self, max_handshakes: int) -> None:
         self._max_handshakes = max_handshakes
@@ -44,14 +47,26 @@ class PendingHandshakes:
         task.add_done_callback(self._tasks.remove)
 
     def set_client_address(self, task: asyncio.Task[None], address: str) -> None:
-        """File the task under the client's real address instead of the load balancer's."""
+        """Attribute the handshake to the client's real address instead of the load balancer's."""
         self._tasks.remove(task)
         self._tasks.add(task, get_client_id(address))
 
 
 class Acceptor:
-    """Listens on `host` and `port`. `tls` is called for each connection, so a renewed certificate needs no new
-    listener. Raises OSError."""
+    """A listening socket that completes the PROXY and TLS handshakes before passing a connection to its protocol.
+
+    Args:
+        host: The address to bind.
+        port: The port to bind; 0 selects a free port.
+        protocol_factory: Creates the protocol for each connection.
+        handshakes: The limit on concurrent handshakes.
+        tls: Returns the TLS context, or is None for plaintext. It is called for each connection, so that certificates
+            can be rotated without a new listener.
+        proxy_protocol: Whether each connection starts with a PROXY header.
+
+    Raises:
+        OSError: The address cannot be bound.
+    """
 
     def __init__(
         self,
@@ -63,7 +78,6 @@ class Acceptor:
         tls: Callable[[], ssl.SSLContext] | None,
         proxy_protocol: bool,
     ) -> None:
-        """`proxy_protocol`: each connection begins with a PROXY header."""
         self._protocol_factory = protocol_factory
         self._handshakes = handshakes
         self._tls = tls
@@ -83,30 +97,31 @@ class Acceptor:
         except (BlockingIOError, InterruptedError, ConnectionAbortedError):
             return
         except OSError as error:
-            log.warning("port %d accepts no connection for a moment: %s", self.port, error)
+            log.warning("failed to accept a connection on port %d: %s; retrying shortly", self.port, error)
             self._loop.remove_reader(self._socket)
             self._timers.call_later(ACCEPT_RETRY_SECONDS, self._loop.add_reader, self._socket, self._accept)
             return
         client.setblocking(False)
-        task = self._tasks.start(self._handshake(client), f"admit a client of port {self.port}")
-        task.add_done_callback(lambda task: client.close() if task.cancelled() else None)  # it may not have started
+        task = self._tasks.start(self._handshake(client), f"complete a handshake on port {self.port}")
+        # The task can be cancelled before it starts, and then could not close the socket itself.
+        task.add_done_callback(lambda task: client.close() if task.cancelled() else None)
         self._handshakes.add(task, address)
 
     async def _handshake(self, client: socket.socket) -> None:
-        """A client's fault ends only its own connection."""
+        """Read the PROXY header and perform the TLS handshake. A failure closes only this connection."""
         try:
             async with asyncio.timeout(HANDSHAKE_TIMEOUT_SECONDS):
                 source_address = parse_client_address(await read_header(client)) if self._proxy_protocol else None
             if source_address is not None:
                 self._handshakes.set_client_address(cast("asyncio.Task[None]", asyncio.current_task()), source_address)
         except (OSError, ValueError) as error:
-            log.debug("port %d: %s", self.port, error)
+            log.debug("failed to read the PROXY header on port %d: %s", self.port, error)
             client.close()
             return
         tls = None if self._tls is None else self._tls()
         handshake_timeout = None if tls is None else HANDSHAKE_TIMEOUT_SECONDS
-        # The event loop closes `detached_socket`. If `client` still owned the descriptor, closing it after a cancellation would
-        # pull the descriptor from under the loop.
+        # Transfer ownership of the file descriptor to the event loop. Otherwise, closing `client` after a cancellation
+        # would close a descriptor that the loop is still using.
         detached_socket = socket.socket(fileno=client.detach())
         detached_socket.setblocking(False)
         try:
@@ -117,10 +132,10 @@ class Acceptor:
                 ssl_handshake_timeout=handshake_timeout,
             )
         except OSError as error:
-            log.debug("port %d: the TLS handshake failed: %s", self.port, error)
+            log.debug("TLS handshake failed on port %d: %s", self.port, error)
 
     def stop(self) -> None:
-        """Accept no more connections; open ones stay. Idempotent."""
+        """Stop accepting connections, leaving existing ones open. Idempotent."""
         if self._socket.fileno() < 0:
             return
         self._timers.close()

@@ -2,7 +2,8 @@
 
 uvicorn parses requests and runs the application. It has no timeout for reading a request or writing a response, and no
 limit on bodies or TLS handshakes, so its connections are accepted and supervised by the same `Server` as the sidecar's.
-`uvicorn.Server` is not used: it installs signal handlers and exits the process if the port is in use."""
+`uvicorn.Server` is not used: it installs signal handlers and exits the process if the port is in use.
+"""
 
 import asyncio
 import logging
@@ -36,8 +37,8 @@ STATUS_PHRASES.update(dict.fromkeys(range(600, 1000), b""))
 class AsgiServer:
     """An HTTP/1.1 server for ASGI applications.
 
-    The application is called once the whole request has arrived, and `scope[RAW_REQUEST_KEY]` holds it as sent. A request
-    that is malformed or exceeds `limits` gets a problem+json response. There are no lifespan events.
+    The application is called once the whole request has arrived, and `scope[RAW_REQUEST_KEY]` holds it as sent. A
+    request that is malformed or exceeds `limits` gets a problem+json response. There are no lifespan events.
     """
 
     def __init__(self, limits: Limits | None = None) -> None:
@@ -86,7 +87,7 @@ class AsgiServer:
 
 
 class _Parser(h11.Connection):
-    """Keeps two things that uvicorn discards: the request head as sent, and the reason for a parse error."""
+    """An h11 parser that retains what uvicorn discards: the raw request head and the reason for a parse error."""
 
     head = b""
     error = rejection_response(400, "the request is malformed")
@@ -112,13 +113,13 @@ class _AsgiConnection(H11Protocol, HttpConnection):
         super().__init__(config, state, {})
         self._server = server
         self._limits = server.limits
-        self.conn = _Parser(h11.SERVER, 2 * self._limits.max_header)  # the request line and the fields
+        self.conn = _Parser(h11.SERVER, 2 * self._limits.max_header)  # the request line plus the headers
         self.app = self._run_app
         self._progress: object = None
         self._progress_at = server.now()
         self._unsent_reservation: MemoryReservation | None = None
         self._memory_available = asyncio.Event()
-        """Wakes a request that waits for memory."""
+        """Set to resume a request that is waiting for the body memory budget."""
         self._is_half_closed = False
         self._awaits_disconnect = False
 
@@ -205,7 +206,7 @@ class _AsgiConnection(H11Protocol, HttpConnection):
             if reservation is None and len(body) >= LARGE_BODY_BYTES:
                 reservation = await self._reserve(limits.max_body if head.length == CHUNKED else head.length or 0)
                 deadline = loop.time() + limits.body_grace_period
-            # A fast start earns a client at most one grace period of silence.
+            # Cap the credit from a fast start at one grace period.
             deadline = min(
                 deadline + len(message["body"]) / limits.min_body_rate, loop.time() + limits.body_grace_period
             )

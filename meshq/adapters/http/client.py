@@ -1,14 +1,19 @@
-"""The HTTP/1.1 client that calls the local app over keep-alive connections. It is callback-based; only a new connection
-needs a task.
+"""An HTTP/1.1 client that calls the local app over keep-alive connections.
 
-The design turns on which requests may be retried. A request that never left is REFUSED, and another instance may get
-it. If a new connection brings no answer, the outcome is unknown: BROKEN or TIMEOUT. If the app closed a reused
-connection just as a request was written to it, the app has most likely not seen the request. That is not certain, so
-only idempotent methods are retried, once. Idle connections are closed sooner than apps close them, so this is rare.
+The client is callback-based; only opening a connection needs a task.
 
-Requests are sent together in the next turn of the event loop. Waking the app with a write costs more than all the rest
-of a request, and further writes to an app that is awake are much cheaper. Answers are handed on together too: code that
-runs for many messages in a row stays in the processor's caches, which a read from a socket in between would spoil."""
+Failures are classified by whether the request is safe to retry:
+
+- A request that was never sent fails with CONNECTION_REFUSED, and another instance can handle it.
+- If no response arrives on a new connection, the outcome is unknown: CONNECTION_BROKEN or TIMEOUT.
+- If the app closes a reused connection just as a request is written, it has probably not seen the request. Only
+  idempotent methods are retried in this case, and only once. It is rare, because the client closes idle connections
+  sooner than apps do.
+
+Requests are sent together in the next event-loop iteration: the first write, which makes the kernel schedule the app,
+costs more than the rest of a request, while further writes are much cheaper. Response callbacks are batched too,
+because code that runs for many messages in a row stays in the CPU caches, and a socket read in between would evict it.
+"""
 
 import asyncio
 from collections.abc import Callable
@@ -33,21 +38,26 @@ from meshq.tasks import BackgroundTasks, noop
 
 _IDEMPOTENT_METHODS = frozenset({b"GET", b"HEAD", b"PUT", b"DELETE", b"OPTIONS", b"TRACE"})
 CONNECT_TIMEOUT_SECONDS = 5.0
-"""An app on this machine accepts at once or, with a full backlog, not at all."""
+"""A local app accepts a connection immediately or, if its listen backlog is full, not at all."""
 BACKLOG_CHECK_SECONDS = 0.1
-"""Seconds without an answer after which the client checks whether the app has accepted a new connection. A
-single-threaded server serves one connection until it ends, and all others wait. If the app is such a server, no
-connection is kept longer than this."""
+"""How long to wait for a response before checking whether the app has accepted a new connection.
+
+A single-threaded server serves one connection until it closes, while all others wait in its listen backlog. For such an
+app, the client switches to short keep-alive mode, in which this is also the maximum age of a reused connection.
+"""
 _ACCEPT_POLL_SECONDS = 0.002
 SHORT_KEEPALIVE_MODE_SECONDS = 60.0
-"""Seconds for which the client keeps treating the app as such a server."""
+"""How long short keep-alive mode lasts after a connection was found waiting in the app's listen backlog."""
 MIN_LIMIT_PROBE_SECONDS, MAX_LIMIT_PROBE_SECONDS = 0.2, 5.0
-"""Seconds until the client tries more connections than the app has served: initially, and after many failures."""
+"""Bounds of the backoff between attempts to raise `Client.app_connection_limit`."""
 _MAX_COALESCED_BODY_BYTES = 64 * 1024
-"""Bodies up to this size are joined to their head, which is cheaper than two buffers."""
+"""Bodies up to this size are concatenated with the head, which is cheaper than writing two buffers."""
 _LARGE_BODY_BYTES = 64 * 1024
-"""A server reliably drains a smaller body if its app answered without reading it. From this size on gunicorn closes the
-connection, even though its response said keep-alive."""
+"""The connection is not reused after a request body of this size or more.
+
+If an app responds without reading the body, its server reliably drains only smaller bodies. gunicorn closes the
+connection instead, even though its response indicates keep-alive.
+"""
 
 _CONNECTION_AUTH_SCHEMES = (b"ntlm", b"negotiate")
 """These schemes authenticate the connection, not the request (RFC 4559 section 6)."""
@@ -55,22 +65,21 @@ _CHALLENGE_HEADERS = {401: b"www-authenticate", 407: b"proxy-authenticate"}
 
 LOCALHOST = "localhost"
 _LOOPBACK_ADDRESSES = ("127.0.0.1", "::1")
-"""An app that listens on `localhost` has one of these addresses, or both (Node takes the first that the resolver
-names)."""
+"""An app that listens on `localhost` binds one or both of these. Node.js binds only the resolver's first result."""
 
 ResponseCallback = Callable[[HttpResponse | RequestFailure], None]
 
 
 class HttpAddress:
-    """A server's address. LOCALHOST stands for both loopback addresses."""
+    """A server address. The host `LOCALHOST` means both loopback addresses, IPv4 and IPv6."""
 
     def __init__(self, host: str, port: int) -> None:
         self.port = port
         self._hosts = list(_LOOPBACK_ADDRESSES) if host == LOCALHOST else [host]
-        """The host that accepted last comes first."""
+        """The hosts to try, starting with the one that most recently accepted a connection."""
 
     async def connect(self, protocol_factory: Callable[[], asyncio.Protocol]) -> tuple[asyncio.Transport, Any]:
-        """Like loop.create_connection. Raises OSError."""
+        """Connect like `loop.create_connection`, trying each host. If all fail, raise the first `OSError`."""
         loop, first_error = asyncio.get_running_loop(), None
         for host in self._hosts:
             try:
@@ -86,24 +95,24 @@ class HttpAddress:
 
 @dataclass(slots=True, eq=False)
 class _PendingRequest:
-    """One request, from `request` to `on_done`."""
+    """The state of one request, from `Client.request` until its callback runs."""
 
     client: "Client"
     request: HttpRequest
     head: bytes
     on_done: ResponseCallback | None
-    """None once the call has an outcome."""
+    """The completion callback, or None once it has been called."""
     has_large_body: bool
     """Whether the body is so large that the app may close the connection rather than drain it."""
     uses_connection_auth: bool
     """Whether the request authenticates its connection."""
     connection: "_ClientConnection | None" = None
     send_count: int = 0
-    """The number of connections that carried the request."""
+    """How many times the request has been sent."""
     timer: asyncio.TimerHandle | None = None
 
     def detach(self) -> None:
-        """From now on neither a timeout nor a cancellation closes the call's connection."""
+        """Stop the timer and release the connection, so that a timeout or cancellation can no longer close it."""
         if self.timer is not None:
             self.timer.cancel()
         self.timer = self.connection = None
@@ -123,7 +132,7 @@ class _PendingRequest:
         self.finish(RequestFailure(failure, detail))
 
     def cancel(self) -> None:
-        self._abandon(RequestFailure(FailureKind.CANCELLED, "the caller gave up"))
+        self._abandon(RequestFailure(FailureKind.CANCELLED, "the caller cancelled the request"))
 
     def expire(self) -> None:
         if self.connection is None:
@@ -132,12 +141,12 @@ class _PendingRequest:
             )
         elif self.connection.reader.headers_complete:
             status = self.connection.reader.status
-            self._abandon(RequestFailure(FailureKind.TOO_LARGE, "the app's response has no end", status))
+            self._abandon(RequestFailure(FailureKind.TOO_LARGE, "the app did not finish its response in time", status))
         else:
-            self._abandon(RequestFailure(FailureKind.TIMEOUT, "the app did not answer in time"))
+            self._abandon(RequestFailure(FailureKind.TIMEOUT, "the app did not respond in time"))
 
     def _abandon(self, outcome: RequestFailure) -> None:
-        """Also closes the connection. Otherwise a late response would be taken for the next request's."""
+        """Fail the request and close its connection, so that a late response is not matched to the next request."""
         if self.on_done is None:
             return
         if self.connection is not None:
@@ -148,7 +157,7 @@ class _PendingRequest:
 
 
 class _ClientConnection(asyncio.Protocol):
-    """One connection to the app; it carries one call at a time."""
+    """A connection to the app that carries one request at a time."""
 
     def __init__(self, client: "Client", max_response: int, max_header: int) -> None:
         self.reader = ResponseReader(max_response, max_header)
@@ -157,7 +166,7 @@ class _ClientConnection(asyncio.Protocol):
         self._transport: asyncio.Transport = cast(asyncio.Transport, None)
         self._pending: _PendingRequest | None = None
         self.is_reused = False
-        """The connection has already carried a response."""
+        """Whether the connection has already carried a response."""
         self._now = asyncio.get_running_loop().time
         self.connected_at = self._now()
         self.response_count_at_connect = client.response_count
@@ -176,9 +185,13 @@ class _ClientConnection(asyncio.Protocol):
         return self._is_accepted
 
     async def wait_until_accepted(self) -> None:
-        """Returns after TURN at the latest: some servers accept only when a request has come."""
+        """Wait until the app accepts the connection, for at most `BACKLOG_CHECK_SECONDS`.
+
+        The wait is bounded because some servers accept a connection only after request data has arrived.
+        """
         deadline, delay = self._now() + BACKLOG_CHECK_SECONDS, _ACCEPT_POLL_SECONDS
-        while self.is_usable and not self.is_accepted and self._now() < deadline:  # the kernel gives no event
+        # poll: the kernel has no event for this
+        while self.is_usable and not self.is_accepted and self._now() < deadline:
             await asyncio.sleep(min(delay, deadline - self._now() + _ACCEPT_POLL_SECONDS))
             delay *= 2
 
@@ -197,7 +210,7 @@ class _ClientConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         if self._pending is None:
-            self.close()  # the app sent something without a request
+            self.close()  # unsolicited data from the app
             return
         self.reader.feed(data)
         if self.reader.outcome is None:
@@ -213,7 +226,7 @@ class _ClientConnection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._client.on_connection_lost(self)
         if exc is not None and self._pending is not None and self._pending.has_large_body:
-            # The write of the body failed before the event loop had read the app's early answer.
+            # Writing the body failed before the event loop had read the app's early response, so read it now.
             for data in read_remaining(self._transport):
                 self.reader.feed(data)
                 if self.reader.outcome is not None:
@@ -228,11 +241,11 @@ class _ClientConnection(asyncio.Protocol):
             return
         self._pending = None
         if self.is_reused and not self.reader.has_started and pending.request.method in _IDEMPOTENT_METHODS:
-            # Only once: the new connection is not `is_reused`.
+            # Retry on a new connection. That connection is not `is_reused`, so there is at most one retry.
             pending.connection = None
             self._client.connect(pending)
             return
-        reason = "broke the connection" if exc is not None else "closed the connection"
+        reason = "reset the connection" if exc is not None else "closed the connection"
         state = "in the middle of its response" if self.reader.has_started else "without a response"
         pending.fail(FailureKind.CONNECTION_BROKEN, f"the app {reason} {state}")
 
@@ -257,8 +270,7 @@ class _ClientConnection(asyncio.Protocol):
         return not self._transport.is_closing()
 
     def close(self) -> None:
-        """Close the connection and free its slot. A running call is cut off, and so is a request body that the app did
-        not wait for."""
+        """Close the connection and free its slot, aborting any request in flight and any unsent request body."""
         self._client.on_connection_closing(self)
         pending, self._pending = self._pending, None
         if pending is not None or self._transport.get_write_buffer_size():
@@ -274,14 +286,20 @@ class _ClientConnection(asyncio.Protocol):
 
 
 class Client:
-    """meshq.interfaces.HttpClient for the app at `host`:`port`.
+    """Implementation of `interfaces.HttpClient` with a pool of keep-alive connections to one app.
 
-    `max_response`: most bytes of a response body; if it is larger, the outcome is TOO_LARGE.
-    `max_header`: most bytes of a response's status line and headers; if they are larger, the outcome is BROKEN.
-    `max_connections`: most connections open at once; a request that needs one more is REFUSED.
-    `idle_timeout`: seconds for which an unused connection is kept. Keep it below the idle timeouts of apps (Node 5 s,
-    gunicorn 2 s).
-    `sibling`: another client of the same app, whose idle connections are closed if this client's must wait."""
+    Args:
+        host: The app's host. `LOCALHOST` tries both loopback addresses.
+        port: The app's port.
+        max_response: Maximum size of a response body, in bytes. A larger one fails with TOO_LARGE.
+        max_header: Maximum size of a response's status line and headers, in bytes. A larger head fails with
+            CONNECTION_BROKEN.
+        max_connections: Maximum number of open connections. A request that needs another fails with CONNECTION_REFUSED.
+        idle_timeout: How long an idle connection stays open, in seconds. Keep it below the idle timeouts of app servers
+            (Node.js 5 s, gunicorn 2 s).
+        sibling: Another client of the same app. Its idle connections are closed when one of this client's connections
+            is stuck in the app's listen backlog.
+    """
 
     def __init__(
         self,
@@ -299,7 +317,7 @@ class Client:
         self._max_header = max_header
         self._max_connections = max_connections
         self._idle_timeout = idle_timeout
-        self._idle_connections: list[_ClientConnection] = []  # the last one in is the first one out
+        self._idle_connections: list[_ClientConnection] = []  # used as a stack (LIFO)
         self._open_connections: dict[_ClientConnection, None] = {}  # oldest first
         self._closing_connections: set[_ClientConnection] = set()
         """Connections that are closing. They no longer count towards the limit."""
@@ -307,16 +325,16 @@ class Client:
         self._short_keepalive_until = 0.0
         self.response_count = 0
         self.app_connection_limit: int | None = None
-        """The number of connections that the app serves at once; None while it accepts them all."""
+        """The number of connections that the app serves concurrently, or None if no limit has been detected."""
         self.on_limit_change: Callable[[], None] = noop
-        """Called when `serves` changes."""
+        """Called when `app_connection_limit` changes."""
         self._is_limit_reached = False
-        """All connections that the app serves were in use."""
+        """Whether the connections in use have reached `app_connection_limit` since it was last raised."""
         self._probe_backoff = MIN_LIMIT_PROBE_SECONDS
         self._probe_timer: asyncio.TimerHandle | None = None
         self._backlog_timer: asyncio.TimerHandle | None = None
         self._queued: list[_PendingRequest] = []
-        """The calls to send in the next turn of the event loop."""
+        """The requests to send in the next event-loop iteration."""
         self._connecting: set[_PendingRequest] = set()
         self._tasks = BackgroundTasks()
         self._idle_timer: asyncio.TimerHandle | None = None
@@ -324,7 +342,7 @@ class Client:
         self._all_closed = asyncio.Event()
 
     def request(self, request: HttpRequest, timeout: float, on_done: ResponseCallback) -> Callable[[], None]:
-        """See meshq.interfaces.HttpClient. `on_done` is never called before this method returns."""
+        """Send a request; see `interfaces.HttpClient`. `on_done` is never called before this method returns."""
         loop = asyncio.get_running_loop()
         head = _encode_head(request)
         has_large_body = len(request.body or b"") >= _LARGE_BODY_BYTES
@@ -335,7 +353,7 @@ class Client:
             loop.call_soon(
                 pending.fail,
                 FailureKind.CONNECTION_BROKEN,
-                "the request has a target or a header that HTTP does not allow",
+                "the request's method, target or headers are not valid HTTP",
             )
             return pending.cancel
         pending.timer = loop.call_later(timeout, pending.expire)
@@ -345,7 +363,7 @@ class Client:
         return pending.cancel
 
     def schedule_completion(self, pending: _PendingRequest, outcome: HttpResponse | RequestFailure) -> None:
-        """Finish the call in the next turn. Its connection may carry another call by then."""
+        """Run the callback in the next event-loop iteration. The connection can be reused before then."""
         self.response_count += 1
         pending.detach()
         asyncio.get_running_loop().call_soon(pending.finish, outcome)
@@ -378,7 +396,7 @@ class Client:
             self._is_limit_reached = True
 
     async def close(self) -> None:
-        """Cancel all calls and close every connection."""
+        """Cancel all requests and close every connection."""
         self._closed = True
         for pending in (*self._queued, *self._connecting):
             pending.cancel()
@@ -400,7 +418,7 @@ class Client:
         self._tasks.start(self._connect(pending), "connect to the app")
 
     def cancel_connect(self, pending: _PendingRequest) -> None:
-        """The call needs no connection any more."""
+        """Release the connection slot of a request that ended while it was still connecting."""
         self._connecting.discard(pending)
 
     async def _connect(self, pending: _PendingRequest) -> None:
@@ -412,8 +430,9 @@ class Client:
             if connection.is_usable:
                 self._open_connections[connection] = None
             if pending.send_count:
-                # A dying process closes its sockets one by one. If it still listens, it would seem to get the request
-                # a second time, and the request would take the blame.
+                # A crashing process closes its sockets one at a time, so its listening socket can still be open.
+                # Sending the retry there would count as a second delivery and make the request look like the cause of
+                # the crash.
                 await connection.wait_until_accepted()
         except OSError as error:
             reason = error.strerror or error
@@ -424,9 +443,11 @@ class Client:
         finally:
             self._connecting.discard(pending)
         if not connection.is_usable:
-            pending.fail(FailureKind.CONNECTION_REFUSED, "the app closed the connection as soon as it was made")
+            pending.fail(
+                FailureKind.CONNECTION_REFUSED, "the app closed the connection immediately after it was opened"
+            )
         elif pending.on_done is None:
-            connection.close()  # another call may have taken its slot by now
+            connection.close()  # the request has ended, and another may have taken its slot
         else:
             connection.send(pending)
             if self._backlog_timer is None:
@@ -435,11 +456,14 @@ class Client:
                 )
 
     def _check_backlog(self, response_count: int) -> None:
-        """Check whether the app leaves a connection in its listen backlog. `response_count` is the app's count of responses
-        when this check was scheduled.
+        """Check whether a connection is stuck in the app's listen backlog, and close idle connections if so.
 
-        The backlog is a FIFO queue, so only the oldest waiting connection is checked: one query to the kernel, however
-        many connections wait."""
+        The backlog is a FIFO queue, so only the oldest unaccepted connection is checked. This takes one kernel query,
+        regardless of how many connections are waiting.
+
+        Args:
+            response_count: The value of `self.response_count` when this check was scheduled.
+        """
         loop = asyncio.get_running_loop()
         oldest = next((connection for connection in self._open_connections if not connection.is_accepted), None)
         if oldest is None:
@@ -453,7 +477,8 @@ class Client:
             self._backlog_timer = loop.call_later(remaining, self._check_backlog, count_at_connect)
             return
         self._backlog_timer = loop.call_later(BACKLOG_CHECK_SECONDS, self._check_backlog, self.response_count)
-        # A busy app accepts all connections as soon as it has answered, and before it answers later requests.
+        # Distinguish a connection limit from a busy app: a busy app accepts all waiting connections right after its
+        # current response, before it responds to later requests.
         is_limited = response_count > count_at_connect or self.response_count > count_at_connect + 1
         if self.app_connection_limit is None and is_limited and oldest is not next(iter(self._open_connections)):
             self._record_limit(self._accepted_count)  # counted before the idle connections close
@@ -462,7 +487,7 @@ class Client:
             self._sibling._close_idle_connections()
 
     def _close_idle_connections(self) -> None:
-        """Close the idle connections: the app may be blocked on one of them while others wait."""
+        """Close idle connections and enter short keep-alive mode: the app may be blocked on an idle connection."""
         self._short_keepalive_until = asyncio.get_running_loop().time() + SHORT_KEEPALIVE_MODE_SECONDS
         idle, self._idle_connections = self._idle_connections, []
         for connection in idle:
@@ -473,8 +498,8 @@ class Client:
         return sum(connection.is_accepted is True for connection in self._open_connections)
 
     def _record_limit(self, limit: int) -> None:
-        """Record that the app serves `serves` connections and leaves another one waiting."""
-        if limit:  # otherwise the app serves another client
+        """Record that the app serves only `limit` connections concurrently, and back off the next probe."""
+        if limit:  # 0 means that the app is busy with another client's connection
             self._set_limit(limit)
         self._probe_backoff = min(2 * self._probe_backoff, MAX_LIMIT_PROBE_SECONDS)
         self._schedule_probe(self._probe_backoff)
@@ -519,13 +544,12 @@ class Client:
             self._all_closed.set()
 
     def return_to_pool(self, connection: _ClientConnection, idle_seconds: float | None, now: float) -> None:
-        """Keep an idle connection as long as both sides allow."""
+        """Pool an idle connection for the shorter of the client's and the app's keep-alive timeouts."""
         is_short_keepalive = now < self._short_keepalive_until
         if self._closed or (is_short_keepalive and now - connection.connected_at > BACKLOG_CHECK_SECONDS):
             connection.close()
             return
-        # Only half of the app's idle timeout: the app counts from an earlier moment, and a request takes time to
-        # arrive.
+        # Use only half of the app's idle timeout: its timer started earlier, and a request takes time to arrive.
         idle_timeout = self._idle_timeout if idle_seconds is None else min(self._idle_timeout, idle_seconds / 2)
         connection.idle_until = now + (min(idle_timeout, BACKLOG_CHECK_SECONDS) if is_short_keepalive else idle_timeout)
         self._idle_connections.append(connection)
@@ -553,7 +577,7 @@ class Client:
 
 
 def _encode_head(request: HttpRequest) -> bytes | None:
-    """The head on the wire; None if a part of it would not be valid HTTP."""
+    """Serialise the request line and headers. Return None if any part is not valid HTTP."""
     method, target, headers, body = request
     names, values = [name for name, _ in headers], [value for _, value in headers]
     if has_control_chars(b"".join(values)) or not (
@@ -565,7 +589,7 @@ def _encode_head(request: HttpRequest) -> bytes | None:
 
 
 def _uses_connection_auth(headers: Headers) -> bool:
-    """Whether the app may tie the connection to this caller's identity. Then no other caller may use it."""
+    """Return whether the request authenticates its connection, which then must not be reused for other callers."""
     credentials = get_header(headers, b"authorization")
     return credentials is not None and credentials.lstrip().lower().startswith(_CONNECTION_AUTH_SCHEMES)
 

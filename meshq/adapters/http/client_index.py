@@ -7,7 +7,7 @@ T = TypeVar("T")
 
 
 class ClientIndex(Generic[T]):
-    """Items in order of insertion. An item whose client is "" belongs to no group."""
+    """Items in insertion order, indexed by client for fair eviction. Items whose client is "" are in no group."""
 
     def __init__(self) -> None:
         self._client_by_item: dict[T, str] = {}
@@ -25,7 +25,7 @@ class ClientIndex(Generic[T]):
             self._items_by_client.setdefault(client, {})[item] = None
 
     def remove(self, item: T) -> str:
-        """Returns the item's client, or "" if the item is already gone."""
+        """Remove an item and return its client, or "" if the item is not present."""
         client = self._client_by_item.pop(item, "")
         if client:
             items = self._items_by_client[client]
@@ -38,5 +38,5 @@ class ClientIndex(Generic[T]):
         return self._items_by_client.get(client, ())
 
     def get_largest_group(self) -> Collection[T]:
-        """The items of the client that has the most."""
+        """Return the items of the client with the most items, oldest first."""
         return max(self._items_by_client.values(), key=len, default={})

@@ -1,14 +1,16 @@
-"""One client's connection to the HTTP server. It hands whole requests to the handler, and writes the answers in order.
+"""The server side of an HTTP/1 connection: passes complete requests to the handler and writes responses in order.
 
-- A request is parsed only when it can be handled. So the read buffer limits what a client can pile up. When the buffer
-  is full, reading pauses.
-- Pipelined requests run side by side only if all of them have safe methods (RFC 9112 section 9.3.2). Any other request
-  waits until those before it are answered.
-- One turn of the event loop answers at most about `max_pipelined` requests of a connection, however many are buffered.
-- A refused request is the last one, because the end of its body is unknown. After the answer the connection discards
-  further bytes. If it closed with unread bytes, the kernel would send a reset, and a client that sends its whole body
-  first would lose the answer.
-- A client that closed only its write side still gets its answers. When a client is gone, its exchanges are notified."""
+- A request is parsed only when it can be dispatched. Until then it stays in the read buffer, and reading pauses when
+  that is full.
+- Pipelined requests run concurrently only if all of them have safe methods (RFC 9112 section 9.3.2). Any other request
+  waits for the preceding responses.
+- One event-loop iteration handles at most about `max_pipelined` requests per connection, however many are buffered.
+- A request that is rejected during parsing is the last on its connection, because the end of its body is unknown. After
+  the response, further input is discarded (a lingering close). Closing with unread data would make the kernel send a
+  reset, and a client that sends its whole body before reading would lose the response.
+- A client that half-closes the connection still receives its responses. When a client disconnects, its pending
+  exchanges are notified.
+"""
 
 import asyncio
 import logging
@@ -38,23 +40,28 @@ from meshq.tasks import call_logging_errors, call_soon_if_open
 log = logging.getLogger(__name__)
 
 READ_AHEAD_BYTES = 64 * 1024
-"""Reading pauses when this many bytes wait to be parsed."""
+"""Reading pauses when more than this many bytes are buffered and cannot be parsed yet."""
 LARGE_BODY_BYTES = 256 * 1024
-"""Bodies from this size on are read only when there is room."""
+"""A body of this size or more needs a reservation in the server's memory budget before it is read."""
 MIN_CONTENDED_BYTES_PER_SECOND = 64 * 1024
-"""Bytes per second. While other bodies wait for room, an untrusted client's body that holds room must arrive at this
-rate or within `Limits.idle_timeout`. A sidecar's own app may be slow, because it delays only its own requests."""
+"""Minimum upload rate for a body that holds a memory reservation while other requests are waiting for one.
+
+A body can be slower if it still completes within `Limits.idle_timeout`. The rate applies only to untrusted clients: a
+sidecar's own app delays only its own requests.
+"""
 TLS_WRITE_CHUNK_BYTES = 64 * 1024
-"""Over TLS, large answers are written in pieces of this size, which is also the transport's high-water mark."""
+"""Chunk size for writing large responses over TLS, and the high-water mark of the TLS transport."""
 HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 """The HTTP/2 connection preface (RFC 9113 section 3.4). No HTTP/1 request starts like this."""
 LINGER_SECONDS = 30.0
 LINGER_IDLE_SECONDS = 5.0
-"""After the last answer, input is discarded for at most LINGER_SECONDS, or until the client has been silent for
-LINGER_IDLE_SECONDS. nginx does the same (lingering_time, lingering_timeout)."""
+"""A lingering close discards input for at most `LINGER_SECONDS`, or until the client has been idle for this long.
+
+These correspond to nginx's `lingering_time` and `lingering_timeout`.
+"""
 SHUTDOWN_LINGER_SECONDS = 1.0
-"""Replaces LINGER_SECONDS while the server closes."""
-TOO_MANY_SLOW_REQUESTS = Problem(Code.UNAVAILABLE, "too many requests come slowly: try again later")
+"""Replaces `LINGER_SECONDS` while the server is shutting down."""
+TOO_MANY_SLOW_REQUESTS = Problem(Code.UNAVAILABLE, "too many slow requests are in progress: retry later")
 
 _SAFE_METHODS = frozenset({b"GET", b"HEAD", b"OPTIONS", b"TRACE"})
 
@@ -62,12 +69,12 @@ _SAFE_METHODS = frozenset({b"GET", b"HEAD", b"OPTIONS", b"TRACE"})
 class _ConnectionState(Enum):
     OPEN = auto()
     LAST_REQUEST = auto()  # the last request was read; later bytes are discarded
-    LINGERING = auto()  # the last answer was written; the client should close
+    LINGERING = auto()  # the last response was written; waiting for the client to close
     CLOSED = auto()
 
 
 class _TimeoutPhase(Enum):
-    """What an open connection waits for. Each phase has its own time limit."""
+    """What an open connection is waiting for. The phase determines which timeout applies."""
 
     IDLE = auto()
     HEAD = auto()
@@ -75,43 +82,44 @@ class _TimeoutPhase(Enum):
     RESPONSE = auto()
 
 
-# Python 3.11 takes seven times as long to find a member in its Enum, and each request looks at about twenty.
+# Module-level aliases for speed: on Python 3.11, looking up an Enum member takes seven times as long, and each request
+# needs about twenty lookups.
 _OPEN, _LAST_REQUEST, _LINGERING, _CLOSED = _ConnectionState
 _IDLE, _HEAD, _BODY, _RESPONSE = _TimeoutPhase
 
 
 class HttpConnection(asyncio.Protocol, ABC):
-    """The server's view of a client connection, in any version of HTTP."""
+    """Base class of the server's client connections, for any HTTP version."""
 
     __slots__ = ()
 
     @property
     @abstractmethod
     def is_evictable(self) -> bool:
-        """Whether the connection may be closed to make room: no request is being handled, and no body is arriving."""
+        """Whether the connection can be closed to admit a new one: no request is being handled or uploaded."""
 
     @abstractmethod
     def count_slow_request_bytes(self, now: float) -> int:
-        """The bytes of slowly arriving requests, as Limits.max_slow_request_bytes counts them."""
+        """Return the buffered bytes of slow requests, which count against `Limits.max_slow_request_bytes`."""
 
     @abstractmethod
     def reject_slow_requests(self) -> None:
-        """Refuse the requests that `count_slow_request_bytes` counts. Requests that are being handled are still answered."""
+        """Reject the requests that `count_slow_request_bytes` counts. Dispatched requests still get responses."""
 
 
 class ConnectionOwner(Protocol):
-    """The server's interface for its connections."""
+    """The part of the server that its connections use."""
 
     limits: Limits
     closing: bool
-    """Every answer is now the last one of its connection."""
+    """Whether the server is shutting down, so that connections close after their next response."""
 
     body_budget: MemoryBudget
-    """The room for large bodies of unanswered requests."""
+    """The memory budget for the large bodies of requests in flight."""
     response_budget: ResponseBufferBudget
-    """The room for answers that clients have not read yet."""
+    """The memory budget for responses that clients have not read yet."""
     http2_factory: "Http2Factory | None"
-    """None: clients must speak HTTP/1."""
+    """Creates HTTP/2 connections. None if HTTP/2 is disabled."""
 
     def now(self) -> float: ...
     def call_soon(self, callback: Callable[[], None]) -> None: ...
@@ -121,20 +129,24 @@ class ConnectionOwner(Protocol):
 
 
 class ClientContext(NamedTuple):
-    """A client that has just connected."""
+    """The request handler and identity assigned to a new connection."""
 
     handler: HttpHandler
     client_id: str = ""
-    """The client's name for `MemoryBudget.has_capacity`; the same for all of its connections."""
+    """Identifies the client across all its connections, for `MemoryBudget.has_capacity`."""
 
 
 Http2Factory = Callable[[ConnectionOwner, ClientContext], UpgradedConnection]
-"""Creates the protocol that takes over when a client starts HTTP/2: http2.Http2Connection."""
+"""Creates the protocol that takes over a connection when the client starts HTTP/2 (`http2.Http2Connection`)."""
 
 
 def get_min_body_rate(server: ConnectionOwner, reserved_bytes: int) -> float:
-    """The least rate at which a body must arrive, in bytes per second. `reserved_bytes` is the bytes that it holds in
-    `server.bodies`."""
+    """Return the minimum upload rate for a request body, in bytes per second.
+
+    Args:
+        server: The server that owns the connection.
+        reserved_bytes: The size of the body's reservation in `server.body_budget`.
+    """
     limits = server.limits
     if limits.max_slow_request_bytes is None or not server.body_budget.has_waiters:
         return limits.min_body_rate
@@ -142,7 +154,7 @@ def get_min_body_rate(server: ConnectionOwner, reserved_bytes: int) -> float:
 
 
 class _Http1Exchange(BaseHttpExchange):
-    """meshq.interfaces.HttpExchange for one request."""
+    """Implementation of `interfaces.HttpExchange` for an HTTP/1 request."""
 
     __slots__ = ("body_reservation", "keep_alive", "minor_version", "response", "response_reservation")
 
@@ -167,9 +179,8 @@ class _Http1Exchange(BaseHttpExchange):
         if connection is not None:
             self._connection = self._disconnect_callback = None
             is_blocked = connection.is_response_blocked(self)
-            if len(response.body) >= (
-                1 if is_blocked else SMALL_BODY_BYTES
-            ):  # one client can pile up many small answers
+            # Count even small responses while blocked, because one client can accumulate many of them.
+            if len(response.body) >= (1 if is_blocked else SMALL_BODY_BYTES):
                 response, self.response_reservation = connection.response_budget.admit(
                     self.request, response, connection
                 )
@@ -190,10 +201,19 @@ class _Http1Exchange(BaseHttpExchange):
 
 
 class Http1Connection(HttpConnection):
-    """Only `advance` does the work. The other methods record an event and call it."""
+    """The server side of one HTTP/1.0 or HTTP/1.1 connection.
 
-    # Thousands of connections may wait for answers. Without slots each would have a 1.5 KB dictionary, because CPython
-    # shares keys between instances only up to 29 attributes.
+    `advance` drives the state machine; the event callbacks record their event and then call it.
+
+    Args:
+        server: The server that owns the connection.
+        handler: Receives each complete request.
+        identify_client: If given, it is called once the connection is made, and returns the client's ID and a handler
+            that replaces `handler`.
+    """
+
+    # Thousands of connections can be waiting for responses. Without slots, each would need a 1.5 KB dictionary, because
+    # CPython shares dictionary keys between instances only up to 29 attributes.
     __slots__ = (
         "_awaits_memory",
         "_body_reservation",
@@ -234,7 +254,6 @@ class Http1Connection(HttpConnection):
         handler: HttpHandler,
         identify_client: Callable[[asyncio.Transport], ClientContext] | None = None,
     ) -> None:
-        """`identify_client` replaces `handler` once the client is known."""
         self.port = 0
         self.client = ""
         self.response_budget = server.response_budget
@@ -250,10 +269,10 @@ class Http1Connection(HttpConnection):
         self._read_paused = False
         self._is_advancing = False
         self._has_discarded_input = False
-        """Bytes came after the last request, or belong to a refused one."""
+        """Whether input was discarded after the last request, or more input may follow a rejected one."""
         self._last_discard_at = 0.0
         """When bytes were last discarded."""
-        # The time limits: the phase, its start, and the findings of the last sweep.
+        # Timeout tracking: the current phase, when it started, and the progress seen by the last timeout check.
         self._phase = _IDLE
         self._phase_started_at = 0.0
         self._phase_received_bytes = 0  # bytes received since `_phase_started_at`
@@ -265,12 +284,12 @@ class Http1Connection(HttpConnection):
         self._body_reservation: MemoryReservation | None = None  # for the large body that is being read
         self._awaits_memory = False
         self._exchanges: list[_Http1Exchange] = []  # short; an empty deque takes ten times the memory of a list
-        self._deferred_exchange: _Http1Exchange | None = None  # read, but must wait until those before it are answered
+        self._deferred_exchange: _Http1Exchange | None = None  # parsed, but waiting for the preceding responses
         self._output: list[bytes] = []
         self._tls_chunks: list[memoryview] = []
-        """Pieces of answers that are not yet written to the TLS transport."""
+        """Response chunks that have not been written to the TLS transport yet."""
         self._response_reservations: list[MemoryReservation] = []
-        """The room for large answers that the client may not have read yet."""
+        """Memory reservations for responses that the client may not have read yet."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -294,7 +313,7 @@ class Http1Connection(HttpConnection):
         self._phase_received_bytes += len(data)
         self._reader.feed(data)
         if self._http2_factory is not None:
-            # Over TLS only ALPN selects HTTP/2. In clear text the connection preface does (RFC 9113 section 3).
+            # Over TLS, only ALPN selects HTTP/2. Over plaintext, the connection preface does (RFC 9113 section 3).
             is_tls = self._transport.get_extra_info("ssl_object") is not None
             is_http2 = self._has_negotiated_http2 if is_tls else self._reader.starts_with(HTTP2_PREFACE)
             if is_http2:
@@ -340,7 +359,7 @@ class Http1Connection(HttpConnection):
         self.response_budget.recipients.pop(self, None)
 
     def advance(self) -> None:
-        """Start requests and collect answers until no progress is left, then write once."""
+        """Dispatch requests and collect responses until no more progress is possible, then write the output."""
         if self._is_advancing or self._is_closed:
             return
         self._is_advancing = True
@@ -356,7 +375,7 @@ class Http1Connection(HttpConnection):
                 break
             has_backlog = len(self._output) > 2 * self._limits.max_pipelined
         self._is_advancing = has_backlog
-        if has_backlog:  # other connections have their turn first
+        if has_backlog:  # yield to other connections first
             call_soon_if_open(asyncio.get_running_loop(), self._resume_advancing)
         if self._output or self._response_reservations:
             self._write()
@@ -384,7 +403,7 @@ class Http1Connection(HttpConnection):
         return self._state is _CLOSED
 
     def is_response_blocked(self, exchange: _Http1Exchange) -> bool:
-        """Whether an answer now waits for those before it, or for a client that does not read."""
+        """Return whether a response would have to wait, behind earlier responses or for a slow reader."""
         return self._write_paused or self._exchanges[0] is not exchange
 
     def _can_read(self) -> bool:
@@ -396,7 +415,7 @@ class Http1Connection(HttpConnection):
         )
 
     def _read_requests(self) -> bool:
-        """Take all requests that may start now. Returns whether there were any."""
+        """Parse and dispatch all requests that can start now, and return whether there were any."""
         has_requests = False
         while self._reader.buffered_bytes and self._can_read():
             try:
@@ -435,7 +454,7 @@ class Http1Connection(HttpConnection):
         except ProblemError as error:
             exchange.respond(error.problem.as_response())
         except Exception:
-            log.exception("the handler of port %d raised", self.port)
+            log.exception("unhandled error in the request handler of port %d", self.port)
             exchange.keep_alive = False
             exchange.respond(internal_error_response())
 
@@ -445,11 +464,11 @@ class Http1Connection(HttpConnection):
         self._state = _LAST_REQUEST
         self._reader.discard()
         self._deferred_exchange = self._body_reservation = None
-        self._has_discarded_input = True  # the rest of the refused request may still come
+        self._has_discarded_input = True  # the rest of the rejected request may still arrive
         exchange.respond(response)
 
     def _collect_responses(self) -> bool:
-        """Collect the answers whose turn it is. Returns whether there were any."""
+        """Move the responses that are next in order to the output buffer, and return whether there were any."""
         has_responses = False
         while self._exchanges and self._exchanges[0].response is not None:
             exchange = self._exchanges.pop(0)
@@ -467,7 +486,8 @@ class Http1Connection(HttpConnection):
                 self._state = _LAST_REQUEST
                 self._has_discarded_input = self._reader.discard() > 0 or self._has_discarded_input
                 self._abandon_exchanges()
-        # A client matches an interim answer to its oldest request, so the 100 must wait for its turn.
+        # A client matches an interim response to its oldest request, so send 100 Continue only after all earlier
+        # responses.
         if not self._exchanges and not self._has_sent_continue and self._reader.awaits_continue:
             self._has_sent_continue = True
             self._output.append(CONTINUE_RESPONSE)
@@ -494,9 +514,14 @@ class Http1Connection(HttpConnection):
             self._release_sent_responses()
 
     def _write_tls_chunks(self, *, flush_all: bool = False) -> None:
-        """As soon as the client reads a little, a TLS transport flushes its whole buffer to the transport below and
-        stops counting it, so the client would seem to have read everything. The transport therefore gets one piece at a
-        time. `flush_all` writes all pieces, for a connection that is ending or changing protocol."""
+        """Write queued chunks to the TLS transport until it applies backpressure.
+
+        As soon as the client reads a little, a TLS transport flushes its whole buffer to the underlying transport and
+        stops counting it. Writing a large response in one piece would therefore make it look fully sent.
+
+        Args:
+            flush_all: Ignore backpressure, because the connection is closing or switching protocols.
+        """
         while self._tls_chunks and (flush_all or not self._write_paused) and not self._transport.is_closing():
             self._transport.write(self._tls_chunks.pop(0))
 
@@ -507,7 +532,7 @@ class Http1Connection(HttpConnection):
                 self.response_budget.recipients.pop(self, None)
 
     def can_upgrade(self, exchange: _Http1Exchange) -> bool:
-        """Whether no other answer is due, and the client is still there."""
+        """Return whether `exchange` is the only pending request and the connection is staying open."""
         is_only_exchange = (
             len(self._exchanges) == 1 and self._exchanges[0] is exchange and self._deferred_exchange is None
         )
@@ -521,7 +546,7 @@ class Http1Connection(HttpConnection):
         transport = self._transport
         if head:
             self._output.append(head)
-        self._write()  # the answers of this turn come first
+        self._write()  # flush earlier responses first
         self._write_tls_chunks(flush_all=True)
         remaining_data = self._reader.take_remaining_data()
         if self._read_paused:
@@ -536,7 +561,11 @@ class Http1Connection(HttpConnection):
             upgraded.data_received(remaining_data)
 
     def _regulate_reading(self, *, has_backlog: bool = False) -> None:
-        """`has_backlog`: complete requests in the buffer wait for the next turn of the event loop."""
+        """Pause or resume reading from the socket.
+
+        Args:
+            has_backlog: Whether buffered requests are waiting for the next event-loop iteration.
+        """
         is_buffer_full = has_backlog or (self._reader.buffered_bytes > READ_AHEAD_BYTES and not self._can_read())
         if (is_buffer_full or self._write_paused or self._is_waiting_for_memory()) and self._state is not _LINGERING:
             if not self._read_paused and not self._transport.is_closing():
@@ -549,8 +578,11 @@ class Http1Connection(HttpConnection):
             self._transport.resume_reading()
 
     def _is_waiting_for_memory(self) -> bool:
-        """A large body is coming, and there is no room for it yet. Its first READ_AHEAD_BYTES bytes need none, so a client
-        that only announces a body blocks no others."""
+        """Try to reserve memory for a large incoming body, and return True if reading must wait for the reservation.
+
+        The first `READ_AHEAD_BYTES` need no reservation, so a client cannot block others merely by declaring a large
+        body.
+        """
         size, body_budget = self._reader.max_body_bytes, self._server.body_budget
         if (
             size < LARGE_BODY_BYTES
@@ -573,14 +605,14 @@ class Http1Connection(HttpConnection):
         self.advance()
 
     def _close_or_linger(self) -> None:
-        """Close or linger, once the last answer is written."""
+        """Close the connection after its last response, or start a lingering close if more input may arrive."""
         if not self._has_discarded_input or self._eof or self._transport.is_closing():
             self._close()
             return
         self._state = _LINGERING
         self._phase_started_at = self._last_discard_at = self._server.now()
         self._regulate_reading()
-        half_close(self._transport)  # over TLS the answer itself says that it is the last
+        half_close(self._transport)  # TLS has no half-close; there the client relies on `Connection: close`
 
     def _close(self) -> None:
         if self._state is not _CLOSED:
@@ -590,7 +622,7 @@ class Http1Connection(HttpConnection):
             self._transport.close()
 
     def _abandon_exchanges(self) -> None:
-        """Hang up on the remaining exchanges: their answers will not be read."""
+        """Drop the pending exchanges and notify their handlers that the responses will not be read."""
         exchanges, self._exchanges = self._exchanges, []
         self._deferred_exchange = None
         for exchange in exchanges:
@@ -611,7 +643,7 @@ class Http1Connection(HttpConnection):
             self._phase_received_bytes = 0
 
     def check_timeouts(self, now: float) -> None:
-        """Enforce the time limits."""
+        """Enforce the timeout of the current state and phase."""
         limits = self._limits
         elapsed = now - self._phase_started_at
         self._release_sent_responses()
@@ -625,7 +657,7 @@ class Http1Connection(HttpConnection):
             self._check_write_timeout(now)
         elif self._phase is _RESPONSE:
             if self._eof and now >= self._peer_check_at:
-                # Each check queries the kernel, so a client that has only half-closed is checked ever more rarely.
+                # Each check queries the kernel, so back off while the client remains only half-closed.
                 self._peer_check_at = now + elapsed / 2
                 if is_peer_closed(self._transport.get_extra_info("socket")):
                     self._transport.abort()
@@ -634,7 +666,7 @@ class Http1Connection(HttpConnection):
                 self._check_body_rate(now, elapsed)
         elif self._phase is _HEAD:
             if elapsed >= limits.header_timeout:
-                detail = f"the request head was not whole after {limits.header_timeout:g} s"
+                detail = f"the request head was incomplete after {limits.header_timeout:g} s"
                 self._reject(rejection_response(408, detail))
         elif elapsed >= limits.idle_timeout:
             self._close()
@@ -645,7 +677,7 @@ class Http1Connection(HttpConnection):
             return
         min_rate = get_min_body_rate(self._server, 0 if self._body_reservation is None else self._reader.max_body_bytes)
         if self._phase_received_bytes < elapsed * min_rate:
-            self._reject(rejection_response(408, f"the body came slower than {min_rate:.0f} bytes a second"))
+            self._reject(rejection_response(408, f"the body arrived slower than {min_rate:.0f} bytes/s"))
             return
         self._phase_started_at = now
         self._phase_received_bytes = 0
@@ -664,7 +696,7 @@ class Http1Connection(HttpConnection):
 
     @property
     def is_evictable(self) -> bool:
-        # The client is silent, or has its last answer.
+        # Evictable while waiting for a request head, and after the last response has been written.
         if self._state is _OPEN:
             return self._phase in (_IDLE, _HEAD)
         return self._state is not _LAST_REQUEST
@@ -689,7 +721,7 @@ class Http1Connection(HttpConnection):
         self._reject(TOO_MANY_SLOW_REQUESTS.as_response())
 
     def drain(self) -> None:
-        """Close the connection if it is idle. Otherwise its next answer is the last."""
+        """Close the connection if it is idle. Otherwise, it closes after its next response."""
         if self._state is _OPEN and self._phase is _IDLE:
             self._close()
 
@@ -698,7 +730,7 @@ class Http1Connection(HttpConnection):
 
     @property
     def unread_bytes(self) -> int:
-        """Includes answers that wait for their turn."""
+        """Response bytes buffered for the client, including responses that are queued behind earlier ones."""
         queued_bytes = sum(len(exchange.response.body) for exchange in self._exchanges if exchange.response is not None)
         return self._transport.get_write_buffer_size() + sum(map(len, self._tls_chunks)) + queued_bytes
 

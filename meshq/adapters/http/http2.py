@@ -1,14 +1,15 @@
-"""One client's HTTP/2 connection (RFC 9113). The handler gets the same requests as from connection.py.
+"""The server side of an HTTP/2 connection (RFC 9113). Handlers receive the same requests as over HTTP/1.
 
-http2_session.py turns bytes into events with the h2 library. This module holds the server's policy:
+http2_session.py turns bytes into events with the h2 library. This module implements the server's policy:
 
 - A body of up to 64 KiB fits the stream's initial window. For a larger body, the window opens once memory is reserved
   for all of it.
 - Requests are dispatched after the frames of an event-loop iteration are read, so a request that the client has reset
-  by then costs the handler nothing.
+  by then never reaches the handler.
 - Responses are interleaved frame by frame, as far as the client's windows and the transport allow.
-- A client that reads slowly may send more requests. A client that reads nothing may not.
-- A malformed request gets a 400 and a stream error. Other streams continue."""
+- A client that reads slowly can still send requests. If it stops reading entirely, the server stops reading too.
+- A malformed request gets a 400 and a stream error. Other streams continue.
+"""
 
 import asyncio
 import logging
@@ -66,13 +67,13 @@ log = logging.getLogger(__name__)
 STREAM_WINDOW_BYTES = 64 * 1024 - 1
 """HTTP/2's initial window size, in bytes."""
 MAX_FRAME_BYTES = 16 * 1024
-"""The payload size that every client accepts."""
+"""The DATA frame payload size that every client must accept (the default SETTINGS_MAX_FRAME_SIZE)."""
 MAX_WRITE_BUFFER_BYTES = 4 * TLS_WRITE_CHUNK_BYTES
 """Reading pauses while the transport buffers this many bytes."""
 RAPID_RESET_SECONDS = 1.0
-"""Only the reset of a younger stream counts against the flood budget, because clients do time out."""
+"""A client's reset counts against the flood budget only within this time. Later resets can be genuine timeouts."""
 REFILL_PER_SWEEP, REFILL_PER_RESPONSE = 33, 2
-"""Frames added to the flood budget."""
+"""Number of frames credited to the flood budget at each timeout check and for each response."""
 
 _NO_REQUEST = method_only_request(b"")
 _EMPTY = memoryview(b"")
@@ -80,7 +81,7 @@ _EMPTY = memoryview(b"")
 
 @dataclass(slots=True, eq=False, repr=False)
 class _Stream(BaseHttpExchange):
-    """meshq.interfaces.HttpExchange for one request."""
+    """Implementation of `interfaces.HttpExchange` for an HTTP/2 stream."""
 
     _connection: "Http2Connection | None"
     id: int
@@ -109,7 +110,10 @@ class _Stream(BaseHttpExchange):
 
 
 class Http2Connection(HttpConnection):
-    """The meshq.interfaces.UpgradedConnection of a connection.Connection whose client uses HTTP/2."""
+    """The server side of one HTTP/2 connection.
+
+    It implements `interfaces.UpgradedConnection`, and takes over the transport from an `Http1Connection`.
+    """
 
     def __init__(self, server: ConnectionOwner, context: ClientContext) -> None:
         self.client = context.client_id
@@ -123,7 +127,7 @@ class Http2Connection(HttpConnection):
         self._streams: dict[int, _Stream] = {}
         self._ready: list[_Stream] = []  # to be dispatched or rejected
         self._sending: deque[_Stream] = deque()  # streams with `unsent` bytes
-        self._received = 0  # bytes
+        self._received = 0  # total bytes received
         self._idle_since = server.now()  # when the last stream ended, or the connection was closed
         self._is_draining = False
         self._is_closed = False
@@ -162,7 +166,7 @@ class Http2Connection(HttpConnection):
         self._on_lost = callback
 
     def _schedule(self) -> None:
-        """Continue after other connections have had their turn."""
+        """Run `_process` in the next event-loop iteration, yielding to other connections."""
         if not self._is_scheduled:
             self._is_scheduled = True
             self._server.call_soon(self._process)
@@ -178,7 +182,7 @@ class Http2Connection(HttpConnection):
             except ProtocolError as error:
                 self._close(repr(error), error.error_code)
             except Exception as error:  # otherwise a scheduled call would leave the connection hanging
-                log.exception("port %d: failed to process an HTTP/2 frame; closing the connection", self._port)
+                log.exception("failed to process an HTTP/2 frame on port %d; closing the connection", self._port)
                 self._close(repr(error), ErrorCodes.INTERNAL_ERROR)
             self._dispatch()
         self._send()
@@ -188,7 +192,7 @@ class Http2Connection(HttpConnection):
 
     @property
     def _is_stalled(self) -> bool:
-        """Whether the client reads nothing. A slow client is not stalled, because its responses wait in `_sending`."""
+        """Whether the client has stopped reading. A slow reader is not stalled: its responses wait in `_sending`."""
         return self._write_paused and self._transport.get_write_buffer_size() >= MAX_WRITE_BUFFER_BYTES
 
     def _regulate_reading(self) -> None:
@@ -245,7 +249,7 @@ class Http2Connection(HttpConnection):
         stream.max_body = self._limits.max_body + 1 if head.length == CHUNKED else head.length or 0
         if head.expects_continue:
             self._session.send_headers(stream.id, [(b":status", b"100")])
-        elif head.method == b"CONNECT":  # its client sends nothing before the response
+        elif head.method == b"CONNECT":  # a CONNECT client sends no data until it has a response
             stream.is_receiving = False
             self._ready.append(stream)
 
@@ -310,7 +314,7 @@ class Http2Connection(HttpConnection):
             except ProblemError as error:
                 stream.respond(error.problem.as_response())
             except Exception:
-                log.exception("the handler of port %d raised", self._port)
+                log.exception("unhandled error in the request handler of port %d", self._port)
                 stream.respond(internal_error_response())
 
     # --- responses ----------------------------------------------------------------------------------------------------
@@ -412,7 +416,7 @@ class Http2Connection(HttpConnection):
     # --- timeouts and shutdown ----------------------------------------------------------------------------------------
 
     def drain(self) -> None:
-        """Send GOAWAY and finish the open streams. The client knows that it can retry later requests elsewhere."""
+        """Send GOAWAY and finish the open streams. The client can safely retry later streams on another connection."""
         if not (self._is_draining or self._is_closed):
             self._is_draining = True
             self._session.send_goaway(ErrorCodes.NO_ERROR)
@@ -423,7 +427,7 @@ class Http2Connection(HttpConnection):
 
         Closing it while the client still sends would cause a TCP reset, and the client could lose unread data.
         """
-        log.debug("port %d: closing an HTTP/2 connection: %s", self._port, reason)
+        log.debug("closing an HTTP/2 connection on port %d: %s", self._port, reason)
         if code is not None:
             self._session.send_goaway(code)
         self._flush()
@@ -447,12 +451,12 @@ class Http2Connection(HttpConnection):
         self._transport.abort()
 
     def check_timeouts(self, now: float) -> None:
-        """Enforce the time limits."""
+        """Enforce the header, body, write and idle timeouts, and refill the flood budget."""
         limits, session = self._limits, self._session
         session.refill(REFILL_PER_SWEEP)
         if self._is_closed:
             if now - self._idle_since >= limits.idle_timeout:
-                self._transport.abort()  # the client does not read the rest
+                self._transport.abort()  # the client is not reading the remaining output
             elif now - self._idle_since >= SHUTDOWN_LINGER_SECONDS:
                 self._transport.close()
         elif (
@@ -479,13 +483,11 @@ class Http2Connection(HttpConnection):
             min_rate = get_min_body_rate(self._server, 0 if stream.body_reservation is None else stream.max_body)
             is_slow = progress - stream.checked_progress < elapsed * min_rate
             if is_slow and min_rate <= self._limits.min_body_rate:
-                # The bodies of one connection are interleaved. Together they may be fast enough.
+                # Bodies on one connection share its bandwidth, so also check their combined rate.
                 body_count = sum(other.is_receiving for other in self._streams.values())
                 is_slow = self._received - stream.checked_received < elapsed * min_rate * body_count
             if is_slow:
-                self._reject(
-                    stream, rejection_response(408, f"the body came slower than {min_rate:.0f} bytes a second")
-                )
+                self._reject(stream, rejection_response(408, f"the body arrived slower than {min_rate:.0f} bytes/s"))
                 return
         stream.checked_at, stream.checked_received, stream.checked_progress = now, self._received, progress
 
@@ -515,7 +517,7 @@ class Http2Connection(HttpConnection):
                 self._reject(stream, TOO_MANY_SLOW_REQUESTS.as_response())
         if self._ready:
             self._dispatch()
-        else:  # the slow part is a header
+        else:  # no body is slow, so the buffered bytes are an incomplete header block
             self._close(TOO_MANY_SLOW_REQUESTS.detail, ErrorCodes.ENHANCE_YOUR_CALM)
 
 

@@ -1,12 +1,14 @@
-"""Adapts the h2 library to untrusted clients.
+"""Hardens the h2 library against untrusted clients.
 
-h2 parses frames, and keeps the stream states and flow-control windows. It has no flood protection, buffers a frame
-before it checks its size, and closes the connection on some errors that concern only one stream. So the session passes
-it one frame at a time, after a look at the frame's header.
+h2 parses frames and tracks stream states and flow-control windows. However, it has no flood protection, buffers a frame
+before checking its size, and closes the connection on some errors that affect only one stream. The session therefore
+inspects each frame header and passes frames to h2 one at a time.
 
-Some frames advance no request: pings, settings, priorities, empty DATA, tiny window updates, and requests that the
-client resets immediately or makes the server reset (CVE-2019-9511 to 9518, CVE-2023-44487, CVE-2025-8671). Each
-connection has a budget of such frames, which refills with time and with each response."""
+Flood protection: some frames cost work without advancing any request. These are pings, settings, priorities, empty
+DATA, tiny window updates, and requests that the client resets immediately or provokes the server to reset
+(CVE-2019-9511 to 9518, CVE-2023-44487, CVE-2025-8671). Each connection has a flood budget for such frames, which
+refills over time and with each response.
+"""
 
 import logging
 import re
@@ -34,9 +36,9 @@ MAX_STREAMS = 100
 CONNECTION_WINDOW_BYTES = 1024 * 1024
 """The connection's receive window, in bytes. It is always reopened, so that no body blocks another."""
 MAX_FRAMES_PER_ITERATION = 100
-"""Frames that a connection reads, and DATA frames that it writes, in one event-loop iteration."""
+"""Maximum number of frames that a connection reads, and of DATA frames that it writes, per event-loop iteration."""
 FLOOD_BUDGET = 1000
-"""Frames that may advance no request. nghttp2 allows the same burst of resets."""
+"""Maximum burst of frames that do not advance a request. nghttp2 allows the same burst of resets."""
 
 _FRAME_HEADER = Struct(">IBI")  # length and type, flags, stream ID
 _DATA, _HEADERS, _RST_STREAM, _SETTINGS, _PING, _GOAWAY, _WINDOW_UPDATE, _CONTINUATION = 0, 1, 3, 4, 6, 7, 8, 9
@@ -44,7 +46,8 @@ _END_STREAM, _END_HEADERS = 0x1, 0x4
 _KNOWN_SETTINGS = frozenset(SettingCodes)
 # A header block needs at most two (RFC 7541 section 4.2). hpack would process any number.
 _MANY_TABLE_SIZE_UPDATES = re.compile(rb"(?:[\x20-\x3e]|\x3f[\x80-\xff]*[\x00-\x7f]){16}")
-# request.parse_http2_headers checks requests by the rules of HTTP/1.1 as well, and fails only their own stream.
+# h2's validation is off: `parse_http2_headers` applies the HTTP/1.1 rules too, and an error there fails only one
+# stream.
 _CONFIG = H2Configuration(
     client_side=False, validate_inbound_headers=False, normalize_inbound_headers=False, validate_outbound_headers=False
 )
@@ -55,7 +58,10 @@ class _CompressionError(ProtocolError):
 
 
 class _RequestDecoder(Decoder):
-    """Keeps decoded headers from h2, which closes the connection on a wrong Content-Length even without validation."""
+    """An HPACK decoder that hides the headers from h2.
+
+    Even with validation off, h2 would close the whole connection on an invalid Content-Length.
+    """
 
     headers: list[HeaderTuple]
 
@@ -72,7 +78,7 @@ class _RequestDecoder(Decoder):
 
 
 class _ResponseEncoder(Encoder):
-    """Uses no dynamic table, whose size the client would choose, and no Huffman code, which takes quadratic time."""
+    """An HPACK encoder without a dynamic table (the client controls its size) or Huffman coding (quadratic time)."""
 
     header_table_size = 0  # replaces the property, through which h2 applies the client's setting
 
@@ -104,7 +110,8 @@ class Http2Session(H2Connection):
         limits = {SettingCodes.MAX_CONCURRENT_STREAMS: MAX_STREAMS, SettingCodes.MAX_HEADER_LIST_SIZE: max_header}
         self.local_settings = Settings(client=False, initial_values=limits)
         self.initiate_connection()
-        # The caller refuses excess streams. h2 would close the connection, although the client may not know the limit.
+        # The caller rejects excess streams. h2 would close the connection, even if the client has not received the
+        # limit yet.
         del self.local_settings[SettingCodes.MAX_CONCURRENT_STREAMS]
         self._reopen_window()
         self.has_backlog = False
@@ -114,9 +121,9 @@ class Http2Session(H2Connection):
         self._input = bytearray()
         self._output = b""
         self._awaits_preface = True
-        self._header_bytes = 0  # of the incomplete header block, which h2 buffers
+        self._header_bytes = 0  # size of the incomplete header block, which h2 buffers
         self._budget = FLOOD_BUDGET
-        self._free_updates = 0  # WINDOW_UPDATE or PING frames that the client has earned by receiving data
+        self._free_updates = 0  # WINDOW_UPDATE or PING frames exempt from the flood budget, earned by receiving data
         self._last_stream_id = self.HIGHEST_ALLOWED_STREAM_ID  # as announced in GOAWAY
 
     def feed(self, data: bytes, now: float) -> None:
@@ -134,7 +141,7 @@ class Http2Session(H2Connection):
         work = 0
         while work < MAX_FRAMES_PER_ITERATION:
             if self._budget < 0:
-                raise DenialOfServiceError("too many frames advance no request")
+                raise DenialOfServiceError("too many frames that do not advance a request")
             header = self._peek() if self._read_preface() else None
             if header is not None and header[0] > self.max_inbound_frame_size:
                 raise FrameTooLargeError(f"a frame is larger than {self.max_inbound_frame_size} bytes")
@@ -201,7 +208,7 @@ class Http2Session(H2Connection):
         try:
             events = self.receive_data(frame)
         except ProtocolError:
-            self.clear_outbound_data_buffer()  # h2's GOAWAY may name a later stream than an earlier GOAWAY did
+            self.clear_outbound_data_buffer()  # h2's GOAWAY could carry a higher stream ID than an earlier one
             raise
         for event in events:
             if isinstance(event, RequestReceived | TrailersReceived):
@@ -238,22 +245,24 @@ class Http2Session(H2Connection):
         self._input, self._header_bytes, self.incoming_buffer = bytearray(), 0, FrameBuffer()
 
     def charge(self, frames: int = 1) -> None:
-        """Reduce the flood budget. Once it is used up, `read_events` raises."""
+        """Charge frames to the flood budget. Once it is exhausted, `read_events` raises `DenialOfServiceError`."""
         self._budget -= frames
 
     def refill(self, frames: int) -> None:
         self._budget = min(FLOOD_BUDGET, self._budget + frames)
 
     def send_body(self, stream_id: int, data: bytes | memoryview, *, end_stream: bool) -> None:
-        """Send one DATA frame. Each KiB earns the client a free window update for the stream and for the connection."""
+        """Send one DATA frame. Each KiB exempts two window updates (stream and connection) from the flood budget."""
         self.send_data(stream_id, data, end_stream)
-        # Not per frame, because clients such as Go's update their windows whenever the application reads a few KiB.
+        # Per KiB rather than per frame, because clients such as Go's send an update whenever the application reads a
+        # few KiB.
         self._free_updates += 2 * (len(data) // 1024)
 
     def send_stream_error(self, stream_id: int) -> None:
-        """Send PROTOCOL_ERROR, even if a complete response has closed the stream.
+        """Reset the stream with PROTOCOL_ERROR, even if a complete response has already closed it.
 
-        Clients then ignore the frame (RFC 7540 section 5.1) and show the response, but would discard a partial one.
+        After a complete response, clients ignore the reset (RFC 7540 section 5.1) and use the response. They would
+        discard a partial one.
         """
         if self.streams[stream_id].open:
             self.reset_stream(stream_id, ErrorCodes.PROTOCOL_ERROR)
@@ -272,7 +281,7 @@ class Http2Session(H2Connection):
 
 
 def _is_request_event(event: Event) -> bool:
-    """Whether the event advances or ends a request. The caller charges for resets, by the stream's age."""
+    """Return whether the event advances or ends a request. The caller charges for resets, based on stream age."""
     if isinstance(event, DataReceived):
         return bool(event.data or event.stream_ended)
     return isinstance(event, RequestReceived | TrailersReceived | StreamReset)

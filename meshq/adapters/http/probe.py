@@ -1,4 +1,4 @@
-"""Single requests over a connection of their own, and the app's health probe."""
+"""The app's health probe, and one-off requests over a dedicated connection."""
 
 import asyncio
 from functools import partial
@@ -12,19 +12,29 @@ MAX_RESPONSE_BYTES = 1024 * 1024
 
 
 class ProbeResult(NamedTuple):
+    """The result of one health probe."""
+
     healthy: bool
     status: int | None
-    """The app's status; None if it gave none."""
+    """The HTTP status, or None for a TCP probe or if there was no response."""
     detail: str
-    """Why the app is not healthy; "" if it is."""
+    """The reason for the failure, or "" if the app is healthy."""
 
 
 async def probe(
     port: int, path: str, timeout: float, host: str = "", token: str = "", sibling: Client | None = None
 ) -> ProbeResult:
-    """Ask the app at `port` of this machine. With a `path`, GET must answer 2xx or 3xx; without one, the app only has
-    to accept a TCP connection. `host` is the Host header, by default `localhost:<port>`. `token` identifies the sidecar
-    to the app. For `sibling`, see Client."""
+    """Check the health of the app on localhost.
+
+    Args:
+        port: The app's port.
+        path: Path for a GET request, which must return 2xx or 3xx. If empty, the app only has to accept a TCP
+            connection.
+        timeout: Timeout for the probe, in seconds.
+        host: Value of the Host header; `localhost:<port>` by default.
+        token: Value of the `Meshq-App-Token` header, which identifies the sidecar to the app.
+        sibling: See `Client`.
+    """
     if not path:
         return await _probe_tcp(port, timeout)
     headers = [
@@ -39,13 +49,13 @@ async def probe(
         return ProbeResult(False, None, f"GET {path}: {outcome.detail}")
     if 200 <= outcome.status < 400:
         return ProbeResult(True, outcome.status, "")
-    return ProbeResult(False, outcome.status, f"GET {path} answered {outcome.status}")
+    return ProbeResult(False, outcome.status, f"GET {path} returned {outcome.status}")
 
 
 async def send_request(
     port: int, request: HttpRequest, timeout: float, sibling: Client | None = None, host: str = LOCALHOST
 ) -> HttpResponse | RequestFailure:
-    """Ask the server at `port`, over a new connection."""
+    """Send one request over a new connection, and return the response or the failure."""
     future: asyncio.Future[HttpResponse | RequestFailure] = asyncio.get_running_loop().create_future()
     client = Client(host, port, max_response=MAX_RESPONSE_BYTES, sibling=sibling)
     client.request(request, timeout, partial(resolve_future, future))
@@ -60,8 +70,8 @@ async def _probe_tcp(port: int, timeout: float) -> ProbeResult:
         async with asyncio.timeout(timeout):
             transport, _ = await HttpAddress(LOCALHOST, port).connect(asyncio.Protocol)
     except TimeoutError:
-        return ProbeResult(False, None, f"port {port} accepted no connection within {timeout:g} s")
+        return ProbeResult(False, None, f"port {port} did not accept a connection within {timeout:g} s")
     except OSError as error:
-        return ProbeResult(False, None, f"port {port} accepts no connection: {error.strerror or error}")
+        return ProbeResult(False, None, f"cannot connect to port {port}: {error.strerror or error}")
     transport.close()
     return ProbeResult(True, None, "")

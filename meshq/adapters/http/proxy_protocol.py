@@ -1,5 +1,7 @@
-"""The PROXY protocol, versions 1 and 2 (haproxy.org, proxy-protocol.txt). A TCP load balancer sends the client's
-address at the start of each connection."""
+"""The PROXY protocol, versions 1 and 2 (haproxy.org, proxy-protocol.txt).
+
+A TCP load balancer uses it to send the client's address at the start of each connection.
+"""
 
 import asyncio
 import socket
@@ -9,19 +11,23 @@ from meshq.tasks import resolve_future
 
 V2_SIGNATURE = b"\r\n\r\n\0\r\nQUIT\n"
 MAX_V1_HEADER_BYTES = 107
-"""Most bytes of a version 1 header."""
 MAX_V2_HEADER_BYTES = 4096
-"""Most bytes of a version 2 header, which may carry more than the addresses."""
+"""Size limit for a version 2 header, which can carry extensions after the addresses."""
 
 
 async def read_header(sock: socket.socket) -> bytes:
-    """Read the header from the socket, and not a byte more. Raises ValueError, OSError."""
+    """Read the PROXY header from the socket without consuming any data after it.
+
+    Raises:
+        ValueError: The connection does not start with a valid header.
+        OSError: The connection failed or was closed.
+    """
     header = b""
     while (size := get_header_size(header)) is None or len(header) < size:
         await _wait_readable(sock)
         peeked = header + sock.recv(MAX_V2_HEADER_BYTES, socket.MSG_PEEK)
         if peeked == header:
-            raise ConnectionResetError("the connection was closed before its PROXY header was whole")
+            raise ConnectionResetError("the connection was closed before its PROXY header was complete")
         header += sock.recv(min(get_header_size(peeked) or len(peeked), len(peeked)) - len(header))
     return header
 
@@ -37,8 +43,11 @@ async def _wait_readable(sock: socket.socket) -> None:
 
 
 def get_header_size(prefix: bytes) -> int | None:
-    """The size of the header that starts with `prefix`, or None if that is not known yet. Raises ValueError if no header
-    starts that way."""
+    """Return the size of the header that starts with `prefix`, or None if more bytes are needed.
+
+    Raises:
+        ValueError: `prefix` cannot be the start of a valid header.
+    """
     size = None
     if prefix.startswith(V2_SIGNATURE):
         size = 16 + int.from_bytes(prefix[14:16], "big") if len(prefix) >= 16 else None
@@ -55,8 +64,14 @@ def get_header_size(prefix: bytes) -> int | None:
 
 
 def parse_client_address(header: bytes) -> str | None:
-    """The client's address; None for the load balancer's own connection (a health check), or if the header names no
-    client. Raises ValueError."""
+    """Return the client's IP address from a complete PROXY header.
+
+    Returns:
+        The address, or None if the header has none, as for the load balancer's own health checks.
+
+    Raises:
+        ValueError: The header is malformed.
+    """
     if not header.startswith(V2_SIGNATURE):
         match header[:-2].decode("ascii").split(" "):
             case ["PROXY", "UNKNOWN", *_]:
@@ -65,7 +80,7 @@ def parse_client_address(header: bytes) -> str | None:
                 return str(IPv4Address(source))
             case ["PROXY", "TCP6", source, _, _, _]:
                 return str(IPv6Address(source))
-        raise ValueError("the PROXY header has no TCP4, TCP6 or UNKNOWN")
+        raise ValueError("malformed PROXY header: expected TCP4 or TCP6 with addresses and ports, or UNKNOWN")
     command, family, addresses = header[12], header[13] >> 4, header[16:]
     if command == 0x20:
         return None
@@ -76,5 +91,5 @@ def parse_client_address(header: bytes) -> str | None:
     if family == 2 and len(addresses) >= 36:
         return str(IPv6Address(addresses[:16]))
     if family in (1, 2):
-        raise ValueError("the PROXY header ends within its addresses")
+        raise ValueError("the address block of the PROXY header is truncated")
     return None

@@ -1,12 +1,13 @@
-"""Parses the head of a request, strictly and without I/O.
+"""A strict, I/O-free parser for request heads (the request line and headers).
 
-Request smuggling needs two parsers that disagree. So this parser accepts nothing ambiguous: the grammar of RFC 9112
-holds to the letter (CRLF only, no folded lines, one length), and a refusal names the broken rule.
+Request smuggling exploits parsers that disagree, so this one accepts nothing ambiguous. It enforces the grammar of RFC
+9112 exactly (CRLF only, no folded lines, a single length), and each rejection names the rule that was violated.
 
-httptools (llhttp in its strict mode) splits the fields. It refuses bare CR and LF, folded lines, control bytes, invalid
-names, whitespace before the colon and invalid Content-Lengths. But it does not tell where a message ends, and accepts
-HTTP/0.9 and 2.0, two spaces before the target, fragments, any Host and `gzip, chunked`. So the server finds the end of
-each head itself, gives httptools one head at a time, and checks the rest here."""
+httptools (llhttp in strict mode) splits the headers. It rejects bare CR and LF, folded lines, control bytes, invalid
+names, whitespace before the colon and invalid Content-Length values. However, it does not report where a message ends,
+and it accepts HTTP/0.9 and 2.0, two spaces before the target, fragments, any Host and `gzip, chunked`. The server
+therefore finds the end of each head itself, passes httptools one head at a time, and does the remaining checks here.
+"""
 
 import re
 from dataclasses import dataclass
@@ -44,46 +45,55 @@ _SPACES = frozenset(b" \t")
 _TARGET = re.compile(TARGET_CHAR_PATTERN + rb"+")
 _TOKEN_PATTERN = re.compile(TOKEN_PATTERN)
 _CONTENT_LENGTH = re.compile(rb"[0-9]{1,18}")
-# Bytes that are invalid whatever follows. A CR at the very end may still get its LF.
+# Bytes that are invalid regardless of what follows. A CR at the very end is allowed, because its LF may still arrive.
 INVALID_BYTE = re.compile(rb"(?<!\r)\n|\r(?=[^\n])|[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
 
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """The limits of one server for its clients, in bytes and seconds. Times are checked every `sweep_interval`."""
+    """The size limits (in bytes) and timeouts (in seconds) that a server applies to its clients."""
 
     max_body: int = 4 * 1024 * 1024
-    """The size of one request's body, without its transfer coding. Above: 413."""
+    """Maximum size of a request body after chunked decoding. A larger one gets a 413."""
     max_buffered_bytes: int = 64 * 1024 * 1024
-    """The total size of the large bodies of unanswered requests. If there is no room, the next body waits. Answers that
-    clients have not read yet have a separate limit of the same size."""
+    """Memory budget for the large bodies of all requests in flight. When it is exhausted, further uploads wait.
+
+    Responses that clients have not read yet have a separate budget of the same size.
+    """
     max_header: int = 64 * 1024
-    """The size of the request line (above: 414), of all header fields together, and of all trailers (above: 431)."""
+    """Maximum size of the request line (414), of all headers together (431), and of all trailers (431)."""
     max_headers: int = 128
-    """Header fields of one request. Above: 431."""
+    """Maximum number of headers in a request. More get a 431."""
     header_timeout: float = 10.0
-    """From the first byte of a request to the end of its head. Later: 408."""
+    """Time allowed from the first byte of a request to the end of its head. A slower request gets a 408."""
     min_body_rate: int = 1024
-    """The least rate of a body in bytes per second, averaged over each `body_grace_period`. Below: 408. If clients are not
-    trusted, a large body must arrive faster while others wait for room."""
+    """Minimum upload rate in bytes per second, averaged over each `body_grace_period`. A slower body gets a 408.
+
+    For untrusted clients, a higher rate applies to large bodies while other uploads are waiting for memory.
+    """
     body_grace_period: float = 5.0
-    """No body is cut off before this time."""
+    """The window over which the upload rate is measured. No body is rejected as slow before the first one ends."""
     idle_timeout: float = 60.0
-    """For a connection without a request, and for a client that does not read its answer."""
+    """Timeout for a connection without a request, and for a client that stops reading its response."""
     max_connections: int = 10_000
-    """Connections open at once over all listeners, capped at half of the process's file limit. A further connection
-    evicts an unused one, or one of a client that holds far more than others; failing that, it gets a 503."""
+    """Maximum number of open connections across all listeners, capped at half of the file descriptor limit.
+
+    At the limit, a new connection evicts an idle one, or one of a client that has far more connections than the new
+    client. If there is neither, it gets a 503.
+    """
     max_slow_request_bytes: int | None = None
-    """The total size of slowly arriving requests: those that have been incomplete for two sweeps and hold no room in
-    `max_buffered_bytes`. Above: the largest get a 503. None: clients are trusted."""
+    """Maximum total size of slow requests; above it, the largest get a 503. None if clients are trusted.
+
+    A request is slow if it has been incomplete for two sweep intervals and has no reservation in `max_buffered_bytes`.
+    """
     max_pipelined: int = 32
-    """Unanswered requests of one connection. At this number, no more are read."""
+    """Maximum number of requests in flight on one HTTP/1 connection. Further requests wait in the read buffer."""
     sweep_interval: float = 1.0
-    """Seconds between two checks of the time limits."""
+    """Interval between timeout checks."""
 
 
 class MalformedRequestError(Exception):
-    """A request that the server refuses before any handler sees it."""
+    """A request that the server rejects before it reaches a handler, with the HTTP status to return."""
 
     def __init__(self, status: int, detail: str) -> None:
         super().__init__(detail)
@@ -92,21 +102,21 @@ class MalformedRequestError(Exception):
 
 
 class RequestHead(NamedTuple):
-    """A request without its body."""
+    """A parsed request line and headers."""
 
     method: bytes
     target: bytes
     headers: Headers
     length: int | None
-    """Bytes of the body, CHUNKED, or None if the request announces no body."""
+    """The body size in bytes, `CHUNKED`, or None if the request declares no body."""
     minor_version: int
-    """HTTP/1.<minor>."""
+    """0 for HTTP/1.0, 1 for HTTP/1.1."""
     keep_alive: bool
     expects_continue: bool
 
 
 class HeaderCollector(list[tuple[bytes, bytes]]):
-    """The fields that httptools finds."""
+    """An httptools callback object that collects headers as (name, value) pairs."""
 
     __slots__ = ()
 
@@ -115,13 +125,17 @@ class HeaderCollector(list[tuple[bytes, bytes]]):
 
 
 def parse_head(raw: bytes, limits: Limits) -> RequestHead:
-    """Parse one whole head, including its empty line. Raises MalformedRequestError."""
+    """Parse a complete request head, including the empty line that ends it.
+
+    Raises:
+        MalformedRequestError: The head is invalid or exceeds `limits`.
+    """
     line = _REQUEST_LINE.match(raw)
     if line is None or line.end() > limits.max_header + 2:
         _reject_request_line(raw, limits)
     method, target, minor_digit = line.groups()
     minor_version = minor_digit[0] - 48
-    # Every field begins after a CRLF: below, httptools refuses all other line breaks.
+    # Every header starts after a CRLF, because httptools rejects all other line breaks below.
     lowercase_head = raw.lower()
     _check_size(raw, lowercase_head.count(b"\r\n") - 2, line.end(), limits)
     host = _check_host(_find_header_values(lowercase_head, b"\r\nhost:"), minor_version)
@@ -132,14 +146,14 @@ def parse_head(raw: bytes, limits: Limits) -> RequestHead:
     if length == CHUNKED:  # the codings were checked above; httptools would reject a tab or a comma after them
         parser.set_dangerous_leniencies(lenient_transfer_encoding=True)
     try:
-        # httptools knows only some methods, so it gets a request line that it accepts.
+        # httptools supports only a fixed set of methods, so give it a placeholder request line.
         parser.feed_data(_PLACEHOLDER_REQUEST_LINE + raw[line.end() :])
     except httptools.HttpParserUpgrade:
         pass
     except httptools.HttpParserError as error:
-        raise MalformedRequestError(400, f"a header field is malformed: {error}") from None
+        raise MalformedRequestError(400, f"a header is malformed: {error}") from None
     headers: Headers = collector
-    if b" \r\n" in raw or b"\t\r\n" in raw:  # httptools leaves the space after a value
+    if b" \r\n" in raw or b"\t\r\n" in raw:  # httptools does not strip trailing whitespace from values
         headers = [(name, value.rstrip(b" \t")) for name, value in headers]
     if authority is not None:
         headers = [(b"Host", authority), *(header for header in headers if header[0].lower() != b"host")]
@@ -159,8 +173,18 @@ def parse_head(raw: bytes, limits: Limits) -> RequestHead:
 
 
 def parse_http2_headers(headers: Headers, has_body: bool, limits: Limits) -> RequestHead:
-    """Check the header of an HTTP/2 request (RFC 9113 section 8.3) by the rules of `parse_head`, and return it as an
-    HTTP/1.1 head. `has_body`: a body follows. Raises MalformedRequestError."""
+    """Validate the headers of an HTTP/2 request, and convert them to an HTTP/1.1 head.
+
+    The rules of RFC 9113 section 8.3 apply, in addition to those of `parse_head`.
+
+    Args:
+        headers: The decoded headers, including pseudo-headers.
+        has_body: Whether the stream remains open after the headers.
+        limits: The server's limits.
+
+    Raises:
+        MalformedRequestError: The headers are invalid or exceed `limits`.
+    """
     pseudo_headers, regular_headers, framing, size = _partition_headers(headers)
     method, target = pseudo_headers.get(b":method", b""), pseudo_headers.get(b":path", b"")
     scheme, authority = pseudo_headers.get(b":scheme", b"").lower(), pseudo_headers.get(b":authority")
@@ -169,15 +193,15 @@ def parse_http2_headers(headers: Headers, has_body: bool, limits: Limits) -> Req
     else:
         is_complete = scheme in (b"http", b"https") and target[:1] in (b"/", b"*")
     if not is_complete:
-        raise MalformedRequestError(400, "a request needs :method, :scheme and :path, or CONNECT and :authority alone")
+        raise MalformedRequestError(400, "a request needs :method, :scheme and :path, or, for CONNECT, only :authority")
     if len(method) + len(target) > limits.max_header:
         raise MalformedRequestError(414, f"the request line is longer than {limits.max_header} bytes")
     count = len(regular_headers)
-    if count > limits.max_headers:  # browsers send each cookie as a field of its own
+    if count > limits.max_headers:  # browsers send each cookie as a separate header; count them as one
         count -= max(0, sum(name == b"cookie" for name, _ in regular_headers) - 1)
     if count > limits.max_headers or size - len(target) > limits.max_header:
         raise MalformedRequestError(
-            431, f"there are over {limits.max_headers} header fields, or over {limits.max_header} bytes"
+            431, f"the request has over {limits.max_headers} headers or over {limits.max_header} bytes of headers"
         )
     if not _TOKEN_PATTERN.fullmatch(method) or not _TARGET.fullmatch(target):
         raise MalformedRequestError(
@@ -200,8 +224,15 @@ def parse_http2_headers(headers: Headers, has_body: bool, limits: Limits) -> Req
 
 
 def _partition_headers(headers: Headers) -> tuple[dict[bytes, bytes], Headers, dict[bytes, list[bytes]], int]:
-    """The pseudo-fields by name; the other fields; the lower-case values of those in _LOOKED_AT by name; and the bytes
-    of all values and of the other fields' names. Raises MalformedRequestError."""
+    """Validate HTTP/2 headers and split them by kind.
+
+    Returns:
+        The pseudo-headers by name, the regular headers, the lowercased values of the `_FRAMING_HEADERS` by name, and
+        the total size in bytes of all values and regular header names.
+
+    Raises:
+        MalformedRequestError: A header is invalid.
+    """
     pseudo_headers: dict[bytes, bytes] = {}
     regular_headers: Headers = []
     framing: dict[bytes, list[bytes]] = {}
@@ -213,28 +244,33 @@ def _partition_headers(headers: Headers) -> tuple[dict[bytes, bytes], Headers, d
             pseudo_headers[name] = value
             continue
         if name[:1] == b":":
-            raise MalformedRequestError(400, f"the field {_format_value(name)} is unknown, repeated, or out of order")
+            raise MalformedRequestError(
+                400, f"the pseudo-header {_format_value(name)} is unknown, repeated, or out of order"
+            )
         if name in _CONNECTION_SPECIFIC_HEADERS and (name != b"te" or value.lower() != b"trailers"):
             raise MalformedRequestError(
-                400, f"the field {_format_value(name)} has no place in HTTP/2, or not with this value"
+                400, f"the connection-specific header {_format_value(name)} is not allowed in HTTP/2"
             )
         if value and (value[0] in _SPACES or value[-1] in _SPACES):
-            raise MalformedRequestError(400, f"the field {_format_value(name)} has a space around its value")
+            raise MalformedRequestError(400, f"the header {_format_value(name)} has whitespace around its value")
         if name in _FRAMING_HEADERS:
             framing.setdefault(name, []).append(value.lower())
         regular_headers.append(header)
         names.append(name)
     all_names, all_values = b":".join(names), b"".join(values)
     if not are_valid_header_names(names) or all_names != all_names.lower():
-        raise MalformedRequestError(400, "the name of a header field is malformed, too long, or has a capital letter")
+        raise MalformedRequestError(400, "a header name is malformed, too long, or not lowercase")
     if has_control_chars(all_values):
-        raise MalformedRequestError(400, "a header field has a control character")
+        raise MalformedRequestError(400, "a header value contains a control character")
     return pseudo_headers, regular_headers, framing, len(all_names) + len(all_values)
 
 
 def join_cookie_headers(headers: Headers) -> Headers:
-    """Join the cookie fields, which HTTP/2 clients may split (RFC 9113 section 8.2.3). Call this only for complete
-    requests: a few HPACK bytes can repeat a large cookie many times, and until the join all repeats share one copy."""
+    """Merge the cookie headers, which HTTP/2 clients can split (RFC 9113 section 8.2.3).
+
+    Call this only for complete requests. A few bytes of HPACK can repeat a large cookie many times, and until they are
+    merged, the repetitions share one copy in memory.
+    """
     cookies = [value for name, value in headers if name == b"cookie"]
     if len(cookies) < 2:
         return headers
@@ -242,36 +278,44 @@ def join_cookie_headers(headers: Headers) -> Headers:
 
 
 def _set_host_header(authority: bytes, scheme: bytes, headers: Headers, hosts: list[bytes]) -> Headers:
-    """`hosts`: the lower-case values of the Host fields."""
+    """Set Host to `authority`, after checking that it matches `hosts`, the lowercased existing Host values."""
     if hosts:
         if [_without_default_port(host, scheme) for host in hosts] != [
             _without_default_port(authority.lower(), scheme)
         ]:
-            raise MalformedRequestError(400, f"the Host header is not :authority, {_format_value(authority)}")
+            raise MalformedRequestError(400, f"the Host header does not match :authority {_format_value(authority)}")
         headers = [header for header in headers if header[0] != b"host"]
     return [(b"host", authority), *headers]
 
 
 def check_partial_head(data: bytes, checked_bytes: int, limits: Limits) -> None:
-    """Refuse without waiting for the timeout if `data` cannot become a valid request. `data` is an incomplete head,
-    whose first `checked_bytes` bytes were checked before. Raises MalformedRequestError for the earliest error in `data`, so that
-    the status does not depend on how many bytes have arrived."""
+    """Reject an incomplete head that cannot become valid, instead of waiting for the timeout.
+
+    Args:
+        data: The bytes of the head received so far.
+        checked_bytes: Length of the prefix that an earlier call has already checked.
+        limits: The server's limits.
+
+    Raises:
+        MalformedRequestError: Describes the earliest error in `data`, so that the status does not depend on how many
+            bytes have arrived.
+    """
     if _TOKEN_PATTERN.match(data) is None:
-        raise MalformedRequestError(400, f"a request begins with its method, not with the byte 0x{data[0]:02x}")
+        raise MalformedRequestError(400, f"a request must begin with its method, not with the byte 0x{data[0]:02x}")
     max_line = limits.max_header + 2  # with its CRLF
     is_line_too_long = len(data) >= max_line and data.find(b"\r\n", 0, max_line) < 0
     end = max_line if is_line_too_long else max_line + limits.max_header
     invalid_byte = INVALID_BYTE.search(data, max(0, checked_bytes - 1), end)
     if invalid_byte is not None:
-        raise MalformedRequestError(400, f"the byte 0x{invalid_byte[0][0]:02x} may not stand alone in a request head")
+        raise MalformedRequestError(400, f"the request head contains a stray control byte 0x{invalid_byte[0][0]:02x}")
     if is_line_too_long:
         raise MalformedRequestError(414, f"the request line is longer than {limits.max_header} bytes")
     if len(data) >= end:
-        raise MalformedRequestError(431, f"the header fields are over {limits.max_header} bytes together")
+        raise MalformedRequestError(431, f"the headers exceed {limits.max_header} bytes in total")
 
 
 def _find_header_values(lowercase_head: bytes, marker: bytes) -> list[bytes]:
-    """All values of one field in a lower-cased head. `marker` is CRLF, the name and the colon."""
+    """Return all values of one header in a lowercased head. `marker` is CRLF, the header name and a colon."""
     values: list[bytes] = []
     start = lowercase_head.find(marker)
     while start >= 0:
@@ -288,13 +332,13 @@ def _split_comma_list(values: list[bytes]) -> list[bytes]:
 
 def _check_size(raw: bytes, count: int, line_end: int, limits: Limits) -> None:
     if count > limits.max_headers:
-        raise MalformedRequestError(431, f"{count} header fields are more than the limit of {limits.max_headers}")
+        raise MalformedRequestError(431, f"{count} headers exceed the limit of {limits.max_headers}")
     if len(raw) - line_end > limits.max_header:
-        raise MalformedRequestError(431, f"the header fields are over {limits.max_header} bytes together")
+        raise MalformedRequestError(431, f"the headers exceed {limits.max_header} bytes in total")
     if len(raw) > MAX_HEADER_NAME_BYTES and any(
         header.find(b":") > MAX_HEADER_NAME_BYTES for header in raw[line_end:].split(b"\r\n")
     ):
-        raise MalformedRequestError(431, f"a header field has a name of more than {MAX_HEADER_NAME_BYTES} bytes")
+        raise MalformedRequestError(431, f"a header name is longer than {MAX_HEADER_NAME_BYTES} bytes")
 
 
 def _check_host(hosts: list[bytes], minor_version: int) -> bytes | None:
@@ -312,8 +356,12 @@ def _check_host(hosts: list[bytes], minor_version: int) -> bytes | None:
 
 
 def _check_target(method: bytes, target: bytes, host: bytes | None) -> bytes | None:
-    """Returns the authority of an absolute-form target if it differs from `host`, which it then replaces (RFC 9112
-    section 3.2.2); otherwise None."""
+    """Validate the request target.
+
+    Returns:
+        The authority of an absolute-form target if it differs from `host` and must replace it (RFC 9112 section 3.2.2).
+        Otherwise None.
+    """
     if method == b"CONNECT":
         if not is_valid_host(target) or _PORT.search(target) is None:
             raise MalformedRequestError(400, f"the target of CONNECT must be host:port, not {_format_value(target)}")
@@ -344,7 +392,8 @@ def _without_default_port(host: bytes, scheme: bytes) -> bytes:
 def _get_body_length(lowercase_head: bytes, minor_version: int, limits: Limits) -> int | None:
     lengths = _find_header_values(lowercase_head, b"\r\ncontent-length:")
     if b"\r\ntransfer-encoding:" in lowercase_head:
-        # Empty list elements are ignored (RFC 9110 section 5.6.1.2), but not an empty header: a proxy may read only it.
+        # Empty list elements are ignored (RFC 9110 section 5.6.1.2). An entirely empty header is rejected, because a
+        # proxy might read only that one.
         values = [value.strip(b", \t") for value in _find_header_values(lowercase_head, b"\r\ntransfer-encoding:")]
         _check_codings(_split_comma_list(values), minor_version, bool(lengths))
         return CHUNKED
@@ -404,7 +453,8 @@ def _reject_request_line(raw: bytes, limits: Limits) -> NoReturn:
     parts = line.split(b" ")
     if len(parts) != 3 or not parts[1]:
         raise MalformedRequestError(
-            400, f"the request line {_format_value(line)} is not a method, a target and a version, one space apart"
+            400,
+            f"the request line {_format_value(line)} is not a method, target and version separated by single spaces",
         )
     method, target, version = parts
     if _TOKEN_PATTERN.fullmatch(method) is None:
@@ -417,5 +467,5 @@ def _reject_request_line(raw: bytes, limits: Limits) -> NoReturn:
 
 
 def _format_value(value: bytes) -> str:
-    """The value for an error text: short, and without bytes that a terminal would act on."""
+    """Format a value for an error message: truncated, with control characters escaped."""
     return repr(value[:64].decode("latin-1"))

@@ -1,6 +1,7 @@
-"""Assembles requests from received bytes, one at a time and on demand, without I/O.
+"""An incremental, I/O-free parser that assembles requests from received bytes, one at a time and on demand.
 
-Chunked bodies must follow RFC 9112 section 7.1 exactly."""
+Chunked bodies must follow RFC 9112 section 7.1 exactly.
+"""
 
 import re
 
@@ -18,18 +19,18 @@ from meshq.adapters.http.request import (
 from meshq.core.http import TOKEN_PATTERN
 
 MAX_CHUNK_LINE_BYTES = 1024
-"""Most bytes of a chunk's size and extensions. Extensions are rare, but some proxies add short ones."""
+"""Maximum length of a chunk-size line, including extensions. Extensions are rare, but some proxies add short ones."""
 MAX_EXTENSION_BYTES = 16 * 1024
-"""Most bytes of all extensions in a body. Without this limit a short body could cost any amount of reading."""
+"""Maximum total size of the chunk extensions in one body. Without it, a small body could carry unlimited data."""
 MAX_SIZE_DIGITS = 16
-"""Hexadecimal digits of a chunk size. Further leading zeros count toward MAX_EXTENSION_BYTES."""
+"""Maximum number of hex digits in a chunk size. Additional leading zeros count toward `MAX_EXTENSION_BYTES`."""
 
 _TEXT = rb"[\t\x20-\x7e\x80-\xff]*"
 _QUOTED_STRING = rb'"(?:[\t !#-\[\]-~\x80-\xff]|\\[\t -~\x80-\xff])*"'
 _EXTENSION = rb"[ \t]*;[ \t]*%b(?:[ \t]*=[ \t]*(?:%b|%b))?" % (TOKEN_PATTERN, TOKEN_PATTERN, _QUOTED_STRING)
 _SIZE_LINE = re.compile(rb"([0-9a-fA-F]+)(?:\r\n|((?:%b)+)\r\n)" % _EXTENSION)
 _PARTIAL_SIZE_LINE = re.compile(rb"(?:[0-9a-fA-F]+(?:[ \t]*;" + _TEXT + rb"\r?|[ \t]+|\r)?)?\Z")
-"""Matches every start of a size line. Extensions are validated when the line is complete."""
+"""Matches any prefix of a chunk-size line. Extensions are validated once the line is complete."""
 _TRAILERS = re.compile(rb"(?:" + TOKEN_PATTERN + rb":" + _TEXT + rb"\r\n)+")
 _FRAMING_TRAILER = re.compile(
     rb"^(?:content-length|transfer-encoding|host|connection|expect):", re.IGNORECASE | re.MULTILINE
@@ -37,17 +38,19 @@ _FRAMING_TRAILER = re.compile(
 
 
 def check_trailers(lines: bytes) -> None:
-    """Raises MalformedRequestError."""
+    """Raise `MalformedRequestError` if a trailer line is malformed or names a framing or routing header."""
     if _TRAILERS.fullmatch(lines) is None or _FRAMING_TRAILER.search(lines):
-        raise MalformedRequestError(400, "a trailer is malformed, or is a field that may only stand in the header")
+        raise MalformedRequestError(400, "a trailer is malformed, or is a header that is not allowed in trailers")
 
 
 class ChunkedBody:
-    """The chunked body of a request or a response. Feed it until `done`. Trailers are checked and dropped.
+    """Incrementally decodes the chunked body of a request or response.
+
+    Call `feed` until `done` is set. Trailers are validated and discarded.
 
     Args:
-        max_body: Limit of the decoded body, in bytes.
-        max_trailers: Limit of all trailers together, in bytes.
+        max_body: Maximum size of the decoded body, in bytes.
+        max_trailers: Maximum total size of the trailers, in bytes.
     """
 
     __slots__ = (
@@ -66,19 +69,26 @@ class ChunkedBody:
         self.done = False
         self._max_body = max_body
         self._max_trailers = max_trailers
-        self._chunk_remaining: int | None = None  # bytes of the current chunk before its CRLF; None between chunks
+        self._chunk_remaining: int | None = None  # unread bytes of the current chunk; None between chunks
         self._in_trailers = False
         self._extension_bytes = 0
         self._checked_trailer_bytes = 0  # bytes of trailers that were already checked
 
     @property
     def has_started(self) -> bool:
-        """The size of the first chunk was read."""
+        """Whether the first chunk-size line has been read."""
         return self._chunk_remaining is not None or self._in_trailers or bool(self.body)
 
     def feed(self, data: bytes, position: int) -> int:
-        """Take the complete parts of data[position:], and return the position after them. When `done`, the next message
-        begins there; otherwise the rest must be given again with more data. Raises MalformedRequestError."""
+        """Decode as much of `data[position:]` as possible.
+
+        Returns:
+            The position after the consumed bytes. If `done` is set, the next message starts there. Otherwise, the
+            remaining bytes must be passed again together with more data.
+
+        Raises:
+            MalformedRequestError: The encoding is invalid, or a limit is exceeded.
+        """
         size, self._chunk_remaining = self._chunk_remaining, None
         while not self._in_trailers:
             if size is None:
@@ -99,7 +109,7 @@ class ChunkedBody:
             self.body += data[position:end]
             if (terminator := data[end : end + 2]) != b"\r\n":
                 if terminator not in (b"", b"\r"):
-                    raise MalformedRequestError(400, "a chunk is longer than its size says")
+                    raise MalformedRequestError(400, "a chunk is longer than its declared size")
                 self._chunk_remaining = max(0, end - len(data))
                 return end - self._chunk_remaining
             size, position = None, end + 2
@@ -114,7 +124,7 @@ class ChunkedBody:
             raise MalformedRequestError(400, "a chunk size does not fit into 64 bits")
         self._extension_bytes += len(padding) + len(extensions)
         if self._extension_bytes > MAX_EXTENSION_BYTES:
-            raise MalformedRequestError(400, f"the chunk extensions are over {MAX_EXTENSION_BYTES} bytes together")
+            raise MalformedRequestError(400, f"the chunk extensions exceed {MAX_EXTENSION_BYTES} bytes in total")
 
     def _feed_trailers(self, data: bytes, position: int) -> int:
         # Bytes beyond the limit are ignored, so that the status does not depend on whether they have arrived.
@@ -133,7 +143,7 @@ class ChunkedBody:
 
 
 def _check_partial_size_line(data: bytes, position: int) -> None:
-    """Raises MalformedRequestError if data[position:] cannot become the size line of a chunk."""
+    """Raise `MalformedRequestError` unless `data[position:]` can still become a valid chunk-size line."""
     if len(data) - position >= MAX_CHUNK_LINE_BYTES or _PARTIAL_SIZE_LINE.match(data, position) is None:
         raise MalformedRequestError(
             400,
@@ -143,7 +153,7 @@ def _check_partial_size_line(data: bytes, position: int) -> None:
 
 
 class RequestReader:
-    """The received bytes of one connection, and the request that is being read."""
+    """Buffers the input of one HTTP/1 connection and parses it into requests."""
 
     __slots__ = (
         "_body",
@@ -159,8 +169,8 @@ class RequestReader:
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
         self._data = b""
-        self._position = 0  # everything before it was read
-        self._checked_bytes = 0  # bytes after `_position` that hold no end of a head
+        self._position = 0  # start of the unparsed bytes
+        self._checked_bytes = 0  # bytes after `_position` already searched for the end of the head
         self._has_skipped_blank_line = False
         self._head: RequestHead | None = None
         self._body = bytearray()
@@ -174,17 +184,17 @@ class RequestReader:
 
     @property
     def buffered_bytes(self) -> int:
-        """The number of bytes that were not read yet."""
+        """The number of bytes that have not been parsed yet."""
         return len(self._data) - self._position
 
     @property
     def in_body(self) -> bool:
-        """A head was read, and its body is incomplete."""
+        """Whether a head has been parsed and its body is still incomplete."""
         return self._head is not None
 
     @property
     def max_body_bytes(self) -> int:
-        """The most bytes that the body being read may have; 0 if there is none."""
+        """The maximum possible size of the body being read, or 0 if there is none."""
         if self._head is None:
             return 0
         return self._limits.max_body if self._chunked is not None else self._head.length or 0
@@ -196,14 +206,17 @@ class RequestReader:
 
     @property
     def awaits_continue(self) -> bool:
-        """The client waits for a 100 before it sends the body."""
+        """Whether the client is waiting for 100 Continue before it sends the body."""
         if self._head is None or not self._head.expects_continue:
             return False
         return not (self.buffered_bytes or self._body or (self._chunked is not None and self._chunked.has_started))
 
     def next_request(self) -> tuple[RequestHead, bytes | None] | None:
-        """The head and the body of the next request; None if more bytes are needed. After MalformedRequestError, do not call
-        this again."""
+        """Return the head and body of the next request, or None if more bytes are needed.
+
+        Raises:
+            MalformedRequestError: The request is invalid or exceeds a limit. Do not call this method again afterwards.
+        """
         while self._head is None:
             if not self.buffered_bytes:
                 return None
@@ -229,20 +242,20 @@ class RequestReader:
         return self._finish_request(self._head, body)
 
     def starts_with(self, prefix: bytes) -> bool | None:
-        """Whether the unread bytes begin with `prefix`. None if too few bytes have arrived to tell."""
+        """Return whether the unparsed bytes start with `prefix`, or None if more bytes are needed to decide."""
         data = self._data[self._position : self._position + len(prefix)]
         if data == prefix:
             return True
         return None if prefix.startswith(data) else False
 
     def take_remaining_data(self) -> bytes:
-        """The bytes after the last request, which belong to another protocol."""
+        """Remove and return the bytes after the last request, which belong to the upgraded protocol."""
         rest = self._data[self._position :]
         self.discard()
         return rest
 
     def discard(self) -> int:
-        """Forget all unread bytes, and return their number."""
+        """Discard any partial request and all unparsed bytes, and return the number of unparsed bytes."""
         count = self.buffered_bytes
         self._data = b""
         self._position = 0
@@ -252,7 +265,7 @@ class RequestReader:
 
     def _finish_request(self, head: RequestHead, body: bytes | None) -> tuple[RequestHead, bytes | None]:
         if self._position == len(self._data):
-            self._data, self._position = b"", 0  # or the buffer would keep a second copy of the request
+            self._data, self._position = b"", 0  # otherwise the buffer would retain a second copy of the request
         self._head = self._chunked = None
         self._has_skipped_blank_line = False
         return head, body
@@ -272,9 +285,8 @@ class RequestReader:
         try:
             return parse_head(raw, self._limits)
         except MalformedRequestError:
-            check_partial_head(
-                raw[:-1], 0, self._limits
-            )  # its error would have come first if the head had come in pieces
+            # Prefer the error that would have been raised if the head had arrived in pieces.
+            check_partial_head(raw[:-1], 0, self._limits)
             raise
 
     def _read_fixed_length_body(self, head: RequestHead) -> bytes | None:

@@ -1,11 +1,13 @@
-"""Reads the app's responses and writes the server's own, without I/O.
+"""Parses the app's HTTP/1 responses and serialises the server's own, without I/O.
 
-Reading forgives an app's mistakes if they do no harm on a connection that only this sidecar uses: a Content-Length
-twice or beside chunked, LF without CR in the head. It is strict wherever the boundary between two responses would be in
-doubt. As with requests, httptools gets one complete head at a time, and a chunked body must follow RFC 9112 exactly.
+The parser tolerates mistakes that are harmless on a connection that only this sidecar uses: a duplicate Content-Length,
+Content-Length together with chunked encoding, and bare LF in the head. It is strict wherever the boundary between two
+responses would be ambiguous. As with requests, httptools gets one complete head at a time, and a chunked body must
+follow RFC 9112 exactly.
 
-The server always writes the framing of a response itself, whatever the handler's headers say. A header that could end
-early and begin a second response is never written; the client gets a 502 instead."""
+The serialiser always generates the framing headers itself, ignoring those of the handler. To prevent response
+splitting, a response with an invalid header is replaced by a 502.
+"""
 
 import re
 from functools import lru_cache
@@ -39,19 +41,24 @@ _HEAD_END = re.compile(rb"\n\r?\n")
 
 
 class ResponseReader:
-    """Reads the responses of one connection. Call `start_response` before each request, `feed` until there is an `outcome`,
-    and then `take_outcome`."""
+    """Incrementally parses the responses on one client connection.
+
+    For each request, call `start_response`, then `feed` until `outcome` is set, and then `take_outcome`.
+
+    Args:
+        max_body: Maximum size of a response body, in bytes.
+        max_header: Maximum total size of the status line, headers, interim responses and trailers, in bytes.
+    """
 
     def __init__(self, max_body: int, max_header: int) -> None:
-        """Both in bytes. `max_header` covers the status line, all header fields, interim responses and trailers."""
         self.outcome: HttpResponse | RequestFailure | None = None
         self.has_started = False
-        """The first byte of the response has come."""
+        """Whether the first byte of the response has arrived."""
         self.headers_complete = False
         self.is_reusable = False
-        """The connection can carry another request."""
+        """Whether the connection can carry another request."""
         self.idle_seconds: float | None = None
-        """How long the app keeps an idle connection, if it says so."""
+        """The idle timeout from the app's Keep-Alive header, or None if it sent none."""
         self._max_body = max_body
         self._max_header = max_header
         self._is_head_request = False
@@ -66,7 +73,7 @@ class ResponseReader:
         self._remaining_header_bytes = self._max_header
 
     def take_outcome(self) -> HttpResponse | RequestFailure | None:
-        """Return the outcome and forget it, so that an idle connection holds no response."""
+        """Return the outcome and reset the reader, so that an idle connection does not retain a response."""
         outcome, self.outcome = self.outcome, None
         self._clear()
         return outcome
@@ -78,7 +85,7 @@ class ResponseReader:
         self._headers: Headers = []
         self._keep_alive = False
         self._length: int | None = None
-        """Bytes of the body; None if it is chunked or ends with the connection."""
+        """The body size in bytes, or None if the body is chunked or ends when the connection closes."""
         self._chunked: ChunkedBody | None = None
         self._body = bytearray()
 
@@ -91,7 +98,7 @@ class ResponseReader:
         while not self.headers_complete:
             data = data.lstrip(b"\r\n")  # some apps send a line break after the previous body
             if not b"HTTP/".startswith(data[:5]):
-                self._fail("the app's answer is not HTTP: it does not begin with a status line")
+                self._fail("the app's response is not HTTP: it does not begin with a status line")
                 return
             match = _HEAD_END.search(data, searched, self._remaining_header_bytes)
             if match is None:
@@ -120,7 +127,7 @@ class ResponseReader:
                 self._complete(bytes(self._body), self._keep_alive and not surplus)
 
     def on_eof(self) -> None:
-        """The app closed its side. That ends a body without a length, and breaks off any other response."""
+        """Handle EOF from the app, which completes a body without a declared length and fails any other response."""
         self.is_reusable = False
         if self.outcome is not None:
             return
@@ -129,13 +136,14 @@ class ResponseReader:
         elif self._length is None and self._chunked is None:
             self._complete(bytes(self._body), False)
         else:
-            self._fail("the app broke off in the middle of its response")
+            self._fail("the app closed the connection in the middle of its response")
 
     def on_reset(self) -> None:
-        """The app reset the connection of a request with a large body. A refusal (4xx) then counts without its body.
+        """Handle a connection reset during a large upload by accepting a truncated 4xx response without its body.
 
-        An app that closes with unread bytes resets the connection, and its kernel discards the part of the response
-        that it has not sent yet (RFC 9112 section 9.6)."""
+        An app that rejects a request and closes the socket without reading the body causes a reset, and its kernel
+        discards the unsent part of the response (RFC 9112 section 9.6).
+        """
         if self.outcome is None and self.headers_complete and 400 <= self.status < 500:
             self._headers = [header for header in self._headers if header[0].lower() not in _CONTENT_HEADERS]
             self._complete(b"", False)
@@ -149,11 +157,10 @@ class ResponseReader:
         except httptools.HttpParserUpgrade:
             pass
         except httptools.HttpParserError as error:
-            deduplicated = _DUPLICATE_CONTENT_LENGTH.sub(
-                rb"\1", head
-            )  # an identical Content-Length may be repeated (RFC 9110 section 8.6)
+            # An identical Content-Length can be repeated (RFC 9110 section 8.6).
+            deduplicated = _DUPLICATE_CONTENT_LENGTH.sub(rb"\1", head)
             if deduplicated == head:
-                self._fail(f"the app's answer is not HTTP: {error}")
+                self._fail(f"the app's response is not HTTP: {error}")
             else:
                 self._read_head(deduplicated)
             return
@@ -163,7 +170,7 @@ class ResponseReader:
         ):
             self._fail_head_too_large()
         elif status == 101:
-            self._fail("the app switched protocols (101) without being asked")
+            self._fail("the app switched protocols (101) although no upgrade was requested")
         elif status >= 200:  # otherwise the final response follows
             self.status, self.headers_complete = status, True
             self._read_headers(headers, head.startswith(b"HTTP/1.1"))
@@ -179,7 +186,7 @@ class ResponseReader:
                 self._headers.append((name, value))
             elif lowercase_name == b"content-length":
                 length = int(value[-20:])  # httptools has checked that it fits into 64 bits
-                if self._is_head_request or self.status == 304:  # it describes a body that is not there
+                if self._is_head_request or self.status == 304:  # describes the omitted body, so forward it
                     self._headers.append((name, value))
             elif lowercase_name == b"transfer-encoding":
                 codings.append(value.lower().strip(b", \t"))
@@ -192,16 +199,18 @@ class ResponseReader:
         self._keep_alive = b"close" not in options and (is_http11 or b"keep-alive" in options)
         if self._is_head_request or self.status in (204, 304):
             self._length = 0
-            # Some apps send a body anyway, or fail trying and close (FastAPI's JSONResponse with 204). That happens a
-            # moment later, when the next call would already be under way.
+            # Some apps send a body anyway, or fail while trying and close the connection (FastAPI's JSONResponse with
+            # 204). That happens slightly later, when the next request could already be in flight, so reuse the
+            # connection only after an explicit `Content-Length: 0`.
             self._keep_alive &= length == 0 and not codings
         elif codings == [b"chunked"]:
             self._chunked = ChunkedBody(self._max_body, self._remaining_header_bytes)
-            # With both lengths, or in HTTP/1.0, the app and meshq may disagree on where the response ends.
+            # With both framing headers, or chunking in HTTP/1.0, the end of the response is ambiguous: do not reuse the
+            # connection.
             self._keep_alive &= length is None and is_http11
         elif codings:
             coding = b", ".join(codings)[:40].decode("latin-1")
-            self._fail(f"the app used the transfer coding {coding!r} without being asked")
+            self._fail(f"the app used the unsupported transfer coding {coding!r}")
         elif length is not None and length > self._max_body:
             self._fail_too_large()
         else:
@@ -233,8 +242,8 @@ class ResponseReader:
         self.outcome = RequestFailure(FailureKind.TOO_LARGE, detail, self.status)
 
     def _fail_head_too_large(self) -> None:
-        limits = f"{self._max_header} bytes or {MAX_HEADERS} fields, or a name in it over {MAX_HEADER_NAME_BYTES} bytes"
-        self._fail(f"the app's response header is over {limits}")
+        limits = f"{self._max_header} bytes, {MAX_HEADERS} headers, {MAX_HEADER_NAME_BYTES} bytes per name"
+        self._fail(f"the app's response headers exceed a limit ({limits})")
 
 
 def _parse_keep_alive_timeout(header_value: bytes) -> float | None:
@@ -251,7 +260,17 @@ _STATUS_LINES = {s.value: b"HTTP/1.1 %d %b" % (s.value, s.phrase.encode()) for s
 
 
 def encode_response(response: HttpResponse, method: bytes, minor_version: int, close: bool) -> tuple[bytes, bytes]:
-    """The head and the body on the wire, for a request with this method in HTTP/1.<minor>."""
+    """Serialise a response. One with an invalid status or header is replaced by a 502.
+
+    Args:
+        response: The response to send.
+        method: The method of the request.
+        minor_version: The request's HTTP version: 0 for HTTP/1.0, 1 for HTTP/1.1.
+        close: Whether to add `Connection: close`.
+
+    Returns:
+        The head and the body. The body is empty for HEAD, 204 and 304.
+    """
     head = _encode_head(response, method, minor_version, close)
     if head is None:
         return encode_response(bad_gateway_response(), method, minor_version, close)
@@ -259,12 +278,12 @@ def encode_response(response: HttpResponse, method: bytes, minor_version: int, c
 
 
 def bad_gateway_response() -> HttpResponse:
-    """Replaces an answer that cannot be written."""
-    return Problem(Code.BAD_GATEWAY, "the answer has a status or a header that HTTP does not allow").as_response()
+    """Return the 502 that replaces a response with an invalid status or header."""
+    return Problem(Code.BAD_GATEWAY, "the response has a status or a header that HTTP does not allow").as_response()
 
 
 def _encode_head(response: HttpResponse, method: bytes, minor_version: int, close: bool) -> bytes | None:
-    """None if a header is invalid or could split its line, or if the status is not a final one."""
+    """Serialise the status line and headers. Return None if a header is invalid or the status is not final."""
     status, headers, _ = response
     if not 200 <= status <= 999:
         return None
@@ -287,19 +306,21 @@ def _encode_head(response: HttpResponse, method: bytes, minor_version: int, clos
 
 @lru_cache(maxsize=4096)
 def _get_header_prefix(name: bytes) -> bytes | None:
-    """The start of a field line; b"" for a field that the server writes itself, None for an invalid name. Cached,
-    because the same names come with every response."""
+    """Return `b"<name>: "`, or b"" for a framing header (which is skipped), or None for an invalid name.
+
+    The result is cached because the same names occur in every response.
+    """
     if not are_valid_header_names([name]):
         return None
     return b"" if name.lower() in _FRAMING_HEADERS else name + b": "
 
 
 def get_content_length(response: HttpResponse, method: bytes) -> bytes | None:
-    """The Content-Length to write; None if the answer has none."""
+    """Return the Content-Length value to send, or None if the header must be omitted."""
     if response.status == 204:
         return None
     if method == b"HEAD" or response.status == 304:
-        # No body is sent, so only the handler can know the length that a GET would show.
+        # No body is sent, so only the handler can supply the length that a GET would return.
         declared_length = get_header(response.headers, b"content-length")
         if declared_length is not None and declared_length.isdigit():
             return declared_length
@@ -309,13 +330,15 @@ def get_content_length(response: HttpResponse, method: bytes) -> bytes | None:
 
 
 def encode_switching_protocols(protocol: str) -> bytes:
-    """The 101 response that switches the connection to `protocol`."""
+    """Return the 101 response that switches the connection to `protocol`."""
     return b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: %b\r\n\r\n" % protocol.encode()
 
 
 def rejection_response(status: int, detail: str) -> HttpResponse:
-    """The answer to a request that the server refuses. The code is `too-large` or `bad-request`; `status` is the more
-    specific HTTP status."""
+    """Return the problem+json response for a request that the server rejects.
+
+    The error code is `too-large` for status 413, 414 and 431, and `bad-request` otherwise.
+    """
     code = Code.TOO_LARGE if status in (413, 414, 431) else Code.BAD_REQUEST
     if status == CODE_INFO[code].status:
         return Problem(code, detail).as_response()
@@ -323,5 +346,5 @@ def rejection_response(status: int, detail: str) -> HttpResponse:
 
 
 def internal_error_response() -> HttpResponse:
-    """The answer if a handler raised. It tells the client no details."""
-    return problem_response(500, "Internal error", "this is a fault in meshq, whose log has the details", "internal")
+    """Return the 500 response for an unhandled error in a handler. It reveals no details to the client."""
+    return problem_response(500, "Internal error", "internal error in meshq; see its log for details", "internal")

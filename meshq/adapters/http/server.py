@@ -1,9 +1,12 @@
-"""The HTTP server that apps talk to. It is callback-based: no request has a task or a timer. Once a second a sweep
-checks the time limits of all connections.
+"""The HTTP server of the sidecar and the gateway.
 
-The parts: acceptor.py (clients that begin with TLS or a PROXY header), connection.py (one client), reading.py (bytes to
-requests), request.py (the strict grammar), response.py (responses to bytes). http2.py takes over from connection.py
-when a client speaks HTTP/2, which only the gateway allows."""
+The server is callback-based: requests have no tasks or timers. Instead, a sweep checks the timeouts of all connections
+once a second.
+
+Related modules: acceptor.py (TLS and PROXY handshakes), connection.py (client connections), request_reader.py
+(incremental parsing), request.py (the strict grammar), response.py (serialising responses), and http2.py (HTTP/2, which
+only the gateway enables).
+"""
 
 import asyncio
 import resource
@@ -25,14 +28,14 @@ from meshq.tasks import noop, wait_for_event
 __all__ = ["ClientContext", "ConnectionTracker", "Limits", "Server"]
 
 MAX_OVERFLOW_CONNECTIONS = 256
-"""Most connections over the limit that are being sent a 503 at once. Further ones are just closed."""
+"""Maximum number of connections over the limit that can be receiving a 503. Further ones are closed immediately."""
 MAX_PENDING_HANDSHAKES = 512
-"""Most concurrent TLS handshakes. An honest client's takes only a moment."""
+"""Maximum number of concurrent TLS and PROXY handshakes. Legitimate clients complete theirs quickly."""
 GUARANTEED_CONNECTIONS_PER_CLIENT = 100
-"""A client may keep this many busy connections even when the server is full and turns others away."""
+"""A client with at most this many connections never has a busy one evicted, even when the server is full."""
 
 IdentifyClient = Callable[[asyncio.Transport, str | None], ClientContext]
-"""Identifies a new client. The string is the client's address, if a load balancer names one."""
+"""Identifies the client of a new connection, given its transport and the address from the PROXY header, or None."""
 
 
 class ManagedConnection(Protocol):
@@ -47,7 +50,7 @@ class ManagedConnection(Protocol):
 
 
 class ConnectionTracker:
-    """The clients of servers that share their limits."""
+    """The open connections and pending handshakes of one or more servers that share their limits."""
 
     def __init__(self) -> None:
         self.connections = ClientIndex[ManagedConnection | UpgradedConnection]()
@@ -55,9 +58,17 @@ class ConnectionTracker:
 
 
 class Server:
-    """meshq.interfaces.HttpServer. One server may listen on several addresses, each with its own handler. The handler runs
-    inside the loop and must not block. `response_budget` is the room for unread answers, if clients of other protocols share it.
-    Servers with the same `tracker` share one connection limit. `http2_factory` enables HTTP/2."""
+    """Implementation of `interfaces.HttpServer`.
+
+    One server can listen on several addresses, each with its own handler. Handlers run on the event loop and must not
+    block.
+
+    Args:
+        limits: Size limits and timeouts. None selects the defaults.
+        response_budget: Memory budget for unread responses, if it is shared with other protocols.
+        tracker: Servers with the same tracker share one connection limit.
+        http2_factory: Enables HTTP/2.
+    """
 
     def __init__(
         self,
@@ -81,7 +92,7 @@ class Server:
         self._all_closed = asyncio.Event()
 
     async def listen(self, host: str, port: int, handler: HttpHandler, tls: ssl.SSLContext | None = None) -> int:
-        """Serves HTTPS if `tls` is given."""
+        """Serve `handler` on one more address, over HTTPS if `tls` is given, and return the bound port."""
         context = ClientContext(handler)
         return await self.listen_with_context(host, port, lambda *_: context, None if tls is None else lambda: tls)
 
@@ -94,8 +105,10 @@ class Server:
         *,
         proxy_protocol: bool = False,
     ) -> int:
-        """Like `listen`, but the handler and the TLS context are chosen for each connection. `proxy_protocol`: each connection
-        starts with a PROXY header."""
+        """Listen like `listen`, but choose the handler and the TLS context for each connection.
+
+        If `proxy_protocol` is set, each connection must start with a PROXY header.
+        """
 
         def protocol_factory(source_address: str | None) -> Http1Connection:
             return Http1Connection(self, noop, lambda transport: identify_client(transport, source_address))
@@ -111,7 +124,10 @@ class Server:
         *,
         proxy_protocol: bool = False,
     ) -> int:
-        """Like `listen_with_context`, but `protocol_factory` creates each connection's protocol, which must call `on_connection_made` and `on_connection_lost`."""
+        """Listen like `listen_with_context`, but create each connection's protocol with `protocol_factory`.
+
+        The protocol must call `on_connection_made` and `on_connection_lost`.
+        """
         if tls is not None or proxy_protocol:
             acceptor = Acceptor(host, port, protocol_factory, self._handshakes, tls=tls, proxy_protocol=proxy_protocol)
             self._acceptors.append(acceptor)
@@ -122,22 +138,27 @@ class Server:
         return int(listener.sockets[0].getsockname()[1])
 
     def stop_listening(self) -> None:
-        """From now on, another server may listen on the same ports. Open connections stay."""
+        """Close the listening sockets, so that another server can bind the ports. Existing connections stay open."""
         for listener in self._listeners:
             listener.close()
         for acceptor in self._acceptors:
             acceptor.stop()
 
     async def close(self, timeout: float, idle_grace: float = 0.0) -> None:
-        """Idempotent. Idle connections stay open for `idle_grace` seconds: a request that arrives in that time is told in
-        its answer that the connection ends, while one still in transit afterwards is lost."""
+        """Shut down gracefully. Idempotent.
+
+        Args:
+            timeout: Seconds to wait for connections to drain before aborting them.
+            idle_grace: Seconds for which idle HTTP/1 connections stay open. A request that arrives in this time gets a
+                response with `Connection: close`; one that is still in transit afterwards is lost.
+        """
         self.closing = True
         self.stop_listening()
         await asyncio.gather(*(acceptor.close() for acceptor in self._acceptors))
         deadline = self.now() + timeout
         if idle_grace:
             for connection in list(self._connections):
-                if not isinstance(connection, Http1Connection):  # its protocol can announce the end
+                if not isinstance(connection, Http1Connection):  # other protocols can announce the shutdown
                     connection.drain()
             await self._wait_all_closed(min(idle_grace, timeout))
         for connection in list(self._connections):
@@ -156,7 +177,7 @@ class Server:
 
     @cached_property
     def _loop(self) -> asyncio.AbstractEventLoop:
-        """Kept, because Python 3.11 makes a system call to find the running loop."""
+        """The event loop, cached because `asyncio.get_running_loop` makes a system call on Python 3.11."""
         return asyncio.get_running_loop()
 
     def now(self) -> float:
@@ -178,10 +199,17 @@ class Server:
             connection.reject_over_limit(self._max_connections)
 
     def _evict_connections(self, client: str) -> bool:
-        """Close old connections if that makes room for one more: first the unused ones of the client that has the most,
-        then any unused ones, then that client's busy ones. So no client can lock others out by opening many
-        connections, or by keeping more than MANY busy. A client with more than MANY takes no room from clients with
-        fewer."""
+        """Close old connections to admit a new one for `client`, and return whether that succeeded.
+
+        The candidates are, in order:
+
+        1. Idle connections of the client with the most connections.
+        2. Any idle connections, unless `client` has more than `GUARANTEED_CONNECTIONS_PER_CLIENT`.
+        3. Busy connections of the client with the most connections, if it has more than
+        `GUARANTEED_CONNECTIONS_PER_CLIENT` and more than twice as many as `client`.
+
+        No client can therefore lock others out by opening many connections or keeping them busy.
+        """
         excess = len(self._shared_connections) - self._max_connections + 1
         client_connections, largest_group = (
             self._shared_connections.get_items(client),
@@ -224,7 +252,7 @@ class Server:
         self._sweep_timer = loop.call_later(self.limits.sweep_interval, self._sweep) if self._connections else None
 
     def _reject_slow_requests(self, now: float, max_bytes: int) -> None:
-        """Refuse the largest slowly arriving requests while they hold more than `max_bytes` bytes together."""
+        """Reject slow requests, largest first, until they buffer at most `max_bytes` in total."""
         slow_bytes: dict[HttpConnection, int] = {}
         for candidate in self._shared_connections:
             if isinstance(candidate, HttpConnection) and (size := candidate.count_slow_request_bytes(now)):
@@ -246,6 +274,6 @@ def _filter_evictable(
 
 
 def _get_open_file_limit() -> int:
-    """The number of files, and so of connections, that this process may open."""
+    """Return the process's file descriptor limit, which also limits its connections."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return sys.maxsize if soft == resource.RLIM_INFINITY else soft

@@ -1,8 +1,9 @@
 """Socket helpers: the state of a local peer, quick ACKs, and half-closing.
 
-A sidecar's clients and its app are on the same machine, so the kernel knows both ends of their connections. `sock_diag`
-(man 7, Linux) describes the other end: that socket has an inode from the server's accept until it is closed. Elsewhere
-(another host, another system, a sandbox) the answer is "unknown"."""
+A sidecar runs on the same host as its app and its clients, so the kernel has both ends of their connections. On Linux,
+sock_diag(7) reports the peer socket's inode, which is nonzero from `accept` until `close`. For a remote peer, on
+another operating system or in a sandbox, the peer's state is unknown.
+"""
 
 import asyncio
 import os
@@ -24,16 +25,18 @@ _ANY_INTERFACE_AND_COOKIE = struct.pack("=III", 0, 0xFFFFFFFF, 0xFFFFFFFF)
 _INODE_OFFSET = 16 + 4 + 48 + 16  # after both headers, the socket's id, and expires, rqueue, wqueue, uid
 
 _QUICKACK = getattr(socket, "TCP_QUICKACK", None)
-"""Only Linux has this switch. Other systems wait less."""
+"""Available only on Linux. Other systems delay ACKs for less time."""
 
 
 def is_peer_closed(sock: Any) -> bool:
-    """True only if the other process has surely closed its socket. After a FIN a client may be gone, or may wait for
-    its answer; on the wire both look alike."""
+    """Return True only if the peer process has definitely closed its socket.
+
+    A FIN alone is ambiguous: the client may have disconnected, or it may have half-closed and still expect a response.
+    """
     try:
         local_address, peer_address = sock.getsockname()[0], sock.getpeername()[0]
         if local_address != peer_address and peer_address != "::1" and not peer_address.startswith("127."):
-            return False  # this kernel knows nothing about another host's socket
+            return False  # the kernel cannot report on another host's socket
         return _get_peer_inode(sock) == 0
     except FileNotFoundError:
         return True
@@ -42,8 +45,10 @@ def is_peer_closed(sock: Any) -> bool:
 
 
 def is_accepted(client: socket.socket) -> bool | None:
-    """Whether the server has accepted this connection; None if that is unknown. Before that, a client can already send,
-    and the data wait in the kernel."""
+    """Return whether the server has called `accept` for this connection, or None if that is unknown.
+
+    A client can send before then; the kernel buffers the data.
+    """
     try:
         return _get_peer_inode(client) > 0
     except (OSError, AttributeError, struct.error):
@@ -51,8 +56,12 @@ def is_accepted(client: socket.socket) -> bool | None:
 
 
 def _get_peer_inode(sock: Any) -> int:
-    """0 if no process has the socket open. Raises FileNotFoundError if there is no such socket, other OSErrors if the
-    kernel does not tell."""
+    """Return the inode of the peer's socket, or 0 if no process has it open.
+
+    Raises:
+        FileNotFoundError: The peer's socket does not exist.
+        OSError: The kernel query failed.
+    """
     peer_address, local_address = sock.getpeername(), sock.getsockname()
     request = _REQUEST.pack(sock.family, socket.IPPROTO_TCP, 0, 0, 0xFFFFFFFF) + _PORTS.pack(
         peer_address[1], local_address[1]
@@ -62,7 +71,7 @@ def _get_peer_inode(sock: Any) -> int:
     )
     request += _ANY_INTERFACE_AND_COOKIE
     with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as netlink:
-        netlink.setblocking(False)  # the kernel answers during the send
+        netlink.setblocking(False)  # the kernel queues its reply during `send`
         netlink.send(_HEADER.pack(_HEADER.size + len(request), _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST, 1, 0) + request)
         response = netlink.recv(4096)
     if _HEADER.unpack_from(response)[1] == _NLMSG_ERROR:
@@ -72,8 +81,10 @@ def _get_peer_inode(sock: Any) -> int:
 
 
 def read_remaining(transport: asyncio.Transport) -> Iterator[bytes]:
-    """The bytes that arrived before the peer reset the connection; none over TLS. Call this in `connection_lost`, while
-    the socket is still open."""
+    """Yield the data that arrived before the peer reset the connection. Yield nothing over TLS.
+
+    Call this from `connection_lost`, while the socket is still open.
+    """
     sock = transport.get_extra_info("socket")
     if sock is not None and transport.get_extra_info("sslcontext") is None:
         with suppress(OSError):
@@ -89,11 +100,12 @@ def half_close(transport: asyncio.Transport) -> None:
 
 
 def send_quick_ack(transport: asyncio.Transport) -> None:
-    """Acknowledge all received bytes now. TCP_QUICKACK lasts only until the next send.
+    """Acknowledge received data immediately. TCP_QUICKACK stays in effect only until the next send.
 
-    Some servers write the head and the body separately, and leave Nagle's algorithm on (RFC 896; Django's runserver,
-    Java's HttpServer, `http.server`). They send the body only after the head was acknowledged, and the kernel would
-    delay that by 40 ms."""
+    Some servers write the head and the body separately with Nagle's algorithm enabled (RFC 896; Django's runserver,
+    Java's HttpServer, `http.server`). They send the body only after the head is acknowledged, and a delayed ACK would
+    add 40 ms.
+    """
     sock = transport.get_extra_info("socket")
     if _QUICKACK is not None and sock is not None and not transport.is_closing():
         sock.setsockopt(socket.IPPROTO_TCP, _QUICKACK, 1)

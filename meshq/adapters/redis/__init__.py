@@ -1,1 +1,1 @@
-"""`ports.Registry` and `ports.Store` on Redis."""
+"""Redis implementations of `interfaces.Registry` and `interfaces.Store`."""

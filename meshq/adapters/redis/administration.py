@@ -14,20 +14,31 @@ from meshq.adapters.redis.url import REDIS_ERRORS, Address, RedisKind, describe_
 from meshq.core.names import format_host_port
 
 OPERATION_TIMEOUT_SECONDS = 10.0
-"""The timeout of a whole operation."""
+"""Timeout for a whole operation, across all servers."""
 
 DRAFT_USER_PREFIX = "meshq-draft:"
 
 
 class UserDifference(NamedTuple):
+    """A user that must be added, changed or removed on one server."""
+
     change: Literal["add", "change", "remove"]
     server: str
     user: str
 
 
 class RedisUserAdmin:
-    """The user in the URL must be an administrator. An invalid URL raises ValueError. The methods raise OSError, which
-    says what to do."""
+    """Reads and updates Redis users on all servers.
+
+    The methods raise `OSError`, with a message that suggests a fix, if Redis is unavailable or rejects a command.
+
+    Args:
+        url: Redis URL. Its user must be an administrator.
+        tls: Returns the TLS context for a `rediss` URL. By default, the system's CAs are trusted.
+
+    Raises:
+        ValueError: The URL is invalid.
+    """
 
     def __init__(self, url: str, tls: TlsContextFactory | None = None) -> None:
         self._url = parse_redis_url(url)
@@ -38,8 +49,12 @@ class RedisUserAdmin:
         return self._url.kind is RedisKind.CLUSTER
 
     async def diff_users(self, desired_users: Mapping[str, tuple[str, ...]], prefix: str) -> list[UserDifference]:
-        """`desired_users` has the rules of each user, as for ACL SETUSER. Only users whose names begin with `prefix` are ever
-        removed."""
+        """Compare the users on every server with the desired users.
+
+        Args:
+            desired_users: User name to its rules, in the format of ACL SETUSER.
+            prefix: Only users whose names start with this prefix are reported for removal.
+        """
         differences: list[UserDifference] = []
         async with self._operation_timeout():
             for address in await self._discover_servers():
@@ -48,7 +63,7 @@ class RedisUserAdmin:
         return differences
 
     async def get_info(self) -> tuple[dict[str, Any], bool]:
-        """A master's INFO, and whether Redis accepts clients without a password."""
+        """Return a master's INFO fields, and whether it accepts clients without a password."""
         async with self._operation_timeout():
             master = (await self._discover_servers())[0]
             async with self._create_client(master) as client:
@@ -64,11 +79,15 @@ class RedisUserAdmin:
             return server_info, True
 
     async def put_users(self, desired_users: Mapping[str, tuple[str, ...]]) -> bool:
-        """Returns whether every server will still know the users after a restart."""
+        """Create or update users on every server.
+
+        Returns:
+            Whether every server saved its ACL file, so that the change survives a restart.
+        """
         return await self._apply_acl_commands([("SETUSER", user, *rules) for user, rules in desired_users.items()])
 
     async def remove_users(self, users: list[str]) -> bool:
-        """Returns the same as `put_users`."""
+        """Delete users from every server, and return whether the change survives a restart."""
         return await self._apply_acl_commands([("DELUSER", *users)])
 
     async def _apply_acl_commands(self, commands: list[tuple[str, ...]]) -> bool:
@@ -93,7 +112,7 @@ class RedisUserAdmin:
         return Redis.from_pool(create_pool(address, self._url, OPERATION_TIMEOUT_SECONDS, self._tls))
 
     async def _discover_servers(self) -> list[Address]:
-        """All servers, masters first."""
+        """Return the addresses of all servers. Outside a cluster, the master comes first."""
         if self.is_cluster:
             return await self._discover_cluster_nodes()
         master = self._url.hosts[0]
@@ -107,7 +126,7 @@ class RedisUserAdmin:
         return [master, *((replica["ip"], int(replica["port"])) for replica in replicas)]
 
     async def _discover_cluster_nodes(self) -> list[Address]:
-        """Every server of a cluster knows the others."""
+        """Return the addresses of all cluster nodes, as listed by the first host in the URL."""
         connection = ServerConnection(create_pool(self._url.hosts[0], self._url, OPERATION_TIMEOUT_SECONDS, self._tls))
         try:
             ranges = await connection.get_slot_ranges()
@@ -121,8 +140,11 @@ class RedisUserAdmin:
 async def _diff_server_users(
     client: Redis, server: str, desired_users: Mapping[str, tuple[str, ...]], prefix: str
 ) -> list[UserDifference]:
-    """Redis normalises rules, differently in each version. So this creates draft users with the wanted rules and
-    compares Redis's listings of both."""
+    """Compare the users on one server with the desired users.
+
+    Redis normalises ACL rules, and each version does so differently. This function therefore creates temporary,
+    disabled users with the desired rules and compares the ACL LIST output for both.
+    """
     drafts = {f"{DRAFT_USER_PREFIX}{user}": rules for user, rules in desired_users.items()}
     try:
         for draft, rules in drafts.items():
@@ -141,7 +163,7 @@ async def _diff_server_users(
 
 
 async def _save_acl_file(client: Redis) -> bool:
-    """Save the users to the server's ACL file. Returns False if that fails, as when there is no such file."""
+    """Save the users to the server's ACL file. Return False on failure, such as when no file is configured."""
     try:
         await _execute(client, "ACL", "SAVE")
     except ResponseError:

@@ -1,13 +1,15 @@
-"""Calls Redis functions, batching calls into shared round trips. All calls of one loop turn go together, and so do
-those that come during a round trip. Calls of one function on one slot become one call with several items
-(lua/store/common.lua).
+"""Batches calls to Redis functions into shared round trips.
 
-So there is one round trip at a time, and under load more calls share it. Calls on one key take effect in their order
-(except while Redis does not know the functions yet). A call waits for the round trip before its own, and for its own;
-each gets half of the timeout.
+One round trip is in flight at a time. It carries all calls made in one event-loop iteration or during the previous
+round trip, so batches grow with load. Calls to the same function on the same hash slot are merged into one call with
+several items (lua/store/common.lua).
 
-After a failed round trip Redis counts as away. Calls then fail at once, and a probe in the background waits for Redis.
-So no message waits for a connection that cannot be made."""
+Calls on the same key take effect in order, except while Redis has not loaded the functions yet. A call waits for at
+most two round trips, the previous one and its own, so each gets half of the timeout.
+
+After a failed round trip, Redis is marked unavailable. Calls then fail immediately until a background probe succeeds,
+so that messages are not delayed by connection attempts.
+"""
 
 import asyncio
 import logging
@@ -27,15 +29,17 @@ from meshq.tasks import BackgroundTasks
 log = logging.getLogger(__name__)
 
 MAX_PENDING_BYTES = 32 * 1024 * 1024
-"""Most bytes of waiting calls. A 1 Gbit/s network carries this much in under half a second."""
+"""Maximum total size of queued calls. A 1 Gbit/s network transfers this much in under half a second."""
 MAX_ITEMS = 1000
-"""Most items in one call, unless one caller has more. Redis serves no other client meanwhile; 1,000 items take some 5
-ms."""
+"""Maximum number of items in a merged call; a single larger call is not split.
+
+A function blocks all other Redis clients while it runs. 1,000 items take about 5 ms.
+"""
 MIN_PROBE_INTERVAL_SECONDS, MAX_PROBE_INTERVAL_SECONDS = 0.1, 1.0
-"""Seconds between probes, doubled each time."""
+"""Bounds of the exponential backoff between probes while Redis is unavailable."""
 CLOSED_MESSAGE = "the store is closed"
 ESTIMATED_KEY_BYTES = 100
-"""The estimated size of a key with its small arguments."""
+"""Estimated size of one key together with its small arguments."""
 
 
 @dataclass(slots=True, eq=False)
@@ -49,7 +53,13 @@ class _PendingCall:
 
 
 class RedisBatcher:
-    """The store's calls. `timeout` is the timeout of one call."""
+    """Sends the store's function calls to Redis in batches, over one connection per server.
+
+    Args:
+        url: The parsed Redis URL.
+        timeout: Time allowed for one call, including its wait for the previous batch, in seconds.
+        tls: Returns the TLS context for a `rediss` URL.
+    """
 
     def __init__(self, url: RedisUrl, timeout: float, tls: TlsContextFactory | None = None) -> None:
         self._url = url
@@ -60,11 +70,11 @@ class RedisBatcher:
         self._is_flushing = False
         self._closed = False
         self._unavailable_reason = ""
-        """Why Redis is away; "" unless it is known to be away."""
+        """The reason why Redis is marked unavailable, or "" if it is not."""
         self._tasks = BackgroundTasks()
 
     async def open(self) -> None:
-        """Check whether Redis answers, so that the first call need not find out."""
+        """Check that Redis is available, so that the first call does not have to wait for a timeout."""
         error = await self._ping()
         if error:
             self._mark_unavailable(error)
@@ -72,14 +82,15 @@ class RedisBatcher:
             await self._warn_of_eviction()
 
     async def _warn_of_eviction(self) -> None:
-        """Some managed servers evict keys by default."""
+        """Log a warning if Redis is configured to evict keys, as some managed servers are by default."""
         with suppress(*REDIS_ERRORS):
             async with asyncio.timeout(self._round_trip_timeout):
                 (memory,) = await self._connection.execute([RedisCommand("", ("INFO", "memory"))])
             if isinstance(memory, dict) and memory["maxmemory"] and memory["maxmemory_policy"] != "noeviction":
                 log.warning(
-                    "Redis at %s throws keys away when it is full (%s). Keyed calls are refused from then on, because nobody knows which "
-                    "were handled: set its maxmemory-policy to noeviction",
+                    "Redis at %s evicts keys when it is full (maxmemory-policy=%s). After the first eviction, calls "
+                    "with an idempotency key are rejected, because duplicates can no longer be detected: set "
+                    "maxmemory-policy to noeviction",
                     self._url.location,
                     memory["maxmemory_policy"],
                 )
@@ -93,14 +104,27 @@ class RedisBatcher:
     def call(
         self, script: str, slot: str, keys: Sequence[str], args: Sequence[Any] = (), item_count: int = 1
     ) -> asyncio.Future[list[Any]]:
-        """Run `script` on `item_count` items. All keys must hash to `slot`. The future has a reply for each item. The method
-        and the future raise StoreUnavailableError."""
+        """Queue a function call for the next batch.
+
+        Args:
+            script: Name of a script in lua/store/, without the extension.
+            slot: The hash tag that all `keys` share.
+            keys: The keys of all items, concatenated.
+            args: The arguments of all items, concatenated.
+            item_count: Number of items in the call.
+
+        Returns:
+            A future with one reply per item. It raises `StoreUnavailableError` if the call fails.
+
+        Raises:
+            StoreUnavailableError: Redis is marked unavailable, the queue is full, or the batcher is closed.
+        """
         reply: asyncio.Future[list[Any]] = asyncio.get_running_loop().create_future()
         self._enqueue(_PendingCall(script, slot, item_count, keys, args, reply))
         return reply
 
     def call_nowait(self, script: str, slot: str, keys: Sequence[str], args: Sequence[Any]) -> None:
-        """Like `call`, for changes that may be lost."""
+        """Queue a best-effort call with one item, ignoring its reply and any error."""
         with suppress(StoreUnavailableError):
             self._enqueue(_PendingCall(script, slot, 1, keys, args, None))
 
@@ -116,7 +140,7 @@ class RedisBatcher:
         self._pending_bytes += size
         if not self._is_flushing:
             self._is_flushing = True
-            self._tasks.start(self._flush(), "ask the store")
+            self._tasks.start(self._flush(), "send a batch to the store")
 
     async def _flush(self) -> None:
         try:
@@ -159,7 +183,7 @@ class RedisBatcher:
         was_unavailable, self._unavailable_reason = bool(self._unavailable_reason), error
         if was_unavailable:
             return
-        log.warning("the store does not answer; trying again until it does: %s", error)
+        log.warning("the store is unavailable: %s; retrying", error)
         self._tasks.start(self._probe(), "wait for the store")
 
     async def _probe(self) -> None:
@@ -168,10 +192,10 @@ class RedisBatcher:
             await asyncio.sleep(delay)
             delay = min(2 * delay, MAX_PROBE_INTERVAL_SECONDS)
             self._unavailable_reason = await self._ping()
-        log.info("the store is back: Redis at %s answers", self._url.location)
+        log.info("the store is available again (Redis at %s)", self._url.location)
 
     async def _ping(self) -> str:
-        """Why Redis does not answer; "" if it does."""
+        """Run a health check, and return the error message, or "" if Redis is available."""
         try:
             async with asyncio.timeout(self._round_trip_timeout):
                 await self._connection.check_health()
@@ -187,13 +211,16 @@ def _build_function_call(group: list[_PendingCall]) -> FunctionCall:
 
 
 def _group_calls(calls: list[_PendingCall]) -> list[list[_PendingCall]]:
-    """Group the calls; each group becomes one function call. Groups are ordered by their first calls. A call joins an
-    earlier group only if no later group uses one of its keys. So calls on one key keep their order."""
+    """Group the calls so that each group can be sent as one function call.
+
+    Groups are ordered by their first call. A call joins an earlier group only if no later group uses any of its keys,
+    which preserves the order of calls on each key.
+    """
     groups: list[list[_PendingCall]] = []
     last_group_by_script: dict[tuple[str, str], tuple[int, int]] = {}
-    """(script, slot) -> its last group, and the number of items in it"""
+    """(script, slot) to the index of its latest group and that group's item count."""
     last_group_by_key: dict[str, int] = {}
-    """key -> the last group that uses it"""
+    """Key to the index of the latest group that uses it."""
     for call in calls:
         group, item_count = last_group_by_script.get((call.script, call.slot), (-1, MAX_ITEMS))
         if item_count + call.item_count > MAX_ITEMS or any(last_group_by_key.get(key, -1) > group for key in call.keys):

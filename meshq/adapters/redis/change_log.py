@@ -1,10 +1,15 @@
-"""The state of the mesh as a whole: its revision, its epoch, the log of changes, and the time of the next sweep.
+"""Mesh-wide registry state: the revision, the epoch, the change log and the time of the next lease sweep.
 
-In a cluster, a service's records and the mesh's own are on different servers. So a change takes three steps. The
-service's function changes the record and marks the change as unreported; `append_change` adds it to the mesh's log; `said`
-removes the mark. If a step fails, this process repeats it before its next request. And any other process that finds the
-mark notes the change again. So neither a lost answer nor a process that dies leaves others with a stale picture. A
-registration has no mark: it is repeated until it is answered."""
+In a Redis cluster, a service's keys and the mesh-wide keys can be on different servers, so a change takes three steps:
+
+1. A function on the service's keys updates the record and marks the change as unreported.
+2. `append_change` adds the change to the mesh's log.
+3. lua/service/mark_reported.lua removes the mark.
+
+If the append fails, this process retries it before its next query. Any other process that finds the mark also appends
+the change. Neither a lost reply nor a crashed process can therefore leave readers with a stale snapshot. A registration
+needs no mark, because the instance retries it until it succeeds.
+"""
 
 import random
 import re
@@ -15,30 +20,30 @@ from meshq.adapters.redis.connection import RedisCommand
 from meshq.adapters.redis.scripts import RegistryKeys, ScriptRunner
 
 SWEEP_LEASE_MS = 1000
-"""How long a process has for its sweep before the turn passes to the next one that asks."""
+"""Time allowed for a sweep before another process can take it over."""
 MAX_INSTANCES_PER_ENTRY = 20
-"""If more instances of a service change at once, the log names only the service, and readers reread all of it."""
+"""If more instances of a service change together, the log entry names only the service, which readers reread."""
 _CHANGE_ID = re.compile(rb"[0-9]{1,16}-[0-9]{1,20}")
 
 
 class MeshState(NamedTuple):
-    """The state of the mesh at one moment."""
+    """The mesh-wide registry state at one point in time."""
 
     change_id: str
-    """The id of the last change, `<revision>-<random>`."""
+    """ID of the latest change, as `<revision>-<random>`."""
     epoch: str
     self_preservation: bool
     now_ms: int
     sweep_due_ms: int | None
-    """Milliseconds until the next sweep. 0: this process must sweep now. None: no sweep is due for this process."""
+    """Milliseconds until the next sweep: 0 if this process must sweep now, None if it has no sweep to wait for."""
     is_full: bool
-    """Whether `what` lists all services rather than only the changed ones."""
+    """Whether `subjects` lists all services rather than only the changed ones."""
     subjects: tuple[str, ...]
-    """`<service>`. For changes also `<service>/<id>`, or `<service>/` if no instance changed."""
+    """Service names. A list of changes can also hold `<service>/<id>`, and `<service>/` for service-level data."""
     can_sweep: bool
-    """Whether this user may write all leases, and so takes turns at sweeping."""
+    """Whether this Redis user can write the leases of all services, and therefore takes part in sweeping."""
     is_truncated: bool
-    """There are more services than one picture can show."""
+    """Whether `subjects` omits services because the mesh has more than one reply can list."""
 
     @property
     def revision(self) -> int:
@@ -46,7 +51,7 @@ class MeshState(NamedTuple):
 
 
 def format_subjects(service: str, instances: Sequence[str]) -> list[str]:
-    """The log's names for these instances of a service; "" stands for the whole service."""
+    """Return the change-log subjects for the given instances. An instance ID of "" means the whole service."""
     return (
         [service]
         if len(instances) > MAX_INSTANCES_PER_ENTRY or "" in instances
@@ -63,30 +68,36 @@ def parse_revision(change_id: str) -> int:
 
 
 def get_earliest_ms(times_ms: Iterable[int]) -> int:
-    """The first of these times. -1 stands for never, here as in the functions of lua/."""
+    """Return the earliest time. As in the Lua scripts, -1 means "never"."""
     return min((time_ms for time_ms in times_ms if time_ms >= 0), default=-1)
 
 
 class LogCursor(NamedTuple):
-    """Identifies the reader's last picture, so that only later changes need to be read."""
+    """The change-log position of a reader's last snapshot, which allows an incremental read."""
 
     change_id: str = ""
-    """The id of the picture's last change; "" if there was no picture."""
+    """ID of the latest change in the snapshot, or "" if there is no snapshot yet."""
     epoch: str = ""
     full_read: bool = True
-    """Read everything, whatever changed."""
+    """Whether to list all services, regardless of what has changed."""
 
 
 class ChangeLog:
+    """Reads and appends to the mesh-wide change log, using the scripts in lua/mesh/."""
+
     def __init__(self, scripts: ScriptRunner, keys: RegistryKeys) -> None:
         self._scripts = scripts
         self._keys = keys
         self._unlogged: dict[str, int] = {}
-        """A change that is not in the log yet -> when its service or instance next changes by itself; -1 for never."""
+        """Subjects not yet appended to the log, each with the time of its next lease or pause expiry (-1 for none)."""
 
     async def read_changes(self, service: str = "", since: LogCursor | None = None) -> MeshState:
-        """`service` is the one that has just renewed a lease, or "". `since` asks for the changes after that
-        picture."""
+        """Return the mesh-wide state and, optionally, the changed subjects.
+
+        Args:
+            service: The service that has just sent a heartbeat, or "". It is listed again if Redis has lost its name.
+            since: Position after which changes are listed. If None, no subjects are returned.
+        """
         if self._unlogged:
             await self.append_change("again")
         cursor_args = ("-", "", 1) if since is None else (since.change_id, since.epoch, int(since.full_read))
@@ -107,7 +118,7 @@ class ChangeLog:
         )
 
     async def poll_revision(self, previous: MeshState) -> MeshState:
-        """`previous`, updated with the latest change and the epoch. This is the cheapest query."""
+        """Return `previous` with the current change ID and epoch. This is the cheapest way to detect a change."""
         if self._unlogged:
             await self.append_change("again")
         state_key = self._keys.mesh[0]
@@ -118,8 +129,17 @@ class ChangeLog:
         )
 
     async def append_change(self, op: str, subject: str = "", due_ms: int = -1, *, removed_service: str = "") -> int:
-        """Log the change of `what` (see `format_subjects`). `due_ms` is when `what` next changes by itself, -1 for never.
-        `removed_service` is a service that no longer exists. Returns the revision."""
+        """Append a change to the log, together with earlier changes that could not be appended.
+
+        Args:
+            op: Name of the operation, stored in the log entry.
+            subject: The changed service or instance (see `format_subjects`).
+            due_ms: Time of the subject's next lease or pause expiry, or -1 for none.
+            removed_service: A service to remove from the list of services, or "".
+
+        Returns:
+            The new revision.
+        """
         if subject:
             self._unlogged[subject] = get_earliest_ms((due_ms, self._unlogged.get(subject, -1)))
         unlogged = dict(self._unlogged)
@@ -132,7 +152,14 @@ class ChangeLog:
     async def finish_sweep(
         self, changed_subjects: Sequence[str], due_ms: int, self_preservation: bool, empty_services: Sequence[str]
     ) -> None:
-        """`empty_services` holds the listed services that have no records."""
+        """Log the changes found by a sweep, and schedule the next sweep.
+
+        Args:
+            changed_subjects: The changed services and instances (see `format_subjects`).
+            due_ms: Time at which the next sweep is needed, or -1 for none.
+            self_preservation: Whether evictions are suspended.
+            empty_services: Services without any data, which are removed from the list of services.
+        """
         for subject in changed_subjects:
             self._unlogged.setdefault(subject, -1)
         unlogged = dict(self._unlogged)
@@ -140,11 +167,11 @@ class ChangeLog:
         self._mark_logged(unlogged)
 
     async def new_epoch(self, epoch: str) -> None:
-        """Report that data were lost since that epoch."""
+        """Start a new epoch to signal data loss, unless `epoch` has already been replaced."""
         await self._run("new_epoch", epoch)
 
     async def reserve_evictions(self, count: int, max_per_second: int) -> int:
-        """How many of `count` instances may be given up now, at a limit of `max_per_second` per second."""
+        """Reserve up to `count` evictions under the mesh-wide rate limit, and return the number granted."""
         allowed: int = await self._scripts.run("mesh/reserve_evictions", self._keys.mesh, (count, max_per_second))
         return allowed
 
@@ -154,5 +181,5 @@ class ChangeLog:
                 del self._unlogged[subject]
 
     async def _run(self, name: str, *args: object) -> Any:
-        epoch = f"{random.getrandbits(64):016x}"  # used if the data have no epoch yet
+        epoch = f"{random.getrandbits(64):016x}"  # used if Redis has no epoch yet, or to start a new one
         return await self._scripts.run(f"mesh/{name}", self._keys.mesh, (epoch, random.getrandbits(31), *args))

@@ -1,12 +1,13 @@
-"""Connections to Redis: to one server, to the master that Sentinels name, or to a cluster.
+"""Connections to a standalone Redis server, a Sentinel-managed master, or a Redis cluster.
 
-Connections are made on demand. The caller sets the timeout, because blocking reads need longer than others, and the
-caller retries, not the library. If a connection broke while idle, it is replaced before its next use.
+Connections are opened on demand, and one that broke while idle is replaced before its next use. Timeouts and retries
+are left to the caller, because blocking reads need longer timeouts than other commands.
 
-Sentinels: they are asked for the master at every new connection. A master that becomes a replica closes its
-connections, so this also follows failovers. All Sentinels are asked at once, so dead ones cost no time.
+Sentinel: the master is looked up for every new connection. This also follows failovers, because a demoted master closes
+its connections. All Sentinels are queried concurrently, so unreachable ones cause no delay.
 
-Cluster: the slot map comes from the servers. A MOVED answer updates it, and it is fetched again after a failure."""
+Cluster: the slot map is fetched from the servers, updated by MOVED redirects, and fetched again after a failure.
+"""
 
 import asyncio
 import ssl
@@ -48,31 +49,37 @@ from meshq.adapters.redis.url import (
 )
 
 TlsContextFactory = Callable[[], ssl.SSLContext]
-"""Returns the context for the next connection. Certificates may be renewed at any time."""
+"""Returns the TLS context for a new connection, so that certificates can be rotated at any time."""
 MAX_CONNECTIONS = 100
-"""The limit for each server."""
+"""Maximum number of connections to each server."""
 MAX_REPLY_BYTES = 16 * 1024 * 1024
-"""Most bytes of one answer."""
 MAX_REPLY_PARTS = 100_000
-"""Most lines and strings in one answer: a few times what meshq ever asks for."""
+"""Maximum number of lines and strings in one reply: several times the largest reply that meshq requests."""
 
 
 class RedisCommand(NamedTuple):
+    """A Redis command, with the key that is used to route it."""
+
     key: str
-    """One of the command's keys. In a cluster it decides which server gets the command."""
+    """One of the command's keys. In a cluster, it selects the server."""
     args: Sequence[Any]
 
 
 class RedisConnection(Protocol):
+    """A connection to Redis that hides whether it is standalone, Sentinel-managed or a cluster."""
+
     async def execute(self, commands: Sequence[RedisCommand]) -> list[Any]:
-        """Send the commands together, and return their answers in order. If Redis refuses a command, its answer is a
-        ResponseError. Raises the errors in url.LOST if a server is away, and ReadOnlyError."""
+        """Send the commands as a pipeline, and return their replies in order.
+
+        The reply to a rejected command is a `ResponseError` instance. If a server is unavailable, this method raises
+        one of `url.CONNECTION_ERRORS`. If the server is a replica, it raises `ReadOnlyError`.
+        """
 
     async def execute_on_masters(self, args: Sequence[Any]) -> None:
-        """Send one command to every master. The answers are ignored; later commands show whether it worked."""
+        """Send one command to every master, ignoring the replies. Later commands reveal whether it succeeded."""
 
     async def check_health(self) -> None:
-        """Return if all needed servers answer. Raises the same errors as `ask`."""
+        """Check that all required servers respond. Raise the same errors as `execute` if one does not."""
 
     async def close_idle(self) -> None:
         """Close idle connections."""
@@ -83,8 +90,14 @@ class RedisConnection(Protocol):
 def connect(
     url: RedisUrl, timeout: float, tls: TlsContextFactory | None = None, *, single_connection: bool = False
 ) -> RedisConnection:
-    """One attempt to connect may take `timeout`. `single_connection`: at most one connection to each server, so calls wait for
-    each other. Without `tls`, the system's authorities are trusted."""
+    """Create a connection of the kind that the URL specifies. No network I/O happens until the first command.
+
+    Args:
+        url: The parsed Redis URL.
+        timeout: Timeout for one connection attempt, in seconds.
+        tls: Returns the TLS context for a `rediss` URL. By default, the system's CAs are trusted.
+        single_connection: Open at most one connection to each server, so that calls run one after another.
+    """
     match url.kind:
         case RedisKind.SENTINEL:
             options = _build_pool_options(url, timeout, tls) | {"connection_class": _MasterConnection}
@@ -97,13 +110,13 @@ def connect(
 
 
 class ServerConnection:
-    """A RedisConnection to the pool's one server."""
+    """A `RedisConnection` to a single server."""
 
     def __init__(self, pool: ConnectionPool, single_connection: bool = False) -> None:
         self._redis = Redis.from_pool(pool)
         self._semaphore = asyncio.Semaphore(1 if single_connection else MAX_CONNECTIONS)
         self._is_demoted = False
-        """The server has answered as a replica, and has not been seen as a master since."""
+        """Whether the server has replied READONLY and has not been confirmed as a master since."""
 
     async def execute(self, commands: Sequence[RedisCommand]) -> list[Any]:
         async with self._semaphore:
@@ -112,7 +125,7 @@ class ServerConnection:
                 pipe.execute_command(*command.args)
             replies: list[Any] = await pipe.execute(raise_on_error=False)
         for reply in replies:
-            if isinstance(reply, ReadOnlyError):  # the master has changed: the name may resolve to another server now
+            if isinstance(reply, ReadOnlyError):  # failover: the host name may now resolve to the new master
                 self._is_demoted = True
                 await self.close_idle()
                 raise reply
@@ -131,7 +144,7 @@ class ServerConnection:
         self._is_demoted = False
 
     async def get_slot_ranges(self) -> Any:
-        """The reply to CLUSTER SLOTS. Raises NotAClusterError, and the same errors as `check_health`."""
+        """Return the reply to CLUSTER SLOTS. Raise `NotAClusterError` if the server is not in cluster mode."""
         (ranges,) = await self.execute([RedisCommand("", ("CLUSTER", "SLOTS"))])
         if isinstance(ranges, Exception):
             raise NotAClusterError(str(ranges)) if is_generic_error(ranges) else ranges
@@ -145,7 +158,7 @@ class ServerConnection:
 
 
 class _DynamicTlsConnection(Connection):
-    """Gets a TLS context each time it connects. Without `tls` the connection is plain."""
+    """A connection that fetches a fresh TLS context each time it connects. It is unencrypted if `tls` is None."""
 
     def __init__(self, *, tls: TlsContextFactory | None, **kwargs: Any) -> None:
         self._tls = tls
@@ -157,29 +170,30 @@ class _DynamicTlsConnection(Connection):
     async def send_packed_command(self, command: bytes | str | Iterable[bytes], check_health: bool = True) -> None:
         try:
             await super().send_packed_command(command, check_health)
-        except (
-            RuntimeError
-        ) as error:  # uvloop raises this, not an OSError, if the server has just closed the connection
+        except RuntimeError as error:
+            # uvloop raises RuntimeError rather than OSError if the server has just closed the connection.
             raise ConnectionError("the connection is closed") from error
 
 
 class ReplyTooLargeError(RedisError):
-    """An answer is larger than anything meshq writes, so another program wrote the data. The connection closes, because
-    the rest of the answer is not read."""
+    """A reply exceeds the size of any data that meshq writes, so another application must have written it.
+
+    The connection is closed, because the rest of the reply is not read.
+    """
 
 
 class BoundedParser(_AsyncRESP2Parser):
-    """redis-py's parser, with a limit on the size of answers."""
+    """redis-py's RESP2 parser, with a limit on the reply size."""
 
     async def _read(self, length: int) -> bytes:
         if self._pos + length > MAX_REPLY_BYTES or len(self._chunks) > MAX_REPLY_PARTS:
-            raise ReplyTooLargeError(f"an answer has more than {MAX_REPLY_BYTES} bytes, or {MAX_REPLY_PARTS} parts")
+            raise ReplyTooLargeError(f"a reply exceeds {MAX_REPLY_BYTES} bytes or {MAX_REPLY_PARTS} parts")
         data: bytes = await super()._read(length)
         return data
 
 
 def create_pool(address: Address, url: RedisUrl, timeout: float, tls: TlsContextFactory | None) -> ConnectionPool:
-    """Connections to `address`, with the login and the database of `url`."""
+    """Create a connection pool for `address`, with the credentials and database of `url`."""
     host, port = address
     return ConnectionPool(
         connection_class=_DynamicTlsConnection, host=host, port=port, **_build_pool_options(url, timeout, tls)
@@ -187,6 +201,8 @@ def create_pool(address: Address, url: RedisUrl, timeout: float, tls: TlsContext
 
 
 class RotatingCredentialProvider(CredentialProvider):
+    """Fetches the current password for each new connection, so that it can be rotated."""
+
     def __init__(self, user: str, password: Callable[[], str]) -> None:
         self._user = user
         self._password = password
@@ -213,7 +229,7 @@ def _build_pool_options(url: RedisUrl, timeout: float, tls: TlsContextFactory | 
         "socket_timeout": None,
         "socket_connect_timeout": timeout,
         "retry": Retry(NoBackoff(), 0),
-        "driver_info": None,  # otherwise every new connection sends one more command, with the library's name
+        "driver_info": None,  # avoids an extra command per connection that reports the library name
     }
 
 
@@ -221,10 +237,14 @@ T = TypeVar("T")
 
 
 async def gather_responsive(requests: Iterable[Awaitable[T]], grace_seconds: float) -> list[T]:
-    """The first answer, and further ones until none comes for `grace_seconds` seconds. If all fail, raises the last error."""
+    """Run the requests concurrently, and return the results of those that succeed promptly.
+
+    After the first success, waiting stops as soon as no further request completes within `grace_seconds`. If all
+    requests fail, the last error is raised.
+    """
     tasks = [asyncio.ensure_future(task) for task in requests]
     replies: list[T] = []
-    last_error: Exception = ConnectionError("no server is known")
+    last_error: Exception = ConnectionError("no server address is known")
     try:
         with suppress(TimeoutError):
             async with asyncio.timeout(None) as timeout:
@@ -246,22 +266,21 @@ async def gather_responsive(requests: Iterable[Awaitable[T]], grace_seconds: flo
 
 CLUSTER_SLOTS = 16384
 MAX_REDIRECTS = 5
-"""Most redirections of one command. Keys move slot by slot, and rarely."""
+"""Maximum number of times that one command is routed. Keys migrate rarely, and one slot at a time."""
 CONNECT_TIMEOUT_FRACTION = 0.5
-"""The share of the timeout that each server gets for connecting. If its host is gone, the call still has time to
-notice."""
+"""Fraction of the call timeout allowed for connecting to a node, so that a call can detect a dead host in time."""
 SLOT_MIGRATION_DELAY_SECONDS = 0.05
-"""Pause while a slot moves. Meanwhile Redis refuses scripts on several keys if some of them do not exist."""
+"""Delay before retrying after TRYAGAIN. During a slot migration, Redis rejects multi-key calls with missing keys."""
 
 
 @dataclass(slots=True)
 class _RoutedCommand:
-    """A command on its way through a cluster."""
+    """A command, the cluster node that it is routed to, and its latest reply."""
 
     command: RedisCommand
     server: Address
     asking: bool = False
-    """The command was redirected, but its slot was not (ASK)."""
+    """Whether to send ASKING first: an ASK redirect moved this command, but not its slot."""
     reply: Any = None
 
 
@@ -269,7 +288,7 @@ _ASKING = RedisCommand("", ("ASKING",))
 
 
 class ClusterConnection:
-    """A RedisConnection to all servers of a cluster."""
+    """A `RedisConnection` that routes each command to the cluster node that owns its key."""
 
     def __init__(self, url: RedisUrl, timeout: float, tls: TlsContextFactory | None, single_connection: bool) -> None:
         self._url = url
@@ -278,13 +297,13 @@ class ClusterConnection:
         self._single_connection = single_connection
         self._servers: dict[Address, ServerConnection] = {}
         self._slots: list[Address | None] = []
-        """The server of each slot; [] if unknown."""
+        """The owner of each hash slot. Empty if the slot map must be fetched."""
         self._slots_lock = asyncio.Lock()
 
     async def execute(self, commands: Sequence[RedisCommand]) -> list[Any]:
         try:
             return await self._execute_with_redirects(commands)
-        except BaseException:  # also after a cancellation: the silent server may have been replaced
+        except BaseException:  # including cancellation: an unresponsive node may have been replaced
             self._slots = []
             raise
 
@@ -318,7 +337,7 @@ class ClusterConnection:
                 raise item.reply
 
     def _redirect(self, routed: _RoutedCommand) -> None:
-        """While a slot moves, both servers may have the key. After TRYAGAIN the command goes to the same server."""
+        """Apply an ASK or MOVED redirect. After TRYAGAIN, the command is retried on the same node."""
         error = routed.reply
         if isinstance(error, AskError):  # MovedError is an AskError
             routed.server, routed.asking = (error.host, error.port), not isinstance(error, MovedError)
@@ -372,24 +391,24 @@ class ClusterConnection:
 def _find_server(slots: list[Address | None], command: RedisCommand) -> Address:
     address = slots[key_slot(command.key.encode())]
     if address is None:
-        raise ClusterDownError("no server of the cluster holds some of the keys")
+        raise ClusterDownError("the hash slot of a key is not served by any cluster node")
     return address
 
 
 async def _gather_then_raise(awaitables: Iterable[Awaitable[None]]) -> None:
-    """Wait for all, even if some fail. Then raise the first error."""
+    """Wait for all awaitables, even if some fail, and then raise the first error."""
     for error in await asyncio.gather(*awaitables, return_exceptions=True):
         if error is not None:
             raise error
 
 
 SENTINEL_GRACE_SECONDS = 0.1
-"""Seconds to wait for the other Sentinels after the first answer. The one that knows the latest failover wins."""
+"""How long to wait for more Sentinels after the first reply. The reply with the highest config epoch is used."""
 
 
 class _MasterConnection(SentinelManagedConnection, _DynamicTlsConnection):
     async def on_connect_check_health(self, check_health: bool = True) -> None:
-        """Also check that the server is a master: a Sentinel that was cut off may name a former one."""
+        """Also verify that the server is a master, because a partitioned Sentinel can report a former one."""
         await super().on_connect_check_health(check_health)
         await self.send_command("ROLE", check_health=False)
         try:
@@ -397,11 +416,11 @@ class _MasterConnection(SentinelManagedConnection, _DynamicTlsConnection):
         except NoPermissionError:
             return
         if role[0] != b"master":
-            raise ConnectionError("the Sentinels name a server that has become a replica")
+            raise ConnectionError("the master reported by the Sentinels has become a replica")
 
 
 class SentinelClient:
-    """The Sentinels, behind the interface that redis-py's pool expects."""
+    """Looks up the master through the Sentinels, with the interface that redis-py's pool expects."""
 
     def __init__(self, url: RedisUrl, timeout: float, tls: TlsContextFactory | None) -> None:
         self._url = url
@@ -409,18 +428,24 @@ class SentinelClient:
         self._tls = tls
 
     async def discover_master(self, name: str) -> Address:
-        """Raises MasterNotFoundError, or the last error if no Sentinel answers."""
+        """Return the address of the master called `name`.
+
+        If no Sentinel responds, the last connection error is raised.
+
+        Raises:
+            MasterNotFoundError: No Sentinel reports a running master of that name.
+        """
         requests = [self._query_sentinel(host, name) for host in self._url.hosts]
         states = [reply for reply in await gather_responsive(requests, SENTINEL_GRACE_SECONDS) if reply is not None]
         if not states:
             raise MasterNotFoundError(
-                f"the Sentinels know no running master {name!r}: check the name after the / of the URL"
+                f"the Sentinels report no running master {name!r}: check the name after the / of the URL"
             )
         latest = max(states, key=lambda state: int(state[b"config-epoch"]))
         return latest[b"ip"].decode(), int(latest[b"port"])
 
     async def _query_sentinel(self, host: Address, name: str) -> dict[bytes, bytes] | None:
-        """None if this Sentinel knows of no running master."""
+        """Return one Sentinel's state of the master, or None if the master is unknown or down."""
         url = self._url
         try:
             return await self._fetch_master_state(host, name, url.sentinel_user, url.sentinel_password)
@@ -433,14 +458,14 @@ class SentinelClient:
         self, host: Address, name: str, user: str, password: Password
     ) -> dict[bytes, bytes] | None:
         sentinel_url = replace(self._url, user=user, password=password, db=0)
-        # Not `async with Redis`: a cancellation at the end of that block leaves its connection open.
+        # Avoid `async with Redis`: a cancellation at the end of that block leaks its connection.
         connection = create_pool(host, sentinel_url, self._timeout, self._tls).make_connection()  # type: ignore[no-untyped-call]
         try:
             await connection.send_command("SENTINEL", "MASTER", name)
             reply: list[Any] = await connection.read_response()
         except ResponseError as error:
             if is_generic_error(error):
-                # A Sentinel replies nil to this for an unknown name. Any other server fails again.
+                # Tell an unknown master from a server that is not a Sentinel: only a Sentinel replies nil.
                 await connection.send_command("SENTINEL", "GET-MASTER-ADDR-BY-NAME", name)
                 if await connection.read_response() is None:
                     return None

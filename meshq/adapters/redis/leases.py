@@ -1,10 +1,12 @@
-"""Changes caused by the passing of time: leases expire, pauses end, instances are given up.
+"""The lease sweep, which processes expired leases and pauses and evicts instances.
 
-Redis's key expiry is not used. The mesh's state records when the next lease expires or the next pause ends. The first
-process to read it after that time sweeps: it collects every service's changes and decides for the whole mesh which
-instances are given up (core/registry/instances.py). Readers need no sweep to see an instance as suspect, because that follows
-from the time alone; only `down` is written. Users who may write only to one service's records (core/acl/permissions.py) never
-sweep."""
+Redis key expiry is not used. Instead, the mesh-wide state records when the next lease or pause expires. The first
+process to read the state after that time runs a sweep: it collects the changes of every service and decides which
+instances to evict, for the mesh as a whole (core/registry/instances.py).
+
+Readers derive the `suspect` state from the lease's expiry time, without a sweep; only `down` is written. Redis users
+that are restricted to one service's keys (core/acl/permissions.py) never sweep.
+"""
 
 import random
 from contextlib import suppress
@@ -25,11 +27,11 @@ from meshq.core.registry.instances import (
 from meshq.interfaces import RegistryUnavailableError
 
 MAX_CONSECUTIVE_SWEEPS = 3
-"""Most consecutive sweeps within one `LeaseSweeper.read_changes`."""
+"""Maximum number of sweeps in one call to `LeaseSweeper.read_changes`."""
 
 
 class EvictionCandidate(NamedTuple):
-    """An instance that could be given up."""
+    """An instance whose lease has been expired for long enough to allow eviction."""
 
     service: str
     instance: str
@@ -47,16 +49,17 @@ class EvictionCandidate(NamedTuple):
 
 
 class LeaseSweeper:
+    """Runs lease sweeps when the mesh-wide state assigns one to this process."""
+
     def __init__(self, scripts: ScriptRunner, keys: RegistryKeys, change_log: ChangeLog, ttl_ms: int) -> None:
         self._scripts = scripts
         self._keys = keys
         self.change_log = change_log
         self.eviction_guard_ms = EVICTION_GRACE_MS * ttl_ms // LEASE_TTL_MS
-        """No instance is given up for this long after Redis restarted or was replaced, or after an instance renewed an
-        expired lease."""
+        """How long evictions are suspended after a Redis restart or failover, or after an expired lease is renewed."""
 
     async def read_changes(self, service: str = "", since: LogCursor | None = None) -> MeshState:
-        """`ChangeLog.read_changes`, preceded by the sweeps that are due, if it is this process's turn."""
+        """Run any sweeps that are assigned to this process, and return the result of `ChangeLog.read_changes`."""
         state = await self.change_log.read_changes(service, since)
         for _ in range(MAX_CONSECUTIVE_SWEEPS):
             if state.sweep_due_ms != 0:
@@ -100,13 +103,12 @@ class LeaseSweeper:
         ]
         empty_services = [name for name, reply in replies_by_service.items() if not reply[8]]
         due_times_ms = [reply[3] for reply in replies]
-        if (
-            len(evicted) < len(candidates) or empty_services
-        ):  # the next sweep decides about the rest, and may find more such names
+        if len(evicted) < len(candidates) or empty_services:
+            # Sweep again soon, to handle the remaining candidates and any further empty services.
             due_times_ms.append(now_ms + SECOND_MS)
         await self.change_log.finish_sweep(subjects, get_earliest_ms(due_times_ms), self_preservation, empty_services)
         reported_until_ms = {name: reply[7] for name, reply in replies_by_service.items()} | evicted_at_ms
-        with suppress(RegistryUnavailableError):  # if this fails, the next sweep repeats it
+        with suppress(RegistryUnavailableError):  # on failure, the next sweep retries
             await self._scripts.run_skipping_invalid(
                 [
                     mark_reported_call(self._keys, name, reported_until_ms[name], sorted(instance_ids))
@@ -118,8 +120,13 @@ class LeaseSweeper:
     async def _evict(
         self, due_candidates: list[EvictionCandidate], lease_count: int
     ) -> tuple[list[EvictionCandidate], dict[str, int]]:
-        """Give up as many instances as the limit allows, chosen at random so that no service loses all of its instances
-        at once. Returns those given up, and for each service the time at which that happened."""
+        """Evict as many candidates as the rate limit allows.
+
+        They are chosen at random, so that evictions are spread across services.
+
+        Returns:
+            The evicted instances, and a mapping from service name to the time of the eviction.
+        """
         if not due_candidates:
             return [], {}
         allowed = await self.change_log.reserve_evictions(len(due_candidates), eviction_limit(lease_count))
@@ -140,5 +147,5 @@ class LeaseSweeper:
 
 
 def _decode_instance_id(instance_id: bytes) -> str:
-    """An id that is not UTF-8 matches no instance."""
+    """Decode an instance ID. Invalid UTF-8 is replaced, so such an ID matches no instance."""
     return instance_id.decode(errors="replace")

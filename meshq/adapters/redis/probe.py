@@ -1,8 +1,9 @@
-"""Tries each Redis operation that a mesh depends on, for `meshq check`.
+"""Tests each Redis operation that a mesh depends on, for `meshq check`.
 
-The probe uses keys with a random name under the mesh's prefixes, so the same ACL rules apply and a running mesh is not
+The probe uses randomly named keys under the mesh's prefixes, so the same ACL rules apply and a running mesh is not
 affected. Each key is deleted in the round trip that writes it. If meshq's function library is not loaded yet, the probe
-loads a copy under another name and deletes it again: a sidecar may start to use the real one at any time."""
+loads and deletes a copy under another name, because a sidecar could start using the real one at any time.
+"""
 
 import asyncio
 import secrets
@@ -33,7 +34,7 @@ COMMANDS = (
     "ZRANGE <key> 0 1; ZRANGEBYSCORE <key> 0 1; ZRANGEBYLEX <key> - +",
     "XADD <key> MAXLEN ~ 1 * a 1; XRANGE <key> - +; XREVRANGE <key> + -; XREAD BLOCK 1 STREAMS <key> 0",
 )
-"""The commands of core.rights.COMMANDS. The key is deleted after each line."""
+"""The commands that the ACL rules in core/acl/permissions.py allow. The key is deleted after each line."""
 _SERVER_HINT = "meshq needs Redis 7 or later, or Valkey, with these commands enabled (see rename-command in redis.conf)"
 
 
@@ -69,7 +70,7 @@ class _Probe:
         """One key for each prefix: the mesh's records, a service's records, and the store."""
 
     async def check_commands(self) -> Finding:
-        # Nothing is written before it is certain that it can be deleted.
+        # Check that the keys can be deleted before writing to them.
         errors = await self._collect_errors([RedisCommand(key, ("DEL", key)) for key in self._keys])
         lines = [line.split() for group in COMMANDS for line in f"{group}; DEL {KEY_PLACEHOLDER}".split(";")]
         errors = errors or await self._collect_errors(
@@ -90,13 +91,14 @@ class _Probe:
         denied = []
         if isinstance(load, NoPermissionError):
             denied.append(self._build_finding("load meshq's functions", {"FUNCTION LOAD": load}))
-        if not any(map(is_generic_error, errors.values())):  # they are loaded (see lua/errors.lua), until an upgrade
+        # No ERR means that the functions are loaded (see lua/errors.lua), so FUNCTION LOAD is needed only to upgrade.
+        if not any(map(is_generic_error, errors.values())):
             warnings = [finding._replace(status=CheckStatus.WARNING) for finding in denied]
             return [self._build_finding("run meshq's functions", errors), *warnings]
         if denied:
             return denied
         if isinstance(delete, NoPermissionError):
-            hint = "they are not loaded yet, and this user could not delete a test copy: check as an administrator"
+            hint = "they are not loaded yet, and this user cannot delete a test copy: run the check as an administrator"
             return [Finding(CheckStatus.WARNING, "meshq's functions were not tested", hint)]
         try:
             errors = await self._collect_errors(
@@ -109,7 +111,7 @@ class _Probe:
             await self._execute([self._function_command("DELETE", self._name)])
 
     async def check_large_value(self) -> Finding:
-        """Send a value of the size of a stored response. Redis closes the connection if it exceeds a limit."""
+        """Send a value as large as a stored response can be. Redis closes the connection if it exceeds a limit."""
         operation = f"transfer a value of {LARGE_VALUE_BYTES // 2**20} MiB"
         with suppress(*REDIS_ERRORS):
             if not await self._collect_errors([RedisCommand(self._keys[-1], ("PING", bytes(LARGE_VALUE_BYTES)))]):
@@ -118,7 +120,7 @@ class _Probe:
         return Finding(CheckStatus.WARNING, f"cannot {operation}", hint)
 
     def _function_command(self, subcommand: str, argument: str) -> RedisCommand:
-        """A FUNCTION command for the server that runs `_call_functions`."""
+        """Build a FUNCTION command that is routed to the same server as `_call_functions`."""
         return RedisCommand(self._keys[-1], ("FUNCTION", subcommand, argument))
 
     async def _call_functions(self, prefix: str) -> dict[str, RedisError]:
@@ -133,7 +135,7 @@ class _Probe:
         )
 
     async def _collect_errors(self, commands: Sequence[RedisCommand]) -> dict[str, RedisError]:
-        """Run the commands in one round trip. Returns the errors by command name."""
+        """Run the commands in one round trip, and return the errors by command name."""
         replies = zip(commands, await self._execute(commands), strict=True)
         return {command.args[0]: reply for command, reply in replies if isinstance(reply, ResponseError)}
 
@@ -149,5 +151,5 @@ class _Probe:
         if is_generic_error(first_error):
             hint = f"{hint.rstrip()}; {_SERVER_HINT}"
         elif isinstance(first_error, NoPermissionError):
-            hint += "; `meshq check` needs those of an administrator or of meshq-control"
+            hint += "; `meshq check` needs the permissions of an administrator or of meshq-control"
         return Finding(CheckStatus.BAD, f"cannot {operation}: {abbreviate_list(errors, 10)} failed", hint)

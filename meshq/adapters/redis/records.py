@@ -1,4 +1,4 @@
-"""Writes and reads an instance's records in Redis (lua/service/common.lua has the layout)."""
+"""Encodes and decodes the registry's records in Redis. See lua/service/common.lua for the layout."""
 
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -24,13 +24,13 @@ from meshq.core.subscriptions import records
 from meshq.core.subscriptions.records import SubscriptionRecord
 
 CURRENT_VERSION_FLAGS = {"asleep": "scaled_to_zero", "chosen": "pinned"}
-"""The flag as stored in Redis -> the boolean field of `CurrentVersionRecord`."""
+"""Flag name as stored in Redis, to the boolean field of `CurrentVersionRecord`."""
 NO_METADATA: Mapping[str, str] = MappingProxyType({})
 T = TypeVar("T")
 
 
 class InstanceRecord(NamedTuple):
-    """The facts that an instance gives when it registers."""
+    """The instance data that is fixed at registration."""
 
     version: Version
     majors: tuple[int, ...]
@@ -41,20 +41,26 @@ class InstanceRecord(NamedTuple):
 
 
 class InstanceEntry(NamedTuple):
-    """An instance as readers see it."""
+    """A decoded instance, with the lease status that determines whether a sweep is needed."""
 
     instance: Instance
     is_expired: bool
-    """The lease has expired, but the instance is not given up."""
+    """Whether the lease has expired but the instance has not been evicted."""
     has_unlogged_change: bool
-    """The lease has expired or a pause has ended, and the log does not say so yet."""
+    """Whether a lease or pause has expired and no sweep has recorded that yet."""
     is_evictable: bool
-    """The instance can be given up."""
+    """Whether the lease expired at least one TTL ago and the instance has not been evicted."""
 
 
 def encode_instance(instance: Instance, process: str = "") -> bytes:
-    """`process` identifies the registering process. No value may be bytes: Redis's scripts read the record too, and
-    their msgpack has no binary type."""
+    """Encode an instance's registration record as msgpack.
+
+    No value can be `bytes`: the Lua scripts also read the record, and their msgpack has no binary type.
+
+    Args:
+        instance: The instance to register.
+        process: ID of the registering process.
+    """
     return _pack(
         {
             "version": str(instance.version),
@@ -86,16 +92,18 @@ def encode_route_policy(policy: Policy | None) -> str:
 
 
 def encode_current_version(current: CurrentVersionRecord) -> str:
-    """The revision comes first, because put_current_version.lua compares it."""
+    """Encode the record as text. The revision comes first, because put_current_version.lua compares it."""
     flags = [flag for flag, name in CURRENT_VERSION_FLAGS.items() if getattr(current, name)]
     return " ".join((str(current.revision), str(current.major), current.workload or "-", *flags))
 
 
 def version_sort_key(version: Version) -> str:
-    """A string whose byte order is the versions' precedence. It contains no colon.
+    """Return a string that sorts bytewise in SemVer precedence order and contains no colon.
 
-    A pre-release comes before its release: "!" and digits are below "~". Numeric fields come before others, and compare
-    by length first. "!" is below every character of a field, so fewer fields come before more."""
+    A pre-release sorts before its release, because "!" and digits sort before "~". Numeric identifiers sort before
+    alphanumeric ones, and by length first. The terminator "!" sorts before every character of an identifier, so a
+    version with fewer identifiers comes first.
+    """
     numbers = f"{version.major:010d}{version.minor:010d}{version.patch:010d}"
     if not version.prerelease:
         return numbers + "~"
@@ -113,12 +121,17 @@ MAX_LUA_INTEGER = 2**53
 
 
 class RecordCache:
-    """The parsed fields of one service. They rarely change, so most need no parsing again. Only the fields of the
-    current answer are kept."""
+    """Caches the parsed hash fields of one service between reads, because they rarely change.
+
+    Each read creates a new cache from the previous one, so entries for deleted fields are dropped.
+
+    Args:
+        previous: The cache from the previous read, if any.
+        excluded_ids: For an incremental read, the instances being reread; all other entries are carried over. None for
+            a full read, which carries over only the fields that are read again.
+    """
 
     def __init__(self, previous: "RecordCache | None", excluded_ids: Sequence[str] | None) -> None:
-        """Carry over the fields of `previous`, except those of the instances in `excluded_ids`. If `excluded_ids` is None, carry over only
-        the fields that are read again."""
         self._previous: dict[bytes, tuple[bytes, Any]] = {} if previous is None else previous._entries
         self._entries: dict[bytes, tuple[bytes, Any]] = {} if excluded_ids is None else self._previous.copy()
         for instance_id in excluded_ids or ():
@@ -142,7 +155,16 @@ def decode_instance(
     now_ms: int,
     cache: RecordCache,
 ) -> InstanceEntry:
-    """`deadlines` has the instances that were not given up. An unreadable record may raise any exception."""
+    """Decode one instance from a service's data. A malformed record can raise any exception.
+
+    Args:
+        service: The service name.
+        instance_id: The instance to decode.
+        fields: The contents of the hash `inst`.
+        deadlines: Instance ID to lease expiry time. An instance that is missing here has been evicted.
+        now_ms: The current time on the Redis server.
+        cache: Cache for the parsed fields.
+    """
     record = cache.get_or_parse(instance_id, fields[instance_id], _decode_record)
     generation, reported_state, *numbers = fields[instance_id + b":status"].split()
     _, in_flight, capacity, ttl, expiry_marker = map(parse_int, numbers)
@@ -184,7 +206,7 @@ def decode_instance(
 def parse_int(text: bytes | float) -> int:
     value = int(text)
     if abs(value) > MAX_LUA_INTEGER:
-        raise ValueError("a number is too large")
+        raise ValueError("a number exceeds the integer range of Lua")
     return value
 
 
@@ -205,7 +227,7 @@ def _decode_record(packed: bytes) -> InstanceRecord:
         and isinstance(workload, str)
     )
     if not is_valid:
-        raise ValueError("a field has the wrong type")
+        raise ValueError("a field of the instance record has an invalid type")
     return InstanceRecord(
         parse_version(version), tuple(majors), address, _validate_string_map(endpoints), ttl, workload
     )
@@ -217,12 +239,15 @@ def _decode_string_map(packed: bytes) -> Mapping[str, str]:
 
 def _validate_string_map(content: object) -> Mapping[str, str]:
     if not isinstance(content, dict) or not all(isinstance(text, str) for pair in content.items() for text in pair):
-        raise ValueError("not a map of texts")
+        raise ValueError("expected a map of strings")
     return MappingProxyType(content)
 
 
 def _decode_commands(packed: bytes, now_ms: int) -> tuple[Pause | None, OperatorCommands, bool]:
-    """The instance's own pause, the operator's orders, and whether a pause has ended. Ended pauses are left out."""
+    """Return the instance's own pause, the operator commands, and whether a pause has expired.
+
+    Expired pauses are omitted from the result.
+    """
     content = _unpack_map(packed)
     pauses = [_decode_pause(content.get(requester)) for requester in ("own", "operator")]
     own_pause, operator_pause = (pause if pause is not None and pause.is_active(now_ms) else None for pause in pauses)
@@ -244,20 +269,24 @@ def _unpack_map(packed: bytes) -> dict[Any, Any]:
     try:
         content = msgpack.unpackb(packed)
     except (msgpack.UnpackException, RecursionError) as error:
-        raise ValueError("not msgpack") from error
+        raise ValueError("invalid msgpack") from error
     if not isinstance(content, dict):
-        raise ValueError("not a map")  # noqa: TRY004 - all unreadable data raise ValueError
+        raise ValueError("expected a msgpack map")  # noqa: TRY004 - all malformed data raises ValueError
     return content
 
 
 def operators_only_policy(service: str) -> Policy:
-    """Replaces a policy whose `allow` this release cannot read. The real one might exclude anyone but operators."""
+    """Return the fail-closed substitute for a policy whose `allow` list cannot be parsed."""
     return Policy(service, allow=frozenset({OPERATOR_NAME}))
 
 
 def decode_route_policy(service: str, text: bytes) -> tuple[Policy, str]:
-    """Parse the parts of a policy that this release understands; a later release may have written it. If `allow` is
-    unreadable, only operators may call, and the second value says why. Otherwise the second value is ""."""
+    """Parse a stored route policy, ignoring parts that only a newer release understands.
+
+    Returns:
+        The policy and an error message. The message is "" unless `allow` cannot be parsed, in which case the policy
+        allows only operators.
+    """
     try:
         stored = json.loads(text)
     except (ValueError, RecursionError) as error:
@@ -270,7 +299,7 @@ def encode_subscription(record: SubscriptionRecord) -> str:
 
 
 def decode_subscriptions(flat: Sequence[bytes], now_ms: int) -> Iterator[SubscriptionRecord]:
-    """Parse the answer of subscriptions.lua. Entries that this version cannot read are skipped."""
+    """Parse the hash returned by subscriptions.lua, skipping entries that this release cannot read."""
     for text in flat[1::2]:
         reported_at, _, payload = text.partition(b" ")
         with suppress(ValueError):
@@ -278,7 +307,7 @@ def decode_subscriptions(flat: Sequence[bytes], now_ms: int) -> Iterator[Subscri
 
 
 def decode_current_version(text: bytes) -> CurrentVersionRecord:
-    """Raises ValueError."""
+    """Parse the output of `encode_current_version`. Raise `ValueError` if it is malformed."""
     revision, major, workload, *flags = text.decode().split()
     flag_values = {name: flag in flags for flag, name in CURRENT_VERSION_FLAGS.items()}
     return CurrentVersionRecord(

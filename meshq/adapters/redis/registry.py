@@ -1,4 +1,7 @@
-"""The registry on Redis: small functions, each on the keys of one service. Times come from Redis's clock."""
+"""The service registry on Redis.
+
+Each update is a small Lua function on the keys of one service. All timestamps come from the Redis server's clock.
+"""
 
 import asyncio
 import logging
@@ -50,9 +53,9 @@ from meshq.interfaces import (
 log = logging.getLogger(__name__)
 CALLERS_TTL_MS = 24 * 3_600_000
 MAX_TRACKED_INSTANCES = 10_000
-"""Most instances whose writes one client counts. The most recently written ones are kept."""
+"""Maximum number of instances for which a client tracks write counts. The least recently written is dropped."""
 MAX_SERVICES = 10_000
-"""The same limit as for a picture (lua/mesh/read_changes.lua)."""
+"""Same as the limit on the services in a snapshot (lua/mesh/read_changes.lua)."""
 STREAM_READ_COUNT = 1000
 ONLY_NEW_ENTRIES = "$"
 """The stream id that makes XREAD return only new entries."""
@@ -61,8 +64,18 @@ _CHANGE_LOG_OPS = {"set_metadata": "describe", "request_drain": "order_drain", "
 
 
 class RedisRegistry:
-    """`ports.Registry`. An invalid URL raises ValueError. `tls` returns the context for a TLS URL, by default with the
-    system's CAs. `ttl_ms` is the default for instances that set none."""
+    """Redis implementation of `interfaces.Registry`.
+
+    Args:
+        url: Redis URL (see `parse_redis_url`).
+        mesh: The mesh name, which is part of every key.
+        tls: Returns the TLS context for a `rediss` URL. By default, the system's CAs are trusted.
+        password: Overrides the password in the URL.
+        ttl_ms: Lease TTL for instances that do not set their own.
+
+    Raises:
+        ValueError: The URL is invalid.
+    """
 
     def __init__(
         self,
@@ -78,14 +91,16 @@ class RedisRegistry:
         self._keys = RegistryKeys(mesh)
         self._scripts = ScriptRunner(redis_url, connect(redis_url, CALL_TIMEOUT_SECONDS, tls, single_connection=True))
         self._blocking_scripts = ScriptRunner(redis_url, connect(redis_url, CALL_TIMEOUT_SECONDS, tls))
-        """For blocking reads."""
+        """Uses separate connections, so that blocking reads do not delay other calls."""
         self._change_log = ChangeLog(self._scripts, self._keys)
         self._sweeper = LeaseSweeper(self._scripts, self._keys, self._change_log, ttl_ms)
         self._snapshot_reader = SnapshotReader(self._scripts, self._blocking_scripts, self._keys, self._sweeper)
         self._unreadable_reports = LogDeduplicator()
         self._write_counts: dict[tuple[str, str, int], int] = {}
-        """(service, id, generation) of an instance that this process renews -> the number of writes to it. If Redis
-        knows of fewer, it has lost some, in a failover or a crash."""
+        """(service, instance ID, generation) to the number of writes, for the instances that this process owns.
+
+        A lower count in Redis means that writes were lost in a failover or crash.
+        """
         self._process_id = f"{random.getrandbits(64):016x}"
         """Identifies this process in its registrations."""
 
@@ -163,7 +178,11 @@ class RedisRegistry:
     async def _update_instance(
         self, script: str, service: str, instance: str, generation: int | None, *args: object
     ) -> bool:
-        """Returns whether the instance is known. Raises FencedError."""
+        """Run a script that updates one instance, and return whether the instance is registered.
+
+        Raises:
+            FencedError: Another process has registered the same instance ID.
+        """
         script_args = (instance, self._owner_token(generation), *args)
         keys = self._keys.service(service)
         ownership, now, changed, write_count, due_ms = await self._scripts.run(f"service/{script}", keys, script_args)
@@ -181,7 +200,7 @@ class RedisRegistry:
         return "" if generation is None else f"{generation} {self._process_id}"
 
     async def _mark_reported(self, service: str, now_ms: int, instance: str = "") -> None:
-        with suppress(RegistryUnavailableError):  # if this fails, the next sweep repeats it
+        with suppress(RegistryUnavailableError):  # on failure, the next sweep retries
             await self._scripts.run_all([mark_reported_call(self._keys, service, now_ms, [instance])])
 
     def _raise_if_fenced(self, ownership: bytes, service: str, instance: str) -> None:
@@ -228,7 +247,7 @@ class RedisRegistry:
         )
 
     async def _update_service(self, script: str, service: str, keys: list[str], *args: object) -> None:
-        """Change the service itself rather than one of its instances."""
+        """Run a script that updates service-level data, and log the change."""
         now, changed = await self._scripts.run(f"service/{script}", keys, args)
         if changed:
             await self._change_log.append_change(_CHANGE_LOG_OPS.get(script, script), f"{service}/")
@@ -250,7 +269,7 @@ class RedisRegistry:
         (flat,) = await self._scripts.run_skipping_invalid([call])
         callers: dict[tuple[int, str], int] = {}
         for field, called_at in records.pairs_to_dict(flat or ()).items():
-            with suppress(ValueError):  # every service may write here
+            with suppress(ValueError):  # skip invalid entries: every service can write to this hash
                 major, _, caller = field.decode().partition(" ")
                 callers[parse_major(major), validate_service_name(caller)] = int(called_at)
         return callers
@@ -301,10 +320,13 @@ class RedisRegistry:
             reported_at, _, content = text.partition(b" ")
             try:
                 yield InstanceReport(service, instance, records.parse_int(reported_at), decode_report(content))
-            except ValueError as error:  # a later version of meshq may have written the report
+            except ValueError as error:  # a newer version of meshq may have written the report
                 if self._unreadable_reports.is_new(service, instance):
                     log.warning(
-                        "the report of %s %s in Redis cannot be read and is left out: %s", service, instance, error
+                        "skipping an unreadable load report in Redis (service=%s, instance=%s): %s",
+                        service,
+                        instance,
+                        error,
                     )
 
     async def put_replay_progress(self, service: str, queue: str, progress: Mapping[str, int] | None) -> None:
@@ -312,7 +334,11 @@ class RedisRegistry:
         await self._scripts.run("service/put_replay_progress", self._keys.service(service), args)
 
     async def broadcast(self, channel: BroadcastChannel, messages: Sequence[str]) -> None:
-        """Redis assigns the entry's id, which is its position. A long stream may keep a few more entries than asked."""
+        """Append the messages to the channel's stream as one entry.
+
+        The entry ID, assigned by Redis, serves as the read position. Long streams are trimmed approximately, so they
+        can exceed their limit by a few entries.
+        """
         key, max_entries = self._keys.broadcasts[channel], MAX_RETAINED_BROADCASTS[channel]
         trim_args = ("MAXLEN", "=" if max_entries < 100 else "~", max_entries)
         await self._scripts.execute(RedisCommand(key, ("XADD", key, *trim_args, "*", "topics", " ".join(messages))))

@@ -1,15 +1,16 @@
-"""Runs the functions in lua/, and names the registry's keys.
+"""Loads and calls the Lua functions in lua/, and defines the registry's key names.
 
-Redis keeps the functions beside its data, in one library for each version of their code. So users without the right to
-load code can run them. If the library is missing, the first user with that right loads it.
+The scripts are stored as Redis Functions, in one library per version of their source code, so users can call them
+without permission to load code. If the library is missing, the first user with that permission loads it.
 
-Every call has a time limit. Every failure is a RegistryUnavailableError that says what to do.
+Every call has a timeout. Every failure raises `RegistryUnavailableError` with a message that suggests a fix.
 
-In a cluster, keys with the same {...} are on one server, and one function can use only those:
+In a cluster, a function can access only keys with the same hash tag (the part in braces):
 
-    mq:{<mesh>:<service>}:...   the records of one service: lua/service/common.lua
-    mq:{<mesh>:<service>}/...   the same, for records that only operators write (core/acl/permissions.py)
-    mq:{<mesh>}:...             the mesh as a whole: lua/mesh/common.lua"""
+    mq:{<mesh>:<service>}:...   one service's records: lua/service/common.lua
+    mq:{<mesh>:<service>}/...   its records that only operators can write (core/acl/permissions.py)
+    mq:{<mesh>}:...             mesh-wide state: lua/mesh/common.lua
+"""
 
 import asyncio
 import hashlib
@@ -36,11 +37,11 @@ from meshq.interfaces import BroadcastChannel, RegistryPermissionError, Registry
 
 log = logging.getLogger(__name__)
 PRELUDE_FILES = {"mesh": "common", "service": "common", "store": "common"}
-"""Folder -> the file that is prepended to each of its functions."""
+"""Script directory to the file that is prepended to each of its scripts."""
 READ_ONLY_FUNCTIONS = frozenset(
     ("service/snapshot", "service/read_instances", "service/reports", "store/get_request", "store/get"),
 )
-"""These functions cannot write. Users who may only read can run them."""
+"""Functions flagged `no-writes`, which read-only users can call."""
 ALLOW_OOM_FUNCTIONS = frozenset(
     (
         "mesh/read_changes",
@@ -53,20 +54,20 @@ ALLOW_OOM_FUNCTIONS = frozenset(
         "store/release_key",
     ),
 )
-"""These functions need almost no memory, or free some. So they also run when Redis is full."""
+"""Functions flagged `allow-oom`, which run even when Redis is full. They free memory or need almost none."""
 
 
 class FunctionCall(NamedTuple):
-    """All keys share one hash slot."""
+    """A call to a Lua function. All keys must be in the same hash slot."""
 
     name: str
-    """lua/<name>.lua"""
+    """Path of the script under lua/, without the extension."""
     keys: Sequence[str]
     args: Sequence[Any]
 
 
 def build_library() -> str:
-    """The library, as FUNCTION LOAD expects it."""
+    """Return the source code of the function library, for FUNCTION LOAD."""
     return f"#!lua name={library_name()}\n{_read_error_prelude()}" + "".join(
         f"redis.register_function{{function_name='{function_name(name)}', flags={{{_get_flags(name)}}},"
         f" callback=with_error_codes(function(KEYS, ARGV)\n{source}end)}}\n"
@@ -76,7 +77,7 @@ def build_library() -> str:
 
 @cache
 def function_name(name: str) -> str:
-    """The name by which Redis knows lua/<name>.lua."""
+    """Return the name under which lua/<name>.lua is registered in Redis."""
     return f"{library_name()}_{name.replace('/', '_')}"
 
 
@@ -86,7 +87,7 @@ def _get_flags(name: str) -> str:
 
 @cache
 def library_name() -> str:
-    """The name of the library, which changes with its code. It is also the prefix of each function name."""
+    """Return the library name, which contains a hash of the source code and prefixes every function name."""
     text = _read_error_prelude() + "".join(f"{name} {_get_flags(name)}\n{source}" for name, source in _read_sources())
     return f"meshq_{hashlib.sha256(text.encode()).hexdigest()[:12]}"
 
@@ -105,8 +106,10 @@ def _read_sources() -> Iterator[tuple[str, str]]:
 
 
 async def call_functions(connection: RedisConnection, calls: Sequence[FunctionCall]) -> list[Any]:
-    """Call all functions in one round trip, or in a few if Redis does not know them yet. Answers and errors are those
-    of `RedisConnection.execute`."""
+    """Call the functions in one round trip, loading the library and retrying if Redis does not have it.
+
+    Replies and errors are as for `RedisConnection.execute`.
+    """
     commands = [_build_fcall(call) for call in calls]
     replies = await connection.execute(commands)
     not_run = [n for n, reply in enumerate(replies) if is_generic_error(reply)]  # see lua/errors.lua
@@ -115,16 +118,17 @@ async def call_functions(connection: RedisConnection, calls: Sequence[FunctionCa
     is_missing, can_load = await _probe_library(connection, {commands[n].key for n in not_run})
     if is_missing and can_load:
         await connection.execute_on_masters(("FUNCTION", "LOAD", build_library()))
-    # Also if this process did not load the library: another one may just have.
+    # Retry even if this process did not load the library: another process may just have loaded it.
     for n, reply in zip(not_run, await connection.execute([commands[n] for n in not_run]), strict=True):
         replies[n] = FunctionMissingError(str(reply)) if is_missing and is_generic_error(reply) else reply
     return replies
 
 
 async def _probe_library(connection: RedisConnection, keys: set[str]) -> tuple[bool, bool]:
-    """Whether a server of these keys lacks the library, and whether the user may load it.
+    """Return whether the library is missing on a server that owns one of `keys`, and whether the user can load it.
 
-    The permission is probed with an empty library: the real one is large, and thousands of sidecars may find it missing.
+    The permission is tested with an empty library, because the real one is large and thousands of sidecars can find it
+    missing at the same time.
     """
     no_op = ("FCALL_RO", function_name("store/get"), 0, msgpack.packb([]))
     load = RedisCommand(next(iter(keys)), ("FUNCTION", "LOAD", ""))
@@ -138,20 +142,22 @@ def _build_fcall(call: FunctionCall) -> RedisCommand:
 
 
 CALL_TIMEOUT_SECONDS = 2.0
-"""The longest that one call waits for Redis."""
+"""Timeout for one registry call."""
 MAX_BLOCK_SECONDS = 2.0
-"""The longest blocking read, so that a dead connection is noticed soon."""
+"""Maximum duration of one blocking read, so that a dead connection is detected quickly."""
 MAX_BATCH_SIZE = 1000
-"""Most functions in one round trip."""
+"""Maximum number of function calls in one round trip."""
 MAX_LOGGED_ERRORS = 1000
-"""Most faults that one `LogDeduplicator` remembers."""
+"""Maximum number of distinct errors that one `LogDeduplicator` tracks."""
 MAX_LOGGED_BYTES = 100
-"""Most bytes of foreign data in a log line."""
+"""Maximum number of bytes of invalid data to quote in a log message."""
 
 
 class UnreadableReplyError(RegistryUnavailableError):
-    """The answer is larger than anything that meshq writes. It is ignored; otherwise the program that wrote the data
-    could block all readers."""
+    """A reply exceeds the size of any data that meshq writes.
+
+    Stream readers skip such a reply. Otherwise, the client that wrote the data could block all of them.
+    """
 
 
 _REGISTRY_ERRORS: dict[type[Exception], type[RegistryUnavailableError]] = {
@@ -161,13 +167,13 @@ _REGISTRY_ERRORS: dict[type[Exception], type[RegistryUnavailableError]] = {
 
 
 class LogDeduplicator:
-    """Remembers unreadable data in Redis, so that each fault is logged once."""
+    """Tracks errors about unreadable data in Redis, so that each is logged only once."""
 
     def __init__(self) -> None:
         self._seen: set[Hashable] = set()
 
     def is_new(self, *error_key: Hashable) -> bool:
-        """True only the first time for each fault. Always False once MAX_REMEMBERED faults are known."""
+        """Return True the first time an error is seen. Always return False after `MAX_LOGGED_ERRORS` errors."""
         if error_key in self._seen or len(self._seen) >= MAX_LOGGED_ERRORS:
             return False
         self._seen.add(error_key)
@@ -175,6 +181,8 @@ class LogDeduplicator:
 
 
 class ScriptRunner:
+    """Runs the registry's functions and commands with a timeout, raising `RegistryUnavailableError` on failure."""
+
     def __init__(self, url: RedisUrl, connection: RedisConnection) -> None:
         self._url = url
         self._logged = LogDeduplicator()
@@ -190,8 +198,10 @@ class ScriptRunner:
         )
 
     async def run_skipping_invalid(self, calls: Sequence[FunctionCall]) -> list[Any]:
-        """Like `run_all`, but the answer is None if a function failed because of the data in its keys. Calls go in
-        batches of LOT, each with its own timeout."""
+        """Run the functions, and return None for each one that failed because its keys hold invalid data.
+
+        Calls are sent in batches of `MAX_BATCH_SIZE`, each with its own timeout.
+        """
         replies: list[Any] = []
         for start in range(0, len(calls), MAX_BATCH_SIZE):
             replies += await self._run_with_timeout(
@@ -208,7 +218,7 @@ class ScriptRunner:
         return replies
 
     def filter_valid_subjects(self, subjects: Iterable[bytes], key: str) -> Iterator[str]:
-        """Yield the words that start with a service name, as all words under `key` should. Log and skip the others."""
+        """Yield the subjects that start with a valid service name. Log the others as invalid data in `key`."""
         for subject in subjects:
             try:
                 text = subject.decode()
@@ -220,14 +230,16 @@ class ScriptRunner:
 
     def _warn_foreign_data(self, location: str) -> None:
         if self._logged.is_new(location):
-            log.warning("Redis holds something at %s that meshq did not write; it is left alone", location)
+            log.warning("ignoring data in Redis that meshq did not write, at %s", location)
 
     async def execute(self, command: RedisCommand) -> Any:
         return (await self._run_with_timeout(CALL_TIMEOUT_SECONDS, self.connection.execute([command])))[0]
 
     async def read_stream(self, stream: str, after: str, max_entries: int, timeout: float) -> Any:
-        """At most `max_entries` entries after the id `after`. Redis waits for the first one, at most `timeout` and at most
-        MAX_BLOCK_SECONDS."""
+        """Return up to `max_entries` stream entries after the ID `after`.
+
+        If there are none, block for up to `timeout` seconds, capped at `MAX_BLOCK_SECONDS`.
+        """
         block_ms = max(1, round(min(timeout, MAX_BLOCK_SECONDS) * 1000))
         command = RedisCommand(stream, ("XREAD", "COUNT", max_entries, "BLOCK", block_ms, "STREAMS", stream, after))
         (reply,) = await self._run_with_timeout(
@@ -250,19 +262,21 @@ class ScriptRunner:
 
 
 class RegistryKeys:
+    """The names of a mesh's registry keys. The methods return them in the order of the scripts' KEYS."""
+
     def __init__(self, mesh: str) -> None:
         self._mesh = mesh
         self.mesh = [f"mq:{{{mesh}}}:{name}" for name in ("state", "log", "services")]
         self.log = self.mesh[1]
         self.services = self.mesh[2]
         self.leases = f"mq:{{{mesh}:}}:lease"
-        """A lease key of no service. lua/mesh/read_changes.lua tests the user's rights on it."""
+        """A lease key that belongs to no service. lua/mesh/read_changes.lua tests the user's ACL against it."""
         self.broadcasts = {
             BroadcastChannel.ACTIVATIONS: f"mq:{{{mesh}}}:wakes",
             BroadcastChannel.SCALING_DECISIONS: f"mq:{{{mesh}:}}:answers",
             BroadcastChannel.TAP_PERMITS: f"mq:{{{mesh}:}}:permits",
         }
-        """Streams that registry.py uses directly, without a function. Services may write only to the first."""
+        """Broadcast streams, accessed without a Lua function. Services can write only to the activations stream."""
 
     def service(self, service: str) -> list[str]:
         names = ("inst", "lease", "gone", "ready", "ends", "about", "unsaid", "reports", "paused")
@@ -279,5 +293,5 @@ class RegistryKeys:
 
 
 def mark_reported_call(keys: RegistryKeys, service: str, until_ms: int, instances: Sequence[str]) -> FunctionCall:
-    """The call that marks these instances' changes up to `until_ms` as logged; "" stands for the whole service."""
+    """Build the call that marks changes up to `until_ms` as logged. An instance ID of "" means the whole service."""
     return FunctionCall("service/mark_reported", keys.service(service), (until_ms, *instances))

@@ -1,13 +1,14 @@
-"""Reads the picture of the mesh from Redis, and waits for it to change.
+"""Reads the registry snapshot from Redis and watches it for changes.
 
-One function reads the records of each service. A reader that follows the changes reads only the services that the log
-names since its last picture. If the log no longer reaches back that far, because it was trimmed or data were lost, the
-reader reads everything. Loads and renewals are not changes, so they may be as old as the last whole picture (at most
-MAX_FULL_READ_INTERVAL_SECONDS). A reader that did not wait for changes since its last picture gets a whole one.
+A watcher (a reader that waits for changes between snapshots) reads incrementally: only the services and instances that
+the change log lists since its last snapshot. It falls back to a full read if the log no longer reaches back that far,
+after trimming or data loss. Heartbeats are not logged as changes, so load values and heartbeat times can be as old as
+the last full read (see `MAX_FULL_READ_INTERVAL_SECONDS`). All other readers always do a full read.
 
-In a mesh of up to a few thousand instances, each watcher waits in a blocking read of the log, over a connection of its
-own. In a larger mesh it polls the revision about once a second: by default Redis accepts 10,000 connections, and it
-could not wake all watchers within a second."""
+In a mesh of up to a few thousand instances, each watcher blocks on the change log over a dedicated connection. In a
+larger mesh, watchers poll the revision about once a second, because Redis accepts 10,000 connections by default and
+could not notify all watchers within a second.
+"""
 
 import asyncio
 import hashlib
@@ -33,44 +34,52 @@ from meshq.core.subscriptions.model import SubscriptionDeclaration
 log = logging.getLogger(__name__)
 
 MAX_LOGGED_CHARS = 100
-"""Most characters of an instance's id in a log line."""
+"""Maximum length of an instance ID in a log message."""
 
 
 class ServiceSnapshot(NamedTuple):
-    """One service. The fields after `policy_ms` date from the last time that the whole service was read."""
+    """One service's part of the snapshot. The lease statistics date from the last full read of the service."""
 
     service: ServiceRecord
     policy: Policy | None
     policy_ms: int
     """When the policy was set or removed."""
     lease_count: int
-    """The number of instances that are not given up."""
+    """The number of instances that have not been evicted."""
     expired_count: int
     has_unlogged_change: bool
-    """A lease has expired or a pause has ended, and the log does not say so yet."""
+    """Whether a lease or pause has expired and no sweep has recorded that yet."""
     has_evictable_instance: bool
-    """An instance can be given up."""
     created_at: bytes
-    """When the first instance registered. If this changes, the service's data were lost."""
+    """When the first instance registered. A changed value means that the service's data was lost."""
     recovered_at_ms: int
-    """When an expired lease was last renewed; 0: never."""
+    """When an expired lease was last renewed, or 0 if never."""
     cache: records.RecordCache
 
     @property
     def has_data(self) -> bool:
-        """Whether the service has any data besides its name, which any user could have listed."""
+        """Whether the service has any data besides its name, which any user can add to the list of services."""
         return bool(self.service.majors or self.service.instances or self.policy_ms)
 
 
 class ServiceDecoder:
+    """Decodes one service's data from Redis, logging and skipping unreadable records."""
+
     def __init__(self) -> None:
         self._logged = LogDeduplicator()
 
     def decode(
         self, name: str, packed: bytes, previous: ServiceSnapshot | None, instance_ids: Sequence[str] | None
     ) -> ServiceSnapshot:
-        """The service as it is now. With `instance_ids`, the answer has just these instances, and the others are taken from
-        `previous`."""
+        """Decode the reply of snapshot.lua or read_instances.lua.
+
+        Args:
+            name: The service name.
+            packed: The script's msgpack reply.
+            previous: The service's previous snapshot, if any.
+            instance_ids: For an incremental read, the instances that were requested; the others are copied from
+                `previous`. None for a full read.
+        """
         now, fields, leases, evicted, service_fields, raw_policy = msgpack.unpackb(packed, raw=True)
         instance_data, deadlines = records.pairs_to_dict(fields), records.pairs_to_dict(leases)
         cache = records.RecordCache(None if previous is None else previous.cache, instance_ids)
@@ -78,7 +87,7 @@ class ServiceDecoder:
         for instance_id in (*deadlines, *evicted[::2]):
             try:
                 entries.append(records.decode_instance(name, instance_id, instance_data, deadlines, now, cache))
-            except Exception as error:  # noqa: BLE001 - a bad record must not hide the others
+            except Exception as error:  # noqa: BLE001 - an invalid record must not hide the others
                 self._warn_unreadable(
                     name, instance_id.decode(errors="replace"), instance_data.get(instance_id, b""), error
                 )
@@ -111,7 +120,7 @@ class ServiceDecoder:
         )
 
     def _decode_policy(self, name: str, raw_policy: bytes, cache: records.RecordCache) -> tuple[int, Policy | None]:
-        """When the policy was set or removed, and the policy itself. The time is 0 if it cannot be read."""
+        """Return the time at which the policy was set or removed (0 if unreadable), and the policy."""
         raw_time, _, text = raw_policy.partition(b" ")
         policy: Policy | None = None
         reason = ""
@@ -123,8 +132,8 @@ class ServiceDecoder:
             updated_at_ms, policy, reason = 0, records.operators_only_policy(name), repr(error)
         if reason and self._logged.is_new(name, "route policy", hashlib.sha256(raw_policy).digest()):
             log.warning(
-                "only operators may call %s, because this release of meshq cannot read who else may (%s). Upgrade meshq here, or name the "
-                "callers in a way that this release reads: meshq route set %s --allow SERVICE",
+                "only operators may call %s, because this release of meshq cannot parse its list of allowed callers "
+                "(%s). Upgrade meshq on this instance, or set the list again: meshq route set %s --allow SERVICE",
                 *(name, reason, name),
             )
         return updated_at_ms, policy
@@ -141,7 +150,7 @@ class ServiceDecoder:
                 elif field.isdigit():
                     majors[parse_major(field.decode())] = parse_version(text.decode())
             except Exception as error:  # noqa: BLE001 - as above
-                record_name = "current major" if field == b"current" else f"major {field.decode()}"
+                record_name = "current version" if field == b"current" else f"major version {field.decode()}"
                 self._warn_unreadable(name, record_name, text, error)
         return dict(sorted(majors.items())), current
 
@@ -153,50 +162,65 @@ class ServiceDecoder:
                 self._warn_unreadable(name, "subscription", field, error)
 
     def _warn_unreadable(self, service: str, record_name: str, content: bytes, error: Exception) -> None:
-        """Log each unreadable record once, and leave it alone. A later version of meshq or another program may have
-        written it."""
+        """Log an unreadable record once.
+
+        The record is not deleted, because a newer version of meshq or another application may have written it.
+        """
         record_name = record_name[:MAX_LOGGED_CHARS]
         if self._logged.is_new(service, record_name, hashlib.sha256(content).digest()):
             log.warning(
-                "the registry's record of %s %s cannot be read and is left out: %r", service, record_name, error
+                "skipping an unreadable registry record (service=%s, record=%s): %r", service, record_name, error
             )
 
 
 def _parse_recovered_at(text: bytes, now_ms: int) -> int:
-    """A time in the future would protect every instance from being given up, so it counts as 0."""
+    """Parse the time of the last lease recovery. A future time would block all evictions, so it is read as 0."""
     is_valid = text.isdigit() and len(text) < MAX_LOGGED_CHARS
     return recovered_at_ms if is_valid and (recovered_at_ms := int(text)) <= now_ms else 0
 
 
 MAX_INSTANCE_READS_PER_SECOND = 40_000
-"""Instances per second that all followers together may read in whole pictures; each costs Redis some 7 us. So in a mesh
-of 100 instances each follower reads a whole picture every 0.25 s, in one of 1,000 every 25 s, in one of 1,500 every
-minute."""
+"""Budget for full reads, in instance records per second across all watchers.
+
+Each record costs Redis about 7 us. A watcher does a full read every 0.25 s in a mesh of 100 instances, every 25 s with
+1,000 instances, and about once a minute with 1,500.
+"""
 MAX_FULL_READ_INTERVAL_SECONDS = 600.0
-"""Most seconds between a follower's whole pictures, and so the greatest age of loads and renewals. In a mesh of 5,000
-that takes 30 % of Redis's time, in a larger one more. After a change the limit doubles, because all followers hear of
-the change together and would all read at once."""
+"""Maximum interval between a watcher's full reads, and thus the maximum age of load values and heartbeat times.
+
+With 5,000 instances, full reads take 30 % of Redis's time, and more in a larger mesh. The limit is doubled for a read
+that follows a change, because all watchers are notified together and would do their full reads simultaneously.
+"""
 POLLING_THRESHOLD_INSTANCES = 3000
-"""Above this number of instances, watchers poll the revision."""
+"""Above this number of instances, watchers poll the revision instead of blocking on the change log."""
 POLL_INTERVAL_RANGE_SECONDS = (0.5, 1.1)
-"""The range of seconds between two polls; each pause is drawn at random."""
+"""The range from which each polling interval is drawn at random."""
 MAX_INSTANCES_FOR_SWEEP_TIMER = 500
-"""Up to this number of instances, each watcher wakes when a sweep is due. In a larger mesh, renewing instances start
-the sweep soon enough."""
+"""Up to this number of instances, every watcher sets a timer for the next sweep.
+
+In a larger mesh, heartbeats are frequent enough to trigger the sweep on time.
+"""
 MIN_NOTIFY_INTERVAL_SECONDS = 0.1
-"""Least seconds between two changes that are reported to a watcher."""
+"""Minimum interval between two change notifications to a watcher."""
 COOLDOWN_FACTOR = 10
-"""After a picture, a watcher also rests for this multiple of the time that the picture took. So watchers take only a
-small share of a busy Redis."""
+"""Notifications are also spaced by this multiple of the last read's duration, to limit the load on a busy Redis."""
 MAX_COOLDOWN_SECONDS = 0.5
-"""The longest such rest, in seconds."""
+"""Upper bound of the delay that results from `COOLDOWN_FACTOR`."""
 
 
 class SnapshotReader:
+    """Reads registry snapshots, incrementally where possible, and waits for changes.
+
+    Args:
+        scripts: Runs the calls that do not block.
+        blocking_scripts: Runs blocking reads of the change log, on separate connections.
+        keys: The mesh's key names.
+        sweeper: Reads the change log and runs sweeps that are due.
+    """
+
     def __init__(
         self, scripts: ScriptRunner, blocking_scripts: ScriptRunner, keys: RegistryKeys, sweeper: LeaseSweeper
     ) -> None:
-        """`blocking_scripts` is for blocking reads."""
         self._scripts = scripts
         self._blocking_scripts = blocking_scripts
         self._keys = keys
@@ -204,17 +228,17 @@ class SnapshotReader:
         self._decoder = ServiceDecoder()
         self._services: Mapping[str, ServiceSnapshot] = {}
         self._last_state: MeshState | None = None
-        """The state of the mesh in the last picture."""
+        """The mesh-wide state at the last snapshot."""
         self._full_read_at = 0.0
         self._is_watching = False
-        """The reader has waited for changes since the last picture."""
+        """Whether `wait_for_change` has been called since the last snapshot."""
         self._has_seen_change = False
-        """The reader has heard of a change since the last picture."""
+        """Whether `wait_for_change` has reported a change since the last snapshot."""
         self._not_before = 0.0
         self.instance_count = 0
-        """The number of instances in the last picture."""
+        """The number of instances in the last snapshot."""
         self._read_duration = 0.0
-        """Seconds that the last picture took."""
+        """How long the last snapshot took to read, in seconds."""
 
     async def wait_for_change(self, revision: int, timeout: float) -> int:
         clock = asyncio.get_running_loop().time
@@ -234,14 +258,14 @@ class SnapshotReader:
         return state.revision
 
     async def _wait_for_next_state(self, state: MeshState, remaining: float) -> MeshState:
-        """The state of the mesh after the next change, or after at most `remaining` seconds."""
+        """Wait for the next change, for at most `remaining` seconds, and return the mesh-wide state."""
         if self.instance_count > POLLING_THRESHOLD_INSTANCES:
             await self._blocking_scripts.connection.close_idle()
             await asyncio.sleep(min(remaining, random.uniform(*POLL_INTERVAL_RANGE_SECONDS)))
             return await self._sweeper.change_log.poll_revision(state)
         if state.sweep_due_ms is not None and self.instance_count <= MAX_INSTANCES_FOR_SWEEP_TIMER:
             remaining = min(remaining, state.sweep_due_ms / 1000)
-        with suppress(UnreadableReplyError):  # an unreadable answer is a change too
+        with suppress(UnreadableReplyError):  # an oversized log entry also signals a change
             await self._blocking_scripts.read_stream(self._keys.log, state.change_id, 1, remaining)
         return await self._sweeper.read_changes()
 
@@ -282,7 +306,7 @@ class SnapshotReader:
         since = LogCursor() if last_state is None else LogCursor(last_state.change_id, last_state.epoch, full_read)
         state = await self._sweeper.read_changes(since=since)
         ids_by_service = _group_by_service(state.subjects, {} if state.is_full else previous)
-        if state.is_truncated:  # the others may still exist
+        if state.is_truncated:  # previously known services may be missing from the list but still exist
             ids_by_service |= dict.fromkeys(previous)
         replies = await self._scripts.run_skipping_invalid(
             [self._build_read_call(name, instance_ids) for name, instance_ids in ids_by_service.items()]
@@ -303,7 +327,7 @@ class SnapshotReader:
 def _group_by_service(
     subjects: tuple[str, ...], known_services: Mapping[str, ServiceSnapshot]
 ) -> dict[str, list[str] | None]:
-    """Service -> its changed instances (possibly an empty list), or None to read the whole service."""
+    """Map each service to its changed instance IDs (possibly none), or to None if it must be read in full."""
     ids_by_service: dict[str, list[str] | None] = {}
     for subject in subjects:
         name, separator, instance_id = subject.partition("/")
@@ -315,8 +339,11 @@ def _group_by_service(
 
 
 def _is_sweep_needed(state: MeshState, services: Mapping[str, ServiceSnapshot], guard_ms: int) -> bool:
-    """Whether the picture shows changes that are not in the log yet, or are due now. That happens while a process is
-    sweeping, if it died before it finished, or if many instances came back at once."""
+    """Return whether a full read shows unlogged expiries, overdue evictions or a stale self-preservation flag.
+
+    This happens while another process is sweeping, after a process crashed during its sweep, or when many instances
+    recover at the same time.
+    """
     if not state.is_full:
         return False
     self_preservation = should_self_preserve(
@@ -337,8 +364,10 @@ def _is_sweep_needed(state: MeshState, services: Mapping[str, ServiceSnapshot], 
 def _has_lost_data(
     previous: Mapping[str, ServiceSnapshot], current: Mapping[str, ServiceSnapshot], *, is_full: bool
 ) -> bool:
-    """Whether a service's data were lost. A service that has no data any more counts as retired, unless the picture is
-    `is_full`."""
+    """Return whether any service's creation time has changed, which indicates data loss.
+
+    In an incremental read, a missing creation time is attributed to retirement instead.
+    """
     creation_times = (
         (old.created_at, current[name].created_at)
         for name, old in previous.items()

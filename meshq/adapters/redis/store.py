@@ -1,24 +1,29 @@
-"""`ports.Store` on Redis: the registry's server, with a connection of its own.
+"""Redis implementation of `interfaces.Store`. It uses the registry's server, over separate connections.
 
-    meshq:<mesh>:once:{<called>}:<scope>     an idempotency key: `find` in lua/store/common.lua
-    meshq:<mesh>:once:{<called>}:<scope>:<digest>:left    a note for the next attempt with this key: release_key.lua
-    meshq:<mesh>:once:{<called>}:<scope>:<id>:response    a large response, for which the key stores `@<status>:<id>`
-    meshq:<mesh>:req:{<caller>}:<id>         a durable call: record_accepted.lua
-    meshq:<mesh>:result:{<caller>}:<id>      its result
-    meshq:<mesh>:claim:{<called>}:<id>       whether the call has started or was cancelled: mark_started.lua
-    meshq:<mesh>:claim:{<called>}:<id>:try   the last attempt while another follows: `<attempt> <status> <next time>`
-    meshq:<mesh>:lead:{<name>}, meshq:<mesh>:offset:{<name>}
-    meshq:<mesh>:spent:{<service>}:<name>    an account: the time at which it reaches 0
-    meshq:<mesh>:{room}:bytes, …:bytes:<service>, meshq:<mesh>:{room}:tombstones    how much is kept: reserve_quota.lua
+Keys, all prefixed with `meshq:<mesh>:`, and the scripts in lua/store/ that describe them:
 
-In a cluster only keys with the same {...} are on one server. So room is reserved first, and the content is written
-afterwards. If the write fails, the room stays reserved until it expires. Content is counted for up to ten minutes
-longer than it is kept (reserve_quota.lua). So the limit holds, but some room may lie unused.
+    once:{<callee>}:<scope>                  an idempotency key (`find_claim` in common.lua)
+    once:{<callee>}:<scope>:<digest>:left    retry state for the next attempt (release_key.lua)
+    once:{<callee>}:<scope>:<id>:response    a large response, referenced from the key as `@<status>:<id>`
+    req:{<caller>}:<id>                      the record of a durable call (record_accepted.lua)
+    result:{<caller>}:<id>                   its result (put_result.lua)
+    claim:{<callee>}:<id>                    whether the call has started or was cancelled (mark_started.lua)
+    claim:{<callee>}:<id>:try                the last failed attempt: `<attempt> <status> <time of next attempt>`
+    lead:{<name>}                            a leader lease (acquire_lease.lua)
+    offset:{<name>}                          a stream offset
+    spent:{<service>}:<name>                 a rate-limit bucket: the time at which it is empty (add_usage.lua)
+    {room}:bytes, {room}:bytes:<service>     quota counters for stored bytes (reserve_quota.lua)
+    {room}:tombstones                        quota counter for tombstones
 
-Large responses and results are transferred one at a time, on a second connection that is opened on first use. In a
-shared round trip they would delay all other operations, and concurrent reads would exceed the size limit of a reply.
+In a cluster, the quota counters and the data can be on different servers, so quota is reserved first and the data is
+written afterwards. If the write fails, the reservation remains until it expires. Data also counts against the quota for
+up to 10 minutes after it expires. The limit is therefore never exceeded, but some capacity can go unused.
 
-Everything expires by Redis's own clock."""
+Large responses and results are transferred one at a time, over a second connection that is opened on first use. In a
+shared round trip they would delay all other operations, and concurrent reads would exceed the reply size limit.
+
+All expiry times are based on the Redis server's clock.
+"""
 
 import asyncio
 import logging
@@ -42,18 +47,35 @@ from meshq.interfaces import ClaimState, FailedAttempt, IdempotencyClaim, Reques
 logger = logging.getLogger(__name__)
 
 CALL_TIMEOUT_SECONDS = 1.0
-"""The timeout of one operation; `complete_key` and `put_result` may take twice as long. While Redis is known to be away,
-operations fail at once."""
+"""Timeout for one operation. `complete_key` and `put_result` can take twice as long.
+
+While Redis is marked unavailable, operations fail immediately.
+"""
 TRANSFER_TIMEOUT_FACTOR = 10
-"""How many times longer the transfer of a large response may take."""
+"""Multiplier applied to the timeout for the transfer of a large response."""
 REFERENCE_PREFIX = b"@"
-"""Starts a reference to a large response. An encoded response starts with a hex digit."""
+"""Marks a stored value as a reference to a large response. An encoded response starts with a hex digit."""
 QUOTA_HASH_TAG, BYTES_QUOTA = "room", "bytes"
-EVICTED_MESSAGE = "Redis was full and deleted keys, so meshq cannot know whether this call was handled before: set the server's maxmemory-policy to noeviction"
+EVICTED_MESSAGE = (
+    "Redis was full and evicted keys, so meshq cannot determine whether this call is a duplicate: set the server's "
+    "maxmemory-policy to noeviction"
+)
 
 
 class RedisStore:
-    """`ports.Store`. An invalid URL raises ValueError. `tls` is the same as for RedisRegistry."""
+    """Redis implementation of `interfaces.Store`.
+
+    Args:
+        url: Redis URL (see `parse_redis_url`).
+        mesh: The mesh name, which is part of every key.
+        tls: Returns the TLS context for a `rediss` URL. By default, the system's CAs are trusted.
+        password: Overrides the password in the URL.
+        retention: TTLs and quotas for stored data. None selects the defaults.
+        timeout: Timeout for one operation, in seconds.
+
+    Raises:
+        ValueError: The URL is invalid.
+    """
 
     def __init__(
         self,
@@ -72,7 +94,7 @@ class RedisStore:
         self._retention = retention or RetentionLimits()
 
     async def open(self) -> None:
-        """Check whether Redis answers. If not, a probe waits for it in the background."""
+        """Check that Redis is available. If it is not, keep probing it in the background."""
         await self._batcher.open()
 
     async def close(self) -> None:
@@ -120,9 +142,8 @@ class RedisStore:
                     "put", key.service, [self._response_key(key, response_id)], (payload, _to_ms(ttl_seconds))
                 )
                 payload = b"%b%d:%b" % (REFERENCE_PREFIX, status, response_id.encode())
-            except (
-                StoreUnavailableError
-            ) as error:  # the key is still completed, or a duplicate would be processed again
+            except StoreUnavailableError as error:
+                # Complete the key anyway; otherwise a duplicate request would be processed again.
                 logger.warning(
                     "failed to store a response of %d bytes: %s; storing only its status", len(payload), error
                 )
@@ -131,7 +152,7 @@ class RedisStore:
         (stored,) = await self._batcher.call("complete_key", key.service, self._idempotency_keys(key), args)
         if not (stored and payload):
             self._release_quota(quota_requests, granted, key.service)
-            if response_id:  # nothing refers to the response, so it expires immediately
+            if response_id:  # the large response is unreferenced, so expire it immediately
                 self._batcher.call_nowait("put", key.service, [self._response_key(key, response_id)], (b"", 1))
 
     async def _transfer(self, script: str, slot: str, keys: Sequence[str], args: Sequence[Any]) -> list[Any]:
@@ -180,7 +201,7 @@ class RedisStore:
     async def get_request(self, caller: str, message_id: str) -> RequestRecord | None:
         keys = self._request_keys(caller, message_id)
         (record,) = await self._batcher.call("get_request", caller, keys, (LARGE_RESPONSE_BYTES,))
-        if record is True:  # the result is large
+        if record is True:  # the result is too large for a shared round trip
             (record,) = await self._transfer("get_request", caller, keys, (0,))
         if not record:
             return None
@@ -241,8 +262,12 @@ class RedisStore:
         return {name: ms / 1000 for name, ms in zip(usage_seconds, balances_ms, strict=True)}
 
     async def _reserve_quota(self, quota_requests: list[tuple[str, int, float, int]], service: str) -> list[Any]:
-        """Try to reserve room for `service`. Each entry is (kind, amount, seconds, limit). Returns whether there was
-        room for each."""
+        """Reserve storage quota, and return whether each request was granted.
+
+        Args:
+            quota_requests: Tuples of (kind, amount, TTL in seconds, limit).
+            service: The service whose share is charged.
+        """
         if not quota_requests:
             return []
         args = [arg for _, amount, ttl_seconds, limit in quota_requests for arg in (amount, _to_ms(ttl_seconds), limit)]
@@ -262,14 +287,12 @@ class RedisStore:
                 )
 
     def _quota_keys(self, kind: str, service: str) -> list[str]:
-        """The counters for the whole mesh and for the service. Kinds without a per-service share get the mesh's counter
-        twice."""
+        """Return the mesh-wide and per-service counter keys. For a kind without shares, both are the mesh-wide key."""
         mesh_key = f"{self._prefix}:{{{QUOTA_HASH_TAG}}}:{kind}"
         return [mesh_key, f"{mesh_key}:{service}" if kind == BYTES_QUOTA else mesh_key]
 
     def _idempotency_keys(self, key: IdempotencyKey) -> list[str]:
-        """The key for all calls in the scope, the key for this call's digest alone, and the key of the note that an
-        attempt leaves for the next one."""
+        """Return the Redis keys for the whole scope, for this request's digest only, and for the retry state."""
         name = f"{self._prefix}:once:{{{key.service}}}:{key.scope}"
         return [name, f"{name}:{key.digest}", f"{name}:{key.digest}:left"]
 

@@ -1,4 +1,4 @@
-"""Parses the URL of a Redis (one server, a master behind Sentinels, or a cluster), and explains its failures."""
+"""Parses Redis URLs (standalone, Sentinel or cluster) and turns Redis errors into actionable messages."""
 
 import socket
 import ssl
@@ -17,10 +17,12 @@ URL_ENV_VAR = "MESHQ_REGISTRY_URL"
 
 Address = tuple[str, int]
 Password = str | Callable[[], str]
-"""A password, or a function that returns the one for the next connection."""
+"""A password, or a function that returns the current password for each new connection."""
 
 
 class RedisKind(Enum):
+    """The type of Redis deployment. The value is its URL scheme."""
+
     SERVER = "redis"
     SENTINEL = "redis+sentinel"
     CLUSTER = "redis+cluster"
@@ -35,23 +37,24 @@ EXAMPLE_URLS = {
 
 @dataclass(frozen=True, slots=True)
 class RedisUrl:
+    """A parsed Redis URL."""
+
     kind: RedisKind
     tls: bool
     hosts: tuple[Address, ...]
-    """The server, the Sentinels, or some servers of the cluster."""
+    """The address of the server, or the addresses of the Sentinels or of the cluster's seed nodes."""
     user: str = ""
     password: Password = ""
     db: int = 0
     master: str = ""
-    """The name by which the Sentinels know the master."""
+    """The master's name in the Sentinel configuration."""
     sentinel_user: str = ""
     sentinel_password: str = ""
-    """The login of the Sentinels themselves. If they require a login and none is given, `user` and `password` are
-    tried."""
+    """Password for the Sentinels. If they require one and this is empty, `user` and `password` are tried."""
 
     @property
     def location(self) -> str:
-        """The servers as error messages name them, without the password."""
+        """A description of the servers for error messages, without credentials."""
         hosts = ", ".join(format_host_port(*host) for host in self.hosts)
         match self.kind:
             case RedisKind.SENTINEL:
@@ -63,14 +66,21 @@ class RedisUrl:
 
 
 def parse_redis_url(url: str, password: Password | None = None) -> RedisUrl:
-    """Parse one of these URLs; `rediss` stands for TLS:
+    """Parse a Redis URL.
+
+    The accepted forms are listed below. Use `rediss` instead of `redis` for TLS.
 
         redis://[user:password@]host[:port][/db]
         redis+sentinel://[user:password@]host[:port],.../name[/db][?sentinel_user=...&sentinel_password=...]
         redis+cluster://[user:password@]host[:port],...
 
-    `password` replaces the one in the URL. Raises ValueError, which quotes no part of the URL, because any part may
-    hold a password."""
+    Args:
+        url: The URL to parse.
+        password: Overrides the password in the URL.
+
+    Raises:
+        ValueError: The URL is invalid. The message never quotes the URL, because any part could contain a password.
+    """
     try:
         parts = urlsplit(url)
     except ValueError:
@@ -80,21 +90,22 @@ def parse_redis_url(url: str, password: Password | None = None) -> RedisUrl:
         kind = RedisKind(parts.scheme.replace("rediss", "redis", 1))
     except ValueError:
         raise ValueError(
-            f"the registry's URL must begin with a scheme of Redis: give {', '.join(EXAMPLE_URLS.values())}, or rediss for TLS"
+            f"the registry URL must start with a Redis scheme: use {', '.join(EXAMPLE_URLS.values())}, "
+            "or rediss for TLS"
         ) from None
     userinfo, _, hosts = parts.netloc.rpartition("@")
     user, _, url_password = userinfo.partition(":")
     path = [unquote(part) for part in parts.path.split("/") if part]
     master = path.pop(0) if kind is RedisKind.SENTINEL and path else ""
     if kind is RedisKind.SENTINEL and not master:
-        raise ValueError(f"the registry's URL does not name the master: give {EXAMPLE_URLS[kind]}")
+        raise ValueError(f"the registry URL does not name the master: use {EXAMPLE_URLS[kind]}")
     default_port = DEFAULT_SENTINEL_PORT if kind is RedisKind.SENTINEL else DEFAULT_PORT
     addresses = tuple(_parse_host(host, default_port) for host in (hosts or "localhost").split(","))
     if kind is RedisKind.SERVER and len(addresses) > 1:
         raise ValueError(
-            "the registry's URL may name one host with redis://; for several give redis+sentinel:// or redis+cluster://"
+            "a redis:// registry URL takes only one host; for several, use redis+sentinel:// or redis+cluster://"
         )
-    if parts.fragment or "@" in parts.path or "//" in parts.path:  # a part of the login, or a second URL
+    if parts.fragment or "@" in parts.path or "//" in parts.path:  # unescaped credentials, or a second URL
         raise _invalid_host_error()
     query = _parse_query(parts.query, kind)
     return RedisUrl(
@@ -119,8 +130,8 @@ def _parse_host(text: str, default_port: int) -> Address:
 
 def _invalid_host_error() -> ValueError:
     return ValueError(
-        "the registry's URL has an invalid host: give hosts such as redis-0 or redis-0:6379, and write / ? # @ : [ in user "
-        "and password as %2F %3F %23 %40 %3A %5B"
+        "the registry URL has an invalid host: use hosts such as redis-0 or redis-0:6379, and encode / ? # @ : [ in "
+        "the user and password as %2F %3F %23 %40 %3A %5B"
     )
 
 
@@ -129,8 +140,8 @@ def _parse_query(text: str, kind: RedisKind) -> dict[str, str]:
     allowed = {"sentinel_user", "sentinel_password"} if kind is RedisKind.SENTINEL else set()
     if not params.keys() <= allowed:
         raise ValueError(
-            "in the registry's URL only sentinel_user and sentinel_password of redis+sentinel:// may follow a ?; certificates for "
-            "TLS are files: MESHQ_TLS_CA, MESHQ_TLS_CERT, MESHQ_TLS_KEY"
+            "the registry URL accepts only the query parameters sentinel_user and sentinel_password, and only with "
+            "redis+sentinel://; set TLS certificate files with MESHQ_TLS_CA, MESHQ_TLS_CERT and MESHQ_TLS_KEY"
         )
     return params
 
@@ -140,10 +151,10 @@ def _parse_db(path: list[str], kind: RedisKind) -> int:
         return 0
     if len(path) > 1 or not (path[0].isascii() and path[0].isdigit()):
         raise ValueError(
-            f"the part after the last / of the registry's URL must be the number of a database: give {EXAMPLE_URLS[kind]}"
+            f"the last path segment of the registry URL must be a database number: use {EXAMPLE_URLS[kind]}"
         )
     if kind is RedisKind.CLUSTER and int(path[0]):
-        raise ValueError(f"a Redis cluster has only database 0: give {EXAMPLE_URLS[kind]}")
+        raise ValueError(f"a Redis cluster has only database 0: use {EXAMPLE_URLS[kind]}")
     return int(path[0])
 
 
@@ -154,13 +165,13 @@ CONNECTION_ERRORS = (
     TimeoutError,
     OSError,
 )
-"""Errors of the connection or the server. Any other RedisError is Redis's answer to one command."""
+"""Errors that mean a server is unavailable. Any other `RedisError` is an error reply to a single command."""
 REDIS_ERRORS = (exceptions.RedisError, TimeoutError, OSError)
-ACL_HINT = "`meshq policy apply` gives them to every service that its file names"
+ACL_HINT = "`meshq policy apply` grants them to every service in the access policy"
 
 
 class FunctionMissingError(exceptions.ResponseError):
-    """Redis did not run a function, and the library could not be loaded."""
+    """A function is missing from Redis, and the library could not be loaded."""
 
 
 class NotAClusterError(exceptions.ResponseError):
@@ -168,65 +179,77 @@ class NotAClusterError(exceptions.ResponseError):
 
 
 def describe_error(error: BaseException, url: RedisUrl, timeout: float) -> str:
-    """`timeout` is the time that the caller waited for an answer."""
+    """Return an error message that names the Redis server, the cause and, where known, the fix.
+
+    Args:
+        error: The error raised by redis-py or asyncio.
+        url: The URL of the server.
+        timeout: The timeout that applied to the call, in seconds.
+    """
     if isinstance(error, TimeoutError):
         hint = "; does that port expect TLS?" if url.tls else ""
-        return f"Redis at {url.location} did not answer in {timeout:g} s{hint}"
+        return f"Redis at {url.location} did not respond within {timeout:g} s{hint}"
     return f"Redis at {url.location} {_describe_cause(error)}"
 
 
 def _describe_cause(error: BaseException) -> str:
     match _get_root_cause(error):
         case exceptions.AuthenticationError():
-            return f"refuses the user or the password: check them in {URL_ENV_VAR}"
+            return f"rejected the user or password: check them in {URL_ENV_VAR}"
         case exceptions.NoPermissionError() as rejection:
-            return f"refuses a command: {rejection}; give the user the rights that meshq needs: {ACL_HINT}"
+            return f"denied a command: {rejection}; the user lacks permissions that meshq needs: {ACL_HINT}"
         case exceptions.ReadOnlyError():
             return f"is a replica: point {URL_ENV_VAR} at the master, or at the Sentinels with redis+sentinel://"
         case exceptions.OutOfMemoryError():
-            return "is full and refuses new data: raise its maxmemory"
+            return "is full and rejects writes: raise its maxmemory"
         case exceptions.BusyLoadingError():
-            return "is still loading its data and will answer when that is done"
+            return "is still loading its data and is unavailable until it has finished"
         case exceptions.MasterDownError() | exceptions.ClusterDownError() as down_error:
-            return f"is down: {down_error}; a master and all its replicas are lost; bring one of them back (redis-cli --cluster check)"
+            return (
+                f"is down: {down_error}; a master and all its replicas are unavailable; restore one of them "
+                "(see redis-cli --cluster check)"
+            )
         case exceptions.MovedError():
-            return f"is a server of a cluster: give {URL_ENV_VAR} as redis+cluster://"
+            return f"is a cluster node: use redis+cluster:// in {URL_ENV_VAR}"
         case exceptions.AskError() | exceptions.TryAgainError():
-            return "is moving the keys to another server; meshq will try again"
+            return "is migrating the keys to another node; meshq will retry"
         case ssl.SSLCertVerificationError() as verification_error:
             return f"has a certificate that meshq does not trust: {verification_error.verify_message}; set MESHQ_TLS_CA"
         case ssl.SSLError() as tls_error:
-            return f"does not speak TLS: {tls_error.reason or tls_error}; does that port expect plain connections (redis://)?"
+            return (
+                f"failed the TLS handshake: {tls_error.reason or tls_error}; does that port expect unencrypted "
+                "connections (redis://)?"
+            )
         case socket.gaierror():
             return f"has an unknown host name: check {URL_ENV_VAR} and the DNS"
         case ConnectionRefusedError():
             return "does not accept connections: is it running?"
         case NotAClusterError():
-            return f"is not a cluster: give {URL_ENV_VAR} as redis:// or redis+sentinel://"
+            return f"is not a cluster: use redis:// or redis+sentinel:// in {URL_ENV_VAR}"
         case FunctionMissingError() as missing:
             return (
                 "lacks the functions of this version of meshq: start `meshq control` of this version, whose user may "
                 f"load them, or run `meshq check` ({missing})"
             )
         case exceptions.ResponseError() as rejection:
-            return f"refuses: {rejection}"
+            return f"returned an error: {rejection}"
         case other:
             return f"cannot be used: {str(other) or type(other).__name__}"
 
 
 def is_generic_error(reply: object) -> bool:
-    """Whether the reply is an error with the code ERR, whose cause only the command that was sent can narrow down."""
+    """Return whether the reply is an error with the generic code ERR, which does not identify a cause."""
     return type(reply) is exceptions.ResponseError and reply.status_code == "ERR"
 
 
 def is_data_error(reply: object) -> bool:
-    """Whether a function failed because of the data in its keys. Then the same function may work for other keys."""
-    # redis-py leaves an error code that it does not know at the start of the message.
+    """Return whether a function failed because of invalid data in its keys. It may still work for other keys."""
+    # redis-py leaves an unrecognised error code at the start of the message.
     return isinstance(reply, exceptions.ResponseError) and str(reply).startswith("BADDATA ")
 
 
 def _get_root_cause(error: BaseException) -> BaseException:
-    """The root cause: redis-py wraps connection errors in its own."""
+    """Unwrap redis-py's `ConnectionError` to find the underlying error."""
     for _ in range(5):
         inner = error.__cause__ or error.__context__
         if type(error) is not exceptions.ConnectionError or not isinstance(inner, OSError | exceptions.RedisError):

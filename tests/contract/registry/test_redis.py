@@ -110,7 +110,7 @@ async def test_unresponsive_redis_raises_unavailable_error() -> None:
     port = server.sockets[0].getsockname()[1]
     registry = RedisRegistry(f"redis://127.0.0.1:{port}", "test")
     try:
-        with pytest.raises(RegistryUnavailableError, match="did not answer in 2 s"):
+        with pytest.raises(RegistryUnavailableError, match="did not respond within 2 s"):
             await asyncio.wait_for(registry.snapshot(), WATCH_TIMEOUT_SECONDS)
     finally:
         await registry.close()
@@ -248,7 +248,7 @@ async def test_unreadable_policy_allows_only_operators_and_is_logged_once(
                     assert policies["billing"].allow is None
             (message,) = caplog.messages
             assert message.startswith(
-                "only operators may call orders, because this release of meshq cannot read who else may ("
+                "only operators may call orders, because this release of meshq cannot parse its list of allowed callers ("
             )
 
 
@@ -720,5 +720,5 @@ async def test_cancelled_watch_leaves_registry_usable(backend: RedisServersRegis
 
 
 def test_non_redis_url_scheme_is_rejected() -> None:
-    with pytest.raises(ValueError, match="must begin with a scheme of Redis"):
+    with pytest.raises(ValueError, match="must start with a Redis scheme"):
         RedisRegistry("amqp://localhost", "test")

@@ -73,7 +73,7 @@ async def retry_on_timeout(operation: Callable[[], Awaitable[T]]) -> T:
         try:
             return await operation()
         except RegistryUnavailableError as error:
-            if "did not answer in" not in str(error):
+            if "did not respond within" not in str(error):
                 raise
 
 
@@ -217,13 +217,13 @@ async def test_service_acl_denies_access_to_other_services_data(users: ServiceUs
         assert {key: admin.dump(key) for key in orders_data} == orders_data
     async with users.sidecar("evil") as (registry, store):
         for name in ("orders", "evil"):
-            with pytest.raises(RegistryPermissionError, match="refuses"):
+            with pytest.raises(RegistryPermissionError, match="denied a command"):
                 await registry.put_policy(name, Policy(name, allow=frozenset({"evil"})))
-            with pytest.raises(RegistryPermissionError, match="refuses"):
+            with pytest.raises(RegistryPermissionError, match="denied a command"):
                 await registry.restore(name, LostServiceData({}, Policy(name, allow=frozenset({"evil"})), 2**50))
-        with pytest.raises(RegistryUnavailableError, match="refuses"):
+        with pytest.raises(RegistryUnavailableError, match="denied a command"):
             await registry.register(make_instance(service="postgres"))
-        with pytest.raises(StoreUnavailableError, match="refuses"):
+        with pytest.raises(StoreUnavailableError, match="denied a command"):
             await store.claim_key(KEY, "evil", LONG_TTL_SECONDS)
         assert (await registry.snapshot()).policies["orders"].allow == {"shop"}
 
@@ -288,7 +288,7 @@ async def test_corrupt_data_from_one_service_does_not_hide_other_services(
                 assert {"billing", "orders"} <= (await client.snapshot()).services.keys()
                 await client.get_reports()
         assert "services: b'\\xff\\xfe'" in caplog.text
-        assert "record of evil huge cannot be read and is left out" in caplog.text
+        assert "unreadable registry record (service=evil, record=huge)" in caplog.text
 
 
 async def test_watcher_still_sees_other_services_after_unreadable_change(users: ServiceUsers) -> None:

@@ -136,12 +136,12 @@ async def test_missing_permission_is_named_in_error(redis_url: str) -> None:
     async with open_registry_and_store(users.url_for(OPERATOR_NAME)) as (registry, store):
         with pytest.raises(
             RegistryUnavailableError,
-            match=r"refuses a command: .*[Nn]o permissions.*; give the user the rights that meshq needs",
+            match=r"denied a command: .*[Nn]o permissions.*; the user lacks permissions that meshq needs",
         ):
             await registry.snapshot()
         with pytest.raises(
             StoreUnavailableError,
-            match=r"refuses a command: .*[Nn]o permissions.*; give the user the rights that meshq needs",
+            match=r"denied a command: .*[Nn]o permissions.*; the user lacks permissions that meshq needs",
         ):
             await store.mark_started("orders", ["r"])
 
@@ -186,7 +186,7 @@ async def test_registry_and_store_survive_slot_migration(redis_cluster: RedisClu
             assert await store.cancel("orders", "new") is False
         with (
             redis_cluster.migrating_slot("mq:{test:new}:inst"),
-            pytest.raises(RegistryUnavailableError, match="is moving the keys"),
+            pytest.raises(RegistryUnavailableError, match="is migrating the keys"),
         ):
             await registry.register(make_instance("a", service="new"))
         await registry.register(make_instance("a", service="new"))
@@ -329,7 +329,7 @@ async def test_misconfigured_url_errors_name_the_cause(
     address = f"{redis_server.host}:{redis_server.port}"
     cluster = redis_cluster.owner("meshq:test:claim:{orders}:r").port
     elsewhere = next(node.port for node in redis_cluster.nodes if node.port != cluster)
-    assert "is not a cluster: give MESHQ_REGISTRY_URL as redis://" in await get_register_error(
+    assert "is not a cluster: use redis:// or redis+sentinel:// in MESHQ_REGISTRY_URL" in await get_register_error(
         f"redis+cluster://{address}"
     )
     assert "does that port expect TLS?" in await get_register_error(f"rediss://{address}")
@@ -337,13 +337,13 @@ async def test_misconfigured_url_errors_name_the_cause(
     assert "check MESHQ_REGISTRY_URL and the DNS" in await get_register_error("redis://nowhere.invalid")
     assert "does not accept connections" in await get_register_error(f"redis+cluster://127.0.0.1:{free_port}")
     assert "does not accept connections" in await get_register_error(f"redis+sentinel://127.0.0.1:{free_port}/mesh")
-    assert "refuses the user or the password" in await get_register_error(f"redis://me:wrong@{address}")
+    assert "rejected the user or password" in await get_register_error(f"redis://me:wrong@{address}")
     replica = redis_sentinel.replica
     assert "is a replica" in await get_register_error(f"redis://:{PASSWORD}@127.0.0.1:{replica.port}")
     unknown_master_url = redis_sentinel.url.replace(f"/{MASTER}?", "/nobody?")
-    assert "know no running master 'nobody'" in await get_register_error(unknown_master_url)
+    assert "report no running master 'nobody'" in await get_register_error(unknown_master_url)
     async with open_registry_and_store(f"redis://127.0.0.1:{elsewhere}") as (_, store):
         with pytest.raises(
-            StoreUnavailableError, match=r"is a server of a cluster: give MESHQ_REGISTRY_URL as redis\+cluster://"
+            StoreUnavailableError, match=r"is a cluster node: use redis\+cluster:// in MESHQ_REGISTRY_URL"
         ):
             await store.mark_started("orders", ["r"])

@@ -67,7 +67,7 @@ async def test_store_fails_fast_while_redis_is_down_and_recovers(fault_redis: Re
             for operation in all_operations(store):
                 with pytest.raises(StoreUnavailableError, match=r"Redis at 127\.0\.0\.1:\d+ ") as error:
                     await operation()
-                assert "did not answer" not in str(error.value), "it fails without waiting for its timeout"
+                assert "did not respond" not in str(error.value), "it fails without waiting for its timeout"
         await asyncio.to_thread(fault_redis.start)
         await wait_for_recovery(store)
         assert await store.cancel("orders", "back") is False
@@ -123,7 +123,7 @@ async def test_calls_fail_immediately_after_redis_timed_out() -> None:
             first = asyncio.gather(*(operation() for operation in all_operations(store)), return_exceptions=True)
             assert {type(error) for error in await first} == {StoreUnavailableError}
             for _ in range(5):
-                with pytest.raises(StoreUnavailableError, match=r"did not answer in 1 s"):
+                with pytest.raises(StoreUnavailableError, match=r"did not respond within 1 s"):
                     async with asyncio.timeout(0):  # expires if the call waits at all
                         await store.mark_started("orders", ["r"])
         finally:
@@ -162,7 +162,7 @@ async def test_cancelled_operation_leaves_store_usable(stores: RedisStoreBackend
 
 
 def test_non_redis_url_scheme_is_rejected() -> None:
-    with pytest.raises(ValueError, match="must begin with a scheme of Redis"):
+    with pytest.raises(ValueError, match="must start with a Redis scheme"):
         RedisStore("amqp://localhost", "test")
 
 
@@ -191,7 +191,7 @@ async def test_full_redis_rejects_new_data_but_allows_reads_and_releases(fault_r
             await client.config_set("maxmemory", 1)
             with pytest.raises(
                 StoreUnavailableError,
-                match=r"is full and refuses new data: raise its maxmemory$",
+                match=r"is full and rejects writes: raise its maxmemory$",
             ):
                 await store.put_result("shop", "r2", "orders", b"result", 200)
             assert await store.get_request("shop", "r") == RequestRecord(b"result", "orders")
@@ -218,7 +218,7 @@ async def test_key_eviction_is_logged_and_evicted_key_is_not_treated_as_new(
             await store.complete_key(handled, "a", b"yes", 200, LONG_TTL_SECONDS)
             while await client.keys("meshq:*:once:*"):
                 await client.set(f"{random.random()}", b"x" * 2**16, ex=600)  # one connection: their buffers count too
-            with pytest.raises(StoreUnavailableError, match="meshq cannot know whether this call was handled before"):
+            with pytest.raises(StoreUnavailableError, match="meshq cannot determine whether this call is a duplicate"):
                 await store.claim_key(handled, "b", LONG_TTL_SECONDS)
             await client.config_set("maxmemory-policy", "noeviction")
             await client.config_set("maxmemory", 0)

@@ -350,7 +350,7 @@ def test_callback_exception_does_not_affect_other_requests(caplog: pytest.LogCap
         left.request(GET, 5, done)
         left.request(GET, 5, outcomes.callback())
         await joined.settle()
-        assert outcomes == [RequestFailure(FailureKind.CONNECTION_BROKEN, "an internal error")]
+        assert outcomes == [RequestFailure(FailureKind.CONNECTION_BROKEN, "internal error")]
 
     run_scenario(scenario)
     assert {record.exc_info[1].args[0] for record in caplog.records if record.exc_info} == {"not this one", "nor this"}  # type: ignore[union-attr]
@@ -695,7 +695,7 @@ def test_protocol_violation_closes_link(data: bytes, caplog: pytest.LogCaptureFi
         assert raw.closed
 
     run_scenario(scenario)
-    assert "the link is closed" in caplog.text
+    assert "protocol error on the link" in caplog.text
 
 
 def test_unsolicited_pong_does_not_close_link() -> None:

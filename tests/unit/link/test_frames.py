@@ -73,7 +73,7 @@ def test_frame_decoding_does_not_depend_on_split_position() -> None:
 def test_oversized_frame_is_rejected_before_its_payload_arrives() -> None:
     reader = FrameReader()
     assert list(reader.feed(struct.pack(">I", MAX_FRAME_BYTES))) == []
-    with pytest.raises(DecodeError, match="a frame of 17825793 bytes: at most 17825792 are taken"):
+    with pytest.raises(DecodeError, match="a frame of 17825793 bytes exceeds the limit of 17825792"):
         list(FrameReader().feed(struct.pack(">I", MAX_FRAME_BYTES + 1)))
 
 
@@ -131,12 +131,12 @@ def test_large_frame_may_have_extra_elements_after_body() -> None:
 @pytest.mark.parametrize(
     ("read", "elements", "message"),
     [
-        (frames.decode_hello, [0, {}], "HELLO does not say how many requests it takes"),
-        (frames.decode_id, [4, "x"], "a frame of kind 4 has no number"),
+        (frames.decode_hello, [0, {}], "HELLO has no valid `requests` limit"),
+        (frames.decode_id, [4, "x"], "a frame of kind 4 has no valid ID"),
         (frames.decode_request, [1, 1, b"GET", b"orders", [], None], "no origin-form target of at most 8192 bytes"),
         (frames.decode_request, [1, 1, b"GET", b"/", [b"Host", b"a"] * 2, None], "more than one Host"),
-        (frames.decode_request, [1, 1, b"GET", b"/", [b"X", b"y"] * 513, None], "513 fields: at most 512 are taken"),
-        (frames.decode_response, [2, 1, 99, [], b""], "RESPONSE has no status"),
+        (frames.decode_request, [1, 1, b"GET", b"/", [b"X", b"y"] * 513, None], "513 headers exceed the limit of 512"),
+        (frames.decode_response, [2, 1, 99, [], b""], "RESPONSE has no valid status"),
     ],
 )
 def test_decode_error_names_the_cause(read: Callable[[list[Any]], object], elements: list[Any], message: str) -> None:

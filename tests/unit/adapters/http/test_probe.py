@@ -30,7 +30,7 @@ def test_probe_is_healthy_only_for_2xx_and_3xx_status(run, status: int, healthy:
         async with running_server(respond_with_path_status) as (_, port):
             return await with_timeout(probe(port, f"/{status}", 5.0))
 
-    detail = "" if healthy else f"GET /{status} answered {status}"
+    detail = "" if healthy else f"GET /{status} returned {status}"
     assert run(scenario()) == ProbeResult(healthy, status, detail)
 
 
@@ -89,4 +89,4 @@ def test_probe_is_unhealthy_on_timeout(run) -> None:
         async with running_server(RecordingHandler(), Limits()) as (_, port):
             return await with_timeout(probe(port, "/healthz", 0.05))
 
-    assert run(scenario()) == ProbeResult(False, None, "GET /healthz: the app did not answer in time")
+    assert run(scenario()) == ProbeResult(False, None, "GET /healthz: the app did not respond in time")

@@ -1,40 +1,48 @@
--- Common to every script on the mesh as a whole. Its keys share one hash slot:
---   state     hash    rev: the id of the last change; epoch: see lose(); sweep: when leases are to be looked at next, lowered: the
---                     earliest such time that was named since that began; holding: so many leases are over that nobody is given up;
---                     given, given:at: how many were given up of late, and when last
---   log       stream  the changes. Their ids are <revision>-<random>: a reader that finds the id of its picture in the log knows
---                     that what follows is all that happened since. A failover that lost it, or trimming, shows by its absence.
---                     `what` in an entry names, with spaces between, each <service>/<id> that changed, <service>/ if only what
---                     is known of the service did, and <service> if all of it may have
---   services  set     those ever seen
--- A revision is the time in milliseconds, so that after a loss of data none is given out again.
--- Every service writes here, so what makes no sense is as good as nothing.
+-- Prelude of every script that operates on the mesh-wide keys.
+--
+-- KEYS (in one hash slot):
+--   1 state     hash    rev: ID of the latest change
+--                       epoch: see start_new_epoch()
+--                       sweep: time of the next lease sweep
+--                       lowered: earliest sweep time requested since the current sweep began
+--                       holding: present while the mesh is in self-preservation mode (no evictions)
+--                       given, given:at: number of recent evictions, and time of the latest
+--   2 log       stream  The change log. Entry IDs are <revision>-<random>. If a reader finds the ID of its snapshot in
+--                       the log, the entries after it are all the changes since. The ID is missing after trimming, or
+--                       after a failover that lost the entry. The field `what` lists the changed subjects, separated by
+--                       spaces: <service>/<id> for one instance, <service>/ for service-level data only, and <service>
+--                       if any of the service's data may have changed.
+--   3 services  set     Names of all known services.
+--
+-- A revision is a timestamp in milliseconds, so that none is reused after data loss. Every service can write to these
+-- keys, so invalid values are treated as missing.
 
 local STATE, LOG, SERVICES = KEYS[1], KEYS[2], KEYS[3]
-local LOGGED = 10000 -- changes that the log holds, or somewhat more
-local LONGEST_ID = 40 -- bytes of an epoch or a revision
-local LONGEST = 60000 -- until leases are looked at again, however far off the next change is: clocks may be set, and data be lost
+local MAX_LOG_ENTRIES = 10000 -- approximate: Redis may retain a few more
+local MAX_ID_BYTES = 40 -- for an epoch or a change ID
+local MAX_SWEEP_INTERVAL_MS = 60000 -- sweep even if nothing is due: clocks can jump and data can be lost
 local TIME = redis.call('TIME')
 local NOW = TIME[1] * 1000 + math.floor(TIME[2] / 1000)
 
-local function int(number)
+local function format_int(number)
   return string.format('%.0f', number)
 end
 
-local function last()
+local function get_last_change_id()
   local id = redis.call('HGET', STATE, 'rev') or ''
-  local revision = #id <= LONGEST_ID and tonumber(string.match(id, '^(%d+)%-%d+$'))
+  local revision = #id <= MAX_ID_BYTES and tonumber(string.match(id, '^(%d+)%-%d+$'))
   return revision and revision < 2 ^ 53 and id or '0-0'
 end
 
-local function number(field)
+local function get_number(field)
   return tonumber(redis.call('HGET', STATE, field))
 end
 
--- `epoch` if these data have none yet. What is longer than any id is none, and everybody would be told it.
-local function begin(epoch)
+-- Sets the epoch to `epoch` unless there is one already. Deletes an oversized epoch or change ID first, because it
+-- would be sent to every reader.
+local function ensure_epoch(epoch)
   for _, field in ipairs({'epoch', 'rev'}) do
-    if #(redis.call('HGET', STATE, field) or '') > LONGEST_ID then
+    if #(redis.call('HGET', STATE, field) or '') > MAX_ID_BYTES then
       redis.call('HDEL', STATE, field)
     end
   end
@@ -43,37 +51,38 @@ local function begin(epoch)
   end
 end
 
--- Count a change; `what` as in the log.
-local function note(op, what, random)
-  local revision = math.max((tonumber(string.match(last(), '^%d+')) or 0) + 1, NOW)
-  local id = int(revision) .. '-' .. random
+-- Appends an entry to the change log and returns its ID. `subjects` has the format of the log's `what` field.
+local function append_change(op, subjects, random)
+  local revision = math.max((tonumber(string.match(get_last_change_id(), '^%d+')) or 0) + 1, NOW)
+  local id = format_int(revision) .. '-' .. random
   redis.call('HSET', STATE, 'rev', id)
   local function add()
-    return redis.pcall('XADD', LOG, 'MAXLEN', '~', LOGGED, id, 'op', op, 'what', what)
+    return redis.pcall('XADD', LOG, 'MAXLEN', '~', MAX_LOG_ENTRIES, id, 'op', op, 'what', subjects)
   end
-  if type(add()) == 'table' then -- an error: the log is ahead of the revision, so it is of before a loss of data
-    redis.pcall('DEL', LOG) -- who may not leaves it to the next: without the log all is read
+  if type(add()) == 'table' then -- XADD failed: the log is ahead of the revision, so it predates a data loss
+    redis.pcall('DEL', LOG) -- if denied, a later caller deletes it; until then readers do full reads
     add()
   end
-  for name in string.gmatch(what, '([^%s/]+)%S*') do
+  for name in string.gmatch(subjects, '([^%s/]+)%S*') do
     redis.call('SADD', SERVICES, name)
   end
   return id
 end
 
--- Some data were lost. Readers see it by the epoch, which begins as before: only data that were begun anew have another beginning.
-local function lose(epoch, random)
-  local before = redis.call('HGET', STATE, 'epoch')
-  redis.call('HSET', STATE, 'epoch', string.match(before, '^[^-]*') .. '-' .. epoch)
-  note('lose', '', random)
+-- Starts a new epoch, which signals partial data loss to readers. The prefix before the first '-' is preserved: it
+-- changes only when the registry restarts empty.
+local function start_new_epoch(epoch, random)
+  local previous_epoch = redis.call('HGET', STATE, 'epoch')
+  redis.call('HSET', STATE, 'epoch', string.match(previous_epoch, '^[^-]*') .. '-' .. epoch)
+  append_change('lose', '', random)
 end
 
--- Leases are to be looked at no later than at `due`.
-local function look_by(due)
+-- Schedules the next lease sweep for `due_ms` at the latest.
+local function schedule_sweep(due_ms)
   for _, field in ipairs({'sweep', 'lowered'}) do
-    local known = number(field)
-    if not known or due < known then
-      redis.call('HSET', STATE, field, int(due))
+    local scheduled_ms = get_number(field)
+    if not scheduled_ms or due_ms < scheduled_ms then
+      redis.call('HSET', STATE, field, format_int(due_ms))
     end
   end
 end

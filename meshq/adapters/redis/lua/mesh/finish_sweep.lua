@@ -1,20 +1,24 @@
--- All leases were looked at. ARGV epoch, random, what changed, when something changes next by itself (-1 for never),
--- whether nobody is to be given up, names of which nothing is known: if one of them is just being registered, it is found again when it
--- renews (read_changes.lua). Returns the id of the last change.
-begin(ARGV[1])
+-- Records the result of a lease sweep and schedules the next one.
+-- KEYS: see common.lua.
+-- ARGV: candidate epoch, random suffix for the change ID, changed subjects, time of the next lease or pause expiry (-1
+--   for none), self-preservation ('1' or '0'), then the services that have no data. These are removed from the list of
+--   services; one that is registering concurrently is added again at its next heartbeat (read_changes.lua).
+-- Returns: the latest change ID.
+ensure_epoch(ARGV[1])
 for i = 6, #ARGV do
   redis.call('SREM', SERVICES, ARGV[i])
 end
-local due = tonumber(ARGV[4])
-due = math.min(due < 0 and math.huge or math.max(due, NOW + 1), NOW + LONGEST, number('lowered') or math.huge)
-redis.call('HSET', STATE, 'sweep', int(due))
-local other
+local due_ms = tonumber(ARGV[4])
+due_ms = due_ms < 0 and math.huge or math.max(due_ms, NOW + 1)
+due_ms = math.min(due_ms, NOW + MAX_SWEEP_INTERVAL_MS, get_number('lowered') or math.huge)
+redis.call('HSET', STATE, 'sweep', format_int(due_ms))
+local has_mode_changed
 if ARGV[5] == '1' then
-  other = redis.call('HSETNX', STATE, 'holding', 1) == 1
+  has_mode_changed = redis.call('HSETNX', STATE, 'holding', 1) == 1
 else
-  other = redis.call('HDEL', STATE, 'holding') == 1
+  has_mode_changed = redis.call('HDEL', STATE, 'holding') == 1
 end
-if other or ARGV[3] ~= '' then
-  return note('sweep', ARGV[3], ARGV[2])
+if has_mode_changed or ARGV[3] ~= '' then
+  return append_change('sweep', ARGV[3], ARGV[2])
 end
-return last()
+return get_last_change_id()

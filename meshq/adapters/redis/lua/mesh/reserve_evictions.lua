@@ -1,11 +1,15 @@
--- How many more may be given up now. ARGV how many could be, how many may be within a second. However many ask, no more than that go
--- in any second: they are counted until a second has passed without one.
-local SECOND = 1000
-local wanted, most = tonumber(ARGV[1]), tonumber(ARGV[2])
-local at = number('given:at') or 0
-local given = NOW < at + SECOND and NOW >= at and number('given') or 0
-local allowed = math.max(0, math.min(wanted, most - given))
+-- Reserves evictions under the mesh-wide rate limit.
+-- The counter resets only after a full second without a reservation, so the limit holds for any one-second window,
+-- regardless of the number of callers.
+-- KEYS: see common.lua.
+-- ARGV: number of evictions requested, maximum evictions per second.
+-- Returns: the number of evictions granted.
+local WINDOW_MS = 1000
+local requested, max_per_second = tonumber(ARGV[1]), tonumber(ARGV[2])
+local last_reserved_ms = get_number('given:at') or 0
+local reserved = NOW < last_reserved_ms + WINDOW_MS and NOW >= last_reserved_ms and get_number('given') or 0
+local allowed = math.max(0, math.min(requested, max_per_second - reserved))
 if allowed > 0 then
-  redis.call('HSET', STATE, 'given', int(given + allowed), 'given:at', int(NOW))
+  redis.call('HSET', STATE, 'given', format_int(reserved + allowed), 'given:at', format_int(NOW))
 end
 return allowed

@@ -1,24 +1,27 @@
--- KEYS: `callers` alone, because others write there too. ARGV how long an entry is kept, and, if something is to be entered: the caller,
--- majors. Otherwise returns what is known, fields and times. What is more than there can be is nothing that meshq wrote, and goes.
+-- Records a caller of the service, or lists its recent callers.
+-- An oversized hash cannot have been written by meshq, and is deleted.
+-- KEYS: only the hash `callers`, because other services write to it too.
+-- ARGV: retention of an entry in ms; to record a caller, also its name and the major versions that it called.
+-- Returns: when listing, a flat list of "<major> <caller>" fields and their times; when recording, nil.
 local CALLERS = KEYS[1]
-local MOST_NAME = 100 -- bytes of a field
-local keep = tonumber(ARGV[1])
-if redis.call('HLEN', CALLERS) > MOST then
+local MAX_FIELD_BYTES = 100 -- length of "<major> <caller>"
+local retention_ms = tonumber(ARGV[1])
+if redis.call('HLEN', CALLERS) > MAX_ENTRIES then
   redis.call('DEL', CALLERS)
 end
 for i = 3, #ARGV do
-  redis.call('HSET', CALLERS, ARGV[i] .. ' ' .. ARGV[2], int(NOW))
+  redis.call('HSET', CALLERS, ARGV[i] .. ' ' .. ARGV[2], format_int(NOW))
 end
 if #ARGV > 1 then
-  redis.call('PEXPIRE', CALLERS, int(keep))
+  redis.call('PEXPIRE', CALLERS, format_int(retention_ms))
 end
-local known, kept = redis.call('HGETALL', CALLERS), {}
-for i = 1, #known, 2 do
-  local at = tonumber(known[i + 1])
-  if at and NOW < at + keep and #known[i] <= MOST_NAME then
-    kept[#kept + 1], kept[#kept + 2] = known[i], known[i + 1]
+local entries, live_entries = redis.call('HGETALL', CALLERS), {}
+for i = 1, #entries, 2 do
+  local called_ms = tonumber(entries[i + 1])
+  if called_ms and NOW < called_ms + retention_ms and #entries[i] <= MAX_FIELD_BYTES then
+    live_entries[#live_entries + 1], live_entries[#live_entries + 2] = entries[i], entries[i + 1]
   elseif #ARGV > 1 then
-    redis.call('HDEL', CALLERS, known[i])
+    redis.call('HDEL', CALLERS, entries[i])
   end
 end
-return #ARGV == 1 and kept
+return #ARGV == 1 and live_entries

@@ -1,143 +1,162 @@
--- Common to every script on one service. Its keys share one hash slot:
---   inst     hash   <id> the record (msgpack: what it said of itself when it registered), and of the same instance
---                   <id>:status  see read(); <id>:meta its metadata (msgpack), where there are any
---                   <id>:wants   msgpack of {own = pause, operator = pause, drain = true}, a pause being {reason, until};
---                                where there are any
---                   <id>:lost    a failover lost what was written last: the owner is to say everything again
---   lease    zset   <id> by the time at which its lease runs out; those that were given up are not in it
---   gone     zset   <id> by the time at which it was given up
---   ready    zset   <major>:<version's order>:<version>:<id> of what is ready, all of score 0: the first of a major is the
---                   lowest, because the order of versions is that of the bytes
---   ends     zset   <id> by the time at which the next of its pauses ends
---   about    hash   <major>: the lowest version that was ready when any was last; run, run:at, run:since: see guarded();
---                   returned: when a lease was renewed that was over; born: when the first instance registered, another time when
---                   these data were lost since; current: the current major, as redis/records.py writes it, after its revision;
---                   on <field of `subscriptions`>: empty; puts the declaration of that subscription into snapshots
---   unsaid   zset   <id>, or '' for all of the service, by the time of a change that the mesh may not have been told of yet
---   callers  hash   <major> <caller>: when that was last said
---   subscriptions  hash   <what tells it from others>: when it was last said, a space, the subscription (core/subscriptions/records.py)
---   reports  hash   <id>: when it last reported for scaling, a space, the report (meshq/core/registry/load_reports.py);
---                   :<queue> the same of a replay subscription, whoever copies for it or did
---   paused   hash   <id> of one that left or was deleted: msgpack of the operator's pause, and `kept`, until when that is remembered
--- and in a key that the service itself may not write (redis/scripts.py)
---   policy   string when the route policy was put or taken away, a space, the policy as JSON, or nothing
--- Time is this server's and nobody else's, in milliseconds. Numbers become text by int(): tostring() would round a time.
+-- Prelude of every script that operates on one service.
+--
+-- KEYS (in one hash slot):
+--   1 inst     hash    <id>: the instance's registration record (msgpack)
+--                      <id>:status: see read_status()
+--                      <id>:meta: its metadata (msgpack), if any
+--                      <id>:wants: its pauses and drain request, if any, as msgpack of {own = pause, operator = pause,
+--                        drain = true}; a pause is {reason, until}
+--                      <id>:lost: present if a failover lost recent writes, so that the owner must register again
+--   2 lease    zset    <id>, scored by lease expiry time. Evicted instances are removed.
+--   3 gone     zset    <id>, scored by eviction time.
+--   4 ready    zset    <major>:<version sort key>:<version>:<id> for each ready instance. All scores are 0, so members
+--                      sort by their bytes, and the first of each major version has the lowest version.
+--   5 ends     zset    <id>, scored by the time at which its next pause expires.
+--   6 about    hash    <major>: the lowest ready version; retained while no instance is ready
+--                      run, run:at, run:since: see get_guard_end()
+--                      returned: when an expired lease was last renewed
+--                      born: when the first instance registered; a different value reveals data loss
+--                      current: the current major version, starting with its revision (redis/records.py)
+--                      on <field of `subscriptions`>: empty; adds that subscription's declaration to snapshots
+--   7 unsaid   zset    <id>, or '' for the whole service, scored by the time of a change that may be missing from the
+--                      mesh's change log.
+--   8 reports  hash    <id>: "<time> <load report>" (core/registry/load_reports.py)
+--                      :<queue>: the same for a replay subscription's progress, whichever instance reported it
+--   9 paused   hash    <id> of a deregistered or deleted instance: its operator pause (msgpack), retained until the
+--                      time in the field `kept`.
+--
+-- Additional keys, used by some scripts:
+--   policy         string  "<time set or removed> <route policy as JSON, or nothing>". The service's own user cannot
+--                          write this key (redis/scripts.py).
+--   subscriptions  hash    <record key>: "<time of last report> <subscription>" (core/subscriptions/records.py)
+--   callers        hash    <major> <caller>: time of the last report
+--
+-- All times are in milliseconds and come from this server's clock. Format numbers with format_int(): tostring() would
+-- round a timestamp.
 
-local INST, LEASE, GONE, READY, ENDS, ABOUT = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5], KEYS[6]
-local UNSAID, REPORTS, PAUSED = KEYS[7], KEYS[8], KEYS[9]
+local INSTANCES, LEASES, EVICTED, READY = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
+local PAUSE_EXPIRIES, SERVICE_INFO, UNREPORTED, REPORTS, RETAINED_PAUSES = KEYS[5], KEYS[6], KEYS[7], KEYS[8], KEYS[9]
 local TIME = redis.call('TIME')
 local NOW = TIME[1] * 1000 + math.floor(TIME[2] / 1000)
-local MOST = 10000 -- instances of a service that are looked at
-local MOST_TOLD = 4 * 1024 * 1024 -- bytes of a service in one answer: each sidecar of the mesh holds them
-local RUN_CHECKED = 5000 -- how long a look at the server's run id holds, while nobody is to be given up
+local MAX_ENTRIES = 10000 -- per service: instances, or other entries of one key
+local MAX_REPLY_BYTES = 4 * 1024 * 1024 -- per service: every sidecar in the mesh holds this data in memory
+local RUN_ID_CACHE_MS = 5000 -- how long the server's run ID is cached, except before an eviction
 
-local function int(number)
+local function format_int(number)
   return string.format('%.0f', number)
 end
 
--- A table that was packed; an empty one for what is none.
-local function unpacked(text)
-  local known, content = pcall(cmsgpack.unpack, text or '')
-  return known and type(content) == 'table' and content or {}
+-- Decodes a msgpack table. Returns an empty table if `text` is missing or invalid.
+local function unpack_table(text)
+  local is_valid, content = pcall(cmsgpack.unpack, text or '')
+  return is_valid and type(content) == 'table' and content or {}
 end
 
--- A hash that others read, if it is no larger than meshq makes it: the service's own user may write anything there.
-local function all(key, fields)
-  if redis.call('HLEN', key) > fields then
-    error('it has more fields than there can be')
+-- Returns all fields and values of a hash, or raises an error if it has more than `max_fields`. The service's user can
+-- write anything to these keys, and other services read them.
+local function read_bounded_hash(key, max_fields)
+  if redis.call('HLEN', key) > max_fields then
+    error('the hash has more fields than meshq ever writes')
   end
   return redis.call('HGETALL', key)
 end
 
--- An answer as one string, because a client in Python takes far longer to read thousands of small ones.
-local function packed(content)
+-- Encodes a reply as one msgpack string, which a Python client parses much faster than thousands of small strings.
+local function pack_reply(content)
   local text = cmsgpack.pack(content)
-  if #text > MOST_TOLD then
-    error('it is larger than all that can be known of a service')
+  if #text > MAX_REPLY_BYTES then
+    error('the data of this service exceeds the reply size limit')
   end
   return text
 end
 
--- --- one instance ------------------------------------------------------------------------------------------------------
+-- --- instances ------------------------------------------------------------------------------------------------------
 
--- Its status: the generation, the state that it says it is in, how often it was written to, its load, how long its lease is, and
--- `out`: 0, then 1 once its lease was seen to have run out, then the time at which it ran out once it was given up. Nil when it is
--- unknown, or not of this version of meshq.
-local function read(id)
-  local text = redis.call('HGET', INST, id .. ':status') or ''
-  local generation, state, writes, load, ttl, out = string.match(text, '^(%d+) (%l+) (%d+) (%d+ %d+) (%d+) (%d+)$')
+-- Returns an instance's status, or nil if the instance is unknown or was written by an incompatible meshq version.
+--   generation     identifies the registration
+--   state          the state that the instance reports
+--   writes         number of changes since registration
+--   load           "<in flight> <capacity>"
+--   ttl            lease duration
+--   expiry_marker  0 while the lease is valid, 1 once a sweep has seen it expire, and the expiry time after eviction
+local function read_status(id)
+  local text = redis.call('HGET', INSTANCES, id .. ':status') or ''
+  local generation, state, writes, load, ttl, expiry_marker =
+    string.match(text, '^(%d+) (%l+) (%d+) (%d+ %d+) (%d+) (%d+)$')
   if not generation then
     return nil
   end
   return {
     generation = tonumber(generation), state = state, writes = tonumber(writes), load = load, ttl = tonumber(ttl),
-    out = tonumber(out),
+    expiry_marker = tonumber(expiry_marker),
   }
 end
 
-local function write(id, status)
-  local words = {
-    int(status.generation), status.state, int(status.writes), status.load, int(status.ttl), int(status.out),
+local function write_status(id, status)
+  local parts = {
+    format_int(status.generation), status.state, format_int(status.writes), status.load,
+    format_int(status.ttl), format_int(status.expiry_marker),
   }
-  redis.call('HSET', INST, id .. ':status', table.concat(words, ' '))
+  redis.call('HSET', INSTANCES, id .. ':status', table.concat(parts, ' '))
 end
 
-local function wants(id)
-  local wanted = unpacked(redis.call('HGET', INST, id .. ':wants'))
-  for _, who in ipairs({'own', 'operator'}) do
-    local pause = wanted[who]
+-- Returns the instance's pauses and drain request (the field <id>:wants), without malformed pauses.
+local function read_commands(id)
+  local commands = unpack_table(redis.call('HGET', INSTANCES, id .. ':wants'))
+  for _, requester in ipairs({'own', 'operator'}) do
+    local pause = commands[requester]
     if type(pause) ~= 'table' or pause['until'] and type(pause['until']) ~= 'number' then
-      wanted[who] = nil
+      commands[requester] = nil
     end
   end
-  return wanted
+  return commands
 end
 
--- The mesh is to be told of a change; mark_reported.lua says that it was. Who gets no answer, or does not live to tell, leaves it to the next
--- who does something to it or looks at the leases.
-local function unsaid(id)
-  redis.call('ZADD', UNSAID, int(NOW), id)
+-- Marks a change as not yet in the mesh's change log; mark_reported.lua removes the mark. If the caller loses the reply
+-- or crashes, the next update of the instance or the next sweep logs the change.
+local function mark_unreported(id)
+  redis.call('ZADD', UNREPORTED, format_int(NOW), id)
 end
 
--- Whether it is still to be told, as 1 or 0.
-local function pending(id)
-  return redis.call('ZSCORE', UNSAID, id) and 1 or 0
+-- Returns 1 if a change still has to be appended to the change log, else 0.
+local function is_unreported(id)
+  return redis.call('ZSCORE', UNREPORTED, id) and 1 or 0
 end
 
-local function holds(pause)
+local function is_pause_active(pause)
   return pause and (not pause['until'] or NOW < pause['until'])
 end
 
--- Keep what is wanted of it, without pauses that are over. Returns when the next pause ends, or -1.
-local function want(id, wanted)
-  local ends
-  for _, who in ipairs({'own', 'operator'}) do
-    local pause = wanted[who]
-    if not holds(pause) then
-      wanted[who] = nil
+-- Stores the pauses and drain request, dropping expired pauses. Returns the time of the next pause expiry, or -1.
+local function write_commands(id, commands)
+  local pause_end_ms
+  for _, requester in ipairs({'own', 'operator'}) do
+    local pause = commands[requester]
+    if not is_pause_active(pause) then
+      commands[requester] = nil
     elseif pause['until'] then
-      ends = math.min(ends or pause['until'], pause['until'])
+      pause_end_ms = math.min(pause_end_ms or pause['until'], pause['until'])
     end
   end
-  if next(wanted) then
-    redis.call('HSET', INST, id .. ':wants', cmsgpack.pack(wanted))
+  if next(commands) then
+    redis.call('HSET', INSTANCES, id .. ':wants', cmsgpack.pack(commands))
   else
-    redis.call('HDEL', INST, id .. ':wants')
+    redis.call('HDEL', INSTANCES, id .. ':wants')
   end
-  if ends then
-    redis.call('ZADD', ENDS, int(ends), id)
+  if pause_end_ms then
+    redis.call('ZADD', PAUSE_EXPIRIES, format_int(pause_end_ms), id)
   else
-    redis.call('ZREM', ENDS, id)
+    redis.call('ZREM', PAUSE_EXPIRIES, id)
   end
-  return ends or -1
+  return pause_end_ms or -1
 end
 
--- Enter the instance among the ready ones of its majors, or take it out, and see which version is the lowest now. A major that is
--- not known (it may have been retired) is from now on only if the instance `serves` it.
-local function place(id, ready, serves)
-  local record = unpacked(redis.call('HGET', INST, id))
-  local majors, known = record.majors, type(record.order) == 'string' and type(record.version) == 'string'
-  if type(majors) ~= 'table' or not known then
+-- Adds the instance to the ready index of each of its major versions, or removes it, and updates the lowest ready
+-- version. An unlisted major version (it may have been retired) is listed again only if `is_serving` is set.
+local function update_ready_index(id, is_ready, is_serving)
+  local record = unpack_table(redis.call('HGET', INSTANCES, id))
+  local majors, is_valid = record.majors, type(record.order) == 'string' and type(record.version) == 'string'
+  if type(majors) ~= 'table' or not is_valid then
     return -- not written by this version of meshq
   end
   for _, major in ipairs(majors) do
@@ -148,112 +167,118 @@ local function place(id, ready, serves)
   for _, major in ipairs(majors) do
     local prefix = string.format('%010d', major)
     local member = table.concat({prefix, record.order, record.version, id}, ':')
-    if ready then
+    if is_ready then
       redis.call('ZADD', READY, 0, member)
     else
       redis.call('ZREM', READY, member)
     end
     local lowest = redis.call('ZRANGEBYLEX', READY, '[' .. prefix .. ':', '(' .. prefix .. ';', 'LIMIT', 0, 1)[1]
     if lowest then
-      redis.call('HSET', ABOUT, int(major), string.match(lowest, '^[^:]*:[^:]*:([^:]*):'))
-    elseif serves then
-      redis.call('HSETNX', ABOUT, int(major), record.version)
+      redis.call('HSET', SERVICE_INFO, format_int(major), string.match(lowest, '^[^:]*:[^:]*:([^:]*):'))
+    elseif is_serving then
+      redis.call('HSETNX', SERVICE_INFO, format_int(major), record.version)
     end
   end
 end
 
--- Place it by what is known of it. Who was given up serves nothing.
-local function settle(id, status)
-  local wanted = wants(id)
-  local live = status.out == 0 and tonumber(redis.call('ZSCORE', LEASE, id) or 0) > NOW
-  place(id, live and status.state == 'ready' and not holds(wanted.own) and not holds(wanted.operator), status.out <= 1)
+-- Updates the ready index from the instance's lease, state and pauses. An evicted instance does not count as serving.
+local function refresh_readiness(id, status)
+  local commands = read_commands(id)
+  local is_live = status.expiry_marker == 0 and tonumber(redis.call('ZSCORE', LEASES, id) or 0) > NOW
+  local is_paused = is_pause_active(commands.own) or is_pause_active(commands.operator)
+  update_ready_index(id, is_live and status.state == 'ready' and not is_paused, status.expiry_marker <= 1)
 end
 
--- The operator's pause that is remembered of one that is not there, if there is any.
-local function remembered(id)
-  local pause = unpacked(redis.call('HGET', PAUSED, id))
+-- Returns the retained operator pause of a deleted instance, or nil.
+local function get_retained_pause(id)
+  local pause = unpack_table(redis.call('HGET', RETAINED_PAUSES, id))
   return pause.reason and type(pause.kept) == 'number' and NOW < pause.kept and pause or nil
 end
 
--- Remember it for so long.
-local function remember(id, keep)
-  local pause = wants(id).operator
-  if not holds(pause) then
+-- Retains the instance's operator pause for `retention_ms`, so that it applies again if the same ID registers.
+local function retain_pause(id, retention_ms)
+  local pause = read_commands(id).operator
+  if not is_pause_active(pause) then
     return
   end
-  if redis.call('HLEN', PAUSED) > MOST then
-    redis.call('DEL', PAUSED)
+  if redis.call('HLEN', RETAINED_PAUSES) > MAX_ENTRIES then
+    redis.call('DEL', RETAINED_PAUSES)
   end
-  for _, other in ipairs(redis.call('HKEYS', PAUSED)) do
-    if not remembered(other) then
-      redis.call('HDEL', PAUSED, other)
+  for _, other_id in ipairs(redis.call('HKEYS', RETAINED_PAUSES)) do
+    if not get_retained_pause(other_id) then
+      redis.call('HDEL', RETAINED_PAUSES, other_id)
     end
   end
-  pause.kept = NOW + keep
-  redis.call('HSET', PAUSED, id, cmsgpack.pack(pause))
+  pause.kept = NOW + retention_ms
+  redis.call('HSET', RETAINED_PAUSES, id, cmsgpack.pack(pause))
 end
 
-local function forget(id)
-  place(id, false)
-  redis.call('HDEL', INST, id, id .. ':status', id .. ':meta', id .. ':wants', id .. ':lost')
-  redis.call('ZREM', LEASE, id)
-  redis.call('ZREM', GONE, id)
-  redis.call('ZREM', ENDS, id)
+local function delete_instance(id)
+  update_ready_index(id, false)
+  redis.call('HDEL', INSTANCES, id, id .. ':status', id .. ':meta', id .. ':wants', id .. ':lost')
+  redis.call('ZREM', LEASES, id)
+  redis.call('ZREM', EVICTED, id)
+  redis.call('ZREM', PAUSE_EXPIRIES, id)
   redis.call('HDEL', REPORTS, id)
 end
 
--- 'ok', 'unknown' or 'fenced', and its status: whether `owner`, `<generation> <process>`, still owns the instance. Everybody does
--- who is '': an operator. A generation that is newer than the one known was lost in a failover. One that is older, of the same
--- process, is followed by a registration that was executed long after it was sent, so that the process does not know of it.
-local function standing(id, owner)
-  local status = read(id)
-  local given, process = string.match(owner, '^(%d+) (%x+)$')
-  given = tonumber(given)
-  if not status or given and given > status.generation then
+-- Checks whether `owner` ("<generation> <process>", or '' for an operator) can update the instance.
+-- Returns 'ok', 'unknown' or 'fenced', and the instance's status. Two generation mismatches return 'unknown', so that
+-- the process registers again:
+--   - The owner's generation is newer than the stored one: a failover lost the registration.
+--   - It is older, but the process is the same: Redis executed a delayed registration whose reply the process never
+--     received.
+local function check_ownership(id, owner)
+  local status = read_status(id)
+  local owner_generation, process = string.match(owner, '^(%d+) (%x+)$')
+  owner_generation = tonumber(owner_generation)
+  if not status or owner_generation and owner_generation > status.generation then
     return 'unknown'
   end
-  if given and given < status.generation then
-    return unpacked(redis.call('HGET', INST, id)).process == process and 'unknown' or 'fenced', status
+  if owner_generation and owner_generation < status.generation then
+    return unpack_table(redis.call('HGET', INSTANCES, id)).process == process and 'unknown' or 'fenced', status
   end
   return 'ok', status
 end
 
--- Run by whoever owns the instance, or by an operator: `change` gets its id and status and returns whether that changed it, and
--- when it changes next by itself, if it does. Replies {standing, now, whether the mesh is to be told, how often it was written to,
--- when next}.
-local function by_owner(change)
+-- Applies `change` to the instance ARGV[1] if ARGV[2] passes check_ownership().
+-- `change(id, status)` returns whether it changed the instance and, optionally, the time of the next pause expiry.
+-- Returns: {ownership, now, whether the change must be logged, write count, time of the next pause expiry or -1}.
+local function update_instance(change)
   local id = ARGV[1]
-  local answer, status = standing(id, ARGV[2])
-  if answer ~= 'ok' then
-    return {answer, NOW, 0, 0, -1}
+  local ownership, status = check_ownership(id, ARGV[2])
+  if ownership ~= 'ok' then
+    return {ownership, NOW, 0, 0, -1}
   end
-  local changed, due = change(id, status)
+  local changed, due_ms = change(id, status)
   if changed then
     status.writes = status.writes + 1
-    write(id, status)
-    settle(id, status)
-    unsaid(id)
+    write_status(id, status)
+    refresh_readiness(id, status)
+    mark_unreported(id)
   end
-  return {answer, NOW, pending(id), status.writes, due or -1}
+  return {ownership, NOW, is_unreported(id), status.writes, due_ms or -1}
 end
 
--- --- the server --------------------------------------------------------------------------------------------------------
+-- --- restarts -------------------------------------------------------------------------------------------------------
 
--- Until when nobody is to be given up because the server was restarted or replaced: all have to renew first. It shows by the run
--- id, kept in `run`; `run:at` is when that was looked at, `run:since` when it was found to be another. A look costs as much as a
--- renewal, so one that is not `sure` may go by an earlier one. Without the right to INFO nothing is known, and nothing guarded.
-local function guarded(guard, sure)
-  local known = redis.call('HMGET', ABOUT, 'run', 'run:at', 'run:since')
-  local since = tonumber(known[3]) or 0
-  if sure or not known[2] or NOW >= tonumber(known[2]) + RUN_CHECKED or NOW < tonumber(known[2]) then
+-- Returns the time until which evictions are suspended because Redis restarted or failed over, or 0.
+-- The guard period gives all instances time to renew their leases. A restart is detected by a change of the server's
+-- run ID: `run` stores the ID, `run:at` the time of the last check, and `run:since` the time at which it changed. A
+-- check costs as much as a heartbeat, so its result is cached unless `skip_cache` is set. If the user cannot run INFO,
+-- restarts go undetected and there is no guard period.
+local function get_guard_end(guard_ms, skip_cache)
+  local stored = redis.call('HMGET', SERVICE_INFO, 'run', 'run:at', 'run:since')
+  local restarted_ms = tonumber(stored[3]) or 0
+  if skip_cache or not stored[2] or NOW >= tonumber(stored[2]) + RUN_ID_CACHE_MS or NOW < tonumber(stored[2]) then
     local info = redis.pcall('INFO', 'server')
-    local run = type(info) == 'string' and string.match(info, 'run_id:(%x+)')
-    if run then
-      if known[1] and known[1] ~= run then
-        since = NOW
+    local run_id = type(info) == 'string' and string.match(info, 'run_id:(%x+)')
+    if run_id then
+      if stored[1] and stored[1] ~= run_id then
+        restarted_ms = NOW
       end
-      redis.call('HSET', ABOUT, 'run', run, 'run:at', int(NOW), 'run:since', int(since))
+      redis.call('HSET', SERVICE_INFO, 'run', run_id, 'run:at', format_int(NOW), 'run:since', format_int(restarted_ms))
     end
   end
-  return since == 0 and 0 or since + guard
+  return restarted_ms == 0 and 0 or restarted_ms + guard_ms
 end

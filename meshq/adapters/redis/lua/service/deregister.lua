@@ -1,10 +1,12 @@
--- ARGV id, owner, how long an operator's pause is remembered for who registers next under this id.
--- Replies {standing, now, whether the mesh is to be told, 0, -1}.
+-- Deletes an instance.
+-- KEYS: see common.lua.
+-- ARGV: instance ID, owner, how long its operator pause is retained for the next registration of this ID (ms).
+-- Returns: {ownership, now, whether the change must be logged, 0, -1}, in the format of update_instance().
 local id = ARGV[1]
-local answer = standing(id, ARGV[2])
-if answer == 'ok' then
-  remember(id, tonumber(ARGV[3]))
-  forget(id)
-  unsaid(id)
+local ownership = check_ownership(id, ARGV[2])
+if ownership == 'ok' then
+  retain_pause(id, tonumber(ARGV[3]))
+  delete_instance(id)
+  mark_unreported(id)
 end
-return {answer, NOW, pending(id), 0, -1}
+return {ownership, NOW, is_unreported(id), 0, -1}

@@ -1,18 +1,22 @@
--- ARGV guard, ids. Gives up those whose leases have been over for as long again. Returns the present time.
-if NOW < guarded(tonumber(ARGV[1]), true) then
+-- Evicts the given instances if their leases expired at least one TTL ago.
+-- Does nothing during the guard period after a Redis restart.
+-- KEYS: see common.lua.
+-- ARGV: eviction guard period in ms, then instance IDs.
+-- Returns: now.
+if NOW < get_guard_end(tonumber(ARGV[1]), true) then
   return NOW
 end
 for i = 2, #ARGV do
   local id = ARGV[i]
-  local status = read(id)
-  local deadline = tonumber(redis.call('ZSCORE', LEASE, id))
+  local status = read_status(id)
+  local deadline = tonumber(redis.call('ZSCORE', LEASES, id))
   if status and deadline and NOW >= deadline + status.ttl then
-    status.out = deadline
-    write(id, status)
-    place(id, false)
-    unsaid(id)
-    redis.call('ZREM', LEASE, id)
-    redis.call('ZADD', GONE, int(NOW), id)
+    status.expiry_marker = deadline
+    write_status(id, status)
+    update_ready_index(id, false)
+    mark_unreported(id)
+    redis.call('ZREM', LEASES, id)
+    redis.call('ZADD', EVICTED, format_int(NOW), id)
     redis.call('HDEL', REPORTS, id)
   end
 end

@@ -1,8 +1,11 @@
--- The mesh was told of changes. ARGV until when, ids ('' for all of the service).
+-- Clears the "unreported" mark of changes that are now in the mesh's change log.
+-- KEYS: see common.lua.
+-- ARGV: time of the latest logged change (newer marks remain), then instance IDs ('' for the whole service).
+-- Returns: 1.
 for i = 2, #ARGV do
-  local at = tonumber(redis.call('ZSCORE', UNSAID, ARGV[i]))
-  if at and at <= tonumber(ARGV[1]) then
-    redis.call('ZREM', UNSAID, ARGV[i])
+  local changed_ms = tonumber(redis.call('ZSCORE', UNREPORTED, ARGV[i]))
+  if changed_ms and changed_ms <= tonumber(ARGV[1]) then
+    redis.call('ZREM', UNREPORTED, ARGV[i])
   end
 end
 return 1

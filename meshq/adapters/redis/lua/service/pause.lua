@@ -1,11 +1,14 @@
--- ARGV id, owner ('': an operator), reason, for how long ('': until it is lifted). Replies as by_owner does.
-local who = ARGV[2] == '' and 'operator' or 'own'
-return by_owner(function(id)
-  local wanted = wants(id)
-  local before = wanted[who]
-  local length = tonumber(ARGV[4])
-  local pause = {reason = ARGV[3], ['until'] = length and NOW + length}
-  wanted[who] = pause
-  local changed = not (before and before.reason == pause.reason and before['until'] == pause['until'])
-  return changed, want(id, wanted)
+-- Pauses an instance. The instance's own pause and the operator's are stored separately.
+-- KEYS: see common.lua.
+-- ARGV: instance ID, owner ('' for an operator), reason, duration in ms ('' to pause until resumed).
+-- Returns: see update_instance() in common.lua.
+local requester = ARGV[2] == '' and 'operator' or 'own'
+return update_instance(function(id)
+  local commands = read_commands(id)
+  local previous = commands[requester]
+  local duration_ms = tonumber(ARGV[4])
+  local pause = {reason = ARGV[3], ['until'] = duration_ms and NOW + duration_ms}
+  commands[requester] = pause
+  local changed = not (previous and previous.reason == pause.reason and previous['until'] == pause['until'])
+  return changed, write_commands(id, commands)
 end)

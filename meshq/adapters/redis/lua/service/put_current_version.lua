@@ -1,10 +1,13 @@
--- ARGV the current major. Replies {now, whether the mesh is to be told}.
-local function revision(record)
+-- Stores the service's current major version if its revision is newer than the stored one.
+-- KEYS: see common.lua.
+-- ARGV: the encoded record, which starts with its revision.
+-- Returns: {now, whether the change must be logged}.
+local function parse_revision(record)
   return tonumber(string.match(record or '', '^%d+')) or 0
 end
 
-if revision(redis.call('HGET', ABOUT, 'current')) < revision(ARGV[1]) then
-  redis.call('HSET', ABOUT, 'current', ARGV[1])
-  unsaid('')
+if parse_revision(redis.call('HGET', SERVICE_INFO, 'current')) < parse_revision(ARGV[1]) then
+  redis.call('HSET', SERVICE_INFO, 'current', ARGV[1])
+  mark_unreported('')
 end
-return {NOW, pending('')}
+return {NOW, is_unreported('')}

@@ -1,15 +1,18 @@
--- KEYS[10] the route policy. ARGV the policy as JSON ('' for none), and, where the registry lost it, when it was put ('' for now, 0 for no
--- policy at all), and majors that were lost, each with its version. What was put later stays. Replies {now, whether the mesh is to be
--- told}.
-local before = tonumber(string.match(redis.call('GET', KEYS[10]) or '', '^%d+')) or 0
-local at = tonumber(ARGV[2]) or math.max(NOW, before + 1)
-if at > before then
-  redis.call('SET', KEYS[10], int(at) .. ' ' .. ARGV[1])
-  unsaid('')
+-- Sets or removes the route policy, or restores it and the major versions after data loss.
+-- A restored policy never overwrites a newer one.
+-- KEYS: see common.lua; KEYS[10] is the route policy.
+-- ARGV: the policy as JSON ('' to remove it); its timestamp ('' for now, the original time when restoring, 0 to leave
+--   the policy unchanged); then pairs of major version and full version to restore.
+-- Returns: {now, whether the change must be logged}.
+local stored_ms = tonumber(string.match(redis.call('GET', KEYS[10]) or '', '^%d+')) or 0
+local updated_ms = tonumber(ARGV[2]) or math.max(NOW, stored_ms + 1)
+if updated_ms > stored_ms then
+  redis.call('SET', KEYS[10], format_int(updated_ms) .. ' ' .. ARGV[1])
+  mark_unreported('')
 end
 for i = 3, #ARGV, 2 do
-  if redis.call('HSETNX', ABOUT, ARGV[i], ARGV[i + 1]) == 1 then
-    unsaid('')
+  if redis.call('HSETNX', SERVICE_INFO, ARGV[i], ARGV[i + 1]) == 1 then
+    mark_unreported('')
   end
 end
-return {NOW, pending('')}
+return {NOW, is_unreported('')}

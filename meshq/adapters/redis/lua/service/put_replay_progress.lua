@@ -1,7 +1,10 @@
--- ARGV the queue of a replay subscription, the report of how far it was copied ('' for a subscription that is gone).
+-- Stores or deletes the progress of a replay subscription.
+-- KEYS: see common.lua.
+-- ARGV: the subscription's queue, the encoded progress report ('' to delete it).
+-- Returns: 0.
 if ARGV[2] == '' then
   redis.call('HDEL', REPORTS, ':' .. ARGV[1])
 else
-  redis.call('HSET', REPORTS, ':' .. ARGV[1], int(NOW) .. ' ' .. ARGV[2])
+  redis.call('HSET', REPORTS, ':' .. ARGV[1], format_int(NOW) .. ' ' .. ARGV[2])
 end
 return 0

@@ -1,17 +1,22 @@
--- KEYS[10] the route policy. ARGV ids. Returns what snapshot.lua does, of these alone.
-local fields, leases, gone = {}, {}, {}
+-- Reads the given instances and the service-level data, for an incremental snapshot update.
+-- KEYS: see common.lua; KEYS[10] is the route policy.
+-- ARGV: instance IDs.
+-- Returns: the same format as snapshot.lua.
+local fields, leases, evicted = {}, {}, {}
 for _, id in ipairs(ARGV) do
   local names = {id, id .. ':status', id .. ':meta', id .. ':wants'}
-  for n, content in ipairs(redis.call('HMGET', INST, unpack(names))) do
+  for n, content in ipairs(redis.call('HMGET', INSTANCES, unpack(names))) do
     if content then
       fields[#fields + 1], fields[#fields + 2] = names[n], content
     end
   end
-  for key, found in pairs({[LEASE] = leases, [GONE] = gone}) do
+  for key, scores in pairs({[LEASES] = leases, [EVICTED] = evicted}) do
     local time = redis.call('ZSCORE', key, id)
     if time then
-      found[#found + 1], found[#found + 2] = id, time
+      scores[#scores + 1], scores[#scores + 2] = id, time
     end
   end
 end
-return packed({NOW, fields, leases, gone, all(ABOUT, MOST), redis.call('GET', KEYS[10])})
+return pack_reply({
+  NOW, fields, leases, evicted, read_bounded_hash(SERVICE_INFO, MAX_ENTRIES), redis.call('GET', KEYS[10]),
+})

@@ -1,33 +1,41 @@
--- ARGV id, record, metadata, state, load, ttl, own pause, operator's pause (packed, or
--- ''), guard. Replies {generation, when it changes next by itself}.
--- A generation is the time in microseconds, so that one from before a loss of all data is never given out again.
+-- Registers an instance under a new generation, replacing any earlier registration of its ID.
+-- The generation is a timestamp in microseconds, so that none is reused even after total data loss.
+-- KEYS: see common.lua.
+-- ARGV: instance ID, record, metadata, state, load, lease TTL in ms, own pause, operator pause, eviction guard period
+--   in ms. The record, metadata and pauses are msgpack; absent metadata and pauses are ''.
+-- Returns: {generation, time of the next lease or pause expiry}.
 local id = ARGV[1]
 local generation = TIME[1] * 1000000 + TIME[2]
-local earlier = read(id)
+local previous = read_status(id)
 local operator
-if earlier then
-  generation = math.max(generation, earlier.generation + 1)
-  operator = wants(id).operator
-  if redis.call('HEXISTS', INST, id .. ':lost') == 1 then
-    operator = unpacked(ARGV[8])
+if previous then
+  generation = math.max(generation, previous.generation + 1)
+  operator = read_commands(id).operator
+  if redis.call('HEXISTS', INSTANCES, id .. ':lost') == 1 then
+    operator = unpack_table(ARGV[8])
   end
 else
-  operator = remembered(id) or unpacked(ARGV[8])
+  operator = get_retained_pause(id) or unpack_table(ARGV[8])
 end
-forget(id)
-redis.call('HDEL', PAUSED, id)
+delete_instance(id)
+redis.call('HDEL', RETAINED_PAUSES, id)
 
-local status = {generation = generation, state = ARGV[4], writes = 0, load = ARGV[5], ttl = tonumber(ARGV[6]), out = 0}
-local due = NOW + status.ttl
-redis.call('HSET', INST, id, ARGV[2])
+local status = {
+  generation = generation, state = ARGV[4], writes = 0, load = ARGV[5], ttl = tonumber(ARGV[6]), expiry_marker = 0,
+}
+local due_ms = NOW + status.ttl
+redis.call('HSET', INSTANCES, id, ARGV[2])
 if ARGV[3] ~= '' then
-  redis.call('HSET', INST, id .. ':meta', ARGV[3])
+  redis.call('HSET', INSTANCES, id .. ':meta', ARGV[3])
 end
-write(id, status)
-redis.call('HSETNX', ABOUT, 'born', int(NOW))
-redis.call('ZADD', LEASE, int(due), id)
-local own = unpacked(ARGV[7])
-local ends = want(id, {own = own.reason and own, operator = operator and operator.reason and operator})
-settle(id, status)
-guarded(tonumber(ARGV[9]), false)
-return {generation, ends < 0 and due or math.min(due, ends)}
+write_status(id, status)
+redis.call('HSETNX', SERVICE_INFO, 'born', format_int(NOW))
+redis.call('ZADD', LEASES, format_int(due_ms), id)
+local own = unpack_table(ARGV[7])
+local pause_end_ms = write_commands(id, {
+  own = own.reason and own,
+  operator = operator and operator.reason and operator,
+})
+refresh_readiness(id, status)
+get_guard_end(tonumber(ARGV[9]), false)
+return {generation, pause_end_ms < 0 and due_ms or math.min(due_ms, pause_end_ms)}

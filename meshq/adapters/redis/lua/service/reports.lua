@@ -1,8 +1,11 @@
--- Returns msgpack of {id, what `reports` has of it, ...}.
-local known, found = all(REPORTS, MOST), {}
-for i = 1, #known, 2 do
-  if string.sub(known[i], 1, 1) == ':' or redis.call('ZSCORE', LEASE, known[i]) then
-    found[#found + 1], found[#found + 2] = known[i], known[i + 1]
+-- Lists the load reports of instances that are not evicted, and the progress of replay subscriptions.
+-- KEYS: see common.lua.
+-- ARGV: none.
+-- Returns: msgpack of a flat list of fields and values from the hash `reports`.
+local entries, reports = read_bounded_hash(REPORTS, MAX_ENTRIES), {}
+for i = 1, #entries, 2 do
+  if string.sub(entries[i], 1, 1) == ':' or redis.call('ZSCORE', LEASES, entries[i]) then
+    reports[#reports + 1], reports[#reports + 2] = entries[i], entries[i + 1]
   end
 end
-return packed(found)
+return pack_reply(reports)

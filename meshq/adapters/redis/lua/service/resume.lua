@@ -1,8 +1,11 @@
--- ARGV id, owner ('': an operator). Replies as by_owner does.
-local who = ARGV[2] == '' and 'operator' or 'own'
-return by_owner(function(id)
-  local wanted = wants(id)
-  local changed = wanted[who] ~= nil
-  wanted[who] = nil
-  return changed, want(id, wanted)
+-- Ends the instance's own pause, or the operator's.
+-- KEYS: see common.lua.
+-- ARGV: instance ID, owner ('' for an operator).
+-- Returns: see update_instance() in common.lua.
+local requester = ARGV[2] == '' and 'operator' or 'own'
+return update_instance(function(id)
+  local commands = read_commands(id)
+  local changed = commands[requester] ~= nil
+  commands[requester] = nil
+  return changed, write_commands(id, commands)
 end)

@@ -1,14 +1,17 @@
--- KEYS[10] the route policy. ARGV major. Replies {whether nobody serves it, whether the mesh is to be told, whether the service is known
--- no more, now}.
-local fields = all(INST, 5 * MOST)
-local there = 0
+-- Removes a major version unless an instance still serves it.
+-- If no major versions or instances remain, also deletes the service's instance data.
+-- KEYS: see common.lua; KEYS[10] is the route policy.
+-- ARGV: the major version.
+-- Returns: {whether it is retired, whether the change must be logged, whether the service no longer exists, now}.
+local fields = read_bounded_hash(INSTANCES, 5 * MAX_ENTRIES)
+local instance_count = 0
 for i = 1, #fields, 2 do
   local id = fields[i]
-  if not string.find(id, ':', 1, true) and not redis.call('ZSCORE', GONE, id) then
-    there = there + 1
-    local record = unpacked(fields[i + 1])
+  if not string.find(id, ':', 1, true) and not redis.call('ZSCORE', EVICTED, id) then
+    instance_count = instance_count + 1
+    local record = unpack_table(fields[i + 1])
     if type(record.majors) ~= 'table' then
-      return {0, 0, 0, NOW} -- another version's: it may serve it
+      return {0, 0, 0, NOW} -- written by another meshq version: the instance may serve this major version
     end
     for _, major in ipairs(record.majors) do
       if major == tonumber(ARGV[1]) then
@@ -17,22 +20,22 @@ for i = 1, #fields, 2 do
     end
   end
 end
-if redis.call('HDEL', ABOUT, ARGV[1]) == 0 then
-  return {1, pending(''), 0, NOW}
+if redis.call('HDEL', SERVICE_INFO, ARGV[1]) == 0 then
+  return {1, is_unreported(''), 0, NOW}
 end
-if string.match(redis.call('HGET', ABOUT, 'current') or '', '^%d+ (%d+)') == ARGV[1] then
-  redis.call('HDEL', ABOUT, 'current')
+if string.match(redis.call('HGET', SERVICE_INFO, 'current') or '', '^%d+ (%d+)') == ARGV[1] then
+  redis.call('HDEL', SERVICE_INFO, 'current')
 end
-unsaid('')
-for _, field in ipairs(redis.call('HKEYS', ABOUT)) do
+mark_unreported('')
+for _, field in ipairs(redis.call('HKEYS', SERVICE_INFO)) do
   if tonumber(field) then
     return {1, 1, 0, NOW}
   end
 end
-if there > 0 then
+if instance_count > 0 then
   return {1, 1, 0, NOW}
 end
-redis.call('DEL', INST, LEASE, GONE, READY, ENDS, UNSAID, REPORTS, PAUSED)
-unsaid('')
-redis.call('HDEL', ABOUT, 'run', 'run:at', 'run:since', 'returned', 'born')
+redis.call('DEL', INSTANCES, LEASES, EVICTED, READY, PAUSE_EXPIRIES, UNREPORTED, REPORTS, RETAINED_PAUSES)
+mark_unreported('')
+redis.call('HDEL', SERVICE_INFO, 'run', 'run:at', 'run:since', 'returned', 'born')
 return {1, 1, 1 - redis.call('EXISTS', KEYS[10]), NOW}

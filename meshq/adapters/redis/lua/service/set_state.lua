@@ -1,5 +1,8 @@
--- ARGV id, owner, state. Replies as by_owner does.
-return by_owner(function(_, status)
+-- Sets the state that an instance reports.
+-- KEYS: see common.lua.
+-- ARGV: instance ID, owner, state.
+-- Returns: see update_instance() in common.lua.
+return update_instance(function(_, status)
   local changed = status.state ~= ARGV[3]
   status.state = ARGV[3]
   return changed

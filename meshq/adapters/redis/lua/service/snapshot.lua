@@ -1,10 +1,12 @@
--- KEYS[10] the route policy. Returns msgpack of {now, the hash inst, the zsets lease and gone with their times, the hash about, the
--- policy}.
-return packed({
+-- Reads a service's part of the registry snapshot.
+-- KEYS: see common.lua; KEYS[10] is the route policy.
+-- ARGV: none.
+-- Returns: msgpack of {now, hash `inst`, zset `lease` with scores, zset `gone` with scores, hash `about`, policy}.
+return pack_reply({
   NOW,
-  all(INST, 5 * MOST),
-  redis.call('ZRANGE', LEASE, 0, MOST - 1, 'WITHSCORES'),
-  redis.call('ZRANGE', GONE, 0, MOST - 1, 'WITHSCORES'),
-  all(ABOUT, MOST),
+  read_bounded_hash(INSTANCES, 5 * MAX_ENTRIES),
+  redis.call('ZRANGE', LEASES, 0, MAX_ENTRIES - 1, 'WITHSCORES'),
+  redis.call('ZRANGE', EVICTED, 0, MAX_ENTRIES - 1, 'WITHSCORES'),
+  read_bounded_hash(SERVICE_INFO, MAX_ENTRIES),
   redis.call('GET', KEYS[10]),
 })

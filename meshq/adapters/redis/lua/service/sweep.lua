@@ -1,81 +1,94 @@
--- What has changed by itself: pauses that ended, leases that ran out, instances that are down for long. ARGV guard, how long one
--- that was given up is kept, and then an operator's pause of it. What was found is found again until it was said (mark_reported.lua). Replies {ids of which readers see a change
--- ('' for all of the service), leases (of those not given up), how many of them ran out, when something changes next by itself or
--- -1, whether the guard after a restart holds anybody, of those that could be given up: id, when the lease ran out, its ttl, ..., when
--- last a lease was renewed that was over (0: never), now, whether anything is known of the service}. KEYS[10] is its route policy.
-local MOST_NAMED = 1000 -- instances that changed, or could be given up, in one reply
-local guard, keep = tonumber(ARGV[1]), tonumber(ARGV[2])
-local due
+-- Processes expired pauses and leases, deletes long-evicted instances, and lists eviction candidates.
+-- A change is returned by every sweep until mark_reported.lua clears it.
+-- KEYS: see common.lua; KEYS[10] is the route policy.
+-- ARGV: eviction guard period, retention of an evicted instance, retention of its operator pause after that (all in
+--   ms).
+-- Returns:
+--   1  IDs of the instances with unreported changes ('' for the whole service)
+--   2  number of leases, excluding evicted instances
+--   3  number of expired leases
+--   4  time at which the next sweep is needed, or -1
+--   5  1 if the guard period after a Redis restart is blocking an eviction, else 0
+--   6  eviction candidates, as a flat list of ID, lease expiry time, TTL
+--   7  time at which an expired lease was last renewed, or 0
+--   8  now
+--   9  nonzero if the service has any data
+local MAX_LISTED_INSTANCES = 1000 -- changed instances, or eviction candidates, per reply
+local guard_ms, retention_ms = tonumber(ARGV[1]), tonumber(ARGV[2])
+local due_ms
 
-local function next_at(time)
-  due = math.min(due or time, time)
+local function schedule(time)
+  due_ms = math.min(due_ms or time, time)
 end
 
--- Those whose time is over; of more than there can be the rest comes next.
-local function over_in(key, time)
-  local found = redis.call('ZRANGEBYSCORE', key, '-inf', int(time), 'LIMIT', 0, MOST)
-  if #found >= MOST then
-    next_at(NOW)
+-- Returns the IDs scored at or before `time`. If the result is truncated, schedules another sweep immediately.
+local function get_due_ids(key, time)
+  local ids = redis.call('ZRANGEBYSCORE', key, '-inf', format_int(time), 'LIMIT', 0, MAX_ENTRIES)
+  if #ids >= MAX_ENTRIES then
+    schedule(NOW)
   end
-  return found
+  return ids
 end
 
-for _, id in ipairs(over_in(ENDS, NOW)) do
-  want(id, wants(id))
-  local status = read(id)
+for _, id in ipairs(get_due_ids(PAUSE_EXPIRIES, NOW)) do
+  write_commands(id, read_commands(id))
+  local status = read_status(id)
   if status then
-    settle(id, status)
+    refresh_readiness(id, status)
   end
-  unsaid(id)
+  mark_unreported(id)
 end
-for _, id in ipairs(over_in(GONE, NOW - keep)) do
-  remember(id, tonumber(ARGV[3]))
-  forget(id)
-  unsaid(id)
+for _, id in ipairs(get_due_ids(EVICTED, NOW - retention_ms)) do
+  retain_pause(id, tonumber(ARGV[3]))
+  delete_instance(id)
+  mark_unreported(id)
 end
 
-local over = redis.call('ZRANGEBYSCORE', LEASE, '-inf', int(NOW), 'WITHSCORES', 'LIMIT', 0, MOST)
-local late = {}
-for i = 1, #over, 2 do
-  local id, deadline = over[i], tonumber(over[i + 1])
-  local status = read(id)
-  if not status then -- another version's, or nobody's
-    if NOW >= deadline + keep then
-      forget(id)
+local expired = redis.call('ZRANGEBYSCORE', LEASES, '-inf', format_int(NOW), 'WITHSCORES', 'LIMIT', 0, MAX_ENTRIES)
+local candidates = {}
+for i = 1, #expired, 2 do
+  local id, deadline = expired[i], tonumber(expired[i + 1])
+  local status = read_status(id)
+  if not status then -- written by another meshq version, or an orphaned lease
+    if NOW >= deadline + retention_ms then
+      delete_instance(id)
     end
   else
-    if status.out == 0 then
-      status.out = 1
-      write(id, status)
-      place(id, false)
-      unsaid(id)
+    if status.expiry_marker == 0 then
+      status.expiry_marker = 1
+      write_status(id, status)
+      update_ready_index(id, false)
+      mark_unreported(id)
     end
     if NOW < deadline + status.ttl then
-      next_at(deadline + status.ttl)
-    elseif #late < 3 * MOST_NAMED then
-      late[#late + 1], late[#late + 2], late[#late + 3] = id, deadline, status.ttl
+      schedule(deadline + status.ttl)
+    elseif #candidates < 3 * MAX_LISTED_INSTANCES then
+      candidates[#candidates + 1], candidates[#candidates + 2], candidates[#candidates + 3] = id, deadline, status.ttl
     end
   end
 end
 
-local held = 0
-if #late > 0 then
-  local till = guarded(guard, true)
-  if NOW < till then
-    next_at(till)
-    late, held = {}, 1
+local is_guarded = 0
+if #candidates > 0 then
+  local guard_end_ms = get_guard_end(guard_ms, true)
+  if NOW < guard_end_ms then
+    schedule(guard_end_ms)
+    candidates, is_guarded = {}, 1
   end
 end
-for _, key in ipairs({LEASE, ENDS}) do
-  local first = redis.call('ZRANGEBYSCORE', key, '(' .. int(NOW), '+inf', 'WITHSCORES', 'LIMIT', 0, 1)
+for _, key in ipairs({LEASES, PAUSE_EXPIRIES}) do
+  local first = redis.call('ZRANGEBYSCORE', key, '(' .. format_int(NOW), '+inf', 'WITHSCORES', 'LIMIT', 0, 1)
   if first[2] then
-    next_at(tonumber(first[2]))
+    schedule(tonumber(first[2]))
   end
 end
-local oldest = redis.call('ZRANGE', GONE, 0, 0, 'WITHSCORES')
+local oldest = redis.call('ZRANGE', EVICTED, 0, 0, 'WITHSCORES')
 if oldest[2] then
-  next_at(tonumber(oldest[2]) + keep)
+  schedule(tonumber(oldest[2]) + retention_ms)
 end
-local changed = redis.call('ZRANGEBYSCORE', UNSAID, '-inf', '+inf', 'LIMIT', 0, MOST_NAMED)
-local returned = tonumber(redis.call('HGET', ABOUT, 'returned')) or 0
-return {changed, redis.call('ZCARD', LEASE), #over / 2, due or -1, held, late, returned, NOW, redis.call('EXISTS', INST, ABOUT, PAUSED, KEYS[10])}
+local changed = redis.call('ZRANGEBYSCORE', UNREPORTED, '-inf', '+inf', 'LIMIT', 0, MAX_LISTED_INSTANCES)
+local recovered_ms = tonumber(redis.call('HGET', SERVICE_INFO, 'returned')) or 0
+return {
+  changed, redis.call('ZCARD', LEASES), #expired / 2, due_ms or -1, is_guarded, candidates, recovered_ms, NOW,
+  redis.call('EXISTS', INSTANCES, SERVICE_INFO, RETAINED_PAUSES, KEYS[10]),
+}

@@ -1,7 +1,11 @@
--- Add to an account that goes down by itself, a millisecond in each. ARGS: how much. Replies how much is in it now.
-return each(1, 1, function(k, a)
-  local time = now()
-  local ends = math.max(time, tonumber(redis.call('GET', KEYS[k + 1]) or 0)) + ARGS[a + 1]
-  redis.call('SET', KEYS[k + 1], string.format('%.3f', ends), 'PX', int(math.ceil(ends - time)))
-  return ends - time
+-- Adds usage to a leaky bucket that drains by 1 ms per ms.
+-- KEYS: the bucket, stored as the time at which it will be empty.
+-- ARGS: usage to add, in ms.
+-- Returns: the bucket's new level, in ms.
+return for_each_item(1, 1, function(key_offset, arg_offset)
+  local time = now_ms()
+  local empty_at_ms = math.max(time, tonumber(redis.call('GET', KEYS[key_offset + 1]) or 0)) + ARGS[arg_offset + 1]
+  local ttl_ms = format_int(math.ceil(empty_at_ms - time))
+  redis.call('SET', KEYS[key_offset + 1], string.format('%.3f', empty_at_ms), 'PX', ttl_ms)
+  return empty_at_ms - time
 end)

@@ -1,51 +1,58 @@
--- Common to every script of the store: one call does the same to many items, because a round trip costs far more than an item.
--- KEYS holds the keys of each item, one item after the other, and ARGS likewise their arguments, which come as one msgpack
--- array: a client in Python writes that far faster than so many strings. `one` gets how many keys and arguments come before
--- its own; its replies go back as one msgpack array. The keys of a call share one hash slot. Times are milliseconds, and this
--- server's.
+-- Prelude of every store script. One call processes many items, because a round trip costs far more than an item.
+--
+-- KEYS: the keys of all items, concatenated. They share one hash slot.
+-- ARGV: one msgpack array with the arguments of all items, concatenated, and decoded into ARGS. A Python client encodes
+--   this much faster than separate strings.
+-- Returns: one msgpack array with a reply for each item.
+--
+-- The header of each script describes a single item. Times are in milliseconds and come from this server's clock.
 
 local ARGS = cmsgpack.unpack(ARGV[1])
 
-local function each(keys, args, one)
+-- Calls `handle_item(key_offset, arg_offset)` for each item. The offsets count the preceding items' keys and arguments.
+local function for_each_item(keys_per_item, args_per_item, handle_item)
   local replies = {}
-  for i = 0, #KEYS / keys - 1 do
-    replies[i + 1] = one(i * keys, i * args)
+  for i = 0, #KEYS / keys_per_item - 1 do
+    replies[i + 1] = handle_item(i * keys_per_item, i * args_per_item)
   end
   return cmsgpack.pack(replies)
 end
 
-local function now()
+local function now_ms()
   local time = redis.call('TIME')
   return time[1] * 1000 + math.floor(time[2] / 1000)
 end
 
--- tostring() would round a time.
-local function int(number)
+-- Formats an integer. tostring() would round a timestamp.
+local function format_int(number)
   return string.format('%.0f', number)
 end
 
--- What is known of an idempotency key: `<digest> <owner> <when its claim ends>` while it is being handled, then
--- `<digest>=<status><answer>`, without the answer where that was not kept. KEYS of an item: of the key, and of it with this digest
--- alone, where it is known if it covers each digest by itself; it may be used both ways, so both are looked at. ARGS: digest, whether
--- it covers each, owner. Returns where it is, or would be; if it is there, the digest; then either the owner and the end, or false and
--- the rest.
-local function find(k, a)
-  local name, digest = KEYS[k + 2], ARGS[a + 1]
-  local known = redis.call('GET', name)
-  if not known then
-    known = redis.call('GET', KEYS[k + 1])
-    if ARGS[a + 2] and not (known and known:sub(1, #digest) == digest) then
-      return name
+-- Looks up an idempotency key.
+-- The stored value is "<digest> <owner> <claim expiry>" while the request is in flight, and
+-- "<digest>=<status><response>" afterwards. The response is omitted if it was not stored.
+-- KEYS: the Redis key for the whole scope, and the one for this digest only. A per-digest idempotency key is stored
+--   under the second. The same key can be used in both modes, so both are checked.
+-- ARGS: digest, whether the key is per-digest, owner.
+-- Returns: the Redis key that holds or would hold the value. If there is a value, also its digest, followed by the
+--   owner and the claim expiry (in flight) or by false and "<status><response>" (completed).
+local function find_claim(key_offset, arg_offset)
+  local key, digest = KEYS[key_offset + 2], ARGS[arg_offset + 1]
+  local value = redis.call('GET', key)
+  if not value then
+    value = redis.call('GET', KEYS[key_offset + 1])
+    if ARGS[arg_offset + 2] and not (value and value:sub(1, #digest) == digest) then
+      return key
     end
-    name = KEYS[k + 1]
+    key = KEYS[key_offset + 1]
   end
-  if not known then
-    return name
+  if not value then
+    return key
   end
-  local claimed, owner, ends = known:match('^(%w+) (%S+) (%d+)$')
-  if claimed then
-    return name, claimed, owner, tonumber(ends)
+  local claim_digest, owner, expires_ms = value:match('^(%w+) (%S+) (%d+)$')
+  if claim_digest then
+    return key, claim_digest, owner, tonumber(expires_ms)
   end
-  local done, rest = known:match('^(%w+)=(.*)$')
-  return name, done, false, rest
+  local completed_digest, rest = value:match('^(%w+)=(.*)$')
+  return key, completed_digest, false, rest
 end

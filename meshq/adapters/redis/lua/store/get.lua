@@ -1,4 +1,7 @@
--- What put.lua put there, as text, or false.
-return each(1, 0, function(k)
-  return redis.call('GET', KEYS[k + 1])
+-- Reads a value stored by put.lua.
+-- KEYS: the key.
+-- ARGS: none.
+-- Returns: the value as a string, or false.
+return for_each_item(1, 0, function(key_offset)
+  return redis.call('GET', KEYS[key_offset + 1])
 end)

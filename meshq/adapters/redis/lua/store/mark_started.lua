@@ -1,9 +1,11 @@
--- A durable call is about to start. Its mark is "s" when it had started, "c" when it was cancelled before. ARGS: how long the
--- mark is kept. Replies whether it may start.
-return each(1, 1, function(k, a)
-  local mark = redis.call('SET', KEYS[k + 1], 's', 'NX', 'GET', 'PX', ARGS[a + 1])
-  if mark == 's' then
-    redis.call('PEXPIRE', KEYS[k + 1], ARGS[a + 1])
+-- Marks a durable call as started unless it was cancelled.
+-- KEYS: the call's start marker: 's' if the call has started, 'c' if it was cancelled first.
+-- ARGS: TTL of the marker.
+-- Returns: whether the call can start.
+return for_each_item(1, 1, function(key_offset, arg_offset)
+  local marker = redis.call('SET', KEYS[key_offset + 1], 's', 'NX', 'GET', 'PX', ARGS[arg_offset + 1])
+  if marker == 's' then
+    redis.call('PEXPIRE', KEYS[key_offset + 1], ARGS[arg_offset + 1])
   end
-  return mark ~= 'c'
+  return marker ~= 'c'
 end)

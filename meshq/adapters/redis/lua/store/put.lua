@@ -1,9 +1,12 @@
--- An offset, a large response, or the last try at a durable call. ARGS: what it is, how long it is known (0: for ever).
-return each(1, 2, function(k, a)
-  if ARGS[a + 2] > 0 then
-    redis.call('SET', KEYS[k + 1], ARGS[a + 1], 'PX', ARGS[a + 2])
+-- Stores a value: a stream offset, a large response, or the last failed attempt of a durable call.
+-- KEYS: the key.
+-- ARGS: value, TTL (0 for no expiry).
+-- Returns: true.
+return for_each_item(1, 2, function(key_offset, arg_offset)
+  if ARGS[arg_offset + 2] > 0 then
+    redis.call('SET', KEYS[key_offset + 1], ARGS[arg_offset + 1], 'PX', ARGS[arg_offset + 2])
   else
-    redis.call('SET', KEYS[k + 1], ARGS[a + 1])
+    redis.call('SET', KEYS[key_offset + 1], ARGS[arg_offset + 1])
   end
   return true
 end)

@@ -1,18 +1,21 @@
--- A durable call has its result. KEYS: of the call (record_accepted.lua), of its result. ARGS: called, status, result ("" if only the
--- status is kept), how long the result is kept, how long it is known that there was one. What failed may be replayed, so a later result
--- takes its place; else the first stays. Replies whether it was taken.
-return each(2, 5, function(k, a)
-  local key, kept = KEYS[k + 1], ARGS[a + 4]
-  local known = redis.call('HGET', key, 'status')
-  if known and tonumber(known) < 400 then
+-- Stores the result of a durable call.
+-- The first successful result is final. A later result replaces a failure, because a failed call can be replayed.
+-- KEYS: the call's record (see record_accepted.lua), its result.
+-- ARGS: callee, status, result ('' to store only the status), TTL of the result, TTL of the record.
+-- Returns: whether the result was stored.
+return for_each_item(2, 5, function(key_offset, arg_offset)
+  local key, result_ttl_ms = KEYS[key_offset + 1], ARGS[arg_offset + 4]
+  local stored_status = redis.call('HGET', key, 'status')
+  if stored_status and tonumber(stored_status) < 400 then
     return false
   end
-  redis.call('HSET', key, 'called', ARGS[a + 1], 'status', ARGS[a + 2], 'until', int(now() + kept))
-  redis.call('PEXPIRE', key, ARGS[a + 5])
-  if ARGS[a + 3] ~= '' then
-    redis.call('SET', KEYS[k + 2], ARGS[a + 3], 'PX', kept)
-  elseif known then
-    redis.call('DEL', KEYS[k + 2])
+  local expires_ms = format_int(now_ms() + result_ttl_ms)
+  redis.call('HSET', key, 'called', ARGS[arg_offset + 1], 'status', ARGS[arg_offset + 2], 'until', expires_ms)
+  redis.call('PEXPIRE', key, ARGS[arg_offset + 5])
+  if ARGS[arg_offset + 3] ~= '' then
+    redis.call('SET', KEYS[key_offset + 2], ARGS[arg_offset + 3], 'PX', result_ttl_ms)
+  elseif stored_status then
+    redis.call('DEL', KEYS[key_offset + 2])
   end
   return true
 end)

@@ -1,9 +1,12 @@
--- A durable call is on its way. Its key is a hash: `called`, and once there is a result `status` and `until`, when its time is
--- over. ARGS: called, how long it is known.
-return each(1, 2, function(k, a)
-  local new = redis.call('HSETNX', KEYS[k + 1], 'called', ARGS[a + 1]) == 1
-  if new then -- else the result was quicker
-    redis.call('PEXPIRE', KEYS[k + 1], ARGS[a + 2])
+-- Records that a durable call was accepted.
+-- KEYS: the call's record, a hash with the field `called` (the callee). put_result.lua adds `status` and `until` (when
+--   the result expires).
+-- ARGS: callee, TTL of the record.
+-- Returns: whether the record is new.
+return for_each_item(1, 2, function(key_offset, arg_offset)
+  local is_new = redis.call('HSETNX', KEYS[key_offset + 1], 'called', ARGS[arg_offset + 1]) == 1
+  if is_new then -- otherwise the result arrived first
+    redis.call('PEXPIRE', KEYS[key_offset + 1], ARGS[arg_offset + 2])
   end
-  return new
+  return is_new
 end)

@@ -1,55 +1,59 @@
--- Take room for something that is kept, or give it back. ARGS: the amount (negative to give back), for how long, how much there
--- may be in all. Replies whether there was room. The first key counts all there is, the second what one service has: that has a
--- share, by the rule of core/delivery/idempotency.py (has_room). Where there are no shares both are the same.
+-- Reserves or releases storage quota.
+-- KEYS: the mesh-wide counter, and the service's counter. A service is limited to a share of the quota, by the same
+--   rule as in core/delivery/idempotency.py. For a quota without shares, both keys are the same.
+-- ARGS: amount (negative to release), TTL of the stored data, mesh-wide limit.
+-- Returns: whether the reservation was granted.
 --
--- Counted by a window: what is kept is entered under the ten minutes in which its time ends, and those that have passed are
--- taken off. So it counts as kept up to ten minutes longer than it is, and never less; what was entered by somebody who was
--- broken off before keeping it counts for its whole time. The key is a hash: <n> what ends in the n-th ten minutes since 1970,
--- `total` their sum, `first` an n before which there is none.
-local PART = 600000
-local SHARE = 3
-local present = now()
-local rolled = {}
+-- Usage is counted in 10-minute buckets by expiry time, and past buckets are subtracted. Data therefore counts for up
+-- to 10 minutes longer than it is stored, and never for less. If a process crashes between reserving and storing, its
+-- reservation counts for the whole TTL.
+-- Each counter is a hash. <n>: the amount that expires in the n-th bucket since 1970; `total`: the sum of all buckets;
+-- `first`: a lower bound for the remaining bucket numbers.
+local BUCKET_MS = 600000
+local SHARE_FACTOR = 3
+local started_ms = now_ms()
+local is_pruned = {}
 
-local function roll(key)
-  local current = math.floor(present / PART)
+local function prune_expired(key)
+  local current = math.floor(started_ms / BUCKET_MS)
   local first = tonumber(redis.call('HGET', key, 'first') or 0)
   if first < current then
     local fields = redis.call('HGETALL', key)
     for i = 1, #fields, 2 do
-      local part = tonumber(fields[i])
-      if part and part < current then
-        redis.call('HINCRBY', key, 'total', int(-tonumber(fields[i + 1])))
+      local bucket = tonumber(fields[i])
+      if bucket and bucket < current then
+        redis.call('HINCRBY', key, 'total', format_int(-tonumber(fields[i + 1])))
         redis.call('HDEL', key, fields[i])
       end
     end
-    redis.call('HSET', key, 'first', int(current))
+    redis.call('HSET', key, 'first', format_int(current))
   end
-  rolled[key] = true
+  is_pruned[key] = true
 end
 
-local function held(key)
-  if not rolled[key] then
-    roll(key)
+local function get_usage(key)
+  if not is_pruned[key] then
+    prune_expired(key)
   end
   return tonumber(redis.call('HGET', key, 'total') or 0)
 end
 
-local function add(key, amount, keep)
-  redis.call('HINCRBY', key, 'total', int(amount))
-  redis.call('HINCRBY', key, int(math.floor((present + keep) / PART)), int(amount))
+local function add_to_bucket(key, amount, ttl_ms)
+  redis.call('HINCRBY', key, 'total', format_int(amount))
+  redis.call('HINCRBY', key, format_int(math.floor((started_ms + ttl_ms) / BUCKET_MS)), format_int(amount))
 end
 
-return each(2, 3, function(k, a)
-  local whole, own, amount = KEYS[k + 1], KEYS[k + 2], ARGS[a + 1]
-  local free = ARGS[a + 3] - held(whole) - amount
-  if amount > 0 and (free < 0 or (own ~= whole and held(own) + amount > SHARE * free)) then
+return for_each_item(2, 3, function(key_offset, arg_offset)
+  local mesh_key, service_key, amount = KEYS[key_offset + 1], KEYS[key_offset + 2], ARGS[arg_offset + 1]
+  local free = ARGS[arg_offset + 3] - get_usage(mesh_key) - amount
+  if amount > 0
+    and (free < 0 or (service_key ~= mesh_key and get_usage(service_key) + amount > SHARE_FACTOR * free)) then
     return false
   end
-  add(whole, amount, ARGS[a + 2])
-  if own ~= whole then
-    held(own)
-    add(own, amount, ARGS[a + 2])
+  add_to_bucket(mesh_key, amount, ARGS[arg_offset + 2])
+  if service_key ~= mesh_key then
+    get_usage(service_key)
+    add_to_bucket(service_key, amount, ARGS[arg_offset + 2])
   end
   return true
 end)
