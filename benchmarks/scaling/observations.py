@@ -14,7 +14,7 @@ class QueueCounts(NamedTuple):
     at: float
     waiting: int
     in_flight: int
-    done: int
+    dequeued: int
     """A counter."""
     published: int
     """A counter."""

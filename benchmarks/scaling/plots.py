@@ -60,8 +60,8 @@ def _draw_png(trace: Trace, outcomes: Sequence[RunOutcome]) -> bytes:
 
 
 def _plot_arrivals(axes: Axes, trace: Trace) -> None:
-    width = max(1.0, math.ceil(trace.lasts / BINS))
-    counts = [0] * (int(trace.lasts // width) + 1)
+    width = max(1.0, math.ceil(trace.duration / BINS))
+    counts = [0] * (int(trace.duration // width) + 1)
     for at, _ in trace.arrivals:
         counts[int(at // width)] += 1
     axes.stairs(

@@ -80,7 +80,7 @@ KEDA_COOLDOWN_SECONDS = 300
 """KEDA's cooldownPeriod, seconds: to zero."""
 KEDA_MANIFEST_POLL_SECONDS = 15
 """Seconds between two looks of KEDA at whether it may go to zero, by the manifest that meshq prints."""
-_ZERO_COUNTS = QueueCounts(at=0.0, waiting=0, in_flight=0, done=0, published=0, rate=0.0)
+_ZERO_COUNTS = QueueCounts(at=0.0, waiting=0, in_flight=0, dequeued=0, published=0, rate=0.0)
 
 
 class _BaselineRule:

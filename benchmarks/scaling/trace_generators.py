@@ -76,7 +76,7 @@ def _steady(name: str, random: Random) -> Trace:
         name,
         random,
         times,
-        lasts=duration,
+        duration=duration,
         replicas=_steady_state_replicas(rate, workload["service"], workload["slots"]),
         **workload,
     )
@@ -95,7 +95,7 @@ def _sine(name: str, random: Random) -> Trace:
         name,
         random,
         times,
-        lasts=HOUR,
+        duration=HOUR,
         replicas=_steady_state_replicas(rate(0), workload["service"], workload["slots"]),
         **workload,
     )
@@ -111,7 +111,7 @@ def _step(name: str, random: Random) -> Trace:
 
     return _build_trace(
         name, random, poisson_arrivals(random, rate, 1800), service=service, spread=0.5, slots=slots, wait=wait,
-        lasts=1800.0, replicas=_steady_state_replicas(low, service, slots),
+        duration=1800.0, replicas=_steady_state_replicas(low, service, slots),
     )  # fmt: skip
 
 
@@ -147,7 +147,7 @@ def _bursty(name: str, random: Random, *, period: float, duration: float, wait: 
 
     return _build_trace(
         name, random, poisson_arrivals(random, rate, HOUR), service=service, spread=0.5, slots=slots, wait=wait,
-        lasts=HOUR, replicas=_steady_state_replicas(low, service, slots),
+        duration=HOUR, replicas=_steady_state_replicas(low, service, slots),
     )  # fmt: skip
 
 
@@ -156,7 +156,7 @@ def _batch(name: str, random: Random) -> Trace:
     size = random.randrange(12_000, 20_000)
     service, slots, wait = random.uniform(0.2, 0.5), random.choice((4, 8)), random.choice((60.0, 120.0, 300.0))
     times = [start + index / size * 10 for start in (120.0, 1920.0) for index in range(size)]
-    return _build_trace(name, random, times, service=service, spread=0.5, slots=slots, wait=wait, lasts=HOUR)
+    return _build_trace(name, random, times, service=service, spread=0.5, slots=slots, wait=wait, duration=HOUR)
 
 
 def _long_jobs(name: str, random: Random) -> Trace:
@@ -168,7 +168,7 @@ def _long_jobs(name: str, random: Random) -> Trace:
         return low * (3 if start <= at < start + duration else 1)
 
     return _build_trace(
-        name, random, poisson_arrivals(random, rate, 5400), service=service, spread=0.3, slots=1, wait=60.0, lasts=5400.0,
+        name, random, poisson_arrivals(random, rate, 5400), service=service, spread=0.3, slots=1, wait=60.0, duration=5400.0,
         replicas=_steady_state_replicas(low, service, 1), grace=random.choice((30.0, 120.0)),
     )  # fmt: skip
 
@@ -192,7 +192,7 @@ def _disturbed(name: str, random: Random, **trace_fields: Any) -> Trace:
         name,
         random,
         times,
-        lasts=2400.0,
+        duration=2400.0,
         replicas=_steady_state_replicas(rate, workload["service"], workload["slots"]),
         **workload,
         **trace_fields,
@@ -209,14 +209,14 @@ def _rollout(name: str, random: Random) -> Trace:
     times = poisson_arrivals(random, rate, 2400)
     replicas = _steady_state_replicas(rate(0), workload["service"], workload["slots"])
     rollouts = tuple(float(random.randrange(first, first + 200)) for first in (100, 900, 1600))
-    return _build_trace(name, random, times, lasts=2400.0, replicas=replicas, rollouts=rollouts, **workload)
+    return _build_trace(name, random, times, duration=2400.0, replicas=replicas, rollouts=rollouts, **workload)
 
 
 def _sparse(name: str, random: Random) -> Trace:
     """One message in ten minutes."""
     times = poisson_arrivals(random, lambda _: 1 / 600, 4 * HOUR)
     service, wait = random.choice((0.2, 1.0, 5.0)), random.choice((10.0, 30.0))
-    return _build_trace(name, random, times, service=service, spread=0.3, slots=2, wait=wait, lasts=4 * HOUR)
+    return _build_trace(name, random, times, service=service, spread=0.3, slots=2, wait=wait, duration=4 * HOUR)
 
 
 def _outage(name: str, random: Random) -> Trace:
@@ -230,7 +230,7 @@ def _outage(name: str, random: Random) -> Trace:
     times = poisson_arrivals(random, rate, 2400)
     outages = tuple(Outage(TimeRange(at, at + 60.0), missing) for at in (500.0, 1100.0, 1700.0))
     replicas = _steady_state_replicas(rate(0), workload["service"], workload["slots"])
-    return _build_trace(name, random, times, lasts=2400.0, replicas=replicas, outages=outages, **workload)
+    return _build_trace(name, random, times, duration=2400.0, replicas=replicas, outages=outages, **workload)
 
 
 def _ramp(name: str, random: Random) -> Trace:
@@ -248,7 +248,7 @@ def _ramp(name: str, random: Random) -> Trace:
         name,
         random,
         times,
-        lasts=3000.0,
+        duration=3000.0,
         replicas=_steady_state_replicas(low, workload["service"], workload["slots"]),
         **workload,
     )

@@ -274,6 +274,6 @@ async def _run(settings: SignalsSettings, host: str, ports: SignalsPorts) -> boo
             task.add_done_callback(lambda _: stop.set())
         await stop.wait()
         logger.info("stopping")
-        return not any(task.done() for task in server.background_tasks)
+        return not any(task.dequeued() for task in server.background_tasks)
     finally:
         await server.close()

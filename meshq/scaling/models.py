@@ -55,7 +55,7 @@ class ScaleCounts(CamelCaseModel):
 class ScaleExplanation(ScaleStatus):
     """The latest decision for one major version, and its inputs."""
 
-    held: str = Field(description="The rule that limited the replica count, if any.")
+    limited_by: str = Field(description="The rule that limited the replica count, if any.")
     oldest_age_is_bound: bool = Field(
         description="The age is an upper bound, because expiring request-reply calls may have overtaken other messages."
     )
@@ -75,16 +75,16 @@ def build_status(signal: ScalingSignal) -> ScaleStatus:
 
 def build_explanation(signal: ScalingSignal) -> ScaleExplanation:
     sample, decision = signal.sample, signal.decision
-    parts = (sample.done, sample.waiting, sample.in_flight)
+    parts = (sample.dequeued, sample.waiting, sample.in_flight)
     return ScaleExplanation(
         **dict(build_status(signal)),
-        held=decision.limited_by,
+        limited_by=decision.limited_by,
         oldest_age_is_bound=sample.age_is_upper_bound,
         policy=policy_as_json(signal.policy),
         counts=ScaleCounts(
             arrived=None if sample.counted_at is None or None in parts else sum(part or 0 for part in parts),
             handled=sample.handled,
-            busy_seconds=sample.busy,
+            busy_seconds=sample.busy_seconds,
             busy_squares=sample.busy_squares,
             failed=sample.failed,
         ),

@@ -32,7 +32,7 @@ class OnDemandSampler:
         two looks. Raises OSError if nothing is known."""
         self._last_request_at = self._clock.monotonic()
         if not self._already_running:
-            if self._sampling_task is None or self._sampling_task.done():
+            if self._sampling_task is None or self._sampling_task.dequeued():
                 self._ready = ready = asyncio.Event()
                 self._sampling_task = self._tasks.start(self._sample_until_idle(), "look at the queues")
                 self._sampling_task.add_done_callback(lambda _: ready.set())

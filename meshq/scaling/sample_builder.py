@@ -29,7 +29,7 @@ class Observation(NamedTuple):
 class _WorkloadTotals:
     """The totals for one topic over all instances that report on it."""
 
-    busy: CounterSum = field(default_factory=CounterSum)
+    busy_seconds: CounterSum = field(default_factory=CounterSum)
     busy_squares: CounterSum = field(default_factory=CounterSum)
     handled: CounterSum = field(default_factory=CounterSum)
     failed: CounterSum = field(default_factory=CounterSum)
@@ -123,7 +123,7 @@ class SampleBuilder:
         has_all_stats = self._update_counted_queues(totals, external_queues, mesh)
         counts = count_shared_messages(workload, mesh, totals.counted_queues)
         handled = None if instance_reports is None else totals.handled.total
-        done = (
+        dequeued = (
             self._count_dequeued(totals, counts, observation.at, handled)
             if mesh.has_queue_stats and has_all_stats
             else None
@@ -137,31 +137,31 @@ class SampleBuilder:
         only_calls = counts.waiting_calls > 0 and counts.waiting_calls == counts.waiting
         calls = callers.values() if only_calls else ()
         queues_changed = totals.queues_changed
-        if done is not None and None not in (counts.waiting, counts.in_flight):
+        if dequeued is not None and None not in (counts.waiting, counts.in_flight):
             totals.queues_changed = False
         return Sample(
             at=observation.at,
             counted_at=observation.at if mesh.has_queue_stats else None,
             waiting=counts.waiting,
             in_flight=counts.in_flight,
-            done=done,
+            dequeued=dequeued,
             reported_at=self._get_oldest_report_time(workload, instance_reports, observation.at),
             replicas=None if observation.snapshot is None else len(workload.instances),
             ready=None
             if observation.snapshot is None
             else sum(item.state in LIVE_STATES for item in workload.instances),
             slots=_mean_slots(workload, instance_reports),
-            busy=None if instance_reports is None else totals.busy.total,
+            busy_seconds=None if instance_reports is None else totals.busy_seconds.total,
             busy_squares=None if instance_reports is None else totals.busy_squares.total,
             handled=handled,
             failed=None if instance_reports is None else totals.failed.total,
             spooled=sum(mesh.spooled[name] for name in workload.served_topics),
-            lead=startup_seconds,
+            startup_seconds=startup_seconds,
             other_work=describe_other_work(workload, mesh, external_queues),
-            single=single,
-            shared=shared,
+            serial_queues=single,
+            parallel_share=shared,
             age_is_upper_bound=counts.waiting_calls > 0,
-            oldest_call=max((item.oldest_pending_seconds for item in calls), default=None),
+            oldest_call_seconds=max((item.oldest_pending_seconds for item in calls), default=None),
             queues_changed=queues_changed,
             starting={item.state for item in workload.instances} == {InstanceState.STARTING},
         )
@@ -190,7 +190,7 @@ class SampleBuilder:
             for key, report in instance_reports.items()
             for name in workload.served_topics
         }
-        totals.busy.add({key: stats.busy for key, stats in inbound_stats.items()})
+        totals.busy_seconds.add({key: stats.busy for key, stats in inbound_stats.items()})
         totals.busy_squares.add({key: stats.busy_squares for key, stats in inbound_stats.items()})
         totals.handled.add({key: float(stats.handled) for key, stats in inbound_stats.items()})
         totals.failed.add({key: float(stats.failed) for key, stats in inbound_stats.items()})

@@ -117,13 +117,13 @@ class SubscriptionBacklogs:
             if (forwarded := service_queues.get(topology.version_queue(stats.queue, major))) is not None:
                 depth = _depth(forwarded[1])
                 consumed -= depth - self._depths.get(forwarded[1].queue, depth)
-            done = self._consumed_totals[topic, stats.queue] = self._consumed_totals.get(
+            dequeued = self._consumed_totals[topic, stats.queue] = self._consumed_totals.get(
                 (topic, stats.queue), 0.0
             ) + max(0.0, consumed)
             ready, in_flight = (
                 None if n is None else ceil(round(share * n, 6)) for n in (stats.ready, stats.in_flight)
             )
-            yield topic, stats._replace(ready=ready, in_flight=in_flight, dequeued_total=done if is_known else None)
+            yield topic, stats._replace(ready=ready, in_flight=in_flight, dequeued_total=dequeued if is_known else None)
 
     def _forget_deleted(self, assigned: set[tuple[str, str]], now: float) -> None:
         """A queue may be missing from a few samples without being deleted, for example while its node restarts."""
@@ -132,7 +132,7 @@ class SubscriptionBacklogs:
             queue: at for queue, at in self._sampled_at.items() if now - at <= COUNTER_TTL_SECONDS
         }
         self._depths = {queue: depth for queue, depth in self._depths.items() if queue in queues}
-        self._consumed_totals = {key: done for key, done in self._consumed_totals.items() if key[1] in queues}
+        self._consumed_totals = {key: dequeued for key, dequeued in self._consumed_totals.items() if key[1] in queues}
         for key in self._unconsumed_samples.keys() - assigned:
             if queues.get(key[1], now) == now:  # deleted, or assigned to another topic
                 del self._unconsumed_samples[key]

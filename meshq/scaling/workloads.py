@@ -89,7 +89,7 @@ def _get_serving_major(service: ServiceRecord, major: int, replicas: Iterable[In
 # the figures of its major versions form one sample, whose counters continue while versions appear and disappear.
 
 T = TypeVar("T")
-COUNTER_FIELDS = ("done", "busy", "busy_squares", "handled", "failed")
+COUNTER_FIELDS = ("dequeued", "busy_seconds", "busy_squares", "handled", "failed")
 
 
 AggregateWorkload = tuple[Workload, Sequence[Workload]]
@@ -163,12 +163,12 @@ def _merge_samples(parts: Sequence[Sample], counters: Mapping[str, Any]) -> Samp
         ready=_combine_if_known(sum, (part.ready for part in parts)),
         slots=sum(slots) / len(slots) if slots else None,
         spooled=sum(part.spooled for part in parts),
-        lead=max((part.lead for part in parts if part.lead is not None), default=None),
+        startup_seconds=max((part.startup_seconds for part in parts if part.startup_seconds is not None), default=None),
         other_work=next((description for description in other_work if description), None if None in other_work else ""),
-        single=sum(part.single for part in parts),
-        shared=min(part.shared for part in parts),
+        serial_queues=sum(part.serial_queues for part in parts),
+        parallel_share=min(part.parallel_share for part in parts),
         age_is_upper_bound=any(part.age_is_upper_bound for part in parts),
-        oldest_call=_combine_if_known(max, (part.oldest_call for part in with_backlog)),
+        oldest_call_seconds=_combine_if_known(max, (part.oldest_call_seconds for part in with_backlog)),
         queues_changed=any(part.queues_changed for part in parts),
         starting=any(part.starting for part in parts),
     )

@@ -48,7 +48,7 @@ def is_stale(server: SignalsProcess) -> bool:
     if server.topic_metrics("worker.v1") != {"signal_stale": 1.0}:
         return False
     (row,) = json.loads(server.get("/v1/scale/worker").body)
-    assert (row["stale"], row["desired"], row["held"]) == (True, REPLICAS, "stale")
+    assert (row["stale"], row["desired"], row["limitedBy"]) == (True, REPLICAS, "stale")
     assert server.external_metric("meshq-desired-replicas", "worker").status == 503
     assert server.get("/livez").status == 200
     return True

@@ -11,13 +11,13 @@ from meshq.core.scaling.recommender import recommend
 
 START_TIME = 1000.0
 IDLE_SAMPLE = Sample(
-    at=START_TIME, counted_at=START_TIME, waiting=0, in_flight=0, done=0.0, reported_at=START_TIME, replicas=1, ready=1, slots=1.0,
-    busy=0.0, busy_squares=0.0, handled=0.0, failed=0.0,
+    at=START_TIME, counted_at=START_TIME, waiting=0, in_flight=0, dequeued=0.0, reported_at=START_TIME, replicas=1, ready=1, slots=1.0,
+    busy_seconds=0.0, busy_squares=0.0, handled=0.0, failed=0.0,
 )  # fmt: skip
 """One replica that has nothing to do and never had."""
-NO_COUNTS: dict[str, Any] = {"counted_at": None, "waiting": None, "in_flight": None, "done": None}
+NO_COUNTS: dict[str, Any] = {"counted_at": None, "waiting": None, "in_flight": None, "dequeued": None}
 NO_REPORTS: dict[str, Any] = {
-    "reported_at": None, "slots": None, "busy": None, "busy_squares": None, "handled": None, "failed": None,
+    "reported_at": None, "slots": None, "busy_seconds": None, "busy_squares": None, "handled": None, "failed": None,
 }  # fmt: skip
 NO_REGISTRY: dict[str, Any] = {**NO_REPORTS, "replicas": None, "ready": None}
 
@@ -50,7 +50,7 @@ class SimulatedGroup:
 
     def take_sample(
         self,
-        done: float = 0,
+        dequeued: float = 0,
         fails: float = 0.0,
         after: float = SAMPLE_INTERVAL_SECONDS,
         lacks: Any = None,
@@ -64,21 +64,23 @@ class SimulatedGroup:
             at=at,
             counted_at=at,
             reported_at=at,
-            done=(last.done or 0) + done,
-            handled=(last.handled or 0) + done,
-            busy=(last.busy or 0) + done * self.service_seconds,
-            busy_squares=(last.busy_squares or 0) + done * self.service_seconds**2,
-            failed=(last.failed or 0) + done * fails,
+            dequeued=(last.dequeued or 0) + dequeued,
+            handled=(last.handled or 0) + dequeued,
+            busy_seconds=(last.busy_seconds or 0) + dequeued * self.service_seconds,
+            busy_squares=(last.busy_squares or 0) + dequeued * self.service_seconds**2,
+            failed=(last.failed or 0) + dequeued * fails,
         )
         self.sample = replace(self.sample, **overrides)
         return self._decide(replace(self.sample, **(lacks or {})))
 
-    def pass_time(self, seconds: float, done: float = 0, apply_decisions: bool = False, **overrides: Any) -> Decision:
+    def pass_time(
+        self, seconds: float, dequeued: float = 0, apply_decisions: bool = False, **overrides: Any
+    ) -> Decision:
         """The same again, for so long. `apply_decisions`: there are as many replicas as were decided, at once."""
         for _ in range(round(seconds / SAMPLE_INTERVAL_SECONDS)):
             if apply_decisions:
                 overrides |= {"replicas": self.desired, "ready": self.desired}
-            self.take_sample(done, **overrides)
+            self.take_sample(dequeued, **overrides)
         return self.decision
 
     def _decide(self, sample: Sample) -> Decision:

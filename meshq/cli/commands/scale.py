@@ -86,9 +86,9 @@ _TERM_DESCRIPTIONS = {
     "spooled": "messages in the spools of their senders",
     "replicas": "instances",
     "ready": "instances that take messages",
-    "flow": "replicas that keep up with new messages",
-    "drain": "replicas that work off the backlog",
-    "atWork": "replicas busy with long work",
+    "replicasForArrivals": "replicas that keep up with new messages",
+    "replicasForBacklog": "replicas that work off the backlog",
+    "replicasForInFlight": "replicas busy with long work",
     "failing": "share of the messages that fail",
 }
 _POLICY_DESCRIPTIONS = {
@@ -137,8 +137,8 @@ def terms_table(body: list[dict[str, Any]]) -> Table:
 def _build_term_rows(row: dict[str, Any]) -> Iterable[tuple[Cell, ...]]:
     yield Cell("topic"), Cell(row["topic"], "bold"), Cell(f"version {row['version']}")
     yield Cell("desired"), Cell(format_value(row["desired"]), "bold"), Cell(sanitize_line(row["reason"]))
-    if row["held"]:
-        yield Cell("held"), Cell(row["held"], "yellow"), Cell("the rule that decided")
+    if row["limitedBy"]:
+        yield Cell("limitedBy"), Cell(row["limitedBy"], "yellow"), Cell("the rule that decided")
     if row["stale"]:
         yield Cell("stale"), Cell("yes", "red"), Cell("figures are missing or old, so no replica is removed")
     for name, value in row["terms"].items():

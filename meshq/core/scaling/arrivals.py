@@ -36,16 +36,16 @@ MAX_EXTRAPOLATION_FACTOR = 1.5
 def update_arrivals(arrivals: ArrivalHistory, sample: Sample) -> ArrivalHistory:
     """Add a sample with known counts. Without `done`, the next sample covers both intervals. If the counter was reset,
     or the set of queues changed, the expected arrivals are assumed."""
-    if sample.done is None:
+    if sample.dequeued is None:
         return arrivals
     now = sample.at if sample.counted_at is None else sample.counted_at
     depth = (sample.waiting or 0) + (sample.in_flight or 0)
     if not arrivals.times:
-        return ArrivalHistory((now,), (0.0,), dequeued_total=sample.done, depth=depth)
+        return ArrivalHistory((now,), (0.0,), dequeued_total=sample.dequeued, depth=depth)
     elapsed = now - arrivals.times[-1]
     if elapsed <= 0:
         return arrivals
-    dequeued = sample.done - arrivals.dequeued_total
+    dequeued = sample.dequeued - arrivals.dequeued_total
     if dequeued < 0 or sample.queues_changed:
         dequeued, arrived = 0.0, (arrivals.smoothed_rate or 0.0) * elapsed
     else:
@@ -57,7 +57,7 @@ def update_arrivals(arrivals: ArrivalHistory, sample: Sample) -> ArrivalHistory:
         # Only messages that left just before can be counted twice. If more are missing, they expired or were deleted.
         min(max(0.0, -arrived), max(arrivals.deficit, arrivals.last_dequeued + dequeued)),
         _smooth_rate(arrivals.smoothed_rate, max(0.0, arrived) / elapsed, elapsed),
-        sample.done,
+        sample.dequeued,
         depth,
         dequeued,
     )

@@ -58,9 +58,9 @@ def build_decision(
     limited_by = limited_by or _find_limiting_rule(replicas, estimates.required, sample, policy)
     terms = {
         **_sample_terms(sample),
-        "flow": float(estimates.for_arrivals),
-        "drain": float(estimates.for_backlog),
-        "atWork": float(estimates.for_in_flight),
+        "replicasForArrivals": float(estimates.for_arrivals),
+        "replicasForBacklog": float(estimates.for_backlog),
+        "replicasForInFlight": float(estimates.for_in_flight),
         "failing": failure_ratio,
     }
     if load is not None:
@@ -80,7 +80,7 @@ def build_decision(
 
 def _find_limiting_rule(replicas: int, required: int, sample: Sample, policy: ScalingPolicy) -> str:
     if required > replicas:
-        return "single" if sample.single and replicas < policy.max else "max"
+        return "single" if sample.serial_queues and replicas < policy.max else "max"
     return "min" if required < replicas == policy.min else ""
 
 
@@ -102,7 +102,7 @@ _LIMIT_DESCRIPTIONS = {
     "stale": "figures are missing or old, so no replica is removed",
     "failing": "too many messages fail for more replicas to help",
     "saturated": "the replicas added last did not help, so no more are added",
-    "damped": "a change waits until it is needed for a while and large enough",
+    "stabilization": "a change waits until it is needed for a while and large enough",
     "burst-memory": "a burst like the last ones could not be met otherwise",
     "not-idle": "it was not idle for long enough to go to zero",
     "max": "the policy allows no more",

@@ -56,7 +56,7 @@ class Sample:
     """Ready messages in all queues, on all nodes."""
     in_flight: int | None
     """Unsettled messages at consumers."""
-    done: float | None
+    dequeued: float | None
     """Messages that left the queues: acknowledged, dead-lettered, expired. A counter, which may reset."""
     reported_at: float | None
     """The time of the oldest report that is included; None: there is none."""
@@ -66,7 +66,7 @@ class Sample:
     """Instances that take messages."""
     slots: float | None
     """How many messages one instance works on at once."""
-    busy: float | None
+    busy_seconds: float | None
     """The seconds of work of all apps on messages. A counter."""
     busy_squares: float | None
     """The sum of the squares of the seconds for each message."""
@@ -76,17 +76,17 @@ class Sample:
     """Failed messages among them. A counter."""
     spooled: int = 0
     """Messages that their senders still have on disk."""
-    lead: float | None = None
+    startup_seconds: float | None = None
     """The 90th percentile of the measured seconds from the order of a replica to its first message."""
     other_work: str | None = ""
     """Other work that needs one instance, in words; "": none; None: unknown."""
-    single: int = 0
+    serial_queues: int = 0
     """The number of non-empty queues that serve only one replica at a time."""
-    shared: float = 1.0
+    parallel_share: float = 1.0
     """The fraction of all messages that are in other queues."""
     age_is_upper_bound: bool = False
     """Waited calls are among the messages. They expire and others take their place, so ages are upper bounds."""
-    oldest_call: float | None = None
+    oldest_call_seconds: float | None = None
     """The age of the oldest waited call in seconds, as its caller reports it; None if other messages wait too, or if
     unknown."""
     queues_changed: bool = False
@@ -104,7 +104,7 @@ class Decision:
     reason: str
     """One sentence for people."""
     limited_by: str = ""
-    """The guard that changed the result of the terms: `stale`, `failing`, `saturated`, `damped`, `burst-memory`,
+    """The guard that changed the result of the terms: `stale`, `failing`, `saturated`, `stabilization`, `burst-memory`,
     `not-idle`, `max`, `min`, `single`; "": none."""
     stale: bool = False
     """Figures are missing or too old, so no replica is removed."""

@@ -163,14 +163,14 @@ MIN_SERVICE_SECONDS = 1e-4
 
 def update_service_times(times: ServiceTimes, previous: Sample | None, sample: Sample) -> ServiceTimes:
     """Add a sample. Without reports, or after a counter was reset, nothing is learnt."""
-    if sample.handled is None or sample.busy is None:
+    if sample.handled is None or sample.busy_seconds is None:
         return _update_stuck_since(times, sample)
-    if previous is None or previous.handled is None or previous.busy is None:
+    if previous is None or previous.handled is None or previous.busy_seconds is None:
         if times.messages > 0:
             return times
         weight = min(1.0, INITIAL_MESSAGE_WEIGHT / sample.handled) if sample.handled > 0 else 0.0
         return _update_stuck_since(_accumulate(ServiceTimes(), sample, 0.0, None, weight), sample)
-    if sample.handled < previous.handled or sample.busy < previous.busy:
+    if sample.handled < previous.handled or sample.busy_seconds < previous.busy_seconds:
         return times
     decay = 1.0
     if times.messages > MIN_MESSAGE_WEIGHT:
@@ -181,11 +181,11 @@ def update_service_times(times: ServiceTimes, previous: Sample | None, sample: S
 def record_throughput(times: ServiceTimes, sample: Sample) -> ServiceTimes:
     """Add the messages at work and the settled ones, while all instances are busy: otherwise they say little about
     the service time."""
-    if sample.done is None or not sample.waiting:
+    if sample.dequeued is None or not sample.waiting:
         return replace(times, recent_samples=())
     in_flight = min(float(sample.in_flight or 0), (sample.slots or 1.0) * (sample.ready or 0))
     retained = [entry for entry in times.recent_samples if entry[0] >= sample.at - 2 * SLOWDOWN_WINDOW_SECONDS]
-    return replace(times, recent_samples=(*retained, (sample.at, in_flight, sample.done)))
+    return replace(times, recent_samples=(*retained, (sample.at, in_flight, sample.dequeued)))
 
 
 def _adjust_for_slowdown(times: ServiceTimes, mean_seconds: float) -> float:
@@ -215,7 +215,7 @@ def _accumulate(
 
     return ServiceTimes(
         times.messages * decay + get_increase("handled"),
-        times.busy_seconds * decay + get_increase("busy"),
+        times.busy_seconds * decay + get_increase("busy_seconds"),
         times.busy_squares * decay + get_increase("busy_squares"),
         times.failed * decay + get_increase("failed"),
         times.stuck_since,

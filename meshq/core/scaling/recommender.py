@@ -94,7 +94,7 @@ def _has_fresh_reports(sample: Sample) -> bool:
         return True
     if sample.reported_at is None or sample.at - sample.reported_at > STALE_AFTER_SECONDS:
         return False
-    return sample.busy is not None and sample.handled is not None
+    return sample.busy_seconds is not None and sample.handled is not None
 
 
 def _replicas_for_trend(history: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> int:
@@ -138,14 +138,16 @@ def _was_busy(previous: Sample | None, sample: Sample) -> bool:
         return True
     if sample.starting or (previous is not None and previous.starting):
         return True  # an app subscribes just after it becomes ready, so the idle time must not begin earlier
-    return sample.done is None or (previous is not None and sample.done != previous.done)
+    return sample.dequeued is None or (previous is not None and sample.dequeued != previous.dequeued)
 
 
 def get_startup_seconds(sample: Sample, policy: ScalingPolicy) -> float:
     """Seconds from the order of a replica to its first message."""
     if policy.lead is not None:
         return policy.lead
-    return SAMPLE_INTERVAL_SECONDS + (DEFAULT_STARTUP_SECONDS if sample.lead is None else sample.lead)
+    return SAMPLE_INTERVAL_SECONDS + (
+        DEFAULT_STARTUP_SECONDS if sample.startup_seconds is None else sample.startup_seconds
+    )
 
 
 def _estimate_load(history: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> GroupLoad | None:
@@ -180,9 +182,9 @@ def _estimate_load(history: ScalingHistory, sample: Sample, policy: ScalingPolic
 def _estimate_age(history: ScalingHistory, sample: Sample) -> float | None:
     """The age of the oldest waiting message; None: older than the history."""
     age = estimate_oldest_age(history.arrivals, sample.waiting or 0, sample.at)
-    if sample.oldest_call is None:
+    if sample.oldest_call_seconds is None:
         return age
-    return sample.oldest_call if age is None else min(age, sample.oldest_call)
+    return sample.oldest_call_seconds if age is None else min(age, sample.oldest_call_seconds)
 
 
 def _initial_estimates(sample: Sample, current: int) -> ReplicaEstimates:
@@ -235,7 +237,7 @@ def _clamp(replicas: int, policy: ScalingPolicy) -> int:
 
 
 def _cap_for_single_consumer_queues(replicas: int, sample: Sample) -> int:
-    return min(replicas, math.ceil(sample.shared * replicas) + sample.single)
+    return min(replicas, math.ceil(sample.parallel_share * replicas) + sample.serial_queues)
 
 
 def _decide(history: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> tuple[ScalingHistory, Decision]:
@@ -256,7 +258,7 @@ def _decide(history: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> t
     if required > current:
         replicas, limited_by = _scale_up(history, sample, current, required, estimates)
         replicas = max(replicas, clamped_current)
-    elif not has_reports or sample.done is None:
+    elif not has_reports or sample.dequeued is None:
         replicas, limited_by = clamped_current, "stale" if required < current else ""
     elif clamped_current < current or required == current:
         replicas, limited_by = clamped_current, ""
@@ -337,7 +339,7 @@ def _scale_up(
         or required - current >= TOLERANCE * current
     ):
         return required, ""
-    return current, "damped"
+    return current, "stabilization"
 
 
 def _scale_down(
@@ -356,11 +358,11 @@ def _scale_down(
         or history.first_sample_at is None
         or history.first_sample_at > sample.at - window
     ):
-        return current, "damped"  # the history is still too short
+        return current, "stabilization"  # the history is still too short
     floor, limited_by = (required, "") if required else (1, "not-idle")
     recent_max = max(history.rate_recommendations[0][1], history.backlog_recommendations[0][1])
     if recent_max > floor:
-        floor, limited_by = recent_max, "damped"
+        floor, limited_by = recent_max, "stabilization"
     if load is not None and floor < current:
         for_bursts = _cap_for_single_consumer_queues(
             min(policy.max, queueing_model.replicas_for_past_bursts(history.arrivals, load, policy.max)), sample
@@ -368,13 +370,13 @@ def _scale_down(
         if for_bursts > floor:
             floor, limited_by = for_bursts, "burst-memory"
     if current - floor < max(1.0, TOLERANCE * current):
-        return current, limited_by or ("damped" if floor < current else "")
+        return current, limited_by or ("stabilization" if floor < current else "")
     if sample.replicas is not None and sample.replicas > current:
-        return current, "damped"  # removed replicas are still there, or a rollout is under way
+        return current, "stabilization"  # removed replicas are still there, or a rollout is under way
     if history.scaled_down_at is not None and sample.at - history.scaled_down_at < SCALE_DOWN_INTERVAL_SECONDS:
-        return current, "damped"
+        return current, "stabilization"
     step_floor = current - max(1, math.floor(MAX_SCALE_DOWN_FRACTION * current))
-    return (step_floor, "damped") if step_floor > floor else (floor, limited_by)
+    return (step_floor, "stabilization") if step_floor > floor else (floor, limited_by)
 
 
 THROUGHPUT_SMOOTHING_SECONDS = 2 * SAMPLE_INTERVAL_SECONDS
@@ -391,10 +393,10 @@ SATURATION_HOLD_SECONDS = 300.0
 def _update_scale_up_trial(history: ScalingHistory, sample: Sample) -> ScalingHistory:
     """Update the measurement of whether added replicas help."""
     previous = history.last_sample
-    if previous is None or sample.done is None or previous.done is None or sample.at <= previous.at:
+    if previous is None or sample.dequeued is None or previous.dequeued is None or sample.at <= previous.at:
         return history
     seconds = sample.at - previous.at
-    rate = max(0.0, sample.done - previous.done) / seconds
+    rate = max(0.0, sample.dequeued - previous.dequeued) / seconds
     weight = 1 - math.exp(-seconds / THROUGHPUT_SMOOTHING_SECONDS)
     throughput = rate if history.throughput is None else history.throughput + weight * (rate - history.throughput)
     history = replace(history, throughput=throughput)

@@ -54,8 +54,8 @@ class SimulatedCluster:
         self.desired = trace.replicas
         self.ready = 0
         self.in_flight = 0
-        self.done = 0
-        self.busy = 0.0
+        self.dequeued = 0
+        self.busy_seconds = 0.0
         self.busy_squares = 0.0
         self.pod_seconds = 0.0
         """The total lifetime of the replicas that have ended."""
@@ -111,8 +111,8 @@ class SimulatedCluster:
         duration = now - started_at
         pod.in_flight -= 1
         self.in_flight -= 1
-        self.done += 1
-        self.busy += duration
+        self.dequeued += 1
+        self.busy_seconds += duration
         self.busy_squares += duration * duration
         self.waits.append(started_at - message[0])
         if pod.state == READY:

@@ -15,8 +15,8 @@ from meshq.scaling.simulate.traces import Trace
 STARTUP_QUANTILE = 0.9
 MEASUREMENT_NOISE = 0.1
 """The largest relative error of measured busy times."""
-NO_COUNTS: dict[str, Any] = dict.fromkeys(("counted_at", "waiting", "in_flight", "done"))
-NO_REPORTS: dict[str, Any] = dict.fromkeys(("reported_at", "slots", "busy", "busy_squares", "handled"))
+NO_COUNTS: dict[str, Any] = dict.fromkeys(("counted_at", "waiting", "in_flight", "dequeued"))
+NO_REPORTS: dict[str, Any] = dict.fromkeys(("reported_at", "slots", "busy_seconds", "busy_squares", "handled"))
 
 
 class SimulatedRun:
@@ -41,22 +41,22 @@ class SimulatedRun:
 
     def run(self) -> dict[str, Any]:
         cluster = self._cluster
-        for second in range(int(self._trace.lasts)):
+        for second in range(int(self._trace.duration)):
             cluster.run_until(second)
             if second % SAMPLE_INTERVAL_SECONDS == self._count_phase:
                 self._update_counts(second)
             if second % SAMPLE_INTERVAL_SECONDS == self._report_phase:
                 self._update_reports(second)
             self._decide(second)
-        cluster.run_until(self._trace.lasts)
-        cluster.close(self._trace.lasts)
+        cluster.run_until(self._trace.duration)
+        cluster.close(self._trace.duration)
         return _summarize_run(self._trace, cluster, self._changes)
 
     def _update_counts(self, second: int) -> None:
         cluster = self._cluster
         self._counts = NO_COUNTS
         if not any(outage.span.contains(second) for outage in self._trace.outages):
-            counts = (second, len(cluster.queue), cluster.in_flight, cluster.done)
+            counts = (second, len(cluster.queue), cluster.in_flight, cluster.dequeued)
             self._counts = dict(zip(NO_COUNTS, counts, strict=True))
 
     def _update_reports(self, second: int) -> None:
@@ -68,12 +68,12 @@ class SimulatedRun:
         self._reports = {
             "reported_at": second,
             "slots": self._trace.slots,
-            "busy": (last["busy"] or 0.0) + error * (cluster.busy - self._busy),
+            "busy_seconds": (last["busy_seconds"] or 0.0) + error * (cluster.busy_seconds - self._busy),
             "busy_squares": (last["busy_squares"] or 0.0) + error**2 * (cluster.busy_squares - self._busy_squares),
-            "handled": cluster.done,
+            "handled": cluster.dequeued,
             "failed": 0,
         }
-        self._busy, self._busy_squares = cluster.busy, cluster.busy_squares
+        self._busy, self._busy_squares = cluster.busy_seconds, cluster.busy_squares
 
     def _decide(self, second: int) -> None:
         cluster, policy = self._cluster, self._trace.policy
@@ -90,7 +90,7 @@ class SimulatedRun:
             at=float(second),
             replicas=len(self._cluster.pods),
             ready=self._cluster.ready,
-            lead=startup_times[int(STARTUP_QUANTILE * (len(startup_times) - 1))] if startup_times else None,
+            startup_seconds=startup_times[int(STARTUP_QUANTILE * (len(startup_times) - 1))] if startup_times else None,
             **self._counts,
             **self._reports,
         )
@@ -125,7 +125,7 @@ def _summarize_run(trace: Trace, cluster: SimulatedCluster, changes: Sequence[Re
         "p99": _quantile(waits, 0.99),
         "podSeconds": cluster.pod_seconds,
         "overBound": cluster.pod_seconds / min_pod_seconds if min_pod_seconds else None,
-        "reversals": count_reversals(changes) * 3600 / trace.lasts,
+        "reversals": count_reversals(changes) * 3600 / trace.duration,
         "moved": sum(abs(now.replicas - last.replicas) for last, now in itertools.pairwise(changes)),
         "coldStarts": sum(last.replicas == 0 for last in changes[:-1]),
     }
@@ -148,7 +148,7 @@ def trace_as_json(trace: Trace) -> dict[str, Any]:
     return {
         "trace": trace.name,
         "messages": len(trace.arrivals),
-        "lasts": round(trace.lasts, 1),
+        "duration": round(trace.duration, 1),
         "service": round(trace.mean_service_seconds, 3),
         "slots": trace.slots,
         "wait": trace.policy.wait,

@@ -47,7 +47,7 @@ class Trace:
     name: str
     arrivals: tuple[tuple[float, float], ...]
     """Each message's arrival time and service time in seconds, sorted by arrival."""
-    lasts: float
+    duration: float
     """Seconds that are replayed. At the end, waiting messages count with the time that they have waited."""
     slots: int = 1
     """Messages that one instance works on at once."""
@@ -123,10 +123,16 @@ def _parse_lines(lines: Iterator[str], name: str) -> Trace:
         raise ValueError(f"{line[:40]!r} is not the heading {CSV_HEADER!r}")
     arrivals = _parse_arrivals(lines)
     last_arrival = arrivals[-1][0] if arrivals else 0.0
-    duration = fields.setdefault("lasts", last_arrival + TAIL_SECONDS)
+    duration = fields.pop("lasts", last_arrival + TAIL_SECONDS)
     if duration <= 0 or duration < last_arrival:
         raise ValueError(f"the trace lasts {duration:g} s, but its last message comes at {last_arrival:g}")
-    return Trace(arrivals=tuple(arrivals), policy=parse_text_settings(policy), outages=tuple(outages), **fields)
+    return Trace(
+        arrivals=tuple(arrivals),
+        duration=duration,
+        policy=parse_text_settings(policy),
+        outages=tuple(outages),
+        **fields,
+    )
 
 
 def _parse_arrivals(lines: Iterable[str]) -> list[tuple[float, float]]:

@@ -12,8 +12,8 @@ from meshq.scaling.signals import ScalingSignal
 NOW_MS = 2_000_000_000_000
 TERMS: Mapping[str, float | None] = {"arrivalRate": 12.5, "serviceSeconds": 0.05, "oldestAgeSeconds": 1.5}
 SAMPLE = Sample(
-    at=100.0, counted_at=98.0, waiting=7, in_flight=3, done=1000.0, reported_at=95.0, replicas=2, ready=2, slots=16.0,
-    busy=50.0, busy_squares=3.0, handled=1000.0,
+    at=100.0, counted_at=98.0, waiting=7, in_flight=3, dequeued=1000.0, reported_at=95.0, replicas=2, ready=2, slots=16.0,
+    busy_seconds=50.0, busy_squares=3.0, handled=1000.0,
 )  # fmt: skip
 SAMPLE_WITHOUT_COUNTS = replace(SAMPLE, counted_at=None, waiting=None, in_flight=None)
 NO_STATISTICS_REASON = "the broker does not say how many messages there are: is its management plugin on?"

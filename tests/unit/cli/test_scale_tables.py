@@ -44,17 +44,17 @@ def test_status_table_highlights_differing_and_stale_values() -> None:
 
 def test_explain_table_has_one_row_per_term() -> None:
     decided = make_signal(
-        terms={"ratePerReplica": 15999.7, "serviceSeconds": 0.00062, "drain": 2.0, "arrivalRate": None}
+        terms={"ratePerReplica": 15999.7, "serviceSeconds": 0.00062, "replicasForBacklog": 2.0, "arrivalRate": None}
     )
-    limited = replace(decided, decision=replace(decided.decision, limited_by="damped"))
+    limited = replace(decided, decision=replace(decided.decision, limited_by="stabilization"))
     assert lines(terms_table([models.build_explanation(limited).model_dump()])) == [
         "WHAT                                VALUE  MEANING",
         "topic                           orders.v2  version 2.1.0",
         "desired                                 3  12.5 messages a second come",
-        "held                               damped  the rule that decided",
+        "limitedBy                   stabilization  the rule that decided",
         "ratePerReplica                            16000  messages a second that one replica can do",
         "serviceSeconds                    0.00062  seconds of work a message",
-        "drain                                   2  replicas that work off the backlog",
+        "replicasForBacklog                      2  replicas that work off the backlog",
         "arrivalRate                             -  messages a second that are expected",
         "policy.wait                           10s  that a message may wait...",
         "policy.quantile                      0.95  ...for this share of all messages",

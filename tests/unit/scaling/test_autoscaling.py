@@ -114,7 +114,7 @@ async def test_message_in_flight_at_the_last_draining_instance_needs_a_replica(
 
     assert await desired_during(harness, 40) == [1]
     row = await signal(harness)
-    assert (row["past"][0]["desired"], row["held"]) == (1, "")
+    assert (row["past"][0]["desired"], row["limitedBy"]) == (1, "")
 
 
 @pytest.mark.parametrize("kind", ["request-reply", "durable"])
@@ -144,7 +144,7 @@ async def test_long_requests_keep_the_replicas_that_they_occupy(harness: Harness
     harness.spawn(sampler.run())
 
     assert await desired_during(harness, 90) == [3]
-    assert (await signal(harness))["terms"]["atWork"] == 3
+    assert (await signal(harness))["terms"]["replicasForInFlight"] == 3
     scaler = KedaScaler(sampler)
     assert (
         scaler.get_desired_replicas({"service": "orders"})

@@ -87,7 +87,7 @@ def test_scale_explanation_includes_policy_counts_and_terms(signals: FakeSignals
     assert status == 200
     assert [row["topic"] for row in body] == ["orders.v1", "orders.v2"]
     assert {key: value for key, value in body[1].items() if key not in STATUS_KEYS} == {
-        "held": "",
+        "limitedBy": "",
         "oldestAgeIsBound": False,
         "policy": {"wait": "10s", "quantile": 0.95, "min": 0, "max": 20},
         "counts": {"arrived": 1010, "handled": 1000, "busySeconds": 50, "busySquares": 3, "failed": None},
@@ -99,7 +99,7 @@ def test_scale_explanation_includes_policy_counts_and_terms(signals: FakeSignals
     }
 
 
-@pytest.mark.parametrize("unknown", ["counted_at", "waiting", "in_flight", "done"])
+@pytest.mark.parametrize("unknown", ["counted_at", "waiting", "in_flight", "dequeued"])
 def test_arrived_count_is_null_if_any_component_is_unknown(signals: FakeSignals, unknown: str) -> None:
     signals.update(make_signal(**{unknown: None}))
     _, body = get_json(signals, "/v1/scale/orders")
@@ -110,7 +110,7 @@ def test_timestamps_are_null_before_first_statistics(signals: FakeSignals) -> No
     found = make_signal_without_counts()
     signals.update(replace(found, sample=replace(found.sample, reported_at=None)))
     _, body = get_json(signals, "/v1/scale/orders")
-    assert (body[1]["held"], body[1]["countedAt"], body[1]["reportedAt"]) == ("stale", None, None)
+    assert (body[1]["limitedBy"], body[1]["countedAt"], body[1]["reportedAt"]) == ("stale", None, None)
 
 
 def test_unknown_service_gets_404(signals: FakeSignals) -> None:

@@ -39,17 +39,17 @@ def make_snapshot(*instances: Instance, majors: Sequence[int] = (2,)) -> Snapsho
 
 
 def queue(
-    name: str, ready: int | None = 0, in_flight: int | None = 0, done: float | None = 0.0, **more: Any
+    name: str, ready: int | None = 0, in_flight: int | None = 0, dequeued: float | None = 0.0, **more: Any
 ) -> QueueStats:
-    return QueueStats(name, ready, in_flight, dequeued_total=done, **more)
+    return QueueStats(name, ready, in_flight, dequeued_total=dequeued, **more)
 
 
 def reported(instance_id: str, report: LoadReport, at_ms: int = 1, service: str = "orders") -> InstanceReport:
     return InstanceReport(service, instance_id, at_ms, report)
 
 
-def work(busy: float, handled: int, failed: int = 0, topic: str = TOPIC, slots: int = 16) -> LoadReport:
-    return LoadReport(inbound={topic: InboundStats(busy, busy**2, handled, failed)}, slots=slots)
+def work(busy_seconds: float, handled: int, failed: int = 0, topic: str = TOPIC, slots: int = 16) -> LoadReport:
+    return LoadReport(inbound={topic: InboundStats(busy_seconds, busy_seconds**2, handled, failed)}, slots=slots)
 
 
 class BuilderDriver:
@@ -106,7 +106,7 @@ def test_replica_and_ready_counts_depend_on_instance_state() -> None:
 
 def test_counts_of_shared_queues_are_summed() -> None:
     driver = BuilderDriver(make_snapshot(instance("a")))
-    for more, done in ((0.0, 0.0), (1.0, 1000.0)):
+    for more, dequeued in ((0.0, 0.0), (1.0, 1000.0)):
         sample = driver.sample(
             [
                 queue(CALL, 1, 10, 5 + more * 100),
@@ -115,7 +115,7 @@ def test_counts_of_shared_queues_are_summed() -> None:
                 queue(EVENT, 4, 40, 5 + more * 400),
             ]
         )
-        assert (sample.waiting, sample.in_flight, sample.done) == (10, 100, done)
+        assert (sample.waiting, sample.in_flight, sample.dequeued) == (10, 100, dequeued)
         assert sample.counted_at == sample.at
 
 
@@ -125,7 +125,7 @@ def test_requeued_calls_do_not_count_as_dequeued() -> None:
     for returned in (0, 5):
         requeue_report = reported("b", LoadReport(inbound={TOPIC: InboundStats(requeued=returned)}))
         sample = driver.sample([queue(CALL, 5, 2, 10.0 + returned)], [reported("a", LoadReport()), requeue_report])
-        assert sample.done == 0
+        assert sample.dequeued == 0
 
 
 @pytest.mark.parametrize(
@@ -141,22 +141,22 @@ def test_requeued_calls_do_not_count_as_dequeued() -> None:
 )
 def test_non_work_queues_are_excluded_from_sample(name: str) -> None:
     sample = BuilderDriver(make_snapshot(instance("a"))).sample([queue(CALL), queue(name, 99, 99, 99.0)])
-    assert (sample.waiting, sample.in_flight, sample.done) == (0, 0, 0.0)
+    assert (sample.waiting, sample.in_flight, sample.dequeued) == (0, 0, 0.0)
 
 
 def test_count_missing_for_one_queue_is_unknown_for_workload() -> None:
     driver = BuilderDriver(make_snapshot(instance("a")))
     sample = driver.sample([queue(CALL, 1, 1, 1.0), queue(WORK, None, 2, 2.0)])
-    assert (sample.waiting, sample.in_flight, sample.done) == (None, 3, 0.0)
+    assert (sample.waiting, sample.in_flight, sample.dequeued) == (None, 3, 0.0)
     sample = driver.sample([queue(CALL, 1, None, None), queue(WORK, 1, 2, 2.0)])
-    assert (sample.waiting, sample.in_flight, sample.done) == (2, None, None)
+    assert (sample.waiting, sample.in_flight, sample.dequeued) == (2, None, None)
 
 
 def test_unavailable_broker_gives_unknown_counts_not_zero_keda_7180() -> None:
     driver = BuilderDriver(make_snapshot(instance("a")))
     driver.sample([queue(CALL, 50, 5, 100.0)])
     sample = driver.sample(None)
-    assert (sample.counted_at, sample.waiting, sample.in_flight, sample.done) == (None, None, None, None)
+    assert (sample.counted_at, sample.waiting, sample.in_flight, sample.dequeued) == (None, None, None, None)
 
 
 def test_missing_queues_count_as_empty_only_without_ready_instances() -> None:
@@ -165,34 +165,36 @@ def test_missing_queues_count_as_empty_only_without_ready_instances() -> None:
         BuilderDriver(make_snapshot()).sample(others),
         BuilderDriver(make_snapshot(instance("a"))).sample(others),
     )
-    assert (nobody.waiting, nobody.in_flight, nobody.done) == (0, 0, 0.0)
+    assert (nobody.waiting, nobody.in_flight, nobody.dequeued) == (0, 0, 0.0)
     assert nobody.counted_at is not None
-    assert (with_instance.waiting, with_instance.in_flight, with_instance.done) == (None, None, None), (
+    assert (with_instance.waiting, with_instance.in_flight, with_instance.dequeued) == (None, None, None), (
         "the broker left it out"
     )
 
 
 def test_counter_reset_of_one_queue_does_not_affect_other_queues() -> None:
     driver = BuilderDriver(make_snapshot(instance("a")))
-    first = driver.sample([queue(CALL, done=1_000_000.0), queue(WORK, done=500.0)])
-    assert driver.sample([queue(CALL, done=1_000_010.0), queue(WORK, done=4.0)]).done is None, "more may have left"
-    again = driver.sample([queue(CALL, done=1_000_015.0), queue(WORK, done=7.0)])
-    assert (again.done or 0) - (first.done or 0) == 10 + 5 + 3
+    first = driver.sample([queue(CALL, dequeued=1_000_000.0), queue(WORK, dequeued=500.0)])
+    assert driver.sample([queue(CALL, dequeued=1_000_010.0), queue(WORK, dequeued=4.0)]).dequeued is None, (
+        "more may have left"
+    )
+    again = driver.sample([queue(CALL, dequeued=1_000_015.0), queue(WORK, dequeued=7.0)])
+    assert (again.dequeued or 0) - (first.dequeued or 0) == 10 + 5 + 3
 
 
 def test_dequeue_count_recovering_from_partial_statistics_is_not_double_counted() -> None:
     driver = BuilderDriver(make_snapshot(instance("a")))
-    totals = [driver.sample([queue(CALL, done=done)]).done for done in (500.0, 30.0, 510.0, 512.0)]
+    totals = [driver.sample([queue(CALL, dequeued=dequeued)]).dequeued for dequeued in (500.0, 30.0, 510.0, 512.0)]
     assert totals == [0.0, None, None, 2.0]
 
 
 def test_temporarily_missing_queue_does_not_distort_dequeue_count() -> None:
     driver = BuilderDriver(make_snapshot(instance("a")))
-    first = driver.sample([queue(CALL, done=100.0), queue(EVENT, done=5000.0)])
-    assert driver.sample([queue(CALL, done=100.0)]).done is None, "something may have left it"
-    back = [queue(CALL, done=100.0), queue(EVENT, done=5007.0)]
-    assert driver.sample(back).done is None
-    assert driver.sample(back).done == (first.done or 0) + 7
+    first = driver.sample([queue(CALL, dequeued=100.0), queue(EVENT, dequeued=5000.0)])
+    assert driver.sample([queue(CALL, dequeued=100.0)]).dequeued is None, "something may have left it"
+    back = [queue(CALL, dequeued=100.0), queue(EVENT, dequeued=5007.0)]
+    assert driver.sample(back).dequeued is None
+    assert driver.sample(back).dequeued == (first.dequeued or 0) + 7
 
 
 def test_broadcast_queue_is_excluded_from_shared_backlog() -> None:
@@ -219,15 +221,15 @@ def test_external_queue_counts_only_from_when_service_consumes_it() -> None:
     )
     arrivals = ArrivalHistory()
 
-    def take_sample(waiting: int | None, done: float, reports: Sequence[InstanceReport] = takes) -> Sample:
+    def take_sample(waiting: int | None, dequeued: float, reports: Sequence[InstanceReport] = takes) -> Sample:
         nonlocal arrivals
-        sample = driver.sample([queue(WORK), queue("stock", 9), queue("invoices", waiting, 0, done)], reports)
+        sample = driver.sample([queue(WORK), queue("stock", 9), queue("invoices", waiting, 0, dequeued)], reports)
         arrivals = arrivals if sample.waiting is None else update_arrivals(arrivals, sample)
         return sample
 
     assert take_sample(1000, 1e6, [reported("a", LoadReport())]).waiting == 0
     silent = take_sample(None, 1e6)
-    assert (silent.waiting, silent.done) == (0, None), "other work still brings replicas, and none is removed"
+    assert (silent.waiting, silent.dequeued) == (0, None), "other work still brings replicas, and none is removed"
     found = take_sample(1000, 1e6)
     assert (found.waiting, found.other_work, arrivals.totals[-1]) == (1000, "it takes messages of invoices", 0)
     take_sample(990, 1e6 + 30)
@@ -262,7 +264,7 @@ def test_sample_reports_single_consumer_queues_and_shared_fraction() -> None:
 
     def distribution(*queues: QueueStats) -> tuple[int, float]:
         sample = driver.sample(queues)
-        return sample.single, sample.shared
+        return sample.serial_queues, sample.parallel_share
 
     ledger = topology.subscription_queue("orders", "ledger", "paid.v1")
     assert distribution(queue(CALL), queue(ledger, single_active_consumer=True)) == (0, 1.0), "there is nothing"
@@ -290,9 +292,9 @@ def test_instance_reports_are_summed() -> None:
             reported("gone", work(9.0, 9, 9)),
         ],
     )
-    assert (sample.busy, sample.busy_squares, sample.handled, sample.failed) == (12.0, 104.0, 120.0, 3.0)
+    assert (sample.busy_seconds, sample.busy_squares, sample.handled, sample.failed) == (12.0, 104.0, 120.0, 3.0)
     assert (sample.slots, sample.replicas, sample.ready) == (12.0, 2, 2)
-    assert sample.lead == 9.0
+    assert sample.startup_seconds == 9.0
     assert driver.sample([], [reported("b", work(3.0, 30, 3))]).handled == 130.0, "what others did is done"
     assert driver.sample([], [reported("a", work(1.0, 5)), reported("b", work(3.0, 30, 3))]).handled == 135.0, (
         "it began anew"
@@ -301,7 +303,7 @@ def test_instance_reports_are_summed() -> None:
 
 def test_reported_work_of_another_topic_is_ignored() -> None:
     sample = BuilderDriver(make_snapshot(instance("a"))).sample([], [reported("a", work(10.0, 100, topic="orders.v1"))])
-    assert (sample.busy, sample.handled) == (0.0, 0.0)
+    assert (sample.busy_seconds, sample.handled) == (0.0, 0.0)
 
 
 def test_report_time_is_oldest_among_ready_instances() -> None:
@@ -330,7 +332,7 @@ def test_missing_reports_give_unknown_counters() -> None:
     driver = BuilderDriver(make_snapshot(instance("a", load=InstanceLoad(1, 4))))
     driver.sample([], [reported("a", work(5.0, 50))])
     sample = driver.sample([], None)
-    assert (sample.reported_at, sample.busy, sample.busy_squares, sample.handled, sample.failed) == (None,) * 5
+    assert (sample.reported_at, sample.busy_seconds, sample.busy_squares, sample.handled, sample.failed) == (None,) * 5
     assert sample.slots == 4.0, "its lease says so too"
     assert (sample.replicas, sample.ready) == (1, 1)
 
@@ -362,24 +364,24 @@ def test_expired_request_reply_calls_count_as_dequeued() -> None:
     driver = BuilderDriver(make_snapshot(instance("a")))
     first = driver.sample([queue(CALL, 10, 0, 100.0)], [reported("x", calls(5), service="shop")])
     second = driver.sample([queue(CALL, 10, 0, 100.0)], [reported("x", calls(9), service="shop")])
-    assert (second.done or 0) - (first.done or 0) == 4
+    assert (second.dequeued or 0) - (first.dequeued or 0) == 4
 
 
 def test_calls_expired_before_first_report_cause_no_spike() -> None:
     driver = BuilderDriver(make_snapshot(instance("a")))
-    assert driver.sample([queue(CALL, done=100.0)], None).done is None, "nobody told of them yet"
-    first = driver.sample([queue(CALL, done=100.0)], [reported("x", calls(10_000), service="shop")])
-    second = driver.sample([queue(CALL, done=101.0)], [reported("x", calls(10_002), service="shop")])
-    assert (second.done or 0) - (first.done or 0) == 3
+    assert driver.sample([queue(CALL, dequeued=100.0)], None).dequeued is None, "nobody told of them yet"
+    first = driver.sample([queue(CALL, dequeued=100.0)], [reported("x", calls(10_000), service="shop")])
+    second = driver.sample([queue(CALL, dequeued=101.0)], [reported("x", calls(10_002), service="shop")])
+    assert (second.dequeued or 0) - (first.dequeued or 0) == 3
 
 
 def test_oldest_call_age_is_used_only_when_backlog_is_all_request_reply_calls() -> None:
     driver = BuilderDriver(make_snapshot(instance("a")))
     sent = [reported("x", calls(oldest=2.5), service="shop"), reported("y", calls(oldest=4.0), service="desk")]
-    assert driver.sample([queue(CALL, 10)], sent).oldest_call == 4.0
-    assert driver.sample([queue(CALL, 10), queue(WORK, 1)], sent).oldest_call is None
-    assert driver.sample([queue(CALL, 0)], sent).oldest_call is None
-    assert driver.sample([queue(CALL, 10)], None).oldest_call is None
+    assert driver.sample([queue(CALL, 10)], sent).oldest_call_seconds == 4.0
+    assert driver.sample([queue(CALL, 10), queue(WORK, 1)], sent).oldest_call_seconds is None
+    assert driver.sample([queue(CALL, 0)], sent).oldest_call_seconds is None
+    assert driver.sample([queue(CALL, 10)], None).oldest_call_seconds is None
     assert driver.sample([queue(CALL, 10)], sent).age_is_upper_bound
     assert not driver.sample([queue(WORK, 10)], sent).age_is_upper_bound
 

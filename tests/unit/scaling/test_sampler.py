@@ -47,7 +47,7 @@ async def test_evaluation_samples_every_topic(harness: Harness) -> None:
     (signal,) = sampler.list_signals()
     sample = signal.sample
     assert (sample.waiting, sample.in_flight, sample.replicas, sample.ready) == (7, 0, 1, 0)
-    assert (sample.slots, sample.handled, sample.busy) == (10, 4, pytest.approx(2))
+    assert (sample.slots, sample.handled, sample.busy_seconds) == (10, 4, pytest.approx(2))
     assert (signal.topic, signal.version, sampler.error) == (TOPIC, "2.1.0", "")
     assert sampler.list_service_signals("orders") == [signal]
     assert (sampler.list_service_signals("shop"), sampler.get_signal("shop.v1")) == ([], None)

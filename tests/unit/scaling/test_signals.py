@@ -24,8 +24,10 @@ def service(
     return ServiceRecord("orders", {major: parse_version(f"{major}.0.0") for major in majors}, instances, current)
 
 
-def sample(done: float, waiting: int | None = 0, replicas: int = 1) -> Sample:
-    return replace(IDLE_SAMPLE, at=5.0, counted_at=5.0, done=done, handled=done, waiting=waiting, replicas=replicas)
+def sample(dequeued: float, waiting: int | None = 0, replicas: int = 1) -> Sample:
+    return replace(
+        IDLE_SAMPLE, at=5.0, counted_at=5.0, dequeued=dequeued, handled=dequeued, waiting=waiting, replicas=replicas
+    )
 
 
 def served_topics(record: ServiceRecord) -> tuple[str, ...]:
@@ -47,19 +49,19 @@ def test_aggregate_counters_continue_as_major_versions_change() -> None:
     """What a major had counted before it came is not taken for what came at once."""
     aggregator = SampleAggregator()
 
-    def aggregate(record: ServiceRecord, *done: float) -> Sample:
+    def aggregate(record: ServiceRecord, *dequeued: float) -> Sample:
         snapshot = Snapshot(1, {"orders": record})
-        samples = {f"orders.v{major}": sample(count, waiting=major) for major, count in enumerate(done, 1)}
+        samples = {f"orders.v{major}": sample(count, waiting=major) for major, count in enumerate(dequeued, 1)}
         return aggregator.aggregate(list_aggregate_workloads(snapshot, list_workloads(snapshot)), samples)["orders"]
 
     old, new = service(instance(1)), service(instance(2))
     both = service(instance(1), instance(2))
-    assert aggregate(old, 5000.0, 900.0).done == 0
-    assert aggregate(old, 5100.0, 900.0).done == 100
+    assert aggregate(old, 5000.0, 900.0).dequeued == 0
+    assert aggregate(old, 5100.0, 900.0).dequeued == 100
     mixed = aggregate(both, 5150.0, 950.0)
-    assert (mixed.done, mixed.handled, mixed.waiting, mixed.replicas) == (200, 200, 3, 2)
-    assert aggregate(new, 5150.0, 1050.0).done == 300
-    assert aggregate(old, 5250.0, 1050.0).done == 400
+    assert (mixed.dequeued, mixed.handled, mixed.waiting, mixed.replicas) == (200, 200, 3, 2)
+    assert aggregate(new, 5150.0, 1050.0).dequeued == 300
+    assert aggregate(old, 5250.0, 1050.0).dequeued == 400
 
 
 def test_aggregate_value_is_unknown_if_unknown_for_one_major_version() -> None:
@@ -97,7 +99,7 @@ def test_scaled_to_zero_flag_is_kept_until_replica_starts_or_activation_times_ou
 def test_rollout_to_next_major_version_keeps_replica_count() -> None:
     """160 calls a second, each of half a second, at replicas that take 10 at once: they move over to the new major within a minute."""
     table, aggregator = DecisionTable(lambda topic: ScalingPolicy(quantile=0.5)), SampleAggregator()
-    done, desired = {1: 0.0, 2: 0.0}, set()
+    dequeued, desired = {1: 0.0, 2: 0.0}, set()
     for tick in range(200):
         new = min(1.0, max(0.0, (tick - 120) / 12))
         replicas = {1: round(8 * (1 - new)), 2: round(8 * new)}
@@ -105,10 +107,10 @@ def test_rollout_to_next_major_version_keeps_replica_count() -> None:
         snapshot, at = Snapshot(1, {"orders": record}), SAMPLE_INTERVAL_SECONDS * tick
         samples = {}
         for major, share in ((1, 1 - new), (2, new)):
-            done[major] += 160 * share * SAMPLE_INTERVAL_SECONDS
+            dequeued[major] += 160 * share * SAMPLE_INTERVAL_SECONDS
             samples[f"orders.v{major}"] = replace(
-                IDLE_SAMPLE, at=at, counted_at=at, reported_at=at, done=done[major], handled=done[major], busy=done[major] / 2,
-                busy_squares=done[major] / 4, in_flight=round(80 * share), replicas=replicas[major], ready=replicas[major], slots=10.0,
+                IDLE_SAMPLE, at=at, counted_at=at, reported_at=at, dequeued=dequeued[major], handled=dequeued[major], busy_seconds=dequeued[major] / 2,
+                busy_squares=dequeued[major] / 4, in_flight=round(80 * share), replicas=replicas[major], ready=replicas[major], slots=10.0,
             )  # fmt: skip
         aggregated = list_aggregate_workloads(snapshot, list_workloads(snapshot))
         table.update([topic for topic, _ in aggregated], aggregator.aggregate(aggregated, samples), round(at * 1000))

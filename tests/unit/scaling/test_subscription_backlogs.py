@@ -69,16 +69,16 @@ async def test_forwarded_events_count_as_consumed_only_once_and_by_their_version
     await harness.set_route("shop", current=1)
     await sample(sampler)
     await publish_numbers(v1, range(10))
-    assert [each.done for each in await sample(sampler)] == [10, 0]
+    assert [each.dequeued for each in await sample(sampler)] == [10, 0]
 
     await harness.set_route("shop", weights={"1": 50, "2": 50})
     await pause(v2)
     await sample(sampler)
     await publish_numbers(v1, range(10))
-    assert [(each.waiting, each.done) for each in await sample(sampler)] == [(0, 15), (5, 0)]
+    assert [(each.waiting, each.dequeued) for each in await sample(sampler)] == [(0, 15), (5, 0)]
 
     await resume(v2)
-    assert [(each.waiting, each.done) for each in await sample(sampler)] == [(0, 15), (0, 5)]
+    assert [(each.waiting, each.dequeued) for each in await sample(sampler)] == [(0, 15), (0, 5)]
 
 
 @pytest.mark.parametrize(("mode", "expected"), [("shared", [1, 1]), ("exclusive", [1, 0]), ("broadcast", [0, 0])])

@@ -78,7 +78,7 @@ class Step(NamedTuple):
     """What happened within an interval, and which figures a look at its end did not get."""
 
     arrived: int
-    done: int
+    dequeued: int
     fails: float
     seconds: float
     """Of work a message."""
@@ -91,8 +91,8 @@ class Step(NamedTuple):
 
 
 OPTIONAL_FIELDS = (
-    "counted_at", "waiting", "in_flight", "done", "reported_at", "replicas", "ready", "slots", "busy", "busy_squares", "handled",
-    "failed", "lead", "oldest_call",
+    "counted_at", "waiting", "in_flight", "dequeued", "reported_at", "replicas", "ready", "slots", "busy_seconds", "busy_squares", "handled",
+    "failed", "startup_seconds", "oldest_call_seconds",
 )  # fmt: skip
 missing_data = st.one_of(
     st.just({}),
@@ -106,7 +106,7 @@ def steps(overrides: st.SearchStrategy[dict[str, Any]] = missing_data) -> st.Sea
     one = st.builds(
         Step,
         arrived=st.sampled_from([0, 0, 1, 30, 5000, 10**12]),
-        done=st.sampled_from([0, 0, 1, 30, 5000, 10**9]),
+        dequeued=st.sampled_from([0, 0, 1, 30, 5000, 10**9]),
         fails=st.sampled_from([0.0, 0.0, 0.5, 1.0]),
         seconds=st.sampled_from([0.0, 1e-9, 0.05, 8.0, 3600.0]),
         after=st.sampled_from([SAMPLE_INTERVAL_SECONDS, SAMPLE_INTERVAL_SECONDS, 4.9, 0.0, 60.0, 2000.0]),
@@ -125,7 +125,7 @@ policies = st.builds(
     st.sampled_from([0, 3, 10_000]),
     wait=st.sampled_from([0.001, 10.0, 86_400.0]),
     quantile=st.sampled_from([0.001, 0.95, 0.9999]),
-    lead=st.sampled_from([None, 0.0, 300.0]),
+    startup_seconds=st.sampled_from([None, 0.0, 300.0]),
     idle=st.sampled_from([None, 0.0, 30.0]),
     stabilization=st.sampled_from([None, 0.0, 60.0, 86_400.0]),
 )
@@ -144,8 +144,8 @@ class Scenario:
     def apply_step(self, step: Step) -> Decision:
         last = self.sample
         at = last.at + step.after
-        done = min(step.done, (last.waiting or 0) + step.arrived)
-        in_flight = min(5, (last.waiting or 0) + step.arrived - done)
+        dequeued = min(step.dequeued, (last.waiting or 0) + step.arrived)
+        in_flight = min(5, (last.waiting or 0) + step.arrived - dequeued)
         replicas = last.replicas if self.history.desired is None else self.history.desired
 
         def total(counter: float | None, more: float) -> float:
@@ -155,19 +155,19 @@ class Scenario:
             last,
             at=at,
             counted_at=at,
-            waiting=(last.waiting or 0) + (last.in_flight or 0) + step.arrived - done - in_flight,
+            waiting=(last.waiting or 0) + (last.in_flight or 0) + step.arrived - dequeued - in_flight,
             in_flight=in_flight,
-            done=total(last.done, done),
+            dequeued=total(last.dequeued, dequeued),
             reported_at=at,
             replicas=replicas,
             ready=replicas,
-            busy=total(last.busy, done * step.seconds),
-            busy_squares=total(last.busy_squares, done * step.seconds**2),
-            handled=total(last.handled, done),
-            failed=total(last.failed, done * step.fails),
+            busy_seconds=total(last.busy_seconds, dequeued * step.seconds),
+            busy_squares=total(last.busy_squares, dequeued * step.seconds**2),
+            handled=total(last.handled, dequeued),
+            failed=total(last.failed, dequeued * step.fails),
             spooled=step.spooled,
-            single=int(step.single),
-            shared=0.0 if step.single else 1.0,
+            serial_queues=int(step.single),
+            parallel_share=0.0 if step.single else 1.0,
         )
         return self.feed(replace(self.sample, **step.overrides))
 
@@ -203,7 +203,7 @@ def test_decisions_are_deterministic_and_within_policy_bounds(
 
 
 ESSENTIAL_FIELDS = (
-    "counted_at", "waiting", "in_flight", "done", "reported_at", "replicas", "ready", "busy", "handled",
+    "counted_at", "waiting", "in_flight", "dequeued", "reported_at", "replicas", "ready", "busy_seconds", "handled",
 )  # fmt: skip
 
 
@@ -221,7 +221,7 @@ def test_missing_data_never_causes_scale_down(
     for step in scenario:
         group.apply_step(step)
     before = group.history.desired or 0
-    last = replace(group.sample, replicas=max(1, before), ready=max(1, before), single=False)
+    last = replace(group.sample, replicas=max(1, before), ready=max(1, before), serial_queues=False)
     for number in (1, 2, 3):
         at = last.at + number * after
         known = {"at": at, "counted_at": at, "reported_at": at}
@@ -264,9 +264,9 @@ def test_oldest_age_estimate_is_within_two_intervals_or_five_percent(
             if (now - START_TIME) % SAMPLE_INTERVAL_SECONDS == 0:
                 known = (now - START_TIME) // SAMPLE_INTERVAL_SECONDS % 10 not in not_counted
                 waiting = len(came) - taken
-                done = float(taken) if known else None
+                dequeued = float(taken) if known else None
                 arrivals = update_arrivals(
-                    arrivals, replace(IDLE_SAMPLE, at=now, counted_at=now, waiting=waiting, done=done)
+                    arrivals, replace(IDLE_SAMPLE, at=now, counted_at=now, waiting=waiting, dequeued=dequeued)
                 )
                 if known:
                     interval = SAMPLE_INTERVAL_SECONDS * (1 + len(not_counted))

@@ -32,9 +32,9 @@ class Replica:
 
     @property
     def pod_instance(self) -> PodInstance:
-        done = self.draining and not self.in_flight
+        dequeued = self.draining and not self.in_flight
         return PodInstance(
-            "orders", f"p{self.number}-aaaaaa", "", self.in_flight, self.drain_requested or self.draining, done
+            "orders", f"p{self.number}-aaaaaa", "", self.in_flight, self.drain_requested or self.draining, dequeued
         )
 
     @property

@@ -15,7 +15,7 @@ TRACES = st.builds(
     DisruptedTrace,
     name=st.just("t"),
     arrivals=ARRIVALS,
-    lasts=st.just(float(DURATION_SECONDS)),
+    duration=st.just(float(DURATION_SECONDS)),
     slots=st.integers(1, 3),
     replicas=st.integers(0, 3),
     startup=st.floats(0.5, 30),
@@ -45,8 +45,8 @@ def run_commands(trace: DisruptedTrace, orders: list[ScaleCommand], seed: int = 
 @given(TRACES, SCALE_COMMANDS)
 def test_every_message_is_completed_queued_or_in_flight(trace: DisruptedTrace, orders: list[ScaleCommand]) -> None:
     cluster = run_commands(trace, orders)
-    assert cluster.published == cluster.done + len(cluster.queue) + cluster.in_flight
-    assert cluster.done >= cluster.failed
+    assert cluster.published == cluster.dequeued + len(cluster.queue) + cluster.in_flight
+    assert cluster.dequeued >= cluster.failed
     assert cluster.published >= len(trace.arrivals)
     if not trace.failing:
         assert cluster.published == len(trace.arrivals)
@@ -66,7 +66,7 @@ def test_replicas_respect_slot_limit_and_are_full_while_messages_wait(
         )
     assert all(0 <= pod.in_flight <= trace.slots for pod in cluster.pods)
     cluster.close(DURATION_SECONDS)
-    assert cluster.busy <= cluster.pod_seconds * trace.slots + 1e-6
+    assert cluster.busy_seconds <= cluster.pod_seconds * trace.slots + 1e-6
     max_replicas = max([trace.replicas, *(desired for _, desired, *_ in orders)])
     assert cluster.pod_seconds <= (max_replicas + len(orders) * 6) * DURATION_SECONDS + 1e-6
 
@@ -86,7 +86,7 @@ def test_draining_replicas_are_never_killed(trace: DisruptedTrace, orders: list[
 
 @given(TRACES)
 def test_single_replica_with_one_slot_preserves_order(trace: DisruptedTrace) -> None:
-    cluster = DisruptedCluster(Trace("t", trace.arrivals, trace.lasts, replicas=1), 0)
+    cluster = DisruptedCluster(Trace("t", trace.arrivals, trace.duration, replicas=1), 0)
     cluster.run_until(DURATION_SECONDS)
     begins = [round(at + wait, 6) for (at, _), wait in zip(trace.arrivals, cluster.waits, strict=False)]
     assert begins == sorted(begins)
@@ -117,7 +117,7 @@ def test_reversal_count_is_bounded_by_changes_and_symmetric(gaps: list[tuple[flo
 @given(st.lists(st.text(max_size=30), max_size=6))
 def test_trace_parser_returns_trace_or_line_error_for_any_text(lines: list[str]) -> None:
     found = parse_or_error(lines)
-    assert found.lasts > 0 if isinstance(found, Trace) else found.startswith("t.csv, line ")
+    assert found.duration > 0 if isinstance(found, Trace) else found.startswith("t.csv, line ")
 
 
 def parse_or_error(lines: list[str]) -> Trace | str:

@@ -22,18 +22,18 @@ LEAD, WAIT = 12.0, 10.0
 
 
 def add_sample(
-    arrivals: ArrivalHistory, at: float, done: float | None, waiting: int = 0, in_flight: int = 0
+    arrivals: ArrivalHistory, at: float, dequeued: float | None, waiting: int = 0, in_flight: int = 0
 ) -> ArrivalHistory:
     return update_arrivals(
-        arrivals, replace(IDLE_SAMPLE, at=at, counted_at=at, done=done, waiting=waiting, in_flight=in_flight)
+        arrivals, replace(IDLE_SAMPLE, at=at, counted_at=at, dequeued=dequeued, waiting=waiting, in_flight=in_flight)
     )
 
 
 def build_history(*counts: tuple[float | None, int]) -> ArrivalHistory:
     """(done, waiting) every five seconds."""
     arrivals = ArrivalHistory()
-    for number, (done, waiting) in enumerate(counts):
-        arrivals = add_sample(arrivals, START_TIME + number * SAMPLE_INTERVAL_SECONDS, done, waiting)
+    for number, (dequeued, waiting) in enumerate(counts):
+        arrivals = add_sample(arrivals, START_TIME + number * SAMPLE_INTERVAL_SECONDS, dequeued, waiting)
     return arrivals
 
 
@@ -244,10 +244,10 @@ def test_peak_arrivals_are_maximum_over_any_window() -> None:
 
 
 def test_peak_arrivals_match_brute_force_search() -> None:
-    random, counts, done = Random(2), [], 0.0
+    random, counts, dequeued = Random(2), [], 0.0
     for _ in range(150):
-        done += random.choice([0, 1, 5, 100])
-        counts.append((done, 0))
+        dequeued += random.choice([0, 1, 5, 100])
+        counts.append((dequeued, 0))
     arrivals = build_history(*counts)
     for window in (5.0, 20.0, 160.0):
         starts = arrivals.times

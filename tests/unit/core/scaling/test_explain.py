@@ -57,7 +57,7 @@ def test_reason_reports_queue_depth_while_service_time_is_unknown() -> None:
 
 
 def test_limiting_rule_is_appended_to_reason() -> None:
-    assert build_reason(ReplicaEstimates(2, 0, 0), limited_by="damped") == (
+    assert build_reason(ReplicaEstimates(2, 0, 0), limited_by="stabilization") == (
         "12.5 messages a second of 0.2 s each, 4 at once a replica: 2 replicas keep up; "
         "a change waits until it is needed for a while and large enough"
     )
@@ -74,7 +74,7 @@ def test_limiting_rule_is_appended_to_reason() -> None:
     ],
 )
 def test_decision_names_limit_that_applies(number: int, needs: int, single: bool, limited_by: str) -> None:
-    sample = replace_sample(IDLE_SAMPLE, single=int(single))
+    sample = replace_sample(IDLE_SAMPLE, serial_queues=int(single))
     decision = build_decision(number, "", sample, ScalingPolicy(min=2), LOAD, ReplicaEstimates(needs, 0, 0), 0.0, False)
     assert decision.limited_by == limited_by
     assert bool(limited_by) == (";" in decision.reason)

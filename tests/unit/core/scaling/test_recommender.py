@@ -48,7 +48,7 @@ def busy_group(
 ) -> SimulatedGroup:
     """Replicas that keep up with a steady rate."""
     group = SimulatedGroup(policy, replicas=replicas, ready=replicas, in_flight=5, **overrides)
-    group.pass_time(seconds, done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS)
+    group.pass_time(seconds, dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS)
     return group
 
 
@@ -56,7 +56,7 @@ def steady_group() -> SimulatedGroup:
     """As many replicas as a steady rate needs, for long enough that all of it is known."""
     group = SimulatedGroup(WIDE_POLICY, replicas=7, ready=7)
     group.pass_time(
-        3 * ARRIVAL_HISTORY_SECONDS, done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, in_flight=5, apply_decisions=True
+        3 * ARRIVAL_HISTORY_SECONDS, dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, in_flight=5, apply_decisions=True
     )
     return group
 
@@ -64,13 +64,13 @@ def steady_group() -> SimulatedGroup:
 def saturated_group() -> SimulatedGroup:
     """More waits than seven can do, and thirty do no more: something behind them is full."""
     group = busy_group(ScalingPolicy(max=1000), replicas=7, waiting=5000)
-    group.pass_time(12 * SAMPLE_INTERVAL_SECONDS, done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, replicas=30, ready=30)
+    group.pass_time(12 * SAMPLE_INTERVAL_SECONDS, dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, replicas=30, ready=30)
     return group
 
 
 def counters_for_service_time(seconds: float) -> dict[str, Any]:
     """A hundred messages that took so long each."""
-    return {"handled": 100.0, "busy": 100 * seconds, "busy_squares": 100 * seconds**2}
+    return {"handled": 100.0, "busy_seconds": 100 * seconds, "busy_squares": 100 * seconds**2}
 
 
 def desired_and_limit(decision: Decision) -> tuple[int | None, str]:
@@ -112,7 +112,7 @@ def test_sample_sequence_gives_same_decision_as_stepwise_recommendation() -> Non
         {"ready": None},
         NO_REPORTS,
         {"reported_at": START_TIME},
-        {"busy": None},
+        {"busy_seconds": None},
         {"handled": None},
     ],
 )
@@ -134,10 +134,10 @@ def test_sample_becomes_stale_after_three_intervals() -> None:
 def test_unknown_dequeue_count_prevents_scale_down_but_allows_scale_up() -> None:
     group = busy_group(replicas=10, seconds=60)
     for _ in range(200):
-        decision = group.take_sample(lacks={"done": None})
+        decision = group.take_sample(lacks={"dequeued": None})
         assert desired_and_limit(decision) == (10, "stale")
         assert not decision.stale, "what it says may be done"
-    assert (group.take_sample(lacks={"done": None}, waiting=100_000).desired or 0) > 10
+    assert (group.take_sample(lacks={"dequeued": None}, waiting=100_000).desired or 0) > 10
 
 
 def test_registry_outage_does_not_block_scale_up() -> None:
@@ -159,7 +159,8 @@ def test_counter_reset_does_not_change_decision() -> None:
     group = steady_group()
     before = group.desired
     again = group.take_sample(
-        done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, lacks={"done": 3.0, "handled": 3.0, "busy": 0.3, "busy_squares": 0.03}
+        dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS,
+        lacks={"dequeued": 3.0, "handled": 3.0, "busy_seconds": 0.3, "busy_squares": 0.03},
     )
     assert again.desired == before
     assert again.terms["arrivalRate"] == pytest.approx(BUSY_RATE)
@@ -179,7 +180,7 @@ def test_cold_start_requests_one_replica_until_service_time_is_known() -> None:
 def test_scale_from_zero_assumes_last_known_slots_per_replica() -> None:
     """5,000 of 0.05 s: 250 s of work, of which a replica does 16 at once."""
     group = SimulatedGroup(ScalingPolicy(max=50), service=0.05, slots=16.0, in_flight=8)
-    group.pass_time(60, done=800)
+    group.pass_time(60, dequeued=800)
     group.take_sample(replicas=0, ready=0, slots=None, in_flight=0)
     decision = group.take_sample(waiting=5000, replicas=0, ready=0, slots=None)
     assert 2 <= (decision.desired or 0) <= 5
@@ -187,41 +188,41 @@ def test_scale_from_zero_assumes_last_known_slots_per_replica() -> None:
 
 def test_backlog_triggers_immediate_scale_up() -> None:
     group = busy_group(ScalingPolicy(max=1000), replicas=7)
-    decision = group.take_sample(done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, waiting=3000)
+    decision = group.take_sample(dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, waiting=3000)
     assert (decision.desired or 0) >= 20
-    assert decision.terms["drain"] == decision.desired
+    assert decision.terms["replicasForBacklog"] == decision.desired
 
 
-@pytest.mark.parametrize("done", [0, BUSY_RATE * SAMPLE_INTERVAL_SECONDS])
-def test_rollout_surge_does_not_raise_desired_replicas(done: int) -> None:
+@pytest.mark.parametrize("dequeued", [0, BUSY_RATE * SAMPLE_INTERVAL_SECONDS])
+def test_rollout_surge_does_not_raise_desired_replicas(dequeued: int) -> None:
     """A quarter more than there should be, from the first minute on: taken for what is wanted, they would bring a quarter more each time."""
     group = SimulatedGroup(WIDE_POLICY, replicas=9, ready=9, in_flight=5)
     for _ in range(round(STABILIZATION_SECONDS / SAMPLE_INTERVAL_SECONDS)):
         surging = (group.desired or 0) * 5 // 4
-        assert group.take_sample(done=done, replicas=surging, ready=surging).desired == 9
+        assert group.take_sample(dequeued=dequeued, replicas=surging, ready=surging).desired == 9
 
 
 def test_scale_up_within_tolerance_is_suppressed() -> None:
     group = SimulatedGroup(WIDE_POLICY, replicas=40, ready=40, in_flight=33)
-    group.pass_time(60, done=345 * SAMPLE_INTERVAL_SECONDS)
+    group.pass_time(60, dequeued=345 * SAMPLE_INTERVAL_SECONDS)
     assert group.desired == 40
-    decision = group.pass_time(300, done=372 * SAMPLE_INTERVAL_SECONDS)
-    assert desired_and_limit(decision) == (40, "damped")
-    assert int(decision.terms["flow"] or 0) in (41, 42, 43)
+    decision = group.pass_time(300, dequeued=372 * SAMPLE_INTERVAL_SECONDS)
+    assert desired_and_limit(decision) == (40, "stabilization")
+    assert int(decision.terms["replicasForArrivals"] or 0) in (41, 42, 43)
 
 
 def test_scale_up_stops_when_downstream_is_saturated() -> None:
     group = saturated_group()
     before = group.desired or 0
-    decision = group.take_sample(done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, waiting=9000)
+    decision = group.take_sample(dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, waiting=9000)
     assert desired_and_limit(decision) == (before, "saturated")
-    assert (decision.terms["drain"] or 0) > before
+    assert (decision.terms["replicasForBacklog"] or 0) > before
 
 
 def test_high_failure_ratio_caps_scale_up() -> None:
     def decide(fails: float) -> Decision:
         group = SimulatedGroup(WIDE_POLICY, replicas=6, ready=6, in_flight=5, waiting=3000)
-        return group.take_sample(done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, fails=fails)
+        return group.take_sample(dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, fails=fails)
 
     many, some, none = decide(0.5), decide(0.1), decide(0.0)
     assert many.limited_by == "failing"
@@ -235,9 +236,9 @@ def test_long_in_flight_messages_retain_their_replicas() -> None:
     group = SimulatedGroup(replicas=6, ready=6, in_flight=6, **counters_for_service_time(600.0))
     decision = group.pass_time(300)
     assert desired_and_limit(decision) == (6, "")
-    assert decision.terms["atWork"] == 6
-    assert decision.terms["flow"] == 1
-    assert group.take_sample(in_flight=2, done=4).terms["atWork"] == 2
+    assert decision.terms["replicasForInFlight"] == 6
+    assert decision.terms["replicasForArrivals"] == 1
+    assert group.take_sample(in_flight=2, dequeued=4).terms["replicasForInFlight"] == 2
 
 
 def test_waiting_long_messages_need_one_slot_each() -> None:
@@ -253,7 +254,10 @@ def test_waiting_long_messages_need_one_slot_each() -> None:
 
 def test_desired_replicas_do_not_exceed_policy_max() -> None:
     group = busy_group(ScalingPolicy(max=8), replicas=8)
-    assert desired_and_limit(group.take_sample(done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, waiting=10_000)) == (8, "max")
+    assert desired_and_limit(group.take_sample(dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, waiting=10_000)) == (
+        8,
+        "max",
+    )
 
 
 def test_desired_replicas_do_not_fall_below_policy_min() -> None:
@@ -263,31 +267,37 @@ def test_desired_replicas_do_not_fall_below_policy_min() -> None:
 
 
 def test_single_consumer_queue_needs_only_one_replica() -> None:
-    group = busy_group(replicas=1, single=1, shared=0.0)
-    assert desired_and_limit(group.take_sample(done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, waiting=5000)) == (1, "single")
-    half = group.take_sample(done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, shared=0.5)
-    assert half.desired == math.ceil(max(half.terms["flow"] or 0, half.terms["drain"] or 0) / 2) + 1
+    group = busy_group(replicas=1, serial_queues=1, parallel_share=0.0)
+    assert desired_and_limit(group.take_sample(dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, waiting=5000)) == (
+        1,
+        "single",
+    )
+    half = group.take_sample(dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, parallel_share=0.5)
+    assert (
+        half.desired
+        == math.ceil(max(half.terms["replicasForArrivals"] or 0, half.terms["replicasForBacklog"] or 0) / 2) + 1
+    )
 
 
 def test_policy_change_applies_immediately() -> None:
     group = busy_group(WIDE_POLICY, replicas=10)
     assert group.desired == 10
     group.policy = ScalingPolicy(max=4)
-    assert group.take_sample(done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS).desired == 4
+    assert group.take_sample(dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS).desired == 4
     group.policy = ScalingPolicy(min=30, max=100)
-    assert group.take_sample(done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS).desired == 30
+    assert group.take_sample(dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS).desired == 30
     group.policy = ScalingPolicy(max=4)
     assert group.take_sample(lacks=NO_COUNTS).desired == 4, "whatever is known"
 
 
 def test_policy_min_overrides_saturation_and_stabilization() -> None:
     saturated = saturated_group()
-    assert saturated.take_sample(done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, waiting=9000).limited_by == "saturated"
+    assert saturated.take_sample(dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, waiting=9000).limited_by == "saturated"
     saturated.policy = ScalingPolicy(min=90, max=100)
-    assert saturated.take_sample(done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS).desired == 90
+    assert saturated.take_sample(dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS).desired == 90
     damped = busy_group(ScalingPolicy(min=20, max=100), replicas=20)
     damped.policy = ScalingPolicy(min=21, max=100)
-    assert damped.take_sample(done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS).desired == 21
+    assert damped.take_sample(dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS).desired == 21
 
 
 # --- down -----------------------------------------------------------------------------------------------------------------------
@@ -296,37 +306,39 @@ def test_policy_min_overrides_saturation_and_stabilization() -> None:
 def test_scale_down_waits_for_full_stabilization_window_of_history() -> None:
     group = SimulatedGroup(WIDE_POLICY, replicas=20, ready=20)
     story = [
-        group.take_sample(done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, in_flight=5)
+        group.take_sample(dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, in_flight=5)
         for _ in range(round(STABILIZATION_SECONDS / SAMPLE_INTERVAL_SECONDS))
     ]
-    assert {desired_and_limit(each) for each in story[:-1]} == {(20, "damped")}
-    assert (group.take_sample(done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS).desired or 0) < 20
+    assert {desired_and_limit(each) for each in story[:-1]} == {(20, "stabilization")}
+    assert (group.take_sample(dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS).desired or 0) < 20
 
 
 def test_recent_peak_is_retained_for_stabilization_window() -> None:
     group = steady_group()
     baseline = group.desired or 0
-    peak = group.pass_time(60, done=4 * BUSY_RATE * SAMPLE_INTERVAL_SECONDS, apply_decisions=True).desired or 0
+    peak = group.pass_time(60, dequeued=4 * BUSY_RATE * SAMPLE_INTERVAL_SECONDS, apply_decisions=True).desired or 0
     assert peak > baseline + 5
-    decision = group.pass_time(STABILIZATION_SECONDS - 60, done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS)
-    assert desired_and_limit(decision) == (peak, "damped")
-    assert (group.pass_time(120, done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, apply_decisions=True).desired or 0) < peak
+    decision = group.pass_time(STABILIZATION_SECONDS - 60, dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS)
+    assert desired_and_limit(decision) == (peak, "stabilization")
+    assert (
+        group.pass_time(120, dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, apply_decisions=True).desired or 0
+    ) < peak
 
 
 def test_backlog_recommendation_expires_sooner_than_rate_recommendation() -> None:
     group = steady_group()
-    decision = group.take_sample(done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, waiting=2500)
-    drain, flow = round(decision.terms["drain"] or 0), round(decision.terms["flow"] or 0)
+    decision = group.take_sample(dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, waiting=2500)
+    drain, flow = round(decision.terms["replicasForBacklog"] or 0), round(decision.terms["replicasForArrivals"] or 0)
     assert drain > flow > 10
     working_off = {"waiting": 0, "replicas": decision.desired, "ready": decision.desired}
-    decision = group.take_sample(done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS + 2500, **working_off)
+    decision = group.take_sample(dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS + 2500, **working_off)
     assert desired_and_limit(
         group.pass_time(
-            BACKLOG_STABILIZATION_SECONDS - 2 * SAMPLE_INTERVAL_SECONDS, done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS
+            BACKLOG_STABILIZATION_SECONDS - 2 * SAMPLE_INTERVAL_SECONDS, dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS
         )
-    ) == (decision.desired, "damped")
+    ) == (decision.desired, "stabilization")
     assert (group.history.backlog_recommendations[0][1], group.history.rate_recommendations[0][1]) == (drain, flow)
-    group.pass_time(3 * SAMPLE_INTERVAL_SECONDS, done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS)
+    group.pass_time(3 * SAMPLE_INTERVAL_SECONDS, dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS)
     assert group.history.backlog_recommendations[0][1] == 0
     assert group.history.rate_recommendations[0][1] == flow, "a rate may come again"
 
@@ -334,7 +346,7 @@ def test_backlog_recommendation_expires_sooner_than_rate_recommendation() -> Non
 def test_scale_down_decision_is_stable_while_surplus_replicas_still_exist() -> None:
     """Kubernetes looks every 15 s: were the number up again in between, it might never see the lower one."""
     group = busy_group(replicas=64, seconds=60)
-    decisions = [group.take_sample(done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS) for _ in range(100)]
+    decisions = [group.take_sample(dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS) for _ in range(100)]
     first = next(n for n, each in enumerate(decisions) if (each.desired or 0) < 64)
     assert {each.desired for each in decisions[first:]} == {32}
 
@@ -343,7 +355,7 @@ def test_scale_down_removes_at_most_half_of_replicas_per_step() -> None:
     group, story = busy_group(replicas=64, seconds=60), [(START_TIME, 64)]
     for _ in range(100):
         decision = group.take_sample(
-            done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, replicas=group.desired, ready=group.desired
+            dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, replicas=group.desired, ready=group.desired
         )
         if decision.desired != story[-1][1]:
             story.append((group.sample.at, decision.desired or 0))
@@ -353,20 +365,20 @@ def test_scale_down_removes_at_most_half_of_replicas_per_step() -> None:
 
 def test_scale_down_within_tolerance_is_suppressed() -> None:
     group = SimulatedGroup(ScalingPolicy(max=100, stabilization=60.0), replicas=40, ready=40)
-    decision = group.pass_time(600, done=344 * SAMPLE_INTERVAL_SECONDS, in_flight=32)
-    assert int(decision.terms["flow"] or 0) in (37, 38, 39)
-    assert desired_and_limit(decision) == (40, "damped")
+    decision = group.pass_time(600, dequeued=344 * SAMPLE_INTERVAL_SECONDS, in_flight=32)
+    assert int(decision.terms["replicasForArrivals"] or 0) in (37, 38, 39)
+    assert desired_and_limit(decision) == (40, "stabilization")
 
 
 def test_replicas_are_retained_for_past_burst_until_it_leaves_history() -> None:
     group = SimulatedGroup(ScalingPolicy(max=60, wait=2.0, stabilization=30.0), replicas=40, ready=40)
-    group.pass_time(60, done=10 * SAMPLE_INTERVAL_SECONDS, in_flight=1)
-    group.take_sample(done=3000)
-    decision = group.pass_time(300, done=10 * SAMPLE_INTERVAL_SECONDS, in_flight=1, apply_decisions=True)
+    group.pass_time(60, dequeued=10 * SAMPLE_INTERVAL_SECONDS, in_flight=1)
+    group.take_sample(dequeued=3000)
+    decision = group.pass_time(300, dequeued=10 * SAMPLE_INTERVAL_SECONDS, in_flight=1, apply_decisions=True)
     assert decision.limited_by == "burst-memory"
     assert 20 <= (decision.desired or 0) <= 60
     later = group.pass_time(
-        ARRIVAL_HISTORY_SECONDS, done=10 * SAMPLE_INTERVAL_SECONDS, in_flight=1, apply_decisions=True
+        ARRIVAL_HISTORY_SECONDS, dequeued=10 * SAMPLE_INTERVAL_SECONDS, in_flight=1, apply_decisions=True
     )
     assert (later.desired or 0) < 5, "it did not come again"
 
@@ -374,8 +386,8 @@ def test_replicas_are_retained_for_past_burst_until_it_leaves_history() -> None:
 @pytest.mark.parametrize("stabilization", [ARRIVAL_HISTORY_SECONDS, 3600.0])
 def test_stabilization_window_can_exceed_arrival_history(stabilization: float) -> None:
     group = busy_group(ScalingPolicy(max=100, stabilization=stabilization), replicas=40, seconds=stabilization - 60)
-    assert desired_and_limit(group.decision) == (40, "damped")
-    decision = group.pass_time(180, done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, apply_decisions=True)
+    assert desired_and_limit(group.decision) == (40, "stabilization")
+    decision = group.pass_time(180, dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, apply_decisions=True)
     assert (decision.desired or 0) < 20
 
 
@@ -383,7 +395,8 @@ def test_sampling_jitter_does_not_prevent_scale_down() -> None:
     group = busy_group(ScalingPolicy(max=100, stabilization=ARRIVAL_HISTORY_SECONDS), replicas=40)
     for number in range(round((ARRIVAL_HISTORY_SECONDS + 120) / SAMPLE_INTERVAL_SECONDS)):
         group.take_sample(
-            done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, after=SAMPLE_INTERVAL_SECONDS + (0.01, 0.002, 0.03)[number % 3]
+            dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS,
+            after=SAMPLE_INTERVAL_SECONDS + (0.01, 0.002, 0.03)[number % 3],
         )
     assert (group.desired or 0) < 40
 
@@ -393,45 +406,45 @@ def test_flapping_extends_stabilization_window_until_penalty_expires() -> None:
     assert group.history.stabilization_factor == 1.0
 
     def peak() -> int:
-        return group.pass_time(60, done=4 * BUSY_RATE * SAMPLE_INTERVAL_SECONDS, apply_decisions=True).desired or 0
+        return group.pass_time(60, dequeued=4 * BUSY_RATE * SAMPLE_INTERVAL_SECONDS, apply_decisions=True).desired or 0
 
     first = peak()
-    group.pass_time(STABILIZATION_SECONDS + 120, done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, apply_decisions=True)
+    group.pass_time(STABILIZATION_SECONDS + 120, dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, apply_decisions=True)
     assert (group.desired or 0) < first
     again = peak()
     assert again > 10
     assert group.history.stabilization_factor == 2.0
     decision = group.pass_time(
-        STABILIZATION_SECONDS + 120, done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, apply_decisions=True
+        STABILIZATION_SECONDS + 120, dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, apply_decisions=True
     )
-    assert desired_and_limit(decision) == (again, "damped"), "for twice as long"
+    assert desired_and_limit(decision) == (again, "stabilization"), "for twice as long"
     assert (
         group.pass_time(
-            STABILIZATION_SECONDS + 60, done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, apply_decisions=True
+            STABILIZATION_SECONDS + 60, dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, apply_decisions=True
         ).desired
         or 0
     ) < again
-    group.pass_time(FLAP_RESET_SECONDS, done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, apply_decisions=True)
+    group.pass_time(FLAP_RESET_SECONDS, dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, apply_decisions=True)
     assert group.history.stabilization_factor == 1.0
 
 
 def test_scale_up_after_flap_window_does_not_count_as_flapping() -> None:
     group = steady_group()
-    group.take_sample(done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, waiting=3000)
+    group.take_sample(dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, waiting=3000)
     group.sample = replace(group.sample, waiting=0)
     group.pass_time(
         ARRIVAL_HISTORY_SECONDS + STABILIZATION_SECONDS + 60 + FLAP_WINDOW_SECONDS,
-        done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS,
+        dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS,
         apply_decisions=True,
     )
-    group.take_sample(done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, waiting=3000)
+    group.take_sample(dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, waiting=3000)
     assert group.history.stabilization_factor == 1.0
 
 
 def test_scaling_history_stays_bounded() -> None:
     group = SimulatedGroup(ScalingPolicy(max=10_000, stabilization=86_400.0), replicas=1, ready=1)
     for number in range(3000):
-        group.take_sample(done=number % 7, waiting=number % 100, in_flight=1)
+        group.take_sample(dequeued=number % 7, waiting=number % 100, in_flight=1)
     history = group.history
     assert len(history.rate_recommendations) < 100
     assert len(history.arrivals.times) <= ARRIVAL_HISTORY_SECONDS / SAMPLE_INTERVAL_SECONDS + 2
@@ -443,7 +456,7 @@ def test_scaling_history_stays_bounded() -> None:
 
 def test_last_replica_is_removed_only_after_idle_timeout() -> None:
     group = SimulatedGroup()
-    group.take_sample(done=5, in_flight=1)
+    group.take_sample(dequeued=5, in_flight=1)
     group.sample = replace(group.sample, in_flight=0)
     assert group.pass_time(IDLE_TIMEOUT_SECONDS - SAMPLE_INTERVAL_SECONDS).desired == 1
     assert group.take_sample().desired == 0
@@ -457,7 +470,7 @@ def test_service_with_short_work_between_samples_is_not_idle() -> None:
     """One message a second of a few milliseconds: whoever looks every five seconds finds nothing there."""
     group = SimulatedGroup(service=0.005)
     for _ in range(round(3 * IDLE_TIMEOUT_SECONDS / SAMPLE_INTERVAL_SECONDS)):
-        decision = group.take_sample(done=5)
+        decision = group.take_sample(dequeued=5)
         assert decision.desired == 1
     assert group.pass_time(IDLE_TIMEOUT_SECONDS).desired == 0
 
@@ -466,7 +479,7 @@ def test_service_with_short_work_between_samples_is_not_idle() -> None:
     "pending_work", [{"waiting": 1}, {"in_flight": 1}, {"spooled": 1}, {"other_work": "results wait"}]
 )
 def test_any_pending_work_prevents_scale_to_zero(pending_work: dict[str, Any]) -> None:
-    group = SimulatedGroup(handled=100.0, busy=10.0, busy_squares=1.0)
+    group = SimulatedGroup(handled=100.0, busy_seconds=10.0, busy_squares=1.0)
     assert group.pass_time(3 * IDLE_TIMEOUT_SECONDS, **pending_work).desired == 1
     group.take_sample(**{name: getattr(IDLE_SAMPLE, name) for name in pending_work})
     assert group.pass_time(IDLE_TIMEOUT_SECONDS - SAMPLE_INTERVAL_SECONDS).desired == 0
@@ -482,7 +495,7 @@ def test_other_work_activates_one_replica() -> None:
 
 def test_service_is_not_idle_while_data_is_missing() -> None:
     group = SimulatedGroup()
-    for lacks in (NO_COUNTS, NO_REGISTRY, NO_REPORTS, {"done": None}, {"other_work": None}):
+    for lacks in (NO_COUNTS, NO_REGISTRY, NO_REPORTS, {"dequeued": None}, {"other_work": None}):
         for _ in range(round(2 * IDLE_TIMEOUT_SECONDS / SAMPLE_INTERVAL_SECONDS)):
             assert group.take_sample(lacks=lacks).desired == 1
 
@@ -496,16 +509,16 @@ def test_all_replicas_are_removed_together_after_idle_timeout() -> None:
 
 def test_long_service_time_extends_idle_timeout() -> None:
     group = SimulatedGroup(service=120.0, in_flight=1, **counters_for_service_time(120.0))
-    group.take_sample(done=1, in_flight=0)
+    group.take_sample(dequeued=1, in_flight=0)
     assert group.pass_time(10 * 120.0 - SAMPLE_INTERVAL_SECONDS).desired == 1
     assert group.take_sample().desired == 0
 
 
 def test_zero_idle_timeout_scales_to_zero_only_between_messages() -> None:
     group = busy_group(ScalingPolicy(idle=0.0, max=100), replicas=10)
-    assert desired_and_limit(group.take_sample(done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, in_flight=1)) == (
+    assert desired_and_limit(group.take_sample(dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, in_flight=1)) == (
         10,
-        "damped",
+        "stabilization",
     ), "it works"
     group.take_sample(in_flight=0)
     assert group.take_sample().desired == 0
@@ -560,14 +573,14 @@ def test_activation_respects_policy_bounds(before: int | None, policy: ScalingPo
 def test_startup_time_comes_from_policy_then_measurement_then_default(
     policy: float | None, measured: float | None, lead: float
 ) -> None:
-    group = SimulatedGroup(ScalingPolicy(lead=policy), lead=measured)
-    assert group.take_sample(done=100, in_flight=1).terms["leadSeconds"] == lead
+    group = SimulatedGroup(ScalingPolicy(lead=policy), startup_seconds=measured)
+    assert group.take_sample(dequeued=100, in_flight=1).terms["leadSeconds"] == lead
 
 
 def test_slow_startup_extends_stabilization_window() -> None:
     group = busy_group(ScalingPolicy(max=100, lead=300.0), replicas=20, seconds=500)
-    assert desired_and_limit(group.decision) == (20, "damped")
-    assert (group.pass_time(300, done=BUSY_RATE * SAMPLE_INTERVAL_SECONDS).desired or 0) < 20
+    assert desired_and_limit(group.decision) == (20, "stabilization")
+    assert (group.pass_time(300, dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS).desired or 0) < 20
 
 
 # --- extremes -------------------------------------------------------------------------------------------------------------------
@@ -576,13 +589,13 @@ def test_slow_startup_extends_stabilization_window() -> None:
 def test_recommender_scales_to_ten_thousand_replicas() -> None:
     rate = 10_000 * MAX_UTILIZATION * 10
     group = SimulatedGroup(ScalingPolicy(max=10_000), replicas=9000, ready=9000)
-    group.pass_time(60, done=rate * SAMPLE_INTERVAL_SECONDS, in_flight=8500)
-    assert group.take_sample(done=rate * SAMPLE_INTERVAL_SECONDS, waiting=10**9).desired == 10_000
+    group.pass_time(60, dequeued=rate * SAMPLE_INTERVAL_SECONDS, in_flight=8500)
+    assert group.take_sample(dequeued=rate * SAMPLE_INTERVAL_SECONDS, waiting=10**9).desired == 10_000
 
 
 def test_recommender_stays_in_bounds_with_strict_quantile_and_tiny_service_time() -> None:
     group = SimulatedGroup(ScalingPolicy(wait=0.001, quantile=0.9999, max=10_000), service=1e-9)
-    decision = group.pass_time(60, done=100)
+    decision = group.pass_time(60, dequeued=100)
     assert decision.desired == 1
-    decision = group.pass_time(60, done=1e6, waiting=10**6, in_flight=1)
+    decision = group.pass_time(60, dequeued=1e6, waiting=10**6, in_flight=1)
     assert 1 <= (decision.desired or 0) <= 10_000

@@ -8,10 +8,10 @@ RATE_PER_REPLICA = 10.0
 """Messages a second that a replica is meant to do: 0.1 s each."""
 
 
-def backlogged_group(ready: int = 2, done: float = 2 * RATE_PER_REPLICA) -> SimulatedGroup:
+def backlogged_group(ready: int = 2, dequeued: float = 2 * RATE_PER_REPLICA) -> SimulatedGroup:
     """More waits than they can do."""
     group = SimulatedGroup(ScalingPolicy(max=50), replicas=ready, ready=ready, waiting=10_000)
-    group.pass_time(60, done=done * SAMPLE_INTERVAL_SECONDS)
+    group.pass_time(60, dequeued=dequeued * SAMPLE_INTERVAL_SECONDS)
     return group
 
 
@@ -21,21 +21,21 @@ def is_saturated(group: SimulatedGroup) -> bool:
 
 def test_scale_up_that_raises_throughput_is_not_saturation() -> None:
     group = backlogged_group()
-    group.pass_time(2 * TRIAL_SECONDS, done=5 * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS, ready=5)
+    group.pass_time(2 * TRIAL_SECONDS, dequeued=5 * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS, ready=5)
     assert not is_saturated(group)
 
 
 def test_scale_up_without_throughput_gain_marks_saturation_temporarily() -> None:
     group = backlogged_group()
-    group.pass_time(2 * TRIAL_SECONDS, done=2 * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS, ready=5)
+    group.pass_time(2 * TRIAL_SECONDS, dequeued=2 * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS, ready=5)
     assert is_saturated(group)
-    group.pass_time(SATURATION_HOLD_SECONDS, done=2 * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS)
+    group.pass_time(SATURATION_HOLD_SECONDS, dequeued=2 * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS)
     assert not is_saturated(group)
 
 
 def test_empty_queue_clears_saturation() -> None:
     group = backlogged_group()
-    group.pass_time(2 * TRIAL_SECONDS, done=2 * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS, ready=5)
+    group.pass_time(2 * TRIAL_SECONDS, dequeued=2 * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS, ready=5)
     assert is_saturated(group)
     group.take_sample(waiting=0)
     assert not is_saturated(group)
@@ -45,30 +45,30 @@ def test_second_scale_up_restarts_throughput_trial() -> None:
     """One more, and, before it was looked whether that helps, ten: judged then, they would all be said to do nothing."""
     group = backlogged_group()
     group.pass_time(
-        TRIAL_SECONDS - SAMPLE_INTERVAL_SECONDS, done=3 * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS, ready=3
+        TRIAL_SECONDS - SAMPLE_INTERVAL_SECONDS, dequeued=3 * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS, ready=3
     )
-    group.pass_time(2 * SAMPLE_INTERVAL_SECONDS, done=3 * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS, ready=13)
+    group.pass_time(2 * SAMPLE_INTERVAL_SECONDS, dequeued=3 * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS, ready=13)
     assert not is_saturated(group)
-    group.pass_time(2 * TRIAL_SECONDS, done=13 * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS)
+    group.pass_time(2 * TRIAL_SECONDS, dequeued=13 * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS)
     assert not is_saturated(group)
 
 
 def test_removing_added_replicas_cancels_throughput_trial() -> None:
     group = backlogged_group()
-    group.take_sample(done=2 * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS, ready=5)
-    group.pass_time(2 * TRIAL_SECONDS, done=2 * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS, ready=2)
+    group.take_sample(dequeued=2 * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS, ready=5)
+    group.pass_time(2 * TRIAL_SECONDS, dequeued=2 * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS, ready=2)
     assert not is_saturated(group)
 
 
 def test_scale_from_zero_is_never_judged_as_saturation() -> None:
-    group = backlogged_group(ready=0, done=0)
-    group.pass_time(2 * TRIAL_SECONDS, done=0, ready=3)
+    group = backlogged_group(ready=0, dequeued=0)
+    group.pass_time(2 * TRIAL_SECONDS, dequeued=0, ready=3)
     assert not is_saturated(group)
 
 
 def test_too_few_messages_do_not_indicate_saturation() -> None:
     """Three of 20 s each should have done six in 40 s: fewer may be chance."""
     group = SimulatedGroup(service=20.0, replicas=1, ready=1, waiting=100)
-    group.pass_time(200, done=0.25)
-    group.pass_time(100, done=0.25, ready=4)
+    group.pass_time(200, dequeued=0.25)
+    group.pass_time(100, dequeued=0.25, ready=4)
     assert not is_saturated(group)

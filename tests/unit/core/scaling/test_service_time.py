@@ -40,7 +40,7 @@ class ReportingApp:
             last,
             at=last.at + after,
             handled=(last.handled or 0.0) + messages,
-            busy=(last.busy or 0.0) + messages * seconds,
+            busy_seconds=(last.busy_seconds or 0.0) + messages * seconds,
             busy_squares=(last.busy_squares or 0.0) + messages * seconds**2,
             failed=(last.failed or 0.0) + messages * fails,
         )
@@ -83,14 +83,14 @@ def test_message_weight_never_decays_below_minimum() -> None:
 
 
 def test_counts_from_before_first_sample_have_limited_weight() -> None:
-    app = ReportingApp(handled=1e6, busy=1e5, busy_squares=1e4)
+    app = ReportingApp(handled=1e6, busy_seconds=1e5, busy_squares=1e4)
     assert app.service_time == pytest.approx(0.1)
     app.handle(50, 0.5)
     assert app.service_time == pytest.approx(0.3, rel=0.05)
 
 
 def test_missing_reports_leave_service_times_unchanged() -> None:
-    app = ReportingApp(handled=1e6, busy=1e4, busy_squares=200.0)
+    app = ReportingApp(handled=1e6, busy_seconds=1e4, busy_squares=200.0)
     for _ in range(60):
         app.handle(100, 0.5, fails=0.1)
     known, whole = app.times, app.sample
@@ -120,7 +120,9 @@ def test_counter_reset_leaves_service_times_unchanged() -> None:
     app.handle(100, 0.1)
     known = app.times
     app.add_sample(
-        replace(app.sample, at=app.sample.at + SAMPLE_INTERVAL_SECONDS, handled=5.0, busy=50.0, busy_squares=500.0)
+        replace(
+            app.sample, at=app.sample.at + SAMPLE_INTERVAL_SECONDS, handled=5.0, busy_seconds=50.0, busy_squares=500.0
+        )
     )
     assert app.times == known
     app.handle(100, 0.1)
@@ -180,12 +182,12 @@ def test_failure_ratio_is_failed_over_handled_messages() -> None:
 
 def estimate_at_throughput(baseline: float, rate: float, *, waiting: int = 100, sample_count: int = 4) -> float | None:
     """Of ten messages at once that took `baseline` before, while `rate` a second are settled."""
-    times, done = ServiceTimes(messages=100.0, busy_seconds=100 * baseline), 0.0
+    times, dequeued = ServiceTimes(messages=100.0, busy_seconds=100 * baseline), 0.0
     for number in range(sample_count):
         at = START_TIME + number * SAMPLE_INTERVAL_SECONDS
-        sample = replace(IDLE_SAMPLE, at=at, done=done, waiting=waiting, in_flight=10, slots=10.0, ready=1)
+        sample = replace(IDLE_SAMPLE, at=at, dequeued=dequeued, waiting=waiting, in_flight=10, slots=10.0, ready=1)
         times = record_throughput(times, sample)
-        done += rate * SAMPLE_INTERVAL_SECONDS
+        dequeued += rate * SAMPLE_INTERVAL_SECONDS
     return estimate_service_seconds(times, at)
 
 

@@ -44,9 +44,9 @@ def run_scripted(
 
 
 def trace(
-    *arrivals: tuple[float, float], lasts: float = 100.0, wait: float = 10.0, max_replicas: int = 20, **other: Any
+    *arrivals: tuple[float, float], duration: float = 100.0, wait: float = 10.0, max_replicas: int = 20, **other: Any
 ) -> Trace:
-    return DisruptedTrace("t", arrivals, lasts, policy=ScalingPolicy(wait=wait, max=max_replicas), **other)
+    return DisruptedTrace("t", arrivals, duration, policy=ScalingPolicy(wait=wait, max=max_replicas), **other)
 
 
 # --- the service ----------------------------------------------------------------------------------------------------------------
@@ -56,11 +56,11 @@ def test_messages_wait_for_free_slot_in_fifo_order() -> None:
     cluster = SimulatedCluster(trace((1, 10), (2, 10), (3, 10), (4, 1), replicas=1, slots=2), 0)
     cluster.run_until(50)
     assert cluster.waits == [0, 0, 11 - 3, 12 - 4], "the third waits for the first, the fourth for the second"
-    assert (cluster.done, cluster.busy, cluster.busy_squares) == (4, 31, 301)
+    assert (cluster.dequeued, cluster.busy_seconds, cluster.busy_squares) == (4, 31, 301)
 
 
 def test_pod_seconds_include_startup_time() -> None:
-    outcome, controller = run_scripted(trace((0, 1), lasts=100), {10: 1, 90: 0})
+    outcome, controller = run_scripted(trace((0, 1), duration=100), {10: 1, 90: 0})
     ready = next(observation.now for observation in controller.observations if observation.ready)
     assert 10 < ready - 1 < 60
     assert outcome.pod_seconds == 80
@@ -70,7 +70,7 @@ def test_pod_seconds_include_startup_time() -> None:
 
 
 def test_messages_queued_at_end_of_trace_count_their_wait_so_far() -> None:
-    outcome, _ = run_scripted(trace((0, 1), (95, 1), lasts=100), {})
+    outcome, _ = run_scripted(trace((0, 1), (95, 1), duration=100), {})
     assert (outcome.messages, outcome.missed, outcome.p99) == (2, 50, 100)
 
 
@@ -83,13 +83,13 @@ def test_terminating_replica_finishes_in_flight_message() -> None:
 
 
 def test_message_exceeding_grace_period_is_requeued_and_counted_as_killed() -> None:
-    outcome, _ = run_scripted(trace((1, 60), (2, 1), replicas=2, grace=30, lasts=200), {5: 0, 10: 1})
+    outcome, _ = run_scripted(trace((1, 60), (2, 1), replicas=2, grace=30, duration=200), {5: 0, 10: 1})
     assert outcome.killed == 1
     assert outcome.p99 == 34, "it waits from when it first came, for what it was worked on is lost"
 
 
 def test_draining_replica_is_never_killed_and_runs_until_it_reports_idle() -> None:
-    outcome, controller = run_scripted(trace((1, 60), replicas=1, grace=30, lasts=200), {5: 0}, drains=True)
+    outcome, controller = run_scripted(trace((1, 60), replicas=1, grace=30, duration=200), {5: 0}, drains=True)
     assert outcome.killed == 0
     assert 61 + 5 <= outcome.pod_seconds <= 61 + 10
     assert (controller.observations[6].replicas, controller.observations[6].ready) == (0, 0), (
@@ -98,19 +98,19 @@ def test_draining_replica_is_never_killed_and_runs_until_it_reports_idle() -> No
 
 
 def test_starting_replica_is_removed_without_drain() -> None:
-    outcome, _ = run_scripted(trace((1, 1), lasts=50, startup=1000), {10: 1, 20: 0}, drains=True)
+    outcome, _ = run_scripted(trace((1, 1), duration=50, startup=1000), {10: 1, 20: 0}, drains=True)
     assert outcome.pod_seconds == 10
 
 
 @pytest.mark.parametrize(("spares_busy", "killed"), [(True, 0), (False, 1)])
 def test_busy_replica_is_spared_only_with_deletion_costs(spares_busy: bool, killed: int) -> None:
     """The first replica is busy; without costs Kubernetes ends the newest, of equals the first."""
-    scenario = trace((0.5, 50), replicas=2, lasts=40, grace=0)
+    scenario = trace((0.5, 50), replicas=2, duration=40, grace=0)
     assert run_scripted(scenario, {20: 1}, spares_busy)[0].killed == killed
 
 
 def test_rollout_replaces_all_pods_without_changing_desired_replicas() -> None:
-    outcome, controller = run_scripted(trace((50, 1), replicas=8, lasts=200, rollouts=(20.0,)), {60: 9})
+    outcome, controller = run_scripted(trace((50, 1), replicas=8, duration=200, rollouts=(20.0,)), {60: 9})
     before, after = controller.observations[19], controller.observations[-1]
     assert (
         before.live_replicas,
@@ -124,14 +124,14 @@ def test_rollout_replaces_all_pods_without_changing_desired_replicas() -> None:
 
 
 def test_starting_replicas_are_removed_first() -> None:
-    outcome, controller = run_scripted(trace((0.5, 50), replicas=1, lasts=90, grace=0), {20: 3, 21: 1})
+    outcome, controller = run_scripted(trace((0.5, 50), replicas=1, duration=90, grace=0), {20: 3, 21: 1})
     assert outcome.killed == 0
     assert controller.observations[80].ready == 1
 
 
 def test_deletion_order_uses_load_of_last_report() -> None:
     """Both replicas were idle in the last report: the one that has begun since is as good a victim as the other."""
-    scenario = trace(*((at + 0.5, 0.4) for at in range(60)), replicas=2, lasts=60)
+    scenario = trace(*((at + 0.5, 0.4) for at in range(60)), replicas=2, duration=60)
     cluster = SimulatedCluster(scenario, 0)
     cluster.report(0)
     cluster.run_until(0.6)
@@ -142,13 +142,13 @@ def test_deletion_order_uses_load_of_last_report() -> None:
 
 
 def test_failed_message_is_retried_after_delay_until_attempts_are_exhausted() -> None:
-    scenario = trace((0, 0.5), replicas=1, lasts=300, failing=(FailurePeriod(TimeRange(0, 300), 0.999999),))
+    scenario = trace((0, 0.5), replicas=1, duration=300, failing=(FailurePeriod(TimeRange(0, 300), 0.999999),))
     cluster = DisruptedCluster(scenario, 0)
     cluster.run_until(300)
-    assert (cluster.failed, cluster.published, cluster.done) == (5, 5, 5)
+    assert (cluster.failed, cluster.published, cluster.dequeued) == (5, 5, 5)
     cluster = DisruptedCluster(scenario, 0)
     cluster.run_until(1.4)
-    assert cluster.done == 1
+    assert cluster.dequeued == 1
     cluster.run_until(1.6)
     assert cluster.published == 2
 
@@ -156,7 +156,7 @@ def test_failed_message_is_retried_after_delay_until_attempts_are_exhausted() ->
 def test_message_started_during_slowdown_takes_longer() -> None:
     cluster = DisruptedCluster(trace((0, 1), (10, 1), (20, 1), replicas=1, slow=(Slowdown(TimeRange(10, 20), 4.0),)), 0)
     cluster.run_until(50)
-    assert cluster.busy == 6
+    assert cluster.busy_seconds == 6
 
 
 def test_statistics_are_up_to_five_seconds_old_and_missing_during_outage() -> None:
@@ -184,7 +184,7 @@ def test_statistics_are_up_to_five_seconds_old_and_missing_during_outage() -> No
 
 def test_overprovisioned_run_reports_zero_wait_and_its_pod_seconds() -> None:
     """Two replicas for a service that keeps one half busy: nothing waits."""
-    scenario = trace(*((float(at), 0.5) for at in range(300)), replicas=2, lasts=300)
+    scenario = trace(*((float(at), 0.5) for at in range(300)), replicas=2, duration=300)
     outcome, _ = run_scripted(scenario, {})
     assert (outcome.messages, outcome.missed, outcome.p50, outcome.p99) == (300, 0, 0, 0)
     assert outcome.pod_seconds == 600
@@ -228,17 +228,17 @@ def test_recommender_gets_delayed_noisy_samples_every_five_seconds() -> None:
     assert all(sample.reported_at is not None and 0 <= sample.at - sample.reported_at < 5 for sample in late)
     during_outage = [sample for sample in samples if sample.counted_at is None and sample.at > 20]
     assert len(during_outage) in (3, 4, 5)
-    assert all(sample.waiting is sample.in_flight is sample.done is None for sample in during_outage)
+    assert all(sample.waiting is sample.in_flight is sample.dequeued is None for sample in during_outage)
     last = samples[-1]
-    assert last.busy is not None
+    assert last.busy_seconds is not None
     assert last.handled is not None
-    assert last.busy / last.handled == pytest.approx(0.2, rel=0.1)
-    assert last.busy / last.handled != pytest.approx(0.2, rel=1e-6), "measured with an error"
+    assert last.busy_seconds / last.handled == pytest.approx(0.2, rel=0.1)
+    assert last.busy_seconds / last.handled != pytest.approx(0.2, rel=1e-6), "measured with an error"
 
 
 def test_recommender_is_activated_promptly_by_message_at_zero_replicas() -> None:
     samples: list[Sample] = []
-    outcome = run(trace((30.2, 1), lasts=100), with_fixed_recommendation(MeshqRule, samples, 0))
+    outcome = run(trace((30.2, 1), duration=100), with_fixed_recommendation(MeshqRule, samples, 0))
     assert outcome.cold_starts >= 1
     changed = next(point for point in outcome.points if point.replicas)
     assert 30 <= changed.at <= 35

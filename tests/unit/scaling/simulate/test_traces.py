@@ -37,7 +37,7 @@ def test_trace_file_is_parsed_with_all_keys() -> None:
 
 def test_trace_name_and_duration_have_defaults() -> None:
     trace = parse_trace(["at,service", "3,1"], "monday", "monday.csv")
-    assert (trace.name, trace.lasts, trace.policy) == ("monday", 63.0, ScalingPolicy())
+    assert (trace.name, trace.duration, trace.policy) == ("monday", 63.0, ScalingPolicy())
 
 
 @pytest.mark.parametrize(
