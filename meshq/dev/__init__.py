@@ -1,1 +1,1 @@
-"""`meshq dev`: several apps and their sidecars on one machine."""
+"""`meshq dev`: runs several apps and their sidecars on one machine."""

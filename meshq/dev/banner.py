@@ -1,4 +1,4 @@
-"""The summary of a plan for the terminal: which app runs where, and how to call it."""
+"""The startup banner of `meshq dev`, which shows each app's ports and how to call it."""
 
 import re
 from collections.abc import Callable, Iterable, Sequence
@@ -15,7 +15,10 @@ HEADINGS: Row = ("APP", "VERSION", "SIDECAR", "PORT", "INTERCEPTS")
 def format_banner(plan: Plan, file: Path, control_url: str, bold: Callable[[str], str]) -> Iterable[str]:
     display_path = file.relative_to(Path.cwd()) if file.is_relative_to(Path.cwd()) else file
     yield bold(f"mesh {plan.mesh}") + f": {format_summary(plan)}, from {display_path}"
-    yield f"broker {_format_server_url(plan.broker)}, registry {_format_server_url(plan.registry)}, control API {control_url}"
+    yield (
+        f"broker {_format_server_url(plan.broker)}, registry {_format_server_url(plan.registry)}, "
+        f"control API {control_url}"
+    )
     yield ""
     yield from format_table(plan)
     yield ""
@@ -26,7 +29,7 @@ def format_banner(plan: Plan, file: Path, control_url: str, bold: Callable[[str]
         yield f"call one:  {_format_call_example(serving.app.service, sidecar_port, control_option)}"
     if variables := sorted({variable for spec in plan.replicas for variable in spec.urls}):
         yield f"from apps: ${', $'.join(variables)}"
-    yield f"look:      {control_url}    or  meshq services{control_option}    or  meshq queues{control_option}"
+    yield f"inspect:   {control_url}    or  meshq services{control_option}    or  meshq queues{control_option}"
     yield ""
 
 
@@ -49,14 +52,17 @@ def format_table(plan: Plan) -> Iterable[str]:
 
 
 def _format_call_example(service: str, sidecar_port: int | None, control_option: str) -> str:
-    """`sidecar_port`: the port of a sidecar that runs from the start, if there is one."""
+    """Return an example command. `sidecar_port` belongs to an initial replica, or is None if there is none."""
     if sidecar_port is None:
         return f"meshq call {service} /{control_option}"
-    return f"curl http://localhost:{sidecar_port}/v1/call/{service}/    or  curl http://{service}.localhost:{sidecar_port}/"
+    return (
+        f"curl http://localhost:{sidecar_port}/v1/call/{service}/    "
+        f"or  curl http://{service}.localhost:{sidecar_port}/"
+    )
 
 
 def _format_row(spec: PlannedReplica) -> Row:
-    port = "only calls" if spec.port is None else str(spec.port)
+    port = "client only" if spec.port is None else str(spec.port)
     return spec.label, str(spec.app.version), str(spec.sidecar_port), port, _format_intercepts(spec)
 
 
@@ -78,11 +84,11 @@ def _format_intercepts(spec: PlannedReplica) -> str:
 
 
 def _format_port_range(ports: Sequence[int]) -> str:
-    """`3600..3640` for ports a step apart."""
+    """Format ports that are `PORT_STEP` apart as a range, such as `3600..3640`."""
     if len(ports) == 1:
         return str(ports[0])
     evenly_spaced = ports == list(range(ports[0], ports[-1] + 1, PORT_STEP))
-    return f"{ports[0]}..{ports[-1]}" if evenly_spaced else "one each"
+    return f"{ports[0]}..{ports[-1]}" if evenly_spaced else "one per replica"
 
 
 def _format_server_url(url: str) -> str:

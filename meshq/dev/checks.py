@@ -1,4 +1,4 @@
-"""Checks a plan against this machine (directories, programs, free ports), and finds the process that uses a port."""
+"""Checks a plan against this machine (directories, commands, free ports), and finds which process uses a port."""
 
 import os
 import re
@@ -19,7 +19,7 @@ from meshq.settings import SettingError
 SHELL = "/bin/sh"
 _ASSIGNMENT = re.compile(r"[A-Za-z_][A-Za-z0-9_]*=")
 MAX_LISTED_PORTS = 6
-"""The most ports that one message lists."""
+"""Maximum number of ports listed in one message."""
 
 
 class _Port(NamedTuple):
@@ -53,7 +53,7 @@ def check_directories_and_commands(plan: Plan) -> list[SettingError]:
 
 
 def check_ports(specs: Iterable[PlannedReplica], control_port: int = 0) -> list[str]:
-    """One message for each process that holds a port of these replicas or of the control API."""
+    """Return one error message per process that occupies a port needed by these replicas or the control API."""
     ports_by_process: dict[str, list[_Port]] = {}
     for port in _required_ports(specs, control_port):
         if not _can_listen(port.host, port.number):
@@ -63,20 +63,20 @@ def check_ports(specs: Iterable[PlannedReplica], control_port: int = 0) -> list[
 
 def _format_port_conflict(process: str, ports: list[_Port]) -> str:
     port_list = abbreviate_list((f"{port.number} ({port.owner})" for port in ports), MAX_LISTED_PORTS)
-    summary = f"ports {port_list} are taken" if len(ports) > 1 else f"port {port_list} is taken"
+    summary = f"ports {port_list} are in use" if len(ports) > 1 else f"port {port_list} is in use"
     settings = ", ".join(dict.fromkeys(port.setting for port in ports))
     return f"{summary} by {process or 'another process'}: stop that process, or change {settings}"
 
 
 def build_command_line(command: str) -> str:
-    """Prefixes a plain command with `exec`, so that it receives the signals and its exit code is seen."""
+    """Prefix a simple command with `exec`, so that it receives signals and reports its exit code directly."""
     executable = parse_executable(command)
     is_simple = executable and not re.search(r"[;&|<>()\n`]", command) and command.lstrip().startswith(executable)
     return f"exec {command.lstrip()}" if is_simple and shutil.which(executable) else command
 
 
 def parse_executable(command: str) -> str:
-    """The program that a command starts; "" if only the shell can tell."""
+    """Return the executable that a shell command starts, or an empty string if that requires shell expansion."""
     try:
         tokens = shlex.split(command)
     except ValueError:
@@ -105,8 +105,8 @@ def _required_ports(specs: Iterable[PlannedReplica], control_port: int) -> Itera
     for spec in specs:
         service = spec.app.service
         yield _Port("127.0.0.1", spec.sidecar_port, f"the sidecar of {spec.label}", f"sidecarPort of {service}")
-        yield _Port("0.0.0.0", spec.admin_port, f"its admin port, {spec.label}", f"sidecarPort of {service}")
-        yield _Port("127.0.0.1", spec.dns_port, f"its mesh DNS, {spec.label}", f"sidecarPort of {service}")
+        yield _Port("0.0.0.0", spec.admin_port, f"the admin port of {spec.label}", f"sidecarPort of {service}")
+        yield _Port("127.0.0.1", spec.dns_port, f"the mesh DNS of {spec.label}", f"sidecarPort of {service}")
         for port in spec.intercept:
             yield _Port("127.0.0.1", port, f"intercepted for {spec.label}", f"intercept of {service}")
         for port in spec.settings.host_ports:
@@ -124,7 +124,7 @@ def _can_listen(host: str, port: int) -> bool:
 
 
 def _describe_port_owner(port: int) -> str:
-    """`python3 (process 4711)`; "" if /proc does not tell."""
+    """Return the process that listens on `port`, as in `python3 (process 4711)`, or "" if /proc does not show it."""
     sockets = {socket for socket, listening_port in _read_listening_sockets().items() if listening_port == port}
     for process in _list_processes() if sockets else ():
         if sockets & _read_open_sockets(process):
@@ -134,7 +134,7 @@ def _describe_port_owner(port: int) -> str:
 
 
 def get_listening_ports(session: int) -> list[int] | None:
-    """The ports on which the processes of this session listen; None on a machine without /proc."""
+    """Return the ports on which the processes of a session listen, or None on a system without /proc."""
     if not Path("/proc/net/tcp").exists():
         return None
     listeners = _read_listening_sockets()
@@ -149,7 +149,7 @@ def get_listening_ports(session: int) -> list[int] | None:
 
 
 def _read_listening_sockets() -> dict[str, int]:
-    """Socket -> its port, for all listening sockets of this machine."""
+    """Return the port of every listening TCP socket on this machine, keyed by `socket:[inode]`."""
     rows: list[list[str]] = []
     for table in ("/proc/net/tcp", "/proc/net/tcp6"):
         with suppress(OSError):
@@ -162,11 +162,11 @@ def _list_processes() -> Iterator[Path]:
 
 
 def _read_open_sockets(process: Path) -> set[str]:
-    """Only the descriptors that this user may read."""
+    """Return the targets of a process's file descriptors, skipping those that this user cannot read."""
     sockets = set()
     with suppress(OSError):
         for descriptor in (process / "fd").iterdir():
-            with suppress(OSError):  # the descriptor is closed already
+            with suppress(OSError):  # the descriptor has been closed
                 sockets.add(os.readlink(descriptor))
     return sockets
 

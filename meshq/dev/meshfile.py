@@ -1,6 +1,7 @@
-"""Reads mesh.yaml and reports all faults at once, each with its place in the file.
+"""Parses mesh.yaml and reports all errors together, each with its location in the file.
 
-The text under a field is its description in docs/mesh-yaml.md: `make docs` writes it there."""
+`make docs` copies the docstring of each model field into docs/mesh-yaml.md.
+"""
 
 import re
 from collections.abc import Iterator, Mapping
@@ -36,7 +37,7 @@ from meshq.settings import InvalidSettingsError, SettingError
 from meshq.settings.loader import BROKER_SCHEMES, REGISTRY_SCHEMES, RULES, camel_case, parse_values
 
 MAX_REPLICAS = 50
-"""For one app."""
+"""Maximum number of replicas of one app."""
 
 MINIMAL_EXAMPLE = """\
 apps:
@@ -54,9 +55,9 @@ APP_KEYS = {
     "intercept": "intercept",
     "subscribe": "subscribe",
 }
-"""Field of Settings -> the key of the app that sets the same thing."""
+"""Maps a `Settings` field to the app key that sets the same value."""
 SHARED_KEYS = {"mesh": "mesh", "broker_url": "broker", "registry_url": "registry"}
-"""Field of Settings -> the top-level key that sets it for all sidecars."""
+"""Maps a `Settings` field to the top-level key that sets it for all sidecars."""
 
 
 def _validate_service(text: str) -> str:
@@ -74,19 +75,19 @@ def _parse_version(value: Any) -> Version:
 
 
 def _parse_env_value(value: Any) -> str:
-    """The value of an environment variable. YAML's true and 5 become the text that one would type in a shell."""
+    """Convert a YAML scalar to the text of an environment variable, as it would be typed in a shell."""
     if isinstance(value, bool):
         return str(value).lower()
     if value is None:
         raise ValueError('has no value: write "" for an empty one')
     if not isinstance(value, str | int | float):
-        raise ValueError("give text or a number")  # noqa: TRY004 - pydantic reports only ValueError
+        raise ValueError("must be text or a number")  # noqa: TRY004 - pydantic reports only ValueError
     return str(value)
 
 
 def _validate_env_name(name: str) -> str:
     if not re.fullmatch(r"[A-Za-z_][A-Za-z0-9_]*", name, re.ASCII):
-        raise ValueError(f"{name!r} is not the name of an environment variable")
+        raise ValueError(f"{name!r} is not a valid environment variable name")
     return name
 
 
@@ -104,8 +105,8 @@ def _url_validator(schemes: tuple[str, ...], example: str) -> AfterValidator:
         if text.removesuffix(":") == "embedded":
             return "embedded:"
         if text.partition("://")[0] not in schemes or "://" not in text:
-            raise ValueError(f"is embedded, or a URL such as {example}")
-        # Imported late, because the parsers load the client libraries.
+            raise ValueError(f"must be embedded, or a URL such as {example}")
+        # Imported lazily, because the parsers load the client libraries.
         if schemes is BROKER_SCHEMES:
             from meshq.adapters.amqp import url as amqp_url
 
@@ -123,13 +124,13 @@ BrokerUrl = Annotated[str, _url_validator(BROKER_SCHEMES, "amqp://user:password@
 RegistryUrl = Annotated[str, _url_validator(REGISTRY_SCHEMES, "redis://host:6379/0")]
 EnvValue = Annotated[str, BeforeValidator(_parse_env_value), WithJsonSchema({"type": ["string", "number", "boolean"]})]
 _PARSED_SEPARATELY = WithJsonSchema({})
-"""For values that the sidecar's own parsers read. scripts/docs/schemas.py adds their schemas."""
+"""Marks values that the sidecar's own parsers validate. scripts/docs/schemas.py adds their schemas."""
 PodOnly = SkipJsonSchema[Annotated[Any, BeforeValidator(_reject_pod_only)]]
 
 
 @dataclass(frozen=True, slots=True)
 class SidecarBlock:
-    """The `sidecar:` block of an app. Both maps have fields of Settings as keys."""
+    """The `sidecar:` block of an app. Both mappings are keyed by `Settings` field name."""
 
     values: Mapping[str, Any] = field(default_factory=dict)
     """The parsed settings."""
@@ -147,43 +148,46 @@ class App(StrictModel):
     """One entry of `apps`."""
 
     service: Annotated[ServiceName, AfterValidator(_validate_service)]
-    """The name of the service: a DNS label such as `orders`. Two versions of a service are two apps with one name."""
+    """The service name: a DNS label such as `orders`. To run two versions, list two apps with the same name."""
     version: Annotated[
         Version, BeforeValidator(_parse_version), WithJsonSchema({"type": "string", "examples": ["1.0.0"]})
     ]
-    """The app's version, by SemVer and in full: `1.0.0`."""
+    """The app's full SemVer version: `1.0.0`."""
     command: Annotated[Text, Field(min_length=1)]
-    """The command that starts the app, as one types it in a shell."""
+    """The shell command that starts the app."""
     directory: Text = "."
-    """The command's working directory, relative to the folder of the file."""
+    """The command's working directory, relative to the directory of mesh.yaml."""
     port: Annotated[int, integer(0, 65535)] | None = None
-    """The port on which the app listens. Without it the app gets a free one in `$PORT`, as does each further replica with `scale`.
-    0: the app serves nothing and only calls out."""
+    """The port on which the app listens; 0 for a client-only app that serves no requests.
+
+    By default, the app is given a free port in `$PORT`, as is each additional replica with `scale`.
+    """
     replicas: Annotated[int, integer(1, MAX_REPLICAS)] = 1
     """The number of replicas, each with its own sidecar. Ignored with `scale`."""
     health: Annotated[str, matching(r"(/\S*)?", "a path such as /healthz")] = ""
-    """The path of the app's health probe. Without it the probe is a TCP connect."""
+    """The path of the app's HTTP health probe. By default, the probe is a TCP connect."""
     intercept: dict[Port, ServiceAddress] = Field(default_factory=dict)
-    """Ports on localhost that lead to a service: `{8081: billing@1}`. Each port can be named once in the file."""
+    """Localhost ports that forward to a service: `{8081: billing@1}`. Each port can appear once in the file."""
     subscribe: Annotated[tuple[Subscription, ...], _PARSED_SEPARATELY] = ()
-    """Events that are posted to the app: `{event: orders.placed, path: /on/placed}`, with `name`, `mode`, `filter` and `from` as at
-    `/v1/subscriptions`. With a RabbitMQ as `broker` also `{from: {queue: invoices}, path: /invoices}`."""
+    """Events to post to the app: `{event: orders.placed, path: /on/placed}`.
+
+    The keys `name`, `mode`, `filter` and `from` work as in `/v1/subscriptions`. If `broker` is RabbitMQ, you can also
+    consume an existing queue: `{from: {queue: invoices}, path: /invoices}`.
+    """
     env: dict[Annotated[str, AfterValidator(_validate_env_name)], EnvValue] = Field(default_factory=dict)
-    """Environment variables of the app, besides those that `meshq dev` was started with. They do not reach the
-    sidecar."""
+    """Environment variables for the app, in addition to those of `meshq dev`. They do not apply to the sidecar."""
     sidecar: Annotated[SkipValidation[SidecarBlock], _PARSED_SEPARATELY] = SidecarBlock()
     """The settings of this app's sidecar: `{appTimeout: 10m, appConcurrency: 1}`."""
     restart: RestartPolicy = RestartPolicy.ON_FAILURE
-    """When to restart a command that has ended. Replicas of an app with `scale` are always restarted."""
+    """When to restart the command after it exits. Replicas of an app with `scale` are always restarted."""
     scale: Annotated[ScalingPolicy | None, ValidateAs(AppScaling, AppScaling.to_policy)] = None
-    """The scaling policy, in place of `replicas`: `{min: 0, max: 5, wait: 10s}`."""
+    """The autoscaling policy, used instead of `replicas`: `{min: 0, max: 5, wait: 10s}`."""
     host_ports: PodOnly = None
     dns_capture: PodOnly = None
     proxy: bool = False
-    """Whether the app gets `HTTP_PROXY`, so that it reaches `http://orders.mesh/` through its sidecar."""
+    """Whether to set `HTTP_PROXY` for the app, so that it can reach `http://orders.mesh/` through its sidecar."""
     sidecar_port: Annotated[int, integer(1, 65533)] | None = None
-    """The port of the first replica's sidecar; each further replica adds 10. Without it the sidecars count from 3600.
-    """
+    """The port of the first replica's sidecar; each additional replica adds 10. By default, ports start at 3600."""
 
     @property
     def is_server(self) -> bool:
@@ -191,12 +195,12 @@ class App(StrictModel):
 
     @property
     def initial_replicas(self) -> int:
-        """Replicas that run from the start."""
+        """The number of replicas that run from the start."""
         return self.replicas if self.scale is None else self.scale.min
 
     @property
     def max_replicas(self) -> int:
-        """The most replicas that may ever run. Each has its ports from the start."""
+        """The maximum number of replicas. Ports are reserved for all of them at startup."""
         return self.replicas if self.scale is None else self.scale.max
 
 
@@ -206,15 +210,19 @@ class MeshFile(StrictModel):
     mesh: MeshName = "default"
     """The name of the mesh."""
     broker: BrokerUrl = "embedded:"
-    """`embedded`, with queues in `.meshq/` beside the file, or the URL of a RabbitMQ."""
+    """The URL of a RabbitMQ broker, or `embedded` to store the queues in `.meshq/` next to this file."""
     registry: RegistryUrl = "embedded:"
-    """`embedded`, or the URL of a Redis."""
-    # `parse` validates the apps one by one, so that no fault hides another.
+    """The URL of a Redis server, or `embedded`."""
+    # `parse_mesh_file` validates each app separately, so that one error does not hide another.
     apps: Annotated[tuple[SkipValidation[App], ...], Field(min_length=1)]
-    """The apps, in the order in which their sidecars get their ports."""
+    """The apps. Sidecar ports are assigned in this order."""
 
     def with_servers(self, broker: str | None, registry: str | None) -> "MeshFile":
-        """Overrides the servers with those from the command line, if given. Raises InvalidSettingsError."""
+        """Return a copy with the broker and registry from the command line, where they are not None.
+
+        Raises:
+            InvalidSettingsError: A URL is invalid.
+        """
         broker, registry = self.broker if broker is None else broker, self.registry if registry is None else registry
         try:
             return MeshFile(mesh=self.mesh, broker=broker, registry=registry, apps=self.apps)
@@ -230,7 +238,11 @@ def read_mesh_file(path: Path) -> MeshFile:
 
 
 def parse_mesh_file(text: str) -> MeshFile:
-    """Raises InvalidSettingsError with every fault."""
+    """Parse the text of a mesh.yaml.
+
+    Raises:
+        InvalidSettingsError: The file is invalid. The error lists every problem, sorted by line.
+    """
     document = YamlDocument(text, "mesh:, broker: and apps:")
     errors: list[SettingError] = []
     try:
@@ -244,7 +256,7 @@ def parse_mesh_file(text: str) -> MeshFile:
 
 
 def format_location(app: App, index: int, key: str) -> str:
-    """The location of a fault found after parsing. `index` is the app's position in the file."""
+    """Format the location of an error found after parsing. `index` is the app's position in the file."""
     return f"apps[{index}] ({app.service}).{key}"
 
 
@@ -268,10 +280,10 @@ def _parse_apps(document: YamlDocument, errors: list[SettingError]) -> Iterator[
 def _parse_sidecar_block(
     block: Any, document: YamlDocument, app_index: int, errors: list[SettingError]
 ) -> SidecarBlock:
-    """Parsed like the sidecar's own settings file."""
+    """Parse an app's `sidecar:` block with the rules of the sidecar's own settings file."""
     base = ("apps", app_index, "sidecar")
     if block is not None and not isinstance(block, dict):
-        errors.append(document.error_at(base, "give a map such as {appTimeout: 10m, appConcurrency: 1}"))
+        errors.append(document.error_at(base, "must be a map such as {appTimeout: 10m, appConcurrency: 1}"))
         return SidecarBlock()
     names_by_key = {camel_case(name): name for name in RULES}
     values: dict[str, Any] = {}
@@ -291,13 +303,13 @@ def _parse_sidecar_block(
             values |= parse_values({name: value}, key_errors)
             lines[name] = document.find_line((*base, key))
             if name in ("port", "admin_port", "dns_port") and values.get(name) == 0:
-                key_errors.append(SettingError("", "`meshq dev` must know the port in advance: give one above 0"))
+                key_errors.append(SettingError("", "`meshq dev` needs a fixed port: use a number above 0"))
         errors += [document.error_at((*base, key), error.message) for error in key_errors]
     return SidecarBlock(values, lines)
 
 
 def _merge_sidecar(app: App, index: int, written_keys: set[str], errors: list[SettingError]) -> App:
-    """Copies the settings in `sidecar:` that are also keys of the app to those keys."""
+    """Copy each `sidecar:` setting that has an equivalent app key to that key, and report conflicts."""
     fields = {info.alias: name for name, info in App.model_fields.items()}
     update = {}
     for name, value in app.sidecar.values.items():
@@ -317,12 +329,12 @@ def _merge_sidecar(app: App, index: int, written_keys: set[str], errors: list[Se
 def _parse_subscriptions(
     entries: Any, document: YamlDocument, app_index: int, errors: list[SettingError]
 ) -> tuple[Subscription, ...]:
-    """Parsed like the subscriptions in the settings and the API."""
+    """Parse an app's `subscribe:` list with the same rules as the sidecar's settings and API."""
     base = ("apps", app_index, "subscribe")
     if entries is None:
         return ()
     if not isinstance(entries, list):
-        errors.append(document.error_at(base, "give a list"))
+        errors.append(document.error_at(base, "must be a list"))
         return ()
     subscriptions = []
     for index, entry in enumerate(entries):

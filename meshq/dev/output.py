@@ -1,10 +1,11 @@
-"""One terminal for all apps: each line begins with the name of its app, in its colour.
+"""Multiplexes the output of all apps to one terminal, prefixing each line with its app's coloured label.
 
-    orders@1    │ a line of the app
-    orders@1    ┆ a line of its sidecar, or of the runner about it
+    orders@1    │ output of the app
+    orders@1    ┆ a message from its sidecar, or from the runner
 
-A thread writes the lines, so a stalled terminal blocks no calls. Lines that do not fit into the queue are
-dropped and counted."""
+A separate thread writes the lines, so a stalled terminal does not block calls. When the line queue is full, lines are
+dropped and counted.
+"""
 
 import asyncio
 import contextlib
@@ -23,11 +24,11 @@ from meshq.settings import Settings
 from meshq_sidecar.api import access_log
 
 MAX_QUEUED_LINES = 10_000
-"""Lines that may wait to be written."""
+"""Capacity of the queue of lines waiting to be written."""
 TAIL_LINES = 12
-"""Lines kept per app, to show if it fails."""
+"""Number of recent lines retained per app, to show if the app fails."""
 MAX_LINE_BYTES = 64 * 1024
-"""Bytes after which a line is split."""
+"""Lines longer than this are split."""
 FLUSH_SECONDS = 2.0
 RUNNER_LABEL = "meshq"
 
@@ -35,11 +36,18 @@ _COLOURS = ("36", "33", "35", "32", "34", "96", "93", "95", "92", "94")
 _DIM, _RED, _BOLD, _RESET = "\033[2m", "\033[31m", "\033[1m", "\033[0m"
 
 current_label: contextvars.ContextVar[str] = contextvars.ContextVar("speaker", default=RUNNER_LABEL)
-"""The label for log lines of the current task, needed because all sidecars share this process."""
+"""The label for the current task's log lines. It is needed because all sidecars share this process."""
 
 
 class TerminalOutput:
-    """`on_closed` is called, in another thread, when the terminal is gone."""
+    """Writes labelled lines to the terminal from a background thread.
+
+    Args:
+        stream: The stream to write to.
+        labels: The labels of all replicas, which determine the prefix width and colours.
+        colour: Whether to use ANSI colours.
+        on_closed: Called from the writer thread when the stream has been closed.
+    """
 
     def __init__(self, stream: TextIO, labels: Iterable[str], colour: bool, on_closed: Callable[[], object]) -> None:
         self._stream = stream
@@ -60,14 +68,14 @@ class TerminalOutput:
         self.write_line(f"{self._prefix(label, self._app_bar)} {line}")
 
     def write_mesh_line(self, label: str, line: str, is_error: bool = False) -> None:
-        """Writes a sidecar's or the runner's line about `label`; RUNNER stands for the whole mesh."""
+        """Write a sidecar's or the runner's message about `label`. Use `RUNNER_LABEL` for the whole mesh."""
         start, end = ((_RED if is_error else _DIM), _RESET) if self._colour else ("", "")
         self.write_line(f"{self._prefix(label, self._mesh_bar)} {start}{line}{end}")
 
     def write_line(self, line: str) -> None:
         try:
             if self._dropped_lines:
-                self._lines.put_nowait(f"({self._dropped_lines} lines left out: the terminal was too slow)")
+                self._lines.put_nowait(f"({self._dropped_lines} lines dropped: the terminal was too slow)")
                 self._dropped_lines = 0
             self._lines.put_nowait(line)
         except queue.Full:
@@ -80,7 +88,7 @@ class TerminalOutput:
         return list(self._tails[label])
 
     def close(self) -> None:
-        """Flushes the queued lines. Waits up to FLUSH_SECONDS for room in the queue, then as long for the writer."""
+        """Flush the queued lines. Waits up to `FLUSH_SECONDS` for queue capacity, and as long again for the writer."""
         with contextlib.suppress(queue.Full):
             self._lines.put(None, timeout=FLUSH_SECONDS)
             self._writer.join(FLUSH_SECONDS)
@@ -96,18 +104,18 @@ class TerminalOutput:
                 self._stream.write(line + "\n")
                 if self._lines.empty():
                     self._stream.flush()
-        except (OSError, ValueError):  # the terminal is gone
+        except (OSError, ValueError):  # the terminal was closed
             self._on_closed()
             while self._lines.get() is not None:
                 pass
 
 
 class TerminalLogHandler(logging.Handler):
-    """Logs of the sidecars in this process, under the name of their app.
+    """Writes the log records of the in-process sidecars to the terminal, under the label of their app.
 
     Args:
         output: The terminal.
-        sidecars: Label -> the settings of that sidecar, for its log level and format.
+        sidecars: The settings of each sidecar by label, for its log level and format.
         level: The log level of the runner itself.
     """
 
@@ -138,7 +146,7 @@ class TerminalLogHandler(logging.Handler):
 async def open_terminal(
     sidecars: Mapping[str, Settings], on_closed: Callable[[], object]
 ) -> AsyncIterator[TerminalOutput]:
-    """The Output on standard output. It gets the log of this process too, until the block ends."""
+    """Open a `TerminalOutput` on stdout, and redirect this process's logging to it for the duration."""
     colour = sys.stdout.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
     output = TerminalOutput(sys.stdout, sidecars, colour, on_closed)
     root = logging.getLogger()
@@ -156,7 +164,7 @@ async def open_terminal(
 
 
 async def read_lines(reader: asyncio.StreamReader, on_line: Callable[[str], None]) -> None:
-    """Calls `on_line` for each line until the end. A line that is too long is split."""
+    """Call `on_line` for each line until end of file. Lines longer than `MAX_LINE_BYTES` are split."""
     rest = b""
     while chunk := await reader.read(MAX_LINE_BYTES):
         *lines, rest = (rest + chunk).split(b"\n")
@@ -170,7 +178,7 @@ async def read_lines(reader: asyncio.StreamReader, on_line: Callable[[str], None
 
 
 def _decode_line(line: bytes) -> str:
-    """Shows the last state of a line that overwrote itself, like a progress bar."""
+    """Decode a line, keeping only the text after its last carriage return, as for a progress bar."""
     return line.decode("utf-8", "replace").rstrip("\r").rpartition("\r")[2]
 
 

@@ -1,4 +1,7 @@
-"""Turns mesh.yaml into a plan: each app's ports, environment and terminal label. Only checks.py probes the machine."""
+"""Turns mesh.yaml into a plan: the ports, environment and terminal label of each replica.
+
+This module does no I/O of its own; checks.py probes the machine.
+"""
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping
@@ -22,8 +25,10 @@ from meshq.settings.loader import camel_case
 FIRST_PORT = 3600
 PORT_STEP = 10
 APP_PORT_OFFSET = 5
-"""An app without a `port` gets its sidecar's port plus this offset, if that is free. The port is then the same in each
-run, and below the ephemeral range, so no outgoing connection takes it during a restart.
+"""An app without a `port` gets its sidecar's port plus this offset, if that port is free.
+
+The port is then stable across runs and below the ephemeral range, so no outgoing connection can take it during a
+restart.
 """
 MAX_PORT = 65535
 
@@ -32,27 +37,29 @@ INHERITED_VARIABLES = ("MESHQ_HEALTH_TIMEOUT", "MESHQ_TOKEN")
 """The only `MESHQ_*` variables that apps inherit from `meshq dev`."""
 
 FreePortFinder = Callable[[int, frozenset[int]], int]
-"""Returns a free port outside the given set, the preferred one if possible."""
+"""Takes a preferred port and a set of ports to avoid. Returns a free port, the preferred one if possible."""
 
 
 @dataclass(frozen=True, slots=True)
 class PlannedReplica:
+    """Everything needed to run one replica of an app and its sidecar."""
+
     label: str
     """The unique prefix of the replica's lines on the terminal."""
     name: str
-    """The name of its app: the label without the number of the replica."""
+    """The name of its app: the label without the replica number."""
     app: App
     app_index: int
     ordinal: int
-    """Counted from 0."""
+    """The zero-based index of the replica within its app."""
     directory: Path
     port: int | None
-    """None for an app that only calls out."""
+    """The app's port, or None for a client-only app."""
     sidecar_port: int
     intercept: Mapping[int, Address]
-    """The sidecar's extra ports: those that the file names, and those in `urls`."""
+    """The ports that the sidecar intercepts: those listed in mesh.yaml, and those used in `urls`."""
     urls: Mapping[str, str]
-    """Variable -> the URL of another service."""
+    """The URLs of the other services, by environment variable name."""
     environment: Mapping[str, str]
     settings: Settings
 
@@ -71,12 +78,12 @@ class PlannedReplica:
 
     @property
     def is_initial(self) -> bool:
-        """Whether it runs from the start, whatever the scaling signal says."""
+        """Whether the replica runs from the start, regardless of the scaling signal."""
         return self.ordinal < self.app.initial_replicas
 
     @property
     def starts_to_subscribe(self) -> bool:
-        """Whether it runs briefly at the start, because its app has `min: 0` and could not subscribe otherwise.
+        """Whether the replica runs briefly at startup, because its app has `min: 0` and must create subscriptions.
 
         This happens in every run, since the app's code may have changed.
         """
@@ -94,11 +101,13 @@ class AutoscaledApp(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Plan:
+    """The validated configuration of one `meshq dev` run."""
+
     mesh: str
     broker: str
     registry: str
     control_port: int
-    """0 for a free one."""
+    """The control API's port; 0 selects a free port."""
     replicas: tuple[PlannedReplica, ...]
     warnings: tuple[str, ...]
     drain_seconds: float
@@ -106,7 +115,7 @@ class Plan:
 
     @property
     def replicas_by_app(self) -> list[tuple[PlannedReplica, ...]]:
-        """The replicas of each app, in the order of the file."""
+        """The replicas of each app, in file order."""
         return [tuple(specs) for _, specs in groupby(self.replicas, key=lambda spec: spec.app_index)]
 
     @property
@@ -119,8 +128,10 @@ class Plan:
 
     @property
     def current_versions(self) -> dict[str, CurrentVersionRecord]:
-        """The current major version of each service, for a registry that has none: the highest in the file. It is
-        asleep if it has no replica at the start."""
+        """The initial current major version of each service, for a registry that has none.
+
+        It is the highest major version in the file, and is marked as scaled to zero if it has no initial replica.
+        """
         specs = sorted(self.replicas, key=lambda spec: (spec.app.version.major, spec.is_initial))
         return {
             spec.app.service: CurrentVersionRecord(1, spec.app.version.major, scaled_to_zero=not spec.is_initial)
@@ -131,7 +142,18 @@ class Plan:
 def make_plan(
     mesh: MeshFile, folder: Path, environment: Mapping[str, str], control_port: int, find_free_port: FreePortFinder
 ) -> Plan:
-    """`folder` holds the mesh file. Raises InvalidSettingsError with every contradiction in the file."""
+    """Build the plan for a mesh file.
+
+    Args:
+        mesh: The parsed mesh.yaml.
+        folder: The directory that contains it, for resolving relative paths.
+        environment: The environment of `meshq dev`, from which apps and sidecars inherit.
+        control_port: The control API's port; 0 selects a free port.
+        find_free_port: Chooses the ports that the file does not specify.
+
+    Raises:
+        InvalidSettingsError: The file or the environment has conflicting settings. The error lists all of them.
+    """
     sidecar_ports = _assign_sidecar_ports(mesh.apps)
     claims = _collect_port_claims(mesh.apps, sidecar_ports, control_port)
     errors = _check_ports(mesh.apps, claims)
@@ -179,7 +201,7 @@ def make_plan(
                 )
             )
     if errors:
-        raise InvalidSettingsError(list(dict.fromkeys(errors)))  # an inherited setting has the same error for every app
+        raise InvalidSettingsError(list(dict.fromkeys(errors)))  # deduplicate: inherited settings fail once per app
     drain = max(values.get("drain_timeout", 0) for values in (inherited, *(app.sidecar.values for app in mesh.apps)))
     return Plan(
         mesh.mesh, mesh.broker, mesh.registry, control_port, tuple(specs), tuple(dict.fromkeys(warnings)), drain
@@ -187,7 +209,7 @@ def make_plan(
 
 
 def _get_listener_ports(app: App, ordinal: int, sidecar_port: int) -> dict[str, int]:
-    """Field of Settings -> port. The admin and DNS ports follow the sidecar's port, unless `sidecar:` sets them."""
+    """Return the sidecar's ports by `Settings` field. Admin and DNS default to the next two ports."""
     ports = {"port": sidecar_port}
     for offset, name in enumerate(("admin_port", "dns_port"), 1):
         first = app.sidecar.values.get(name)
@@ -196,7 +218,7 @@ def _get_listener_ports(app: App, ordinal: int, sidecar_port: int) -> dict[str, 
 
 
 def _assign_sidecar_ports(apps: tuple[App, ...]) -> list[list[int]]:
-    """The ports for each app and replica: 3600 + 10 n for the n-th sidecar, unless its app has `sidecarPort`."""
+    """Return the sidecar ports by app and replica: 3600 + 10n for the n-th, unless `sidecarPort` is set."""
     ports: list[list[int]] = []
     assigned = 0
     for app in apps:
@@ -207,8 +229,11 @@ def _assign_sidecar_ports(apps: tuple[App, ...]) -> list[list[int]]:
 
 
 def _assign_labels(apps: tuple[App, ...]) -> Iterable[tuple[str, str]]:
-    """The label and the name for each replica: `billing`, with its version if the service has several, and with a
-    number if that is not enough."""
+    """Yield the label and app name of each replica.
+
+    The name is the service, plus its version if the file has several (`billing@1`). The label adds a replica number if
+    the name is not unique.
+    """
     bases: list[str] = []
     for app in apps:
         service_versions = [other.version for other in apps if other.service == app.service]
@@ -229,7 +254,7 @@ def _assign_labels(apps: tuple[App, ...]) -> Iterable[tuple[str, str]]:
 def _collect_port_claims(
     apps: tuple[App, ...], sidecar_ports: list[list[int]], control_port: int
 ) -> list[tuple[str, int]]:
-    """Every port that is known before anything runs, and its owner."""
+    """Return (owner, port) for every port that is known before anything runs."""
     claims = [("the control API (--control-port)", control_port)] if control_port else []
     for index, app in enumerate(apps):
         location = format_location(app, index, "sidecarPort")
@@ -253,7 +278,8 @@ def _check_ports(apps: tuple[App, ...], claims: list[tuple[str, int]]) -> list[S
     errors = [
         SettingError(
             format_location(app, index, "port"),
-            f"{app.port} can be used by one replica only, and there are {app.replicas}: leave port out, and each replica gets its own in $PORT",
+            f"{app.port} can be used by only one replica, but there are {app.replicas}: "
+            "omit port, and each replica gets its own in $PORT",
         )
         for index, app in enumerate(apps)
         if app.port and app.scale is None and app.replicas > 1
@@ -263,9 +289,11 @@ def _check_ports(apps: tuple[App, ...], claims: list[tuple[str, int]]) -> list[S
         owners_by_port[port].append(owner)
     for port, owners in sorted(owners_by_port.items()):
         if port > MAX_PORT:
-            errors.append(SettingError(owners[0], f"{port} is above 65535, the last port"))
+            errors.append(SettingError(owners[0], f"{port} is above 65535, the highest port"))
         elif len(owners) > 1:
-            errors.append(SettingError(owners[-1], f"port {port} is also {', '.join(owners[:-1])}: give each its own"))
+            errors.append(
+                SettingError(owners[-1], f"port {port} is also used by {', '.join(owners[:-1])}: change one of them")
+            )
     return errors
 
 
@@ -273,7 +301,7 @@ def _check_instance_ids(apps: tuple[App, ...]) -> Iterable[SettingError]:
     ids = [(app.service, app.sidecar.values.get("instance")) for app in apps]
     for index, app in enumerate(apps):
         if ids[index][1] is not None and ids[index] in ids[:index]:
-            message = f"another app of {app.service} has this instance id: give each its own"
+            message = f"another app of {app.service} has this instance id: each must be unique"
             yield SettingError(format_location(app, index, "sidecar.instance"), message, app.sidecar.lines["instance"])
 
 
@@ -292,7 +320,7 @@ def _check_subscriptions(mesh: MeshFile) -> Iterable[SettingError]:
                         location, f"{subscription.name} is {first.value} in another version of {app.service}: {hint}"
                     )
             if isinstance(subscription.events, ExternalSource) and mesh.broker == "embedded:":
-                hint = "name the RabbitMQ that has it, broker: amqp://host (or --broker)"
+                hint = "use the RabbitMQ that has it, with broker: amqp://host (or --broker)"
                 yield SettingError(location, f"the embedded broker has no {subscription.events}: {hint}")
 
 
@@ -306,17 +334,17 @@ def _check_scaling(apps: tuple[App, ...]) -> Iterable[SettingError]:
         if not app.is_server:
             yield SettingError(
                 location,
-                "an app that only calls out gets no messages to scale by, and port: 0 makes it such an app: give replicas",
+                "a client-only app (port: 0) receives no messages to scale by: use replicas instead",
             )
         elif other is not None:
             yield SettingError(
                 location,
-                f"the signal is that of {topics[index]}, and {format_location(apps[other], other, 'version')} serves it too: "
+                f"{format_location(apps[other], other, 'version')} also serves {topics[index]}: "
                 "only a topic with a single app can be scaled",
             )
         elif not app.scale.min and any(subscription.mode is SubscriptionMode.REPLAY for subscription in app.subscribe):
             yield SettingError(
-                location, "a replay needs a running replica, and min 0 may leave none: give a min of 1 or more"
+                location, "a replay needs a running replica, and min 0 may leave none: set min to 1 or more"
             )
 
 
@@ -324,14 +352,14 @@ def _collect_warnings(mesh: MeshFile) -> Iterable[str]:
     services = {app.service for app in mesh.apps}
     for app in mesh.apps:
         if app.scale is not None and "replicas" in app.model_fields_set:
-            yield f"replicas of {app.service}: scale decides how many there are, so it has no effect"
+            yield f"replicas of {app.service}: scale determines the replica count, so it has no effect"
         if app.scale is not None and "restart" in app.model_fields_set and app.restart is not RestartPolicy.ALWAYS:
             yield f"restart of {app.service}: replicas of an app with scale are always restarted, so it has no effect"
         if app.health and not app.is_server:
             yield f"health of {app.service}: with port: 0 there is no port to probe, so it has no effect"
         for port, address in app.intercept.items():
             if address.service not in services:
-                yield f"intercept {port} of {app.service}: no app in this file is called {address.service}"
+                yield f"intercept {port} of {app.service}: no app in this file is named {address.service}"
 
 
 def _build_app_environment(
@@ -360,7 +388,7 @@ def _build_app_environment(
 def _build_settings(
     mesh: MeshFile, app: App, configured: dict[str, Any], listener_ports: dict[str, int], port: int | None
 ) -> Settings:
-    # Every sidecar declares the logs, because a log holds only the events published after its creation.
+    # Every sidecar declares the event logs, because a log contains only events published after its creation.
     logged = [*_logged_events(mesh), *configured.get("log_events", ())]
     planned = {
         "service": app.service,
@@ -384,10 +412,10 @@ def _logged_events(mesh: MeshFile) -> Iterable[EventAddress]:
                 yield names.parse_event(str(subscription.events))
 
 
-# --- how an app finds other services ----------------------------------------------------------------------------------
-# By `ORDERS_URL=http://127.0.0.1:3606` in its environment. At that port its own sidecar listens for calls to orders.
-# This works with every client in every language. Names under localhost are resolved only by curl and browsers, only some
-# libraries read HTTP_PROXY, and clients that join URLs lose a path in front of the app's own.
+# --- service URLs ---
+# An app finds another service through a variable such as `ORDERS_URL=http://127.0.0.1:3606`, where its own sidecar
+# listens for calls to orders. This works with every HTTP client, unlike the alternatives: only curl and browsers
+# resolve names under localhost, only some libraries read HTTP_PROXY, and clients that join URLs drop a path prefix.
 
 URL_PORT_OFFSET, URL_PORTS_PER_BLOCK, URL_PORT_BLOCK_STEP = 6, 4, 10_000
 
@@ -395,7 +423,7 @@ URL_PORT_OFFSET, URL_PORTS_PER_BLOCK, URL_PORT_BLOCK_STEP = 6, 4, 10_000
 def _assign_service_urls(
     apps: tuple[App, ...], app: App, sidecar_port: int, find_free_port: FreePortFinder, taken: set[int]
 ) -> tuple[dict[str, str], dict[int, Address]]:
-    """Variable -> URL for each other service, and the ports on which the sidecar listens for them."""
+    """Return each other service's URL by variable name, and the additional ports to intercept for them."""
     urls: dict[str, str] = {}
     extra_intercepts: dict[int, Address] = {}
     for variable, address in _get_peer_addresses(apps, app).items():
@@ -409,8 +437,10 @@ def _assign_service_urls(
 
 
 def _preferred_port(sidecar_port: int, number: int) -> int:
-    """The port for the `number`-th address, counted from 0. It lies in the sidecar's own block of ten or, when that is
-    full, 10,000 higher, which is still below the ephemeral range.
+    """Return the preferred port for the sidecar's `number`-th service URL, counting from 0.
+
+    It is in the sidecar's own block of ten ports or, once that is full, 10,000 higher, which is still below the
+    ephemeral range.
 
     >>> [_preferred_port(3600, number) for number in (0, 3, 4)]
     [3606, 3609, 13606]
@@ -420,7 +450,10 @@ def _preferred_port(sidecar_port: int, number: int) -> int:
 
 
 def _get_peer_addresses(apps: Iterable[App], caller: App) -> dict[str, Address]:
-    """Variable -> address. A service with several major versions has ORDERS_V1_URL for each, and ORDERS_URL."""
+    """Return the address of each other service by variable name.
+
+    A service with several major versions gets a variable like ORDERS_V1_URL for each, in addition to ORDERS_URL.
+    """
     majors: dict[str, set[int]] = defaultdict(set)
     for app in apps:
         if app.is_server and app.service != caller.service:
@@ -431,15 +464,16 @@ def _get_peer_addresses(apps: Iterable[App], caller: App) -> dict[str, Address]:
             for major in sorted(versions):
                 addresses.setdefault(_url_variable_name(f"{service}-v{major}"), Address(service, major_selector(major)))
         addresses[_url_variable_name(service)] = Address(service)
-    # Variables that the file sets win, and MESHQ_* are settings.
+    # Variables set in the file take precedence, and MESHQ_* is reserved for settings.
     return {
         name: address for name, address in addresses.items() if name not in caller.env and not name.startswith("MESHQ_")
     }
 
 
 def _find_intercept_port(address: Address, intercept: Mapping[int, Address]) -> int | None:
-    """The port that the file already intercepts for `address`. A port for one version also serves calls without a
-    version.
+    """Return a port that mesh.yaml already intercepts for `address`, if any.
+
+    A port for a specific version also matches an address without a version.
     """
     exact = [port for port, target in intercept.items() if target == address]
     same_service = [

@@ -1,4 +1,4 @@
-"""Keeps a program running: starts it, restarts it with backoff when it exits, and ends it with all its children."""
+"""Supervises a child process: restarts it with backoff when it exits, and stops its whole process group."""
 
 import asyncio
 import contextlib
@@ -17,17 +17,22 @@ from meshq.tasks import BackgroundTasks, wait_for_event
 INITIAL_BACKOFF_SECONDS = 0.5
 MAX_BACKOFF_SECONDS = 10.0
 BACKOFF_RESET_SECONDS = 30.0
-"""A run this long resets the restart delay to INITIAL_BACKOFF_SECONDS."""
+"""After this much uptime, the restart delay is reset to `INITIAL_BACKOFF_SECONDS`."""
 OUTPUT_DRAIN_SECONDS = 1.0
-"""Seconds for which the output of an exited program is still read: one of its children may hold the pipe."""
+"""How long to keep reading the output of an exited process, because a child may still hold the pipe open."""
 CHILD_EXIT_TIMEOUT_SECONDS = 10.0
-"""Seconds that a program's children get to end after the program has ended on SIGTERM."""
+"""Time allowed for a process's children to exit after it has exited on SIGTERM."""
 CLEAN_EXIT_CODES = frozenset({0, -signal.SIGTERM, 128 + signal.SIGTERM})
-"""Exit codes of a program that obeyed SIGTERM."""
+"""Exit codes that indicate a clean shutdown on SIGTERM."""
 
 
 def next_restart_delay(previous_delay: float, uptime: float) -> float:
-    """Seconds until the next start. `previous_delay`: the last delay, 0 for none; `uptime`: seconds from start to exit."""
+    """Return the delay before the next restart, in seconds.
+
+    Args:
+        previous_delay: The last restart delay in seconds, or 0 if there was none.
+        uptime: How long the process ran before it exited, in seconds.
+    """
     return (
         INITIAL_BACKOFF_SECONDS
         if not previous_delay or uptime >= BACKOFF_RESET_SECONDS
@@ -36,7 +41,7 @@ def next_restart_delay(previous_delay: float, uptime: float) -> float:
 
 
 class RestartPolicy(Enum):
-    """When to restart a program that has ended by itself."""
+    """When to restart a process that has exited on its own."""
 
     ALWAYS = "always"
     ON_FAILURE = "on-failure"
@@ -44,13 +49,13 @@ class RestartPolicy(Enum):
 
 
 class ProcessReaper:
-    """Tells guard.py which process groups run."""
+    """Runs reaper.py and reports the running process groups to it."""
 
     def __init__(self) -> None:
         self._process: asyncio.subprocess.Process | None = None
 
     async def start(self) -> None:
-        # -I -S: without the environment and without site packages, because guard.py needs only the standard library.
+        # -I -S: ignore the environment and site-packages, because reaper.py needs only the standard library.
         self._process = await asyncio.create_subprocess_exec(
             sys.executable, "-I", "-S", reaper.__file__, stdin=asyncio.subprocess.PIPE, start_new_session=True
         )
@@ -71,7 +76,7 @@ class ProcessReaper:
             await self._process.wait()
 
 
-@dataclass(eq=False, repr=False)  # the environment may have secrets
+@dataclass(eq=False, repr=False)  # the environment may contain secrets
 class SupervisedProcess:
     """Keeps a command running from `start` until `terminate` or `kill`."""
 
@@ -79,40 +84,40 @@ class SupervisedProcess:
     directory: Path
     environment: Mapping[str, str]
     on_line: Callable[[str], None]
-    """Gets each line of the command's output."""
+    """Called with each line of the command's output."""
     on_status: Callable[[str, bool], None]
-    """Receives a message for each exit or failed start, and whether it is an error."""
+    """Called for each exit or failed start, with a message and whether it is an error."""
     reaper: ProcessReaper
     clock: Clock
     restart: RestartPolicy
 
     def __post_init__(self) -> None:
-        # Over all starts:
+        # State across all runs:
         self.start_count = 0
         self.started = asyncio.Event()
-        """Set at each start; a task that waits for the next start clears it."""
+        """Set on each start. A task that waits for the next start clears it first."""
         self.exit_code: int | None = None
         """The last exit code; None before the first exit."""
         self.finished = False
-        """Whether it ended by itself and is not started again."""
+        """Whether the process exited on its own and will not be restarted."""
         self._tasks = BackgroundTasks()
         self._stopping = asyncio.Event()
         self._supervisor_task: asyncio.Task[None] | None = None
-        # The current run:
+        # State of the current run:
         self.pid: int | None = None
-        """None while it does not run."""
+        """The process ID, or None while the process is not running."""
         self._started_at = 0.0
 
     @property
     def uptime(self) -> float:
-        """Seconds since the last start; 0 while it does not run."""
+        """Seconds since the last start, or 0 while the process is not running."""
         return 0.0 if self.pid is None else self.clock.monotonic() - self._started_at
 
     def start(self) -> None:
-        self._supervisor_task = self._tasks.start(self._supervise(), "keep a program running")
+        self._supervisor_task = self._tasks.start(self._supervise(), "supervise a process")
 
     async def terminate(self) -> None:
-        """Send SIGTERM and wait for the end. The caller limits the time."""
+        """Send SIGTERM and wait for the process to exit. The caller must apply a timeout."""
         await self._stop(signal.SIGTERM)
 
     async def kill(self) -> None:
@@ -138,7 +143,7 @@ class SupervisedProcess:
                 self.restart is RestartPolicy.ON_FAILURE and self.exit_code == 0
             ):
                 self.finished = True
-                self.on_status(f"ended {_describe_exit(self.exit_code)} after {uptime:.1f} s", self.exit_code != 0)
+                self.on_status(f"exited {_describe_exit(self.exit_code)} after {uptime:.1f} s", self.exit_code != 0)
                 return
             delay = next_restart_delay(delay, uptime)
             self.on_status(
@@ -147,7 +152,7 @@ class SupervisedProcess:
             await wait_for_event(self._stopping, delay)
 
     async def _run_once(self) -> float:
-        """Run the command once. Returns the seconds that it lived."""
+        """Run the command once, and return its uptime in seconds."""
         self.start_count += 1
         self._started_at = self.clock.monotonic()
         try:
@@ -158,27 +163,27 @@ class SupervisedProcess:
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=asyncio.subprocess.PIPE,
                 stderr=asyncio.subprocess.STDOUT,
-                start_new_session=True,  # with its own group, so that the terminal's Ctrl-C does not reach it
+                start_new_session=True,  # its own process group, so the terminal's Ctrl-C does not reach it
             )
         except OSError as error:
-            self.on_status(f"cannot be started: {error}", True)
+            self.on_status(f"failed to start: {error}", True)
             self.exit_code = 127
             return 0.0
         self.reaper.add_group(process.pid)
         self.pid = process.pid
         self.started.set()
-        if self._stopping.is_set():  # it was told to end while it was being started
+        if self._stopping.is_set():  # a stop was requested during startup
             reaper.signal_group(process.pid, signal.SIGKILL)
         assert process.stdout is not None
         reader_tasks = BackgroundTasks()
-        reader = reader_tasks.start(read_lines(process.stdout, self.on_line), "read a program's output")
+        reader = reader_tasks.start(read_lines(process.stdout, self.on_line), "read process output")
         try:
             self.exit_code = await process.wait()
         finally:
-            # After SIGTERM a shell may exit before its program, so wait for as long as the program holds the pipe.
+            # After SIGTERM, a shell can exit before its child does, so wait until the child closes the pipe.
             if self._stopping.is_set():
                 await asyncio.wait([reader], timeout=CHILD_EXIT_TIMEOUT_SECONDS)
-            reaper.signal_group(process.pid, signal.SIGKILL)  # children that are left
+            reaper.signal_group(process.pid, signal.SIGKILL)  # kill any remaining children
             self.pid = None
             self.reaper.remove_group(process.pid)
             await asyncio.wait([reader], timeout=OUTPUT_DRAIN_SECONDS)
@@ -189,5 +194,5 @@ class SupervisedProcess:
 def _describe_exit(code: int | None) -> str:
     if code is not None and code < 0:
         with contextlib.suppress(ValueError):
-            return f"by {signal.Signals(-code).name}"
+            return f"on {signal.Signals(-code).name}"
     return f"with code {code}"

@@ -1,9 +1,12 @@
-"""Ends the apps if the runner is killed. Reads `+<group>` from standard input when a process group has started and
-`-<group>` when it has ended. At end of input, it ends the remaining groups.
+"""A watchdog process that kills the apps if the runner dies.
 
-A pipe closes however the runner dies, on every system, and process groups include children that PR_SET_PDEATHSIG
-misses. This file is run by its path, without the package, and uses only the standard library, so that it starts
-fast."""
+It reads `+<group>` from stdin when a process group starts, and `-<group>` when it exits. At end of input, it kills the
+remaining groups.
+
+A pipe is used because it closes however the runner dies, on every platform. Process groups are used because they
+include children that PR_SET_PDEATHSIG misses. For a fast start, this file is run by path, without the package, and uses
+only the standard library.
+"""
 
 import contextlib
 import os

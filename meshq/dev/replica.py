@@ -1,4 +1,4 @@
-"""One running replica of an app: its sidecar, its app, and whether it is ready."""
+"""A running replica of an app: its sidecar, its process and its readiness."""
 
 import asyncio
 from collections.abc import Callable
@@ -18,26 +18,30 @@ from meshq_sidecar.app import Sidecar
 
 PROBE_TIMEOUT_SECONDS = 2.0
 POLL_INTERVAL_SECONDS = 0.1
-"""Seconds between looks at a replica that is not ready yet."""
+"""Time between readiness checks of a replica that is not ready yet."""
 MIN_UPTIME_SECONDS = 1.0
-"""An app without a port is ready after so many seconds."""
+"""An app without a port counts as ready after running for this long."""
 MAX_START_ATTEMPTS = 5
-"""The runner gives up on an app that exits this often without becoming ready."""
+"""Startup fails if an app exits this many times without becoming ready."""
 SIDECAR_DRAIN_TIMEOUT_SECONDS = 5.0
-"""Seconds that a sidecar may drain after its app has ended. It may be waiting for another app that has ended too."""
+"""Time allowed for a sidecar to drain after its app has exited. It may be waiting for another stopped app."""
 PORT_CHECK_INTERVAL_SECONDS = 5.0
-"""Seconds between two looks at the ports of an app that is not ready."""
+"""Time between checks of which ports an unready app listens on."""
 SUBSCRIBE_SECONDS = 0.2
-"""An app that keeps running has subscribed when it has been ready this long without changing its subscriptions."""
+"""An app counts as subscribed once it has been ready for this long without changing its subscriptions."""
 SUBSCRIBE_SECONDS_BEFORE_STOP = 3.0
-"""The same for an app that is then stopped. It is longer, because a later subscription would never be created."""
+"""Like `SUBSCRIBE_SECONDS`, for an app that is then stopped, and so gets no later chance to subscribe."""
 MAX_SUBSCRIBE_SECONDS = 15.0
-"""Limits the wait for an app that keeps changing its subscriptions."""
+"""Maximum wait for an app that keeps changing its subscriptions."""
 
 
-@dataclass(eq=False, repr=False)  # the environments may have secrets
+@dataclass(eq=False, repr=False)  # the environments may contain secrets
 class Replica:
-    """Use `start_sidecar` and `start_app`; to end it `drain`, `terminate` or `kill`, and in any case `close`."""
+    """An app process and its in-process sidecar.
+
+    Start it with `start_sidecar` and then `start_app`. Stop it with `drain`, `terminate` or `kill`, and always call
+    `close`.
+    """
 
     spec: PlannedReplica
     sidecar: Sidecar
@@ -46,7 +50,7 @@ class Replica:
     clock: Clock
     ready_timeout: float
     on_startup_failed: "Callable[[Replica], None]"
-    """Called if the replica is not ready after `ready_timeout` seconds, or its app has been given up."""
+    """Called if the replica is not ready within `ready_timeout` seconds, or its app has no start attempts left."""
 
     def __post_init__(self) -> None:
         spec = self.spec
@@ -69,22 +73,27 @@ class Replica:
         """A hint for the user if the app does not listen on its port."""
         self.startup_failed = False
         self.terminating = False
-        """Whether it is no longer needed. It ends when its app has nothing to do."""
+        """Whether the replica is being removed. It stops once its app has finished its in-flight messages."""
         self._tasks = BackgroundTasks()
         self._lifecycle_lock = asyncio.Lock()
         """Serialises the sidecar's start, drain and close."""
         self._is_consuming = False
-        """Whether its sidecar runs and is not drained."""
+        """Whether the sidecar is running and has not been drained."""
         self._closed = False
 
     async def start_sidecar(self) -> None:
-        """Raises meshq_sidecar.api.listeners.PortUnavailableError, OSError."""
+        """Start the sidecar.
+
+        Raises:
+            PortUnavailableError: One of its ports is in use.
+            OSError: Another system resource is unavailable.
+        """
         async with self._lifecycle_lock:
             await asyncio.gather(self._start_sidecar())  # as a task, so that it gets its own context
             self._is_consuming = True
 
     async def _start_sidecar(self) -> None:
-        current_label.set(self.label)  # the sidecar's tasks inherit it, and so log under the name of its app
+        current_label.set(self.label)  # inherited by the sidecar's tasks, so they log under this label
         await self.sidecar.start()
 
     def start_app(self) -> None:
@@ -105,14 +114,14 @@ class Replica:
                 ready_since = now
 
     async def drain(self) -> None:
-        """Take no new messages, and wait until the app has finished the others. Idempotent."""
+        """Stop consuming new messages, and wait until the app has finished those in flight. Idempotent."""
         async with self._lifecycle_lock:
             if self._is_consuming:
                 await self.sidecar.drain_inbound()
             self._is_consuming = False
 
     async def terminate(self) -> None:
-        """End the app, then its sidecar, which the app may need until then. The caller limits the time."""
+        """Stop the app, and then the sidecar that it may need while exiting. The caller must apply a timeout."""
         await self.app.terminate()
         async with self._lifecycle_lock:
             if not self._closed:
@@ -137,7 +146,7 @@ class Replica:
             "version": str(self.spec.app.version),
             "pid": self.app.pid,
             "ready": self.ready,
-            "leaving": self.terminating,
+            "terminating": self.terminating,
             "restarts": max(0, self.app.start_count - 1),
             "port": self.spec.port,
             "sidecarPort": self.spec.sidecar_port,
@@ -183,15 +192,15 @@ class Replica:
 
     def _get_not_ready_reason(self) -> str:
         if self.app.exit_code == 0 and (self.app.finished or self.spec.port is None):
-            return ""  # it has done its work
+            return ""  # it ran to completion
         if self.app.pid is None and self.app.exit_code is not None:
-            return f"it exits with code {self.app.exit_code} (started {self.app.start_count} times)"
+            return f"it exited with code {self.app.exit_code} (started {self.app.start_count} times)"
         if self.spec.port is None and self.app.uptime < MIN_UPTIME_SECONDS:
-            return "it was only just started"
+            return "it has only just started"
         return self._get_sidecar_error()
 
     def _get_sidecar_error(self) -> str:
-        """The sidecar's own fault, or else the fault that it sees in the app."""
+        """Return the sidecar's own failed check, or else the error from its app health check."""
         errors = self.sidecar.failed_checks
         app_error = errors.pop("app", "")
         self.app_is_cause = not errors
@@ -200,24 +209,27 @@ class Replica:
         )
 
     async def _get_port_hint(self) -> str:
-        """A hint if the app does not listen on its port; "" if there is nothing to say."""
+        """Return a hint if the app is not listening on its port, otherwise an empty string."""
         port, pid = self.spec.port, self.app.pid
         if port is None or pid is None or not self.app_is_cause:
             return ""
         ports = await asyncio.to_thread(checks.get_listening_ports, pid)
         if ports is None:
-            return f"port {port} accepts no connection: let the app read its port from $PORT, or name its port in the file (port: 8080)"
+            return (
+                f"port {port} accepts no connections: make the app read its port from $PORT, "
+                "or set its port in mesh.yaml (port: 8080)"
+            )
         if port in ports:
             return ""
         if not ports:
-            return f"nothing listens on port {port} ($PORT) yet; if the app only calls out, write port: 0 in the file"
+            return f"nothing listens on port {port} ($PORT) yet; for a client-only app, set port: 0 in mesh.yaml"
         return (
-            f"it listens on port {', '.join(map(str, ports))}, not on {port}: let the app read its port from $PORT, or write port: {ports[0]} "
-            "in the file"
+            f"it listens on port {', '.join(map(str, ports))}, not on {port}: "
+            f"make the app read its port from $PORT, or set port: {ports[0]} in mesh.yaml"
         )
 
     async def _wait_until_healthy(self, port: int, health: str) -> None:
-        """Wait until the app answers at its port, or until its sidecar saw its link end and come back."""
+        """Wait until the app passes its health probe, or its SDK link has disconnected and reconnected."""
         was_unavailable, settings = False, self.spec.settings
         while not (await probe(port, health, PROBE_TIMEOUT_SECONDS, settings.app_host, settings.app_token)).healthy:
             is_unavailable = bool(self.sidecar.failed_checks)
@@ -228,8 +240,12 @@ class Replica:
 
 
 class ReplicaPool:
-    """The running replicas, in the order in which they were started. `factory` raises meshq.settings.InvalidSettingsError,
-    ValueError, OSError."""
+    """The running replicas, in start order.
+
+    Args:
+        factory: Creates a replica. It can raise `InvalidSettingsError`, `ValueError` or `OSError`, which `add`
+            propagates.
+    """
 
     def __init__(self, factory: Callable[[PlannedReplica], Replica]) -> None:
         self._factory = factory
@@ -241,11 +257,11 @@ class ReplicaPool:
         return replica
 
     def for_app(self, app_index: int) -> list[Replica]:
-        """The replicas of the app with this index in the file."""
+        """Return the replicas of the app at this index in mesh.yaml."""
         return [replica for replica in self.all if replica.spec.app_index == app_index]
 
     async def remove(self, replica: Replica) -> None:
-        """Its ports are free when this returns. Idempotent."""
+        """Close and remove a replica. Its ports are free when this returns. Idempotent."""
         await replica.close()
         with suppress(ValueError):
             self.all.remove(replica)

@@ -1,4 +1,4 @@
-"""One run of `meshq dev`: set up, start, wait, stop (callers first), clean up."""
+"""The lifecycle of `meshq dev`: sets up the servers, starts the apps, and stops them, callers first."""
 
 import asyncio
 import os
@@ -31,16 +31,16 @@ from meshq_sidecar.api.listeners import PortUnavailableError
 
 DRAIN_SECONDS = 25.0
 IDLE_WAIT_SECONDS = 5.0
-"""Seconds to wait at the end for requests between apps, before anything is drained."""
+"""At shutdown, how long to wait for requests between apps to finish before draining anything."""
 STOP_STAGGER_SECONDS = 2.0
-"""Seconds between the ends of two apps: the first may still call the second."""
+"""At shutdown, the maximum wait for one app to stop before stopping the next, which it may still call."""
 PORT_RELEASE_TIMEOUT_SECONDS = 3.0
-"""Seconds to wait for ports that apps of a killed run may still hold (guard.py ends them)."""
+"""How long to wait for ports that the apps of a killed run may still hold, until reaper.py kills them."""
 
 
 @contextmanager
 def _as_settings_error() -> Iterator[None]:
-    """Turns every fault that a user can fix into InvalidSettingsError."""
+    """Convert every error that the user can fix to `InvalidSettingsError`."""
     try:
         yield
     except OSError as error:
@@ -53,7 +53,14 @@ def _as_settings_error() -> Iterator[None]:
 
 
 class Runner:
-    """One run of the plan that `file` gave. The run ends by itself after `seconds`, unless that is None."""
+    """One run of `meshq dev`.
+
+    Args:
+        plan: The apps and servers to run.
+        file: The path of the mesh.yaml that the plan was built from.
+        run_seconds: Stop automatically after this long; None to run until interrupted.
+        ready_timeout: Time allowed for each replica to become ready, in seconds.
+    """
 
     def __init__(self, plan: Plan, file: Path, run_seconds: float | None, ready_timeout: float) -> None:
         self._plan = plan
@@ -64,7 +71,7 @@ class Runner:
         self._reaper = ProcessReaper()
         self._scaler: ReplicaScaler | None = None
         self._starting: Sequence[Replica] = ()
-        """The replicas that were started with the run; empty once all are ready."""
+        """The initial replicas; empty once all of them are ready."""
         self._failures: list[str] = []
         self._stop_requested = asyncio.Event()
         self._stop_count = 0
@@ -72,7 +79,11 @@ class Runner:
         self._tasks = BackgroundTasks()
 
     async def run(self) -> int:
-        """Returns the exit code. Raises InvalidSettingsError if the run cannot start."""
+        """Run until stopped, and return the exit code.
+
+        Raises:
+            InvalidSettingsError: The run cannot start.
+        """
         stop = partial(asyncio.get_running_loop().call_soon_threadsafe, self.stop)
         async with open_terminal({spec.label: spec.settings for spec in self._plan.replicas}, stop) as self._output:
             async with AsyncExitStack() as stack:
@@ -80,12 +91,12 @@ class Runner:
                     await self._start(stack)
                 await wait_for_event(self._stop_requested, self._run_seconds)
                 await self._shut_down()
-            for line in self._failures or ["ended without faults"]:
+            for line in self._failures or ["stopped without errors"]:
                 self._output.write_mesh_line(RUNNER_LABEL, line, is_error=bool(self._failures))
         return 1 if self._failures else 0
 
     def stop(self) -> None:
-        """End the run, as with Ctrl-C. The second call ends it at once."""
+        """Request a graceful shutdown, as Ctrl-C does. A second call kills the apps immediately."""
         self._stop_count += 1
         self._stop_requested.set()
         if self._stop_count > 1 and self._shutdown_timeout is not None and not self._shutdown_timeout.expired():
@@ -116,10 +127,10 @@ class Runner:
         try:
             port = await control.start(self._plan.control_port)
         except OSError as error:
-            location = f"port {self._plan.control_port}, the control API's"
+            location = f"control API port {self._plan.control_port}"
             raise InvalidSettingsError([SettingError(location, str(error.strerror))]) from error
         stack.push_async_callback(self._replicas.close)
-        # Before any app can call. Otherwise the first ready version would get the calls without a version.
+        # Set these before any app can call. Otherwise, unversioned calls would go to the first version that is ready.
         with suppress(RegistryUnavailableError):
             for service, current in self._plan.current_versions.items():
                 await backends.mesh.registry_cache.registry.put_current_version(service, current)
@@ -141,7 +152,7 @@ class Runner:
         self._tasks.start(self._announce_ready(), "wait until all apps are ready")
 
     def _build_tokens(self, folder: StateDirectory) -> RegistrationTokens:
-        """Accepts the secrets in the environment, and the folder's secret, which `meshq control token` uses locally."""
+        """Accept the secrets in the environment, and the state directory's, which `meshq control token` uses."""
         try:
             env_secrets = parse_secrets(os.environ.get("MESHQ_CONTROL_SECRET", ""))
             return RegistrationTokens(self._plan.mesh, (*env_secrets, folder.get_or_create_secret()))
@@ -175,7 +186,7 @@ class Runner:
         backends.mesh.scaler = OnDemandSampler(self._sampler, self._clock, already_running=True)
         self._scaler = ReplicaScaler(tuple(apps.values()), self._replicas, self._sampler, self._output)
         self._scaler.start()
-        self._tasks.start(self._sampler.run(), "look how many replicas there should be")
+        self._tasks.start(self._sampler.run(), "compute the scaling signals")
 
     async def _finish_startup(self, replica: Replica) -> None:
         await replica.wait_until_subscribed()
@@ -183,7 +194,7 @@ class Runner:
             await self._scaler.release(replica, self._sampler.activate)
 
     async def _announce_ready(self) -> None:
-        """Print the ready line when no event can be lost any more, and idle apps with `min: 0` are at zero."""
+        """Print the ready line once all apps have subscribed, and idle apps with `min: 0` are scaled to zero."""
         await asyncio.gather(*map(self._finish_startup, self._starting))
         if self._stop_requested.is_set():
             return
@@ -191,7 +202,7 @@ class Runner:
         count = sum(spec.is_initial for spec in self._plan.replicas)
         match count:
             case 0:
-                text = "ready: every app has zero replicas until a message comes for it"
+                text = "ready: every app is scaled to zero until a message arrives for it"
             case 1:
                 text = "the app is ready"
             case _:
@@ -199,7 +210,7 @@ class Runner:
         self._output.write_mesh_line(RUNNER_LABEL, text)
 
     def _on_startup_failed(self, replica: Replica) -> None:
-        """The run ends, unless another replica shows that the app can be ready."""
+        """Stop the run, unless another replica of the same app is ready."""
         if any(other.ready for other in self._replicas.for_app(replica.spec.app_index)):
             self._output.write_mesh_line(replica.label, f"is not ready: {replica.not_ready_reason}", is_error=True)
         else:
@@ -220,7 +231,9 @@ class Runner:
             if not replica.ready:
                 replica.refresh_readiness()
         self._collect_failures()
-        self._output.write_mesh_line(RUNNER_LABEL, "stopping, callers first; press Ctrl-C again to end all at once")
+        self._output.write_mesh_line(
+            RUNNER_LABEL, "stopping, callers first; press Ctrl-C again to kill all apps immediately"
+        )
         timeout = max(DRAIN_SECONDS, IDLE_WAIT_SECONDS + self._plan.drain_seconds)
         try:
             async with asyncio.timeout(timeout if self._stop_count < 2 else 0) as self._shutdown_timeout:
@@ -247,7 +260,7 @@ class Runner:
                 await asyncio.wait(stop_tasks, timeout=STOP_STAGGER_SECONDS)
 
     async def _wait_until_idle(self, serving: Sequence[Replica]) -> None:
-        """Waits until no requests run between the apps: a drained app would leave its callers waiting."""
+        """Wait until no requests are in flight between apps, because draining an app would block its callers."""
         deadline = self._clock.monotonic() + IDLE_WAIT_SECONDS
         idle_polls = 0
         while idle_polls < 2 and self._clock.monotonic() < deadline:
@@ -255,7 +268,7 @@ class Runner:
             await asyncio.sleep(POLL_INTERVAL_SECONDS / 2)
 
     def _collect_failures(self) -> None:
-        """Call this before the apps are told to end."""
+        """Record the apps that never became ready or have crashed. Call this before stopping the apps."""
         for replica in self._replicas.all:
             if replica.terminating:
                 continue
@@ -264,18 +277,18 @@ class Runner:
                 subject = replica.label if replica.app_is_cause else f"the sidecar of {replica.label}"
                 self._failures.append(f"{subject} never became ready: {replica.not_ready_reason}")
                 last_lines = self._output.tail(replica.label) if replica.app_is_cause else []
-                # An app that cannot start says the same at every attempt, so each line is shown once.
-                self._failures += [f"  {replica.label} said: {line}" for line in dict.fromkeys(last_lines)]
+                # An app that cannot start prints the same output on every attempt, so show each line once.
+                self._failures += [f"  {replica.label} output: {line}" for line in dict.fromkeys(last_lines)]
             elif self._run_seconds is not None and replica.app.pid is None and replica.app.exit_code:
-                self._failures.append(f"{replica.label} does not run: it exited with code {replica.app.exit_code}")
+                self._failures.append(f"{replica.label} is not running: it exited with code {replica.app.exit_code}")
 
     def _collect_exit_failures(self) -> None:
-        """An app that only calls out reports failed calls by its exit code."""
+        """Record unclean exits of client-only apps, which report failed calls through their exit code."""
         if self._run_seconds is None:
             return
         for replica in self._replicas.all:
             if replica.spec.port is None and replica.ready and replica.app.exit_code not in CLEAN_EXIT_CODES:
-                self._failures.append(f"{replica.label} ended with exit code {replica.app.exit_code}")
+                self._failures.append(f"{replica.label} exited with code {replica.app.exit_code}")
 
 
 async def _stop_replica(replica: Replica) -> None:

@@ -1,4 +1,4 @@
-"""Starts and ends replicas of apps with `scale`, by the scaling signals of their topics."""
+"""Starts and stops the replicas of apps with `scale`, following the scaling signals of their topics."""
 
 import asyncio
 from collections.abc import Callable, Sequence
@@ -14,13 +14,17 @@ from meshq.tasks import BackgroundTasks, run_with_timeout
 from meshq_sidecar.api.listeners import PortUnavailableError
 
 TERMINATION_GRACE_SECONDS = 25.0
-"""Seconds for an app to end after SIGTERM, when it has finished its messages."""
+"""Time allowed for a drained app to exit after SIGTERM."""
 STOP_WAIT_SECONDS = 5.0
-"""Seconds that `release` waits for a replica to stop. An app that ignores SIGTERM must not delay the mesh longer."""
+"""How long `release` waits for a replica to stop, so that an app that ignores SIGTERM cannot delay startup."""
 
 
 class ReplicaScaler:
-    """Call `start`, later `close`. After `close` no replica starts, and the caller must end those that were leaving."""
+    """Reconciles the replicas of autoscaled apps with their scaling signals.
+
+    Call `start`, and later `close`. After `close`, no more replicas are started, and the caller must stop any that were
+    still terminating.
+    """
 
     def __init__(
         self, apps: Sequence[AutoscaledApp], replicas: ReplicaPool, signals: SignalSource, output: TerminalOutput
@@ -30,9 +34,9 @@ class ReplicaScaler:
         self._signals = signals
         self._output = output
         self._start_errors: dict[str, str] = {}
-        """Label -> the last fault that was shown for a replica that could not be started."""
+        """The last reported start error, by replica label."""
         self._subscribing = {replica.spec.app_index for replica in replicas.all if replica.spec.starts_to_subscribe}
-        """Indexes of the apps that keep one replica until `release`."""
+        """Indexes of the apps that keep one replica until `release` is called."""
         self._tasks = BackgroundTasks()
         self._closed = False
 
@@ -48,7 +52,7 @@ class ReplicaScaler:
         await self._tasks.close()
 
     async def release(self, replica: Replica, activate: Callable[[str], None]) -> None:
-        """Hand a replica that was started to subscribe over to the scaling signal, and stop it now if it has no work.
+        """Put a replica that was started to subscribe under autoscaling, and stop it now if it has no work.
 
         Args:
             replica: The replica, whose app has subscribed.
@@ -65,7 +69,7 @@ class ReplicaScaler:
             return
         replica.terminating = True
         stop = self._remove_replica(app, replica, "stopped: scaled to zero until a message arrives")
-        await asyncio.wait([self._tasks.start(stop, f"end {replica.label}")], timeout=STOP_WAIT_SECONDS)
+        await asyncio.wait([self._tasks.start(stop, f"stop {replica.label}")], timeout=STOP_WAIT_SECONDS)
 
     def as_json(self) -> list[dict[str, Any]]:
         return [self._app_as_json(app) for app in self._apps.values()]
@@ -79,9 +83,9 @@ class ReplicaScaler:
             "min": app.policy.min,
             "max": app.policy.max,
             "replicas": sum(not replica.terminating for replica in replicas),
-            "leaving": sum(replica.terminating for replica in replicas),
+            "terminating": sum(replica.terminating for replica in replicas),
             "desired": None if signal is None else signal.decision.desired,
-            "reason": "nothing is known yet" if signal is None else signal.decision.reason,
+            "reason": "no statistics have been collected yet" if signal is None else signal.decision.reason,
         }
 
     def _on_change(self, topic: str) -> None:
@@ -104,8 +108,8 @@ class ReplicaScaler:
         elif desired < len(active):
             for replica in select_replicas_to_remove(active, len(active) - desired):
                 replica.terminating = True
-                stop = self._remove_replica(app, replica, "ended: it is not needed any more")
-                self._tasks.start(stop, f"end {replica.label}")
+                stop = self._remove_replica(app, replica, "stopped: it is not needed any more")
+                self._tasks.start(stop, f"stop {replica.label}")
             self._log_scaling(app, len(active), desired, signal.decision.reason)
 
     def _log_scaling(self, app: AutoscaledApp, before: int, after: int, reason: str) -> None:
@@ -113,7 +117,7 @@ class ReplicaScaler:
             self._output.write_mesh_line(RUNNER_LABEL, f"{app.name}: {before} -> {after} replicas: {reason}")
 
     def _add_replica(self, spec: PlannedReplica) -> bool:
-        """Returns whether the replica is being started. If not, the next decision tries again."""
+        """Start a replica and return True, or return False on an error. The next decision retries."""
         if conflicts := checks.check_ports([spec]):
             self._report_start_error(spec, "; ".join(conflicts))
             return False
@@ -138,14 +142,14 @@ class ReplicaScaler:
 
     def _report_start_error(self, spec: PlannedReplica, reason: str) -> None:
         if self._start_errors.get(spec.label) != reason:
-            self._output.write_mesh_line(spec.label, f"cannot be started: {reason}", is_error=True)
+            self._output.write_mesh_line(spec.label, f"failed to start: {reason}", is_error=True)
         self._start_errors[spec.label] = reason
 
     async def _remove_replica(self, app: AutoscaledApp, replica: Replica, message: str) -> None:
         await replica.drain()
         if not await run_with_timeout(replica.terminate(), TERMINATION_GRACE_SECONDS):
             self._output.write_mesh_line(
-                replica.label, f"still runs {TERMINATION_GRACE_SECONDS:g} s after SIGTERM, and is killed", is_error=True
+                replica.label, f"still running {TERMINATION_GRACE_SECONDS:g} s after SIGTERM; killing it", is_error=True
             )
             await replica.kill()
         await self._replicas.remove(replica)
@@ -154,8 +158,9 @@ class ReplicaScaler:
 
 
 def select_replicas_to_remove(active: Sequence[Replica], count: int) -> list[Replica]:
-    """The replicas to end: the least busy first, then the youngest. The replica with the shared ports goes last. `active`
-    has the oldest first.
+    """Choose `count` replicas to stop: the least busy first, then the newest.
+
+    The replica that serves the shared ports is chosen last. `active` must be ordered oldest first.
     """
     youngest_first = reversed(active)
     return sorted(youngest_first, key=lambda replica: (bool(replica.spec.shared_ports), replica.sidecar.in_flight))[

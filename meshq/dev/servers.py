@@ -1,4 +1,4 @@
-"""The broker and the registry of a run, embedded or as named in mesh.yaml, and the in-process sidecars."""
+"""Connects a run to its broker and registry, embedded or external, and creates the in-process sidecars."""
 
 import os
 from collections.abc import Callable
@@ -23,24 +23,37 @@ from meshq.settings.servers import tls_files
 from meshq_sidecar.app import Sidecar, create_tracer
 
 EMBEDDED_STATS_INTERVAL_SECONDS = 1.0
-"""Seconds between two looks at the queues of this process, whose figures are always fresh."""
+"""Sampling interval for the embedded broker, whose statistics are always current."""
 
 
 class Backends(NamedTuple):
+    """The server connections of one run."""
+
     mesh: ControlledMesh
     make_sidecar: Callable[[PlannedReplica], Sidecar]
-    """Raises meshq.adapters.lock.StorageUnavailableError, ValueError, OSError."""
+    """Creates a replica's sidecar. Can raise `StorageUnavailableError`, `ValueError` or `OSError`."""
     registry: Registry
-    """The runner's own connection."""
+    """The runner's own registry connection."""
     list_queues: ListQueues
     stats_interval: float
-    """Seconds after which the queues have new figures."""
+    """Time between updates of the queue statistics, in seconds."""
 
 
 def connect(plan: Plan, folder: Path, clock: Clock, stack: AsyncExitStack) -> Backends:
-    """Embedded servers have their files in `folder`, and end with `stack`. Raises meshq.adapters.lock.StorageUnavailableError,
-    ValueError, OSError."""
-    # The runner's own connections need the same certificates as the sidecars' if the environment names none.
+    """Create the embedded servers, or the clients for external ones.
+
+    Args:
+        plan: Specifies the broker and the registry.
+        folder: The directory for the embedded servers' files.
+        clock: Source of monotonic and mesh time.
+        stack: Shuts down the embedded servers when it is closed.
+
+    Raises:
+        StorageUnavailableError: An embedded server's file is locked or unusable.
+        ValueError: A URL is invalid.
+        OSError: A file cannot be accessed.
+    """
+    # If the environment specifies no certificates, the runner's own connections use those of a sidecar.
     candidates = (tls_files(os.environ), *(_tls_files(spec.settings) for spec in plan.replicas))
     tls = next(filter(any, candidates), candidates[0])
     hub = embedded_registry = embedded_store = None
@@ -96,7 +109,10 @@ def _make_queue_lister(hub: EmbeddedHub) -> ListQueues:
 
 
 class _LabelledBroker(EmbeddedBroker):
-    """Makes consumers log under their own app's label. Deliveries would otherwise run in the sender's context."""
+    """An embedded broker whose consumers log under their own app's label.
+
+    Deliveries would otherwise run in the sender's context, and log under its label.
+    """
 
     def __init__(self, hub: EmbeddedHub, user: str, label: str) -> None:
         super().__init__(hub, user)

@@ -1,4 +1,4 @@
-"""The settings of each app's sidecar: the app's `sidecar:` block over the environment of `meshq dev`."""
+"""Builds each sidecar's settings from its app's `sidecar:` block and the environment of `meshq dev`."""
 
 import re
 from collections.abc import Iterator, Mapping
@@ -19,12 +19,14 @@ INHERITED_SETTINGS = (
     "access_log", "app_concurrency", "app_host", "app_timeout", "drain_timeout", "log_events", "log_format",
     "log_level", "max_body", "max_header", "max_memory", "ordered", "origins", "passthrough", "retry", *TLS_FIELDS,
 )  # fmt: skip
-"""The settings that every sidecar inherits from the environment of `meshq dev`. The others describe one app, or are
-often exported for the `meshq` command and another mesh."""
+"""The settings that every sidecar inherits from the environment of `meshq dev`.
+
+The others are specific to one app, or are often exported to point the `meshq` CLI at another mesh.
+"""
 
 
 def read_inherited_settings(environment: Mapping[str, str], errors: list[SettingError]) -> dict[str, Any]:
-    """Field of Settings -> its value for all sidecars. Appends the errors to `errors`."""
+    """Return the settings that all sidecars inherit, by `Settings` field, and append any errors to `errors`."""
     errors += [
         SettingError(name, f"{POD_ONLY_MESSAGE}; unset it")
         for name in ("MESHQ_HOST_PORTS", "MESHQ_DNS_CAPTURE")
@@ -35,7 +37,14 @@ def read_inherited_settings(environment: Mapping[str, str], errors: list[Setting
 
 
 def merge_settings(app: App, inherited: Mapping[str, Any], folder: Path, ordinal: int) -> dict[str, Any]:
-    """The configured settings of one replica, counted from 0. Paths in the file are relative to `folder`."""
+    """Return one replica's settings: the inherited ones, overridden by the app's `sidecar:` block.
+
+    Args:
+        app: The replica's app.
+        inherited: The result of `read_inherited_settings`.
+        folder: The directory against which relative paths in mesh.yaml are resolved.
+        ordinal: The zero-based index of the replica within its app.
+    """
     overrides = {
         name: folder / value if isinstance(value, Path) else value for name, value in app.sidecar.values.items()
     }
@@ -46,13 +55,13 @@ def merge_settings(app: App, inherited: Mapping[str, Any], folder: Path, ordinal
             overrides["spool_dir"] /= f"replica-{ordinal + 1}"
     values = {**inherited, **overrides}
     if app.scale is not None and "drain_timeout" not in values:
-        # A replica that is no longer needed may finish its messages, however long they take.
+        # Let a replica that is being scaled down finish its messages, up to the full app timeout.
         values["drain_timeout"] = values.get("app_timeout", Settings.__dataclass_fields__["app_timeout"].default)
     return values
 
 
 def check_settings(app: App, index: int, settings: Settings) -> Iterator[SettingError]:
-    """The conflicts among the settings of the app at position `index` in the file."""
+    """Yield the conflicts among the settings of the app at position `index` in mesh.yaml."""
     return (_locate_in_file(app, index, error) for error in find_conflicts(settings))
 
 
@@ -72,7 +81,7 @@ def collect_app_warnings(mesh: MeshFile, app: App, index: int, settings: Setting
 
 
 def collect_environment_warnings(environment: Mapping[str, str]) -> Iterator[SettingError]:
-    """The `MESHQ_*` variables of `meshq dev` that reach no sidecar."""
+    """Yield a warning for each `MESHQ_*` variable in the environment that no sidecar inherits."""
     yield from find_unknown_variables(environment)
     for variable, text in meshq_variables(environment).items():
         if text and variable == "MESHQ_CONFIG":
@@ -94,7 +103,7 @@ def _suggest_fix(name: str) -> str:
 
 
 def _locate_in_file(app: App, index: int, error: SettingError) -> SettingError:
-    """Rewrites an error about a `MESHQ_*` variable in the terms of the file, unless its value was inherited."""
+    """Rewrite an error about a `MESHQ_*` variable to use mesh.yaml's keys, unless the value was inherited."""
     name = VARIABLES[error.location]
     if name not in app.sidecar.lines and name not in APP_KEYS:
         return error

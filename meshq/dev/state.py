@@ -1,4 +1,4 @@
-"""The `.meshq/` folder beside a mesh.yaml: holds a dev mesh's data, and lets other programs find a running one."""
+"""The `.meshq/` directory next to a mesh.yaml, which stores a dev mesh's data and lets the CLI discover it."""
 
 import contextlib
 import fcntl
@@ -16,6 +16,8 @@ SECRET_FILE = "control.secret"
 
 @dataclass(frozen=True, slots=True)
 class RunInfo:
+    """The contents of `.meshq/dev.json`, which describes a running dev mesh."""
+
     control: str
     """The URL of its control API."""
     pid: int
@@ -24,18 +26,26 @@ class RunInfo:
 
 
 class AlreadyRunningError(Exception):
-    """Another `meshq dev` uses this folder; the message says which one and what to do."""
+    """Another `meshq dev` is using this directory. The message identifies it and gives the fix."""
 
 
 class StateDirectory:
-    """`.meshq/` beside the mesh.yaml, locked by this process until `release`. Raises AlreadyRunningError, OSError."""
+    """The `.meshq/` directory, locked by this process until `release` is called.
+
+    Args:
+        parent: The directory that contains mesh.yaml.
+
+    Raises:
+        AlreadyRunningError: Another process holds the lock.
+        OSError: The directory cannot be created or written.
+    """
 
     def __init__(self, parent: Path) -> None:
         self.path = parent / STATE_DIR_NAME
         self.path.mkdir(exist_ok=True)
         self.path.chmod(0o700)  # it holds message bodies and a secret
         (self.path / ".gitignore").write_text("*\n", "utf-8")
-        # The lock ends with the process, however that ends. The file may remain.
+        # The lock is released when the process exits for any reason. The file may remain.
         self._lock = os.open(self.path / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -44,10 +54,10 @@ class StateDirectory:
             other = _read_run_info(self.path / RUN_INFO_FILE)
             owner = f" (process {other.pid}, {other.control})" if other is not None else ""
             raise AlreadyRunningError(
-                f"a `meshq dev` runs in {parent} already{owner}: stop it first, or work on a copy of the folder"
+                f"`meshq dev` is already running in {parent}{owner}: stop it first, or use a copy of the directory"
             ) from error
         self.had_unclean_exit = (self.path / RUN_INFO_FILE).exists()
-        """Whether an earlier process was killed before it could tidy up."""
+        """Whether the previous run was killed before it could clean up."""
 
     def write_run_info(self, run_info: RunInfo) -> None:
         temporary = self.path / f"{RUN_INFO_FILE}.new"
@@ -55,7 +65,11 @@ class StateDirectory:
         temporary.replace(self.path / RUN_INFO_FILE)
 
     def get_or_create_secret(self) -> str:
-        """The secret that signs registration tokens, kept so that tokens outlast a run. Raises OSError."""
+        """Return the secret that signs registration tokens. It is stored so that tokens remain valid across runs.
+
+        Raises:
+            OSError: A new secret cannot be written.
+        """
         file = self.path / SECRET_FILE
         if existing := read_secret(self.path):
             return existing
@@ -72,14 +86,16 @@ class StateDirectory:
 
 @dataclass(frozen=True, slots=True)
 class DevMeshLookup:
+    """The result of searching for a running dev mesh. `run_info` is None if there is none."""
+
     run_info: RunInfo | None
     hint: str
-    """A note about a killed dev mesh, for an error message; "" for none."""
+    """A note about a killed dev mesh, for use in an error message; empty if there is none."""
     folder: Path | None = None
 
 
 def find_dev_mesh(start: Path) -> DevMeshLookup:
-    """The dev mesh of `start`, or of the nearest folder above that has one."""
+    """Find the running dev mesh in directory `start` or its nearest ancestor that has one."""
     hint = ""
     for folder in (start, *start.parents):
         file = folder / STATE_DIR_NAME / RUN_INFO_FILE
@@ -93,7 +109,7 @@ def find_dev_mesh(start: Path) -> DevMeshLookup:
 
 
 def read_secret(folder: Path) -> str:
-    """Returns "" if there is no secret."""
+    """Return the secret stored in `folder`, or an empty string if there is none."""
     with contextlib.suppress(OSError, ValueError):
         return (folder / SECRET_FILE).read_text("utf-8").strip()
     return ""

@@ -1,1 +1,1 @@
-"""The sending side of the mesh, for sidecars and the control API: waited calls, durable ones, events."""
+"""The sending side of the mesh, used by sidecars and the control API: calls and events."""

@@ -1,5 +1,8 @@
-"""Tells the scaling signals at once about messages to a service without instances. A report that the registry does not
-take is dropped: the broker's counts show the same a few seconds later."""
+"""Notifies the autoscaling service of messages sent to a service that is scaled to zero.
+
+The activation is broadcast through the registry immediately. If the registry is unavailable, it is dropped: the
+broker's queue statistics show the same messages a few seconds later.
+"""
 
 from contextlib import suppress
 
@@ -7,18 +10,20 @@ from meshq.interfaces import BroadcastChannel, Clock, Registry, RegistryUnavaila
 from meshq.tasks import BackgroundTasks
 
 REPORT_INTERVAL_SECONDS = 1.0
-"""Seconds between two reports of a topic."""
+"""Minimum time between two activations of the same topic."""
 MAX_TOPICS = 1000
-"""The most reported topics within that time, because callers may make names up."""
+"""Maximum number of topics activated per interval. Bounded because callers can send to arbitrary names."""
 
 
 class Activator:
+    """Broadcasts scale-from-zero activations, rate-limited per topic."""
+
     def __init__(self, registry: Registry, clock: Clock, tasks: BackgroundTasks) -> None:
         self._registry = registry
         self._clock = clock
         self._tasks = tasks
         self._reported_at: dict[str, float] = {}
-        """Topic -> the time of its last report, the oldest first."""
+        """Time of the last activation by topic, oldest first."""
         self._pending: list[str] = []
         self._is_flushing = False
 
@@ -35,7 +40,7 @@ class Activator:
         self._pending.append(topic)
         if not self._is_flushing:
             self._is_flushing = True
-            self._tasks.start(self._flush(), "wake what is asleep")
+            self._tasks.start(self._flush(), "broadcast activations")
 
     def _drop_expired(self, now: float) -> None:
         while (

@@ -1,8 +1,9 @@
-"""Sends waited calls, and keeps the table of those without an answer.
+"""Batches and sends request-reply calls, and defines the table of calls that await a reply.
 
-Calls of one loop turn to one topic go together into one message, at the end of the turn. If a call cannot be sent, it
-is held for a moment: finding another node takes less than that, and so does a full socket. If the broker may have lost
-a call, the call is sent again, provided that this is safe."""
+Calls to the same topic made in one event-loop iteration are sent as one broker message at the end of the iteration. A
+call that cannot be sent is buffered for up to `MAX_HOLD_SECONDS`, which is long enough to fail over to another broker
+node or to drain a full socket. If the broker may have lost a call, the call is resent, provided that a retry is safe.
+"""
 
 import asyncio
 import heapq
@@ -23,41 +24,45 @@ from meshq.messaging.sender import Sender
 T = TypeVar("T")
 
 MAX_HOLD_SECONDS = 2.0
-"""Seconds for which calls are held after the broker went away or had no room."""
+"""How long calls are buffered after the broker became unavailable or the write buffer filled up."""
 
 ResponseCallback = Callable[[HttpResponse], None]
 
 
 class PendingCall(NamedTuple):
-    """A call that waits for its answer. Thousands may wait, so the header fields and the body are kept only in
-    `message`."""
+    """A request-reply call that awaits its reply.
+
+    Thousands can be pending, so the headers and body are stored only once, encoded in `message`.
+    """
 
     id: str
     call: Call
-    """Without fields and body."""
+    """The call without its headers and body."""
     route: Route
     destination: Destination
     message: bytes
     deadline_ms: int
-    """Mesh time."""
+    """The deadline in mesh time."""
     timeout_ms: int
-    """Milliseconds that the caller waits."""
+    """How long the caller waits for the reply."""
     on_response: ResponseCallback
     started_at: float
     native_properties: dict[str, Any] | None = None
-    """The properties for a client without meshq. `message` is then the bare body."""
+    """AMQP properties, if the target is an external AMQP client. `message` is then the raw body."""
 
     @property
     def request(self) -> Request:
-        """The request that `message` encodes. Not for `native_properties` calls."""
+        """The request decoded from `message`. Not available for calls with `native_properties`."""
         (request,) = decode(self.message)
         assert isinstance(request, Request)
         return request
 
     @property
     def can_resend(self) -> bool:
-        """Whether the call may be sent again though an app may have it. Never for a client without meshq, which might
-        handle it twice."""
+        """Whether the call can be resent even though an app may already have received it.
+
+        Always False for an external AMQP client, which might process the call twice.
+        """
         return self.native_properties is None and is_safe_to_retry(self.request)
 
 
@@ -65,20 +70,21 @@ _HEAP_SLACK = 256
 
 
 class CallTableFullError(Exception):
-    """The table is full."""
+    """The table of pending calls has reached its count or byte limit."""
 
 
 class PendingCalls(Generic[T]):
-    """Calls without an answer, bounded in number and bytes.
+    """A table of calls that await a reply, bounded in count and bytes.
 
-    Deadlines are in one heap. An answered call leaves a stale entry there until its time comes, so the heap is rebuilt
-    when most entries are stale: an answered call costs O(1) on average, and the heap has at most twice as many entries
-    as live calls, plus a constant."""
+    Deadlines are stored in a heap. A completed call leaves a stale heap entry until its deadline, so the heap is
+    rebuilt when most entries are stale. Completing a call costs amortized O(1), and the heap has at most twice as many
+    entries as there are pending calls, plus a constant.
+    """
 
     def __init__(self, max_calls: int, max_bytes: int) -> None:
         self.set_limits(max_calls, max_bytes)
         self._calls: dict[str, tuple[float, int, T]] = {}
-        """Id -> (deadline in seconds of the monotonic clock, bytes, entry)."""
+        """(Monotonic deadline in seconds, size in bytes, entry) by call ID."""
         self._heap: list[tuple[float, str]] = []
         self.bytes = 0
 
@@ -90,7 +96,18 @@ class PendingCalls(Generic[T]):
         return len(self._calls)
 
     def add(self, call_id: str, deadline: float, size: int, entry: T) -> None:
-        """Add `call`. Raises CallTableFullError, or KeyError if `call` is in the table."""
+        """Add a call to the table.
+
+        Args:
+            call_id: The unique ID of the call.
+            deadline: Monotonic time at which the call expires, in seconds.
+            size: Bytes that count against the table's limit.
+            entry: The value to store.
+
+        Raises:
+            CallTableFullError: The call would exceed the count or byte limit.
+            KeyError: `call_id` is already in the table.
+        """
         if call_id in self._calls:
             raise KeyError(call_id)
         if len(self._calls) >= self._max_calls or self.bytes + size > self._max_bytes:
@@ -104,12 +121,16 @@ class PendingCalls(Generic[T]):
         return None if record is None else record[2]
 
     def replace(self, call_id: str, entry: T) -> None:
-        """Replace the entry of `call`. Raises KeyError if `call` is not in the table."""
+        """Replace the entry of a call, keeping its deadline and size.
+
+        Raises:
+            KeyError: `call_id` is not in the table.
+        """
         deadline, size, _ = self._calls[call_id]
         self._calls[call_id] = deadline, size, entry
 
     def pop(self, call_id: str) -> T | None:
-        """Remove `call` and return its entry; None if it is not in the table."""
+        """Remove a call and return its entry, or None if it is not in the table."""
         record = self._calls.pop(call_id, None)
         if record is None:
             return None
@@ -121,7 +142,7 @@ class PendingCalls(Generic[T]):
         return entry
 
     def pop_expired(self, now: float) -> list[T]:
-        """Remove all calls whose deadline has come, the earliest first."""
+        """Remove and return all calls whose deadline has passed, earliest first."""
         expired: list[T] = []
         while self._heap and self._heap[0][0] <= now:
             deadline, call_id = heapq.heappop(self._heap)
@@ -132,7 +153,7 @@ class PendingCalls(Generic[T]):
         return expired
 
     def next_deadline(self) -> float | None:
-        """When to call `pop_expired` next."""
+        """Return the monotonic time at which to call `pop_expired` next, or None if no deadline is pending."""
         return self._heap[0][0] if self._heap else None
 
     def entries(self) -> list[tuple[str, T]]:
@@ -140,7 +161,13 @@ class PendingCalls(Generic[T]):
 
 
 class CallBatcher:
-    """`calls` is the table of waited calls. `reject` removes a call that cannot be sent, and answers its caller."""
+    """Sends request-reply calls to the broker, with batching, buffering and resending.
+
+    Args:
+        sender: Provides the broker connection, clock, metrics and registry snapshots.
+        calls: The table of pending calls.
+        reject: Called with the ID of a call that cannot be sent. It removes the call and responds with the error.
+    """
 
     def __init__(
         self, sender: Sender, calls: PendingCalls[PendingCall], reject: Callable[[str, Problem], None]
@@ -152,25 +179,32 @@ class CallBatcher:
         self._calls = calls
         self._reject = reject
         self._batches: dict[tuple[str, int], list[PendingCall]] = {}
-        """(Topic, milliseconds left) -> calls of this turn of the event loop."""
+        """Calls collected in this event-loop iteration, by (topic, remaining milliseconds)."""
         self._batch_size_snapshot = sender.snapshots.snapshot
         self._batch_sizes: dict[str, int] = {}
-        """Topic -> how many calls fit into one message, according to `_batch_size_snapshot`."""
+        """Maximum calls per message by topic, computed from `_batch_size_snapshot`."""
         self._unsent: dict[str, None] = {}
-        """Calls that wait until the broker takes them."""
+        """IDs of the calls that are buffered until the broker accepts messages again, in order."""
         self._can_send = False
         self._unavailable_since = sender.clock.monotonic()
         self._to_resend: set[str] = set()
-        """Calls to send again when the broker is back."""
+        """IDs of the calls to resend after reconnecting."""
         self._sent_batches: dict[str, list[str]] = {}
-        """The id of a message, which is that of its first call -> the other calls in it."""
+        """IDs of the remaining calls in each sent batch, by message ID (the ID of the batch's first call)."""
         self._prune_threshold = 0
         self._broker.on_state_change(lambda _: self.on_broker_state())
         self.on_broker_state()
 
     def send(self, pending: PendingCall, *, has_full_timeout: bool) -> Problem | None:
-        """Send a call of the table: now, at the end of this turn of the event loop, or when the broker takes it.
-        `has_full_timeout` means that no deadline shortens its timeout. Returns a problem if the call cannot be sent."""
+        """Send a call immediately, in a batch at the end of this loop iteration, or once the broker is available.
+
+        Args:
+            pending: A call that is already in the table.
+            has_full_timeout: True if no deadline shortens the call's timeout. Only such calls are batched.
+
+        Returns:
+            The problem if the call can be neither sent nor buffered, otherwise None.
+        """
         is_batchable = (
             has_full_timeout
             and pending.native_properties is None
@@ -187,11 +221,11 @@ class CallBatcher:
         self._unsent.pop(message_id, None)
 
     def pop_call_ids(self, message_id: str) -> list[str]:
-        """All calls of the message with this id."""
+        """Return the IDs of all calls in the given broker message, and stop tracking its batch."""
         return [message_id, *self._sent_batches.pop(message_id, ())]
 
     def get_sent_calls(self) -> list[tuple[str, PendingCall]]:
-        """Calls that the broker may have."""
+        """Return the pending calls that may have reached the broker, with their IDs."""
         batched_ids = {pending.id for batch in self._batches.values() for pending in batch}
         not_sent = batched_ids | self._unsent.keys()
         return [(call_id, pending) for call_id, pending in self._calls.entries() if call_id not in not_sent]
@@ -200,7 +234,7 @@ class CallBatcher:
         self._to_resend.add(message_id)
 
     def on_replies_lost(self) -> None:
-        self._set_can_send(False)  # the broker's state changes a moment later
+        self._set_can_send(False)  # the broker's state changes only slightly later
 
     def on_broker_state(self) -> None:
         self._set_can_send(self._broker.state.can_publish and bool(self._broker.reply_to))
@@ -220,7 +254,7 @@ class CallBatcher:
         self._can_send = can_send
 
     def _send(self, pending: PendingCall, remaining_ms: int) -> Problem | None:
-        """Send or hold the call. Returns why neither is possible."""
+        """Send or buffer the call, and return the problem if neither is possible."""
         if self._publish(pending, pending.message, remaining_ms):
             return None
         max_message_bytes = self._broker.max_message_bytes
@@ -229,11 +263,11 @@ class CallBatcher:
         return None if self._hold(pending.id) else self._build_send_problem()
 
     def _build_send_problem(self) -> Problem:
-        """The reason why no call can be sent now."""
+        """Return the problem that describes why calls cannot be sent now."""
         state = self._broker.state
         if state.can_publish and state.can_consume:
             return Problem(
-                Code.OVERLOADED, "messages are being sent faster than the broker takes them; the write buffer is full"
+                Code.OVERLOADED, "messages are being sent faster than the broker accepts them; the write buffer is full"
             )
         return Problem(Code.UNAVAILABLE, state.error or "the connection to the broker is not ready")
 
@@ -264,7 +298,13 @@ class CallBatcher:
             self._reject(pending.id, problem)
 
     def resend(self, message_id: str, previous_attempts: int) -> None:
-        """Send the call again with the time that is left, if its caller still waits."""
+        """Resend a call with its remaining timeout, unless it has completed or expired.
+
+        Args:
+            message_id: The ID of the call.
+            previous_attempts: Added to the request's attempt number: 1 if an app may have received the call, otherwise
+                0.
+        """
         pending = self._calls.get(message_id)
         if pending is None:
             return
@@ -279,8 +319,8 @@ class CallBatcher:
         self._send_or_reject(pending, remaining_ms)
 
     def _hold(self, message_id: str) -> bool:
-        """Hold an unsent call until the broker takes it. Returns False if the broker has been away for too long."""
-        if self._can_send and not self._unsent:  # the first call without room
+        """Buffer an unsent call. Return False if the broker has been unavailable for `MAX_HOLD_SECONDS`."""
+        if self._can_send and not self._unsent:  # the first call that found the write buffer full
             self._unavailable_since = self._clock.monotonic()
         remaining = self._unavailable_since + MAX_HOLD_SECONDS - self._clock.monotonic()
         if remaining > 0:
@@ -291,14 +331,14 @@ class CallBatcher:
 
     def _reject_unsent(self) -> None:
         remaining = self._unavailable_since + MAX_HOLD_SECONDS - self._clock.monotonic()
-        if self._unsent and remaining > 0:  # the broker came back and went again since
+        if self._unsent and remaining > 0:  # the broker recovered and became unavailable again
             asyncio.get_running_loop().call_later(remaining, self._reject_unsent)
             return
         for message_id in list(self._unsent):
             self._reject(message_id, self._build_send_problem())
 
     def _get_batch_size(self, topic: str) -> int:
-        """How many calls to `topic` may travel together."""
+        """Return the maximum number of calls to `topic` in one broker message."""
         snapshot = self._snapshots.snapshot
         if snapshot is not self._batch_size_snapshot:
             self._batch_size_snapshot, self._batch_sizes = snapshot, {}
@@ -308,15 +348,20 @@ class CallBatcher:
         return batch_size
 
     def _add_to_batch(self, pending: PendingCall) -> None:
-        """Send the call at the end of this turn, together with others to its topic that have the same time left: the
-        broker drops expired messages as a whole."""
+        """Add the call to a batch that is sent at the end of this event-loop iteration.
+
+        A batch contains only calls with the same topic and timeout, because the broker expires a message as a whole.
+        """
         if not self._batches:
             asyncio.get_running_loop().call_soon(self._flush_batches)
         self._batches.setdefault((pending.route.topic, pending.timeout_ms), []).append(pending)
 
     def _flush_batches(self, previous_count: int = 0) -> None:
-        """Under load the calls wait for one more turn as long as each turn adds to them, because fuller messages are
-        less work for the broker. `previous_count` is their number at the last turn."""
+        """Send the collected batches, unless they are still growing.
+
+        Under load, the flush is deferred for as long as each loop iteration adds calls, because fuller messages are
+        less work for the broker. `previous_count` is the number of calls in the previous iteration.
+        """
         count = sum(map(len, self._batches.values()))
         if previous_count < count < min(MAX_BATCH_CALLS, len(self._calls)):
             asyncio.get_running_loop().call_soon(self._flush_batches, count)
@@ -340,7 +385,10 @@ class CallBatcher:
             self._send_or_reject(pending, remaining_ms)
 
     def _prune_sent_batches(self) -> None:
-        """A pack does not end with its first call: that caller may hang up while the others wait."""
+        """Stop tracking batches that have no pending calls left.
+
+        A batch can outlive its first call: that client may disconnect while the others are still waiting.
+        """
         self._sent_batches = {
             message_id: call_ids
             for message_id, call_ids in self._sent_batches.items()

@@ -1,12 +1,12 @@
-"""`Caller.call` sends every call of an app, of the control API and of `meshq call`. docs/architecture.md has the whole
-path.
+"""The entry point for every outbound call from an app, the control API or `meshq call`.
 
-If the caller waits, it gets the answer, or the reason why there is none (meshq.messaging.request_reply). A durable call
-(`Prefer: respond-async`) is answered with 202 once the broker or the spool has it (meshq.messaging.durable_publisher). Its
-answer comes later, as a result, to any instance of the caller's service. With `wait=N` the caller also gets a copy, if
-the answer comes in time.
+A request-reply call returns the reply or an error (see `meshq.messaging.request_reply`). A durable call (`Prefer:
+respond-async`) returns 202 once the broker or the spool has stored it (see `meshq.messaging.durable_publisher`). Its
+response is delivered later, as a result, to any instance of the calling service. With `wait=N`, the caller also
+receives a copy of the response if it arrives in time.
 
-Everything runs in callbacks: no call needs a task."""
+The code is callback-based, so a call needs no asyncio task. docs/architecture.md describes the full path of a call.
+"""
 
 import asyncio
 from collections.abc import Callable, Iterable
@@ -51,8 +51,19 @@ REQUESTS_PATH = "/v1/requests/"
 
 
 class Caller:
-    """`accepted(id, service)` is called for every accepted durable call, `activate` with every topic without an instance.
-    Calls to the `workers` leave the mesh, and their answers may have at most `max_reply_bytes` bytes."""
+    """Routes and sends request-reply and durable calls.
+
+    Args:
+        sender: The identity and connections of this instance.
+        publisher: Publishes durable calls.
+        tasks: Runs queue lookups in the background.
+        on_accepted: Called with the call ID and target service of each accepted durable call within the mesh.
+        activate: Called with each called topic that has no instance, to trigger scale from zero.
+        has_app: Whether an app is connected that can receive callbacks.
+        workers: Services that are external AMQP clients. Calls to them leave the mesh.
+        max_reply_bytes: Maximum size of a reply from one of the `workers`.
+        durable_enabled: Whether this service can make durable calls.
+    """
 
     def __init__(
         self,
@@ -75,9 +86,9 @@ class Caller:
         self._accepted_callback = on_accepted
         self._activate = activate
         self.has_app = has_app
-        """Whether there is an app that takes requests, and so can take callbacks."""
+        """Whether an app is connected that serves requests, and can therefore receive callbacks."""
         self.durable_enabled = durable_enabled
-        """Whether the service has a queue for results, and so can make durable calls."""
+        """Whether the service has a results queue, which durable calls require."""
         self._routes = RouteTable(sender.service, workers)
         self._queue_lookup = DurableQueueLookup(sender.broker, sender.clock, tasks)
         self._mirror = TrafficMirror(sender, self._queue_lookup)
@@ -85,8 +96,16 @@ class Caller:
         self._abandon = self.request_reply.abandon
 
     def call(self, call: Call, on_response: ResponseCallback) -> Callable[[], None]:
-        """Send a call. `on_response` is called exactly once, maybe before this returns. Call the returned function if the
-        caller goes away: `on_response` is not called then, and a durable call goes on."""
+        """Send a call.
+
+        Args:
+            call: The call to route and send.
+            on_response: Called exactly once with the response, possibly before this method returns.
+
+        Returns:
+            A function to call if the client disconnects. `on_response` is then not called; a durable call is still
+            delivered.
+        """
         random = self._random_bytes(16)
         now = self._clock.monotonic()
         durable = call.durable
@@ -110,8 +129,10 @@ class Caller:
         return self._send_durable(call, durable, call_id, route, random, on_response, now)
 
     def mirror(self, call: Call) -> None:
-        """Send a copy to `call.address`, as a route policy's `mirror` does: it expires like a waited call, and nobody
-        gets its answer."""
+        """Send a mirrored request to `call.address`, like a route policy's `mirror`.
+
+        The request expires like a request-reply call, and its response is discarded.
+        """
         random = self._random_bytes(16)
         route = self._routes.find(call, self._snapshots.snapshot, random)
         if isinstance(route, Problem):
@@ -219,11 +240,16 @@ class Caller:
     def _build_worker_message(
         self, call: Call, call_id: str, worker: ExternalWorker, now_ms: int, deadline_ms: int | None
     ) -> tuple[Call, Destination, dict[str, Any]]:
-        """Returns the call with its message's body, the destination, and the message's properties. Raises ProblemError."""
+        """Convert a call to a native AMQP message for an external worker.
+
+        Returns:
+            The call with the message's body, the destination, and the AMQP properties.
+
+        Raises:
+            ProblemError: The call uses a method or option that is not supported for this worker.
+        """
         if call.method != "POST":
-            detail = (
-                f"{worker.service} is a plain AMQP client (MESHQ_CALL), and a message has no method: call it with POST"
-            )
+            detail = f"{worker.service} is an external AMQP client (MESHQ_CALL), and AMQP has no HTTP methods: use POST"
             raise problem_error(Code.BAD_REQUEST, detail)
         key, properties = to_native_request(call.headers, call.target, worker, self.sender.service, now_ms)
         durable = call.durable
@@ -245,7 +271,7 @@ class Caller:
         return call, Destination(worker.exchange, key, "" if worker.exchange else key), properties
 
     def _send_durable_to_worker(self, durable_call: "DurableCall", worker: ExternalWorker) -> Callable[[], None]:
-        """Send a durable call to a worker. The worker's answer is discarded, so there is no result."""
+        """Send a durable call to an external worker. Its reply is discarded, so the call has no result."""
         now_ms, deadline_ms = self._clock.mesh_ms(), durable_call.call.deadline_ms
         try:
             call, destination, properties = self._build_worker_message(
@@ -299,13 +325,17 @@ class Caller:
         return durable_call.abandon
 
     def _check_durable_call(self, call: Call, durable: DurableOptions, destination: Destination) -> Problem | None:
-        """Why a durable call is not sent. The handover itself finds out whether the broker denies it."""
+        """Return the problem that prevents sending a durable call, if any.
+
+        Broker permissions are not checked here, because `DurablePublisher` checks them.
+        """
         if not self.durable_enabled:
             return DURABLE_CALLS_DISABLED
         if durable.callback and not self.has_app:
             return Problem(
                 Code.BAD_HEADER,
-                "Meshq-Callback: this sidecar has no app that takes requests (set MESHQ_APP_PORT, or open a link that serves)",
+                "Meshq-Callback: no application is connected to receive the callback. "
+                "Set MESHQ_APP_PORT, or run a Service with the SDK",
             )
         if call.deadline_ms is not None and call.deadline_ms <= self._clock.mesh_ms():
             return DEADLINE_PASSED
@@ -327,7 +357,7 @@ class Caller:
                     durable_call.id, call.address.service, durable.wait, durable_call.on_reply
                 )
             except CallTableFullError:
-                durable_call.reject(Problem(Code.OVERLOADED, "too many calls already wait for an answer"))
+                durable_call.reject(Problem(Code.OVERLOADED, "too many calls are already waiting for a reply"))
                 return
             durable_call.wait_seconds = durable.wait
         self._record_route_use(route, self._clock.monotonic(), should_activate=not durable.delay)
@@ -366,7 +396,7 @@ class Caller:
         assert call.durable is not None
         assert request is not None
         durable_call.request = durable_call.publication = None
-        if durable_call.wait_seconds:  # the caller goes on waiting, for the app's answer
+        if durable_call.wait_seconds:  # the caller keeps waiting for the app's response
             durable_call.call = without_content(call)
         if mirror is not None and mirror.should_mirror(durable_call.random):
             self._mirror.mirror_durable(mirror.topic, call.address.service, request, call.durable.delay, call.priority)
@@ -395,22 +425,25 @@ class Caller:
 
 WORKER_RESULT_UNSUPPORTED = Problem(
     Code.BAD_HEADER,
-    "this service is a plain AMQP client (MESHQ_CALL), so a durable call to it has no result: leave wait and Meshq-Callback out",
+    "this service is an external AMQP client (MESHQ_CALL), so a durable call to it has no result: "
+    "omit wait and Meshq-Callback",
 )
 WORKER_DELAY_UNSUPPORTED = Problem(
     Code.BAD_HEADER,
-    "Meshq-Delay: this service is a plain AMQP client (MESHQ_CALL), whose queue delays nothing: leave it out",
+    "Meshq-Delay: this service is an external AMQP client (MESHQ_CALL), which does not support delays: omit the header",
 )
 DURABLE_CALLS_DISABLED = Problem(
-    Code.BAD_HEADER, "this service makes only calls that wait: set MESHQ_DURABLE=1, or leave Prefer and Meshq-Async out"
+    Code.BAD_HEADER, "durable calls are disabled for this service: set MESHQ_DURABLE=1, or omit Prefer and Meshq-Async"
 )
 DEADLINE_PASSED = Problem(Code.DEADLINE, "the deadline had passed before the call was sent", retryable=False)
 
 
 @dataclass(slots=True, eq=False)
 class DurableCall:
-    """A durable call until its caller has an answer: a receipt (202), the app's answer if the caller waits for it,
-    or an error."""
+    """The state of a durable call until its caller has received a response.
+
+    The response is 202 Accepted, the app's own response if the caller waits for it, or an error.
+    """
 
     caller: Caller
     call: Call
@@ -421,13 +454,13 @@ class DurableCall:
     started_at: float
     request: Request | None = None
     publication: Publication | None = None
-    """Both are kept until the call is accepted."""
+    """Like `request`, retained only until the call is accepted."""
     wait_seconds: int = 0
-    """Seconds that the caller waits for the app's answer; 0 once it no longer waits."""
+    """How long the caller waits for the app's response; 0 once it has stopped waiting."""
     accepted: bool = False
 
     def abandon(self) -> None:
-        """The caller has gone."""
+        """Record that the client disconnected. The call is still delivered."""
         if self.on_response is not None:
             self._finish("client-closed")
 
@@ -444,7 +477,7 @@ class DurableCall:
         self.caller.on_accepted(self)
         if outcome is AcceptOutcome.SPOOLED:
             self.caller.sender.record_spooled(self.id, self.route.topic)
-        # The spool sends the call later, when nobody may listen at `reply_copy_to` any more.
+        # A spooled call is forwarded later, when `reply_copy_to` may no longer have a consumer, so do not wait for it.
         if outcome is AcceptOutcome.CONFIRMED and self.wait_seconds:
             self.accepted = True
         else:

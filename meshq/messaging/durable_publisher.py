@@ -1,11 +1,12 @@
-"""Hands durable messages over to the broker, with its confirm, or to the spool while the broker is away.
+"""Publishes durable messages with publisher confirms, and falls back to the spool during broker outages.
 
-A message is open until it has exactly one fate. Until then it may be sent several times: after a refusal, because a
-queue may be electing its leader, and after a lost connection, because nobody knows whether the message arrived. So a
-second copy with the same id may exist: the promise is at least once. Messages with the same ordering key are sent one
-after the other.
+A message is pending until it has exactly one outcome. Until then it may be published several times: after a rejection,
+because a queue may be electing its leader, and after a lost connection, because the message may or may not have
+arrived. Duplicates with the same ID are therefore possible: delivery is at-least-once. Messages with the same ordering
+key are published one at a time.
 
-Everything runs in callbacks. One timer looks after waiting messages while there are any."""
+The code is callback-based. A single timer drives retries and timeouts while any message is pending.
+"""
 
 import asyncio
 import math
@@ -24,39 +25,45 @@ from meshq.messaging.sender import DenialCache
 
 MAX_PENDING_MESSAGES = 10_000
 MAX_PENDING_BYTES = 128 * 2**20
-"""The most open messages and their bytes. Beyond either: `overloaded`."""
+"""With `MAX_PENDING_MESSAGES`, the limit on pending messages. Further messages are rejected as `overloaded`."""
 RETRY_WINDOW_SECONDS = {
     PublishOutcome.UNAVAILABLE: 2.0,
     PublishOutcome.FULL: 2.0,
     PublishOutcome.REJECTED: 5.0,
     PublishOutcome.UNKNOWN: 10.0,
 }
-"""Seconds in which another attempt may succeed: finding another node takes less than 2, electing a queue's leader a
-few, both together less than 10. AWAY counts from the loss of the broker."""
+"""How long to keep retrying after each kind of failure.
+
+Failover to another node takes under 2 s, a queue leader election a few seconds, and both together under 10 s. The
+window for UNAVAILABLE starts when the broker connection was lost.
+"""
 MAX_PENDING_SECONDS = 30.0
-"""The longest time in seconds that a message is open. Unconfirmed messages usually become UNKNOWN much earlier; this
-limit is for those written just as the broker began to block publishers."""
+"""Maximum time that a message can be pending.
+
+An unconfirmed message usually becomes UNKNOWN much earlier. This limit is for messages written just as the broker began
+to block publishers.
+"""
 TICK_INTERVAL_SECONDS = 0.1
 INITIAL_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.1, 1.0
-"""Seconds between two attempts: the first pause, doubled up to the longest."""
+"""Exponential backoff between attempts: the delay starts at the initial value and doubles up to the maximum."""
 
 
 class AcceptOutcome(Enum):
-    """The outcomes that are not errors."""
+    """The non-error outcomes of publishing a durable message."""
 
-    CONFIRMED = "confirmed"  # the broker has it
-    SPOOLED = "spooled"  # this pod's disk has it, the broker gets it later
-    UNROUTABLE = "unroutable"  # no queue takes it
+    CONFIRMED = "confirmed"  # confirmed by the broker
+    SPOOLED = "spooled"  # stored on this pod's disk, to be forwarded to the broker later
+    UNROUTABLE = "unroutable"  # routed to no queue
 
 
 OutcomeCallback = Callable[[AcceptOutcome | Problem], None]
 
 
-DEADLINE_PASSED_DETAIL = "the deadline passed before the broker took the message"
+DEADLINE_PASSED_DETAIL = "the deadline passed before the broker accepted the message"
 
 
 def with_expiration(publication: Publication, clock: Clock) -> Publication | None:
-    """The message with its expiration set to the time left; None if its deadline has passed."""
+    """Return the message with its remaining time as expiration, or None if its deadline has passed."""
     if publication.deadline_ms is None:
         return publication
     remaining_ms = publication.deadline_ms - clock.mesh_ms()
@@ -64,13 +71,13 @@ def with_expiration(publication: Publication, clock: Clock) -> Publication | Non
 
 
 class StoreAndForward(Protocol):
-    """The spool, and the forwarder that empties it into the broker."""
+    """The spool, together with the forwarder that drains it to the broker."""
 
     def should_spool(self, publication: Publication) -> bool:
-        """Whether this message has to wait behind others in the spool, for their order."""
+        """Return whether the message must be spooled behind earlier messages to preserve their order."""
 
     def accept(self, publication: Publication, done: Callable[[SpoolOutcome], None]) -> None:
-        """`done` is called exactly once, possibly before this returns."""
+        """Write the message to the spool. `done` is called exactly once, possibly before this method returns."""
 
 
 @dataclass(slots=True, eq=False)
@@ -78,25 +85,33 @@ class _PendingMessage:
     publication: Publication
     on_outcome: OutcomeCallback | None
     ordering_key: str
-    """Messages with the same lane go one at a time; "": order does not matter."""
+    """Messages with the same key are published one at a time. Empty if order does not matter."""
     started_at: float
     retry_until: float
-    """When the attempts end."""
+    """Monotonic time at which retries stop."""
     next_attempt_at: float
-    """When the next attempt is due."""
+    """Monotonic time at which the next attempt is due."""
     backoff: float = INITIAL_BACKOFF_SECONDS
     blocked: bool = False
-    """Other messages of the lane come first."""
+    """Whether the message is waiting behind earlier messages with the same ordering key."""
     last_outcome: PublishOutcome | None = None
     """The result of the last failed attempt."""
     maybe_published: bool = False
-    """An attempt was UNKNOWN, so the broker may have the message."""
+    """Whether any attempt ended as UNKNOWN, in which case the broker may have the message."""
     spooling: bool = False
-    """The spool has the message, and has not answered yet."""
+    """Whether the message was passed to the spool and the write has not completed yet."""
 
 
 class DurablePublisher:
-    """`always_spool`: the spool comes first, not only while the broker is away (MESHQ_ACK=spool)."""
+    """Publishes durable messages with confirms, retries and an optional spool fallback.
+
+    Args:
+        broker: The broker connection.
+        clock: Source of monotonic and mesh time.
+        denials: Destinations for which the broker recently denied permission.
+        spool: Stores messages that the broker does not accept; None to fail them instead.
+        always_spool: Write every message to the spool first, not only during outages (MESHQ_ACK=spool).
+    """
 
     def __init__(
         self,
@@ -115,7 +130,7 @@ class DurablePublisher:
         self._pending: dict[_PendingMessage, None] = {}
         self._pending_bytes = 0
         self._retry_queue: dict[_PendingMessage, None] = {}
-        """Messages that wait for another attempt."""
+        """Messages that are waiting for a retry."""
         self._key_queues: KeyQueues[_PendingMessage] = KeyQueues()
         self._timer: asyncio.TimerHandle | None = None
         self._can_publish = broker.state.can_publish
@@ -126,16 +141,24 @@ class DurablePublisher:
         return len(self._pending)
 
     def publish(self, publication: Publication, on_outcome: OutcomeCallback, key: str = "") -> None:
-        """`done` is called exactly once, maybe before this returns. Messages with the same `key` reach their queue
-        in order."""
+        """Publish a message durably.
+
+        Args:
+            publication: The message and its destination.
+            on_outcome: Called exactly once, possibly before this method returns.
+            key: The ordering key, or empty for none. Messages with the same key reach their queue in order.
+        """
         size = len(publication.body)
         if len(self._pending) >= MAX_PENDING_MESSAGES or self._pending_bytes + size > MAX_PENDING_BYTES:
             on_outcome(
-                Problem(Code.OVERLOADED, f"{len(self._pending)} durable messages already wait for the broker's confirm")
+                Problem(
+                    Code.OVERLOADED,
+                    f"{len(self._pending)} durable messages are already waiting for a publisher confirm",
+                )
             )
             return
         max_message_bytes = self._broker.max_message_bytes
-        # A returned native message needs no room for retries.
+        # A native message that is being republished needs no size headroom for retries.
         if (
             max_message_bytes is not None
             and publication.encoded_properties is None
@@ -145,7 +168,7 @@ class DurablePublisher:
             return
         ordering_key = (
             f"{publication.routing_key} {key}" if key and not self._always_spool else ""
-        )  # the spool keeps order by itself
+        )  # the spool preserves order itself
         now = self._clock.monotonic()
         pending = _PendingMessage(publication, on_outcome, ordering_key, now, now, now)
         self._pending[pending] = None
@@ -164,7 +187,7 @@ class DurablePublisher:
             self._attempt(pending)
 
     def _start_next_for_key(self, ordering_key: str) -> None:
-        """The first message of the lane has its fate: begin the next one."""
+        """Start the next message with this ordering key, now that the previous one has completed."""
         next_message = self._key_queues.release(ordering_key)
         while next_message is not None and (next_message.on_outcome is None or next_message.spooling):
             next_message = self._key_queues.release(ordering_key)
@@ -190,7 +213,7 @@ class DurablePublisher:
             self._finish(pending, AcceptOutcome.CONFIRMED)
         elif outcome is PublishOutcome.UNROUTABLE:
             self._finish(pending, _check_missing_queue(pending.publication) or AcceptOutcome.UNROUTABLE)
-        elif pending.spooling:  # it is the spool's now
+        elif pending.spooling:  # the spool now determines the outcome
             return
         elif outcome is PublishOutcome.TOO_LARGE:
             self._finish(pending, request_too_large(len(pending.publication.body), self._broker.max_message_bytes or 0))
@@ -218,7 +241,7 @@ class DurablePublisher:
         self._retry_queue[pending] = None
 
     def _on_state(self, can_publish: bool) -> None:
-        """Also called when the broker has room again."""
+        """Handle a change in the broker's state. Also called when the write buffer has capacity again."""
         now, could_publish, self._can_publish = self._clock.monotonic(), self._can_publish, can_publish
         if can_publish:
             self._retry_due(now if could_publish else math.inf)
@@ -226,7 +249,7 @@ class DurablePublisher:
             self._unavailable_since = now
 
     def _retry_due(self, due_by: float) -> None:
-        """Send the due messages in order, until the broker takes no more."""
+        """Retry the due messages in order, until the broker accepts no more."""
         for pending in [message for message in self._retry_queue if message.next_attempt_at <= due_by]:
             if pending not in self._retry_queue:
                 continue
@@ -247,7 +270,7 @@ class DurablePublisher:
             self._stop_retrying(pending)
         if self._can_publish:
             self._retry_due(now)
-        timeout_detail = f"no confirm within {MAX_PENDING_SECONDS:g} s; the outcome of the message is unknown"
+        timeout_detail = f"no publisher confirm within {MAX_PENDING_SECONDS:g} s; the outcome of the message is unknown"
         for pending in self._older_than(MAX_PENDING_SECONDS, now):
             self._finish(
                 pending,
@@ -264,7 +287,7 @@ class DurablePublisher:
         return list(takewhile(lambda pending: pending.started_at + seconds <= now, self._pending))
 
     def _stop_retrying(self, pending: _PendingMessage) -> None:
-        """No further attempt at the broker."""
+        """Stop retrying with the broker: spool the message if possible, otherwise fail it."""
         self._retry_queue.pop(pending, None)
         if self._spool is not None:
             self._write_to_spool(self._spool, pending)
@@ -277,9 +300,9 @@ class DurablePublisher:
                 "the broker did not confirm the message in time; its outcome is unknown"
             )
         if pending.last_outcome is PublishOutcome.REJECTED:
-            return self._build_unavailable_problem("the broker refused the message several times")
+            return self._build_unavailable_problem("the broker rejected the message several times")
         if pending.last_outcome is PublishOutcome.FULL or self._can_publish:
-            return Problem(Code.OVERLOADED, "messages are being sent faster than the broker takes them")
+            return Problem(Code.OVERLOADED, "messages are being sent faster than the broker accepts them")
         return Problem(Code.UNAVAILABLE, self._broker.state.error or "the connection to the broker is not ready")
 
     def _build_unavailable_problem(self, detail: str) -> Problem:
@@ -297,7 +320,7 @@ class DurablePublisher:
             case SpoolOutcome.FULL:
                 self._finish(pending, self._build_unavailable_problem("the spool has reached MESHQ_SPOOL_LIMIT"))
             case SpoolOutcome.FAILED:
-                self._finish(pending, Problem(Code.DISK_FULL, "the spool cannot be written; its log says why"))
+                self._finish(pending, Problem(Code.DISK_FULL, "cannot write to the spool; see the sidecar's log"))
 
     def _finish(self, pending: _PendingMessage, outcome: AcceptOutcome | Problem) -> None:
         on_outcome, pending.on_outcome = pending.on_outcome, None
@@ -306,13 +329,16 @@ class DurablePublisher:
             self._retry_queue.pop(pending, None)
             self._pending_bytes -= len(pending.publication.body)
             if pending.ordering_key and not pending.blocked:
-                # Not now: a lane may have a thousand messages that end as soon as they begin.
+                # Deferred to avoid deep recursion: a key may have a thousand messages that each finish synchronously.
                 asyncio.get_running_loop().call_soon(self._start_next_for_key, pending.ordering_key)
             on_outcome(outcome)
 
 
 def _check_missing_queue(publication: Publication) -> Problem | None:
-    """An exchange may have no subscribers, but a named queue must exist."""
+    """Return a problem if an unroutable native message was addressed directly to a queue.
+
+    An exchange may have no subscribers, but a named queue must exist.
+    """
     if publication.exchange or publication.native_properties is None:
         return None
     return Problem(Code.UNKNOWN_SERVICE, f"there is no queue {publication.routing_key!r} in the virtual host")

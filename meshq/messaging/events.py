@@ -1,10 +1,11 @@
-"""Publishes events: `POST /v1/publish/<event>[@<major>]`, for the sidecar and for the control API.
+"""Implements `POST /v1/publish/<event>[@<major>]` for the sidecar and the control API.
 
-An event is answered with 202 once it is durable. A batch is answered when the fate of each event is known: with 202 if
-any was accepted, otherwise with the status of the first refusal and all fates. The path decides the topic, even if an
-event of a batch has another type.
+A single event gets a 202 response once it is stored durably. A batch gets its response once every event has an outcome:
+202 if any event was accepted, otherwise the status of the first rejection. Either response lists all outcomes. The path
+determines the topic, even for an event in a batch that has a different type.
 
-Everything runs in callbacks: no event needs a task."""
+The code is callback-based, so an event needs no asyncio task.
+"""
 
 import json
 from collections.abc import Callable, Iterable
@@ -50,8 +51,10 @@ from meshq.messaging.sender import Sender
 PATH_PREFIX = b"/v1/publish/"
 
 MAX_BATCH_HEADER_BYTES = 8 * 1024
-"""The most bytes of header fields that every event of a batch inherits. Otherwise a request could grow a
-thousandfold."""
+"""Maximum size of the request headers that are copied to every event of a batch.
+
+Without this limit, a request could be amplified a thousandfold.
+"""
 
 ResponseCallback = Callable[[HttpResponse], None]
 
@@ -64,21 +67,27 @@ class _PublishContext(NamedTuple):
     topic: str
     defaults: AttributeDefaults
     started_at: float
-    """When the request came, by the monotonic clock."""
+    """Monotonic time at which the request arrived."""
     now_ms: int
-    """The same in mesh time."""
+    """Mesh time at which the request arrived."""
     key: str
     delay: int
     deadline_ms: int | None
     priority: int | None
     key_propagated: bool
-    """The publisher got the idempotency key from another service."""
+    """Whether the publishing app received the idempotency key from another service."""
 
 
 class EventPublisher:
-    """`received(key)` tells whether the publisher got this idempotency key from another service. An event with one of
-    the `sinks` goes there, and to no subscriber in the mesh. `activate` gets the queues of subscribers that have no
-    instance."""
+    """Handles publish requests: parses the CloudEvents and publishes them durably.
+
+    Args:
+        sender: The identity and connections of this instance.
+        publisher: Publishes the messages.
+        activate: Called with the queue of each subscriber that has no instance, to trigger scale from zero.
+        is_received_key: Returns whether the app received the given idempotency key from another service.
+        sinks: External destinations. An event that has a sink is sent only there, not to subscribers in the mesh.
+    """
 
     def __init__(
         self,
@@ -95,7 +104,7 @@ class EventPublisher:
         self._activate = activate
         self._snapshot: Snapshot | None = None
         self._inactive_queues: dict[str, tuple[str, ...]] = {}
-        """Routing key -> `queues_to_activate` in `_snapshot`."""
+        """Cached results of `queues_to_activate` for `_snapshot`, by routing key."""
         self._is_received_key = is_received_key
         self._sinks = {sink.event.topic: sink for sink in sinks}
         self._source = f"/{sender.service}".encode()
@@ -107,7 +116,11 @@ class EventPublisher:
     def publish(
         self, request: HttpRequest, request_headers: SplitHeaders, target: bytes, on_response: ResponseCallback
     ) -> None:
-        """`on_response` is called exactly once, maybe before this returns. The events go on even if the publisher has gone."""
+        """Publish the event or batch in an HTTP request.
+
+        `on_response` is called exactly once, possibly before this method returns. The events are published even if the
+        client disconnects.
+        """
         try:
             self._publish_request(request, request_headers, target, on_response)
         except ProblemError as error:
@@ -126,7 +139,10 @@ class EventPublisher:
         if mode is ContentMode.BATCHED:
             batch_headers = _filter_structured_headers(common_headers)
             if sum(len(name) + len(value) for name, value in batch_headers) > MAX_BATCH_HEADER_BYTES:
-                detail = f"every event of a batch carries the batch's header fields: send at most {MAX_BATCH_HEADER_BYTES} bytes of them"
+                detail = (
+                    "the headers of a batch are copied to each of its events: "
+                    f"send at most {MAX_BATCH_HEADER_BYTES} bytes of headers"
+                )
                 raise problem_error(Code.BAD_HEADER, detail)
             self._publish_batch(parse_batch(request.body), batch_headers, context, on_response)
             return
@@ -142,11 +158,11 @@ class EventPublisher:
         self._publisher.publish(publication, partial(self._on_outcome, context, event_id, on_response), key)
 
     def _build_context(self, address: EventAddress, request_headers: SplitHeaders) -> _PublishContext:
-        """Raises ProblemError."""
+        """Parse the Meshq-* headers. Raise `ProblemError` if one is invalid or the deadline has passed."""
         control, started_at, now_ms = request_headers.control, self._clock.monotonic(), self._clock.mesh_ms()
         if b"meshq-callback" in control:
             raise problem_error(
-                Code.BAD_HEADER, "Meshq-Callback: an event has no result; its subscribers' answers go nowhere"
+                Code.BAD_HEADER, "Meshq-Callback: an event has no result, because subscribers' responses are discarded"
             )
         deadline_ms = parse_deadline_header(control)
         if deadline_ms is not None and deadline_ms <= now_ms:
@@ -162,11 +178,11 @@ class EventPublisher:
         )
 
     def _build_common_headers(self, request_headers: SplitHeaders) -> Headers:
-        """The fields for subscribers. Host named this sidecar, so they get a neutral one."""
+        """Return the headers to send to subscribers. Host named this sidecar, so it is replaced with `localhost`."""
         return [(b"Host", b"localhost"), *(pair for pair in request_headers.headers if pair[0].lower() != b"host")]
 
     def _build_publication(self, event: EncodedEvent, event_id: str, key: str, context: _PublishContext) -> Publication:
-        """Raises ProblemError."""
+        """Build the broker message for an event. Raise `ProblemError` if the event cannot be sent to its sink."""
         sink = self._sinks.get(context.topic)
         if sink is not None:
             return self._build_native_publication(sink, event, event_id, key, context)
@@ -205,11 +221,12 @@ class EventPublisher:
     def _build_native_publication(
         self, sink: EventSink, event: EncodedEvent, event_id: str, key: str, context: _PublishContext
     ) -> Publication:
-        """The event as a plain message. Raises ProblemError."""
+        """Build a native AMQP message for an event. Raise `ProblemError` if it cannot be sent to the sink."""
         if context.delay and not sink.celery:
             raise problem_error(
                 Code.BAD_HEADER,
-                f"Meshq-Delay: {sink.event} goes to {describe_target(sink)}, which delays nothing: leave it out",
+                f"Meshq-Delay: {sink.event} goes to {describe_target(sink)}, "
+                "which does not support delays: omit the header",
             )
         routing_key, amqp_properties, body = to_native_event(event, sink, self._service, context.now_ms)
         message_id, deadline_ms = amqp_properties.pop("message_id", event_id), context.deadline_ms
@@ -263,7 +280,7 @@ class EventPublisher:
             common_headers = [pair for pair in common_headers if pair[0].lower() != b"idempotency-key"]
         for index, member in enumerate(members):
             event_id = self._random_bytes(16).hex()
-            # Each event has a key of its own, which is the same when the batch is sent again.
+            # Each event gets its own idempotency key, which stays the same when the batch is retried.
             event_headers = (
                 common_headers
                 if idempotency_key is None
@@ -282,13 +299,13 @@ class EventPublisher:
 
 
 class _BatchResponder:
-    """Answers a batch once the fates of all its events are known."""
+    """Collects the outcomes of a batch's events, and responds once all are known."""
 
     __slots__ = ("_context", "_on_response", "_rejected", "_remaining", "_results", "_sender")
 
     def __init__(self, size: int, context: _PublishContext, sender: Sender, on_response: ResponseCallback) -> None:
         self._results = [""] * size
-        """JSON, in the order of the batch."""
+        """The JSON-encoded outcome of each event, in batch order."""
         self._remaining = size
         self._rejected: dict[int, Problem] = {}
         self._context = context
@@ -319,7 +336,7 @@ class _BatchResponder:
 
 
 def _record_outcome(sender: Sender, context: _PublishContext, event_id: str, outcome: AcceptOutcome | Problem) -> None:
-    """Record the fate of an event in the metrics, the journal and the trace."""
+    """Record the outcome of an event in the metrics, the journal and the trace."""
     code = "202"
     if isinstance(outcome, Problem):
         code = outcome.code.value
@@ -335,7 +352,7 @@ def _record_outcome(sender: Sender, context: _PublishContext, event_id: str, out
         sender.tracer.end_send(event_id, context.topic, code)
 
 
-@lru_cache(maxsize=4096)  # an app publishes the same few again and again
+@lru_cache(maxsize=4096)  # an app publishes the same few event types repeatedly
 def _parse_event_address(path: bytes) -> EventAddress:
     text = unquote(path[len(PATH_PREFIX) :].decode("latin-1"))
     try:
@@ -350,9 +367,9 @@ def _format_second(unix_seconds: int) -> bytes:
 
 
 def _filter_structured_headers(common_headers: Headers) -> Headers:
-    """The common fields of all events in the structured mode."""
+    """Return the request headers that apply to every event in CloudEvents structured mode."""
     if get_header(common_headers, b"content-encoding") is not None:
         raise problem_error(
-            Code.BAD_HEADER, "Content-Encoding: the sidecar reads events in JSON, so send them uncompressed"
+            Code.BAD_HEADER, "Content-Encoding: the sidecar must parse JSON events, so send them uncompressed"
         )
     return [pair for pair in common_headers if pair[0].lower() != b"content-type" and pair[0][:3].lower() != b"ce-"]

@@ -1,8 +1,9 @@
-"""The copies for a route policy's `mirror`.
+"""Traffic mirroring, as configured by a route policy's `mirror`.
 
-A copy has an id of its own, the mark `mirrored`, and no address for an answer. It is sent once. If that fails, the copy
-is dropped and counted. So it never delays its call, and never takes room in the spool. The copy of a waited call is
-sent after the call and expires with it. The copy of a durable call is sent once the call is accepted."""
+A mirrored request has its own ID, the `mirrored` flag and no reply address. It is sent once; if that fails, it is
+dropped and counted. It therefore never delays the original call and never uses the spool. A request-reply call is
+mirrored after it is sent, with the same deadline. A durable call is mirrored once it is accepted.
+"""
 
 import asyncio
 from collections.abc import Callable
@@ -17,13 +18,15 @@ from meshq.tasks import BackgroundTasks
 
 
 class TrafficMirror:
+    """Sends best-effort copies of calls to a mirror topic."""
+
     def __init__(self, sender: Sender, queue_lookup: "DurableQueueLookup") -> None:
         self._sender = sender
         self._broker = sender.broker
         self._queue_lookup = queue_lookup
 
     def mirror_request_reply(self, topic: str, service: str, request: Request, priority: int | None) -> None:
-        """Copy `request` to `topic`. Call this after the turn of the event loop that sends the call itself."""
+        """Mirror `request` to `topic`. Call this after the event-loop iteration that sends the original call."""
         destination = call_destination(topic, request.key)
         if self._sender.check_destination(service, destination) is not None:
             self._count(sent=False)
@@ -42,7 +45,7 @@ class TrafficMirror:
         self._count(self._broker.send(publication))
 
     def mirror_durable(self, topic: str, service: str, request: Request, delay: int, priority: int | None) -> None:
-        """Copy `request` to `topic`, with the same delay."""
+        """Mirror a durable `request` to `topic`, with the same `delay` in seconds."""
         destination = work_destination(topic, request.key, delay)
         mirrored = build_mirror_request(request, self._sender.random_bytes(16).hex(), delay)
         if self._sender.check_destination(service, destination) is not None:
@@ -71,25 +74,31 @@ class TrafficMirror:
 
 
 DURABLE_MIRROR_TTL_MS = 60_000
-"""A copy of a durable call expires after this time, because it is old news then."""
+"""Time to live of a mirrored durable call that has no deadline. An older copy is no longer useful."""
 
 
 def build_mirror_request(request: Request, message_id: str, delay: int = 0) -> Request:
-    """The copy of `request`, with an id of its own and no address for an answer. `delay` is the delay of a durable
-    one, in seconds."""
+    """Return a copy of `request` for mirroring, without a reply address.
+
+    Args:
+        request: The original request.
+        message_id: The ID of the copy.
+        delay: The delay of a durable call, in seconds. It extends the copy's time to live.
+    """
     deadline_ms, remaining_ms = request.deadline_ms, request.remaining_ms
     if request.accepted_ms is not None and deadline_ms is None:
         remaining_ms = delay * 1000 + DURABLE_MIRROR_TTL_MS
         deadline_ms = request.accepted_ms + remaining_ms
     return request._replace(
-        id=message_id, selector="", attempt=1, selector_misses=0, crash_count=0, verified_caller="", callback=b"", reply_copy_to="", mirrored=True, unversioned=False,
+        id=message_id, selector="", attempt=1, selector_misses=0, crash_count=0, verified_caller="", callback=b"",
+        reply_copy_to="", mirrored=True, unversioned=False,
         deadline_ms=deadline_ms, remaining_ms=remaining_ms,
-        key_generated=False,  # nobody gets the response, so a copy is never processed again to obtain it
+        key_generated=False,  # the response is discarded, so a copy is never reprocessed to obtain it
     )  # fmt: skip
 
 
 CACHE_TTL_SECONDS = 30.0
-"""Seconds for which the broker's answer is remembered."""
+"""How long the result of a queue lookup is cached."""
 MAX_CACHED_QUEUES = 1000
 LOOKUP_TIMEOUT_SECONDS = 2.0
 
@@ -97,20 +106,28 @@ LookupCallback = Callable[[bool], None]
 
 
 class DurableQueueLookup:
-    """Finds out whether a topic has a queue for durable calls, or for calls with an ordering key. The broker would
-    report a delayed message as unroutable too late, so it is asked beforehand, and its answer is cached."""
+    """Checks whether a topic has a queue for durable calls, or for calls with an ordering key.
+
+    The broker would report a delayed message as unroutable too late, so the queue is looked up in advance. Results are
+    cached.
+    """
 
     def __init__(self, broker: Broker, clock: Clock, tasks: BackgroundTasks) -> None:
         self._broker = broker
         self._clock = clock
         self._tasks = tasks
         self._cache: dict[str, tuple[float, bool]] = {}
-        """Queue -> (time of the answer, answer)."""
+        """(Monotonic time of the lookup, whether the queue exists) by queue name."""
         self._waiters: dict[str, list[LookupCallback]] = {}
 
     def check_exists(self, topic: str, key: str, callback: LookupCallback) -> None:
-        """Tell whether `topic` has a queue for a call with this ordering key ("" for none); True if unknown. `callback` may
-        be called before this returns."""
+        """Check whether `topic` has a queue for a durable call.
+
+        Args:
+            topic: The target topic.
+            key: The call's ordering key, or empty for none.
+            callback: Called with the result, possibly before this method returns. The result is True if unknown.
+        """
         queue = topology.key_queue(topic, 0) if key else topology.work_queue(topic)
         cached_at, exists = self._cache.get(queue, (0.0, False))
         if queue in self._cache and cached_at + CACHE_TTL_SECONDS > self._clock.monotonic():
@@ -119,10 +136,14 @@ class DurableQueueLookup:
             self._waiters[queue].append(callback)
         else:
             self._waiters[queue] = [callback]
-            self._tasks.start(self._query_broker(queue, topology.call_queue(topic)), f"look for {queue}")
+            self._tasks.start(self._query_broker(queue, topology.call_queue(topic)), f"look up queue {queue}")
 
     async def _query_broker(self, queue: str, call_queue: str) -> None:
-        """`call_queue` is the queue that every service that takes calls has, and declares last."""
+        """Look up `queue` on the broker and notify the waiters.
+
+        Every service that serves calls has a `call_queue` and declares it last, so `queue` counts as missing only if
+        `call_queue` exists.
+        """
         exists = True
         try:
             async with asyncio.timeout(LOOKUP_TIMEOUT_SECONDS):

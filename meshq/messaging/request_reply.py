@@ -1,8 +1,11 @@
-"""Waited calls. A call is in a table from just before it is sent until it has its one answer. Later answers are counted
+"""The client side of request-reply calls: correlates replies with pending calls.
+
+A call is in the table of pending calls from just before it is sent until it has a response. Late replies are counted
 and dropped.
 
-The calls to each topic and their fates are counted for scaling (core/registry/load_reports.py), because the broker drops expired
-calls without counting them."""
+Sent and expired calls are counted per topic for autoscaling (see `meshq.core.registry.load_reports`), because the
+broker drops expired calls without counting them.
+"""
 
 import asyncio
 import logging
@@ -33,27 +36,32 @@ T = TypeVar("T")
 
 MAX_PENDING_CALLS = 10_000
 MAX_PENDING_BYTES = 128 * 2**20
-"""The most waiting calls, and the bytes of their messages. Beyond either: `overloaded`."""
+"""With `MAX_PENDING_CALLS`, the limit on pending calls. Further calls are rejected as `overloaded`."""
 MAX_SHARE_PER_SERVICE = 0.5
-"""The part of MAX_WAITING for one service, so that a slow service cannot shut out others."""
+"""Fraction of the pending-call limit that one service can use, so that a slow service cannot starve others."""
 MAX_REPLY_BYTES = 4 * 2**20
-"""The most bytes of an answer from a client without meshq. Other answers are limited by their sidecar."""
+"""Maximum size of a reply from an external AMQP client. Other replies are limited by the sending sidecar."""
 MAX_EXPECTED_REPLIES = 10_000
-"""The most durable calls whose callers wait."""
+"""Maximum number of durable calls whose callers are waiting for the reply (`wait=N`)."""
 
 ReplyCallback = Callable[[Response | ErrorReply | None], None]
-"""Called with the answer, or with None if none came in time."""
+"""Called with the reply, or with None on timeout."""
 
 
 class ExpectedReply(NamedTuple):
-    """A durable call whose caller waits for a while. The call goes on in any case."""
+    """A durable call whose caller waits for the reply for a limited time. The call is delivered regardless."""
 
     service: str
     on_reply: ReplyCallback
 
 
 class RequestReplyClient:
-    """A ports.ReplyHandler."""
+    """Sends request-reply calls and matches replies to them. Implements `interfaces.ReplyHandler`.
+
+    Args:
+        sender: The identity and connections of this instance.
+        max_reply_bytes: Maximum size of a reply from an external AMQP client.
+    """
 
     def __init__(self, sender: Sender, max_reply_bytes: int = MAX_REPLY_BYTES) -> None:
         self._sender = sender
@@ -69,52 +77,62 @@ class RequestReplyClient:
         self._expected: PendingCalls[ExpectedReply] = PendingCalls(MAX_EXPECTED_REPLIES, 0)
         self._expected_timer = DeadlineTimer(sender.clock, self._expected, lambda expected: expected.on_reply(None))
         self._counts = CallCounts()
-        # Where every service has a broker user of its own name, a reply proves who sent it.
+        # If each service has a broker user named after it, a reply's validated user-id authenticates the sender.
         self._verifies_sender = sender.broker.user == sender.service
         sender.broker.open_reply_queue(sender.service, sender.instance, self)
         self._batcher = CallBatcher(sender, self._calls, self._reject)
 
     def __len__(self) -> int:
-        """The number of callers that wait."""
+        """Return the number of callers that are waiting for a reply."""
         return len(self._calls) + len(self._expected)
 
     def set_limits(self, max_calls: int, max_bytes: int) -> None:
-        """Replace MAX_WAITING and MAX_PENDING_BYTES. From now on, also refuse calls that their service cannot answer in
-        time."""
+        """Override `MAX_PENDING_CALLS` and `MAX_PENDING_BYTES`, and enable load shedding.
+
+        Load shedding rejects calls that their service is unlikely to complete before the timeout.
+        """
         self._load_shedders = {} if self._load_shedders is None else self._load_shedders
         self._max_pending = max_calls
         self._calls.set_limits(max_calls, max_bytes)
 
     def find(self, call_id: str) -> list[PendingCall]:
-        """The waiting calls whose id matches `call_id` (core/diagnostics/journal.py)."""
+        """Return the pending calls whose ID matches `call_id`, as defined by `matches_id`."""
         return [pending for pending_id, pending in self._calls.entries() if matches_id(pending_id, call_id)]
 
     def get_stats_by_topic(self) -> dict[str, OutboundStats]:
-        """The fates of calls without an ordering key."""
+        """Return per-topic statistics of the calls that have no ordering key."""
         return self._counts.get_stats_by_topic(
             (pending for _, pending in self._calls.entries()), self._clock.monotonic()
         )
 
     def send(self, pending: PendingCall, *, has_full_timeout: bool) -> Problem | None:
-        """Send a call and wait for its answer. `has_full_timeout` means that no deadline shortens its timeout. Returns a problem
-        if the call cannot be sent; `waiting.done` is not called then."""
+        """Send a call and track it until its reply arrives or it times out.
+
+        Args:
+            pending: The call, including its response callback.
+            has_full_timeout: True if no deadline shortens the call's timeout.
+
+        Returns:
+            None on success, or the problem if the call cannot be sent. In that case `pending.on_response` is not
+            called.
+        """
         call_id, timeout = pending.id, pending.timeout_ms / 1000
         deadline = pending.started_at + timeout
         service = pending.call.address.service
         count = self._pending_by_service.get(service, 0)
         if count >= self._max_pending * MAX_SHARE_PER_SERVICE:
-            return Problem(Code.OVERLOADED, f"{count} calls to {service} already wait for an answer")
+            return Problem(Code.OVERLOADED, f"{count} calls to {service} are already waiting for a reply")
         if self._load_shedders is not None:
             shedder = self._load_shedders.get(service)
             if shedder is None:
                 shedder = self._load_shedders[service] = LoadShedder(pending.started_at)
             if retry_after := shedder.get_retry_after(count, timeout, pending.started_at):
-                detail = f"{service} cannot answer in time: {count} calls already wait for it"
+                detail = f"{service} cannot respond in time: {count} calls are already waiting for it"
                 return Problem(Code.OVERLOADED, detail, retry_after=retry_after)
         try:
             self._calls.add(call_id, deadline, len(pending.message), pending)
         except CallTableFullError:
-            return Problem(Code.OVERLOADED, f"{len(self._calls)} calls already wait for an answer")
+            return Problem(Code.OVERLOADED, f"{len(self._calls)} calls are already waiting for a reply")
         self._pending_by_service[service] = count + 1
         self._timer.schedule(deadline)
         problem = self._batcher.send(pending, has_full_timeout=has_full_timeout)
@@ -125,7 +143,7 @@ class RequestReplyClient:
         return problem
 
     def abandon(self, call_id: str) -> None:
-        """The caller has gone."""
+        """Stop tracking a call because its client disconnected."""
         pending = self._pop(call_id)
         if pending is not None:
             self._sender.record_call_finished(
@@ -133,8 +151,17 @@ class RequestReplyClient:
             )
 
     def expect_reply(self, call_id: str, service: str, timeout: float, on_reply: ReplyCallback) -> None:
-        """Wait for the answer of `service` to a durable call. `told` is called once, unless `cancel_expected_reply` comes
-        first. Raises CallTableFullError."""
+        """Register a callback for the reply to a durable call.
+
+        Args:
+            call_id: The ID of the durable call.
+            service: The service that is expected to reply.
+            timeout: How long to wait, in seconds.
+            on_reply: Called once, unless `cancel_expected_reply` is called first.
+
+        Raises:
+            CallTableFullError: `MAX_EXPECTED_REPLIES` callers are already waiting.
+        """
         deadline = self._clock.monotonic() + timeout
         self._expected.add(call_id, deadline, 0, ExpectedReply(service, on_reply))
         self._expected_timer.schedule(deadline)
@@ -149,14 +176,17 @@ class RequestReplyClient:
         try:
             messages = decode(delivery.body)
         except DecodeError as error:
-            logger.error("a reply to %s cannot be read: %s", correlation_id, error)
+            logger.error("failed to decode the reply to call %s: %s; dropping it", correlation_id, error)
             self._metrics.count("undecodable")
             return
         for message in messages:
             self._on_message(message, delivery.user_id)
 
     def _on_native_reply(self, call_id: str, delivery: Delivery) -> None:
-        """Take the answer of a client without meshq. Only a receiver of the call knows its id."""
+        """Handle a reply from an external AMQP client.
+
+        The sender is not verified: only a recipient of the call can have its ID.
+        """
         pending = self._calls.get(call_id)
         if pending is None or pending.native_properties is None:
             self._metrics.count("late_reply")
@@ -167,7 +197,7 @@ class RequestReplyClient:
             self._respond(pending, response)
 
     def _decode_native_reply(self, pending: PendingCall, delivery: Delivery) -> HttpResponse | None:
-        """Returns None if the final answer is still to come."""
+        """Convert a native reply to an HTTP response, or return None if it is not the final reply."""
         worker, size = pending.route.worker, len(delivery.body)
         if size <= self._max_reply_bytes:
             try:
@@ -177,8 +207,8 @@ class RequestReplyClient:
             except (DecodeError, MissingFieldError) as error:
                 reason = str(error)
         else:
-            reason = f"the answer has {size} bytes, and the limit is {self._max_reply_bytes} (MESHQ_MAX_BODY)"
-        detail = f"{pending.call.address.service} answered, but {reason}"
+            reason = f"the reply has {size} bytes, and the limit is {self._max_reply_bytes} (MESHQ_MAX_BODY)"
+        detail = f"{pending.call.address.service} replied, but {reason}"
         return Problem(Code.BAD_GATEWAY, detail, retryable=False).as_response()
 
     def on_unroutable(self, message_id: str) -> None:
@@ -210,7 +240,10 @@ class RequestReplyClient:
         self._batcher.on_broker_state()
 
     def on_replies_lost(self) -> None:
-        """Earlier calls may have been handled, and their answers cannot arrive: ask again if that is safe."""
+        """Handle the loss of the reply queue: resend the sent calls that are safe to retry, and fail the rest.
+
+        The calls may have been processed, but their replies can no longer arrive.
+        """
         self._batcher.on_replies_lost()
         for call_id, pending in self._batcher.get_sent_calls():
             if pending.can_resend:
@@ -218,8 +251,8 @@ class RequestReplyClient:
                 continue
             problem = Problem(
                 Code.BAD_GATEWAY,
-                f"the connection to the broker was lost while this {pending.call.method} waited for its answer; its outcome "
-                "is unknown, and the mesh does not repeat it, because the app might handle it twice",
+                f"the connection to the broker was lost while this {pending.call.method} was waiting for its reply; "
+                "its outcome is unknown, and the mesh does not retry it, because the app might process it twice",
                 retryable=False,
             )
             self._reject(call_id, problem)
@@ -231,8 +264,10 @@ class RequestReplyClient:
                 self._reject(call_id, problem)
 
     def on_sends_lost(self) -> None:
-        """The last calls may not have reached the broker: ask again if that is safe. The other calls keep waiting,
-        because replies still arrive."""
+        """Resend the calls that are safe to retry, because recent calls may not have reached the broker.
+
+        The other calls remain pending, because replies can still arrive.
+        """
         for call_id, pending in self._batcher.get_sent_calls():
             if pending.can_resend:
                 self._batcher.mark_for_resend(call_id)
@@ -249,7 +284,9 @@ class RequestReplyClient:
             self._metrics.count("late_reply")
             return
         if self._verifies_sender and user_id != service:
-            logger.warning("a reply to a call of %s came from the broker's user %r", service, user_id)
+            logger.warning(
+                "dropping a reply to a call to service %s: it was sent by unexpected broker user %r", service, user_id
+            )
             self._metrics.count("forged_reply")
             return
         if pending is None:
@@ -298,7 +335,7 @@ class RequestReplyClient:
 
     def _describe_timeout(self, pending: PendingCall) -> str:
         name = pending.call.address.service
-        summary = f"no answer from {pending.route.topic} within {pending.timeout_ms / 1000:g} s"
+        summary = f"no reply from {pending.route.topic} within {pending.timeout_ms / 1000:g} s"
         reason = self._broker.state.error
         if reason:
             return f"{summary}: {reason}"
@@ -313,7 +350,15 @@ class RequestReplyClient:
 
 
 class DeadlineTimer(Generic[T]):
-    """Removes each of the `calls` at its deadline, and gives it to `expired`. `schedule` must get every new deadline."""
+    """Expires the entries of a `PendingCalls` table with a single timer.
+
+    `schedule` must be called with every new deadline.
+
+    Args:
+        clock: Source of monotonic time.
+        calls: The table from which expired entries are removed.
+        on_expired: Called with each expired entry.
+    """
 
     def __init__(self, clock: Clock, calls: PendingCalls[T], on_expired: Callable[[T], None]) -> None:
         self._clock = clock
@@ -346,7 +391,10 @@ class _TopicCounts:
 
 
 class CallCounts:
-    """Counts waited calls to the mesh without an ordering key (core/registry/load_reports.py)."""
+    """Per-topic counters of request-reply calls within the mesh that have no ordering key.
+
+    They are sent to the registry in load reports (see `meshq.core.registry.load_reports`).
+    """
 
     def __init__(self) -> None:
         self._topics: dict[str, _TopicCounts] = {}
@@ -367,12 +415,17 @@ class CallCounts:
             count.expired += 1
 
     def forget(self, pending: PendingCall) -> None:
-        """Forget the call's topic, which does not exist."""
+        """Drop the counters of the call's topic, because the topic does not exist."""
         if not pending.call.key:
             self._topics.pop(pending.route.topic, None)
 
     def get_stats_by_topic(self, pending_calls: Iterable[PendingCall], now: float) -> dict[str, OutboundStats]:
-        """`waiting` are the present calls, the oldest first. `now` is by the monotonic clock."""
+        """Return the counters and the pending-call statistics of each topic.
+
+        Args:
+            pending_calls: The currently pending calls, oldest first.
+            now: Monotonic time, in seconds.
+        """
         pending_counts = Counter[str]()
         oldest: dict[str, float] = {}
         for pending in pending_calls:

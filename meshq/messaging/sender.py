@@ -1,5 +1,7 @@
-"""The sender of messages, and the reasons to refuse a message before it is sent: the broker denies the place, or its
-queue is too long."""
+"""State shared by everything that one instance sends, and the checks that run before a message is sent.
+
+A message is rejected early if the broker denies permission for its destination, or if its queue is too long.
+"""
 
 import asyncio
 import logging
@@ -21,29 +23,31 @@ logger = logging.getLogger(__name__)
 
 
 class SnapshotSource(Protocol):
+    """Provides the current registry snapshot."""
+
     @property
     def snapshot(self) -> Snapshot:
-        """The last known mesh: the same object until something changes."""
+        """The latest registry snapshot. The same object is returned until the registry changes."""
 
 
 BacklogCheck = Callable[[str, str], Problem | None]
-"""(service, queue) -> why the queue takes no more messages, or None."""
+"""Takes a service and a queue name. Returns a problem if the queue's backlog is at its limit, otherwise None."""
 
 
 MAX_TRACKED_TOPICS = 10_000
-"""The most remembered topics. An app calls a few; a made-up one is forgotten when no queue takes its message."""
+"""Maximum number of tracked topics. An app calls only a few; a nonexistent one is dropped once unroutable."""
 REPORT_INTERVAL_SECONDS = 60.0
-"""Seconds between two reports of a topic."""
+"""Minimum time between two usage reports for the same topic."""
 
 
 class TopicUsage:
-    """The called topics, for reports to the registry. Times are seconds of the monotonic clock."""
+    """Tracks which topics were called, for usage reports to the registry. Times are monotonic seconds."""
 
     def __init__(self) -> None:
         self._sent_at: dict[str, float] = {}
-        """Topic -> the time of the last message to it."""
+        """Time of the last message by topic."""
         self._reported_at: dict[str, float] = {}
-        """Topic -> the time of its last report."""
+        """Time of the last report by topic."""
 
     def record(self, topic: str, now: float) -> None:
         if topic in self._sent_at or len(self._sent_at) < MAX_TRACKED_TOPICS:
@@ -53,7 +57,7 @@ class TopicUsage:
         self._sent_at.pop(topic, None)
 
     def get_due_topics(self, now: float) -> list[str]:
-        """The topics to report now: those that got a message since their last report, at least REPORT_INTERVAL_SECONDS ago."""
+        """Return the topics used since their last report, if that is at least `REPORT_INTERVAL_SECONDS` old."""
         return [
             topic
             for topic, sent_at in self._sent_at.items()
@@ -62,7 +66,7 @@ class TopicUsage:
         ]
 
     def mark_reported(self, topics: list[str], now: float) -> None:
-        """These topics were reported. Unused ones are forgotten."""
+        """Record that `topics` were reported, and stop tracking topics that are no longer used."""
         self._reported_at.update(dict.fromkeys(topics, now))
         for topic, reported_at in list(self._reported_at.items()):
             if self._sent_at.get(topic, 0.0) <= reported_at and now >= reported_at + REPORT_INTERVAL_SECONDS:
@@ -71,12 +75,12 @@ class TopicUsage:
 
 
 MIN_RESEND_DELAY_SECONDS, RESEND_WINDOW_SECONDS = 0.1, 10.0
-"""While the first instance of a version starts: seconds until the second attempt, and until the last one."""
+"""Minimum delay and total window for resending unroutable calls while a version's first instance is starting."""
 
 
 @dataclass(slots=True)
 class Sender:
-    """One instance of a service (or an operator's tool) with its connections, shared by all that it sends."""
+    """The identity and connections of a service instance or operator tool, shared by everything it sends."""
 
     service: str
     instance: str
@@ -96,24 +100,36 @@ class Sender:
         self.random_bytes = BufferedRandom()
 
     def check_destination(self, service: str, destination: Destination) -> Problem | None:
-        """Why no message may go to this place of that service."""
+        """Return a problem if the broker denies `destination` or its backlog is at the limit, otherwise None."""
         denied = self.denials.find(destination.exchange, destination.key)
         return self.check_backlog(service, destination.queue) if denied is None and destination.queue else denied
 
     def get_resend_delay(self, call: Call, topic: str, started_at: float) -> float | None:
-        """Seconds after which to send an unroutable call again, because an instance may not have declared its queue
-        yet; None if the call fails instead. `started_at` is when the call came. A call with an ordering key is not sent
-        again, because the next message of its key would overtake it."""
+        """Return the delay before resending an unroutable call, whose queue may not be declared yet.
+
+        A call with an ordering key is never resent, because the next message with that key would overtake it.
+
+        Args:
+            call: The call that the broker returned as unroutable.
+            topic: The topic that it was sent to.
+            started_at: Monotonic time at which the call arrived.
+
+        Returns:
+            The delay in seconds, or None if the call should fail instead.
+        """
         elapsed = self.clock.monotonic() - started_at
         if call.key or elapsed >= RESEND_WINDOW_SECONDS or not is_starting(topic, self.snapshots.snapshot):
             return None
-        # Every waiting call is resent by itself, so they back off.
+        # Each pending call is resent individually, so back off.
         return max(MIN_RESEND_DELAY_SECONDS, min(elapsed / 3, RESEND_WINDOW_SECONDS - elapsed))
 
     def record_call_finished(self, call: Call, message_id: str, topic: str, code: str, started_at: float) -> None:
-        """The caller has an answer or has gone. `topic` is "" if the call was not sent."""
+        """Record a completed or abandoned call in the metrics, the journal and the trace.
+
+        `topic` is empty if the call was not sent.
+        """
         now = self.clock.monotonic()
-        # The caller may have made up a name that the registry does not know.
+        # Callers can use arbitrary names, so only registered services become metric labels.
         service = call.address.service if call.address.service in self.snapshots.snapshot.services else "unknown"
         self.metrics.record_call(service, call.route, code, now - started_at)
         delay = None if call.durable is None else call.durable.delay
@@ -122,7 +138,7 @@ class Sender:
             self.tracer.end_send(message_id, topic, code)
 
     def record_spooled(self, message_id: str, topic: str) -> None:
-        """The spool has the message; the broker gets it later."""
+        """Record in the journal that a message was spooled."""
         self.journal.record_event(message_id, self.clock.monotonic(), "spooled", topic, "")
 
 
@@ -130,14 +146,16 @@ PAGE_BYTES = 4096
 
 
 class BufferedRandom:
-    """Random bytes for ids, fetched a page at a time: a system call for each id would cost more than the
-    rest of its message."""
+    """A source of random bytes for IDs that reads from the OS one page at a time.
+
+    A system call per ID would cost more than the rest of the message's processing.
+    """
 
     def __init__(self) -> None:
         self._page = BytesIO()
 
     def __call__(self, size: int) -> bytes:
-        """`size` random bytes, at most PAGE."""
+        """Return `size` random bytes. `size` must not exceed `PAGE_BYTES`."""
         data = self._page.read(size)
         if len(data) < size:
             self._page = BytesIO(os.urandom(PAGE_BYTES))
@@ -147,25 +165,29 @@ class BufferedRandom:
 
 DENIAL_TTL_SECONDS = 5.0
 REPLY_DENIAL_TTL_SECONDS = 60.0
-"""Seconds for which a denial is remembered. A denied answer is remembered longer, because callers decide when we
-answer."""
+"""How long a denied reply is cached. Longer than for other messages, because callers control when we reply."""
 MAX_REPLY_DENIALS = 5
 UNVERIFIED_CALLER_KEY = "?"
-"""The key of answers to callers whose name the broker does not prove. Once the broker refuses answers to
-MAX_REPLY_DENIALS services, this key is denied too: such a caller can give another name each time."""
+"""Cache key for replies to callers that the broker has not authenticated.
+
+Once the broker has denied replies to `MAX_REPLY_DENIALS` services, this key is denied too, because such a caller can
+claim a different name in every request.
+"""
 
 
 class DenialCache:
-    """The places that the broker denies us for lack of a right. They are remembered for a while, because each
-    refusal costs the channel that others use."""
+    """Caches the destinations for which the broker denied permission to publish.
+
+    Each denial closes a channel that other messages share, so a denied destination is not retried for a while.
+    """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._entries: dict[tuple[str, str], tuple[float, Problem]] = {}
-        """(Exchange, destination or "" for all) -> (end of the denial, problem)."""
+        """(Expiry time, problem) by (exchange, permission scope). An empty scope covers the whole exchange."""
 
     def add(self, exchange: str, key: str, reason: str) -> Problem:
-        """The broker refuses messages for this place; with the key "", for the whole exchange."""
+        """Cache a denial and return its problem. An empty routing `key` denies the whole exchange."""
         now = self._clock.monotonic()
         problem = Problem(Code.DENIED, reason)
         self._entries = {denied_key: denial for denied_key, denial in self._entries.items() if denial[0] > now}
@@ -179,7 +201,7 @@ class DenialCache:
         return problem
 
     def find(self, exchange: str, key: str) -> Problem | None:
-        """Why this exchange takes no message with this routing key, as far as is known."""
+        """Return the cached denial for this exchange and routing key, if any."""
         if not self._entries:
             return None
         now = self._clock.monotonic()
@@ -191,18 +213,20 @@ class DenialCache:
 
 
 def _permission_scope(exchange: str, key: str) -> str:
-    """The part of a routing key that rights depend on: the service that gets an answer, and the destination of a
-    delayed message."""
+    """Return the part of a routing key that permissions depend on.
+
+    That is the receiving service for a reply, and the final destination for a delayed message.
+    """
     if exchange == REPLIES_EXCHANGE:
         return parse_reply_service(key) or key
     return parse_delay_destination(key) or key
 
 
 DEFAULT_BACKLOG_LIMIT = 100_000
-"""The most ready messages in one queue, unless the route policy of its service sets a limit."""
+"""Maximum number of ready messages in a queue, unless the service's route policy sets another limit."""
 POLL_INTERVAL_SECONDS = 2.0
 MAX_IDLE_POLLS = 5
-"""A queue is forgotten after this many looks without a message to it."""
+"""A queue is no longer tracked after this many polls without a message sent to it."""
 MAX_TRACKED_QUEUES = 1000
 STATS_TIMEOUT_SECONDS = 10.0
 
@@ -214,8 +238,11 @@ class _QueueDepth:
 
 
 class BacklogLimiter:
-    """Refuses messages to queues that are too long (`overloaded`). The broker is asked now and then, and only about
-    queues in use. In between, a queue may exceed the limit. Queues of unknown length refuse nothing."""
+    """Rejects messages as `overloaded` when their queue has reached its backlog limit.
+
+    Queue lengths are polled periodically, and only for queues in use, so a queue can exceed the limit between polls.
+    Messages to a queue of unknown length are accepted.
+    """
 
     def __init__(self, broker: Broker, snapshots: SnapshotSource) -> None:
         self._broker = broker
@@ -223,7 +250,7 @@ class BacklogLimiter:
         self._depths: dict[str, _QueueDepth] = {}
 
     def __call__(self, service: str, queue: str) -> Problem | None:
-        """Why this queue of that service takes no more messages."""
+        """Return a problem if `queue` has reached the backlog limit of `service`, otherwise None."""
         depth = self._depths.get(queue)
         if depth is None:
             if len(self._depths) < MAX_TRACKED_QUEUES:
@@ -236,7 +263,7 @@ class BacklogLimiter:
         limit = DEFAULT_BACKLOG_LIMIT if policy is None or policy.backlog_limit is None else policy.backlog_limit
         if depth.ready < limit:
             return None
-        return Problem(Code.OVERLOADED, f"{depth.ready} messages already wait in {queue}; the limit is {limit}")
+        return Problem(Code.OVERLOADED, f"{depth.ready} messages are already waiting in {queue}; the limit is {limit}")
 
     async def watch(self) -> None:
         while True:
@@ -250,7 +277,7 @@ class BacklogLimiter:
             async with asyncio.timeout(STATS_TIMEOUT_SECONDS):
                 ready_counts = {stats.queue: stats.ready for stats in await self._broker.stats(list(self._depths))}
         except (BrokerUnavailableError, TimeoutError) as error:
-            logger.debug("the length of queues is unknown: %s", error)
+            logger.debug("failed to read queue lengths: %s", error)
         for queue, depth in list(self._depths.items()):
             depth.ready = ready_counts.get(queue)
             depth.idle_polls += 1

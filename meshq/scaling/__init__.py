@@ -1,6 +1,9 @@
-"""`meshq signals`: decides how many replicas each service version needs. See docs/architecture.md, "Scaling"."""
+"""The autoscaling service (`meshq signals`), which computes a replica count for each service version.
+
+See docs/architecture.md, "Scaling".
+"""
 
 GRPC_PORT = 3591
 HTTP_PORT = 3592
 HTTPS_PORT = 3593
-"""Like HTTP_PORT with TLS, for the kube-apiserver."""
+"""Serves the same API as `HTTP_PORT` over TLS, for the kube-apiserver."""

@@ -1,4 +1,4 @@
-"""The `meshq signals` program: samples a mesh, serves the decisions and, if configured, scales Deployments."""
+"""The `meshq signals` server: samples the mesh, serves its decisions and optionally scales Deployments."""
 
 import asyncio
 import logging
@@ -44,30 +44,37 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 SHUTDOWN_TIMEOUT_SECONDS = 1.0
-"""Seconds to answer the last requests."""
+"""Time allowed for in-flight requests to complete at shutdown."""
 
 _SERVICE_PATTERN = re.compile(r"[a-z0-9-]{1,63}/[a-z0-9-]{1,63}", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True)
 class SignalsSettings:
+    """The configuration of `meshq signals`, read from the environment."""
+
     server: ServerSettings
     management_url: str
-    """The URL of the broker's management API; "" to guess it."""
+    """URL of the broker's management API. If empty, it is derived from the broker URL."""
     prometheus_urls: str
-    """Comma-separated URLs of all broker nodes, to get figures without the management API; "" for none."""
+    """Comma-separated Prometheus URLs of all broker nodes, used instead of the management API if not empty."""
     targets: tuple[ScaledDeployment, ...]
     """The Deployments to scale in direct mode."""
     tls: ServerTlsFiles | None
-    """For the gRPC server and the API of external metrics."""
+    """TLS files for the gRPC server and the External Metrics API."""
     service: str
-    """This server's Kubernetes Service as `namespace/name`, to check whether another one serves the external metrics;
-    "" skips the check.
+    """This server's Kubernetes Service as `namespace/name`.
+
+    Used to check whether another Service provides the External Metrics API. If empty, the check is skipped.
     """
 
 
 def read_settings(environment: Mapping[str, str]) -> SignalsSettings:
-    """Raises InvalidSettingsError, which lists all faults at once."""
+    """Parse and validate the settings in `environment`.
+
+    Raises:
+        InvalidSettingsError: One or more settings are invalid. The error lists all of them.
+    """
     errors: list[SettingError] = []
     targets: tuple[ScaledDeployment, ...] = ()
     with collect_errors(errors, "MESHQ_SIGNALS_DIRECT"):
@@ -82,7 +89,7 @@ def read_settings(environment: Mapping[str, str]) -> SignalsSettings:
         errors.append(
             SettingError(
                 "MESHQ_SIGNALS_CLIENT_CA",
-                "checking the clients' certificates needs TLS: set MESHQ_SIGNALS_CERT too",
+                "verifying client certificates requires TLS: set MESHQ_SIGNALS_CERT too",
             )
         )
     service = environment.get("MESHQ_SIGNALS_SERVICE", "")
@@ -99,20 +106,38 @@ def read_settings(environment: Mapping[str, str]) -> SignalsSettings:
 
 
 def connect_in_cluster(environment: Mapping[str, str]) -> "KubernetesClient":
-    """Imports the adapter lazily, because most configurations do not need it. Raises KubernetesApiError outside a pod."""
+    """Create a Kubernetes client from the pod's service account.
+
+    The adapter is imported lazily, because most configurations do not need it.
+
+    Raises:
+        KubernetesApiError: The process is not running in a pod.
+    """
     from meshq.adapters.kubernetes import KubernetesClient, load_service_account
 
     return KubernetesClient(load_service_account(environment))
 
 
 class SignalsPorts(NamedTuple):
+    """The ports on which `meshq signals` listens."""
+
     grpc: int
     http: int
     https: int
 
 
 class SignalsServer:
-    """One replica of the server. `cluster` connects to Kubernetes if that is needed. Raises InvalidSettingsError."""
+    """One replica of the autoscaling service.
+
+    Args:
+        settings: The validated configuration.
+        clock: Source of monotonic and mesh time.
+        environment: Environment variables, for the TLS files and the Kubernetes service account.
+        connect_cluster: Creates a Kubernetes client. Called only if one is needed.
+
+    Raises:
+        InvalidSettingsError: A URL or TLS file in the settings is invalid.
+    """
 
     def __init__(
         self,
@@ -135,7 +160,7 @@ class SignalsServer:
         if errors:
             raise InvalidSettingsError(errors)
         self.background_tasks: list[asyncio.Task[None]] = []
-        """The background tasks. Before `close`, a task ends only if it crashes."""
+        """The background tasks. Until `close` is called, a task ends only if it crashes."""
         self._settings = settings
         self._clock = clock
         self._environment = environment
@@ -147,7 +172,18 @@ class SignalsServer:
         self._stack = AsyncExitStack()
 
     async def start(self, host: str, ports: SignalsPorts) -> SignalsPorts:
-        """Returns the bound ports; pass 0 for a free one. `https` is 0 if HTTPS is not served. Raises InvalidSettingsError."""
+        """Start the servers and the background tasks.
+
+        Args:
+            host: The address to bind.
+            ports: The ports to bind; 0 selects a free port.
+
+        Returns:
+            The bound ports. `https` is 0 if HTTPS is not served.
+
+        Raises:
+            InvalidSettingsError: A port cannot be bound, or direct scaling is misconfigured.
+        """
         tasks = BackgroundTasks()
         self._stack.push_async_callback(self._store.close)
         self._stack.push_async_callback(self._registry.close)
@@ -155,8 +191,8 @@ class SignalsServer:
         await self._store.open()
         bound = await self._serve(host, ports)
         direct = await self._create_direct_scaler()
-        self.background_tasks.append(tasks.start(self._election.run(), "hold the lease of the leader"))
-        self.background_tasks.append(tasks.start(self._sampler.run(), "look at the mesh"))
+        self.background_tasks.append(tasks.start(self._election.run(), "leader election"))
+        self.background_tasks.append(tasks.start(self._sampler.run(), "sample the mesh"))
         if direct is not None:
             self.background_tasks.append(tasks.start(direct.run(), "scale Deployments"))
         return bound
@@ -185,7 +221,7 @@ class SignalsServer:
         return SignalsPorts(grpc_port, http_port, https)
 
     async def _create_direct_scaler(self) -> DirectScaler | None:
-        """The direct mode, if there are Deployments to scale. Raises InvalidSettingsError."""
+        """Create the direct scaler if any Deployments are configured. Raise `InvalidSettingsError` on conflicts."""
         if not self._settings.targets:
             return None
         drains = DrainTracker(
@@ -198,7 +234,7 @@ class SignalsServer:
         try:
             conflicts = await direct.find_conflicts()
         except KubernetesApiError as error:
-            logger.warning("%s; it is checked again before each change of replicas", error)
+            logger.warning("failed to check for conflicting autoscalers: %s; checking again before scaling", error)
             return direct
         if conflicts:
             raise InvalidSettingsError([SettingError("MESHQ_SIGNALS_DIRECT", conflict) for conflict in conflicts])
@@ -210,17 +246,19 @@ class SignalsServer:
         return cluster
 
     async def _owns_external_metrics(self) -> bool:
-        """False only if another Service is known to serve the cluster's external metrics."""
+        """Return False only if another Service is known to provide the cluster's External Metrics API."""
         own_service = self._settings.service
         if not own_service:
             return True
         try:
             reason = check_api_owner(await self._connect_kubernetes().get_external_metrics_server(), own_service)
         except KubernetesApiError as error:
-            logger.warning("%s; so it is unknown whether another server has the external metrics", error)
+            logger.warning(
+                "failed to check which Service provides the External Metrics API: %s; serving it anyway", error
+            )
             return True
         if reason:
-            logger.error("%s; HTTPS is not served", reason)
+            logger.error("not serving HTTPS: %s", reason)
         return not reason
 
 
@@ -230,7 +268,10 @@ def get_topic_instances(snapshot: Snapshot, name: str) -> Sequence[Instance]:
 
 
 def _create_stats_source(settings: SignalsSettings, clock: Clock) -> tuple[ListQueues, Callable[[], str]]:
-    """Returns two functions: one lists the broker's queues, one says why figures are missing. Raises ValueError."""
+    """Return a function that lists the broker's queues, and one that returns why statistics are incomplete.
+
+    Raises `ValueError` if a URL is invalid.
+    """
     broker = settings.server.broker_url
     if settings.prometheus_urls:
         prometheus = PrometheusQueueStats(broker, settings.prometheus_urls, clock)
@@ -247,7 +288,14 @@ def _reporting_bind_error(option: str, port: int) -> Iterator[None]:
 
 
 def run(host: str, ports: SignalsPorts) -> bool:
-    """Returns False if the server failed. Raises InvalidSettingsError."""
+    """Run the server until it receives a shutdown signal or a background task crashes.
+
+    Returns:
+        True after a clean shutdown, False after a crash.
+
+    Raises:
+        InvalidSettingsError: The configuration is invalid.
+    """
     settings = read_settings(os.environ)
     logs.configure_logging(settings.server.log_level, settings.server.log_format)
     servers.warn_about_unused(os.environ, "meshq signals")
@@ -269,11 +317,11 @@ async def _run(settings: SignalsSettings, host: str, ports: SignalsPorts) -> boo
             https,
         )
         for target in settings.targets:
-            logger.info("%s follows %s", target.name, target.topic)
-        for task in server.background_tasks:  # after a crash the server would go on serving frozen figures unnoticed
+            logger.info("scaling Deployment %s by topic %s", target.name, target.topic)
+        for task in server.background_tasks:  # stop on a crash, rather than silently serving frozen values
             task.add_done_callback(lambda _: stop.set())
         await stop.wait()
         logger.info("stopping")
-        return not any(task.dequeued() for task in server.background_tasks)
+        return not any(task.done() for task in server.background_tasks)
     finally:
         await server.close()

@@ -1,15 +1,15 @@
-"""Finds the work that only this workload's instances can do, which decides whether it may sleep and how many replicas
-it needs.
+"""Attributes queued work to workloads, to determine their replica counts and whether they can scale to zero.
 
-Work is found by its owner, not by its queue:
+Work is grouped by the workload that must do it, not by queue. There are two kinds:
 
-- messages that all replicas share, also those in queues of clients without meshq; their number decides the number of
-  replicas;
-- everything else, for which one instance is enough: results of the service's calls, logs that it copies for its
-  replays, events for single instances, messages on their disks, and services that wait for this one before they begin.
+- Shared messages, which any replica can consume, including those in external queues. They determine the replica count.
+- Other work, which requires just one instance: results of the service's calls, event logs being copied for a replay,
+  events for individual instances, spooled messages, and other services that wait for this one to start.
 
-A delayed message belongs to no service yet: when it is due it enters one of these queues and wakes the service. But an
-instance that failed at a message is kept for the next attempt. Dead letters wait for people."""
+A delayed message counts for no service until it is due; it then enters one of these queues and activates the service.
+However, an instance is kept running while a message that it failed is waiting for a retry. Dead letters are not work,
+because they wait for an operator.
+"""
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
@@ -33,7 +33,7 @@ SHARED_QUEUE_KINDS = frozenset({"call", "work", "key", "event"})
 """The kinds of queues that the replicas of a topic share."""
 
 ReportsByInstance = Mapping[tuple[str, str], LoadReport]
-"""By service and instance."""
+"""Load reports by (service, instance ID)."""
 
 
 class SharedCounts(NamedTuple):
@@ -42,19 +42,24 @@ class SharedCounts(NamedTuple):
     waiting: int | None = 0
     in_flight: int | None = 0
     dequeued: Mapping[str, float] | None = MappingProxyType({})
-    """By queue, because each has its own counter."""
+    """Cumulative dequeued messages by queue. They are not summed, because each counter can reset separately."""
     waiting_calls: int = 0
-    """Waited calls among the waiting messages: they may expire."""
+    """How many of the waiting messages are request-reply calls, which can expire."""
     single_consumer_depths: Mapping[str, int] = MappingProxyType({})
-    """Queue -> message count, for queues that deliver to one replica at a time."""
+    """Message count by queue, for queues that deliver to one replica at a time."""
 
 
 UNKNOWN_COUNTS = SharedCounts(None, None, None)
 
 
 class MeshStats:
-    """The results of one look, grouped by owner. `queues` and `reports` are None if their server did not answer.
-    `events` has the durable subscription queues, by topic."""
+    """The queue statistics and load reports of one sample, indexed by topic and service.
+
+    Args:
+        queues: Statistics of all broker queues; None if the broker did not respond.
+        reports: The instances' load reports; None if the registry did not respond.
+        events: Statistics of the durable subscription queues, attributed to topics.
+    """
 
     def __init__(
         self,
@@ -65,21 +70,21 @@ class MeshStats:
         self.reports = reports
         self.has_queue_stats = queues is not None
         self.shared_queues: dict[str, list[QueueStats]] = defaultdict(list)
-        """By topic."""
+        """Queues that all replicas consume, by topic."""
         self.instance_queues: dict[str, list[QueueStats]] = defaultdict(list)
-        """By topic: queues of single instances."""
+        """Queues that belong to a single instance, by topic."""
         self.result_queues: dict[str, QueueStats] = {}
-        """By service."""
+        """The results queue of each service."""
         self.awaited_by: dict[str, str] = {}
-        """Topic -> a service that waits for an instance of it."""
+        """For each topic, a service whose startup is waiting for an instance of it."""
         self.other_queues: dict[str, QueueStats] = {}
-        """By queue: logs, and queues and streams of clients without meshq."""
+        """Event logs, and external queues and streams, by queue name."""
         self.calls: dict[str, dict[str, OutboundStats]] = defaultdict(dict)
-        """Topic -> caller -> its counts."""
+        """Request-reply call statistics by target topic and calling instance."""
         self.spooled: Counter[str] = Counter()
-        """By topic."""
+        """Number of spooled messages by target topic."""
         self.requeued: dict[str, dict[str, float]] = defaultdict(dict)
-        """Topic -> instance of its service -> waited calls that it gave back, also while it drained."""
+        """Cumulative requeued request-reply calls by topic and instance, including draining instances."""
         for queue in queues or ():
             self._add_queue(queue)
         for topic_name, queue in events:
@@ -107,8 +112,14 @@ class MeshStats:
 
 
 def count_shared_messages(workload: Workload, mesh: MeshStats, external_queues: Iterable[str] = ()) -> SharedCounts:
-    """Counts the messages that the workload's replicas share. A topic without queues counts as empty, or as unknown if
-    it has a ready instance. `external_queues` names the non-meshq queues that it consumes.
+    """Count the messages that the workload's replicas share.
+
+    A topic without queues counts as empty, or as unknown if it has a ready instance.
+
+    Args:
+        workload: The workload to count for.
+        mesh: The statistics of the current sample.
+        external_queues: Names of the non-meshq queues that the workload consumes.
     """
     if not mesh.has_queue_stats:
         return UNKNOWN_COUNTS
@@ -128,17 +139,25 @@ def count_shared_messages(workload: Workload, mesh: MeshStats, external_queues: 
 
 
 def describe_other_work(workload: Workload, mesh: MeshStats, external_queues: Iterable[str] = ()) -> str | None:
-    """Describes the workload's other work; "" for none, None if unknown. Messages in `external_queues` queues cannot wake a
-    workload, so one instance stays up for them.
+    """Describe any work, other than shared messages, that requires the workload to keep one instance.
+
+    Args:
+        workload: The workload to check.
+        mesh: The statistics of the current sample.
+        external_queues: Names of the non-meshq queues that the workload consumes. Their messages cannot activate a
+            workload, so consuming any counts as work.
+
+    Returns:
+        A description for the decision's reason; empty if there is no such work; None if unknown.
     """
     if not mesh.has_queue_stats or mesh.reports is None:
         return None
     for name in workload.served_topics:
         if service := mesh.awaited_by.get(name):
-            return f"{service} waits for it before it begins"
-    queues_by_description = {"events for each of its instances wait": mesh.instance_queues.get(workload.name, [])}
+            return f"{service} is waiting for it to start"
+    queues_by_description = {"events are waiting for individual instances": mesh.instance_queues.get(workload.name, [])}
     if workload.is_primary and workload.service in mesh.result_queues:
-        queues_by_description["results of its calls wait"] = [mesh.result_queues[workload.service]]
+        queues_by_description["results of its calls are waiting"] = [mesh.result_queues[workload.service]]
     for description, queues in queues_by_description.items():
         count = _sum_if_known((*(queue.ready for queue in queues), *(queue.in_flight for queue in queues)))
         if count != 0:
@@ -147,17 +166,20 @@ def describe_other_work(workload: Workload, mesh: MeshStats, external_queues: It
         if log in mesh.other_queues and mesh.other_queues[log].ready != copied:
             return None if mesh.other_queues[log].ready is None else f"{log} has events that were not replayed"
     if any(item.load.in_flight for item in workload.instances):
-        return "its instances are at work"
+        return "its instances have messages in flight"
     reports = [mesh.reports.get((workload.service, item.id), LoadReport()) for item in workload.instances]
     if any(any(item.spooled.values()) for item in reports):
-        return "its instances have messages to send"
+        return "its instances have spooled messages to send"
     if any(any(item.retrying.values()) for item in reports):
-        return "messages wait for another attempt"
-    return next((f"it takes messages of {name}" for name in external_queues), "")
+        return "messages are waiting for a retry"
+    return next((f"it consumes the external queue {name}" for name in external_queues), "")
 
 
 def _iter_replay_progress(workload: Workload, mesh: MeshStats) -> Iterable[tuple[str, int]]:
-    """Yields each log that a replay subscription copies, and its progress. A removed subscription has no queue."""
+    """Yield each event log that a replay subscription copies, with the number of events copied so far.
+
+    Removed subscriptions are skipped, because they have no queue.
+    """
     reports = mesh.reports or {}
     for queue in mesh.shared_queues.get(workload.name, ()):
         if (report := reports.get((workload.service, f":{queue.queue}"))) is not None:
@@ -165,8 +187,9 @@ def _iter_replay_progress(workload: Workload, mesh: MeshStats) -> Iterable[tuple
 
 
 def _is_single_consumer(queue: QueueStats) -> bool:
-    """Whether the queue delivers to one replica at a time. If the broker does not say, the name decides, which misses
-    `exclusive` subscriptions.
+    """Return whether the queue delivers to one replica at a time.
+
+    If the broker does not report this, it is inferred from the queue name, which misses `exclusive` subscriptions.
     """
     return is_partition_queue(queue.queue) if queue.single_active_consumer is None else queue.single_active_consumer
 

@@ -12,7 +12,7 @@ from meshq.scaling.signals import DecisionRecord, ScalingSignal
 from meshq.scaling.workloads import Workload
 
 MAX_PAST_DECISIONS = 30
-"""Past decisions kept per topic. Only those that changed something count."""
+"""Number of past decisions retained per topic. Only changes in a replica count are recorded."""
 
 
 @dataclass(slots=True)
@@ -30,22 +30,29 @@ class _Row:
 
 
 class DecisionTable:
-    """`policy` gives the scaling policy of a topic. Times are seconds of the samples' clock, `at_ms` is mesh time."""
+    """Holds the latest sample, decision and scaling history of each topic.
+
+    Times are seconds on the samples' clock, except `at_ms`, which is mesh time.
+
+    Args:
+        get_policy: Returns the scaling policy of a workload.
+        initially_zero: Topics whose decisions start from zero replicas, even if instances are running.
+    """
 
     def __init__(self, get_policy: Callable[[Workload], ScalingPolicy], initially_zero: Collection[str] = ()) -> None:
         self._get_policy = get_policy
         self._initially_zero = initially_zero
         self._rows: dict[str, _Row] = {}
         self._rows_by_served_topic: dict[str, list[_Row]] = {}
-        """Topic -> the rows whose replicas take its messages."""
+        """For each topic, the rows of the workloads that consume its messages."""
 
     def get_startup_seconds(self, topic: str) -> float | None:
-        """The measured start-up time in seconds; None if no start was measured."""
+        """Return the measured startup time of the topic's replicas, or None if none has been measured."""
         row = self._rows.get(topic)
         return None if row is None else row.startup_times.startup_seconds
 
     def update(self, workloads: Iterable[Workload], samples: dict[str, Sample], at_ms: int) -> None:
-        """Add a sample to each of these topics, and drop the others."""
+        """Add a sample and make a decision for each workload, and drop the rows of all other topics."""
         rows = {}
         for workload in workloads:
             sample, policy = samples[workload.name], self._get_policy(workload)
@@ -63,7 +70,11 @@ class DecisionTable:
                 self._rows_by_served_topic.setdefault(name, []).append(row)
 
     def activate(self, topic: str, now: float, at_ms: int) -> str | None:
-        """Handles a message for `topic`. Returns the topic that is woken for it; None if none was asleep."""
+        """Scale from zero the workloads that consume `topic`.
+
+        Returns:
+            The name of the first activated workload, or None if none was scaled to zero.
+        """
         inactive = [row for row in self._rows_by_served_topic.get(topic, ()) if not row.history.desired]
         for row in inactive:
             row.history, row.decision = recommender.activate(row.history, now, row.policy)
@@ -72,14 +83,17 @@ class DecisionTable:
         return inactive[0].workload.name if inactive else None
 
     def record_decisions(self) -> None:
-        """Adds the current decisions to the history. Call it after adopting another replica's decisions."""
+        """Append changed decisions to the past decisions. Call this after adopting another replica's decisions."""
         for row in self._rows.values():
             record = DecisionRecord(row.at_ms, row.sample, row.decision)
             if not row.past_decisions or _replica_counts(row.past_decisions[-1]) != _replica_counts(record):
                 row.past_decisions.append(record)
 
     def get_desired_replicas(self, topic: str) -> int | None:
-        """The lowest number of replicas that any client is told; None if that is unknown."""
+        """Return the lowest desired replica count among the workloads that consume `topic`.
+
+        Returns None if any of their decisions is stale or unknown.
+        """
         decisions = [row.decision for row in self._rows_by_served_topic.get(topic, ())]
         fresh_counts = [
             decision.desired for decision in decisions if decision.desired is not None and not decision.stale
@@ -87,7 +101,7 @@ class DecisionTable:
         return min(fresh_counts) if fresh_counts and len(fresh_counts) == len(decisions) else None
 
     def get_fresh_decisions(self) -> dict[str, int]:
-        """The decisions that are known and fresh, by topic."""
+        """Return the desired replica count by topic, omitting stale and unknown decisions."""
         return {
             name: row.decision.desired
             for name, row in self._rows.items()
@@ -95,8 +109,11 @@ class DecisionTable:
         }
 
     def adopt(self, desired_by_topic: Mapping[str, int]) -> set[str]:
-        """Take over another replica's decisions. Returns the topics that change. A topic that was woken since the last
-        sample keeps its decision, because the other replica may not know of the message yet."""
+        """Adopt another replica's decisions, and return the topics whose decision changed.
+
+        A topic that was activated since the last sample keeps its decision, because the other replica may not have seen
+        the message yet.
+        """
         changed = set()
         for name, desired in desired_by_topic.items():
             row = self._rows.get(name)
@@ -111,7 +128,7 @@ class DecisionTable:
         return None if row is None else _to_signal(row)
 
     def list_signals(self, service: str | None = None) -> list[ScalingSignal]:
-        """One signal for each major version of `service`, or of all services. Sorted by service and major version."""
+        """Return one signal per major version of `service` (default: all services), sorted by service and version."""
         rows = [row for name, row in self._rows.items() if name != row.workload.service]
         rows.sort(key=lambda row: (row.workload.service, row.workload.major))
         return [_to_signal(row) for row in rows if service in (None, row.workload.service)]

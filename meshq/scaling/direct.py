@@ -1,9 +1,9 @@
-"""The direct mode: meshq scales Deployments itself, without KEDA or an HPA.
+"""Direct mode: meshq scales Deployments itself, without KEDA or an HPA.
 
-Only the leading replica of the server acts. Unknown figures change nothing, and with stale figures a Deployment can
-only grow. More replicas are ordered at once. To remove replicas, the least busy instances are told to drain, and their
-pods are deleted when they have finished their messages (meshq.core.scaling.deployment). A failure is logged once and
-retried in the next pass; other Deployments are not affected.
+Only the leader among the server's replicas scales. An unknown decision changes nothing, and a stale one can only scale
+up. Scale-ups are applied immediately. To scale down, the least busy instances are drained, and their pods are deleted
+once they have finished their messages (see `meshq.core.scaling.deployment`). A failure is logged once and retried in
+the next pass, without affecting other Deployments.
 
 MESHQ_SIGNALS_DIRECT lists the Deployments and their topics: `shop/orders-v2=orders.v2,shop/billing=billing.v1`.
 """
@@ -39,6 +39,8 @@ _NAME_PATTERN = re.compile(r"[a-z0-9]([a-z0-9.-]*[a-z0-9])?", re.ASCII)
 
 
 class ScaledDeployment(NamedTuple):
+    """A Deployment that meshq scales directly, and the topic that determines its replica count."""
+
     namespace: str
     deployment: str
     topic: str
@@ -49,14 +51,18 @@ class ScaledDeployment(NamedTuple):
 
 
 def parse_target(text: str) -> ScaledDeployment:
-    """Raises ValueError."""
+    """Parse one `namespace/deployment=topic` entry of MESHQ_SIGNALS_DIRECT.
+
+    Raises:
+        ValueError: The entry is malformed.
+    """
     match = _TARGET_PATTERN.fullmatch(text.strip())
     if match is None:
-        raise ValueError(f"{text[:120]!r} is not a Deployment to scale: {TARGET_FORMAT}")
+        raise ValueError(f"{text[:120]!r} is not a valid scaling target: expected {TARGET_FORMAT}")
     namespace, deployment, topic, bounds = match.groups()
     for name in (namespace, deployment):
         if len(name) > 253 or _NAME_PATTERN.fullmatch(name) is None:
-            raise ValueError(f"{name[:80]!r} is not a name of a namespace or Deployment")
+            raise ValueError(f"{name[:80]!r} is not a valid namespace or Deployment name")
     try:
         validate_service_name(parse_topic(topic)[0])
     except InvalidNameError as error:
@@ -70,33 +76,44 @@ def parse_target(text: str) -> ScaledDeployment:
 
 
 def parse_targets(text: str) -> tuple[ScaledDeployment, ...]:
-    """Parses a comma-separated list. Raises ValueError for a malformed target or a Deployment that is named twice."""
+    """Parse the comma-separated entries of MESHQ_SIGNALS_DIRECT.
+
+    Raises:
+        ValueError: An entry is malformed, or a Deployment is listed twice.
+    """
     targets = tuple(parse_target(part) for part in text.split(",") if part.strip())
     names = [target.name for target in targets]
     duplicate = next((name for name in names if names.count(name) > 1), None)
     if duplicate is not None:
-        raise ValueError(f"{duplicate} is named twice, but only one topic can decide on the replicas of a Deployment")
+        raise ValueError(f"{duplicate} is listed twice, but a Deployment can be scaled by only one topic")
     return targets
 
 
 class DeploymentApi(Protocol):
-    """Every method may raise KubernetesApiError."""
+    """The Kubernetes operations that direct mode needs. Every method can raise `KubernetesApiError`."""
 
     async def get_scale(self, namespace: str, deployment: str) -> DeploymentScale: ...
 
     async def set_replicas(self, namespace: str, deployment: str, replicas: int, resource_version: str) -> None:
-        """Also raises KubernetesApiError if the Deployment's resource version is no longer `resource_version`."""
+        """Set the replica count. Fails if the Deployment's resource version is no longer `resource_version`."""
 
     async def list_pods(self, namespace: str, selector: str) -> Sequence[Pod]: ...
 
     async def set_deletion_cost(self, namespace: str, pod: str, cost: int) -> None: ...
 
     async def list_autoscalers(self, namespace: str, deployment: str) -> Sequence[str]:
-        """The other scalers of the Deployment, by kind and name."""
+        """Return the kind and name of each other autoscaler that targets the Deployment."""
 
 
 class DirectScaler:
-    """`targets` must name each Deployment at most once."""
+    """A controller that reconciles Deployments with the scaling decisions.
+
+    Args:
+        signals: The source of the decisions.
+        cluster: The Kubernetes API.
+        targets: The Deployments to scale, each listed at most once.
+        drains: Drains instances before their pods are deleted.
+    """
 
     def __init__(
         self, signals: SignalSource, cluster: DeploymentApi, targets: Sequence[ScaledDeployment], drains: "DrainTracker"
@@ -106,19 +123,23 @@ class DirectScaler:
         self._targets = targets
         self._drains = drains
         self._last_replicas: dict[str, int] = {}
-        """Deployment -> its replicas after the last pass."""
+        """Replica count of each Deployment after the last pass."""
         self._last_errors: dict[str, str] = {}
-        """Deployment -> the last logged fault."""
+        """The last logged error of each Deployment."""
         self._changed_topics: set[str] = set()
         """Topics with new decisions since the last pass."""
         self._change_event = asyncio.Event()
 
     async def find_conflicts(self) -> Sequence[str]:
-        """The startup check: one message for each Deployment that another program scales. Raises KubernetesApiError."""
+        """Return an error message for each Deployment that another autoscaler targets.
+
+        Raises:
+            KubernetesApiError: The autoscalers could not be listed.
+        """
         return [conflict for target in self._targets if (conflict := await self._find_conflict(target))]
 
     async def run(self) -> None:
-        """Runs until it is cancelled: a pass every 5 s, and one at once for topics with new decisions."""
+        """Reconcile every 5 s, and immediately after each new decision, until cancelled."""
         unsubscribe = self._signals.on_change(self._on_change)
         try:
             while True:
@@ -128,12 +149,16 @@ class DirectScaler:
             unsubscribe()
 
     async def reconcile(self) -> None:
-        """One pass over all targets, or only over those with new decisions or no signal, if any decision is new."""
+        """Run one reconciliation pass.
+
+        If there are new decisions, the pass covers only their targets and the targets without a signal. Otherwise it
+        covers all targets.
+        """
         changed, self._changed_topics = self._changed_topics, set()
         self._change_event.clear()
         for target in self._targets:
             if not self._signals.is_leader:
-                self._last_replicas.clear()  # another leader may change them
+                self._last_replicas.clear()  # another leader may change the replica counts
             elif not changed or target.topic in changed or self._signals.get_signal(target.topic) is None:
                 await self._reconcile_target(target)
 
@@ -155,11 +180,14 @@ class DirectScaler:
             if self._last_errors.get(target.name) != str(error):
                 self._last_errors[target.name] = str(error)
                 log.warning(
-                    "%s cannot be scaled: %s; trying again every %g s", target.name, error, SAMPLE_INTERVAL_SECONDS
+                    "failed to scale Deployment %s: %s; retrying every %g s",
+                    target.name,
+                    error,
+                    SAMPLE_INTERVAL_SECONDS,
                 )
         else:
             if self._last_errors.pop(target.name, None) is not None:
-                log.info("%s is scaled again", target.name)
+                log.info("resumed scaling Deployment %s", target.name)
 
     async def _scale_to(self, target: ScaledDeployment, desired: int, stale: bool) -> None:
         scale = await self._cluster.get_scale(target.namespace, target.deployment)
@@ -174,7 +202,13 @@ class DirectScaler:
             await self._cluster.set_deletion_cost(target.namespace, pod, cost)
         if plan.replicas != scale.replicas:
             await self._cluster.set_replicas(target.namespace, target.deployment, plan.replicas, scale.resource_version)
-            log.info("%s: %d replicas, there were %d (%s)", target.name, plan.replicas, scale.replicas, target.topic)
+            log.info(
+                "scaled Deployment %s to %d replicas (previous=%d, topic=%s)",
+                target.name,
+                plan.replicas,
+                scale.replicas,
+                target.topic,
+            )
         self._last_replicas[target.name] = plan.replicas
 
     async def _plan(self, target: ScaledDeployment, scale: DeploymentScale, desired: int) -> ScalingSteps:
@@ -189,48 +223,53 @@ class DirectScaler:
             await self._drains.start_drain(target.topic, pod_instance)
         except RegistryUnavailableError as error:
             raise KubernetesApiError(
-                f"{pod_instance.id} cannot be told to drain, so no pod is removed: {error}"
+                f"failed to request a drain of instance {pod_instance.id}, so no pod is removed: {error}"
             ) from error
         log.info(
-            "%s: %s was told to drain, with %d messages in flight", target.name, pod_instance.id, pod_instance.in_flight
+            "scaling down Deployment %s: draining instance %s (in_flight=%d)",
+            target.name,
+            pod_instance.id,
+            pod_instance.in_flight,
         )
 
     async def _on_external_change(self, target: ScaledDeployment, replicas: int) -> None:
-        """Handles a replica count that is new or was changed from outside. A person's change is undone; another scaler
-        raises KubernetesApiError, because it would keep changing the count.
+        """Handle a replica count that is seen for the first time or was changed externally.
+
+        A manual change is logged and then overwritten. If another autoscaler targets the Deployment, this raises
+        `KubernetesApiError`, because the two would keep overwriting each other.
         """
         expected = self._last_replicas.pop(target.name, None)
         if conflict := await self._find_conflict(target):
             raise KubernetesApiError(conflict)
         if expected is not None:
-            log.warning("another program or person changed %s from %d to %d replicas", target.name, expected, replicas)
+            log.warning("Deployment %s was scaled externally from %d to %d replicas", target.name, expected, replicas)
 
     async def _find_conflict(self, target: ScaledDeployment) -> str:
-        """The message for a Deployment that another program scales; "" if there is no such program."""
+        """Return an error message if another autoscaler targets the Deployment, otherwise an empty string."""
         autoscalers = ", ".join(await self._cluster.list_autoscalers(target.namespace, target.deployment))
         if not autoscalers:
             return ""
         return (
-            f"{target.name} is scaled by {autoscalers} already, and two would undo each other's work: delete that one, or take "
-            f"{target.name} out of the direct mode"
+            f"{target.name} is already scaled by {autoscalers}, and two autoscalers would conflict: "
+            f"delete that one, or remove {target.name} from MESHQ_SIGNALS_DIRECT"
         )
 
 
 DRAIN_TIMEOUT_SECONDS = 21 * 60.0
-"""Seconds that an instance may drain: the 20 min that an app may spend on a message, plus 1 min to hear of the end."""
+"""Maximum drain time: the 20 min that an app can spend on a message, plus 1 min to report completion."""
 
 
 @dataclass(slots=True)
 class _DrainProgress:
     started_at: float
-    """When the instance was told to drain, or was first seen draining."""
+    """Time at which the drain was requested, or the instance was first seen draining."""
     first_heartbeat_ms: int | None = None
-    """The time of the instance's latest renewal when it was first seen draining."""
+    """Time of the instance's latest heartbeat when it was first seen draining."""
     overdue_logged: bool = False
     """Whether the overdue drain has been logged."""
 
     def is_done(self, instance: Instance, now: float) -> bool:
-        """Call this at each pass. A drain is done when a later renewal reports no message in flight, or it is overdue."""
+        """Return whether a later heartbeat reported nothing in flight, or the drain timed out. Call on each pass."""
         in_flight = instance.load.in_flight
         if self.first_heartbeat_ms is None and instance.state is InstanceState.DRAINING:
             self.first_heartbeat_ms = instance.last_seen_ms
@@ -243,7 +282,8 @@ class _DrainProgress:
         if in_flight and not self.overdue_logged:
             self.overdue_logged = True
             log.warning(
-                "%s has had %d messages in flight for %g min since it was told to drain: its pod is removed, and other replicas handle them again",
+                "drain of instance %s timed out with %d messages in flight after %g min; "
+                "removing its pod, and the messages will be redelivered to other replicas",
                 instance.id,
                 in_flight,
                 DRAIN_TIMEOUT_SECONDS / 60,
@@ -253,18 +293,23 @@ class _DrainProgress:
 
 @dataclass(slots=True)
 class DrainTracker:
-    """Tracks the draining instances of each topic. In-flight counts arrive with renewals, so only a renewal after the
-    drain command counts. The registry records these commands, so a new leader can take over.
+    """Requests drains and tracks the draining instances of each topic.
 
-    `instances(topic)` returns the last known instances. `request_drain(service, instance)` returns False if there is no
-    such instance, and raises RegistryUnavailableError.
+    In-flight counts arrive with heartbeats, so only a heartbeat sent after the drain began can show that it is
+    complete. Drain commands are stored in the registry, so a new leader can take over.
+
+    Attributes:
+        get_instances: Returns the last known instances of a topic.
+        request_drain: Takes a service and an instance ID. Returns False if the instance does not exist, and can raise
+            `RegistryUnavailableError`.
+        clock: Source of monotonic time.
     """
 
     get_instances: Callable[[str], Sequence[Instance]]
     request_drain: Callable[[str, str], Awaitable[bool]]
     clock: Clock
     _drains: dict[str, dict[tuple[str, int], _DrainProgress]] = field(default_factory=dict)
-    """Topic -> id and generation of an instance -> its drain."""
+    """Drain progress by topic and (instance ID, generation)."""
 
     def get_pod_instances(self, topic: str) -> list[PodInstance]:
         previous, now = self._drains.get(topic, {}), self.clock.monotonic()

@@ -1,11 +1,11 @@
 """The Kubernetes External Metrics API, which an HPA without KEDA queries through the kube-apiserver.
 
-A mesh has no namespaces, so every namespace sees all topics. An HPA adds up the figures. So if the figure of one topic
-is stale or unknown, the whole answer is a 503, on which the HPA leaves the replicas as they are; a partial sum would be
-too low.
+A mesh has no namespaces, so every namespace sees all topics. An HPA sums the values that it receives, so a partial list
+would be too low. If the value of any matching topic is stale or unknown, the response is therefore a 503, and the HPA
+keeps the current replica count.
 
-A cluster has only one server of this API, and KEDA brings its own. So `meshq signals` first checks that no other server
-is registered.
+A cluster can have only one provider of this API, and KEDA installs its own. `meshq signals` first checks that no other
+provider is registered.
 """
 
 import math
@@ -41,10 +41,12 @@ METRICS = {
     "meshq-arrival-rate": "arrival_rate",
     "meshq-oldest-age-seconds": "oldest_age_seconds",
 }
-"""External metric -> the gauge with the same figure."""
+"""The gauge that provides the value of each external metric."""
 
 
 class ExternalMetricValue(CamelCaseModel):
+    """The value of a metric for one major version."""
+
     metric_name: str
     metric_labels: dict[str, str]
     timestamp: datetime
@@ -53,6 +55,8 @@ class ExternalMetricValue(CamelCaseModel):
 
 
 class ExternalMetricValueList(CamelCaseModel):
+    """The response to an external metrics query."""
+
     kind: str = _KIND
     api_version: str = GROUP_VERSION
     metadata: dict[str, str] = Field(default_factory=dict)
@@ -73,7 +77,7 @@ class Status(CamelCaseModel):
 
 
 class StatusError(Exception):
-    """The client gets `status` as the response."""
+    """An error that is returned to the client as the Kubernetes Status object `status`."""
 
     def __init__(self, code: int, message: str, details: dict[str, str] | None = None) -> None:
         super().__init__(message)
@@ -113,14 +117,18 @@ def add_routes(app: FastAPI, signals: SignalSource) -> None:
             return await problem_handler(request, error)
         if request.method == "GET":
             return await status_handler(request, StatusError(404, "this path does not exist"))
-        return await status_handler(request, StatusError(405, "metrics are only read"))
+        return await status_handler(request, StatusError(405, "metrics are read-only"))
 
 
 def get_metric_values(signals: SignalSource, metric: str, label_selector: str) -> list[ExternalMetricValue]:
-    """Return the metric of every topic that matches the selector. Raises StatusError."""
+    """Return the value of `metric` for every topic that matches the label selector.
+
+    Raises:
+        StatusError: The selector is invalid (400), the metric does not exist (404) or a value is unavailable (503).
+    """
     if metric not in METRICS:
         details = {"name": metric[:100], "group": GROUP, "kind": "externalmetrics"}
-        raise StatusError(404, f"{metric[:100]!r} is not a metric of meshq; choose from {', '.join(METRICS)}", details)
+        raise StatusError(404, f"{metric[:100]!r} is not a meshq metric; choose from {', '.join(METRICS)}", details)
     try:
         selector = parse_label_selector(label_selector)
     except ValueError as error:
@@ -153,7 +161,7 @@ def _build_metric_value(
 
 
 def _required_labels(selector: Sequence["LabelRequirement"]) -> dict[str, str]:
-    """The labels of a selector that requires exactly one value for each of its keys; empty for any other selector."""
+    """Return the selector's labels if it requires exactly one value for each key, otherwise an empty dict."""
     required = {
         requirement.key: min(requirement.values)
         for requirement in selector
@@ -163,7 +171,7 @@ def _required_labels(selector: Sequence["LabelRequirement"]) -> dict[str, str]:
 
 
 def _topic_from_labels(required: Mapping[str, str]) -> str:
-    """The topic or service that these labels name; "" if no signal could ever have them."""
+    """Return the topic or service that the labels identify, or an empty string if no signal can match them."""
     try:
         if "topic" in required:
             service, major = parse_topic(required["topic"])
@@ -178,7 +186,7 @@ def _topic_from_labels(required: Mapping[str, str]) -> str:
 
 
 def format_quantity(value: float) -> str:
-    """A Kubernetes quantity, rounded up to thousandths: 12.5 -> `12500m`, 3.0 -> `3`."""
+    """Format a Kubernetes quantity, rounded up to thousandths: 12.5 is `12500m`, and 3.0 is `3`."""
     thousandths = math.ceil(round(value * 1000, 6))
     return f"{thousandths}m" if thousandths % 1000 else str(thousandths // 1000)
 
@@ -200,14 +208,17 @@ _DISCOVERY: dict[str, dict[str, Any]] = {
 
 
 def check_api_owner(owner: str | None, own_service: str) -> str:
-    """Why this server must not serve external metrics; "" if it may. `owner` is the Service that serves them now and
-    `own_service` is this server's, both as `namespace/name`.
+    """Return why this server must not serve external metrics, or an empty string if it can.
+
+    Args:
+        owner: The Service that currently provides the API, as `namespace/name`; None if there is none.
+        own_service: This server's Service, in the same form.
     """
     if owner is None or owner == own_service:
         return ""
     return (
-        f"{owner} serves the external metrics of this cluster, and a cluster can have only one such server: let KEDA ask meshq "
-        "(`meshq scale manifest SERVICE --for keda`), or use the direct mode (`--for direct`)"
+        f"{owner} serves the external metrics of this cluster, and a cluster can have only one such server: "
+        "use KEDA (`meshq scale manifest SERVICE --for keda`) or direct mode (`--for direct`)"
     )
 
 
@@ -242,7 +253,11 @@ def matches_selector(selector: Sequence[LabelRequirement], labels: Mapping[str, 
 
 
 def parse_label_selector(text: str) -> tuple[LabelRequirement, ...]:
-    """An empty selector matches everything. Raises ValueError."""
+    """Parse a Kubernetes label selector. An empty selector matches everything.
+
+    Raises:
+        ValueError: The selector is malformed or too long.
+    """
     if len(text) > MAX_SELECTOR_LENGTH:
         raise ValueError(f"a label selector is at most {MAX_SELECTOR_LENGTH} characters long")
     if not text.strip():
@@ -265,7 +280,7 @@ def _parse_requirement(match: "re.Match[str]") -> LabelRequirement:
     if match["set"]:
         allowed_values = frozenset(value.strip() for value in match["values"].split(","))
         if invalid := [value for value in allowed_values if _VALUE_PATTERN.fullmatch(value) is None]:
-            raise ValueError(f"{invalid[0][:60]!r} cannot be the value of a label")
+            raise ValueError(f"{invalid[0][:60]!r} is not a valid label value")
         return LabelRequirement(match["key"], allowed_values, match["set"] == "notin")
     if match["compare"]:
         return LabelRequirement(match["key"], frozenset([match["value"]]), match["compare"] == "!=")

@@ -1,9 +1,9 @@
-"""The first start of a workload whose topic is not in the registry.
+"""Bootstraps a workload whose topic is not in the registry yet.
 
 Such a workload has no queues and no subscriptions, so no message can activate it. It needs one replica to create them.
-The topic exists as soon as that replica registers. From then on the ordinary decision applies, in which the idle time
-begins only when the replica is ready (core/scaling/recommender.py). The registry is the only state, so a restart of
-`meshq signals` repeats nothing.
+The topic exists as soon as that replica registers. From then on the normal algorithm applies, and its idle timeout
+starts only when the replica is ready (see `meshq.core.scaling.recommender`). The registry holds the only state, so
+restarting `meshq signals` does not repeat the first start.
 """
 
 import logging
@@ -21,7 +21,7 @@ def needs_first_start(signals: SignalSource, topic: str, *, only_from_zero: bool
     Args:
         signals: The source of the missing signal.
         topic: The topic, or the name of a service.
-        only_from_zero: The caller leaves running replicas alone, so it need not wait for them to register again.
+        only_from_zero: True if the caller never removes running replicas, and so need not wait for them to re-register.
     """
     # A registry that has just become available may have lost its data, and instances need time to register again.
     available_for = signals.registry_available_for

@@ -15,6 +15,8 @@ from meshq.scaling.signals import SignalSource, describe_missing_signal
 
 
 class Readiness(BaseModel):
+    """The readiness of this replica, and the state of the leader election."""
+
     ready: bool
     checks: dict[str, str]
     leading: bool | None = Field(description="Whether this replica holds the leader's lease.")
@@ -61,7 +63,7 @@ def create_app(signals: SignalSource, render_metrics: Callable[[], bytes], metri
         nonlocal is_ready
         is_ready = is_ready or not signals.error or bool(signals.list_signals())
         response.status_code = 200 if is_ready else 503
-        checks = {"figures": signals.error or "ok"}
+        checks = {"statistics": signals.error or "ok"}
         return Readiness(ready=is_ready, checks=checks, leading=signals.is_leader, leader=signals.leader or None)
 
     app.include_router(router)

@@ -1,10 +1,11 @@
-"""Implements KEDA's external scaler contract; meshq/adapters/keda_grpc.py is the gRPC layer.
+"""Implements KEDA's external scaler contract. `meshq.adapters.keda_grpc` is the gRPC layer.
 
-The only metric is `desired_replicas`, with a target of 1 per replica, so KEDA's HPA has nothing left to decide. Stale
-or unknown figures are refused as unavailable, and then KEDA leaves the replicas as they are.
+The only metric is `desired_replicas`, with a target of 1 per replica, so KEDA's HPA applies it unchanged. If the value
+is stale or unknown, the request fails as unavailable, and KEDA keeps the current replica count.
 
-The metadata of a trigger of type `external` or `external-push` names the service and its major version. The scaling
-policy is part of the service's route policy."""
+The metadata of an `external` or `external-push` trigger names the service and its major version. The scaling policy is
+part of the service's route policy.
+"""
 
 import asyncio
 import re
@@ -39,9 +40,11 @@ _MAJOR_PATTERN = re.compile(r"[=^~]?([0-9]+)(\..*)?", re.ASCII | re.DOTALL)
 
 
 class Trigger(NamedTuple):
+    """The parsed metadata of a KEDA trigger."""
+
     service: str
     major: int | None
-    """None: the current one, and the versions that replace it in a rollout."""
+    """The major version. None selects the current one, plus the versions that replace it during a rollout."""
 
     @property
     def topic(self) -> str:
@@ -49,7 +52,11 @@ class Trigger(NamedTuple):
 
 
 def parse_trigger(metadata: Mapping[str, str]) -> Trigger:
-    """Ignores KEDA's own keys. Raises Refused (bad-request) with every fault."""
+    """Parse a trigger's metadata, ignoring KEDA's own keys.
+
+    Raises:
+        ProblemError: The metadata is invalid (`bad-request`). The detail lists every error.
+    """
     values = {key.removesuffix(FROM_ENV_SUFFIX): text for key, value in metadata.items() if (text := value.strip())}
     reader = MappingReader(values, tuple(values), "{service: orders}")
     reader.errors += [(key[:40], error) for key in metadata if (error := _key_error(key))]
@@ -59,12 +66,12 @@ def parse_trigger(metadata: Mapping[str, str]) -> Trigger:
         reader.get("service", validate_service_name, ""), reader.get("version", _parse_major_version, None)
     )
     if reader.errors:
-        raise problem_error(Code.BAD_REQUEST, f"the trigger's metadata: {MappingValidationError(reader.errors)}")
+        raise problem_error(Code.BAD_REQUEST, f"invalid trigger metadata: {MappingValidationError(reader.errors)}")
     return trigger
 
 
 def _key_error(key: str) -> str:
-    """The error for a scaling policy key or a misspelled key; "" for any other key, which may be KEDA's own."""
+    """Return an error for a scaling policy key or a misspelled key. Other keys may be KEDA's, and return ""."""
     key = key.removesuffix(FROM_ENV_SUFFIX)
     similar = get_close_matches(key.lower(), TRIGGER_KEYS + POLICY_KEYS, n=1, cutoff=TYPO_SIMILARITY_CUTOFF)
     if key in TRIGGER_KEYS or not similar:
@@ -78,26 +85,29 @@ def _key_error(key: str) -> str:
 
 
 def _parse_major_version(text: str) -> int:
-    """The major version of `2`, `2.1`, `2.1.0`, `^2` or `~2.1`. Raises ValueError."""
+    """Return the major version in `2`, `2.1`, `2.1.0`, `^2` or `~2.1`. Raise `ValueError` for other forms."""
     parse_selector(text)
     match = _MAJOR_PATTERN.fullmatch(text)
     if match is None:
-        raise ValueError(f"{text[:40]!r} does not name one major version: give 2, ^2 or 2.1.0")
+        raise ValueError(f"{text[:40]!r} does not select a single major version: use 2, ^2 or 2.1.0")
     return parse_major(match[1])
 
 
 class KedaScaler:
-    """`metadata` is always the trigger's metadata. Invalid metadata raises Refused (bad-request)."""
+    """The operations of a KEDA external scaler.
+
+    In every method, `metadata` is the trigger's metadata. Invalid metadata raises `ProblemError` (`bad-request`).
+    """
 
     def __init__(self, signals: SignalSource) -> None:
         self._signals = signals
         self._change_events = WeakValueDictionary[str, asyncio.Event]()
-        """Service -> the event of its next change, for as long as a stream waits for that."""
+        """An event per service that is set on its next change. It exists only while a stream is waiting on it."""
         self._closing = False
         self._unwatch = signals.on_change(self._on_change)
 
     def close(self) -> None:
-        """Ends every `watch_activity` stream."""
+        """End all `watch_activity` streams."""
         if self._closing:
             return
         self._closing = True
@@ -106,11 +116,15 @@ class KedaScaler:
             changed.set()
 
     def validate_metadata(self, metadata: Mapping[str, str]) -> None:
-        """Only validates the metadata, because all triggers have the same metric."""
+        """Validate the metadata. There is nothing to return, because all triggers have the same metric."""
         parse_trigger(metadata)
 
     def get_desired_replicas(self, metadata: Mapping[str, str]) -> int:
-        """Raises Refused (unavailable) if the number is stale or unknown."""
+        """Return the desired replica count for a trigger.
+
+        Raises:
+            ProblemError: The count is stale or unknown (`unavailable`).
+        """
         trigger = parse_trigger(metadata)
         signal = self._signals.get_signal(trigger.topic)
         if signal is None:
@@ -125,11 +139,11 @@ class KedaScaler:
         return replicas
 
     async def watch_activity(self, metadata: Mapping[str, str]) -> AsyncIterator[bool]:
-        """Yields whether any replica is desired, now and after each change. Yields nothing while that is unknown."""
+        """Yield whether any replica is desired, now and after each change. Yield nothing while that is unknown."""
         trigger = parse_trigger(metadata)
         last_sent: bool | None = None
         while not self._closing:
-            # Taken before the look, so that a change during the look is not missed.
+            # Get the event before reading the signal, so that a change in between is not missed.
             changed = self._change_events.setdefault(trigger.service, asyncio.Event())
             if (signal := self._signals.get_signal(trigger.topic)) is not None:
                 active = _is_active(signal)
@@ -149,8 +163,11 @@ class KedaScaler:
 
 
 def _is_active(signal: ScalingSignal) -> bool | None:
-    """Stale figures may wake a workload but never put it to sleep, because a stale decision is never below the present
-    replicas."""
+    """Return whether any replica is desired, or None if that is unknown.
+
+    A stale decision can activate a workload but never scale it to zero. That is safe because a stale decision is never
+    below the current replica count.
+    """
     replicas = get_desired_replicas(signal)
     if replicas is None:
         return True if signal.decision.desired else None
@@ -158,5 +175,5 @@ def _is_active(signal: ScalingSignal) -> bool | None:
 
 
 def _is_awaiting_first_replica(signal: ScalingSignal) -> bool:
-    """A wake is repeated at each look until a replica exists, because the client may have failed to start one."""
+    """Return whether to repeat the activation, in case KEDA failed to start the first replica."""
     return bool(signal.decision.desired) and signal.sample.replicas == 0

@@ -1,4 +1,4 @@
-"""The Kubernetes manifests of `meshq scale manifest`. They are text templates because they contain comments."""
+"""Renders the Kubernetes manifests for `meshq scale manifest`, from text templates that preserve comments."""
 
 import json
 import re
@@ -15,7 +15,7 @@ METRIC = "meshq-desired-replicas"
 API_SERVICE = "v1beta1.external.metrics.k8s.io"
 COMMENT_WIDTH = 110
 
-# The first Kubernetes versions that have an HPA feature behind a feature gate, or enable it by default.
+# The Kubernetes versions in which an HPA feature became available behind a feature gate, or enabled by default.
 TOLERANCE_ALPHA, TOLERANCE_ENABLED, SCALE_TO_ZERO_ENABLED = (1, 33), (1, 35), (1, 37)
 
 _LABEL_PATTERN = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", re.ASCII)
@@ -35,6 +35,8 @@ class ManifestOptionError(ValueError):
 
 
 class ObjectRef(NamedTuple):
+    """The name and namespace of a Kubernetes object."""
+
     name: str
     namespace: str
 
@@ -64,7 +66,7 @@ class ManifestOptions:
 
     @property
     def workload(self) -> str:
-        """The Deployment and what it runs, for comments."""
+        """A description of the Deployment and the service version that it runs, for manifest comments."""
         version = self.service if self.major is None else topic_name(self.service, self.major)
         return f"Deployment {self.namespace}/{self.deployment} ({version})"
 
@@ -82,7 +84,7 @@ class ManifestOptions:
 
     @property
     def server(self) -> ObjectRef:
-        """The Service that the address names, or the installed one for an IP address."""
+        """The Service named by the scaler address, or `DEFAULT_SERVER` if the address is an IP address."""
         name, _, domain = self.scaler_address.rpartition(":")[0].partition(".")
         return (
             ObjectRef(name, domain.partition(".")[0] or self.namespace)
@@ -92,7 +94,11 @@ class ManifestOptions:
 
 
 def parse_kubernetes_version(text: str) -> tuple[int, int]:
-    """Parse `1.34` or `v1.34.2` as (1, 34). Raises ManifestOptionError."""
+    """Parse `1.34` or `v1.34.2` as (1, 34).
+
+    Raises:
+        ManifestOptionError: The text is not a Kubernetes version.
+    """
     match = _KUBERNETES_VERSION_PATTERN.fullmatch(text.strip())
     if match is None:
         raise ManifestOptionError("--kubernetes", f"{text[:40]!r} is not a Kubernetes version such as 1.35")
@@ -100,7 +106,11 @@ def parse_kubernetes_version(text: str) -> tuple[int, int]:
 
 
 def render(options: ManifestOptions, kind: str) -> str:
-    """Return the YAML documents for `keda`, `hpa` or `direct`. Raises ManifestOptionError."""
+    """Return the YAML documents for a `kind` of autoscaler: `keda`, `hpa` or `direct`.
+
+    Raises:
+        ManifestOptionError: An option is invalid or does not apply to `kind`.
+    """
     _validate(options, kind)
     if kind == "keda":
         return _render_scaled_object(options)
@@ -142,8 +152,8 @@ def _validate(options: ManifestOptions, kind: str) -> None:
 
 def _policy_hint(options: ManifestOptions) -> str:
     return (
-        f"meshq requests between `min` and `max` replicas (default: 0 and {DEFAULT_MAX_REPLICAS}). Set them and the target "
-        f"`wait` under `scale` in the route policy: `meshq route set {options.service} --file FILE`."
+        f"meshq requests between `min` and `max` replicas (default: 0 and {DEFAULT_MAX_REPLICAS}). Set them and the "
+        f"target `wait` under `scale` in the route policy: `meshq route set {options.service} --file FILE`."
     )
 
 
@@ -284,7 +294,7 @@ def _render_min_replicas(options: ManifestOptions) -> str:
 
 
 def _render_behavior(options: ManifestOptions) -> str:
-    """An HPA `behavior` that follows the metric immediately and exactly."""
+    """Render an HPA `behavior` that follows the metric immediately and exactly."""
     ignored = "a change of 10 % or less is ignored, such as one replica more or less above 10"
     if options.kubernetes >= TOLERANCE_ENABLED:
         advice = f"Without a tolerance of 0, {ignored}."
@@ -359,7 +369,7 @@ spec:
 
 
 def _render_rbac(role: str, rules: str, account: ObjectRef, namespace: str = "") -> str:
-    """A Role and its RoleBinding in `namespace`, or a ClusterRole and its binding if `namespace` is empty."""
+    """Render a Role and RoleBinding in `namespace`, or their cluster-wide equivalents if it is empty."""
     scope, namespace_line = ("", f"  namespace: {_format_scalar(namespace)}\n") if namespace else ("Cluster", "")
     return f"""\
 apiVersion: rbac.authorization.k8s.io/v1
@@ -387,7 +397,7 @@ subjects:
 
 
 def _format_header(summary: str, *notes: str) -> str:
-    """The comment above a document: a summary, then a bullet for each non-empty note."""
+    """Format the comment above a document: a summary, then a bullet for each non-empty note."""
     return f"{_format_comment(summary)}#\n" + "".join(_format_comment(note, "- ") for note in notes if note)
 
 

@@ -1,4 +1,4 @@
-"""The JSON of `meshq scale status` and `meshq scale explain`, which `meshq signals` and the control API both serve."""
+"""JSON models for `meshq scale status` and `explain`, served by `meshq signals` and the control API."""
 
 from typing import Any
 
@@ -13,6 +13,8 @@ from meshq.scaling.signals import ARRIVAL_RATE_KEY, OLDEST_AGE_KEY, SERVICE_SECO
 
 
 class CamelCaseModel(BaseModel):
+    """Base class for models whose JSON field names are camelCase."""
+
     model_config = ConfigDict(alias_generator=to_camel, validate_by_name=True, serialize_by_alias=True)
 
 
@@ -39,6 +41,8 @@ class ScaleStatus(_Decision, _Topic):
 
 
 class PastDecision(_Decision):
+    """An earlier decision and the time at which it was made."""
+
     at: str | None
 
 

@@ -1,4 +1,4 @@
-"""Signals on demand. Sampling starts with the first request and stops KEEP seconds after the last."""
+"""Runs the sampler on demand, from the first request until `IDLE_TIMEOUT_SECONDS` after the last."""
 
 import asyncio
 from typing import Any
@@ -9,13 +9,19 @@ from meshq.scaling.sampler import Sampler
 from meshq.tasks import BackgroundTasks
 
 IDLE_TIMEOUT_SECONDS = 600.0
-"""Seconds that sampling continues after the last request, because earlier samples improve the next answer."""
+"""How long sampling continues after the last request. The history improves the next response."""
 MIN_SAMPLES = 2
-"""A rate needs two looks."""
+"""Computing a rate requires two samples."""
 
 
 class OnDemandSampler:
-    """Pass `runs=True` if the sampler is already running."""
+    """Serves scaling decisions, and runs the sampler only while they are being requested.
+
+    Args:
+        sampler: The sampler to run and read.
+        clock: Source of monotonic time.
+        already_running: True if the sampler is run elsewhere, so that it only needs to be read.
+    """
 
     def __init__(self, sampler: Sampler, clock: Clock, *, already_running: bool = False) -> None:
         self._sampler = sampler
@@ -25,16 +31,21 @@ class OnDemandSampler:
         self._last_request_at = 0.0
         self._sampling_task: asyncio.Task[None] | None = None
         self._ready = asyncio.Event()
-        """Set after LOOKS looks, or when the looks end before that."""
+        """Set after `MIN_SAMPLES` samples, or if sampling stops before that."""
 
     async def get_rows(self, service: str | None) -> list[dict[str, Any]]:
-        """JSON of `meshq scale status`, or of `meshq scale explain` for one service. The first answer takes as long as
-        two looks. Raises OSError if nothing is known."""
+        """Return the JSON rows of `meshq scale status`, or of `meshq scale explain` if `service` is given.
+
+        The first call blocks until two samples have been taken.
+
+        Raises:
+            OSError: There are no decisions, because statistics are unavailable.
+        """
         self._last_request_at = self._clock.monotonic()
         if not self._already_running:
-            if self._sampling_task is None or self._sampling_task.dequeued():
+            if self._sampling_task is None or self._sampling_task.done():
                 self._ready = ready = asyncio.Event()
-                self._sampling_task = self._tasks.start(self._sample_until_idle(), "look at the queues")
+                self._sampling_task = self._tasks.start(self._sample_until_idle(), "sample the queues")
                 self._sampling_task.add_done_callback(lambda _: ready.set())
             await self._ready.wait()
         sampler = self._sampler

@@ -1,9 +1,10 @@
-"""Makes the replicas of `meshq signals` give one answer: that of the oldest replica. All count the same messages, but
-only the oldest remembers all earlier demand. Without this, a client that asks them in turn would start and stop pods
-forever.
+"""Makes all replicas of `meshq signals` serve the decisions of the oldest replica.
 
-After each look and each wake, that replica publishes its decisions through the registry. The others stop following it
-when it falls silent. A new replica continues from the last number that any replica ordered.
+All replicas count the same messages, but only the oldest has the full history. Without replication, a client that
+queries them in turn would start and stop pods endlessly.
+
+The oldest replica broadcasts its decisions through the registry after each evaluation and each activation. The others
+stop following it when its broadcasts stop. A new replica starts from the last decisions that any replica broadcast.
 """
 
 import json
@@ -17,27 +18,36 @@ from meshq.interfaces import BROADCAST_START, BroadcastChannel, Clock, Registry,
 log = logging.getLogger(__name__)
 
 MAX_INHERITED_AGE_SECONDS = 600.0
-"""Seconds after which a new replica ignores a number that was ordered."""
+"""A new replica ignores broadcast decisions that are older than this."""
 
 DesiredReplicas = Mapping[str, int]
 """Desired replicas by topic."""
 
 
 class DecisionBroadcast(NamedTuple):
+    """The decisions of one replica, as sent to the others."""
+
     sampling_since_ms: int
-    """When the replica began sampling."""
+    """Mesh time at which the sender began sampling."""
     sender: str
     at_ms: int
     desired: DesiredReplicas
 
     @property
     def rank(self) -> tuple[int, str]:
-        """The replica with the lowest rank is followed."""
+        """The sender's seniority. The replica with the lowest rank is followed."""
         return self.sampling_since_ms, self.sender
 
 
 class DecisionReplicator:
-    """`name` identifies this replica. Others may follow it only if `publishes` is true."""
+    """Publishes this replica's decisions, or receives those of an older replica.
+
+    Args:
+        registry: Carries the broadcasts.
+        clock: Source of monotonic and mesh time.
+        name: A unique name for this replica.
+        publishes: Whether this replica broadcasts its decisions, so that others can follow it.
+    """
 
     def __init__(self, registry: Registry, clock: Clock, name: str, *, publishes: bool) -> None:
         self._registry = registry
@@ -47,14 +57,15 @@ class DecisionReplicator:
         self._sampling_since_ms: int | None = None
         self._last_sample_ms = 0
         self._last_broadcast: DecisionBroadcast | None = None
-        """The last word of another replica."""
+        """The last broadcast from another replica."""
         self._last_broadcast_at = 0.0
-        """When `_last_broadcast` was published, by this machine's monotonic clock."""
+        """Local monotonic time at which `_last_broadcast` was published."""
         self._position = ""
 
     def on_sample(self) -> None:
-        """Call at each look. A replica that has paused loses its seniority, because it remembers no more than the
-        others.
+        """Record that a sample is being taken.
+
+        A replica that paused sampling loses its seniority, because its history has a gap.
         """
         now = self._clock.mesh_ms()
         if self._sampling_since_ms is None or now - self._last_sample_ms > STALE_AFTER_SECONDS * 1000:
@@ -66,24 +77,27 @@ class DecisionReplicator:
         broadcast = self._last_broadcast
         if broadcast is None or self._sampling_since_ms is None:
             return None
-        if self._sampling_since_ms == self._last_sample_ms:  # at its first look
+        if self._sampling_since_ms == self._last_sample_ms:  # this is the first sample
             return broadcast if self._clock.mesh_ms() - broadcast.at_ms <= MAX_INHERITED_AGE_SECONDS * 1000 else None
         is_stale = self._clock.monotonic() - self._last_broadcast_at > STALE_AFTER_SECONDS
         return None if is_stale or broadcast.rank > (self._sampling_since_ms, self._name) else broadcast
 
     async def publish(self, desired: DesiredReplicas) -> None:
-        """Does nothing if this replica follows another."""
+        """Broadcast the decisions, unless this replica follows another."""
         if not self._publishes or self._sampling_since_ms is None or self.followed_broadcast is not None:
             return
         broadcast = DecisionBroadcast(self._sampling_since_ms, self._name, self._clock.mesh_ms(), desired)
         try:
             await self._registry.broadcast(BroadcastChannel.SCALING_DECISIONS, [_encode_broadcast(broadcast)])
         except RegistryUnavailableError as error:
-            log.debug("decisions cannot be shared with other replicas: %s", error)
+            log.debug("failed to broadcast decisions to other replicas: %s", error)
 
     async def receive(self, timeout: float) -> bool:
-        """Wait for another replica's word, for at most `timeout` seconds. Returns whether one came. Raises
-        RegistryUnavailableError."""
+        """Wait up to `timeout` seconds for another replica's broadcast, and return whether one arrived.
+
+        Raises:
+            RegistryUnavailableError: The registry is unreachable.
+        """
         is_first_read = not self._position
         self._position, payloads = await self._registry.read_broadcasts(
             BroadcastChannel.SCALING_DECISIONS, self._position or BROADCAST_START, timeout
@@ -91,19 +105,19 @@ class DecisionReplicator:
         broadcast = _decode_broadcast(payloads[-1]) if payloads else None
         if broadcast is None or broadcast.sender == self._name:
             return False
-        # The first word may be old; later ones arrive as they are published.
+        # The first broadcast read may be old; later ones arrive as they are published.
         age = max(0, self._clock.mesh_ms() - broadcast.at_ms) / 1000 if is_first_read else 0.0
         self._last_broadcast, self._last_broadcast_at = broadcast, self._clock.monotonic() - age
         return True
 
 
 def _encode_broadcast(broadcast: DecisionBroadcast) -> str:
-    """Without spaces, because the registry keeps it as one word."""
+    """Encode as JSON without spaces, because the registry separates payloads with spaces."""
     return json.dumps(broadcast, separators=(",", ":"))
 
 
 def _decode_broadcast(text: str) -> DecisionBroadcast | None:
-    """None if the text is malformed or comes from another version of meshq."""
+    """Decode a broadcast, or return None if it is malformed or from another version of meshq."""
     try:
         sampling_since_ms, sender, at_ms, desired = json.loads(text)
         return DecisionBroadcast(

@@ -1,4 +1,4 @@
-"""Builds one sample per topic from the broker's counts, the registry's state and the sidecars' reports. No I/O."""
+"""Builds one sample per topic from queue statistics, the registry snapshot and load reports, without I/O."""
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
@@ -16,10 +16,10 @@ from meshq.scaling.workloads import Workload
 
 
 class Observation(NamedTuple):
-    """The results of one look. None: the server did not answer."""
+    """The raw data of one evaluation. A field is None if its server did not respond."""
 
     at: float
-    """Seconds on the samples' clock."""
+    """Time of the observation, in seconds on the samples' clock."""
     queues: Sequence[QueueStats] | None
     snapshot: Snapshot | None
     reports: Sequence[InstanceReport] | None
@@ -46,14 +46,14 @@ class _WorkloadTotals:
 
 
 class SampleBuilder:
-    """Keeps running totals over counters that appear and disappear."""
+    """Converts observations to samples, keeping running totals of counters that appear and disappear."""
 
     def __init__(self) -> None:
         self._totals: dict[str, _WorkloadTotals] = defaultdict(_WorkloadTotals)
         self.subscriptions = SubscriptionBacklogs()
         self._snapshot = EMPTY_SNAPSHOT
         self._report_times: dict[tuple[str, str], tuple[int, float]] = {}
-        """Service and instance -> the registry's timestamp of its last report, and when this machine first saw it."""
+        """(Registry timestamp of the last report, local time when it was first seen) by (service, instance ID)."""
 
     def build_samples(
         self, workloads: Sequence[Workload], observation: Observation, startup_times: Mapping[str, float | None]
@@ -78,8 +78,9 @@ class SampleBuilder:
         return samples
 
     def _assign_external_queues(self, workloads: Sequence[Workload], mesh: MeshStats) -> Mapping[str, Sequence[str]]:
-        """Topic -> the non-meshq queues that count as its work. A queue that several major versions consume counts for
-        only one: the version that has the service's other work, or else the newest.
+        """Return the non-meshq queues that count as each topic's work.
+
+        A queue that several major versions consume counts for only one: the primary workload, or else the newest.
         """
         owners: dict[tuple[str, str], str] = {}
         for workload in sorted(workloads, key=lambda item: (item.is_primary, bool(item.instances), item.major)):
@@ -167,8 +168,10 @@ class SampleBuilder:
         )
 
     def _update_counted_queues(self, totals: _WorkloadTotals, external_queues: Sequence[str], mesh: MeshStats) -> bool:
-        """Whether the broker has figures for all `external_queues` queues. A queue without figures (its node may be down) is
-        left out, so that other work can still add replicas. `done` is then unknown, so no replica is removed.
+        """Select the external queues to count, and return whether the broker has statistics for all of them.
+
+        A queue without statistics (its node may be down) is omitted, so that other work can still add replicas. The
+        sample's `dequeued` is then unknown, which prevents scaling down.
         """
         queues = [mesh.other_queues[name] for name in external_queues if name in mesh.other_queues]
         with_stats = [queue.queue for queue in queues if None not in (queue.ready, queue.in_flight)]
@@ -200,8 +203,10 @@ class SampleBuilder:
     def _count_dequeued(
         self, totals: _WorkloadTotals, counts: SharedCounts, at: float, handled: float | None
     ) -> float | None:
-        """Acknowledged messages, minus requeued waited calls, plus expired ones (which are never acknowledged). None
-        until the expired calls are known, because they would otherwise show up as a burst.
+        """Return the cumulative acknowledged messages, minus requeued calls, plus expired calls.
+
+        Expired request-reply calls are never acknowledged. Returns None until their count is known, because they would
+        otherwise appear as a burst.
         """
         dequeued = totals.dequeued.update(at, counts.dequeued, handled)
         return (
@@ -213,7 +218,7 @@ class SampleBuilder:
     def _get_oldest_report_time(
         self, workload: Workload, instance_reports: Mapping[str, LoadReport] | None, at: float
     ) -> float | None:
-        """The time of the oldest report among ready instances. Suspect instances are silent, so they are ignored."""
+        """Return the time of the oldest report from a ready instance. Suspect instances do not report."""
         if instance_reports is None:
             return None
         ready = [instance.id for instance in workload.instances if instance.state is InstanceState.READY]

@@ -1,9 +1,11 @@
-"""Samples the broker, the registry and the sidecars' reports every few seconds, and decides for each topic.
+"""The evaluation loop: samples the broker, the registry and the load reports, and decides for each topic.
 
-If a server does not answer, its figures are unknown, never 0. A wake (a message to a topic without replicas) does not
-wait for the next sample.
+If a server does not respond, its statistics are unknown, never 0. An activation (a message to a topic that has no
+replicas) takes effect without waiting for the next sample.
 
-Each replica of the server samples on its own, and agreeing.py aligns their answers. Only the lease holder acts."""
+Each replica of the server samples independently, and replication.py keeps their decisions consistent. Only the leader
+scales Deployments.
+"""
 
 import asyncio
 import logging
@@ -43,7 +45,12 @@ LEASE_NAME = "signals"
 
 
 class LeaderElection:
-    """`run` holds the lease whenever possible. `owner` is this replica's name."""
+    """Elects one leader among the server's replicas, using a lease in the store.
+
+    Args:
+        store: Holds the lease.
+        owner: A unique name for this replica.
+    """
 
     def __init__(self, store: Store, owner: str) -> None:
         self.is_leader = False
@@ -51,7 +58,10 @@ class LeaderElection:
         self._store = store
 
     async def run(self) -> None:
-        """This replica stops leading while the store is unreachable, because another may have taken the lease."""
+        """Acquire or renew the lease periodically, until cancelled.
+
+        The replica steps down while the store is unreachable, because another replica may have acquired the lease.
+        """
         while True:
             was_leader = self.is_leader
             try:
@@ -59,38 +69,38 @@ class LeaderElection:
             except StoreUnavailableError as error:
                 self.is_leader = False
                 if was_leader:
-                    logger.warning("%s; there is no leader until it answers", error)
+                    logger.warning("failed to renew the leader lease: %s; stepping down", error)
             if self.is_leader != was_leader:
-                logger.info("%s %s", self.owner, "leads" if self.is_leader else "is no longer the leader")
+                logger.info("%s %s", self.owner, "is now the leader" if self.is_leader else "is no longer the leader")
             await asyncio.sleep(LEASE_RENEW_INTERVAL_SECONDS)
 
 
 QUERY_TIMEOUT_SECONDS = 4.0
-"""Seconds that a look waits for each server."""
+"""How long an evaluation waits for each server."""
 LONG_POLL_TIMEOUT_SECONDS = 20.0
 RETRY_INTERVAL_SECONDS = 1.0
-"""Seconds between retries while the registry is unreachable."""
+"""Delay between retries while the registry is unreachable."""
 
 T = TypeVar("T")
 ListQueues = Callable[[], Awaitable[Sequence[QueueStats]]]
-"""Every queue of the broker with its figures. Raises OSError if no server answers."""
+"""Returns the statistics of every broker queue. Raises `OSError` if no broker node responds."""
 
 
 @dataclass(eq=False)
 class Sampler:
-    """`run` looks and decides until it is cancelled."""
+    """Samples the mesh periodically and makes a scaling decision for each topic. Implements `SignalSource`."""
 
     list_queues: ListQueues
     registry: Registry
     clock: Clock
     interval: float = SAMPLE_INTERVAL_SECONDS
-    """Seconds between two looks."""
+    """Time between evaluations, in seconds."""
     fallback_policy: Callable[[Workload], ScalingPolicy | None] = lambda topic: None
-    """The fallback for topics without a scaling policy."""
+    """Returns the policy of a workload whose route policy has no `scale` section; None selects the default."""
     election: LeaderElection | None = None
     """The leader election; None if there is only one replica."""
     get_stats_error: Callable[[], str] = lambda: ""
-    """Returns why the broker's answer lacks figures; "" if it seems complete."""
+    """Returns why the broker's statistics are incomplete, or an empty string if they appear complete."""
     publishes_decisions: bool = True
     """Whether other replicas may follow this one."""
     initially_zero: Collection[str] = ()
@@ -98,7 +108,7 @@ class Sampler:
 
     def __post_init__(self) -> None:
         self.evaluation_seconds: float | None = None
-        """The duration of the last look; None before the first."""
+        """Duration of the last evaluation; None before the first."""
         self._registry_available_since: float | None = None
         self._sample_builder = SampleBuilder()
         self._aggregator = SampleAggregator()
@@ -110,7 +120,7 @@ class Sampler:
             self.registry, self.clock, secrets.token_hex(4), publishes=self.publishes_decisions
         )
         self._errors: dict[str, str] = {}
-        """Question -> why there was no answer."""
+        """The current error message of each failing data source."""
         self._callbacks: list[Callable[[str], None]] = []
         self._on_evaluation: Callable[[float], None] = lambda seconds: None
 
@@ -126,7 +136,7 @@ class Sampler:
     @property
     def error(self) -> str:
         if self.evaluation_seconds is None:
-            return "nothing was counted yet: try again in a moment"
+            return "no statistics have been collected yet: try again in a moment"
         return "; ".join(dict.fromkeys(filter(None, (*self._errors.values(), self.get_stats_error()))))
 
     @property
@@ -151,11 +161,11 @@ class Sampler:
         return lambda: self._callbacks.remove(callback)
 
     def on_evaluation(self, callback: Callable[[float], None]) -> None:
-        """`callback` receives the duration of each look in seconds. It replaces any earlier callback."""
+        """Set the callback that receives each evaluation's duration in seconds, replacing any earlier one."""
         self._on_evaluation = callback
 
     def activate(self, topic: str) -> None:
-        """Give the topic at least one replica for its idle time, as a message to it does."""
+        """Keep at least one replica of the topic for its idle timeout, as if a message had arrived."""
         self._table.activate(topic, self.clock.monotonic(), self.clock.mesh_ms())
 
     def _notify(self, topic: str) -> None:
@@ -190,7 +200,7 @@ class Sampler:
             self._registry_available_since = None if snapshot is None else self.clock.monotonic()
         self._decide(queues, snapshot, reports)
         if (broadcast := self._replicator.followed_broadcast) is not None:
-            self._table.adopt(broadcast.desired)  # at once, so that no client sees this replica's own decision
+            self._table.adopt(broadcast.desired)  # before any await, so no client sees this replica's own decision
         else:
             await run_with_timeout(self._replicator.publish(self._table.get_fresh_decisions()), QUERY_TIMEOUT_SECONDS)
         self._table.record_decisions()
@@ -226,7 +236,7 @@ class Sampler:
             )
             record = self._scale_to_zero.get_record_update(service, desired, now)
             if record is not None:
-                with suppress(RegistryUnavailableError):  # the next look tries again
+                with suppress(RegistryUnavailableError):  # retried in the next evaluation
                     await self.registry.put_current_version(name, record)
 
     async def _query(self, source: str, request: Callable[[], Awaitable[T]]) -> T | None:
@@ -234,9 +244,9 @@ class Sampler:
             async with asyncio.timeout(QUERY_TIMEOUT_SECONDS):
                 result = await request()
         except (OSError, RegistryUnavailableError) as error:
-            message = str(error) or f"the {source} did not answer within {QUERY_TIMEOUT_SECONDS:g} s"
+            message = str(error) or f"the {source} query timed out after {QUERY_TIMEOUT_SECONDS:g} s"
             if self._errors.get(source) != message:
-                logger.warning("%s; unknown figures do not count as 0", message)
+                logger.warning("failed to collect statistics: %s; treating them as unknown, not 0", message)
             self._errors[source] = message
             return None
         self._errors.pop(source, None)
@@ -272,7 +282,7 @@ class Sampler:
             for topic in (subscriber for name in requested for subscriber in subscribers(name) or [name]):
                 activated = self._table.activate(topic, self.clock.monotonic(), self.clock.mesh_ms())
                 if activated is not None:
-                    logger.info("%s has no replica and a message", topic)
+                    logger.info("scaling %s from zero because a message arrived", topic)
                     self._notify(activated)
                     await self._replicator.publish(self._table.get_fresh_decisions())
 
@@ -284,21 +294,27 @@ class Sampler:
 
 
 ACTIVATION_TIMEOUT_SECONDS = 60.0
-"""Seconds that a woken major version has to start a replica before another ready version takes its place."""
+"""Time that an activated major version has to start a replica before another ready version becomes current."""
 
 
 class ScaleToZeroTracker:
-    """Tracks whether a service's current major version was scaled to zero by its signals. Such a version is asleep, not
-    retired, and calls wake it (core/registry/current_version.py).
+    """Tracks whether the autoscaler has scaled a service's current major version to zero.
+
+    Such a version does not count as shut down: it remains current, and calls activate it (see
+    `meshq.core.registry.current_version`).
     """
 
     def __init__(self) -> None:
         self._activated_at: dict[str, float] = {}
-        """Service -> the time since which its current major version has been waiting for a replica."""
+        """By service, the time since which its current major version has been waiting for a replica."""
 
     def get_record_update(self, service: ServiceRecord, desired: int | None, now: float) -> CurrentVersionRecord | None:
-        """The record to write to the registry; None if the present one is right. `wanted` is the desired replica count
-        of the current major version, None if unknown.
+        """Return the updated record to write to the registry, or None if the stored one is correct.
+
+        Args:
+            service: The service's registry record.
+            desired: Desired replica count of its current major version; None if unknown.
+            now: Monotonic time, in seconds.
         """
         current = service.current
         if current is None or desired is None:
@@ -306,7 +322,7 @@ class ScaleToZeroTracker:
         has_instances = bool(service.get_instances(current.major))
         if has_instances or not desired:
             self._activated_at.pop(service.name, None)
-        if not desired:  # mark it before the last replica goes, if another major version could take its place
+        if not desired:  # mark it before the last replica stops, if another major version could become current
             scaled_to_zero = current.scaled_to_zero or not has_instances or len(service.majors) > 1
         elif has_instances:
             scaled_to_zero = False

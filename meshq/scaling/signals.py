@@ -1,6 +1,7 @@
-"""The latest decision for every topic, for all servers of `meshq signals`, and the gauges of `/metrics`.
+"""Scaling signals (the latest decision per topic), the interface that serves them, and their gauges.
 
-A stale or unknown figure has no value and no series: a 0 would be mistaken for a measurement (KEDA issue 7180)."""
+A stale or unknown value has no series at all, because a 0 would be mistaken for a measurement (KEDA issue 7180).
+"""
 
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -12,6 +13,8 @@ from meshq.core.scaling.model import Decision, Sample, ScalingPolicy
 
 
 class DecisionRecord(NamedTuple):
+    """A past decision, its input and its mesh time."""
+
     at_ms: int
     sample: Sample
     decision: Decision
@@ -19,34 +22,40 @@ class DecisionRecord(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ScalingSignal:
+    """The latest decision for one topic, with the sample and policy that it was based on."""
+
     service: str
     major: int
     topic: str
     version: str
-    """The highest version among its instances, or else the lowest known version of the major."""
+    """The highest version among the topic's instances, or else the lowest known version of this major version."""
     policy: ScalingPolicy
     sample: Sample
     decision: Decision
     at_ms: int
     """Mesh time of the decision, in Unix milliseconds."""
     past_decisions: Sequence[DecisionRecord] = ()
-    """The last decisions that changed something, the oldest first."""
+    """Recent decisions in which a replica count changed, oldest first."""
 
 
 class SignalSource(Protocol):
+    """Read access to the scaling signals, for the KEDA, HTTP and direct-mode front ends."""
+
     def get_signal(self, topic: str) -> ScalingSignal | None:
-        """None if the topic is unknown or has not been sampled yet. A bare service name stands for its current major
-        version and the versions that are replacing it (workloads.py).
+        """Return the signal of a topic, or None if the topic is unknown or has not been sampled yet.
+
+        A bare service name selects its current major version together with the versions that are replacing it (see
+        `meshq.scaling.workloads`).
         """
 
     def list_service_signals(self, service: str) -> Sequence[ScalingSignal]:
-        """One signal for each major version, the lowest first."""
+        """Return one signal for each major version of the service, lowest first."""
 
     def list_signals(self) -> Sequence[ScalingSignal]: ...
 
     @property
     def error(self) -> str:
-        """Why there are no figures, and what to do; "" when all is well."""
+        """The reason why statistics are unavailable and how to fix it; empty if there is no error."""
 
     @property
     def registry_available_for(self) -> float | None:
@@ -58,37 +67,40 @@ class SignalSource(Protocol):
 
     @property
     def leader(self) -> str:
-        """The name of the leading replica, "" if it is unknown."""
+        """The name of the leader, or empty if it is unknown."""
 
     def on_change(self, callback: Callable[[str], None]) -> Callable[[], None]:
-        """Calls `callback(topic)` after each look, and at once when a message arrives for a topic without replicas.
-        Returns a function that unsubscribes.
+        """Register a callback, and return a function that unregisters it.
+
+        `callback(topic)` is called after each evaluation, and immediately when a topic is activated.
         """
 
 
 LABELS = ("service", "version", "topic")
 
 GAUGES = {
-    "desired_replicas": "Replicas that there should be; absent while unknown",
-    "replicas": "Instances that run or were ordered",
-    "ready_messages": "Messages that wait in its queues",
-    "in_flight_messages": "Messages at the apps",
-    "arrival_rate": "Messages that come in a second",
-    "service_seconds": "Time that the app takes for a message",
-    "oldest_age_seconds": "How long the oldest message has waited",
-    "signal_stale": "1 while figures are missing or too old; all others of the topic are absent then",
+    "desired_replicas": "Desired number of replicas; absent while unknown",
+    "replicas": "Instances that are running or have been requested",
+    "ready_messages": "Messages waiting in the topic's queues",
+    "in_flight_messages": "Messages delivered to instances and not yet settled",
+    "arrival_rate": "Forecast arrival rate, in messages per second",
+    "service_seconds": "Mean time that the app takes to process a message",
+    "oldest_age_seconds": "Age of the oldest waiting message",
+    "signal_stale": "1 while statistics are missing or stale; the topic's other gauges are then absent",
 }
-"""Name without prefix -> description."""
+"""Help text by gauge name, without the metric prefix."""
 
 
 def get_label_values(signal: ScalingSignal) -> tuple[str, str, str]:
-    """The values of LABELS. `version` is only the major version, so that a series and a selector outlive a new
-    release."""
+    """Return the values of `LABELS`.
+
+    `version` is only the major version, so that series and selectors remain valid across releases.
+    """
     return signal.service, str(signal.major), signal.topic
 
 
 def iter_gauge_rows(signals: SignalSource) -> Iterator[tuple[tuple[str, ...], Mapping[str, float]]]:
-    """Yields each topic's labels and its values by gauge name."""
+    """Yield each topic's label values, and its gauge values by name."""
     for signal in signals.list_signals():
         yield get_label_values(signal), get_gauge_values(signal)
 
@@ -117,7 +129,7 @@ OLDEST_AGE_KEY = "oldestAgeSeconds"
 
 
 def get_desired_replicas(signal: ScalingSignal) -> int | None:
-    """None if the decision is stale or unknown."""
+    """Return the desired replica count, or None if the decision is stale or unknown."""
     return None if signal.decision.stale else signal.decision.desired
 
 
@@ -126,10 +138,10 @@ def describe_unknown_value(signals: SignalSource, signal: ScalingSignal) -> str:
 
 
 def describe_missing_signal(signals: SignalSource, service: str, major: int | None) -> str:
-    """Why there is no signal for a service, or for one of its major versions."""
+    """Return why there is no signal for a service, or for one of its major versions."""
     name = service if major is None else topic_name(service, major)
     if signals.error:
         return f"{name}: {signals.error}"
     known_majors = ", ".join(str(signal.major) for signal in signals.list_service_signals(service))
-    hint = f"; {service} has majors {known_majors}" if known_majors else ""
-    return f"{name}: it is unknown: it has no instance and no queue, or `meshq signals` has not seen it yet{hint}"
+    hint = f"; {service} has major versions {known_majors}" if known_majors else ""
+    return f"{name} is unknown: it has no instances and no queues, or `meshq signals` has not seen it yet{hint}"

@@ -1,6 +1,7 @@
-"""Attributes the events of subscriptions to the major versions that will consume them (core/subscriptions/routing.py).
+"""Attributes subscription backlogs to the major versions that will consume them.
 
-Events in an abandoned subscription do not count as work, because more replicas would not consume them either.
+The routing rules are in `meshq.core.subscriptions.routing`. Events in an abandoned subscription do not count as work,
+because more replicas would not consume them either.
 """
 
 from collections import Counter, defaultdict
@@ -16,30 +17,36 @@ from meshq.core.subscriptions.routing import EventRoutes, StoppedVersions, Weigh
 from meshq.interfaces import QueueStats
 
 ABANDONED_AFTER_SAMPLES = 2
-"""Consecutive samples in which a queue has no consumer while its version consumes other queues, after which the
-subscription counts as abandoned. An app may subscribe a moment after it starts."""
+"""A subscription counts as abandoned after its queue has had no consumer for this many consecutive samples.
+
+Only samples in which its version consumes other queues count. One is not enough, because an app may subscribe shortly
+after it starts.
+"""
 
 AttributedStats = tuple[str, QueueStats]
 """A topic, and the part of a queue's statistics that counts as its work."""
 
 
 class SubscriptionBacklogs:
-    """Call `attribute` with every sample of the broker's queues."""
+    """Splits the statistics of subscription queues among topics. Call `attribute` with every sample."""
 
     def __init__(self) -> None:
         self._stopped: dict[str, StoppedVersions] = defaultdict(StoppedVersions)
-        """By service."""
+        """The stopped major versions of each service."""
         self._unconsumed_samples: Counter[tuple[str, str]] = Counter()
-        """Topic and queue -> samples without a consumer. It is kept while the topic has no replica."""
+        """Samples without a consumer, by (topic, queue). Retained while the topic has no replicas."""
         self._counters: dict[str, CounterSet] = defaultdict(CounterSet)
         """The dequeue counter of each queue."""
         self._depths: dict[str, int] = {}
-        """The messages in each queue at its last sample."""
+        """The depth of each queue at its last sample."""
         self._sampled_at: dict[str, float] = {}
         """The monotonic time of each queue's last sample."""
         self._consumed_totals: dict[tuple[str, str], float] = {}
-        """Topic and queue -> the events that the topic has consumed. The broker's own counter will not do: it includes
-        the time before the queue was assigned to the topic, and the events that were forwarded."""
+        """Cumulative consumed events by (topic, queue).
+
+        The broker's counter cannot be used directly: it includes forwarded events, and events from before the queue was
+        assigned to the topic.
+        """
 
     def attribute(self, queues: Sequence[QueueStats], snapshot: Snapshot, now: float) -> list[AttributedStats]:
         """Divide the durable subscription queues among topics. `now` is monotonic time, in seconds."""
@@ -74,9 +81,10 @@ class SubscriptionBacklogs:
         ]
 
     def topics_to_activate(self, queue: str, snapshot: Snapshot) -> list[str]:
-        """The topics that need a replica because an event was published to `queue`.
+        """Return the topics that need a replica because an event was published to `queue`.
 
-        A stopped version is activated too, next to the one that takes its events: it may only be slow to start.
+        A stopped version is activated along with the version that takes over its events, because it may just be slow to
+        start.
         """
         parsed = topology.parse_subscription_queue(queue)
         if parsed is None or (service := snapshot.services.get(parsed.service)) is None:
@@ -113,26 +121,28 @@ class SubscriptionBacklogs:
         for major, weight in weights.items():
             topic, share = names.topic_name(parsed.service, major), weight / sum(weights.values())
             consumed = 0.0 if dequeued is None or is_counted_in_base else share * dequeued.amount
-            # Events that went on to the version queue are consumed only when they leave that queue.
+            # Events forwarded to the version queue count as consumed only when they leave that queue.
             if (forwarded := service_queues.get(topology.version_queue(stats.queue, major))) is not None:
                 depth = _depth(forwarded[1])
                 consumed -= depth - self._depths.get(forwarded[1].queue, depth)
-            dequeued = self._consumed_totals[topic, stats.queue] = self._consumed_totals.get(
-                (topic, stats.queue), 0.0
-            ) + max(0.0, consumed)
+            total = self._consumed_totals.get((topic, stats.queue), 0.0) + max(0.0, consumed)
+            self._consumed_totals[topic, stats.queue] = total
             ready, in_flight = (
                 None if n is None else ceil(round(share * n, 6)) for n in (stats.ready, stats.in_flight)
             )
-            yield topic, stats._replace(ready=ready, in_flight=in_flight, dequeued_total=dequeued if is_known else None)
+            yield topic, stats._replace(ready=ready, in_flight=in_flight, dequeued_total=total if is_known else None)
 
     def _forget_deleted(self, assigned: set[tuple[str, str]], now: float) -> None:
-        """A queue may be missing from a few samples without being deleted, for example while its node restarts."""
+        """Drop the state of queues that have been absent for `COUNTER_TTL_SECONDS`.
+
+        A queue can be missing from a few samples without being deleted, for example while its node restarts.
+        """
         self._sampled_at |= {queue: now for _, queue in assigned}
         queues = self._sampled_at = {
             queue: at for queue, at in self._sampled_at.items() if now - at <= COUNTER_TTL_SECONDS
         }
         self._depths = {queue: depth for queue, depth in self._depths.items() if queue in queues}
-        self._consumed_totals = {key: dequeued for key, dequeued in self._consumed_totals.items() if key[1] in queues}
+        self._consumed_totals = {key: total for key, total in self._consumed_totals.items() if key[1] in queues}
         for key in self._unconsumed_samples.keys() - assigned:
             if queues.get(key[1], now) == now:  # deleted, or assigned to another topic
                 del self._unconsumed_samples[key]

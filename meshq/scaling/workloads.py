@@ -1,4 +1,4 @@
-"""The unit of scaling: the instances of one major version of a service, named by its topic."""
+"""Workloads, the unit of scaling: the instances of one major version of a service, named by its topic."""
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -14,26 +14,26 @@ from meshq.core.scaling.model import Sample
 REPLICA_STATES = frozenset(
     {InstanceState.STARTING, InstanceState.READY, InstanceState.UNHEALTHY, InstanceState.PAUSED, InstanceState.SUSPECT}
 )
-"""The states that count as a replica. A draining instance does not: it will soon be gone."""
+"""Instance states that count as a replica. Draining instances are excluded, because they are about to stop."""
 
 
 class Workload(NamedTuple):
-    """A topic, and the workload that is scaled by it."""
+    """The instances of one major version of a service. `name` is its topic."""
 
     service: str
     major: int
     name: str
     version: str
-    """The highest version of its instances, or else the lowest known version of the major."""
+    """The highest version among its instances, or else the lowest known version of this major version."""
     instances: tuple[Instance, ...]
     served_topics: tuple[str, ...] = ()
-    """The topics whose messages are its work: its own, and older ones that only it serves (MESHQ_SERVES)."""
+    """The topics that it consumes: its own, and older ones that no other workload serves (MESHQ_SERVES)."""
     is_primary: bool = True
-    """Whether this topic also gets the service's work that belongs to no version."""
+    """Whether the service's unversioned work, such as results, is attributed to this workload."""
 
 
 def list_workloads(snapshot: Snapshot) -> list[Workload]:
-    """One topic for each major version of each service, sorted by name."""
+    """Return one workload for each major version of each service, sorted by service and version."""
     workloads: list[Workload] = []
     for name, service in sorted(snapshot.services.items()):
         workloads += _list_service_workloads(service, snapshot.get_policy(name).current)
@@ -41,7 +41,7 @@ def list_workloads(snapshot: Snapshot) -> list[Workload]:
 
 
 def _list_service_workloads(service: ServiceRecord, pinned_major: int | None) -> Iterable[Workload]:
-    """`pinned_major` is the current major version according to the route policy."""
+    """Yield the workloads of a service. `pinned_major` is the route policy's `current`, if set."""
     replicas = [instance for instance in service.instances if instance.state in REPLICA_STATES and instance.majors]
     serving_majors = {major: _get_serving_major(service, major, replicas) for major in sorted(service.majors)}
     current = current_major(service, pinned_major) if service.majors else 0
@@ -67,14 +67,16 @@ def _list_service_workloads(service: ServiceRecord, pinned_major: int | None) ->
 
 
 def get_workload_major(instance: Instance) -> int:
-    """The major version whose topic scales the instance's workload. The instance must serve at least one."""
+    """Return the major version of the workload that the instance belongs to. It must serve at least one."""
     major = instance.version.major
     return major if major in instance.majors else max(instance.majors)
 
 
 def _get_serving_major(service: ServiceRecord, major: int, replicas: Iterable[Instance]) -> int:
-    """The major version whose instances do the work of `major`: `major` itself, else the newest that also serves it,
-    else (with no instances) the one that served it last.
+    """Return the major version of the workload that consumes the messages for `major`.
+
+    That is `major` itself if it has instances, or else the newest version that also serves it, or else the version that
+    served it last.
     """
     serving = {get_workload_major(instance) for instance in replicas if major in instance.majors}
     if not serving:
@@ -83,17 +85,18 @@ def _get_serving_major(service: ServiceRecord, major: int, replicas: Iterable[In
     return major if major in serving else max(serving)
 
 
-# --- the workload of a trigger that names no version ------------------------------------------------------------------
-# That workload is the service's current major version, with all others that the same workload is running. In a rollout
-# from one major version to the next the work moves over, and the Deployment still needs the same number of replicas. So
-# the figures of its major versions form one sample, whose counters continue while versions appear and disappear.
+# --- aggregate workloads ---
+# A trigger without a version scales an aggregate workload: the service's current major version plus the other versions
+# that the same Deployment is running. During a rollout to the next major version, the work shifts between versions
+# while the Deployment needs the same number of replicas. Their statistics are therefore merged into one sample, whose
+# counters stay continuous as versions appear and disappear.
 
 T = TypeVar("T")
 COUNTER_FIELDS = ("dequeued", "busy_seconds", "busy_squares", "handled", "failed")
 
 
 AggregateWorkload = tuple[Workload, Sequence[Workload]]
-"""A topic that is named after its service, and the topics that it combines."""
+"""A workload named after its service, and the per-version workloads that it combines."""
 
 
 def list_aggregate_workloads(snapshot: Snapshot, workloads: Sequence[Workload]) -> list[AggregateWorkload]:
@@ -115,14 +118,16 @@ def _build_aggregate(snapshot: Snapshot, name: str, workloads: list[Workload]) -
 
 
 class SampleAggregator:
+    """Merges the samples of several major versions into one sample with continuous counters."""
+
     def __init__(self) -> None:
         self._last_values: dict[str, dict[str, float]] = {}
-        """Topic -> counter -> its last known value."""
+        """The last known value of each counter, by topic and counter name."""
         self._totals: dict[tuple[str, str], float] = defaultdict(float)
-        """Service and counter -> the total of its topics' increments while they belonged to it."""
+        """By (service, counter name), the summed increases of the topics while they were part of the aggregate."""
 
     def aggregate(self, aggregates: Iterable[AggregateWorkload], samples: Mapping[str, Sample]) -> dict[str, Sample]:
-        """`samples` holds this look's sample for every topic."""
+        """Return the merged sample of each aggregate workload, given the current `samples` of all topics."""
         merged = {}
         for workload, parts in aggregates:
             part_samples = {part.name: samples[part.name] for part in parts}
@@ -134,7 +139,7 @@ class SampleAggregator:
         return merged
 
     def _update_total(self, service: str, counter: str, parts: Mapping[str, Sample]) -> float | None:
-        """Adds the increase of each part since its last known value. None if the counter of a part is unknown."""
+        """Add each part's increase to the total and return it, or None if the counter of any part is unknown."""
         values: dict[str, float | None] = {name: getattr(sample, counter) for name, sample in parts.items()}
         for name, value in values.items():
             if value is not None:
@@ -143,12 +148,12 @@ class SampleAggregator:
 
 
 def _get_counters(sample: Sample) -> dict[str, float]:
-    """The known counters, by name."""
+    """Return the sample's known counters by name."""
     return {counter: value for counter in COUNTER_FIELDS if (value := getattr(sample, counter)) is not None}
 
 
 def _merge_samples(parts: Sequence[Sample], counters: Mapping[str, Any]) -> Sample:
-    """One sample for topics that are scaled together. A figure that is unknown for one of them is unknown."""
+    """Merge the samples of topics that are scaled together. A value is unknown if it is unknown for any part."""
     with_backlog = [part for part in parts if part.waiting]
     other_work = [part.other_work for part in parts]
     slots = [part.slots for part in parts if part.slots]
@@ -175,7 +180,7 @@ def _merge_samples(parts: Sequence[Sample], counters: Mapping[str, Any]) -> Samp
 
 
 def _combine_if_known(combine: Callable[[list[T]], T], values: Iterable[T | None]) -> T | None:
-    """None if there is no value, or if one is unknown."""
+    """Combine the values, or return None if there are none or any is None."""
     all_values = list(values)
     known_values = [value for value in all_values if value is not None]
     return combine(known_values) if known_values and len(known_values) == len(all_values) else None

@@ -1,1 +1,1 @@
-"""How many replicas a service needs: functions of samples."""
+"""The autoscaling algorithm: computes replica counts from queue and load samples, without I/O."""

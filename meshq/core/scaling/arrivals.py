@@ -1,8 +1,13 @@
-"""The arrival rate of messages, and the age of the oldest one. Neither publishers nor the broker report these for a
-quorum queue, so they are computed from counts.
+"""Estimates the message arrival rate and the age of the oldest message from queue counters.
 
-Conservation: every message that was settled or is there now must have arrived. First in, first out: the oldest of n
-waiting messages is the n-th last that arrived."""
+Neither publishers nor the broker report these values for a quorum queue, so they are derived:
+
+- Flow conservation: arrivals = dequeued messages + the change in queue depth.
+- FIFO order: if n messages are waiting, the oldest is the n-th most recent arrival.
+
+The rate is an exponentially weighted moving average (EWMA), gated by a z-test so that slow queues do not flap on
+Poisson noise. The constants are heuristics; benchmarks/scaling evaluates them on simulated traces.
+"""
 
 import math
 from bisect import bisect_left, bisect_right
@@ -12,30 +17,35 @@ from meshq.core.scaling.history import ARRIVAL_HISTORY_SECONDS, ArrivalHistory
 from meshq.core.scaling.model import Sample
 
 SMOOTHING_SECONDS = 60.0
-"""Seconds over which a rate is smoothed."""
+"""Minimum time constant of the arrival rate's EWMA."""
 SMOOTHING_MESSAGES = 20.0
-"""A slow rate is smoothed for longer: over the time in which this many messages arrive."""
+"""At low rates, the time constant grows to the time in which this many messages arrive."""
 WINDOW_SECONDS = 10.0
+"""Minimum length of the recent window, whose rate is compared with the smoothed rate."""
 WINDOW_MESSAGES = 8.0
-"""Like SMOOTHED and SMOOTHING_MESSAGES, for the recent window that is compared with the smoothed rate."""
+"""At low rates, the recent window grows to the time in which this many messages arrive."""
 WINDOW_WAIT_FRACTION = 0.5
+"""The recent window is at least this fraction of the target wait."""
 Z_SCORE_THRESHOLD = 3.0
-"""The smoothed rate is wrong if the recent one differs by this many standard deviations of a Poisson process."""
+"""Standard deviations of a Poisson process beyond which a rate change counts as significant."""
 KNOWN_BURST_FACTOR = 1.2
-"""A burst is known if it is at most this many times as large as an earlier one."""
+"""A burst counts as known if it is at most this many times as large as an earlier one."""
 LONG_WAIT_FACTOR = 2.0
-"""If the allowed wait is at least this many leads, replicas ordered at a burst arrive in time."""
+"""If the target wait is at least this many startup times, replicas requested during a burst start in time."""
 BURST_WAIT_FRACTION = 0.5
-"""The fraction of the wait that a burst may spend in the queue. The rest is a margin for chance."""
+"""Fraction of the target wait that a burst may spend queued. The rest is a margin for random variation."""
 TREND_WINDOW_SECONDS = 120.0
-"""Two spans of this many seconds show whether a rate grows."""
+"""Length of the two consecutive windows that are compared to detect a rising rate."""
 MAX_EXTRAPOLATION_FACTOR = 1.5
-"""A growing rate is extrapolated by at most this factor."""
+"""Extrapolation raises a steeply rising rate by at most this factor."""
 
 
 def update_arrivals(arrivals: ArrivalHistory, sample: Sample) -> ArrivalHistory:
-    """Add a sample with known counts. Without `done`, the next sample covers both intervals. If the counter was reset,
-    or the set of queues changed, the expected arrivals are assumed."""
+    """Return the history extended by a sample whose queue counts are known.
+
+    A sample without `dequeued` is skipped, and the next sample covers both intervals. If the counter was reset or the
+    set of queues changed, messages are assumed to have arrived at the smoothed rate.
+    """
     if sample.dequeued is None:
         return arrivals
     now = sample.at if sample.counted_at is None else sample.counted_at
@@ -54,7 +64,8 @@ def update_arrivals(arrivals: ArrivalHistory, sample: Sample) -> ArrivalHistory:
     return ArrivalHistory(
         (*arrivals.times[start_index:], now),
         (*arrivals.totals[start_index:], arrivals.totals[-1] + max(0.0, arrived)),
-        # Only messages that left just before can be counted twice. If more are missing, they expired or were deleted.
+        # Only recently dequeued messages can have been counted twice. Any larger shortfall is due to expired or deleted
+        # messages.
         min(max(0.0, -arrived), max(arrivals.deficit, arrivals.last_dequeued + dequeued)),
         _smooth_rate(arrivals.smoothed_rate, max(0.0, arrived) / elapsed, elapsed),
         sample.dequeued,
@@ -73,7 +84,7 @@ def _smooth_rate(smoothed_rate: float | None, rate: float, elapsed: float) -> fl
 
 
 def interpolate_total(arrivals: ArrivalHistory, time: float) -> float:
-    """The number of arrivals until `time`, interpolated between two samples."""
+    """Return the cumulative arrivals at `time`, interpolated linearly between samples."""
     times, totals = arrivals.times, arrivals.totals
     index = bisect_right(times, time)
     if index == 0:
@@ -85,12 +96,23 @@ def interpolate_total(arrivals: ArrivalHistory, time: float) -> float:
 
 
 def forecast_rate(arrivals: ArrivalHistory, horizon: float, target_wait: float) -> float | None:
-    """Messages a second in `horizon` seconds; None before two samples.
+    """Forecast the arrival rate `horizon` seconds ahead.
 
-    This is the smoothed rate, extrapolated if it grows. If the recent window differs from it by more than chance
-    (SURPRISE), the recent rate is used, and a steep rise is extrapolated along its slope. A burst that ends within a
-    fraction of the allowed `target_wait` may stand in the queue, so it is discounted. So is every rise if the wait is long
-    enough for late replicas, and a burst no larger than earlier ones, which are known to end."""
+    The forecast is normally the smoothed rate, extrapolated if it is rising. If the rate in the recent window differs
+    significantly (`Z_SCORE_THRESHOLD`), the recent rate is used instead, and a steep rise is extrapolated along its
+    slope.
+
+    A rise is discounted when the queue can absorb it: if the burst is already over, if `target_wait` is long enough for
+    new replicas to start in time, or if the burst is no larger than earlier ones, which ended.
+
+    Args:
+        arrivals: The arrival history.
+        horizon: How far ahead to forecast, in seconds; normally the startup time of a replica.
+        target_wait: Maximum time that a message should wait in the queue, in seconds.
+
+    Returns:
+        Messages per second, or None if there are fewer than two samples.
+    """
     smoothed_rate = arrivals.smoothed_rate
     if smoothed_rate is None or len(arrivals.times) < 2:
         return None
@@ -111,7 +133,7 @@ def forecast_rate(arrivals: ArrivalHistory, horizon: float, target_wait: float) 
         return max(smoothed_rate, forecast_rising_rate(arrivals, now, horizon) or 0.0)
     latest_rate = _mean_rate(arrivals, now, min(WINDOW_SECONDS, window))
     if _z_score(latest_rate, recent_rate, min(WINDOW_SECONDS, window)) < -Z_SCORE_THRESHOLD:
-        return max(latest_rate, smoothed_rate)  # a burst that is over: it stands in the queue
+        return max(latest_rate, smoothed_rate)  # the burst is over, and its messages are already in the backlog
     if target_wait >= LONG_WAIT_FACTOR * horizon or _is_known_burst(arrivals, now, window):
         return max(
             smoothed_rate, recent_rate * (window + horizon) / (window + horizon + target_wait * BURST_WAIT_FRACTION)
@@ -123,8 +145,11 @@ def forecast_rate(arrivals: ArrivalHistory, horizon: float, target_wait: float) 
 
 
 def forecast_rising_rate(arrivals: ArrivalHistory, now: float, horizon: float) -> float | None:
-    """The expected messages a second `horizon` seconds after `now`, by the trend of the last minutes; None if the rate
-    does not grow by more than chance."""
+    """Extrapolate a rising arrival rate linearly to `horizon` seconds after `now`.
+
+    Returns:
+        Messages per second, or None unless the last two `TREND_WINDOW_SECONDS` windows show a significant rise.
+    """
     if not arrivals.times or arrivals.times[-1] - arrivals.times[0] < 2 * TREND_WINDOW_SECONDS:
         return None
     last_sample_at = arrivals.times[-1]
@@ -143,8 +168,11 @@ def forecast_rising_rate(arrivals: ArrivalHistory, now: float, horizon: float) -
 
 
 def _is_known_burst(arrivals: ArrivalHistory, now: float, window: float) -> bool:
-    """Whether an earlier burst was as large as the last `window` seconds, and also as the last 2, 4 and 8 windows:
-    else a lasting rise would pass for a burst like its own beginning."""
+    """Return whether the recent arrivals are no larger than an earlier burst.
+
+    Spans of 1, 2, 4 and 8 windows are compared. With only one window, a sustained rise would match its own beginning
+    and be mistaken for a burst.
+    """
     max_span = (now - arrivals.times[0]) / 2
     spans = [seconds for seconds in (window, 2 * window, 4 * window, 8 * window) if seconds < max_span]
     for seconds in spans:
@@ -160,12 +188,16 @@ def _mean_rate(arrivals: ArrivalHistory, until: float, seconds: float) -> float:
 
 
 def _z_score(rate: float, expected: float, seconds: float) -> float:
-    """The difference in standard deviations of a Poisson process."""
+    """Return the difference between two rates over `seconds`, in standard deviations of a Poisson process."""
     return (rate - expected) * seconds / math.sqrt(max(1.0, expected * seconds))
 
 
 def estimate_oldest_age(arrivals: ArrivalHistory, waiting: int, now: float) -> float | None:
-    """For how many seconds the oldest message has waited. None: it is older than the history."""
+    """Estimate how long the oldest of the `waiting` messages has been queued, assuming FIFO order.
+
+    Returns:
+        The age in seconds, or None if the message arrived before the start of the history.
+    """
     if waiting <= 0:
         return 0.0
     if not arrivals.times:
@@ -183,7 +215,7 @@ def estimate_oldest_age(arrivals: ArrivalHistory, waiting: int, now: float) -> f
 
 
 def count_peak_arrivals(arrivals: ArrivalHistory, seconds: float) -> float:
-    """The most arrivals within any remembered span of `seconds`."""
+    """Return the largest number of arrivals in any span of `seconds` in the history."""
     times, totals = arrivals.times, arrivals.totals
     peak, start = 0.0, 0
     for end in range(1, len(times)):

@@ -1,5 +1,7 @@
-"""The increase of counters between two readings, even if counters appear, disappear or reset. A missed reading loses
-nothing: the next one includes its increase."""
+"""Computes counter increases, tolerating counters that appear, disappear or reset.
+
+A missed reading loses nothing, because the next reading includes its increase.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -8,28 +10,31 @@ from typing import NamedTuple
 from meshq.core.scaling.model import STALE_AFTER_SECONDS
 
 COUNTER_TTL_SECONDS = 900.0
-"""After this many seconds, a counter that comes back counts as new."""
+"""A counter that reappears after being absent for this long is treated as new."""
 
 
 class CounterIncrease(NamedTuple):
-    """The increase between two readings."""
+    """The increase of a set of counters between two readings."""
 
     amount: float
     is_exact: bool
-    """False: the increase may be larger, because a counter was reset, disappeared or came back."""
+    """False if the true increase may be larger, because a counter was reset, disappeared or reappeared."""
 
 
 @dataclass(slots=True)
 class _Counter:
     updated_at: float
-    """The time of the last reading with this counter."""
+    """Time of the last reading that included this counter."""
     value: float = 0.0
     peak: float | None = None
-    """The value before a fall. If the counter returns to it, the fall was probably a partial answer, and the rise was
-    counted before."""
+    """The value before a decrease.
+
+    If the counter returns to this value, the decrease was probably an incomplete reading, and the rise has already been
+    counted.
+    """
 
     def update(self, now: float, value: float) -> float | None:
-        """The increase since the last value; None if the counter fell or returned to its top."""
+        """Return the increase since the last value, or None if the counter decreased or returned to its peak."""
         previous, self.value, self.updated_at = self.value, value, now
         if value < previous:
             self.peak = max(self.peak or 0.0, previous)
@@ -41,20 +46,29 @@ class _Counter:
 
 
 class CounterSet:
-    """Counters of one thing at several places: nodes, channels, instances. A counter that was missing at the last
-    reading has counted from 0 since then."""
+    """Tracks the combined increase of one counter reported by several sources (nodes, channels, instances).
+
+    A counter that appears for the first time is assumed to have started at 0.
+    """
 
     def __init__(self) -> None:
         self._updated_at: float | None = None
         self._counters: dict[str, _Counter] = {}
 
     def update(self, now: float, values: Mapping[str, float] | None) -> CounterIncrease | None:
-        """`at` grows. `values` has all counters by name; None: unknown. Returns None then, and for the first
-        reading."""
+        """Add a reading and return the increase since the previous one.
+
+        Args:
+            now: Monotonic time of the reading, in seconds. Must increase with each call.
+            values: The current value of every counter by name; None if unknown.
+
+        Returns:
+            The increase, or None if `values` is None or this is the first reading.
+        """
         if values is None:
             return None
         previous_at, self._updated_at = self._updated_at, now
-        # A counter that was at the last reading must be at this one, and one that was missing must not be back.
+        # The increase is exact only if no known counter has disappeared or reappeared since the last reading.
         is_exact = all(
             (name in values) == (counter.updated_at == previous_at) for name, counter in self._counters.items()
         )
@@ -72,16 +86,19 @@ class CounterSet:
 
 
 MAX_MISSED_READINGS = 200
-"""A missing part is forgotten after this many readings."""
+"""A source is no longer tracked after it has been missing from this many readings."""
 
 
 class CounterSum:
-    """The sum of all increases. A new part counts from 0, and so do all parts at the first reading."""
+    """A running total of the increases of several counters.
+
+    A counter is assumed to start at 0 when it is first seen, including in the first reading.
+    """
 
     def __init__(self) -> None:
         self.total = 0.0
         self._last_values: dict[str, tuple[float, int]] = {}
-        """Part -> its last value and the number of that reading."""
+        """(Last value, number of the reading that contained it) by counter name."""
         self._readings = 0
 
     @property
@@ -89,7 +106,7 @@ class CounterSum:
         return self._readings > 0
 
     def add(self, parts: Mapping[str, float]) -> None:
-        """Add the current values. A counter that fell has been reset."""
+        """Add a reading of the counters by name. A counter that decreased is treated as reset."""
         self._readings += 1
         for name, value in parts.items():
             previous, _ = self._last_values.get(name, (0.0, 0))
@@ -101,20 +118,31 @@ class CounterSum:
 
 
 class DequeueCounter:
-    """The messages that left the queues of a workload, as one counter. The broker counts them. If it does not
-    (`management.rates_mode = none`), the instances do, without messages that no app got."""
+    """A cumulative count of the messages that have left a workload's queues.
+
+    It uses the broker's counters. If the broker reports none (`management.rates_mode = none`), it falls back to the
+    instances' counters, which omit messages that never reached an app.
+    """
 
     def __init__(self) -> None:
         self._queue_counters = CounterSet()
         self._total = 0.0
         self._handled: float | None = None
         self._broker_counted_at: float | None = None
-        """The time of the broker's last count, or of the first reading."""
+        """Time of the broker's last count, or of the first reading if it has reported none."""
         self._uses_instance_counts = False
 
     def update(self, now: float, broker_counts: Mapping[str, float] | None, handled: float | None) -> float | None:
-        """`broker_counts` is the broker's count by queue, `handled` the count of all instances. Returns the total; None if it is
-        unknown or may be too low."""
+        """Add a reading and return the cumulative number of dequeued messages.
+
+        Args:
+            now: Monotonic time of the reading, in seconds.
+            broker_counts: Queue name to the broker's cumulative count; None if the broker reported none.
+            handled: Cumulative count reported by all instances. Used when `broker_counts` is None.
+
+        Returns:
+            The total, or None if it is unknown or may be an undercount.
+        """
         increase = self._queue_counters.update(now, broker_counts)
         previous = self._handled
         self._handled = previous if handled is None else handled
@@ -139,7 +167,7 @@ class DequeueCounter:
 
 
 class QueueDistribution:
-    """How the messages of a workload are spread over its queues. Some queues serve one replica at a time."""
+    """Tracks how a workload's messages are split between single-consumer queues and all other queues."""
 
     def __init__(self) -> None:
         self._dequeued_totals: Mapping[str, float] = {}
@@ -147,9 +175,16 @@ class QueueDistribution:
     def update(
         self, depth: int, dequeued_totals: Mapping[str, float] | None, single_consumer_depths: Mapping[str, int]
     ) -> tuple[int, float]:
-        """`depth`: all messages; `single_consumer_depths`: messages in each queue that serves one replica at a time; `dequeued_totals`: counters
-        of departures by queue. Returns how many such queues had messages since the last reading, and the fraction of
-        all messages in other queues."""
+        """Add a reading and return the distribution of the messages queued now or dequeued since the last one.
+
+        Args:
+            depth: Number of messages in all queues.
+            dequeued_totals: Cumulative dequeued messages by queue; None if unknown.
+            single_consumer_depths: Number of messages in each queue that only one replica consumes at a time.
+
+        Returns:
+            The number of single-consumer queues that had messages, and the fraction of messages in other queues.
+        """
         previous, self._dequeued_totals = self._dequeued_totals, dequeued_totals or {}
         dequeued = {
             queue: max(0.0, count - previous.get(queue, count)) for queue, count in self._dequeued_totals.items()

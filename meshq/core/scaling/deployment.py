@@ -1,10 +1,13 @@
-"""The state of a Kubernetes Deployment, and the steps to fewer or more replicas without interrupting work.
+"""Plans how to scale a Kubernetes Deployment without interrupting in-flight work.
 
-A pod is removed once its instance has drained. Until then it comes on top of the wanted replicas, because a draining
-instance never takes messages again. A ReplicaSet first deletes pods without a node, then those whose containers do not
-run yet, then those that are not ready, then those with the lowest `controller.kubernetes.io/pod-deletion-cost` (0 by
-default). So pods that may go get a cost below 0, and all others stay unchanged. The replicas are lowered only by the
-number of pods that precede, in this order, every pod that must stay."""
+A pod is removed only after its instance has drained. Until then it is counted on top of the desired replicas, because a
+draining instance never consumes messages again.
+
+A ReplicaSet deletes unscheduled pods first, then pending pods, then pods that are not ready, and then the pods with the
+lowest `controller.kubernetes.io/pod-deletion-cost` (default 0). Deletable pods are therefore given a negative cost, and
+other pods are left unchanged. The replica count is lowered only by the number of deletable pods that precede every
+other pod in that order.
+"""
 
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
@@ -16,39 +19,40 @@ from meshq.core.names import make_instance_id
 
 DEFAULT_DELETION_COST = 0
 MARKED_DELETION_COST = -1_000_000
-"""The cost of a pod that may be deleted, plus its messages in flight: of several marked pods the least busy one goes
-first."""
+"""Base deletion cost of a deletable pod. Its in-flight count is added, so the least busy pod is deleted first."""
 ASSUMED_IN_FLIGHT = 100_000
-"""The messages in flight assumed for a pod without a known instance, so that it counts as busy."""
+"""In-flight count assumed for a pod with no registered instance, so that it counts as busy."""
 
 
 class KubernetesApiError(Exception):
-    """The message says why the request to the cluster failed, and what to do."""
+    """A request to the Kubernetes API failed. The message gives the cause and the fix."""
 
 
 class DeploymentScale(NamedTuple):
-    """The /scale of a Deployment."""
+    """The `/scale` subresource of a Deployment."""
 
     replicas: int
     selector: str
     """The label selector of its pods."""
     resource_version: str
-    """The object's resourceVersion. An update names it, so that concurrent changes are detected."""
+    """The object's resourceVersion. Updates include it so that concurrent changes are detected."""
 
 
 class Pod(NamedTuple):
+    """The properties of a Kubernetes pod that matter for scaling down."""
+
     name: str
     address: str = ""
-    """Its IP address, "" before it has one."""
+    """The pod's IP address; empty until one is assigned."""
     ready: bool = True
     terminating: bool = False
-    """The pod is being deleted."""
+    """Whether the pod is being deleted."""
     deletion_cost: int | None = None
-    """The deletion cost, if there is an annotation."""
+    """The value of the pod-deletion-cost annotation, if present."""
     pending: bool = False
-    """The containers do not run yet."""
+    """Whether the pod's containers have not started yet."""
     unschedulable: bool = False
-    """No node has room for it."""
+    """Whether no node has capacity for the pod."""
 
 
 class PodInstance(NamedTuple):
@@ -57,23 +61,23 @@ class PodInstance(NamedTuple):
     service: str
     id: str
     host: str
-    """The instance's address, which is its pod's."""
+    """The instance's address, which is also its pod's address."""
     in_flight: int
     draining: bool = False
-    """It drains, or was told to."""
+    """Whether the instance is draining or a drain was requested."""
     drained: bool = False
-    """It has drained."""
+    """Whether the instance has finished draining."""
 
 
 class ScalingSteps(NamedTuple):
-    """The next steps, in this order."""
+    """The next scaling actions, to be applied in field order."""
 
     to_drain: tuple[PodInstance, ...]
-    """Instances that have to drain."""
+    """Instances to request a drain from."""
     deletion_costs: Mapping[str, int]
-    """Pod -> its new deletion cost, for pods whose cost changes."""
+    """New deletion cost by pod name, only for pods whose cost changes."""
     replicas: int
-    """The replicas to order."""
+    """The replica count to set on the Deployment."""
 
 
 def plan_without_drain(replicas: int) -> ScalingSteps:
@@ -83,10 +87,17 @@ def plan_without_drain(replicas: int) -> ScalingSteps:
 def plan_scaling(
     pods: Sequence[Pod], instances: Sequence[PodInstance], current_replicas: int, desired: int
 ) -> ScalingSteps:
-    """The next steps for a Deployment with `current_replicas` replicas, `desired` of which should take messages.
+    """Plan the next steps towards `desired` active replicas.
 
-    The least busy instances drain first. Pods without a known instance cannot drain and are deleted at once. If no pod
-    has a known instance, Kubernetes chooses."""
+    The least busy instances are drained first. Pods with no registered instance cannot be drained and are deleted
+    immediately. If no pod has a registered instance, Kubernetes chooses which pods to delete.
+
+    Args:
+        pods: The Deployment's pods, including terminating ones.
+        instances: Registered instances that may belong to those pods.
+        current_replicas: The Deployment's current replica count.
+        desired: How many replicas should be consuming messages.
+    """
     live_pods = [pod for pod in pods if not pod.terminating]
     instances_by_pod = _group_instances_by_pod(live_pods, instances)
     if not any(instances_by_pod.values()):
@@ -119,8 +130,11 @@ def plan_scaling(
 def _compute_replicas(
     live_pods: Sequence[Pod], retained: Sequence[Pod], deletable: set[str], draining_count: int, desired: int
 ) -> int:
-    """`deletable` are the pods that may be deleted. New pods start before any pod is deleted. But unschedulable pods may
-    need the room that a deletion frees, so they are ordered again after it."""
+    """Return the replica count to set, given the names of the `deletable` pods.
+
+    New pods are started before any pod is deleted. The exception is unschedulable pods: they may need the capacity that
+    a deletion frees, so they are deleted too and requested again afterwards.
+    """
     unschedulable = {pod.name for pod in retained if pod.unschedulable}
     if deletable and _count_deleted_first(live_pods, deletable | unschedulable) > len(unschedulable) > 0:
         return len(live_pods) - _count_deleted_first(live_pods, deletable | unschedulable)
@@ -129,20 +143,20 @@ def _compute_replicas(
 
 
 def _count_deleted_first(live_pods: Sequence[Pod], deletable: set[str]) -> int:
-    """How many marked pods of `deletable` a ReplicaSet deletes before any other pod."""
+    """Return how many of the `deletable` pods, once marked, a ReplicaSet deletes before any other pod."""
     order = sorted(live_pods, key=lambda pod: (*_deletion_rank(pod), pod.name not in deletable))
     return sum(1 for _ in takewhile(lambda pod: pod.name in deletable, order))
 
 
 def _deletion_rank(pod: Pod) -> tuple[bool, bool, bool]:
-    """A ReplicaSet's order of deletion before it looks at costs."""
+    """Return the sort key by which a ReplicaSet orders pods for deletion before it compares costs."""
     return not pod.unschedulable, not pod.pending, pod.ready
 
 
 def _compute_deletion_costs(
     live_pods: Sequence[Pod], deletable: set[str], instances_by_pod: Mapping[str, Sequence[PodInstance]]
 ) -> Mapping[str, int]:
-    """The new costs. Old marks that are wrong now are removed."""
+    """Return the deletion costs that must change. A marked pod that is no longer deletable is reset to 0."""
     retained_ranks = {_deletion_rank(pod) for pod in live_pods if pod.name not in deletable}
     costs: dict[str, int] = {}
     for pod in sorted(live_pods, key=lambda pod: (pod.ready, _count_in_flight(instances_by_pod[pod.name]), pod.name)):
@@ -163,7 +177,7 @@ def _count_in_flight(instances: Sequence[PodInstance]) -> int:
 def _group_instances_by_pod(
     pods: Sequence[Pod], instances: Sequence[PodInstance]
 ) -> Mapping[str, Sequence[PodInstance]]:
-    """Pod -> its instances, found by their ids, else by an address that no other pod has."""
+    """Group instances by pod name, matching on the instance ID or else on an address unique to the pod."""
     by_name: dict[str, list[PodInstance]] = defaultdict(list)
     by_host: dict[str, list[PodInstance]] = defaultdict(list)
     for instance in instances:
@@ -179,14 +193,14 @@ def _group_instances_by_pod(
 
 
 def instance_prefix_for_pod(pod: str) -> str:
-    """The beginning of instance ids in this pod: its name, cut if it is too long."""
+    """Return the prefix of instance IDs in this pod: its name, truncated if it is too long."""
     return strip_instance_suffix(make_instance_id(pod, _SUFFIX_PLACEHOLDER))
 
 
 def strip_instance_suffix(instance: str) -> str:
-    """The `instance_prefix_for_pod` of an instance id."""
+    """Return an instance ID without its random suffix, for comparison with `instance_prefix_for_pod`."""
     return instance[: -len(_SUFFIX_PLACEHOLDER) - 1]
 
 
 _SUFFIX_PLACEHOLDER = "aaaaaa"
-"""As long as the random part of an instance id."""
+"""Has the same length as the random suffix of an instance ID."""

@@ -1,4 +1,4 @@
-"""Explains decisions and their terms, for `meshq scale explain`."""
+"""Builds decisions with the human-readable reasons and terms that `meshq scale explain` shows."""
 
 import math
 from collections.abc import Mapping
@@ -8,19 +8,23 @@ from types import MappingProxyType
 from meshq.core.scaling.model import Decision, Sample, ScalingPolicy
 from meshq.core.scaling.queueing_model import GroupLoad, ReplicaEstimates
 
-INITIAL_DECISION = Decision(None, "nothing was counted yet", stale=True)
+INITIAL_DECISION = Decision(None, "no statistics have been collected yet", stale=True)
 
 
 def build_unknown_decision(sample: Sample) -> Decision:
     return Decision(
-        None, f"{_describe_missing_data(sample)}, and there is no earlier figure", "stale", True, _sample_terms(sample)
+        None,
+        f"{_describe_missing_data(sample)}, and there is no earlier decision",
+        "stale",
+        True,
+        _sample_terms(sample),
     )
 
 
 def build_stale_decision(replicas: int, sample: Sample) -> Decision:
     return Decision(
         replicas,
-        f"{_describe_missing_data(sample)}: the replicas stay as they are",
+        f"{_describe_missing_data(sample)}: keeping the current replica count",
         "stale",
         True,
         _sample_terms(sample),
@@ -28,20 +32,20 @@ def build_stale_decision(replicas: int, sample: Sample) -> Decision:
 
 
 def build_activation_decision(replicas: int) -> Decision:
-    return Decision(replicas, "a message came while there was no replica")
+    return Decision(replicas, "a message arrived while scaled to zero")
 
 
 def build_adopted_decision(decision: Decision, replicas: int) -> Decision:
-    """Adopt the number that another replica of `meshq signals` decided."""
-    reason = "another replica of `meshq signals` decided this, and has watched for longer"
+    """Return `decision` with the replica count chosen by another replica of `meshq signals`."""
+    reason = "adopted from another replica of `meshq signals`, which has a longer history"
     return replace(decision, desired=replicas, reason=reason, limited_by="", stale=False)
 
 
 def _describe_missing_data(sample: Sample) -> str:
     if sample.counted_at is None or sample.waiting is None or sample.in_flight is None:
-        return "the broker does not say how many messages there are"
+        return "the broker's message counts are unavailable"
     if sample.replicas is None:
-        return "the registry does not say how many instances there are"
+        return "the registry's instance count is unavailable"
     return f"the broker's counts are {sample.at - sample.counted_at:.0f} s old"
 
 
@@ -99,15 +103,15 @@ def _sample_terms(sample: Sample) -> Mapping[str, float | None]:
 
 
 _LIMIT_DESCRIPTIONS = {
-    "stale": "figures are missing or old, so no replica is removed",
+    "stale": "statistics are missing or stale, so no replica is removed",
     "failing": "too many messages fail for more replicas to help",
-    "saturated": "the replicas added last did not help, so no more are added",
-    "stabilization": "a change waits until it is needed for a while and large enough",
-    "burst-memory": "a burst like the last ones could not be met otherwise",
-    "not-idle": "it was not idle for long enough to go to zero",
-    "max": "the policy allows no more",
-    "min": "the policy allows no fewer",
-    "single": "the waiting messages go to one replica at a time",
+    "saturated": "the last scale-up did not raise throughput, so no more replicas are added",
+    "stabilization": "stabilizing: a change must be sustained and large enough",
+    "burst-memory": "keeping capacity for bursts like the recent ones",
+    "not-idle": "not idle for long enough to scale to zero",
+    "max": "limited by the policy's maximum",
+    "min": "raised to the policy's minimum",
+    "single": "the waiting messages can be consumed by only one replica at a time",
 }
 
 
@@ -119,13 +123,14 @@ def _describe_demand(estimates: ReplicaEstimates, load: GroupLoad | None, sample
         if not depth:
             return "there is nothing to do"
         subject = "1 message is" if depth == 1 else f"{depth} messages are"
-        return f"{subject} there, and the time per message is not known yet"
+        return f"{subject} pending, and the service time is not known yet"
     if estimates.required == 0:
         return "there is nothing to do"
     if estimates.for_backlog >= max(estimates.for_arrivals, estimates.for_in_flight):
         return (
-            f"{_format_waiting(load)}, the oldest for {_format_age(load)}, and {_format_arrival_rate(load.arrival_rate)}: "
-            f"{_format_replicas_with_verb(estimates.for_backlog, 'work')} off the backlog in time"
+            f"{_format_waiting(load)}, the oldest for {_format_age(load)}, "
+            f"and {_format_arrival_rate(load.arrival_rate)}: "
+            f"{_format_replicas_with_verb(estimates.for_backlog, 'clear')} the backlog in time"
         )
     if estimates.for_in_flight > estimates.for_arrivals:
         busy = f"{_format_replicas(estimates.for_in_flight)} busy"
@@ -133,20 +138,21 @@ def _describe_demand(estimates: ReplicaEstimates, load: GroupLoad | None, sample
             return f"1 message of {load.service_seconds:.3g} s keeps {busy}"
         return f"{load.in_flight:.0f} messages of {load.service_seconds:.3g} s each keep {busy}"
     return (
-        f"{_format_messages(load.arrival_rate)} a second of {load.service_seconds:.3g} s each, {load.slots:g} at once a replica: "
+        f"{_format_messages(load.arrival_rate)} per second of {load.service_seconds:.3g} s each, "
+        f"concurrency {load.slots:g} per replica: "
         f"{_format_replicas_with_verb(estimates.for_arrivals, 'keep')} up"
     )
 
 
 def _format_waiting(load: GroupLoad) -> str:
-    return "1 message waits" if round(load.waiting) == 1 else f"{load.waiting:.0f} messages wait"
+    return "1 message is waiting" if round(load.waiting) == 1 else f"{load.waiting:.0f} messages are waiting"
 
 
 def _format_age(load: GroupLoad) -> str:
     return (
-        f"{load.oldest_age:.1f} s of {load.target_wait:g} s"
+        f"{load.oldest_age:.1f} s (target {load.target_wait:g} s)"
         if math.isfinite(load.oldest_age)
-        else "longer than is remembered"
+        else "longer than the recorded history"
     )
 
 
@@ -163,4 +169,4 @@ def _format_messages(count: float) -> str:
 
 
 def _format_arrival_rate(rate: float) -> str:
-    return f"{rate:.3g} a second {'comes' if f'{rate:.3g}' == '1' else 'come'}"
+    return f"{rate:.3g} {'arrives' if f'{rate:.3g}' == '1' else 'arrive'} per second"

@@ -1,7 +1,8 @@
-"""The scaling state of one consumer group, from one sample to the next. It is frozen: each decision returns a new one.
+"""The scaling state of one consumer group, carried from one sample to the next.
 
-It includes the time from ordering a replica to its first message. This time is measured from outside, so it does not
-matter which scaler orders the replica."""
+`ScalingHistory` is immutable: each decision returns a new one. `StartupTimeTracker` measures the time from requesting a
+replica until it consumes messages. It only observes replica counts, so it works with any autoscaler.
+"""
 
 import math
 from collections import deque
@@ -10,59 +11,63 @@ from dataclasses import dataclass, field
 from meshq.core.scaling.model import Sample
 
 ARRIVAL_HISTORY_SECONDS = 900.0
-"""Seconds of remembered arrivals. A burst in this time is expected again."""
+"""How long arrivals are retained. A burst seen within this period is expected to recur."""
 
 
 @dataclass(frozen=True, slots=True)
 class ArrivalHistory:
-    """The arrivals, by conservation: all settled and all present messages have arrived."""
+    """Cumulative arrivals over time, derived as dequeued messages plus the change in queue depth."""
 
     times: tuple[float, ...] = ()
-    """The times of samples with known counts, at most REMEMBERED seconds ago."""
+    """Times of the samples with known counts, going back at most `ARRIVAL_HISTORY_SECONDS`."""
     totals: tuple[float, ...] = ()
-    """All arrivals until each of these times. Never falls."""
+    """Cumulative arrivals at each of `times`. Never decreases."""
     deficit: float = 0.0
-    """Counts of slightly different moments may add up to less than an earlier total. The next arrivals make up for
-    this difference first."""
+    """Negative arrivals carried over, to be subtracted from the next arrivals.
+
+    Counts taken at slightly different moments can add up to less than an earlier total.
+    """
     smoothed_rate: float | None = None
-    """The smoothed rate: messages a second."""
+    """Exponentially weighted moving average of the arrival rate, in messages per second."""
     dequeued_total: float = 0.0
-    """The `dequeued_total` counter of the last sample that had one."""
+    """`Sample.dequeued` of the last sample that had a value for it."""
     depth: int = 0
-    """The waiting and in-flight messages of that sample."""
+    """Waiting plus in-flight messages in that sample."""
     last_dequeued: float = 0.0
     """The increase of `dequeued_total` between the last two samples."""
 
 
 @dataclass(frozen=True, slots=True)
 class ServiceTimes:
-    """The work on messages, by the instances' own clocks: sums in which older messages count for less."""
+    """Exponentially decaying sums of the service times that the instances measured."""
 
     messages: float = 0.0
     busy_seconds: float = 0.0
-    """The sum of their seconds of work. `busy_squares` is the sum of the squares."""
+    """Sum of the messages' service times. `busy_squares` is the sum of their squares."""
     busy_squares: float = 0.0
     failed: float = 0.0
     stuck_since: float | None = None
-    """Since when messages have been in flight, while none has ever been handled."""
+    """Time since which messages have been in flight, if none has ever completed."""
     recent_samples: tuple[tuple[float, float, float], ...] = ()
-    """The last samples while more messages waited: (time, messages at work, counter of settled messages)."""
+    """(Time, in-flight messages, cumulative dequeued messages) of the recent samples that had a backlog."""
 
 
 @dataclass(frozen=True, slots=True)
 class ScaleUpTrial:
-    """Added replicas, until it is known whether they help."""
+    """A scale-up whose effect on throughput is still being measured."""
 
     ready_at: float
-    """When the last of them became ready."""
+    """Time at which the last added replica became ready."""
     ready_before: int
-    """The ready replicas before the increase."""
+    """Number of ready replicas before the scale-up."""
     throughput_before: float
-    """The messages a second that those replicas settled."""
+    """Throughput before the scale-up, in messages per second."""
 
 
 @dataclass(frozen=True, slots=True)
 class ScalingHistory:
+    """Everything that the recommender retains about one consumer group. Times are monotonic seconds."""
+
     last_sample: Sample | None = None
     """The last sample with known counts."""
     arrivals: ArrivalHistory = field(default_factory=ArrivalHistory)
@@ -70,35 +75,37 @@ class ScalingHistory:
     first_sample_at: float | None = None
     """The time of the first sample with known counts."""
     rate_recommendations: tuple[tuple[float, int], ...] = ()
-    """(time, needed replicas) as far back as a decrease looks, without needs that a later one equals or exceeds. The
-    first is the largest."""
+    """(Time, replicas) recommended for arrivals and in-flight work within the stabilization window.
+
+    An entry is dropped when a later one equals or exceeds it, so the first entry is the window's maximum.
+    """
     backlog_recommendations: tuple[tuple[float, int], ...] = ()
-    """The same for backlogs."""
+    """Like `rate_recommendations`, for the replicas needed to clear the backlog."""
     desired: int | None = None
-    """The last decision."""
+    """The replica count of the last decision."""
     scaled_down_at: float | None = None
     flapped_at: float | None = None
-    """The last decrease that was a mistake."""
+    """Time of the last scale-down that was reversed within `FLAP_WINDOW_SECONDS`."""
     stabilization_factor: float = 1.0
-    """How many times longer than usual needs are remembered, because of such mistakes."""
+    """Multiplier of the stabilization window. It grows each time a scale-down is reversed."""
     last_busy_at: float | None = None
-    """The last time with work."""
+    """Last time at which there was work."""
     throughput: float | None = None
-    """The smoothed rate of settled messages."""
+    """Smoothed dequeue rate, in messages per second."""
     scale_up_trial: ScaleUpTrial | None = None
     saturated_until: float = 0.0
 
 
 EMPTY_HISTORY = ScalingHistory()
 MAX_STARTUP_SAMPLES = 20
-"""How many starts are remembered."""
+"""Number of recent startup times that are retained."""
 STARTUP_QUANTILE = 0.9
 STARTUP_TIMEOUT_SECONDS = 600.0
-"""Seconds after which an ordered replica is not expected any more."""
+"""A requested replica that is not ready after this long is no longer expected."""
 
 
 class StartupTimeTracker:
-    """The start times of one consumer group's replicas, by a monotonic clock."""
+    """Measures how long the replicas of one consumer group take to become ready after being requested."""
 
     def __init__(self) -> None:
         self._requested_at: deque[float] = deque()
@@ -107,7 +114,7 @@ class StartupTimeTracker:
         self._ready: int | None = None
 
     def record(self, now: float, desired: int | None, ready: int | None) -> None:
-        """Note the last decision and the ready replicas. The first call only sets the baseline."""
+        """Record the desired and ready replica counts at monotonic time `now`. The first call sets the baseline."""
         if self._ready is None:
             self._ready, self._desired = ready, max(desired or 0, ready or 0)
             return
@@ -123,11 +130,11 @@ class StartupTimeTracker:
                 self._requested_at.pop()
             self._desired = desired
         if self._ready >= self._desired:
-            self._requested_at.clear()  # a start goes unseen if another replica ends at the same time, as in a rollout
+            self._requested_at.clear()  # a start is missed if another replica stops simultaneously, as in a rollout
 
     @property
     def startup_seconds(self) -> float | None:
-        """The 90th percentile, in seconds; None: no start was measured."""
+        """The 90th percentile of recent startup times, or None if none has been measured."""
         return (
             sorted(self._durations)[math.ceil(STARTUP_QUANTILE * len(self._durations)) - 1] if self._durations else None
         )

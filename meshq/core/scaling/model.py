@@ -1,28 +1,42 @@
-"""Input and output of the scaling of one consumer group (a topic of a service: all queues that its instances share).
+"""Input and output types of the autoscaling algorithm.
 
-Every count has its time. Unknown figures are None, never 0. Times are seconds of one monotonic clock."""
+The unit of scaling is a consumer group: one topic of a service, with all the queues that its instances share. Every
+count has a timestamp, in seconds on a single monotonic clock. Unknown values are None, never 0.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from types import MappingProxyType
 
 SAMPLE_INTERVAL_SECONDS = 5.0
-"""Seconds between two samples. RabbitMQ's statistics and registry renewals have the same interval."""
+"""Time between samples. RabbitMQ's statistics and registry heartbeats use the same interval."""
 STALE_AFTER_SECONDS = 3 * SAMPLE_INTERVAL_SECONDS
-"""Older figures are no reason to remove replicas."""
+"""Statistics older than this never cause a scale-down."""
 
 DURATION_FIELDS = ("wait", "lead", "idle", "stabilization")
 """The fields of ScalingPolicy that are durations."""
 MAX_REPLICAS = 10_000
 DEFAULT_MAX_REPLICAS = 20
 DEFAULT_STARTUP_SECONDS = 12.0
-"""Seconds for a replica to start, until a start has been measured."""
+"""Startup time assumed for a replica until one has been measured."""
 
 
 @dataclass(frozen=True, slots=True)
 class ScalingPolicy:
-    """The scaling targets of one version of a service, as `meshq.formats.scaling_policy` describes them. Durations are
-    seconds; None means that the value is derived from measurements."""
+    """The scaling targets of one version of a service.
+
+    Durations are in seconds. None selects a default that is derived from measurements. `meshq.formats.scaling_policy`
+    defines the user-facing format.
+
+    Attributes:
+        wait: Target for the time that a message waits in its queue.
+        quantile: Fraction of messages that should meet the `wait` target.
+        min: Minimum number of replicas.
+        max: Maximum number of replicas.
+        lead: Startup time of a replica; overrides the measured value.
+        idle: Time without work before scaling to zero.
+        stabilization: Length of the scale-down stabilization window.
+    """
 
     wait: float = 10.0
     quantile: float = 0.95
@@ -39,7 +53,7 @@ class ScalingPolicies:
 
     default: ScalingPolicy = ScalingPolicy()
     versions: Mapping[int, ScalingPolicy] = field(default_factory=lambda: MappingProxyType({}))
-    """Major -> its own policy, if it differs."""
+    """Policy overrides by major version."""
 
     def get_policy(self, major: int) -> ScalingPolicy:
         return self.versions.get(major, self.default)
@@ -47,66 +61,70 @@ class ScalingPolicies:
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """The figures of one consumer group at the time `at`."""
+    """The statistics of one consumer group at time `at`."""
 
     at: float
     counted_at: float | None
-    """The time of the broker's counts; None: they are unknown now, and the counts in this sample must be ignored."""
+    """Time of the broker's counts. If None, they are unavailable and the queue counts below must be ignored."""
     waiting: int | None
     """Ready messages in all queues, on all nodes."""
     in_flight: int | None
-    """Unsettled messages at consumers."""
+    """Messages delivered to consumers and not yet settled."""
     dequeued: float | None
-    """Messages that left the queues: acknowledged, dead-lettered, expired. A counter, which may reset."""
+    """Cumulative messages that left the queues (acknowledged, dead-lettered or expired). May reset."""
     reported_at: float | None
-    """The time of the oldest report that is included; None: there is none."""
+    """Time of the oldest instance report included, or None if there is none."""
     replicas: int | None
-    """Existing and ordered instances, without draining ones."""
+    """Existing and requested instances, excluding draining ones."""
     ready: int | None
-    """Instances that take messages."""
+    """Instances that are consuming messages."""
     slots: float | None
-    """How many messages one instance works on at once."""
+    """Number of messages that one instance processes concurrently."""
     busy_seconds: float | None
-    """The seconds of work of all apps on messages. A counter."""
+    """Cumulative time that all instances spent processing messages."""
     busy_squares: float | None
-    """The sum of the squares of the seconds for each message."""
+    """Cumulative sum of the squared service times, in seconds squared."""
     handled: float | None
-    """Handled messages. A counter."""
+    """Cumulative number of processed messages."""
     failed: float | None = None
-    """Failed messages among them. A counter."""
+    """Cumulative number of processed messages that failed."""
     spooled: int = 0
-    """Messages that their senders still have on disk."""
+    """Messages that are still in their senders' spools."""
     startup_seconds: float | None = None
-    """The 90th percentile of the measured seconds from the order of a replica to its first message."""
+    """The 90th percentile of the measured time from requesting a replica to its first message."""
     other_work: str | None = ""
-    """Other work that needs one instance, in words; "": none; None: unknown."""
+    """Description of any other work that requires one instance. Empty if there is none, None if unknown."""
     serial_queues: int = 0
-    """The number of non-empty queues that serve only one replica at a time."""
+    """Number of non-empty queues that only one replica consumes at a time."""
     parallel_share: float = 1.0
-    """The fraction of all messages that are in other queues."""
+    """Fraction of all messages that are not in such serial queues."""
     age_is_upper_bound: bool = False
-    """Waited calls are among the messages. They expire and others take their place, so ages are upper bounds."""
+    """Whether estimated ages are only upper bounds, because the backlog has request-reply calls, which expire."""
     oldest_call_seconds: float | None = None
-    """The age of the oldest waited call in seconds, as its caller reports it; None if other messages wait too, or if
-    unknown."""
+    """Age of the oldest request-reply call, as reported by its caller.
+
+    None if unknown, or if other kinds of message are waiting too.
+    """
     queues_changed: bool = False
-    """The set of queues changed since the last sample, so the arrivals since then are unknown."""
+    """Whether the set of queues changed since the last sample, which makes the arrivals since then unknown."""
     starting: bool = False
-    """There are instances, and none of them has been ready yet."""
+    """Whether instances exist but none has become ready yet."""
 
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """The wanted replicas, and why."""
+    """A desired replica count and its explanation."""
 
     desired: int | None
-    """None: unknown; the existing replicas stay."""
+    """The desired replica count. None if it is unknown, in which case the current count is kept."""
     reason: str
-    """One sentence for people."""
+    """A human-readable explanation in one sentence."""
     limited_by: str = ""
-    """The guard that changed the result of the terms: `stale`, `failing`, `saturated`, `stabilization`, `burst-memory`,
-    `not-idle`, `max`, `min`, `single`; "": none."""
+    """The rule that overrode the computed replica count, or empty if none did.
+
+    One of `stale`, `failing`, `saturated`, `stabilization`, `burst-memory`, `not-idle`, `max`, `min` and `single`.
+    """
     stale: bool = False
-    """Figures are missing or too old, so no replica is removed."""
+    """Whether statistics are missing or too old, which prevents scaling down."""
     terms: Mapping[str, float | None] = field(default_factory=lambda: MappingProxyType({}))
-    """The figures behind the decision by camelCase name, rates in messages a second, times in seconds."""
+    """The values behind the decision, by camelCase name. Rates are per second and times are in seconds."""

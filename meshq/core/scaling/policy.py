@@ -1,4 +1,4 @@
-"""The normalised form of scaling policies. `meshq.formats.scaling_policy` validates what users write."""
+"""Serializes scaling policies to normalized JSON. `meshq.formats.scaling_policy` validates user input."""
 
 from dataclasses import fields
 from typing import Any
@@ -7,7 +7,7 @@ from meshq.core.scaling.model import DURATION_FIELDS, ScalingPolicies, ScalingPo
 from meshq.core.units import format_duration_ms
 
 POLICY_KEYS = tuple(field.name for field in fields(ScalingPolicy))
-"""The keys for one version."""
+"""The keys of a single version's policy."""
 
 
 def scaling_as_json(scaling: ScalingPolicies) -> dict[str, Any]:
@@ -20,7 +20,7 @@ def scaling_as_json(scaling: ScalingPolicies) -> dict[str, Any]:
 
 
 def policy_as_json(policy: ScalingPolicy, defaults: ScalingPolicy | None = None) -> dict[str, Any]:
-    """The policy of one version, without unset keys and without those that are the same in `default`."""
+    """Serialize one version's policy, omitting keys that are unset or equal to those in `defaults`."""
     return {
         key: format_duration_ms(round(value * 1000)) if key in DURATION_FIELDS else value
         for key in POLICY_KEYS

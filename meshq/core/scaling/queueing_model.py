@@ -1,11 +1,18 @@
-"""The terms of a scaling decision: how many replicas the work needs. Each term is computed by itself, without state.
+"""Queueing formulas that estimate how many replicas a load requires, and the service time estimator.
 
-Offered load a = arrival rate x service time: the number of messages in work at once. Sources: Erlang's C formula for
-the waiting probability of M/M/n, by the recurrence of his B formula; Allen and Cunneen's correction for service times
-that are not exponential; Little's law for the length of a queue.
+Each estimate is an independent, pure function. The offered load, arrival rate x service time, is the mean number of
+messages being processed concurrently.
 
-The service time is the true processing time, never the throughput, which depends on the number of replicas (DS2, OSDI
-2018)."""
+Sources:
+
+- Erlang C gives the probability of waiting in an M/M/n queue. It is computed from the Erlang B recurrence.
+- The Allen-Cunneen approximation corrects for service times that are not exponentially distributed.
+- Little's law relates queue length, arrival rate and waiting time.
+- DS2 (Kalavri et al., OSDI 2018): size from the true processing time, not from observed throughput, which depends on
+  the number of replicas.
+
+The thresholds are heuristics; benchmarks/scaling evaluates them on simulated traces.
+"""
 
 import itertools
 import math
@@ -17,45 +24,45 @@ from meshq.core.scaling.history import ArrivalHistory, ServiceTimes
 from meshq.core.scaling.model import Sample
 
 MAX_UTILIZATION = 0.92
-"""The fraction of the slots that arrivals may fill on average. With more, waits grow faster than anybody can react."""
+"""Maximum mean utilization of the slots. Above it, waits grow faster than an autoscaler can react."""
 MAX_ERLANG_LOAD = 2000
-"""Above this offered load MAX_UTILIZATION alone decides: waits are practically impossible there, and the formula is slow."""
+"""Above this offered load, only `MAX_UTILIZATION` applies: waits are negligible and Erlang C is slow."""
 BURST_WINDOWS_SECONDS = (5.0, 10.0, 20.0, 40.0, 80.0, 160.0, 320.0)
 BURST_MARGIN = 1.2
 
 
 class GroupLoad(NamedTuple):
-    """The figures of a consumer group, once all are known."""
+    """The inputs of the queueing formulas for one consumer group, all of them known."""
 
     arrival_rate: float
-    """The expected messages a second."""
+    """Forecast arrival rate, in messages per second."""
     service_seconds: float
-    """Seconds of work for a message."""
+    """Mean service time of a message."""
     variation: float
     """Squared coefficient of variation of the service time."""
     slots: float
-    """How many messages one replica works on at once."""
+    """Number of messages that one replica processes concurrently."""
     waiting: float
-    """Waiting messages."""
+    """Messages that are not being processed yet, including prefetched and spooled ones."""
     in_flight: float
-    """Messages at work."""
+    """Messages that are being processed."""
     oldest_age: float
-    """The age of the oldest waiting message in seconds; infinite if it is older than the history."""
+    """Age of the oldest waiting message in seconds; infinite if it predates the arrival history."""
     ready: float
     pending: float
-    """Ordered replicas that are not ready yet."""
+    """Requested replicas that are not ready yet."""
     startup_seconds: float
     target_wait: float
     quantile: float
 
     @property
     def rate_per_replica(self) -> float:
-        """The messages a second that one replica can handle."""
+        """The capacity of one replica, in messages per second."""
         return self.slots / self.service_seconds
 
 
 class ReplicaEstimates(NamedTuple):
-    """The needed replicas by term."""
+    """The number of replicas required by each of the three kinds of demand."""
 
     for_arrivals: int
     for_backlog: int
@@ -67,7 +74,15 @@ class ReplicaEstimates(NamedTuple):
 
 
 def replicas_for_arrival_rate(load: GroupLoad) -> int:
-    """The replicas that keep up with the arrivals, so that the quantile waits no longer than allowed."""
+    """Return the replicas needed so that `quantile` of the arriving messages wait at most `target_wait`.
+
+    With offered load a, service time S, its squared coefficient of variation v and target wait W, this finds the fewest
+    slots n >= a / `MAX_UTILIZATION` for which
+
+        ErlangC(n, a) * exp(-(n - a) * 2 / (1 + v) * W / S) <= 1 - quantile
+
+    That is the tail of the M/M/n waiting time, with the Allen-Cunneen correction 2 / (1 + v).
+    """
     offered_load = load.arrival_rate * load.service_seconds
     if offered_load <= 0:
         return 0
@@ -98,8 +113,13 @@ def _required_slots(offered_load: float, load: GroupLoad) -> float:
 
 
 def replicas_for_backlog(load: GroupLoad) -> int:
-    """The replicas that work off the queues by the time that the oldest message should be done; 0 if the backlog is
-    allowed."""
+    """Return the replicas needed to clear the excess backlog in time, or 0 if the backlog is acceptable.
+
+    The backlog is projected to the time at which new replicas would be ready. By Little's law, a queue of `arrival_rate
+    * target_wait / 2` messages is acceptable. The excess must be cleared, on top of new arrivals, before the oldest
+    message exceeds `target_wait`, but never faster than in one startup time. If that message is already late, the time
+    allowed is `target_wait` or two startup times, whichever is longer.
+    """
     if load.waiting <= 0:
         return 0
     if load.service_seconds > load.startup_seconds:
@@ -111,7 +131,8 @@ def replicas_for_backlog(load: GroupLoad) -> int:
         if load.oldest_age < load.target_wait
         else max(2 * load.startup_seconds, load.target_wait)
     )
-    # At most the arrivals of that time may stay in the queue: else a higher rate would need fewer replicas.
+    # The acceptable queue is capped at the arrivals within `drain_seconds`. Otherwise a higher arrival rate could
+    # require fewer replicas.
     excess = backlog - load.arrival_rate * min(load.target_wait / 2, drain_seconds)
     if excess <= 0:
         return 0
@@ -119,16 +140,21 @@ def replicas_for_backlog(load: GroupLoad) -> int:
 
 
 def _replicas_for_long_messages(load: GroupLoad) -> int:
-    """If a message takes longer than the start of a replica, rates say little, so this counts slots. Slots that
-    become free in time take some messages."""
+    """Return the replicas for a backlog whose service time exceeds the startup time.
+
+    Rates are a poor guide in that case, so this counts one slot per message, minus the slots that free up in time.
+    """
     remaining_wait = max(0.0, load.target_wait - load.oldest_age - load.startup_seconds)
     freed_slots = load.in_flight * remaining_wait / load.service_seconds
     return math.ceil((load.in_flight + max(0.0, load.waiting - freed_slots)) / load.slots - 1e-9)
 
 
 def replicas_for_past_bursts(arrivals: ArrivalHistory, load: GroupLoad, max_replicas: int) -> int:
-    """The replicas that would have met the wait in every remembered burst, if further replicas arrive `startup_seconds` seconds
-    late; 0 if those arrive early enough."""
+    """Return the standing replicas that would have met the target wait in every burst in the history.
+
+    The model assumes that the group scales up to `max_replicas` one startup time after a burst begins. The result
+    includes `BURST_MARGIN`, and is 0 if that scale-up alone would have been fast enough.
+    """
     if not arrivals.totals:
         return 0
     required = 0.0
@@ -138,7 +164,7 @@ def replicas_for_past_bursts(arrivals: ArrivalHistory, load: GroupLoad, max_repl
         uncovered_seconds = min(load.startup_seconds, window + load.target_wait)
         if (
             total_work - scale_up_capacity
-        ) / uncovered_seconds > required:  # else not even all arrivals in one burst would raise the need
+        ) / uncovered_seconds > required:  # skip if even a single burst of all arrivals would not raise it
             required = max(
                 required,
                 (count_peak_arrivals(arrivals, window) / load.rate_per_replica - scale_up_capacity) / uncovered_seconds,
@@ -147,22 +173,22 @@ def replicas_for_past_bursts(arrivals: ArrivalHistory, load: GroupLoad, max_repl
 
 
 DECAY_SECONDS = 60.0
-"""After this many seconds a message's weight has decayed to 1/e, unless fewer than FEW messages are known."""
+"""Time constant of the decay of the service time sums. They never decay below `MIN_MESSAGE_WEIGHT` messages."""
 MIN_MESSAGE_WEIGHT = 20.0
 INITIAL_MESSAGE_WEIGHT = 50.0
-"""How many messages the history before the first sample counts for."""
+"""Maximum weight, in messages, of everything that the instances processed before the first sample."""
 SLOWDOWN_WINDOW_SECONDS = 10.0
-"""The current service time is measured over this many seconds."""
+"""Window over which a sudden increase in service time is detected."""
 Z_SCORE_THRESHOLD = 3.0
-"""The app has slowed down if it settled fewer messages than expected by this many Poisson standard deviations."""
+"""A throughput shortfall of this many Poisson standard deviations means that the app has slowed down."""
 MAX_SLOWDOWN_FACTOR = 5.0
-"""Beyond this factor an app hangs, and more replicas would hang too."""
+"""Cap on the detected slowdown. Beyond it the app is probably hung, and more replicas would hang too."""
 MIN_SERVICE_SECONDS = 1e-4
-"""The shortest service time in seconds, so that a measured 0 does not make a replica infinitely fast."""
+"""Lower bound of the service time, so that a measured 0 does not make a replica infinitely fast."""
 
 
 def update_service_times(times: ServiceTimes, previous: Sample | None, sample: Sample) -> ServiceTimes:
-    """Add a sample. Without reports, or after a counter was reset, nothing is learnt."""
+    """Add a sample to the service time sums. They are unchanged if reports are missing or a counter was reset."""
     if sample.handled is None or sample.busy_seconds is None:
         return _update_stuck_since(times, sample)
     if previous is None or previous.handled is None or previous.busy_seconds is None:
@@ -179,8 +205,11 @@ def update_service_times(times: ServiceTimes, previous: Sample | None, sample: S
 
 
 def record_throughput(times: ServiceTimes, sample: Sample) -> ServiceTimes:
-    """Add the messages at work and the settled ones, while all instances are busy: otherwise they say little about
-    the service time."""
+    """Record the in-flight and dequeued counts for slowdown detection.
+
+    They are recorded only while there is a backlog, because the throughput of idle instances does not reflect the
+    service time.
+    """
     if sample.dequeued is None or not sample.waiting:
         return replace(times, recent_samples=())
     in_flight = min(float(sample.in_flight or 0), (sample.slots or 1.0) * (sample.ready or 0))
@@ -189,8 +218,10 @@ def record_throughput(times: ServiceTimes, sample: Sample) -> ServiceTimes:
 
 
 def _adjust_for_slowdown(times: ServiceTimes, mean_seconds: float) -> float:
-    """The present service time: `mean_seconds`, unless too few messages were settled in the last seconds (Little's law).
-    The mean over settled messages would show a longer time only later."""
+    """Return `mean_seconds`, or a longer estimate by Little's law if recent throughput is significantly low.
+
+    The mean covers only completed messages, so it reflects a slowdown too late.
+    """
     recent = [
         entry for entry in times.recent_samples if entry[0] >= times.recent_samples[-1][0] - SLOWDOWN_WINDOW_SECONDS
     ]
@@ -230,14 +261,20 @@ def _update_stuck_since(times: ServiceTimes, sample: Sample) -> ServiceTimes:
 
 
 def estimate_service_seconds(times: ServiceTimes, now: float) -> float | None:
-    """The mean seconds of work for a message; None: unknown. While the first message is at work, its time so far."""
+    """Return the mean service time in seconds, or None if it is unknown.
+
+    Until the first message completes, its elapsed processing time is used.
+    """
     if times.messages > 0:
         return _adjust_for_slowdown(times, max(MIN_SERVICE_SECONDS, times.busy_seconds / times.messages))
     return None if times.stuck_since is None or now <= times.stuck_since else now - times.stuck_since
 
 
 def estimate_variation(times: ServiceTimes) -> float:
-    """The squared coefficient of variation of the service time; 1, as for an exponential distribution, if unknown."""
+    """Return the squared coefficient of variation of the service time, capped at 10.
+
+    With too little data, returns 1, the value for an exponential distribution.
+    """
     if (
         times.messages < MIN_MESSAGE_WEIGHT / 2
         or times.busy_seconds < MIN_SERVICE_SECONDS * times.messages
@@ -249,5 +286,5 @@ def estimate_variation(times: ServiceTimes) -> float:
 
 
 def compute_failure_ratio(times: ServiceTimes) -> float:
-    """The fraction of the messages that fail."""
+    """Return the fraction of recent messages that failed."""
     return times.failed / times.messages if times.messages > 0 else 0.0

@@ -1,10 +1,15 @@
-"""How many replicas a version of a service should have: a pure function of counts and of the scaling policy.
+"""Computes the desired replica count of a service version, as a pure function of samples and its policy.
 
-`recommend` takes one more sample. It finds the known figures, the replicas that the work needs, and the step towards
-them. terms.py has the terms and the time per message, arrivals.py rates and ages, memory.py the state between samples,
-words.py the explanation.
+`recommend` adds a sample to the history, estimates the replicas that the load requires, and then applies stabilization
+and safety rules. For example, if a scale-up does not raise throughput, the bottleneck is downstream and no more
+replicas are added.
 
-If more replicas do not help, the bottleneck is behind them, so none are added."""
+See queueing_model.py for the replica estimates and service times, arrivals.py for rates and ages, history.py for the
+state kept between samples, and explain.py for the reasons.
+
+The stabilization window and the tolerance match the defaults of the Kubernetes HPA. The other constants are heuristics;
+benchmarks/scaling evaluates them on simulated traces.
+"""
 
 import math
 from dataclasses import replace
@@ -31,45 +36,58 @@ from meshq.core.scaling.queueing_model import (
 )
 
 STABILIZATION_SECONDS = 300.0
-"""Seconds (or twice the lead, if that is more) for which a need is remembered."""
+"""Default scale-down stabilization window. It is extended to twice the startup time if that is longer."""
 BACKLOG_STABILIZATION_SECONDS = 60.0
-"""Like STABILIZATION, for the need of a backlog."""
+"""Like `STABILIZATION_SECONDS`, for replicas that were needed only to clear a backlog."""
 FLAP_WINDOW_SECONDS = 600.0
-"""If replicas are added within this many seconds of a decrease, the decrease was a mistake."""
+"""A scale-up within this time after a scale-down counts as flapping."""
 MAX_STABILIZATION_FACTOR = 3.0
-"""After such mistakes needs are remembered longer, by at most this factor."""
+"""Flapping extends the stabilization window by up to this factor."""
 FLAP_RESET_SECONDS = 1800.0
-"""The factor is reset after this many seconds without a mistake."""
+"""The stabilization factor is reset after this long without flapping."""
 MAX_SCALE_DOWN_FRACTION = 0.5
 SCALE_DOWN_INTERVAL_SECONDS = 15.0
-"""At most MAX_SCALE_DOWN_FRACTION of the replicas, but at least one, are removed every SCALE_DOWN_INTERVAL_SECONDS seconds."""
+"""Minimum time between scale-downs. Each removes up to `MAX_SCALE_DOWN_FRACTION` of the replicas, or one."""
 TOLERANCE = 0.10
-"""Changes by a smaller fraction of the replicas are not made."""
+"""Changes smaller than this fraction of the current replica count are skipped."""
 MAX_TREND_AGE_SECONDS = 120.0
-"""Seconds for which a trend is believed while nothing is counted."""
+"""How long a rising trend is extrapolated while the broker's counts are unavailable."""
 FAILURE_RATIO_THRESHOLD = 0.20
-"""If more than this fraction of the messages fails, more replicas only make more failures."""
+"""Above this failure ratio, more replicas would only produce more failures."""
 MAX_SCALE_FACTOR_WHILE_FAILING = 1.5
-"""Retries need replicas too, so while messages fail the limit is this many times the replicas for the arrivals."""
+"""While messages fail, the backlog estimate is capped at this multiple of the arrival estimate.
+
+The factor exceeds 1 because retries need capacity too.
+"""
 LONG_SERVICE_SECONDS = 5.0
-"""From this service time on, messages at work hold their replicas."""
+"""At or above this service time, replicas that have messages in flight are not removed."""
 IDLE_TIMEOUT_SECONDS = 180.0
-"""Seconds without work before the last replica is removed, or the time of IDLE_SERVICE_TIME_FACTOR messages if that is longer.
-KEDA's cooldownPeriod of 300 s restarts only when one of its polls, every 30 s, happens to find a message."""
+"""Default time without work before scaling to zero, or `IDLE_SERVICE_TIME_FACTOR` service times if longer.
+
+For comparison, KEDA's cooldownPeriod is 300 s, but it restarts only when one of its polls, 30 s apart, happens to find
+a message.
+"""
 IDLE_SERVICE_TIME_FACTOR = 10.0
 
 
 def activate(history: ScalingHistory, now: float, policy: ScalingPolicy) -> tuple[ScalingHistory, Decision]:
-    """A message was sent to a service without replicas: one replica starts at once, and the next samples decide on
-    more."""
+    """Scale from zero because a message was sent to a service that has no replicas.
+
+    One replica is requested immediately. Later samples determine whether more are needed.
+    """
     replicas = _clamp(max(history.desired or 0, 1), policy)
     history = replace(history, desired=replicas, last_busy_at=max(now, history.last_busy_at or now))
     return history, explain.build_activation_decision(replicas)
 
 
 def recommend(history: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> tuple[ScalingHistory, Decision]:
-    """Add a sample. Returns the history for the next call and the decision. Raises nothing: a missing or senseless
-    figure changes nothing."""
+    """Add a sample and decide on the replica count.
+
+    Never raises: missing or implausible statistics are ignored.
+
+    Returns:
+        The history to pass to the next call, and the decision.
+    """
     if not _has_fresh_counts(sample):
         return _decide_without_counts(history, sample, policy)
     if sample.slots is None and history.last_sample is not None:
@@ -87,7 +105,7 @@ def _has_fresh_counts(sample: Sample) -> bool:
 
 
 def _has_fresh_reports(sample: Sample) -> bool:
-    """Whether all instances have reported. Without instances there is nothing to report."""
+    """Return whether all instances have reported recently. True if no instance is ready."""
     if sample.replicas is None or sample.ready is None:
         return False
     if sample.ready == 0:
@@ -98,7 +116,7 @@ def _has_fresh_reports(sample: Sample) -> bool:
 
 
 def _replicas_for_trend(history: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> int:
-    """The replicas for a growing rate while the counts are unknown; 0 without a recent trend."""
+    """Return the replicas for an extrapolated rising rate while counts are unavailable, or 0 without a trend."""
     if history.last_sample is None or sample.at - history.last_sample.at > MAX_TREND_AGE_SECONDS:
         return 0
     rate = forecast_rising_rate(history.arrivals, sample.at, get_startup_seconds(sample, policy))
@@ -111,8 +129,10 @@ def _replicas_for_trend(history: ScalingHistory, sample: Sample, policy: Scaling
 
 
 def _get_current_replicas(history: ScalingHistory, sample: Sample) -> int | None:
-    """The replicas that were ordered last, or at first the existing ones; None: unknown. Extra replicas do not count: a
-    rollout adds some, and would add more with every order."""
+    """Return the last desired replica count, or initially the observed count; None if unknown.
+
+    The observed count is not used afterwards: a rollout adds surge replicas, and would add more after each decision.
+    """
     return sample.replicas if history.desired is None else history.desired
 
 
@@ -133,16 +153,22 @@ def _add_sample(history: ScalingHistory, sample: Sample) -> ScalingHistory:
 
 
 def _was_busy(previous: Sample | None, sample: Sample) -> bool:
-    """Whether there is work, or was since the last sample. Only `done` shows short work between two samples."""
+    """Return whether there is work now, or has been since the previous sample.
+
+    Work that starts and ends between two samples is visible only in `dequeued`.
+    """
     if sample.waiting or sample.in_flight or sample.spooled or sample.other_work != "":
         return True
     if sample.starting or (previous is not None and previous.starting):
-        return True  # an app subscribes just after it becomes ready, so the idle time must not begin earlier
+        return True  # an app subscribes just after it becomes ready, so the idle timeout must not start earlier
     return sample.dequeued is None or (previous is not None and sample.dequeued != previous.dequeued)
 
 
 def get_startup_seconds(sample: Sample, policy: ScalingPolicy) -> float:
-    """Seconds from the order of a replica to its first message."""
+    """Return the time from requesting a replica to its first message.
+
+    This is the policy's `lead` if set, otherwise the measured or default startup time plus one sample interval.
+    """
     if policy.lead is not None:
         return policy.lead
     return SAMPLE_INTERVAL_SECONDS + (
@@ -151,7 +177,7 @@ def get_startup_seconds(sample: Sample, policy: ScalingPolicy) -> float:
 
 
 def _estimate_load(history: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> GroupLoad | None:
-    """None: the service time or the rate is unknown."""
+    """Return the inputs of the queueing formulas, or None if the service time or arrival rate is unknown."""
     startup_seconds = get_startup_seconds(sample, policy)
     rate = forecast_rate(history.arrivals, startup_seconds, policy.wait)
     service_seconds = estimate_service_seconds(history.service_times, sample.at)
@@ -180,7 +206,7 @@ def _estimate_load(history: ScalingHistory, sample: Sample, policy: ScalingPolic
 
 
 def _estimate_age(history: ScalingHistory, sample: Sample) -> float | None:
-    """The age of the oldest waiting message; None: older than the history."""
+    """Return the age of the oldest waiting message in seconds, or None if it predates the history."""
     age = estimate_oldest_age(history.arrivals, sample.waiting or 0, sample.at)
     if sample.oldest_call_seconds is None:
         return age
@@ -188,7 +214,10 @@ def _estimate_age(history: ScalingHistory, sample: Sample) -> float | None:
 
 
 def _initial_estimates(sample: Sample, current: int) -> ReplicaEstimates:
-    """One replica is enough to measure the service time. Existing replicas stay."""
+    """Return the estimates to use until the load is known.
+
+    If messages are pending, the existing replicas are kept, with a minimum of one to measure the service time.
+    """
     if sample.waiting or sample.in_flight or sample.spooled:
         return ReplicaEstimates(0, max(1, current), 0)
     return ReplicaEstimates(1 if sample.other_work else 0, 0, 0)
@@ -287,7 +316,7 @@ def _decide(history: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> t
 def _record_recommendations(
     history: ScalingHistory, sample: Sample, policy: ScalingPolicy, estimates: ReplicaEstimates, window: float
 ) -> ScalingHistory:
-    """Remember the needs. The need for a rate is kept longer than the need for a backlog."""
+    """Record the estimates for stabilization. The backlog estimate has a shorter window than the rate estimate."""
     backlog_window = min(window, max(BACKLOG_STABILIZATION_SECONDS, 2 * get_startup_seconds(sample, policy)))
     for_rate = _clamp(
         _cap_for_single_consumer_queues(max(estimates.for_arrivals, estimates.for_in_flight), sample), policy
@@ -305,8 +334,10 @@ def _record_recommendations(
 def _append_recommendation(
     recommendations: tuple[tuple[float, int], ...], now: float, required: int, window: float
 ) -> tuple[tuple[float, int], ...]:
-    """The needs of the last `seconds`, without those that a later need equals or exceeds. So the first is the
-    largest."""
+    """Append a recommendation, dropping entries that are older than `window` seconds or not larger than it.
+
+    The first entry is therefore the window's maximum.
+    """
     return (*(entry for entry in recommendations if entry[0] > now - window and entry[1] > required), (now, required))
 
 
@@ -372,7 +403,7 @@ def _scale_down(
     if current - floor < max(1.0, TOLERANCE * current):
         return current, limited_by or ("stabilization" if floor < current else "")
     if sample.replicas is not None and sample.replicas > current:
-        return current, "stabilization"  # removed replicas are still there, or a rollout is under way
+        return current, "stabilization"  # removed replicas still exist, or a rollout is in progress
     if history.scaled_down_at is not None and sample.at - history.scaled_down_at < SCALE_DOWN_INTERVAL_SECONDS:
         return current, "stabilization"
     step_floor = current - max(1, math.floor(MAX_SCALE_DOWN_FRACTION * current))
@@ -381,17 +412,17 @@ def _scale_down(
 
 THROUGHPUT_SMOOTHING_SECONDS = 2 * SAMPLE_INTERVAL_SECONDS
 TRIAL_SECONDS = 4 * SAMPLE_INTERVAL_SECONDS
-"""Seconds after an increase until its effect is measured; at least the time of two messages."""
+"""Time after a scale-up at which its effect is measured, or two service times if that is longer."""
 MIN_THROUGHPUT_GAIN_FRACTION = 0.25
-"""Added replicas help if they reach this fraction of their expected rate."""
+"""A scale-up counts as effective if throughput rises by at least this fraction of the added capacity."""
 MIN_TRIAL_MESSAGES = 10.0
-"""With fewer expected messages in that time, the measurement means nothing."""
+"""A trial is inconclusive if the added replicas are expected to process fewer messages than this."""
 SATURATION_HOLD_SECONDS = 300.0
-"""If added replicas did not help, no more are added for this many seconds, or until the queue is empty."""
+"""After an ineffective scale-up, no replicas are added for this long, or until the queue is empty."""
 
 
 def _update_scale_up_trial(history: ScalingHistory, sample: Sample) -> ScalingHistory:
-    """Update the measurement of whether added replicas help."""
+    """Update the throughput, and start or evaluate the trial that checks whether a scale-up raised it."""
     previous = history.last_sample
     if previous is None or sample.dequeued is None or previous.dequeued is None or sample.at <= previous.at:
         return history

@@ -1,1 +1,1 @@
-"""`meshq scale simulate`: replays traces of messages through meshq's scaling rule."""
+"""`meshq scale simulate`: replays traffic traces through the autoscaling algorithm."""

@@ -1,7 +1,8 @@
 """A discrete-event simulation of a service that meshq scales in direct mode.
 
-Messages wait in one FIFO queue and go to the replica whose slot has been free the longest. A replica handles `slots`
-messages at once. A draining replica takes no new messages, and ends once it has reported that it is idle.
+Messages wait in one FIFO queue and are dispatched to the replica whose slot has been free the longest. A replica
+processes `slots` messages concurrently. A draining replica receives no new messages, and terminates once it has
+reported that it is idle.
 """
 
 import math
@@ -15,10 +16,13 @@ from typing import Any
 from meshq.scaling.simulate.traces import Trace
 
 STARTUP_TIME_SIGMA = 0.35
-"""The standard deviation of the logarithm of start-up leads, which are lognormal."""
+"""Standard deviation of the logarithm of the startup time, which is log-normally distributed."""
 MAX_STARTUP_SAMPLES = 50
 REQUIRED_IDLE_REPORTS = 2
-"""Idle reports that a draining replica must send (meshq.scaling.direct): the first may predate the drain command."""
+"""Idle reports required before a draining replica is removed, as in `meshq.scaling.direct`.
+
+Two are needed because the first may predate the drain command.
+"""
 
 STARTING, READY, DRAINING, TERMINATED = range(4)
 
@@ -28,6 +32,8 @@ Message = tuple[float, ...]
 
 @dataclass(slots=True, eq=False)
 class SimulatedPod:
+    """The state of one simulated replica."""
+
     created_at: float
     ready_at: float = math.inf
     in_flight: int = 0
@@ -38,6 +44,13 @@ class SimulatedPod:
 
 
 class SimulatedCluster:
+    """The queue and replicas of a simulated service.
+
+    Args:
+        trace: The messages to replay and the properties of the replicas.
+        seed: Seeds the random startup times.
+    """
+
     def __init__(self, trace: Trace, seed: int) -> None:
         self._trace = trace
         self._next_arrival = 0
@@ -58,9 +71,9 @@ class SimulatedCluster:
         self.busy_seconds = 0.0
         self.busy_squares = 0.0
         self.pod_seconds = 0.0
-        """The total lifetime of the replicas that have ended."""
+        """Total lifetime of the terminated replicas."""
         self.waits: list[float] = []
-        """Seconds that each message waited before its work began."""
+        """Time that each message waited before processing began, in seconds."""
         self.startup_times: deque[float] = deque(maxlen=MAX_STARTUP_SAMPLES)
         for _ in range(trace.replicas):
             pod = SimulatedPod(0.0)
@@ -68,7 +81,7 @@ class SimulatedCluster:
             self._mark_ready(pod, 0.0)
 
     def run_until(self, end: float) -> None:
-        """Processes all events up to and including `end`."""
+        """Process all events up to and including time `end`."""
         arrivals, events = self._trace.arrivals, self._events
         count, index = len(arrivals), self._next_arrival
         while True:
@@ -98,7 +111,7 @@ class SimulatedCluster:
         self._schedule(now + self._get_service_seconds(message, now), self._finish_message, pod, message, now)
 
     def _get_service_seconds(self, message: Message, now: float) -> float:
-        """The message's service time in seconds if it starts at `now`."""
+        """Return the message's service time if its processing starts at `now`."""
         return message[1]
 
     def _schedule(
@@ -135,7 +148,7 @@ class SimulatedCluster:
             self._schedule(now + startup_seconds, self._on_pod_started, pod, None, now)
 
     def _deletion_rank(self, pod: SimulatedPod) -> tuple[float, ...]:
-        """Replicas that are not ready go first, then those that were the least busy, then the newest."""
+        """Return the deletion sort key: replicas that are not ready first, then the least busy, then the newest."""
         return pod.state == READY, pod.reported_in_flight, -pod.ready_at, -pod.created_at
 
     def _on_pod_started(self, pod: SimulatedPod, _: None, created_at: float, now: float) -> None:
@@ -151,7 +164,7 @@ class SimulatedCluster:
         self._dispatch(now)
 
     def _terminate(self, pod: SimulatedPod, now: float) -> None:
-        """A replica that is still starting has nothing to drain."""
+        """Start draining a ready replica, or remove one that is still starting."""
         self.pods.remove(pod)
         self._terminating.append(pod)
         if pod.state == READY:
@@ -166,7 +179,7 @@ class SimulatedCluster:
         self.pod_seconds += now - pod.created_at
 
     def report(self, now: float) -> None:
-        """Records each replica's load, and ends draining replicas after REQUIRED_IDLE_REPORTS idle reports."""
+        """Record each replica's load, and remove draining replicas after `REQUIRED_IDLE_REPORTS` idle reports."""
         for pod in self.pods:
             pod.reported_in_flight = pod.in_flight
         for pod in [candidate for candidate in self._terminating if not candidate.in_flight]:
@@ -175,7 +188,7 @@ class SimulatedCluster:
                 self._remove_pod(pod, now)
 
     def close(self, now: float) -> None:
-        """Ends the trace. Messages that are still waiting count as if their work began now."""
+        """End the simulation. Messages that are still queued count as if their processing began at `now`."""
         self.pod_seconds += sum(now - pod.created_at for pod in (*self.pods, *self._terminating))
         self.waits += [now - message[0] for message in self.queue]
         self.waits += [

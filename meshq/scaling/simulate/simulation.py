@@ -1,4 +1,4 @@
-"""Replays a trace: meshq scales a simulated service second by second, from the figures it would really see."""
+"""Replays a trace second by second, giving the recommender the delayed, noisy statistics of a real mesh."""
 
 import itertools
 import math
@@ -14,14 +14,18 @@ from meshq.scaling.simulate.traces import Trace
 
 STARTUP_QUANTILE = 0.9
 MEASUREMENT_NOISE = 0.1
-"""The largest relative error of measured busy times."""
+"""Maximum relative error of the measured service times."""
 NO_COUNTS: dict[str, Any] = dict.fromkeys(("counted_at", "waiting", "in_flight", "dequeued"))
 NO_REPORTS: dict[str, Any] = dict.fromkeys(("reported_at", "slots", "busy_seconds", "busy_squares", "handled"))
 
 
 class SimulatedRun:
-    """The same trace and seed give the same figures. The seed decides start-up leads, errors of measurement, and the
-    times of looks within their periods."""
+    """One deterministic replay of a trace.
+
+    Args:
+        trace: The trace to replay.
+        seed: Seeds the startup times, the measurement errors and the offsets of the periodic samples.
+    """
 
     def __init__(self, trace: Trace, seed: int) -> None:
         phases = Random(f"phases:{trace.name}:{seed}")
@@ -101,21 +105,24 @@ class SimulatedRun:
             self._changes.append(ReplicaChange(second, desired))
 
 
-# --- the figures of a run ---------------------------------------------------------------------------------------------
+# --- run summary ---
 
 REVERSAL_WINDOW_SECONDS = 600.0
-"""Seconds. A change in the other direction within this time of the last one is a reversal."""
+"""A scaling step in the opposite direction within this time of the previous step counts as a reversal."""
 
 
 class ReplicaChange(NamedTuple):
+    """A change of the desired replica count, at a time in seconds from the start of the trace."""
+
     at: float
     replicas: int
 
 
 def _summarize_run(trace: Trace, cluster: SimulatedCluster, changes: Sequence[ReplicaChange]) -> dict[str, Any]:
-    """The results of a closed cluster. `changes` starts with the initial replicas. `missed` is the percentage of
-    messages that waited longer than the target; `overBound` is `podSeconds` relative to replicas that are always busy
-    (None without work); `count_reversals` is per hour.
+    """Return the results of a finished simulation. `changes` starts with the initial replica count.
+
+    `missed` is the percentage of messages that waited longer than the target. `overBound` is `podSeconds` divided by
+    the minimum for fully utilized replicas, or None if there was no work. `reversals` is per hour.
     """
     waits = sorted(cluster.waits)
     min_pod_seconds = trace.total_work_seconds / trace.slots
@@ -132,19 +139,19 @@ def _summarize_run(trace: Trace, cluster: SimulatedCluster, changes: Sequence[Re
 
 
 def count_reversals(changes: Sequence[ReplicaChange]) -> int:
-    """Counts the changes of direction that come within REVERSAL_WINDOW_SECONDS of the previous change."""
+    """Count the direction changes that occur within `REVERSAL_WINDOW_SECONDS` of the previous change."""
     steps = [(now.at, now.replicas > before.replicas) for before, now in itertools.pairwise(changes)]
     pairs = itertools.pairwise(steps)
     return sum(up != last_up and at - last_at <= REVERSAL_WINDOW_SECONDS for (last_at, last_up), (at, up) in pairs)
 
 
 def _quantile(sorted_values: Sequence[float], quantile: float) -> float:
-    """By the nearest-rank method."""
+    """Return a quantile by the nearest-rank method, or 0 if there are no values."""
     return sorted_values[max(0, math.ceil(quantile * len(sorted_values)) - 1)] if sorted_values else 0.0
 
 
 def trace_as_json(trace: Trace) -> dict[str, Any]:
-    """The trace as JSON, without its messages."""
+    """Return a JSON summary of the trace, without its messages."""
     return {
         "trace": trace.name,
         "messages": len(trace.arrivals),

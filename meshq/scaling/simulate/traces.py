@@ -1,8 +1,9 @@
-"""A trace: when messages came and how long each took, as a value and as a CSV file.
+"""Traffic traces, which record each message's arrival and service time, and their CSV format.
 
-A file begins with lines `# key: value` (KEYS), then `at,service`, then a line for each message: the second at which it
-came, from the start of the trace, and the seconds that an app worked on it. Lines that begin with `# note:` are for
-people."""
+A file starts with `# key: value` lines (see `KEYS`), followed by the header `at,service` and one row per message. `at`
+is the arrival time in seconds from the start of the trace, and `service` is the processing time in seconds. `# note:`
+lines are comments.
+"""
 
 import math
 from collections.abc import Callable, Iterable, Iterator
@@ -17,13 +18,12 @@ from meshq.formats.scaling_policy import parse_text_settings
 COLUMNS = ("at", "service")
 CSV_HEADER = ",".join(COLUMNS)
 MAX_MESSAGES = 1_000_000
-"""The most messages in one trace."""
 TAIL_SECONDS = 60.0
-"""Seconds that are replayed after the last message, if the file does not say how long the trace lasts."""
+"""Time simulated after the last message if the file has no `lasts` key."""
 
 
 class InvalidTraceError(ValueError):
-    """The message names the file, the line and the expected form."""
+    """A trace file is unreadable or malformed. The message names the file, the line and the expected form."""
 
 
 class TimeRange(NamedTuple):
@@ -37,37 +37,41 @@ class TimeRange(NamedTuple):
 
 
 class Outage(NamedTuple):
+    """A period in which the broker's statistics are unavailable."""
+
     span: TimeRange
     stats_missing: bool = False
-    """True: the broker answers, but without the figures (keda#7180). False: the request fails."""
+    """True if the broker responds without statistics (keda#7180), False if the request fails."""
 
 
 @dataclass(frozen=True, slots=True)
 class Trace:
+    """A recorded or generated workload, and the conditions under which to replay it."""
+
     name: str
     arrivals: tuple[tuple[float, float], ...]
     """Each message's arrival time and service time in seconds, sorted by arrival."""
     duration: float
-    """Seconds that are replayed. At the end, waiting messages count with the time that they have waited."""
+    """Length of the replay in seconds. Messages still queued at the end count with their wait so far."""
     slots: int = 1
-    """Messages that one instance works on at once."""
+    """Number of messages that one instance processes concurrently."""
     replicas: int = 0
     """Instances that are ready at the start."""
     policy: ScalingPolicy = field(default_factory=ScalingPolicy)
     startup: float = 12.0
-    """Median seconds from the order of a replica to its first message."""
+    """Median time from requesting a replica to its first message, in seconds."""
     grace: float = 30.0
-    """Seconds after which Kubernetes kills a replica that does not end, where meshq does not scale by itself."""
+    """The pod's termination grace period in seconds. It applies only to autoscalers other than direct mode."""
     outages: tuple[Outage, ...] = ()
 
     @property
     def total_work_seconds(self) -> float:
-        """Seconds of work in all messages."""
+        """The sum of all service times."""
         return math.fsum(service for _, service in self.arrivals)
 
     @property
     def mean_service_seconds(self) -> float:
-        """Mean seconds of work in a message."""
+        """The mean service time, or 1 for an empty trace."""
         return self.total_work_seconds / len(self.arrivals) if self.arrivals else 1.0
 
 
@@ -78,11 +82,20 @@ def read_trace(file: Path) -> Trace:
     except OSError as error:
         raise InvalidTraceError(f"{file} cannot be read: {error.strerror}") from error
     except UnicodeDecodeError as error:
-        raise InvalidTraceError(f"{file} is not a text file in UTF-8: byte {error.start} is invalid") from error
+        raise InvalidTraceError(f"{file} is not a UTF-8 text file: byte {error.start} is invalid") from error
 
 
 def parse_trace(lines: Iterable[str], name: str, source: str) -> Trace:
-    """`name` is the trace's name if the text gives none. Errors name `source`. Raises InvalidTraceError."""
+    """Parse the lines of a trace file.
+
+    Args:
+        lines: The text of the trace.
+        name: The trace's name if the text has no `name` key.
+        source: The file name to use in error messages.
+
+    Raises:
+        InvalidTraceError: A line is malformed.
+    """
     line_number = 0
 
     def iter_lines() -> Iterator[str]:
@@ -94,7 +107,7 @@ def parse_trace(lines: Iterable[str], name: str, source: str) -> Trace:
 
     try:
         return _parse_lines(iter_lines(), name)
-    except UnicodeDecodeError:  # also a ValueError; `read_trace` explains it
+    except UnicodeDecodeError:  # a subclass of ValueError; `read_trace` reports it
         raise
     except ValueError as error:
         raise InvalidTraceError(f"{source}, line {line_number}: {error}") from error
@@ -110,22 +123,23 @@ def _parse_lines(lines: Iterator[str], name: str) -> Trace:
             raise ValueError(INVALID_KEY_LINE.format(line[:40]))
         if key in scaling_policy.POLICY_KEYS:
             policy[key] = text
-            parse_text_settings({key: text}, ScalingPolicy(max=MAX_REPLICAS))  # reports the line; `max` may follow
+            # validate for the line number; `max` may follow
+            parse_text_settings({key: text}, ScalingPolicy(max=MAX_REPLICAS))
         elif key == "outage":
             outages.append(_parse_outage(text))
         elif key in _FIELD_PARSERS:
             fields[key] = _FIELD_PARSERS[key](text)
         elif key != "note":
-            raise ValueError(f"{key[:40]!r} is not known here; known are {', '.join(KEYS)}")
+            raise ValueError(f"{key[:40]!r} is not a valid key; valid keys are {', '.join(KEYS)}")
     if not line:
-        raise ValueError(f"the heading {CSV_HEADER!r} is missing")
+        raise ValueError(f"the header {CSV_HEADER!r} is missing")
     if tuple(part.strip() for part in line.split(",")) != COLUMNS:
-        raise ValueError(f"{line[:40]!r} is not the heading {CSV_HEADER!r}")
+        raise ValueError(f"{line[:40]!r} is not the header {CSV_HEADER!r}")
     arrivals = _parse_arrivals(lines)
     last_arrival = arrivals[-1][0] if arrivals else 0.0
     duration = fields.pop("lasts", last_arrival + TAIL_SECONDS)
     if duration <= 0 or duration < last_arrival:
-        raise ValueError(f"the trace lasts {duration:g} s, but its last message comes at {last_arrival:g}")
+        raise ValueError(f"the trace lasts {duration:g} s, but its last message arrives at {last_arrival:g}")
     return Trace(
         arrivals=tuple(arrivals),
         duration=duration,
@@ -145,14 +159,14 @@ def _parse_arrivals(lines: Iterable[str]) -> list[tuple[float, float]]:
             raise ValueError(f"{line[:40]!r} has {len(parts)} columns, not {len(COLUMNS)}")
         at, service = parse_seconds(parts[0]), parse_seconds(parts[1])
         if arrivals and at < arrivals[-1][0]:
-            raise ValueError(f"{at:g} comes before {arrivals[-1][0]:g} of the line above: sort the lines by time")
+            raise ValueError(f"{at:g} is earlier than {arrivals[-1][0]:g} on the previous line: sort the lines by time")
         if len(arrivals) == MAX_MESSAGES:
-            raise ValueError(f"there are more than {MAX_MESSAGES} messages: cut the trace into several")
+            raise ValueError(f"there are more than {MAX_MESSAGES} messages: split the trace into several files")
         arrivals.append((at, service))
     return arrivals
 
 
-INVALID_KEY_LINE = "{!r} is not a line `# key: value` above the heading"
+INVALID_KEY_LINE = "{!r} is not a `# key: value` line before the header"
 
 
 def parse_seconds(text: str) -> float:
@@ -161,7 +175,7 @@ def parse_seconds(text: str) -> float:
     except ValueError:
         value = math.nan
     if not (0 <= value < math.inf):
-        raise ValueError(f"{text.strip()[:40]!r} is not a number of seconds from 0 on")
+        raise ValueError(f"{text.strip()[:40]!r} is not a non-negative number of seconds")
     return value
 
 
@@ -173,19 +187,19 @@ def parse_count(text: str) -> int:
 
 def parse_positive_count(text: str) -> int:
     if (value := parse_count(text)) < 1:
-        raise ValueError(f"{text!r} is below 1")
+        raise ValueError(f"{text!r} must be at least 1")
     return value
 
 
 def parse_positive_seconds(text: str) -> float:
     if (value := parse_seconds(text)) == 0:
-        raise ValueError(f"{text!r} is not above 0")
+        raise ValueError(f"{text!r} must be greater than 0")
     return value
 
 
 def _parse_name(text: str) -> str:
     if not text or not all(char.isalnum() or char in "-_." for char in text) or text.startswith(".") or len(text) > 80:
-        raise ValueError(f"{text[:40]!r} is not a name of letters, digits, `-`, `_` and `.`")
+        raise ValueError(f"{text[:40]!r} is not a valid name: use letters, digits, `-`, `_` and `.`")
     return text
 
 
@@ -193,11 +207,11 @@ def _parse_outage(text: str) -> Outage:
     span, _, kind = text.partition(" ")
     first, dash, second = span.partition("-")
     if not dash:
-        raise ValueError(f"{span[:40]!r} is not a span of seconds such as 600-660")
+        raise ValueError(f"{span[:40]!r} is not a range of seconds such as 600-660")
     if (start := parse_seconds(first)) >= (end := parse_seconds(second)):
         raise ValueError(f"{span[:40]!r} ends before it begins")
     if kind not in ("", "missing"):
-        raise ValueError(f"{kind[:40]!r} is not `missing`, which is all that may follow an outage's span")
+        raise ValueError(f"{kind[:40]!r} is invalid: only `missing` can follow an outage's range")
     return Outage(TimeRange(start, end), stats_missing=bool(kind))
 
 
@@ -210,5 +224,4 @@ _FIELD_PARSERS: dict[str, Callable[[str], Any]] = {
     "grace": parse_seconds,
 }
 KEYS = (*_FIELD_PARSERS, *scaling_policy.POLICY_KEYS, "outage", "note")
-"""`outage` and `note` may occur several times. The keys of the scaling policy are written as in a route policy: `wait:
-10s`."""
+"""The valid keys. `outage` and `note` can be repeated. Policy keys use route policy syntax: `wait: 10s`."""

@@ -36,8 +36,8 @@ def test_app_that_never_becomes_ready_is_reported_with_its_last_output(tmp_path:
         dev.wait_for("^good +┆ ready after")
         (tmp_path / "mesh" / "go").touch()
         assert dev.wait_exit() == 1
-    assert "bad never became ready: it exits with code 3" in dev.output
-    assert "bad said: no database" in dev.output
+    assert "bad never became ready: it exited with code 3" in dev.output
+    assert "bad output: no database" in dev.output
     assert re.search("deaf never became ready: (port .* accepts no connection|nothing listens on port)", dev.output)
     assert "good never" not in dev.output
 
@@ -92,7 +92,7 @@ def test_nonzero_exit_code_of_a_client_only_app_fails_the_run(tmp_path: Path) ->
         dev.wait_for("│ trapped")
         dev.wait_for("the app is ready")
         assert dev.stop() == 1
-    assert "unhappy ended with exit code 5" in dev.output
+    assert "unhappy exited with code 5" in dev.output
 
 
 def test_for_option_ends_the_run_after_the_duration(tmp_path: Path) -> None:
@@ -119,7 +119,7 @@ def test_ctrl_c_lets_in_flight_request_finish_and_leaves_no_process(tmp_path: Pa
         assert dev.stop(signal.SIGINT) == 0, dev.output
         caller.join(60)
     assert statuses == [200]
-    assert "ended without faults" in dev.output
+    assert "stopped without errors" in dev.output
     wait_for_exit(pids)
 
 

@@ -117,7 +117,7 @@ def test_killed_app_is_restarted_and_calls_succeed(shop: Shop) -> None:
     before = len(shop.dev.lines)
     first = shop.dev.pids()["orders@2"]
     os.kill(first, signal.SIGKILL)
-    shop.dev.wait_for(r"^orders@2 +┆ exited by SIGKILL after .* starting again in 0.5 s", before)
+    shop.dev.wait_for(r"^orders@2 +┆ exited on SIGKILL after .* starting again in 0.5 s", before)
     response = http_request(shop.sidecar, "GET", "/v1/call/orders@2/orders?limit=1")
     assert response.status == 200
     shop.dev.wait_for(r"^orders@2 +┆ ready again", before)
@@ -129,7 +129,8 @@ def test_killed_app_is_restarted_and_calls_succeed(shop: Shop) -> None:
 def test_second_run_in_the_same_folder_is_rejected(shop: Shop) -> None:
     second = run_meshq("dev", cwd=shop.dev.folder)
     assert second.returncode == 64
-    assert f"already (process {shop.dev.process.pid}" in second.stderr
+    assert "is already running" in second.stderr
+    assert f"(process {shop.dev.process.pid}" in second.stderr
 
 
 def test_port_conflict_names_the_owning_process_and_the_setting(shop: Shop, tmp_path: Path) -> None:

@@ -81,7 +81,7 @@ def run_burst(folder: Path, dev: DevProcess, sidecar: str, messages: int) -> Wor
     """To a worker at zero, until it is at zero again."""
     assert http_request(dev.control_url, "GET", "/v1/services/worker").status == 200, "known at zero replicas"
     assert send(sidecar, 0).status == 202
-    dev.wait_for("worker: 0 -> 1 replicas: a message came while there was no replica")  # not at the next look
+    dev.wait_for("worker: 0 -> 1 replicas: a message arrived while scaled to zero")  # not at the next look
     for number in range(1, messages):
         assert send(sidecar, number).status == 202
     until(lambda: _is_idle(dev))
@@ -93,7 +93,7 @@ def run_burst(folder: Path, dev: DevProcess, sidecar: str, messages: int) -> Wor
 
 def _is_idle(dev: DevProcess) -> bool:
     (scaled,) = dev.status()["scaled"]
-    return (scaled["replicas"], scaled["leaving"]) == (0, 0) and len(scaling_steps(dev)) > 1
+    return (scaled["replicas"], scaled["terminating"]) == (0, 0) and len(scaling_steps(dev)) > 1
 
 
 @pytest.mark.long

@@ -277,7 +277,7 @@ def test_scale_command_reports_unknown_service_unknown_version_and_unreachable_s
     results = [replicas.cli.run("scale", *arguments) for arguments in commands]
     assert [result.stdout for result in results] == [""] * 3
     unknown, other_major, unreachable = results
-    assert (unknown.returncode, unknown.stderr.startswith("meshq: nobody: it is unknown")) == (1, True)
+    assert (unknown.returncode, unknown.stderr.startswith("meshq: nobody is unknown")) == (1, True)
     assert (other_major.returncode, other_major.stderr) == (1, "meshq: parked has no major '9': it has parked.v1\n")
     assert (unreachable.returncode, f"meshq signals at {nowhere} cannot be reached" in unreachable.stderr) == (69, True)
 

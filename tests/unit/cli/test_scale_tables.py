@@ -48,21 +48,21 @@ def test_explain_table_has_one_row_per_term() -> None:
     )
     limited = replace(decided, decision=replace(decided.decision, limited_by="stabilization"))
     assert lines(terms_table([models.build_explanation(limited).model_dump()])) == [
-        "WHAT                                VALUE  MEANING",
-        "topic                           orders.v2  version 2.1.0",
-        "desired                                 3  12.5 messages a second come",
-        "limitedBy                   stabilization  the rule that decided",
-        "ratePerReplica                            16000  messages a second that one replica can do",
-        "serviceSeconds                    0.00062  seconds of work a message",
-        "replicasForBacklog                      2  replicas that work off the backlog",
-        "arrivalRate                             -  messages a second that are expected",
-        "policy.wait                           10s  that a message may wait...",
-        "policy.quantile                      0.95  ...for this share of all messages",
-        "policy.min                              0  fewest replicas",
-        "policy.max                             20  most replicas",
-        "countedAt        2033-05-18T03:33:18.000Z  when the broker counted",
-        "reportedAt       2033-05-18T03:33:15.000Z  when the instances reported, the first of them",
-        "decidedAt        2033-05-18T03:33:20.000Z  when this was decided",
+        "WHAT                                   VALUE  MEANING",
+        "topic                              orders.v2  version 2.1.0",
+        "desired                                    3  12.5 messages a second come",
+        "limitedBy                      stabilization  the rule that decided",
+        "ratePerReplica                         16000  messages a second that one replica can do",
+        "serviceSeconds                       0.00062  seconds of work a message",
+        "replicasForBacklog                         2  replicas that work off the backlog",
+        "arrivalRate                                -  messages a second that are expected",
+        "policy.wait                              10s  that a message may wait...",
+        "policy.quantile                         0.95  ...for this share of all messages",
+        "policy.min                                 0  fewest replicas",
+        "policy.max                                20  most replicas",
+        "countedAt           2033-05-18T03:33:18.000Z  when the broker counted",
+        "reportedAt          2033-05-18T03:33:15.000Z  when the instances reported, the first of them",
+        "decidedAt           2033-05-18T03:33:20.000Z  when this was decided",
     ]
 
 

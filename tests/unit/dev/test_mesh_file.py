@@ -139,9 +139,9 @@ def test_every_key_is_parsed() -> None:
         ),
         (
             f"broker: http://h\napps:\n{APP}}}\n",
-            "line 1: broker: is embedded, or a URL such as amqp://user:password@host/vhost",
+            "line 1: broker: must be embedded, or a URL such as amqp://user:password@host/vhost",
         ),
-        (f"registry: h\napps:\n{APP}}}\n", "line 1: registry: is embedded, or a URL such as redis://host:6379/0"),
+        (f"registry: h\napps:\n{APP}}}\n", "line 1: registry: must be embedded, or a URL such as redis://host:6379/0"),
         (
             mesh_with_app("hostPorts: [80]"),
             ("line 2: apps[0] (orders).hostPorts: works only in pods: here all apps share one localhost, so name a port in intercept, "
@@ -158,8 +158,8 @@ def test_every_key_is_parsed() -> None:
         (mesh_with_app("proxy: maybe"), "line 2: apps[0] (orders).proxy: give true or false"),
         (mesh_with_app("env: [A]"), "line 2: apps[0] (orders).env: give a map"),
         (mesh_with_app("env: {A: }"), 'line 2: apps[0] (orders).env.A: has no value: write "" for an empty one'),
-        (mesh_with_app("env: {A: [1]}"), "line 2: apps[0] (orders).env.A: give text or a number"),
-        (mesh_with_app("env: {A-B: x}"), "line 2: apps[0] (orders).env.A-B: 'A-B' is not the name of an environment variable"),
+        (mesh_with_app("env: {A: [1]}"), "line 2: apps[0] (orders).env.A: must be text or a number"),
+        (mesh_with_app("env: {A-B: x}"), "line 2: apps[0] (orders).env.A-B: 'A-B' is not a valid environment variable name"),
         (mesh_with_app("intercept: {web: billing}"), "line 2: apps[0] (orders).intercept.web: give a whole number"),
         (mesh_with_app("intercept: {0: billing}"), "line 2: apps[0] (orders).intercept.0: must be greater than or equal to 1"),
         (mesh_with_app("scale: 5"), "line 2: apps[0] (orders).scale: give a map"),
@@ -170,8 +170,8 @@ def test_every_key_is_parsed() -> None:
         (mesh_with_app("scale: {wait: 10}"), "line 2: apps[0] (orders).scale.wait: 10 has no unit: write 10s or 500ms"),
         (mesh_with_app("subscribe: [{event: x, pth: /a, path: /b}]"), "line 2: apps[0] (orders).subscribe[0].pth: no such key; did you mean path?"),
         (mesh_with_app("subscribe: [{event: x}]"), "line 2: apps[0] (orders).subscribe[0].path: is required"),
-        (mesh_with_app("subscribe: x"), "line 2: apps[0] (orders).subscribe: give a list"),
         (mesh_with_app("subscribe: [5]"), "line 2: apps[0] (orders).subscribe[0]: expected a map such as {event: payments.settled@1, path: /on/settled}"),
+        (mesh_with_app("subscribe: x"), "line 2: apps[0] (orders).subscribe: must be a list"),
         (mesh_with_app("subscribe: [x]"), "line 2: apps[0] (orders).subscribe[0]: is not of the form name:event@1=/path[:mode]"),
         (
             mesh_with_app("subscribe: [{event: x, path: /a}, {event: x, path: /b}]"),
@@ -429,17 +429,15 @@ def test_duplicate_ports_are_rejected() -> None:
         "  - {service: c, version: 1.0.0, command: x, port: 3601}\n"
     )
     assert found == [
-        "apps[1] (b).sidecarPort: port 3590 is also the control API (--control-port): give each its own",
-        "apps[2] (c).port: port 3601 is also apps[0] (a).sidecarPort + 1: give each its own",
-        "apps[1] (b).port: port 8081 is also apps[0] (a).intercept.8081: give each its own",
+        "apps[1] (b).sidecarPort: port 3590 is also used by the control API (--control-port): change one of them",
+        "apps[2] (c).port: port 3601 is also used by apps[0] (a).sidecarPort + 1: change one of them",
+        "apps[1] (b).port: port 8081 is also used by apps[0] (a).intercept.8081: change one of them",
     ]
 
 
 def test_fixed_port_with_several_replicas_is_rejected() -> None:
     (error,) = plan_errors(mesh_with_app("port: 8001, replicas: 2"))
-    assert error.startswith(
-        "apps[0] (orders).port: 8001 can be used by one replica only, and there are 2: leave port out"
-    )
+    assert error.startswith("apps[0] (orders).port: 8001 can be used by only one replica, but there are 2: omit port")
 
 
 def test_embedded_registry_can_be_combined_with_external_broker() -> None:
@@ -450,7 +448,7 @@ def test_embedded_registry_can_be_combined_with_external_broker() -> None:
 def test_external_queue_subscription_is_rejected_with_embedded_broker() -> None:
     subscribed = mesh_with_app("subscribe: [{from: {queue: invoices}, path: /invoices}]")
     (error,) = plan_errors(subscribed)
-    assert error.startswith("apps[0] (orders).subscribe: the embedded broker has no queue invoices: name the RabbitMQ")
+    assert error.startswith("apps[0] (orders).subscribe: the embedded broker has no queue invoices: use the RabbitMQ")
 
 
 def test_versions_of_a_service_must_agree_on_the_mode_of_a_subscription() -> None:
@@ -470,7 +468,7 @@ def test_versions_of_a_service_must_agree_on_the_mode_of_a_subscription() -> Non
 
 def test_intercept_of_unknown_service_causes_warning() -> None:
     result = build_plan(mesh_with_app("intercept: {8081: billing}"))
-    assert result.warnings == ("intercept 8081 of orders: no app in this file is called billing",)
+    assert result.warnings == ("intercept 8081 of orders: no app in this file is named billing",)
 
 
 def test_subscriptions_reach_sidecar_settings_unchanged() -> None:
@@ -662,7 +660,7 @@ def test_drain_timeout_of_autoscaled_app_defaults_to_app_timeout() -> None:
 @pytest.mark.parametrize(
     ("more", "error"),
     [
-        ("port: 0, scale: {}", "scale: an app that only calls out gets no messages"),
+        ("port: 0, scale: {}", "scale: a client-only app (port: 0) receives no messages"),
         ("scale: {}, subscribe: [{event: x, path: /x, mode: replay}]", "scale: a replay needs a running replica, and min 0"),
     ],
 )  # fmt: skip
@@ -676,14 +674,12 @@ def test_scale_overrides_replicas_and_first_replica_gets_fixed_port() -> None:
     assert [(spec.port, spec.environment["PORT"], spec.is_initial) for spec in result.replicas] == [
         (8001, "8001", False), (3615, "3615", False), (3625, "3625", False),
     ]  # fmt: skip
-    assert result.warnings == ("replicas of orders: scale decides how many there are, so it has no effect",)
+    assert result.warnings == ("replicas of orders: scale determines the replica count, so it has no effect",)
 
 
 def test_scale_is_rejected_when_two_apps_serve_one_topic() -> None:
     (found,) = plan_errors(f"apps:\n{APP}, scale: {{}}}}\n  - {{service: orders, version: 1.2.0, command: run}}\n")
-    assert found.startswith(
-        "apps[0] (orders).scale: the signal is that of orders.v1, and apps[1] (orders).version serves"
-    )
+    assert found.startswith("apps[0] (orders).scale: apps[1] (orders).version also serves orders.v1")
     assert build_plan(
         f"apps:\n{APP}, scale: {{}}}}\n  - {{service: orders, version: 2.0.0, command: run}}\n"
     ).autoscaled_apps

@@ -145,14 +145,14 @@ def test_replica_count_follows_scaling_signal(tmp_path: Path) -> None:
             await harness.until(lambda: harness.ready == ["worker/1", "worker/2"])
             await harness.until(lambda: "worker: 0 -> 2 replicas: 12.5 messages a second come" in harness.text)
             (about,) = harness.scaler.as_json()
-            assert (about["replicas"], about["leaving"], about["desired"]) == (2, 0, 2)
+            assert (about["replicas"], about["terminating"], about["desired"]) == (2, 0, 2)
             assert [each["name"] for each in map(Replica.as_json, harness.replicas.all)] == ["worker/1", "worker/2"]
             pids = harness.pids
             harness.set_desired(9)
             await harness.until(lambda: len(harness.ready) == 3)
             await harness.until(lambda: "worker: 2 -> 3 replicas" in harness.text)
             harness.set_desired(0)
-            assert harness.scaler.as_json()[0]["leaving"] == 3
+            assert harness.scaler.as_json()[0]["terminating"] == 3
             await harness.until(lambda: not harness.replicas.all and "worker: 3 -> 0 replicas" in harness.text)
             known = (await harness.backends.mesh.registry_cache.fetch()).services["worker"]
             assert known.instances == ()
@@ -207,12 +207,12 @@ def test_port_conflict_is_reported_once_and_start_is_retried(tmp_path: Path) -> 
                 harness.set_desired(1)
                 harness.set_desired(1)
                 await harness.until(
-                    lambda: f"cannot be started: port {first} (the sidecar of worker/1) is taken" in harness.text
+                    lambda: f"failed to start: port {first} (the sidecar of worker/1) is in use" in harness.text
                 )
                 assert harness.replicas.all == []
             harness.set_desired(1)
             await harness.until(lambda: harness.ready == ["worker/1"] and "0 -> 1 replicas" in harness.text)
-            assert harness.text.count("cannot be started") == harness.text.count("->") == 1
+            assert harness.text.count("failed to start") == harness.text.count("->") == 1
 
     asyncio.run(scenario())
 

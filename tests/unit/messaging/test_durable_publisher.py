@@ -121,7 +121,7 @@ async def test_messages_are_held_in_order_during_a_short_outage(harness: Harness
     ("outcome", "seconds", "error", "detail"),
     [
         (PublishOutcome.FULL, 2, "overloaded", "faster"),
-        (PublishOutcome.REJECTED, 5, "unavailable", "refused"),
+        (PublishOutcome.REJECTED, 5, "unavailable", "rejected"),
         (PublishOutcome.UNKNOWN, 10, "unavailable", "unknown"),
     ],
 )

@@ -66,14 +66,14 @@ def test_messages_count_toward_version_that_serves_their_topic() -> None:
 )
 def test_pending_results_count_toward_exactly_one_version(present: Sequence[Instance], owner: str) -> None:
     result = work_by_topic(present, queues_with_backlog("meshq.orders.results"))
-    assert {topic for topic, (_, other) in result.items() if other == "results of its calls wait"} == {owner}
+    assert {topic for topic, (_, other) in result.items() if other == "results of its calls are waiting"} == {owner}
 
 
 def test_waiting_dependent_service_counts_as_work() -> None:
     reports = {("shop", "shop-1"): LoadReport(awaited_topics=(OLD,))}
     assert work_by_topic(NO_INSTANCES, queues_with_backlog("q"), reports)[OLD] == (
         0,
-        "shop waits for it before it begins",
+        "shop is waiting for it to start",
     )
     assert work_by_topic(NO_INSTANCES, queues_with_backlog("q"), reports)[NEW] == (0, "")
     assert work_by_topic(NO_INSTANCES, queues_with_backlog("q"), reports, {1: "2.0.0", 2: "2.0.0"})[NEW][1], (
@@ -99,14 +99,17 @@ def test_broadcast_spooled_retrying_and_in_flight_messages_count_as_work() -> No
     present = [instance("2.0.0")]
     assert (
         work_by_topic(present, queues_with_backlog(f"meshq.{NEW}.on.audit.orders-2"))[NEW][1]
-        == "events for each of its instances wait"
+        == "events are waiting for individual instances"
     )
     spool = {("orders", "orders-2"): LoadReport(spooled={"billing.v1": 3})}
-    assert work_by_topic(present, queues_with_backlog("q"), spool)[NEW][1] == "its instances have messages to send"
-    failed = {("orders", "orders-2"): LoadReport(retrying={NEW: 1})}
-    assert work_by_topic(present, queues_with_backlog("q"), failed)[NEW][1] == "messages wait for another attempt"
     assert (
-        work_by_topic([instance("2.0.0", in_flight=1)], queues_with_backlog("q"))[NEW][1] == "its instances are at work"
+        work_by_topic(present, queues_with_backlog("q"), spool)[NEW][1] == "its instances have spooled messages to send"
+    )
+    failed = {("orders", "orders-2"): LoadReport(retrying={NEW: 1})}
+    assert work_by_topic(present, queues_with_backlog("q"), failed)[NEW][1] == "messages are waiting for a retry"
+    assert (
+        work_by_topic([instance("2.0.0", in_flight=1)], queues_with_backlog("q"))[NEW][1]
+        == "its instances have messages in flight"
     )
 
 

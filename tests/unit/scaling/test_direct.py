@@ -286,7 +286,8 @@ def test_no_pod_is_removed_during_registry_outage(tmp_path: Path, caplog: pytest
     asyncio.run(_registry_outage_scenario(tmp_path))
     (message,) = warnings(caplog)
     assert (
-        "orders-0-aaaaaa cannot be told to drain, so no pod is removed: the registry is away; trying again" in message
+        "failed to request a drain of instance orders-0-aaaaaa, so no pod is removed: the registry is away; retrying"
+        in message
     )
 
 
@@ -309,8 +310,8 @@ async def _drain_timeout_scenario(folder: Path) -> None:
 
 def test_pod_is_removed_after_drain_timeout_with_one_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     asyncio.run(_drain_timeout_scenario(tmp_path))
-    assert [line for line in warnings(caplog) if line.startswith("orders-0")] == [
-        "orders-0-aaaaaa has had 2 messages in flight for 21 min since it was told to drain: its pod is removed, and other replicas handle them again"
+    assert [line for line in warnings(caplog) if line.startswith("drain of instance orders-0")] == [
+        "drain of instance orders-0-aaaaaa timed out with 2 messages in flight after 21 min; removing its pod, and the messages will be redelivered to other replicas"
     ]
 
 
@@ -467,14 +468,14 @@ def test_missing_rbac_permission_is_logged_once_and_scaling_resumes(
             await shop.reconcile(2)
             await shop.reconcile(2)
             assert shop.replicas == 3
-            message = [line for line in warnings(caplog) if line.startswith("shop/orders ")]
+            message = [line for line in warnings(caplog) if line.startswith("failed to scale Deployment shop/orders:")]
             assert len(message) == 1
             assert f'cannot {verb} resource "{resource}"' in message[0]
             assert "--for direct" in message[0]
             shop.api.forbidden.clear()
             await shop.reconcile(2)
             assert shop.replicas == 2
-            assert "shop/orders is scaled again" in caplog.messages
+            assert "resumed scaling Deployment shop/orders" in caplog.messages
 
     asyncio.run(scenario())
 
@@ -491,7 +492,7 @@ def test_missing_deployment_is_logged_and_does_not_block_other_targets(
 ) -> None:
     asyncio.run(_missing_deployment_scenario(tmp_path))
     assert warnings(caplog) == [
-        "shop/billing cannot be scaled: Deployment shop/billing does not exist; trying again every 5 s"
+        "failed to scale Deployment shop/billing: Deployment shop/billing does not exist; retrying every 5 s"
     ]
 
 
@@ -508,7 +509,7 @@ async def _concurrent_modification_scenario(folder: Path) -> None:
 def test_concurrent_modification_is_logged_and_retried(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     asyncio.run(_concurrent_modification_scenario(tmp_path))
     assert warnings(caplog) == [
-        "shop/orders cannot be scaled: Deployment shop/orders was modified concurrently; trying again every 5 s"
+        "failed to scale Deployment shop/orders: Deployment shop/orders was modified concurrently; retrying every 5 s"
     ]
 
 
@@ -589,14 +590,14 @@ async def _manual_change_scenario(folder: Path) -> None:
 
 def test_manual_replica_change_is_logged_and_reverted(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     asyncio.run(_manual_change_scenario(tmp_path))
-    assert warnings(caplog) == ["another program or person changed shop/orders from 3 to 7 replicas"]
+    assert warnings(caplog) == ["Deployment shop/orders was scaled externally from 3 to 7 replicas"]
 
 
 async def _other_autoscaler_scenario(folder: Path, set_up: Callable[[FakeKubeApi], None], name: str) -> None:
     async with open_scaler(folder) as shop:
         set_up(shop.api)
         (reason,) = await shop.direct.find_conflicts()
-        assert reason.startswith(f"shop/orders is scaled by {name} already")
+        assert reason.startswith(f"shop/orders is already scaled by {name}")
         await shop.reconcile(1)
         assert shop.replicas == 3
         shop.api.autoscalers.clear()
@@ -637,7 +638,7 @@ def test_autoscaler_added_later_is_detected_when_it_changes_replicas(
 ) -> None:
     asyncio.run(_late_autoscaler_scenario(tmp_path))
     (message,) = warnings(caplog)
-    assert "is scaled by HorizontalPodAutoscaler orders already" in message
+    assert "is already scaled by HorizontalPodAutoscaler orders" in message
 
 
 @pytest.mark.parametrize(
@@ -841,9 +842,9 @@ def test_comma_separated_targets_are_parsed() -> None:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("orders=orders.v2", "is not a Deployment to scale: <namespace>/<deployment>="),
+        ("orders=orders.v2", "is not a valid scaling target: expected <namespace>/<deployment>="),
         ("shop/orders=orders", "is not a topic"),
-        ("shop/Orders=orders.v2", "is not a name of a namespace or Deployment"),
+        ("shop/Orders=orders.v2", "is not a valid namespace or Deployment name"),
         ("shop/orders=lost.v2", "reserved word"),
         ("shop/orders=orders.v2:1-5", "set scale.min and scale.max in the service's route policy"),
     ],
@@ -854,5 +855,5 @@ def test_invalid_target_is_rejected(text: str, message: str) -> None:
 
 
 def test_duplicate_deployment_target_is_rejected() -> None:
-    with pytest.raises(ValueError, match="shop/orders is named twice"):
+    with pytest.raises(ValueError, match="shop/orders is listed twice"):
         parse_targets("shop/orders=orders.v2,shop/orders=orders.v1")

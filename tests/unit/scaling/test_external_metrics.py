@@ -178,7 +178,7 @@ def test_invalid_label_selector_gets_400(signals: FakeSignals) -> None:
 def test_unknown_metric_gets_404(signals: FakeSignals) -> None:
     status, body = request_json(signals, f"{BASE}/namespaces/shop/queue-depth")
     message = (
-        "'queue-depth' is not a metric of meshq; choose from meshq-desired-replicas, meshq-waiting-messages, meshq-arrival-rate, "
+        "'queue-depth' is not a meshq metric; choose from meshq-desired-replicas, meshq-waiting-messages, meshq-arrival-rate, "
         "meshq-oldest-age-seconds"
     )
     assert (status, body) == (
@@ -199,7 +199,7 @@ def test_unknown_kubernetes_path_gets_404_status_object(signals: FakeSignals, ta
 
 
 def test_write_request_gets_405(signals: FakeSignals) -> None:
-    assert request_json(signals, DESIRED, "DELETE") == (405, failure(405, "MethodNotAllowed", "metrics are only read"))
+    assert request_json(signals, DESIRED, "DELETE") == (405, failure(405, "MethodNotAllowed", "metrics are read-only"))
 
 
 @pytest.mark.parametrize("selector", ["", "service=orders", "service=orders,version=2"])

@@ -116,7 +116,7 @@ def test_timestamps_are_null_before_first_statistics(signals: FakeSignals) -> No
 def test_unknown_service_gets_404(signals: FakeSignals) -> None:
     status, body = get_json(signals, "/v1/scale/shipping")
     assert (status, body["code"]) == (404, "unknown-service")
-    assert body["detail"].startswith("shipping: it is unknown")
+    assert body["detail"].startswith("shipping is unknown")
 
 
 def test_scale_endpoints_return_503_with_reason_without_statistics(signals: FakeSignals) -> None:
@@ -196,14 +196,14 @@ def test_metrics_include_evaluation_duration_and_build_info(signals: FakeSignals
 def test_server_stays_ready_after_first_statistics() -> None:
     signals = FakeSignals()
     client, responses = make_client(signals), []
-    for error in ("nothing was counted yet", "", "the broker is away"):
+    for error in ("no statistics have been collected yet", "", "the broker is away"):
         signals.error = error
         responses.append(client.get("/readyz"))
 
     assert [(response.status_code, response.json()) for response in responses] == [
-        (503, {"ready": False, "checks": {"figures": "nothing was counted yet"}, **NO_LEADER}),
-        (200, {"ready": True, "checks": {"figures": "ok"}, **NO_LEADER}),
-        (200, {"ready": True, "checks": {"figures": "the broker is away"}, **NO_LEADER}),
+        (503, {"ready": False, "checks": {"statistics": "no statistics have been collected yet"}, **NO_LEADER}),
+        (200, {"ready": True, "checks": {"statistics": "ok"}, **NO_LEADER}),
+        (200, {"ready": True, "checks": {"statistics": "the broker is away"}, **NO_LEADER}),
     ]
 
 

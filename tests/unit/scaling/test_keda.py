@@ -184,8 +184,8 @@ def test_unknown_decision_returns_unavailable_with_reason(run: Run, signals: Fak
         assert (code, details) == (UNAVAILABLE, "orders.v2: 12.5 messages a second come")
         code, details = await rpc_error(client.is_active({"service": "orders", "version": "7"}))
         assert code is UNAVAILABLE
-        assert details.startswith("orders.v7: it is unknown")
-        assert details.endswith("orders has majors 1, 2")
+        assert details.startswith("orders.v7 is unknown")
+        assert details.endswith("orders has major versions 1, 2")
         signals.clear()
         signals.error = "the registry is away"
         for metadata, name in ((ORDERS, "orders.v2"), ({"service": "orders"}, "orders")):

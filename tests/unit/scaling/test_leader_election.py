@@ -99,10 +99,10 @@ def test_leader_steps_down_when_store_is_unavailable(caplog: pytest.LogCaptureFi
     with caplog.at_level(logging.INFO, "meshq.scaling"):
         run_with_two_replicas(scenario)
     assert [record.message for record in caplog.records] == [
-        "one leads",
-        "the store is away; there is no leader until it answers",
+        "one is now the leader",
+        "failed to renew the leader lease: the store is away; stepping down",
         "one is no longer the leader",
-        "other leads",
+        "other is now the leader",
     ]
 
 

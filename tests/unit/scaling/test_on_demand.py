@@ -95,7 +95,7 @@ async def test_sampler_that_is_already_running_is_read_without_waiting(harness: 
     await harness.start("orders")
     sampler = harness.sampler()
     on_demand = OnDemandSampler(sampler, harness.clock, already_running=True)
-    with pytest.raises(OSError, match="nothing was counted yet"):
+    with pytest.raises(OSError, match="no statistics have been collected yet"):
         await on_demand.get_rows(None)
     await sampler.evaluate()
     started_at = harness.now

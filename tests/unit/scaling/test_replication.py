@@ -57,7 +57,7 @@ async def test_follower_never_exposes_its_own_decision(harness: Harness) -> None
     for _ in range(50):
         await asyncio.sleep(0)
         assert desired(newer) == 1
-    assert evaluation.dequeued()
+    assert evaluation.done()
 
 
 async def test_follower_adopts_a_new_decision_immediately(harness: Harness) -> None:

@@ -231,7 +231,11 @@ def test_external_queue_counts_only_from_when_service_consumes_it() -> None:
     silent = take_sample(None, 1e6)
     assert (silent.waiting, silent.dequeued) == (0, None), "other work still brings replicas, and none is removed"
     found = take_sample(1000, 1e6)
-    assert (found.waiting, found.other_work, arrivals.totals[-1]) == (1000, "it takes messages of invoices", 0)
+    assert (found.waiting, found.other_work, arrivals.totals[-1]) == (
+        1000,
+        "it consumes the external queue invoices",
+        0,
+    )
     take_sample(990, 1e6 + 30)
     assert arrivals.totals[-1] == 20
     take_sample(995, 1e6 + 30)
@@ -254,7 +258,7 @@ def test_external_queue_consumed_by_two_major_versions_counts_once() -> None:
         found = SampleBuilder().build_samples(list_workloads(make_snapshot(old, new, majors=(1, 2))), seen, {})
         return {name: (sample.waiting, sample.other_work) for name, sample in found.items()}
 
-    takes = (7, "it takes messages of invoices")
+    takes = (7, "it consumes the external queue invoices")
     assert waiting("a", "b") == {"orders.v1": (0, ""), "orders.v2": takes}
     assert waiting("a") == {"orders.v1": takes, "orders.v2": (0, "")}
 

@@ -125,7 +125,7 @@ policies = st.builds(
     st.sampled_from([0, 3, 10_000]),
     wait=st.sampled_from([0.001, 10.0, 86_400.0]),
     quantile=st.sampled_from([0.001, 0.95, 0.9999]),
-    startup_seconds=st.sampled_from([None, 0.0, 300.0]),
+    lead=st.sampled_from([None, 0.0, 300.0]),
     idle=st.sampled_from([None, 0.0, 30.0]),
     stabilization=st.sampled_from([None, 0.0, 60.0, 86_400.0]),
 )

@@ -29,16 +29,16 @@ def build_reason(needs: ReplicaEstimates, work: GroupLoad | None = LOAD, limited
 @pytest.mark.parametrize(
     ("needs", "work", "reason"),
     [
-        (ReplicaEstimates(2, 3, 0), LOAD, "40 messages wait, the oldest for 2.2 s of 10 s, and 12.5 a second come: 3 replicas work off the backlog in time"),
-        (ReplicaEstimates(2, 3, 0), LOAD._replace(oldest_age=math.inf), "40 messages wait, the oldest for longer than is remembered, and 12.5 a second come: 3 replicas work off the backlog in time"),
-        (ReplicaEstimates(0, 1, 0), LOAD._replace(waiting=1.0), "1 message waits, the oldest for 2.2 s of 10 s, and 12.5 a second come: 1 replica works off the backlog in time"),
-        (ReplicaEstimates(3, 2, 0), LOAD, "12.5 messages a second of 0.2 s each, 4 at once a replica: 3 replicas keep up"),
-        (ReplicaEstimates(1, 0, 1), LOAD, "12.5 messages a second of 0.2 s each, 4 at once a replica: 1 replica keeps up"),
+        (ReplicaEstimates(2, 3, 0), LOAD, "40 messages are waiting, the oldest for 2.2 s (target 10 s), and 12.5 arrive per second: 3 replicas clear the backlog in time"),
+        (ReplicaEstimates(2, 3, 0), LOAD._replace(oldest_age=math.inf), "40 messages are waiting, the oldest for longer than the recorded history, and 12.5 arrive per second: 3 replicas clear the backlog in time"),
+        (ReplicaEstimates(0, 1, 0), LOAD._replace(waiting=1.0), "1 message is waiting, the oldest for 2.2 s (target 10 s), and 12.5 arrive per second: 1 replica clears the backlog in time"),
+        (ReplicaEstimates(3, 2, 0), LOAD, "12.5 messages per second of 0.2 s each, concurrency 4 per replica: 3 replicas keep up"),
+        (ReplicaEstimates(1, 0, 1), LOAD, "12.5 messages per second of 0.2 s each, concurrency 4 per replica: 1 replica keeps up"),
         (ReplicaEstimates(1, 0, 3), LOAD._replace(service_seconds=60.0), "3 messages of 60 s each keep 3 replicas busy"),
         (ReplicaEstimates(0, 0, 1), LOAD._replace(service_seconds=60.0, in_flight=1.0), "1 message of 60 s keeps 1 replica busy"),
         (ReplicaEstimates(0, 0, 1), LOAD._replace(service_seconds=60.0, in_flight=4.0), "4 messages of 60 s each keep 1 replica busy"),
-        (ReplicaEstimates(3, 2, 0), LOAD._replace(arrival_rate=1.0), "1 message a second of 0.2 s each, 4 at once a replica: 3 replicas keep up"),
-        (ReplicaEstimates(2, 3, 0), LOAD._replace(arrival_rate=1.0), "40 messages wait, the oldest for 2.2 s of 10 s, and 1 a second comes: 3 replicas work off the backlog in time"),
+        (ReplicaEstimates(3, 2, 0), LOAD._replace(arrival_rate=1.0), "1 message per second of 0.2 s each, concurrency 4 per replica: 3 replicas keep up"),
+        (ReplicaEstimates(2, 3, 0), LOAD._replace(arrival_rate=1.0), "40 messages are waiting, the oldest for 2.2 s (target 10 s), and 1 arrives per second: 3 replicas clear the backlog in time"),
         (ReplicaEstimates(0, 0, 0), LOAD, "there is nothing to do"),
         (ReplicaEstimates(0, 0, 0), None, "there is nothing to do"),
     ],
@@ -49,17 +49,17 @@ def test_reason_describes_largest_estimate(needs: ReplicaEstimates, work: GroupL
 
 def test_reason_reports_queue_depth_while_service_time_is_unknown() -> None:
     first = ReplicaEstimates(0, 1, 0)
-    assert build_reason(first, None, waiting=1) == "1 message is there, and the time per message is not known yet"
+    assert build_reason(first, None, waiting=1) == "1 message is pending, and the service time is not known yet"
     assert (
         build_reason(first, None, waiting=3, in_flight=2, spooled=1)
-        == "6 messages are there, and the time per message is not known yet"
+        == "6 messages are pending, and the service time is not known yet"
     )
 
 
 def test_limiting_rule_is_appended_to_reason() -> None:
     assert build_reason(ReplicaEstimates(2, 0, 0), limited_by="stabilization") == (
-        "12.5 messages a second of 0.2 s each, 4 at once a replica: 2 replicas keep up; "
-        "a change waits until it is needed for a while and large enough"
+        "12.5 messages per second of 0.2 s each, concurrency 4 per replica: 2 replicas keep up; "
+        "stabilizing: a change must be sustained and large enough"
     )
 
 
@@ -91,13 +91,13 @@ def test_stale_and_unknown_decisions_name_missing_data() -> None:
     no_counts, no_registry = replace_sample(IDLE_SAMPLE, **NO_COUNTS), replace_sample(IDLE_SAMPLE, **NO_REGISTRY)
     assert (
         build_stale_decision(3, no_counts).reason
-        == "the broker does not say how many messages there are: the replicas stay as they are"
+        == "the broker's message counts are unavailable: keeping the current replica count"
     )
     assert build_unknown_decision(no_registry).reason == (
-        "the registry does not say how many instances there are, and there is no earlier figure"
+        "the registry's instance count is unavailable, and there is no earlier decision"
     )
     old = replace_sample(IDLE_SAMPLE, at=START_TIME + 42.0)
-    assert build_stale_decision(3, old).reason == "the broker's counts are 42 s old: the replicas stay as they are"
+    assert build_stale_decision(3, old).reason == "the broker's counts are 42 s old: keeping the current replica count"
     assert (
         build_stale_decision(3, old).desired,
         build_stale_decision(3, old).limited_by,
@@ -112,4 +112,4 @@ def test_unknown_terms_are_none() -> None:
 
 
 def test_activation_decision_reports_message_at_zero_replicas() -> None:
-    assert build_activation_decision(1).reason == "a message came while there was no replica"
+    assert build_activation_decision(1).reason == "a message arrived while scaled to zero"

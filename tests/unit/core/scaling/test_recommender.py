@@ -81,7 +81,7 @@ def desired_and_limit(decision: Decision) -> tuple[int | None, str]:
 
 
 def test_decision_is_unknown_without_samples() -> None:
-    assert decide_after([], ScalingPolicy()) == Decision(None, "nothing was counted yet", stale=True)
+    assert decide_after([], ScalingPolicy()) == Decision(None, "no statistics have been collected yet", stale=True)
 
 
 def test_sample_sequence_gives_same_decision_as_stepwise_recommendation() -> None:
@@ -488,8 +488,8 @@ def test_any_pending_work_prevents_scale_to_zero(pending_work: dict[str, Any]) -
 def test_other_work_activates_one_replica() -> None:
     group = SimulatedGroup(ScalingPolicy(max=10), replicas=0, ready=0)
     assert group.pass_time(2 * IDLE_TIMEOUT_SECONDS).desired == 0
-    decision = group.take_sample(other_work="billing waits for it before it begins")
-    assert (decision.desired, decision.reason) == (1, "billing waits for it before it begins")
+    decision = group.take_sample(other_work="billing is waiting for it to start")
+    assert (decision.desired, decision.reason) == (1, "billing is waiting for it to start")
     assert group.take_sample(other_work=None).desired == 1, "unknown is not nothing"
 
 

@@ -43,27 +43,27 @@ def test_trace_name_and_duration_have_defaults() -> None:
 @pytest.mark.parametrize(
     ("text", "line", "message"),
     [
-        ("at,service\n1,x\n", 2, "'x' is not a number of seconds"),
-        ("at,service\n1,-1\n", 2, "'-1' is not a number of seconds"),
-        ("at,service\n1,nan\n", 2, "'nan' is not a number of seconds"),
+        ("at,service\n1,x\n", 2, "'x' is not a non-negative number of seconds"),
+        ("at,service\n1,-1\n", 2, "'-1' is not a non-negative number of seconds"),
+        ("at,service\n1,nan\n", 2, "'nan' is not a non-negative number of seconds"),
         ("at,service\n1\n", 2, "1 columns, not 2"),
-        ("at,service\n2,1\n1,1\n", 3, "1 comes before 2 of the line above"),
-        ("time,work\n1,1\n", 1, "is not the heading 'at,service'"),
-        ("# slots: 2\n", 1, "the heading 'at,service' is missing"),
-        ("", 0, "the heading 'at,service' is missing"),
-        ("# slot: 2\nat,service\n", 1, "'slot' is not known here; known are name, lasts, slots"),
-        ("# slots: 0\nat,service\n", 1, "'0' is below 1"),
+        ("at,service\n2,1\n1,1\n", 3, "1 is earlier than 2 on the previous line"),
+        ("time,work\n1,1\n", 1, "is not the header 'at,service'"),
+        ("# slots: 2\n", 1, "the header 'at,service' is missing"),
+        ("", 0, "the header 'at,service' is missing"),
+        ("# slot: 2\nat,service\n", 1, "'slot' is not a valid key; valid keys are name, lasts, slots"),
+        ("# slots: 0\nat,service\n", 1, "'0' must be at least 1"),
         ("# slots: many\nat,service\n", 1, "'many' is not a whole number"),
         ("# wait: 5\nat,service\n", 1, "wait: '5' is not a duration such as"),
         ("# wait: 0s\nat,service\n", 1, "from 1ms to 24h"),
         ("# min: 9\n# max: 3\nat,service\n", 3, "9 is above max"),
-        ("# lasts: 5\nat,service\n9,1\n", 3, "lasts 5 s, but its last message comes at 9"),
-        ("# outage: 9\nat,service\n", 1, "'9' is not a span"),
+        ("# lasts: 5\nat,service\n9,1\n", 3, "lasts 5 s, but its last message arrives at 9"),
+        ("# outage: 9\nat,service\n", 1, "'9' is not a range"),
         ("# outage: 9-3\nat,service\n", 1, "'9-3' ends before it begins"),
-        ("# outage: 3-9 gone\nat,service\n", 1, "'gone' is not `missing`"),
-        ("# name: ../up\nat,service\n", 1, "'../up' is not a name"),
-        ("at,service\n# slots: 2\n", 2, "is not a line `# key: value` above the heading"),
-        ("# slots\nat,service\n", 1, "is not a line `# key: value` above the heading"),
+        ("# outage: 3-9 gone\nat,service\n", 1, "'gone' is invalid: only `missing`"),
+        ("# name: ../up\nat,service\n", 1, "'../up' is not a valid name"),
+        ("at,service\n# slots: 2\n", 2, "is not a `# key: value` line before the header"),
+        ("# slots\nat,service\n", 1, "is not a `# key: value` line before the header"),
     ],
 )
 def test_invalid_trace_is_reported_with_line_number(text: str, line: int, message: str) -> None:
@@ -77,5 +77,5 @@ def test_missing_or_binary_trace_file_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(InvalidTraceError, match="cannot be read: No such file"):
         read_trace(tmp_path / "none.csv")
     (tmp_path / "picture.csv").write_bytes(b"\x89PNG\xff\xfe")
-    with pytest.raises(InvalidTraceError, match="not a text file in UTF-8"):
+    with pytest.raises(InvalidTraceError, match="not a UTF-8 text file"):
         read_trace(tmp_path / "picture.csv")
