@@ -1,0 +1,86 @@
+"""The Protocols through which meshq's components access the broker, the registry and other external systems.
+
+The broker, registry and store each have an adapter for the real server and an in-process (embedded) adapter. The
+contract tests in tests/contract/ run against both.
+
+Two rules apply to all interfaces:
+
+- Methods on the per-message path (`send`, `publish`, `request`, `ack`) return immediately and report their result
+  through a callback instead of an awaitable, so that no message needs an asyncio task.
+- Callbacks must not raise. An exception in a broker or parser callback can close a shared connection.
+"""
+
+from meshq.interfaces.broker import (
+    Broker,
+    BrokerState,
+    BrokerUnavailableError,
+    BrowseResult,
+    ConsumerHandle,
+    Delivery,
+    PrioritySupport,
+    Publication,
+    PublishOutcome,
+    QueueStats,
+    ReplyHandler,
+)
+from meshq.interfaces.clock import Clock
+from meshq.interfaces.dns import NameServer
+from meshq.interfaces.http import HttpClient, HttpExchange, HttpHandler, HttpServer, UpgradedConnection
+from meshq.interfaces.registry import (
+    BROADCAST_START,
+    MAX_RETAINED_BROADCASTS,
+    BroadcastChannel,
+    FencedError,
+    Registry,
+    RegistryPermissionError,
+    RegistryUnavailableError,
+)
+from meshq.interfaces.spool import Spool, SpoolOutcome, SpoolRecord
+from meshq.interfaces.store import (
+    ClaimState,
+    FailedAttempt,
+    IdempotencyClaim,
+    RequestRecord,
+    Store,
+    StoreUnavailableError,
+)
+from meshq.interfaces.telemetry import Metrics, Tracer
+
+__all__ = [
+    "BROADCAST_START",
+    "MAX_RETAINED_BROADCASTS",
+    "BroadcastChannel",
+    "Broker",
+    "BrokerState",
+    "BrokerUnavailableError",
+    "BrowseResult",
+    "ClaimState",
+    "Clock",
+    "ConsumerHandle",
+    "Delivery",
+    "FailedAttempt",
+    "FencedError",
+    "HttpClient",
+    "HttpExchange",
+    "HttpHandler",
+    "HttpServer",
+    "IdempotencyClaim",
+    "Metrics",
+    "NameServer",
+    "PrioritySupport",
+    "Publication",
+    "PublishOutcome",
+    "QueueStats",
+    "Registry",
+    "RegistryPermissionError",
+    "RegistryUnavailableError",
+    "ReplyHandler",
+    "RequestRecord",
+    "Spool",
+    "SpoolOutcome",
+    "SpoolRecord",
+    "Store",
+    "StoreUnavailableError",
+    "Tracer",
+    "UpgradedConnection",
+]

@@ -1,0 +1,104 @@
+"""The interfaces of the HTTP server and client."""
+
+from collections.abc import Callable
+from typing import Any, Protocol
+
+from meshq.core.http import HttpRequest, HttpResponse, RequestFailure
+
+
+class HttpExchange(Protocol):
+    """An incoming HTTP request that awaits its response."""
+
+    @property
+    def request(self) -> HttpRequest:
+        """The request. Only its method is available after `release_request`."""
+
+    def respond(self, response: HttpResponse) -> None:
+        """Send the response. Call this once; it does nothing if the client has disconnected."""
+
+    def on_disconnect(self, callback: Callable[[], object]) -> None:
+        """Set the callback for a client that disconnects before the response. It replaces any earlier one."""
+
+    def release_request(self) -> None:
+        """Discard everything in `request` except the method, to save memory.
+
+        Thousands of exchanges may be waiting for their responses at the same time.
+        """
+
+    def upgrade(self, protocol: str, upgraded: "UpgradedConnection") -> bool:
+        """Respond with 101 Switching Protocols and transfer the connection to `upgraded`.
+
+        Returns:
+            False, without any effect, if the connection has other requests or cannot be upgraded, as with HTTP/2.
+        """
+
+
+class UpgradedConnection(Protocol):
+    """The handler of a server connection after an HTTP upgrade.
+
+    This is an `asyncio.Protocol`. The HTTP server still counts the connection and closes it on shutdown.
+    """
+
+    def connection_made(self, transport: Any) -> None:
+        """Take over the connection's transport."""
+
+    def data_received(self, data: bytes) -> None:
+        """Handle bytes that follow the upgrade request."""
+
+    def pause_writing(self) -> None:
+        """Stop writing, because the transport's write buffer is full."""
+
+    def on_close(self, callback: "Callable[[UpgradedConnection], None]") -> None:
+        """Register a callback for the loss of the connection."""
+
+    def drain(self) -> None:
+        """Stop accepting requests, finish the requests in flight, then close."""
+
+    def abort(self) -> None:
+        """Close the connection immediately."""
+
+    def check_timeouts(self, now: float) -> None:
+        """Enforce the connection's timeouts. `now` is the event loop's time, in seconds."""
+
+
+HttpHandler = Callable[[HttpExchange], None]
+"""A request handler. It may raise `ProblemError` instead of responding."""
+
+
+class HttpServer(Protocol):
+    """An HTTP server that can listen on several addresses."""
+
+    async def listen(self, host: str, port: int, handler: HttpHandler) -> int:
+        """Start serving on an additional address.
+
+        Returns:
+            The bound port, which is a free port if `port` is 0.
+
+        Raises:
+            OSError: The port is in use.
+        """
+
+    async def close(self, timeout: float) -> None:
+        """Stop accepting requests, close idle connections, and allow `timeout` seconds for requests in flight."""
+
+
+class HttpClient(Protocol):
+    """A client for one app on this machine, using keep-alive connections."""
+
+    def request(
+        self, request: HttpRequest, timeout: float, on_done: Callable[[HttpResponse | RequestFailure], None]
+    ) -> Callable[[], None]:
+        """Send a request.
+
+        Args:
+            request: The request. Its target must be in origin-form. Its headers are sent unchanged, and framing headers
+                are added.
+            timeout: Time allowed for the response, in seconds.
+            on_done: Called exactly once, with the response or the failure.
+
+        Returns:
+            A function that cancels the request. `on_done` then receives a failure of kind `CANCELLED`.
+        """
+
+    async def close(self) -> None:
+        """Close all connections."""

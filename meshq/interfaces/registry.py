@@ -1,0 +1,229 @@
+"""The interface of the service registry."""
+
+from collections.abc import Mapping, Sequence
+from enum import Enum
+from typing import Protocol
+
+from meshq.core.registry.instances import (
+    CurrentVersionRecord,
+    HeartbeatAck,
+    Instance,
+    InstanceLoad,
+    InstanceState,
+    Snapshot,
+)
+from meshq.core.registry.load_reports import InstanceReport, LoadReport
+from meshq.core.registry.recovery import LostServiceData
+from meshq.core.registry.route_policy import Policy
+from meshq.core.subscriptions.records import SubscriptionRecord
+
+
+class RegistryUnavailableError(Exception):
+    """The registry is unreachable or did not respond."""
+
+
+class RegistryPermissionError(RegistryUnavailableError):
+    """The registry's ACL denies the operation to this user."""
+
+
+class FencedError(Exception):
+    """Another process has registered with the same instance ID, so this process must stop using it."""
+
+
+class BroadcastChannel(Enum):
+    """A channel on which the registry relays messages to any number of readers."""
+
+    ACTIVATIONS = "wakes"  # topics and subscription queues that receive messages but have no instance
+    SCALING_DECISIONS = "answers"  # the decisions of one replica of `meshq signals`, for the other replicas
+    TAP_PERMITS = "permits"  # operators' tap permits, for all sidecars (core/diagnostics/tap.py)
+
+
+MAX_RETAINED_BROADCASTS = {
+    BroadcastChannel.ACTIVATIONS: 1000,
+    BroadcastChannel.SCALING_DECISIONS: 1,
+    BroadcastChannel.TAP_PERMITS: 20,
+}
+"""The number of recent broadcasts that the registry retains on each channel."""
+BROADCAST_START = "0"
+"""The position before the first broadcast."""
+
+
+class Registry(Protocol):
+    """The service registry: instances, versions, route policies, subscriptions and operator commands.
+
+    A change that appears in the snapshot increases the registry's revision, which ends `wait_for_change`. The registry
+    is never on the per-message path, and it connects on demand. Every method except `close` may raise
+    `RegistryUnavailableError`.
+    """
+
+    async def close(self) -> None:
+        """Close the connections to the registry."""
+
+    # Registration. An instance calls these methods with the `generation` that `register` returned. They raise
+    # FencedError if the generation is stale, and do nothing for an unknown instance.
+
+    async def register(self, instance: Instance) -> int:
+        """Register an instance, replacing any earlier instance with the same ID.
+
+        This clears the instance's own pause and any drain command. An operator's pause persists while the registry has
+        a record of the ID. If the registry may have lost that record, the pause is restored from `instance.commands`.
+
+        Returns:
+            The generation, which is the fencing token for later calls.
+        """
+
+    async def heartbeat(
+        self, service: str, instance: str, generation: int, load: InstanceLoad, report: LoadReport | None = None
+    ) -> HeartbeatAck | None:
+        """Renew an instance's lease, even if the instance has been evicted.
+
+        Args:
+            service: The service name.
+            instance: The instance ID.
+            generation: The fencing token from `register`.
+            load: The instance's current load.
+            report: Replaces the instance's latest load report, if given. Reports are not part of the snapshot.
+
+        Returns:
+            The registry's time and revision, or None if the instance is unknown and must register again.
+        """
+
+    async def set_state(self, service: str, instance: str, generation: int, state: InstanceState) -> None:
+        """Set the state that the instance reports for itself."""
+
+    async def set_metadata(self, service: str, instance: str, generation: int, metadata: Mapping[str, str]) -> None:
+        """Replace the instance's metadata. The revision increases if the metadata differs."""
+
+    async def deregister(self, service: str, instance: str, generation: int) -> None:
+        """Remove the instance immediately. An operator's pause of its ID is retained for `PAUSE_RETENTION_MS`."""
+
+    # Pausing and draining. The instance and the operator each have a separate pause.
+
+    async def pause(
+        self, service: str, instance: str, reason: str, duration_ms: int | None, generation: int | None
+    ) -> bool:
+        """Start or replace a pause. The revision increases now, and again when the pause expires.
+
+        Args:
+            service: The service name.
+            instance: The instance ID.
+            reason: A human-readable reason.
+            duration_ms: The length of the pause; None pauses until `resume`.
+            generation: The fencing token for the instance's own pause; None for the operator's pause.
+
+        Returns:
+            False if the instance is unknown.
+        """
+
+    async def resume(self, service: str, instance: str, generation: int | None) -> bool:
+        """End the instance's own pause or, if `generation` is None, the operator's pause.
+
+        Returns:
+            False if the instance is unknown.
+        """
+
+    async def request_drain(self, service: str, instance: str) -> bool:
+        """Send a drain command to the process that is currently registered with this instance ID.
+
+        Returns:
+            False if the instance is unknown.
+        """
+
+    # Snapshots.
+
+    async def snapshot(self) -> Snapshot:
+        """Return a snapshot of the registry, with every service that has a major version or an instance."""
+
+    async def wait_for_change(self, revision: int, timeout: float) -> int:
+        """Wait up to `timeout` seconds for the registry's revision to differ from `revision`.
+
+        Returns:
+            The current revision. A lower value means that the registry has lost data, which also requires a new
+            snapshot.
+        """
+
+    # Versions, route policies and subscriptions.
+
+    async def put_policy(self, service: str, policy: Policy | None) -> None:
+        """Set the route policy of a service, or remove it if `policy` is None.
+
+        The service need not be registered. The revision always increases, because readers may hold a newer policy that
+        the registry has lost.
+        """
+
+    async def restore(self, service: str, lost_data: LostServiceData) -> None:
+        """Write back data that the registry has lost, without overwriting existing data or newer policies."""
+
+    async def put_current_version(self, service: str, current: CurrentVersionRecord) -> None:
+        """Store the service's current major version and increase the revision, unless a newer record exists."""
+
+    async def record_calls(self, caller: str, topics: Sequence[str]) -> None:
+        """Record that the service `caller` calls these topics, which need not exist. The revision is unchanged."""
+
+    async def get_callers(self, service: str) -> Mapping[tuple[int, str], int]:
+        """Return the callers of a service in the last day.
+
+        Returns:
+            A mapping from (major version, caller) to the time of the latest `record_calls`, in Unix milliseconds by the
+            registry's clock.
+        """
+
+    async def sync_subscriptions(
+        self, service: str, reported: Sequence[SubscriptionRecord] = ()
+    ) -> Sequence[SubscriptionRecord]:
+        """Record an instance's subscriptions, and return all recorded subscriptions of its service.
+
+        A record persists until `remove_subscription`. A new record increases the revision, because snapshots include
+        subscription declarations.
+
+        Args:
+            service: The subscribing service.
+            reported: The current subscriptions of one instance. If it is empty, the call only reads.
+        """
+
+    async def list_subscriptions(self, services: Sequence[str]) -> Sequence[Sequence[SubscriptionRecord]]:
+        """Return the recorded subscriptions of several services in one request, in the given order."""
+
+    async def remove_subscription(self, service: str, record: SubscriptionRecord) -> bool:
+        """Remove one major version's record of a subscription, and increase the revision.
+
+        Returns:
+            False if there is no such record.
+        """
+
+    async def retire(self, service: str, major: int) -> bool:
+        """Remove a major version whose instances are all down. Removing the last one also removes the service.
+
+        Returns:
+            False if an instance still serves the version; otherwise True, even if the version is unknown.
+        """
+
+    # Load reports and broadcasts. These methods do not change the revision.
+
+    async def get_reports(self) -> Sequence[InstanceReport]:
+        """Return the latest load report of each instance that is not down, and of each replay subscription."""
+
+    async def put_replay_progress(self, service: str, queue: str, progress: Mapping[str, int] | None) -> None:
+        """Record a replay subscription's position in its stream (see `LoadReport.replay_progress`).
+
+        A `progress` of None deletes the record.
+        """
+
+    async def broadcast(self, channel: BroadcastChannel, messages: Sequence[str]) -> None:
+        """Send messages to all readers of a channel.
+
+        Messages must not contain spaces. The ACL allows services to broadcast only on `ACTIVATIONS`.
+        """
+
+    async def read_broadcasts(self, channel: BroadcastChannel, after: str, timeout: float) -> tuple[str, Sequence[str]]:
+        """Wait for broadcasts on a channel.
+
+        Args:
+            channel: The channel to read.
+            after: The position returned by the previous call. `BROADCAST_START` reads all retained broadcasts, and ""
+                only new ones.
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            The position for the next call, and the messages without duplicates.
+        """

@@ -1,0 +1,174 @@
+"""The interface of the store, which holds the state that the instances of a service share."""
+
+from collections.abc import Mapping, Sequence
+from enum import Enum
+from typing import NamedTuple, Protocol
+
+from meshq.core.delivery.idempotency import IdempotencyKey
+
+
+class StoreUnavailableError(Exception):
+    """The store is unreachable or did not respond in time."""
+
+
+class ClaimState(Enum):
+    """The state of an idempotency key, as returned by `Store.claim_key`."""
+
+    NEW = "new"  # the caller holds the claim, and must call `complete_key` or `release_key`
+    RUNNING = "running"  # another delivery with this key is being handled
+    DONE = "done"  # the request was handled, and its response is stored
+    NOT_STORED = "not kept"  # the request was handled, but its response could not be stored
+    REUSED = "reused"  # the key was already used with a different body
+
+
+class IdempotencyClaim(NamedTuple):
+    """The result of `Store.claim_key`. Each optional field applies to one state."""
+
+    state: ClaimState
+    response: bytes = b""
+    """For DONE: the encoded `Response`."""
+    status: int = 0
+    """For NOT_STORED: the HTTP status of the response."""
+    expires_at_ms: int = 0
+    """For RUNNING: the expiry time of the claim, by the store's clock. Every renewal changes it."""
+    retry_state: str = ""
+    """For NEW: the state that an earlier attempt passed to `Store.release_key`."""
+
+
+class RequestRecord(NamedTuple):
+    """The stored state of a durable call."""
+
+    result: bytes | None
+    """The encoded `Response` or `ErrorReply`; None if the call is pending, or its result expired or was not stored."""
+    callee: str
+    """The called service."""
+    expired: bool = False
+    """Whether the call had a result that has since expired."""
+    status: int | None = None
+    """The HTTP status of a result that was not stored because it was too large or exceeded the quota."""
+
+
+class FailedAttempt(NamedTuple):
+    """The latest failed attempt at a durable call that will be retried."""
+
+    attempt: int
+    status: int | None
+    """The HTTP status of the app's response; None if the app did not respond."""
+    next_attempt_ms: int
+    """The earliest time of the next attempt, in mesh time."""
+
+
+class Store(Protocol):
+    """State shared by the instances of a service.
+
+    The store holds idempotency keys, the results of durable calls, leases and offsets for stream replay, and rate limit
+    usage. Every method except `open` and `close` may raise `StoreUnavailableError`.
+    """
+
+    async def open(self) -> None:
+        """Prepare the store for use."""
+
+    async def close(self) -> None:
+        """Close the connection to the store."""
+
+    async def claim_key(
+        self, key: IdempotencyKey, owner: str, lease_seconds: float, lost_claim_expiry_ms: int = 0
+    ) -> IdempotencyClaim:
+        """Acquire or renew the claim on an idempotency key. An expired claim can be taken over.
+
+        Args:
+            key: The idempotency key.
+            owner: A token that identifies the claimant.
+            lease_seconds: Time until the claim expires unless it is renewed.
+            lost_claim_expiry_ms: The `expires_at_ms` of a claim whose owner is known to be lost. A claim with exactly
+                this expiry time is taken over immediately.
+
+        Returns:
+            The state of the key: NEW if `owner` now holds the claim.
+        """
+
+    async def complete_key(
+        self, key: IdempotencyKey, owner: str, response: bytes, status: int, ttl_seconds: float
+    ) -> None:
+        """Mark a key as handled and store the encoded response for `ttl_seconds`.
+
+        If the response exceeds the quota, only `status` is stored. The call has no effect if another owner holds the
+        claim.
+        """
+
+    async def release_key(self, key: IdempotencyKey, owner: str, retry_state: str = "") -> None:
+        """Release the claim on a key whose message was not handled, so that another attempt can claim it.
+
+        The next claim within a day receives `retry_state`. The call has no effect if another owner holds the claim.
+        """
+
+    async def record_accepted(self, caller: str, callee: str, message_ids: Sequence[str], ttl_seconds: float) -> None:
+        """Record durable calls as accepted. Each record lasts for `ttl_seconds` or until a result replaces it."""
+
+    async def put_result(self, caller: str, message_id: str, callee: str, result: bytes, status: int) -> None:
+        """Store the result of a durable call for an hour, and a tombstone for another day.
+
+        The retention periods are defined in core/delivery/idempotency.py. An existing result is replaced only if it is
+        a failure (status 400 or above), because a failed call may be replayed.
+
+        Args:
+            caller: The calling service.
+            message_id: The ID of the call.
+            callee: The called service.
+            result: The encoded `Response` or `ErrorReply`.
+            status: The HTTP status of the result.
+        """
+
+    async def get_request(self, caller: str, message_id: str) -> RequestRecord | None:
+        """Return the record of a durable call, or None if the call is unknown."""
+
+    async def record_failed_attempt(
+        self, callee: str, message_id: str, attempt: FailedAttempt, ttl_seconds: float
+    ) -> None:
+        """Record a failed attempt. It lasts for `ttl_seconds`, or until a result or later attempt replaces it."""
+
+    async def get_failed_attempt(self, callee: str, message_id: str) -> FailedAttempt | None:
+        """Return the latest failed attempt, or None if no attempt has failed or the call is unknown."""
+
+    async def mark_started(self, callee: str, message_ids: Sequence[str]) -> list[bool]:
+        """Mark durable calls as started, after which they cannot be cancelled.
+
+        Returns:
+            One value per message ID: False if that call was already cancelled.
+        """
+
+    async def cancel(self, callee: str, message_id: str) -> bool:
+        """Cancel a durable call that has not started.
+
+        Returns:
+            True if the call will never start; False if it has already started.
+        """
+
+    async def acquire_lease(self, name: str, owner: str, ttl_seconds: float) -> bool:
+        """Acquire or renew the leader lease `name` for `ttl_seconds`.
+
+        Returns:
+            False if another owner holds the lease.
+        """
+
+    async def put_offset(self, name: str, offset: int, ttl_seconds: float | None = None) -> None:
+        """Store a named progress counter, such as a stream offset or the number of attempts at a message.
+
+        It expires after `ttl_seconds`, or never if that is None.
+        """
+
+    async def get_offset(self, name: str) -> int | None:
+        """Return the value stored by `put_offset`, or None if it is absent or has expired."""
+
+    async def add_usage(self, service: str, usage_seconds: Mapping[str, float]) -> Mapping[str, float]:
+        """Add usage to the leaky buckets that the instances of a service share for rate limiting.
+
+        Each bucket drains by one second per second, down to 0.
+
+        Args:
+            service: The service that owns the buckets.
+            usage_seconds: The amount to add, by bucket name.
+
+        Returns:
+            The new level of each of these buckets, in seconds.
+        """
