@@ -146,7 +146,7 @@ def _start_pairs(
         # As broker-config/ has it: the first sidecar of a mesh without it declares all the delay levels before it is ready.
         bench.cluster.management.import_definitions(vhost, topology_definitions(topology.shared_topology(), vhost))
         pairs.append(stack.enter_context(factory(url, bench.registry.new_database())))
-    # For its first seconds a connection has calls confirmed (publisher.SETTLING); what is measured is what follows.
+    # For its first seconds a connection has calls confirmed (STABILIZATION_SECONDS); what is measured is what follows.
     threading.Event().wait(STABILIZATION_SECONDS)
     return pairs
 

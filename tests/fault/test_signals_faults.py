@@ -104,8 +104,8 @@ def test_missing_broker_statistics_are_reported_as_stale_not_zero(
 
 WITHOUT_TIMEOUT = """
 from meshq.__main__ import main
-from meshq.adapters.amqp import management
-management.REQUEST_TIMEOUT_SECONDS = 3600
+from meshq.adapters.amqp import http_endpoint
+http_endpoint.REQUEST_TIMEOUT_SECONDS = 3600
 main()
 """
 """A shutdown that waits for a request to the management API never ends in this program."""

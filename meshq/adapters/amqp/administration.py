@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import Any
 from urllib.parse import quote
 
-from meshq.adapters.amqp.management import create_management_endpoint
+from meshq.adapters.amqp.http_endpoint import create_management_endpoint
 from meshq.core.acl.definitions import IDENTITY_KEYS, Definitions, Difference, as_object, diff_definitions
 from meshq.interfaces import Clock
 

@@ -19,7 +19,7 @@ from meshq.adapters.amqp import url as amqp_url
 from meshq.adapters.amqp.browser import QueueBrowser
 from meshq.adapters.amqp.channel import Channel, ChannelClosedError
 from meshq.adapters.amqp.connection import FastConnection
-from meshq.adapters.amqp.consumer import AmqpDelivery
+from meshq.adapters.amqp.delivery import AmqpDelivery
 from meshq.adapters.amqp.publisher import ExternalPublisher, Publisher
 from meshq.adapters.amqp.reconnect import ReconnectingConnection
 from meshq.adapters.amqp.size_probe import MessageSizeProbe

@@ -17,9 +17,10 @@ import asyncio
 from contextlib import suppress
 from functools import partial
 
+from meshq.adapters.amqp.ack_batcher import AckBatcher
 from meshq.adapters.amqp.channel import OPERATION_TIMEOUT, Channel, ChannelClosedError
 from meshq.adapters.amqp.connection import FastConnection
-from meshq.adapters.amqp.consumer import AckBatcher, AmqpDelivery
+from meshq.adapters.amqp.delivery import AmqpDelivery
 from meshq.adapters.amqp.topology import NOT_FOUND, describe_channel_error
 from meshq.interfaces import BrokerUnavailableError, BrowseResult
 from meshq.tasks import wait_for_event

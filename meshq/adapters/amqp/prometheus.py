@@ -29,7 +29,8 @@ from typing import NamedTuple
 from urllib.parse import quote
 
 from meshq.adapters.amqp import url as amqp_url
-from meshq.adapters.amqp.management import BrokerHttpEndpoint, run_in_daemon_thread, to_count
+from meshq.adapters.amqp.http_endpoint import BrokerHttpEndpoint, run_in_daemon_thread
+from meshq.adapters.amqp.management import to_count
 from meshq.core.scaling.counters import CounterSet
 from meshq.interfaces import Clock, QueueStats
 

@@ -17,7 +17,7 @@ import pytest
 import meshq_sidecar.app
 from meshq.adapters import factory
 from meshq.adapters.amqp import frames
-from meshq.adapters.amqp.consumer import AmqpDelivery
+from meshq.adapters.amqp.delivery import AmqpDelivery
 from meshq.adapters.clock import ManualClock, SystemClock
 from meshq.adapters.embedded.broker import EmbeddedHub
 from meshq.adapters.embedded.delivery import ConsumerState, EmbeddedDelivery, QueuedMessage

@@ -7,7 +7,7 @@ import pika
 import pytest
 from pika import spec
 
-from meshq.adapters.amqp import consumer as amqp_consumer
+from meshq.adapters.amqp import ack_batcher
 from meshq.adapters.amqp.channel import Channel
 from meshq.adapters.amqp.connection import FastConnection
 from meshq.adapters.amqp.consumer import ChannelConsumer
@@ -48,7 +48,7 @@ class AckRecordingBroker(ScriptedBroker):
 def test_acks_are_batched_only_while_backlog_is_large(
     monkeypatch: pytest.MonkeyPatch, prefetch: int, fetched: int, handled: int, mode: str, frames: list[int]
 ) -> None:
-    monkeypatch.setattr(amqp_consumer, "MAX_ACK_DELAY_SECONDS", 3600)
+    monkeypatch.setattr(ack_batcher, "MAX_ACK_DELAY_SECONDS", 3600)
     queue, deliveries = AckRecordingBroker(), list[Delivery]()
 
     async def scenario() -> None:

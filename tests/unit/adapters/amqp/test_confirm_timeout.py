@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshq.adapters.amqp.publisher import (
+from meshq.adapters.amqp.confirm_timeout import (
     MAX_CONFIRM_TIMEOUT_SECONDS,
     MIN_CONFIRM_TIMEOUT_SECONDS,
     AdaptiveConfirmTimeout,

@@ -7,9 +7,10 @@ from typing import Any
 
 import pytest
 
-from meshq.adapters.amqp import management
+from meshq.adapters.amqp import http_endpoint
 from meshq.adapters.amqp.administration import BrokerAdmin
-from meshq.adapters.amqp.management import BrokerHttpEndpoint, ManagementQueueStats
+from meshq.adapters.amqp.http_endpoint import BrokerHttpEndpoint
+from meshq.adapters.amqp.management import ManagementQueueStats
 from meshq.adapters.clock import ManualClock, SystemClock
 from meshq.core.acl.definitions import Difference
 from meshq.core.scaling.counters import CounterIncrease, CounterSet
@@ -213,7 +214,7 @@ def test_keda_7180_management_api_failure_names_address_and_setting(
     told: ScriptedResponse, message: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if message == "timed out":
-        monkeypatch.setattr(management, "REQUEST_TIMEOUT_SECONDS", 0.2)
+        monkeypatch.setattr(http_endpoint, "REQUEST_TIMEOUT_SECONDS", 0.2)
     with scripted_http_server(lambda _: told) as (port, _):
         stats = ManagementQueueStats("amqp://h/v", f"http://127.0.0.1:{port}", SystemClock())
         with pytest.raises(OSError, match=message) as error:
@@ -233,7 +234,7 @@ def test_request_is_retried_after_status_500() -> None:
 
 
 def test_oversized_response_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(management, "MAX_RESPONSE_BYTES", 2**20)
+    monkeypatch.setattr(http_endpoint, "MAX_RESPONSE_BYTES", 2**20)
     with scripted_http_server(lambda _: ScriptedResponse(b"[" + b" " * 2**20 + b"]")) as (port, _):
         stats = ManagementQueueStats("amqp://h/v", f"http://127.0.0.1:{port}", ManualClock())
         with pytest.raises(OSError, match="the response exceeds 1 MiB"):

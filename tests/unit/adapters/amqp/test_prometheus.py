@@ -6,7 +6,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from meshq.adapters.amqp import management
+from meshq.adapters.amqp import http_endpoint
 from meshq.adapters.amqp.prometheus import MAX_LEADERLESS_SECONDS, PrometheusQueueStats
 from meshq.adapters.clock import ManualClock, SystemClock
 from meshq.interfaces import Clock, QueueStats
@@ -238,7 +238,7 @@ def test_keda_7180_error_names_setting_when_all_nodes_fail(
 
 
 def test_unresponsive_nodes_time_out(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(management, "REQUEST_TIMEOUT_SECONDS", 0.2)
+    monkeypatch.setattr(http_endpoint, "REQUEST_TIMEOUT_SECONDS", 0.2)
     for node in cluster.nodes:
         node.response_override = ScriptedResponse(silent=True)
     with pytest.raises(OSError, match="timed out") as error:

@@ -13,11 +13,11 @@ from pika import spec
 
 from meshq.adapters.amqp import publisher as amqp_publisher
 from meshq.adapters.amqp.channel import ChannelClosedError
+from meshq.adapters.amqp.confirm_timeout import MIN_CONFIRM_TIMEOUT_SECONDS
 from meshq.adapters.amqp.connection import FastConnection
 from meshq.adapters.amqp.publisher import (
     MAX_UNCONFIRMED_MESSAGES,
     MAX_UNCONFIRMED_PER_SUSPECT,
-    MIN_CONFIRM_TIMEOUT_SECONDS,
     RECENT_CONFIRM_SECONDS,
     STABILIZATION_SECONDS,
     ExternalPublisher,

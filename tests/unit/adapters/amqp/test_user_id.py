@@ -6,7 +6,7 @@ import pika.frame
 import pytest
 from pika.spec import BasicProperties
 
-from meshq.adapters.amqp.consumer import is_user_id_trusted
+from meshq.adapters.amqp.delivery import is_user_id_trusted
 
 WORK, DEAD = "meshq.ledger.v1.work", "meshq.ledger.v1.dead"
 

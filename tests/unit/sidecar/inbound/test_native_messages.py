@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from meshq.adapters.amqp.consumer import AmqpDelivery
+from meshq.adapters.amqp.delivery import AmqpDelivery
 from meshq.core.interop.amqp_mapping import MAX_HEADERS, MAX_TOTAL_HEADER_BYTES
 from meshq.core.protocol.message import CONTENT_TYPE, NativeMessage, Request, encode
 from meshq.core.protocol.topology import Binding, ExchangeSpec, Queue, Topology, subscription_queue

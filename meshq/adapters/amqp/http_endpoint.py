@@ -1,0 +1,175 @@
+"""A blocking HTTP client for RabbitMQ's management API and Prometheus endpoints."""
+
+import asyncio
+import base64
+import http.client
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import closing
+from http import HTTPStatus
+from typing import TypeVar
+from urllib.parse import SplitResult, unquote, urlsplit
+
+from meshq.adapters.amqp import url as amqp_url
+from meshq.core.names import format_host_port
+from meshq.interfaces import Clock
+
+MANAGEMENT_PORT = 15672
+REQUEST_TIMEOUT_SECONDS = 5.0
+"""Default HTTP timeout. It is sufficient even for a node with an active alarm or thousands of queues."""
+MAX_RESPONSE_BYTES = 64 * 2**20
+_READ_CHUNK_BYTES = 2**18
+RETRY_DELAYS_SECONDS = (0.2, 1.0)
+"""The delay before each retry of a request that failed with status 500. RabbitMQ returns 500 if an object is deleted
+while the API is reading it. All of meshq's requests are idempotent.
+"""
+MAX_ERROR_BODY_BYTES = 1000
+"""Maximum number of bytes read from the body of an error response."""
+SUCCESS_STATUSES = range(200, 300)
+
+T = TypeVar("T")
+
+
+async def run_in_daemon_thread(func: Callable[[], T]) -> T:
+    """Run `func` in a daemon thread and return its result.
+
+    Unlike with `asyncio.to_thread`, a request to an unresponsive node does not delay the exit of the process.
+    """
+    future = Future[T]()
+    # Make the future uncancellable, so that the thread can always set its result.
+    future.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            future.set_result(func())
+        except BaseException as error:  # noqa: BLE001 - raised where it is awaited
+            future.set_exception(error)
+
+    threading.Thread(target=run, name="rabbitmq-http", daemon=True).start()
+    return await asyncio.wrap_future(future)
+
+
+class BrokerHttpEndpoint:
+    """A blocking client for one of the broker's HTTP endpoints.
+
+    It ignores redirects and proxy environment variables, so that the broker password is never sent to another address.
+
+    Args:
+        url: The base URL.
+        description: The name of the endpoint in error messages.
+        setting: The name of the setting that provides the URL, for error messages.
+        clock: The clock for timeouts.
+        credentials: The user name and password to use if the URL has none.
+
+    Raises:
+        ValueError: The URL is invalid.
+    """
+
+    def __init__(
+        self, url: str, description: str, setting: str, clock: Clock, credentials: tuple[str, str] | None = None
+    ) -> None:
+        parts = urlsplit(url)
+        if parts.scheme not in ("http", "https") or not parts.hostname:
+            raise ValueError(f"{description}'s URL must begin with http:// or https://")
+        self._connection_class = http.client.HTTPSConnection if parts.scheme == "https" else http.client.HTTPConnection
+        self._host, self._port = parts.hostname, parts.port or self._connection_class.default_port
+        self._path = parts.path.rstrip("/")
+        self._headers = {"User-Agent": "meshq", "Connection": "close", **_build_auth_header(parts, credentials)}
+        self._description = description
+        self._setting = setting
+        self._address = f"{self._host}:{self._port}"
+        self._clock = clock
+
+    def request(
+        self, target: str, method: str = "GET", body: bytes | None = None, timeout: float | None = None
+    ) -> bytes:
+        """Send a request and return the response body. Status 500 is retried.
+
+        Args:
+            target: The path and query, relative to the base URL.
+            method: The HTTP method.
+            body: A JSON request body.
+            timeout: Time allowed for each attempt, in seconds. Defaults to `REQUEST_TIMEOUT_SECONDS`.
+
+        Raises:
+            OSError: The request failed or the status is not 2xx; the message states the cause.
+        """
+        for delay in (0, *RETRY_DELAYS_SECONDS):
+            time.sleep(delay)
+            status, response_body = self._request_once(target, method, body, timeout or REQUEST_TIMEOUT_SECONDS)
+            if status in SUCCESS_STATUSES:
+                return response_body
+            if status != HTTPStatus.INTERNAL_SERVER_ERROR:
+                break
+        reason = (
+            "rejected the credentials"
+            if status in (401, 403)
+            else f"returned {status} {response_body.decode(errors='replace')}"
+        )
+        raise OSError(f"{self._description} at {self._address} {reason.rstrip()}; set {self._setting}")
+
+    def _request_once(self, target: str, method: str, body: bytes | None, timeout: float) -> tuple[int, bytes]:
+        """Return the status and the body. The body of an error response to GET is not read."""
+        headers = self._headers if body is None else {**self._headers, "Content-Type": "application/json"}
+        try:
+            with closing(self._connection_class(self._host, self._port, timeout=timeout)) as connection:
+                connection.request(method, self._path + target, body, headers)
+                with connection.getresponse() as response:
+                    if response.status in SUCCESS_STATUSES:
+                        return response.status, self._read_body(response, self._clock.monotonic() + timeout)
+                    return response.status, b"" if method == "GET" else response.read(MAX_ERROR_BODY_BYTES)
+        except http.client.HTTPException as error:
+            raise self.no_response_error("the response is truncated or is not HTTP") from error
+        except OSError as error:
+            raise self.no_response_error(error) from error
+
+    def no_response_error(self, reason: object) -> OSError:
+        return OSError(
+            f"{self._description} at {self._address} returned no valid response ({reason}); set {self._setting}"
+        )
+
+    def wrong_server_error(self) -> OSError:
+        return OSError(f"the server at {self._address} is not {self._description}; set {self._setting}")
+
+    def _read_body(self, response: http.client.HTTPResponse, deadline: float) -> bytes:
+        chunks: list[bytes] = []
+        size = 0
+        while chunk := response.read1(_READ_CHUNK_BYTES):
+            chunks.append(chunk)
+            size += len(chunk)
+            if size > MAX_RESPONSE_BYTES:
+                raise OSError(f"the response exceeds {MAX_RESPONSE_BYTES // 2**20} MiB")
+            if self._clock.monotonic() > deadline:
+                raise TimeoutError("timed out")
+        if response.length:  # the body is shorter than its Content-Length
+            raise http.client.IncompleteRead(b"")
+        return b"".join(chunks)
+
+
+def create_management_endpoint(broker_url: str, management_url: str, clock: Clock) -> BrokerHttpEndpoint:
+    """Create a client for the management API.
+
+    Args:
+        broker_url: The AMQP URL. Its credentials are used if `management_url` has none.
+        management_url: The URL of the API; "" selects port 15672 on the broker's first host.
+        clock: The clock for timeouts.
+
+    Raises:
+        ValueError: A URL is invalid.
+    """
+    broker = amqp_url.parse_amqp_url(broker_url)
+    url = management_url or f"http://{format_host_port(broker.hosts[0][0], MANAGEMENT_PORT)}"
+    return BrokerHttpEndpoint(
+        url, "the broker's management API", "MESHQ_MANAGEMENT_URL", clock, (broker.user, broker.password)
+    )
+
+
+def _build_auth_header(parts: SplitResult, credentials: tuple[str, str] | None) -> dict[str, str]:
+    if parts.username is not None:
+        credentials = unquote(parts.username), unquote(parts.password or "")
+    if credentials is None:
+        return {}
+    token = base64.b64encode(":".join(credentials).encode()).decode()
+    return {"Authorization": f"Basic {token}"}
