@@ -1,4 +1,4 @@
-"""The programs pass their settings to the right adapters. Each runs in the harness, with recorded adapter classes."""
+"""Tests that each component passes its settings to the right adapters, using recording adapter classes."""
 
 import asyncio
 from pathlib import Path

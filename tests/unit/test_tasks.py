@@ -1,4 +1,4 @@
-"""Guarded callbacks and timers."""
+"""Tests the helpers for callbacks and timers."""
 
 import asyncio
 

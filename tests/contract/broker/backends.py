@@ -1,4 +1,4 @@
-"""What the broker suite runs on: clients of one broker, and what only the outside can do to them."""
+"""Backends and helpers for the broker contract tests: they create clients and inject connection failures."""
 
 import asyncio
 from abc import ABC, abstractmethod
@@ -15,7 +15,7 @@ from meshq.core.protocol.topology import CALLS_EXCHANGE, Binding, Queue, Topolog
 from meshq.interfaces import Broker, Delivery, Publication, PublishOutcome, QueueStats
 
 WAIT_TIMEOUT_SECONDS = 60
-"""The longest wait for something that must happen; over a healthy broker it takes milliseconds."""
+"""Timeout for expected events, which take milliseconds on a healthy broker."""
 
 
 class BrokerBackend(ABC):
@@ -25,13 +25,13 @@ class BrokerBackend(ABC):
         self._clients: list[Broker] = []
 
     async def connect(self) -> Broker:
-        """An open client."""
+        """Return an open client."""
         client = self.create_client()
         await client.open()
         return client
 
     def create_client(self) -> Broker:
-        """A client that is not open yet; closed with the backend."""
+        """Return a client that is not open yet. It is closed with the backend."""
         client = self.build_client()
         self._clients.append(client)
         return client
@@ -44,7 +44,7 @@ class BrokerBackend(ABC):
     def build_client(self) -> Broker: ...
     @abstractmethod
     async def drop_connection(self, client: Broker) -> None:
-        """Break the client's connection, as a network does. It comes back by itself, at once or later."""
+        """Drop the client's connection as a network failure would. The client reconnects automatically."""
 
 
 class EmbeddedBackend(BrokerBackend):
@@ -86,7 +86,7 @@ T = TypeVar("T")
 
 
 class Recorder(Generic[T]):
-    """Collects what a callback is called with, and waits for it."""
+    """A callback that records its arguments, and lets a test wait for them."""
 
     def __init__(self) -> None:
         self.seen: list[T] = []
@@ -97,7 +97,7 @@ class Recorder(Generic[T]):
         self._changed.set()
 
     async def wait_until(self, predicate: Callable[[list[T]], bool]) -> list[T]:
-        """Returns what was seen, once it is `predicate`. Raises TimeoutError."""
+        """Wait until the recorded values satisfy `predicate`, and return them. May raise `TimeoutError`."""
         async with asyncio.timeout(WAIT_TIMEOUT_SECONDS):
             while not predicate(self.seen):
                 self._changed.clear()
@@ -109,7 +109,7 @@ class Recorder(Generic[T]):
 
 
 class RecordingReplyHandler:
-    """A `ReplyHandler` that records: (correlation id, delivery), ids of unroutable messages, what was lost."""
+    """A `ReplyHandler` that records replies, the IDs of unroutable messages, and connection losses."""
 
     def __init__(self) -> None:
         self.replies = Recorder[tuple[str, Delivery]]()
@@ -139,18 +139,18 @@ class RecordingReplyHandler:
 
 
 def queue(name: str, *, limit: int = 50) -> Topology:
-    """A quorum queue that gets what is sent to the calls exchange with its name as the key."""
+    """Return a topology with one quorum queue, bound to the calls exchange with its name as the routing key."""
     spec = Queue(name, (("x-queue-type", "quorum"), ("x-delivery-limit", limit)))
     return Topology(queues=(spec,), bindings=(Binding(CALLS_EXCHANGE, name, name),))
 
 
 def message(name: str, body: bytes = b"hello", message_id: str = "m1", **overrides: Any) -> Publication:
-    """For the queue `name`."""
+    """Return a publication addressed to the queue `name`."""
     return Publication(CALLS_EXCHANGE, name, body, message_id, "call")._replace(**overrides)
 
 
 async def publish_all(client: Broker, *messages: Publication) -> list[PublishOutcome]:
-    """Publish them in order, no more than 500 of them unconfirmed. Returns what became of each."""
+    """Publish the messages in order, with at most 500 unconfirmed. Return the outcome of each."""
     outcomes: list[PublishOutcome | None] = [None] * len(messages)
     reported = Recorder[PublishOutcome]()
 
@@ -167,7 +167,7 @@ async def publish_all(client: Broker, *messages: Publication) -> list[PublishOut
 
 
 async def eventually(condition: Callable[[], Awaitable[bool]], describe: Callable[[], object] = lambda: "") -> None:
-    """Ask again until the answer is yes. Raises TimeoutError, which says what was `seen`."""
+    """Poll until `condition` is true. On a timeout, raise `TimeoutError` with the result of `describe`."""
     never = asyncio.Event()
     try:
         async with asyncio.timeout(WAIT_TIMEOUT_SECONDS):
@@ -179,5 +179,5 @@ async def eventually(condition: Callable[[], Awaitable[bool]], describe: Callabl
 
 
 async def unknown_stats(queues: Sequence[str]) -> list[QueueStats]:
-    """`Broker.stats` of a broker that does not answer in time."""
+    """Imitate `Broker.stats` of a broker that does not respond in time."""
     return [QueueStats(name) for name in queues]

@@ -1,4 +1,4 @@
-"""What meshq.interfaces.Broker promises, over every broker there is."""
+"""Contract tests for `meshq.interfaces.Broker`, run against every implementation."""
 
 import os
 from functools import partial
@@ -86,7 +86,7 @@ async def test_sent_messages_keep_their_order(backend: BrokerBackend) -> None:
     assert bodies(await inbox.wait_for_count(200)) == [m.body for m in messages]
 
 
-# --- nobody takes it ------------------------------------------------------------------------------------------------------
+# --- unroutable messages ----------------------------------------------------------------------------------------------
 
 
 async def test_publish_without_matching_queue_is_unroutable(backend: BrokerBackend) -> None:
@@ -132,7 +132,7 @@ async def test_consumers_compete_for_the_messages_of_one_queue(backend: BrokerBa
 
     await eventually(two_consumers)
     await publish_all(sender, *numbered_messages(ORDERS, range(20)))
-    # Nobody settles, so each can hold ten: all twenty come only if they are shared out evenly.
+    # Nothing is settled, so each consumer holds at most ten: all twenty arrive only if they are split evenly.
     assert sorted(await together.wait_for_count(20), key=int) == [b"%d" % n for n in range(20)]
     assert {name: len(bodies) for name, bodies in taken.items()} == {"left": 10, "right": 10}
 
@@ -149,7 +149,7 @@ async def test_unsettled_deliveries_do_not_exceed_prefetch(backend: BrokerBacken
     assert bodies(inbox.seen) == [b"0", b"1", b"2"]
     inbox.seen[1].ack()
     assert bodies(await inbox.wait_for_count(4)) == [b"0", b"1", b"2", b"3"]
-    for delivery in inbox.seen:  # the one settled already gives no credit again
+    for delivery in inbox.seen:  # settling a delivery twice frees no additional prefetch slot
         delivery.ack()
     await inbox.wait_for_count(7)
     await publish_all(client, message(BILLING))
@@ -329,7 +329,7 @@ async def test_reply_reaches_caller_with_correlation_id(backend: BrokerBackend) 
     assert responder.send(reply)
     ((correlation_id, delivery),) = await replies.replies.wait_for_count(1)
     assert (correlation_id, delivery.body, delivery.user_id) == ("question-1", b"42", responder.user)
-    delivery.ack()  # needs none, and takes none amiss
+    delivery.ack()  # replies need no acknowledgement, and one is harmless
 
 
 async def test_replies_need_no_acknowledgement(backend: BrokerBackend) -> None:
@@ -445,7 +445,7 @@ async def test_send_and_publish_fail_without_connection(backend: BrokerBackend) 
 async def test_close_flushes_pending_publishes(backend: BrokerBackend) -> None:
     sender, receiver = await backend.connect(), await backend.connect()
     await receiver.declare(queue(ORDERS))
-    # A queue so new that its leader is not known yet may refuse its first messages, or be seconds with them on a busy machine.
+    # A new queue without a known leader may nack its first messages, or take seconds on a busy machine.
     while await publish_all(sender, message(ORDERS)) != [PublishOutcome.CONFIRMED]:
         pass
     inbox = Recorder[Delivery]()
@@ -576,7 +576,7 @@ async def test_delete_queue_removes_messages_unless_queue_has_consumer(backend: 
     assert await operator.stats([ORDERS]) == []
 
 
-# --- figures --------------------------------------------------------------------------------------------------------------
+# --- statistics -------------------------------------------------------------------------------------------------------
 
 
 async def test_stats_keep_requested_order_and_omit_missing_queues(backend: BrokerBackend) -> None:

@@ -1,8 +1,7 @@
-"""What durable messages need of a broker, over every broker there is: delays, dead letters, one active consumer, subscriptions,
-logs, a look at what waits, and taking back what was declared.
+"""Contract tests for the broker features that durable messages need, run against every implementation.
 
-Tests of one broker may follow each other at once, so each has service names of its own: a quorum queue that is deleted and
-declared again under its old name misbehaves for a while.
+They cover delays, dead letters, single active consumers, subscriptions, streams, browsing and undeclaring. Each test
+uses its own service names, because a quorum queue that is deleted and immediately redeclared misbehaves for a while.
 """
 
 import asyncio
@@ -38,11 +37,11 @@ from tests.support.subscriptions import subscription_topology
 
 EXCHANGES = Topology(exchanges=topology.shared_topology().exchanges)
 CLOCK_TOLERANCE_SECONDS = 0.01
-"""Seconds that a clock may differ from another on one machine."""
+"""The tolerated difference between two clocks on one machine."""
 
 
 async def connect(backend: BrokerBackend, *wanted: Topology) -> Broker:
-    """A client with the exchanges of the mesh, and `wanted`, each a declaration of its own."""
+    """Return a client that has declared the mesh's exchanges, and each of the given topologies separately."""
     client = await backend.connect()
     for each in (EXCHANGES, *wanted):
         await client.declare(each)
@@ -90,7 +89,7 @@ def headers(delivery: Delivery) -> dict[str, Any]:
 
 
 def consume_with_ack(client: Broker, queue: str, prefetch: int = 100, **offset: int | str) -> Recorder[Delivery]:
-    """What comes out of the queue, acknowledged at once."""
+    """Consume the queue, and record and immediately acknowledge each delivery."""
     inbox = Recorder[Delivery]()
 
     def take(delivery: Delivery) -> None:
@@ -106,7 +105,7 @@ async def is_queue_missing(client: Broker, queue: str) -> bool:
 
 
 async def force_reconnect(backend: BrokerBackend, client: Broker) -> None:
-    """Break its connection, and wait until it has another."""
+    """Drop the client's connection and wait until it has reconnected."""
     states = Recorder[BrokerState]()
     client.on_state_change(states)
     await backend.drop_connection(client)
@@ -220,7 +219,7 @@ async def test_expired_request_reply_call_is_not_dead_lettered(backend: BrokerBa
     assert bodies(await consume_with_ack(client, topology.dead_letter_queue(topic)).wait_for_count(1)) == [b"marker"]
 
 
-# --- one active consumer --------------------------------------------------------------------------------------------------
+# --- single active consumer -------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("end", ["closed", "cut"])
@@ -406,7 +405,7 @@ async def test_broadcast_event_reaches_every_connected_instance(backend: BrokerB
     assert bodies(inboxes["b"].seen) == [b"both"]
 
 
-# --- logs -----------------------------------------------------------------------------------------------------------------
+# --- streams ----------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.on_disk
@@ -456,7 +455,7 @@ async def test_stream_offset_next_delivers_only_new_messages(backend: BrokerBack
     await publish_confirmed(client, *(event(topic, body) for body in numbered_bodies(0, 5)))
     inbox = consume_with_ack(client, topology.log_queue(topic), offset="next")
 
-    async def some_came() -> bool:  # nothing says when the reader stands where it begins
+    async def some_came() -> bool:  # there is no signal for when the consumer has reached its start offset
         await publish_confirmed(client, event(topic, b"new"))
         return bool(inbox.seen)
 
@@ -470,7 +469,7 @@ async def test_stream_is_readable_from_timestamp(backend: BrokerBackend) -> None
     await publish_confirmed(client, *(event(topic, body) for body in numbered_bodies(0, 3)))
     before = datetime.now(UTC)
 
-    async def two_seconds_on() -> bool:  # brokers keep whole seconds
+    async def two_seconds_on() -> bool:  # broker timestamps have a resolution of one second
         return (datetime.now(UTC) - before).total_seconds() > 2
 
     await eventually(two_seconds_on)
@@ -506,10 +505,10 @@ async def test_event_reaches_both_stream_and_subscriptions(backend: BrokerBacken
         assert bodies(await inbox.wait_for_count(2)) == [b"now", b"later"]
 
 
-# --- a look at what waits -------------------------------------------------------------------------------------------------
+# --- browsing ---------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.long  # of two versions of RabbitMQ test_rabbitmq_only has it, of the embedded one test_dead_letters
+@pytest.mark.long  # also covered by test_rabbitmq_only and, for the embedded broker, test_dead_letters
 async def test_repeated_browsing_preserves_messages_and_order(backend: BrokerBackend) -> None:
     topic = "looked-at.v1"
     client, viewer = await connect(backend, topology.dead_letter_topology(topic)), await backend.connect()
@@ -586,7 +585,7 @@ def _summarize(held: BrowseResult) -> tuple[list[bytes], int]:
     return bodies(list(held.deliveries)), held.remaining
 
 
-# --- taking back ----------------------------------------------------------------------------------------------------------
+# --- undeclaring ------------------------------------------------------------------------------------------------------
 
 
 async def test_undeclared_queue_is_deleted_and_not_restored_on_reconnect(backend: BrokerBackend) -> None:

@@ -1,5 +1,8 @@
-"""A subscription that ends: what was acknowledged last is acknowledged too, wherever the queue's leader is, and no call that came meanwhile
-seems to have been begun."""
+"""Tests for cancelling a subscription on a RabbitMQ cluster.
+
+The final acknowledgements must take effect wherever the queue's leader is, and calls that arrive meanwhile must not be
+marked as redelivered.
+"""
 
 import asyncio
 
@@ -20,20 +23,20 @@ async def test_acks_sent_after_cancel_are_not_lost(rabbitmq: Cluster, vhost: str
     try:
         owner = await backends[0].connect()
         await owner.declare(queue("work"))
-        for backend in backends:  # the leader is at one of them: to the others it is remote
+        for backend in backends:  # the leader is local to one backend and remote to the others
             client = await backend.connect()
             await publish_all(owner, *(message("work", message_id=f"m{number}") for number in range(MESSAGE_COUNT)))
             first = Recorder[Delivery]()
             subscription = client.subscribe("work", MESSAGE_COUNT, first)
             oldest, *others = await first.wait_for_count(MESSAGE_COUNT)
             subscription.cancel()
-            for each in others:  # one by one, because the oldest holds their order up
+            for each in others:  # one frame each, because the oldest is still unsettled
                 each.ack()
-            await asyncio.sleep(0)  # they leave
+            await asyncio.sleep(0)  # let the acknowledgements be flushed
             oldest.ack()
             second = Recorder[Delivery]()
             after = owner.subscribe("work", 2 * MESSAGE_COUNT, second)
-            for number in range(FOLLOW_UP_COUNT):  # one after the other: time enough for what comes again to come
+            for number in range(FOLLOW_UP_COUNT):  # sequential, to allow time for any redeliveries
                 await publish_all(owner, message("work", message_id=f"after{number}"))
             got = await second.wait_until(
                 lambda seen: any(each.message_id == f"after{FOLLOW_UP_COUNT - 1}" for each in seen)
@@ -48,7 +51,7 @@ async def test_acks_sent_after_cancel_are_not_lost(rabbitmq: Cluster, vhost: str
 
 
 async def test_stopping_consumer_under_steady_load_marks_no_call_as_redelivered(rabbitmq: Cluster, vhost: str) -> None:
-    """Too few of them to use up the prefetch, and never a pause."""
+    """The calls are too few to fill the prefetch window, but they never pause."""
     backend, calls = RabbitBackend(rabbitmq.url(vhost)), call_queue("orders.v1")
     try:
         leaving, staying = await backend.connect(), await backend.connect()

@@ -1,8 +1,7 @@
-"""The broker's own guard: a user with the rights that `meshq policy` gives tries every door of a mesh, and finds its own open and all
-others closed.
+"""Tests that RabbitMQ, with the permissions from `meshq policy`, allows a service only its own operations.
 
-The service is `orders`: it may call `billing`, is called by `shop`, publishes `orders.placed`, keeps its log, and subscribes to
-`payments.*`. `ledger` and everything about it is none of its business.
+The service is `orders`. It may call `billing`, is called by `shop`, publishes `orders.placed` with a stream, and
+subscribes to `payments.*`. It must have no access to `ledger`.
 """
 
 from collections.abc import Callable, Iterator
@@ -50,7 +49,7 @@ SERVICES: dict[str, Any] = {
     "ledger": {"subscribes": ["payments.settled"]},
     "gateway": {"calls": "*", "publishes": "*", "subscribes": "*"},
 }
-"""What the file of `meshq policy` says of them."""
+"""The services' entries in the access policy file."""
 ACCESS_REFUSED = 403
 PAID = "payments.settled.v1"
 OWN_QUEUE, OTHER_QUEUE = "meshq.orders.v1.work", "meshq.ledger.v1.work"
@@ -62,7 +61,7 @@ DELAY_WILDCARDS = "*." * topology.DELAY_LEVELS
 
 
 class RestrictedVhost:
-    """A virtual host as `meshq policy apply` leaves it, and everything of `ledger`."""
+    """A virtual host as configured by `meshq policy apply`, plus the topology of `ledger`."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -126,7 +125,7 @@ def mesh(request: pytest.FixtureRequest) -> Iterator[RestrictedVhost]:
     yield from create_restricted_vhost(request.param, request)
 
 
-# --- doors ------------------------------------------------------------------------------------------------------------------
+# --- allowed and denied operations ------------------------------------------------------------------------------------
 
 ChannelOperation = Callable[[BlockingChannel], Any]
 
@@ -189,7 +188,7 @@ def publishes(to: str, key: str, user: str | None = None) -> ChannelOperation:
     def attempt(channel: BlockingChannel) -> None:
         channel.confirm_delivery()
         properties = pika.BasicProperties(user_id=user, delivery_mode=2)
-        with suppress(pika.exceptions.UnroutableError):  # it is taken; that nobody listens is another matter
+        with suppress(pika.exceptions.UnroutableError):  # the publish is permitted; whether it is routed is irrelevant
             channel.basic_publish(to, key, b"x", properties, mandatory=True)
 
     return attempt
@@ -253,7 +252,7 @@ ALLOWED_OPERATIONS: dict[str, ChannelOperation] = {
 }
 
 DENIED_OPERATIONS: dict[str, ChannelOperation] = {
-    # declaring and deleting what is another's, or the mesh's
+    # declaring and deleting another service's objects, or shared ones
     "declare another's queue": declares_queue(OTHER_QUEUE),
     "declare a queue that another may want": declares_queue("meshq.shop.v1.work"),
     "declare a queue of a service whose name begins like its own": declares_queue("meshq.orders-eu.v1.work"),
@@ -339,7 +338,7 @@ DENIED_OPERATIONS: dict[str, ChannelOperation] = {
     "publish to another's queue by the default exchange": publishes("", OTHER_QUEUE),
     "publish to its own queue by the default exchange": publishes("", OWN_QUEUE),
     "publish to the broker's own exchanges": publishes("amq.topic", "x"),
-    # the shop without meshq
+    # the shop as an external AMQP client
     "consume a queue whose name begins like one that it names": consumes("invoices-eu"),
     "change a queue that it only reads": declares_queue("invoices", dead_letter_exchange=DEAD_LETTER_EXCHANGE),
     "delete a queue that it only reads": deletes("invoices"),
@@ -357,7 +356,7 @@ DENIED_OPERATIONS: dict[str, ChannelOperation] = {
 
 @pytest.fixture(scope="module")
 def declared(mesh: RestrictedVhost) -> RestrictedVhost:
-    """Everything of `orders` is there, declared by itself."""
+    """The virtual host after `orders` has declared its own topology."""
     channel = mesh.channel("orders")
     for desired in OWN_TOPOLOGIES.values():
         declare(channel, desired)
@@ -365,7 +364,7 @@ def declared(mesh: RestrictedVhost) -> RestrictedVhost:
 
 
 def get_close_code(mesh: RestrictedVhost, attempt: ChannelOperation) -> int:
-    """The code with which the broker closed the channel or connection, 0 where it did not."""
+    """Return the code with which the broker closed the channel or connection, or 0 if it did not."""
     channel = mesh.channel("orders")
     try:
         attempt(channel)
@@ -392,7 +391,7 @@ def test_publish_with_forged_user_id_is_rejected(declared: RestrictedVhost) -> N
 
 
 def test_wildcard_permissions_do_not_grant_access_to_other_services_queues(mesh: RestrictedVhost) -> None:
-    """`gateway` calls, publishes and subscribes as it likes, and is kept out of other queues."""
+    """`gateway` may call, publish and subscribe to anything, but cannot access other services' queues."""
     channel, own = mesh.channel("gateway"), "meshq.gateway.v1.work"
     for attempt in (
         declares(topology.service_topology("gateway.v1")),
@@ -411,11 +410,11 @@ def test_wildcard_permissions_do_not_grant_access_to_other_services_queues(mesh:
             attempt(mesh.channel("gateway"))
 
 
-# --- ways around ------------------------------------------------------------------------------------------------------------
+# --- permission bypasses ----------------------------------------------------------------------------------------------
 
 
 def bypass_via_dead_letter_exchange(to: str, key: str) -> ChannelOperation:
-    """From a queue of its own, whose messages are dead at once."""
+    """Publish through the service's own queue, which dead-letters its messages immediately."""
 
     def attempt(channel: BlockingChannel) -> None:
         arguments = {
@@ -431,7 +430,7 @@ def bypass_via_dead_letter_exchange(to: str, key: str) -> ChannelOperation:
 
 
 def bypass_via_alternate_exchange(to: str, key: str) -> ChannelOperation:
-    """From an exchange of its own, that no queue takes."""
+    """Publish through the service's own exchange, which has no bindings but an alternate exchange."""
 
     def attempt(channel: BlockingChannel) -> None:
         channel.exchange_declare("meshq.orders.trick", "topic", arguments={"alternate-exchange": to})
@@ -441,7 +440,7 @@ def bypass_via_alternate_exchange(to: str, key: str) -> ChannelOperation:
 
 
 def bypass_via_exchange_binding(to: str, key: str) -> ChannelOperation:
-    """From an exchange of its own, bound to another."""
+    """Publish through the service's own exchange, which is bound to the target exchange."""
 
     def attempt(channel: BlockingChannel) -> None:
         channel.exchange_declare("meshq.orders.trick", "topic")
@@ -470,7 +469,7 @@ PERMISSION_BYPASSES = {
 async def test_message_that_bypasses_permissions_has_no_verified_user_id(
     declared: RestrictedVhost, bypass: str, clients: "RestrictedClients"
 ) -> None:
-    """No right of RabbitMQ's forbids these; so what comes by them has nobody's word."""
+    """No RabbitMQ permission prevents these bypasses, so the `user_id` of such a message must not be trusted."""
     ledger = await clients.connect("ledger")
     found = Recorder[Delivery]()
     ledger.subscribe(OTHER_QUEUE, 10, found)
@@ -502,11 +501,11 @@ async def test_direct_and_delayed_messages_have_verified_user_id(
         delivery.ack()
 
 
-# --- a service at work ------------------------------------------------------------------------------------------------------
+# --- normal operation with restricted permissions ---------------------------------------------------------------------
 
 
 class RestrictedClients(BrokerBackend):
-    """Adapters with the rights of one service."""
+    """Broker clients with the permissions of one service."""
 
     def __init__(self, mesh: RestrictedVhost) -> None:
         super().__init__()

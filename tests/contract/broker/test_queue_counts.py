@@ -1,5 +1,4 @@
-"""What is told of queues for scaling, by every way to ask: the figures agree with what was done to the queues, and what cannot be known
-is not told."""
+"""Tests every source of queue statistics: values match the queues' contents, or are reported as unknown."""
 
 from abc import abstractmethod
 from collections.abc import Iterator
@@ -36,20 +35,20 @@ CONFIRMED = PublishOutcome.CONFIRMED
 
 class QueueStatsBackend(BrokerBackend):
     resets_counters = False
-    """`done` may begin anew when a consumer is gone, and is not known before there was one."""
+    """Whether `dequeued_total` may reset when a consumer ends, and is unknown before the first consumer."""
 
     @abstractmethod
     async def list_stats(self) -> list[QueueStats]: ...
 
     def get_raw_queue(self, name: str) -> object:
-        """What the broker itself says about a queue."""
+        """Return the broker's raw data for a queue."""
         return ""
 
     async def get_stats(self, name: str = NAME) -> QueueStats:
         return next((entry for entry in await self.list_stats() if entry.queue == name), QueueStats(name))
 
     async def wait_for_stats(self, *expected: QueueStats) -> None:
-        """One of these is what is told in the end; ages and rates aside. Raises TimeoutError, which says what was told last."""
+        """Wait until the statistics match one of `expected`, ignoring ages and rates. May raise `TimeoutError`."""
         last = QueueStats(NAME)
         if self.resets_counters:
             expected += tuple(each._replace(dequeued_total=None) for each in expected if each.dequeued_total == 0.0)
@@ -201,7 +200,7 @@ async def test_stats_report_single_active_consumer(backend: QueueStatsBackend) -
 @pytest.mark.rabbitmq
 @pytest.mark.long
 async def test_stats_list_queues_of_thousand_topics(own_cluster: Cluster) -> None:
-    """Of three queues each, by both ways. `make bench-signals` shows how long a look at them takes."""
+    """Each topic has three queues, and both sources are queried. `make bench-signals` measures the duration."""
     vhost = own_cluster.new_vhost()
     url = own_cluster.url(vhost)
     names = {f"meshq.s{n}.v1.{kind}" for n in range(1000) for kind in ("call", "work", "dead")}
@@ -212,9 +211,9 @@ async def test_stats_list_queues_of_thousand_topics(own_cluster: Cluster) -> Non
 
     async def all_listed(stats: ManagementQueueStats | PrometheusQueueStats) -> bool:
         nonlocal unknown
-        with suppress(OSError):  # a node that has just made them all may be slow
+        with suppress(OSError):  # a node that has just created all the queues may be slow
             unknown = names - {entry.queue for entry in await stats.queues() if entry.ready == 0}
-            # RabbitMQ can sweep away the first figures of a new queue, and an idle classic one gives no more.
+            # RabbitMQ can discard the first statistics of a new queue, and an idle classic queue emits no more.
             for name in sorted(unknown)[:20]:
                 management.request("DELETE", f"queues/{vhost}/{name}/contents")
             return not unknown
@@ -231,7 +230,7 @@ async def test_stats_list_queues_of_thousand_topics(own_cluster: Cluster) -> Non
 @pytest.mark.rabbitmq
 @pytest.mark.long
 async def test_keda_7180_node_failure_never_reports_false_zero(fault_cluster: Cluster) -> None:
-    """Ten messages in each of six queues, whose leaders are on all nodes. No listing by any way says anything but ten or nothing."""
+    """Six queues with leaders on all nodes hold ten messages each. Every source must report ten or unknown."""
     vhost = fault_cluster.new_vhost()
     url = fault_cluster.url(vhost)
     management = fault_cluster.management

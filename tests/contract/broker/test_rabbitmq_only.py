@@ -1,5 +1,4 @@
-"""What the AMQP adapter does with a real RabbitMQ that no other broker has: declaring with few rights, queues that operators
-delete, channels that the broker closes."""
+"""RabbitMQ-specific tests of the AMQP adapter: restricted permissions, deleted queues and closed channels."""
 
 import json
 from collections.abc import Iterator
@@ -33,7 +32,7 @@ ORDERS_PERMISSIONS = (r"^meshq\.orders\.", r"^meshq\.(orders\.|(calls|events|rep
 
 
 class RabbitVhost(RabbitBackend):
-    """A virtual host of the test's own, and what an operator can do to it."""
+    """A dedicated virtual host for one test, with helpers for operator actions."""
 
     def __init__(self, cluster: Cluster, vhost: str) -> None:
         super().__init__(cluster.url(vhost))
@@ -41,7 +40,7 @@ class RabbitVhost(RabbitBackend):
         self.vhost = vhost
 
     def as_user(self, name: str, permissions: tuple[str, str, str]) -> AmqpBroker:
-        """A client, not open yet, that has only these rights to configure, write and read."""
+        """Return an unopened client that has only these configure, write and read permissions."""
         user = f"{name}-{self.vhost}"
         self.cluster.add_user(user, "secret", self.vhost, permissions)
         client = AmqpBroker(self.cluster.url(self.vhost, user, "secret"), name=name, clock=SystemClock())
@@ -58,7 +57,7 @@ class RabbitVhost(RabbitBackend):
         self.management_request("DELETE", "queues", name)
 
     def inventory(self) -> tuple[list[str], list[str], list[str]]:
-        """Exchanges, queues and bindings that are there, less the server's own."""
+        """Return the existing exchanges, queues and bindings, excluding RabbitMQ's built-in ones."""
         found = self.cluster.management.definitions(self.vhost)
         return (
             sorted(e["name"] for e in found["exchanges"]),
@@ -95,7 +94,7 @@ async def consume(client: AmqpBroker, name: str, prefetch: int = 10, **more: Any
     return found
 
 
-# --- the shared part ------------------------------------------------------------------------------------------------------
+# --- the shared topology ----------------------------------------------------------------------------------------------
 
 
 async def test_shared_topology_is_declared_in_empty_vhost(rabbit: RabbitVhost) -> None:
@@ -155,7 +154,7 @@ async def test_restricted_user_reports_missing_permission_until_shared_topology_
 async def test_partially_declared_shared_topology_is_completed_by_next_client(rabbit: RabbitVhost) -> None:
     first = await rabbit.connect()
     exchanges = tuple(exchange for exchange in shared_topology().exchanges if exchange.name != EVENTS_EXCHANGE)
-    await first.declare(Topology(exchanges, shared_topology().queues))  # and then it dies, before the bindings
+    await first.declare(Topology(exchanges, shared_topology().queues))  # simulates a crash before the bindings
     second = await rabbit.connect()
     await second.declare(shared_topology())
     assert rabbit.inventory() == to_inventory(shared_topology())
@@ -182,7 +181,7 @@ async def test_ordered_queues_and_streams_are_declared_with_their_arguments(rabb
     assert found[log_queue("paid.v1")]["x-queue-type"] == "stream"
 
 
-# --- queues that go, channels that are closed -------------------------------------------------------------------------------
+# --- deleted queues and closed channels -------------------------------------------------------------------------------
 
 
 async def test_deleted_queue_is_redeclared_and_consumed_again(rabbit: RabbitVhost) -> None:
@@ -198,15 +197,15 @@ async def test_deleted_queue_is_redeclared_and_consumed_again(rabbit: RabbitVhos
 
     await eventually(is_redeclared)
     await found.wait_until(lambda seen: b"after" in [delivery.body for delivery in seen])
-    browsed.ack()  # of a queue that is gone: nothing, and nothing breaks
+    browsed.ack()  # the queue is deleted, so this is a harmless no-op
     assert client.state == BrokerState(True, True, "")
 
 
-# --- consumers that end -----------------------------------------------------------------------------------------------------
+# --- cancelled consumers ----------------------------------------------------------------------------------------------
 
 
 async def test_calls_in_transit_to_cancelled_consumer_are_not_marked_redelivered(rabbit: RabbitVhost) -> None:
-    """Else it is taken for what a lost one may have started, and a call that must not be repeated is refused."""
+    """A redelivered call may have been started before, so a non-idempotent call would be rejected."""
     calls = topology.call_queue("orders.v1")
     times, each_time, prefetch, concurrency = 20, 100, 16, 50
     sender, receiver = await rabbit.connect(), await rabbit.connect()
@@ -235,7 +234,7 @@ async def test_calls_in_transit_to_cancelled_consumer_are_not_marked_redelivered
     assert [each.message_id for each in found if each.redelivered] == []
 
 
-# --- looking ----------------------------------------------------------------------------------------------------------------
+# --- browsing ---------------------------------------------------------------------------------------------------------
 
 
 def bodies(browsed: BrowseResult) -> list[bytes]:
@@ -337,7 +336,7 @@ async def test_acking_head_while_browsing_preserves_order_of_remaining_messages(
     assert seen == everything
 
 
-# --- taking away ----------------------------------------------------------------------------------------------------------------
+# --- deleting ---------------------------------------------------------------------------------------------------------
 
 
 async def test_undeclare_keeps_queue_with_unacked_message(rabbit: RabbitVhost) -> None:
@@ -405,7 +404,7 @@ async def test_undeclare_keeps_queues_that_another_declaration_needs(rabbit: Rab
     )
 
 
-# --- what the server is -----------------------------------------------------------------------------------------------------------
+# --- server capabilities ----------------------------------------------------------------------------------------------
 
 
 async def test_priority_support_is_detected_from_server_version(rabbit: RabbitVhost) -> None:

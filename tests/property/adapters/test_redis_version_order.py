@@ -1,4 +1,4 @@
-"""The text by which Redis sorts versions against their precedence."""
+"""Tests that the version sort keys in Redis follow SemVer precedence."""
 
 from hypothesis import example, given
 from hypothesis import strategies as st

@@ -1,4 +1,4 @@
-"""The spool against a model, and on a disk that gives back other bytes than were written."""
+"""Model-based tests of the spool, and tests with random disk corruption."""
 
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -20,13 +20,13 @@ from tests.support.spools import (
 )
 
 TMPFS_DIR = "/dev/shm" if Path("/dev/shm").is_dir() else None
-"""A disk whose syncs take no time."""
+"""An in-memory file system, on which syncs take no time."""
 ROWS, MESSAGES_PER_ROW = 8, 5
 
 
 @pytest.fixture(scope="module")
 def healthy(tmp_path_factory: pytest.TempPathFactory) -> bytes:
-    """The file of a spool with some rows of some messages each."""
+    """The content of a spool file with several rows of several messages each."""
     directory = tmp_path_factory.mktemp("healthy")
 
     async def scenario(spool: DiskSpool) -> None:
@@ -70,15 +70,15 @@ steps = st.lists(
 
 @given(st.lists(steps, min_size=1, max_size=3), st.sampled_from([20_000, 10**6]))
 def test_spool_matches_list_model_across_restarts(lives: list[list[tuple[str, int]]], limit: int) -> None:
-    """Against a model, through restarts: nothing is lost, nothing doubled within a life, order holds."""
+    """Across restarts, no message is lost, order is preserved, and no process reads a message twice."""
     model: list[int] = []
-    """Waiting, in order."""
+    """The spooled messages, in order."""
     number = 0
 
     async def scenario(spool: DiskSpool, actions: list[tuple[str, int]]) -> None:
         nonlocal number
         held: list[SpoolRecord] = []
-        seen = 0  # how far into the model was taken
+        seen = 0  # the read position in the model
         assert spool.message_count == len(model)
         for action, count in actions:
             if action == "append":

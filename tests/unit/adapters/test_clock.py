@@ -1,4 +1,4 @@
-"""Time: the offset that registry answers teach, and the clock that tests turn."""
+"""Tests the system clock's synchronisation with the registry, and the manual clock."""
 
 from types import SimpleNamespace
 

@@ -1,4 +1,4 @@
-"""What /metrics shows, in the text format that Prometheus reads."""
+"""Tests the output of /metrics in the Prometheus text format."""
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
@@ -8,7 +8,7 @@ from meshq.adapters.metrics import EVENTS, EVENTS_WITH_REASON, LATENCY_BUCKETS_S
 
 
 def scrape(metrics: PrometheusMetrics) -> dict[tuple[str, tuple[tuple[str, str], ...]], float]:
-    """Sample name and labels -> value."""
+    """Return the sample values by name and labels."""
     families = text_string_to_metric_families(metrics.render().decode())
     return {(s.name, tuple(sorted(s.labels.items()))): s.value for family in families for s in family.samples}
 

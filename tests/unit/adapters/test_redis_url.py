@@ -1,4 +1,4 @@
-"""The URL of a Redis, taken apart."""
+"""Tests Redis URL parsing."""
 
 import pytest
 

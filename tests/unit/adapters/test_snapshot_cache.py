@@ -1,4 +1,4 @@
-"""The picture of the mesh on disk: it comes back as it was, or not at all."""
+"""Tests that the snapshot cache returns either exactly the saved snapshot or nothing."""
 
 import os
 import stat
@@ -116,7 +116,7 @@ def test_private_cache_is_not_written_to_world_writable_directory(
     SnapshotCache(folder, URL, "default", private=True).save(SNAPSHOT, 1)
     assert list(folder.iterdir()) == []
     assert "MESHQ_SPOOL_DIR" in caplog.text
-    volume = SnapshotCache(folder, URL, "default", private=False)  # of a pod: open to every user of it
+    volume = SnapshotCache(folder, URL, "default", private=False)  # a pod's volume is writable by all of its users
     volume.save(SNAPSHOT, 1)
     assert volume.load() == CachedSnapshot(STALE_SNAPSHOT, 1)
 

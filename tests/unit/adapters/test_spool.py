@@ -1,4 +1,4 @@
-"""The spool on disk: what is acknowledged is there for the next process, in order, within its bounds."""
+"""Tests that the spool preserves acknowledged messages in order across restarts, within its size limit."""
 
 import os
 import random
@@ -78,10 +78,10 @@ def test_removals_are_persisted_without_clean_shutdown(tmp_path: Path) -> None:
 
 
 async def _restart_would_find(directory: Path, numbers: list[int]) -> bool:
-    """Whether a process would that starts on the disk as it is now."""
+    """Return whether a process that started on the current files would find these messages."""
     copy = directory / "copy"
     copy.mkdir()
-    for name in ("spool.db", "spool.db-wal"):  # in this order, so that nothing is in neither
+    for name in ("spool.db", "spool.db-wal"):  # in this order, so that a checkpoint cannot hide data
         shutil.copy(directory / name, copy)
     spool = DiskSpool(copy, 2**20)
     found = record_numbers(take_all(spool))
@@ -112,7 +112,7 @@ def test_sequence_numbers_keep_increasing_after_restart(tmp_path: Path) -> None:
     assert second == sorted(set(second))
 
 
-# --- its size ---------------------------------------------------------------------------------------------------------------
+# --- disk usage -------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.needs_linux
@@ -140,7 +140,7 @@ def test_emptied_spool_releases_disk_space(tmp_path: Path) -> None:
 def _open_files() -> list[str]:
     found = []
     for fd in os.listdir("/proc/self/fd"):
-        with suppress(FileNotFoundError):  # the one of listing them
+        with suppress(FileNotFoundError):  # the descriptor of the listing itself
             found.append(os.readlink(f"/proc/self/fd/{fd}"))
     return found
 
@@ -179,7 +179,7 @@ def test_recreating_spool_file_loses_no_messages(tmp_path: Path, monkeypatch: py
             spool.append(make_publication(number + 2, bytes(500)), outcomes)
             record = spool.read_next()
             assert record is not None
-            spool.remove(record)  # the only one that is on the disk; more are behind it
+            spool.remove(record)  # the only message on disk; more are still being written
             await outcomes.wait_for_count(2)
             rest = take_all(spool)
             assert record_numbers(rest) == [number + 1, number + 2]
@@ -201,7 +201,7 @@ def test_spool_is_full_at_limit_and_accepts_more_after_removal(tmp_path: Path) -
         assert outcome is SpoolOutcome.FULL
         assert spool.size_bytes > limit * 3 // 4
         assert spool.error == "", "full is not broken"
-        for record in take_all(spool)[1:10]:  # something older stays
+        for record in take_all(spool)[1:10]:  # the oldest message remains
             spool.remove(record)
 
         async def takes_more() -> bool:
@@ -324,11 +324,11 @@ def test_uncreatable_directory_raises_error_naming_path(tmp_path: Path) -> None:
         DiskSpool(tmp_path / "file" / "spool", 2**20)
 
 
-# --- damage -----------------------------------------------------------------------------------------------------------------
+# --- corruption -------------------------------------------------------------------------------------------------------
 
 
 async def _fill_ten_rows(spool: DiskSpool) -> None:
-    """Ten, of ten messages each."""
+    """Write ten rows of ten messages each."""
     for begin in range(0, 100, 10):
         assert set(await append_all(spool, *(make_publication(n, _body(n)) for n in range(begin, begin + 10)))) == {
             SpoolOutcome.WRITTEN
@@ -384,7 +384,7 @@ def _truncate(file: Path) -> None:
 
 
 def _corrupt_pages(file: Path) -> None:
-    """The first pages that hold messages and nothing else."""
+    """Corrupt the first pages that hold only message data."""
     data = file.read_bytes()
     begin = data.index(b"<25>") // 4096 * 4096
     file.write_bytes(data[:begin] + bytes([0xFF]) * 8192 + data[begin + 8192 :])
@@ -427,7 +427,7 @@ def test_unreadable_spool_file_is_renamed_and_replaced(tmp_path: Path, caplog: p
 
 
 def test_spool_recovers_from_corruption_while_open(tmp_path: Path) -> None:
-    """What is in memory of the file is not read again, so this one is opened anew by a failure."""
+    """Cached pages are not reread, so the test uses a failure to make the spool reopen the file."""
     run_with_spool(tmp_path, _fill_ten_rows)
 
     async def scenario(spool: DiskSpool) -> None:
@@ -449,7 +449,7 @@ def test_spool_recovers_from_corruption_while_open(tmp_path: Path) -> None:
 
 
 def test_truncated_wal_recovers_to_complete_commit(tmp_path: Path) -> None:
-    """As after a loss of power: only what was never acknowledged may be missing."""
+    """Simulates a power failure, after which only unacknowledged messages may be missing."""
 
     async def scenario(spool: DiskSpool) -> None:
         for number in range(8):

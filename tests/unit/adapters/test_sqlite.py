@@ -16,7 +16,7 @@ from meshq.interfaces import Publication, PublishOutcome
 from tests.support.harness import Harness
 
 FULL = 2
-"""The value of `PRAGMA synchronous` from which on a commit in WAL mode waits for fsync."""
+"""The lowest value of `PRAGMA synchronous` at which a commit in WAL mode waits for fsync."""
 Writes = list[tuple[int, str]]
 
 

@@ -1,4 +1,4 @@
-"""Which messages have spans: what the environment says of sampling, by the SDK's own samplers."""
+"""Tests that the OpenTelemetry sampler settings in the environment determine which messages get spans."""
 
 import asyncio
 import os
@@ -23,7 +23,7 @@ RESOURCE_ATTRIBUTES = {"service.name": "shop"}
 
 
 def get_trace_flags(spans: Tracer, *headers: tuple[bytes, bytes]) -> str:
-    """Those of the `traceparent` that a call leaves with."""
+    """Return the trace flags in the `traceparent` of an outgoing call."""
     call = spans.start_call(
         parse_call(HttpRequest(b"GET", b"/", [*headers], None), parse_address("orders"), b"/"), "id"
     )

@@ -1,4 +1,4 @@
-"""Our frames against pika's own encoder and decoder, and against bytes that are no frames."""
+"""Compares meshq's frame codec with pika's, and tests it with malformed input."""
 
 from contextlib import suppress
 from typing import Any
@@ -23,7 +23,7 @@ boundary_bodies = st.sampled_from([4087, 4088, 4089, 8175, 8176, 8177]).map(byte
 
 
 def encode_with_pika(channel: int, method: Any, properties: BasicProperties, body: bytes, frame_max: int) -> bytes:
-    """As pika's connection sends a message."""
+    """Encode a message in the same way as pika's connection."""
     parts = [pika.frame.Method(channel, method).marshal(), pika.frame.Header(channel, len(body), properties).marshal()]
     max_chunk_bytes = frame_max - 8
     parts += [
@@ -79,9 +79,7 @@ def test_publication_encoding_matches_pika(
         priority=publication.priority,
         correlation_id=publication.message_id if reply else None,
         reply_to=publication.reply_to or None,
-        expiration=None
-        if expiration_ms is None
-        else str(min(expiration_ms, 2**32 - 1)),  # the most that RabbitMQ takes
+        expiration=None if expiration_ms is None else str(min(expiration_ms, 2**32 - 1)),  # RabbitMQ's maximum
         message_id=publication.message_id,
         timestamp=seconds,
         type=publication.kind,
@@ -179,7 +177,7 @@ def test_garbage_raises_index_error_or_parses_to_valid_short_strings(garbage: by
     for payload in (garbage, header):
         with suppress(IndexError):
             read = frames.parse_header(payload)
-            # What was read can be written: a text that was not UTF-8 has not grown by it.
+            # Parsed values can be re-encoded: replacing invalid UTF-8 has not lengthened them.
             assert all(len(frames.encode_shortstr(text)) <= 256 for text in read if isinstance(text, str))
         with suppress(IndexError):
             frames.parse_deliver(payload)

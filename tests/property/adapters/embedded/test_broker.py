@@ -1,5 +1,4 @@
-"""The embedded broker against models: patterns against regular expressions, a queue against a sorted list, a log against a
-list, the ways of messages through delays and dead letters against their due times."""
+"""Model-based tests of the embedded broker: topic patterns, queues, streams, delays and dead letters."""
 
 import asyncio
 from collections import Counter
@@ -26,7 +25,7 @@ patterns = st.lists(st.sampled_from(["a", "b", "*", "#"]), max_size=5)
 
 @given(patterns, words)
 def test_topic_pattern_matches_one_word_for_star_and_any_number_for_hash(pattern: list[str], key: list[str]) -> None:
-    eaten = {0}  # how many of the words the pattern up to here can stand for
+    eaten = {0}  # the word counts that the pattern so far can match
     for part in pattern:
         if part == "#":
             eaten = {more for n in eaten for more in range(n, len(key) + 1)}
@@ -36,7 +35,7 @@ def test_topic_pattern_matches_one_word_for_star_and_any_number_for_hash(pattern
 
 
 class FakeQueueHooks:
-    """What a place asks of its broker, recorded. The time is turned by hand."""
+    """`QueueHooks` that record their calls, with a manually advanced clock."""
 
     def __init__(self) -> None:
         self.time = 0.0
@@ -50,7 +49,7 @@ class FakeQueueHooks:
         return round(self.time * 1000)
 
     def schedule_dispatch(self, queue: BaseQueue) -> None:
-        """The test delivers when it likes."""
+        """Do nothing: the test triggers delivery itself."""
 
     def schedule_expiry(self, queue: BaseQueue, when: float) -> None:
         queue.next_expiry_at = when
@@ -81,7 +80,10 @@ actions = st.lists(
 
 
 class QueueModel:
-    """What a queue should be: sorted lists. `violations` because a consumer that raises would only be logged."""
+    """A reference queue built on sorted lists.
+
+    Failures are collected in `violations`, because an exception in a consumer would only be logged.
+    """
 
     def __init__(self, single: bool) -> None:
         self.single = single
@@ -89,10 +91,10 @@ class QueueModel:
         self.waiting: list[int] = []
         self.expires_at: dict[int, float] = {}
         self.in_flight: dict[int, tuple[int, Delivery]] = {}
-        """By message: who has it."""
+        """The consumer and delivery of each message in flight."""
         self.consumers: list[int] = []
         self.draining: dict[int, list[int]] = {}
-        """A single consumer that was cancelled, with what it gave back since."""
+        """The messages that each cancelled single active consumer has requeued since its cancellation."""
         self.delivery_counts: Counter[int] = Counter()
         self.acked: list[int] = []
         self.dead: list[tuple[int, str]] = []
@@ -325,7 +327,8 @@ def test_delayed_messages_arrive_exactly_once_when_due(steps: list[tuple[str, fl
                 due.append(clock.monotonic() + amount)
             else:
                 clock.advance(amount)
-            for _ in range(topology.DELAY_LEVELS):  # what leaves one level late leaves the next at once
+            # a message that leaves one delay level late may leave the next immediately
+            for _ in range(topology.DELAY_LEVELS):
                 hub.scheduler.tick()
                 for _ in range(4):
                     await run_loop_once()

@@ -1,4 +1,4 @@
-"""The embedded store against a model in which time passes; over the others the contract suite has one without."""
+"""Model-based tests of the embedded store, including expiry, which the contract suite's model omits."""
 
 from collections.abc import Coroutine
 from typing import Any, NamedTuple
@@ -24,7 +24,7 @@ LEASE, WINDOW, ACCEPTED, LEAD = 3.0, 7.0, 9.0, 2.0
 
 
 class ModelEntry(NamedTuple):
-    """A value in the model, until a time. `size` counts against the room, `tombstone_ttl` against their number."""
+    """A model value with its expiry time. It counts against the size quota and, if a tombstone, their limit."""
 
     value: Any
     until: float
@@ -33,7 +33,7 @@ class ModelEntry(NamedTuple):
 
 
 class StoreModel:
-    """Everything in one dictionary; what has ended is looked for everywhere, every time."""
+    """A reference store: one dictionary, which is fully scanned for expired entries on every operation."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -47,7 +47,7 @@ class StoreModel:
         self.entries[kind, name] = ModelEntry(value, self.now + seconds, size, tombstone)
 
     def fits(self, content: bytes, kind: str) -> bool:
-        """Keys are of one service, results of another."""
+        """Return whether the content fits the quota. Keys and results belong to different services."""
         total = sum(kept.size for kept in self.entries.values())
         own = sum(kept.size for (of, _), kept in self.entries.items() if of == kind)
         return bool(content) and own + len(content) <= 3 * (RETENTION.max_bytes - total - len(content))
@@ -122,7 +122,7 @@ class StoreModel:
 
 
 def run_without_loop(coroutine: Coroutine[Any, Any, Any]) -> Any:
-    """In memory nothing waits."""
+    """Run a coroutine synchronously. The in-memory store never suspends."""
     try:
         coroutine.send(None)
     except StopIteration as stop:

@@ -1,4 +1,4 @@
-"""What RabbitMQ 3.10 and 4 say when a right is missing, and what becomes of it."""
+"""Tests the interpretation of ACCESS_REFUSED errors from RabbitMQ 3.10 and 4."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""When a consumer sends its acknowledgements. A scripted broker sees the frames, which a real one does not show."""
+"""Tests acknowledgement batching against a scripted broker, which exposes the individual frames."""
 
 import asyncio
 from typing import Any
@@ -62,7 +62,7 @@ def test_acks_are_batched_only_while_backlog_is_large(
                     connection.on_deliver[channel.number](tag, False, bytes(14), b"", b"", b"")
                 for delivery in deliveries[:handled]:
                     delivery.ack()
-                    await channel.call(channel.inner.basic_qos, prefetch_count=prefetch)  # turns of the loop
+                    await channel.call(channel.inner.basic_qos, prefetch_count=prefetch)  # lets the event loop run
                 if mode == "stops":
                     consumer.stop()
                 await queue.until(lambda: handled in queue.acked)

@@ -1,4 +1,4 @@
-"""How long a confirm may take: by what they took of late."""
+"""Tests that the publisher confirm timeout adapts to recent confirm latency."""
 
 import pytest
 

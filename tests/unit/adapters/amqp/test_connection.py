@@ -1,4 +1,4 @@
-"""What FastConnection stands on in pika, and what it makes of a stream, however that is cut."""
+"""Tests the pika internals that `FastConnection` relies on, and frame parsing of arbitrarily split input."""
 
 import asyncio
 import inspect
@@ -33,7 +33,7 @@ from tests.support import ROOT
 TIMEOUT_SECONDS = 60
 
 
-# --- what an upgrade of pika may move ------------------------------------------------------------------------------------------
+# --- pika internals that an upgrade may change ------------------------------------------------------------------------
 
 
 def test_installed_pika_matches_pinned_version() -> None:
@@ -80,11 +80,11 @@ def test_pika_still_uses_private_attributes_we_rely_on(function: Callable[..., A
     assert uses in inspect.getsource(function)
 
 
-# --- a stream --------------------------------------------------------------------------------------------------------------------
+# --- frame parsing ----------------------------------------------------------------------------------------------------
 
 
 class HandshakeOnlyBroker(asyncio.Protocol):
-    """A broker that says yes to a connection and then nothing more."""
+    """A fake broker that completes the handshake and then stays silent."""
 
     def __init__(self) -> None:
         self.received = b""
@@ -113,7 +113,7 @@ class HandshakeOnlyBroker(asyncio.Protocol):
 
 
 class FrameFeeder:
-    """A connection, and what it made of what was fed to it."""
+    """Feeds bytes to a connection and records the resulting callbacks."""
 
     def __init__(self, connection: FastConnection) -> None:
         self.connection = connection

@@ -1,4 +1,4 @@
-"""Reading RabbitMQ's management API: what is asked, what is made of the answer, and what is said when there is none."""
+"""Tests the management API client: its requests, its parsing of responses, and its error messages."""
 
 import asyncio
 import json
@@ -24,7 +24,7 @@ NOW_MS = 1_700_000_000_000
 def fetch_queue_stats(
     response: Any, url: Callable[[int], str] = lambda port: f"http://127.0.0.1:{port}", overview: Any = None
 ) -> tuple[Any, list[RecordedRequest]]:
-    """`response`: rows of queues that run, where they do not say otherwise."""
+    """Query a fake API. Queue rows in `response` default to the state `running`."""
     about = {"rates_mode": "basic"} if overview is None else overview
     if isinstance(response, list):
         response = [{"state": "running", **row} if isinstance(row, dict) else row for row in response]
@@ -73,7 +73,7 @@ def test_queue_stats_are_parsed_and_missing_values_are_none() -> None:
     ]
 
 
-# --- KEDA issue 7180: what is missing is not known, and never 0 ---------------------------------------------------------------
+# --- KEDA issue 7180: a missing value is unknown, not 0 ---------------------------------------------------------------
 
 
 def parse_single_queue(**fields: Any) -> QueueStats:
@@ -103,7 +103,7 @@ def test_keda_7180_missing_statistics_are_unknown() -> None:
 
 
 def test_keda_7180_leaderless_queue_has_unknown_stats() -> None:
-    """Also where the API still has some, of an earlier time."""
+    """This applies even if the API still returns stale values."""
     present = {
         "messages_ready": 0,
         "messages_unacknowledged": 0,
@@ -159,7 +159,7 @@ def test_new_virtual_host_with_an_empty_cluster_state_gets_its_definitions() -> 
 
 
 def test_keda_7180_lost_statistics_of_empty_queue_are_detected() -> None:
-    """The queue is empty for a moment, and just then its statistics are missing."""
+    """The queue's statistics go missing at the moment when it is briefly empty."""
     empty = {"messages_ready": 0, "messages_unacknowledged": 0}
     samples = [
         {"ack": 500, "publish": 500},
@@ -224,7 +224,7 @@ def test_keda_7180_management_api_failure_names_address_and_setting(
 
 
 def test_request_is_retried_after_status_500() -> None:
-    """RabbitMQ answers 500 where a virtual host is deleted while it lists what all of them have."""
+    """RabbitMQ returns 500 if a virtual host is deleted during a listing across all virtual hosts."""
     responses = iter([ScriptedResponse(b"{}", 500), ScriptedResponse(b"{}", 500)])
     with scripted_http_server(lambda _: next(responses, ScriptedResponse(b"[]"))) as (port, requests):
         assert (
@@ -258,5 +258,5 @@ def test_queue_stats_are_read_from_real_broker(rabbitmq: Cluster, vhost: str, br
     stats = ManagementQueueStats(broker_url, rabbitmq.management_url, ManualClock())
     (found,) = asyncio.run(stats.queues())
     assert found.queue == "meshq.orders.v1.call"
-    assert found.ready in (0, None)  # the API has no figures before its first collection
+    assert found.ready in (0, None)  # the API has no statistics before its first collection
     assert found.single_active_consumer is False

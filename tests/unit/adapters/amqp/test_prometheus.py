@@ -1,4 +1,4 @@
-"""Reading the Prometheus endpoints of all nodes: what is asked, what is summed, and what is not known when a part is missing."""
+"""Tests the Prometheus queue statistics: requests, aggregation across nodes, and unavailable nodes."""
 
 import asyncio
 from collections.abc import Iterator
@@ -14,11 +14,11 @@ from tests.support.fakes.http_node import RecordedRequest, ScriptedResponse, scr
 
 WORK, CALL = "meshq.orders.v1.work", "meshq.orders.v1.call"
 PER_QUEUE_COUNTER_HEADER = "# TYPE rabbitmq_detailed_queue_messages_acked_total counter\n"
-"""What a node says that counts by queue, also before there is anything to count."""
+"""The line by which a node shows that it counts per queue, even before it has any samples."""
 
 
 class FakeNode:
-    """Says what the test sets, in the words of RabbitMQ."""
+    """A fake node that serves the test's values in RabbitMQ's metrics format."""
 
     def __init__(self, name: str, vhost: str = "shop") -> None:
         self.name = name
@@ -26,7 +26,7 @@ class FakeNode:
         self.by_queue = True
         self.lines: list[str] = []
         self.response_override: ScriptedResponse | None = None
-        """Instead of that."""
+        """A response to send instead of the metrics."""
         self.requests: list[RecordedRequest] = []
 
     def add_queue_gauges(self, queue: str, ready: object, unacked: object, consumers: object) -> None:
@@ -148,7 +148,7 @@ def test_old_counts_of_leaderless_queue_are_excluded_when_leader_appears(cluster
 
 
 def test_channel_metrics_are_scraped_from_nodes_that_count_by_channel(cluster: FakeCluster) -> None:
-    """RabbitMQ 3.10."""
+    """RabbitMQ 3.10 counts per channel."""
     a, b, c = cluster.nodes
     for node in cluster.nodes:
         node.by_queue = False
@@ -181,7 +181,7 @@ def test_upgraded_node_switches_to_per_queue_counters(cluster: FakeCluster) -> N
 
 
 def test_other_vhosts_are_ignored_and_unusual_queue_names_are_parsed(cluster: FakeCluster) -> None:
-    """RabbitMQ 3.10 escapes nothing in a label, later ones do."""
+    """RabbitMQ 3.10 does not escape label values, but later versions do."""
     a, b, _ = cluster.nodes
     a.add_queue_gauges(WORK, 1, 0, 0)
     a.add_queue_gauges(r"a\"b\\c", 2, 0, 0)
@@ -193,7 +193,7 @@ def test_other_vhosts_are_ignored_and_unusual_queue_names_are_parsed(cluster: Fa
     assert {queue: each.ready for queue, each in found.items()} == {WORK: 1, 'a"b\\c': 2, 'x"y': 3, "more": 4}
 
 
-# --- KEDA issue 7180: what is missing is not known, and never 0 ----------------------------------------------------------------
+# --- KEDA issue 7180: a missing value is unknown, not 0 ---------------------------------------------------------------
 
 
 FAILURE_CASES = [
@@ -221,7 +221,7 @@ def test_keda_7180_dequeued_total_is_unknown_while_one_node_fails(
     assert cluster.stats.error.count("set MESHQ_PROMETHEUS_URLS") == 1
     assert f"127.0.0.1:{cluster.ports[1]}" in cluster.stats.error
     b.response_override = None
-    c.add_ack_count(WORK, 1)  # a second line of it, so 101 by now
+    c.add_ack_count(WORK, 1)  # adds a second series, for a total of 101
     found = cluster.scrape()
     assert (found[WORK].dequeued_total, found[CALL].ready, cluster.stats.error) == (1.0, 1, "")
 

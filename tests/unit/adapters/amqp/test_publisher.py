@@ -1,4 +1,4 @@
-"""What the publisher makes of a broker's answers, played by a script: refusals, silence, confirms of many at once, blocks."""
+"""Tests the publisher against a scripted broker: nacks, timeouts, multiple confirms and blocked connections."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -83,7 +83,7 @@ class ConnectedPublisher:
         self._outcome_added.set()
 
     async def publish_and_get_channel(self, key: str) -> int:
-        """Publish one more, and see over which channel it comes."""
+        """Publish a message and return the number of the channel that carried it."""
         count = len(self.broker.published)
         self.publish(key)
         await self.broker.wait_for_publishes(count + 1)
@@ -179,7 +179,7 @@ def test_multiple_flag_confirms_all_earlier_messages() -> None:
         harness.broker.send_method(CONFIRM_CHANNEL, spec.Basic.Ack(2))
         harness.broker.send_method(CONFIRM_CHANNEL, spec.Basic.Ack(4, True))
         harness.broker.send_method(CONFIRM_CHANNEL, spec.Basic.Nack(6, True, False))
-        harness.broker.send_method(CONFIRM_CHANNEL, spec.Basic.Ack(4, True))  # again: nothing is left of it
+        harness.broker.send_method(CONFIRM_CHANNEL, spec.Basic.Ack(4, True))  # a duplicate confirm, which has no effect
         harness.broker.send_method(CONFIRM_CHANNEL, spec.Basic.Ack(7))
         outcomes = await harness.wait_for_outcomes(7)
         assert outcomes == [
@@ -193,7 +193,7 @@ def test_multiple_flag_confirms_all_earlier_messages() -> None:
 
 
 def test_multiple_confirm_cost_is_independent_of_delivery_tag() -> None:
-    """Single confirms by the million may come before the first that is about many."""
+    """Millions of single confirms may precede the first one with the `multiple` flag."""
 
     async def test(harness: ConnectedPublisher) -> None:
         harness.publish("a")
@@ -217,7 +217,7 @@ def test_returned_message_is_unroutable_despite_later_confirm() -> None:
 
 
 def test_return_is_matched_by_destination_when_messages_share_id() -> None:
-    """A message's dead letter and the result that tells its sender so have one id, and may be in the window together."""
+    """A message's dead letter and its result share one ID, and may be unconfirmed at the same time."""
 
     async def test(harness: ConnectedPublisher) -> None:
         for exchange, key in (
@@ -250,7 +250,7 @@ def test_failing_confirm_callback_does_not_affect_others() -> None:
     run(test)
 
 
-# --- the bounds ---------------------------------------------------------------------------------------------------------------
+# --- limits -----------------------------------------------------------------------------------------------------------
 
 
 def test_unconfirmed_window_is_limited_in_messages_and_bytes() -> None:
@@ -284,7 +284,7 @@ def test_blocked_publisher_rejects_new_messages_and_keeps_unconfirmed_ones() -> 
         assert harness.outcomes == [("meanwhile", PublishOutcome.UNAVAILABLE)]
         assert not harness.publisher.send(Publication(CALLS_EXCHANGE, "call", b"", "c", "call"))
         harness.clock.now += 600
-        harness.publisher._check_confirms()  # it is the broker that does not read: nothing has gone dumb
+        harness.publisher._check_confirms()  # the connection is blocked, so confirms must not time out
         harness.publisher.blocked = False
         harness.publisher._check_confirms()
         harness.broker.send_method(CONFIRM_CHANNEL, spec.Basic.Ack(1))
@@ -293,7 +293,7 @@ def test_blocked_publisher_rejects_new_messages_and_keeps_unconfirmed_ones() -> 
     run(test)
 
 
-# --- the end --------------------------------------------------------------------------------------------------------------------
+# --- shutdown ---------------------------------------------------------------------------------------------------------
 
 
 def test_confirm_timeout_reports_unknown_only_for_overdue_messages() -> None:
@@ -319,7 +319,7 @@ def test_slow_confirms_extend_confirm_timeout() -> None:
         harness.broker.send_method(CONFIRM_CHANNEL, spec.Basic.Ack(1))
         await harness.wait_for_outcomes(1)
         harness.clock.now += 2 * MIN_CONFIRM_TIMEOUT_SECONDS
-        harness.publisher._check_confirms()  # in vain, were it not for the confirm that came late
+        harness.publisher._check_confirms()  # would time out, but for the earlier slow confirm
         harness.broker.send_method(CONFIRM_CHANNEL, spec.Basic.Ack(2))
         assert (await harness.wait_for_outcomes(2))[1] == ("b", PublishOutcome.CONFIRMED)
 
@@ -358,7 +358,7 @@ def test_channel_close_reports_unconfirmed_messages_as_unknown() -> None:
 
 @pytest.mark.parametrize("closed", [NO_CONFIRM_CHANNEL, CONFIRM_CHANNEL])
 def test_publisher_stops_writing_once_broker_closes_channel(closed: int) -> None:
-    """Not even by a callback of what came with the same bytes: the broker would close the whole connection for it."""
+    """This includes callbacks triggered by the same read. A write would make the broker close the connection."""
 
     async def test(harness: ConnectedPublisher) -> None:
         sent: list[bool] = []
@@ -388,7 +388,7 @@ def test_rejected_destination_gets_new_channel_that_becomes_shared_once_confirme
         assert await harness.publish_and_get_channel("well") == CONFIRM_CHANNEL
         harness.broker.send_method(THIRD_CHANNEL, spec.Basic.Ack(1))
         await harness.publish_until_channel("well", THIRD_CHANNEL)
-        # What is on its way on the old one is confirmed there, and then the broker has it back.
+        # The old channel is closed once its messages in flight are confirmed.
         harness.broker.send_method(CONFIRM_CHANNEL, spec.Basic.Ack(1000, True))
         await harness.broker.until(lambda: CONFIRM_CHANNEL in harness.broker.closed_channels)
         assert ("before", PublishOutcome.CONFIRMED) in harness.outcomes
@@ -414,7 +414,8 @@ def test_unconfirmed_destination_gets_limited_channel_without_blocking_others() 
 
 
 def test_channel_reopening_backs_off_for_permanently_rejected_destination(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(amqp_publisher, "CONFIRM_CHECK_INTERVAL_SECONDS", TIMEOUT_SECONDS)  # only the test looks
+    # only the test triggers checks
+    monkeypatch.setattr(amqp_publisher, "CONFIRM_CHECK_INTERVAL_SECONDS", TIMEOUT_SECONDS)
 
     async def test(harness: ConnectedPublisher) -> None:
         seconds = []
@@ -554,7 +555,7 @@ def test_rejected_call_is_not_resent_after_expiry() -> None:
 
 
 def test_native_call_rejected_via_exchange_is_not_resent() -> None:
-    """Another queue may have it, and its client would do the work twice."""
+    """Another bound queue may have the message, so its consumer would process it twice."""
 
     async def test(harness: ConnectedPublisher) -> None:
         for exchange, key in (("shop", "image"), ("", "images")):
@@ -586,7 +587,7 @@ def test_call_returned_on_no_confirm_channel_is_unroutable() -> None:
     run(test)
 
 
-# --- clients without meshq ------------------------------------------------------------------------------------------------------
+# --- external AMQP clients --------------------------------------------------------------------------------------------
 
 
 def test_missing_external_exchange_does_not_close_mesh_channels() -> None:

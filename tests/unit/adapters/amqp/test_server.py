@@ -1,4 +1,4 @@
-"""What follows from the server's word about itself."""
+"""Tests the detection of broker capabilities from its server properties."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The broker's URL taken apart, and failures to connect in words."""
+"""Tests AMQP URL parsing and connection error messages."""
 
 import socket
 import ssl

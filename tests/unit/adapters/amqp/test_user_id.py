@@ -1,4 +1,4 @@
-"""What a delivery's own record says about how it came."""
+"""Tests whether a delivery's `user_id` is trusted, given its exchange and `x-death` header."""
 
 from typing import Any
 

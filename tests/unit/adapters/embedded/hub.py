@@ -1,4 +1,4 @@
-"""One life of an embedded hub, for tests that turn its clock."""
+"""A test harness for an embedded hub with a manual clock."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -25,9 +25,9 @@ class HubHarness:
         self.clock = clock
 
     async def advance_time(self, seconds: float) -> None:
-        """Let so much time pass, and everything happen that is due then."""
+        """Advance the clock, and process everything that becomes due."""
         self.clock.advance(seconds)
-        for _ in range(30):  # what is due may lead to something that is due as well
+        for _ in range(30):  # one expiry can make another one due
             self.hub.scheduler.tick()
             await settle()
             await self.hub.flush()
@@ -39,7 +39,7 @@ class HubHarness:
         return [stats.ready for stats in await self.broker.stats(queues)]
 
     def consume_with_ack(self, queue: str, prefetch: int = 100, offset: int | str | None = None) -> Recorder[Delivery]:
-        """What comes out of the queue, acknowledged at once."""
+        """Consume the queue, and record and immediately acknowledge each delivery."""
         inbox = Recorder[Delivery]()
 
         def take(delivery: Delivery) -> None:
@@ -57,7 +57,7 @@ def run_with_hub(
     clock: ManualClock | None = None,
     **limits: int,
 ) -> None:
-    """From opening the file to closing it again."""
+    """Open a hub, run the scenario and close the hub."""
     hub_clock = clock or ManualClock()
 
     async def run() -> None:

@@ -1,9 +1,11 @@
-"""A process with an embedded broker on disk, for tests that kill it: `python -m tests.unit.adapters.embedded.process MODE FILE`.
+"""A process with an on-disk embedded broker, for tests that kill it.
 
-publish   publish durably for ever, many at once, and write the number of each to the output as it is confirmed
-consume   publish 0 to 5, take 0 to 3, acknowledge 0 and 2, write "ready", then wait to be killed
-delay     publish with delays of 0 to 2 s for ever, many at once, and write the number of each as it is confirmed
-hold      open the file, write "ready", wait
+Usage: `python -m tests.unit.adapters.embedded.process MODE FILE`, where MODE is one of:
+
+publish   publish durable messages concurrently and indefinitely, and print the number of each confirmed one
+consume   publish 0 to 5, receive 0 to 3, acknowledge 0 and 2, print "ready", then wait to be killed
+delay     like publish, with delays of 0 to 2 s
+hold      open the file, print "ready", then wait
 """
 
 import asyncio
@@ -56,7 +58,7 @@ async def consume(broker: EmbeddedBroker) -> None:
     subscription.cancel()
     held[0].ack()
     held[2].ack()
-    # What is written is written in order: once this is confirmed, so is all that went before it.
+    # Writes are ordered, so this confirm implies that all earlier changes are on disk.
     await publish_all(broker, message(NAME, b"6", "m6", expiration_ms=3_600_000, priority=0))
 
 

@@ -1,4 +1,4 @@
-"""What the embedded broker does beyond the contract suite: exact figures, bounds, fairness, what a broken consumer costs."""
+"""Embedded broker tests beyond the contract suite: exact statistics, limits, fairness and failing consumers."""
 
 import asyncio
 from collections.abc import Awaitable, Callable

@@ -1,4 +1,4 @@
-"""Looking at what waits in the embedded broker, single active consumers and taking back, beyond the contract suite."""
+"""Embedded broker tests beyond the contract suite: browsing, single active consumers and undeclaring."""
 
 import asyncio
 from pathlib import Path
@@ -99,7 +99,7 @@ def test_single_active_consumer_stays_active_until_last_message_is_settled(file:
         subscriptions = [harness.broker.subscribe("single", 4, inbox) for inbox in inboxes]
         await harness.publish_confirmed(*numbered("single", 7))
         held = await inboxes[0].wait_for_count(4)
-        subscriptions[1].cancel()  # it has nothing, so it is gone
+        subscriptions[1].cancel()  # it has no unsettled messages, so it is removed immediately
         subscriptions[0].cancel()
         held[1].requeue()
         held[0].ack()

@@ -1,5 +1,4 @@
-"""Where messages go in the embedded broker that their queue gives up, beyond the contract suite: to the second, through
-restarts, and when there is nowhere to go."""
+"""Dead-lettering in the embedded broker: exact timing, restarts and unroutable dead letters."""
 
 import sqlite3
 from collections.abc import Iterator
@@ -70,7 +69,7 @@ def test_delay_keeps_elapsing_while_broker_is_stopped(tmp_path: Path) -> None:
         assert bodies(inbox.seen) == [b"10", b"100"]
         assert inbox.seen[1].user_id == "orders"
 
-    async def third(harness: HubHarness) -> None:  # 2000 s later: every level it had to pass is over
+    async def third(harness: HubHarness) -> None:  # 2000 s later: all of its delay levels have expired
         inbox = harness.consume_with_ack(WORK)
         await harness.advance_time(0)
         assert bodies(inbox.seen) == [b"1000"]
@@ -311,7 +310,7 @@ def test_uncached_bodies_are_read_from_disk(tmp_path: Path) -> None:
         for delivery in out.seen:
             delivery.requeue()
         assert bodies(await harness.consume_with_ack(WORK).wait_for_count(6)) == large
-        # To a queue, to one that does not last and to a log, by way of a delay level.
+        # Route through a delay level to a durable queue, a transient queue and a stream.
         later = topology.delay_routing_key(1, topology.delayed_event_destination(topology.event_routing_key(topic)))
         await harness.publish_confirmed(*(Publication(DELAY_EXCHANGE, later, body, "m1", "event") for body in large))
         await harness.advance_time(1)

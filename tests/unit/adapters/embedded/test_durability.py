@@ -1,4 +1,4 @@
-"""What the embedded broker keeps: through a kill, through a full disk, and from a second process."""
+"""Tests the embedded broker's durability after a kill, on a full disk, and against a second process."""
 
 import asyncio
 import sqlite3
@@ -29,7 +29,7 @@ Scenario = Callable[[EmbeddedBroker], Awaitable[None]]
 
 
 def run_scenario(path: Path, scenario: Scenario, clock: Clock | None = None) -> None:
-    """One life of a process: open the file, do things, close it."""
+    """Simulate one run of a process: open the file, run the scenario and close the file."""
 
     async def run() -> None:
         hub = EmbeddedHub(path, clock or ManualClock())
@@ -91,7 +91,7 @@ def test_confirmed_messages_survive_kill_in_order(tmp_path: Path) -> None:
         waiting = await get_ready_count(broker)
         assert waiting is not None
         found = [int(d.body.split()[0]) for d in await drain(broker, waiting)]
-        # Each once and in order; what was written and not confirmed any more may be there behind them.
+        # Each confirmed message appears once and in order. Written but unconfirmed messages may follow.
         assert found == list(range(len(found)))
         assert confirmed == list(range(len(confirmed)))
         assert len(found) >= len(confirmed)
@@ -107,7 +107,7 @@ def test_delayed_messages_are_delivered_exactly_once_after_kill(tmp_path: Path) 
         begun = time.monotonic()
         for line in lines(running):
             confirmed.append(int(line))
-            if time.monotonic() > begun + 2.5:  # by now they go in at one end and come out at the other
+            if time.monotonic() > begun + 2.5:  # by now, messages are entering and leaving the delay queues
                 running.kill()
 
     async def scenario(broker: EmbeddedBroker) -> None:
@@ -227,7 +227,7 @@ def test_second_process_cannot_open_broker_file(tmp_path: Path) -> None:
 def test_invalid_broker_file_raises_error_naming_path(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
     path.write_bytes(b"no database at all" * 100)
-    for _ in range(2):  # and the lock is let go again
+    for _ in range(2):  # the second attempt shows that the lock was released
         with pytest.raises(StorageUnavailableError, match=f"{path} cannot be used .* move it elsewhere"):
             EmbeddedHub(path, ManualClock())
     assert path.read_bytes().startswith(b"no database")
@@ -255,7 +255,8 @@ def test_full_disk_rejects_durable_messages_then_recovers(tmp_path: Path) -> Non
             assert broker.send(message(NAME, b"waited call")), "what needs no disk goes on"
             for delivery in await inbox.wait_for_count(2):
                 delivery.ack()
-            # Refused together with the acknowledgement, so that one was tried, too.
+            # This publish is rejected in the same commit as the acknowledgement, which proves that the latter was
+            # attempted.
             assert await publish_all(broker, message(NAME, b"lost")) == [PublishOutcome.REJECTED]
         await states.wait_until(lambda seen: seen[-1] == BrokerState(True, True, ""))
         assert await publish_all(broker, message(NAME, b"after")) == [PublishOutcome.CONFIRMED]
@@ -281,7 +282,7 @@ def test_disk_error_is_not_cleared_while_disk_is_still_full(tmp_path: Path, monk
         broker.on_state_change(states)
         with file_size_limit(path.with_name("broker.db-wal").stat().st_size):
             assert await publish_all(broker, message(NAME)) == [PublishOutcome.REJECTED]
-            with pytest.raises(TimeoutError):  # twenty tries, with nothing else to write
+            with pytest.raises(TimeoutError):  # twenty retries, with nothing else to write
                 await asyncio.wait_for(states.wait_for_count(2), 0.2)
         await states.wait_until(lambda seen: seen[-1].error == "")
 

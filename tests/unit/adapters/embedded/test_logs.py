@@ -1,4 +1,4 @@
-"""The embedded broker's logs beyond the contract suite: what is kept, for how long, and through restarts."""
+"""Tests of the embedded broker's streams beyond the contract suite: retention and restarts."""
 
 from datetime import UTC, datetime
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""What the embedded registry does beyond the contract suite: what takes minutes or a day, and the file that outlives a restart."""
+"""Embedded registry tests beyond the contract suite: long timeouts and persistence across restarts."""
 
 import asyncio
 from collections import Counter

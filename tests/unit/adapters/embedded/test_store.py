@@ -1,4 +1,4 @@
-"""What the embedded store does beyond the contract suite: the file that outlives a restart."""
+"""Embedded store tests beyond the contract suite: persistence across restarts."""
 
 import asyncio
 import logging
@@ -29,7 +29,7 @@ class StoreHarness:
         self.retention = keeping
 
     def run(self, scenario: Callable[[Store], Awaitable[None]]) -> None:
-        """From a start to a stop."""
+        """Start the store, run the scenario and stop the store."""
 
         async def store_harness() -> None:
             hub = EmbeddedStore(self.clock, self.path, retention=self.retention)
@@ -138,7 +138,7 @@ def test_unwritable_disk_raises_unavailable_and_changes_are_written_after_recove
         with stranger:
             stranger.execute("DROP TRIGGER full")
         stranger.close()
-        # Told again, as whoever gets StoreUnavailableError does: it is there already, and returns once it is on the disk.
+        # Retry, as callers do after StoreUnavailableError. The entry exists, and the call returns once it is on disk.
         await store.put_result("shop", "r1", "orders", b"result", 200)
 
     async def after(store: Store) -> None:
@@ -162,7 +162,7 @@ def test_concurrent_writes_all_complete_with_group_commit(store_harness: StoreHa
 
 def test_long_lived_entries_are_not_held_in_memory(store_harness: StoreHarness) -> None:
     async def handle(store: Store, message_id: str) -> None:
-        """A durable call with a key, from its start to its result."""
+        """Simulate a durable call with an idempotency key, from its start to its result."""
         await store.claim_key(IdempotencyKey("orders", message_id, "d"), "a", 30.0)
         await store.mark_started("orders", [message_id])
         await store.record_accepted("shop", "orders", [message_id], DAY_SECONDS)
@@ -170,7 +170,7 @@ def test_long_lived_entries_are_not_held_in_memory(store_harness: StoreHarness) 
         await store.put_result("shop", message_id, "orders", bytes(10_000), 200)
 
     async def scenario(store: Store) -> None:
-        await handle(store, "first")  # makes what is made once
+        await handle(store, "first")  # warm-up, for one-time allocations
         tracemalloc.start()
         try:
             async with asyncio.TaskGroup() as calls:
