@@ -15,7 +15,7 @@ from urllib.parse import quote
 from meshq.core.diagnostics.findings import Finding
 from meshq.kube import checks
 from meshq.kube.checks import ClusterFacts, DryRunResult
-from meshq.kube.pod import INJECT_KEY, INJECTED_ANNOTATION, SERVICE_KEY
+from meshq.kube.sidecar_config import INJECT_KEY, INJECTED_ANNOTATION, SERVICE_KEY
 
 REQUEST_TIMEOUT_SECONDS = 5
 """Timeout of one request."""

@@ -3,20 +3,17 @@
 Each rejection response names the setting that caused it.
 """
 
-import re
-from base64 import b64decode
-from binascii import Error as Base64Error
 from collections.abc import Callable, Mapping
 from functools import partial
 from hashlib import sha256
-from hmac import compare_digest
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from meshq.core.errors import Code, Problem
 from meshq.core.http import Headers, HttpResponse, get_header, has_control_chars, problem_response
 from meshq.core.ip import get_client_id
-from meshq.gateway.config import AccessRules
+from meshq.gateway.api_keys import read_api_keys
+from meshq.gateway.config.access import AccessRules
 from meshq.gateway.forwarded_headers import build_network_matcher
 from meshq.gateway.rate_limit import RateLimiter, SharedRateLimits
 
@@ -24,55 +21,6 @@ if TYPE_CHECKING:
     from meshq.gateway.jwt_auth import JwksKeySet
 
 _CREDENTIAL_HEADERS = frozenset({b"authorization", b"x-api-key"})
-_CLIENT_LINE = re.compile(r"([A-Za-z0-9._@-]{1,100}):[ \t]*(\S+)", re.ASCII)
-_KEY_DIGEST = re.compile(r"sha256:([0-9a-f]{64})")
-
-
-class ApiKeys:
-    """Authenticates clients by API key, sent as a Basic password, as a bearer token or in `X-API-Key`.
-
-    Args:
-        keys: Client name to the SHA-256 digest of the client's key.
-    """
-
-    def __init__(self, keys: Mapping[str, bytes]) -> None:
-        self._digests_by_name = keys
-        self._names_by_digest = {key: name for name, key in keys.items()}
-
-    def authenticate(self, headers: Headers) -> str | None:
-        """Return the name of the client whose key is in `headers`, or None if the key is missing or invalid."""
-        scheme, _, credentials = (get_header(headers, b"authorization") or b"").partition(b" ")
-        if scheme.lower() == b"basic":
-            try:
-                name, _, password = b64decode(credentials, validate=True).partition(b":")
-            except Base64Error:
-                return None
-            expected = self._digests_by_name.get(name.decode("latin-1"), b"")
-            return name.decode("latin-1") if compare_digest(sha256(password).digest(), expected) else None
-        key = credentials if scheme.lower() == b"bearer" else get_header(headers, b"x-api-key")
-        return None if key is None else self._names_by_digest.get(sha256(key.strip()).digest())
-
-
-def read_api_keys(file: Path) -> ApiKeys:
-    """Read a file of API keys, with one client per line: `name: key` or `name: sha256:<hex digest>`.
-
-    Raises:
-        OSError: The file cannot be read.
-        ValueError: A line is invalid or repeats a client name. The message never contains a key.
-    """
-    keys: dict[str, bytes] = {}
-    for line_number, line in enumerate(file.read_text("utf-8").splitlines(), 1):
-        if not line.strip() or line.startswith("#"):
-            continue
-        match = _CLIENT_LINE.fullmatch(line.strip())
-        if match is None:
-            raise ValueError(f"{file}, line {line_number}: expected `name: key`, without spaces in either")
-        name, key = match.groups()
-        digest = _KEY_DIGEST.fullmatch(key)
-        if name in keys:
-            raise ValueError(f"{file}, line {line_number}: duplicate client name {name}")
-        keys[name] = bytes.fromhex(digest[1]) if digest else sha256(key.encode()).digest()
-    return ApiKeys(keys)
 
 
 class AccessGuard:

@@ -6,43 +6,32 @@ like a sidecar's, and its calls count towards autoscaling.
 
 import asyncio
 import logging
-import ssl
-from base64 import b64encode
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
-from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
-from meshq.adapters.http.http2 import Http2Connection
-from meshq.adapters.http.server import ClientContext, ConnectionTracker, Server
 from meshq.adapters.http.server import Limits as HttpLimits
-from meshq.adapters.tls import ServerTlsFiles, create_server_context, get_file_fingerprint, load_server_files
+from meshq.adapters.tls import get_file_fingerprint
 from meshq.core.diagnostics.findings import abbreviate_list, is_renewal_overdue
-from meshq.core.ip import get_client_id
 from meshq.core.scaling.deployment import KubernetesApiError
-from meshq.core.traffic.limits import MemoryBudget, ResponseBufferBudget
-from meshq.gateway import config
 from meshq.gateway.access import AccessGuardFactory
 from meshq.gateway.async_results import AsyncResults
-from meshq.gateway.config import LoadedConfig
-from meshq.gateway.forwarded_headers import Peer, build_network_matcher
+from meshq.gateway.config.loader import load_config
+from meshq.gateway.config.model import LoadedConfig
 from meshq.gateway.kube.controller import KubernetesController, ReplicaState
-from meshq.gateway.matching import HostnameMap
+from meshq.gateway.listeners import GatewayListeners
 from meshq.gateway.proxy import GatewayProxy
 from meshq.gateway.rate_limit import SharedRateLimits
 from meshq.gateway.rules import compile_config
-from meshq.interfaces import Broker, Clock, HttpHandler, HttpServer, Registry, Store, Tracer
+from meshq.gateway.tls import is_valid_key_pair, load_tls_contexts, read_certificate_validities
+from meshq.interfaces import Broker, Clock, Registry, Store, Tracer
 from meshq.settings import InvalidSettingsError, SettingError, Settings
 from meshq.settings.ignored import find_non_default_fields, log_warnings
 from meshq.settings.loader import variable_name
 from meshq.tasks import BackgroundTasks
-from meshq_sidecar.api.listeners import PortUnavailableError, listen_at, listen_for_admin
-from meshq_sidecar.api.routes import AdminApi
-from meshq_sidecar.app import ADMIN_LIMITS, Sidecar
-from meshq_sidecar.outbound.proxy import OutboundProxy
+from meshq_sidecar.app import Sidecar
 
 if TYPE_CHECKING:
     from meshq.adapters.kubernetes import KubernetesClient, ServiceAccount
@@ -51,274 +40,10 @@ logger = logging.getLogger(__name__)
 
 CONFIG_POLL_INTERVAL_SECONDS = 1.0
 """Interval between checks for changes to the configuration file and the files that it references."""
-PORT_DRAIN_TIMEOUT_SECONDS = 30.0
-"""Time allowed for in-flight requests to finish on a port that was removed from the configuration."""
-
-IDLE_CLOSE_GRACE_SECONDS = 2.0
-"""Time for which idle connections stay open after their port has stopped listening."""
 RESULT_CONCURRENCY = 512
 """Overrides MESHQ_APP_CONCURRENCY, from which the sidecar derives its prefetch count for `mode: async` results."""
 MAX_REPORTED_ERROR_CHARS = 1000
 """Maximum length of the error text that the gateway reports in its instance metadata."""
-
-HandlerFactory = Callable[[int, Peer], HttpHandler]
-TlsContexts = dict[int, ssl.SSLContext]
-"""Port number to the TLS context that selects a listener's certificate by SNI."""
-
-
-class PortSpec(NamedTuple):
-    """A port number and the protocols that the port serves."""
-
-    port: int
-    is_tls: bool
-    proxy_protocol: bool
-    http2: bool = False
-
-
-class CertificateValidity(NamedTuple):
-    """The validity period of a listener's certificate."""
-
-    listener: str
-    not_before: datetime
-    not_after: datetime
-
-
-class GatewayListeners:
-    """Opens and closes the gateway's TCP ports. Implements `meshq_sidecar.api.listeners.SidecarPorts`.
-
-    Args:
-        addresses: IP addresses to bind each port to.
-        sources: The initial configuration.
-        limits: Limits of the HTTP servers.
-        max_memory_bytes: Memory budget for request and response bodies.
-        handler_factory: Returns the request handler for a new connection, given the local port and the peer.
-
-    Raises:
-        InvalidSettingsError: A listener's TLS files cannot be loaded.
-    """
-
-    dns_error = "a gateway does not run a DNS server"
-
-    def __init__(
-        self,
-        addresses: Sequence[str],
-        sources: LoadedConfig,
-        limits: HttpLimits,
-        max_memory_bytes: int,
-        handler_factory: HandlerFactory,
-    ) -> None:
-        self._addresses = addresses
-        self._desired_ports = _get_port_specs(sources)
-        self._is_trusted_proxy = build_network_matcher(sources.config.trusted_proxies)
-        self._tls_contexts = load_tls_contexts(sources)
-        self._limits = limits
-        # Half of the memory is for pending requests (see proxy.py), a quarter for requests that are still being read,
-        # and a quarter for responses.
-        self._body_budget, self._response_budget = (
-            MemoryBudget(max_memory_bytes * 3 // 4),
-            ResponseBufferBudget(max_memory_bytes // 4),
-        )
-        self._connection_tracker = ConnectionTracker()
-        self._handler_factory = handler_factory
-        self._from_kubernetes = sources.config.kubernetes is not None
-        self._lock = asyncio.Lock()
-        self._started = False
-        self._servers: dict[PortSpec, Server] = {}
-        self.port_errors: Mapping[int, str] = {}
-        """Port number to error message, for each configured port that could not be opened."""
-        self._admin_server: HttpServer = Server(ADMIN_LIMITS)
-        self._tasks = BackgroundTasks()
-
-    async def open(self, settings: Settings, outbound: OutboundProxy, admin: AdminApi) -> None:
-        """Open the admin port and the listeners' ports.
-
-        Raises:
-            PortUnavailableError: A port cannot be opened. Not raised for listeners that come from Kubernetes objects,
-                because one team's invalid port must not stop the gateway for all teams.
-        """
-        try:
-            # Open the admin port first, so that no listener can take it.
-            await listen_for_admin(self._admin_server, settings.admin_port, admin)
-            self._started = True
-            await self._open_ports()
-            if self.port_errors and not self._from_kubernetes:
-                raise PortUnavailableError("; ".join(self.port_errors.values()))
-        except PortUnavailableError:
-            await self.close(0)
-            raise
-
-    async def reconfigure(self, sources: LoadedConfig, tls_contexts: TlsContexts) -> None:
-        """Open and close ports to match a new configuration. Connections to unchanged ports stay open."""
-        async with self._lock:
-            self._desired_ports, self._is_trusted_proxy = (
-                _get_port_specs(sources),
-                build_network_matcher(sources.config.trusted_proxies),
-            )
-            self._tls_contexts |= tls_contexts  # merge: a draining port still needs its certificate
-            if not self._started:
-                return
-            for port_spec in self._servers.keys() - self._desired_ports:
-                server = self._servers.pop(port_spec)
-                server.stop_listening()  # immediately: the port may be reopened with another protocol
-                self._tasks.start(
-                    server.close(PORT_DRAIN_TIMEOUT_SECONDS, IDLE_CLOSE_GRACE_SECONDS), f"close port {port_spec.port}"
-                )
-            await self._open_ports()
-
-    async def retry_failed_ports(self) -> None:
-        """Retry opening the ports listed in `port_errors`."""
-        async with self._lock:
-            if self._started and self.port_errors:
-                await self._open_ports()
-
-    async def _open_ports(self) -> None:
-        port_errors = {}
-        for port_spec in sorted(self._desired_ports - self._servers.keys()):
-            try:
-                await self._open_port(port_spec)
-            except PortUnavailableError as error:
-                port_errors[port_spec.port] = str(error)
-        self.port_errors = port_errors
-
-    async def _open_port(self, port_spec: PortSpec) -> None:
-        """Listen on one port at every address, or raise PortUnavailableError."""
-        http2 = Http2Connection if port_spec.http2 else None
-        server = self._servers[port_spec] = Server(self._limits, self._response_budget, self._connection_tracker, http2)
-        server.body_budget = self._body_budget
-        tls = partial(self._tls_contexts.__getitem__, port_spec.port) if port_spec.is_tls else None
-        listen = partial(
-            server.listen_with_context,
-            identify_client=partial(self._on_connection, port_spec),
-            tls=tls,
-            proxy_protocol=port_spec.proxy_protocol,
-        )
-        setting = "the Service's targetPort" if self._from_kubernetes else "the listener's port"
-        try:
-            for address in self._addresses:
-                await listen_at(listen, address, port_spec.port, setting)
-        except PortUnavailableError:
-            await self._servers.pop(port_spec).close(0)
-            raise
-
-    def _on_connection(
-        self, port_spec: PortSpec, transport: asyncio.Transport, proxied_address: str | None
-    ) -> ClientContext:
-        """Identify the client of a new connection and choose its request handler.
-
-        `proxied_address` is the client address from the PROXY protocol header. It is used only if the peer is a trusted
-        proxy.
-        """
-        peer = transport.get_extra_info("peername")  # None if the client has already reset the connection
-        address = "" if peer is None else str(peer[0]).partition("%")[0]
-        trusted = self._is_trusted_proxy(address)
-        if proxied_address is not None and trusted:
-            address = proxied_address
-        # A load balancer has many clients, so the per-client connection limit does not apply to it.
-        client = "" if proxied_address is None and trusted else get_client_id(address)
-        tls = transport.get_extra_info("ssl_object")
-        tls_info = () if tls is None else (_format_client_certificate(tls), tls.sni_hostname)
-        return ClientContext(self._handler_factory(port_spec.port, Peer(address, port_spec.is_tls, *tls_info)), client)
-
-    async def close_app_ports(self, timeout: float) -> None:
-        async with self._lock:
-            self._started = False  # prevents further ports from being opened
-        await asyncio.gather(*(server.close(timeout, IDLE_CLOSE_GRACE_SECONDS) for server in self._servers.values()))
-
-    async def close(self, timeout: float) -> None:
-        await asyncio.gather(self.close_app_ports(timeout), self._admin_server.close(timeout))
-        await self._tasks.close()
-
-
-class _SniSslObject(ssl.SSLObject):
-    """Server-side TLS connection that records the hostname from SNI."""
-
-    sni_hostname = ""
-    """The SNI hostname, in lower case."""
-
-
-def _format_client_certificate(tls: ssl.SSLObject) -> bytes:
-    """Return the client certificate as a `Client-Cert` header value (RFC 9440); empty if there is none."""
-    der_bytes = tls.getpeercert(binary_form=True)
-    return b"" if der_bytes is None else b":%b:" % b64encode(der_bytes)
-
-
-def _get_port_specs(sources: LoadedConfig) -> set[PortSpec]:
-    return {
-        PortSpec(listener.port, listener.tls is not None, listener.proxy_protocol, listener.is_http2_enabled)
-        for listener in sources.config.listeners
-    }
-
-
-def load_tls_contexts(sources: LoadedConfig) -> TlsContexts:
-    """Load the listeners' certificates and return one TLS context for each TLS port.
-
-    Raises:
-        InvalidSettingsError: The TLS files of one or more listeners cannot be loaded.
-    """
-    contexts_by_port: dict[int, dict[str, ssl.SSLContext]] = {}
-    errors = []
-    for index, listener in enumerate(sources.config.listeners):
-        if listener.tls is not None:
-            files = ServerTlsFiles(*map(sources.resolve_path, listener.tls.files))
-            try:
-                contexts_by_port.setdefault(listener.port, {})[listener.hostname] = load_server_files(files).context
-            except OSError as error:
-                errors.append(SettingError(f"listeners[{index}].tls", str(error)))
-    if errors:
-        raise InvalidSettingsError(errors)
-    http2_ports = {listener.port for listener in sources.config.listeners if listener.is_http2_enabled}
-    return {port: _create_sni_context(contexts, port in http2_ports) for port, contexts in contexts_by_port.items()}
-
-
-def read_certificate_validities(sources: LoadedConfig) -> list[CertificateValidity]:
-    """Return the validity period of each listener's certificate, earliest expiry first.
-
-    Certificates that cannot be read or parsed are skipped.
-    """
-    tls_listeners = [(item, item.tls.cert) for item in sources.config.listeners if item.tls is not None]
-    if not tls_listeners:
-        return []
-    from meshq.kube.certificates import parse_validity  # lazy import: saves memory on gateways without TLS
-
-    validities = []
-    for listener, cert in tls_listeners:
-        with suppress(OSError, ValueError):
-            not_before, not_after = parse_validity(sources.resolve_path(cert).read_bytes())
-            validities.append(CertificateValidity(listener.hostname or f"port {listener.port}", not_before, not_after))
-    return sorted(validities, key=lambda item: item.not_after)
-
-
-def _create_sni_context(contexts: Mapping[str, ssl.SSLContext], http2: bool) -> ssl.SSLContext:
-    """Create a TLS context that selects one of `contexts` by SNI. With `http2`, it also offers h2 by ALPN."""
-    hosts = HostnameMap(contexts)
-
-    def select_context(connection: ssl.SSLObject, name: str | None, _: ssl.SSLContext) -> int | None:
-        assert isinstance(connection, _SniSslObject), "guaranteed by sslobject_class below"
-        connection.sni_hostname = (name or "").lower()
-        selected = next(hosts.find(connection.sni_hostname), None)
-        if selected is None:
-            return ssl.ALERT_DESCRIPTION_UNRECOGNIZED_NAME
-        connection.context = selected
-        return None
-
-    sni_context = create_server_context()
-    for context in (sni_context, *contexts.values()):
-        context.set_alpn_protocols(["h2", "http/1.1"] if http2 else ["http/1.1"])
-    sni_context.sslobject_class = _SniSslObject
-    sni_context.sni_callback = select_context
-    # OpenSSL takes the CAs from the selected context, but the verify mode from this one. All listeners on a port have
-    # the same verify mode.
-    sni_context.verify_mode = next(iter(contexts.values())).verify_mode
-    return sni_context
-
-
-def _is_valid_key_pair(cert: Path, key: Path) -> bool:
-    """Return whether the certificate and key can be loaded together. Used as a `KeyPairValidator`."""
-    try:
-        load_server_files(ServerTlsFiles(cert, key))
-    except OSError:
-        return False
-    return True
 
 
 SIDECAR_ONLY_SETTINGS = (
@@ -419,7 +144,7 @@ class Gateway:
 
             self._cluster = KubernetesClient(self._account)
             self._controller = KubernetesController(
-                self._cluster, self._clock, self._sources, self._apply_config, _is_valid_key_pair
+                self._cluster, self._clock, self._sources, self._apply_config, is_valid_key_pair
             )
             try:
                 await self._controller.initial_sync()
@@ -510,7 +235,7 @@ class Gateway:
             if stamps == last_stamps:
                 continue
             try:
-                sources = await asyncio.to_thread(config.load_config, file)
+                sources = await asyncio.to_thread(load_config, file)
                 files = sources.files
                 error_message = ""
                 if (sources.config.kubernetes is None) is not (self._controller is None):

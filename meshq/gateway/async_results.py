@@ -25,7 +25,7 @@ from meshq.core.http import (
     not_found_response,
 )
 from meshq.gateway.access import AccessGuard
-from meshq.gateway.config import Cors
+from meshq.gateway.config.routes import Cors
 from meshq.gateway.cors import CorsPolicy, strip_cors_headers
 from meshq.gateway.rules import CompiledConfig
 from meshq.gateway.sanitize import redact_error, strip_internal_headers

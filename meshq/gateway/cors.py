@@ -1,7 +1,7 @@
 """Cross-origin resource sharing (Fetch standard), configured as in the Gateway API's CORS filter."""
 
 from meshq.core.http import Headers, HttpResponse, get_header
-from meshq.gateway.config import Cors
+from meshq.gateway.config.routes import Cors
 
 
 class CorsPolicy:

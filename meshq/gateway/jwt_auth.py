@@ -10,7 +10,7 @@ from typing import Any
 
 import jwt
 
-from meshq.gateway.config import TokenRules
+from meshq.gateway.config.access import TokenRules
 
 logger = logging.getLogger(__name__)
 

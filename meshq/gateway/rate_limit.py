@@ -15,7 +15,7 @@ from itertools import islice
 from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpResponse
 from meshq.core.units import format_duration_ms, pluralize
-from meshq.gateway.config import RateLimit
+from meshq.gateway.config.access import RateLimit
 from meshq.interfaces import Store, StoreUnavailableError
 from meshq.tasks import BackgroundTasks
 

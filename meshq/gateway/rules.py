@@ -9,12 +9,12 @@ from urllib.parse import quote
 from meshq.core.http import Headers
 from meshq.core.selectors import Address
 from meshq.gateway.access import AccessGuard, AccessGuardFactory
-from meshq.gateway.config import (
-    AccessRules,
+from meshq.gateway.config.access import AccessRules
+from meshq.gateway.config.model import LoadedConfig
+from meshq.gateway.config.routes import (
     BackendFilter,
     HeaderModifier,
     HttpRoute,
-    LoadedConfig,
     Match,
     PathModifier,
     Redirect,

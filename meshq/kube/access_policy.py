@@ -1,7 +1,6 @@
 """Renders an access policy as RabbitMQ and Redis users, and as Kubernetes Secrets and NetworkPolicies."""
 
 import hmac
-import re
 from collections.abc import Sequence
 from hashlib import sha256
 from typing import Any
@@ -9,13 +8,13 @@ from urllib.parse import quote
 
 from meshq.core import names
 from meshq.core.acl import definitions
-from meshq.core.acl.definitions import MESHQ_USER_TAG, Definitions
+from meshq.core.acl.definitions import Definitions
 from meshq.core.acl.permissions import mesh_acl_rules, service_acl_rules
 from meshq.core.names import OPERATOR_NAME
 from meshq.core.protocol import topology
 from meshq.formats.access_policy import AccessPolicy, Network
-from meshq.kube.pod import SERVICE_KEY, SETTINGS_FILE
-from meshq.settings import InvalidSettingsError, SettingError
+from meshq.kube.pod import SETTINGS_FILE
+from meshq.kube.sidecar_config import SERVICE_KEY
 
 DEFAULT_DNS_PEERS = [{"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "kube-system"}}}]
 DEFAULT_PORTS = {"amqp": 5672, "amqps": 5671, "redis": 6379, "rediss": 6379}
@@ -99,11 +98,11 @@ def build_cluster_resources(
         broker, registry = _build_server_urls(access, name, passwords)
         settings = f"mesh: {access.mesh}\nbrokerUrl: {broker}\nregistryUrl: {registry}\n"
         resources.append(
-            _build_secret(f"meshq-{name}", service.namespace or access.namespace, {SETTINGS_FILE: settings})
+            build_secret(f"meshq-{name}", service.namespace or access.namespace, {SETTINGS_FILE: settings})
         )
     broker, registry = _build_server_urls(access, OPERATOR_NAME, passwords)
     control = {"MESHQ_MESH": access.mesh, "MESHQ_BROKER_URL": broker, "MESHQ_REGISTRY_URL": registry}
-    resources.append(_build_secret(OPERATOR_NAME, control_namespace, control | passwords.derive_control_settings()))
+    resources.append(build_secret(OPERATOR_NAME, control_namespace, control | passwords.derive_control_settings()))
     if access.network:
         namespaces = dict.fromkeys(service.namespace or access.namespace for service in access.services.values())
         resources += [_build_network_policy(access, access.network, namespace) for namespace in namespaces]
@@ -118,7 +117,7 @@ def _build_server_urls(access: AccessPolicy, name: str, passwords: PasswordDeriv
     return broker, f"{scheme}://{user}:{passwords.derive(user)}@{rest}"
 
 
-def _build_secret(name: str, namespace: str, values: dict[str, str]) -> dict[str, Any]:
+def build_secret(name: str, namespace: str, values: dict[str, str]) -> dict[str, Any]:
     return {
         "apiVersion": "v1",
         "kind": "Secret",
@@ -154,64 +153,3 @@ def _build_egress_ports(url: str) -> list[dict[str, Any]]:
     if kind == "sentinel":
         ports.add(DEFAULT_PORTS[base])  # for the master that Sentinel points to
     return [{"port": port, "protocol": "TCP"} for port in sorted(ports)]
-
-
-# --- RabbitMQ Messaging Topology Operator -----------------------------------------------------------------------------
-
-BUNDLED_RABBITMQ = "meshq-rabbitmq"
-"""The RabbitmqCluster in meshq's chart. Its administrator is the control API's user, which must keep that role."""
-
-_SERVICE_URL = re.compile(r"amqps?://([a-z][a-z0-9-]*)(?:\.([a-z0-9-]+)(?:\.svc(?:\.[^:/]+)?)?)?(?::\d+)?(?:/.*)?")
-
-
-def build_topology_operator_resources(access: AccessPolicy, passwords: PasswordDeriver) -> list[dict[str, Any]]:
-    """Build Messaging Topology Operator resources for the virtual host, users and permissions.
-
-    The resources are in the RabbitmqCluster's namespace. The shared exchanges and queues are omitted, because the
-    operator cannot create internal exchanges; `meshq control` declares them at startup.
-
-    Raises:
-        InvalidSettingsError: `access.broker` is not the URL of a RabbitmqCluster's Service.
-    """
-    service = _SERVICE_URL.fullmatch(access.broker)
-    if service is None:
-        message = "must name the Service of a RabbitmqCluster and its namespace, such as amqp://rabbitmq.infra"
-        raise InvalidSettingsError([SettingError("broker", message)])
-    cluster, namespace = service[1], service[2] or access.namespace
-
-    def metadata(*names: str) -> dict[str, str]:
-        return {"name": ".".join(("meshq", *names)), "namespace": namespace}
-
-    def build_resource(kind: str, *names: str, **spec: object) -> dict[str, Any]:
-        spec["rabbitmqClusterReference"] = {"name": cluster}
-        return {"apiVersion": "rabbitmq.com/v1beta1", "kind": kind, "metadata": metadata(*names), "spec": spec}
-
-    broker_definitions = build_broker_definitions(access, passwords)
-    # `retain`, so that deleting the resource does not delete the virtual host and all its messages.
-    resources = [build_resource("Vhost", access.mesh, name=access.vhost, deletionPolicy="retain")]
-    users = {entry["name"]: entry["tags"] for entry in broker_definitions["users"]}
-    if cluster == BUNDLED_RABBITMQ:
-        del users[OPERATOR_NAME]
-    for user, tags in users.items():
-        login = {"username": user, "password": passwords.derive(user)}
-        resources.append(_build_secret(metadata(user)["name"], namespace, login))
-        secret = {"name": metadata(user)["name"]}
-        resources.append(
-            build_resource(
-                "User", user, importCredentialsSecret=secret, tags=[tag for tag in tags if tag != MESHQ_USER_TAG]
-            )
-        )
-    for kind, key in (("Permission", "permissions"), ("TopicPermission", "topic_permissions")):
-        for entry in broker_definitions[key]:
-            permissions = {name: value for name, value in entry.items() if name not in ("user", "vhost")}
-            if entry["user"] in users:
-                names = [access.mesh, entry["user"]]
-                if "exchange" in entry:  # hashed, because its name may not be a valid resource name
-                    names.append(sha256(entry["exchange"].encode()).hexdigest()[:8])
-                user_reference = {"name": metadata(entry["user"])["name"]}
-                resources.append(
-                    build_resource(
-                        kind, *names, vhost=access.vhost, userReference=user_reference, permissions=permissions
-                    )
-                )
-    return resources

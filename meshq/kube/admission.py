@@ -8,15 +8,8 @@ from typing import Any, Literal
 
 from pydantic import BaseModel, Field, field_validator
 
-from meshq.kube.pod import (
-    ANNOTATION_PREFIX,
-    InjectionError,
-    SidecarDefaults,
-    Workload,
-    inject,
-    is_disabled,
-    is_injected,
-)
+from meshq.kube.pod import SidecarDefaults, inject, is_disabled, is_injected
+from meshq.kube.sidecar_config import ANNOTATION_PREFIX, InjectionError, Workload
 
 
 class AdmissionRequest(BaseModel):

@@ -16,7 +16,8 @@ from meshq.core.diagnostics.findings import (
     check_that,
     parse_major_minor,
 )
-from meshq.kube.pod import INJECTED_ANNOTATION, is_disabled
+from meshq.kube.pod import is_disabled
+from meshq.kube.sidecar_config import INJECTED_ANNOTATION
 
 MIN_NATIVE_SIDECAR_VERSION = (1, 29)
 """The first Kubernetes version with native sidecar containers, which stop after the app."""

@@ -4,17 +4,10 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from meshq.kube.manifest import AliasedValueError, Manifest, Resource
-from meshq.kube.pod import (
-    ANNOTATION_PREFIX,
-    INJECT_KEY,
-    InjectionError,
-    SidecarDefaults,
-    Workload,
-    is_disabled,
-    is_injected,
-)
+from meshq.kube.pod import SidecarDefaults, is_disabled, is_injected
 from meshq.kube.pod import inject as inject_pod
 from meshq.kube.pod import uninject as uninject_pod
+from meshq.kube.sidecar_config import ANNOTATION_PREFIX, INJECT_KEY, InjectionError, Workload
 
 _TEMPLATE_PATH = ("spec", "template")
 TEMPLATE_PATHS: dict[str, tuple[str, ...]] = {

@@ -16,7 +16,7 @@ from meshq.dev.meshfile import MeshFile
 from meshq.formats.access_policy import EXCHANGE_SCHEMA, QUEUE_SCHEMA, STREAM_SCHEMA, AccessPolicy
 from meshq.formats.route_policy import Retry, RoutePolicy
 from meshq.formats.types import Size
-from meshq.gateway.config import GatewayFile
+from meshq.gateway.config.model import GatewayFile
 from meshq.settings.loader import RULES, camel_case, variable_name
 from meshq.settings.model import Settings
 from scripts.docs.reference import ROOT, read_field_docstrings

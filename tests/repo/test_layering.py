@@ -126,6 +126,8 @@ COMPOSITION_ROOTS = (
     "meshq.control.app",
     "meshq.dev",
     "meshq.gateway.app",
+    "meshq.gateway.listeners",
+    "meshq.gateway.tls",
     "meshq.kube.webhook",
     "meshq.scaling.app",
     "meshq.testing",

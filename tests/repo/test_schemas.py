@@ -13,7 +13,7 @@ from meshq.dev import meshfile
 from meshq.formats.access_policy import parse_access_policy
 from meshq.formats.route_policy import RoutePolicy
 from meshq.formats.yaml_file import YamlDocument
-from meshq.gateway import config
+from meshq.gateway.config.loader import parse_config
 from meshq.settings import SettingError
 from meshq.settings.loader import RULES, camel_case, parse_values
 from scripts.docs import schemas
@@ -28,7 +28,7 @@ def parse_sidecar_file(text: str) -> None:
 
 PARSERS: dict[str, Callable[[str], object]] = {
     "mesh": meshfile.parse_mesh_file,
-    "gateway": config.parse_config,
+    "gateway": parse_config,
     "route-policy": lambda text: RoutePolicy.model_validate(YamlDocument(text).get()),
     "access-policy": lambda text: parse_access_policy(YamlDocument(text)),
     "sidecar": parse_sidecar_file,

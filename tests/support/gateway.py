@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, Self
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.embedded.broker import EmbeddedHub
 from meshq.adapters.embedded.store import EmbeddedStore
-from meshq.gateway import config
 from meshq.gateway.app import Gateway
+from meshq.gateway.config.loader import load_config
 from meshq.interfaces import HttpHandler
 from meshq.settings import Settings, load_settings, with_instance_defaults
 from meshq_sidecar.app import Sidecar
@@ -66,7 +66,7 @@ class RunningGateway:
         settings = make_settings("gateway", **self._overrides)
         connections = self._connections("gateway")
         self.gateway = Gateway(
-            config.load_config(self.file), [LOOPBACK], settings, *connections, self._clock, account=self._account
+            load_config(self.file), [LOOPBACK], settings, *connections, self._clock, account=self._account
         )
         await self.gateway.start()
         self._stack.push_async_callback(self.gateway.stop)

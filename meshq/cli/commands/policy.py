@@ -64,7 +64,7 @@ def render(
     `meshq policy render policy.yaml | kubectl apply -f -` gives each service and the control API their Secrets, and
     isolates pods from each other.
     """
-    from meshq.kube import access_policy
+    from meshq.kube import access_policy, topology_operator
 
     access, passwords = _load_policy(file)
     if target is RenderTarget.RABBITMQ:
@@ -76,7 +76,7 @@ def render(
             typer.echo(" ".join(["ACL SETUSER", user, *rules]))
     elif target is RenderTarget.TOPOLOGY_OPERATOR:
         with exit_on_invalid_settings(file):
-            _print_manifests(access_policy.build_topology_operator_resources(access, passwords))
+            _print_manifests(topology_operator.build_topology_operator_resources(access, passwords))
     else:
         missing = [name for name in ("broker", "registry") if not getattr(access, name)]
         if missing:

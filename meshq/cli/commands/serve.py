@@ -142,18 +142,19 @@ def gateway(
     MESHQ_BROKER_URL, MESHQ_REGISTRY_URL and MESHQ_MESH name the mesh. The gateway is an instance of the service `gateway`
     (MESHQ_SERVICE), with health and metrics on MESHQ_ADMIN_PORT. SIGTERM ends it, after the last answers.
     """
-    from meshq.gateway import config as gateway_config
     from meshq.gateway.access import AccessGuardFactory
+    from meshq.gateway.config.loader import load_config
     from meshq.gateway.rules import compile_config
     from meshq.settings import load_settings, with_instance_defaults
     from meshq_sidecar.api.listeners import has_ipv6_loopback
     from meshq_sidecar.runner import run
 
     with require_extra("gateway", "meshq gateway"):
-        from meshq.gateway.app import Gateway, load_tls_contexts
+        from meshq.gateway.app import Gateway
+        from meshq.gateway.tls import load_tls_contexts
 
     with exit_on_invalid_settings(str(config)):
-        sources = gateway_config.load_config(config)
+        sources = load_config(config)
         load_tls_contexts(sources)
         compile_config(sources, AccessGuardFactory(float))
     if check:

@@ -17,7 +17,7 @@ from tempfile import TemporaryDirectory
 from typing import NamedTuple, Protocol
 
 from meshq.core.scaling.deployment import KubernetesApiError
-from meshq.gateway.config import Certificate, GatewayFile, LoadedConfig
+from meshq.gateway.config.model import Certificate, GatewayFile, LoadedConfig
 from meshq.gateway.kube.objects import (
     IngressWarning,
     Kind,

@@ -6,10 +6,10 @@ and hostname, the older one wins.
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
 
-from meshq.gateway.config import Certificate, KubernetesSettings, Listener
+from meshq.gateway.config.model import Certificate, KubernetesSettings, Listener
 from meshq.gateway.kube.annotations import review_annotations
+from meshq.gateway.kube.frontend import FrontendService, PortOwners
 from meshq.gateway.kube.objects import (
     ACCEPTED,
     CONTROLLER_NAME,
@@ -55,79 +55,6 @@ MAX_STATUS_ADDRESSES = 16
 NO_PARAMETERS_MESSAGE = "remove {}: this gateway does not support parameters"
 
 UNUSABLE_ADDRESSES_MESSAGE = "the gateway can use only the addresses of Service {}: remove `addresses`"
-
-
-class FrontendService(NamedTuple):
-    """The Kubernetes Service that exposes the gateway. Clients connect to its addresses and ports."""
-
-    name: str
-    """The Service's name, as `namespace/name`."""
-    exists: bool
-    ports: Mapping[int, int]
-    """Service port to the port on which the gateway listens (`targetPort`)."""
-    port_errors: Mapping[int, str]
-    """Service port to error message, for each target port that the gateway cannot open."""
-    addresses: tuple[tuple[str, str], ...]
-    """(type, address) pairs. The type is `IPAddress` or `Hostname`."""
-
-
-def build_frontend(name: str, service: KubeObject | None, port_errors: Mapping[int, str]) -> FrontendService:
-    """Extract the ports and addresses of the Service that exposes the gateway.
-
-    Args:
-        name: The Service's name, as `namespace/name`.
-        service: The Service object, or None if it does not exist.
-        port_errors: Port number to error message, for each port that the gateway cannot open.
-    """
-    if service is None:
-        return FrontendService(name, exists=False, ports={}, port_errors={}, addresses=())
-    spec = service["spec"]
-    ports = {entry["port"]: entry.get("targetPort", entry["port"]) for entry in spec.get("ports") or ()}
-    numeric_ports = {port: target for port, target in ports.items() if isinstance(target, int)}
-    failed_ports = {port: port_errors[target] for port, target in numeric_ports.items() if target in port_errors}
-    return FrontendService(
-        name, True, numeric_ports, failed_ports, tuple(_get_service_addresses(spec, service.get("status") or {}))
-    )
-
-
-def _get_service_addresses(spec: KubeObject, status: KubeObject) -> list[tuple[str, str]]:
-    balancers: list[Any] = (status.get("loadBalancer") or {}).get("ingress") or []
-    balancer_addresses = [
-        ("IPAddress", entry["ip"]) if entry.get("ip") else ("Hostname", entry["hostname"]) for entry in balancers
-    ]
-    external_addresses = balancer_addresses or [("IPAddress", entry) for entry in spec.get("externalIPs") or ()]
-    if external_addresses or spec.get("type") == "LoadBalancer":
-        return external_addresses
-    return [("IPAddress", entry) for entry in spec.get("clusterIPs") or () if entry != "None"]
-
-
-class PortOwners:
-    """Assigns each (port, hostname) pair of the gateway to the first listener that claims it."""
-
-    def __init__(self) -> None:
-        self._owners: dict[tuple[int, str], str] = {}
-        self._is_tls_by_port: dict[int, bool] = {}
-
-    def claim(self, port: int, hostname: str, is_tls: bool, owner: str) -> Condition | None:
-        """Claim a port and hostname for `owner`. Return a condition that describes the conflict, or None."""
-        if self._is_tls_by_port.setdefault(port, is_tls) is not is_tls:
-            usage = "without" if is_tls else "with"
-            return rejected_condition("ProtocolConflict", f"other listeners use this port {usage} TLS")
-        current_owner = self._owners.setdefault((port, hostname), owner)
-        if current_owner != owner:
-            return rejected_condition(
-                "HostnameConflict", f"{current_owner} already uses this port and hostname: choose another hostname"
-            )
-        return None
-
-    def reserve(self, port: int, hostname: str, owner: str) -> None:
-        """Reserve the port and hostname of an invalid listener, so that no other listener serves its requests."""
-        self._owners.setdefault((port, hostname), owner)
-
-    @property
-    def hosts(self) -> frozenset[tuple[int, str]]:
-        """Every (port, hostname) pair that is claimed or reserved."""
-        return frozenset(self._owners)
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,8 +1,6 @@
 """Translates Kubernetes HTTPRoutes into routes of this gateway.
 
-HTTPRoute rules have the same form as the rules in the gateway configuration file, except for their backends. A
-Kubernetes Service refers to the mesh service of the same name. `group: meshq.io, kind: Service` refers to a mesh
-service directly, with an optional selector (`orders@2`), and needs no Kubernetes Service.
+HTTPRoute rules have the same form as the rules in the gateway configuration file, except for their backends.
 """
 
 import re
@@ -12,10 +10,10 @@ from typing import Literal
 
 from pydantic import ValidationError
 
-from meshq.core.selectors import parse_address
 from meshq.formats.yaml_file import YamlDocument
-from meshq.gateway.config import HttpRoute, RejectingRule, Rule
+from meshq.gateway.config.routes import HttpRoute, RejectingRule, Rule
 from meshq.gateway.kube.annotations import review_annotations
+from meshq.gateway.kube.backends import BackendResolver
 from meshq.gateway.kube.gateways import GatewayListener
 from meshq.gateway.kube.objects import (
     ACCEPTED,
@@ -38,75 +36,12 @@ from meshq.gateway.kube.objects import (
 )
 from meshq.gateway.matching import MatchConditions, RegexMatch, normalize_path
 
-MESH_API_GROUP = "meshq.io"
 REGEX_MATCH_TYPE = "RegularExpression"
 UNRESOLVED_BACKEND = "nowhere"
 """A placeholder for an unresolved backend while the rest of its rule is validated."""
 _REFERENCE_KEYS = ("group", "kind", "namespace", "name", "port")
 _DURATION_PART = re.compile(r"([0-9]+)(h|ms|m|s)")
 _MS_PER_UNIT = {"h": 3_600_000, "m": 60_000, "s": 1000, "ms": 1}
-
-
-ResolvedBackend = tuple[str | None, Condition | None]
-"""A mesh address, and a condition if the reference is unresolved. Without an address, requests get a 500 response."""
-
-
-class BackendResolver:
-    """Resolves backend references to mesh addresses.
-
-    Args:
-        objects: The cluster's objects.
-        services: Names of the services in the registry.
-        ignored_annotations: Glob patterns for the annotation keys that the operator has declared harmless.
-    """
-
-    def __init__(self, objects: ObjectSnapshot, services: frozenset[str], ignored_annotations: Sequence[str]) -> None:
-        self._objects = objects
-        self._services = services
-        self.ignored_annotations = ignored_annotations
-
-    def review_service(self, ref: KubeObject, namespace: str) -> tuple[list[str], list[str]]:
-        """Check the Kubernetes Service behind a resolved reference, and return (errors, warnings)."""
-        service = self._objects.get(Kind.SERVICE, ref.get("namespace") or namespace, ref["name"])
-        if ref.get("group") or service is None:
-            return [], []
-        review = review_annotations(get_annotations(service), self.ignored_annotations, proxy_keys_only=True)
-        warnings = review.warnings
-        if len(service["spec"].get("ports") or ()) > 1:
-            warnings.append("the port is ignored, because requests go to the sidecar's app port")
-        prefix = f"Service {ref['name']}: "
-        return [prefix + message for message in review.errors], [prefix + message for message in warnings]
-
-    def resolve(self, ref: KubeObject, namespace: str) -> ResolvedBackend:
-        """Resolve a backend reference of a route in `namespace`."""
-        group, kind, name = ref.get("group") or "", ref.get("kind") or "Service", ref["name"]
-        if kind != "Service" or group not in ("", MESH_API_GROUP):
-            qualified_kind = f"{group}/{kind}" if group else kind
-            return None, unresolved_condition(
-                "InvalidKind", f"{qualified_kind} {name} is not a supported backend: reference a Service"
-            )
-        if group == "":
-            target_namespace = ref.get("namespace") or namespace
-            referrer = (GATEWAY_API_GROUP, "HTTPRoute", namespace)
-            if not self._objects.is_reference_allowed(referrer, "Service", (target_namespace, name)):
-                message = (
-                    f"no ReferenceGrant in {target_namespace} allows HTTPRoutes in {namespace} "
-                    f"to reference Service {name}"
-                )
-                return None, unresolved_condition("RefNotPermitted", message)
-            if self._objects.get(Kind.SERVICE, target_namespace, name) is None:
-                return None, unresolved_condition(
-                    "BackendNotFound", f"there is no Service {name} in {target_namespace}"
-                )
-        try:
-            service = parse_address(name).service
-        except ValueError as error:
-            return None, unresolved_condition("BackendNotFound", f"{name} is not a valid mesh address: {error}")
-        if service in self._services:
-            return name, None
-        # Keep the address: the first instance may be starting, and requests must then succeed without an object change.
-        message = f"{service} has never registered with the mesh: inject a sidecar into its pods"
-        return name, unresolved_condition("BackendNotFound", message)
 
 
 @dataclass(slots=True)

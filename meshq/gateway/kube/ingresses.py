@@ -3,17 +3,13 @@
 import re
 from collections.abc import Iterator, Sequence
 
-from meshq.gateway.config import Certificate, Filter, HttpRoute, Listener, RejectingRule, Rule
+from meshq.gateway.config.model import Certificate, Listener
+from meshq.gateway.config.routes import Filter, HttpRoute, RejectingRule, Rule
 from meshq.gateway.kube.annotations import AnnotationReview, describe_unsupported, review_annotations
-from meshq.gateway.kube.gateways import (
-    NO_PARAMETERS_MESSAGE,
-    CertificateStore,
-    FrontendService,
-    PortOwners,
-    build_listener,
-    load_secret_certificate,
-)
-from meshq.gateway.kube.httproutes import REGEX_MATCH_TYPE, BackendResolver, build_rejecting_rule, parse_rules
+from meshq.gateway.kube.backends import BackendResolver
+from meshq.gateway.kube.frontend import FrontendService, PortOwners
+from meshq.gateway.kube.gateways import NO_PARAMETERS_MESSAGE, CertificateStore, build_listener, load_secret_certificate
+from meshq.gateway.kube.httproutes import REGEX_MATCH_TYPE, build_rejecting_rule, parse_rules
 from meshq.gateway.kube.objects import (
     CONTROLLER_NAME,
     INGRESS_CLASS_NAME,

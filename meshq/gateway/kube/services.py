@@ -10,7 +10,8 @@ import re
 from collections.abc import Mapping, Sequence
 from hashlib import sha256
 
-from meshq.gateway.kube.gateways import FrontendService, build_frontend, has_parameters
+from meshq.gateway.kube.frontend import FrontendService, build_frontend
+from meshq.gateway.kube.gateways import has_parameters
 from meshq.gateway.kube.objects import (
     CONTROLLER_NAME,
     Kind,

@@ -5,10 +5,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple
 
-from meshq.gateway.config import HttpRoute, KubernetesSettings, Listener
+from meshq.gateway.config.model import KubernetesSettings, Listener
+from meshq.gateway.config.routes import HttpRoute
 from meshq.gateway.kube import gateways, httproutes, ingresses
-from meshq.gateway.kube.gateways import CertificateStore, FrontendService, GatewayListener, PortOwners, build_frontend
-from meshq.gateway.kube.httproutes import BackendResolver
+from meshq.gateway.kube.backends import BackendResolver
+from meshq.gateway.kube.frontend import FrontendService, PortOwners, build_frontend
+from meshq.gateway.kube.gateways import CertificateStore, GatewayListener
 from meshq.gateway.kube.objects import (
     Condition,
     IngressWarning,

@@ -9,8 +9,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from meshq.kube.inject import TEMPLATE_PATHS, inject, uninject
-from meshq.kube.pod import SidecarDefaults, Workload
+from meshq.kube.pod import SidecarDefaults
 from meshq.kube.pod import inject as into_pod
+from meshq.kube.sidecar_config import Workload
 
 SAMPLE_STRINGS = ("a", "orders", "true", "12", "- x", "# no", "a: b", "é 😀", "", "two\nlines\n", "  in\n", "end\n\n\n")
 PORT_SYSCTL = {"name": "net.ipv4.ip_unprivileged_port_start", "value": "0"}

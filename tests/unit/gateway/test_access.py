@@ -16,9 +16,12 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from meshq.adapters.clock import ManualClock
 from meshq.adapters.embedded.store import EmbeddedStore
 from meshq.core.http import Headers, HttpResponse, get_header
-from meshq.gateway import config, rate_limit
-from meshq.gateway.access import AccessGuard, AccessGuardFactory, read_api_keys
-from meshq.gateway.config import AccessRules, ClientRateLimit, Cors
+from meshq.gateway import rate_limit
+from meshq.gateway.access import AccessGuard, AccessGuardFactory
+from meshq.gateway.api_keys import read_api_keys
+from meshq.gateway.config.access import AccessRules, ClientRateLimit
+from meshq.gateway.config.loader import load_config
+from meshq.gateway.config.routes import Cors
 from meshq.gateway.cors import CorsPolicy
 from meshq.gateway.matching import RequestAttributes
 from meshq.gateway.rate_limit import RateLimiter, SharedRateLimits
@@ -329,7 +332,7 @@ routes:
       - backendRefs: [orders]
       - {matches: [{path: /open}], access: {}, backendRefs: [orders]}
 """)
-    rules = compile_config(config.load_config(tmp_path / "gateway.yaml"), AccessGuardFactory(lambda: FakeTime.now))
+    rules = compile_config(load_config(tmp_path / "gateway.yaml"), AccessGuardFactory(lambda: FakeTime.now))
     found = rules.table.find(8080, "shop.example", RequestAttributes(b"GET", b"/open", b"", []))
     assert found is not None
     assert found.rule.guard is not None
@@ -344,7 +347,7 @@ routes:
   - rules: [{matches: [{path: /open}], backendRefs: [orders]}]
   - {access: {clients: clients}, rules: [{backendRefs: [orders]}]}
 """)
-    rules = compile_config(config.load_config(tmp_path / "gateway.yaml"), AccessGuardFactory(lambda: FakeTime.now))
+    rules = compile_config(load_config(tmp_path / "gateway.yaml"), AccessGuardFactory(lambda: FakeTime.now))
     found = rules.table.find(8080, "shop.example", RequestAttributes(b"GET", b"/open", b"", []))
     assert found is not None
     assert found.rule.guard is not None

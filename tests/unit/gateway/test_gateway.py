@@ -17,10 +17,10 @@ import trustme
 from meshq.adapters.http.server import Limits
 from meshq.core.http import HttpResponse, get_header
 from meshq.core.registry.instances import InstanceState
-from meshq.gateway import config
-from meshq.gateway.app import GatewayListeners, PortSpec
-from meshq.gateway.config import LoadedConfig
+from meshq.gateway.config.loader import parse_config
+from meshq.gateway.config.model import LoadedConfig
 from meshq.gateway.forwarded_headers import Peer
+from meshq.gateway.listeners import GatewayListeners, PortSpec
 from meshq.interfaces import HttpExchange, HttpHandler
 from tests.support.fakes.doubles import until
 from tests.support.gateway import RunningGateway, poll_until, run
@@ -137,7 +137,7 @@ def test_connection_reset_before_accept_is_handled_without_peer_address() -> Non
         peers.append(peer)
         return echo
 
-    sources = LoadedConfig(Path(), config.parse_config("routes: [{rules: [{backendRefs: [orders]}]}]"))
+    sources = LoadedConfig(Path(), parse_config("routes: [{rules: [{backendRefs: [orders]}]}]"))
     GatewayListeners([], sources, Limits(), 1024, create_handler)._on_connection(
         PortSpec(8080, is_tls=False, proxy_protocol=False), MemoryTransport(), None
     )

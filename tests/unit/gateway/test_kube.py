@@ -12,9 +12,10 @@ import yaml
 
 from meshq.adapters.clock import ManualClock, SystemClock
 from meshq.core.scaling.deployment import KubernetesApiError
-from meshq.gateway import config
 from meshq.gateway.access import AccessGuardFactory
-from meshq.gateway.config import Certificate, HttpRoute, KubernetesSettings, Listener, LoadedConfig
+from meshq.gateway.config.loader import parse_config
+from meshq.gateway.config.model import Certificate, GatewayFile, KubernetesSettings, Listener, LoadedConfig
+from meshq.gateway.config.routes import HttpRoute
 from meshq.gateway.kube.controller import KubernetesController, ReplicaState
 from meshq.gateway.kube.objects import Kind, ObjectSnapshot, get_namespaced_name, matches_selector
 from meshq.gateway.kube.translate import Translation, translate_objects
@@ -113,7 +114,7 @@ def outcome(
     result: Translation, target: str, host: str = "shop.example", port: int = 8080, **headers: str
 ) -> str | int:
     """The service that gets a GET request, or the status with which the gateway responds."""
-    file = config.GatewayFile().model_copy(update={"listeners": result.listeners, "routes": result.routes})
+    file = GatewayFile().model_copy(update={"listeners": result.listeners, "routes": result.routes})
     table = compile_config(
         LoadedConfig(Path("gateway.yaml"), file, result.reserved_hosts), AccessGuardFactory(float)
     ).table
@@ -851,7 +852,7 @@ def test_rejected_status_write_backs_off_without_blocking_other_writes(caplog: p
 
     async def scenario() -> None:
         cluster = RejectingApi()
-        file = LoadedConfig(Path("gateway.yaml"), config.parse_config("kubernetes: {service: infra/gateway}"))
+        file = LoadedConfig(Path("gateway.yaml"), parse_config("kubernetes: {service: infra/gateway}"))
         controller = KubernetesController(cluster, clock, file, apply_config, lambda cert, key: True)
         await controller.initial_sync()
         controller.start(
@@ -878,7 +879,7 @@ def test_events_are_recreated_after_kubernetes_has_deleted_them() -> None:
         """Accepts every configuration."""
 
     async def scenario() -> None:
-        file = LoadedConfig(Path("gateway.yaml"), config.parse_config("kubernetes: {service: infra/gateway}"))
+        file = LoadedConfig(Path("gateway.yaml"), parse_config("kubernetes: {service: infra/gateway}"))
         controller = KubernetesController(RecordingApi(), clock, file, apply_config, lambda cert, key: True)
         await controller.initial_sync()
         controller.start(lambda: ReplicaState(frozenset(), {}, is_leader=True))
@@ -901,7 +902,7 @@ def test_controller_applies_reserved_host_of_invalid_listener() -> None:
     async def apply_config(sources: LoadedConfig) -> None:
         applied.append(sources)
 
-    file = LoadedConfig(Path("gateway.yaml"), config.parse_config("kubernetes: {service: infra/gateway}"))
+    file = LoadedConfig(Path("gateway.yaml"), parse_config("kubernetes: {service: infra/gateway}"))
     clock = ManualClock()
     run(clock, KubernetesController(StaticApi(), clock, file, apply_config, lambda cert, key: True).initial_sync())
     assert (8443, "a.test") in applied[0].reserved_hosts
@@ -940,7 +941,7 @@ def test_listener_is_never_programmed_when_its_port_cannot_be_opened() -> None:
 
     async def scenario() -> None:
         cluster = GatewayAddingApi()
-        file = LoadedConfig(Path("gateway.yaml"), config.parse_config("kubernetes: {service: infra/gateway}"))
+        file = LoadedConfig(Path("gateway.yaml"), parse_config("kubernetes: {service: infra/gateway}"))
         controller = KubernetesController(cluster, SystemClock(), file, apply_config, lambda cert, key: True)
         await controller.initial_sync()
         controller.start(lambda: ReplicaState(frozenset(), dict(closed), is_leader=True))
@@ -959,7 +960,7 @@ def test_changed_file_is_applied_without_a_change_of_objects(tmp_path: Path) -> 
 
     def sources(waiting: int) -> LoadedConfig:
         text = f"{{kubernetes: {{service: infra/gateway}}, limits: {{waiting: {waiting}}}}}"
-        return LoadedConfig(tmp_path / "gateway.yaml", config.parse_config(text))
+        return LoadedConfig(tmp_path / "gateway.yaml", parse_config(text))
 
     async def apply_config(sources: LoadedConfig) -> None:
         limits.put_nowait(sources.config.limits.waiting)
@@ -991,7 +992,7 @@ def test_cancelled_sync_waits_for_certificate_files_being_written() -> None:
         """Takes every configuration."""
 
     async def scenario() -> None:
-        file = LoadedConfig(Path("gateway.yaml"), config.parse_config("kubernetes: {service: infra/gateway}"))
+        file = LoadedConfig(Path("gateway.yaml"), parse_config("kubernetes: {service: infra/gateway}"))
         reading = asyncio.create_task(
             KubernetesController(TlsIngressApi(), SystemClock(), file, apply_config, fits).initial_sync()
         )

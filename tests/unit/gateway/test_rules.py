@@ -5,8 +5,9 @@ from collections import Counter
 import pytest
 
 from meshq.core.http import get_header
-from meshq.gateway import config
-from meshq.gateway.config import GatewayFile, HttpRoute, PathModifier, Redirect
+from meshq.gateway.config.loader import parse_config
+from meshq.gateway.config.model import GatewayFile
+from meshq.gateway.config.routes import HttpRoute, PathModifier, Redirect
 from meshq.gateway.forwarded_headers import Peer, build_network_matcher, set_forwarded_headers
 from meshq.gateway.matching import RouteTable, normalize_path
 from meshq.gateway.rules import CompiledRule, build_redirect_url, get_forwarded_prefix, rewrite_path
@@ -45,17 +46,17 @@ routes:
 
 def get_config_errors(text: str) -> list[str]:
     with pytest.raises(InvalidSettingsError) as raised:
-        config.parse_config(text)
+        parse_config(text)
     return [str(error) for error in raised.value.errors]
 
 
 def test_quoted_numbers_and_yaml_1_1_booleans_are_accepted() -> None:
-    (listener,) = config.parse_config("listeners: [{port: '8443', http2: on}]" + HTTP_ROUTE).listeners
+    (listener,) = parse_config("listeners: [{port: '8443', http2: on}]" + HTTP_ROUTE).listeners
     assert (listener.port, listener.http2) == (8443, True)
 
 
 def test_httproute_rules_parse_unchanged_in_config_file() -> None:
-    first, second = config.parse_config(HTTP_ROUTE).routes[0].rules
+    first, second = parse_config(HTTP_ROUTE).routes[0].rules
     assert first.timeouts.effective_ms == 2000
     assert [str(each.name) for each in first.backend_refs or ()] == ["orders@1", "orders@2"]
     assert second.filters[0].kind == "request_redirect"
@@ -132,7 +133,7 @@ def test_http2_defaults_to_tls_listeners_and_must_match_within_port() -> None:
     listeners = (
         f"listeners: [{{port: 1}}, {{port: 2, {tls}}}, {{port: 3, http2: true}}, {{port: 4, {tls}, http2: false}}]"
     )
-    assert [each.is_http2_enabled for each in config.parse_config(listeners + rest).listeners] == [
+    assert [each.is_http2_enabled for each in parse_config(listeners + rest).listeners] == [
         False,
         True,
         True,
@@ -152,7 +153,7 @@ def test_gateway_docs_mention_every_config_key() -> None:
 
 
 def compile_rule(text: str) -> CompiledRule:
-    route: HttpRoute = config.parse_config(f"routes: [{{rules: [{text}]}}]").routes[0]
+    route: HttpRoute = parse_config(f"routes: [{{rules: [{text}]}}]").routes[0]
     return CompiledRule(route, route.rules[0])
 
 
@@ -239,7 +240,7 @@ def test_request_is_misdirected_when_host_and_sni_select_different_listeners(
 
 def test_forwarding_headers_are_accepted_only_from_trusted_proxies() -> None:
     is_trusted_proxy = build_network_matcher(
-        config.parse_config("trustedProxies: [10.0.0.0/8]\nroutes: [{rules: [{backendRefs: []}]}]").trusted_proxies
+        parse_config("trustedProxies: [10.0.0.0/8]\nroutes: [{rules: [{backendRefs: []}]}]").trusted_proxies
     )
     sent = [
         (b"X-Forwarded-For", b"6.6.6.6, 1.2.3.4"),

@@ -9,9 +9,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from meshq.gateway import config
 from meshq.gateway.access import AccessGuardFactory
 from meshq.gateway.app import Gateway
+from meshq.gateway.config.loader import load_config
 from meshq.settings import load_settings, with_instance_defaults
 from tests.support.harness import Harness
 from tests.support.harness.http import fetch
@@ -34,7 +34,7 @@ async def gateway(harness: Harness, folder: Path, text: str = OPEN_ROUTES, **set
     }
     servers = harness.connect_broker("gateway"), harness.connect_registry(), harness.store
     running = Gateway(
-        config.load_config(file),
+        load_config(file),
         ["127.0.0.1"],
         with_instance_defaults(load_settings(environment | settings)),
         *servers,

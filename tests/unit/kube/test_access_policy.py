@@ -20,8 +20,8 @@ from meshq.kube.access_policy import (
     build_broker_definitions,
     build_cluster_resources,
     build_redis_acls,
-    build_topology_operator_resources,
 )
+from meshq.kube.topology_operator import build_topology_operator_resources
 from meshq.settings import InvalidSettingsError
 from tests.support.kube_schema import schema_errors
 from tests.support.policies import parse_access

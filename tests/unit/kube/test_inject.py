@@ -10,7 +10,8 @@ from typer.testing import CliRunner
 from meshq import __version__
 from meshq.cli.main import app
 from meshq.kube.inject import InjectionResult, inject, uninject
-from meshq.kube.pod import OPTION_ANNOTATIONS, SidecarDefaults
+from meshq.kube.pod import SidecarDefaults
+from meshq.kube.sidecar_config import OPTION_ANNOTATIONS
 from meshq.settings import load_settings
 from tests.data.corpus.manifests import MANIFESTS, Case
 from tests.support import ROOT

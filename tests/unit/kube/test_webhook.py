@@ -17,7 +17,8 @@ from meshq.adapters.clock import ManualClock
 from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.kube.admission import build_json_patch, get_workload
 from meshq.kube.certificates import PemPair
-from meshq.kube.pod import SidecarDefaults, Workload
+from meshq.kube.pod import SidecarDefaults
+from meshq.kube.sidecar_config import Workload
 from meshq.kube.webhook import CertificateFiles, Webhook, create_app
 from tests.support.servers.processes import LOOPBACK
 from tests.support.virtual_time import pass_time, run

@@ -6,9 +6,10 @@ import pytest
 from typer.testing import CliRunner
 
 from meshq.cli.main import app
-from meshq.gateway import config
+from meshq.gateway.config.loader import parse_config
 from meshq.kube import install
-from meshq.kube.pod import InjectionError, SidecarDefaults, Workload, inject
+from meshq.kube.pod import SidecarDefaults, inject
+from meshq.kube.sidecar_config import InjectionError, Workload
 from meshq.settings import InvalidSettingsError, load_settings
 from meshq.settings.ignored import find_ineffective_settings, find_unused_variables
 from meshq.testing import TestMesh, run
@@ -102,7 +103,7 @@ def test_chart_rejects_values_that_another_value_disables(values: dict[str, obje
 
 def test_gateway_rejects_access_rules_on_a_redirect() -> None:
     with pytest.raises(InvalidSettingsError) as raised:
-        config.parse_config("routes: [{rules: [{filters: [{requestRedirect: {}}], access: {networks: [10.0.0.0/8]}}]}]")
+        parse_config("routes: [{rules: [{filters: [{requestRedirect: {}}], access: {networks: [10.0.0.0/8]}}]}]")
 
     assert [error.location for error in raised.value.errors] == ["routes[0].rules[0].access"]
 

@@ -1,0 +1,74 @@
+"""Validated field types of the gateway configuration: hostnames, paths, headers, durations and networks."""
+
+import ipaddress
+import re
+from pathlib import Path
+from typing import Annotated
+
+from pydantic import AfterValidator
+
+from meshq.core.http import has_control_chars, is_valid_path, split_headers
+from meshq.formats.types import Text, duration, matching, parsed_by
+from meshq.gateway.matching import normalize_path
+
+_HOSTNAME = re.compile(r"(\*\.)?[a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*", re.ASCII)
+
+
+def _validate_hostname(text: str) -> str:
+    if len(text) > 253 or _HOSTNAME.fullmatch(text) is None:
+        raise ValueError(f"{text[:80]!r} is not a lower-case hostname such as shop.example or *.shop.example")
+    return text
+
+
+def _validate_exact_hostname(text: str) -> str:
+    if text.startswith("*"):
+        raise ValueError("must be an exact hostname, without *")
+    return _validate_hostname(text)
+
+
+def _validate_path(text: str) -> str:
+    if not is_valid_path(text.encode()) or "?" in text or normalize_path(text.encode()) is None:
+        raise ValueError(f"{text[:80]!r} is not a path such as /orders, without . or .. segments")
+    return text
+
+
+def _validate_replacement(text: str) -> str:
+    return text and _validate_path(text)
+
+
+def _validate_header_name(text: str) -> str:
+    """Accept only headers that a filter may change: those that are forwarded to the app, except Host."""
+    name = text.encode()
+    if (
+        not re.fullmatch(r"[!#$%&'*+.^_`|~0-9A-Za-z-]{1,256}", text, re.ASCII)
+        or not split_headers([(name, b"")]).headers
+    ):
+        raise ValueError(f"{text[:80]!r} is not a header that a gateway may set")
+    if text.lower() == "host":
+        raise ValueError("use urlRewrite with a hostname to change Host")
+    return text
+
+
+def _validate_header_value(text: str) -> str:
+    if not text.isascii() or has_control_chars(text.encode()):
+        raise ValueError("must be printable ASCII")
+    return text.strip()
+
+
+def _parse_network(text: str) -> "ipaddress.IPv4Network | ipaddress.IPv6Network":
+    try:
+        return ipaddress.ip_network(text)
+    except ValueError:
+        raise ValueError(f"{text[:80]!r} is not an address or a network such as 10.0.0.0/8") from None
+
+
+Hostname = Annotated[Text, AfterValidator(_validate_hostname)]
+ExactHostname = Annotated[Text, AfterValidator(_validate_exact_hostname)]
+HttpToken = Annotated[Text, matching(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+", "the name of a method or a header")]
+UrlPath = Annotated[Text, AfterValidator(_validate_path)]
+PathReplacement = Annotated[Text, AfterValidator(_validate_replacement)]
+HeaderName = Annotated[Text, AfterValidator(_validate_header_name)]
+HeaderValue = Annotated[Text, AfterValidator(_validate_header_value)]
+DurationMs = Annotated[int, duration("24h")]
+FilePath = Annotated[Path, parsed_by(Path, "number")]
+Network = Annotated[ipaddress.IPv4Network | ipaddress.IPv6Network, parsed_by(_parse_network, examples=["10.0.0.0/8"])]

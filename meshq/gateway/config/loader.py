@@ -1,0 +1,106 @@
+"""Reads the gateway configuration file and checks it for empty values and conflicting settings."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+from meshq.formats import yaml_file
+from meshq.formats.yaml_file import YamlDocument
+from meshq.gateway.config.access import AccessRules
+from meshq.gateway.config.model import GatewayFile, LoadedConfig
+from meshq.gateway.config.routes import ResponseMode, Rule
+from meshq.settings import InvalidSettingsError
+
+MINIMAL_EXAMPLE = """\
+routes:
+  - rules:
+      - backendRefs: [orders]
+"""
+
+
+def load_config(path: Path) -> LoadedConfig:
+    """Read and validate a gateway configuration file.
+
+    Raises:
+        InvalidSettingsError: The file is unreadable or invalid. The exception lists the errors.
+    """
+    return LoadedConfig(path, parse_config(yaml_file.read_config_file(path, MINIMAL_EXAMPLE)))
+
+
+def parse_config(text: str) -> GatewayFile:
+    """Parse and validate the YAML text of a gateway configuration.
+
+    Raises:
+        InvalidSettingsError: The configuration is invalid. The exception lists the errors.
+    """
+    document = YamlDocument(text, "listeners: and routes:")
+    config = document.validate(GatewayFile, document.get(), strict=False)
+    errors = [
+        document.error_at(location, message)
+        for location, message in (*_find_empty_values(document.get()), *_find_conflicts(config))
+    ]
+    if errors:
+        raise InvalidSettingsError(errors)
+    return config
+
+
+def _find_empty_values(value: object, location: yaml_file.Location = ()) -> Iterator[tuple[yaml_file.Location, str]]:
+    """Yield an error for each empty value that could silently remove a restriction.
+
+    Such values typically come from a template with an unset variable.
+    """
+    if value is None or (value == [] and location[-1] in ("networks", "audiences", "hostnames", "listeners")):
+        yield location, "is empty: set a value, or remove the key"
+    elif isinstance(value, dict | list):
+        for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from _find_empty_values(item, (*location, key))
+
+
+def _find_conflicts(config: GatewayFile) -> Iterator[tuple[yaml_file.Location, str]]:
+    """Yield an error for each conflict between settings that are valid on their own."""
+    if config.kubernetes is None and not config.routes:
+        yield ("routes",), "is required"
+    if config.kubernetes is not None and config.model_fields_set & {"listeners", "routes"}:
+        yield ("kubernetes",), "listeners and routes come from Kubernetes, so remove them from the file"
+    first_index: dict[tuple[int, str], int] = {}
+    first_by_port = {entry.port: entry for entry in reversed(config.listeners)}
+    for index, listener in enumerate(config.listeners):
+        location = ("listeners", index)
+        if first_index.setdefault((listener.port, listener.hostname), index) != index:
+            yield location, f"another listener has port {listener.port} and the same hostname"
+        other = first_by_port[listener.port]
+        if (listener.tls is None) is not (other.tls is None):
+            yield location, f"either all listeners on port {listener.port} must set tls, or none"
+        elif listener.tls is not None and other.tls is not None and listener.tls.client_ca != other.tls.client_ca:
+            # Otherwise a client could pass the handshake for one host and then request another.
+            yield location, f"all listeners on port {listener.port} must have the same clientCa"
+        if listener.proxy_protocol is not other.proxy_protocol:
+            yield location, f"either all listeners on port {listener.port} must set proxyProtocol, or none"
+        if listener.http2 is not other.http2:
+            yield location, f"all listeners on port {listener.port} must have the same http2 setting"
+        if listener.proxy_protocol and not config.trusted_proxies:
+            yield (
+                location,
+                "proxyProtocol requires trustedProxies: list the load balancers' addresses there",
+            )
+    names = {entry.name for entry in config.listeners if entry.name}
+    for index, route in enumerate(config.routes):
+        for name in route.listeners:
+            if name not in names:
+                yield ("routes", index, "listeners"), f"there is no listener with the name {name[:80]!r}"
+        for rule_index, rule in enumerate(route.rules):
+            for key in _find_keys_ignored_by_redirect(rule):
+                message = "has no effect, because requestRedirect responds before it applies: remove it"
+                yield ("routes", index, "rules", rule_index, key), message
+
+
+def _find_keys_ignored_by_redirect(rule: Rule) -> list[str]:
+    """Return the keys that a redirect rule sets although they apply only to forwarded requests."""
+    if not any(rule_filter.request_redirect for rule_filter in rule.filters):
+        return []
+    is_set = {
+        "access": rule.access not in (None, AccessRules()),
+        "maxBody": rule.max_body is not None,
+        "mode": rule.mode is ResponseMode.ASYNC,
+        "timeouts": rule.timeouts.effective_ms is not None,
+    }
+    return [key for key, value in is_set.items() if value]

@@ -1,0 +1,131 @@
+"""Top-level schema of the gateway configuration: listeners, limits and Kubernetes settings."""
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated
+
+from pydantic import Field
+
+from meshq.formats.model import StrictModel
+from meshq.formats.types import Port, Text, integer, matching
+from meshq.gateway.config.access import AccessRules
+from meshq.gateway.config.fields import FilePath, Hostname, Network, UrlPath
+from meshq.gateway.config.routes import HttpRoute
+
+DEFAULT_STATUS_PATH = "/.meshq/requests/"
+
+
+class Certificate(StrictModel):
+    """The TLS files of a listener."""
+
+    cert: FilePath
+    """The certificate chain: a PEM file, relative to this file."""
+    key: FilePath
+    """The private key: a PEM file, relative to this file."""
+    client_ca: FilePath | None = None
+    """A CA certificate file. Clients must present a certificate signed by this CA (mutual TLS)."""
+
+    @property
+    def files(self) -> list[Path]:
+        return [self.cert, self.key, *([] if self.client_ca is None else [self.client_ca])]
+
+
+class Listener(StrictModel):
+    """A port and hostname on which the gateway accepts requests."""
+
+    name: Text = ""
+    """The name by which routes refer to the listener."""
+    port: Port
+    """The TCP port. Listeners with different hostnames may share one."""
+    hostname: Hostname = ""
+    """The host of the listener, such as `shop.example` or `*.shop.example`. Default: all other hosts."""
+    tls: Certificate | None = None
+    """Serves HTTPS with this certificate."""
+    proxy_protocol: bool = False
+    """Whether each connection begins with a PROXY protocol header. Requires `trustedProxies`."""
+    http2: bool | None = None
+    """Whether clients may use HTTP/2. Default: true with `tls`, otherwise false."""
+
+    @property
+    def is_http2_enabled(self) -> bool:
+        """Whether HTTP/2 is on. By default it is on with TLS (ALPN) and off in cleartext (prior knowledge)."""
+        return self.tls is not None if self.http2 is None else self.http2
+
+
+class GatewayLimits(StrictModel):
+    """Limits for the whole gateway."""
+
+    waiting: Annotated[int, integer(2, 1_000_000)] = 10_000
+    """The maximum number of pending requests (those that are waiting for a response)."""
+
+
+class KubernetesSettings(StrictModel):
+    """Settings for reading listeners and routes from Kubernetes objects."""
+
+    service: Annotated[Text, matching("[a-z0-9-]+/[a-z0-9-]+", "the gateway's Service as namespace/name")]
+    """The gateway's Service, as `namespace/name`."""
+    service_per_gateway: bool = False
+    """Whether each Gateway gets its own Service."""
+    ignored_annotations: tuple[Text, ...] = ()
+    """Annotations of other ingress controllers that the gateway may ignore."""
+
+
+class GatewayFile(StrictModel):
+    """The configuration of `meshq gateway`: its listeners, and the routes that map requests to services."""
+
+    kubernetes: KubernetesSettings | None = None
+    """Reads listeners and routes from Kubernetes objects instead of this file."""
+    listeners: Annotated[tuple[Listener, ...], Field(min_length=1)] = (Listener(port=8080),)
+    """The ports to listen on. Default: port 8080."""
+    routes: Annotated[tuple[HttpRoute, ...], Field(min_length=1)] = ()
+    """The routes. Required unless `kubernetes` is set."""
+    trusted_proxies: tuple[Network, ...] = ()
+    """The addresses of load balancers whose forwarding headers are trusted."""
+    limits: GatewayLimits = GatewayLimits()
+    """Limits for the whole gateway."""
+    status_path: Annotated[UrlPath, matching(".*/", "a path that ends with /")] = DEFAULT_STATUS_PATH
+    """The path prefix of the status URLs of `mode: async`."""
+
+    @property
+    def access_rules(self) -> list[AccessRules]:
+        """The access rules of all routes and rules."""
+        sections = (
+            section for route in self.routes for section in (route.access, *(rule.access for rule in route.rules))
+        )
+        return [section for section in sections if section is not None]
+
+    @property
+    def identity_headers(self) -> frozenset[bytes]:
+        """The lower-case names of the headers that pass client names and token claims to apps."""
+        names = {
+            name
+            for section in self.access_rules
+            if section.tokens is not None
+            for name in section.tokens.claims.values()
+        }
+        if any(section.clients is not None for section in self.access_rules):
+            names.add("X-Forwarded-User")
+        return frozenset(name.lower().encode() for name in names)
+
+
+@dataclass(frozen=True, slots=True)
+class LoadedConfig:
+    """A gateway configuration and the path of the file that it was loaded from."""
+
+    file: Path
+    config: GatewayFile
+    reserved_hosts: frozenset[tuple[int, str]] = frozenset()
+    """(port, hostname) pairs that must not fall through to a broader listener, even if their own is invalid."""
+
+    @property
+    def files(self) -> list[Path]:
+        """The configuration file and every file that it references."""
+        referenced = [
+            file for listener in self.config.listeners if listener.tls is not None for file in listener.tls.files
+        ]
+        referenced += [file for access in self.config.access_rules for file in access.files]
+        return [self.file, *map(self.resolve_path, dict.fromkeys(referenced))]
+
+    def resolve_path(self, file: Path) -> Path:
+        """Resolve a path relative to the directory of the configuration file."""
+        return self.file.parent / file

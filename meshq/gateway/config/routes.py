@@ -1,0 +1,354 @@
+"""Schema of the gateway's routes: matches, filters, backends and rules."""
+
+import re
+from collections.abc import Iterator, Sequence
+from enum import Enum
+from typing import Annotated, Any, Literal, Self
+
+from pydantic import AfterValidator, BeforeValidator, Field, model_validator
+
+from meshq.core.protocol.call import MAX_TIMEOUT_MS
+from meshq.core.selectors import Address
+from meshq.formats.model import StrictModel
+from meshq.formats.types import ADDRESS, Port, ServiceAddress, Size, Text, integer, matching
+from meshq.gateway.config.access import AccessRules
+from meshq.gateway.config.fields import (
+    DurationMs,
+    ExactHostname,
+    HeaderName,
+    HeaderValue,
+    Hostname,
+    HttpToken,
+    PathReplacement,
+    UrlPath,
+)
+from meshq.gateway.matching import MatchConditions
+
+
+def _reject_regex_type(value: Any) -> Any:
+    if value == "RegularExpression":
+        raise ValueError("RegularExpression is not supported, because matching a crafted request could take minutes")
+    return value
+
+
+def _string_shorthand(model: type[StrictModel], key: str) -> BeforeValidator:
+    """Return a validator that accepts a plain string as shorthand for `{key: string}`."""
+    return BeforeValidator(lambda value: {key: value} if isinstance(value, str) else value, str | model)
+
+
+# --- Request matching -------------------------------------------------------------------------------------------------
+
+
+class PathMatch(StrictModel):
+    """A condition on the request path."""
+
+    type: Annotated[Literal["PathPrefix", "Exact"], BeforeValidator(_reject_regex_type)] = "PathPrefix"
+    """`PathPrefix` matches the path and its subpaths; `Exact` matches only the path itself."""
+    value: UrlPath = "/"
+    """The path, such as `/orders`."""
+
+
+class ValueMatch(StrictModel):
+    """The value that a header or a query parameter must have."""
+
+    type: Annotated[Literal["Exact"], BeforeValidator(_reject_regex_type)] = "Exact"
+    """The kind of comparison. Regular expressions are not supported."""
+    name: Annotated[Text, Field(min_length=1)]
+    """The name of the header or query parameter."""
+    value: Text
+    """The required value."""
+
+
+class Match(StrictModel):
+    """Conditions on a request. All of them must be met."""
+
+    path: Annotated[PathMatch, _string_shorthand(PathMatch, "value")] = PathMatch()
+    """A path prefix such as `/orders`, or `{type: Exact, value: /orders}`."""
+    method: Annotated[str, matching("[A-Z]{1,32}", "a method such as POST")] = ""
+    """The HTTP method, such as `POST`."""
+    headers: tuple[ValueMatch, ...] = ()
+    """The headers that the request must have."""
+    query_params: tuple[ValueMatch, ...] = ()
+    """The query parameters that the request must have."""
+
+
+# --- Filters, backends and rules --------------------------------------------------------------------------------------
+
+
+class HttpHeader(StrictModel):
+    """A header name and value."""
+
+    name: HeaderName
+    """The header name."""
+    value: HeaderValue
+    """The header value."""
+
+
+class HeaderModifier(StrictModel):
+    """Changes to the headers of a request or response."""
+
+    set: tuple[HttpHeader, ...] = ()
+    """Headers to set, replacing existing values."""
+    add: tuple[HttpHeader, ...] = ()
+    """Headers to add to existing values."""
+    remove: tuple[HeaderName, ...] = ()
+    """The names of headers to remove."""
+
+
+class PathModifier(StrictModel):
+    """A replacement for the whole path or for its matched prefix."""
+
+    type: Literal["ReplaceFullPath", "ReplacePrefixMatch"] | None = None
+    """Optional. If set, it must name the replacement key that is used."""
+    replace_full_path: UrlPath | None = None
+    """Replaces the whole path."""
+    replace_prefix_match: PathReplacement | None = None
+    """Replaces the prefix that the rule matched."""
+
+    @model_validator(mode="after")
+    def _check_single_modifier(self) -> Self:
+        set_keys = [key for key in ("replace_full_path", "replace_prefix_match") if getattr(self, key) is not None]
+        if len(set_keys) != 1:
+            raise ValueError("set exactly one of replaceFullPath and replacePrefixMatch")
+        if self.type is not None and self.type.lower() != set_keys[0].replace("_", ""):
+            raise ValueError(f"type {self.type} does not match the replacement key that is set")
+        return self
+
+
+class Redirect(StrictModel):
+    """An HTTP redirect."""
+
+    scheme: Literal["http", "https"] | None = None
+    """The scheme of the new URL. Default: the request's scheme."""
+    hostname: ExactHostname = ""
+    """The host of the new URL. Default: the request's host."""
+    path: PathModifier | None = None
+    """The path of the new URL. Default: the request's path."""
+    port: Port | None = None
+    """The port of the new URL."""
+    status_code: Literal[301, 302, 303, 307, 308] = 302
+    """The status code of the redirect."""
+
+
+class Rewrite(StrictModel):
+    """Changes to the host and path of a forwarded request."""
+
+    hostname: ExactHostname = ""
+    """The Host header that the app receives."""
+    path: PathModifier | None = None
+    """The path that the app receives."""
+
+
+class Fraction(StrictModel):
+    """The fraction of requests to mirror."""
+
+    numerator: Annotated[int, integer(0)]
+    """The number of requests that are mirrored out of every `denominator`."""
+    denominator: Annotated[int, integer(1)] = 100
+    """The denominator of the fraction."""
+
+
+class MirrorRef(StrictModel):
+    """The service that receives mirrored requests."""
+
+    name: ServiceAddress
+    """The address of the service, such as `orders@3`."""
+
+
+class RequestMirror(StrictModel):
+    """Traffic mirroring: sends copies of requests to another service and discards its responses."""
+
+    backend_ref: Annotated[MirrorRef, _string_shorthand(MirrorRef, "name")]
+    """The service that receives the copies."""
+    percent: Annotated[int, integer(0, 100)] | None = None
+    """The percentage of requests to mirror. Default: all."""
+    fraction: Fraction | None = None
+    """The fraction of requests to mirror, for finer control than `percent`."""
+
+    @model_validator(mode="after")
+    def _check_percent_or_fraction(self) -> Self:
+        if self.percent is not None and self.fraction is not None:
+            raise ValueError("set either percent or fraction, not both")
+        return self
+
+    @property
+    def ratio(self) -> float:
+        """The share of requests to mirror, where 1.0 means all."""
+        if self.fraction is not None:
+            return self.fraction.numerator / self.fraction.denominator
+        return 1.0 if self.percent is None else self.percent / 100
+
+
+def _validate_origin(text: str) -> str:
+    if text != "*" and not re.fullmatch(r"https?://(\*\.)?[A-Za-z0-9.:\[\]-]+", text, re.ASCII):
+        raise ValueError(f"{text[:80]!r} is not *, https://shop.example or https://*.shop.example")
+    return text
+
+
+class Cors(StrictModel):
+    """A cross-origin resource sharing (CORS) policy."""
+
+    allow_origins: Annotated[tuple[Annotated[Text, AfterValidator(_validate_origin)], ...], Field(min_length=1)]
+    """The allowed origins: `https://shop.example`, `https://*.shop.example` or `*`."""
+    allow_credentials: bool = False
+    """Whether browsers may send cookies and credentials. Do not combine it with the origin `*`."""
+    allow_methods: tuple[HttpToken, ...] = ("GET", "HEAD", "POST")
+    """The allowed methods. Default: GET, HEAD and POST."""
+    allow_headers: tuple[HttpToken, ...] = ()
+    """The allowed request headers."""
+    expose_headers: tuple[HttpToken, ...] = ()
+    """The response headers that scripts may read."""
+    max_age: Annotated[int, integer(1)] = 5
+    """How long browsers may cache a preflight response, in seconds."""
+
+
+class BackendFilter(StrictModel):
+    """A header filter: a mapping with one filter key and, optionally, HTTPRoute's redundant `type`."""
+
+    type: Text = ""
+    """Optional. If set, it must name the filter that is used."""
+    request_header_modifier: HeaderModifier | None = None
+    """Changes the request headers."""
+    response_header_modifier: HeaderModifier | None = None
+    """Changes the response headers."""
+
+    @model_validator(mode="after")
+    def _check_single_filter(self) -> Self:
+        if len(self._get_set_filters()) != 1:
+            raise ValueError("each list item must contain exactly one filter")
+        if self.type and self.type.lower() != self.kind.replace("_", ""):
+            raise ValueError(f"type {self.type[:80]} does not match the filter that is set")
+        return self
+
+    def _get_set_filters(self) -> list[str]:
+        return [name for name in type(self).model_fields if name != "type" and getattr(self, name) is not None]
+
+    @property
+    def kind(self) -> str:
+        """The field name of the one filter that is set, such as `url_rewrite`."""
+        return self._get_set_filters()[0]
+
+
+class Filter(BackendFilter):
+    """A filter of a rule: a mapping with one filter key and, optionally, HTTPRoute's redundant `type`."""
+
+    request_redirect: Redirect | None = None
+    """Responds with a redirect instead of forwarding the request."""
+    url_rewrite: Rewrite | None = None
+    """Changes the host or path before forwarding."""
+    request_mirror: RequestMirror | None = None
+    """Sends copies of requests to another service."""
+    cors: Cors | None = None
+    """Allows cross-origin requests from browsers."""
+
+
+def _validate_unique_filters(filters: Sequence[BackendFilter]) -> Sequence[BackendFilter]:
+    kinds = [rule_filter.kind for rule_filter in filters if rule_filter.kind != "request_mirror"]
+    if len(set(kinds)) < len(kinds):
+        raise ValueError("the same filter is listed twice: merge the two entries")
+    return filters
+
+
+class BackendRef(StrictModel):
+    """A service to which requests are forwarded."""
+
+    # The name is None only for an unresolved Kubernetes backend. Its requests get a 500 response, as the Gateway API
+    # requires for a Service that does not exist.
+    name: Annotated[Address | None, ADDRESS]
+    """The address of the service, such as `orders` or `orders@^2.1`."""
+    weight: Annotated[int, integer(0, 1_000_000)] = 1
+    """The backend's share of the requests, relative to the other weights."""
+    filters: Annotated[tuple[BackendFilter, ...], AfterValidator(_validate_unique_filters)] = ()
+    """Header filters for this backend only."""
+
+
+class Timeouts(StrictModel):
+    """Time limits for the response."""
+
+    request: DurationMs | None = None
+    """The time limit for the response, including time in the queue. Default: the route policy's, or 30s."""
+    backend_request: DurationMs | None = None
+    """Same as `request`. If both are set, the shorter one applies."""
+
+    @property
+    def effective_ms(self) -> int | None:
+        """The shorter of the two timeouts, or None if neither is set.
+
+        Both limit the same call, because the gateway makes only one. A timeout of 0 means the maximum.
+        """
+        timeouts = [
+            timeout or MAX_TIMEOUT_MS for timeout in (self.request, self.backend_request) if timeout is not None
+        ]
+        return min(timeouts, default=None)
+
+
+class ResponseMode(Enum):
+    """Whether the gateway waits for the app's response or returns 202 with a status URL."""
+
+    WAIT = "wait"
+    ASYNC = "async"
+
+
+class Rule(StrictModel):
+    """A routing rule: which requests it matches and how they are handled."""
+
+    name: Text = ""
+    """The name of the rule in metrics."""
+    matches: Annotated[tuple[Match, ...], Field(min_length=1)] = (Match(),)
+    """The rule applies to requests that match any entry. Default: all requests."""
+    filters: Annotated[tuple[Filter, ...], AfterValidator(_validate_unique_filters)] = ()
+    """Changes to the request and the response."""
+    backend_refs: tuple[Annotated[BackendRef, _string_shorthand(BackendRef, "name")], ...] | None = None
+    """The services to forward requests to: `[orders]`, or `[{name: orders@1, weight: 90}]`."""
+    timeouts: Timeouts = Timeouts()
+    """Time limits for the response."""
+    mode: ResponseMode = ResponseMode.WAIT
+    """`wait` returns the app's response; `async` returns 202 and a status URL."""
+    access: AccessRules | None = None
+    """Access control for this rule. Replaces the route's `access`."""
+    max_body: Size | None = None
+    """The maximum request body size, such as `64KiB`. It cannot exceed MESHQ_MAX_BODY."""
+
+    @model_validator(mode="after")
+    def _check_consistency(self) -> Self:
+        kinds = {rule_filter.kind for rule_filter in self.filters}
+        redirects, rewrites = "request_redirect" in kinds, "url_rewrite" in kinds
+        if redirects and (rewrites or self.backend_refs):
+            raise ValueError("requestRedirect cannot be combined with backendRefs or urlRewrite: remove them")
+        if not redirects and self.backend_refs is None:
+            raise ValueError("list the services to forward requests to, as in backendRefs: [orders]")
+        if any(match.path.type == "Exact" for match in self.matches) and any(self._iter_prefix_replacements()):
+            raise ValueError("replacePrefixMatch requires every match to have the path type PathPrefix")
+        return self
+
+    def _iter_prefix_replacements(self) -> Iterator[bool]:
+        for rule_filter in self.filters:
+            modifier = rule_filter.request_redirect or rule_filter.url_rewrite
+            if modifier is not None and modifier.path is not None:
+                yield modifier.path.replace_prefix_match is not None
+
+
+class RejectingRule(Rule):
+    """Placeholder for a Kubernetes rule that the gateway cannot apply. Matching requests get a 500 response.
+
+    Without it, a broader rule would serve those requests and bypass the original rule's checks.
+    """
+
+    backend_refs: tuple[BackendRef, ...] = ()
+    conditions: tuple[MatchConditions, ...]
+    """Used instead of `matches`, which cannot represent an invalid match."""
+
+
+class HttpRoute(StrictModel):
+    """A route: a list of rules for a set of hostnames."""
+
+    name: Text = ""
+    """The name of the route in metrics and error responses."""
+    hostnames: tuple[Hostname, ...] = ()
+    """The hosts of the route, such as `shop.example` or `*.shop.example`. Default: all."""
+    access: AccessRules = AccessRules()
+    """Access control for the route's rules. Default: no restrictions."""
+    listeners: tuple[Text, ...] = ()
+    """The names of the listeners that serve the route. Default: all."""
+    rules: Annotated[tuple[Rule, ...], Field(min_length=1)]
+    """The rules that map requests to services."""

@@ -1,0 +1,192 @@
+"""Opens and closes the gateway's TCP ports, and identifies the client of each connection."""
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import NamedTuple
+
+from meshq.adapters.http.http2 import Http2Connection
+from meshq.adapters.http.server import ClientContext, ConnectionTracker, Server
+from meshq.adapters.http.server import Limits as HttpLimits
+from meshq.core.ip import get_client_id
+from meshq.core.traffic.limits import MemoryBudget, ResponseBufferBudget
+from meshq.gateway.config.model import LoadedConfig
+from meshq.gateway.forwarded_headers import Peer, build_network_matcher
+from meshq.gateway.tls import TlsContexts, format_client_certificate, load_tls_contexts
+from meshq.interfaces import HttpHandler, HttpServer
+from meshq.settings import Settings
+from meshq.tasks import BackgroundTasks
+from meshq_sidecar.api.listeners import PortUnavailableError, listen_at, listen_for_admin
+from meshq_sidecar.api.routes import AdminApi
+from meshq_sidecar.app import ADMIN_LIMITS
+from meshq_sidecar.outbound.proxy import OutboundProxy
+
+PORT_DRAIN_TIMEOUT_SECONDS = 30.0
+"""Time allowed for in-flight requests to finish on a port that was removed from the configuration."""
+
+IDLE_CLOSE_GRACE_SECONDS = 2.0
+"""Time for which idle connections stay open after their port has stopped listening."""
+
+HandlerFactory = Callable[[int, Peer], HttpHandler]
+
+
+class PortSpec(NamedTuple):
+    """A port number and the protocols that the port serves."""
+
+    port: int
+    is_tls: bool
+    proxy_protocol: bool
+    http2: bool = False
+
+
+class GatewayListeners:
+    """Opens and closes the gateway's TCP ports. Implements `meshq_sidecar.api.listeners.SidecarPorts`.
+
+    Args:
+        addresses: IP addresses to bind each port to.
+        sources: The initial configuration.
+        limits: Limits of the HTTP servers.
+        max_memory_bytes: Memory budget for request and response bodies.
+        handler_factory: Returns the request handler for a new connection, given the local port and the peer.
+
+    Raises:
+        InvalidSettingsError: A listener's TLS files cannot be loaded.
+    """
+
+    dns_error = "a gateway does not run a DNS server"
+
+    def __init__(
+        self,
+        addresses: Sequence[str],
+        sources: LoadedConfig,
+        limits: HttpLimits,
+        max_memory_bytes: int,
+        handler_factory: HandlerFactory,
+    ) -> None:
+        self._addresses = addresses
+        self._desired_ports = _get_port_specs(sources)
+        self._is_trusted_proxy = build_network_matcher(sources.config.trusted_proxies)
+        self._tls_contexts = load_tls_contexts(sources)
+        self._limits = limits
+        # Half of the memory is for pending requests (see proxy.py), a quarter for requests that are still being read,
+        # and a quarter for responses.
+        self._body_budget, self._response_budget = (
+            MemoryBudget(max_memory_bytes * 3 // 4),
+            ResponseBufferBudget(max_memory_bytes // 4),
+        )
+        self._connection_tracker = ConnectionTracker()
+        self._handler_factory = handler_factory
+        self._from_kubernetes = sources.config.kubernetes is not None
+        self._lock = asyncio.Lock()
+        self._started = False
+        self._servers: dict[PortSpec, Server] = {}
+        self.port_errors: Mapping[int, str] = {}
+        """Port number to error message, for each configured port that could not be opened."""
+        self._admin_server: HttpServer = Server(ADMIN_LIMITS)
+        self._tasks = BackgroundTasks()
+
+    async def open(self, settings: Settings, outbound: OutboundProxy, admin: AdminApi) -> None:
+        """Open the admin port and the listeners' ports.
+
+        Raises:
+            PortUnavailableError: A port cannot be opened. Not raised for listeners that come from Kubernetes objects,
+                because one team's invalid port must not stop the gateway for all teams.
+        """
+        try:
+            # Open the admin port first, so that no listener can take it.
+            await listen_for_admin(self._admin_server, settings.admin_port, admin)
+            self._started = True
+            await self._open_ports()
+            if self.port_errors and not self._from_kubernetes:
+                raise PortUnavailableError("; ".join(self.port_errors.values()))
+        except PortUnavailableError:
+            await self.close(0)
+            raise
+
+    async def reconfigure(self, sources: LoadedConfig, tls_contexts: TlsContexts) -> None:
+        """Open and close ports to match a new configuration. Connections to unchanged ports stay open."""
+        async with self._lock:
+            self._desired_ports, self._is_trusted_proxy = (
+                _get_port_specs(sources),
+                build_network_matcher(sources.config.trusted_proxies),
+            )
+            self._tls_contexts |= tls_contexts  # merge: a draining port still needs its certificate
+            if not self._started:
+                return
+            for port_spec in self._servers.keys() - self._desired_ports:
+                server = self._servers.pop(port_spec)
+                server.stop_listening()  # immediately: the port may be reopened with another protocol
+                self._tasks.start(
+                    server.close(PORT_DRAIN_TIMEOUT_SECONDS, IDLE_CLOSE_GRACE_SECONDS), f"close port {port_spec.port}"
+                )
+            await self._open_ports()
+
+    async def retry_failed_ports(self) -> None:
+        """Retry opening the ports listed in `port_errors`."""
+        async with self._lock:
+            if self._started and self.port_errors:
+                await self._open_ports()
+
+    async def _open_ports(self) -> None:
+        port_errors = {}
+        for port_spec in sorted(self._desired_ports - self._servers.keys()):
+            try:
+                await self._open_port(port_spec)
+            except PortUnavailableError as error:
+                port_errors[port_spec.port] = str(error)
+        self.port_errors = port_errors
+
+    async def _open_port(self, port_spec: PortSpec) -> None:
+        """Listen on one port at every address, or raise PortUnavailableError."""
+        http2 = Http2Connection if port_spec.http2 else None
+        server = self._servers[port_spec] = Server(self._limits, self._response_budget, self._connection_tracker, http2)
+        server.body_budget = self._body_budget
+        tls = partial(self._tls_contexts.__getitem__, port_spec.port) if port_spec.is_tls else None
+        listen = partial(
+            server.listen_with_context,
+            identify_client=partial(self._on_connection, port_spec),
+            tls=tls,
+            proxy_protocol=port_spec.proxy_protocol,
+        )
+        setting = "the Service's targetPort" if self._from_kubernetes else "the listener's port"
+        try:
+            for address in self._addresses:
+                await listen_at(listen, address, port_spec.port, setting)
+        except PortUnavailableError:
+            await self._servers.pop(port_spec).close(0)
+            raise
+
+    def _on_connection(
+        self, port_spec: PortSpec, transport: asyncio.Transport, proxied_address: str | None
+    ) -> ClientContext:
+        """Identify the client of a new connection and choose its request handler.
+
+        `proxied_address` is the client address from the PROXY protocol header. It is used only if the peer is a trusted
+        proxy.
+        """
+        peer = transport.get_extra_info("peername")  # None if the client has already reset the connection
+        address = "" if peer is None else str(peer[0]).partition("%")[0]
+        trusted = self._is_trusted_proxy(address)
+        if proxied_address is not None and trusted:
+            address = proxied_address
+        # A load balancer has many clients, so the per-client connection limit does not apply to it.
+        client = "" if proxied_address is None and trusted else get_client_id(address)
+        tls = transport.get_extra_info("ssl_object")
+        tls_info = () if tls is None else (format_client_certificate(tls), tls.sni_hostname)
+        return ClientContext(self._handler_factory(port_spec.port, Peer(address, port_spec.is_tls, *tls_info)), client)
+
+    async def close_app_ports(self, timeout: float) -> None:
+        async with self._lock:
+            self._started = False  # prevents further ports from being opened
+        await asyncio.gather(*(server.close(timeout, IDLE_CLOSE_GRACE_SECONDS) for server in self._servers.values()))
+
+    async def close(self, timeout: float) -> None:
+        await asyncio.gather(self.close_app_ports(timeout), self._admin_server.close(timeout))
+        await self._tasks.close()
+
+
+def _get_port_specs(sources: LoadedConfig) -> set[PortSpec]:
+    return {
+        PortSpec(listener.port, listener.tls is not None, listener.proxy_protocol, listener.is_http2_enabled)
+        for listener in sources.config.listeners
+    }

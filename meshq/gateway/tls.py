@@ -1,0 +1,110 @@
+"""TLS for the gateway's listeners: certificate loading, selection by SNI, and validity periods."""
+
+import ssl
+from base64 import b64encode
+from collections.abc import Mapping
+from contextlib import suppress
+from datetime import datetime
+from pathlib import Path
+from typing import NamedTuple
+
+from meshq.adapters.tls import ServerTlsFiles, create_server_context, load_server_files
+from meshq.gateway.config.model import LoadedConfig
+from meshq.gateway.matching import HostnameMap
+from meshq.settings import InvalidSettingsError, SettingError
+
+TlsContexts = dict[int, ssl.SSLContext]
+"""Port number to the TLS context that selects a listener's certificate by SNI."""
+
+
+class CertificateValidity(NamedTuple):
+    """The validity period of a listener's certificate."""
+
+    listener: str
+    not_before: datetime
+    not_after: datetime
+
+
+class _SniSslObject(ssl.SSLObject):
+    """Server-side TLS connection that records the hostname from SNI."""
+
+    sni_hostname = ""
+    """The SNI hostname, in lower case."""
+
+
+def format_client_certificate(tls: ssl.SSLObject) -> bytes:
+    """Return the client certificate as a `Client-Cert` header value (RFC 9440); empty if there is none."""
+    der_bytes = tls.getpeercert(binary_form=True)
+    return b"" if der_bytes is None else b":%b:" % b64encode(der_bytes)
+
+
+def load_tls_contexts(sources: LoadedConfig) -> TlsContexts:
+    """Load the listeners' certificates and return one TLS context for each TLS port.
+
+    Raises:
+        InvalidSettingsError: The TLS files of one or more listeners cannot be loaded.
+    """
+    contexts_by_port: dict[int, dict[str, ssl.SSLContext]] = {}
+    errors = []
+    for index, listener in enumerate(sources.config.listeners):
+        if listener.tls is not None:
+            files = ServerTlsFiles(*map(sources.resolve_path, listener.tls.files))
+            try:
+                contexts_by_port.setdefault(listener.port, {})[listener.hostname] = load_server_files(files).context
+            except OSError as error:
+                errors.append(SettingError(f"listeners[{index}].tls", str(error)))
+    if errors:
+        raise InvalidSettingsError(errors)
+    http2_ports = {listener.port for listener in sources.config.listeners if listener.is_http2_enabled}
+    return {port: _create_sni_context(contexts, port in http2_ports) for port, contexts in contexts_by_port.items()}
+
+
+def read_certificate_validities(sources: LoadedConfig) -> list[CertificateValidity]:
+    """Return the validity period of each listener's certificate, earliest expiry first.
+
+    Certificates that cannot be read or parsed are skipped.
+    """
+    tls_listeners = [(item, item.tls.cert) for item in sources.config.listeners if item.tls is not None]
+    if not tls_listeners:
+        return []
+    from meshq.kube.certificates import parse_validity  # lazy import: saves memory on gateways without TLS
+
+    validities = []
+    for listener, cert in tls_listeners:
+        with suppress(OSError, ValueError):
+            not_before, not_after = parse_validity(sources.resolve_path(cert).read_bytes())
+            validities.append(CertificateValidity(listener.hostname or f"port {listener.port}", not_before, not_after))
+    return sorted(validities, key=lambda item: item.not_after)
+
+
+def _create_sni_context(contexts: Mapping[str, ssl.SSLContext], http2: bool) -> ssl.SSLContext:
+    """Create a TLS context that selects one of `contexts` by SNI. With `http2`, it also offers h2 by ALPN."""
+    hosts = HostnameMap(contexts)
+
+    def select_context(connection: ssl.SSLObject, name: str | None, _: ssl.SSLContext) -> int | None:
+        assert isinstance(connection, _SniSslObject), "guaranteed by sslobject_class below"
+        connection.sni_hostname = (name or "").lower()
+        selected = next(hosts.find(connection.sni_hostname), None)
+        if selected is None:
+            return ssl.ALERT_DESCRIPTION_UNRECOGNIZED_NAME
+        connection.context = selected
+        return None
+
+    sni_context = create_server_context()
+    for context in (sni_context, *contexts.values()):
+        context.set_alpn_protocols(["h2", "http/1.1"] if http2 else ["http/1.1"])
+    sni_context.sslobject_class = _SniSslObject
+    sni_context.sni_callback = select_context
+    # OpenSSL takes the CAs from the selected context, but the verify mode from this one. All listeners on a port have
+    # the same verify mode.
+    sni_context.verify_mode = next(iter(contexts.values())).verify_mode
+    return sni_context
+
+
+def is_valid_key_pair(cert: Path, key: Path) -> bool:
+    """Return whether the certificate and key can be loaded together. Used as a `KeyPairValidator`."""
+    try:
+        load_server_files(ServerTlsFiles(cert, key))
+    except OSError:
+        return False
+    return True

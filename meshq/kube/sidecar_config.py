@@ -1,0 +1,210 @@
+"""Derives a sidecar's configuration from a pod's meshq annotations and manifest, and validates it."""
+
+import re
+from collections.abc import Iterator
+from difflib import get_close_matches
+from typing import Any, NamedTuple
+
+from meshq.core.units import parse_size
+from meshq.kube import detect
+from meshq.settings import InvalidSettingsError, SettingError, Settings, load_settings
+from meshq.settings.ignored import find_ineffective_settings, find_misplaced_variables
+from meshq.settings.loader import RULES
+
+ANNOTATION_PREFIX = "meshq.io/"
+INJECT_KEY, INJECTED_ANNOTATION, PRESERVED_ANNOTATION, SERVICE_KEY = (
+    ANNOTATION_PREFIX + name for name in ("inject", "injected", "kept", "service")
+)
+EXIT_MARGIN_SECONDS = 5
+"""Seconds of the grace period reserved for the app and the sidecar to exit after draining."""
+
+OPTION_ANNOTATIONS = {
+    "inject": "`disabled` skips injection for this pod",
+    "secret": "the Secret with the sidecar's settings; by default `meshq-<service>`",
+    "sidecar-image": "the sidecar's image",
+    "sidecar-cpu-request": "by default `50m`",
+    "sidecar-cpu-limit": "by default none: a limit throttles calls long before the node is busy",
+    "sidecar-memory-request": "by default `64Mi`",
+    "sidecar-memory-limit": "by default `256Mi`; `MESHQ_MAX_MEMORY` is set to half of it",
+}
+"""The annotations that configure injection itself instead of a sidecar setting, with their descriptions."""
+
+
+class InjectionError(ValueError):
+    """A sidecar cannot be injected into the pod. The message gives the cause and the fix."""
+
+
+class Workload(NamedTuple):
+    """The resource that owns a pod, such as a Deployment."""
+
+    kind: str
+    name: str
+    """Empty if Kubernetes generates the name."""
+
+
+class SidecarConfig(NamedTuple):
+    """The sidecar's configuration, derived from the pod's annotations and the rest of its manifest."""
+
+    service: detect.DetectedValue
+    version: detect.DetectedValue
+    port_description: str
+    """The app port as shown in the summary."""
+    values: dict[str, str]
+    """The settings as strings, by `Settings` field name."""
+    settings: Settings
+    options: dict[str, str]
+    """The values of the annotations in `OPTION_ANNOTATIONS`."""
+
+    @property
+    def secret(self) -> str:
+        return self.options.get("secret", f"meshq-{self.service.value}")
+
+
+def resolve_sidecar_config(template: dict[str, Any], workload: Workload, grace_seconds: int) -> SidecarConfig:
+    """Combine the pod's annotations with the detected values, and validate them.
+
+    Raises:
+        InjectionError: An annotation is invalid, or the service name cannot be detected.
+    """
+    metadata, spec = get_mapping(template, "metadata"), template["spec"]
+    labels = get_mapping(metadata, "labels")
+    annotated, options = _parse_annotations(get_mapping(metadata, "annotations"))
+    name = (
+        detect.DetectedValue(annotated["service"], "")
+        if "service" in annotated
+        else detect.detect_service(labels, workload.name)
+    )
+    if labels.get(SERVICE_KEY, name.value) != name.value:
+        raise InjectionError(
+            f"label {SERVICE_KEY} is {labels[SERVICE_KEY]}, but the service is {name.value}: remove the label"
+        )
+    if not name.value:
+        raise InjectionError(f"cannot detect the service name: set the annotation {SERVICE_KEY}")
+    version = detect.detect_version(labels, spec["containers"])
+    if "service_version" in annotated:
+        version = detect.DetectedValue(annotated["service_version"], "")
+    port = None if "app_port" in annotated else detect.detect_port(spec["containers"])
+
+    values = {"service": name.value, "service_version": version.value}
+    if workload.kind != "Pod" and workload.name:
+        values["workload"] = workload.name
+    if port is not None:
+        values["app_port"] = str(port.number)
+        if health := detect.detect_health_path(port):
+            values["app_health"] = health
+    values["drain_timeout"] = f"{max(1, grace_seconds - EXIT_MARGIN_SECONDS)}s"
+    if "sidecar-memory-limit" in options:
+        values["max_memory"] = str(_parse_quantity(options["sidecar-memory-limit"]) // 2)
+    if "127.0.0.1" in (get_mapping(spec, "dnsConfig").get("nameservers") or ()):
+        values["dns_port"] = "53"  # resolv.conf cannot specify a port
+    values |= annotated
+    settings = _validate_settings(values)
+    if "drain_timeout" in annotated and settings.drain_timeout >= grace_seconds:
+        raise InjectionError(
+            f"grace period is {grace_seconds} s, but the sidecar takes up to {settings.drain_timeout:g} s to drain: "
+            f"set terminationGracePeriodSeconds to {settings.drain_timeout + EXIT_MARGIN_SECONDS:g}"
+        )
+    if port is not None:
+        port_description = f"port {port.number}" + (f" ({port.name})" if port.name else "")
+    else:
+        port_description = "no port (outbound calls only)" if settings.app_port is None else f"port {settings.app_port}"
+    return SidecarConfig(name, version, port_description, values, settings, options)
+
+
+def find_ignored_config(template: dict[str, Any], sidecar_config: SidecarConfig) -> Iterator[str]:
+    """Yield a warning for each part of the pod that looks like sidecar configuration but has no effect."""
+    yield from map(_format_annotation_error, find_ineffective_settings(sidecar_config.settings))
+    otel = [name for name in sidecar_config.values if name.startswith("otel_")]
+    if otel and not any(name.endswith("_endpoint") for name in otel):
+        yield (
+            f"annotation {_annotation_key(otel[0])} has no effect "
+            f"without {ANNOTATION_PREFIX}otel-exporter-otlp-endpoint"
+        )
+    metadata = get_mapping(template, "metadata")
+    for key in map(str, get_mapping(metadata, "labels")):
+        if key.startswith(ANNOTATION_PREFIX) and key not in (INJECT_KEY, SERVICE_KEY):
+            yield f"label {key} has no effect: the sidecar is configured by annotations"
+    for key in map(str, get_mapping(metadata, "annotations")):
+        prefix, slash, name = key.partition("/")
+        if slash and "meshq" in prefix.split(".") and not key.startswith(ANNOTATION_PREFIX):
+            yield f"annotation {key} has no effect; did you mean {ANNOTATION_PREFIX}{name}?"
+    for container in template["spec"]["containers"]:
+        env = container.get("env")
+        values = (
+            {str(entry.get("name")): entry.get("value") for entry in env if isinstance(entry, dict)}
+            if isinstance(env, list)
+            else {}
+        )
+        for variable, name in find_misplaced_variables(values):
+            # No warning for MESHQ_APP_PORT, which the SDK also reads, or for a value that equals the sidecar's.
+            if variable != "MESHQ_APP_PORT" and (
+                name not in sidecar_config.values or sidecar_config.values[name] != values[variable]
+            ):
+                yield (
+                    f"{variable} of container {container.get('name')} has no effect on the sidecar: "
+                    f"use the annotation {_annotation_key(name)}"
+                )
+
+
+def _annotation_key(name: str) -> str:
+    """Return the annotation key for a `Settings` field."""
+    return ANNOTATION_PREFIX + name.replace("_", "-")
+
+
+def _parse_annotations(annotations: dict[str, Any]) -> tuple[dict[str, str], dict[str, str]]:
+    """Split the meshq annotations into sidecar settings (by field name) and injection options."""
+    annotated: dict[str, str] = {}
+    options: dict[str, str] = {}
+    for key, value in annotations.items():
+        if not key.startswith(ANNOTATION_PREFIX):
+            continue
+        name = key.removeprefix(ANNOTATION_PREFIX)
+        if not isinstance(value, str):
+            raise InjectionError(f'annotation values must be strings: write {key}: "{value}"')
+        if key == INJECT_KEY and value.lower() not in ("enabled", "true", "disabled", "false"):
+            raise InjectionError(f"annotation {key} is {value[:40]!r}: use enabled or disabled")
+        if name in OPTION_ANNOTATIONS:
+            options[name] = value
+        elif name.replace("-", "_") in RULES or name.startswith("otel-"):
+            annotated[name.replace("-", "_")] = value
+        else:
+            suggestions = get_close_matches(
+                name, [*OPTION_ANNOTATIONS, *(rule.replace("_", "-") for rule in RULES)], n=1
+            )
+            raise InjectionError(
+                f"unknown annotation {key}"
+                + (f"; did you mean {ANNOTATION_PREFIX}{suggestions[0]}?" if suggestions else "")
+            )
+    return annotated, options
+
+
+def _validate_settings(values: dict[str, str]) -> Settings:
+    """Validate settings as the sidecar would, except TLS files (in the pod) and server URLs (in the Secret)."""
+    placeholders = {"broker_url": "embedded:", "registry_url": "embedded:"}
+    checkable = {name: value for name, value in values.items() if not name.startswith("tls_")}
+    try:
+        return load_settings({env_var_name(name): value for name, value in (placeholders | checkable).items()})
+    except InvalidSettingsError as error:
+        raise InjectionError("; ".join(map(_format_annotation_error, error.errors))) from error
+
+
+def _format_annotation_error(error: SettingError) -> str:
+    return f"annotation {_annotation_key(error.location.removeprefix('MESHQ_').lower())}: {error.message}"
+
+
+def env_var_name(name: str) -> str:
+    """Return the environment variable for a setting. OpenTelemetry variables have no `MESHQ_` prefix."""
+    return name.upper() if name.startswith("otel_") else f"MESHQ_{name.upper()}"
+
+
+def _parse_quantity(quantity: str) -> int:
+    """Parse a Kubernetes memory quantity such as `256Mi` into bytes."""
+    if not re.fullmatch(r"[0-9]{1,12}([KMG]i|[kMG])?", quantity):
+        raise InjectionError(f"annotation {ANNOTATION_PREFIX}sidecar-memory-limit: use a whole number such as 256Mi")
+    return parse_size(f"{quantity}B")
+
+
+def get_mapping(parent: dict[str, Any], name: str) -> dict[str, Any]:
+    """Return a mapping field for reading, or an empty dict if it is missing or null."""
+    mapping: dict[str, Any] = parent.get(name) or {}
+    return mapping

@@ -1,0 +1,69 @@
+"""Renders an access policy as resources for the RabbitMQ Messaging Topology Operator."""
+
+import re
+from hashlib import sha256
+from typing import Any
+
+from meshq.core.acl.definitions import MESHQ_USER_TAG
+from meshq.core.names import OPERATOR_NAME
+from meshq.formats.access_policy import AccessPolicy
+from meshq.kube.access_policy import PasswordDeriver, build_broker_definitions, build_secret
+from meshq.settings import InvalidSettingsError, SettingError
+
+BUNDLED_RABBITMQ = "meshq-rabbitmq"
+"""The RabbitmqCluster in meshq's chart. Its administrator is the control API's user, which must keep that role."""
+
+_SERVICE_URL = re.compile(r"amqps?://([a-z][a-z0-9-]*)(?:\.([a-z0-9-]+)(?:\.svc(?:\.[^:/]+)?)?)?(?::\d+)?(?:/.*)?")
+
+
+def build_topology_operator_resources(access: AccessPolicy, passwords: PasswordDeriver) -> list[dict[str, Any]]:
+    """Build Messaging Topology Operator resources for the virtual host, users and permissions.
+
+    The resources are in the RabbitmqCluster's namespace. The shared exchanges and queues are omitted, because the
+    operator cannot create internal exchanges; `meshq control` declares them at startup.
+
+    Raises:
+        InvalidSettingsError: `access.broker` is not the URL of a RabbitmqCluster's Service.
+    """
+    service = _SERVICE_URL.fullmatch(access.broker)
+    if service is None:
+        message = "must name the Service of a RabbitmqCluster and its namespace, such as amqp://rabbitmq.infra"
+        raise InvalidSettingsError([SettingError("broker", message)])
+    cluster, namespace = service[1], service[2] or access.namespace
+
+    def metadata(*names: str) -> dict[str, str]:
+        return {"name": ".".join(("meshq", *names)), "namespace": namespace}
+
+    def build_resource(kind: str, *names: str, **spec: object) -> dict[str, Any]:
+        spec["rabbitmqClusterReference"] = {"name": cluster}
+        return {"apiVersion": "rabbitmq.com/v1beta1", "kind": kind, "metadata": metadata(*names), "spec": spec}
+
+    broker_definitions = build_broker_definitions(access, passwords)
+    # `retain`, so that deleting the resource does not delete the virtual host and all its messages.
+    resources = [build_resource("Vhost", access.mesh, name=access.vhost, deletionPolicy="retain")]
+    users = {entry["name"]: entry["tags"] for entry in broker_definitions["users"]}
+    if cluster == BUNDLED_RABBITMQ:
+        del users[OPERATOR_NAME]
+    for user, tags in users.items():
+        login = {"username": user, "password": passwords.derive(user)}
+        resources.append(build_secret(metadata(user)["name"], namespace, login))
+        secret = {"name": metadata(user)["name"]}
+        resources.append(
+            build_resource(
+                "User", user, importCredentialsSecret=secret, tags=[tag for tag in tags if tag != MESHQ_USER_TAG]
+            )
+        )
+    for kind, key in (("Permission", "permissions"), ("TopicPermission", "topic_permissions")):
+        for entry in broker_definitions[key]:
+            permissions = {name: value for name, value in entry.items() if name not in ("user", "vhost")}
+            if entry["user"] in users:
+                names = [access.mesh, entry["user"]]
+                if "exchange" in entry:  # hashed, because its name may not be a valid resource name
+                    names.append(sha256(entry["exchange"].encode()).hexdigest()[:8])
+                user_reference = {"name": metadata(entry["user"])["name"]}
+                resources.append(
+                    build_resource(
+                        kind, *names, vhost=access.vhost, userReference=user_reference, permissions=permissions
+                    )
+                )
+    return resources
