@@ -1,7 +1,8 @@
-"""`make conformance`: the official conformance suite of the Gateway API against `meshq gateway`, with a real Kubernetes API server.
+"""`make conformance`: runs the official Gateway API conformance suite against `meshq gateway`.
 
-The suite's backends are services of a mesh in this process. Prints what failed; if nothing did, `--write` makes a page of documentation from the
-report. Other arguments are the suite's own, such as `-run-test=HTTPRouteWeight` or `-debug`.
+It uses a real Kubernetes API server. The suite's backends are services of an in-process mesh. Failures are printed; if
+there are none, `--write` generates a documentation page from the report. Other arguments are passed to the suite, such
+as `-run-test=HTTPRouteWeight` or `-debug`.
 """
 
 import argparse
@@ -31,7 +32,6 @@ DOCS_PAGE = HERE.parents[1] / "docs" / "conformance.md"
 BUILD_DIR = HERE.parents[1] / "build" / "conformance"
 GO_MODULE = "sigs.k8s.io/gateway-api"
 SUITE_TIMEOUT_MINUTES = 60
-"""For the whole suite."""
 
 BACKEND_NAMESPACES = {
     "infra-backend-v1": "gateway-conformance-infra",
@@ -47,7 +47,7 @@ EXTRA_SERVICES = (
     *("headless", "manual-endpoints", "manual-endpointslices"),
     *("headless-manual-endpoints", "headless-manual-endpointslices"),
 )
-"""Other Services before the pods of the first Deployment. To a mesh they are services like any other."""
+"""Additional Services that select the first Deployment's pods. In the mesh, each is a service of its own."""
 FILE_ONLY_REASON = "`clientCa` is only for listeners in `gateway.yaml`."
 NO_CONNECTION_REASON = "No connection leads from the gateway to a backend."
 NO_STREAMING_REASON = "The mesh carries single HTTP requests."
@@ -68,7 +68,7 @@ UNSUPPORTED = {
     "HTTPRouteRetryConnectionError": RETRIES_REASON,
     "ListenerSet": "The gateway reads no ListenerSets yet.",
 }
-"""The features that the gateway lacks, and why."""
+"""Unsupported features, each with the reason."""
 
 PAGE_TEMPLATE = """\
 For operators who ask how closely the gateway keeps to the Gateway API of Kubernetes.
@@ -102,7 +102,7 @@ def render_page(report: str) -> str:
 
 
 def build() -> None:
-    """The suite, and the program of its backends."""
+    """Build the suite and its backend program."""
     BUILD_DIR.mkdir(parents=True, exist_ok=True)
     for command in (
         ["test", "-c", "-o", str(BUILD_DIR / "suite"), "."],
@@ -112,7 +112,7 @@ def build() -> None:
 
 
 def prepare(kube: KubernetesCluster, port: int) -> None:
-    """What the suite takes for granted: its own release of the Gateway API, and a class. And the Service before the gateway."""
+    """Install the suite's prerequisites: its Gateway API release, a GatewayClass and the gateway's Service."""
     fetch = ["go", "mod", "download", "-json", GO_MODULE]
     module = json.loads(subprocess.run(fetch, cwd=HERE, check=True, stdout=subprocess.PIPE).stdout)["Dir"]
     kube.install_gateway_api()
@@ -131,7 +131,7 @@ def prepare(kube: KubernetesCluster, port: int) -> None:
 
 
 async def run(kube: KubernetesCluster, folder: Path, arguments: list[str]) -> int:
-    """The exit code of the suite."""
+    """Run the suite and return its exit code."""
     account = ServiceAccount(kube.url, kube.token, kube.ca)
     gateway = RunningGateway(folder, "kubernetes: {service: infra/gateway, servicePerGateway: true}", account)
     prepare(kube, gateway.port)
@@ -185,7 +185,7 @@ def main() -> int:
             "-conformance-profiles=GATEWAY-HTTP",
             f"-supported-features={','.join(SUPPORTED_FEATURES)}",
             "-mode=service-per-gateway",
-            # The cluster ends with the run.
+            # The cluster is discarded after the run.
             "-cleanup-base-resources=false",
             "-organization=meshq",
             "-project=meshq",
@@ -194,7 +194,7 @@ def main() -> int:
             "-contact=CONTRIBUTING.md",
             f"-report-output={report}",
         ]
-        # Not by the report alone: tests that run side by side end after it is written.
+        # The report alone is not enough: parallel tests finish after it has been written.
         code = asyncio.run(run(kube, Path(folder), [*arguments, *suite_arguments]))
         if code == 0 and options.write:
             DOCS_PAGE.write_text(render_page(report.read_text()))

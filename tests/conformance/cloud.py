@@ -1,5 +1,4 @@
-"""What a cloud does for a cluster: it gives Services of the type LoadBalancer an address, and leads it to their pods. Here these
-are processes of this machine."""
+"""A fake cloud provider that assigns addresses to LoadBalancer Services and forwards them to local processes."""
 
 import asyncio
 from collections.abc import Mapping
@@ -17,7 +16,7 @@ Endpoint = tuple[str, int]
 
 
 class FakeLoadBalancer:
-    """The addresses are 127.1.0.1 and so on, which only Linux has without being told. Ports below 1024 need root."""
+    """Assigns 127.1.0.1 and up, which only Linux provides without configuration. Ports below 1024 need root."""
 
     def __init__(self, cluster: KubernetesClient) -> None:
         self._cluster = cluster

@@ -1,4 +1,4 @@
-"""What a node does for a cluster: it runs pods, and tells what they have written. Here pods are processes of this machine."""
+"""A fake Kubernetes node that runs pods as local processes and serves their logs."""
 
 import json
 import os
@@ -18,7 +18,7 @@ NODE_NAME = "here"
 
 
 class FakeKubelet:
-    """All pods have the same image, the program `image`, and one container, named like their Deployment."""
+    """Runs pods that each have one container, named after their Deployment, which executes the program `image`."""
 
     def __init__(self, kube: KubernetesCluster, folder: Path, image: Path) -> None:
         self._kube = kube
@@ -43,7 +43,7 @@ class FakeKubelet:
         await self._logs.close(0)
 
     def run(self, deployment: str, namespace: str) -> int:
-        """Start a pod of this Deployment; returns the port where it listens."""
+        """Start a pod of this Deployment and return the port that it listens on."""
         name, ports = f"{deployment}-0-0", [free_port(), free_port()]
         variables = {"NAMESPACE": namespace, "POD_NAME": name, "HTTP_PORT": str(ports[0]), "H2C_PORT": str(ports[1])}
         process = ServerProcess(
@@ -60,7 +60,7 @@ class FakeKubelet:
             }
         )
         ready = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
-        # An address that nobody asks: the way to the process leads through the mesh.
+        # This address is never used: requests reach the process through the mesh.
         address = f"10.1.0.{len(self._pods)}"
         self._patch_status(
             ["pod", name, f"--namespace={namespace}"], {**ready, "podIP": address, "podIPs": [{"ip": address}]}
@@ -72,6 +72,6 @@ class FakeKubelet:
         self._kube.kubectl("patch", *resource, "--subresource=status", "--type=merge", "-p", change)
 
     def _serve_logs(self, exchange: HttpExchange) -> None:
-        """The API server asks for `/containerLogs/NAMESPACE/POD/CONTAINER`, as it would ask a kubelet."""
+        """Serve `/containerLogs/NAMESPACE/POD/CONTAINER` to the API server, as a kubelet does."""
         _, _, namespace, pod, _ = exchange.request.target.decode().split("/", 4)
         exchange.respond(HttpResponse(200, [], self._pods[namespace, pod].log.read_bytes()))

@@ -1,10 +1,10 @@
-"""The total-queue checker: what must hold of a queue that promises at least once, whatever broke meanwhile.
+"""The total-queue checker: verifies at-least-once delivery across arbitrary failures.
 
-After Jepsen's checker of that name (jepsen.checker/total-queue): a history of what was attempted, acknowledged to its sender
-and delivered, that ends with a full drain. Nothing acknowledged may be missing at the end (`lost`), nothing may be delivered
-that nobody sent (`unexpected`). Something delivered twice is `duplicated`, which at least once permits. Something delivered
-whose sender got no acknowledgement is `recovered`: permitted too, its sender does not know. Here a message may also end in the
-dead letters, with its reason.
+It follows Jepsen's checker of the same name (jepsen.checker/total-queue). The input is a history of attempted,
+acknowledged and delivered messages that ends with a full drain. No acknowledged message may be missing (`lost`), and no
+message may be delivered that was never sent (`unexpected`). At-least-once delivery permits a message to be delivered
+twice (`duplicated`), or without its sender receiving an acknowledgement (`recovered`). Here a message may also end as a
+dead letter, with a reason.
 """
 
 from collections import Counter
@@ -16,12 +16,12 @@ class QueueCheckReport(NamedTuple):
     attempted: int
     acknowledged: int
     delivered: int
-    """Different ones."""
+    """The number of distinct messages delivered."""
     dead: int
     lost: frozenset[str]
     unexpected: frozenset[str]
     duplicated: dict[str, int]
-    """Id -> how often it was delivered."""
+    """ID to number of deliveries."""
     recovered: int
 
     @property
@@ -39,7 +39,7 @@ class QueueCheckReport(NamedTuple):
 def check_total_queue(
     attempted: Collection[str], acknowledged: Collection[str], delivered: Iterable[str], dead: Collection[str] = ()
 ) -> QueueCheckReport:
-    """`delivered` has an id for each time it was delivered. Only after a full drain: until then what waits looks lost."""
+    """Check a drained history (queued messages would look lost). `delivered` has one ID per delivery."""
     delivery_counts = Counter(delivered)
     sent, accepted, dead_lettered = set(attempted), set(acknowledged), set(dead)
     return QueueCheckReport(

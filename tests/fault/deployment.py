@@ -1,5 +1,7 @@
-"""What the fault matrix plays on: a service of two instances that takes durable calls, events in order and events shared, a shop
-that sends them without a pause, and what breaks below and between them."""
+"""The deployment that the fault-injection tests run against.
+
+A service with two instances receives durable calls, ordered events and shared events, which a shop sends continuously.
+"""
 
 import json
 import subprocess
@@ -44,14 +46,14 @@ TARGETS: tuple[Target, ...] = (
     event_target("payments.booked", key="account-1"),
 )
 ORDERED_SENDERS = ("3", "4")
-"""The senders of TARGETS whose messages have one key."""
+"""The senders in `TARGETS` whose messages share one ordering key."""
 RESULTS_TO_CHECK = 20
 EXTRA_SENDER_COUNT = 5
 BATCH_SIZE = 5
 
 
 class Deployment:
-    """`one` and `two` are the service's instances, their apps share a journal; `shop` sends."""
+    """The service's instances `one` and `two`, whose apps share a journal, and the sender `shop`."""
 
     def __init__(
         self,
@@ -93,14 +95,14 @@ class Deployment:
             sidecar.wait_ready(60)
 
     def wait_delivered(self, count: int) -> None:
-        """Until the apps began with `count` more."""
+        """Wait until the apps have started `count` more messages."""
         target_count = len(list_delivered_ids(self.one.app)) + count
         wait_for(
             lambda: len(list_delivered_ids(self.one.app)) >= target_count, 90, f"{count} more deliveries", poll=0.05
         )
 
     def start_extra_senders(self) -> dict[str, tuple[SidecarProcess, Target]]:
-        """Senders in sidecars of their own, each connected to one node or another: `<way> <number>` -> who sends what."""
+        """Start senders with their own sidecars, spread over the nodes. Return (sidecar, target) by name."""
         shops = [self.mesh.sidecar("shop", instance=f"shop-{number}") for number in range(EXTRA_SENDER_COUNT)]
         for shop in shops:
             shop.wait_ready()
@@ -119,14 +121,14 @@ class Deployment:
     def load(
         self, *targets: Target, extra_senders: Mapping[str, tuple[SidecarProcess, Target]] | None = None
     ) -> Iterator[History]:
-        """Of the shop, and of a crowd beside it."""
+        """Generate load from the shop and any extra senders."""
         senders = {str(number): (self.shop, target) for number, target in enumerate(targets or TARGETS)}
         with durable_load(senders | dict(extra_senders or {})) as history:
             history.wait_for_more(50)
             yield history
 
     def assert_guarantees(self, history: History, *, duplicates: bool, results: bool = True) -> QueueCheckReport:
-        """The full drain, then what must hold of every history. `duplicates`: whether the fault may cause them."""
+        """Drain the queues and check the delivery guarantees. `duplicates` allows duplicate deliveries."""
         report = drain_and_check(history, self.one.app)
         print(f"{report}; answers {dict(history.responses)}")
         assert report.lost == frozenset(), report
@@ -141,7 +143,7 @@ class Deployment:
         return report
 
     def _assert_results(self, history: History) -> None:
-        """Of the last calls that were accepted each has its result."""
+        """Assert that each of the most recently accepted calls has a result."""
         for message_id in history.requests[-RESULTS_TO_CHECK:]:
             wait_for(
                 lambda message_id=message_id: self._get_result_status(message_id) == 200,
@@ -154,7 +156,7 @@ class Deployment:
 
 
 def assert_in_order(sent: list[str], received: list[str]) -> None:
-    """What one sender was acknowledged, with one key, was begun in that order; what came twice counts where it came first."""
+    """Assert that one sender's acknowledged messages with one key started in order, ignoring redeliveries."""
     first: dict[str, int] = {}
     for position, message_id in enumerate(received):
         first.setdefault(message_id, position)
@@ -174,13 +176,13 @@ def deploy(
     environment: Mapping[str, str] | None = None,
     shop_environment: Mapping[str, str] | None = None,
 ) -> Iterator[Deployment]:
-    """Settings of the service's and the shop's sidecars, and other variables of their environments."""
+    """Start a deployment with the given sidecar settings and environment variables."""
     with running_process_mesh(broker_url, redis_url, folder) as found:
         yield Deployment(found, settings or {}, shop or {}, environment or {}, shop_environment or {})
 
 
 def list_dead_letters(deployment: Deployment) -> list[dict[str, object]]:
-    """What `meshq dead list` shows."""
+    """Return the output of `meshq dead list`."""
     urls = {"MESHQ_BROKER_URL": deployment.mesh.broker_url, "MESHQ_REGISTRY_URL": deployment.mesh.registry_url}
     command = [sys.executable, "-m", "meshq", "dead", "list", "--limit", "10000", "-o", "json"]
     done = subprocess.run(command, env=environment(urls), capture_output=True, text=True, timeout=120, check=False)
@@ -190,7 +192,7 @@ def list_dead_letters(deployment: Deployment) -> list[dict[str, object]]:
 
 
 def list_dead_letter_ids(deployment: Deployment, history: History) -> list[str]:
-    """The ids of those of this history."""
+    """Return the IDs of the dead letters that belong to this history."""
     return [
         history.ids_by_message_id[str(row["id"])]
         for row in list_dead_letters(deployment)
@@ -199,13 +201,13 @@ def list_dead_letter_ids(deployment: Deployment, history: History) -> list[str]:
 
 
 def wait_seconds(seconds: float) -> None:
-    """For a fault that is a length of time."""
+    """Sleep, for a failure that is defined by its duration."""
     until = time.monotonic() + seconds
     wait_for(lambda: time.monotonic() >= until, seconds + 30, "the fault's time over")
 
 
 def count_ready_messages(cluster: Cluster, vhost: str, queue: str) -> int | None:
-    """Messages ready in a queue, as the broker counts them; None where there is no such queue."""
+    """Return the broker's count of ready messages in a queue, or None if the queue does not exist."""
     found = [each for each in cluster.management.queues(vhost) if each["name"] == queue]
     return found[0].get("messages_ready") if found else None
 
@@ -216,13 +218,13 @@ def find_leader(cluster: Cluster, vhost: str, queue: str) -> Node:
 
 
 def get_leaders(cluster: Cluster, vhost: str) -> dict[str, str]:
-    """Quorum queue -> name of the node that leads it."""
+    """Return the leader node's name for each quorum queue."""
     found = cluster.management.queues(vhost)
     return {str(each["name"]): str(each.get("leader")) for each in found if each.get("type") == "quorum"}
 
 
 def wait_queues_persisted(cluster: Cluster, vhost: str) -> None:
-    """Until a node that is killed knows its queues when it is back (see Node.has_persisted_queue)."""
+    """Wait until the nodes have persisted their queues, so that these survive a kill (`Node.has_persisted_queue`)."""
     names = get_leaders(cluster, vhost)
     wait_for(
         lambda: all(node.has_persisted_queue(vhost, name) for node in cluster.nodes for name in names),

@@ -1,5 +1,7 @@
-"""Messages that go on in the background while a test breaks something: calls and events, each with an id of its own, and what its
-sender was told. `drain_and_check` waits for the full drain and has the checker judge the history."""
+"""Background load for fault-injection tests: durable calls and events with unique IDs, and their outcomes.
+
+`drain_and_check` waits for a full drain and runs the checker on the history.
+"""
 
 import http.client
 import threading
@@ -15,15 +17,15 @@ from tests.support.processes.pods import AppProcess, KeepAliveConnection, Sideca
 from tests.support.servers.processes import wait_for
 
 SEND_INTERVAL_SECONDS = 0.05
-"""Seconds between two messages of one sender: the load is to be there, not to take the machine."""
+"""Interval between one sender's messages: a steady load that does not saturate the machine."""
 SLOW_SEND_INTERVAL_SECONDS = 0.25
-"""The same of one among many."""
+"""The interval for each sender when there are many."""
 DRAIN_TIMEOUT_SECONDS = 120.0
 
 
 class Target(NamedTuple):
     path: str
-    """On the sidecar's port."""
+    """The request path on the sidecar's port."""
     headers: Mapping[str, str]
     body: bytes = b"x"
     interval: float = SEND_INTERVAL_SECONDS
@@ -43,7 +45,7 @@ def event_target(name: str, key: str = "") -> Target:
 
 
 def batch_target(name: str, size: int) -> Target:
-    """Events that have one id."""
+    """Return a target that publishes a batch of events under one ID."""
     events = f"[{','.join(['{}'] * size)}]".encode()
     return Target(f"/v1/publish/{name}", {"Content-Type": "application/cloudevents-batch+json"}, events)
 
@@ -51,27 +53,27 @@ def batch_target(name: str, size: int) -> Target:
 class SuccessGap(NamedTuple):
     seconds: float
     since: float
-    """Of time.monotonic()."""
+    """The start of the gap, from `time.monotonic()`."""
 
 
 class History:
-    """Ids are `<sender>-<hex>`; the app finds them in the field X-Id."""
+    """The record of sent messages and their outcomes. IDs are `<sender>-<hex>` and reach the app in `X-Id`."""
 
     def __init__(self, senders: Collection[str]) -> None:
         self.attempted: set[str] = set()
         self.acknowledged: set[str] = set()
         self.order: dict[str, list[str]] = {}
-        """Sender -> what it was acknowledged, in order."""
+        """Sender to its acknowledged IDs, in order."""
         self.ids_by_message_id: dict[str, str] = {}
-        """Message id -> id"""
+        """Mesh message ID to history ID."""
         self.requests: list[str] = []
-        """Message ids of the calls that were accepted."""
+        """Message IDs of the accepted calls."""
         self.responses: Counter[str] = Counter()
-        """Status and code, or the error."""
+        """Response counts by status and error code, or by exception."""
         self.successes = Counter(dict.fromkeys(senders, 0))
-        """Sender -> how often it was told that all is well."""
+        """Sender to its number of successful sends."""
         self.longest_gaps = dict.fromkeys(senders, SuccessGap(0.0, 0.0))
-        """Sender -> the longest time between two of them while its sidecar was there."""
+        """Sender to the longest gap between two successes while its sidecar was running."""
         self._stop = threading.Event()
 
     def run(self, name: str, sidecar: SidecarProcess, target: Target) -> None:
@@ -108,7 +110,7 @@ class History:
             connection.close()
 
     def reset_gaps(self) -> dict[str, float]:
-        """Measure them anew, because starting is no fault. Returns the longest of each sender so far, in seconds."""
+        """Restart the gap measurement, to exclude startup. Return each sender's longest gap so far, in seconds."""
         before, self.longest_gaps = self.longest_gaps, dict.fromkeys(self.longest_gaps, SuccessGap(0.0, 0.0))
         return {name: round(gap.seconds, 1) for name, gap in before.items()}
 
@@ -116,7 +118,7 @@ class History:
         self._stop.set()
 
     def wait_for_more(self, count: int, timeout: float = 90.0) -> None:
-        """Until `count` more messages were accepted."""
+        """Wait until `count` more messages have been accepted."""
         target_count = len(self.acknowledged) + count
         try:
             wait_for(
@@ -126,7 +128,7 @@ class History:
             raise TimeoutError(f"{error}; so far {dict(self.responses)}") from None
 
     def wait_for_each_sender(self, count: int, timeout: float) -> None:
-        """Until every sender has `count` more successes."""
+        """Wait until every sender has `count` more successes."""
         before = Counter(self.successes)
 
         def behind() -> dict[str, int]:
@@ -140,7 +142,7 @@ class History:
 
 @contextmanager
 def durable_load(senders: Mapping[str, tuple[SidecarProcess, Target]]) -> Iterator[History]:
-    """Each sends while the body runs."""
+    """Run all senders for the duration of the `with` block."""
     history = History(senders)
     threads = [
         threading.Thread(target=history.run, args=(name, sidecar, target))
@@ -157,18 +159,21 @@ def durable_load(senders: Mapping[str, tuple[SidecarProcess, Target]]) -> Iterat
 
 
 def list_delivered_ids(*apps: AppProcess) -> list[str]:
-    """The ids that the apps began with, one for each time. Apps that share a journal are named once."""
+    """Return one ID for each message that the apps started. Pass only one of the apps that share a journal."""
     return [record.headers["x-id"] for app in apps for record in app.handled() if "x-id" in record.headers]
 
 
 def drain_and_check(
     history: History, app: AppProcess, dead: Callable[[], Collection[str]] = set, timeout: float = DRAIN_TIMEOUT_SECONDS
 ) -> QueueCheckReport:
-    """Wait until all that was acknowledged was delivered or is dead, then judge. What is missing after `timeout` seconds is lost."""
+    """Wait until every acknowledged message is delivered or dead-lettered, then run the checker.
+
+    A message that is still missing after `timeout` seconds counts as lost.
+    """
 
     def drained() -> bool:
         return history.acknowledged <= {*list_delivered_ids(app), *dead()}
 
-    with suppress(TimeoutError):  # the report says what is missing
+    with suppress(TimeoutError):  # the report lists the missing messages
         wait_for(drained, timeout, "the full drain", poll=0.25)
     return check_total_queue(history.attempted, history.acknowledged, list_delivered_ids(app), dead())

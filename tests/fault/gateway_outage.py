@@ -1,5 +1,7 @@
-"""The only service behind a gateway goes away under load and comes back: `make outage`. nginx gets the same requests before an app that is
-away for the same time, and the figures of both are printed."""
+"""`make outage`: stops and restarts the only service behind a gateway under load.
+
+For comparison, nginx receives the same requests for an app with an equally long outage. Both results are printed.
+"""
 
 import asyncio
 import os
@@ -23,18 +25,17 @@ pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis]
 
 OUTAGE_SECONDS = int(os.environ["OUTAGE_SECONDS"])
 REQUESTS_PER_SECOND = 200
-"""Requests a second."""
 OUTAGE_REQUESTS = REQUESTS_PER_SECOND * OUTAGE_SECONDS
-"""So many come while the service is away."""
+"""The number of requests that arrive during the outage."""
 MAX_PENDING_REQUESTS = min(3 * OUTAGE_REQUESTS // 4, MAX_PENDING_CALLS // 2)
-"""So many of them may wait: for a long outage as many as the defaults allow for one service."""
+"""The limit on pending requests. For a long outage, it is the default limit for one service."""
 ROUTES = f"""
 trustedProxies: [127.0.0.1]
 limits: {{waiting: {2 * MAX_PENDING_REQUESTS}}}
 routes: [{{rules: [{{timeouts: {{request: 15m}}, backendRefs: [orders]}}]}}]
 """
 WARM_UP_REQUESTS = 20 * REQUESTS_PER_SECOND
-"""So many answers come before the outage: then the gateway has remembered as many messages as it ever will."""
+"""Requests before the outage: enough for the gateway's record of recent messages to reach its maximum size."""
 MEGABYTE = 2**20
 
 
@@ -45,7 +46,7 @@ class RequestOutcome(NamedTuple):
 
 
 class LoadGenerator:
-    """POSTs at a steady rate until `stop`, whatever becomes of those before. Each has a connection of its own."""
+    """Sends POST requests at a fixed rate (open loop) until `stop`, each on its own connection."""
 
     def __init__(self, port: int) -> None:
         self._port = port
@@ -65,7 +66,7 @@ class LoadGenerator:
                 await asyncio.sleep(start + number / REQUESTS_PER_SECOND - clock())
 
     async def _send(self, number: int) -> None:
-        """By a client of its own, as a load balancer says."""
+        """Send one request from a distinct client address, as reported by a load balancer."""
         path, client = f"/orders/{number}", f"10.{number >> 16}.{number >> 8 & 255}.{number & 255}"
         clock = asyncio.get_running_loop().time
         sent = clock()

@@ -1,5 +1,7 @@
-"""A service that means harm: it has the rights that the project renders for it, and says to the broker and to Redis whatever their clients
-can say. What it says next is drawn from a seed; what it is answered changes nothing of that."""
+"""A malicious service: it has ordinary meshq permissions, and sends arbitrary commands to the broker and Redis.
+
+The commands are generated from a seed and do not depend on the responses.
+"""
 
 import select
 import socket
@@ -26,7 +28,7 @@ T = TypeVar("T")
 
 HOSTILE_SERVICE = "evil"
 SEND_INTERVAL_SECONDS = 0.01
-"""Seconds between two things that it says: it is to find what one message can do, not to win by their number."""
+"""Interval between commands. The goal is to find harmful individual messages, not to overload the servers."""
 LARGE_BYTES = 2**20
 SERVICES = ("orders", "shop", HOSTILE_SERVICE)
 NUMBERS = (0, 1, -1, 2, 255, 65535, 2**31 - 1, 2**31, 2**32 - 1, 2**53, 2**63 - 1, 2**64 - 1)
@@ -48,21 +50,21 @@ TEXTS = (
 
 
 class FuzzRandom(Random):
-    """What a message can be made of."""
+    """Generates random message parts."""
 
     def cycle_shuffled(self, items: Sequence[T]) -> Iterator[T]:
-        """All of them in a random order, again and again: so none is left out."""
+        """Yield all items in random order, repeatedly, so that none is skipped."""
         while True:
             yield from self.sample(items, len(items))
 
     keys: tuple[str, ...] = ()
-    """Of bindings, besides those that anybody can guess."""
+    """Binding keys in addition to the guessable ones."""
 
     def text(self) -> str:
         return self.choice((*TEXTS, *SERVICES, HOSTILE_SERVICE))
 
     def name(self) -> str:
-        """Of a queue or an exchange."""
+        """Return a queue or exchange name."""
         service, number = self.choice(SERVICES), self.randrange(3)
         shared = (
             topology.CALLS_EXCHANGE,
@@ -77,7 +79,7 @@ class FuzzRandom(Random):
         return self.choice((own, own, theirs, *shared, topology.LOST_QUEUE, "", "amq.topic", "amq.fanout", self.text()))
 
     def key(self) -> str:
-        """That leads somewhere, or nowhere."""
+        """Return a routing key, which may be unroutable."""
         service = self.choice(SERVICES)
         topic = f"{service}.v1"
         to = self.choice(
@@ -93,7 +95,7 @@ class FuzzRandom(Random):
         )
 
     def value(self, depth: int = 0) -> Any:
-        """Of any type that AMQP's tables have."""
+        """Return a value of any AMQP field table type."""
         if depth < 3 and self.random() < 0.2:
             size = self.randrange(4)
             return (
@@ -117,7 +119,7 @@ class FuzzRandom(Random):
         return {self.choice((*known, self.text()[:100])): self.value() for _ in range(self.randrange(4))}
 
     def body(self) -> bytes:
-        """Records of wire version 1 that are nearly right, or anything."""
+        """Return nearly valid records of wire version 1, or arbitrary bytes."""
         if self.random() < 0.1:
             return self.randbytes(self.choice((0, 1, 9, 100, LARGE_BYTES)))
         records = b"".join(self._record() for _ in range(self.choice((1, 1, 1, 2, 5))))
@@ -144,13 +146,13 @@ class FuzzRandom(Random):
         return b"\x01"
 
     def raw_table(self, depth: int = 0) -> bytes:
-        """A table on the wire, with values that no client writes: times after all years, types that there are not, tables in tables."""
+        """Return an encoded field table with invalid values: huge timestamps, unknown types and deep nesting."""
         many = self.choice((0, 1, 1, 2, 2, 3 if depth else 200))
         entries = b"".join(
             _short_string(self.choice((b"x-death", b"CC", b"BCC", b"count", b"%d" % n, b""))) + self._raw_value(depth)
             for n in range(many)
         )
-        if not depth and self.random() < 0.1:  # nearly all that a frame takes
+        if not depth and self.random() < 0.1:  # nearly fills a frame
             entries += b"\x01xS" + struct.pack(">I", 60_000) + bytes(60_000)
         return struct.pack(">I", len(entries)) + entries
 
@@ -158,7 +160,7 @@ class FuzzRandom(Random):
         kind = self.choice("tbBsuIilLfdDSxATFV?")
         if kind in "AF" and depth < 3:
             return kind.encode() + self.raw_table(depth + 1)
-        if kind == "F":  # once as deep as the frame takes
+        if kind == "F":  # occasionally nested as deeply as a frame allows
             deep = struct.pack(">I", 0)
             for _ in range(self.choice((5, 100, 2000))):
                 deep = struct.pack(">I", len(deep) + 3) + b"\x01xF" + deep
@@ -170,7 +172,7 @@ class FuzzRandom(Random):
         return kind.encode() + self.choice((b"\x00", b"\x7f", b"\xff")) * sizes.get(kind, 8)
 
     def properties(self) -> spec.BasicProperties:
-        """At their limits, or as the mesh sets them."""
+        """Return properties with extreme values, or with the values that the mesh sets."""
         usual = {
             "content_type": CONTENT_TYPE,
             "user_id": HOSTILE_SERVICE,
@@ -198,28 +200,28 @@ def _short_string(text: bytes) -> bytes:
 
 
 class Fuzzer:
-    """Something that speaks until it is stopped, in a thread of its own."""
+    """Sends commands from its own thread until it is stopped."""
 
     def __init__(self, seed: int) -> None:
         self.rng = FuzzRandom(seed)
         self.sent: Counter[str] = Counter()
-        """How often it said what,"""
+        """The number of commands sent, by name."""
         self.received: Counter[str] = Counter()
-        """and was answered what."""
+        """The number of responses received, by kind."""
         self.failure: BaseException | None = None
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run)
 
     @property
     def untried(self) -> set[str]:
-        """What it has not said yet."""
+        """The commands that have not been sent yet."""
         raise NotImplementedError
 
     def start(self) -> None:
         self._thread.start()
 
     def stop(self) -> None:
-        """Raises what went wrong with this tool itself."""
+        """Stop the thread, and re-raise any error in the fuzzer itself."""
         self._stopped.set()
         self._thread.join()
         if self.failure is not None:
@@ -246,7 +248,7 @@ FATAL_PREFIXES = ("Connection.", "Channel.Open", "Basic.Deliver", "Basic.Return"
 FATAL_METHODS = tuple(
     each for each in spec.methods.values() if each.NAME.startswith(FATAL_PREFIXES) or each.NAME.endswith("Ok")
 )
-"""What only a server says, or nobody at this time: the broker closes the connection, so it is said seldom."""
+"""Server-only or out-of-sequence methods. The broker closes the connection on them, so they are sent rarely."""
 REGULAR_METHODS = tuple(each for each in spec.methods.values() if each not in FATAL_METHODS)
 CHANNELS = 4
 WRITABLE_EXCHANGES = (
@@ -257,14 +259,14 @@ WRITABLE_EXCHANGES = (
     topology.EVENTS_EXCHANGE,
     topology.DELAY_EXCHANGE,
 )
-"""Where it may publish."""
+"""The exchanges that the service may publish to."""
 
 
 class AmqpFuzzer(Fuzzer):
-    """Every method of AMQP, with whatever arguments."""
+    """Sends every AMQP method, with arbitrary arguments."""
 
     def __init__(self, seed: int, address: tuple[str, int], vhost: str, password: str, keys: Sequence[str]) -> None:
-        """`keys` lead to the queues of others that have names of their own, for answers: it may have learnt them."""
+        """`keys` are the routing keys of other instances' reply queues, which an attacker may have learnt."""
         super().__init__(seed)
         self.rng.keys = (*keys,)
         self._usual, self._fatal = self.rng.cycle_shuffled(REGULAR_METHODS), self.rng.cycle_shuffled(FATAL_METHODS)
@@ -292,7 +294,7 @@ class AmqpFuzzer(Fuzzer):
             self.close()
 
     def _encode_method(self, channel: int, method: Any) -> bytes:
-        """With arguments that a client can write down."""
+        """Encode a method with random arguments that the client library can serialise."""
         while True:
             arguments = {name: self._argument(name, each.default) for name, each in _parameters(method)}
             content = None
@@ -329,7 +331,7 @@ class AmqpFuzzer(Fuzzer):
         return rng.text() if isinstance(default, str) else rng.choice((*NUMBERS, rng.text()))
 
     def _read_frames(self) -> None:
-        """Connect if need be; take what came, and open channels again that the broker closed."""
+        """Connect if necessary, read pending frames, and reopen channels that the broker closed."""
         if self._socket is None:
             self._socket = self._connect()
         while select.select([self._socket], [], [], 0)[0]:
@@ -340,7 +342,7 @@ class AmqpFuzzer(Fuzzer):
         while True:
             try:
                 length, found = frame.decode_frame(self._received)
-            except (OverflowError, ValueError) as error:  # its own message came back, with a time that pika cannot read
+            except (OverflowError, ValueError) as error:  # a returned message with a timestamp that pika cannot parse
                 raise ConnectionError(str(error)) from error
             if found is None:
                 return
@@ -359,7 +361,7 @@ class AmqpFuzzer(Fuzzer):
     def _connect(self) -> socket.socket:
         connection = socket.create_connection(self._address, timeout=10)
         connection.sendall(b"AMQP\x00\x00\x09\x01")
-        connection.recv(LARGE_BYTES)  # what it can do
+        connection.recv(LARGE_BYTES)  # the server's capabilities
         login = f"\0{HOSTILE_SERVICE}\0{self._password}"
         opening = (
             spec.Connection.StartOk({}, "PLAIN", login, "en_US"),
@@ -378,7 +380,7 @@ def _parameters(method: Any) -> list[tuple[str, Any]]:
 def _frames(
     channel: int, method: Any, content: tuple[spec.BasicProperties, bytes] | None = None, raw_headers: bytes = b""
 ) -> bytes:
-    """`fields` are headers as they are on the wire, in place of all properties."""
+    """Encode a method and its content. `raw_headers`, an encoded table, replaces all properties if given."""
     data: bytes = frame.Method(channel, method).marshal()
     if content is not None:
         properties, body = content
@@ -398,11 +400,11 @@ def _frames(
 
 
 SESSION_ENDING_COMMANDS = frozenset(("auth", "client|reply", "hello", "multi", "quit", "reset", "select"))
-"""After these what it says would go elsewhere, or nowhere."""
+"""Commands after which later commands would be misdirected or lost."""
 
 
 class RedisFuzzer(Fuzzer):
-    """Every command of Redis and all that it has below them, `commands`, and every function; those that it may run more often."""
+    """Sends every Redis command and subcommand in `commands`, and calls every function, favouring permitted ones."""
 
     def __init__(self, seed: int, url: str, mesh: str, commands: Sequence[str], functions: Sequence[str]) -> None:
         super().__init__(seed)

@@ -12,14 +12,14 @@ from tests.support.servers.rabbitmq import Cluster
 
 
 class ManagementProxy:
-    """The management API, as the test lets it through."""
+    """Forwards requests to the management API, unless the test configures a failure."""
 
     def __init__(self, management: ManagementClient) -> None:
         self._management = management
         self.canned_response: ScriptedResponse | None = None
-        """Instead of what the broker says."""
+        """Returned instead of the broker's response."""
         self.omit_statistics = False
-        """Without any statistics, as the broker answers when it has lost them."""
+        """Whether to strip all statistics, as in the response of a broker that has lost them."""
         self.request_count = 0
 
     def reset(self) -> None:
@@ -38,7 +38,7 @@ class ManagementProxy:
 
 @contextmanager
 def management_proxy(rabbitmq: Cluster) -> Iterator[tuple[ManagementProxy, str]]:
-    """And its URL."""
+    """Yield the proxy and its URL."""
     proxy = ManagementProxy(rabbitmq.management)
     with scripted_http_server(proxy.handle) as (port, _):
         yield proxy, f"http://{LOOPBACK}:{port}"

@@ -1,4 +1,4 @@
-"""A TCP proxy on loopback that breaks connections in the middle of what goes through them."""
+"""A loopback TCP proxy that resets connections in mid-transfer."""
 
 import socket
 import struct
@@ -10,7 +10,7 @@ from tests.support.servers.processes import LOOPBACK
 
 
 class ResettingProxy:
-    """One listening port for one target. Threads end with `close`."""
+    """Forwards one listening port to one target. `close` stops its threads."""
 
     def __init__(self, target: tuple[str, int]) -> None:
         self._target = target
@@ -20,18 +20,20 @@ class ResettingProxy:
         self._open: list[tuple[socket.socket, socket.socket]] = []
         self._threads: list[threading.Thread] = []
         self._bytes_until_reset: dict[bool, int] = {}
-        """By whether it is outward, to the target."""
+        """Remaining bytes by direction: True is towards the target."""
         self.reset_count = 0
         self._start(self._accept)
 
     def reset_after(self, count: int, *, inbound: bool = False) -> None:
-        """Reset the next connection over which `count` more bytes went to the target, when they did: the target gets what came
-        before and then a reset, whatever frame it was in the middle of. `inbound`: count what comes from the target."""
+        """Reset the next connection that carries `count` more bytes to the target, even in the middle of a frame.
+
+        With `inbound`, count the bytes from the target instead.
+        """
         with self._lock:
             self._bytes_until_reset[not inbound] = count
 
     def close(self) -> None:
-        # A listener that is only closed goes on accepting while a thread waits in it.
+        # Closing alone is not enough: the listener keeps accepting while a thread is blocked in `accept`.
         with suppress(OSError):
             self._listener.shutdown(socket.SHUT_RDWR)
         self._listener.close()
@@ -81,7 +83,7 @@ class ResettingProxy:
                 self._open.remove(pair)
 
     def _allowed(self, size: int, outward: bool) -> int | None:
-        """How many of these bytes still pass before the cut; None: all of them, and no cut."""
+        """Return how many of these bytes pass before the reset, or None if there is no reset."""
         with self._lock:
             remaining = self._bytes_until_reset.get(outward)
             if remaining is None:
@@ -96,7 +98,7 @@ class ResettingProxy:
 def _reset(*sockets: socket.socket) -> None:
     for sock in sockets:
         with suppress(OSError):
-            # Closing with no time to linger sends a reset instead of an orderly end.
+            # Closing with a linger time of zero sends RST instead of FIN.
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         with suppress(OSError):
             sock.shutdown(socket.SHUT_RDWR)

@@ -1,4 +1,4 @@
-"""A process that uses the mesh, forks, and uses it on both sides: `python -m tests.fault.sdk_fork SCENE URL RUN`."""
+"""Uses the mesh, forks, and uses it in both processes: `python -m tests.fault.sdk_fork SCENARIO URL RUN`."""
 
 import asyncio
 import os
@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from meshq import Mesh, SyncMesh
 
-# Python says so from 3.12 on, rightly: it is what this is about.
+# Python 3.12+ warns about this, but it is exactly the case under test.
 warnings.filterwarnings("ignore", "This process .* is multi-threaded, use of fork", DeprecationWarning)
 
 
@@ -17,7 +17,7 @@ def log(text: object) -> None:
 
 
 def run_in_child(work: Callable[[], None]) -> int:
-    """The id of a child that does it."""
+    """Run `work` in a forked child and return the child's PID."""
     child = os.fork()
     if child == 0:
         code = 1
@@ -58,11 +58,11 @@ async def fork_in_a_loop(url: str) -> None:
 
 
 async def fork_during_call(url: str, run: str) -> None:
-    """The parent waits for an answer while the child asks for another."""
+    """Make a call in the child while the parent is waiting for a response."""
     mesh = Mesh(url)
     log(f"parent {(await mesh.call('orders', '/items/1'))['id']}")
     held = asyncio.ensure_future(mesh.call("orders", f"POST /held/{run}", timeout=30))
-    await mesh.services()  # it is behind the other
+    await mesh.services()  # sent after the call, so the call is in flight
 
     async def use() -> None:
         assert await mesh.call("orders", f"POST /held/{run}", timeout=30) == "released"

@@ -1,6 +1,7 @@
-"""A service whose handlers wait until they are let go: `python -m tests.fault.sdk_held_app JOURNAL`, with MESHQ_URL.
+"""A service whose handlers block until released: `python -m tests.fault.sdk_held_app JOURNAL`, with MESHQ_URL.
 
-Each writes `begin NAME ATTEMPT` to the journal, waits for SIGUSR1 (not with HOLD=0 in the environment), and writes `end NAME ATTEMPT`.
+Each handler writes `begin NAME ATTEMPT` to the journal, waits for SIGUSR1 (unless the environment has HOLD=0), and
+writes `end NAME ATTEMPT`.
 """
 
 import asyncio
@@ -36,7 +37,7 @@ service = Service("orders", lifespan=lifespan)
 async def work(name: str, ctx: Context) -> str:
     write_journal("begin", name, ctx)
     await released.wait()
-    if ctx.headers.get("x-asks"):  # what finishes may still have to call
+    if ctx.headers.get("x-asks"):  # a handler that finishes during shutdown may still make calls
         await ctx.mesh.services()
     write_journal("end", name, ctx)
     return name

@@ -1,7 +1,8 @@
 """A process with a spool, for tests that kill it: `python -m tests.fault.spool_process DIRECTORY FIRST`.
 
-It appends publications numbered from FIRST for ever, AT_ONCE at once, and writes `+<number>` as each is acknowledged; of
-those that wait it removes some, and writes `-<number>` before it does."""
+It endlessly appends publications numbered from FIRST, several concurrently, and prints `+<number>` when each is
+acknowledged. It also removes some spooled publications, and prints `-<number>` before each removal.
+"""
 
 import asyncio
 import os
@@ -17,7 +18,7 @@ from tests.support.spools import make_publication
 
 MAX_CONCURRENT_APPENDS = 64
 SPOOL_LIMIT_BYTES = 1_000_000
-"""Small, so that it is full now and then."""
+"""Small, so that the spool is sometimes full."""
 
 
 def write_line(line: str) -> None:
@@ -38,7 +39,7 @@ async def main(directory: Path, first: int) -> None:
         await slots.acquire()
         spool.append(make_publication(number, b"%d " % number + bytes(number % 3000)), partial(done, number))
         number += 1
-        await asyncio.sleep(0)  # a full spool says so at once
+        await asyncio.sleep(0)  # a full spool returns without yielding
         while spool.message_count > 150 and (record := spool.read_next()) is not None:
             write_line(f"-{record.publication.message_id[1:]}")
             spool.remove(record)

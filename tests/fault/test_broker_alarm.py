@@ -1,5 +1,7 @@
-"""What the AMQP adapter makes of a broker that is short of memory or disk, and of queues and channels that it takes away: over a
-node of its own, because alarms and time limits are a whole node's."""
+"""The AMQP adapter under memory and disk alarms, and when the broker removes queues or closes channels.
+
+The tests use a dedicated node, because alarms and timeouts apply to a whole node.
+"""
 
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator
@@ -31,13 +33,13 @@ ALARMS = {
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[Cluster]:
-    """One node that is nobody else's."""
+    """A dedicated broker node."""
     with dedicated_rabbitmq(1) as cluster:
         yield cluster
 
 
 def run(cluster: Cluster, test: Callable[..., Coroutine[Any, Any, None]], *more: Any) -> None:
-    """`test(client, other, *more)` with two clients in a virtual host of its own."""
+    """Run `test(client, other, *more)` with two clients in a new virtual host."""
     vhost = cluster.new_vhost()
 
     async def body() -> None:
@@ -71,7 +73,7 @@ def test_resource_alarm_blocks_publishers_immediately_but_not_consumers(node: Cl
         client.on_state_change(states)
         await asyncio.to_thread(node.nodes[0].rabbitmqctl, *on)
         try:
-            # The broker says so at the first publication under the alarm, which it may or may not have read.
+            # The broker reports the alarm on the first publish, which it may or may not have read.
             client.publish(message(ORDERS, b"first", "first"), outcomes)
             await states.wait_until(lambda seen: any("blocks publishers" in state.error for state in seen))
             assert (client.state.can_publish, client.state.can_consume) == (False, True)
@@ -101,7 +103,7 @@ def test_resource_alarm_blocks_publishers_immediately_but_not_consumers(node: Cl
 
 @pytest.mark.long
 def test_delivery_is_redelivered_after_consumer_timeout(node: Cluster) -> None:
-    """The broker closes the channel with PRECONDITION_FAILED and takes back all that was on it; consuming goes on."""
+    """The broker closes the channel with PRECONDITION_FAILED and requeues its deliveries. Consuming resumes."""
 
     async def test(client: AmqpBroker, other: AmqpBroker) -> None:
         await client.declare(queue(ORDERS))
@@ -171,7 +173,7 @@ def test_unconfirmed_publishes_are_bounded_by_count_and_bytes(node: Cluster) -> 
         while not outcomes.seen:
             client.publish(message(ORDERS, large, f"l{count}"), outcomes)
             count += 1
-        assert outcomes.seen[0] is PublishOutcome.FULL  # the window, or before it what the socket takes
+        assert outcomes.seen[0] is PublishOutcome.FULL  # the confirm window or the socket buffer is full
         assert (count - 1) * len(large) <= MAX_UNCONFIRMED_BYTES
         await outcomes.wait_for_count(count)
 
@@ -185,7 +187,7 @@ async def _is_confirmed(client: AmqpBroker) -> bool:
 def test_silently_deleted_queue_is_redeclared_and_consumed_again(
     node: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As it happens to a quorum queue whose members the broker cannot ask when it is deleted."""
+    """This happens to a quorum queue that is deleted while its members are unreachable."""
     monkeypatch.setattr(broker, "QUEUE_CHECK_INTERVAL_SECONDS", 0.5)
 
     async def test(client: AmqpBroker, other: AmqpBroker) -> None:
@@ -215,7 +217,7 @@ def test_silently_deleted_queue_is_redeclared_and_consumed_again(
 
 @pytest.mark.long
 def test_leaderless_queue_is_not_deleted_as_empty(node: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Asked for its figures while it has no leader, a quorum queue is empty and unused, says the broker."""
+    """The broker reports a quorum queue without a leader as empty and unused."""
     monkeypatch.setattr(channel, "OPERATION_TIMEOUT", 2.0)
 
     async def test(client: AmqpBroker, other: AmqpBroker) -> None:

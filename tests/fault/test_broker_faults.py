@@ -1,4 +1,4 @@
-"""Nothing is lost while a part of the broker fails: each test is one fault, under load, over a cluster of three nodes."""
+"""No message is lost when part of the broker fails. Each test injects one failure into a loaded three-node cluster."""
 
 import re
 from collections import Counter
@@ -69,8 +69,10 @@ def test_no_message_is_lost_when_queue_follower_is_killed(
 def test_all_senders_make_progress_while_each_broker_node_is_killed(
     deployment: Deployment, fault_cluster: Cluster, vhost: str
 ) -> None:
-    """Whoever was connected to the node sends to its queues over new channels just when these have no leader, and must not be
-    refused for as long as the node is away: each goes on once there are new leaders."""
+    """The node's clients publish on new channels while its queues have no leader.
+
+    They must recover once new leaders are elected, without waiting for the node to return.
+    """
     with durable_load(deployment.start_extra_senders()) as history:
         history.wait_for_each_sender(20, timeout=60)
         wait_queues_persisted(fault_cluster, vhost)
@@ -103,7 +105,7 @@ def test_no_message_is_lost_during_rolling_broker_restart(deployment: Deployment
 def test_no_message_is_lost_when_broker_majority_is_paused_for_20_seconds(
     deployment: Deployment, fault_cluster: Cluster
 ) -> None:
-    """Nothing can be confirmed meanwhile, so nothing is accepted; what was on its way is neither lost nor forgotten."""
+    """Nothing is confirmed or accepted during the outage, and in-flight messages are not lost."""
     with deployment.load() as history:
         for node in fault_cluster.nodes[:2]:
             node.pause()
@@ -118,7 +120,7 @@ def test_no_message_is_lost_when_broker_majority_is_paused_for_20_seconds(
 def test_no_message_is_lost_when_leader_node_is_partitioned(
     deployment: Deployment, fault_cluster: Cluster, vhost: str
 ) -> None:
-    """The one that leads, from the other nodes and from every client."""
+    """The leader node is partitioned from the other nodes and from every client."""
     with deployment.load() as history:
         node = find_leader(fault_cluster, vhost, WORK_QUEUE)
         node.isolate()
@@ -141,7 +143,7 @@ def test_no_message_is_lost_when_leader_node_is_partitioned(
 def test_no_message_is_lost_or_duplicated_during_resource_alarm(
     deployment: Deployment, fault_cluster: Cluster, on: tuple[str, ...], off: tuple[str, ...]
 ) -> None:
-    """Publishers are blocked and say so; consumers go on; nothing comes twice."""
+    """Publishers are blocked and report it, consumers continue, and nothing is duplicated."""
     node = fault_cluster.nodes[0]
     with deployment.load() as history:
         try:
@@ -182,8 +184,7 @@ def test_no_message_is_lost_when_connections_reset_mid_frame(
 def test_delayed_retries_survive_deletion_of_work_queue(
     deployment: Deployment, fault_cluster: Cluster, vhost: str
 ) -> None:
-    """It is declared and consumed again, and what waited in the delay levels comes into the new one; another service's queue does
-    not notice."""
+    """The queue is redeclared and consumed, delayed messages arrive in it, and other services are unaffected."""
     for app in deployment.apps:
         app.set_mode("500")
     with deployment.load(durable_call_target("orders")) as history:

@@ -1,5 +1,7 @@
-"""All of it at once, at random: faults of the broker, the sidecars, the apps and the registry overlap, drawn from a seed, under load.
-`make chaos SECONDS=600 SEED=7` is the long run; CI makes a short one. A failure prints the seed, which draws the same faults."""
+"""Chaos test: random overlapping failures of the broker, sidecars, apps and registry, under load.
+
+`make chaos SECONDS=600 SEED=7` is the long run; CI does a short one. A failure prints the seed that reproduces it.
+"""
 
 import os
 import random
@@ -18,17 +20,17 @@ from tests.support.servers.redis import RedisServer
 
 DURATION_SECONDS = float(os.environ.get("CHAOS_SECONDS") or 20)
 MAX_SUCCESS_GAP_SECONDS = 15.0
-"""Seconds in which a sender may have no success, whatever breaks meanwhile."""
+"""The longest time that a sender may go without a success, whatever fails."""
 SEED = int(os.environ.get("CHAOS_SEED") or random.randrange(10**6))
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis, pytest.mark.timeout(DURATION_SECONDS * 3 + 900)]
 
 FailureInjector = Callable[[], Callable[[], None]]
-"""Breaks something; what it returns mends it."""
+"""Injects a failure and returns a function that undoes it."""
 
 
 class ChaosMonkey:
-    """Breaks things and mends them: of the broker one at a time, because two of three nodes are what it promises to need."""
+    """Injects and undoes failures. Broker failures never overlap, because a quorum needs two of three nodes."""
 
     def __init__(self, deployment: Deployment, cluster: Cluster, redis: RedisServer, seed: int) -> None:
         self._deployment = deployment
@@ -36,14 +38,14 @@ class ChaosMonkey:
         self._redis = redis
         self._random = random.Random(seed)
         self.injected: list[tuple[float, float, str]] = []
-        """From when, until when, and which; of time.monotonic()."""
+        """(start, end, name) of each failure, with times from `time.monotonic()`."""
 
     def run(self, seconds: float) -> None:
         until = time.monotonic() + seconds
         while time.monotonic() < until:
             broker, pod = self._inject_random(self._broker_failures()), self._inject_random(self._pod_failures())
             try:
-                with pod, broker:  # which is mended first: a sidecar that is told to stop waits for it
+                with pod, broker:  # the broker recovers first, because a stopping sidecar waits for it
                     wait_seconds(self._random.uniform(1, 5))
             finally:
                 self._cluster.restore()
@@ -116,7 +118,7 @@ def _restart(sidecar: SidecarProcess) -> None:
 
 
 def _noop() -> None:
-    """There is nothing to mend."""
+    """Undo a failure that needs no cleanup."""
 
 
 @pytest.mark.long

@@ -27,12 +27,12 @@ SETTINGS = {"MESHQ_RETRY": f"{ATTEMPTS}:1s,2s", "MESHQ_APP_TIMEOUT": "1s", "MESH
 CALL, EVENT = "POST /v1/call/orders@1/", "POST /v1/publish/settled"
 ASYNC = {"Prefer": "respond-async"}
 POLL_SECONDS = 0.73
-"""Never the moment at which a delay ends, when a message is in no queue."""
+"""Chosen never to coincide with the end of a delay, when a message is in no queue."""
 
 
 class Message(NamedTuple):
     name: str
-    """Also its body."""
+    """The message's name, which is also its body."""
     headers: Mapping[str, str] = ASYNC
     operation: str = CALL
     statuses: Sequence[int] = (200,)
@@ -52,7 +52,7 @@ class History:
     callbacks: list[AppRequest] = field(default_factory=list)
     dead: list[DeadLetter] = field(default_factory=list)
     results: dict[str, Response] = field(default_factory=dict)
-    """By the id of each accepted durable call."""
+    """The result of each accepted durable call, by message ID."""
 
     @property
     def accepted(self) -> list[str]:
@@ -205,7 +205,7 @@ def check_order(history: History, scenario: Scenario) -> None:
 
 
 class CrashRunner:
-    """Runs a scenario again and again on one mesh, and replaces the pods that crash."""
+    """Runs a scenario repeatedly on one mesh, and replaces the pods that crash."""
 
     def __init__(self, harness: Harness, scenario: Scenario, victim: str, directory: Path) -> None:
         self._harness = harness

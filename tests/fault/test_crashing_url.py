@@ -1,5 +1,7 @@
-"""A URL that crashes its app is asked once a second, and everybody else's calls succeed: the example shop, whose shopper says how each of
-its calls ended. `make soak-crash SECONDS=600` is the long run."""
+"""A poison request crashes an app of the example shop once a second, and all other calls still succeed.
+
+The shop's shopper reports the outcome of each call. `make soak-crash SECONDS=600` is the long run.
+"""
 
 import os
 import signal
@@ -23,7 +25,7 @@ CRASHES = {
     ),
     "billing": ("billing.mjs", "function handle(request) {", '  if (request.path[0] === "crash") process.exit(1);'),
 }
-"""By service: the file, the line after or before which it gets such a URL, and the line."""
+"""Per service: the file to patch, the line next to which the crashing URL is inserted, and the line to insert."""
 
 pytestmark = pytest.mark.timeout(2 * DURATION_SECONDS + 900)
 
@@ -36,7 +38,7 @@ def add_crash_route(service: str, folder: Path) -> None:
     (folder / file).write_text(text.replace(line, "\n".join(both)))
 
 
-@pytest.mark.long  # it depends on timing: a POST that the app has when it crashes fails, as documented
+@pytest.mark.long  # timing-dependent: a POST that is in flight when the app crashes fails, as documented
 @pytest.mark.parametrize("service", ["storefront", "billing"])
 def test_other_calls_succeed_while_poison_request_crashes_app(service: str, tmp_path: Path) -> None:
     """`storefront` has one replica, `billing` two."""

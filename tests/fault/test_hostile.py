@@ -1,5 +1,7 @@
-"""Two honest services call each other while a third one, which neither lets call it, says to the broker and to Redis whatever it can
-(hostile.py). `make soak-hostile SECONDS=3600 SEED=7` is the long run. A failure prints the seed, which draws the same again."""
+"""Two services call each other while a third, which may call neither, fuzzes the broker and Redis (hostile.py).
+
+`make soak-hostile SECONDS=3600 SEED=7` is the long run. A failure prints the seed that reproduces it.
+"""
 
 import http.client
 import os
@@ -32,17 +34,17 @@ SEED = int(os.environ.get("HOSTILE_SEED") or random.randrange(10**6))
 MESH = "default"
 CALL_INTERVAL_SECONDS = 0.05
 MAX_MEMORY_BYTES = 256 * 2**20
-"""What examples/kubernetes/pod.yaml gives a sidecar."""
+"""The sidecar's memory limit in examples/kubernetes/pod.yaml."""
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis, pytest.mark.timeout(DURATION_SECONDS * 2 + 900)]
 
 
 CALL_MODES: tuple[Mapping[str, str], ...] = ({}, {"Idempotency-Key": ""}, {"Prefer": "respond-async, wait=60"})
-"""How a call can be made whose answer comes with it."""
+"""Headers for each kind of call that returns the app's response directly."""
 
 
 class HonestCaller:
-    """Calls a service again and again, and expects its own words back."""
+    """Calls a service repeatedly and expects each request to be echoed."""
 
     def __init__(self, pod: ProcessPod, service: str) -> None:
         self.sent_ids: set[str] = set()
@@ -80,9 +82,7 @@ def test_hostile_service_cannot_disrupt_or_call_other_services(
     fault_cluster: Cluster, vhost: str, fault_redis: RedisServer, tmp_path: Path
 ) -> None:
     print(f"hostile: SEED={SEED} SECONDS={DURATION_SECONDS:g}")
-    for node in (
-        fault_cluster.nodes
-    ):  # as in broker-config; RabbitMQ takes gigabytes for a moment to log tables that are malformed
+    for node in fault_cluster.nodes:  # as in broker-config; RabbitMQ briefly uses gigabytes to log malformed tables
         node.rabbitmqctl("set_vm_memory_high_watermark", "0.4")
     services = {
         name: {"calls": "*", "publishes": "*", "subscribes": "*"} for name in ("orders", "shop", HOSTILE_SERVICE)
@@ -95,7 +95,7 @@ def test_hostile_service_cannot_disrupt_or_call_other_services(
         known = admin.command().values()
         commands = [name for each in known for name in (each["name"], *(sub[0] for sub in each["subcommands"]))]
         functions = [each[1] for library in admin.function_list() for each in library[5]]
-        admin.acl_setuser("default", enabled=False)  # anybody is this user who gives no name, or says RESET
+        admin.acl_setuser("default", enabled=False)  # the user of unauthenticated or RESET connections
 
     with running_process_mesh(fault_cluster.url(vhost), fault_redis.url, tmp_path / "mesh") as found:
         pods = {

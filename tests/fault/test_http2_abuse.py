@@ -1,4 +1,4 @@
-"""Clients that do HTTP/2 badly on purpose: each is shown out, and others get their answers meanwhile."""
+"""Abusive HTTP/2 clients are disconnected while other clients are still served."""
 
 import asyncio
 from pathlib import Path
@@ -29,10 +29,9 @@ listeners: [{port: PORT, http2: true}]
 routes: [{rules: [{timeouts: {request: 10m}, backendRefs: [orders]}]}]
 """
 GET = b"\x82\x86\x84\x01\x0cshop.example"
-"""The compressed header of `GET http://shop.example/`."""
+"""The HPACK header block of `GET http://shop.example/`."""
 ONE = (1).to_bytes(4, "big")
 RESPONSE_BYTES = 100_000
-"""Bytes of an answer."""
 FLOOD_FRAME_COUNT = 3000
 
 
@@ -48,13 +47,13 @@ def continuation_flood() -> bytes:
 
 
 def tiny_window_attack() -> bytes:
-    """Take an answer byte by byte."""
+    """Return frames that read a response one byte at a time."""
     window = frame(SETTINGS, int(SettingCodes.INITIAL_WINDOW_SIZE).to_bytes(2, "big") + ONE)
     return window + frame(HEADERS, GET, 1, END_HEADERS | END_STREAM) + frame(WINDOW_UPDATE, ONE, 1) * FLOOD_FRAME_COUNT
 
 
 async def get_goaway_code(port: int, attack: bytes) -> int:
-    """The error with which the server ends the connection."""
+    """Return the error code with which the server closes the connection."""
     async with connected(port) as peer:
         peer.send(HTTP2_PREFACE + frame(SETTINGS) + attack)
         while True:

@@ -1,4 +1,4 @@
-"""Clients that are slow on purpose: each is cut off within its limit, and nobody else notices."""
+"""Deliberately slow clients are disconnected within their time limit, and other clients are unaffected."""
 
 import asyncio
 import contextlib
@@ -108,7 +108,7 @@ def test_client_that_never_reads_response_is_disconnected(run) -> None:
 
 @pytest.fixture
 def many_files() -> Iterator[None]:
-    """Room for both ends of a thousand connections in this process."""
+    """Raise the open file limit to fit both ends of a thousand connections."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, max(soft, 4096)), hard))
     yield
@@ -138,7 +138,7 @@ def test_slowloris_connections_get_408_while_others_are_served(run) -> None:
 
 
 def test_minimum_body_rate_is_enforced_after_fast_start() -> None:
-    """A fast beginning buys no slow rest. Time is turned by hand."""
+    """A fast start earns no credit for a slow remainder. The test advances the clock manually."""
     limits = Limits(min_body_rate=100, body_grace_period=5.0)
     owner = FakeConnectionOwner(limits)
     transport = MemoryTransport()
@@ -189,7 +189,7 @@ def test_slow_large_body_does_not_block_other_uploads() -> None:
         )
 
         def client(sent_bytes: int) -> tuple[Http1Connection, MemoryTransport]:
-            """One that has sent so many bytes of its body."""
+            """Return a connection whose client has sent this many bytes of its body."""
             connection, transport = Http1Connection(owner, seen.append), MemoryTransport()
             connection.connection_made(transport)
             connection.data_received(head + bytes(sent_bytes))
@@ -202,7 +202,7 @@ def test_slow_large_body_does_not_block_other_uploads() -> None:
         assert not to_late.reading
         for second in range(1, 6):
             owner.time = float(second)
-            slow.data_received(bytes(2 * owner.limits.min_body_rate))  # fast enough if nobody waited
+            slow.data_received(bytes(2 * owner.limits.min_body_rate))  # fast enough if there were no contention
             slow.check_timeouts(owner.time)
         assert to_slow.written.startswith(b"HTTP/1.1 408 ")
         await run_loop_once()
@@ -228,7 +228,7 @@ def test_pipelined_request_counts_toward_unfinished_bytes() -> None:
 
 
 def test_largest_unfinished_request_is_rejected_when_memory_limit_is_exceeded(run) -> None:
-    """The largest is refused, so those that have sent little go on."""
+    """The largest request is rejected, so the smaller ones continue."""
 
     async def scenario() -> None:
         limits = Limits(max_slow_request_bytes=350_000, body_grace_period=600.0, sweep_interval=0.02)

@@ -1,4 +1,4 @@
-"""A sidecar or a broker node is killed in the middle of a call: safe calls are repeated, unsafe calls are not."""
+"""When a sidecar or broker node is killed during a call, idempotent calls are retried and others are not."""
 
 import time
 from collections.abc import Iterator
@@ -14,7 +14,7 @@ from tests.support.servers.rabbitmq import Cluster
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis]
 
 DEADLINE_SECONDS = 60.0
-"""Seconds that the held calls may take."""
+"""Time allowed for the blocked calls."""
 
 
 @pytest.fixture
@@ -30,7 +30,7 @@ def threads() -> Iterator[ThreadPoolExecutor]:
 
 
 def start_two_orders_and_shop(processes: ProcessMesh) -> tuple[ProcessPod, ProcessPod, SidecarProcess]:
-    """Two pods of one service that is called, and the sidecar of who calls it; all ready and known to each other."""
+    """Start two `orders` pods and the caller's sidecar, and wait until they have discovered each other."""
     pods, shop = (processes.pod("orders"), processes.pod("orders")), processes.sidecar("shop")
     for sidecar in (*(pod.sidecar for pod in pods), shop):
         sidecar.wait_ready()
@@ -39,7 +39,7 @@ def start_two_orders_and_shop(processes: ProcessMesh) -> tuple[ProcessPod, Proce
 
 
 def start_held_call(threads: ThreadPoolExecutor, shop: SidecarProcess, method: str, name: str) -> "Future[PodResponse]":
-    """A call that waits at the app until it is released."""
+    """Start a call that blocks in the app until it is released."""
     headers = {"Meshq-Timeout": f"{DEADLINE_SECONDS:g}s"}
     return threads.submit(shop.call, "orders", f"/hold/{name}", method, headers, None, DEADLINE_SECONDS + 10)
 
@@ -74,7 +74,7 @@ def test_sigkill_of_callee_sidecar_retries_only_idempotent_call(
 def test_in_flight_calls_complete_when_each_broker_node_is_killed(
     fault_cluster: Cluster, vhost: str, redis_url: str, tmp_path: Path, threads: ThreadPoolExecutor
 ) -> None:
-    """So the one that leads the queue is among them, and those that the sidecars are connected to."""
+    """The killed nodes include the queue's leader and the nodes that the sidecars are connected to."""
     with running_process_mesh(fault_cluster.url(vhost), redis_url, tmp_path / "mesh") as processes:
         one, two, shop = start_two_orders_and_shop(processes)
         for node in fault_cluster.nodes:

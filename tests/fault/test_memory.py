@@ -1,4 +1,4 @@
-"""A sidecar lives with the memory that its container is given, whatever large bodies come, and loses none of them."""
+"""A sidecar stays within its container's memory limit under large bodies, and loses no message."""
 
 import json
 import resource
@@ -14,7 +14,7 @@ from tests.support.servers.processes import wait_for
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis]
 
 MEMORY_LIMIT_BYTES = 256 * 2**20
-"""What examples/kubernetes/pod.yaml gives its sidecar."""
+"""The sidecar's memory limit in examples/kubernetes/pod.yaml."""
 BODY = bytes(4 * 2**20)
 REQUESTS_PER_MODE = 24
 CONCURRENCY = 12
@@ -34,11 +34,11 @@ def test_sidecar_stays_within_memory_limit_under_concurrent_large_bodies(
         pod.app.wait_ready()
         for sidecar in sidecars:
             sidecar.wait_ready()
-            # The kernel gives it no more than this. Untouched stacks of threads count too, so it is a little less than it seems.
+            # The kernel enforces this limit. Untouched thread stacks count too, so the usable memory is slightly less.
             resource.prlimit(sidecar.pid, resource.RLIMIT_DATA, (MEMORY_LIMIT_BYTES, MEMORY_LIMIT_BYTES))
 
         def post(sidecar: SidecarProcess, path: str, **headers: str) -> PodResponse:
-            """Again where there was no room for it, as that answer says; never where it may have been done."""
+            """Send a POST, retrying if it was rejected for lack of capacity but never if it may have been processed."""
             while (
                 response := sidecar.call("orders@1", path, "POST", headers, BODY, timeout=120)
             ).code == "unavailable":

@@ -1,5 +1,8 @@
-"""Sidecars of two releases in one mesh, as in every upgrade. There is no other release yet, so the other one is the wheel of this checkout,
-made to say more than this release knows. `MESHQ_TEST_RELEASE=FILE` takes the release of another wheel."""
+"""Version skew: sidecars of two releases in one mesh, as during an upgrade.
+
+No other release exists yet, so the second one is this checkout's wheel, patched to send unknown fields.
+`MESHQ_TEST_RELEASE=FILE` selects another wheel.
+"""
 
 import json
 import os
@@ -22,7 +25,7 @@ LOGGED_SENDER = str([target.path for target in TARGETS].index(f"/v1/publish/{LOG
 
 @pytest.fixture(scope="module")
 def other_release(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    """The environment in which a sidecar is of the other release, installed as its users have it."""
+    """The environment that runs a sidecar of the other release, installed from its wheel."""
     folder = tmp_path_factory.mktemp("release")
     installed = folder / "installed"
     wheel = os.environ.get("MESHQ_TEST_RELEASE", "")
@@ -51,7 +54,7 @@ def run(*module: str) -> None:
 def test_adjacent_releases_interoperate_without_message_loss(
     broker_url: str, redis_url: str, tmp_path: Path, other_release: dict[str, str], sender: bool
 ) -> None:
-    """Calls with and without an answer, results, events, in order and not; then the events once more, from their log."""
+    """Covers calls with and without a response, results, ordered and unordered events, and event log replay."""
     receiving, sending = ({}, other_release) if sender else (other_release, {})
     with deploy(
         broker_url,

@@ -1,6 +1,9 @@
-"""Some operations, drawn from a seed, with real processes: `meshq signals` scales Deployments, whose pods are sidecars, while majors replace
-each other, pods are lost, and Redis and the broker's statistics are away. Every call is answered. `make soak-operations SECONDS=600 SEED=7` is the
-long run, after a week in virtual time (tests/fault/test_operations_simulated.py)."""
+"""Random operations on real processes, during which every call must get a response.
+
+`meshq signals` scales Deployments of sidecars while major versions are rolled out, pods are lost, and Redis and the
+broker's statistics become unavailable. `make soak-operations SECONDS=600 SEED=7` is the long run; it first simulates a
+week in virtual time (tests/fault/test_operations_simulated.py).
+"""
 
 import os
 import random
@@ -25,17 +28,16 @@ from tests.support.servers.rabbitmq import Cluster
 from tests.support.servers.redis import RedisServer
 
 DURATION_SECONDS = float(os.environ.get("OPERATIONS_SECONDS") or 40)
-"""Of real time, with real processes."""
+"""The duration of the test, in real time."""
 SCALE = {"min": 0, "max": 5, "wait": "1s", "lead": "1s", "idle": "3s", "stabilization": "3s"}
 MAX_EXPECTED_REPLICAS = 3
-"""Replicas that there may be where the load keeps less than one busy."""
+"""The maximum replica count that is acceptable for a load of less than one busy replica."""
 CONTEXT_LINES = 60
-"""Lines of what happened before."""
+"""The number of preceding events to print on failure."""
 
 
 class ShopCluster:
-    """Deployments of `orders`, one for each major, and of `billing`, for which it waits: a Kubernetes API that is played, and its pods as
-    processes."""
+    """A fake Kubernetes API whose pods are processes: an `orders` Deployment per major version, and `billing`."""
 
     deployments = {"orders-v1": "orders.v1", "orders-v2": "orders.v2", "billing": "billing.v1"}  # noqa: RUF012
 
@@ -47,7 +49,7 @@ class ShopCluster:
         self._redis = redis
         self._rng = rng
         self._pods: dict[int, tuple[str, str, ProcessPod]] = {}
-        """By the id of the API's object: Deployment, name, and what runs."""
+        """Object ID to (Deployment, pod name, processes)."""
         self._ending: list[ProcessPod] = []
         self._started_at = time.monotonic()
         self.current = 1
@@ -58,7 +60,7 @@ class ShopCluster:
         self.timeline.append(f"{time.monotonic() - self._started_at:6.1f} s: {message}")
 
     def reconcile_for(self, seconds: float) -> None:
-        """The pods that the API has begin, the others end."""
+        """Start and stop processes to match the API's pods."""
         until = time.monotonic() + seconds
         while time.monotonic() < until:
             desired = {
@@ -95,7 +97,7 @@ class ShopCluster:
 
     @contextmanager
     def load(self, caller: SidecarProcess) -> Iterator[None]:
-        """Calls by day; at night there are none."""
+        """Send calls during the simulated day, and none at night."""
         over = threading.Event()
 
         def call() -> None:
@@ -116,7 +118,7 @@ class ShopCluster:
                 self.reconcile_for(0.1)
 
     def make_current(self, major: int, min_replicas: int = 0) -> None:
-        """As an operator who deploys it, or goes back to it."""
+        """Deploy a major version or roll back to it, as an operator would."""
         self.current = major
         if not self.api.deployments[f"orders-v{major}"].replicas:
             self.api.resize(f"orders-v{major}", 1)
@@ -125,7 +127,7 @@ class ShopCluster:
         put_policies(self._redis.url, "default", parse_policy("orders", orders), parse_policy("billing", billing))
 
     def lose_a_pod(self) -> None:
-        """With its machine; the ReplicaSet makes another."""
+        """Kill a pod as if its node had failed. The ReplicaSet replaces it."""
         if self._pods:
             name, pod_name, pod = self._pods.pop(self._rng.choice(sorted(self._pods)))
             pod.kill()
@@ -159,7 +161,7 @@ def test_every_call_succeeds_during_rollouts_and_outages_with_real_processes(
         signals.enter_context(signals_in_thread(environment, access))
         gateway = shop.mesh.sidecar("gateway").wait_ready()
         shop.api.resize("billing", 1)
-        shop.make_current(1, min_replicas=1)  # nobody calls yet, so a pod that starts slowly would be put to sleep
+        shop.make_current(1, min_replicas=1)  # no load yet, so a slow-starting pod would be scaled to zero
         gateway.wait(
             lambda: (
                 shop.reconcile_for(0.5) or [each for each in gateway.instances("orders") if each["state"] == "ready"]

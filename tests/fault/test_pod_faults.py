@@ -1,4 +1,4 @@
-"""Nothing is lost while an app, a sidecar, the registry, a clock or a disk fails: each test is one fault, under load."""
+"""No message is lost when an app, sidecar, registry, clock or disk fails. Each test injects one failure under load."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -25,7 +25,7 @@ def deployment(broker_url: str, redis_url: str, tmp_path: Path) -> Iterator[Depl
 
 
 def test_no_message_is_lost_when_receiving_sidecars_are_killed_repeatedly(deployment: Deployment) -> None:
-    """Before and after the app has answered, before and after the acknowledgement: wherever it happens to be."""
+    """The kills land at arbitrary points: before or after the app's response, and before or after the ack."""
     with deployment.load() as history:
         for _ in range(3):
             for pod in deployment.pods:
@@ -37,7 +37,7 @@ def test_no_message_is_lost_when_receiving_sidecars_are_killed_repeatedly(deploy
 
 
 def test_no_accepted_message_is_lost_when_sending_sidecar_is_killed_repeatedly(deployment: Deployment) -> None:
-    """Before and after the confirm: a message whose sender got no answer may have been sent, one that was accepted is."""
+    """A message whose sender got no response may have been published. An accepted message must have been."""
     with deployment.load() as history:
         for _ in range(5):
             deployment.shop.kill()
@@ -48,7 +48,7 @@ def test_no_accepted_message_is_lost_when_sending_sidecar_is_killed_repeatedly(d
 
 
 def test_sigterm_under_load_causes_no_loss_duplicate_or_retry(deployment: Deployment) -> None:
-    """SIGTERM loses nothing, gives nothing twice, burns no attempt, buries nothing, and ends in time."""
+    """SIGTERM causes no loss, duplicate, counted retry or dead letter, and the sidecar exits in time."""
     with deployment.load() as history:
         for _ in range(3):
             for pod in deployment.pods:
@@ -76,7 +76,7 @@ def test_no_message_is_lost_when_apps_are_killed(deployment: Deployment) -> None
 
 @pytest.mark.parametrize("mode", ["503", "garbage", "slow", "half", "500"])
 def test_no_message_is_lost_while_apps_are_unhealthy(deployment: Deployment, mode: str) -> None:
-    """What they fail is tried again, in the broker; the circuit opens where the app itself is unwell."""
+    """Failed messages are retried through the broker. The circuit opens if the app itself is unhealthy."""
     with deployment.load() as history:
         for app in deployment.apps:
             app.set_mode(mode)
@@ -88,7 +88,7 @@ def test_no_message_is_lost_while_apps_are_unhealthy(deployment: Deployment, mod
 
 
 def test_no_message_is_lost_when_whole_pods_are_killed(deployment: Deployment) -> None:
-    """App and sidecar at once, until there is a pod in their place."""
+    """The app and its sidecar are killed together, and a new pod replaces them."""
     with deployment.load() as history:
         for _ in range(2):
             for pod in deployment.pods:
@@ -100,11 +100,11 @@ def test_no_message_is_lost_when_whole_pods_are_killed(deployment: Deployment) -
     deployment.assert_guarantees(history, duplicates=True)
 
 
-# --- what they stand on ---------------------------------------------------------------------------------------------------
+# --- infrastructure ---------------------------------------------------------------------------------------------------
 
 
 def test_no_message_is_lost_during_redis_outage(broker_url: str, fault_redis: RedisServer, tmp_path: Path) -> None:
-    """Nothing waits for it; it comes back empty, and results that came meanwhile are there."""
+    """Delivery does not wait for Redis. It restarts empty, and results from the outage are still stored."""
     with deploy(broker_url, fault_redis.url, tmp_path / "mesh") as deployment:
         with deployment.load() as history:
             fault_redis.kill()
@@ -118,7 +118,7 @@ def test_no_message_is_lost_during_redis_outage(broker_url: str, fault_redis: Re
 
 
 def test_no_message_is_lost_when_pod_clocks_step_by_an_hour(broker_url: str, redis_url: str, tmp_path: Path) -> None:
-    """Forwards in one, backwards in the other, and back."""
+    """One pod's clock steps forward and the other's backward, and then both step back."""
     clocks = [SteppedClock(tmp_path / name) for name in ("orders.clock", "shop.clock")]
     with deploy(
         broker_url,
@@ -143,11 +143,11 @@ def test_no_message_is_lost_when_pod_clocks_step_by_an_hour(broker_url: str, red
 def test_messages_spooled_during_broker_outage_arrive_in_order(
     fault_cluster: Cluster, vhost: str, redis_url: str, tmp_path: Path
 ) -> None:
-    """Through a restart of the sidecar that holds it."""
+    """Spooled messages survive a restart of their sidecar."""
     spool = {"spool_dir": str(tmp_path / "spool")}
     slow_targets = [
         target._replace(interval=SLOW_SEND_INTERVAL_SECONDS) for target in TARGETS
-    ]  # or what comes could be more than the spool gives away
+    ]  # otherwise messages could arrive faster than the spool drains
     with deploy(fault_cluster.url(vhost), redis_url, tmp_path / "mesh", shop=spool) as deployment:
         with deployment.load(*slow_targets) as history:
             wait_queues_persisted(fault_cluster, vhost)

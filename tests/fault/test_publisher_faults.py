@@ -1,4 +1,4 @@
-"""What the AMQP adapter sends to queues that have lost their leader or their majority, over a connection to a node that is well."""
+"""Publishing through a healthy node to queues that have lost their leader or their quorum."""
 
 import asyncio
 import uuid
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.rabbitmq
 
 
 def run(cluster: Cluster, vhost: str, node: Node, test: Callable[[AmqpBroker], Awaitable[None]]) -> None:
-    """`test(sender)` with a client that knows only this node."""
+    """Run `test(sender)` with a client that connects only to this node."""
     url = f"amqp://{cluster.user}:{cluster.password}@{LOOPBACK}:{node.amqp_port}/{vhost}"
 
     async def body() -> None:
@@ -44,13 +44,13 @@ async def is_confirmed(sender: AmqpBroker, name: str) -> bool:
 def test_queues_first_used_during_leader_election_accept_messages_afterwards(
     fault_cluster: Cluster, vhost: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Waited calls and durable messages, while the node that led the queues is away."""
-    monkeypatch.setattr(publisher, "STABILIZATION_SECONDS", 0.0)  # as on a connection that has been there for long
+    """Covers request-reply calls and durable messages while the queues' leader node is down."""
+    monkeypatch.setattr(publisher, "STABILIZATION_SECONDS", 0.0)  # as on a long-established connection
     node, victim, _ = fault_cluster.nodes
 
     async def test(sender: AmqpBroker) -> None:
         led: list[str] = []
-        for number in count():  # the node that leads fewest gets the next, and others may have queues of earlier tests
+        for number in count():  # leaders go to the node with the fewest, and earlier tests may have left queues
             if len(led) == 3:
                 break
             await sender.declare(queue(f"meshq.q{number}.v1.work"))
@@ -84,8 +84,10 @@ def test_queues_first_used_during_leader_election_accept_messages_afterwards(
 def test_queue_without_quorum_does_not_block_publishing_to_other_queues(
     fault_cluster: Cluster, vhost: str, others: int
 ) -> None:
-    """The broker waits for it with the whole channel when it is used there for the first time; and it reads no more of a connection
-    when 400 messages wait for one of its channels."""
+    """On first use of such a queue, the broker blocks the whole channel.
+
+    It stops reading from the connection once 400 messages are waiting for one of its channels.
+    """
     node, victim, _ = fault_cluster.nodes
     unavailable_queue = "meshq.ill.v1.work"
     here = (("x-quorum-initial-group-size", 1), ("x-queue-leader-locator", "client-local"))

@@ -1,5 +1,4 @@
-"""What the registry and the store on Redis make of its failures: killed and back, replaced by a replica that had not all of it,
-connections cut in the middle."""
+"""The Redis registry and store under failures: restarts, failover to a lagging replica, and connection resets."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
@@ -29,7 +28,7 @@ T = TypeVar("T")
 TTL_MS = 1500
 LONG_TTL_MS = 60_000
 TEST_TIMEOUT_SECONDS = 150
-"""The longest that a test takes; most take a few seconds."""
+"""The timeout for each test. Most take a few seconds."""
 
 
 def run(test: Coroutine[Any, Any, None]) -> None:
@@ -58,7 +57,7 @@ async def registries(url: str, count: int = 2) -> AsyncIterator[list[RedisRegist
 
 
 async def retry_until_available(call: Callable[[], Awaitable[T]]) -> T:
-    """Its answer, once there is one: the caller's part while Redis is away."""
+    """Retry a call while Redis is unavailable, as its callers must, and return the result."""
     never = asyncio.Event()
     while True:
         with suppress(RegistryUnavailableError, StoreUnavailableError):
@@ -68,7 +67,7 @@ async def retry_until_available(call: Callable[[], Awaitable[T]]) -> T:
 
 
 async def collect_snapshots(reader: RedisRegistry, until: Callable[[Snapshot], object]) -> list[Snapshot]:
-    """Every picture that one sees who follows the changes, up to the first that `until` holds of."""
+    """Return every snapshot that a watcher sees, up to the first that satisfies `until`."""
     snapshots = [await retry_until_available(reader.snapshot)]
     while not until(snapshots[-1]):
         revision = snapshots[-1].revision
@@ -78,14 +77,14 @@ async def collect_snapshots(reader: RedisRegistry, until: Callable[[Snapshot], o
 
 
 async def pass_time(server: RedisDatabases, ttls: float) -> None:
-    """Another Redis waits, on a list that stays empty."""
+    """Wait by blocking on an empty list in another Redis."""
     async with redis.asyncio.Redis.from_url(server.url, protocol=2, socket_timeout=None) as client:
         await client.blpop(["nothing comes here"], timeout=ttls * TTL_MS / 1000)
 
 
 @pytest.fixture
 def persistent_node() -> Iterator[RedisNode]:
-    """A Redis that keeps what it has when it is killed."""
+    """A Redis whose data survives a kill."""
     with persistent_redis() as node:
         yield node
 
@@ -111,11 +110,11 @@ def test_redis_restart_with_data_evicts_only_instances_that_stop_heartbeating(
             ]
             assert None not in await asyncio.gather(*first)
             assert states(await owner.snapshot()) == dict.fromkeys(generations, InstanceState.READY)
-            # Who does not come back is given up when the guard ends.
+            # Instances that do not return are evicted when the guard period ends.
             del generations["i0"]
             for _ in range(20):
                 await pass_time(redis_server, 0.4)
-                # At once, as processes do: one after the other could take longer than a lease on a busy disk.
+                # Concurrently, like real processes: in sequence, a busy disk could make this take longer than a lease.
                 heartbeats = [
                     owner.heartbeat("orders", instance_id, generation, InstanceLoad())
                     for instance_id, generation in generations.items()
@@ -185,7 +184,7 @@ def test_failover_with_lost_writes_evicts_deregistered_instance_without_flapping
             assert after.epoch.partition("-")[0] == before.epoch, "of the same data"
             assert states(after).keys() == {"stays", "ghost"}
             assert states(after)["stays"] is InstanceState.STARTING
-            # The owners find out, and say again what was lost.
+            # The owners detect the loss and write their data again.
             assert (
                 await retry_until_available(lambda: owner.heartbeat("orders", "stays", stays, InstanceLoad())) is None
             )
@@ -288,7 +287,7 @@ def test_registry_loses_no_change_when_connection_resets_at_any_byte(
 
 @pytest.mark.long  # starts a Redis Cluster of its own
 def test_registry_switches_to_new_slot_owner_when_cluster_master_hangs() -> None:
-    """As when the host of a master is gone and its replica took over: no connection is refused, and none is reset."""
+    """As when a master's host disappears and its replica takes over: no connection is refused or reset."""
 
     async def test() -> None:
         with redis_cluster() as cluster:

@@ -1,4 +1,4 @@
-"""Nothing waits for the registry: with Redis killed, or there and silent, calls and lookups go on with the last picture."""
+"""While Redis is down or unresponsive, calls and DNS lookups continue with the last registry snapshot."""
 
 import json
 import time
@@ -134,7 +134,7 @@ def test_unresponsive_redis_marks_snapshot_stale_without_delaying_calls(
 def test_leases_and_pauses_are_unaffected_by_one_hour_clock_skew(
     broker_url: str, redis_url: str, tmp_path: Path, hours: int
 ) -> None:
-    """B2: leases and the ends of pauses are by the registry's clock and by monotonic ones."""
+    """Leases and pause expiry use the registry's clock and monotonic clocks (B2)."""
     clocks = [SteppedClock(tmp_path / f"clock-{number}") for number in range(2)]
     for clock, sign in zip(clocks, (1, -1), strict=True):
         clock.step(sign * hours * 3600)

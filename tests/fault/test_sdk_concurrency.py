@@ -1,5 +1,7 @@
-"""The SDK as it should not have to be used: from many threads, several event loops, forked workers, and by who gives up at any moment.
-Nothing leaks, nothing hangs, and whoever calls next is served."""
+"""The SDK under many threads, several event loops, forked workers and cancellation at any point.
+
+Nothing may leak or hang, and the next call must succeed.
+"""
 
 import asyncio
 import gc
@@ -38,7 +40,7 @@ def get_caller_url(sidecars: SidecarPair) -> str:
 
 
 def count_links(sidecars: SidecarPair) -> int:
-    """That are open at the sidecar of who calls."""
+    """Return the number of open links at the caller's sidecar."""
     output: dict[str, Any] = json.loads(http_request(int(get_caller_url(sidecars).rpartition(":")[2]), "/v1/self").body)
     return int(output["links"])
 
@@ -79,13 +81,13 @@ def test_closing_sync_mesh_fails_pending_calls_in_all_threads(sidecars: SidecarP
             error = each.exception(TIMEOUT_SECONDS)
             assert isinstance(error, Problem)
             assert error.code in ("unavailable", "bad-gateway")
-    assert mesh.call("orders", "/items/1")["id"] == 1  # it begins anew
+    assert mesh.call("orders", "/items/1")["id"] == 1  # it reconnects
     mesh.close()
     wait_for_no_links(sidecars)
 
 
 def test_unclosed_sync_mesh_stops_its_thread_when_context_is_collected(sidecars: SidecarPair) -> None:
-    """A SyncMesh in `flask.g` is in the context of its request, and nobody closes it."""
+    """A SyncMesh stored in `flask.g` lives in its request's context and is never closed."""
     kept: ContextVar[SyncMesh] = ContextVar("kept")
 
     def handle_request() -> tuple[threading.Thread, object]:
@@ -144,11 +146,11 @@ def test_mesh_works_on_two_event_loops_concurrently(sidecars: SidecarPair) -> No
 
 
 def test_mesh_leaks_no_connection_across_successive_event_loops(sidecars: SidecarPair) -> None:
-    """Without close: what is open ends with the loop, so nothing warns (here warnings are errors) and no link stays."""
+    """Without `close`, connections end with their loop: no warning (warnings are errors here) and no leaked link."""
     mesh = Mesh(get_caller_url(sidecars))
     for number in range(3):
         asyncio.run(fetch_item(mesh, number))
-        assert len(mesh._transports) == 1  # not one for each loop that there ever was
+        assert len(mesh._transports) == 1  # not one for each past loop
     wait_for_no_links(sidecars)
 
 
@@ -174,11 +176,11 @@ def test_forked_worker_opens_its_own_connections(
     wait_for_no_links(sidecars)
 
 
-# --- giving up at any moment --------------------------------------------------------------------------------------------------
+# --- cancellation -----------------------------------------------------------------------------------------------------
 
 
 class CancelAtAwait:
-    """`work`, whose task is cancelled at the `number`th await that suspends it."""
+    """Runs `work` and cancels its task at the `number`th await that suspends it."""
 
     def __init__(self, number: int, work: Coroutine[Any, Any, Any]) -> None:
         self.remaining = number
@@ -238,7 +240,7 @@ async def _open_and_close(mesh: Mesh, run: str) -> None:
 @pytest.mark.parametrize("work", [_call, _result, _publish, _watch, _open_and_close])
 def test_cancellation_at_any_await_leaks_no_task_or_request(sidecars: SidecarPair, work: Work, is_open: bool) -> None:
     async def scenario() -> int:
-        """How often it was cancelled."""
+        """Return the number of cancellations."""
         times = 0
         while True:
             mesh = Mesh(get_caller_url(sidecars))
@@ -254,7 +256,7 @@ def test_cancellation_at_any_await_leaks_no_task_or_request(sidecars: SidecarPai
             if cancelling.remaining > 0:
                 assert task.exception() is None
                 return times
-            assert task.cancelled() or task.exception() is None  # what had its answer already may as well end well
+            assert task.cancelled() or task.exception() is None  # a call that had its response may still succeed
             times += 1
 
     assert asyncio.run(scenario()) >= (0 if work is _open_and_close else 1)
@@ -266,6 +268,6 @@ async def _awaited(work: CancelAtAwait) -> None:
 
 
 def count_in_flight(mesh: Mesh) -> int:
-    """Requests without an answer."""
+    """Return the number of requests that are waiting for a response."""
     connection: Any = mesh.transport.connection
     return int(connection._link.pending_count)

@@ -1,4 +1,4 @@
-"""The SDK and a sidecar that is not there: not yet, never, not any more. Whoever waits is told what became of it and what to do."""
+"""The SDK when its sidecar has not started yet, never starts, or stops. Errors give the outcome and the fix."""
 
 import asyncio
 import threading
@@ -18,7 +18,7 @@ TIMEOUT_SECONDS = 60
 
 @pytest.fixture
 def sidecar(tmp_path: Path) -> Iterator[Callable[[], pods.SidecarProcess]]:
-    """Starts one, of `orders`, with a broker of its own."""
+    """A function that starts an `orders` sidecar with its own broker."""
     with pods.running_process_mesh("embedded:", "embedded:", tmp_path) as mesh:
         yield lambda: mesh.sidecar("orders")
 
@@ -86,7 +86,7 @@ def test_call_fails_as_unavailable_when_port_is_not_a_sidecar() -> None:
     asyncio.run(scenario())
 
 
-# --- one that comes, and goes -------------------------------------------------------------------------------------------------
+# --- a sidecar that starts and stops ----------------------------------------------------------------------------------
 
 
 class HandlerGate:
@@ -116,7 +116,7 @@ async def serve_orders(url: str, gate: HandlerGate) -> AsyncIterator[None]:
 
 
 async def wait_for_ready_instance(mesh: Mesh) -> None:
-    """Wait until somebody takes calls."""
+    """Wait until an instance is ready for calls."""
     async with asyncio.timeout(TIMEOUT_SECONDS):
         async for view in mesh.watch("orders"):
             if view.ready:
@@ -127,7 +127,7 @@ def test_sdk_connects_to_sidecar_that_starts_later(sidecar: Callable[[], pods.Si
     async def scenario() -> None:
         later = sidecar()
         url = f"http://127.0.0.1:{later.port}"
-        async with serve_orders(url, HandlerGate()), Mesh(url) as mesh:  # both before it listens
+        async with serve_orders(url, HandlerGate()), Mesh(url) as mesh:  # both start before the sidecar listens
             await wait_for_ready_instance(mesh)
             assert await mesh.call("orders", "/quick") == "quick"
 
@@ -149,10 +149,10 @@ def test_sdk_reconnects_after_sidecar_is_killed_mid_call(sidecar: Callable[[], p
             assert "the outcome of the request is unknown" in caught.value.detail
             gate.released.set()
 
-            next_one = asyncio.ensure_future(mesh.ready())  # while it is away
+            next_one = asyncio.ensure_future(mesh.ready())  # while the sidecar is down
             await asyncio.to_thread(found.start)
             await next_one
-            await wait_for_ready_instance(mesh)  # the service has found it again by itself
+            await wait_for_ready_instance(mesh)  # the service has reconnected by itself
             assert await mesh.call("orders", "/quick", timeout=TIMEOUT_SECONDS) == "quick"
 
             await asyncio.to_thread(found.stop)  # between two calls

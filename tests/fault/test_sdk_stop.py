@@ -1,4 +1,4 @@
-"""A service that is told to stop in the middle of its handlers: those finish, everything else goes back as it was, nothing is lost."""
+"""Graceful shutdown of an SDK service: running handlers finish, other messages are requeued, and none is lost."""
 
 import asyncio
 import signal
@@ -26,7 +26,7 @@ class JournalEntry(NamedTuple):
 
 
 class App:
-    """The service's process (sdk_held_app.py), again and again; what it did is in its journal."""
+    """The restartable service process (sdk_held_app.py), which records its activity in a journal."""
 
     def __init__(self, sidecar: pods.SidecarProcess, folder: Path) -> None:
         self._folder = folder
@@ -39,7 +39,7 @@ class App:
         return ServerProcess(self._command, self._folder / "app.log", {**self._env, "HOLD": hold})
 
     def start_again(self) -> None:
-        """One that holds nothing."""
+        """Start a process whose handlers do not block."""
         self.process = self._new("0")
         self.process.start()
 
@@ -87,7 +87,7 @@ def served(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[ServedApp
 
 
 async def send_messages(sidecar: pods.SidecarProcess) -> dict[str, str]:
-    """Name -> id of its message; once this service, which sends them to itself, is known."""
+    """Wait until the service is registered, send it messages from itself, and return their IDs by name."""
     async with Mesh(f"http://127.0.0.1:{sidecar.port}") as mesh:
         async for view in mesh.watch("orders"):
             if view.ready:
@@ -126,7 +126,7 @@ def test_stop_signal_finishes_running_handlers_and_requeues_other_messages(
     begun, ended = app.lines("begin"), app.lines("end")
     assert Counter(line.name for line in begun) == Counter(line.name for line in ended)
     assert len(ended) == CONCURRENCY
-    assert len(app.lines("over")) == 1  # the lifespan ended, after the last of them
+    assert len(app.lines("over")) == 1  # the lifespan ended after the last handler
 
     app.start_again()
     app.wait_lines("end", MESSAGE_COUNT)
@@ -134,7 +134,7 @@ def test_stop_signal_finishes_running_handlers_and_requeues_other_messages(
     report = check_total_queue(message_ids, message_ids, [line.name for line in app.lines("end")])
     assert report.valid, report
     assert report.duplicated == {}, report
-    assert {line.attempt for line in app.lines("begin")} == {1}  # going back burnt none
+    assert {line.attempt for line in app.lines("begin")} == {1}  # requeuing did not count as an attempt
     assert sidecar.metric("dead_lettered_total") == 0
 
 

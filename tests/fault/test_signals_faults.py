@@ -1,5 +1,7 @@
-"""What `meshq signals` says while its sources say nothing: never less than what is there, and never 0 (kedacore/keda#7180); and who acts
-when the replica that acted is gone."""
+"""`meshq signals` when its data sources fail, and failover when its active replica stops.
+
+Without data, it must never report fewer replicas than are running, and never 0 (kedacore/keda#7180).
+"""
 
 import json
 import time
@@ -23,9 +25,9 @@ pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis]
 
 REPLICAS = 2
 STALE_TIMEOUT_SECONDS = 15.0
-"""Seconds after which a source that says nothing shows at the latest."""
+"""The time within which a failed data source must be reported as stale."""
 TAKEOVER_TIMEOUT_SECONDS = 20.0
-"""Seconds after which another replica acts at the latest."""
+"""The time within which another replica must take over."""
 
 
 @pytest.fixture(scope="module")
@@ -35,7 +37,7 @@ def stub(tmp_path_factory: pytest.TempPathFactory) -> KedaStubs:
 
 @contextmanager
 def workers(broker_url: str, registry_url: str, folder: Path) -> Iterator[ProcessMesh]:
-    """A mesh with REPLICAS of a service that has nothing to do, which stay for longer than a test takes."""
+    """A mesh with `REPLICAS` idle instances of a service, which stay registered for longer than a test takes."""
     with running_process_mesh(broker_url, registry_url, folder / "mesh") as found:
         pods = [found.pod("worker") for _ in range(REPLICAS)]
         for pod in pods:
@@ -44,7 +46,7 @@ def workers(broker_url: str, registry_url: str, folder: Path) -> Iterator[Proces
 
 
 def is_stale(server: SignalsProcess) -> bool:
-    """All that it serves says that nothing is known, and nothing says anything else."""
+    """Return whether all of the server's endpoints consistently report the signal as stale."""
     if server.topic_metrics("worker.v1") != {"signal_stale": 1.0}:
         return False
     (row,) = json.loads(server.get("/v1/scale/worker").body)
@@ -73,7 +75,7 @@ WITHOUT_STATISTICS, SERVER_ERROR, NO_RESPONSE = (
 def test_missing_broker_statistics_are_reported_as_stale_not_zero(
     failure_modes: list[Any], rabbitmq: Cluster, broker_url: str, redis_url: str, stub: KedaStubs, tmp_path: Path
 ) -> None:
-    """As many servers, each of whose broker says nothing in another way."""
+    """Runs several servers, each with a different kind of broker statistics failure."""
     urls = {"broker_url": broker_url, "registry_url": redis_url}
     with ExitStack() as stack:
         stack.enter_context(workers(broker_url, redis_url, tmp_path))
@@ -108,7 +110,7 @@ from meshq.adapters.amqp import http_endpoint
 http_endpoint.REQUEST_TIMEOUT_SECONDS = 3600
 main()
 """
-"""A shutdown that waits for a request to the management API never ends in this program."""
+"""A program that never exits if shutdown waits for a pending management API request."""
 
 
 @pytest.mark.parametrize(
@@ -152,7 +154,7 @@ def test_desired_replicas_never_drop_during_redis_and_management_api_outages(
                 start()
                 server.wait(lambda: has_fresh_signal(server), "figures again")
         assert reported == {REPLICAS}
-        with keda.stream("asleep") as stream:  # which nobody registered again in the Redis that came back empty
+        with keda.stream("asleep") as stream:  # not registered again after Redis restarted empty
             stream.wait_for_value(False, 0.0)
             sent_at = time.monotonic()
             assert caller.call("asleep", "/", "POST", {"Prefer": "respond-async"}).status == 202

@@ -1,4 +1,4 @@
-"""The spool on a disk that takes no more: what is refused is said, and it goes on by itself."""
+"""The spool on a full disk: rejected writes are reported, and the spool recovers by itself."""
 
 import asyncio
 import os
@@ -26,14 +26,14 @@ from tests.support.spools import (
 
 
 class Disk:
-    """A directory whose disk can be full."""
+    """A directory whose disk can be made to appear full."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
 
     @contextmanager
     def full(self, free_bytes: int = 0) -> Iterator[None]:
-        """The kernel refuses every write beyond the size of the largest file, and `free_bytes` bytes."""
+        """Make the kernel reject writes beyond the size of the largest file plus `free_bytes`."""
         largest = max((file.stat().st_size for file in self.path.iterdir()), default=0)
         soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
         resource.setrlimit(resource.RLIMIT_FSIZE, (max(largest + free_bytes, 1), hard))
@@ -47,7 +47,7 @@ class Disk:
 
 
 class SmallDisk(Disk):
-    """A file system of its own, of half a megabyte."""
+    """A separate file system of half a megabyte."""
 
     @contextmanager
     def full(self, free_bytes: int = 0) -> Iterator[None]:

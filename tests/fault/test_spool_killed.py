@@ -1,4 +1,4 @@
-"""kill -9 of a process that writes its spool, again and again: what it acknowledged is there for the next one."""
+"""A process is repeatedly killed while it writes its spool, and every acknowledged message survives."""
 
 import random
 import subprocess
@@ -14,7 +14,7 @@ KILLS = 4
 
 
 def _run_and_kill(directory: Path, first: int, lines: int) -> tuple[set[int], set[int]]:
-    """(acknowledged, removed) by a process that was killed after it had written so many lines, or a few more."""
+    """Kill the process after at least `lines` lines of output, and return its (acknowledged, removed) numbers."""
     command = [sys.executable, "-m", "tests.fault.spool_process", str(directory), str(first)]
     added, removed = set[int](), set[int]()
     with subprocess.Popen(command, stdout=subprocess.PIPE, cwd=ROOT) as running:
@@ -23,7 +23,7 @@ def _run_and_kill(directory: Path, first: int, lines: int) -> tuple[set[int], se
             if count == lines:
                 running.kill()
             if not line.endswith(b"\n"):
-                break  # its last word was cut off
+                break  # the last line is truncated
             (added if line.startswith(b"+") else removed).add(int(line[1:]))
     return added, removed
 
@@ -31,7 +31,7 @@ def _run_and_kill(directory: Path, first: int, lines: int) -> tuple[set[int], se
 def test_acknowledged_spool_records_survive_repeated_sigkill(tmp_path: Path) -> None:
     rng = random.Random(SEED)
     waiting: list[int] = []
-    """What the last look found, in order."""
+    """The spool's contents at the last check, in order."""
     first = 0
     for kill in range(KILLS):
         added, removed = _run_and_kill(tmp_path, first, rng.randint(1, 1500))
@@ -46,7 +46,7 @@ def test_acknowledged_spool_records_survive_repeated_sigkill(tmp_path: Path) -> 
         assert found == sorted(set(found)), context
         missing = (set(waiting) | added) - removed - set(found)
         assert not missing, f"{context}: {sorted(missing)[:10]} were acknowledged and are gone"
-        # What was being written may be there; what was removed last may come again; nothing else.
+        # Only two deviations are allowed: in-flight writes may be present, and the latest removals may reappear.
         unexpected = [n for n in found if n not in added and n not in waiting and n < first]
         assert not unexpected, f"{context}: {unexpected[:10]} were never appended or were gone"
         again = [n for n in found if n in removed]

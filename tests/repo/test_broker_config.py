@@ -1,4 +1,4 @@
-"""broker-config/ says what the code expects, and real servers take it."""
+"""The files in broker-config/ match what the code expects, and real servers accept them."""
 
 import json
 from collections.abc import Iterator
@@ -20,7 +20,7 @@ def test_definitions_file_is_up_to_date() -> None:
 
 
 def test_definitions_file_lists_every_shared_exchange_queue_and_binding() -> None:
-    # A look at the file that does not go through the function which wrote it.
+    # Check the file independently of the function that generated it.
     file_content = json.loads(definitions.DEFINITIONS_FILE.read_text())
     topology = shared_topology()
     assert [(e["name"], e["type"], e["internal"]) for e in file_content["exchanges"]] == [
@@ -61,7 +61,7 @@ def _channel(cluster: Cluster, vhost: str) -> Iterator[BlockingChannel]:
 
 
 def _declare_shared(channel: BlockingChannel) -> None:
-    """What a sidecar may declare; an argument that differs from what is there closes the channel."""
+    """Declare the shared topology as a sidecar would. Any mismatched argument closes the channel."""
     topology = shared_topology()
     for exchange in topology.exchanges:
         channel.exchange_declare(

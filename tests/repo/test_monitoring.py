@@ -1,4 +1,4 @@
-"""deploy/monitoring/: alert rules and dashboards ask only for metrics and labels that are served."""
+"""The alert rules and dashboards in deploy/monitoring/ query only metrics and labels that are exported."""
 
 import re
 import subprocess
@@ -12,7 +12,7 @@ PROMETHEUS_LABELS = {"instance", "le"}
 
 
 def exported_series() -> dict[str, set[str]]:
-    """Series -> its labels, as the page says, which another test holds equal to what is served."""
+    """Return the labels of each series in docs/metrics.md, which another test checks against the real metrics."""
     found: dict[str, set[str]] = {}
     for name, kind, labels in re.findall(r"^\| `(\w+)` \| (\w+) \| (.*?) \|", METRICS_PATH.read_text(), re.MULTILINE):
         series = [f"{name}_{part}" for part in ("bucket", "count", "sum")] if kind == "histogram" else [name]

@@ -1,4 +1,4 @@
-"""examples/kubernetes/pod.yaml is what `meshq inject` makes, and fits the sidecar: its settings, its ports, its image."""
+"""examples/kubernetes/pod.yaml equals the output of `meshq inject` and matches the sidecar's settings and image."""
 
 import re
 from typing import Any
@@ -30,7 +30,7 @@ def sidecar(pod: dict[str, Any]) -> dict[str, Any]:
 
 @pytest.fixture(scope="module")
 def found(pod: dict[str, Any], sidecar: dict[str, Any], tmp_path_factory: pytest.TempPathFactory) -> Settings:
-    """As the sidecar reads them: the Secret is a folder in its container."""
+    """The settings as the sidecar reads them, with the Secret mounted as a directory."""
     (mount,), (volume,) = sidecar["volumeMounts"], pod["volumes"]
     assert (mount["name"], volume["secret"]) == (volume["name"], {"secretName": "meshq-greeter"})
     folder = tmp_path_factory.mktemp("secret")
@@ -40,7 +40,7 @@ def found(pod: dict[str, Any], sidecar: dict[str, Any], tmp_path_factory: pytest
 
 
 def test_pod_example_equals_inject_output() -> None:
-    """If not: `meshq inject pod.yaml` prints what should be there."""
+    """If this fails, regenerate the file with `meshq inject pod.yaml`."""
     text = POD.read_text()
     assert inject(text, SidecarDefaults()).text == text
 
@@ -57,7 +57,7 @@ def test_pod_example_uses_native_sidecar_of_current_release(sidecar: dict[str, A
 
 
 def test_third_party_images_are_pinned_by_digest() -> None:
-    """A tag can be another image tomorrow."""
+    """A tag can be moved to a different image."""
     compose = YAML(typ="safe").load(ROOT / "broker-config" / "compose.yaml")["services"]
     images = [service["image"] for service in compose.values()]
     images += [container["image"] for container in YAML(typ="safe").load(POD)["spec"]["containers"]]
@@ -72,7 +72,7 @@ def test_sidecar_probes_use_admin_port(sidecar: dict[str, Any], found: Settings)
     assert port["containerPort"] == found.admin_port
     probes = {name: sidecar[name]["httpGet"] for name in ("startupProbe", "livenessProbe", "readinessProbe")}
     assert {get["port"] for get in probes.values()} == {port["name"]}
-    # The app starts after the start-up probe succeeded, so that one must not wait for the app.
+    # The app starts only after the startup probe succeeds, so the probe must not wait for the app.
     assert {name: get["path"] for name, get in probes.items()} == {
         "startupProbe": "/livez",
         "livenessProbe": "/livez",
@@ -96,7 +96,7 @@ def test_pod_example_app_code_compiles(pod: dict[str, Any]) -> None:
 
 
 def test_app_prestop_hook_waits_for_sidecar_drain(pod: dict[str, Any], found: Settings) -> None:
-    """And nothing is needed in the image of the app. What the sidecar's own hook does: tests/e2e/sidecar/test_pod_hooks.py."""
+    """The hook needs nothing in the app's image. tests/e2e/sidecar/test_pod_hooks.py covers the sidecar's hook."""
     (app,) = pod["containers"]
     waits = app["lifecycle"]["preStop"]["httpGet"]
     assert (waits["port"], waits["path"]) == (found.admin_port, f"/drained?timeout={found.drain_timeout:g}s")

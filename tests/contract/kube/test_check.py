@@ -24,21 +24,21 @@ POD = "{apiVersion: v1, kind: Pod, metadata: {name: NAME}, spec: {containers: [{
 
 @pytest.fixture(scope="module")
 def dedicated_cluster() -> Iterator[KubernetesCluster]:
-    """`meshq check` looks at all that is there."""
+    """A cluster that other tests do not share, because `meshq check` inspects all of it."""
     with kubernetes.running_cluster() as cluster:
         yield cluster
 
 
 @pytest.fixture(autouse=True)
 def no_dev_mesh(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """No dev mesh runs in this folder."""
+    """Run in a directory that has no `meshq dev` mesh."""
     monkeypatch.chdir(tmp_path)
     for name in ("MESHQ_BROKER_URL", "MESHQ_REGISTRY_URL"):
         monkeypatch.delenv(name, raising=False)
 
 
 def check(kubeconfig: Path, *arguments: str) -> tuple[int, dict[str, str]]:
-    """The exit code, and what was found of Kubernetes: each sentence begins with its health and is followed by its hint."""
+    """Return the exit code and the Kubernetes findings, as a map from "status: message" to hint."""
     path = f"{Path(str(require_executable('kubectl'))).parent}{os.pathsep}{os.environ['PATH']}"
     result = CliRunner(env={"KUBECONFIG": str(kubeconfig), "PATH": path}).invoke(
         app, ["check", *arguments, "-o", "json"]
@@ -123,7 +123,7 @@ def test_check_reports_unreachable_webhook(dedicated_cluster: KubernetesCluster)
     ):
         webhook = {**kind, "metadata": {"name": "meshq-webhook"}, "webhooks": [registered | {"failurePolicy": policy}]}
         dedicated_cluster.kubectl("apply", "-f", "-", text=json.dumps(webhook))
-        # The API server takes a moment to read a registration.
+        # The API server takes a moment to load a webhook configuration.
         wait_for(lambda expected=reason: expected in check(dedicated_cluster.kubeconfig)[1].get(silent, ""), 60, reason)
     exit_code, findings = check(dedicated_cluster.kubeconfig)
     assert exit_code == 1
@@ -135,6 +135,6 @@ def _create_pod(dedicated_cluster: KubernetesCluster, text: str) -> None:
 
 
 def _patch_pod_status(dedicated_cluster: KubernetesCluster, pod: str, **status: Any) -> None:
-    """As the kubelet says it."""
+    """Update a pod's status, as the kubelet would."""
     change = json.dumps({"status": status})
     dedicated_cluster.kubectl("-n", "shop", "patch", "pod", pod, "--subresource=status", "--type=merge", "-p", change)

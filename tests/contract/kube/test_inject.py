@@ -1,4 +1,4 @@
-"""A real API server takes what `meshq inject` makes of a manifest, field by field."""
+"""A real API server accepts every field of the manifests that `meshq inject` produces."""
 
 import re
 import subprocess

@@ -1,4 +1,4 @@
-"""`meshq gateway` as docs/gateway.md has it, on the real broker: a service that comes late, and a gateway that ends."""
+"""`meshq gateway` on RabbitMQ, as in docs/gateway.md: a service that starts late, and gateway shutdown."""
 
 import json
 import signal

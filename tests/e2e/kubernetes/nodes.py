@@ -1,4 +1,4 @@
-"""Nodes for a Kubernetes cluster that has none: they start the containers of its pods as the pods' specs say."""
+"""Fake nodes for a Kubernetes cluster that has none. They start containers according to the pod specs."""
 
 import sys
 from base64 import b64decode
@@ -27,7 +27,7 @@ class Node:
     def _prepare_container(
         self, pod: dict[str, Any], container: dict[str, Any]
     ) -> tuple[dict[str, str], dict[str, Path]]:
-        """Its variables, and by their paths in the container the folders that are mounted: Secrets."""
+        """Return a container's environment variables, and its mounted Secret directories by mount path."""
         metadata = pod["metadata"]
         variables = {
             each["name"]: each["value"] if "value" in each else metadata["name"] for each in container.get("env", ())
@@ -51,7 +51,7 @@ class Node:
 
 
 class ProcessNode(Node):
-    """They are processes of this machine and share its network, so each needs ports of its own."""
+    """Runs containers as local processes. They share the host network, so each needs its own ports."""
 
     def run(self, pod: dict[str, Any], container: dict[str, Any], *extra_args: str) -> ServerProcess:
         variables, folders = self._prepare_container(pod, container)
@@ -67,7 +67,7 @@ class ProcessNode(Node):
 
 
 class DockerNode(Node):
-    """They are containers of Docker. Those of one pod share a network namespace."""
+    """Runs containers in Docker. The containers of a pod share a network namespace."""
 
     def __init__(self, kube: KubernetesCluster, folder: Path, stack: ExitStack, network: str) -> None:
         super().__init__(kube, folder, stack)
@@ -77,7 +77,7 @@ class DockerNode(Node):
         self._started: list[Container] = []
 
     def run(self, pod: dict[str, Any]) -> list[Container]:
-        """All of the pod, the sidecar first."""
+        """Start all containers of the pod, the sidecar first."""
         containers: list[Container] = []
         for container in (*pod["spec"].get("initContainers", ()), *pod["spec"]["containers"]):
             variables, folders = self._prepare_container(pod, container)
@@ -94,7 +94,7 @@ class DockerNode(Node):
         return containers
 
     def wait_for_response(self, text: str, container: Container, port: int, path: str) -> None:
-        """Until a GET from inside the pod is answered with `text`."""
+        """Wait until a GET request from inside the pod returns `text`."""
 
         def has_responded() -> bool:
             code, output = container.exec_run(["python3", "-c", FETCH_SCRIPT, f"http://127.0.0.1:{port}{path}"])

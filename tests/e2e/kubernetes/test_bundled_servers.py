@@ -1,4 +1,4 @@
-"""The RabbitMQ and the Redis that the chart brings along, in the containers that its StatefulSets ask for."""
+"""The chart's bundled RabbitMQ and Redis, run in containers as their StatefulSets specify."""
 
 import re
 from collections.abc import Iterator
@@ -26,13 +26,15 @@ PASSWORD = "0123456789abcdef"
 VALUES = {"password": PASSWORD, "rabbitmq": {"create": True}, "redis": {"create": True}}
 RABBITMQ, REDIS = "meshq-rabbitmq", "meshq-redis"
 DEBIAN_RABBITMQ_BIN = "/usr/lib/rabbitmq/bin"
-"""RabbitMQ's own programs, where an image has Debian's: the ones on its PATH run as Debian's user only. The public image has no such
-folder."""
+"""The real RabbitMQ executables in an image built from Debian's package. The public image lacks this directory.
+
+Debian's wrappers on the PATH run only as Debian's RabbitMQ user.
+"""
 TIMEOUT_SECONDS = 300.0
 
 
 class StatefulSetRunner:
-    """It runs the pods of StatefulSets as a kubelet does: with their files, disks, users and names."""
+    """Runs the pods of StatefulSets as a kubelet does, with their files, volumes, users and hostnames."""
 
     def __init__(self, text: str, folder: Path, stack: ExitStack) -> None:
         found = [each for each in yaml.safe_load_all(text) if each]
@@ -46,12 +48,12 @@ class StatefulSetRunner:
         stack.callback(self._network.remove)
 
     def start(self, name: str) -> list[Container]:
-        """Those of that StatefulSet. A disk that is there already is theirs again."""
+        """Start the pods of a StatefulSet, reusing their existing volumes."""
         spec = self._objects["StatefulSet", name]["spec"]
         return [self._start(f"{name}-{number}", spec) for number in range(spec["replicas"])]
 
     def terminate(self, pod: Container) -> None:
-        """As Kubernetes does it."""
+        """Terminate a pod as Kubernetes does."""
         if hook := self._hooks[pod.attrs["Config"]["Hostname"]]:
             code, output = pod.exec_run(hook)
             assert code == 0, output
@@ -85,7 +87,7 @@ class StatefulSetRunner:
         return created
 
     def _volume(self, folder: Path, volume: dict[str, Any]) -> Path:
-        """The files of a Secret or a ConfigMap, or what the pod's group may write to."""
+        """Create a volume: the files of a Secret or ConfigMap, or a directory that the pod's group can write to."""
         folder.mkdir(parents=True, exist_ok=True)
         if "secret" in volume:
             files = self._objects["Secret", volume["secret"]["secretName"]]["stringData"]

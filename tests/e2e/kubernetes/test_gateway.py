@@ -1,4 +1,4 @@
-"""A gateway whose routes are objects of a real Kubernetes API server, with the rights of docs/gateway-kubernetes.md."""
+"""A gateway that reads its routes from a real API server, with the RBAC rules in docs/gateway-kubernetes.md."""
 
 import asyncio
 import json
@@ -80,7 +80,7 @@ def secret(authority: trustme.CA, name: str, days: int = 365) -> dict[str, Any]:
 
 
 def can_list_routes(kube: KubernetesCluster) -> bool:
-    """The API server learns of new rights a moment later."""
+    """Return whether the RBAC rules are in effect, which takes the API server a moment."""
     asked = ("auth", "can-i", "list", "httproutes", "--all-namespaces", "--as=system:serviceaccount:infra:gateway")
     try:
         return kube.kubectl(*asked).strip() == "yes"
@@ -93,13 +93,13 @@ def conditions(found: list[dict[str, str]]) -> dict[str, str]:
 
 
 async def in_thread(work: Callable[..., Any], *arguments: Any) -> Any:
-    """In a thread: the gateway runs here."""
+    """Run blocking work in a thread, because the gateway shares this event loop."""
     return await asyncio.to_thread(work, *arguments)
 
 
 @pytest.fixture(scope="module")
 def account(kube: KubernetesCluster, tmp_path_factory: pytest.TempPathFactory) -> ServiceAccount:
-    """With the rights of docs/gateway-kubernetes.md, in a cluster that knows Gateways of our class."""
+    """A service account with the RBAC rules in docs/gateway-kubernetes.md, in a cluster with our GatewayClass."""
     kube.install_gateway_api()
     kube.make_namespaces("infra", "web")
     files = {each.file: each.text for each in code_blocks(ROOT / "docs" / "gateway-kubernetes.md")}
@@ -127,7 +127,7 @@ def test_gateway_applies_kubernetes_objects_and_writes_their_status(
     gateway = RunningGateway(tmp_path, "kubernetes: {service: infra/gateway}", account)
     secure = free_port()
     frontend = service("infra", "gateway", {80: gateway.port, 443: secure})
-    frontend["spec"]["externalIPs"] = [f"203.0.113.{number}" for number in range(1, 21)]  # more than a status may have
+    frontend["spec"]["externalIPs"] = [f"203.0.113.{number}" for number in range(1, 21)]  # exceeds the status limit
     kube.apply(frontend)
     kube.apply(service("web", "database", {80: 80}), secret(authority, "first"), GATEWAY)
     kube.apply(route("/orders", "orders"))
@@ -137,7 +137,7 @@ def test_gateway_applies_kubernetes_objects_and_writes_their_status(
             asyncio.open_connection(LOOPBACK, secure, ssl=trust, server_hostname="shop.example")
         )
         found = writer.get_extra_info("peercert")
-        writer.transport.abort()  # `close` would leave a TLS goodbye to wait for
+        writer.transport.abort()  # `close` would wait for the TLS shutdown
         return str(dict(pair for (pair,) in found["subject"])["commonName"])
 
     async def scenario() -> None:
@@ -149,7 +149,7 @@ def test_gateway_applies_kubernetes_objects_and_writes_their_status(
                     peer.send(f"GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
                     return (await peer.read_response()).status
 
-                # What there was is used from the first moment. Each change comes to the same connection.
+                # Existing objects apply from startup. Each later change takes effect on the same connection.
                 assert await status("/orders/7") == 200
                 assert await get_certificate_name() == "first"
                 await in_thread(kube.apply, route("/parts", "orders"), secret(authority, "second", days=9), INGRESS)
@@ -216,7 +216,7 @@ def test_service_per_gateway_gives_each_gateway_its_own_address(
         return found
 
     def port(name: str) -> int | None:
-        """Of the gateway, once the status has the address that leads there."""
+        """Return the gateway's port, once the status contains the address that leads to it."""
         reported = kube.get("gateway", name, "--namespace=infra")["status"].get("addresses")
         found = [each["spec"] for each in services(name)]
         if not found or reported != [{"type": "IPAddress", "value": found[0]["clusterIP"]}]:

@@ -85,7 +85,7 @@ def parse_objects(text: str) -> dict[tuple[str, str], dict[str, Any]]:
     return {(each["kind"], each["metadata"]["name"]): each for each in found}
 
 
-# --- what is installed ------------------------------------------------------------------------------------------------------
+# --- Installed resources ----------------------------------------------------------------------------------------------
 
 
 def helm_template(values: dict[str, Any]) -> "subprocess.CompletedProcess[str]":
@@ -137,7 +137,7 @@ def test_api_server_accepts_install_and_upgrade_manifests(kube: KubernetesCluste
 
 @pytest.fixture(scope="module")
 def rabbitmq_operators(kube: KubernetesCluster) -> None:
-    """What they add to the API. They themselves do not run."""
+    """Install the CRDs of the RabbitMQ operators. The operators themselves do not run."""
     files = sorted(CRDS.glob("*.yaml"))
     for file in files:
         kube.kubectl("create", "-f", str(file))
@@ -165,7 +165,7 @@ def test_rabbitmq_operator_resources_pass_strict_validation(kube: KubernetesClus
 
 
 class Replica(NamedTuple):
-    """One of the webhook's, in a thread of its own. It gives pods a sidecar with an image of its own, by which it is known."""
+    """A webhook replica in its own thread, identified by the distinct sidecar image that it injects."""
 
     webhook: Webhook
     loop: asyncio.AbstractEventLoop
@@ -173,13 +173,13 @@ class Replica(NamedTuple):
     image: str
 
     def reload_certificate(self) -> None:
-        """At the certificate that should be shown now."""
+        """Make the replica load the certificate that is current now."""
         wait_for(self._try_reload, TIMEOUT_SECONDS, "a look at the certificate")
 
     def _try_reload(self) -> bool:
         try:
             asyncio.run_coroutine_threadsafe(self.webhook.reload_certificate(), self.loop).result(TIMEOUT_SECONDS)
-        except KubernetesApiError:  # the other replica has renewed the authority at the same moment
+        except KubernetesApiError:  # the other replica rotated the CA concurrently
             return False
         return True
 
@@ -210,7 +210,7 @@ def replica(account: ServiceAccount, clock: Clock, image: str) -> Iterator[Repli
 
 
 def meshq(*arguments: str, text: str = "", **environment: str) -> str:
-    """What the command prints."""
+    """Run a meshq command and return its output."""
     done = CliRunner(env=environment).invoke(app, arguments, input=text)
     assert done.exit_code == 0, done.output
     return done.stdout
@@ -225,8 +225,8 @@ def install(kube: KubernetesCluster, options: list[str]) -> None:
 
 @pytest.fixture(scope="module")
 def account(kube: KubernetesCluster, tmp_path_factory: pytest.TempPathFactory) -> ServiceAccount:
-    """Of the installed webhook, with the rights that `meshq install` gave it."""
-    # So that a busy machine is not taken for a webhook that is away.
+    """The installed webhook's service account, with the RBAC rules from `meshq install`."""
+    # Prevents a busy machine from looking like an unavailable webhook.
     install(
         kube, ["--set", "secret=meshq-control", "--set", f"image={MESHQ_IMAGE}", "--set", "webhook.timeoutSeconds=30"]
     )
@@ -236,13 +236,13 @@ def account(kube: KubernetesCluster, tmp_path_factory: pytest.TempPathFactory) -
 
 
 def make_namespace(kube: KubernetesCluster, name: str, inject: str) -> None:
-    """With its label at once: the API server learns of a later one when it comes to that."""
+    """Create a namespace with its label already set, because the API server notices a later label with a delay."""
     metadata = {"name": name, "labels": {"meshq.io/inject": inject}}
     kube.kubectl("create", "-f", "-", text=json.dumps({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata}))
 
 
 def route_webhook_to(kube: KubernetesCluster, port: int) -> None:
-    """Have the API server ask the webhook on that port."""
+    """Point the API server at the webhook on this port."""
     registration = kube.get("mutatingwebhookconfiguration", "meshq-webhook")
     change = [
         {"op": "replace", "path": f"/webhooks/{n}/clientConfig/service/port", "value": port}
@@ -252,11 +252,11 @@ def route_webhook_to(kube: KubernetesCluster, port: int) -> None:
 
 
 class PodRejectedError(Exception):
-    """The API server makes no such pod; the message is its."""
+    """The API server rejected the pod. The message is the API server's."""
 
 
 def get_injected_image(kube: KubernetesCluster, namespace: str, **labels: str) -> str:
-    """The image of the sidecar that a new pod gets, "" for none. The API server is asked to make the pod, and does not keep it."""
+    """Create a pod in a dry run and return the injected sidecar's image, or "" if there is none."""
     pod = {
         "metadata": {"generateName": "orders-", "labels": {"app": "orders", **labels}},
         "spec": {"containers": [{"name": "app", "image": "app:1"}]},
@@ -339,18 +339,20 @@ def test_unavailable_webhook_blocks_only_pods_that_need_injection(
 def test_webhook_admits_every_pod_during_certificate_rotation(
     kube: KubernetesCluster, account: ServiceAccount, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Two replicas, whose clock is turned to each step of a renewal. After each the API server is led from one to the other, so that it
-    has to check the certificates that are shown then."""
+    """Advance the clock of two replicas through each step of a CA rotation.
+
+    After each step, the API server is switched between the replicas, so that it must verify their current certificates.
+    """
     monkeypatch.setattr(
         "meshq.kube.webhook.CERTIFICATE_POLL_INTERVAL_SECONDS", DAY
-    )  # they look when the test says so, for hours pass here at once
+    )  # the test triggers each reload, because it skips hours at a time
     make_namespace(kube, "busy", "enabled")
     kube.kubectl("patch", "secret", "meshq-webhook", "--namespace=meshq", "--type=merge", "-p", '{"data": null}')
     clock = ManualClock(mesh_ms=round(SystemClock().mesh_ms() - 500 * DAY * 1000))
     steps = (
-        420 * DAY,  # the first certificates have ended, and the next are of the same authority
-        80 * DAY - 2 * HOUR,  # there is a new authority, which signs nothing yet
-        2 * HOUR,  # it signs
+        420 * DAY,  # the first certificates have expired, and the same CA signs the next ones
+        80 * DAY - 2 * HOUR,  # a new CA exists but does not sign yet
+        2 * HOUR,  # the new CA signs
     )
     stop = threading.Event()
     signers = set()
@@ -386,7 +388,7 @@ def test_webhook_admits_every_pod_during_certificate_rotation(
 
 
 def get_serving_image(kube: KubernetesCluster) -> str:
-    """The image by which a replica is known; "" while the API server knows none that answers."""
+    """Return the image that identifies the serving replica, or "" while the API server reaches none."""
     try:
         return get_injected_image(kube, "busy")
     except PodRejectedError:
@@ -394,15 +396,15 @@ def get_serving_image(kube: KubernetesCluster) -> str:
 
 
 def get_issuer(port: int) -> bytes:
-    """Of the certificate that is shown there."""
+    """Return the issuer of the certificate that is presented on this port."""
     shown = ssl.PEM_cert_to_DER_cert(ssl.get_server_certificate((LOOPBACK, port)))
     return x509.load_der_x509_certificate(shown).issuer.public_bytes()
 
 
-# --- a mesh in it -----------------------------------------------------------------------------------------------------------
+# --- A mesh in the cluster --------------------------------------------------------------------------------------------
 
 MESHQ_IMAGE, SIDECAR_IMAGE = "meshq:pods", "meshq-sidecar:pods"
-"""Images that are there only for the test that runs pods in containers."""
+"""Images that exist only for the test that runs pods in containers."""
 ECHO_APP = """\
 import http.server, sys
 class App(http.server.BaseHTTPRequestHandler):
@@ -416,8 +418,10 @@ SECRET = "0123456789abcdef"
 
 
 def set_up_mesh(kube: KubernetesCluster, policy: dict[str, Any], administrator: dict[str, str]) -> dict[str, Any]:
-    """As docs/deploying.md has it after `meshq install`: give rights, mark the namespace. Returns a pod of the control API, which starts first
-    because it loads into Redis what sidecars call there."""
+    """Follow docs/deploying.md after `meshq install`: apply the access policy and label the namespace.
+
+    Returns a control API pod. It must start first, because it loads the Redis functions that sidecars call.
+    """
     namespace, given = policy["namespace"], {**administrator, "MESHQ_CONTROL_SECRET": SECRET}
     kube.start_controllers()
     kube.kubectl("create", "namespace", namespace)
@@ -428,7 +432,7 @@ def set_up_mesh(kube: KubernetesCluster, policy: dict[str, Any], administrator: 
 
 
 def deploy(kube: KubernetesCluster, namespace: str, service: str, app_port: int, **annotations: str) -> dict[str, Any]:
-    """Returns the pod that the webhook made of it."""
+    """Deploy a service and return its pod, as mutated by the webhook."""
     container = {
         "name": "app",
         "image": "python:3.13-slim",
@@ -506,7 +510,7 @@ def test_documented_install_steps_enable_call_between_two_pods(
 def test_injected_pods_call_each_other_in_docker_containers(
     kube: KubernetesCluster, account: ServiceAccount, tmp_path: Path
 ) -> None:
-    """The same with real pods: each has a network of its own, and the images are those that `make image` builds."""
+    """Like the previous test, but each pod has its own network and runs the images that `make image` builds."""
     policy = {
         "namespace": "contained",
         "broker": "amqp://rabbitmq",

@@ -1,5 +1,7 @@
-"""Python runs this file first in each program that has the folder in its path. It makes a sidecar say more than this release knows, in
-everything that others read: so may the next release."""
+"""Simulates the next release by adding unknown fields to everything that a sidecar writes for others to read.
+
+Python runs this file at startup in every process that has this directory on its path.
+"""
 
 from collections.abc import Callable
 from typing import Any
@@ -21,7 +23,7 @@ def with_unknown_fields(encode: Callable[..., bytes]) -> Callable[..., bytes]:
 
 
 message._pack = with_unknown_fields(message._pack)
-load_reports.encode_report = with_unknown_fields(load_reports.encode_report)  # before anybody imports it from there
+load_reports.encode_report = with_unknown_fields(load_reports.encode_report)  # before other modules import it
 
 from meshq.adapters.redis import records
 

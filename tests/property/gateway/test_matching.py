@@ -1,4 +1,4 @@
-"""The gateway's matcher finds what a look at every rule finds."""
+"""The gateway's indexed route lookup agrees with a linear scan of all rules."""
 
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,4 +1,4 @@
-"""`meshq inject` on manifests of every shape and style: it says what was meant, twice is once, and out again gives the same bytes."""
+"""`meshq inject` on random manifests: the output is correct, injection is idempotent, and uninject restores it."""
 
 import json
 from random import Random
@@ -18,14 +18,14 @@ PORT_SYSCTL = {"name": "net.ipv4.ip_unprivileged_port_start", "value": "0"}
 
 
 class ManifestGenerator:
-    """Writes workloads, each seed others."""
+    """Generates random workload manifests from a seed."""
 
     def __init__(self, seed: int) -> None:
         self._random = Random(seed)
         self.one_of = self._random.choice
 
     def random_subset(self, **fields: Any) -> dict[str, Any]:
-        """Any of the fields, in any order."""
+        """Return a random subset of the fields, in random order."""
         names = self._random.sample(sorted(fields), self._random.randint(0, len(fields)))
         return {name: fields[name] for name in names}
 
@@ -84,7 +84,7 @@ class ManifestGenerator:
         return {"apiVersion": group, "kind": kind, **made}
 
     def manifest(self) -> tuple[str, list[dict[str, Any]]]:
-        """Text, and the workloads in it."""
+        """Return the text of a manifest and the workloads in it."""
         found = [self.workload() for _ in range(self.one_of((1, 2, 3)))]
         style = self.one_of(("json", "pretty", "flow", "indented", "bare", "list"))
         if style in ("json", "pretty"):
@@ -104,7 +104,7 @@ class ManifestGenerator:
 
 
 class IndentedDumper(yaml.SafeDumper):
-    """Lists stand further in than their key, as many write them; an empty value may be written as nothing."""
+    """Indents lists below their key, as many authors do, and may write a null value as empty text."""
 
     def increase_indent(self, flow: bool = False, indentless: bool = False) -> None:
         super().increase_indent(flow, False)
@@ -127,7 +127,7 @@ for style, dumper in (("|", IndentedDumper), (">", BareDumper)):
 
 
 def add_comments(text: str) -> str:
-    """With a remark behind each key that opens a map or a list, and one above it."""
+    """Add a comment after and above each key that opens a map or a list."""
     lines = []
     for line in text.splitlines():
         if line.endswith(":") and not line.lstrip().startswith("- ") and '"' not in line:

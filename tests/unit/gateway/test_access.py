@@ -1,4 +1,4 @@
-"""Who may come in through the gateway: addresses, keys, rates, and pages of other origins."""
+"""Gateway access control: IP allow lists, API keys, tokens, rate limits and CORS."""
 
 import asyncio
 import json
@@ -127,13 +127,13 @@ def test_rate_limit_is_tracked_per_client(monkeypatch: pytest.MonkeyPatch) -> No
     assert b"access.rate of shop allows 3 requests in 30s: retry in 10 s" in rejection.body
     assert [get_status(limited.admit([], f"::ffff:10.0.0.{host}")) for host in range(1, 6)] == [429, 200, 200, 200, 200]
     assert get_status(limited.admit([], "10.0.0.1:49152")) == 429, "another port makes no other client"
-    # A customer has a whole /64.
+    # An IPv6 client controls a whole /64.
     assert [get_status(limited.admit([], f"2001:db8::{host}")) for host in range(4)] == [200, 200, 200, 429]
     Later.now += 10
     assert [get_status(limited.admit([], "10.0.0.1")) for _ in range(2)] == [200, 429]
     Later.now += 1000
     assert [get_status(limited.admit([], "10.0.0.1")) for _ in range(4)] == [200, 200, 200, 429]
-    # Nobody can fill the memory with addresses.
+    # Clients cannot exhaust memory by using many addresses.
     monkeypatch.setattr(rate_limit, "MAX_TRACKED_CLIENTS", 10)
     for host in range(100):
         limited.admit([], f"10.1.0.{host}")
@@ -183,7 +183,7 @@ def test_gateways_share_rate_limit_and_count_locally_while_store_is_unavailable(
         assert passes(there, "bob")
         clock.advance(15)
         assert [passes(there) for _ in range(2)] == [True, False]
-        # Without the store each counts alone.
+        # While the store is unavailable, each gateway counts separately.
         store.unavailable = True
         assert [passes(each, "eve") for each in (here, there) for _ in range(5)] == [*[True] * 4, False] * 2
         await until(lambda: len(caplog.messages) == 2)
@@ -283,7 +283,7 @@ def test_only_valid_tokens_from_configured_issuer_are_accepted(tmp_path: Path) -
         assert isinstance(rejection, HttpResponse)
         assert rejection.status == 401
         assert expected.lower() in rejection.body.decode().lower()
-    # With a claim, all who have the same value in it are one client.
+    # With `claim`, tokens that have the same value for it count as one client.
     limit = {"requests": 2, "per": "1m", "claim": "tenant"}
     of_tenants = guards.create(AccessRules.model_validate({"tokens": rules, "rate": limit}), "shop", tmp_path)
     assert of_tenants is not None
@@ -340,7 +340,7 @@ routes:
 
 
 def test_x_forwarded_user_is_stripped_on_unauthenticated_routes(tmp_path: Path) -> None:
-    """A load balancer may pass on whatever its clients say there."""
+    """A trusted load balancer may forward whatever its clients send in this header."""
     (tmp_path / "clients").write_text("acme: k1\n")
     (tmp_path / "gateway.yaml").write_text("""
 routes:

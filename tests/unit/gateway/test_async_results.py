@@ -1,4 +1,4 @@
-"""The answers of `mode: async`: who gets them, and what a browser shows."""
+"""Status URLs of `mode: async`: who may fetch a result, and what a browser displays."""
 
 import asyncio
 import json
@@ -67,7 +67,7 @@ def test_async_route_returns_signed_status_url_that_serves_result(tmp_path: Path
 
 
 async def fetch_status_url(outcome: ResultFetcher) -> HttpResponse:
-    """What a client gets at the URL of this answer."""
+    """Return the response that a client gets at the status URL, given this outcome."""
     async_results = AsyncResults(outcome, b"secret")
     receipt = async_results.build_accepted_response(
         HttpResponse(202, [(b"Meshq-Message-Id", b"m1")]), b"/jobs/", "", "", []

@@ -1,4 +1,4 @@
-"""A whole gateway in this process: what reaches the app, what reaches the client, and what changes while it runs."""
+"""A complete in-process gateway: forwarded requests, responses to clients, and configuration reloads."""
 
 import asyncio
 import json
@@ -62,7 +62,7 @@ routes:
 
 
 def reflect_request(exchange: HttpExchange) -> None:
-    """Answer with the request as the app got it."""
+    """Respond with the request as the app received it."""
     request = exchange.request
     headers = {name.decode().lower(): value.decode() for name, value in request.headers}
     body = {"method": request.method.decode(), "target": request.target.decode(), "fields": headers}
@@ -94,13 +94,13 @@ def test_gateway_applies_filters_and_strips_forged_mesh_and_forwarding_headers(
             assert (headers["x-forwarded-host"], headers["x-forwarded-proto"]) == ("shop.example", "http")
             assert not [name for name in headers if "_" in name]
             assert headers["meshq-caller"] == "gateway"
-            # The app's links lead to where the client sees the app.
+            # The app's links use the external path prefix.
             assert headers["x-forwarded-prefix"] == "/orders"
             assert response.get(b"location") == b"/orders/login"
             assert response.get(b"x-frame-options") == b"DENY"
             assert response.get(b"meshq-message-id")
             assert response.get(b"meshq-served-by") is None
-            # A browser would take `//;@evil.example/login` for another host.
+            # A browser would interpret `//;@evil.example/login` as another host.
             odd = await gateway.request("GET //;@evil.example/orders/7")
             assert (odd.status, odd.get(b"location")) == (200, b"/orders/login")
 
@@ -120,7 +120,7 @@ def test_gateway_rejects_unroutable_or_invalid_requests_and_applies_redirects(tm
                 assert (await gateway.request(head)).status == status, head
             moved = await gateway.request("GET /old/7?x=1\nHost: shop.example:8080")
             assert (moved.status, moved.get(b"location")) == (301, b"http://shop.example:8080/orders/7?x=1")
-            # The client hears that the service is not there, and nothing of the mesh.
+            # The response reports that the service is unavailable and reveals no mesh internals.
             absent = await gateway.request("GET /new")
             assert (absent.status, absent.get(b"meshq-error")) == (503, b"no-instance")
             assert absent.get(b"retry-after")
@@ -130,7 +130,7 @@ def test_gateway_rejects_unroutable_or_invalid_requests_and_applies_redirects(tm
 
 
 def test_connection_reset_before_accept_is_handled_without_peer_address() -> None:
-    """Load balancers look so whether the port is open. uvloop does not know the address of such a client."""
+    """Load balancers probe ports like this, and uvloop cannot provide such a client's address."""
     peers: list[Peer] = []
 
     def create_handler(port: int, peer: Peer) -> HttpHandler:
@@ -145,7 +145,7 @@ def test_connection_reset_before_accept_is_handled_without_peer_address() -> Non
 
 
 def test_request_without_host_header_gets_rewritten_hostname(tmp_path: Path) -> None:
-    """HTTP/1.0 has none. A second one would be `localhost`, at which apps may show others than the rule does."""
+    """HTTP/1.0 has no Host. A second Host, `localhost`, could make the app serve a site that the rule does not."""
     rule = "{filters: [{urlRewrite: {hostname: inner.example}}], backendRefs: [orders]}"
 
     async def scenario() -> None:
@@ -189,7 +189,7 @@ def test_api_key_is_required_except_for_cors_preflight(tmp_path: Path) -> None:
             headers = json.loads(response.body)["fields"]
             assert headers["x-forwarded-user"] == "acme"
             assert "x-api-key" not in headers
-            # Another key is known as soon as it is in the file.
+            # A new key is accepted as soon as it is in the file.
             (tmp_path / "clients").write_text("acme: k1\nglobex: k2\n")
 
             async def known() -> bool:
@@ -237,7 +237,7 @@ def test_pending_requests_are_limited_by_memory_budget(tmp_path: Path) -> None:
                 head = f"POST /orders\nX-Forwarded-For: 192.0.2.{client}"
                 return asyncio.ensure_future(gateway.request(head, bytes(250_000)))
 
-            # Half of the memory is for these: it has room for 32. One client gets half of that.
+            # Half of the memory is for pending requests, which is enough for 32. One client may use half of that.
             requests = [send(0) for _ in range(20)]
             await until(lambda: sum(each.done() for each in requests) == 4)
             requests += [send(client) for client in range(1, 21)]
@@ -265,7 +265,7 @@ def test_one_client_cannot_use_all_pending_slots_of_service(tmp_path: Path) -> N
             def send(client: int) -> asyncio.Future[RawResponse]:
                 return asyncio.ensure_future(gateway.request(f"GET /orders\nX-Forwarded-For: 192.0.2.{client}"))
 
-            # Four of the eight places are for one service, and two of these for one client.
+            # One service may use four of the eight slots, and one client two of those.
             greedy = [send(1) for _ in range(4)]
             await until(lambda: sum(each.done() for each in greedy) == 2)
             assert [each.result().status for each in greedy if each.done()] == [429, 429]
@@ -379,7 +379,7 @@ def test_certificate_is_selected_by_sni_and_reloaded_on_change(tmp_path: Path) -
     async def names(port: int, host: str) -> str:
         _, writer = await with_timeout(asyncio.open_connection(LOOPBACK, port, ssl=trust, server_hostname=host))
         found = writer.get_extra_info("peercert")
-        writer.transport.abort()  # `close` would leave a TLS goodbye to wait for
+        writer.transport.abort()  # `close` would wait for the TLS shutdown
         return str(dict(pair for (pair,) in found["subject"])["commonName"])
 
     async def scenario() -> None:
@@ -421,7 +421,7 @@ def test_invalid_certificate_affects_only_its_listener_and_can_be_replaced(
         issued.cert_chain_pems[0].write_to_path(tmp_path / "tls.crt")
 
     async def get_tls_error(port: int) -> str:
-        """Why a client does not come in; "" if it does."""
+        """Return the error that prevents a client from connecting, or "" if it connects."""
         try:
             connecting = asyncio.open_connection(LOOPBACK, port, ssl=trust, server_hostname="shop.example")
             client = Client(*await with_timeout(connecting))
@@ -459,7 +459,7 @@ def test_invalid_certificate_affects_only_its_listener_and_can_be_replaced(
 
 
 def test_certificate_rotation_under_load_fails_no_request(tmp_path: Path) -> None:
-    """The two files are written one after the other, as most programs do: for a moment they do not fit."""
+    """The certificate and key are written one after the other, as usual, so they briefly do not match."""
     authority, trust = trustme.CA(), ssl.create_default_context()
     authority.configure_trust(trust)
     seen, ending = set[str](), False
@@ -512,7 +512,7 @@ def test_certificate_rotation_under_load_fails_no_request(tmp_path: Path) -> Non
 
 
 def test_request_for_host_of_another_tls_listener_gets_421(tmp_path: Path) -> None:
-    """Browsers use a connection for all hosts of its certificate."""
+    """Browsers reuse a connection for all hosts in its certificate."""
     authority, trust = trustme.CA(), ssl.create_default_context()
     authority.configure_trust(trust)
     issued = authority.issue_cert("a.example", "b.example")
@@ -553,7 +553,7 @@ def test_gateway_serves_http2_over_tls_and_cleartext(tmp_path: Path) -> None:
     issued.cert_chain_pems[0].write_to_path(tmp_path / "tls.crt")
 
     async def send(url: str, *, http1: bool = True) -> tuple[str, dict[str, str]]:
-        """The version that was spoken, and what the app saw."""
+        """Return the negotiated HTTP version and the headers that the app received."""
         async with httpx.AsyncClient(
             http1=http1, http2=True, verify=trust, trust_env=False, timeout=WAIT_TIMEOUT_SECONDS
         ) as client:
@@ -594,7 +594,7 @@ routes: [{{rules: [{{backendRefs: [orders]}}]}}]
             async def older() -> bool:
                 try:
                     return (await send(secure))[0] == "HTTP/1.1"
-                except httpx.TransportError:  # at the moment when the port changes hands
+                except httpx.TransportError:  # while the port is being reopened
                     return False
 
             await poll_until(older)
@@ -611,7 +611,7 @@ def test_listener_with_client_ca_requires_valid_client_certificate(tmp_path: Pat
     routes = "\nroutes: [{rules: [{backendRefs: [orders]}]}]"
 
     async def headers(port: int, *certificates: trustme.LeafCert) -> dict[str, str] | None:
-        """What the app sees, or None if the client does not come in."""
+        """Return the headers that the app receives, or None if the client is rejected."""
         trust = ssl.create_default_context()
         authority.configure_trust(trust)
         for each in certificates:
@@ -715,7 +715,7 @@ def test_gateway_drains_cleanly_after_port_changes_protocol(tmp_path: Path, capl
 
 
 def test_rolling_restart_of_gateways_loses_no_request(tmp_path: Path) -> None:
-    """The clients keep their connections and repeat nothing, as a load balancer does with a POST."""
+    """The clients reuse their connections and never retry, like a load balancer that forwards a POST."""
     clients = 16
 
     async def scenario() -> None:

@@ -1,4 +1,4 @@
-"""What a gateway makes of the objects of Kubernetes: listeners, routes, and words in their statuses."""
+"""Translation of Kubernetes objects into the gateway's listeners and routes, and into object statuses."""
 
 import asyncio
 import json
@@ -87,7 +87,7 @@ def get_status(result: Translation, kind: str) -> Any:
 
 
 def summarize_conditions(conditions: list[dict[str, str]]) -> dict[str, tuple[str, str]]:
-    """Type -> status and reason."""
+    """Return (status, reason) by condition type."""
     return {each["type"]: (each["status"], each["reason"]) for each in conditions}
 
 
@@ -113,7 +113,7 @@ def list_backends(result: HttpRoute) -> list[str]:
 def outcome(
     result: Translation, target: str, host: str = "shop.example", port: int = 8080, **headers: str
 ) -> str | int:
-    """The service that gets a GET request, or the status with which the gateway responds."""
+    """Return the service that receives a GET request, or the status with which the gateway responds."""
     file = GatewayFile().model_copy(update={"listeners": result.listeners, "routes": result.routes})
     table = compile_config(
         LoadedConfig(Path("gateway.yaml"), file, result.reserved_hosts), AccessGuardFactory(float)
@@ -131,7 +131,7 @@ def outcome(
 
 
 def dump_events_and_statuses(result: Translation) -> str:
-    """All events and statuses."""
+    """Return all Events and statuses as text."""
     return json.dumps([[each.message for each in result.warnings], [each.status for each in result.statuses]])
 
 
@@ -197,7 +197,7 @@ def test_unchanged_status_is_not_rewritten() -> None:
 
 
 def test_status_entries_of_other_controllers_cause_no_rewrite() -> None:
-    """They would write it again, and so on for ever."""
+    """Otherwise the controllers would overwrite each other indefinitely."""
     objects = build_snapshot(BASE, GATEWAY, route("rules: [{backendRefs: [{name: orders}]}]"))
     services = frozenset({"orders"})
     checked = {"type": "example.com/Checked", "status": "True", "reason": "Checked", "lastTransitionTime": NOW}
@@ -228,7 +228,7 @@ def test_invalid_listeners_report_conditions_while_valid_ones_are_served() -> No
     }  # fmt: skip
     rows = "".join(f"        - {{name: {name}, {given[0]}}}\n" for name, given in listeners.items())
     result = translate_yaml(GATEWAY.partition("        - ")[0] + rows)
-    # The gateway tries again to open a port that is taken.
+    # The gateway keeps retrying a port that is in use.
     assert [each.name for each in result.listeners] == ["infra/edge/taken", "infra/edge/grpc", "infra/edge/well"]
     reported = get_status(result, "GATEWAY")
     assert summarize_conditions(reported["conditions"])["Accepted"] == ("True", "ListenersNotValid")
@@ -297,7 +297,7 @@ INNER = GATEWAY.replace("name: edge", "name: inner")
 
 
 def with_addresses(*services: Mapping[str, Any]) -> str:
-    """As the API has them once they have an address."""
+    """Return the Services as the API server reports them after assigning their addresses."""
     addresses = ({"loadBalancer": {"ingress": [{"ip": f"203.0.113.{100 + n}"}]}} for n in range(len(services)))
     return json.dumps(
         {"SERVICE": [{**each, "status": status} for each, status in zip(services, addresses, strict=True)]}
@@ -334,7 +334,7 @@ def test_gateway_pod_ports_are_stable_when_other_gateways_are_added() -> None:
         GATEWAY, INNER + secure, with_addresses(inner), settings=SERVICE_PER_GATEWAY
     ).services_to_apply
     assert (get_target_ports(edge), get_target_ports(changed)) == ({80: 10001}, {80: 10000, 443: 10002})
-    # Two replicas may each have thought that it writes.
+    # Two replicas may both have acted as the leader.
     (twin,) = translate_yaml(GATEWAY, settings=SERVICE_PER_GATEWAY).services_to_apply
     (repaired,) = translate_yaml(
         GATEWAY, INNER, with_addresses(twin, inner), settings=SERVICE_PER_GATEWAY
@@ -368,7 +368,7 @@ def test_service_is_deleted_only_when_its_gateway_is_deleted_or_reassigned() -> 
     assert translate_yaml(
         GATEWAY.replace("Name: meshq", "Name: other"), there, settings=SERVICE_PER_GATEWAY
     ).services_to_delete == [get_namespaced_name(service)]
-    # An address that is given back may never come again.
+    # A released address may never be assigned again.
     assert translate_yaml(there, settings=SERVICE_PER_GATEWAY).services_to_delete == [], (
         "the API does not know Gateways at the moment"
     )
@@ -452,7 +452,7 @@ def test_invalid_rule_returns_500_while_valid_rules_are_served() -> None:
 
 
 def test_rule_with_unsupported_filter_rejects_its_requests() -> None:
-    """Otherwise the general rule would let the requests for /admin pass by the filter."""
+    """Otherwise the catch-all rule would let requests for /admin bypass the filter."""
     general = "{backendRefs: [{name: orders}]}"
     unknown = "{type: ExtensionRef, extensionRef: {group: a, kind: B, name: c}}"
     checked = f"{{matches: [{{path: {{value: /admin}}}}], filters: [{unknown}], backendRefs: [{{name: orders}}]}}"
@@ -468,7 +468,7 @@ def test_rule_with_unsupported_filter_rejects_its_requests() -> None:
 
 
 def test_invalid_rule_with_control_characters_is_reported() -> None:
-    """YAML forbids some of those that JSON may have."""
+    """YAML forbids some control characters that JSON allows."""
     result = translate_yaml(GATEWAY, route('rules: [{matches: [{path: {type: RegularExpression, value: "/\\x7f"}}]}]'))
     accepted = next(each for each in get_route_parent(result)["conditions"] if each["type"] == "Accepted")
     assert "rules[0].matches[0].path.type: RegularExpression is not supported" in accepted["message"]
@@ -792,7 +792,7 @@ def test_unsupported_gateway_setting_is_reported(old: str, new: str, expected: o
 
 
 class EmptyApi:
-    """A meshq.gateway.kube.controller.KubernetesApi that is empty, never changes, and takes everything."""
+    """A `KubernetesApi` that is empty, never changes, and accepts every write."""
 
     async def list_objects(self, path: str) -> tuple[list[Any], str]:
         return [], "1"
@@ -811,7 +811,7 @@ class EmptyApi:
 
 
 class RejectingApi(EmptyApi):
-    """It has two classes, and refuses the status of the first."""
+    """Has two GatewayClasses, and rejects status updates for the first."""
 
     def __init__(self) -> None:
         self.rejected_count = 0
@@ -830,7 +830,7 @@ class RejectingApi(EmptyApi):
 
 
 class TlsIngressApi(EmptyApi):
-    """It has one Ingress with a certificate."""
+    """Has one Ingress with a certificate."""
 
     async def list_objects(self, path: str) -> tuple[list[Any], str]:
         metadata = {"namespace": "infra", "name": "gateway", "uid": "1", "resourceVersion": "1"}
@@ -848,7 +848,7 @@ class TlsIngressApi(EmptyApi):
 
 def test_rejected_status_write_backs_off_without_blocking_other_writes(caplog: pytest.LogCaptureFixture) -> None:
     async def apply_config(sources: LoadedConfig) -> None:
-        """Takes every configuration."""
+        """Accept every configuration."""
 
     async def scenario() -> None:
         cluster = RejectingApi()
@@ -857,7 +857,7 @@ def test_rejected_status_write_backs_off_without_blocking_other_writes(caplog: p
         await controller.initial_sync()
         controller.start(
             lambda: ReplicaState(frozenset({str(clock.monotonic())}), {}, is_leader=True)
-        )  # there is always news
+        )  # the state changes on every poll
         await pass_time(600)
         await controller.close()
         assert cluster.status_written
@@ -876,7 +876,7 @@ def test_events_are_recreated_after_kubernetes_has_deleted_them() -> None:
             messages.append(message)
 
     async def apply_config(sources: LoadedConfig) -> None:
-        """Accepts every configuration."""
+        """Accept every configuration."""
 
     async def scenario() -> None:
         file = LoadedConfig(Path("gateway.yaml"), parse_config("kubernetes: {service: infra/gateway}"))
@@ -909,7 +909,7 @@ def test_controller_applies_reserved_host_of_invalid_listener() -> None:
 
 
 class GatewayAddingApi(EmptyApi):
-    """It gets a Gateway as soon as somebody watches."""
+    """Adds a Gateway as soon as a watch starts."""
 
     def __init__(self) -> None:
         self._found: dict[str, list[Any]] = {}
@@ -989,7 +989,7 @@ def test_cancelled_sync_waits_for_certificate_files_being_written() -> None:
         return True
 
     async def apply_config(sources: LoadedConfig) -> None:
-        """Takes every configuration."""
+        """Accept every configuration."""
 
     async def scenario() -> None:
         file = LoadedConfig(Path("gateway.yaml"), parse_config("kubernetes: {service: infra/gateway}"))
@@ -998,7 +998,7 @@ def test_cancelled_sync_waits_for_certificate_files_being_written() -> None:
         )
         await asyncio.to_thread(entered.wait, WAIT_TIMEOUT_SECONDS)
         reading.cancel()
-        await asyncio.wait({reading}, timeout=0.1)  # where it does not wait, it is over by then
+        await asyncio.wait({reading}, timeout=0.1)  # long enough for it to finish if it does not wait
         ending.set()
         await asyncio.wait({reading})
 

@@ -1,4 +1,4 @@
-"""The gateway's file: what is taken and what is refused, and what its filters do to paths, URLs and fields."""
+"""The gateway configuration: validation, and the effect of filters on paths, URLs and headers."""
 
 from collections import Counter
 

@@ -1,4 +1,4 @@
-"""Gateways in the harness: their parts get the store, the settings and the periodic work that they need."""
+"""Gateway wiring: each component receives the store, the settings and the periodic work that it needs."""
 
 import asyncio
 from collections.abc import AsyncIterator

@@ -1,4 +1,4 @@
-"""The file of `meshq policy`: what follows from it, and what is said of a wrong one."""
+"""The access policy file of `meshq policy`: the resources rendered from it, and its validation errors."""
 
 import json
 import re
@@ -225,7 +225,7 @@ def test_policy_render_outputs_kubernetes_rabbitmq_and_redis_formats() -> None:
 
 
 def test_topology_operator_resources_match_broker_users_and_permissions() -> None:
-    """tests/e2e/kubernetes/test_kubernetes.py shows that Kubernetes takes them."""
+    """tests/e2e/kubernetes/test_kubernetes.py checks that Kubernetes accepts these resources."""
     resources = build_topology_operator_resources(
         build_policy(broker="amqp://rabbit.infra.svc.cluster.local:5672"), PASSWORDS
     )

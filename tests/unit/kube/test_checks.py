@@ -1,4 +1,4 @@
-"""What `meshq check` makes of what a Kubernetes API server says."""
+"""The findings that `meshq check` derives from Kubernetes API responses."""
 
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

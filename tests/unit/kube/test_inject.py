@@ -1,4 +1,4 @@
-"""`meshq inject` and `meshq uninject`: what a pod gets, what is said of it, and which pods get none."""
+"""`meshq inject` and `meshq uninject`: the injected sidecar, the reports, and pods that cannot be injected."""
 
 from pathlib import Path
 from typing import Any
@@ -65,12 +65,12 @@ def with_annotations(**annotations: str) -> str:
 
 
 def with_pod_field(field: str, text: str = ORDERS) -> str:
-    """With one more field of the pod."""
+    """Return the manifest with one more field in the pod spec."""
     return text.replace("      containers:", f"      {field}\n      containers:")
 
 
 def get_injection_error(text: str, *, native: bool = True) -> str:
-    """Why there is no sidecar; and nothing was changed."""
+    """Return the injection error, and assert that the manifest is unchanged."""
     result = inject(text, SidecarDefaults(native=native))
     assert result.text == text
     (report,) = result.reports

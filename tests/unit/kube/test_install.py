@@ -1,5 +1,7 @@
-"""`meshq install` and `meshq uninstall` as commands, and what the chart says of its values. tests/e2e/kubernetes/test_kubernetes.py compares it with
-Helm, and gives the manifests to an API server."""
+"""The `meshq install` and `meshq uninstall` commands, and the validation of chart values.
+
+tests/e2e/kubernetes/test_kubernetes.py compares the output with Helm's and applies it to an API server.
+"""
 
 import json
 import re
@@ -103,12 +105,12 @@ def test_chart_matches_package_version_and_documents_every_value() -> None:
 
 @pytest.mark.parametrize("name", ["rabbitmq.conf", "redis.conf"])
 def test_bundled_server_configs_equal_broker_config_files(name: str) -> None:
-    """A chart holds no links to files elsewhere: copy the file into it again."""
+    """A chart cannot link to files outside it. If this fails, copy the file into the chart again."""
     assert (CHART_DIR / "files" / name).read_text() == (BROKER_CONFIG / name).read_text()
 
 
 def get_first_container(workload: str, **values: Any) -> Any:
-    """The first one that starts in its pods."""
+    """Return the first container that starts in the workload's pods."""
     for each in yaml.safe_load_all(render_manifests("meshq", values)):
         if each["kind"] in ("Deployment", "StatefulSet") and each["metadata"]["name"] == workload:
             pod = each["spec"]["template"]["spec"]
@@ -163,7 +165,7 @@ def test_chart_gateway_has_valid_config_and_documented_rbac(tmp_path: Path) -> N
 
 
 def render_gateway(**values: Any) -> dict[str, Any]:
-    """Its manifests, by their kinds."""
+    """Return the gateway's manifests by kind."""
     found = yaml.safe_load_all(render_manifests("meshq", {"secret": "own", "gateway": values}))
     return {each["kind"]: each for each in found if each and each["metadata"]["name"] == "meshq-gateway"}
 

@@ -1,5 +1,7 @@
-"""What the webhook answers, without a Kubernetes API server: to pods that get no sidecar, and to whoever else asks; and a certificate
-that others renew. tests/e2e/kubernetes/test_kubernetes.py has the rest."""
+"""The webhook without an API server: uninjectable pods, invalid requests, and externally renewed certificates.
+
+tests/e2e/kubernetes/test_kubernetes.py covers the rest.
+"""
 
 import asyncio
 import json
@@ -27,7 +29,7 @@ client = TestClient(create_app(SidecarDefaults()))
 
 
 def review(metadata: dict[str, Any], **spec: Any) -> dict[str, Any]:
-    """The response to a pod that is to be made."""
+    """Return the webhook's response for a new pod."""
     pod = {"kind": "Pod", "metadata": metadata, "spec": {"containers": [{"name": "app", "image": "app:1"}], **spec}}
     admission_review = {
         "apiVersion": "admission.k8s.io/v1",
@@ -121,7 +123,7 @@ def test_webhook_reloads_renewed_certificate_and_ignores_mismatched_key_pair(tmp
         key.write_bytes(its_key.private_key_pem.bytes())
 
     async def scenario() -> list[bool]:
-        """After each renewal, whether it is the second certificate."""
+        """Return, for each renewal, whether the second certificate is being served."""
         webhook = Webhook(CertificateFiles(cert, key), SidecarDefaults())
         port = await webhook.start(LOOPBACK, 0)
         found = []
