@@ -30,7 +30,7 @@ from meshq.messaging.request_reply import RequestReplyClient
 from meshq.tasks import BackgroundTasks
 from meshq_sidecar.api.requests import RequestsApi
 from meshq_sidecar.inbound.durable import DurablePipeline
-from meshq_sidecar.inbound.job import InstanceIdentity
+from meshq_sidecar.inbound.identity import InstanceIdentity
 from meshq_sidecar.inbound.request_reply import RequestReplyPipeline
 
 logger = logging.getLogger(__name__)

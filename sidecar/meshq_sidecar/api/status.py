@@ -19,7 +19,7 @@ from meshq.messaging.request_reply import RequestReplyClient
 from meshq.settings import Settings
 from meshq_sidecar.api.services import ServicesApi
 from meshq_sidecar.drain import DrainController
-from meshq_sidecar.inbound.job import IntakeBudget
+from meshq_sidecar.inbound.intake_budget import IntakeBudget
 from meshq_sidecar.membership.health import AppHealthMonitor
 from meshq_sidecar.membership.membership import Membership
 from meshq_sidecar.membership.pause import PauseState

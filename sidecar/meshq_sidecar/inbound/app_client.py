@@ -1,11 +1,8 @@
 """Converts a message into an HTTP request to the local app and reports the response or failure."""
 
-import asyncio
-from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Sized
-from dataclasses import astuple, dataclass
+from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
-from http import HTTPStatus
 
 from meshq.core.http import (
     FailureKind,
@@ -20,10 +17,13 @@ from meshq.core.http import (
     split_headers,
 )
 from meshq.core.protocol.message import Request
-from meshq.core.registry.load_reports import InboundStats
 from meshq.core.subscriptions.records import EVENTS_PATH
 from meshq.interfaces import Clock, HttpClient, Metrics
-from meshq_sidecar.inbound.job import QueueSource, RecentMessages, SenderIdentity
+from meshq_sidecar.inbound.concurrency_limiter import ConcurrencyLimiter
+from meshq_sidecar.inbound.identity import SenderIdentity
+from meshq_sidecar.inbound.load_counters import InboundCounters
+from meshq_sidecar.inbound.queue_source import QueueSource
+from meshq_sidecar.inbound.recent_messages import RecentMessages
 
 AppOutcomeCallback = Callable[[HttpResponse | RequestFailure], None]
 
@@ -51,129 +51,7 @@ class AppCrash:
         return self.reset_count > 1 and 4 * self.reset_count >= self.in_flight
 
 
-StartNext = Callable[[], bool]
-"""Callback that starts one queued request. It returns False if none can start now."""
-
 _EVENTS_PATH = EVENTS_PATH.encode()
-
-
-class ConcurrencyLimiter:
-    """Limits the number of concurrent requests to the app, across all queues.
-
-    Each pipeline registers once with `add_source`. Free slots are offered to the pipelines round-robin, so that neither
-    request-reply calls nor durable messages can starve the other.
-    """
-
-    def __init__(self, limit: int) -> None:
-        self._limit = limit
-        self.in_flight = 0
-        self.became_busy = asyncio.Event()
-        """Set when `in_flight` rises from zero. The task that waits for the event clears it."""
-        self._sources: deque[tuple[StartNext, tuple[Sized, ...]]] = deque()
-        self._dispatching = False
-
-    def set_limit(self, limit: int) -> None:
-        """Change the limit. In-flight requests above a lowered limit continue; a limit of 0 blocks new requests."""
-        self._limit = limit
-        self.dispatch()
-
-    @property
-    def has_capacity(self) -> bool:
-        return self.in_flight < self._limit
-
-    def add_source(self, start_next: StartNext, *queues: Sized) -> None:
-        """Register a source of requests. `start_next` is called only while one of its `queues` is not empty."""
-        self._sources.append((start_next, queues))
-
-    def acquire(self) -> None:
-        if not self.in_flight:
-            self.became_busy.set()
-        self.in_flight += 1
-
-    def release(self) -> None:
-        self.in_flight -= 1
-
-    def dispatch(self) -> None:
-        """Start queued requests until the limit is reached.
-
-        A request can complete synchronously and call this method again. Such a nested call does nothing.
-        """
-        if self._dispatching:
-            return
-        self._dispatching = True
-        try:
-            idle_sources = 0
-            while self.in_flight < self._limit and idle_sources < len(self._sources):
-                start_next, queues = self._sources[0]
-                self._sources.rotate(-1)
-                idle_sources = 0 if any(queues) and start_next() else idle_sources + 1
-        finally:
-            self._dispatching = False
-
-
-@dataclass(slots=True)
-class _TopicCounters:
-    """Mutable counterpart of `InboundStats`. The fields must be in the same order."""
-
-    busy_seconds: float = 0.0
-    busy_seconds_squared: float = 0.0
-    handled: int = 0
-    failed: int = 0
-    requeued: int = 0
-    last_failure: str = ""
-    errors: int = 0
-
-
-class InboundCounters:
-    """Per-topic counts of handled and failed messages, which the load report provides to the autoscaler."""
-
-    def __init__(self) -> None:
-        self._topics: defaultdict[str, _TopicCounters] = defaultdict(_TopicCounters)
-        self._pending_retries: defaultdict[str, Counter[int]] = defaultdict(Counter)
-        """Topic to a histogram of scheduled retries, keyed by the second in which they are due."""
-
-    def record_duration(self, topic: str, seconds: float) -> None:
-        counters = self._topics[topic]
-        counters.busy_seconds += seconds
-        counters.busy_seconds_squared += seconds * seconds
-        counters.handled += 1
-
-    def record_failure(self, topic: str, outcome: HttpResponse | RequestFailure) -> None:
-        if (counters := self._topics.get(topic)) is not None:
-            counters.failed += 1
-            counters.last_failure = str(outcome.status) if isinstance(outcome, HttpResponse) else outcome.kind.label
-
-    def record_response(self, topic: str, response: HttpResponse) -> None:
-        """Count a 5xx response that is returned to a waiting caller instead of being retried."""
-        if response.status >= HTTPStatus.INTERNAL_SERVER_ERROR and (counters := self._topics.get(topic)) is not None:
-            counters.errors += 1
-            counters.last_failure = str(response.status)
-
-    def record_requeue(self, topic: str) -> None:
-        """Count a request-reply call that was returned to its queue."""
-        self._topics[topic].requeued += 1
-
-    def record_retry(self, topic: str, due_at: float) -> None:
-        """Count a retry that the broker delays until `due_at`, on the clock used for `count_pending_retries`."""
-        self._pending_retries[topic][int(due_at)] += 1
-
-    def count_pending_retries(self, now: float) -> dict[str, int]:
-        """Return the number of retries that are not due yet at `now` (monotonic seconds), by topic."""
-        for topic, counts_by_second in list(self._pending_retries.items()):
-            for second in [second for second in counts_by_second if second < now]:
-                del counts_by_second[second]
-            if not counts_by_second:
-                del self._pending_retries[topic]
-        return {topic: counts_by_second.total() for topic, counts_by_second in self._pending_retries.items()}
-
-    @property
-    def totals(self) -> tuple[float, int]:
-        """Total processing time in seconds and total number of handled messages, over all topics."""
-        counts = self._topics.values()
-        return sum(counters.busy_seconds for counters in counts), sum(counters.handled for counters in counts)
-
-    def by_topic(self) -> dict[str, InboundStats]:
-        return {topic: InboundStats(*astuple(counters)) for topic, counters in self._topics.items()}
 
 
 class AppClient:

@@ -13,7 +13,8 @@ from typing import Protocol
 
 from meshq.interfaces import Clock
 from meshq_sidecar.inbound.app_client import AppClient
-from meshq_sidecar.inbound.job import CONSUMER_TIMEOUT_SECONDS, IntakeBudget
+from meshq_sidecar.inbound.intake_budget import IntakeBudget
+from meshq_sidecar.inbound.recent_messages import CONSUMER_TIMEOUT_SECONDS
 
 RECOVERY_STEPS = 16
 """Number of successful health checks over which the app returns to full capacity."""

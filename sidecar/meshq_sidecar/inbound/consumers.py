@@ -20,7 +20,10 @@ from meshq.core.protocol.topology import NAME_PREFIX, parse_queue_name
 from meshq.interfaces import Broker, ConsumerHandle, Delivery, Metrics
 from meshq.tasks import TimerGroup
 from meshq_sidecar.inbound.capacity import compute_prefetch
-from meshq_sidecar.inbound.job import IntakeBudget, Job, QueueSource, hash_content
+from meshq_sidecar.inbound.intake_budget import IntakeBudget
+from meshq_sidecar.inbound.job import Job
+from meshq_sidecar.inbound.message_parser import hash_content
+from meshq_sidecar.inbound.queue_source import QueueSource
 
 logger = logging.getLogger(__name__)
 

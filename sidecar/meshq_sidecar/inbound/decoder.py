@@ -20,16 +20,12 @@ from meshq.core.protocol.message import (
 )
 from meshq.core.selectors import Selector
 from meshq.interfaces import Delivery
+from meshq_sidecar.inbound.batch_delivery import share_delivery
 from meshq_sidecar.inbound.consumers import QueueConsumer
-from meshq_sidecar.inbound.job import (
-    BODY_COPIES,
-    RESULT_BODY_COPIES,
-    QueueSource,
-    decode_delivery,
-    parse_request,
-    share_delivery,
-)
+from meshq_sidecar.inbound.intake_budget import BODY_COPIES, RESULT_BODY_COPIES
+from meshq_sidecar.inbound.message_parser import decode_delivery, parse_request
 from meshq_sidecar.inbound.pipeline import InboundContext
+from meshq_sidecar.inbound.queue_source import QueueSource
 from meshq_sidecar.inbound.version_skew import MAX_DEFERRAL_MS, unwrap_delivery
 
 logger = logging.getLogger(__name__)

@@ -22,14 +22,10 @@ from meshq.interfaces import Broker, Clock, Delivery, Metrics, Tracer
 from meshq.messaging.sender import UNVERIFIED_CALLER_KEY
 from meshq_sidecar.inbound.app_client import AppClient
 from meshq_sidecar.inbound.idempotency import ClaimAcquired, ClaimResult, IdempotencyGuard, StoredResponse
-from meshq_sidecar.inbound.job import (
-    InboundPolicy,
-    InstanceIdentity,
-    IntakeBudget,
-    Job,
-    SenderIdentity,
-    identify_sender,
-)
+from meshq_sidecar.inbound.identity import InstanceIdentity, SenderIdentity, identify_sender
+from meshq_sidecar.inbound.intake_budget import IntakeBudget
+from meshq_sidecar.inbound.job import Job
+from meshq_sidecar.inbound.route_policy import InboundPolicy
 from meshq_sidecar.inbound.settlement import Settler
 
 JobT = TypeVar("JobT", bound=Job)

@@ -13,7 +13,7 @@ from meshq.core.protocol import topology
 from meshq.core.protocol.topology import Topology
 from meshq.interfaces import Broker
 from meshq_sidecar.inbound.consumers import DurableConsumers
-from meshq_sidecar.inbound.job import QueueSource
+from meshq_sidecar.inbound.queue_source import QueueSource
 
 POLL_INTERVAL_SECONDS = 1.0
 """Interval between checks for queues from an earlier run, while the broker is unavailable."""

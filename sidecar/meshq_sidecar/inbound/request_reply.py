@@ -40,16 +40,13 @@ from meshq.core.protocol.message import (
 )
 from meshq.core.selectors import Selector
 from meshq.interfaces import ConsumerHandle, Delivery
-from meshq_sidecar.inbound.job import (
-    Job,
-    QueueSource,
-    RecentMessages,
-    SenderIdentity,
-    decode_delivery,
-    parse_request,
-    share_delivery,
-)
+from meshq_sidecar.inbound.batch_delivery import share_delivery
+from meshq_sidecar.inbound.identity import SenderIdentity
+from meshq_sidecar.inbound.job import Job
+from meshq_sidecar.inbound.message_parser import decode_delivery, parse_request
 from meshq_sidecar.inbound.pipeline import InboundContext, InboundPipeline
+from meshq_sidecar.inbound.queue_source import QueueSource
+from meshq_sidecar.inbound.recent_messages import RecentMessages
 from meshq_sidecar.inbound.reply_batcher import ReplyBatcher
 from meshq_sidecar.inbound.settlement import PendingSettlement, republish_call
 

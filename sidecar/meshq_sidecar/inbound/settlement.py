@@ -33,7 +33,10 @@ from meshq.core.traffic.limits import MAX_BATCH_REPLIES, shrink_to_fit, split_in
 from meshq.core.traffic.sinks import describe_destination
 from meshq.interfaces import Broker, Clock, Delivery, Metrics, Publication, PublishOutcome
 from meshq.tasks import TimerGroup
-from meshq_sidecar.inbound.job import QueueSource, RecentMessages, SenderIdentity, as_request, hash_content
+from meshq_sidecar.inbound.identity import SenderIdentity
+from meshq_sidecar.inbound.message_parser import as_request, hash_content
+from meshq_sidecar.inbound.queue_source import QueueSource
+from meshq_sidecar.inbound.recent_messages import RecentMessages
 from meshq_sidecar.inbound.version_skew import build_deferral
 
 logger = logging.getLogger(__name__)

@@ -19,14 +19,10 @@ from meshq.core.registry.current_version import UNAVAILABLE_STATES, current_majo
 from meshq.core.registry.instances import Snapshot
 from meshq.interfaces import Broker, BrokerUnavailableError, Clock, Delivery, Publication, PublishOutcome
 from meshq.tasks import resolve_future, wait_for_event
-from meshq_sidecar.inbound.job import (
-    InstanceIdentity,
-    QueueSource,
-    decode_delivery,
-    identify_sender,
-    parse_request,
-    share_delivery,
-)
+from meshq_sidecar.inbound.batch_delivery import share_delivery
+from meshq_sidecar.inbound.identity import InstanceIdentity, identify_sender
+from meshq_sidecar.inbound.message_parser import decode_delivery, parse_request
+from meshq_sidecar.inbound.queue_source import QueueSource
 from meshq_sidecar.inbound.settlement import republish_call
 
 logger = logging.getLogger(__name__)

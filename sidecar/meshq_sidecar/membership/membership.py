@@ -29,8 +29,10 @@ from meshq.interfaces import Clock, Registry
 from meshq.messaging.sender import TopicUsage
 from meshq.settings import Settings
 from meshq.tasks import BackgroundTasks, wait_for_event
+from meshq_sidecar.membership.current_version import CurrentVersionWriter
+from meshq_sidecar.membership.own_address import detect_own_address
 from meshq_sidecar.membership.pause import PauseState
-from meshq_sidecar.membership.registration import CurrentVersionWriter, Registration, detect_own_address
+from meshq_sidecar.membership.registration import Registration
 from meshq_sidecar.membership.watcher import RegistryWatcher, SnapshotStorage
 
 logger = logging.getLogger(__name__)

@@ -3,40 +3,30 @@
 The sidecar is the source of truth for its instance. If the registry loses the instance, the sidecar registers it again
 with its state, its own pause and the operator commands. Registration runs in the background, with one registry request
 at a time.
-
-A pod may have several networks, so the advertised address is the source address of the route to the registry. It is
-found by connecting a UDP socket to the registry, which sends no packets.
 """
 
 import asyncio
-import ipaddress
 import logging
 import random
-import socket
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
-from meshq.core.hosts import parse_url_hosts
-from meshq.core.names import parse_topic
-from meshq.core.registry.current_version import get_first_call_record, get_record_update
 from meshq.core.registry.instances import (
-    EMPTY_SNAPSHOT,
     HEARTBEAT_INTERVAL_SECONDS,
-    CurrentVersionRecord,
     Instance,
     InstanceLoad,
     InstanceState,
     OperatorCommands,
     Pause,
-    Snapshot,
 )
 from meshq.core.registry.load_reports import LoadReport
 from meshq.interfaces import Clock, FencedError, Registry
 from meshq.messaging.sender import TopicUsage
 from meshq.tasks import wait_for_event
+from meshq_sidecar.membership.current_version import CurrentVersionWriter
 from meshq_sidecar.membership.pause import ActivePause
-from meshq_sidecar.membership.throttle import TokenBucket, describe_registry_error
+from meshq_sidecar.membership.registry_errors import describe_registry_error
+from meshq_sidecar.membership.throttle import TokenBucket
 
 logger = logging.getLogger(__name__)
 
@@ -47,64 +37,6 @@ The maximum is below the heartbeat interval, so that every instance re-registers
 """
 REGISTRATIONS_PER_SECOND, REGISTRATION_BURST = 1.0, 2
 """Rate limit on registering, in case the registry keeps losing this instance."""
-
-
-class CurrentVersionWriter:
-    """Keeps the registry's record of this service's current major version up to date.
-
-    Callers do not wait for the record. One instance writes a change immediately, and the others write it with their
-    next heartbeat if it is still out of date. `request_sync` is called when this instance should `flush` immediately.
-    The rules are in `meshq.core.registry.current_version`.
-    """
-
-    def __init__(self, registry: Registry, service: str, instance: str, request_sync: Callable[[], None]) -> None:
-        self._registry = registry
-        self._service = service
-        self._instance = instance
-        self._request_sync = request_sync
-        self._snapshot = EMPTY_SNAPSHOT
-        self._first_called_major: int | None = None
-        """The major version that received the first unversioned call; None if there was none or it is already recorded.
-        """
-        self._is_decided = False
-
-    def on_snapshot(self, snapshot: Snapshot) -> None:
-        self._snapshot = snapshot
-        service = snapshot.services.get(self._service)
-        if service is None:
-            return
-        policy = snapshot.get_policy(self._service)
-        self._is_decided = bool(policy.weights) or get_first_call_record(service, policy.current, 0) is None
-        if self._is_decided:
-            self._first_called_major = None
-        if service.first_ready_id() == self._instance and self._get_pending_record() is not None:
-            self._request_sync()
-
-    def on_unversioned_call(self, topic: str) -> None:
-        """Record that an unversioned call arrived for `topic`."""
-        if not self._is_decided and self._first_called_major is None:
-            self._first_called_major = parse_topic(topic)[1]
-            self._request_sync()
-
-    async def flush(self) -> None:
-        """Write the record to the registry if it is out of date.
-
-        Raises:
-            RegistryUnavailableError: The write failed.
-        """
-        record = self._get_pending_record()
-        if record is not None:
-            await self._registry.put_current_version(self._service, record)
-
-    def _get_pending_record(self) -> CurrentVersionRecord | None:
-        service = self._snapshot.services.get(self._service)
-        if service is None or self._snapshot.stale:
-            return None
-        configured_major = self._snapshot.get_policy(self._service).current
-        record = get_record_update(service, configured_major)
-        if record is None and self._first_called_major is not None:
-            record = get_first_call_record(service, configured_major, self._first_called_major)
-        return record
 
 
 @dataclass(eq=False)
@@ -286,48 +218,3 @@ class Registration:
         if error and error != self.error:
             logger.warning("registration failed: %s" if self.generation is None else "heartbeat failed: %s", error)
         self.error = error
-
-
-RESOLVE_TIMEOUT_SECONDS = 1.0
-DEFAULT_ROUTE_PROBE_ADDRESSES = ("192.0.2.1", "2001:db8::1")
-"""Documentation addresses (RFC 5737, RFC 3849). They are never assigned, so they match the default route."""
-_DISCARD_PORT = 9
-
-
-async def detect_own_address(registry_url: str) -> str:
-    """Return the IP address to advertise. It is a loopback address only if the machine has no other."""
-    loopback = "127.0.0.1"
-    registry_addresses, host_addresses = await asyncio.gather(
-        _resolve_hosts(parse_url_hosts(registry_url)), _resolve_hosts([socket.gethostname()])
-    )
-    for candidate in (*registry_addresses, *DEFAULT_ROUTE_PROBE_ADDRESSES, *host_addresses):
-        source = _get_source_address(candidate)
-        if source and not ipaddress.ip_address(source).is_loopback:
-            return source
-        loopback = source or loopback
-    return loopback
-
-
-async def _resolve_hosts(hosts: Sequence[str]) -> list[str]:
-    """Return the IP addresses of the hosts that resolve within `RESOLVE_TIMEOUT_SECONDS`."""
-    loop = asyncio.get_running_loop()
-    addresses: list[str] = []
-    with suppress(TimeoutError):
-        async with asyncio.timeout(RESOLVE_TIMEOUT_SECONDS):
-            for host in hosts:
-                with suppress(OSError, UnicodeError):
-                    addresses += [
-                        str(info[4][0]) for info in await loop.getaddrinfo(host, None, type=socket.SOCK_DGRAM)
-                    ]
-    return addresses
-
-
-def _get_source_address(address: str) -> str:
-    """Return the local IP address used to reach `address`, or "" if there is no route."""
-    family = socket.AF_INET6 if ":" in address else socket.AF_INET
-    try:
-        with socket.socket(family, socket.SOCK_DGRAM) as sock:
-            sock.connect((address, _DISCARD_PORT))
-            return str(sock.getsockname()[0]).partition("%")[0]
-    except OSError:
-        return ""

@@ -17,7 +17,8 @@ from meshq.core.registry.snapshot_codec import CachedSnapshot
 from meshq.interfaces import Clock, Registry
 from meshq.registry_restore import RegistryRestorer
 from meshq.tasks import call_logging_errors
-from meshq_sidecar.membership.throttle import TokenBucket, describe_registry_error
+from meshq_sidecar.membership.registry_errors import describe_registry_error
+from meshq_sidecar.membership.throttle import TokenBucket
 
 logger = logging.getLogger(__name__)
 

@@ -39,8 +39,10 @@ from meshq.interfaces import Broker, BrokerState, Clock, Registry, RegistryUnava
 from meshq.messaging.sender import SnapshotSource
 from meshq.tasks import BackgroundTasks, run_with_timeout, wait_for_event
 from meshq_sidecar.inbound.consumers import DurableConsumers
-from meshq_sidecar.inbound.job import InstanceIdentity, QueueSource
-from meshq_sidecar.subscriptions.replay import ReplayCopier, build_replay_spec
+from meshq_sidecar.inbound.identity import InstanceIdentity
+from meshq_sidecar.inbound.queue_source import QueueSource
+from meshq_sidecar.subscriptions.replay import ReplayCopier
+from meshq_sidecar.subscriptions.replay_spec import build_replay_spec
 
 logger = logging.getLogger(__name__)
 

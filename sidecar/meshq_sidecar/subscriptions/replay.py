@@ -13,248 +13,25 @@ is running.
 
 import asyncio
 import logging
-from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
 from datetime import UTC, datetime
-from functools import partial
-from typing import NamedTuple
 from zlib import crc32
 
-from meshq.core.protocol import topology
-from meshq.core.protocol.message import CONTENT_TYPE, DecodeError, Request, decode, encode_request, is_valid_id
-from meshq.core.subscriptions.model import ExternalSource, ReplayStart, Subscription
+from meshq.core.subscriptions.model import ReplayStart
 from meshq.core.units import format_timestamp
 from meshq.interfaces import (
     Broker,
     Clock,
-    Delivery,
-    Publication,
-    PublishOutcome,
     RegistryUnavailableError,
     Store,
     StoreUnavailableError,
 )
 from meshq.tasks import run_with_timeout, wait_for_event
-from meshq_sidecar.inbound.job import as_request
-from meshq_sidecar.inbound.version_skew import wrap_delivery
+from meshq_sidecar.subscriptions.log_reader import LogReader
+from meshq_sidecar.subscriptions.replay_spec import ReplaySpec
 
 logger = logging.getLogger(__name__)
-MAX_UNCONFIRMED = 200
-"""Maximum number of messages read from the log and not yet confirmed in the queue."""
-RETRY_DELAY_SECONDS, WINDOW_FULL_RETRY_SECONDS = 1.0, 0.05
-"""Delay after a failed publication. The second applies if it failed only because the confirm window was full."""
-
-
-class ReplaySpec(NamedTuple):
-    """The source log, destination queue and start position of one replay."""
-
-    log: str
-    queue: str
-    event_topic: str
-    """The event's topic, or "" for an external stream (not managed by meshq)."""
-    start: ReplayStart
-    major: int
-    """The major version that declares this `start`."""
-
-    @property
-    def name(self) -> str:
-        """Store key of the replay's lease and offset, which all major versions share."""
-        return f"replay:{self.queue}"
-
-    @property
-    def start_key(self) -> str:
-        """Store key of the checksum of this major version's last `start`."""
-        return f"{self.name}:start:{self.major}"
-
-    @property
-    def source_name(self) -> str:
-        return self.event_topic or self.log
-
-    @property
-    def started_at_key(self) -> str:
-        """Store key of the time at which the replay started."""
-        return f"began:{self.name}"
-
-
-def build_replay_spec(subscription: Subscription, queue: str, major: int) -> ReplaySpec:
-    events = subscription.events
-    if isinstance(events, ExternalSource):
-        return ReplaySpec(events.stream, queue, "", subscription.start, major)
-    event_topic = events.binding_pattern  # a replay's event has no wildcards, so the pattern is its topic
-    return ReplaySpec(topology.log_queue(event_topic), queue, event_topic, subscription.start, major)
-
-
-@dataclass(slots=True, eq=False)
-class _PendingCopy:
-    """A log message that is being copied to the queue."""
-
-    delivery: Delivery
-    offset: int
-    publication: Publication
-    confirmed: bool = False
-
-
-class LogReader:
-    """Reads an event log over one broker connection, and publishes each message to the replay's queue.
-
-    Args:
-        broker: The broker to read from and publish to.
-        clock: Provides the mesh time for the copies.
-        replay: The replay to perform.
-        start: The position at which to start reading.
-        started_ms: Mesh time at which the replay first started.
-        changed: Set when `confirmed_offset` advances or the reader closes.
-    """
-
-    def __init__(
-        self,
-        broker: Broker,
-        clock: Clock,
-        replay: ReplaySpec,
-        start: ReplayStart,
-        started_ms: int,
-        changed: asyncio.Event,
-    ) -> None:
-        self._broker = broker
-        self._clock = clock
-        self._replay = replay
-        self._started_ms = started_ms
-        self._changed = changed
-        self._routing_key = topology.delay_routing_key(0, replay.queue)
-        self._unacked: deque[_PendingCopy] = deque()
-        """Messages not yet acknowledged to the log, in log order."""
-        self._unsent: deque[_PendingCopy] = deque()
-        self._last_offset = start - 1 if isinstance(start, int) else -1
-        """The offset of the last message received."""
-        self._in_flight = 0
-        self._window = MAX_UNCONFIRMED
-        """Maximum number of unconfirmed publications.
-
-        Each failure halves it and each success adds one, because resending a full window would further slow an
-        overloaded broker.
-        """
-        self._paused = False
-        self._sending = False
-        self.closed = False
-        self._subscription = broker.subscribe(replay.log, MAX_UNCONFIRMED, self._on_delivery, offset=start)
-
-    @property
-    def is_idle(self) -> bool:
-        """Whether every message that was read is in the queue and acknowledged."""
-        return not self._unacked
-
-    async def flush(self) -> None:
-        """Wait for the outcome of all in-flight publications. Call this after `close`."""
-        while self._in_flight:
-            self._changed.clear()
-            await self._changed.wait()
-
-    @property
-    def confirmed_offset(self) -> int | None:
-        """The offset up to which all copies are confirmed; None if the oldest unacknowledged one is not."""
-        last_offset = None
-        for pending in self._unacked:
-            if not pending.confirmed:
-                break
-            last_offset = pending.offset
-        return last_offset
-
-    def acknowledge(self, last_offset: int) -> None:
-        """Acknowledge messages up to and including `last_offset`, so that the log delivers more."""
-        while self._unacked and self._unacked[0].offset <= last_offset:
-            self._unacked.popleft().delivery.ack()
-
-    def close(self) -> None:
-        if not self.closed:
-            self.closed = True
-            self._subscription.cancel()
-            self._changed.set()
-
-    def _on_delivery(self, delivery: Delivery) -> None:
-        offset = self._last_offset = _get_offset(delivery, self._last_offset + 1)
-        message_id = delivery.message_id if is_valid_id(delivery.message_id) else f"log-{offset}"
-        body = _build_copy_body(delivery, message_id, self._replay.event_topic, self._clock.mesh_ms(), self._started_ms)
-        pending = _PendingCopy(
-            delivery,
-            offset,
-            Publication(
-                topology.DELAY_EXCHANGE, self._routing_key, body, message_id, "event", priority=delivery.priority
-            ),
-        )
-        self._unacked.append(pending)
-        self._unsent.append(pending)
-        self._send()
-
-    def _send(self) -> None:
-        """Publish messages until the window is full. `publish` may call back synchronously, hence the guard."""
-        if self._sending:
-            return
-        self._sending = True
-        try:
-            while self._unsent and self._in_flight < self._window and not (self._paused or self.closed):
-                pending = self._unsent.popleft()
-                self._in_flight += 1
-                self._broker.publish(pending.publication, partial(self._on_publish_outcome, pending))
-        finally:
-            self._sending = False
-
-    def _on_publish_outcome(self, pending: _PendingCopy, outcome: PublishOutcome) -> None:
-        self._in_flight -= 1
-        if self.closed:
-            self._changed.set()
-        if outcome is PublishOutcome.TOO_LARGE:  # only a native AMQP message can be this close to the limit
-            logger.error(
-                "skipping event %s in a replay: it is larger than the broker accepts", pending.publication.message_id
-            )
-        if outcome in (PublishOutcome.CONFIRMED, PublishOutcome.TOO_LARGE):
-            pending.confirmed = True
-            self._window = min(MAX_UNCONFIRMED, self._window + 1)
-            if pending is self._unacked[0]:
-                self._changed.set()
-            self._send()
-            return
-        self._unsent.append(pending)
-        self._window = max(1, self._window // 2)
-        if not self._paused:
-            self._paused = True
-            asyncio.get_running_loop().call_later(
-                WINDOW_FULL_RETRY_SECONDS if outcome is PublishOutcome.FULL else RETRY_DELAY_SECONDS, self._resume
-            )
-
-    def _resume(self) -> None:
-        self._paused = False
-        self._send()
-
-
-def _get_offset(delivery: Delivery, default: int) -> int:
-    """Return the message's offset in the log, or `default` if its headers cannot be decoded."""
-    try:
-        return int(delivery.properties()["headers"]["x-stream-offset"])
-    except DecodeError:
-        return default
-
-
-def _build_copy_body(delivery: Delivery, message_id: str, event_topic: str, now_ms: int, started_ms: int) -> bytes:
-    """Return the body of the copy, which records the original authenticated sender.
-
-    The broker will report this service as the copy's publisher, so receivers trust the sender named in the body.
-    Anything other than a single request is therefore wrapped in an envelope: copied unchanged, it could name any
-    sender. Messages from an external stream are never decoded as mesh records.
-    """
-    if not event_topic or delivery.content_type != CONTENT_TYPE:
-        request = as_request(delivery)._replace(id=message_id, accepted_ms=now_ms, event=event_topic)
-        return encode_request(request._replace(replay_ms=started_ms))
-    try:
-        messages = decode(delivery.body)
-    except DecodeError:
-        return wrap_delivery(delivery, message_id, now_ms)
-    if len(messages) != 1 or not isinstance(messages[0], Request):
-        return wrap_delivery(delivery, message_id, now_ms)
-    request = messages[0]
-    verified_caller = delivery.user_id if delivery.user_id == request.caller else ""
-    return encode_request(request._replace(verified_caller=verified_caller, replay_ms=started_ms))
 
 
 CopyProgressCallback = Callable[[str, Mapping[str, int] | None], Awaitable[None]]

@@ -35,7 +35,7 @@ from meshq.interfaces import (
     RequestRecord,
     StoreUnavailableError,
 )
-from meshq_sidecar.subscriptions.replay import build_replay_spec
+from meshq_sidecar.subscriptions.replay_spec import build_replay_spec
 from tests.contract.registry.backends import (
     DOWN_AFTER_TTLS,
     LONG_TTL_MS,

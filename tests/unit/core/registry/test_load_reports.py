@@ -23,7 +23,7 @@ from meshq.core.registry.load_reports import (
     truncate_report,
 )
 from meshq.interfaces import BroadcastChannel
-from meshq_sidecar.inbound.app_client import InboundCounters
+from meshq_sidecar.inbound.load_counters import InboundCounters
 from tests.support.harness import Harness, Pod
 
 # --- as bytes ---------------------------------------------------------------------------------------------------------------

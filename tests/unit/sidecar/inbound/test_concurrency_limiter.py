@@ -6,9 +6,10 @@ from unittest.mock import Mock
 import pytest
 
 from meshq.adapters.clock import ManualClock
-from meshq_sidecar.inbound.app_client import AppClient, ConcurrencyLimiter
+from meshq_sidecar.inbound.app_client import AppClient
 from meshq_sidecar.inbound.capacity import CapacityController
-from meshq_sidecar.inbound.job import IntakeBudget
+from meshq_sidecar.inbound.concurrency_limiter import ConcurrencyLimiter
+from meshq_sidecar.inbound.intake_budget import IntakeBudget
 from tests.support.harness import Harness
 
 

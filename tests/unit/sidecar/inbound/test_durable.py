@@ -514,7 +514,7 @@ async def test_newer_wire_version_waits_for_an_upgraded_sidecar(
         assert await orders.metric("meshq_unsupported_wire_version_total") == count
     assert (await harness.depth(WORK), await harness.depth(DEAD), orders.app.requests) == ((0, 0), (0, 0), [])
 
-    monkeypatch.setattr("meshq_sidecar.inbound.job.decode", lambda data: decode(b"\x01" + data[1:]))
+    monkeypatch.setattr("meshq_sidecar.inbound.message_parser.decode", lambda data: decode(b"\x01" + data[1:]))
 
     request = await orders.app.next_request()
     assert (request.id, request.headers["Meshq-Caller"]) == ("m1", "checkout")

@@ -12,7 +12,7 @@ from meshq.core.interop.amqp_mapping import MAX_HEADERS, MAX_TOTAL_HEADER_BYTES
 from meshq.core.protocol.message import CONTENT_TYPE, NativeMessage, Request, encode
 from meshq.core.protocol.topology import Binding, ExchangeSpec, Queue, Topology, subscription_queue
 from meshq.interfaces import Publication, PublishOutcome
-from meshq_sidecar.inbound.job import as_request, stable_id
+from meshq_sidecar.inbound.message_parser import as_request, stable_id
 from tests.support.amqp_fields import FIELD_CASES, encode_header_properties, nested_arrays
 from tests.support.harness import Harness, Pod
 from tests.support.harness.mesh import NativeDelivery

@@ -9,7 +9,7 @@ from meshq.adapters.clock import ManualClock
 from meshq.core.protocol import topology
 from meshq.core.protocol.message import Request, decode, encode
 from meshq.interfaces import Publication, PublishOutcome
-from meshq_sidecar.inbound.job import RecentMessages
+from meshq_sidecar.inbound.recent_messages import RecentMessages
 from tests.support.harness import AppRequest, Harness, Pod
 
 WORK, DEAD = "meshq.orders.v1.work", "meshq.orders.v1.dead"

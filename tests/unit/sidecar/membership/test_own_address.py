@@ -7,8 +7,8 @@ import pytest
 
 from meshq.core.hosts import parse_url_hosts
 from meshq.core.names import format_host_port
-from meshq_sidecar.membership import registration as module
-from meshq_sidecar.membership.registration import detect_own_address
+from meshq_sidecar.membership import own_address as module
+from meshq_sidecar.membership.own_address import detect_own_address
 
 
 @pytest.mark.parametrize(

@@ -164,7 +164,7 @@ async def test_failing_snapshot_listener_does_not_affect_the_others(
     def fail(*_: object) -> None:
         raise KeyError("bug")
 
-    monkeypatch.setattr("meshq_sidecar.membership.registration.CurrentVersionWriter.on_snapshot", fail)
+    monkeypatch.setattr("meshq_sidecar.membership.current_version.CurrentVersionWriter.on_snapshot", fail)
     checkout = await harness.start_client("checkout")
 
     assert await services(checkout) == ({"checkout"}, False)

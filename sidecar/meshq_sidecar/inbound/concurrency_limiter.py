@@ -1,0 +1,62 @@
+"""The limit on concurrent requests to the app, which both pipelines share."""
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Sized
+
+StartNext = Callable[[], bool]
+"""Callback that starts one queued request. It returns False if none can start now."""
+
+
+class ConcurrencyLimiter:
+    """Limits the number of concurrent requests to the app, across all queues.
+
+    Each pipeline registers once with `add_source`. Free slots are offered to the pipelines round-robin, so that neither
+    request-reply calls nor durable messages can starve the other.
+    """
+
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
+        self.in_flight = 0
+        self.became_busy = asyncio.Event()
+        """Set when `in_flight` rises from zero. The task that waits for the event clears it."""
+        self._sources: deque[tuple[StartNext, tuple[Sized, ...]]] = deque()
+        self._dispatching = False
+
+    def set_limit(self, limit: int) -> None:
+        """Change the limit. In-flight requests above a lowered limit continue; a limit of 0 blocks new requests."""
+        self._limit = limit
+        self.dispatch()
+
+    @property
+    def has_capacity(self) -> bool:
+        return self.in_flight < self._limit
+
+    def add_source(self, start_next: StartNext, *queues: Sized) -> None:
+        """Register a source of requests. `start_next` is called only while one of its `queues` is not empty."""
+        self._sources.append((start_next, queues))
+
+    def acquire(self) -> None:
+        if not self.in_flight:
+            self.became_busy.set()
+        self.in_flight += 1
+
+    def release(self) -> None:
+        self.in_flight -= 1
+
+    def dispatch(self) -> None:
+        """Start queued requests until the limit is reached.
+
+        A request can complete synchronously and call this method again. Such a nested call does nothing.
+        """
+        if self._dispatching:
+            return
+        self._dispatching = True
+        try:
+            idle_sources = 0
+            while self.in_flight < self._limit and idle_sources < len(self._sources):
+                start_next, queues = self._sources[0]
+                self._sources.rotate(-1)
+                idle_sources = 0 if any(queues) and start_next() else idle_sources + 1
+        finally:
+            self._dispatching = False

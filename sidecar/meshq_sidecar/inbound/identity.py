@@ -1,0 +1,69 @@
+"""The identities of this instance and of a message's sender."""
+
+from typing import NamedTuple
+
+from meshq.core.names import OPERATOR_NAME, Version
+from meshq.core.protocol.message import (
+    Request,
+)
+from meshq.core.protocol.topology import parse_reply_service
+
+
+class InstanceIdentity(NamedTuple):
+    """The service, version and instance id of this sidecar."""
+
+    service: str
+    version: Version
+    instance: str
+
+    def __str__(self) -> str:
+        return f"{self.service}/{self.version}/{self.instance}"
+
+
+class SenderIdentity(NamedTuple):
+    """The sender of a message, and whether the broker authenticated it."""
+
+    name: str
+    verified: bool
+    accepts_replies: bool = True
+    """False while the broker is denying too many replies to unauthenticated callers."""
+
+    @property
+    def idempotency_scope(self) -> str:
+        """The scope of the sender's idempotency keys.
+
+        Unauthenticated names have a separate scope, so that a caller cannot read another's stored responses by claiming
+        its name.
+        """
+        return self.name if self.verified else f"?{self.name}"
+
+    @property
+    def verified_name(self) -> str:
+        return self.name if self.verified else ""
+
+    def authorize_reply_to(self, reply_to: str) -> str:
+        """Return `reply_to` if that address belongs to the sender, otherwise "".
+
+        This prevents a sender from using this service's broker permissions to publish elsewhere.
+        """
+        reaches_sender = reply_to and self.accepts_replies and self.name and parse_reply_service(reply_to) == self.name
+        return reply_to if reaches_sender else ""
+
+
+def identify_sender(request: Request, user: str, own_service: str, verifies_callers: bool) -> SenderIdentity:
+    """Determine the sender of a request, and whether it is authenticated.
+
+    If this service or an operator republished the message (a retry or a dead-letter replay), the original sender
+    recorded in the request is used.
+
+    Args:
+        request: The received request.
+        user: The broker user that published the message.
+        own_service: Name of this service.
+        verifies_callers: Whether each service connects as a broker user with the service's name.
+    """
+    if user and user == request.caller:
+        return SenderIdentity(user, True)
+    if request.verified_caller and verifies_callers and user in (own_service, OPERATOR_NAME):
+        return SenderIdentity(request.verified_caller, True)
+    return SenderIdentity(request.caller, False)

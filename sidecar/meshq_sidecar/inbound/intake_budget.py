@@ -1,0 +1,161 @@
+"""The memory budget for fetched messages, which applies backpressure to the consumers."""
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from typing import cast
+
+from meshq.core.errors import Code, Problem
+from meshq.core.http import HttpResponse, RequestFailure
+from meshq.core.protocol.message import (
+    Request,
+)
+from meshq.core.traffic.limits import SMALL_BODY_BYTES, MemoryBudget, MemoryReservation
+from meshq.interfaces import Delivery
+from meshq.tasks import call_soon_if_open
+
+BODY_COPIES = 2
+"""Copies of a body held in memory: as received, and as sent to the app. A response also has two."""
+RESULT_BODY_COPIES = 6
+"""Copies of a result held in memory. Storing it adds a record, a Redis command and a write buffer."""
+MESSAGE_SIZE_DECAY = 0.8
+"""Fraction of the message size estimate that is retained at each tick."""
+SHARE_RECOVERY_FACTOR = 1.05
+"""Factor by which a queue's share of the budget recovers at each tick, after the budget was exhausted."""
+
+
+class IntakeBudget:
+    """Limits the memory used by fetched messages, and the size of each message.
+
+    The broker's prefetch counts messages, not bytes, so the prefetch is derived from recent message sizes. If that
+    estimate is too low, the excess messages are requeued immediately and fetching stops until memory is freed.
+
+    Args:
+        max_bytes: Memory budget for fetched messages and their responses.
+        max_body: Maximum body size of one message, in bytes.
+    """
+
+    def __init__(self, max_bytes: int, max_body: int) -> None:
+        self.max_bytes = max_bytes
+        self.max_body = max_body
+        self.is_full = False
+        """Whether fetching must stop."""
+        self.is_over_budget = False
+        """Whether responses have exceeded the budget. Concurrency is then limited to 1 until memory is freed."""
+        self.max_prefetch = max_bytes // SMALL_BODY_BYTES
+        """Maximum prefetch per queue, based on recent message sizes."""
+        self.on_change: Callable[[], None] = lambda: None
+        """Called when `is_full` or `is_over_budget` changes."""
+        self._memory = MemoryBudget(max_bytes)
+        self._message_count = self._byte_count = 0
+        """Messages and bytes received since the last tick."""
+        self._estimated_size = 0.0
+        self._deferred_settlements: list[Callable[[], None]] = []
+        self._queue_share = 1.0
+        """Fraction of the budget available to one queue.
+
+        It adapts, because any number of queues may hold large messages.
+        """
+
+    @property
+    def buffered_bytes(self) -> int:
+        """Number of bytes currently reserved."""
+        return self._memory.reserved_bytes
+
+    def try_reserve(self, delivery: Delivery, copies: int = BODY_COPIES) -> bool:
+        """Reserve memory for `copies` copies of the delivery's body.
+
+        Returns:
+            False if the budget is exhausted. `is_full` is then set, and the caller must requeue the message.
+        """
+        size = len(delivery.body)
+        self._message_count += 1
+        self._byte_count += size
+        reserved_bytes = 0 if size < SMALL_BODY_BYTES else copies * size
+        if not self._memory.has_capacity(reserved_bytes):
+            self._mark_full()
+            return False
+        if reserved_bytes:
+            delivery.attachment = MemoryReservation(self._memory, reserved_bytes)
+        return True
+
+    def defer_settlement(self, delivery: Delivery) -> Delivery:
+        """Wrap a delivery that exceeded the budget, so that it is settled only after memory is freed.
+
+        Until then it occupies its consumer's prefetch, which stops the broker from sending more messages.
+        """
+        return cast(Delivery, _DeferredDelivery(self, delivery))
+
+    def settle_or_defer(self, settle: Callable[[], None]) -> None:
+        if self.is_full:
+            self._deferred_settlements.append(settle)
+        else:
+            settle()
+
+    def reserve_response(self, delivery: Delivery, outcome: HttpResponse | RequestFailure) -> None:
+        """Reserve memory for the app's response, for as long as the delivery is referenced."""
+        size = len(outcome.body) if isinstance(outcome, HttpResponse) else 0
+        self._byte_count += size
+        if size >= SMALL_BODY_BYTES:
+            delivery.attachment = (delivery.attachment, MemoryReservation(self._memory, BODY_COPIES * size))
+            if self._memory.reserved_bytes > self._memory.max_bytes and not self.is_over_budget:
+                self.is_over_budget = True
+                self._mark_full()
+
+    def tick(self) -> None:
+        """Update the maximum prefetch. Must be called once per second."""
+        self._queue_share = min(1.0, self._queue_share * SHARE_RECOVERY_FACTOR)
+        self._update_max_prefetch()
+
+    def check_body_size(self, request: Request) -> Problem | None:
+        """Return a `too-large` problem if the request body exceeds `max_body`, otherwise None."""
+        if request.body is None or len(request.body) <= self.max_body:
+            return None
+        return Problem(Code.TOO_LARGE, f"the body exceeds the limit of {self.max_body} bytes (MESHQ_MAX_BODY)")
+
+    def _mark_full(self) -> None:
+        if not self.is_full:
+            self.is_full = True
+            self._queue_share /= 2
+            self._update_max_prefetch()
+            self._memory.call_when_available(
+                self._memory.max_bytes // 2, partial(call_soon_if_open, asyncio.get_running_loop(), self._resume)
+            )
+        self.on_change()
+
+    def _update_max_prefetch(self) -> None:
+        if self._message_count:
+            self._estimated_size = max(
+                self._byte_count / self._message_count, MESSAGE_SIZE_DECAY * self._estimated_size
+            )
+            self._message_count = self._byte_count = 0
+        self.max_prefetch = max(
+            1,
+            int(self._queue_share * self._memory.max_bytes / max(SMALL_BODY_BYTES, BODY_COPIES * self._estimated_size)),
+        )
+
+    def _resume(self) -> None:
+        self.is_full = self.is_over_budget = False
+        self.on_change()
+        deferred, self._deferred_settlements = self._deferred_settlements, []
+        for settle in deferred:
+            settle()
+
+
+class _DeferredDelivery:
+    def __init__(self, intake: IntakeBudget, delivery: Delivery) -> None:
+        self._intake = intake
+        self._delivery = delivery
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(self._delivery, name)
+
+    def ack(self) -> None:
+        self._settle(self._delivery.ack)
+
+    def requeue(self) -> None:
+        self._settle(self._delivery.requeue)
+
+    def _settle(self, settle: Callable[[], None]) -> None:
+        self._delivery.body = b""
+        self._intake.settle_or_defer(settle)

@@ -1,0 +1,76 @@
+"""Counters of handled messages for the load report."""
+
+from collections import Counter, defaultdict
+from dataclasses import astuple, dataclass
+from http import HTTPStatus
+
+from meshq.core.http import (
+    HttpResponse,
+    RequestFailure,
+)
+from meshq.core.registry.load_reports import InboundStats
+
+
+@dataclass(slots=True)
+class _TopicCounters:
+    """Mutable counterpart of `InboundStats`. The fields must be in the same order."""
+
+    busy_seconds: float = 0.0
+    busy_seconds_squared: float = 0.0
+    handled: int = 0
+    failed: int = 0
+    requeued: int = 0
+    last_failure: str = ""
+    errors: int = 0
+
+
+class InboundCounters:
+    """Per-topic counts of handled and failed messages, which the load report provides to the autoscaler."""
+
+    def __init__(self) -> None:
+        self._topics: defaultdict[str, _TopicCounters] = defaultdict(_TopicCounters)
+        self._pending_retries: defaultdict[str, Counter[int]] = defaultdict(Counter)
+        """Topic to a histogram of scheduled retries, keyed by the second in which they are due."""
+
+    def record_duration(self, topic: str, seconds: float) -> None:
+        counters = self._topics[topic]
+        counters.busy_seconds += seconds
+        counters.busy_seconds_squared += seconds * seconds
+        counters.handled += 1
+
+    def record_failure(self, topic: str, outcome: HttpResponse | RequestFailure) -> None:
+        if (counters := self._topics.get(topic)) is not None:
+            counters.failed += 1
+            counters.last_failure = str(outcome.status) if isinstance(outcome, HttpResponse) else outcome.kind.label
+
+    def record_response(self, topic: str, response: HttpResponse) -> None:
+        """Count a 5xx response that is returned to a waiting caller instead of being retried."""
+        if response.status >= HTTPStatus.INTERNAL_SERVER_ERROR and (counters := self._topics.get(topic)) is not None:
+            counters.errors += 1
+            counters.last_failure = str(response.status)
+
+    def record_requeue(self, topic: str) -> None:
+        """Count a request-reply call that was returned to its queue."""
+        self._topics[topic].requeued += 1
+
+    def record_retry(self, topic: str, due_at: float) -> None:
+        """Count a retry that the broker delays until `due_at`, on the clock used for `count_pending_retries`."""
+        self._pending_retries[topic][int(due_at)] += 1
+
+    def count_pending_retries(self, now: float) -> dict[str, int]:
+        """Return the number of retries that are not due yet at `now` (monotonic seconds), by topic."""
+        for topic, counts_by_second in list(self._pending_retries.items()):
+            for second in [second for second in counts_by_second if second < now]:
+                del counts_by_second[second]
+            if not counts_by_second:
+                del self._pending_retries[topic]
+        return {topic: counts_by_second.total() for topic, counts_by_second in self._pending_retries.items()}
+
+    @property
+    def totals(self) -> tuple[float, int]:
+        """Total processing time in seconds and total number of handled messages, over all topics."""
+        counts = self._topics.values()
+        return sum(counters.busy_seconds for counters in counts), sum(counters.handled for counters in counts)
+
+    def by_topic(self) -> dict[str, InboundStats]:
+        return {topic: InboundStats(*astuple(counters)) for topic, counters in self._topics.items()}

@@ -1,0 +1,65 @@
+"""The description of a consumed queue, which determines how its messages are handled."""
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from meshq.core.interop.amqp_mapping import PathTemplate
+from meshq.core.protocol.message import (
+    Request,
+)
+from meshq.core.subscriptions.model import ExternalSource
+from meshq.core.subscriptions.routing import EventSplitter
+
+
+class QueueSource(NamedTuple):
+    """A queue that the sidecar consumes, and the rules for handling its messages."""
+
+    queue: str
+    topic: str
+    """This service's topic, whose dead-letter queue receives failed messages."""
+    path: bytes | None = None
+    """Request path at the app; None if each message carries its own."""
+    accepts: Callable[[Request], bool] | None = None
+    """The subscription's filter. Messages that do not match are acknowledged and dropped."""
+    ordered: bool = False
+    """Whether messages with the same key are handled in order."""
+    subscriber: str = ""
+    """For a subscription: the subscriber name that scopes its idempotency keys."""
+    holds_results: bool = False
+    """Whether the queue holds the results of this service's own calls, which are consumed even if the app is down."""
+    template: PathTemplate | None = None
+    """Template of the request path for messages from external AMQP clients."""
+    retry_queue: str = ""
+    """For an external queue: this service's own queue for retries."""
+    method: str = "POST"
+    """The HTTP method to use with `template`."""
+    sends_replies: bool = True
+    """Whether the app's responses are sent to external AMQP clients as replies."""
+    celery: bool = False
+    """Whether the messages are Celery tasks."""
+    dead_letters: ExternalSource | None = None
+    """External queue or exchange that receives the dead letters."""
+    split: EventSplitter | None = None
+    """For a subscription whose events are split between major versions: selects the version for each event."""
+    forwarded_from: str = ""
+    """For a per-version queue: the subscription queue, which outlives it and receives retries and replays."""
+    exclusive: bool = False
+    """Whether the subscription is `exclusive`. Resubscribing would hand the queue to another instance."""
+
+    @property
+    def enforces_delivery_limit(self) -> bool:
+        """Whether the sidecar enforces the delivery limit, based on the broker's delivery count.
+
+        Ordered queues count attempts in the store instead (see `AttemptRecorder`).
+        """
+        return bool(self.subscriber) and not (self.ordered or self.retry_queue)
+
+    @property
+    def external_queue(self) -> str:
+        """The queue name if this is an external queue (not managed by meshq), otherwise ""."""
+        return self.queue if self.retry_queue else ""
+
+    @property
+    def holds_calls(self) -> bool:
+        """Whether the queue holds calls, whose senders are checked against this service's route policy."""
+        return self.path is None and self.template is None and not self.holds_results

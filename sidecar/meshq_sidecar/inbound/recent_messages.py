@@ -1,0 +1,34 @@
+"""A bounded, expiring cache of recently seen messages."""
+
+from collections import OrderedDict
+from collections.abc import Hashable
+
+from meshq.interfaces import Clock
+
+CONSUMER_TIMEOUT_SECONDS = 30 * 60.0
+"""The broker's consumer timeout, as set in broker-config/rabbitmq.conf."""
+MAX_RECENT_MESSAGES = 10_000
+"""Exceeds the number of messages that one connection loss can redeliver (the total prefetch of all queues)."""
+
+
+class RecentMessages:
+    """A bounded cache for recognizing messages that are redelivered because their acknowledgement was lost.
+
+    Entries expire after `CONSUMER_TIMEOUT_SECONDS`. Above `MAX_RECENT_MESSAGES`, the oldest entries are evicted.
+    """
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._entries: OrderedDict[Hashable, tuple[int, float]] = OrderedDict()
+
+    def put(self, key: Hashable, value: int = 1) -> None:
+        self._entries[key] = value, self._clock.monotonic() + CONSUMER_TIMEOUT_SECONDS
+        if len(self._entries) > MAX_RECENT_MESSAGES:
+            self._entries.popitem(last=False)
+
+    def get(self, key: Hashable) -> int | None:
+        value, expires_at = self._entries.get(key, (None, 0.0))
+        return value if self._clock.monotonic() < expires_at else None
+
+    def discard(self, key: Hashable) -> None:
+        self._entries.pop(key, None)

@@ -1,0 +1,62 @@
+"""Enforces this service's route policy on inbound messages."""
+
+from meshq.core.errors import Code, Problem
+from meshq.core.names import OPERATOR_NAME
+from meshq.core.registry.route_policy import RetryPolicy
+from meshq.messaging.sender import SnapshotSource
+from meshq_sidecar.inbound.identity import SenderIdentity
+
+
+class InboundPolicy:
+    """Applies this service's route policy to inbound messages: the allowed callers and the retry policy.
+
+    The policy is read for every message, so a change takes effect immediately. If each service has its own broker user,
+    the broker authenticates callers, and an `allow` list also rejects unauthenticated callers, who could claim any
+    name. Otherwise the claimed name is trusted.
+
+    Operator tools are callers too: `meshq call` and the control API can reach a service that has an `allow` list only
+    if it includes `meshq-control`. A replayed dead letter is checked against the current permissions of its original
+    sender.
+
+    Args:
+        service: Name of this service.
+        snapshots: Provides the registry snapshot with the current route policy.
+        retry: Retry policy to use if the route policy has none.
+        verifies_callers: Whether the broker authenticates callers.
+    """
+
+    def __init__(self, service: str, snapshots: SnapshotSource, retry: RetryPolicy, *, verifies_callers: bool) -> None:
+        self._service = service
+        self._snapshots = snapshots
+        self._default_retry = retry
+        self._verifies_callers = verifies_callers
+
+    @property
+    def retry(self) -> RetryPolicy:
+        policy = self._snapshots.snapshot.policies.get(self._service)
+        return self._default_retry if policy is None or policy.retry is None else policy.retry
+
+    def check_caller(self, sender: SenderIdentity) -> Problem | None:
+        policy = self._snapshots.snapshot.policies.get(self._service)
+        if policy is None or policy.allow is None:
+            return None
+        name = sender.name or "an anonymous caller"
+        if self._verifies_callers and not sender.verified:
+            return Problem(
+                Code.DENIED,
+                f"{policy.service} accepts calls only from certain services, and the broker did not authenticate this "
+                f"call as coming from {name}: give the caller a broker user named after its service",
+            )
+        if sender.name in policy.allow:
+            return None
+        return Problem(Code.DENIED, f"the route policy of {policy.service} does not allow calls from {name}")
+
+    def check_publisher(self, user: str) -> Problem | None:
+        """Apply `check_caller` to an undecodable message, of which only the publishing broker user is known.
+
+        The check is skipped if this service or an operator republished the message, because the publisher is then not
+        the original sender.
+        """
+        if not self._verifies_callers or user in (self._service, OPERATOR_NAME):
+            return None
+        return self.check_caller(SenderIdentity(user, bool(user)))

@@ -1,0 +1,57 @@
+"""Detects the IP address that this instance advertises.
+
+A pod may have several networks, so the advertised address is the source address of the route to the registry. It is
+found by connecting a UDP socket to the registry, which sends no packets.
+"""
+
+import asyncio
+import ipaddress
+import socket
+from collections.abc import Sequence
+from contextlib import suppress
+
+from meshq.core.hosts import parse_url_hosts
+
+RESOLVE_TIMEOUT_SECONDS = 1.0
+DEFAULT_ROUTE_PROBE_ADDRESSES = ("192.0.2.1", "2001:db8::1")
+"""Documentation addresses (RFC 5737, RFC 3849). They are never assigned, so they match the default route."""
+_DISCARD_PORT = 9
+
+
+async def detect_own_address(registry_url: str) -> str:
+    """Return the IP address to advertise. It is a loopback address only if the machine has no other."""
+    loopback = "127.0.0.1"
+    registry_addresses, host_addresses = await asyncio.gather(
+        _resolve_hosts(parse_url_hosts(registry_url)), _resolve_hosts([socket.gethostname()])
+    )
+    for candidate in (*registry_addresses, *DEFAULT_ROUTE_PROBE_ADDRESSES, *host_addresses):
+        source = _get_source_address(candidate)
+        if source and not ipaddress.ip_address(source).is_loopback:
+            return source
+        loopback = source or loopback
+    return loopback
+
+
+async def _resolve_hosts(hosts: Sequence[str]) -> list[str]:
+    """Return the IP addresses of the hosts that resolve within `RESOLVE_TIMEOUT_SECONDS`."""
+    loop = asyncio.get_running_loop()
+    addresses: list[str] = []
+    with suppress(TimeoutError):
+        async with asyncio.timeout(RESOLVE_TIMEOUT_SECONDS):
+            for host in hosts:
+                with suppress(OSError, UnicodeError):
+                    addresses += [
+                        str(info[4][0]) for info in await loop.getaddrinfo(host, None, type=socket.SOCK_DGRAM)
+                    ]
+    return addresses
+
+
+def _get_source_address(address: str) -> str:
+    """Return the local IP address used to reach `address`, or "" if there is no route."""
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    try:
+        with socket.socket(family, socket.SOCK_DGRAM) as sock:
+            sock.connect((address, _DISCARD_PORT))
+            return str(sock.getsockname()[0]).partition("%")[0]
+    except OSError:
+        return ""

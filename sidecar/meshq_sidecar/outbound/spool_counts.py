@@ -1,0 +1,51 @@
+"""Counters of spooled calls for the load report."""
+
+from functools import lru_cache
+
+from meshq.core.protocol import topology
+from meshq.core.protocol.topology import NAME_PREFIX, parse_queue_name
+from meshq.interfaces import (
+    Publication,
+    Spool,
+)
+
+MAX_STARTUP_SCAN_RECORDS = 10_000
+"""Maximum number of records from an earlier process that are counted at startup, which takes about 0.1 s.
+
+If there are more, the counts are too low until those records have been forwarded.
+"""
+
+
+class SpoolCounts:
+    """Counts the spooled durable calls per topic, which the load report provides to the autoscaler.
+
+    Events are not counted, because their subscribers are unknown here. Delayed messages are not counted, because they
+    are not due yet. Create this object before any record is read from the spool.
+    """
+
+    def __init__(self, spool: Spool) -> None:
+        self.by_topic: dict[str, int] = {}
+        for _ in range(min(spool.message_count, MAX_STARTUP_SCAN_RECORDS)):
+            record = spool.read_next()
+            if record is not None:
+                self.increment(record.publication)
+        spool.rewind()
+
+    def increment(self, publication: Publication) -> None:
+        topic = _get_topic(publication.exchange, publication.routing_key)
+        if topic is not None:
+            self.by_topic[topic] = self.by_topic.get(topic, 0) + 1
+
+    def decrement(self, publication: Publication) -> None:
+        topic = _get_topic(publication.exchange, publication.routing_key)
+        if topic is None or topic not in self.by_topic:
+            return
+        self.by_topic[topic] -= 1
+        if not self.by_topic[topic]:
+            del self.by_topic[topic]
+
+
+@lru_cache(maxsize=1024)  # apps send to the same few destinations repeatedly
+def _get_topic(exchange: str, key: str) -> str | None:
+    name = parse_queue_name(f"{NAME_PREFIX}{key}") if exchange == topology.CALLS_EXCHANGE else None
+    return None if name is None else name.topic

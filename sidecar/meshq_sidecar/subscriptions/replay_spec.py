@@ -1,0 +1,45 @@
+"""The description of one replay, and its keys in the store."""
+
+from typing import NamedTuple
+
+from meshq.core.protocol import topology
+from meshq.core.subscriptions.model import ExternalSource, ReplayStart, Subscription
+
+
+class ReplaySpec(NamedTuple):
+    """The source log, destination queue and start position of one replay."""
+
+    log: str
+    queue: str
+    event_topic: str
+    """The event's topic, or "" for an external stream (not managed by meshq)."""
+    start: ReplayStart
+    major: int
+    """The major version that declares this `start`."""
+
+    @property
+    def name(self) -> str:
+        """Store key of the replay's lease and offset, which all major versions share."""
+        return f"replay:{self.queue}"
+
+    @property
+    def start_key(self) -> str:
+        """Store key of the checksum of this major version's last `start`."""
+        return f"{self.name}:start:{self.major}"
+
+    @property
+    def source_name(self) -> str:
+        return self.event_topic or self.log
+
+    @property
+    def started_at_key(self) -> str:
+        """Store key of the time at which the replay started."""
+        return f"began:{self.name}"
+
+
+def build_replay_spec(subscription: Subscription, queue: str, major: int) -> ReplaySpec:
+    events = subscription.events
+    if isinstance(events, ExternalSource):
+        return ReplaySpec(events.stream, queue, "", subscription.start, major)
+    event_topic = events.binding_pattern  # a replay's event has no wildcards, so the pattern is its topic
+    return ReplaySpec(topology.log_queue(event_topic), queue, event_topic, subscription.start, major)
