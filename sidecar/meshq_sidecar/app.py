@@ -44,16 +44,16 @@ from meshq_sidecar.api.subscriptions import SubscriptionsApi
 from meshq_sidecar.drain import DrainController
 from meshq_sidecar.inbound.app_client import AppClient
 from meshq_sidecar.inbound.capacity import CALL_PREFETCH_FACTOR, CapacityController, CapacityThrottle, compute_prefetch
-from meshq_sidecar.inbound.durable import DurablePipeline
+from meshq_sidecar.inbound.durable.pipeline import DurablePipeline
+from meshq_sidecar.inbound.durable.result_writer import ResultWriter
 from meshq_sidecar.inbound.idempotency import LEASE_MARGIN_SECONDS, IdempotencyGuard
 from meshq_sidecar.inbound.identity import InstanceIdentity
 from meshq_sidecar.inbound.intake_budget import IntakeBudget
 from meshq_sidecar.inbound.links import LinkPool
 from meshq_sidecar.inbound.pipeline import InboundContext
-from meshq_sidecar.inbound.queues import ServiceQueues
 from meshq_sidecar.inbound.request_reply import RequestReplyPipeline
-from meshq_sidecar.inbound.results import ResultWriter
 from meshq_sidecar.inbound.route_policy import InboundPolicy
+from meshq_sidecar.inbound.service_queues import ServiceQueues
 from meshq_sidecar.inbound.settlement import Settler
 from meshq_sidecar.inbound.shovel import StoppedVersionShovel
 from meshq_sidecar.membership.health import AppHealthMonitor, HealthCheckResult

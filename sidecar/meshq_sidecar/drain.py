@@ -15,7 +15,7 @@ from meshq.core.http import HttpResponse, SplitHeaders, json_response
 from meshq.core.units import parse_duration_ms
 from meshq.interfaces import HttpExchange
 from meshq.tasks import BackgroundTasks, wait_for_event
-from meshq_sidecar.inbound.durable import DurablePipeline
+from meshq_sidecar.inbound.durable.pipeline import DurablePipeline
 from meshq_sidecar.inbound.request_reply import RequestReplyPipeline
 
 logger = logging.getLogger(__name__)

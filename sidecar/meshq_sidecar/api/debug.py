@@ -29,7 +29,7 @@ from meshq.interfaces import (
 from meshq.messaging.request_reply import RequestReplyClient
 from meshq.tasks import BackgroundTasks
 from meshq_sidecar.api.requests import RequestsApi
-from meshq_sidecar.inbound.durable import DurablePipeline
+from meshq_sidecar.inbound.durable.pipeline import DurablePipeline
 from meshq_sidecar.inbound.identity import InstanceIdentity
 from meshq_sidecar.inbound.request_reply import RequestReplyPipeline
 

@@ -38,7 +38,7 @@ from meshq.core.subscriptions.routing import EventRoutes, EventSplitter, Stopped
 from meshq.interfaces import Broker, BrokerState, Clock, Registry, RegistryUnavailableError, Store
 from meshq.messaging.sender import SnapshotSource
 from meshq.tasks import BackgroundTasks, run_with_timeout, wait_for_event
-from meshq_sidecar.inbound.consumers import DurableConsumers
+from meshq_sidecar.inbound.durable.consumers import DurableConsumers
 from meshq_sidecar.inbound.identity import InstanceIdentity
 from meshq_sidecar.inbound.queue_source import QueueSource
 from meshq_sidecar.subscriptions.replay import ReplayCopier

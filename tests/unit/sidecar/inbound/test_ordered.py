@@ -324,7 +324,7 @@ async def test_attempts_are_counted_across_takeovers(harness: Harness) -> None:
 async def test_call_that_kills_every_instance_is_dead_lettered_at_delivery_limit(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshq_sidecar.inbound.durable.DELIVERY_LIMIT", 4)
+    monkeypatch.setattr("meshq_sidecar.inbound.durable.pipeline.DELIVERY_LIMIT", 4)
     orders, checkout = await start(harness)
     await send(checkout, "a1", "a2")
 

@@ -21,7 +21,7 @@ from meshq.core.protocol.message import (
 from meshq.core.selectors import Selector
 from meshq.interfaces import Delivery
 from meshq_sidecar.inbound.batch_delivery import share_delivery
-from meshq_sidecar.inbound.consumers import QueueConsumer
+from meshq_sidecar.inbound.durable.consumers import QueueConsumer
 from meshq_sidecar.inbound.intake_budget import BODY_COPIES, RESULT_BODY_COPIES
 from meshq_sidecar.inbound.message_parser import decode_delivery, parse_request
 from meshq_sidecar.inbound.pipeline import InboundContext

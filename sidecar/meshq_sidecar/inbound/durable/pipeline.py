@@ -46,10 +46,10 @@ from meshq.core.traffic.sinks import describe_destination, to_native_dead_letter
 from meshq.interfaces import Delivery, Publication, Store, StoreUnavailableError
 from meshq.tasks import BackgroundTasks, TimerGroup
 from meshq_sidecar.inbound.app_client import CRASH_WINDOW_SECONDS, AppCrash
-from meshq_sidecar.inbound.attempts import AttemptRecorder
 from meshq_sidecar.inbound.batch_delivery import is_unbatched
-from meshq_sidecar.inbound.consumers import DurableConsumers, DurableJob, QueueConsumer
-from meshq_sidecar.inbound.decoder import DeliveryDecoder
+from meshq_sidecar.inbound.durable.attempts import AttemptRecorder
+from meshq_sidecar.inbound.durable.consumers import DurableConsumers, DurableJob, QueueConsumer
+from meshq_sidecar.inbound.durable.decoder import DeliveryDecoder
 from meshq_sidecar.inbound.message_parser import open_envelope, stable_id
 from meshq_sidecar.inbound.pipeline import InboundContext, InboundPipeline
 from meshq_sidecar.inbound.request_reply import RequestReplyPipeline

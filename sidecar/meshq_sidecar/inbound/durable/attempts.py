@@ -13,7 +13,7 @@ from meshq.core.delivery.decisions import MAX_RETRY_AFTER_SECONDS, RetryAfterDel
 from meshq.core.http import FailureKind, HttpResponse, RequestFailure
 from meshq.interfaces import Clock, FailedAttempt, Store, StoreUnavailableError
 from meshq.tasks import BackgroundTasks
-from meshq_sidecar.inbound.consumers import DurableJob
+from meshq_sidecar.inbound.durable.consumers import DurableJob
 
 ATTEMPT_COUNT_TTL_SECONDS = 2.0 * MAX_RETRY_AFTER_SECONDS
 """Lifetime of a stored attempt count. It exceeds any delay between two attempts."""

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from meshq.core.protocol import topology
 from meshq.core.protocol.topology import Topology
 from meshq.interfaces import Broker
-from meshq_sidecar.inbound.consumers import DurableConsumers
+from meshq_sidecar.inbound.durable.consumers import DurableConsumers
 from meshq_sidecar.inbound.queue_source import QueueSource
 
 POLL_INTERVAL_SECONDS = 1.0

@@ -1,0 +1,1 @@
+"""The parts of the inbound path that only durable messages use: durable calls, events and results."""
