@@ -19,7 +19,6 @@ from meshq.adapters.snapshot_cache import SnapshotCache, get_cache_dir
 from meshq.core import names
 from meshq.core.protocol.topology import is_partition_queue
 from meshq.core.registry.instances import InstanceLoad, InstanceState, Snapshot
-from meshq.core.registry.load_reports import LoadReport, NotReadyStatus, truncate_report
 from meshq.core.traffic.adaptive_concurrency import INITIAL_LIMIT, AdaptiveConcurrencyLimit
 from meshq.core.traffic.limits import ResponseBufferBudget
 from meshq.core.traffic.routing import get_awaited_topics
@@ -56,6 +55,7 @@ from meshq_sidecar.inbound.route_policy import InboundPolicy
 from meshq_sidecar.inbound.service_queues import ServiceQueues
 from meshq_sidecar.inbound.settlement import Settler
 from meshq_sidecar.inbound.shovel import StoppedVersionShovel
+from meshq_sidecar.load_report import LoadReporter
 from meshq_sidecar.membership.health import AppHealthMonitor, HealthCheckResult
 from meshq_sidecar.membership.membership import Membership
 from meshq_sidecar.outbound.passthrough import PassthroughProxy
@@ -134,7 +134,7 @@ class Sidecar:
             stop_consuming=self._pause_consuming,
             drain=lambda: self._drain.begin(),
             load=self._get_load,
-            report=self._build_report,
+            report=lambda: self._load_reporter.build_report(),
         )
         self.watcher = self._membership.watcher
         self._services_api = ServicesApi()
@@ -338,6 +338,7 @@ class Sidecar:
             dns_status=self._get_dns_status,
             dns_queries=lambda: self._dns_server.counts,
         )
+        self._load_reporter = LoadReporter(self._status, self._app_client.counters, self._clock)
 
     def _init_api(self, listeners: SidecarPorts | None) -> None:
         settings = self.settings
@@ -597,24 +598,6 @@ class Sidecar:
         """Signal scale-from-zero for missing dependencies, which works even without the broker's queue statistics."""
         for topic in get_awaited_topics(self._membership.missing_dependencies, snapshot):
             self._activate(topic)
-
-    def _build_report(self) -> LoadReport:
-        report = LoadReport(
-            inbound=self._app_client.counters.by_topic(),
-            outbound=self.caller.request_reply.get_stats_by_topic(),
-            spooled={} if self._forwarder is None else self._forwarder.counts.by_topic,
-            slots=self._effective_capacity,
-            retrying=self._app_client.counters.count_pending_retries(self._clock.monotonic()),
-            awaited_topics=get_awaited_topics(self._membership.missing_dependencies, self.watcher.snapshot),
-            external_queues=tuple(self._subscriptions.external_queues),
-            unready=self._get_unready_reason(),
-        )
-        return truncate_report(report)
-
-    def _get_unready_reason(self) -> NotReadyStatus | None:
-        checks = self._status.checks()
-        reason = "; ".join(checks[name] for name in ("app", "waitFor") if checks.get(name))
-        return NotReadyStatus(reason, self._clock.monotonic() - self.registration.state_changed_at) if reason else None
 
     def _get_dns_status(self) -> dict[str, Any]:
         status = self._resolver.as_json(self.settings.dns_port, self._upstream_resolvers)

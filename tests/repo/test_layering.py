@@ -117,6 +117,7 @@ ALLOWED_IMPORTS = {
     "meshq_sidecar.subscriptions": (*SHARED_LAYER, "meshq_sidecar.inbound"),
     "meshq_sidecar.drain": (*SHARED_LAYER, "meshq_sidecar.inbound"),
     "meshq_sidecar.api": (*SHARED_LAYER, "meshq_sidecar"),
+    "meshq_sidecar.load_report": (*SHARED_LAYER, "meshq_sidecar.api.status", "meshq_sidecar.inbound"),
 }
 """What a folder or a file may import besides itself. The longest name that fits counts."""
 

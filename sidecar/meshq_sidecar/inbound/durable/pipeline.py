@@ -26,18 +26,13 @@ from meshq.core.delivery.decisions import (
     get_retry_state,
 )
 from meshq.core.errors import Code, Problem
-from meshq.core.http import FailureKind, HttpResponse, RequestFailure, filter_response_headers
+from meshq.core.http import FailureKind, HttpResponse, RequestFailure
 from meshq.core.interop import celery
 from meshq.core.interop.amqp_mapping import (
-    CORRELATION_ID_HEADER,
-    MAX_TOTAL_HEADER_BYTES,
-    STATUS_HEADER,
     MissingFieldError,
-    is_within_header_limit,
-    to_amqp_properties,
 )
 from meshq.core.protocol import dead_letters, topology
-from meshq.core.protocol.message import CONTENT_TYPE, ErrorReply, Request, Response
+from meshq.core.protocol.message import ErrorReply, Request, Response
 from meshq.core.protocol.topology import DELIVERY_LIMIT, parse_subscription_name
 from meshq.core.selectors import Selector
 from meshq.core.traffic.adaptive_concurrency import AdaptiveConcurrencyLimit
@@ -50,6 +45,7 @@ from meshq_sidecar.inbound.batch_delivery import is_unbatched
 from meshq_sidecar.inbound.durable.attempts import AttemptRecorder
 from meshq_sidecar.inbound.durable.consumers import DurableConsumers, DurableJob, QueueConsumer
 from meshq_sidecar.inbound.durable.decoder import DeliveryDecoder
+from meshq_sidecar.inbound.durable.native_replies import build_native_failure_replies, build_native_reply
 from meshq_sidecar.inbound.message_parser import open_envelope, stable_id
 from meshq_sidecar.inbound.pipeline import InboundContext, InboundPipeline
 from meshq_sidecar.inbound.request_reply import RequestReplyPipeline
@@ -437,7 +433,7 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
                 if response.status >= HTTPStatus.BAD_REQUEST:
                     settlement.on_settled = partial(self._on_error_delivered, job, response)
                     settlement.on_undelivered = partial(self._on_error_undelivered, job, settlement, response)
-            self._settler.publish_all(settlement, self._build_native_reply(job, response))
+            self._settler.publish_all(settlement, build_native_reply(job, response))
             return
         if not job.expects_result:
             self._settler.ack(self._begin_settlement(job))
@@ -508,7 +504,7 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
             replies = [Publication(topology.REPLIES_EXCHANGE, job.reply_to, record, request.id, "result")]
             self._reply_to_waiting_caller(job, record)
         else:
-            replies = self._build_native_failure_replies(job, Problem(Code.BAD_GATEWAY, decision.detail))
+            replies = build_native_failure_replies(job, Problem(Code.BAD_GATEWAY, decision.detail))
         attempts = (
             request.attempt
             if decision.reason in (dead_letters.REJECTED, dead_letters.ATTEMPTS_EXHAUSTED)
@@ -533,15 +529,6 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
                 describe_destination(destination.exchange, key),
             )
         self._settler.dead_letter(settlement, decision, attempts, job.sender, replies, request)
-
-    def _build_native_failure_replies(self, job: DurableJob, problem: Problem) -> list[Publication]:
-        """Return the replies that report a dead letter to the external client that waits for it, if any."""
-        replies = [self._build_native_reply(job, problem)] if job.native_reply_to else []
-        if job.source.celery and job.native_reply_queue:
-            replies += [
-                self._build_native_reply(job, problem, task_id) for task_id in celery.chained_task_ids(job.request.body)
-            ]
-        return replies
 
     def requeue_unstarted(
         self, consumer: QueueConsumer, delivery: Delivery, request: Request, selector: Selector | None
@@ -586,33 +573,8 @@ class DurablePipeline(InboundPipeline[DurableJob, Decision]):
             self._attempts.record_attempt_count(job, 0)
         return PendingSettlement(job.attempt_key, job.delivery, job.source.topic, partial(self._on_job_done, job))
 
-    def _build_native_reply(self, job: DurableJob, response: HttpResponse | Problem, task_id: str = "") -> Publication:
-        """Build the reply to an external AMQP client. `task_id` addresses another task of the same Celery chain."""
-        if isinstance(response, Problem):
-            response = response.as_response()
-        if job.source.celery:
-            response = celery.encode_task_result(task_id or celery.get_task_id(job.request.headers), response)
-        response_headers = filter_response_headers(response.headers, keep_length=False)
-        if not is_within_header_limit(response_headers):
-            detail = (
-                f"the app returned {response.status} with more than {MAX_TOTAL_HEADER_BYTES} bytes of headers, "
-                "the limit for a native AMQP message"
-            )
-            return self._build_native_reply(job, Problem(Code.BAD_GATEWAY, detail))
-        correlation_headers = [item for item in job.request.headers if item[0].lower() == CORRELATION_ID_HEADER]
-        reply_properties = to_amqp_properties([*response_headers, *correlation_headers])
-        if task_id:
-            reply_properties["correlation_id"] = task_id
-        reply_properties["headers"][STATUS_HEADER] = response.status
-        if reply_properties.get("content_type") == CONTENT_TYPE:
-            # A receiving sidecar would otherwise decode the body as a mesh record.
-            reply_properties["content_type"] = "application/octet-stream"
-        return Publication(
-            "", job.native_reply_queue, response.body, job.request.id, "answer", native_properties=reply_properties
-        )
-
     def _build_too_large_reply(self, job: DurableJob, size: int) -> Publication:
-        return self._build_native_reply(job, response_too_large(size, self._broker.max_message_bytes or 0))
+        return build_native_reply(job, response_too_large(size, self._broker.max_message_bytes or 0))
 
     def _reply_to_waiting_caller(self, job: DurableJob, record: bytes) -> None:
         """Send a copy of the result to a caller that is waiting for it (`Prefer: wait`), if there is one."""

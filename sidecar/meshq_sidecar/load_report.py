@@ -1,0 +1,40 @@
+"""Builds the load report that is sent with each heartbeat, for the autoscaler."""
+
+from dataclasses import dataclass
+
+from meshq.core.registry.load_reports import LoadReport, NotReadyStatus, truncate_report
+from meshq.core.traffic.routing import get_awaited_topics
+from meshq.interfaces import Clock
+from meshq_sidecar.api.status import SidecarStatus
+from meshq_sidecar.inbound.load_counters import InboundCounters
+
+
+@dataclass(frozen=True, slots=True)
+class LoadReporter:
+    """Collects the load report from the sidecar's components."""
+
+    status: SidecarStatus
+    counters: InboundCounters
+    clock: Clock
+
+    def build_report(self) -> LoadReport:
+        status = self.status
+        report = LoadReport(
+            inbound=self.counters.by_topic(),
+            outbound=status.request_reply.get_stats_by_topic(),
+            spooled={} if status.forwarder is None else status.forwarder.counts.by_topic,
+            slots=status.load().capacity,
+            retrying=self.counters.count_pending_retries(self.clock.monotonic()),
+            awaited_topics=get_awaited_topics(
+                status.membership.missing_dependencies, status.membership.watcher.snapshot
+            ),
+            external_queues=tuple(status.subscriptions.external_queues),
+            unready=self._get_unready_reason(),
+        )
+        return truncate_report(report)
+
+    def _get_unready_reason(self) -> NotReadyStatus | None:
+        checks = self.status.checks()
+        reason = "; ".join(checks[name] for name in ("app", "waitFor") if checks.get(name))
+        state_changed_at = self.status.membership.registration.state_changed_at
+        return NotReadyStatus(reason, self.clock.monotonic() - state_changed_at) if reason else None
