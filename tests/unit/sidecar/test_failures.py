@@ -62,7 +62,7 @@ async def test_dns_uses_the_stale_snapshot_during_a_registry_outage(harness: Har
     await asyncio.sleep(60)
 
     assert [(await early.resolve(name))[0] for name in ("orders.mesh", "unknown.mesh")] == ["NOERROR", "NXDOMAIN"]
-    # Without a snapshot, no name is known to be missing.
+    # Without a snapshot, the sidecar cannot tell that a service does not exist.
     assert await late.resolve("orders.mesh") == ("SERVFAIL", [])
 
 

@@ -1,4 +1,4 @@
-"""Order per key: lanes against a model of them."""
+"""Per-key ordering: `KeyQueues` checked against a reference model."""
 
 from collections import defaultdict
 
@@ -15,7 +15,7 @@ class KeyQueuesModel(RuleBasedStateMachine):
         super().__init__()
         self.key_queues = KeyQueues[int]()
         self.waiting: dict[str, list[int]] = defaultdict(list)
-        """In the order in which they came; the first is the one whose turn it is."""
+        """The items of each key, in arrival order. The first is the active one."""
         self.running: dict[str, int] = {}
         self.count = 0
 

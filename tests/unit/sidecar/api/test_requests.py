@@ -81,7 +81,8 @@ async def test_result_is_deleted_after_an_hour(harness: Harness) -> None:
     orders.app.respond_with(201)
     call_id = await checkout.send("orders")
     await asyncio.sleep(1)
-    await asyncio.gather(orders.terminate(), checkout.terminate())  # an hour without sidecars costs nothing
+    # simulating an hour is fast without running sidecars
+    await asyncio.gather(orders.terminate(), checkout.terminate())
     await asyncio.sleep(HOUR - 10)
     checkout = await harness.start_client("checkout")
 

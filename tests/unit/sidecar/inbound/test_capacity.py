@@ -127,7 +127,7 @@ async def test_prefetch_shrinks_while_the_app_completes_nothing_and_ignores_idle
 
     await fill_queues(harness, checkout, 20)
     assert await count_unacked(harness) == (16, 8)
-    # A new consumer has its own prefetch, in addition to as many messages that are kept from the old one.
+    # The new consumer has its own prefetch, on top of up to as many messages retained from the old one.
     await asyncio.sleep(1.5)
     assert await count_unacked(harness) == (4 + 4, 8)
     await asyncio.sleep(8)

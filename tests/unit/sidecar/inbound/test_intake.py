@@ -31,7 +31,7 @@ def without_cycle_collector() -> Iterator[None]:
 async def start(harness: Harness, concurrency: int = 8) -> tuple[Pod, Pod]:
     settings = {"MESHQ_MAX_MEMORY": "16MiB", "MESHQ_APP_CONCURRENCY": str(concurrency), "MESHQ_ORDERED": "1"}
     orders = await harness.start("orders", **settings)
-    # If a bug made a large call circle, the record of its copies would exhaust the machine's memory.
+    # If a bug republished a large call in a loop, the recorded copies would exhaust the machine's memory.
     orders.broker.published = deque(maxlen=0)  # type: ignore[assignment]
     return orders, await harness.start_client("checkout")
 

@@ -584,7 +584,7 @@ async def test_dead_letter_stays_in_mesh_if_external_queue_is_denied(harness: Ha
 
 
 class FakeDelivery(NamedTuple):
-    """The part of `ports.Delivery` that the conversion reads."""
+    """The subset of `Delivery` that the conversion reads."""
 
     message_id: str = ""
     body: bytes = b"body"

@@ -35,7 +35,7 @@ async def publish(harness: Harness, user: str, *records: Message) -> None:
 async def test_result_is_stored_and_posted_to_callback(harness: Harness, user: str) -> None:
     orders, checkout = await start(harness, user)
     orders.app.respond_with(201, b"made", headers={"Content-Type": "text/plain", "Set-Cookie": "a=b"})
-    harness.faults.outage("store", method="record_accepted")  # the id alone must prove the call
+    harness.faults.outage("store", method="record_accepted")  # the signed id alone must authenticate the result
     call_id = await checkout.send("orders", headers=CALLBACK)
 
     callback = await checkout.app.next_request()
@@ -98,7 +98,7 @@ async def test_result_of_a_call_that_was_never_made_is_dropped(harness: Harness,
 
 @pytest.mark.parametrize("headers", [CALLBACK, {}])
 async def test_result_with_unverified_callback_is_stored_but_not_posted(harness: Harness, headers: Any) -> None:
-    """After a change of the broker password, the ids of all earlier calls are unproven too."""
+    """After the broker password is rotated, the ids of all earlier calls fail verification too."""
     _, checkout = await start(harness)
     call_id = await checkout.send("orders", headers=headers)
 
@@ -175,7 +175,7 @@ async def test_drain_requeues_whole_batch_if_one_of_its_results_is_not_stored(ha
     first, second = [await checkout.send("orders", headers=CALLBACK) for _ in range(2)]
     outage = harness.faults.outage(
         "store", checkout, method="get_request"
-    )  # only the unproven result needs this lookup
+    )  # only the unverified result needs this lookup
     await publish(harness, "orders", RESULT._replace(id=first, callback=b""), RESULT._replace(id=second))
     callback = await checkout.app.next_request()
 

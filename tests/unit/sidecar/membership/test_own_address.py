@@ -26,7 +26,7 @@ def test_hosts_are_parsed_from_the_registry_url(url: str, hosts: list[str]) -> N
 def detect_address_with_routes(
     routes: dict[str, str], monkeypatch: pytest.MonkeyPatch, url: str = "redis://10.9.9.9"
 ) -> str:
-    """On a machine with these routes: destination -> source address."""
+    """Detect the address on a machine whose `routes` map each destination to a source address."""
     monkeypatch.setattr(module, "_get_source_address", lambda address: routes.get(address, ""))
     monkeypatch.setattr(module.socket, "gethostname", lambda: "127.0.1.1")
     return asyncio.run(detect_own_address(url))

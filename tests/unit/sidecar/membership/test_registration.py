@@ -17,7 +17,7 @@ async def registrations(harness: Harness) -> list[dict[str, Any]]:
 
 
 def pop_registry_writes(pod: Pod) -> list[str]:
-    """Return and forget the sidecar's registry operations other than reads."""
+    """Return and clear the sidecar's recorded registry writes."""
     calls = [call for call in pod.registry.calls if call not in ("snapshot", "wait_for_change", "sync_subscriptions")]
     pod.registry.calls.clear()
     return calls

@@ -28,7 +28,7 @@ async def deny_all_callers(harness: Harness, service: str) -> None:
 
 
 def disk_cache_settings(folder: Path) -> dict[str, str]:
-    """Return settings with which the snapshot is saved. That of an `embedded:` registry is not."""
+    """Return settings that enable the disk cache, which an `embedded:` registry does not use."""
     return {"MESHQ_SPOOL_DIR": str(folder), "MESHQ_REGISTRY_URL": "redis://127.0.0.1"}
 
 

@@ -22,7 +22,7 @@ async def test_dependency_needs_a_ready_instance_that_matches_the_selector(harne
     await harness.create("starting").start()
     for service, version in (("gone", "1.0.0"), ("orders", "3.0.0")):
         await (await harness.start(service, version)).kill()
-        await asyncio.sleep(16)  # the first is down in the end, the second suspect
+        await asyncio.sleep(16)  # the first instance ends up down, and the second suspect
     ready = ["orders", "orders@latest", "orders@2", "orders@1", "orders@^2.1"]
     missing = ["orders@^2.4", "orders@3", "starting", "gone", "unknown", "batch"]
 

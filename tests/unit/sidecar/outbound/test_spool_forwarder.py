@@ -78,7 +78,7 @@ async def complete(harness: Harness, hold: InjectedFault, *outcomes: PublishOutc
 
 
 async def spool_status(pod: Pod) -> tuple[int, str]:
-    """The number of spooled messages, and the reason why they do not leave."""
+    """Return the number of spooled messages, and the forwarder's error."""
     status = (await pod.status())["spool"]
     return status["waiting"], status["error"]
 
@@ -161,7 +161,7 @@ async def test_lost_connection_restarts_with_one_message_and_widens_the_window(h
     await asyncio.sleep(6)
     assert await unconfirmed(harness, hold) == "8"  # nothing is sent until every outcome is known
     await complete(harness, hold, UNKNOWN)
-    assert await spool_status(checkout) == (7, "ok")  # no message is to blame
+    assert await spool_status(checkout) == (7, "ok")  # the failure is not attributed to any message
 
     for expected in ("2", "3 4", "4 5 6", "5 6 7 8"):
         assert await unconfirmed(harness, hold) == expected
