@@ -142,8 +142,7 @@ def build_full_history(until: float) -> tuple[ScalingHistory, float]:
 
 def seed_history(sampler: Sampler, history: ScalingHistory) -> None:
     for row in sampler._table._rows.values():
-        for followed in row.followed.values():
-            followed.history = replace(history)
+        row.history = replace(history)
 
 
 class TimedSampler(Sampler):

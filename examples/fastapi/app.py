@@ -31,7 +31,7 @@ news: list[str] = []
 
 @app.exception_handler(CallError)
 async def call_failed(_: Request, error: CallError) -> JSONResponse:
-    """seats refused, failed or did not answer in time."""
+    """Pass on a rejection, failure or timeout of the call to seats."""
     return JSONResponse({"detail": error.detail}, error.status)
 
 
@@ -49,8 +49,8 @@ async def cancel(booking_id: int) -> dict[str, int]:
     if booking is None:
         raise HTTPException(404, "no such booking")
     try:
-        # `send` does not wait for an answer: if seats is down, it gets this when it is back.
-        await app.mesh.send("seats", "POST /give-back", booking)
+        # `send` does not wait for a response: if seats is down, the message waits in its queue.
+        await app.mesh.send("seats", "POST /release", booking)
     except CallError:
         bookings[booking_id] = booking  # it can be cancelled again
         raise
@@ -67,6 +67,6 @@ async def booked(show: str) -> dict[str, int]:
     return {"booked": sum(booking.count for booking in bookings.values() if booking.show == show)}
 
 
-@app.on("seats.freed", mode="broadcast")  # an event of seats, for every replica and not for one of them
+@app.on("seats.freed", mode="broadcast")  # broadcast: every replica receives the event
 async def freed(seats: SeatsLeft) -> None:
-    news.append(f"{seats.show}: {seats.left} seats to have")
+    news.append(f"{seats.show}: {seats.left} seats available")

@@ -1,4 +1,4 @@
-"""guestbook: a Flask app that asks another service which words are rude.
+"""guestbook: a Flask app that checks entries for rude words by calling another service.
 
 Its views serve both people and other services. The sidecar posts events to the view that mesh.yaml names.
 """
@@ -22,7 +22,7 @@ def write() -> tuple[dict[str, str], int]:
     text = request.get_data(as_text=True)
     try:
         rude = mesh.call("words", "POST /check", {"text": text}, timeout=5)["rude"]
-    except CallError as error:  # words refused, failed or did not answer in time
+    except CallError as error:  # words rejected the call, failed or timed out
         abort(error.status, error.detail)
     if rude:
         abort(422, f"not in this book: {', '.join(rude)}")

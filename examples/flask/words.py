@@ -1,4 +1,4 @@
-"""words: says which words are not nice, and publishes an event when there is one more."""
+"""words: finds rude words in a text, and publishes an event when a word is banned."""
 
 from meshq import Service
 

@@ -1,7 +1,7 @@
-# An app with its sidecar, as `meshq inject` makes it of the app's own manifest; `meshq uninject pod.yaml` prints that one.
-# It needs a Secret meshq-greeter, which says where broker and Redis are: docs/deploying.md.
+# An app with its sidecar: the output of `meshq inject`. `meshq uninject pod.yaml` prints the original manifest.
+# It needs a Secret named meshq-greeter with the broker and Redis URLs; see docs/deploying.md.
 #
-# The app is two things at once here: it answers calls on port 8000, and it calls another service by a plain URL on localhost.
+# The app serves calls on port 8000, and also calls a service through a plain localhost URL.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -14,7 +14,7 @@ metadata:
     meshq.io/injected: "0.1.0"
 spec:
   terminationGracePeriodSeconds: 30
-  automountServiceAccountToken: false  # neither of the two talks to Kubernetes
+  automountServiceAccountToken: false  # neither container uses the Kubernetes API
   securityContext:
     runAsNonRoot: true
     seccompProfile: {type: RuntimeDefault}
@@ -89,7 +89,7 @@ spec:
       command: ["python3", "-u", "-c"]
       args:
         - |
-          # GET /hello?name=Ann answers itself; GET /ask/<name> asks the service `greeter` through the mesh.
+          # GET /hello?name=Ann responds directly; GET /ask/<name> calls the service `greeter` through the mesh.
           from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
           from urllib.request import urlopen
 
@@ -97,13 +97,13 @@ spec:
               def do_GET(self):
                   if self.path.startswith("/ask/"):
                       name = self.path.removeprefix("/ask/")
-                      answer = urlopen(f"http://localhost:3600/v1/call/greeter@1/hello?name={name}", timeout=30).read()
+                      body = urlopen(f"http://localhost:3600/v1/call/greeter@1/hello?name={name}", timeout=30).read()
                   else:
-                      answer = f"hello from {self.headers.get('Meshq-Topic', 'nobody')}\n".encode()
+                      body = f"hello from {self.headers.get('Meshq-Topic', 'nobody')}\n".encode()
                   self.send_response(200)
-                  self.send_header("Content-Length", str(len(answer)))
+                  self.send_header("Content-Length", str(len(body)))
                   self.end_headers()
-                  self.wfile.write(answer)
+                  self.wfile.write(body)
 
           ThreadingHTTPServer(("127.0.0.1", 8000), App).serve_forever()
       ports:

@@ -1,4 +1,4 @@
-"""Sends bursts of messages and waits for no answer: each is accepted by the mesh, and done whenever it is. Standard library only."""
+"""Sends bursts of durable calls without waiting for their results. Uses only the standard library."""
 
 import http.client
 import os
@@ -18,7 +18,7 @@ local = threading.local()
 
 
 def send(number: int) -> None:
-    """Over a connection of the thread's own."""
+    """Send one durable call over this thread's connection."""
     if not hasattr(local, "mesh"):
         local.mesh = http.client.HTTPConnection(HOST, timeout=30)
     local.mesh.request("POST", "/v1/call/worker/work", str(number), {"Prefer": "respond-async"})

@@ -1,4 +1,4 @@
-"""An app whose every request is some work, 50 ms unless WORK_SECONDS says otherwise. It knows nothing of queues, nor of other replicas. Standard library only."""
+"""An HTTP app that takes WORK_SECONDS (default 50 ms) for each request. Uses only the standard library."""
 
 import os
 import signal

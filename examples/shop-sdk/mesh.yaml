@@ -10,8 +10,8 @@ broker: embedded
 registry: embedded
 
 apps:
-  # An app with the SDK serves its sidecar over one connection that it opens itself, so nothing is said here of ports, paths for
-  # events or health: the sidecar sees how it is, and what it subscribes to stands in its code.
+  # An SDK app opens its own connection to the sidecar, so it needs no port, health path or event paths here. Its
+  # subscriptions are declared in its code.
   - service: storefront   # sidecar on 3600
     version: 1.0.0
     command: python3 storefront.py
@@ -36,4 +36,4 @@ apps:
   - service: shopper      # sidecar on 3650
     version: 1.0.0
     command: python3 shopper.py
-    port: 0               # it serves nothing and only calls others
+    port: 0               # a client: it serves no requests

@@ -14,7 +14,7 @@ placed: dict[str, Order] = {}
 
 @orders.post("/orders", status_code=201)
 async def place(new: NewOrder, response: Response) -> Order:
-    order_id = f"1-{secrets.token_hex(8)}"  # orders 2 has others, which begin with 2-
+    order_id = f"1-{secrets.token_hex(8)}"  # the ids of version 2 begin with 2-
     order = Order(id=order_id, total_cents=new.quantity * new.unit_cents, **new.model_dump())
     placed[order_id] = order
     if len(placed) > 10_000:

@@ -1,4 +1,4 @@
-"""What the apps of the shop say to each other. The plain apps say the same in JSON, and have no such file."""
+"""The request and response models that the shop's apps share. The plain apps use the same JSON."""
 
 from pydantic import BaseModel, Field
 

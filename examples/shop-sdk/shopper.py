@@ -1,4 +1,4 @@
-"""shopper: keeps calling the shop and prints every answer. When it is stopped, it says how many were as expected."""
+"""shopper: calls the shop in a loop and prints each response, then a summary when it is stopped."""
 
 import itertools
 import signal
@@ -14,7 +14,7 @@ CALLS = [  # service, request, body, and the status that is expected
     ("orders@1", "GET /orders?limit=3", None, 200),
     ("orders@2", "POST /orders", {**TEA, "unit_cents": 450, "charge": "cash"}, 201),
     ("orders@1", "GET /orders/1-none", None, 404),
-    ("storefront", "POST /buy", {**TEA, "item": "samovar"}, 402),  # two cost more than billing lets a card pay
+    ("storefront", "POST /buy", {**TEA, "item": "samovar"}, 402),  # exceeds the card limit
     ("storefront", "POST /buy", {**TEA, "quantity": 0}, 422),
 ]
 

@@ -1,9 +1,8 @@
 // billing: charges a card.
 //
-//   POST /charges   {"reference", "amount_cents"} -> 201 with the charge, or 402 where the card is declined
+//   POST /charges   {"reference", "amount_cents"} -> 201 with the charge, or 402 if the card is declined
 //
-// It remembers nothing: a charge's id is made of its reference, so asking twice is one charge, and any number of
-// replicas give the same answer.
+// It is stateless: a charge's id is derived from its reference, so a retry gets the same charge from any replica.
 
 import { createHash } from "node:crypto";
 import { Problem, serve, text, whole } from "./serve.mjs";
@@ -16,10 +15,10 @@ function handle(request) {
   throw new Problem(404, "no such page");
 }
 
-function charge(wish) {
-  const reference = text(wish, "reference");
-  const amountCents = whole(wish, "amount_cents", 1, 10_000_000);
-  if (amountCents > CARD_LIMIT_CENTS) throw new Problem(402, `the card is good for ${CARD_LIMIT_CENTS} cents`);
+function charge(payload) {
+  const reference = text(payload, "reference");
+  const amountCents = whole(payload, "amount_cents", 1, 10_000_000);
+  if (amountCents > CARD_LIMIT_CENTS) throw new Problem(402, `the card limit is ${CARD_LIMIT_CENTS} cents`);
   const id = "ch-" + createHash("sha256").update(reference).digest("hex").slice(0, 16);
   return { status: 201, body: { id, reference, amount_cents: amountCents, state: "captured" } };
 }

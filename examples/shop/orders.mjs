@@ -5,7 +5,7 @@ import { randomBytes } from "node:crypto";
 import { Problem, serve, text, whole } from "./serve.mjs";
 
 const VERSION = "2.0.0";
-const KEPT = 10_000;
+const MAX_ORDERS = 10_000;
 const PUBLISH_MS = 5_000;
 
 const orders = new Map(); // oldest first
@@ -22,39 +22,39 @@ function handle(request) {
   throw new Problem(404, "no such page");
 }
 
-function place(wish) {
-  const quantity = whole(wish, "quantity", 1, 100);
-  const unitCents = whole(wish, "unit_cents", 1, 1_000_000);
+function place(payload) {
+  const quantity = whole(payload, "quantity", 1, 100);
+  const unitCents = whole(payload, "unit_cents", 1, 1_000_000);
   const order = {
-    // The leading digit says which version holds it; the rest is random, so that a restart repeats no id.
+    // The prefix identifies the version. The rest is random, so that ids stay unique across restarts.
     id: `2-${randomBytes(8).toString("hex")}`,
     state: "placed",
-    customer: text(wish, "customer"),
-    item: text(wish, "item"),
+    customer: text(payload, "customer"),
+    item: text(payload, "item"),
     quantity,
     unit_cents: unitCents,
     total_cents: quantity * unitCents,
     currency: "EUR",
-    charge: text(wish, "charge"),
+    charge: text(payload, "charge"),
     placed_at: new Date().toISOString(),
   };
   orders.set(order.id, order);
-  if (orders.size > KEPT) orders.delete(orders.keys().next().value);
+  if (orders.size > MAX_ORDERS) orders.delete(orders.keys().next().value);
   publish("orders.placed", order);
   return { status: 201, body: order, headers: { Location: `/orders/${order.id}` } };
 }
 
 async function publish(event, order) {
-  const sidecar = process.env.MESHQ_URL; // without a mesh there is nobody to tell
+  const sidecar = process.env.MESHQ_URL; // not set without a mesh
   if (!sidecar) return;
   try {
-    const answer = await fetch(`${sidecar}/v1/publish/${event}`, {
+    const response = await fetch(`${sidecar}/v1/publish/${event}`, {
       method: "POST",
       headers: { "Content-Type": "application/json", "Ce-Id": order.id },
       body: JSON.stringify(order),
       signal: AbortSignal.timeout(PUBLISH_MS),
     });
-    if (!answer.ok) throw new Error(await answer.text());
+    if (!response.ok) throw new Error(await response.text());
   } catch (error) {
     console.log(`${event} of ${order.id} was not published: ${error.message}`);
   }

@@ -3,9 +3,9 @@
 POST /orders               {"customer", "item", "quantity", "unit_cents", "charge"} -> 201 with the order
 GET  /orders?limit=20      the newest first
 GET  /orders/<id>          one of them, or 404
-POST /orders/<id>/cancel   200, or 409 where it was cancelled before
+POST /orders/<id>/cancel   200, or 409 if it is already cancelled
 
-Whoever wants to know of new orders subscribes to the event `orders.placed`; who that is, orders does not know.
+Each new order is published as the event `orders.placed`.
 """
 
 import json
@@ -19,7 +19,7 @@ from serve import Problem, Reply, Request, serve, text, whole
 
 VERSION = "1.4.2"
 MAX_ORDERS = 10_000
-MESHQ_URL = os.environ.get("MESHQ_URL")  # the sidecar; without a mesh there is nobody to tell
+MESHQ_URL = os.environ.get("MESHQ_URL")  # the sidecar; not set without a mesh
 PUBLISH_TIMEOUT_SECONDS = 5
 
 orders: dict[str, dict[str, Any]] = {}  # oldest first
@@ -41,7 +41,7 @@ def handle(request: Request) -> Reply:
 
 def place(payload: dict[str, Any]) -> Reply:
     quantity = whole(payload, "quantity", 1, 100)
-    # The leading digit says which version holds it; the rest is random, so that a restart repeats no id.
+    # The prefix identifies the version. The rest is random, so that ids stay unique across restarts.
     order_id = f"1-{secrets.token_hex(8)}"
     order = {
         "id": order_id,
@@ -61,7 +61,7 @@ def place(payload: dict[str, Any]) -> Reply:
 
 
 def publish(event: str, order: dict[str, Any]) -> None:
-    """An order that nobody could be told of is an order all the same."""
+    """Publish an event through the sidecar. A failure is logged and does not cancel the order."""
     if MESHQ_URL is None:
         return
     headers = {"Content-Type": "application/json", "Ce-Id": order["id"]}

@@ -1,5 +1,5 @@
-// What each Node app of the shop shares: JSON over HTTP, /healthz, and a graceful stop. Node's own library only, and
-// nothing about a mesh. An app is a function from request to reply; a Problem becomes its status with {"error": ...}.
+// The HTTP server that the shop's Node apps share: JSON bodies, /healthz and graceful shutdown, with only the standard
+// library. An app is a function from request to reply. A Problem becomes its status with the body {"error": ...}.
 
 import { createServer } from "node:http";
 
@@ -15,22 +15,22 @@ export class Problem extends Error {
 
 export function text(document, name) {
   const value = document[name];
-  if (typeof value !== "string" || value === "") throw new Problem(400, `${name} must be a text that is not empty`);
+  if (typeof value !== "string" || value === "") throw new Problem(400, `${name} must be a non-empty string`);
   return value;
 }
 
-export function whole(document, name, least, most) {
+export function whole(document, name, minimum, maximum) {
   const value = document[name];
-  if (!Number.isInteger(value) || value < least || value > most)
-    throw new Problem(400, `${name} must be a whole number from ${least} to ${most}`);
+  if (!Number.isInteger(value) || value < minimum || value > maximum)
+    throw new Problem(400, `${name} must be a whole number from ${minimum} to ${maximum}`);
   return value;
 }
 
-/** Serves on 127.0.0.1:$PORT until SIGTERM or SIGINT, then finishes the requests at hand and ends. */
+/** Serves on 127.0.0.1:$PORT until SIGTERM or SIGINT, then finishes the requests in flight and exits. */
 export function serve(name, version, defaultPort, handle) {
   let stopping = false;
   const server = createServer(async (incoming, outgoing) => {
-    const reply = await answer(incoming, handle);
+    const reply = await buildReply(incoming, handle);
     const body = JSON.stringify(reply.body) + "\n";
     outgoing.writeHead(reply.status, {
       "Content-Type": "application/json",
@@ -56,22 +56,22 @@ export function serve(name, version, defaultPort, handle) {
   process.once("SIGINT", stop);
 }
 
-async function answer(incoming, handle) {
+async function buildReply(incoming, handle) {
   try {
     const url = new URL(incoming.url, "http://localhost");
     const path = url.pathname.split("/").filter(Boolean);
-    const body = await bodyOf(incoming);
+    const body = await readBody(incoming);
     if (path.length === 1 && path[0] === "healthz") return { status: 200, body: { status: "ok" } };
     const method = incoming.method === "HEAD" ? "GET" : incoming.method;
     return handle({ method, path, query: url.searchParams, json: () => object(body) });
   } catch (problem) {
     if (problem instanceof Problem) return { status: problem.status, body: { error: problem.message } };
     console.error(problem);
-    return { status: 500, body: { error: "a fault of ours" } };
+    return { status: 500, body: { error: "internal error" } };
   }
 }
 
-async function bodyOf(incoming) {
+async function readBody(incoming) {
   const pieces = [];
   let size = 0;
   for await (const piece of incoming) {

@@ -1,7 +1,7 @@
-"""What each Python app of the shop shares: JSON over HTTP/1.1 with keep-alive, `/healthz`, and a graceful stop.
+"""The HTTP/1.1 server that the shop's Python apps share: JSON bodies, `/healthz` and graceful shutdown.
 
-Standard library only, and nothing about a mesh. An app is a function from Request to Reply; a Problem becomes its status
-with the body `{"error": ...}`.
+It uses only the standard library. An app is a function from Request to Reply. A Problem becomes its status with the
+body `{"error": ...}`.
 """
 
 import json
@@ -21,7 +21,7 @@ MAX_BODY_BYTES = 64 * 1024
 
 
 class Problem(Exception):
-    """What the caller did wrong, or what another app did to us."""
+    """An error to return to the caller, with its HTTP status."""
 
     def __init__(self, status: int, message: str) -> None:
         super().__init__(message)
@@ -54,7 +54,7 @@ class Reply(NamedTuple):
 def text(document: dict[str, Any], name: str) -> str:
     value = document.get(name)
     if not isinstance(value, str) or not value:
-        raise Problem(400, f"{name} must be a text that is not empty")
+        raise Problem(400, f"{name} must be a non-empty string")
     return value
 
 
@@ -66,7 +66,7 @@ def whole(document: dict[str, Any], name: str, minimum: int, maximum: int) -> in
 
 
 def serve(name: str, version: str, default_port: int, handle: Callable[[Request], Reply]) -> None:
-    """Serves on 127.0.0.1:$PORT until SIGTERM or SIGINT, then finishes the requests at hand and returns."""
+    """Serve on 127.0.0.1:$PORT until SIGTERM or SIGINT, then finish the requests in flight and return."""
     # Blocked before any thread starts, so that only the sigwait below takes them.
     signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
     server = _Server(name, version, int(os.environ.get("PORT") or default_port), handle)
@@ -91,14 +91,14 @@ class _Server(ThreadingHTTPServer):
 
 class _Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
-    wbufsize = -1  # head and body leave in one packet; two would wait for each other's acknowledgement
+    wbufsize = -1  # send head and body in one packet, to avoid the delayed-ACK stall
     server: _Server
 
     def version_string(self) -> str:
         return self.server.banner
 
     def log_message(self, format: str, *args: Any) -> None:
-        """Says nothing: the shopper shows what happens."""
+        """Log nothing: the shopper prints every call."""
 
     def do_GET(self) -> None:
         with self.server.quiet:
@@ -118,14 +118,14 @@ class _Handler(BaseHTTPRequestHandler):
             return self._route()
         except Problem as problem:
             return Reply(problem.status, {"error": str(problem)})
-        except Exception:  # noqa: BLE001 -- whatever it is, the caller gets an answer
+        except Exception:  # noqa: BLE001 -- the caller must always get a response
             traceback.print_exc()
-            return Reply(500, {"error": "a fault of ours"})
+            return Reply(500, {"error": "internal error"})
 
     def _route(self) -> Reply:
         length = self.headers.get("Content-Length", "0")
         if "Transfer-Encoding" in self.headers or not length.isdecimal() or int(length) > MAX_BODY_BYTES:
-            self.close_connection = True  # the body stays unread, so nothing after it can be understood
+            self.close_connection = True  # the body is not read, so the connection cannot be reused
             raise Problem(413, f"the body must have a Content-Length of at most {MAX_BODY_BYTES}")
         body = self.rfile.read(int(length))
         url = urlsplit(self.path)

@@ -1,9 +1,9 @@
-"""shopper: keeps calling the shop, shows each call in a line, and adds them up when it is told to stop.
+"""shopper: calls the shop in a loop, prints one line per call, and prints a summary when it is stopped.
 
     12:00:01  POST  storefront  /buy              201    14.2 ms  storefront/1.0.0
 
-It goes on at $RATE calls a second (8) until SIGTERM or Ctrl-C. The exit code is 0 if there was at least one call and
-every call got the answer that was expected, which for some of them is a refusal; else 1.
+It makes $RATE calls per second (default 8) until SIGTERM or Ctrl-C. The exit code is 0 if it made at least one call and
+every call got the expected status, which for some calls is an error status. Otherwise it is 1.
 """
 
 import http.client
@@ -21,16 +21,16 @@ from collections import deque
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, NamedTuple
 
-# Three ways into the mesh, from three plain URLs. Without a mesh they lead straight to apps on this machine.
-STORE_URL = os.environ.get("STORE_URL", "http://localhost:8090")  # 1. a port of localhost that the sidecar listens on
-ORDERS_V1_URL = os.environ.get("ORDERS_V1_URL", "http://localhost:8082")  # 2. as `meshq dev` tells every app
-MESHQ_URL = os.environ.get("MESHQ_URL")  # 3. the address in the path, here with the version to call
+# Three addressing modes, each a plain URL. Without a mesh, the defaults reach the apps directly.
+STORE_URL = os.environ.get("STORE_URL", "http://localhost:8090")  # 1. a port that the sidecar intercepts
+ORDERS_V1_URL = os.environ.get("ORDERS_V1_URL", "http://localhost:8082")  # 2. a URL that `meshq dev` sets
+MESHQ_URL = os.environ.get("MESHQ_URL")  # 3. the service and version in the path
 ORDERS_V2_URL = f"{MESHQ_URL}/v1/call/orders@2" if MESHQ_URL else "http://localhost:8083"
 
 RATE = float(os.environ.get("RATE", "8"))
 TIMEOUT_SECONDS = 35  # longer than a call may wait in a queue
 STARTUP_TIMEOUT_SECONDS = 60  # how long the shop may take to open
-MAX_CONCURRENCY = 16  # calls under way; beyond it the shopper waits, and calls less often
+MAX_CONCURRENCY = 16  # calls in flight; at this limit, the call rate drops
 STOP_SIGNALS = {signal.SIGTERM, signal.SIGINT}
 
 
@@ -58,9 +58,9 @@ CALLS = [
 
 class Result(NamedTuple):
     call: Call
-    status: int | None  # None: no answer
+    status: int | None  # None if there was no response
     milliseconds: float
-    detail: str  # who served it, or why there was no answer
+    detail: str  # the instance that responded, or why the call failed
 
     def __str__(self) -> str:
         call, mismatch = self.call, "" if self.status == self.call.expected else f"   EXPECTED {self.call.expected}"
@@ -69,7 +69,7 @@ class Result(NamedTuple):
 
 
 def send_call(call: Call) -> Result:
-    # The key makes a POST safe to repeat, so a call survives an app that dies in the middle of it.
+    # The key makes the POST idempotent, so the mesh can retry it if the app crashes while handling it.
     headers = {"Content-Type": "application/json", "Idempotency-Key": str(uuid.uuid4())} if call.body else {}
     body = json.dumps(call.body).encode() if call.body else None
     request = urllib.request.Request(call.url + call.path, body, headers, method=call.method)
@@ -83,7 +83,7 @@ def send_call(call: Call) -> Result:
             response.read()
     except (OSError, http.client.HTTPException) as error:
         return Result(call, None, (time.perf_counter() - start) * 1000, str(error))
-    # As the mesh says it (service/version/instance), else what the app calls itself.
+    # Prefer the mesh's service/version/instance to the app's own Server header.
     served_by = (
         response.headers.get("Meshq-Served-By")
         or response.headers.get("Meshq-Error")
@@ -93,7 +93,7 @@ def send_call(call: Call) -> Result:
 
 
 def wait_for_shop(stop: threading.Event) -> bool:
-    """Tries each kind of call until it is answered as expected; these calls do not count."""
+    """Retry each kind of call until it gets the expected status. These calls are not counted."""
     deadline = time.monotonic() + STARTUP_TIMEOUT_SECONDS
     for call in CALLS:
         while (result := send_call(call)).status != call.expected:
@@ -119,13 +119,13 @@ class Tally:
         p50, p99 = (ranked[int(quantile * (len(ranked) - 1))] for quantile in (0.50, 0.99))
         unexpected, failed = self.responses - self.as_expected, self.calls - self.responses
         return (
-            f"{self.calls} calls, {self.responses} answered, {failed} not answered, {unexpected} not as expected; "
+            f"{self.calls} calls, {self.responses} responses, {failed} failed, {unexpected} unexpected; "
             f"p50 {p50:.1f} ms, p99 {p99:.1f} ms"
         )
 
 
 def shop(stop: threading.Event, tally: Tally) -> None:
-    """Calls at a steady rate until told to stop, then waits for the calls under way."""
+    """Make calls at a steady rate until `stop` is set, then wait for the calls in flight."""
     slots, lock = threading.Semaphore(MAX_CONCURRENCY), threading.Lock()
 
     def on_done(future: Future[Result]) -> None:
@@ -150,9 +150,8 @@ def wait_for_signal(stop: threading.Event) -> None:
 
 
 def main() -> int:
-    signal.pthread_sigmask(
-        signal.SIG_BLOCK, STOP_SIGNALS
-    )  # before any thread starts, so that only the sigwait takes them
+    # Block the signals before any thread starts, so that only sigwait receives them.
+    signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
     stop, tally = threading.Event(), Tally()
     threading.Thread(target=wait_for_signal, args=(stop,), daemon=True).start()
     print(f"shopping at {STORE_URL}, {RATE:g} calls a second", flush=True)

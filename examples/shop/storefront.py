@@ -1,11 +1,9 @@
-"""storefront: shows what there is and sells it, with the help of billing and orders.
+"""storefront: lists and sells items. It calls billing and orders at two plain URLs.
 
-    GET  /             what is for sale
-    GET  /bestsellers  how many of each were ordered, by whatever way
-    POST /buy          {"customer", "item", "quantity"} -> 201 with the order and its charge
-    POST /on/placed    an order that was placed: the mesh brings it, as mesh.yaml says
-
-It knows two addresses, as any app would, and nothing of what lies behind them.
+GET  /             the items for sale
+GET  /bestsellers  the quantity ordered of each item
+POST /buy          {"customer", "item", "quantity"} -> 201 with the order and its charge
+POST /on/placed    receives the event orders.placed, as configured in mesh.yaml
 """
 
 import http.client
@@ -28,7 +26,7 @@ UNIT_CENTS = {"tea": 450, "teapot": 3900, "samovar": 64000}
 MAX_ENTRIES = 10_000
 
 ordered = dict.fromkeys(UNIT_CENTS, 0)
-seen_order_ids: dict[str, None] = {}  # ids of orders, oldest first: an event may come twice
+seen_order_ids: dict[str, None] = {}  # oldest first; an event may be delivered twice
 lock = threading.Lock()
 
 
@@ -51,12 +49,12 @@ def buy(request: Request) -> Reply:
     customer, item, quantity = text(payload, "customer"), text(payload, "item"), whole(payload, "quantity", 1, 100)
     if item not in UNIT_CENTS:
         raise Problem(404, f"{item} is not for sale")
-    # One key for the purchase and for both calls it makes: if any of them has to be repeated, it still happens once.
+    # Both calls use the purchase's idempotency key, so a retry of any of them takes effect only once.
     headers = {"Idempotency-Key": request.headers.get("Idempotency-Key") or str(uuid.uuid4())}
     if "traceparent" in request.headers:
         headers["traceparent"] = request.headers["traceparent"]
     amount = UNIT_CENTS[item] * quantity
-    # The charge first: where it is declined there is no order to take back.
+    # Charge first, so that a declined card leaves no order to cancel.
     charge = post(f"{BILLING_URL}/charges", headers, {"reference": headers["Idempotency-Key"], "amount_cents": amount})
     line = {"item": item, "quantity": quantity, "unit_cents": UNIT_CENTS[item]}
     order = post(f"{ORDERS_URL}/orders", headers, {"customer": customer, **line, "charge": charge["id"]})
@@ -75,7 +73,7 @@ def count(order: dict[str, Any]) -> Reply:
 
 
 def post(url: str, headers: dict[str, str], document: dict[str, Any]) -> dict[str, Any]:
-    """The JSON answer to a JSON request. A refusal of the purchase (402) is passed on, any other failure is a 502."""
+    """POST a JSON document and return the JSON response. A 402 is passed on; any other failure becomes a 502."""
     request_headers = {"Content-Type": "application/json", **headers}
     request = urllib.request.Request(url, json.dumps(document).encode(), request_headers, method="POST")
     try:
@@ -86,9 +84,9 @@ def post(url: str, headers: dict[str, str], document: dict[str, Any]) -> dict[st
         with http_error:
             if http_error.code == 402:
                 raise Problem(402, json.load(http_error)["error"]) from None
-            raise Problem(502, f"{url} answered {http_error.code}") from None
+            raise Problem(502, f"{url} returned {http_error.code}") from None
     except (OSError, http.client.HTTPException) as error:
-        raise Problem(502, f"{url} gave no answer: {error}") from None
+        raise Problem(502, f"{url} did not respond: {error}") from None
 
 
 if __name__ == "__main__":

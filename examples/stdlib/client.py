@@ -1,4 +1,4 @@
-"""The shop through the sidecar's plain HTTP API, with nothing but the standard library: `python3 client.py` beside `meshq dev`."""
+"""Uses the shop through the sidecar's HTTP API, with only the standard library. Run it while `meshq dev` runs."""
 
 import json
 import os
@@ -15,13 +15,13 @@ def send(path: str, body: object = None, **headers: str) -> HTTPResponse:
     return urllib.request.urlopen(urllib.request.Request(MESHQ_URL + path, data, merged), timeout=35)
 
 
-# A call that is waited for.
+# A request-reply call.
 with send(
     "/v1/call/storefront/buy", {"customer": "bob", "item": "teapot", "quantity": 1}, Idempotency_Key="bob-1"
 ) as response:
     print("bought:", json.load(response)["order"]["id"], "from", response.headers["Meshq-Served-By"])
 
-# A durable call: accepted at once, done when it is done.
+# A durable call: it is accepted with 202, and its result is available later.
 line = {"customer": "bob", "item": "tea", "quantity": 3, "unit_cents": 450, "charge": "cash"}
 with send("/v1/call/orders@1/orders", line, Prefer="respond-async") as accepted:
     status_url = accepted.headers["Location"]

@@ -15,6 +15,6 @@ with SyncMesh() as mesh:
         for name, ticket in tickets.items():
             try:
                 print(f"{name:7} {ticket.result(timeout=60)}", flush=True)
-            except CallError as error:  # also when the time is over; the task goes on then
+            except CallError as error:  # also raised on a timeout, while the task continues
                 print(f"{name:7} failed: {error.detail}", flush=True)
         time.sleep(5)

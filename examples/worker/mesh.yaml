@@ -15,4 +15,4 @@ apps:
   - service: client        # sidecar on 3620
     version: 1.0.0
     command: python3 client.py
-    port: 0                # it serves nothing and only calls others
+    port: 0                # a client: it serves no requests

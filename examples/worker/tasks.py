@@ -1,6 +1,6 @@
-"""tasks: what would be tasks of Celery. To queue one, `send` it (client.py). Start this program more often, and they share the work.
+"""tasks: the equivalent of Celery tasks. client.py queues them with `send`, and all replicas share the work.
 
-A task that raises an exception is tried again: 5 attempts in about 2.6 minutes (MESHQ_RETRY).
+A task that raises an exception is retried: 5 attempts in about 2.6 minutes (MESHQ_RETRY).
 """
 
 from meshq import Context, Service
@@ -9,8 +9,8 @@ tasks = Service("tasks", version="1.0.0")
 
 
 @tasks.post("/resize")
-def resize(picture: dict[str, int]) -> dict[str, int]:
-    return {"width": picture["width"] // 2, "height": picture["height"] // 2}
+def resize(image: dict[str, int]) -> dict[str, int]:
+    return {"width": image["width"] // 2, "height": image["height"] // 2}
 
 
 @tasks.post("/fetch")
@@ -28,7 +28,7 @@ async def remind(reminder: dict[str, str]) -> str:
 @tasks.post("/divide")
 async def divide(numbers: dict[str, int], ctx: Context) -> float:
     if numbers["by"] == 0:
-        ctx.reject("nobody can divide by 0")  # a Problem of status 422: no attempt follows, and the sender is told why
+        ctx.reject("nobody can divide by 0")  # raises a 422 Problem: no retry, and the sender gets the reason
     return numbers["what"] / numbers["by"]
 
 

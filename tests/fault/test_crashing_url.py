@@ -61,5 +61,5 @@ def test_other_calls_succeed_while_poison_request_crashes_app(service: str, tmp_
         statuses = Counter(each.result() for each in requests)
         print(f"{service}: {dict(statuses)} to what crashes it, {restarts} crashes; {tally.partition('│')[2]}")
         assert " 0 calls" not in tally, shop.dev.output
-        assert "0 not answered, 0 not as expected" in tally, shop.dev.output
+        assert "0 failed, 0 unexpected" in tally, shop.dev.output
         assert restarts < len(requests) + 2

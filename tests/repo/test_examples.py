@@ -354,7 +354,7 @@ def test_storefront_returns_502_when_upstream_fails(billing: str) -> None:
         assert send_request(store, "POST", "/buy", purchase).status == 502
     with serve_app("storefront.py", BILLING_URL=billing, ORDERS_URL=billing) as store:  # billing takes no orders
         response = send_request(store, "POST", "/buy", purchase)
-        assert (response.status, response.body["error"]) == (502, f"{billing}/orders answered 404")
+        assert (response.status, response.body["error"]) == (502, f"{billing}/orders returned 404")
 
 
 def test_shopper_prints_each_call_and_summary(billing: str) -> None:
@@ -376,7 +376,7 @@ def test_shopper_prints_each_call_and_summary(billing: str) -> None:
     *more, summary = rest.splitlines()
     calls = len(lines) + len(more)
     assert re.fullmatch(
-        rf"{calls} calls, {calls} answered, 0 not answered, 0 not as expected; p50 [0-9.]+ ms, p99 [0-9.]+ ms", summary
+        rf"{calls} calls, {calls} responses, 0 failed, 0 unexpected; p50 [0-9.]+ ms, p99 [0-9.]+ ms", summary
     )
     assert code == 0
 
@@ -398,7 +398,7 @@ def test_shopper_exits_with_error_after_failed_call(billing: str) -> None:
                 assert shopper.process.poll() is None
             code, rest = shopper.stop()
     assert code == 1
-    assert re.search(r"[1-9][0-9]* not answered, 0 not as expected;", rest)
+    assert re.search(r"[1-9][0-9]* failed, 0 unexpected;", rest)
 
 
 def test_shopper_exits_with_error_if_stopped_before_shop_is_up() -> None:
@@ -407,7 +407,7 @@ def test_shopper_exits_with_error_if_stopped_before_shop_is_up() -> None:
         code, rest = shopper.stop()
     assert code == 1
     assert "the shop did not open" in rest
-    assert rest.splitlines()[-1].startswith("0 calls, 0 answered")
+    assert rest.splitlines()[-1].startswith("0 calls, 0 responses")
 
 
 @contextmanager

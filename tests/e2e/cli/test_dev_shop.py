@@ -27,7 +27,7 @@ from tests.support.servers.processes import wait_for
 from tests.support.servers.requirements import require_program
 
 SHOP = ROOT / "examples" / "shop"
-SUMMARY = r"(\d+) calls, (\d+) answered, 0 not answered, 0 not as expected"
+SUMMARY = r"(\d+) calls, (\d+) responses, 0 failed, 0 unexpected"
 
 
 def copy_shop(folder: Path) -> tuple[Path, dict[str, int]]:

@@ -45,7 +45,7 @@ def test_fastapi_example_serves_direct_and_mesh_requests(tmp_path: Path) -> None
 
         cancelled = http_request(app_url, "DELETE", "/bookings/1")
         assert (cancelled.status, cancelled.body) == (202, {"cancelled": 1})
-        wait_for(lambda: http_request(app_url, "GET", "/news").body == ["hamlet: 3 seats to have"], 60, "the event")
+        wait_for(lambda: http_request(app_url, "GET", "/news").body == ["hamlet: 3 seats available"], 60, "the event")
         assert http_request(mesh, "GET", "/v1/call/boxoffice/bookings?show=hamlet").body == {"booked": 0}
         assert post(app_url, "/bookings", {"show": "hamlet", "count": 3}).body == {"booking": 2, "left": 0}
         assert example.dev.stop() == 0, example.dev.output
