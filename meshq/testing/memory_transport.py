@@ -8,7 +8,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any
 
-from meshq.adapters.http.connection import Http1Connection
+from meshq.adapters.http.http1 import Http1Connection
 from meshq.adapters.http.server import Limits, Server
 from meshq.core.http import HttpRequest, HttpResponse
 from meshq.interfaces import HttpHandler

@@ -10,7 +10,8 @@ from itertools import chain
 from typing import Any
 
 from meshq.adapters import factory
-from meshq.adapters.http.client import LOCALHOST, Client
+from meshq.adapters.http.address import LOCALHOST
+from meshq.adapters.http.client import Client
 from meshq.adapters.http.probe import probe
 from meshq.adapters.http.server import Limits as HttpLimits
 from meshq.adapters.http.server import Server

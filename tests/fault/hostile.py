@@ -19,7 +19,7 @@ import redis
 from pika import frame, spec
 from pika.exceptions import AMQPError
 
-from meshq.adapters.redis.scripts import RegistryKeys
+from meshq.adapters.redis.keys import RegistryKeys
 from meshq.core.acl.permissions import REDIS_COMMANDS
 from meshq.core.protocol import topology
 from meshq.core.protocol.message import CONTENT_TYPE

@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from meshq.adapters.http.connection import LARGE_BODY_BYTES, READ_AHEAD_BYTES, Http1Connection
+from meshq.adapters.http.connection import LARGE_BODY_BYTES
+from meshq.adapters.http.http1 import READ_AHEAD_BYTES, Http1Connection
 from meshq.adapters.http.server import Limits
 from meshq.core.http import HttpResponse
 from meshq.interfaces import HttpExchange

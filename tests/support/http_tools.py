@@ -8,7 +8,8 @@ from typing import Any, NamedTuple, TypeVar
 import pytest
 import uvloop
 
-from meshq.adapters.http.connection import Http1Connection, Http2Factory
+from meshq.adapters.http.connection import Http2Factory
+from meshq.adapters.http.http1 import Http1Connection
 from meshq.adapters.http.server import Limits, Server
 from meshq.core.http import HttpResponse, get_header
 from meshq.core.traffic.limits import MemoryBudget, ResponseBufferBudget

@@ -18,9 +18,10 @@ because code that runs for many messages in a row stays in the CPU caches, and a
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, cast
+from typing import cast
 
-from meshq.adapters.http.response import ResponseReader
+from meshq.adapters.http.address import HttpAddress
+from meshq.adapters.http.response_reader import ResponseReader
 from meshq.adapters.http.sockets import is_accepted, read_remaining, send_quick_ack
 from meshq.core.http import (
     FailureKind,
@@ -63,34 +64,7 @@ _CONNECTION_AUTH_SCHEMES = (b"ntlm", b"negotiate")
 """These schemes authenticate the connection, not the request (RFC 4559 section 6)."""
 _CHALLENGE_HEADERS = {401: b"www-authenticate", 407: b"proxy-authenticate"}
 
-LOCALHOST = "localhost"
-_LOOPBACK_ADDRESSES = ("127.0.0.1", "::1")
-"""An app that listens on `localhost` binds one or both of these. Node.js binds only the resolver's first result."""
-
 ResponseCallback = Callable[[HttpResponse | RequestFailure], None]
-
-
-class HttpAddress:
-    """A server address. The host `LOCALHOST` means both loopback addresses, IPv4 and IPv6."""
-
-    def __init__(self, host: str, port: int) -> None:
-        self.port = port
-        self._hosts = list(_LOOPBACK_ADDRESSES) if host == LOCALHOST else [host]
-        """The hosts to try, starting with the one that most recently accepted a connection."""
-
-    async def connect(self, protocol_factory: Callable[[], asyncio.Protocol]) -> tuple[asyncio.Transport, Any]:
-        """Connect like `loop.create_connection`, trying each host. If all fail, raise the first `OSError`."""
-        loop, first_error = asyncio.get_running_loop(), None
-        for host in self._hosts:
-            try:
-                connection = await loop.create_connection(protocol_factory, host, self.port)
-            except OSError as error:
-                first_error = first_error or error
-            else:
-                self._hosts = sorted(self._hosts, key=lambda other: other != host)
-                return connection
-        assert first_error is not None
-        raise first_error
 
 
 @dataclass(slots=True, eq=False)

@@ -4,7 +4,8 @@ import asyncio
 from functools import partial
 from typing import NamedTuple
 
-from meshq.adapters.http.client import LOCALHOST, Client, HttpAddress
+from meshq.adapters.http.address import LOCALHOST, HttpAddress
+from meshq.adapters.http.client import Client
 from meshq.core.http import HttpRequest, HttpResponse, RequestFailure
 from meshq.tasks import resolve_future
 

@@ -3,9 +3,8 @@
 The server is callback-based: requests have no tasks or timers. Instead, a sweep checks the timeouts of all connections
 once a second.
 
-Related modules: acceptor.py (TLS and PROXY handshakes), connection.py (client connections), request_reader.py
-(incremental parsing), request.py (the strict grammar), response.py (serialising responses), and http2.py (HTTP/2, which
-only the gateway enables).
+Related modules: acceptor.py (TLS and PROXY handshakes), http1.py and http2.py (client connections; only the gateway
+enables HTTP/2), request_reader.py (incremental parsing), request.py (the strict grammar) and response.py (serialising).
 """
 
 import asyncio
@@ -19,7 +18,8 @@ from typing import Protocol
 
 from meshq.adapters.http.acceptor import LISTEN_BACKLOG, Acceptor, PendingHandshakes, ProtocolFactory
 from meshq.adapters.http.client_index import ClientIndex
-from meshq.adapters.http.connection import ClientContext, Http1Connection, Http2Factory, HttpConnection
+from meshq.adapters.http.connection import ClientContext, Http2Factory, HttpConnection
+from meshq.adapters.http.http1 import Http1Connection
 from meshq.adapters.http.request import Limits
 from meshq.core.traffic.limits import MemoryBudget, ResponseBufferBudget
 from meshq.interfaces import HttpHandler, UpgradedConnection

@@ -10,7 +10,8 @@ from redis.asyncio import Redis
 from redis.exceptions import AuthenticationError, ResponseError
 
 from meshq.adapters.redis.connection import SentinelClient, ServerConnection, TlsContextFactory, create_pool
-from meshq.adapters.redis.url import REDIS_ERRORS, Address, RedisKind, describe_error, parse_redis_url
+from meshq.adapters.redis.errors import REDIS_ERRORS, describe_error
+from meshq.adapters.redis.url import Address, RedisKind, parse_redis_url
 from meshq.core.names import format_host_port
 
 OPERATION_TIMEOUT_SECONDS = 10.0

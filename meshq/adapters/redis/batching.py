@@ -21,8 +21,9 @@ from typing import Any
 import msgpack
 
 from meshq.adapters.redis.connection import RedisCommand, TlsContextFactory, connect
+from meshq.adapters.redis.errors import REDIS_ERRORS, describe_error
 from meshq.adapters.redis.scripts import FunctionCall, call_functions
-from meshq.adapters.redis.url import REDIS_ERRORS, RedisUrl, describe_error
+from meshq.adapters.redis.url import RedisUrl
 from meshq.interfaces import StoreUnavailableError
 from meshq.tasks import BackgroundTasks
 

@@ -17,7 +17,8 @@ from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 from meshq.adapters.redis.connection import RedisCommand
-from meshq.adapters.redis.scripts import RegistryKeys, ScriptRunner
+from meshq.adapters.redis.keys import RegistryKeys
+from meshq.adapters.redis.scripts import ScriptRunner
 
 SWEEP_LEASE_MS = 1000
 """Time allowed for a sweep before another process can take it over."""

@@ -37,16 +37,8 @@ from redis.exceptions import (
     TryAgainError,
 )
 
-from meshq.adapters.redis.url import (
-    CONNECTION_ERRORS,
-    REDIS_ERRORS,
-    Address,
-    NotAClusterError,
-    Password,
-    RedisKind,
-    RedisUrl,
-    is_generic_error,
-)
+from meshq.adapters.redis.errors import CONNECTION_ERRORS, REDIS_ERRORS, NotAClusterError, is_generic_error
+from meshq.adapters.redis.url import Address, Password, RedisKind, RedisUrl
 
 TlsContextFactory = Callable[[], ssl.SSLContext]
 """Returns the TLS context for a new connection, so that certificates can be rotated at any time."""
@@ -72,7 +64,7 @@ class RedisConnection(Protocol):
         """Send the commands as a pipeline, and return their replies in order.
 
         The reply to a rejected command is a `ResponseError` instance. If a server is unavailable, this method raises
-        one of `url.CONNECTION_ERRORS`. If the server is a replica, it raises `ReadOnlyError`.
+        one of `errors.CONNECTION_ERRORS`. If the server is a replica, it raises `ReadOnlyError`.
         """
 
     async def execute_on_masters(self, args: Sequence[Any]) -> None:

@@ -13,7 +13,8 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from meshq.adapters.redis.change_log import ChangeLog, LogCursor, MeshState, format_subjects, get_earliest_ms
-from meshq.adapters.redis.scripts import FunctionCall, RegistryKeys, ScriptRunner, mark_reported_call
+from meshq.adapters.redis.keys import RegistryKeys
+from meshq.adapters.redis.scripts import FunctionCall, ScriptRunner, mark_reported_call
 from meshq.core.registry.instances import (
     DOWN_RETENTION_MS,
     EVICTION_GRACE_MS,

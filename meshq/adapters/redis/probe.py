@@ -15,8 +15,9 @@ import msgpack
 from redis.exceptions import NoPermissionError, RedisError, ResponseError
 
 from meshq.adapters.redis.connection import RedisCommand, RedisConnection, TlsContextFactory, connect
+from meshq.adapters.redis.errors import REDIS_ERRORS, describe_error, is_generic_error
 from meshq.adapters.redis.scripts import build_library, function_name, library_name
-from meshq.adapters.redis.url import REDIS_ERRORS, RedisUrl, describe_error, is_generic_error
+from meshq.adapters.redis.url import RedisUrl
 from meshq.core.diagnostics.findings import CheckStatus, Finding, abbreviate_list, good_finding
 
 TIMEOUT_SECONDS = 10.0

@@ -15,12 +15,12 @@ import msgpack
 from meshq.adapters.redis import records
 from meshq.adapters.redis.change_log import ChangeLog, format_subject
 from meshq.adapters.redis.connection import RedisCommand, TlsContextFactory, connect
+from meshq.adapters.redis.keys import RegistryKeys
 from meshq.adapters.redis.leases import LeaseSweeper
 from meshq.adapters.redis.scripts import (
     CALL_TIMEOUT_SECONDS,
     FunctionCall,
     LogDeduplicator,
-    RegistryKeys,
     ScriptRunner,
     UnreadableReplyError,
     mark_reported_call,

@@ -1,15 +1,9 @@
-"""Loads and calls the Lua functions in lua/, and defines the registry's key names.
+"""Loads and calls the Lua functions in lua/.
 
 The scripts are stored as Redis Functions, in one library per version of their source code, so users can call them
 without permission to load code. If the library is missing, the first user with that permission loads it.
 
 Every call has a timeout. Every failure raises `RegistryUnavailableError` with a message that suggests a fix.
-
-In a cluster, a function can access only keys with the same hash tag (the part in braces):
-
-    mq:{<mesh>:<service>}:...   one service's records: lua/service/common.lua
-    mq:{<mesh>:<service>}/...   its records that only operators can write (core/acl/permissions.py)
-    mq:{<mesh>}:...             mesh-wide state: lua/mesh/common.lua
 """
 
 import asyncio
@@ -24,16 +18,17 @@ import msgpack
 from redis.exceptions import NoPermissionError, RedisError
 
 from meshq.adapters.redis.connection import RedisCommand, RedisConnection, ReplyTooLargeError
-from meshq.adapters.redis.url import (
+from meshq.adapters.redis.errors import (
     REDIS_ERRORS,
     FunctionMissingError,
-    RedisUrl,
     describe_error,
     is_data_error,
     is_generic_error,
 )
+from meshq.adapters.redis.keys import RegistryKeys
+from meshq.adapters.redis.url import RedisUrl
 from meshq.core.names import validate_service_name
-from meshq.interfaces import BroadcastChannel, RegistryPermissionError, RegistryUnavailableError
+from meshq.interfaces import RegistryPermissionError, RegistryUnavailableError
 
 log = logging.getLogger(__name__)
 PRELUDE_FILES = {"mesh": "common", "service": "common", "store": "common"}
@@ -259,37 +254,6 @@ class ScriptRunner:
                 describe_error(error, self._url, timeout)
             ) from error
         return replies
-
-
-class RegistryKeys:
-    """The names of a mesh's registry keys. The methods return them in the order of the scripts' KEYS."""
-
-    def __init__(self, mesh: str) -> None:
-        self._mesh = mesh
-        self.mesh = [f"mq:{{{mesh}}}:{name}" for name in ("state", "log", "services")]
-        self.log = self.mesh[1]
-        self.services = self.mesh[2]
-        self.leases = f"mq:{{{mesh}:}}:lease"
-        """A lease key that belongs to no service. lua/mesh/read_changes.lua tests the user's ACL against it."""
-        self.broadcasts = {
-            BroadcastChannel.ACTIVATIONS: f"mq:{{{mesh}}}:wakes",
-            BroadcastChannel.SCALING_DECISIONS: f"mq:{{{mesh}:}}:answers",
-            BroadcastChannel.TAP_PERMITS: f"mq:{{{mesh}:}}:permits",
-        }
-        """Broadcast streams, accessed without a Lua function. Services can write only to the activations stream."""
-
-    def service(self, service: str) -> list[str]:
-        names = ("inst", "lease", "gone", "ready", "ends", "about", "unsaid", "reports", "paused")
-        return [f"mq:{{{self._mesh}:{service}}}:{name}" for name in names]
-
-    def with_policy(self, service: str) -> list[str]:
-        return [*self.service(service), f"mq:{{{self._mesh}:{service}}}/policy"]
-
-    def callers(self, service: str) -> list[str]:
-        return [f"mq:{{{self._mesh}:{service}}}:callers"]
-
-    def subscriptions(self, service: str) -> list[str]:
-        return [*self.service(service), f"mq:{{{self._mesh}:{service}}}:subscriptions"]
 
 
 def mark_reported_call(keys: RegistryKeys, service: str, until_ms: int, instances: Sequence[str]) -> FunctionCall:

@@ -24,8 +24,9 @@ import msgpack
 
 from meshq.adapters.redis import records
 from meshq.adapters.redis.change_log import LogCursor, MeshState
+from meshq.adapters.redis.keys import RegistryKeys
 from meshq.adapters.redis.leases import LeaseSweeper
-from meshq.adapters.redis.scripts import FunctionCall, LogDeduplicator, RegistryKeys, ScriptRunner, UnreadableReplyError
+from meshq.adapters.redis.scripts import FunctionCall, LogDeduplicator, ScriptRunner, UnreadableReplyError
 from meshq.core.names import Version, parse_major, parse_version
 from meshq.core.registry.instances import CurrentVersionRecord, ServiceRecord, Snapshot, should_self_preserve
 from meshq.core.registry.route_policy import Policy

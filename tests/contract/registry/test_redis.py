@@ -8,8 +8,9 @@ from typing import Any
 import msgpack
 import pytest
 
+from meshq.adapters.redis.keys import RegistryKeys
 from meshq.adapters.redis.registry import RedisRegistry
-from meshq.adapters.redis.scripts import RegistryKeys, function_name
+from meshq.adapters.redis.scripts import function_name
 from meshq.core.registry.instances import (
     DOWN_RETENTION_MS,
     EVICTION_GRACE_MS,

@@ -12,8 +12,9 @@ import msgpack
 import pytest
 import redis
 
+from meshq.adapters.redis.keys import RegistryKeys
 from meshq.adapters.redis.registry import RedisRegistry
-from meshq.adapters.redis.scripts import RegistryKeys, function_name
+from meshq.adapters.redis.scripts import function_name
 from meshq.adapters.redis.store import RedisStore
 from meshq.core.acl import permissions
 from meshq.core.delivery.idempotency import IdempotencyKey

@@ -8,7 +8,7 @@ import pytest
 
 from meshq.adapters.http.request import Limits, MalformedRequestError
 from meshq.adapters.http.request_reader import RequestReader
-from meshq.adapters.http.response import ResponseReader
+from meshq.adapters.http.response_reader import ResponseReader
 from meshq.core.http import FailureKind, RequestFailure
 
 LIMITS = Limits(max_header=64)

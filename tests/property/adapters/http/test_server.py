@@ -7,7 +7,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from meshq.adapters.http.connection import Http1Connection
+from meshq.adapters.http.http1 import Http1Connection
 from meshq.core.http import HttpRequest
 from meshq.interfaces import HttpExchange
 from tests.data.corpus.malformed_http import CASES

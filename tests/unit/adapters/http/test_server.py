@@ -14,14 +14,8 @@ from typing import Any
 import pytest
 import trustme
 
-from meshq.adapters.http.connection import (
-    LARGE_BODY_BYTES,
-    LINGER_IDLE_SECONDS,
-    LINGER_SECONDS,
-    READ_AHEAD_BYTES,
-    TLS_WRITE_CHUNK_BYTES,
-    Http1Connection,
-)
+from meshq.adapters.http.connection import LARGE_BODY_BYTES, LINGER_IDLE_SECONDS, LINGER_SECONDS, TLS_WRITE_CHUNK_BYTES
+from meshq.adapters.http.http1 import READ_AHEAD_BYTES, Http1Connection
 from meshq.adapters.http.server import ClientContext, ConnectionTracker, Limits, Server
 from meshq.core.http import HttpResponse
 from meshq.interfaces import HttpExchange
@@ -1114,7 +1108,7 @@ def test_blocked_small_response_counts_toward_budget_and_releases_request() -> N
 
 def test_half_closed_client_is_checked_with_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     checks: list[object] = []
-    monkeypatch.setattr("meshq.adapters.http.connection.is_peer_closed", checks.append)
+    monkeypatch.setattr("meshq.adapters.http.http1.is_peer_closed", checks.append)
     _, connection, _ = make_recording_connection(Limits())
     connection.data_received(get(b"/"))
     connection.eof_received()

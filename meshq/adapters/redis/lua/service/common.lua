@@ -27,7 +27,7 @@
 --
 -- Additional keys, used by some scripts:
 --   policy         string  "<time set or removed> <route policy as JSON, or nothing>". The service's own user cannot
---                          write this key (redis/scripts.py).
+--                          write this key (redis/keys.py).
 --   subscriptions  hash    <record key>: "<time of last report> <subscription>" (core/subscriptions/records.py)
 --   callers        hash    <major> <caller>: time of the last report
 --

@@ -1,0 +1,32 @@
+"""Connects to a server by host and port, trying both loopback addresses for `localhost`."""
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+LOCALHOST = "localhost"
+_LOOPBACK_ADDRESSES = ("127.0.0.1", "::1")
+"""An app that listens on `localhost` binds one or both of these. Node.js binds only the resolver's first result."""
+
+
+class HttpAddress:
+    """A server address. The host `LOCALHOST` means both loopback addresses, IPv4 and IPv6."""
+
+    def __init__(self, host: str, port: int) -> None:
+        self.port = port
+        self._hosts = list(_LOOPBACK_ADDRESSES) if host == LOCALHOST else [host]
+        """The hosts to try, starting with the one that most recently accepted a connection."""
+
+    async def connect(self, protocol_factory: Callable[[], asyncio.Protocol]) -> tuple[asyncio.Transport, Any]:
+        """Connect like `loop.create_connection`, trying each host. If all fail, raise the first `OSError`."""
+        loop, first_error = asyncio.get_running_loop(), None
+        for host in self._hosts:
+            try:
+                connection = await loop.create_connection(protocol_factory, host, self.port)
+            except OSError as error:
+                first_error = first_error or error
+            else:
+                self._hosts = sorted(self._hosts, key=lambda other: other != host)
+                return connection
+        assert first_error is not None
+        raise first_error

@@ -1,0 +1,669 @@
+"""The server side of an HTTP/1 connection: passes complete requests to the handler and writes responses in order.
+
+- A request is parsed only when it can be dispatched. Until then it stays in the read buffer, and reading pauses when
+  that is full.
+- Pipelined requests run concurrently only if all of them have safe methods (RFC 9112 section 9.3.2). Any other request
+  waits for the preceding responses.
+- One event-loop iteration handles at most about `max_pipelined` requests per connection, however many are buffered.
+- A request that is rejected during parsing is the last on its connection, because the end of its body is unknown. After
+  the response, further input is discarded (a lingering close). Closing with unread data would make the kernel send a
+  reset, and a client that sends its whole body before reading would lose the response.
+- A client that half-closes the connection still receives its responses. When a client disconnects, its pending
+  exchanges are notified.
+"""
+
+import asyncio
+import logging
+import socket
+from collections.abc import Callable
+from enum import Enum, auto
+from functools import partial
+from typing import cast
+
+from meshq.adapters.http.connection import (
+    HTTP2_PREFACE,
+    LARGE_BODY_BYTES,
+    LINGER_IDLE_SECONDS,
+    LINGER_SECONDS,
+    SHUTDOWN_LINGER_SECONDS,
+    TLS_WRITE_CHUNK_BYTES,
+    TOO_MANY_SLOW_REQUESTS,
+    ClientContext,
+    ConnectionOwner,
+    HttpConnection,
+    get_min_body_rate,
+)
+from meshq.adapters.http.request import MalformedRequestError, RequestHead
+from meshq.adapters.http.request_reader import RequestReader
+from meshq.adapters.http.response import (
+    CONTINUE_RESPONSE,
+    encode_response,
+    encode_switching_protocols,
+    internal_error_response,
+    rejection_response,
+)
+from meshq.adapters.http.sockets import half_close, is_peer_closed, send_quick_ack
+from meshq.core.errors import Code, Problem, ProblemError
+from meshq.core.http import BaseHttpExchange, HttpRequest, HttpResponse, method_only_request
+from meshq.core.traffic.limits import SMALL_BODY_BYTES, MemoryReservation
+from meshq.interfaces import HttpHandler, UpgradedConnection
+from meshq.tasks import call_logging_errors, call_soon_if_open
+
+log = logging.getLogger(__name__)
+
+READ_AHEAD_BYTES = 64 * 1024
+"""Reading pauses when more than this many bytes are buffered and cannot be parsed yet."""
+
+_SAFE_METHODS = frozenset({b"GET", b"HEAD", b"OPTIONS", b"TRACE"})
+
+
+class _ConnectionState(Enum):
+    OPEN = auto()
+    LAST_REQUEST = auto()  # the last request was read; later bytes are discarded
+    LINGERING = auto()  # the last response was written; waiting for the client to close
+    CLOSED = auto()
+
+
+class _TimeoutPhase(Enum):
+    """What an open connection is waiting for. The phase determines which timeout applies."""
+
+    IDLE = auto()
+    HEAD = auto()
+    BODY = auto()
+    RESPONSE = auto()
+
+
+# Module-level aliases for speed: on Python 3.11, looking up an Enum member takes seven times as long, and each request
+# needs about twenty lookups.
+_OPEN, _LAST_REQUEST, _LINGERING, _CLOSED = _ConnectionState
+_IDLE, _HEAD, _BODY, _RESPONSE = _TimeoutPhase
+
+
+class _Http1Exchange(BaseHttpExchange):
+    """Implementation of `interfaces.HttpExchange` for an HTTP/1 request."""
+
+    __slots__ = ("body_reservation", "keep_alive", "minor_version", "response", "response_reservation")
+
+    def __init__(
+        self, connection: "Http1Connection", request: HttpRequest, minor_version: int, keep_alive: bool
+    ) -> None:
+        self.request = request
+        self.minor_version = minor_version  # HTTP/1.<minor>
+        self.keep_alive = keep_alive
+        self.response: HttpResponse | None = None
+        self.body_reservation: MemoryReservation | None = None
+        self.response_reservation: MemoryReservation | None = None
+        self._connection: Http1Connection | None = connection
+        self._disconnect_callback = None
+
+    @property
+    def is_safe(self) -> bool:
+        return self.request.method in _SAFE_METHODS
+
+    def respond(self, response: HttpResponse) -> None:
+        connection = self._connection
+        if connection is not None:
+            self._connection = self._disconnect_callback = None
+            is_blocked = connection.is_response_blocked(self)
+            # Count even small responses while blocked, because one client can accumulate many of them.
+            if len(response.body) >= (1 if is_blocked else SMALL_BODY_BYTES):
+                response, self.response_reservation = connection.response_budget.admit(
+                    self.request, response, connection
+                )
+            if is_blocked:
+                self.release_request()
+                self.body_reservation = None
+            self.response = response
+            connection.advance()
+
+    def upgrade(self, protocol: str, upgraded: UpgradedConnection) -> bool:
+        # HTTP/1.0 has no upgrades (RFC 9110 section 7.8).
+        connection = self._connection
+        if not self.keep_alive or self.minor_version == 0 or connection is None or not connection.can_upgrade(self):
+            return False
+        self._connection = self._disconnect_callback = None
+        connection.switch_protocol(encode_switching_protocols(protocol), upgraded)
+        return True
+
+
+class Http1Connection(HttpConnection):
+    """The server side of one HTTP/1.0 or HTTP/1.1 connection.
+
+    `advance` drives the state machine; the event callbacks record their event and then call it.
+
+    Args:
+        server: The server that owns the connection.
+        handler: Receives each complete request.
+        identify_client: If given, it is called once the connection is made, and returns the client's ID and a handler
+            that replaces `handler`.
+    """
+
+    # Thousands of connections can be waiting for responses. Without slots, each would need a 1.5 KB dictionary, because
+    # CPython shares dictionary keys between instances only up to 29 attributes.
+    __slots__ = (
+        "_awaits_memory",
+        "_body_reservation",
+        "_deferred_exchange",
+        "_eof",
+        "_exchanges",
+        "_handler",
+        "_has_discarded_input",
+        "_has_sent_continue",
+        "_http2_factory",
+        "_identify_client",
+        "_is_advancing",
+        "_last_discard_at",
+        "_limits",
+        "_output",
+        "_peer_check_at",
+        "_phase",
+        "_phase_received_bytes",
+        "_phase_started_at",
+        "_read_paused",
+        "_reader",
+        "_response_reservations",
+        "_server",
+        "_state",
+        "_tls_chunks",
+        "_transport",
+        "_unsent_bytes",
+        "_write_paused",
+        "_write_progress_at",
+        "client",
+        "port",
+        "response_budget",
+    )
+
+    def __init__(
+        self,
+        server: ConnectionOwner,
+        handler: HttpHandler,
+        identify_client: Callable[[asyncio.Transport], ClientContext] | None = None,
+    ) -> None:
+        self.port = 0
+        self.client = ""
+        self.response_budget = server.response_budget
+        self._server = server
+        self._limits = server.limits
+        self._handler = handler
+        self._identify_client = identify_client
+        self._http2_factory = server.http2_factory  # None once the first bytes show HTTP/1
+        self._transport: asyncio.Transport = cast(asyncio.Transport, None)
+        self._state = _OPEN
+        self._eof = False
+        self._write_paused = False
+        self._read_paused = False
+        self._is_advancing = False
+        self._has_discarded_input = False
+        """Whether input was discarded after the last request, or more input may follow a rejected one."""
+        self._last_discard_at = 0.0
+        """When bytes were last discarded."""
+        # Timeout tracking: the current phase, when it started, and the progress seen by the last timeout check.
+        self._phase = _IDLE
+        self._phase_started_at = 0.0
+        self._phase_received_bytes = 0  # bytes received since `_phase_started_at`
+        self._unsent_bytes = 0  # smallest size of the write buffer since it filled
+        self._write_progress_at = 0.0
+        self._peer_check_at = 0.0
+        self._reader = RequestReader(server.limits)
+        self._has_sent_continue = False  # 100 Continue was sent for this request
+        self._body_reservation: MemoryReservation | None = None  # for the large body that is being read
+        self._awaits_memory = False
+        self._exchanges: list[_Http1Exchange] = []  # short; an empty deque takes ten times the memory of a list
+        self._deferred_exchange: _Http1Exchange | None = None  # parsed, but waiting for the preceding responses
+        self._output: list[bytes] = []
+        self._tls_chunks: list[memoryview] = []
+        """Response chunks that have not been written to the TLS transport yet."""
+        self._response_reservations: list[MemoryReservation] = []
+        """Memory reservations for responses that the client may not have read yet."""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+        if transport.get_extra_info("sslcontext") is not None:
+            self._transport.set_write_buffer_limits(TLS_WRITE_CHUNK_BYTES)
+        if self._identify_client is not None:
+            self._handler, self.client = self._identify_client(self._transport)
+            self._identify_client = None
+        self._phase_started_at = self._server.now()
+        sock = transport.get_extra_info("socket")
+        if sock is not None:
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self.port = transport.get_extra_info("sockname")[1]
+        self._server.on_connection_made(self, self.client)
+
+    def data_received(self, data: bytes) -> None:
+        if self._state is not _OPEN:
+            self._has_discarded_input = True
+            self._last_discard_at = self._server.now()
+            return
+        self._phase_received_bytes += len(data)
+        self._reader.feed(data)
+        if self._http2_factory is not None:
+            # Over TLS, only ALPN selects HTTP/2. Over plaintext, the connection preface does (RFC 9113 section 3).
+            is_tls = self._transport.get_extra_info("ssl_object") is not None
+            is_http2 = self._has_negotiated_http2 if is_tls else self._reader.starts_with(HTTP2_PREFACE)
+            if is_http2:
+                self.switch_protocol(b"", self._http2_factory(self._server, ClientContext(self._handler, self.client)))
+            if is_http2 is not False:
+                return
+            self._http2_factory = None
+        self.advance()
+        if self._phase in (_HEAD, _BODY):
+            send_quick_ack(self._transport)
+
+    @property
+    def _has_negotiated_http2(self) -> bool:
+        tls = self._transport.get_extra_info("ssl_object")
+        return tls is not None and tls.selected_alpn_protocol() == "h2"
+
+    def eof_received(self) -> bool:
+        self._eof = True
+        if self._transport.get_extra_info("sslcontext") is not None:
+            return False  # TLS cannot half-close, and the event loop would warn if this returned True
+        has_pending_requests = bool(self._exchanges) or (self._reader.buffered_bytes > 0 and not self._can_read())
+        return self._state in (_OPEN, _LAST_REQUEST) and has_pending_requests
+
+    def pause_writing(self) -> None:
+        self._write_paused = True
+        self._reset_write_timeout()
+        self._regulate_reading()
+
+    def resume_writing(self) -> None:
+        self._write_paused = False
+        self._write_tls_chunks()
+        self._release_sent_responses()
+        self.advance()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._state = _CLOSED
+        self._server.on_connection_lost(self)
+        self._abandon_exchanges()
+        self._reader.discard()
+        self._body_reservation = None
+        self._tls_chunks.clear()
+        self._response_reservations.clear()
+        self.response_budget.recipients.pop(self, None)
+
+    def advance(self) -> None:
+        """Dispatch requests and collect responses until no more progress is possible, then write the output."""
+        if self._is_advancing or self._is_closed:
+            return
+        self._is_advancing = True
+        has_responded = has_backlog = False
+        while not has_backlog:
+            has_requests = self._read_requests()
+            has_responses = self._collect_responses()
+            has_responded = has_responded or has_responses
+            if self._deferred_exchange is not None and not self._exchanges:
+                deferred, self._deferred_exchange = self._deferred_exchange, None
+                self._dispatch(deferred)
+            elif not ((has_requests or has_responses) and self._reader.buffered_bytes):
+                break
+            has_backlog = len(self._output) > 2 * self._limits.max_pipelined
+        self._is_advancing = has_backlog
+        if has_backlog:  # yield to other connections first
+            call_soon_if_open(asyncio.get_running_loop(), self._resume_advancing)
+        if self._output or self._response_reservations:
+            self._write()
+        if self._is_closed:  # the connection belongs to another protocol now
+            return
+        if self._state is _LAST_REQUEST and not self._exchanges and not self._tls_chunks:
+            self._close_or_linger()
+        elif (
+            self._eof
+            and not self._exchanges
+            and (self._can_read() or not self._reader.buffered_bytes)
+            and not has_backlog
+        ):
+            self._close()
+        else:
+            self._update_phase(has_responded)
+            self._regulate_reading(has_backlog=has_backlog)
+
+    def _resume_advancing(self) -> None:
+        self._is_advancing = False
+        self.advance()
+
+    @property
+    def _is_closed(self) -> bool:
+        return self._state is _CLOSED
+
+    def is_response_blocked(self, exchange: _Http1Exchange) -> bool:
+        """Return whether a response would have to wait, behind earlier responses or for a slow reader."""
+        return self._write_paused or self._exchanges[0] is not exchange
+
+    def _can_read(self) -> bool:
+        return (
+            self._state is _OPEN
+            and self._deferred_exchange is None
+            and not self._write_paused
+            and len(self._exchanges) < self._limits.max_pipelined
+        )
+
+    def _read_requests(self) -> bool:
+        """Parse and dispatch all requests that can start now, and return whether there were any."""
+        has_requests = False
+        while self._reader.buffered_bytes and self._can_read():
+            try:
+                incoming = self._reader.next_request()
+            except MalformedRequestError as error:
+                self._reject(rejection_response(error.status, error.detail))
+                return True
+            if incoming is None:
+                break
+            has_requests = True
+            self._has_sent_continue = False
+            head, body = incoming
+            self._on_request(head, body)
+        return has_requests
+
+    def _on_request(self, head: RequestHead, body: bytes | None) -> None:
+        request = HttpRequest(head.method, head.target, head.headers, body)
+        exchange = _Http1Exchange(self, request, head.minor_version, head.keep_alive)
+        size = len(body or b"")
+        exchange.body_reservation = (
+            MemoryReservation(self._server.body_budget, size, self.client) if size >= LARGE_BODY_BYTES else None
+        )
+        self._body_reservation = None
+        if self._exchanges and not (exchange.is_safe and self._exchanges[-1].is_safe):
+            self._deferred_exchange = exchange
+        else:
+            self._dispatch(exchange)
+
+    def _dispatch(self, exchange: _Http1Exchange) -> None:
+        self._exchanges.append(exchange)
+        if not exchange.keep_alive:
+            self._state = _LAST_REQUEST
+            self._has_discarded_input = self._reader.discard() > 0
+        try:
+            self._handler(exchange)
+        except ProblemError as error:
+            exchange.respond(error.problem.as_response())
+        except Exception:
+            log.exception("unhandled error in the request handler of port %d", self.port)
+            exchange.keep_alive = False
+            exchange.respond(internal_error_response())
+
+    def _reject(self, response: HttpResponse) -> None:
+        exchange = _Http1Exchange(self, method_only_request(b""), minor_version=1, keep_alive=False)
+        self._exchanges.append(exchange)
+        self._state = _LAST_REQUEST
+        self._reader.discard()
+        self._deferred_exchange = self._body_reservation = None
+        self._has_discarded_input = True  # the rest of the rejected request may still arrive
+        exchange.respond(response)
+
+    def _collect_responses(self) -> bool:
+        """Move the responses that are next in order to the output buffer, and return whether there were any."""
+        has_responses = False
+        while self._exchanges and self._exchanges[0].response is not None:
+            exchange = self._exchanges.pop(0)
+            if exchange.keep_alive and not self._exchanges and self._deferred_exchange is None:
+                exchange.keep_alive = not self._server.closing and not (self._eof and not self._reader.buffered_bytes)
+            response = cast(HttpResponse, exchange.response)
+            if exchange.response_reservation is not None:
+                self._response_reservations.append(exchange.response_reservation)
+                exchange.response_reservation = None
+            self._output += encode_response(
+                response, exchange.request.method, exchange.minor_version, not exchange.keep_alive
+            )
+            has_responses = True
+            if not exchange.keep_alive:
+                self._state = _LAST_REQUEST
+                self._has_discarded_input = self._reader.discard() > 0 or self._has_discarded_input
+                self._abandon_exchanges()
+        # A client matches an interim response to its oldest request, so send 100 Continue only after all earlier
+        # responses.
+        if not self._exchanges and not self._has_sent_continue and self._reader.awaits_continue:
+            self._has_sent_continue = True
+            self._output.append(CONTINUE_RESPONSE)
+        return has_responses
+
+    def _write(self) -> None:
+        if self._output and not self._transport.is_closing():
+            if self._tls_chunks or (
+                self._response_reservations and self._transport.get_extra_info("sslcontext") is not None
+            ):
+                for data in self._output:
+                    part = memoryview(data)
+                    self._tls_chunks.extend(
+                        part[start : start + TLS_WRITE_CHUNK_BYTES]
+                        for start in range(0, len(part), TLS_WRITE_CHUNK_BYTES)
+                    )
+                self._write_tls_chunks()
+            elif len(self._output) == 2 and not self._output[1]:
+                self._transport.write(self._output[0])
+            else:
+                self._transport.writelines([part for part in self._output if part])
+        self._output.clear()
+        if self._response_reservations:
+            self._release_sent_responses()
+
+    def _write_tls_chunks(self, *, flush_all: bool = False) -> None:
+        """Write queued chunks to the TLS transport until it applies backpressure.
+
+        As soon as the client reads a little, a TLS transport flushes its whole buffer to the underlying transport and
+        stops counting it. Writing a large response in one piece would therefore make it look fully sent.
+
+        Args:
+            flush_all: Ignore backpressure, because the connection is closing or switching protocols.
+        """
+        while self._tls_chunks and (flush_all or not self._write_paused) and not self._transport.is_closing():
+            self._transport.write(self._tls_chunks.pop(0))
+
+    def _release_sent_responses(self) -> None:
+        if self._response_reservations and not self._tls_chunks and not self._transport.get_write_buffer_size():
+            self._response_reservations.clear()
+            if not self._exchanges:
+                self.response_budget.recipients.pop(self, None)
+
+    def can_upgrade(self, exchange: _Http1Exchange) -> bool:
+        """Return whether `exchange` is the only pending request and the connection is staying open."""
+        is_only_exchange = (
+            len(self._exchanges) == 1 and self._exchanges[0] is exchange and self._deferred_exchange is None
+        )
+        return is_only_exchange and not (
+            self._is_closed or self._eof or self._server.closing or self._transport.is_closing()
+        )
+
+    def switch_protocol(self, head: bytes, upgraded: UpgradedConnection) -> None:
+        self._exchanges.clear()
+        self._state = _CLOSED
+        transport = self._transport
+        if head:
+            self._output.append(head)
+        self._write()  # flush earlier responses first
+        self._write_tls_chunks(flush_all=True)
+        remaining_data = self._reader.take_remaining_data()
+        if self._read_paused:
+            transport.resume_reading()
+        transport.set_protocol(cast(asyncio.Protocol, upgraded))
+        self._server.on_connection_upgraded(self, upgraded)
+        self.response_budget.recipients.pop(self, None)
+        upgraded.connection_made(transport)
+        if self._write_paused:
+            upgraded.pause_writing()
+        if remaining_data:
+            upgraded.data_received(remaining_data)
+
+    def _regulate_reading(self, *, has_backlog: bool = False) -> None:
+        """Pause or resume reading from the socket.
+
+        Args:
+            has_backlog: Whether buffered requests are waiting for the next event-loop iteration.
+        """
+        is_buffer_full = has_backlog or (self._reader.buffered_bytes > READ_AHEAD_BYTES and not self._can_read())
+        if (is_buffer_full or self._write_paused or self._is_waiting_for_memory()) and self._state is not _LINGERING:
+            if not self._read_paused and not self._transport.is_closing():
+                self._read_paused = True
+                self._transport.pause_reading()
+        elif self._read_paused and not self._transport.is_closing():
+            self._read_paused = False
+            self._phase_received_bytes = 0
+            self._phase_started_at = self._server.now()
+            self._transport.resume_reading()
+
+    def _is_waiting_for_memory(self) -> bool:
+        """Try to reserve memory for a large incoming body, and return True if reading must wait for the reservation.
+
+        The first `READ_AHEAD_BYTES` need no reservation, so a client cannot block others merely by declaring a large
+        body.
+        """
+        size, body_budget = self._reader.max_body_bytes, self._server.body_budget
+        if (
+            size < LARGE_BODY_BYTES
+            or self._body_reservation is not None
+            or self._reader.received_body_bytes < READ_AHEAD_BYTES
+        ):
+            return False
+        if body_budget.has_capacity(size, self.client):
+            self._body_reservation = MemoryReservation(body_budget, size, self.client)
+            return False
+        if not self._awaits_memory:
+            self._awaits_memory = True
+            body_budget.call_when_available(
+                size, partial(call_soon_if_open, asyncio.get_running_loop(), self._on_memory_available), self.client
+            )
+        return True
+
+    def _on_memory_available(self) -> None:
+        self._awaits_memory = False
+        self.advance()
+
+    def _close_or_linger(self) -> None:
+        """Close the connection after its last response, or start a lingering close if more input may arrive."""
+        if not self._has_discarded_input or self._eof or self._transport.is_closing():
+            self._close()
+            return
+        self._state = _LINGERING
+        self._phase_started_at = self._last_discard_at = self._server.now()
+        self._regulate_reading()
+        half_close(self._transport)  # TLS has no half-close; there the client relies on `Connection: close`
+
+    def _close(self) -> None:
+        if self._state is not _CLOSED:
+            self._state = _CLOSED
+            self._write_tls_chunks(flush_all=True)
+            self._reset_write_timeout()
+            self._transport.close()
+
+    def _abandon_exchanges(self) -> None:
+        """Drop the pending exchanges and notify their handlers that the responses will not be read."""
+        exchanges, self._exchanges = self._exchanges, []
+        self._deferred_exchange = None
+        for exchange in exchanges:
+            call_logging_errors(exchange.notify_disconnect)
+
+    def _update_phase(self, has_responded: bool) -> None:
+        if self._exchanges:
+            phase = _RESPONSE
+        elif self._reader.in_body:
+            phase = _BODY
+        elif self._reader.buffered_bytes:
+            phase = _HEAD
+        else:
+            phase = _IDLE
+        if has_responded or phase is not self._phase:
+            self._phase = phase
+            self._phase_started_at = self._server.now()
+            self._phase_received_bytes = 0
+
+    def check_timeouts(self, now: float) -> None:
+        """Enforce the timeout of the current state and phase."""
+        limits = self._limits
+        elapsed = now - self._phase_started_at
+        self._release_sent_responses()
+        if self._state is _CLOSED:
+            self._check_write_timeout(now)
+        elif self._state is _LINGERING:
+            max_linger = SHUTDOWN_LINGER_SECONDS if self._server.closing else LINGER_SECONDS
+            if elapsed >= max_linger or now - self._last_discard_at >= LINGER_IDLE_SECONDS:
+                self._close()
+        elif self._write_paused:
+            self._check_write_timeout(now)
+        elif self._phase is _RESPONSE:
+            if self._eof and now >= self._peer_check_at:
+                # Each check queries the kernel, so back off while the client remains only half-closed.
+                self._peer_check_at = now + elapsed / 2
+                if is_peer_closed(self._transport.get_extra_info("socket")):
+                    self._transport.abort()
+        elif self._phase is _BODY:
+            if not self._read_paused:
+                self._check_body_rate(now, elapsed)
+        elif self._phase is _HEAD:
+            if elapsed >= limits.header_timeout:
+                detail = f"the request head was incomplete after {limits.header_timeout:g} s"
+                self._reject(rejection_response(408, detail))
+        elif elapsed >= limits.idle_timeout:
+            self._close()
+
+    def _check_body_rate(self, now: float, elapsed: float) -> None:
+        limits = self._limits
+        if elapsed < limits.body_grace_period:
+            return
+        min_rate = get_min_body_rate(self._server, 0 if self._body_reservation is None else self._reader.max_body_bytes)
+        if self._phase_received_bytes < elapsed * min_rate:
+            self._reject(rejection_response(408, f"the body arrived slower than {min_rate:.0f} bytes/s"))
+            return
+        self._phase_started_at = now
+        self._phase_received_bytes = 0
+
+    def _reset_write_timeout(self) -> None:
+        self._unsent_bytes = self._transport.get_write_buffer_size()
+        self._write_progress_at = self._server.now()
+
+    def _check_write_timeout(self, now: float) -> None:
+        unsent_bytes = self._transport.get_write_buffer_size()
+        if unsent_bytes < self._unsent_bytes:
+            self._unsent_bytes = unsent_bytes
+            self._write_progress_at = now
+        elif now - self._write_progress_at >= self._limits.idle_timeout:
+            self._transport.abort()
+
+    @property
+    def is_evictable(self) -> bool:
+        # Evictable while waiting for a request head, and after the last response has been written.
+        if self._state is _OPEN:
+            return self._phase in (_IDLE, _HEAD)
+        return self._state is not _LAST_REQUEST
+
+    def count_slow_request_bytes(self, now: float) -> int:
+        is_recent = now - self._phase_started_at < 2 * self._limits.sweep_interval
+        if is_recent or self._body_reservation is not None or self._state is not _OPEN:
+            return 0
+        deferred = self._deferred_exchange
+        deferred_bytes = (
+            0 if deferred is None or deferred.body_reservation is not None else len(deferred.request.body or b"")
+        )
+        return self._reader.buffered_bytes + self._reader.received_body_bytes + deferred_bytes
+
+    def reject_over_limit(self, limit: int) -> None:
+        if self._has_negotiated_http2:  # the client could not parse an HTTP/1.1 response
+            self.abort()
+        else:
+            self._reject(Problem(Code.UNAVAILABLE, f"all {limit} connections are in use").as_response())
+
+    def reject_slow_requests(self) -> None:
+        self._reject(TOO_MANY_SLOW_REQUESTS.as_response())
+
+    def drain(self) -> None:
+        """Close the connection if it is idle. Otherwise, it closes after its next response."""
+        if self._state is _OPEN and self._phase is _IDLE:
+            self._close()
+
+    def abort(self) -> None:
+        self._transport.abort()
+
+    @property
+    def unread_bytes(self) -> int:
+        """Response bytes buffered for the client, including responses that are queued behind earlier ones."""
+        queued_bytes = sum(len(exchange.response.body) for exchange in self._exchanges if exchange.response is not None)
+        return self._transport.get_write_buffer_size() + sum(map(len, self._tls_chunks)) + queued_bytes
+
+    def evict(self) -> None:
+        for exchange in self._exchanges:
+            exchange.response_reservation = None
+        self._tls_chunks.clear()
+        self._response_reservations.clear()
+        self._state = _CLOSED
+        self.abort()

@@ -1,0 +1,243 @@
+"""An incremental, I/O-free parser for the app's HTTP/1 responses.
+
+The parser tolerates mistakes that are harmless on a connection that only this sidecar uses: a duplicate Content-Length,
+Content-Length together with chunked encoding, and bare LF in the head. It is strict wherever the boundary between two
+responses would be ambiguous. As with requests, httptools gets one complete head at a time, and a chunked body must
+follow RFC 9112 exactly.
+"""
+
+import re
+
+import httptools
+
+from meshq.adapters.http.request import HeaderCollector, MalformedRequestError
+from meshq.adapters.http.request_reader import ChunkedBody
+from meshq.adapters.http.response import FRAMING_HEADERS
+from meshq.core.http import (
+    MAX_HEADER_NAME_BYTES,
+    FailureKind,
+    Headers,
+    HttpResponse,
+    RequestFailure,
+)
+
+MAX_HEADERS = 256
+_CONTENT_HEADERS = frozenset({b"content-type", b"content-encoding", b"content-digest"})
+_DUPLICATE_CONTENT_LENGTH = re.compile(
+    rb"(?is)(\ncontent-length:[ \t]*(\d+)[ \t]*\r?\n(?:.*?\n)??)content-length:[ \t]*\2[ \t]*\r?\n"
+)
+_HEAD_END = re.compile(rb"\n\r?\n")
+
+
+class ResponseReader:
+    """Incrementally parses the responses on one client connection.
+
+    For each request, call `start_response`, then `feed` until `outcome` is set, and then `take_outcome`.
+
+    Args:
+        max_body: Maximum size of a response body, in bytes.
+        max_header: Maximum total size of the status line, headers, interim responses and trailers, in bytes.
+    """
+
+    def __init__(self, max_body: int, max_header: int) -> None:
+        self.outcome: HttpResponse | RequestFailure | None = None
+        self.has_started = False
+        """Whether the first byte of the response has arrived."""
+        self.headers_complete = False
+        self.is_reusable = False
+        """Whether the connection can carry another request."""
+        self.idle_seconds: float | None = None
+        """The idle timeout from the app's Keep-Alive header, or None if it sent none."""
+        self._max_body = max_body
+        self._max_header = max_header
+        self._is_head_request = False
+        self._remaining_header_bytes = max_header
+        self._clear()
+
+    def start_response(self, method: bytes) -> None:
+        """Prepare for the response to a request with this method."""
+        self.has_started = self.headers_complete = self.is_reusable = False
+        self.idle_seconds = None
+        self._is_head_request = method == b"HEAD"
+        self._remaining_header_bytes = self._max_header
+
+    def take_outcome(self) -> HttpResponse | RequestFailure | None:
+        """Return the outcome and reset the reader, so that an idle connection does not retain a response."""
+        outcome, self.outcome = self.outcome, None
+        self._clear()
+        return outcome
+
+    def _clear(self) -> None:
+        self.status = 0
+        """Set once the headers are complete."""
+        self._unparsed = b""
+        self._headers: Headers = []
+        self._keep_alive = False
+        self._length: int | None = None
+        """The body size in bytes, or None if the body is chunked or ends when the connection closes."""
+        self._chunked: ChunkedBody | None = None
+        self._body = bytearray()
+
+    def feed(self, data: bytes) -> None:
+        self.has_started = True
+        searched = 0
+        if self._unparsed:
+            searched = max(0, len(self._unparsed) - 2)
+            data, self._unparsed = self._unparsed + data, b""
+        while not self.headers_complete:
+            data = data.lstrip(b"\r\n")  # some apps send a line break after the previous body
+            if not b"HTTP/".startswith(data[:5]):
+                self._fail("the app's response is not HTTP: it does not begin with a status line")
+                return
+            match = _HEAD_END.search(data, searched, self._remaining_header_bytes)
+            if match is None:
+                if len(data) >= self._remaining_header_bytes:
+                    self._fail_head_too_large()
+                self._unparsed = data
+                return
+            end = match.end()
+            self._remaining_header_bytes -= end
+            self._read_head(data[:end])
+            if self.outcome is not None:
+                return
+            data, searched = data[end:], 0
+        if self._chunked is not None:
+            self._read_chunks(self._chunked, data)
+        elif self._length is None:
+            self._body += data
+            if len(self._body) > self._max_body:
+                self._fail_too_large()
+        elif len(data) == self._length and not self._body:
+            self._complete(data, self._keep_alive)
+        else:
+            self._body += data
+            if (surplus := len(self._body) - self._length) >= 0:
+                del self._body[self._length :]
+                self._complete(bytes(self._body), self._keep_alive and not surplus)
+
+    def on_eof(self) -> None:
+        """Handle EOF from the app, which completes a body without a declared length and fails any other response."""
+        self.is_reusable = False
+        if self.outcome is not None:
+            return
+        if not self.headers_complete:
+            self._fail("the app closed the connection without a response")
+        elif self._length is None and self._chunked is None:
+            self._complete(bytes(self._body), False)
+        else:
+            self._fail("the app closed the connection in the middle of its response")
+
+    def on_reset(self) -> None:
+        """Handle a connection reset during a large upload by accepting a truncated 4xx response without its body.
+
+        An app that rejects a request and closes the socket without reading the body causes a reset, and its kernel
+        discards the unsent part of the response (RFC 9112 section 9.6).
+        """
+        if self.outcome is None and self.headers_complete and 400 <= self.status < 500:
+            self._headers = [header for header in self._headers if header[0].lower() not in _CONTENT_HEADERS]
+            self._complete(b"", False)
+
+    def _read_head(self, head: bytes) -> None:
+        headers = HeaderCollector()
+        parser = httptools.HttpResponseParser(headers)
+        parser.set_dangerous_leniencies(lenient_chunked_length=True, lenient_optional_cr_before_lf=True)
+        try:
+            parser.feed_data(head)
+        except httptools.HttpParserUpgrade:
+            pass
+        except httptools.HttpParserError as error:
+            # An identical Content-Length can be repeated (RFC 9110 section 8.6).
+            deduplicated = _DUPLICATE_CONTENT_LENGTH.sub(rb"\1", head)
+            if deduplicated == head:
+                self._fail(f"the app's response is not HTTP: {error}")
+            else:
+                self._read_head(deduplicated)
+            return
+        status = parser.get_status_code()
+        if len(headers) > MAX_HEADERS or (
+            len(head) > MAX_HEADER_NAME_BYTES and any(len(name) > MAX_HEADER_NAME_BYTES for name, _ in headers)
+        ):
+            self._fail_head_too_large()
+        elif status == 101:
+            self._fail("the app switched protocols (101) although no upgrade was requested")
+        elif status >= 200:  # otherwise the final response follows
+            self.status, self.headers_complete = status, True
+            self._read_headers(headers, head.startswith(b"HTTP/1.1"))
+
+    def _read_headers(self, headers: Headers, is_http11: bool) -> None:
+        """Keep the end-to-end headers, and choose the framing of the body (RFC 9112 section 6.3)."""
+        length: int | None = None
+        codings: list[bytes] = []
+        options: list[bytes] = []
+        for name, value in headers:
+            lowercase_name, value = name.lower(), value.rstrip(b" \t")
+            if lowercase_name not in FRAMING_HEADERS:
+                self._headers.append((name, value))
+            elif lowercase_name == b"content-length":
+                length = int(value[-20:])  # httptools has checked that it fits into 64 bits
+                if self._is_head_request or self.status == 304:  # describes the omitted body, so forward it
+                    self._headers.append((name, value))
+            elif lowercase_name == b"transfer-encoding":
+                codings.append(value.lower().strip(b", \t"))
+            elif lowercase_name == b"connection":
+                options += [option.strip(b" \t") for option in value.lower().split(b",")]
+            else:
+                self.idle_seconds = _parse_keep_alive_timeout(value)
+        if options and (hop_by_hop := set(options) - {b"close", b"keep-alive"}):
+            self._headers = [header for header in self._headers if header[0].lower() not in hop_by_hop]
+        self._keep_alive = b"close" not in options and (is_http11 or b"keep-alive" in options)
+        if self._is_head_request or self.status in (204, 304):
+            self._length = 0
+            # Some apps send a body anyway, or fail while trying and close the connection (FastAPI's JSONResponse with
+            # 204). That happens slightly later, when the next request could already be in flight, so reuse the
+            # connection only after an explicit `Content-Length: 0`.
+            self._keep_alive &= length == 0 and not codings
+        elif codings == [b"chunked"]:
+            self._chunked = ChunkedBody(self._max_body, self._remaining_header_bytes)
+            # With both framing headers, or chunking in HTTP/1.0, the end of the response is ambiguous: do not reuse the
+            # connection.
+            self._keep_alive &= length is None and is_http11
+        elif codings:
+            coding = b", ".join(codings)[:40].decode("latin-1")
+            self._fail(f"the app used the unsupported transfer coding {coding!r}")
+        elif length is not None and length > self._max_body:
+            self._fail_too_large()
+        else:
+            self._length = length
+
+    def _read_chunks(self, chunked: ChunkedBody, data: bytes) -> None:
+        try:
+            remaining = data[chunked.feed(data, 0) :]
+        except MalformedRequestError as error:
+            if error.status == 413:
+                self._fail_too_large()
+            else:
+                self._fail(f"the app's chunked response is invalid: {error.detail}")
+            return
+        if chunked.done:
+            self._complete(bytes(chunked.body), self._keep_alive and not remaining)
+        else:
+            self._unparsed = remaining
+
+    def _complete(self, body: bytes, is_reusable: bool) -> None:
+        self.outcome = HttpResponse(self.status, self._headers, body)
+        self.is_reusable = is_reusable
+
+    def _fail(self, detail: str) -> None:
+        self.outcome = RequestFailure(FailureKind.CONNECTION_BROKEN, detail)
+
+    def _fail_too_large(self) -> None:
+        detail = f"the app's response is over the limit of {self._max_body} bytes"
+        self.outcome = RequestFailure(FailureKind.TOO_LARGE, detail, self.status)
+
+    def _fail_head_too_large(self) -> None:
+        limits = f"{self._max_header} bytes, {MAX_HEADERS} headers, {MAX_HEADER_NAME_BYTES} bytes per name"
+        self._fail(f"the app's response headers exceed a limit ({limits})")
+
+
+def _parse_keep_alive_timeout(header_value: bytes) -> float | None:
+    for parameter in header_value.split(b","):
+        name, _, value = parameter.partition(b"=")
+        if name.strip().lower() == b"timeout" and value.strip().isdigit():
+            return float(value)
+    return None

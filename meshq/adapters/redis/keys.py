@@ -1,0 +1,41 @@
+"""The names of the registry's keys in Redis.
+
+In a cluster, a function can access only keys with the same hash tag (the part in braces):
+
+    mq:{<mesh>:<service>}:...   one service's records: lua/service/common.lua
+    mq:{<mesh>:<service>}/...   its records that only operators can write (core/acl/permissions.py)
+    mq:{<mesh>}:...             mesh-wide state: lua/mesh/common.lua
+"""
+
+from meshq.interfaces import BroadcastChannel
+
+
+class RegistryKeys:
+    """The names of a mesh's registry keys. The methods return them in the order of the scripts' KEYS."""
+
+    def __init__(self, mesh: str) -> None:
+        self._mesh = mesh
+        self.mesh = [f"mq:{{{mesh}}}:{name}" for name in ("state", "log", "services")]
+        self.log = self.mesh[1]
+        self.services = self.mesh[2]
+        self.leases = f"mq:{{{mesh}:}}:lease"
+        """A lease key that belongs to no service. lua/mesh/read_changes.lua tests the user's ACL against it."""
+        self.broadcasts = {
+            BroadcastChannel.ACTIVATIONS: f"mq:{{{mesh}}}:wakes",
+            BroadcastChannel.SCALING_DECISIONS: f"mq:{{{mesh}:}}:answers",
+            BroadcastChannel.TAP_PERMITS: f"mq:{{{mesh}:}}:permits",
+        }
+        """Broadcast streams, accessed without a Lua function. Services can write only to the activations stream."""
+
+    def service(self, service: str) -> list[str]:
+        names = ("inst", "lease", "gone", "ready", "ends", "about", "unsaid", "reports", "paused")
+        return [f"mq:{{{self._mesh}:{service}}}:{name}" for name in names]
+
+    def with_policy(self, service: str) -> list[str]:
+        return [*self.service(service), f"mq:{{{self._mesh}:{service}}}/policy"]
+
+    def callers(self, service: str) -> list[str]:
+        return [f"mq:{{{self._mesh}:{service}}}:callers"]
+
+    def subscriptions(self, service: str) -> list[str]:
+        return [*self.service(service), f"mq:{{{self._mesh}:{service}}}:subscriptions"]
