@@ -1,5 +1,8 @@
-"""The client SDK: `from meshq import Mesh, Service, Problem`. It talks to the sidecar on localhost and to nothing else.
+"""The client SDK: `from meshq import Mesh, Service, Problem`. It connects only to the sidecar on localhost.
 
-The modules: mesh and ticket (calling), service and context (being called), server, asgi and middleware (serving
-over the link), sync (calling without asyncio), bodies, problem and operation (encoding), transport/ (connections to the sidecar).
+- Calling services: `mesh`, `ticket`, `retry`, and `sync` for code without asyncio.
+- Handling calls and events: `service`, `subscriptions`, `context` and `propagation`.
+- Serving an application over the link: `server`, `asgi` and `middleware`.
+- Encoding: `requests`, `reply`, `bodies`, `operation`, `events` and `errors`.
+- Connections to the sidecar: `transport`.
 """

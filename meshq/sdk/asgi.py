@@ -46,7 +46,7 @@ async def lifespan(app: ASGIApp) -> AsyncIterator[dict[str, Any]]:
     async def run_app() -> None:
         try:
             await app(scope, inbox.get, outbox.put)
-        except Exception as error:  # noqa: BLE001 - it is raised below, unless the protocol is unsupported
+        except Exception as error:  # noqa: BLE001 - re-raised below, unless the lifespan protocol is unsupported
             errors.append(error)
         finally:
             outbox.put_nowait({"type": "returned"})
@@ -63,7 +63,7 @@ async def lifespan(app: ASGIApp) -> AsyncIterator[dict[str, Any]]:
     task = asyncio.get_running_loop().create_task(run_app(), name="lifespan")
     try:
         if not (supported := await run_phase("startup")) and errors:
-            logger.info("assuming that the application has no lifespan, because it raised %r", errors[0])
+            logger.info("lifespan startup raised %r; assuming that the application has no lifespan support", errors[0])
         try:
             yield scope["state"]
         finally:
@@ -75,7 +75,10 @@ async def lifespan(app: ASGIApp) -> AsyncIterator[dict[str, Any]]:
 
 
 def build_http_scope(request: HttpRequest, state: dict[str, Any]) -> Scope:
-    """Return the scope of a request. Frameworks need `Host` and `Content-Length`, which the link may omit."""
+    """Return the ASGI scope of a request.
+
+    Adds `Host` and `Content-Length`, which frameworks need and the link may omit.
+    """
     headers = [(lowered, value) for name, value in request.headers if (lowered := name.lower()) not in _FRAMING_HEADERS]
     if get_header(headers, b"host") is None:
         headers.append((b"host", b"localhost"))
@@ -101,11 +104,13 @@ def build_http_scope(request: HttpRequest, state: dict[str, Any]) -> Scope:
 
 
 class AsgiRequestCycle:
-    """One request on the link as an ASGI call. The response is buffered, because the link carries it in one frame.
+    """Runs one request from the link as an ASGI call.
+
+    The response is buffered, because the link carries it in one frame.
 
     Args:
-        exchange: The request, and the way to respond.
-        extra_headers: Added to the application's response.
+        exchange: The request, with the methods to respond to it.
+        extra_headers: Headers to add to the application's response.
     """
 
     def __init__(self, exchange: LinkExchange, extra_headers: Headers) -> None:
@@ -118,7 +123,10 @@ class AsgiRequestCycle:
         self._body = bytearray()
 
     async def run(self, app: ASGIApp, scope: Scope) -> None:
-        """Call the application. If it fails, log the exception and respond with 500. Raises only when cancelled."""
+        """Call the application. If it fails, log the exception and respond with 500.
+
+        Only cancellation, KeyboardInterrupt and GeneratorExit propagate.
+        """
         try:
             await app(scope, self._receive, self._send)
             if not self.finished.is_set():

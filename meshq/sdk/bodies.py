@@ -1,7 +1,7 @@
-"""Encoding and decoding bodies: pydantic models, dataclasses, JSON values, bytes and text; as JSON, or msgpack by
-content type.
+"""Encodes and decodes bodies: pydantic models, dataclasses, JSON values, bytes and text.
 
-pydantic is imported only when a type needs it, so an app with plain dicts never loads it.
+Structured values use JSON, or msgpack if the content type selects it. pydantic is imported only when a type needs it,
+so an app that uses plain dicts never loads it.
 """
 
 import json
@@ -23,15 +23,17 @@ _MSGPACK_TYPES = frozenset({MSGPACK, "application/x-msgpack", "application/vnd.m
 _JSON_TYPES = (dict, list, str, int, float, bool, type(None))
 
 MAX_BODY_BYTES = 16 * 2**20
-"""The largest body that the SDK reads or sends, in bytes. A sidecar accepts less (MESHQ_MAX_BODY)."""
+"""Maximum size of a body that the SDK reads or sends, in bytes. A sidecar's own limit (MESHQ_MAX_BODY) is lower."""
 
 UNSUPPORTED_MEDIA_TYPE = 415
 
 
 class EncodedBody(NamedTuple):
+    """A serialised body and its content type."""
+
     body: bytes | None
     content_type: str
-    """"" without a body."""
+    """The Content-Type header value. Empty if there is no body."""
 
 
 class InvalidBodyError(Problem):
@@ -39,7 +41,11 @@ class InvalidBodyError(Problem):
 
 
 def build_validation_error(errors: list[dict[str, Any]]) -> InvalidBodyError:
-    """Each fault has `loc`, `msg` and `type`, as in pydantic. The detail names the first."""
+    """Return the 422 error for a list of validation errors.
+
+    Args:
+        errors: Each item has `loc`, `msg` and `type`, as in pydantic. The error's `detail` describes the first item.
+    """
     return InvalidBodyError(INVALID, format_validation_errors(errors), status=UNPROCESSABLE, fields={"errors": errors})
 
 
@@ -48,14 +54,22 @@ def is_msgpack(content_type: str) -> bool:
 
 
 def encode(value: Any, content_type: str | None = None) -> EncodedBody:
-    """Without `content_type`, the value's type decides. Raises TypeError if the value cannot be encoded.
+    """Serialise a value as a request body.
 
-    >>> encode({"a": 1})
-    EncodedBody(body=b'{"a":1}', content_type='application/json')
-    >>> encode(b"raw").content_type
-    'application/octet-stream'
-    >>> encode(None)
-    EncodedBody(body=None, content_type='')
+    Args:
+        value: A pydantic model, a dataclass, a JSON value, bytes, str, or None for no body.
+        content_type: The format to use. Default: binary for bytes, plain text for str, otherwise JSON.
+
+    Raises:
+        TypeError: The value cannot be encoded in that format.
+
+    Example:
+        >>> encode({"a": 1})
+        EncodedBody(body=b'{"a":1}', content_type='application/json')
+        >>> encode(b"raw").content_type
+        'application/octet-stream'
+        >>> encode(None)
+        EncodedBody(body=None, content_type='')
     """
     if isinstance(value, bytes | bytearray | memoryview):
         return EncodedBody(bytes(value), content_type or BYTES)
@@ -64,7 +78,7 @@ def encode(value: Any, content_type: str | None = None) -> EncodedBody:
     if content_type is not None and not _is_json(content_type):
         if isinstance(value, str):
             return EncodedBody(value.encode(), content_type)
-        raise TypeError(f"a {type(value).__name__} cannot be written as {content_type}: give bytes")
+        raise TypeError(f"a {type(value).__name__} cannot be encoded as {content_type}: pass bytes instead")
     if value is None:
         return EncodedBody(None, "")
     if isinstance(value, str) and content_type is None:
@@ -73,21 +87,29 @@ def encode(value: Any, content_type: str | None = None) -> EncodedBody:
 
 
 def select_content_type(value: Any, content_type_header: bytes | None) -> str | None:
-    """The `content_type` for `encode` if the app set a Content-Type header. As in other HTTP clients, the header does not
-    change how bytes and text are encoded. For other values it can select msgpack instead of JSON."""
+    """Return the `content_type` argument for `encode`, given the Content-Type header that the app set.
+
+    As in other HTTP clients, the header does not change how bytes and text are encoded. For other values it can select
+    msgpack instead of JSON.
+    """
     if content_type_header is None or isinstance(value, bytes | str | None):
         return None
     return MSGPACK if is_msgpack(content_type_header.decode("latin-1")) else JSON
 
 
 def to_json(value: Any) -> bytes:
+    """Serialise a value as compact UTF-8 JSON.
+
+    Raises:
+        TypeError: The value has no JSON representation, for example because it contains NaN.
+    """
     if type(value) in _JSON_TYPES:
         try:
             return json.dumps(value, ensure_ascii=False, separators=(",", ":"), allow_nan=False).encode()
         except TypeError:
-            pass  # the value holds something that only pydantic can encode: a date, a model
-        except (ValueError, RecursionError) as error:  # NaN, half of a surrogate pair, a list that contains itself
-            raise TypeError(f"the value cannot be written as JSON: {error}") from error
+            pass  # the value contains something that only pydantic can encode, such as a date or a model
+        except (ValueError, RecursionError) as error:  # NaN, a lone surrogate, or a circular reference
+            raise TypeError(f"the value cannot be encoded as JSON: {error}") from error
     return _dump_with_pydantic(value, type(value) if is_dataclass(value) or hasattr(value, "model_dump_json") else Any)
 
 
@@ -96,10 +118,10 @@ def _dump_with_pydantic(value: Any, expected_type: Any) -> bytes:
     try:
         encoded = bytes(adapter.dump_json(value, by_alias=True))
     except ValueError as error:
-        raise TypeError(f"the value cannot be written as JSON: {error}") from error
-    # pydantic writes NaN and infinity as null, which the receiver would take for a missing value.
+        raise TypeError(f"the value cannot be encoded as JSON: {error}") from error
+    # pydantic encodes NaN and infinity as null, which the receiver would treat as a missing value.
     if b"null" in encoded and _has_floats(expected_type) and _has_non_finite(adapter.dump_python(value)):
-        raise TypeError("the value cannot be written as JSON: it has a NaN or an infinity in it")
+        raise TypeError("the value cannot be encoded as JSON: it contains NaN or infinity")
     return encoded
 
 
@@ -118,14 +140,23 @@ def _has_non_finite(value: Any) -> bool:
 
 
 def decode(body: bytes | None, content_type: str, expected_type: Any) -> Any:
-    """Decode the body as `expected_type`. Any follows the content type, bytes gives the raw body, str gives text (or a JSON
-    string), and None ignores the body. Other types are read from msgpack if the content type says so, otherwise from
-    JSON. Raises InvalidBodyError.
+    """Decode and validate a body.
 
-    >>> decode(b'{"a":1}', "application/json", Any)
-    {'a': 1}
-    >>> decode(b"raw", "", bytes)
-    b'raw'
+    Args:
+        body: The raw body, or None if there is none.
+        content_type: The Content-Type header value. Empty if there is none.
+        expected_type: The type to return. `Any` decodes by content type, `bytes` returns the raw body, `str` returns
+            text (or a JSON string), and `None` ignores the body. Other types are parsed from msgpack if the content
+            type is msgpack, otherwise from JSON.
+
+    Raises:
+        InvalidBodyError: The body is malformed or does not match the type (422), or its format is unsupported (415).
+
+    Example:
+        >>> decode(b'{"a":1}', "application/json", Any)
+        {'a': 1}
+        >>> decode(b"raw", "", bytes)
+        b'raw'
     """
     if expected_type is bytes:
         return body or b""
@@ -181,7 +212,11 @@ def _run_validation(validate: Callable[[], Any]) -> Any:
 
 @cache  # bounded by the number of types in the app's code
 def get_type_adapter(expected_type: Any) -> Any:
-    """pydantic's TypeAdapter. Raises TypeError if the type has no schema."""
+    """Return the cached pydantic `TypeAdapter` for a type.
+
+    Raises:
+        TypeError: pydantic cannot build a schema for the type.
+    """
     from pydantic import TypeAdapter
     from pydantic.errors import PydanticUserError
 
@@ -194,12 +229,12 @@ def get_type_adapter(expected_type: Any) -> Any:
 def _to_msgpack(value: Any) -> bytes:
     try:
         return bytes(msgpack.packb(value, default=_to_msgpack_value))
-    except (ValueError, OverflowError, RecursionError) as error:  # over 64 bits, a list that contains itself
-        raise TypeError(f"the value cannot be written as msgpack: {error}") from error
+    except (ValueError, OverflowError, RecursionError) as error:  # an integer over 64 bits, or a circular reference
+        raise TypeError(f"the value cannot be encoded as msgpack: {error}") from error
 
 
 def _to_msgpack_value(value: Any) -> Any:
-    """Convert a value that msgpack does not know: models and dataclasses to maps, others to their JSON form."""
+    """Convert a value that msgpack does not support: models and dataclasses to maps, others to their JSON form."""
     dump = getattr(value, "model_dump", None)
     if dump is not None:
         return dump(by_alias=True)
@@ -210,7 +245,7 @@ def _to_msgpack_value(value: Any) -> Any:
     try:
         return to_jsonable_python(value)
     except PydanticSerializationError as error:
-        raise TypeError(f"the value cannot be written as msgpack: {error}") from error
+        raise TypeError(f"the value cannot be encoded as msgpack: {error}") from error
 
 
 _unpack = partial(msgpack.unpackb, strict_map_key=False)

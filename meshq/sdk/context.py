@@ -1,4 +1,4 @@
-"""A handler's view of its message, and the ways to retry or reject the message."""
+"""`Context`: the metadata of the message that a handler is processing, and methods to retry or reject it."""
 
 import time
 from collections.abc import Mapping
@@ -31,12 +31,19 @@ class Event(NamedTuple):
 
 
 class Context:
-    """One message, as its handler sees it. A parameter annotated `Context` receives this object; a handler that is not
-    async uses the annotation `SyncContext`.
+    """The message that a handler is processing.
+
+    Annotate a handler parameter with `Context` to receive this object. A synchronous handler uses the annotation
+    `SyncContext` instead.
+
+    Args:
+        request: The request as delivered by the sidecar.
+        mesh: The client for the handler's own calls, or None if it makes none.
 
     Example:
         >>> from meshq.core.http import HttpRequest
-        >>> ctx = Context(HttpRequest(b"POST", b"/pay", [(b"Meshq-Message-Id", b"7f"), (b"Meshq-Attempt", b"2")], b""), None)
+        >>> headers = [(b"Meshq-Message-Id", b"7f"), (b"Meshq-Attempt", b"2")]
+        >>> ctx = Context(HttpRequest(b"POST", b"/pay", headers, b""), None)
         >>> ctx.message_id, ctx.attempt, ctx.caller
         ('7f', 2, '')
     """
@@ -44,26 +51,29 @@ class Context:
     def __init__(self, request: HttpRequest, mesh: "Mesh | None") -> None:
         self.request = request
         self.finished = False
-        """The handler has ended."""
+        """Whether the handler has finished."""
         self.instance = ""
-        """Names this instance if the message is a broadcast event; otherwise ""."""
+        """An identifier of this instance if the message is a broadcast event, otherwise empty."""
         self.raised_problem: Problem | None = None
-        """The Problem that `retry` or `reject` raised. It is the answer even if the handler catches it."""
+        """The Problem that `retry` or `reject` raised. It becomes the response even if the handler catches it."""
         self._mesh = mesh
         self._loop = get_running_loop_or_none()
 
     def __repr__(self) -> str:
-        return f"<Context {self.message_id} attempt {self.attempt} of {self.caller or 'somebody'}>"
+        return f"<Context {self.message_id} attempt {self.attempt} from {self.caller or 'an unknown caller'}>"
 
     @property
     def mesh(self) -> "Mesh":
-        """The `Mesh` for the handler's calls and events; a `SyncMesh` in a handler that is not async. Raises
-        RuntimeError if no Service made this Context."""
+        """The client for the handler's calls and events: a `Mesh`, or a `SyncMesh` in a synchronous handler.
+
+        Raises:
+            RuntimeError: This Context was created without a mesh.
+        """
         if self._mesh is None:
-            raise RuntimeError("this Context was made without a mesh")
+            raise RuntimeError("this Context was created without a mesh")
         if get_running_loop_or_none() is not None:
             return self._mesh
-        return self._sync_mesh  # type: ignore[return-value]  # SyncContext says so
+        return self._sync_mesh  # type: ignore[return-value]  # SyncContext declares the correct type
 
     @cached_property
     def _sync_mesh(self) -> "SyncMesh":
@@ -74,90 +84,108 @@ class Context:
 
     @cached_property
     def headers(self) -> Mapping[str, str]:
-        """The header fields. Names are case-insensitive; the last value of a repeated field wins."""
-        return decode_headers(self.request.headers)  # lazy, because most handlers read no field
+        """The request headers. Names are case-insensitive. If a header is repeated, its last value is used."""
+        return decode_headers(self.request.headers)  # lazy, because most handlers read no headers
 
     @property
     def message_id(self) -> str:
-        """Hexadecimal, the same at every attempt; "" if the request did not come through a mesh."""
+        """The hexadecimal message ID, the same on every attempt. Empty if the request did not come from the mesh."""
         return self.headers.get("meshq-message-id", "")
 
     @property
     def attempt(self) -> int:
-        """The number of this attempt, from 1."""
+        """The number of this delivery attempt, starting at 1."""
         raw_value = self.headers.get("meshq-attempt", "")
         return int(raw_value) if raw_value.isdigit() else 1
 
     @property
     def caller(self) -> str:
-        """The calling service, as proved by the broker; "" without proof."""
+        """The name of the calling service, as authenticated by the broker. Empty if the caller is unauthenticated."""
         return self.headers.get("meshq-caller", "")
 
     @property
     def caller_claimed(self) -> str:
-        """The calling service, whether proved or only claimed."""
+        """The name of the calling service, even if it is self-reported and not authenticated."""
         return self.caller or self.headers.get("meshq-caller-claimed", "")
 
     @property
     def topic(self) -> str:
-        """`orders.v2` for a call, `payments.settled.v1` for an event."""
+        """The service or event name with its major version, such as `orders.v2` or `payments.settled.v1`."""
         return self.headers.get("meshq-topic", "")
 
     @property
     def key(self) -> str:
-        """The ordering key, "" without one."""
+        """The ordering key. Empty if the message has none."""
         return self.headers.get("meshq-key", "")
 
     @property
     def idempotency_key(self) -> str:
-        """The caller's idempotency key, or the message's id if the caller gave none."""
+        """The caller's idempotency key, or the message ID if the caller set none."""
         return self.headers.get("idempotency-key", self.message_id)
 
     @property
     def deadline(self) -> float | None:
-        """Unix seconds after which nobody waits for the answer; None without a deadline."""
+        """The time at which the caller stops waiting, in Unix seconds. None if the message has no deadline."""
         raw_value = self.headers.get("meshq-deadline", "")
         return int(raw_value) / 1000 if raw_value.isdigit() else None
 
     @property
     def time_left(self) -> float | None:
-        """Seconds until the deadline, at least 0; None without a deadline."""
+        """The seconds remaining until the deadline, at least 0. None if the message has no deadline."""
         deadline = self.deadline
-        return None if deadline is None else max(0.0, deadline - time.time())  # noqa: TID251 - an app's own clock
+        return None if deadline is None else max(0.0, deadline - time.time())  # noqa: TID251 - the app's wall clock
 
     @property
     def event(self) -> Event | None:
-        """The attributes of an event; None for a call."""
+        """The CloudEvents attributes if the message is an event. None if it is a call."""
         if "ce-type" not in self.headers:
             return None
         return Event(*(unquote(self.headers.get(f"ce-{name}", "")) for name in Event._fields))
 
     def retry(self, after: Seconds | None = None, reason: str = "") -> NoReturn:
-        """Ask for another attempt. A durable message comes again after `after` (None: the usual delay), while it has
-        attempts left. In that attempt the handler's last answered call is made again; its other calls keep their
-        answers. The caller of a waited call is told to try again. Raises Problem, always."""
-        detail = reason or "the handler asked for another attempt"
+        """End the handler and request another attempt.
+
+        A durable message is redelivered if it has attempts left. In the next attempt, the handler's most recent call is
+        executed again, while its other calls return their stored responses. A request-reply caller receives a retryable
+        503 error.
+
+        Args:
+            after: The delay before the next attempt. Default: the configured retry delay.
+            reason: The `detail` of the error response.
+
+        Raises:
+            Problem: Always.
+        """
+        detail = reason or "the handler requested a retry"
         problem = Problem("retry", detail, status=RETRY_STATUS, retryable=True, retry_after=after)
         problem.retry_state = self.nested.build_retry_state()
         self.raised_problem = problem
         raise problem
 
     def reject(self, reason: str) -> NoReturn:
-        """Reject the message. A durable message becomes a dead letter with this reason; the caller of a waited call
-        gets the reason. Raises Problem, always."""
+        """End the handler and reject the message permanently.
+
+        A durable message is dead-lettered. A request-reply caller receives a non-retryable 422 error.
+
+        Args:
+            reason: The `detail` of the error response and of the dead letter.
+
+        Raises:
+            Problem: Always.
+        """
         self.raised_problem = Problem(REJECTED, reason, status=UNPROCESSABLE, retryable=False)
         raise self.raised_problem
 
     @cached_property
     def nested(self) -> NestedCalls:
-        """The state that the handler's calls inherit. Used by Mesh."""
+        """The state that the handler's own calls inherit. Used internally by `Mesh`."""
         return NestedCalls(self.request, self.headers, self.instance)
 
 
 if TYPE_CHECKING:
 
     class SyncContext(Context):
-        """The Context of a handler that is not async."""
+        """The `Context` of a synchronous handler, whose `mesh` is a `SyncMesh`."""
 
         @property
         def mesh(self) -> SyncMesh:  # type: ignore[override]

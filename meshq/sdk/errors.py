@@ -1,7 +1,7 @@
-"""Errors: a handler raises `Problem` to answer with an error, and `CallError` means that a call of this app failed.
+"""The SDK's exceptions: `Problem` for error responses, and `CallError` for failed outbound calls.
 
-A handler that does not catch a CallError has failed: its own caller's request was not carried out, whatever the other
-service answered.
+A handler raises `Problem` to respond with an error. An uncaught `CallError` is not passed on as the response. It counts
+as a handler failure, because the handler did not complete its own request, whatever the other service returned.
 """
 
 import json
@@ -14,13 +14,13 @@ from meshq.core.http import PROBLEM_TYPE_PREFIX, HttpResponse, get_error_code, g
 from meshq.sdk.times import Seconds, to_seconds
 
 APP_ERROR = "app-error"
-"""The code of an app's error response that has no code of its own."""
+"""The error code for an app's error response that has no code of its own."""
 INVALID = "invalid"
-"""The code of a body or parameter that fails validation."""
+"""The error code for a body or parameter that fails validation."""
 REJECTED = "rejected"
-"""The code of `Context.reject`."""
+"""The error code that `Context.reject` uses."""
 HANDLER_FAILED = "handler-failed"
-"""The code of a handler that raised an exception other than Problem."""
+"""The error code for a handler that raised an exception other than `Problem`."""
 
 UNPROCESSABLE = 422
 _INFO_BY_CODE = {code.value: info for code, info in CODE_INFO.items()}
@@ -29,27 +29,29 @@ _PROBLEM_JSON = (b"Content-Type", b"application/problem+json")
 
 
 class Problem(Exception):
-    """Raise a Problem in a handler to answer with an error. A durable message is then tried again if the problem is
-    `retryable`; otherwise it becomes a dead letter at once.
+    """An error response (RFC 9457). Raise it in a handler.
+
+    A durable message is then retried if the problem is `retryable`, and dead-lettered immediately otherwise.
 
     Args:
-        code: for machines: your own, or one of `Code`.
-        detail: a sentence for people.
-        status: the HTTP status. Default: that of the `Code`, else 422 if `retryable` is False, else 500.
-        retryable: whether another attempt may succeed. Default: as the code or the status says.
-        retry_after: how long to wait before another attempt.
-        fields: further members, for machines; JSON.
+        code: A machine-readable error code: your own, or a member of `Code`.
+        detail: A human-readable description.
+        status: The HTTP status. Default: the status of the `Code`; for your own code, 422 if `retryable` is False,
+            otherwise 500.
+        retryable: Whether another attempt may succeed. Default: derived from the `Code`, or else from the status.
+        retry_after: The delay before another attempt, in seconds or as a timedelta.
+        fields: Additional JSON-serialisable members of the response body.
 
     Raises:
-        TypeError: the code is not a string, such as the status that an HTTPException takes first.
-        ValueError: the status is below 400, or `retry_after` is not a valid duration.
+        TypeError: `code` is not a string. Unlike `HTTPException`, `Problem` does not take the status first.
+        ValueError: `status` is not between 400 and 999, or `retry_after` is not a valid duration.
 
     Example:
         >>> problem = Problem("sold-out", "no tea is left", status=409)
         >>> problem.status, problem.retryable
         (409, False)
-        >>> str(Problem("deadline", "no answer within 2 s"))
-        'deadline (504): no answer within 2 s'
+        >>> str(Problem("deadline", "no response within 2 s"))
+        'deadline (504): no response within 2 s'
         >>> Problem("overloaded").retryable
         True
     """
@@ -66,7 +68,7 @@ class Problem(Exception):
     ) -> None:
         if not isinstance(code, str):
             raise TypeError(
-                f"{code!r} is no code: write Problem('not-found', 'no such order', status=404), for instance"
+                f"the error code must be a string, not {code!r}: use Problem('not-found', 'no such order', status=404)"
             )
         info = _INFO_BY_CODE.get(code)
         self.code = str(code)
@@ -78,18 +80,21 @@ class Problem(Exception):
             retryable = info.retryable if info else self.status in RETRYABLE_STATUS
         self.retryable = retryable
         if not 400 <= self.status <= 999:
-            raise ValueError(f"{self.status} is not the status of a problem: give 400 or more")
+            raise ValueError(f"{self.status} is not an error status: use 400 to 999")
         self.retry_after = None if retry_after is None else to_seconds(retry_after)
         self.fields = dict(fields or {})
         self.retry_state = ""
-        """The text that this attempt leaves for the next one (`Meshq-Retry-State`)."""
+        """State to pass from this attempt to the next one, in the `Meshq-Retry-State` header."""
         super().__init__(f"{code} ({self.status}): {detail}" if detail else f"{code} ({self.status})")
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _unpickle_problem, (type(self), self.args), vars(self)
 
     def as_response(self) -> HttpResponse:
-        """The app's `application/problem+json` response (RFC 9457). Only the mesh itself sets `Meshq-Error`."""
+        """Return the problem as an `application/problem+json` response (RFC 9457).
+
+        The response has no `Meshq-Error` header, which is reserved for errors of the mesh itself.
+        """
         title = (
             _INFO_BY_CODE[self.code].title if self.code in _INFO_BY_CODE else self.code.replace("-", " ").capitalize()
         )
@@ -113,26 +118,31 @@ class Problem(Exception):
 
 
 class CallError(Problem):
-    """A call, a durable call or an event of this app failed. Catch `AppError`, `MeshError`, or the built-in
-    `TimeoutError` if no answer came in time. To give your handler's caller an answer of your own, `raise Problem(...)
-    from error`."""
+    """An outbound call or event publication failed.
+
+    Catch `AppError`, `MeshError`, or the built-in `TimeoutError` if no response arrived in time. To turn the failure
+    into your handler's own error response, use `raise Problem(...) from error`.
+    """
 
     by_mesh: ClassVar[bool] = False
+    """Whether the error comes from the mesh, as opposed to the called app."""
 
 
 class AppError(CallError):
-    """The called app answered with an error: `status`, `code`, `detail` and `fields` are its own."""
+    """The called app returned an error. `status`, `code`, `detail` and `fields` come from its response."""
 
 
 class MeshError(CallError):
-    """The mesh refused the call or could not deliver it; `code` is one of `Code`. With `Code.BAD_GATEWAY` the call may
-    have been handled."""
+    """The mesh rejected the call or could not deliver it.
+
+    `code` is a member of `Code`. With `Code.BAD_GATEWAY`, the call may have been handled.
+    """
 
     by_mesh = True
 
 
 class CallTimeout(MeshError, TimeoutError):
-    """No answer in time."""
+    """No response arrived before the timeout or deadline."""
 
 
 def _flatten_exceptions(error: BaseException) -> list[BaseException]:
@@ -153,20 +163,23 @@ def get_intended_problem(error: BaseException) -> Problem | None:
 
 
 def build_handler_failure(error: BaseException) -> Problem:
-    """Return the response for a failed handler. It reveals only the `Retry-After` of a failed nested call."""
+    """Return the error response for a failed handler.
+
+    It reveals nothing about the exception, except the `Retry-After` of a failed nested call.
+    """
     cause = _flatten_exceptions(error)[0]
     retry_after = cause.retry_after if isinstance(cause, CallError) else None
     return Problem(HANDLER_FAILED, "the handler failed; see the application's log", retry_after=retry_after)
 
 
 def format_validation_errors(errors: list[dict[str, Any]]) -> str:
-    """Describe the first of pydantic's validation errors, each of which has `loc` and `msg`, and count the others."""
+    """Format the first of pydantic's validation errors, and append the number of remaining errors."""
     location = ".".join(map(str, errors[0]["loc"])) or "the body"
     return f"{location}: {errors[0]['msg']}" + (f", and {len(errors) - 1} more" if len(errors) > 1 else "")
 
 
 def mesh_error(code: Code, detail: str, **options: Any) -> MeshError:
-    """A MeshError, or a CallTimeout for `deadline`. `options` are the options of Problem."""
+    """Return a `MeshError`, or a `CallTimeout` for `Code.DEADLINE`. `options` are passed to `Problem`."""
     return (CallTimeout if code is Code.DEADLINE else MeshError)(code, detail, **options)
 
 
@@ -174,7 +187,7 @@ _STANDARD_PROBLEM_FIELDS = frozenset({"type", "title", "status", "detail", "code
 
 
 def parse_call_error(response: HttpResponse) -> CallError | None:
-    """The error in a response with a status of 400 or more; None for other responses."""
+    """Return the error that a response represents, or None if its status is below 400."""
     if response.status < 400:
         return None
     mesh_code = get_error_code(response)
@@ -196,19 +209,20 @@ def parse_call_error(response: HttpResponse) -> CallError | None:
 
 
 def no_sidecar_error(url: str, elapsed: float, cause: object) -> MeshError:
+    """Return the error for a sidecar that was not reachable within `elapsed` seconds."""
     detail = (
-        f"no sidecar answers at {url} after {elapsed:g} s ({cause}): start it, or set MESHQ_URL to where it listens"
+        f"no sidecar is reachable at {url} after {elapsed:g} s ({cause}): start it, or set MESHQ_URL to its address"
     )
     return MeshError(Code.UNAVAILABLE, detail)
 
 
 def mesh_closed_error() -> MeshError:
-    """The error for calls that still wait when their Mesh is closed."""
-    return MeshError(Code.UNAVAILABLE, "this Mesh was closed in the meantime", retryable=False)
+    """Return the error for calls that are still pending when their `Mesh` is closed."""
+    return MeshError(Code.UNAVAILABLE, "this Mesh was closed while the call was pending", retryable=False)
 
 
 def _unpickle_problem(error_class: type[Problem], args: tuple[Any, ...]) -> Problem:
-    """Unpickles without `__init__`, because an app's own class may have other parameters."""
+    """Recreate a Problem without calling `__init__`, because an app's subclass may take other parameters."""
     problem = error_class.__new__(error_class)
     problem.args = args
     return problem
@@ -225,5 +239,5 @@ def _parse_problem_body(response: HttpResponse) -> dict[str, Any]:
 
 
 def _parse_retry_after(value: bytes | None) -> float | None:
-    """The seconds of Retry-After. A date, which meshq never sends, is ignored."""
+    """Return the `Retry-After` value in seconds. The date form, which meshq never sends, is ignored."""
     return float(value) if value is not None and value.isdigit() and len(value) < 10 else None

@@ -1,4 +1,4 @@
-"""Publishing events: batches in the form of CloudEvents, and the outcome of each event."""
+"""Event publishing: encodes CloudEvents batches and parses the outcome of each event."""
 
 import base64
 import json
@@ -10,32 +10,35 @@ from meshq.sdk.bodies import JSON, encode
 from meshq.sdk.errors import MeshError
 
 MAX_BATCH_EVENTS = 500
-"""The most events in one request."""
+"""Maximum number of events in one request."""
 MAX_BATCH_BYTES = 2**20
-"""The most bytes in one request: well below a sidecar's limit (MESHQ_MAX_BODY, 4 MiB by default)."""
+"""Maximum size of one batch, in bytes. Well below a sidecar's limit (MESHQ_MAX_BODY, 4 MiB by default)."""
 
 
 class Published(NamedTuple):
     """The outcome of publishing one event."""
 
     id: str
-    """The id of the event's message."""
+    """The message ID of the event."""
     subscribers: bool | None
-    """False if the event has no subscribers; None if it has some, or if that is not known yet."""
+    """False if the event has no subscribers. None if it has subscribers, or if that is not known yet."""
     problem: MeshError | None = None
-    """Why the event was refused; None if it is stored durably."""
+    """The reason why the event was rejected. None if it was stored durably."""
 
     @classmethod
     def from_response(cls, response: HttpResponse) -> "Published":
-        """Reads the sidecar's answer to one accepted event."""
+        """Parse the sidecar's response to a single accepted event."""
         message_id = get_header(response.headers, b"meshq-message-id") or b""
         return cls(message_id.decode(), False if get_header(response.headers, b"meshq-subscribers") == b"0" else None)
 
 
 class EventBatch(NamedTuple):
+    """An encoded batch of events."""
+
     size: int
+    """The number of events."""
     body: bytes
-    """`application/cloudevents-batch+json`; the sidecar fills in missing attributes."""
+    """The batch as `application/cloudevents-batch+json`. The sidecar fills in missing attributes."""
 
 
 async def iter_batches(
@@ -44,8 +47,18 @@ async def iter_batches(
     id: Callable[[Any], str] | None,
     max_bytes: int = MAX_BATCH_BYTES,
 ) -> AsyncGenerator[EventBatch, None]:
-    """The items as batches, in order. A batch has at most BATCH events, and at most `max_bytes` bytes unless one event is
-    larger. Items are read only when the next batch needs them. Raises TypeError, as bodies.encode."""
+    """Encode the items as events and yield them in batches, in order.
+
+    Args:
+        items: The data of each event. Items are read lazily, as the next batch needs them.
+        key: Returns the ordering key of an item. None for no keys.
+        id: Returns the CloudEvents ID of an item. None to have the sidecar generate IDs.
+        max_bytes: Maximum size of a batch, unless a single event is larger. A batch also has at most `MAX_BATCH_EVENTS`
+            events.
+
+    Raises:
+        TypeError: An item cannot be encoded.
+    """
     encoded_events: list[bytes] = []
     size = 0
     async for item in _iterate(items):
@@ -86,7 +99,7 @@ def _encode_event(item: Any, key: Callable[[Any], str] | None, id: Callable[[Any
 
 
 def parse_batch_outcomes(response: HttpResponse) -> list[Published] | None:
-    """The outcome of each event of a batch; None if the answer does not list them."""
+    """Return the outcome of each event in a batch, or None if the response does not list them."""
     try:
         return [_parse_outcome(outcome) for outcome in json.loads(response.body)["events"]]
     except (ValueError, KeyError, TypeError):

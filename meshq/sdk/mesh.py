@@ -1,4 +1,4 @@
-"""The mesh from an app's side, on asyncio: call, send, publish, watch."""
+"""`Mesh`: the asyncio client for calls, events, service discovery and control of the app's own instance."""
 
 import asyncio
 import math
@@ -39,33 +39,36 @@ from meshq.sdk.views import ServiceView, parse_service_view
 T = TypeVar("T")
 
 TIMEOUT_GRACE_SECONDS = 5.0
-"""Seconds that the sidecar has to report a call's timeout."""
+"""Extra time, beyond a call's timeout, that the SDK waits for the sidecar's own timeout response."""
 RETRY_LIMIT_GRACE_SECONDS = 0.25
-"""Seconds by which that report may exceed `Retry.within`."""
+"""Extra time, beyond `Retry.within`, that the SDK waits for the sidecar's own timeout response."""
 MAX_CALL_SECONDS = 900.0
-"""Seconds after which even a call without a timeout of its own is given up: a route policy's timeout may be long."""
+"""Upper limit for a call without its own timeout. It is high because a route policy may set a long timeout."""
 SIDECAR_API_TIMEOUT_SECONDS = 15.0
-"""Seconds for a request to the sidecar's own API."""
+"""Timeout for a request to the sidecar's own API."""
 WATCH_TIMEOUT_SECONDS = 30.0
-"""Seconds that one long poll of `watch` waits for a change."""
+"""How long one long poll of `Mesh.watch` waits for a change."""
 WATCH_RETRY_DELAY_SECONDS = 0.5
-"""Seconds before `watch` repeats a failed poll."""
+"""Delay before `Mesh.watch` retries a failed poll."""
 
 
 class Mesh:
-    """The mesh, through the sidecar beside this app.
+    """An asyncio client that calls services and publishes events through the app's sidecar.
 
-    A Mesh connects on first use, over the link, and waits for a sidecar that has not started yet. Safe to share between
-    tasks; each event loop and each forked process gets its own connection. It is closed by `close`, at the end of the
-    last `async with`, or with the event loop.
+    A Mesh connects on first use, over the link (a single multiplexed connection), and waits for the sidecar if it has
+    not started yet. It is safe to share between tasks. Each event loop and each forked process gets its own connection,
+    which is closed by `close`, at the end of the last `async with` block, or when the event loop shuts down.
+
+    Durations are given in seconds or as a `timedelta`.
 
     Args:
-        url: where the sidecar is; default: MESHQ_URL, else http://127.0.0.1:3600.
-        token: the sidecar's MESHQ_API_TOKEN; default: MESHQ_TOKEN.
-        health_timeout: how long to wait for a sidecar; default: MESHQ_HEALTH_TIMEOUT, else 60 s.
+        url: The sidecar's URL. Default: MESHQ_URL, or else http://127.0.0.1:3600.
+        token: The value of the sidecar's MESHQ_API_TOKEN. Default: MESHQ_TOKEN.
+        health_timeout: How long to wait for the sidecar to become reachable. Default: MESHQ_HEALTH_TIMEOUT, or else 60
+            s.
 
     Raises:
-        ValueError: a setting is malformed.
+        ValueError: The URL or the health timeout is malformed.
 
     Example:
         >>> mesh = Mesh("http://127.0.0.1:3600")
@@ -90,7 +93,7 @@ class Mesh:
         """The sidecar's URL."""
         return self._sidecar.url
 
-    # --- life -----------------------------------------------------------------------------------------------------------------
+    # --- Lifecycle ---
 
     async def __aenter__(self) -> Self:
         self.transport.ref_count += 1
@@ -102,16 +105,21 @@ class Mesh:
             await self.close()
 
     async def ready(self) -> None:
-        """Wait until the sidecar answers, at most MESHQ_HEALTH_TIMEOUT. Optional; it finds a wrong URL early.
+        """Wait until the sidecar is reachable.
+
+        Calling this is optional, but it detects an incorrect URL before the first call.
 
         Raises:
-            MeshError: `unavailable`.
+            MeshError: No sidecar was reachable within the health timeout (`unavailable`), or it rejected the token
+                (`denied`).
         """
         await self.transport.open()
 
     async def close(self) -> None:
-        """Close the connections of this event loop; open calls get one more second for their answers. A later call
-        opens new connections."""
+        """Close the connections of the running event loop.
+
+        Calls in flight get one more second to complete. A later call opens a new connection.
+        """
         transport = self._transports.pop(asyncio.get_running_loop(), None)
         if transport is not None:
             await transport.close()
@@ -128,18 +136,18 @@ class Mesh:
         return transport
 
     def _create_connection(self) -> SidecarConnection:
-        from meshq.sdk.transport.link import LinkConnection  # a slow import, which an unused Mesh does not need
+        from meshq.sdk.transport.link import LinkConnection  # slow to import, and an unused Mesh does not need it
 
         return LinkConnection(self._sidecar)
 
     def _after_fork(self) -> None:
-        """In a forked process: abandon the parent's connections without writing to them."""
+        """In a forked child process, abandon the parent's connections without writing to them."""
         for loop, transport in self._transports.items():
             retain_inherited(loop, transport)
             transport.detach_after_fork()
         self._transports = {}
 
-    # --- calls ----------------------------------------------------------------------------------------------------------------
+    # --- Request-reply calls ---
 
     @overload
     async def call(
@@ -164,29 +172,35 @@ class Mesh:
         retry: Retry | None = None,
         **options: Unpack[Options],
     ) -> Any:
-        """Call a service, wait for its answer, and return the answer's body as `returns`.
+        """Make a request-reply call to a service.
 
         Args:
-            address: `orders`, `orders@2`, `orders@^2.1`.
-            operation: `POST /create`, `GET /orders/{id}`; without a method GET.
-            body: a pydantic model, a dataclass, a JSON value, bytes or str.
-            returns: the type of the answer: a model, a dataclass, `list[Order]`, bytes, str, None, or `Reply` for its
-                status and fields as well; default: by content type (JSON and msgpack as values, text as str, else bytes).
-            params: values for the path's parameters, by name; the others go into the query.
-            timeout: how long to wait for each attempt, including for the sidecar to start; default: the route policy's,
-                else 30 s. The running handler's deadline bounds it.
-            idempotency_key: calls with the same key and operation are handled once, and all get the first answer. In
-                the handler of a repeatable message, calls that change something get a key automatically; "" sends no
-                key. A call with an automatic key is processed again if its stored response is not available.
-            retry: try again, as `retryable` and `Retry-After` allow. `Retry.within` limits all attempts together. A call
-                that changes something then gets an idempotency key.
-            key, deadline, priority, headers, content_type: see `Options`.
+            address: The service name with an optional version selector: `orders`, `orders@2` or `orders@^2.1`.
+            operation: The method and path, such as `POST /create` or `GET /orders/{id}`. The method defaults to GET.
+            body: The request body: a pydantic model, a dataclass, a JSON value, bytes or str.
+            returns: The type to decode the response body as: a model, a dataclass, a generic such as `list[Order]`,
+                bytes, str or None. Use `Reply` or `Reply[Order]` to get the status and headers too. Default: JSON and
+                msgpack are parsed, text is returned as str, and anything else as bytes.
+            params: Values for the path parameters, by name. The remaining values are added to the query string.
+            timeout: Time limit for each attempt, including any wait for the sidecar to start. Default: the route
+                policy's timeout, or else 30 s. In a handler, the deadline of the handler's message also applies.
+            idempotency_key: Calls with the same key and operation are handled once, and all receive the first response.
+                In a handler whose message may be redelivered, non-idempotent calls (such as POST) get a key
+                automatically; pass "" to send none. A call with an automatic key is processed again if its stored
+                response is not available.
+            retry: The client-side retry policy. Default: the SDK does not retry. With a policy, a non-idempotent call
+                gets an idempotency key automatically.
+            **options: `key`, `deadline`, `priority`, `headers` and `content_type`; see `Options`.
+
+        Returns:
+            The response body, decoded as `returns`.
 
         Raises:
-            AppError: the app answered 400 or more, or its answer does not match `returns` (`invalid`).
-            MeshError: the mesh refused or could not deliver the call; with `bad-gateway` the outcome is unknown.
-            TimeoutError: there is no answer in time.
-            TypeError, ValueError: an argument is malformed, or the body cannot be encoded in its content type.
+            AppError: The app returned status 400 or above, or its response does not match `returns` (`invalid`).
+            MeshError: The mesh rejected the call or could not deliver it. With `bad-gateway`, the outcome is unknown.
+            CallTimeout: No response arrived in time. This is both a `MeshError` and a `TimeoutError`.
+            TypeError: An argument has the wrong type, or the body cannot be encoded in its content type.
+            ValueError: An argument is malformed.
 
         Example::
 
@@ -214,7 +228,7 @@ class Mesh:
         )
 
     async def _attempt_call(self, request: HttpRequest, timeout: float | None, remaining: float) -> HttpResponse:
-        """One attempt at a request-reply call. `remaining` is the time left for all attempts, in seconds."""
+        """Make one attempt at a request-reply call. `remaining` is the time left for all attempts, in seconds."""
         if timeout is None:  # Meshq-Timeout would replace the route policy's timeout, which may be shorter
             return await self._request_or_raise(request, min(MAX_CALL_SECONDS, remaining))
         now = asyncio.get_running_loop().time
@@ -231,10 +245,10 @@ class Mesh:
         )
 
     async def _submit(self, request: HttpRequest, remaining: float) -> HttpResponse:
-        """One attempt to pass a durable call or an event to the sidecar."""
+        """Make one attempt to submit a durable call or an event to the sidecar."""
         return await self._request_or_raise(request, min(SIDECAR_API_TIMEOUT_SECONDS, remaining))
 
-    # --- durable calls --------------------------------------------------------------------------------------------------------
+    # --- Durable calls ---
 
     @overload
     async def send(
@@ -260,18 +274,31 @@ class Mesh:
         retry: Retry | None = None,
         **options: Unpack[Options],
     ) -> Ticket[Any]:
-        """Call a service durably, without waiting for the answer. Once this returns, the call is at the broker (or on
-        the sidecar's disk), and is retried until it succeeds or becomes a dead letter. For a plain AMQP worker (the
-        sidecar's MESHQ_CALL) the mesh only delivers the message, and keeps no result for the ticket.
+        """Make an asynchronous, durable call to a service, without waiting for the response.
 
-        Args: as for `call`, and
-            returns: the type of `Ticket.result`.
-            delay: how long to hold the call back, up to 12 days.
-            callback: a path of this app, to which the result is posted, durably.
+        When this returns, the call is stored in the broker or in the sidecar's on-disk spool. It is retried until it
+        succeeds or is dead-lettered. If the target is a native AMQP worker (the sidecar's MESHQ_CALL), the mesh only
+        delivers the message, and stores no result for the ticket.
+
+        Args:
+            address: The service name with an optional version selector, as for `call`.
+            operation: The method and path, as for `call`.
+            body: The request body, as for `call`.
+            returns: The type that `Ticket.result` decodes the response body as.
+            params: Path and query parameters, as for `call`.
+            delay: How long to delay delivery, up to 12 days.
+            callback: A path of this app. The result is posted to it as a durable message.
+            idempotency_key: Deduplicates the call, as for `call`.
+            retry: The client-side retry policy for submitting the call to the sidecar.
+            **options: `key`, `deadline`, `priority`, `headers` and `content_type`; see `Options`.
+
+        Returns:
+            A ticket with which to await the result or cancel the call.
 
         Raises:
-            MeshError: the call was not accepted; with `bad-gateway` it may have been.
-            TypeError, ValueError: as `call`.
+            MeshError: The call was not accepted. With `bad-gateway`, it may have been accepted.
+            TypeError: An argument has the wrong type, or the body cannot be encoded in its content type.
+            ValueError: An argument is malformed.
 
         Example::
 
@@ -302,10 +329,15 @@ class Mesh:
     @overload
     def ticket(self, call_id: str, returns: Any = Any) -> Ticket[Any]: ...
     def ticket(self, call_id: str, returns: Any = Any) -> Ticket[Any]:
-        """The ticket of an earlier `send`, by its id. Every instance of this service may ask for it."""
+        """Return the ticket of an earlier `send`. Any instance of the sending service can use it.
+
+        Args:
+            call_id: The `Ticket.id` of the call.
+            returns: The type that `Ticket.result` decodes the response body as.
+        """
         return Ticket(call_id, self, returns)
 
-    # --- events ---------------------------------------------------------------------------------------------------------------
+    # --- Events ---
 
     @must_be_awaited
     async def publish(
@@ -322,19 +354,28 @@ class Mesh:
         retry: Retry | None = None,
         **options: Unpack[Options],
     ) -> Published:
-        """Publish an event, durably.
+        """Publish an event durably.
 
         Args:
-            event: `payments.settled`, `payments.settled@2`.
-            data: as the body of `call`.
-            id, type, source, subject: CloudEvents attributes; the sidecar fills in missing ones.
-            idempotency_key: each subscriber handles events with the same key once. In the handler of a repeatable
-                message, the event gets a key automatically; "" sends no key.
-            delay, retry, key, deadline, priority, headers, content_type: as for `send`.
+            event: The event name with an optional major version: `payments.settled` or `payments.settled@2`.
+            data: The event's data. Takes the same types as the body of `call`.
+            id: The CloudEvents `id` attribute. The sidecar fills in missing attributes.
+            type: The CloudEvents `type` attribute.
+            source: The CloudEvents `source` attribute.
+            subject: The CloudEvents `subject` attribute.
+            delay: How long to delay delivery, up to 12 days.
+            idempotency_key: Each subscriber handles events with the same key only once. In a handler whose message may
+                be redelivered, the event gets a key automatically; pass "" to send none.
+            retry: The client-side retry policy for submitting the event to the sidecar.
+            **options: `key`, `deadline`, `priority`, `headers` and `content_type`; see `Options`.
+
+        Returns:
+            The event's message ID, and whether the event is known to have no subscribers.
 
         Raises:
-            MeshError: the event was not accepted; with `bad-gateway` it may have been.
-            TypeError, ValueError: as `call`.
+            MeshError: The event was not accepted. With `bad-gateway`, it may have been accepted.
+            TypeError: An argument has the wrong type, or the data cannot be encoded in its content type.
+            ValueError: An argument is malformed.
 
         Example::
 
@@ -362,21 +403,24 @@ class Mesh:
         id: Callable[[Any], str] | None = None,
         partial: bool = False,
     ) -> list[Published]:
-        """Publish many events of one name, in order and in batches; a generator is read as the batches are sent. If the
-        running handler's message is repeated, each subscriber still handles each event once.
+        """Publish many events with the same name, in order and in batches.
+
+        If this is called from a handler whose message is redelivered, each subscriber still handles each event once.
 
         Args:
-            event: as for `publish`.
-            events: the data of each event.
-            key, id: functions that return an event's ordering key, and its CloudEvents id.
-            partial: return instead of raising if some events were refused; see `Published.problem`.
+            event: The event name with an optional major version, as for `publish`.
+            events: The data of each event. A generator is consumed lazily, as the batches are sent.
+            key: A function that returns the ordering key for an item of `events`.
+            id: A function that returns the CloudEvents `id` for an item of `events`.
+            partial: If True, report rejected events in `Published.problem` instead of raising.
 
         Returns:
             The outcome of each event, in order.
 
         Raises:
-            MeshError: the first refusal, unless `partial`; its `fields["published"]` counts the accepted events.
-            TypeError: an event's data cannot be encoded as JSON; earlier events may have been published.
+            MeshError: An event was rejected and `partial` is False. This is the error of the first rejected event; its
+                `fields["published"]` is the number of accepted events.
+            TypeError: An event's data cannot be encoded as JSON. Earlier events may have been published.
 
         Example::
 
@@ -399,42 +443,54 @@ class Mesh:
         return outcomes
 
     async def _publish_batch(self, event: str, body: bytes) -> list[Published]:
-        """Raises MeshError if the whole batch failed."""
+        """Publish one batch and return the outcome of each event. Raise `MeshError` if the whole batch failed."""
         headers: Headers = [(b"Content-Type", b"application/cloudevents-batch+json")]
         response = await self.transport.request(
             self._requests.build_event(event, headers, body, None, None), MAX_CALL_SECONDS
         )
         outcomes = parse_batch_outcomes(response)
         if outcomes is None:
-            detail = f"the sidecar answered {response.status} to a batch"
+            detail = f"unexpected response from the sidecar to an event batch (status {response.status})"
             raise parse_call_error(response) or mesh_error(Code.BAD_GATEWAY, detail)
         return outcomes
 
-    # --- who is there ---------------------------------------------------------------------------------------------------------
+    # --- Service discovery ---
 
     async def services(self) -> list[ServiceView]:
-        """Every service of the mesh, as the sidecar last saw it. Raises MeshError."""
+        """Return all services in the sidecar's latest registry snapshot.
+
+        Raises:
+            MeshError: The sidecar is unreachable or returned an error.
+        """
         response = await self._request_or_raise(self._requests.build_request("GET", b"/v1/services", [], None))
         return [
             parse_service_view(raw_service, response) for raw_service in decode(response.body, "application/json", list)
         ]
 
     async def service(self, name: str) -> ServiceView:
-        """One service, as the sidecar last saw it.
+        """Return one service from the sidecar's latest registry snapshot.
+
+        Args:
+            name: The service name, without a version.
 
         Raises:
-            Problem: `unknown-service`.
-            ValueError: the name is malformed.
+            MeshError: The service is not registered (`unknown-service`), or the sidecar is unreachable.
+            ValueError: The name is malformed.
         """
         return await self._fetch_service(validate_service_name(name), b"")
 
     async def watch(self, service: str) -> AsyncGenerator[ServiceView, None]:
-        """Yields the service now, and again after every change. Waits for a service that is not known yet, and while
-        the sidecar or the registry is away. Ends when the caller leaves the loop.
+        """Yield the current state of a service, and then its new state after every change.
+
+        The watch keeps waiting while the service is not registered yet, or while the sidecar or the registry is
+        unavailable. It ends only when the caller exits the loop.
+
+        Args:
+            service: The service name, without a version.
 
         Raises:
-            Problem: the sidecar answers with a permanent error.
-            ValueError: the name is malformed.
+            CallError: The sidecar returned a permanent error.
+            ValueError: The name is malformed.
 
         Example::
 
@@ -461,21 +517,42 @@ class Mesh:
         response = await self._request_or_raise(request, WATCH_TIMEOUT_SECONDS + SIDECAR_API_TIMEOUT_SECONDS)
         return parse_service_view(decode(response.body, "application/json", dict), response)
 
-    # --- this instance --------------------------------------------------------------------------------------------------------
+    # --- This instance ---
 
     async def self(self) -> dict[str, Any]:
-        """This instance's state, capacity and checks, from `GET /v1/self`. Raises MeshError."""
+        """Return this instance's state, capacity and health checks: the JSON body of `GET /v1/self`.
+
+        Raises:
+            MeshError: The sidecar is unreachable or returned an error.
+        """
         status = await self.api_request("GET", "/v1/self")
         return status if isinstance(status, dict) else {}
 
     async def describe(self, *, metadata: Mapping[str, str] | None = None, capacity: int | None = None) -> None:
-        """Set this instance's metadata, or how many messages it gets at once (at most MESHQ_APP_CONCURRENCY; 0:
-        nothing). Raises MeshError."""
+        """Update this instance's metadata or capacity.
+
+        Args:
+            metadata: Key-value pairs to publish with the instance's registration. None leaves the metadata unchanged.
+            capacity: How many messages the instance handles concurrently, from 0 (none) to MESHQ_APP_CONCURRENCY. None
+                leaves the capacity unchanged.
+
+        Raises:
+            MeshError: The sidecar is unreachable or rejected the update.
+        """
         body: dict[str, Any] = {} if metadata is None else {"metadata": dict(metadata)}
         await self.api_request("PATCH", "/v1/self", body if capacity is None else {**body, "capacity": capacity})
 
     async def pause(self, reason: str = "", *, duration: Seconds | None = None) -> None:
-        """Take no messages, for `duration` or until `resume`. Running handlers go on. Raises MeshError."""
+        """Stop message delivery to this instance. Running handlers continue.
+
+        Args:
+            reason: A note for operators about why the instance is paused.
+            duration: How long to pause. Default: until `resume` is called.
+
+        Raises:
+            MeshError: The sidecar is unreachable or returned an error.
+            ValueError: `duration` is not a valid duration.
+        """
         body = (
             {"reason": reason}
             if duration is None
@@ -484,16 +561,35 @@ class Mesh:
         await self.api_request("POST", "/v1/self/pause", body)
 
     async def resume(self) -> None:
-        """Take messages again. Raises MeshError."""
+        """Resume message delivery to this instance after `pause`.
+
+        Raises:
+            MeshError: The sidecar is unreachable or returned an error.
+        """
         await self.api_request("POST", "/v1/self/resume")
 
     async def drain(self) -> None:
-        """Take no more messages until the sidecar ends. Call this before the pod stops. Raises MeshError."""
+        """Stop message delivery to this instance until the sidecar exits. Call this before the pod stops.
+
+        Raises:
+            MeshError: The sidecar is unreachable or returned an error.
+        """
         await self.api_request("POST", "/v1/self/drain")
 
     async def api_request(self, method: str, path: str, body: Any = None) -> Any:
-        """A request to the sidecar's own API, `/v1/...`, which may change the sidecar. Returns the decoded answer.
-        Raises CallError."""
+        """Send a request to the sidecar's own API, with the `Meshq-Api` header that mutating requests require.
+
+        Args:
+            method: The HTTP method.
+            path: A path that starts with `/v1/`.
+            body: The request body, as for `call`.
+
+        Returns:
+            The response body, decoded by its content type.
+
+        Raises:
+            CallError: The sidecar is unreachable or returned status 400 or above.
+        """
         headers, encoded_body = build_headers_and_body(body)
         headers.append((b"Meshq-Api", b"1"))
         return decode_response(
@@ -502,8 +598,11 @@ class Mesh:
         )
 
     async def api_get(self, path: str) -> HttpResponse:
-        """GET a path of the sidecar's own API, and return the response whatever its status. Raises MeshError if no
-        response comes."""
+        """Send a GET request to the sidecar's own API, and return the raw response whatever its status.
+
+        Raises:
+            MeshError: No response arrived.
+        """
         return await self.transport.request(
             self._requests.build_request("GET", path.encode(), [], None), SIDECAR_API_TIMEOUT_SECONDS
         )
@@ -511,7 +610,7 @@ class Mesh:
     async def _request_or_raise(
         self, request: HttpRequest, timeout: float = SIDECAR_API_TIMEOUT_SECONDS
     ) -> HttpResponse:
-        """Raises CallError for a status of 400 or more."""
+        """Send a request and return the response. Raise `CallError` if its status is 400 or above."""
         response = await self.transport.request(request, timeout)
         if (error := parse_call_error(response)) is not None:
             raise error
@@ -526,7 +625,7 @@ def _reset_after_fork() -> None:
         mesh._after_fork()
 
 
-# At the fork, not at the next use of a Mesh: by then the child may have reused its sockets' descriptors.
+# Reset immediately after the fork. By the next use of a Mesh, the child may have reused the sockets' file descriptors.
 os.register_at_fork(after_in_child=_reset_after_fork)
 
 
@@ -539,9 +638,9 @@ def _run_with_retry(
 def _to_positive_seconds(timeout: Seconds) -> float:
     value = to_seconds(timeout)
     if not value:
-        raise ValueError("a timeout of 0 s: nobody can answer in that")
+        raise ValueError("the timeout must be greater than 0 s")
     return value
 
 
 _TRANSIENT_WATCH_CODES = frozenset({Code.UNKNOWN_SERVICE.value, Code.OVERLOADED.value})
-"""Transient errors, which `watch` waits out."""
+"""Codes of the transient 4xx errors after which `Mesh.watch` polls again."""

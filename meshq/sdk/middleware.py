@@ -17,7 +17,7 @@ from meshq.sdk.propagation import use_context
 CONTEXT_SCOPE_KEY = "meshq.context"
 """The key of a request's `Context` in its ASGI scope."""
 MAX_THREADS = 2048
-"""Bounds the thread pool if synchronous handlers hang, because a thread cannot be cancelled."""
+"""Upper limit of the thread pool, in case synchronous handlers hang: a thread cannot be cancelled."""
 
 
 async def call_in_context(app: ASGIApp, mesh: Mesh, scope: Scope, receive: Receive, send: Send) -> None:
@@ -58,7 +58,7 @@ async def call_in_context(app: ASGIApp, mesh: Mesh, scope: Scope, receive: Recei
             buffered.clear()  # middleware may respond to an exception that was raised after the first response
         buffered.append(message)
         size += len(message.get("body", b""))
-        # Streamed responses are held too, because they are complete once Content-Length bytes have arrived.
+        # Streamed responses are buffered too, because the receiver treats them as complete after Content-Length bytes.
         if not durable or status >= 400 or (size > MAX_BODY_BYTES and message.get("more_body")):
             await flush()
         if not durable and message["type"] == "http.response.body" and not message.get("more_body"):
@@ -91,10 +91,10 @@ def problem_response(problem: Problem) -> Response:
 
 @contextmanager
 def _extra_thread() -> Iterator[None]:
-    """Enlarge the pool for synchronous handlers (40 threads by default) by one.
+    """Enlarge the thread pool for synchronous handlers (40 threads by default) by one thread.
 
-    The sidecar already limits concurrency. With a second limit, messages would wait here although another instance could
-    handle them.
+    The sidecar already limits concurrency. With a second limit, messages would wait here although another instance
+    could handle them.
     """
     limiter = current_default_thread_limiter()
     extra = int(limiter.total_tokens < MAX_THREADS)

@@ -1,4 +1,4 @@
-"""`"POST /create"`: a method and a path, as a call names them."""
+"""Parses operations, such as `"POST /create"`, and fills in their path and query parameters."""
 
 import re
 from collections.abc import Mapping
@@ -14,44 +14,56 @@ _PATH_PARAMETER_PATTERN = re.compile(r"\{([a-z_][a-z0-9_]*)(:path)?\}", re.IGNOR
 
 
 class Operation(NamedTuple):
+    """The HTTP method and path of a call."""
+
     method: str
     path: str
-    """With its query."""
+    """The path, including any query string."""
 
 
 @lru_cache(maxsize=1024)
 def parse_operation(text: str) -> Operation:
-    """`"POST /create"`; without a method it is GET. Raises ValueError.
+    """Parse a method and a path, such as `"POST /create"`. The method defaults to GET.
 
-    >>> parse_operation("POST /orders?dry=1")
-    Operation(method='POST', path='/orders?dry=1')
-    >>> parse_operation("/orders")
-    Operation(method='GET', path='/orders')
+    Raises:
+        ValueError: The text is malformed, or contains characters that must be percent-encoded.
+
+    Example:
+        >>> parse_operation("POST /orders?dry=1")
+        Operation(method='POST', path='/orders?dry=1')
+        >>> parse_operation("/orders")
+        Operation(method='GET', path='/orders')
     """
     match = _OPERATION_PATTERN.fullmatch(text)
     if match is None or "#" in text:
         raise ValueError(
-            f"{text!r} is not a method and a path, such as 'POST /create'; what a URL has to encode goes into params"
+            f"{text!r} is not a method and a path, such as 'POST /create'; pass values that need URL encoding in params"
         )
     return Operation((match[1] or "GET").upper(), match[2])
 
 
 def apply_params(path: str, params: Mapping[str, object]) -> str:
-    """Fill the path's parameters from `params`, and put the other values into the query: a list repeats its name, and
-    None is left out. Raises ValueError, or TypeError for a value that cannot be written in a URL.
+    """Fill in the path parameters from `params`, and append the remaining values as a query string.
 
-    >>> apply_params("/orders/{id}", {"id": "a/b", "limit": 5, "tag": ["x", "y"], "page": None})
-    '/orders/a%2Fb?limit=5&tag=x&tag=y'
+    In the query string, a list repeats its name once per item, and None values are omitted.
+
+    Raises:
+        ValueError: A path parameter is missing or empty, or would form a `.` or `..` segment.
+        TypeError: A value cannot be represented in a URL.
+
+    Example:
+        >>> apply_params("/orders/{id}", {"id": "a/b", "limit": 5, "tag": ["x", "y"], "page": None})
+        '/orders/a%2Fb?limit=5&tag=x&tag=y'
     """
     query_params = dict(params)
 
     def fill(match: re.Match[str]) -> str:
         value = query_params.pop(match[1], None)
         if value is None or value == "":
-            raise ValueError(f"{path}: params has no {match[1]}")
+            raise ValueError(f"{path}: params has no value for {match[1]}")
         quoted = quote(_format_param(value), safe="/" if match[2] else "")
         if {".", ".."}.intersection(quoted.split("/")):
-            raise ValueError(f"{path}: {value!r} cannot stand in a path, where it names another one")
+            raise ValueError(f"{path}: {value!r} is not allowed in a path, because '.' and '..' segments change it")
         return quoted
 
     filled = _PATH_PARAMETER_PATTERN.sub(fill, path)
@@ -72,5 +84,5 @@ def _format_param(value: object) -> str:
     if isinstance(value, timedelta):
         return f"PT{value.total_seconds():f}S"
     if isinstance(value, bytes | Mapping | list | tuple | set) or is_dataclass(value) or hasattr(value, "model_dump"):
-        raise TypeError(f"{value!r} has no form in a URL: give text or a number")
+        raise TypeError(f"{value!r} cannot be used in a URL: pass a string or a number")
     return value.isoformat() if isinstance(value, date | time) else str(value)

@@ -1,12 +1,13 @@
-"""The message of the running handler. The handler's calls inherit its trace, its deadline and an idempotency key.
+"""Propagates the trace, deadline and idempotency key of a handler's message to the calls that the handler makes.
 
-The message belongs to the running task. Tasks that the handler starts and threads of `asyncio.to_thread` share it until
-the handler ends. Work that goes on after that, such as the refresh of a cache, has no message.
+The current message is stored in a context variable. Tasks that the handler starts, and threads of `asyncio.to_thread`,
+share it until the handler returns. Work that continues after that, such as a cache refresh, inherits nothing.
 
-A message may be handled more than once: an attempt failed, or its instance was lost. The second attempt must not charge
-a customer again. So each call that changes something gets an idempotency key, made of the message and the call, and a
-repeated call gets the first answer. After `Context.retry` the last answer is of no use, because it caused the retry. So
-that call is made anew; its key travels with the message, in `Meshq-Retry-State`.
+A message may be handled more than once, because an attempt failed or its instance was lost. The second attempt must not
+charge a customer again. So each non-idempotent call gets an idempotency key derived from the message and the call, and
+a repeated call receives the stored first response. The exception is the last call before `Context.retry`: its response
+caused the retry, so the next attempt must execute it again. That call's key is passed to the next attempt in the
+`Meshq-Retry-State` header.
 """
 
 import asyncio
@@ -27,11 +28,17 @@ T = TypeVar("T")
 
 _TRACE_HEADERS = ("traceparent", "tracestate", "baggage")
 MAX_TRACKED_CALLS = 100
-"""When the list of owed calls reaches this length, the awaited ones are dropped."""
+"""When this many calls are being tracked for a missing `await`, the ones already awaited are dropped."""
 
 
 class NestedCalls:
-    """`fields` are the request's, by name. `instance` names this instance if every instance handles the event."""
+    """Tracks the calls that one handler makes, and derives their inherited headers and idempotency keys.
+
+    Args:
+        request: The request that the handler is processing.
+        headers: The request's headers, by lower-case name.
+        instance: An identifier of this instance if the message is a broadcast event, otherwise empty.
+    """
 
     def __init__(self, request: HttpRequest, headers: Mapping[str, str], instance: str = "") -> None:
         self._request = request
@@ -42,10 +49,10 @@ class NestedCalls:
         """Calls that the handler made, and may have forgotten to await."""
         self._in_flight = 0
         self._last_call_key = ""
-        """The key of the call that was answered last; "" if several calls ran at once, or the call had no key."""
+        """The key of the most recent call. Empty if it had no key, or ran concurrently with other calls."""
 
     def get_inherited_headers(self, *, request_reply: bool) -> Headers:
-        """The fields that a call inherits: the trace, and for a waited call the deadline."""
+        """Return the headers that a call inherits: the trace context and, for a request-reply call, the deadline."""
         headers = [(name.encode(), self._headers[name].encode()) for name in _TRACE_HEADERS if name in self._headers]
         if request_reply and "meshq-deadline" in self._headers:
             headers.append((b"Meshq-Deadline", self._headers["meshq-deadline"].encode()))
@@ -53,16 +60,25 @@ class NestedCalls:
 
     @property
     def is_repeatable(self) -> bool:
-        """Whether the message may be handled more than once: it is durable, its caller gave a key, or its method allows
-        it."""
+        """Whether the message may be redelivered: it is durable, or has an idempotency key or an idempotent method."""
         if "idempotency-key" in self._headers or "meshq-durable" in self._headers:
             return True
         return "meshq-message-id" in self._headers and self._request.method.decode("latin-1") in IDEMPOTENT_METHODS
 
     def derive_key(self, call_description: str, body: bytes | None) -> str:
-        """The idempotency key of a call; "" if the message is handled only once. Every attempt at the message gets the
-        same key for the same call. The key depends on the message, the handler (one event may reach two handlers of
-        this service), the call with its body, and the number of equal calls before it."""
+        """Derive the idempotency key of a nested call.
+
+        The same call gets the same key on every attempt at the message. The key is a hash of the message identity, the
+        handler (one event may reach two handlers of this service), and the call with its body, followed by a counter
+        that distinguishes identical calls.
+
+        Args:
+            call_description: Identifies the call: its address, method and path, or the event name.
+            body: The encoded body of the call.
+
+        Returns:
+            The key, or an empty string if the message is never redelivered.
+        """
         if not self.is_repeatable:
             return ""
         from hashlib import blake2s  # imported late: it loads OpenSSL, which few apps need
@@ -78,7 +94,7 @@ class NestedCalls:
 
     @cached_property
     def _message_identity(self) -> bytes:
-        """The identity of the message. A caller's key counts only for that caller and its principal."""
+        """The bytes that identify the message. An idempotency key is scoped to its caller and principal."""
         get_header = self._headers.get
         parts = [get_header("meshq-message-id", "").encode()]
         if "idempotency-key" in self._headers:
@@ -91,30 +107,34 @@ class NestedCalls:
 
     @cached_property
     def _retry_counts(self) -> Counter[str]:
-        """Key of a call -> how often `Context.retry` has discarded its answer."""
+        """For each call key, the number of times that `Context.retry` has discarded the call's response."""
         return Counter(self._headers.get("meshq-retry-state", "").split(","))
 
     def on_call_started(self, key: str) -> None:
-        """The handler makes a call with this key ("": without one), and waits until `on_call_finished`."""
+        """Record the start of a request-reply call. `key` is its derived idempotency key, or empty."""
         self._in_flight += 1
-        # If calls run at once, nobody knows which of them causes a retry, so all keep their answers.
+        # With concurrent calls it is unknown which one causes a retry, so all of them keep their stored responses.
         self._last_call_key = key.partition("+")[0] if self._in_flight == 1 else ""
 
     def on_call_finished(self) -> None:
         self._in_flight -= 1
 
     def build_retry_state(self) -> str:
-        """The value of `Meshq-Retry-State` for the next attempt, after `Context.retry`."""
+        """Return the `Meshq-Retry-State` value that `Context.retry` passes to the next attempt."""
         return ",".join(filter(None, (self._headers.get("meshq-retry-state"), self._last_call_key)))
 
     def track_call(self, call: "CoroutineType[Any, Any, Any]") -> None:
-        """The handler must await this call before it ends."""
+        """Register a call that the handler must await before it returns."""
         if len(self._tracked_calls) >= MAX_TRACKED_CALLS:
             self._tracked_calls = self._find_unawaited()
         self._tracked_calls.append(call)
 
     async def check_all_awaited(self) -> None:
-        """The handler has returned. Raises TypeError if it forgot an `await`."""
+        """Check that the handler awaited all of its calls.
+
+        Raises:
+            TypeError: A call was never awaited, and so was never sent.
+        """
         if self._find_unawaited():
             await asyncio.sleep(0)  # lets tasks that the handler created start
         if forgotten := self._find_unawaited():
@@ -142,13 +162,14 @@ _current_context: ContextVar[HandlerContext | None] = ContextVar("meshq_context"
 
 
 def get_current_context() -> HandlerContext | None:
-    """None outside a handler."""
+    """Return the context of the running handler, or None outside a handler."""
     context = _current_context.get()
     return None if context is None or context.finished else context
 
 
 @contextmanager
 def use_context(context: HandlerContext) -> Iterator[None]:
+    """Make `context` the current handler context within the block, and mark it as finished afterwards."""
     token = _current_context.set(context)
     try:
         yield
@@ -158,7 +179,7 @@ def use_context(context: HandlerContext) -> Iterator[None]:
 
 
 def must_be_awaited(method: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
-    """A handler fails if it calls the decorated method and forgets the `await`: nothing was sent."""
+    """Decorate an async method so that a handler fails if it calls the method without awaiting it."""
 
     @wraps(method)
     def call(*args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, T]:

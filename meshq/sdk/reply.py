@@ -1,4 +1,4 @@
-"""Decoding a response as the type that the caller wants."""
+"""Decodes a response as the type that the caller requested, and defines `Reply`."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -23,10 +23,10 @@ class Reply(Generic[Body]):
     """A response with its status and headers. A call returns one with `returns=Reply` or `returns=Reply[Order]`."""
 
     body: Body
-    """With `returns=Reply`, it is decoded according to its content type."""
+    """The body, decoded as the type argument. With a bare `Reply`, it is decoded by its content type."""
     status: int
     headers: Mapping[str, str]
-    """The names are case-insensitive."""
+    """The response headers. Names are case-insensitive."""
     content_type: str | None
 
 
@@ -38,12 +38,23 @@ def get_body_type(declared: Any) -> Any:
 def decode_response(
     response: HttpResponse,
     returns: Any,
-    description: str = "the answer",
+    description: str = "the response",
     is_head: bool = False,
     host: bytes | None = None,
 ) -> Any:
-    """A response as `returns`; the response to a HEAD describes a body but has none. `host` is the Host header that the
-    caller set, if any. Raises AppError `error`, with status 502."""
+    """Decode a response as the type `returns`.
+
+    Args:
+        response: A successful response.
+        returns: The requested type; see `Mesh.call`.
+        description: How error messages refer to the response.
+        is_head: Whether the request was a HEAD, whose response has a content type but no body.
+        host: The Host header that the caller set, if any. Used to remove the `/v1/call/...` prefix from headers such as
+            `Location`.
+
+    Raises:
+        AppError: The body does not match `returns` (code `invalid`, status 502).
+    """
     content_type = (get_header(response.headers, b"content-type") or b"").decode("latin-1")
     body = None if is_head or not (response.body or content_type) else response.body
     try:
@@ -60,10 +71,10 @@ def decode_response(
 
 
 class CaseInsensitiveHeaders(dict[str, str]):
-    """Header fields by name. Names are stored in lower case, and lookups are case-insensitive.
+    """Header values by name. Names are stored in lower case, and lookups are case-insensitive.
 
-    >>> fields = CaseInsensitiveHeaders({"x-user": "zoe"})
-    >>> fields["X-User"], fields.get("X-User"), "X-User" in fields
+    >>> headers = CaseInsensitiveHeaders({"x-user": "zoe"})
+    >>> headers["X-User"], headers.get("X-User"), "X-User" in headers
     ('zoe', 'zoe', True)
     """
 
@@ -81,7 +92,10 @@ class CaseInsensitiveHeaders(dict[str, str]):
 
 
 def decode_headers(headers: list[tuple[bytes, bytes]]) -> CaseInsensitiveHeaders:
-    """If a field is repeated, the last one counts. Values are UTF-8, or else Latin-1 as in early HTTP."""
+    """Decode raw headers. If a header is repeated, its last value is used.
+
+    Values are decoded as UTF-8, falling back to Latin-1, the historical HTTP encoding.
+    """
     return CaseInsensitiveHeaders(
         {name.decode("latin-1").lower(): _decode_header_value(value) for name, value in headers}
     )

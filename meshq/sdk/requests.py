@@ -1,5 +1,6 @@
-"""An app's calls and events as requests to its sidecar. Malformed ones are refused here: a malformed frame would end
-the link, and with it every other request on it.
+"""Builds the requests that carry an app's calls and events to its sidecar.
+
+Malformed requests are rejected here, because a malformed frame would close the link and fail every other request on it.
 """
 
 import os
@@ -27,20 +28,20 @@ from meshq.sdk.retry import Retry
 from meshq.sdk.times import Seconds, Timestamp, to_seconds, to_unix_time
 
 MAX_HEADER_BYTES = 64 * 1024
-"""A sidecar's limit over HTTP."""
+"""Maximum total size of the request headers. It matches the sidecar's limit for HTTP requests."""
 _KEY_GENERATED_HEADER = b"Meshq-Idempotency-Generated"
 Priority = Literal["low", "normal", "high"]
 
 
 class Options(TypedDict, total=False):
-    """The options of every call and event."""
+    """The keyword arguments that `Mesh.call`, `Mesh.send` and `Mesh.publish` have in common."""
 
     key: str | None
-    """Ordering key: messages with the same key are handled one after the other, if the service or the subscription is
-    ordered."""
+    """The ordering key. In an ordered service or subscription, messages with the same key are handled sequentially."""
     deadline: Timestamp | None
-    """No handler starts after this time."""
+    """The time after which the message must not reach a handler: Unix seconds or a timezone-aware datetime."""
     priority: Priority | None
+    """The message priority: `low`, `normal` or `high`."""
     headers: Mapping[str, str] | None
     """Request headers. They replace the SDK's defaults, whatever their case. An option such as `content_type` or
     `idempotency_key` takes precedence over the same header here. Hop-by-hop headers and `Content-Length` are dropped,
@@ -50,7 +51,7 @@ class Options(TypedDict, total=False):
 
 
 class CallOptions(Options, total=False):
-    """See `Mesh.call`."""
+    """The keyword arguments of `Mesh.call`."""
 
     params: Mapping[str, object] | None
     timeout: Seconds | None
@@ -59,7 +60,7 @@ class CallOptions(Options, total=False):
 
 
 class SendOptions(Options, total=False):
-    """See `Mesh.send`."""
+    """The keyword arguments of `Mesh.send`."""
 
     params: Mapping[str, object] | None
     delay: Seconds | None
@@ -69,17 +70,22 @@ class SendOptions(Options, total=False):
 
 
 def encode_header(name: str, value: str) -> tuple[bytes, bytes]:
-    """One header field, in UTF-8. Raises ValueError for an invalid name or value.
+    r"""Validate a header and encode it as UTF-8.
 
-    >>> encode_header("X-User", "Zoë")
-    (b'X-User', b'Zo\\xc3\\xab')
+    Raises:
+        TypeError: The value is not a string.
+        ValueError: The name is invalid, or the value contains control characters.
+
+    Example:
+        >>> encode_header("X-User", "Zoë")
+        (b'X-User', b'Zo\xc3\xab')
     """
     if not isinstance(value, str):
-        raise TypeError(f"{name}: {value!r} is not text: write str(...)")
+        raise TypeError(f"{name}: {value!r} is not a string: convert it with str(...)")
     if not are_valid_header_names([name.encode()]):
-        raise ValueError(f"{name!r} cannot be the name of a header field")
+        raise ValueError(f"{name!r} is not a valid header name")
     if has_control_chars(value.encode()):
-        raise ValueError(f"{name}: {value!r} has a line break or another control character in it")
+        raise ValueError(f"{name}: {value!r} contains a line break or another control character")
     return name.encode(), value.strip(" \t").encode()
 
 
@@ -99,9 +105,9 @@ def merge_headers(*layers: Headers) -> Headers:
 
 
 def _filter_caller_headers(headers: Mapping[str, str]) -> Headers:
-    """The caller's headers, without those that describe the connection to the sidecar."""
+    """Encode the caller's headers, dropping those that describe the connection to the sidecar."""
     end_to_end, control, inspected = split_headers([encode_header(name, value) for name, value in headers.items()])
-    control.pop(_KEY_GENERATED_HEADER.lower(), None)  # only the SDK knows whether it generated the key
+    control.pop(_KEY_GENERATED_HEADER.lower(), None)  # only the SDK may mark a key as generated
     if b"host" in inspected:  # the sidecar validates Host itself, to protect against DNS rebinding
         control[b"meshq-host"] = inspected[b"host"]
     return [*(item for item in end_to_end if item[0].lower() != b"host"), *control.items()]
@@ -116,6 +122,12 @@ def build_headers_and_body(
     headers: Mapping[str, str] | None = None,
     content_type: str | None = None,
 ) -> tuple[Headers, bytes | None]:
+    """Encode a request body, and convert the `Options` to request headers.
+
+    Raises:
+        TypeError: The body cannot be encoded, or a header value is not a string.
+        ValueError: An option is malformed.
+    """
     caller_headers = _filter_caller_headers(headers) if headers else []
     encoded = encode(body, content_type or select_content_type(body, get_header(caller_headers, b"content-type")))
     option_headers: Headers = []
@@ -124,7 +136,7 @@ def build_headers_and_body(
     if key is not None:
         option_headers.append(encode_header("Meshq-Key", key))
         if not 0 < len(key) <= MAX_ORDERING_KEY_LENGTH:
-            raise ValueError(f"an ordering key has 1 to {MAX_ORDERING_KEY_LENGTH} characters")
+            raise ValueError(f"an ordering key must have 1 to {MAX_ORDERING_KEY_LENGTH} characters")
     if priority is not None:
         option_headers.append(encode_header("Meshq-Priority", priority))
     if deadline is not None:
@@ -133,7 +145,7 @@ def build_headers_and_body(
 
 
 def format_duration_header(duration: Seconds) -> bytes:
-    """A duration as the value of a field. Raises ValueError.
+    """Format a duration as a header value, in milliseconds.
 
     >>> format_duration_header(2.5)
     b'2500ms'
@@ -142,24 +154,32 @@ def format_duration_header(duration: Seconds) -> bytes:
 
 
 def quote_segment(text: str) -> bytes:
-    """One segment of a path: `orders@>=2.1,<3`. The sidecar checks whether it is an address."""
+    """Percent-encode an address, such as `orders@>=2.1,<3`, as one path segment. The sidecar validates it."""
     return quote(text, safe="@^~,=.-").encode()
 
 
 def check_size_limits(request: HttpRequest) -> HttpRequest:
-    """Returns the request. Raises MeshError `too-large` if the body exceeds MAX_BODY_BYTES, ValueError if the header fields
-    exceed their limits."""
+    """Check the size of a request, and return it unchanged.
+
+    Raises:
+        MeshError: The body exceeds `MAX_BODY_BYTES` (`too-large`).
+        ValueError: The headers are too many or too large.
+    """
     if request.body is not None and len(request.body) > MAX_BODY_BYTES:
         detail = f"the body is over {MAX_BODY_BYTES} bytes, more than any sidecar accepts"
         raise mesh_error(Code.TOO_LARGE, detail)
     size = sum(len(name) + len(value) for name, value in request.headers)
     if size > MAX_HEADER_BYTES or len(request.headers) > MAX_HTTP_HEADERS:
-        raise ValueError(f"more than {MAX_HTTP_HEADERS} header fields, or {MAX_HEADER_BYTES} bytes of them")
+        raise ValueError(f"the request has more than {MAX_HTTP_HEADERS} headers or {MAX_HEADER_BYTES} bytes of headers")
     return request
 
 
 class SidecarRequestBuilder:
-    """The requests of one Mesh. `token` is the sidecar's MESHQ_API_TOKEN, or ""."""
+    """Builds the sidecar requests of one `Mesh`.
+
+    Args:
+        token: The value of the sidecar's MESHQ_API_TOKEN. Empty if it has none.
+    """
 
     def __init__(self, token: str) -> None:
         self._auth_headers: Headers = [encode_header("Meshq-Token", token)] if token else []
@@ -176,7 +196,11 @@ class SidecarRequestBuilder:
         *,
         request_reply: bool,
     ) -> tuple[HttpRequest, str]:
-        """The request, and the key that it inherits from the running handler's message, or ""."""
+        """Build the request for a request-reply or durable call. See `Mesh.call` for the arguments.
+
+        Returns:
+            The request, and the idempotency key derived from the running handler's message (empty if there is none).
+        """
         method, path = parse_operation(operation)
         if params is not None or "{" in path:
             path = apply_params(path, params or {})
@@ -192,6 +216,7 @@ class SidecarRequestBuilder:
     def build_event(
         self, event: str, headers: Headers, body: bytes | None, idempotency_key: str | None, retry: Retry | None
     ) -> HttpRequest:
+        """Build the request that publishes an event or a batch. See `Mesh.publish` for the arguments."""
         if _needs_key(headers, idempotency_key):
             _, idempotency_key = _generate_key(f"publish {event}", body, retry)
         return self.build_request(
@@ -201,8 +226,19 @@ class SidecarRequestBuilder:
     def build_request(
         self, method: str, target: bytes, headers: Headers, body: bytes | None, *, request_reply: bool = False
     ) -> HttpRequest:
-        """`request_reply`: the caller waits for the answer, so the call inherits the running handler's deadline. Raises
-        MeshError `too-large`, ValueError."""
+        """Build a request with the API token, the trace context, and headers inherited from the running handler.
+
+        Args:
+            method: The HTTP method.
+            target: The path and query string.
+            headers: Headers that take precedence over the inherited ones.
+            body: The encoded body, or None.
+            request_reply: Whether the caller waits for the response. Only such calls inherit the handler's deadline.
+
+        Raises:
+            MeshError: The body is too large (`too-large`).
+            ValueError: The headers are too many or too large.
+        """
         context = get_current_context()
         inherited = [] if context is None else context.nested.get_inherited_headers(request_reply=request_reply)
         defaults = merge_headers(inherited, tracing.get_trace_headers())
@@ -226,8 +262,12 @@ def _with_key(headers: Headers, idempotency_key: str | None) -> Headers:
 
 
 def _generate_key(call_description: str, body: bytes | None, retry: Retry | None) -> tuple[str, str]:
-    """The key that a call inherits from the running handler's message, and the key to send. A call with `retry` that
-    inherits none sends a random key. "": no key."""
+    """Generate an idempotency key for a call that has none.
+
+    Returns:
+        The key derived from the running handler's message, and the key to send. Either may be empty. The two are equal,
+        except that a call with `retry` and no derived key sends a random key.
+    """
     context = get_current_context()
     inherited_key = "" if context is None else context.nested.derive_key(call_description, body)
     return inherited_key, inherited_key or ("" if retry is None else os.urandom(16).hex())

@@ -1,5 +1,4 @@
-"""Repeating a failed call by the rules of the mesh: only `retryable` problems, not before `Retry-After`, with jitter,
-within a time limit."""
+"""Client-side retries: for `retryable` errors only, with jittered backoff, `Retry-After` and a time limit."""
 
 import asyncio
 import math
@@ -17,25 +16,33 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Retry:
-    """How often and how soon a failed call is repeated.
+    """A client-side retry policy for `Mesh.call`, `Mesh.send` and `Mesh.publish`.
 
-    Each pause is drawn from 0 to a bound that starts at `initial_backoff` and doubles up to `max_backoff` ("full jitter": Brooker,
-    Exponential Backoff And Jitter, AWS Architecture Blog 2015). The problem's `retry_after` is added.
+    Only `retryable` errors are retried. Each delay is drawn uniformly from 0 to a bound that starts at
+    `initial_backoff` and doubles up to `max_backoff` ("full jitter": Brooker, Exponential Backoff And Jitter, AWS
+    Architecture Blog 2015). The error's `retry_after` is added to the delay.
+
+    Raises:
+        ValueError: `within` is zero or not a valid duration.
 
     Example:
-        >>> Retry(attempts=3).compute_delay(1, Problem("overloaded", retry_after=2.0), remaining=10.0, random=lambda: 0.5)
+        >>> overloaded = Problem("overloaded", retry_after=2.0)
+        >>> Retry(attempts=3).compute_delay(1, overloaded, remaining=10.0, random=lambda: 0.5)
         2.05
         >>> Retry(attempts=3).compute_delay(1, Problem("denied"), remaining=10.0, random=lambda: 0.5) is None
         True
     """
 
     attempts: int = 3
-    """The first attempt counts too."""
+    """The maximum number of attempts, including the first."""
     within: Seconds | None = None
-    """The time limit for all attempts and pauses together; the call's `timeout` applies to each attempt. None: no
-    limit. In either case no retry starts after the running handler's deadline."""
+    """The time limit for all attempts and delays together, or None for no limit. The call's `timeout` applies to each
+    attempt. In a handler, no retry starts after the deadline of the handler's message.
+    """
     initial_backoff: Seconds = 0.1
+    """The upper bound of the first delay."""
     max_backoff: Seconds = 5.0
+    """The upper bound of any delay, before `retry_after` is added."""
 
     def __post_init__(self) -> None:
         if self.within is not None and not to_seconds(self.within):
@@ -44,8 +51,14 @@ class Retry:
     def compute_delay(
         self, attempt: int, problem: Problem, remaining: float | None, random: Callable[[], float]
     ) -> float | None:
-        """Seconds to wait after the failed `attempt` (from 1), or None to give up. `remaining` is the seconds that
-        remain."""
+        """Return the delay before the next attempt in seconds, or None if the call must not be retried.
+
+        Args:
+            attempt: The number of the attempt that failed, starting at 1.
+            problem: The error of that attempt.
+            remaining: The seconds within which the next attempt must start. None for no limit.
+            random: Returns a random number in [0, 1).
+        """
         if attempt >= self.attempts or not problem.retryable:
             return None
         backoff = min(to_seconds(self.max_backoff), to_seconds(self.initial_backoff) * 2.0 ** (attempt - 1))
@@ -54,9 +67,15 @@ class Retry:
 
 
 async def call_with_retry(call: Callable[[float], Awaitable[T]], retry: Retry) -> T:
-    """Repeat `call` until it succeeds or `retry` gives up; then raise the last Problem.
+    """Await `call` repeatedly until it succeeds or the retry policy is exhausted.
 
-    `call` receives the seconds that remain of `retry.within`, or infinity, and must finish in that time.
+    Args:
+        call: Makes one attempt. It receives the seconds remaining of `retry.within` (infinity if there is no limit),
+            and must finish within that time.
+        retry: The retry policy.
+
+    Raises:
+        Problem: The error of the last attempt.
 
     Example:
         >>> calls = []

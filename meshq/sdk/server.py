@@ -1,10 +1,10 @@
 """Serves an ASGI application over the link to the sidecar, and shuts down without losing messages.
 
-The server has a link of its own. Handlers make their calls over the connections of a `Mesh`. No messages arrive on those,
-so the application may use, fork and close them freely.
+The server has its own link. Handlers make their calls over the separate connections of a `Mesh`. No messages are
+delivered on those connections, so the application may use, fork and close them freely.
 
-At shutdown the server sends GOODBYE, so the sidecar sends nothing more; messages in transit are requeued without using up
-an attempt. Running handlers finish, and may still make calls. Then the link closes.
+At shutdown the server sends a GOODBYE frame, so that the sidecar stops delivering. Messages in transit are requeued and
+do not count against the retry limit. Running handlers finish, and may still make calls. Then the link closes.
 """
 
 import asyncio
@@ -37,15 +37,16 @@ from meshq.sdk.transport.manager import SidecarAddress, SidecarConnection
 logger = logging.getLogger(__name__)
 
 DRAIN_TIMEOUT_SECONDS = 25.0
-"""Seconds for running handlers at shutdown: the default of MESHQ_DRAIN_TIMEOUT, below a pod's grace period."""
+"""Time allowed for running handlers at shutdown. It is the default of MESHQ_DRAIN_TIMEOUT, below a pod's grace period.
+"""
 THREAD_TIMEOUT_SECONDS = 3.0
-"""Seconds to wait for a handler's thread after everything else has stopped."""
+"""How long to wait for a handler's thread after everything else has stopped."""
 _SHUTDOWN_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 
 @runtime_checkable
 class MeshApplication(Protocol):
-    """What a `Service` adds to an ASGI application."""
+    """The attributes and methods that a `Service` has in addition to the ASGI interface."""
 
     name: str
     version: str
@@ -70,12 +71,13 @@ class _ServingMesh(Mesh):
 
 
 class LinkServer:
-    """Serves one application, from the startup of its lifespan to the shutdown.
+    """Serves one application over the link, from lifespan startup to lifespan shutdown.
 
     Args:
         app: A `Service` or any other ASGI application.
-        mesh: Locates the sidecar, and is `Context.mesh`. Default: that of the `Service`, or a new one.
-        has_port: Whether another application listens at the port, for requests that match no route of the `Service`.
+        mesh: Provides the sidecar's address, and becomes `Context.mesh`. Default: the `Service`'s mesh, or a new one.
+        has_port: Whether another application listens on the app port, to handle requests that match no route of the
+            `Service`.
     """
 
     def __init__(self, app: ASGIApp, mesh: Mesh | None = None, *, has_port: bool = False) -> None:
@@ -110,7 +112,11 @@ class LinkServer:
 
     @asynccontextmanager
     async def in_background(self) -> AsyncIterator[None]:
-        """Run `serve` for the duration of the block, which starts when the server is ready. Raises as `serve` does."""
+        """Run `serve` in a task for the duration of the block, which is entered when the server is ready.
+
+        Raises:
+            CallError: As for `serve`.
+        """
         task = asyncio.get_running_loop().create_task(self.serve(), name=f"serve {self.name}")
         task.add_done_callback(self._log_failure)
         ready = asyncio.get_running_loop().create_task(self.ready.wait())
@@ -129,7 +135,7 @@ class LinkServer:
     def _log_failure(self, task: "asyncio.Task[None]") -> None:
         """Log the failure immediately, because the block of `in_background` may run for a long time."""
         if not task.cancelled() and (error := task.exception()) is not None:
-            logger.error("%s is no longer served: %s", self.name, error)
+            logger.error("stopped serving %s: %s", self.name, error)
 
     async def _stay_connected(self) -> None:
         while True:
@@ -140,10 +146,10 @@ class LinkServer:
             except CallError as error:
                 if not self.ready.is_set() or not error.retryable:
                     raise
-                logger.warning("the sidecar is unavailable: %s", error.detail)
+                logger.warning("the sidecar is unavailable: %s; reconnecting", error.detail)
                 continue
             if not self.ready.is_set():
-                logger.info("%s is served by %s", self.name, self._serving_mesh.url)
+                logger.info("serving %s through the sidecar at %s", self.name, self._serving_mesh.url)
                 self.ready.set()
                 if self._service:
                     await self._check_identity(self._service)
@@ -151,7 +157,7 @@ class LinkServer:
             logger.info("lost the link to the sidecar; reconnecting")
 
     async def _check_identity(self, service: MeshApplication) -> None:
-        """Warn if the sidecar has another name or version than the service."""
+        """Log a warning if the sidecar is configured with a different service name or version than the `Service`."""
         status: dict[str, Any] = {}
         with suppress(CallError):
             status = await self._serving_mesh.self()
@@ -169,7 +175,7 @@ class LinkServer:
         scope = build_http_scope(exchange.request, self._state)
         unhandled = self._has_port and self._service is not None and not self._service.has_route(scope)
         call = AsgiRequestCycle(exchange, [UNHANDLED_HEADER] if unhandled else [])
-        # Not in the context of the task that opened the link, which may have been a handler.
+        # Do not inherit the context variables of the task that opened the link, which may have been a handler.
         task = asyncio.get_running_loop().create_task(call.run(self.handle, scope), context=self._context.copy())
         self._handler_tasks.add(task)
         task.add_done_callback(self._handler_tasks.discard)
@@ -191,8 +197,9 @@ class LinkServer:
     def is_cancellable(self, scope: Scope) -> bool:
         """Return whether to cancel the handler when its caller disconnects or the link breaks.
 
-        Other applications expect only `http.disconnect`, as under uvicorn. A synchronous handler would go on in its
-        thread, while cancellation closed the database session that it uses.
+        Only the async handlers of a `Service` are cancelled. Other ASGI applications expect just an `http.disconnect`
+        message, as under uvicorn. A synchronous handler would continue in its thread while the cancellation closed its
+        dependencies, such as a database session.
         """
         endpoint = scope.get("endpoint")
         return self._service is not None and (endpoint is None or inspect.iscoroutinefunction(inspect.unwrap(endpoint)))
@@ -208,7 +215,7 @@ class LinkServer:
 
 
 served_by_test: WeakSet[ASGIApp] = WeakSet()
-"""The services that a TestMesh serves."""
+"""The services that a `TestMesh` is currently serving."""
 
 
 @asynccontextmanager
@@ -247,13 +254,13 @@ def run(app: ASGIApp) -> None:
             if threading.current_thread() is threading.main_thread():
                 watchdog.start()
     except CallError as error:
-        sys.exit(f"{server.name} is not served: {error.detail}")
+        sys.exit(f"cannot serve {server.name}: {error.detail}")
     if not server.drain_timed_out:
         watchdog.cancel()
 
 
 def _exit_without_threads() -> None:
-    logger.error("exiting without a handler that did not finish in time")
+    logger.error("a handler thread did not finish in time; exiting without waiting for it")
     logging.shutdown()
     sys.stdout.flush()
     os._exit(1)
@@ -279,7 +286,7 @@ async def _serve_until_signal(server: LinkServer) -> None:
 
 
 _signal_loops: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
-"""Loops that handle signals."""
+"""The event loops on which the shutdown signal handlers are installed."""
 
 
 def _block_signals() -> None:
@@ -293,7 +300,7 @@ def _unblock_signals() -> None:
 
 
 def _reset_signals_in_child() -> None:
-    """In a forked process: otherwise a signal to the child would wake the parent's event loop and end the service."""
+    """Reset signal handling after a fork, so that a signal to the child does not stop the parent's service."""
     if _signal_loops:
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGTERM, signal.SIG_DFL)

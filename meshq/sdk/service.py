@@ -40,7 +40,7 @@ async def _get_context(request: Request) -> Any:
 Context = Annotated[context.Context, Depends(_get_context)]
 """Annotate a parameter of a handler or dependency with this to receive the context of the message."""
 SyncContext = Annotated[context.SyncContext, Depends(_get_context)]
-"""`Context` for a function that is not async. It tells type checkers that `mesh` is a `SyncMesh`."""
+"""`Context` for a synchronous function. For type checkers, its `mesh` is a `SyncMesh`."""
 
 
 class Service(FastAPI):
@@ -50,8 +50,8 @@ class Service(FastAPI):
 
     Args:
         name: The service name, as in the sidecar's MESHQ_SERVICE.
-        version: The SemVer version in the OpenAPI document. Callers are routed by the sidecar's MESHQ_SERVICE_VERSION; a
-            warning is logged if the two differ.
+        version: The SemVer version in the OpenAPI document. Callers are routed by the sidecar's MESHQ_SERVICE_VERSION;
+            a warning is logged if the two differ.
         mesh: The client for the handlers' calls, which also locates the sidecar. Default: a new `Mesh`.
         **options: Any other argument of `FastAPI`, such as `lifespan` or `dependencies`.
 
@@ -96,15 +96,18 @@ class Service(FastAPI):
         filter: Mapping[str, str] | None = None,
         start: str | int | datetime | None = None,
     ) -> Callable[[F], F]:
-        """Subscribe the decorated function to an event. It takes the event's data, and any FastAPI dependencies.
+        """Return a decorator that subscribes a function to an event.
+
+        The function takes the event's data, and any FastAPI dependencies.
 
         Args:
-            event: A name or pattern, and a major version (default: 1): `payments.settled@2`, `payments.*`.
+            event: An event name or pattern, with an optional major version (default: 1): `payments.settled@2` or
+                `payments.*`.
             mode: `shared` delivers each event to one instance of the service, and `broadcast` to every instance.
-                `ordered` handles one event at a time per key, and `exclusive` one at a time in total. `replay` starts
-                with past events.
+                `ordered` handles one event at a time per ordering key, and `exclusive` one at a time in total. `replay`
+                starts with past events.
             name: The subscription's name, shared by the service's instances. Default: derived from the event and mode.
-            filter: Attributes and headers that an event must have.
+            filter: Attribute and header values that an event must have to be delivered.
             start: Where a replay starts: `first`, `next`, an offset or a time.
 
         Raises:
@@ -124,9 +127,15 @@ class Service(FastAPI):
         return register
 
     def upgrade(self, event: str, old: int, new: int) -> Callable[[F], F]:
-        """Convert events of major version `old` with the decorated function, so that they reach the handlers of `new`.
+        """Return a decorator that registers a function to convert events to a newer major version.
 
-        Upgrades can be chained. An exception in an upgrade fails the event, like one in the handler.
+        Converted events are passed to the handlers of the newer version. Upgrades can be chained. An exception in an
+        upgrade fails the event, like an exception in the handler.
+
+        Args:
+            event: The event name, without a version.
+            old: The major version that the function takes.
+            new: The major version that the function returns.
 
         Raises:
             ValueError: The event name is malformed, or `new` is not greater than `old`.
@@ -138,7 +147,7 @@ class Service(FastAPI):
         """
         name = parse_event(f"{event}@{old}").name
         if new <= old:
-            raise ValueError(f"{event}: an upgrade goes from a lower major to a higher one, not from {old} to {new}")
+            raise ValueError(f"{event}: an upgrade must go to a higher major version, not from {old} to {new}")
 
         def register(function: F) -> F:
             self._set_event_routes(self._event_handlers, [*self._upgrades, Upgrade(name, old, new, function)])
@@ -147,7 +156,7 @@ class Service(FastAPI):
         return register
 
     def _set_event_routes(self, handlers: list[EventHandler], upgrades: list[Upgrade]) -> None:
-        """Give each subscription a route. A new handler or upgrade can change existing subscriptions."""
+        """Add a route for each subscription, replacing those that a new handler or upgrade has changed."""
         planned, routes = plan_subscriptions(handlers, upgrades), self.router.routes
         changed = [
             (subscription, subscription.endpoint())
@@ -176,14 +185,21 @@ class Service(FastAPI):
         self._event_handlers, self._upgrades, self.subscriptions = handlers, upgrades, planned
 
     def run(self) -> None:
-        """Serve over the link until SIGTERM or SIGINT. The same as `meshq.run(self)`."""
+        """Serve over the link until SIGTERM or SIGINT. Equivalent to `meshq.run(self)`.
+
+        Raises:
+            SystemExit: There is no sidecar within MESHQ_HEALTH_TIMEOUT, or it rejects the link or a subscription.
+        """
         server.run(self)
 
     def serving(self, app: object = None) -> AbstractAsyncContextManager[None]:
         """Serve over the link, on the running event loop, for the duration of an `async with` block.
 
-        Use it as the lifespan of another FastAPI or Starlette `app`, or inside that lifespan. The sidecar sends requests
-        that match no route of this service to the application's port.
+        Use it as the lifespan of another FastAPI or Starlette application, or inside that lifespan. The sidecar sends
+        requests that match no route of this service to the other application's port.
+
+        Args:
+            app: Ignored. Accepted so that this method can be passed as `lifespan`.
 
         Raises:
             MeshError: There is no sidecar within MESHQ_HEALTH_TIMEOUT, or a subscription is rejected.
@@ -195,7 +211,7 @@ class Service(FastAPI):
         return server.serving(self)
 
     def asgi(self) -> Self:
-        """Return the service itself. Under an ASGI server such as uvicorn, it receives its messages at the port."""
+        """Return the service itself, for an ASGI server such as uvicorn. Messages then arrive on the app port."""
         return self
 
     def has_route(self, scope: Scope) -> bool:
@@ -222,7 +238,10 @@ class Service(FastAPI):
         await send(message)
 
     def _authenticate(self, scope: Scope) -> bool:
-        """Return whether to accept a request at the port. Without MESHQ_APP_TOKEN, its caller counts only as claimed."""
+        """Return whether to accept a request that arrived on the app port instead of the link.
+
+        Without MESHQ_APP_TOKEN every request is accepted, but `Meshq-Caller` is downgraded to `Meshq-Caller-Claimed`.
+        """
         headers = scope["headers"]
         if self._app_token:
             if (token := get_header(headers, b"meshq-app-token")) is not None:
@@ -232,7 +251,9 @@ class Service(FastAPI):
             scope["headers"] = [(n + b"-claimed" if n == b"meshq-caller" else n, value) for n, value in headers]
             if not self._warned_about_token:
                 self._warned_about_token = True
-                logger.warning("callers are not authenticated at the port: give sidecar and app one MESHQ_APP_TOKEN")
+                logger.warning(
+                    "callers are not authenticated on the app port: set the same MESHQ_APP_TOKEN for sidecar and app"
+                )
         return True
 
     async def _dispatch(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -261,7 +282,11 @@ class Service(FastAPI):
         return await super().__call__(scope, receive, send)
 
     def _find_subscription(self, name: str, topic: str) -> Subscription | None:
-        """An earlier release may have used this name for another event, or another name for this event."""
+        """Return the subscription for an event, by name or else by topic.
+
+        The name alone is not enough: an earlier release of the app may have used it for another event, or used another
+        name for this event.
+        """
         named, dotted = self.subscriptions.get(name), b"." + topic.encode()
         # If the SDK derived the name from the event, no other event can have used it.
         if named is not None and (not named.handler.name or not topic or named.topics.fullmatch(dotted)):
@@ -286,10 +311,13 @@ _FORM_CONTENT_TYPE = "application/x-www-form-urlencoded"
 
 
 async def _detect_json(scope: Scope, receive: Receive) -> Receive:
-    """Label a JSON body as JSON if it has no content type, or the one that `curl -d` sets. Return the new `receive`.
+    """Label a JSON body as JSON if it has no content type, or the form content type that `curl -d` sets.
 
-    Otherwise a durable call would be accepted and then dead-lettered. FastAPI is strict to prevent cross-site requests,
-    so this applies only to messages from the mesh.
+    Otherwise a durable call would be accepted and then dead-lettered. FastAPI is strict about the content type to
+    prevent cross-site requests, so this applies only to messages from the mesh.
+
+    Returns:
+        A `receive` function that replays the part of the body that was read here.
     """
     unread = [await receive()]
     if unread[0].get("body", b"").lstrip()[:1] in (b"{", b"["):
@@ -309,5 +337,5 @@ async def _on_problem(request: Request, error: Exception) -> Response:
 
 
 async def _on_failure(request: Request, error: Exception) -> Response:
-    """Starlette passes exceptions from middleware only to this handler, so it also handles a Problem."""
+    """Respond to an unhandled exception. It may be a Problem, because Starlette routes middleware errors here."""
     return problem_response(get_intended_problem(error) or build_handler_failure(error))

@@ -29,10 +29,11 @@ logger = logging.getLogger(__name__)
 Function = Callable[..., Any]
 
 RETRY_DELAY_SECONDS = 0.5
-"""Seconds before a failed subscription request is repeated."""
+"""Delay before a failed subscription request is retried."""
 CLEANUP_TIMEOUT_SECONDS = 0.25
-"""Seconds that a service without event handlers spends looking for obsolete subscriptions. Such a service must be able
-to start without a sidecar."""
+"""Time that a service without event handlers spends on deleting obsolete subscriptions. It is short because such a
+service must be able to start without a sidecar.
+"""
 
 
 class EventHandler(NamedTuple):
@@ -71,7 +72,7 @@ class Subscription:
 
     @cached_property
     def topics(self) -> re.Pattern[bytes]:
-        """Matches the topics of its events, with a leading dot: `.payments.card.settled.v1`."""
+        """A regular expression that matches the subscribed topics, with a leading dot: `.payments.card.settled.v1`."""
         label = r"\.[^.]+"
         wildcards = {"*": label, "#": f"(?:{label})*"}
         labels = self.pattern.binding_pattern.split(".")
@@ -106,7 +107,7 @@ class Subscription:
                 raise result
             if callable(result) or isinstance(result, Future | Generator | AsyncGenerator):
                 raise TypeError(f"{function!r} returned {result!r} instead of handling the event")
-            return None  # nobody receives the result of an event
+            return None  # an event handler's return value is discarded
 
         return endpoint
 
@@ -166,7 +167,7 @@ def _bind_event(function: Function, source: Function | None) -> Function:
 
 
 def _with_parameters(function: Function, parameters: Iterable[inspect.Parameter]) -> Function:
-    """Return `function` with another signature, from which FastAPI learns what to pass."""
+    """Wrap `function` with a different signature, which FastAPI inspects to determine the arguments."""
     wrapper: Any = update_wrapper(partial(function), function)
     wrapper.__signature__ = inspect.Signature(
         [parameter.replace(kind=parameter.KEYWORD_ONLY) for parameter in parameters]
@@ -225,8 +226,8 @@ async def subscribe(mesh: Mesh, subscriptions: Mapping[str, Subscription]) -> No
     for (pattern, _), handlers in unnamed.items():
         if handlers > 1:
             logger.warning(
-                "%d handlers of %s differ only in their order: give each a name=..., or reordering them will swap their "
-                "queued events",
+                "%d handlers of %s are distinguished only by their order: pass name=... to each, or reordering them "
+                "will swap their queued events",
                 *(handlers, pattern),
             )
     for subscription in subscriptions.values():
@@ -239,9 +240,9 @@ async def subscribe(mesh: Mesh, subscriptions: Mapping[str, Subscription]) -> No
                     logger.info("deleting subscription %s, which no longer has a handler", name)
                     await mesh.api_request("DELETE", f"/v1/subscriptions/{name}")
     except TimeoutError:
-        logger.debug("there is no sidecar yet, and no event handler needs one")
+        logger.debug("skipping subscription cleanup: the sidecar did not respond in time")
     except CallError as error:
-        logger.warning("subscriptions of an earlier run may still exist: %s", error.detail)
+        logger.warning("failed to delete obsolete subscriptions of earlier runs: %s", error.detail)
 
 
 async def _create_subscription(mesh: Mesh, subscription: Subscription) -> None:
@@ -253,5 +254,5 @@ async def _create_subscription(mesh: Mesh, subscription: Subscription) -> None:
         except CallError as error:
             if not (error.retryable and error.by_mesh):
                 raise
-            logger.warning("subscription %s could not be created yet: %s", subscription.name, error.detail)
+            logger.warning("failed to create subscription %s: %s; retrying", subscription.name, error.detail)
         await asyncio.sleep(RETRY_DELAY_SECONDS)

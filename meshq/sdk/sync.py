@@ -1,4 +1,4 @@
-"""The mesh without asyncio: the same calls, but blocking. An event loop in another thread runs them."""
+"""`SyncMesh`: the blocking client. It runs the methods of `Mesh` on an event loop in another thread."""
 
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import suppress
@@ -30,7 +30,7 @@ class BlockingWrapper(Protocol[M_co]):
 def make_blocking(
     method: Callable[Concatenate[M_co, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[BlockingWrapper[M_co], P], T]:
-    """A blocking version of `method`."""
+    """Return a blocking version of an async method, with the same signature and docstring."""
 
     @wraps(method)
     def blocking(wrapper: BlockingWrapper[M_co], /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -40,7 +40,7 @@ def make_blocking(
 
 
 class SyncTicket(Generic[Body]):
-    """`Ticket` for code that blocks."""
+    """The blocking counterpart of `Ticket`. Returned by `SyncMesh.send` and `SyncMesh.ticket`."""
 
     def __init__(self, ticket: Ticket[Body], run: Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any]) -> None:
         self.id = ticket.id
@@ -51,16 +51,16 @@ class SyncTicket(Generic[Body]):
         return repr(self._ticket)
 
     def done(self) -> bool:
-        """As Ticket.done."""
+        """Return whether the call has succeeded or failed permanently. See `Ticket.done`."""
         return bool(self._run(self._ticket.done))
 
     def result(self, timeout: Seconds | None = None) -> Body:
-        """As Ticket.result."""
+        """Block until the call completes, and return the decoded response body. See `Ticket.result`."""
         body: Body = self._run(lambda: self._ticket.result(timeout))
         return body
 
     def cancel(self) -> bool:
-        """As Ticket.cancel."""
+        """Cancel the call, and return whether it was cancelled before it started. See `Ticket.cancel`."""
         return bool(self._run(self._ticket.cancel))
 
 
@@ -75,10 +75,19 @@ def _make_blocking_send(
 
 
 class SyncMesh:
-    """`Mesh` for blocking code: Flask, Django, Celery, scripts, handlers that are not async. Safe to share between
-    threads; a forked process gets its own thread and connections.
+    """The blocking counterpart of `Mesh`, for Flask, Django, Celery, scripts and synchronous handlers.
 
-    Arguments and methods are those of `Mesh`.
+    Its methods take the same arguments as those of `Mesh`. It is safe to share between threads. A forked process gets
+    its own background thread and connections.
+
+    Args:
+        url: The sidecar's URL. Default: MESHQ_URL, or else http://127.0.0.1:3600.
+        token: The value of the sidecar's MESHQ_API_TOKEN. Default: MESHQ_TOKEN.
+        health_timeout: How long to wait for the sidecar to become reachable. Default: MESHQ_HEALTH_TIMEOUT, or else 60
+            s.
+
+    Raises:
+        ValueError: The URL or the health timeout is malformed.
 
     Example::
 
@@ -98,13 +107,13 @@ class SyncMesh:
 
     @classmethod
     def from_mesh(cls, mesh: Mesh, loop: LoopThread) -> Self:
-        """A SyncMesh that uses the connections of `mesh`, on their event loop. For Context and meshq.testing."""
+        """Return a SyncMesh that shares the connections and event loop of `mesh`. Used by `Context` and `TestMesh`."""
         sync_mesh = cls.__new__(cls)
         sync_mesh.mesh, sync_mesh._loop = mesh, loop
         return sync_mesh
 
     def use_loop(self, loop: LoopThread) -> Callable[[], None]:
-        """Run on this event loop, until the function that is returned is called. For meshq.testing."""
+        """Run calls on `loop`, and return a function that restores the previous loop. Used by `TestMesh`."""
         previous_loop, self._loop = self._loop, loop
 
         def restore() -> None:
@@ -126,7 +135,10 @@ class SyncMesh:
     ready = make_blocking(Mesh.ready)
 
     def close(self) -> None:
-        """Close the connections and end the thread, unless they are the service's. A later call reconnects."""
+        """Close the connections and stop the background thread. A later call reconnects.
+
+        Does nothing for `Context.mesh`, whose connections belong to the service.
+        """
         if self._loop.is_running:
             self._run(self.mesh.close)
             self._loop.stop()
@@ -139,7 +151,7 @@ class SyncMesh:
     @overload
     def ticket(self, call_id: str, returns: Any = Any) -> SyncTicket[Any]: ...
     def ticket(self, call_id: str, returns: Any = Any) -> SyncTicket[Any]:
-        """As Mesh.ticket."""
+        """Return the ticket of an earlier `send`. See `Mesh.ticket`."""
         return SyncTicket(self.mesh.ticket(call_id, returns), self._run)
 
     publish = make_blocking(Mesh.publish)
@@ -148,7 +160,7 @@ class SyncMesh:
     service = make_blocking(Mesh.service)
 
     def watch(self, service: str) -> Iterator[ServiceView]:
-        """As Mesh.watch; each step blocks until there is something new."""
+        """Yield the current state of a service, and then block until each change. See `Mesh.watch`."""
         changes = self.mesh.watch(service)
 
         async def next_change() -> ServiceView:
@@ -158,7 +170,7 @@ class SyncMesh:
             while True:
                 yield self._run(next_change)
         finally:
-            with suppress(MeshError):  # the process ends, and nothing is left to close
+            with suppress(MeshError):  # raised if the process is exiting, when there is nothing left to close
                 self._run(changes.aclose)
 
     self = make_blocking(Mesh.self)

@@ -1,4 +1,4 @@
-"""The result of `Mesh.send`: a durable call that goes on by itself, and its outcome."""
+"""`Ticket`: the handle that `Mesh.send` returns, for awaiting the result of a durable call or cancelling it."""
 
 import asyncio
 from contextlib import nullcontext
@@ -13,9 +13,9 @@ from meshq.sdk.times import Seconds, to_seconds
 from meshq.sdk.transport.manager import Transport
 
 INITIAL_POLL_INTERVAL_SECONDS, MAX_POLL_INTERVAL_SECONDS = 0.02, 1.0
-"""Seconds between polls; each pause is 1.5 times the previous one."""
+"""Bounds of the interval between polls for a result. The interval grows by a factor of 1.5 after each poll."""
 REQUEST_STATUS_HEADER = b"meshq-request-status"
-"""`pending`, `done` or `failed`; absent if the sidecar does not know the request."""
+"""The header with a durable call's status: `pending`, `done` or `failed`. Absent if the call ID is unknown."""
 
 
 class SidecarApi(Protocol):
@@ -28,7 +28,9 @@ class SidecarApi(Protocol):
 
 
 class Ticket(Generic[Body]):
-    """A handle on a durable call whose result is a Body. Made by `Mesh.send` and `Mesh.ticket`.
+    """A handle on a durable call. Returned by `Mesh.send` and `Mesh.ticket`.
+
+    The type argument is the type of the result.
 
     Example::
 
@@ -38,7 +40,7 @@ class Ticket(Generic[Body]):
 
     def __init__(self, id: str, mesh: SidecarApi, returns: Any = Any) -> None:
         self.id = id
-        """The call's id, in hex. Only this service can ask for the result."""
+        """The hexadecimal ID of the call. Only the service that sent the call can fetch its result."""
         self._path = f"/v1/requests/{quote(id, safe='')}"
         self._mesh = mesh
         self._returns = returns
@@ -47,25 +49,30 @@ class Ticket(Generic[Body]):
         return f"<Ticket {self.id}>"
 
     async def done(self) -> bool:
-        """Whether the call has succeeded or failed for good. Raises CallError if the sidecar cannot tell."""
+        """Return whether the call has succeeded or failed permanently.
+
+        Raises:
+            CallError: The sidecar could not determine the status of the call.
+        """
         return not _is_pending(await self._fetch_status())
 
     async def result(self, timeout: Seconds | None = None) -> Body:
-        """Wait for the result.
+        """Wait for the call to complete, and return its result.
 
-        The client polls its sidecar, for a long-running call once per second. If more than 100 such calls are awaited
-        concurrently they take turns, so that with 500 a result may be noticed up to 5 s late.
+        The client polls its sidecar, backing off to once per second. At most 100 long-running calls are polled per
+        second, so with 500 awaited concurrently a result may be noticed up to 5 s late.
 
         Args:
-            timeout: how long to wait; None: for ever.
+            timeout: How long to wait, in seconds or as a timedelta. Default: no limit.
 
         Returns:
-            The answer's body. The mesh keeps it for an hour.
+            The response body, decoded as the `returns` type of the ticket. The mesh stores it for an hour.
 
         Raises:
-            AppError: the call is a dead letter; the error is the app's last answer.
-            MeshError: the mesh gave the call up, or no longer keeps its result (status 410).
-            TimeoutError: there is no result yet; the call goes on.
+            AppError: The call was dead-lettered; the error is the app's last response. Also raised if the result does
+                not match `returns` (`invalid`).
+            MeshError: The mesh abandoned the call, or its result is no longer stored (status 410).
+            CallTimeout: The timeout expired. The call itself is not cancelled.
         """
         try:
             async with asyncio.timeout(None if timeout is None else to_seconds(timeout)) as limit:
@@ -73,14 +80,20 @@ class Ticket(Generic[Body]):
         except TimeoutError as timeout_error:
             if not limit.expired():
                 raise
-            raise mesh_error(Code.DEADLINE, "there is no result yet; the call goes on") from timeout_error
+            raise mesh_error(Code.DEADLINE, "there is no result yet; the call is still pending") from timeout_error
         if (error := _get_result_error(response)) is not None:
             raise error
         return cast(Body, decode_response(response, self._returns, "the result"))
 
     async def cancel(self) -> bool:
-        """Cancel the call. Returns True if it had not started, and so never will. Raises CallError if the sidecar
-        cannot tell."""
+        """Cancel the call if it has not started.
+
+        Returns:
+            True if the call had not started, and now never will. False if it is too late to cancel.
+
+        Raises:
+            CallError: The sidecar could not process the cancellation.
+        """
         try:
             await self._mesh.api_request("DELETE", self._path)
         except CallError as error:
@@ -92,7 +105,7 @@ class Ticket(Generic[Body]):
     async def _poll_until_finished(self) -> HttpResponse:
         interval = INITIAL_POLL_INTERVAL_SECONDS
         while True:
-            # A poll keeps its slot only if the call is still pending, so finished calls are collected without delay.
+            # The slot is held through the sleep only if the call is still pending, so finished calls free it quickly.
             async with self._mesh.transport.poll_slots if interval == MAX_POLL_INTERVAL_SECONDS else nullcontext():
                 try:
                     response = await self._fetch_status()
@@ -119,13 +132,15 @@ def _is_pending(response: HttpResponse) -> bool:
 
 
 def _is_transient(error: CallError) -> bool:
-    """Whether the error is transient: the sidecar has just restarted, or its store is away. An absent sidecar is
-    not."""
+    """Return whether polling should continue: the sidecar has just restarted, or its store is unavailable.
+
+    An unreachable sidecar is not a transient error.
+    """
     return error.by_mesh and (error.code == Code.BAD_GATEWAY or error.retry_after is not None)
 
 
 def _get_result_error(response: HttpResponse) -> CallError | None:
     error = parse_call_error(response)
     if error is None and get_header(response.headers, REQUEST_STATUS_HEADER) == b"failed":
-        return AppError(APP_ERROR, "it is a dead letter", retryable=False)
+        return AppError(APP_ERROR, "the call was dead-lettered", retryable=False)
     return error

@@ -1,41 +1,49 @@
-"""Times as apps give them: a number of seconds or a timedelta, a Unix time or a datetime."""
+"""The duration and timestamp types that the SDK accepts, and their conversion to seconds."""
 
 from datetime import datetime, timedelta
 
 Seconds = float | timedelta
-"""A duration."""
+"""A duration: a number of seconds, or a timedelta."""
 Timestamp = float | datetime
 """A point in time: Unix seconds, or a timezone-aware datetime."""
 
 MIN_UNIX_TIME = 10**9
-"""A Unix time in 2001. A smaller number was surely meant as seconds from now, and is refused."""
+"""A Unix time in 2001. A smaller number is rejected, because it was probably meant as seconds from now."""
 
 
 def to_seconds(duration: Seconds) -> float:
-    """Raises ValueError.
+    """Convert a duration to seconds.
 
-    >>> to_seconds(timedelta(minutes=2)), to_seconds(0.5)
-    (120.0, 0.5)
+    Raises:
+        ValueError: The duration is negative, NaN, or 10**9 seconds or more.
+
+    Example:
+        >>> to_seconds(timedelta(minutes=2)), to_seconds(0.5)
+        (120.0, 0.5)
     """
     seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
     if not 0 <= seconds < 10**9:
-        raise ValueError(f"{duration} is not a number of seconds")
+        raise ValueError(f"{duration} is not a valid duration: use 0 or more seconds, below 10**9")
     return seconds
 
 
 def to_unix_time(timestamp: Timestamp) -> float:
-    """Raises ValueError.
+    """Convert a timestamp to Unix seconds.
 
-    >>> from datetime import UTC
-    >>> to_unix_time(datetime(1970, 1, 2, tzinfo=UTC))
-    86400.0
+    Raises:
+        ValueError: The datetime has no time zone, or the number is below `MIN_UNIX_TIME`.
+
+    Example:
+        >>> from datetime import UTC
+        >>> to_unix_time(datetime(1970, 1, 2, tzinfo=UTC))
+        86400.0
     """
     if not isinstance(timestamp, datetime):
         if isinstance(timestamp, int | float) and timestamp >= MIN_UNIX_TIME:
             return timestamp
         raise ValueError(
-            f"{timestamp!r} is no moment of today: write datetime.now(UTC) + timedelta(seconds=30), for instance"
+            f"{timestamp!r} is not an absolute time: use, for example, datetime.now(UTC) + timedelta(seconds=30)"
         )
     if timestamp.tzinfo is None:
-        raise ValueError(f"{timestamp!r} has no time zone: write datetime.now(UTC), for instance")
+        raise ValueError(f"{timestamp!r} has no time zone: use, for example, datetime.now(UTC)")
     return timestamp.timestamp()

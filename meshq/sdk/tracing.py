@@ -1,4 +1,4 @@
-"""Makes a call a child of the current OpenTelemetry span, without importing OpenTelemetry in apps that do not use it."""
+"""Propagates the current OpenTelemetry span to calls, without importing OpenTelemetry unless the app has."""
 
 import sys
 from importlib import import_module
@@ -9,7 +9,7 @@ _OTEL_TRACE_MODULE = "opentelemetry.trace"
 
 
 def get_trace_headers() -> Headers:
-    """`traceparent`, `tracestate` and `baggage` of the current span; [] without one."""
+    """Return the `traceparent`, `tracestate` and `baggage` headers of the current span, if there is one."""
     if (
         _OTEL_TRACE_MODULE not in sys.modules
         or not sys.modules[_OTEL_TRACE_MODULE].get_current_span().get_span_context().is_valid

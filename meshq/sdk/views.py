@@ -13,33 +13,35 @@ class VersionView:
 
     version: str
     topic: str | None
-    """None if this version takes no messages."""
+    """The topic of this version, such as `orders.v2`. None if the version receives no messages."""
     instances: int
+    """The number of registered instances."""
     ready: int
+    """The number of ready instances."""
     states: tuple[tuple[str, int], ...]
-    """How many instances are in which state."""
+    """Pairs of an instance state and the number of instances in that state."""
 
 
 @dataclass(frozen=True, slots=True)
 class ServiceView:
-    """One service.
+    """A service with its registered versions.
 
     Example:
-        >>> orders = ServiceView("orders", (VersionView("2.0.0", "orders.v2", 2, 1, (("ready", 1), ("starting", 1))),), 7, False)
-        >>> orders.ready
+        >>> version = VersionView("2.0.0", "orders.v2", 2, 1, (("ready", 1), ("starting", 1)))
+        >>> ServiceView("orders", (version,), 7, False).ready
         1
     """
 
     name: str
     versions: tuple[VersionView, ...]
     index: int
-    """The revision of the sidecar's picture of the mesh."""
+    """The revision of the sidecar's registry snapshot."""
     stale: bool
-    """The registry is away, and this is the last known state."""
+    """Whether this is only the last known state, because the registry is unavailable."""
 
     @property
     def ready(self) -> int:
-        """Instances that take messages now, of all versions."""
+        """The number of instances that are ready to receive messages, across all versions."""
         return sum(version.ready for version in self.versions if version.topic is not None)
 
 

@@ -1,4 +1,6 @@
-"""A whole mesh in memory inside one test, with a clock that the test controls. `pip install 'meshq[testing]'`.
+"""An in-memory mesh for tests, with a clock that the test controls. Requires `pip install 'meshq[testing]'`.
+
+Example::
 
     from meshq.testing import TestMesh
 
@@ -6,7 +8,8 @@
         await mesh.serve(orders)
         receipt = await mesh.client("shop").call("orders", "POST /create", Order(item="tea"), returns=Receipt)
 
-Each name is loaded when it is first used: pytest loads the plugin in this package, and should not load the mesh."""
+The exported names are imported lazily, so that loading this package's pytest plugin does not load the whole mesh.
+"""
 
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
@@ -31,7 +34,7 @@ _LAZY_IMPORTS = {
 __all__ = ["DeadLetter", "MeshStalledError", "Message", "SyncTestMesh", "TestMesh", "run"]
 
 
-if not TYPE_CHECKING:  # a type checker should report other names
+if not TYPE_CHECKING:  # hidden from type checkers, so that they still report unknown names
 
     def __getattr__(name: str) -> Any:
         if name not in _LAZY_IMPORTS:

@@ -1,4 +1,4 @@
-"""One service in the mesh of a test: its sidecar without ports, and its app, if it has handlers."""
+"""One service instance in a `TestMesh`: a sidecar without TCP ports, and optionally an app."""
 
 import asyncio
 from collections import defaultdict
@@ -34,16 +34,24 @@ from meshq_sidecar.api.listeners import SidecarListeners
 from meshq_sidecar.app import Sidecar
 
 DOMAIN = ".meshq-testing"
-"""The suffix of the host names under which the SDK finds its sidecar in a test."""
+"""The suffix of the fake host names at which the SDK reaches its sidecar in a test."""
 LEASE_MS = 10 * 365 * 24 * 3600 * 1000
-"""Instances go when the test says so, not because the clock was turned."""
+"""A registration lease of ten years, so that advancing the clock never evicts an instance."""
 
 
 @dataclass(slots=True)
 class InjectedFailure:
-    """A fault that the test asks for. It hits the next `times` requests (None: all) of `operation`, which is a method
-    and a path, or an event (None: any). After `delay_seconds` the app breaks off or responds with `problem`; otherwise its handler
-    runs."""
+    """A fault that a test injects into a service's requests.
+
+    A matching request is first delayed. Then the app crashes, responds with `problem`, or runs its handler as usual.
+
+    Attributes:
+        operation: The method and path, or the event name, to match. None matches every request.
+        times: The number of requests still to be affected. None for no limit.
+        problem: The error to respond with, if any.
+        delay_seconds: The delay, in virtual time.
+        crashes: Whether the app drops all of its connections.
+    """
 
     operation: str | None
     times: int | None
@@ -63,18 +71,20 @@ class InjectedFailure:
 
 
 class SharedInfrastructure:
+    """The embedded broker, registry and store, and the test state, that all instances of a `TestMesh` share."""
+
     def __init__(self, time: VirtualTime, keep_running: Callable[[Future[Any]], None]) -> None:
         self.time = time
         self.clock = clock = time.clock
         self.keep_running = keep_running
-        """See `RelayConnection`."""
+        """Keeps the test's event loop running while another thread waits for it; see `RelayConnection`."""
         self.loop = asyncio.get_running_loop()
         self.hub = EmbeddedHub(None, clock)
         self.registry = EmbeddedRegistry(clock, ttl_ms=LEASE_MS)
         self.store = EmbeddedStore(clock)
         self.recorder = MessageRecorder(lambda: time.elapsed)
         self.injected_failures: defaultdict[str, list[InjectedFailure]] = defaultdict(list)
-        """Service -> its faults. A request meets the first one that hits it."""
+        """The injected faults by service name. The first fault that matches a request applies."""
 
 
 _NOT_CONFIGURABLE = frozenset(
@@ -94,12 +104,12 @@ _NOT_CONFIGURABLE = frozenset(
 
 
 def _check_setting_names(settings: Mapping[str, str]) -> None:
-    """Raises InvalidSettingsError for each name that would have no effect."""
+    """Raise `InvalidSettingsError` if any setting is unknown or has no effect in a `TestMesh`."""
     errors = []
     for variable in settings:
         if variable not in VARIABLES and variable != "MESHQ_CONFIG":
             suggestion = closest_variable(variable_name(variable.removeprefix("MESHQ_")), VARIABLES)
-            hint = f"did you mean {suggestion}?" if suggestion else "give a variable such as MESHQ_APP_TIMEOUT"
+            hint = f"did you mean {suggestion}?" if suggestion else "use a variable name such as MESHQ_APP_TIMEOUT"
             errors.append(SettingError(variable, f"no such setting; {hint}"))
         elif VARIABLES.get(variable) in _NOT_CONFIGURABLE:
             errors.append(SettingError(variable, "has no effect in a TestMesh: remove it"))
@@ -108,7 +118,18 @@ def _check_setting_names(settings: Mapping[str, str]) -> None:
 
 
 class RunningInstance:
-    """One instance. `settings` are the sidecar's, by the names of its environment. Raises InvalidSettingsError."""
+    """One service instance: an in-memory sidecar, and the connections of its app.
+
+    Args:
+        shared: The infrastructure of the test's mesh.
+        name: The service name.
+        version: The service version.
+        instance: The instance ID.
+        settings: The sidecar's settings, by environment variable name.
+
+    Raises:
+        InvalidSettingsError: A setting is malformed, unknown, or has no effect in a `TestMesh`.
+    """
 
     def __init__(
         self, shared: SharedInfrastructure, name: str, version: str, instance: str, settings: Mapping[str, str]
@@ -117,7 +138,7 @@ class RunningInstance:
         self.instance = instance
         self.host = instance + DOMAIN
         self.reachable = True
-        """Whether its app and the sidecar can reach each other."""
+        """Whether the app can connect to its sidecar. False after `TestMesh.stop_service`."""
         self.has_app = False
         self.raw_settings = dict(settings)
         self._shared = shared
@@ -142,7 +163,7 @@ class RunningInstance:
             shared.store,
             shared.clock,
             listeners=SidecarListeners(self._server, MemoryServer(1), NullNameServer()),
-            rng=float,  # 0: no random delays, which would make tests differ
+            rng=float,  # always returns 0.0, which disables jitter and keeps tests deterministic
         )
         self._app_transports: list[InMemoryTransport] = []
         self._start_lock = asyncio.Lock()
@@ -164,9 +185,13 @@ class RunningInstance:
             await self._sidecar.stop()
 
     async def connect(self, protocol: asyncio.BaseProtocol) -> InMemoryTransport:
-        """Returns the app's end of a new connection. Raises ConnectionRefusedError."""
+        """Open a connection to the sidecar, and return the app's end of it.
+
+        Raises:
+            ConnectionRefusedError: The test has stopped the service.
+        """
         if not self.reachable:
-            raise ConnectionRefusedError(f"the test took {self.name} away")
+            raise ConnectionRefusedError(f"the test stopped service {self.name}")
         await self.start()
         transport = self._server.connect(protocol)
         self._app_transports = [existing for existing in self._app_transports if not existing.is_closing()] + [
@@ -180,13 +205,12 @@ class RunningInstance:
             await self.broker.open()
 
     def crash(self) -> None:
-        """End every connection of the app, as if its process was killed."""
+        """Abort every connection of the app, as if its process had been killed."""
         for transport in self._app_transports:
             transport.abort()
 
     async def is_up_to_date(self) -> bool:
-        """Whether the sidecar has the registry's latest state, and the registry knows whether the app takes
-        messages."""
+        """Return whether the sidecar has the latest registry snapshot, and its registered readiness is current."""
         snapshot = await self._shared.registry.snapshot()
         if not self._started:
             return True
@@ -203,14 +227,14 @@ class RunningInstance:
 
     @asynccontextmanager
     async def serving(self, app: Any, mesh: Mesh) -> AsyncIterator[None]:
-        """Serve an ASGI or WSGI application through this sidecar, with the faults that the test asks for.
+        """Serve an ASGI or WSGI application through this sidecar, applying the injected faults.
 
-        The sidecar drains before the application stops, as in a pod: the end of a test is not a failure of the app.
+        The sidecar drains before the application stops, as in a pod, so that the end of a test does not count as an app
+        failure.
         """
         server = _FaultInjectingServer(app, mesh, self, self._shared)
-        self._shared.time.periodic_task_names.add(
-            f"serve {server.name}"
-        )  # it reconnects periodically while the sidecar is away
+        # The server's task reconnects periodically while the sidecar is unreachable.
+        self._shared.time.periodic_task_names.add(f"serve {server.name}")
         async with server.in_background():
             try:
                 yield
@@ -218,7 +242,7 @@ class RunningInstance:
                 await self._sidecar.drain_inbound()
 
     def attach_client(self, mesh: Mesh) -> Callable[[], None]:
-        """Let the mesh use this sidecar, on every event loop. Returns a function that undoes it."""
+        """Point a `Mesh` client at this sidecar, on every event loop. Return a function that undoes the change."""
         original_address, original_factory, shared = mesh._sidecar, mesh._create_connection, self._shared
 
         def create_connection() -> SidecarConnection:

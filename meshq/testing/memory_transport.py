@@ -1,5 +1,7 @@
-"""Connections in one process: two linked ends of an asyncio transport, and the sidecar's HTTP server on them instead of
-sockets. Both ends are on the test's event loop; other loops ask through a `RelayConnection`."""
+"""In-memory replacements for sockets: a pair of connected asyncio transports, and an HTTP server that uses them.
+
+Both ends of a connection run on the test's event loop. Other event loops send requests through a `RelayConnection`.
+"""
 
 import asyncio
 import threading
@@ -16,12 +18,14 @@ from meshq.sdk.mesh import Mesh
 from meshq.sdk.transport.loop_thread import THREAD_TASK_PREFIX
 
 NEVER_SECONDS = 10.0**9
-"""Seconds. Time limits are for slow and dead clients, which do not exist here."""
+"""An interval that effectively disables the server's timeouts. They guard against slow or dead clients, which cannot
+occur in memory.
+"""
 PORT = 3600
 
 
 class InMemoryTransport(asyncio.Transport):
-    """One end. Written data reaches the other end's protocol in the next turn of the loop, in order."""
+    """One end of an in-memory connection. Written data reaches the peer in order, in the next loop iteration."""
 
     def __init__(self, protocol: asyncio.BaseProtocol) -> None:
         super().__init__({"sockname": ("127.0.0.1", PORT), "peername": ("127.0.0.1", PORT)})
@@ -29,7 +33,7 @@ class InMemoryTransport(asyncio.Transport):
         self._protocol: Any = protocol
         self._loop = asyncio.get_running_loop()
         self._inbox: deque[bytes | None] = deque()
-        """None: the end of the data."""
+        """Received data that has not been delivered yet. None marks the end of the stream."""
         self._reading = True
         self._delivery_scheduled = False
         self._closing = False
@@ -38,7 +42,7 @@ class InMemoryTransport(asyncio.Transport):
         self._protocol = protocol
 
     def write(self, data: "bytes | bytearray | memoryview[Any]") -> None:
-        if data and not self._closing:  # like a socket: some protocols take empty data for the end of the stream
+        if data and not self._closing:  # like a socket, drop empty writes: some protocols treat them as EOF
             self.peer.feed(bytes(data))
 
     def write_eof(self) -> None:
@@ -77,7 +81,7 @@ class InMemoryTransport(asyncio.Transport):
 
     def reset(self) -> None:
         if not self._closing:
-            self._close_with(ConnectionResetError("the other end is gone"))
+            self._close_with(ConnectionResetError("connection reset by peer"))
 
     def _close_with(self, error: Exception | None) -> None:
         self._closing = True
@@ -105,7 +109,7 @@ class InMemoryTransport(asyncio.Transport):
 def connect_protocols(
     first: asyncio.BaseProtocol, second: asyncio.BaseProtocol
 ) -> tuple[InMemoryTransport, InMemoryTransport]:
-    """Connects two protocols. Returns their ends."""
+    """Connect two protocols in memory, and return their transports in the same order."""
     transports = InMemoryTransport(first), InMemoryTransport(second)
     transports[0].peer, transports[1].peer = transports[1], transports[0]
     second.connection_made(transports[1])
@@ -114,7 +118,7 @@ def connect_protocols(
 
 
 class MemoryServer(Server):
-    """meshq.interfaces.HttpServer without a port. Clients use `connect`."""
+    """An `HttpServer` without a TCP port. Clients call `connect` instead."""
 
     def __init__(self, max_body: int) -> None:
         super().__init__(Limits(max_body=max_body, sweep_interval=NEVER_SECONDS))
@@ -125,9 +129,13 @@ class MemoryServer(Server):
         return port
 
     def connect(self, client: asyncio.BaseProtocol) -> InMemoryTransport:
-        """Returns the client's end. Raises ConnectionRefusedError."""
+        """Connect a client protocol to the server, and return the client's transport.
+
+        Raises:
+            ConnectionRefusedError: The server is not listening.
+        """
         if self._handler is None or self.closing:
-            raise ConnectionRefusedError("the sidecar does not listen")
+            raise ConnectionRefusedError("the sidecar is not listening")
         return connect_protocols(client, Http1Connection(self, self._handler))[0]
 
 
@@ -152,7 +160,7 @@ class RelayConnection:
         self._keep_running = keep_running
 
     async def open(self) -> None:
-        """The mesh connects when it asks."""
+        """Do nothing: the `Mesh` connects on its first request."""
 
     async def request(self, request: HttpRequest, timeout: float) -> HttpResponse:
         name = f"{THREAD_TASK_PREFIX}{threading.get_ident()}"
@@ -173,14 +181,14 @@ class RelayConnection:
         return []
 
     async def close(self) -> None:
-        """The mesh's connection on the test's loop stays."""
+        """Do nothing: the connection on the test's event loop stays open."""
 
 
 class NullNameServer:
-    """meshq.interfaces.NameServer that is never asked."""
+    """A `NameServer` that opens no port and serves no DNS queries."""
 
     async def listen(self, host: str, port: int) -> int:
         return port
 
     async def close(self) -> None:
-        """Nothing is open."""
+        """Do nothing: there is no socket to close."""

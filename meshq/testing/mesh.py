@@ -1,6 +1,8 @@
-"""`TestMesh`: a whole mesh in memory inside one test. It is made of the parts that run in production: the sidecar, the
-broker, registry and store of `meshq dev`, and the SDK over its link. Only the sockets are missing, and the test
-controls the time."""
+"""`TestMesh`: a complete in-memory mesh for one test.
+
+It runs the real sidecar and SDK, connected by the link, with the embedded broker, registry and store of `meshq dev`.
+Only the sockets and the clock are replaced.
+"""
 
 import asyncio
 import threading
@@ -30,26 +32,31 @@ from meshq.testing.virtual_time import MeshStalledError, VirtualTime
 T = TypeVar("T")
 
 POLL_INTERVAL_SECONDS = 0.01
-"""Seconds of the mesh's clock between checks that every sidecar has seen a change."""
+"""Interval, in virtual time, between checks that a change has reached every sidecar."""
 NOT_OPEN_MESSAGE = (
-    "this TestMesh is not open: use it inside `async with TestMesh() as mesh:`. The fixture `mesh` is open only during the test, so "
-    "a fixture that serves something needs a TestMesh of its own"
+    "this TestMesh is not open: use it inside `async with TestMesh() as mesh:`. The fixture `mesh` is open only "
+    "during the test, so a fixture that serves an app needs its own TestMesh"
 )
 MAX_DEAD_LETTERS = 10_000
 
 
 class TestMesh:
-    """A mesh in memory, for the tests of its services.
+    """An in-memory mesh for testing services, with virtual time and fault injection.
 
-    Time passes only in `advance`. Delays, retries, timeouts and deadlines of the mesh, and everything else on this
-    event loop (also `asyncio.sleep`), happen when the clock reaches them, in order. Opening, closing, `serve`, `stop_service`
-    and `start_service` let a few seconds pass if they need them. The mesh takes over the clock of asyncio's own event loop while
-    it is open; it does not work on uvloop. Handlers that are not async run in threads, and the clock waits for them.
+    Time passes only in `advance`. The mesh's delays, retries, timeouts and deadlines, and all other timers on the event
+    loop (including `asyncio.sleep`), fire in order as the clock reaches them. Opening and closing the mesh, `serve`,
+    `stop_service` and `start_service` may advance the clock by a few seconds. Synchronous handlers run in threads, and
+    the clock does not advance until they finish.
+
+    While it is open, the mesh replaces the clock of the event loop. This requires asyncio's built-in loop; uvloop is
+    not supported.
 
     Args:
-        patience: real seconds without any activity after which a waiting test fails with MeshStalledError.
+        stall_timeout: Seconds of real time without any activity after which a waiting test fails with
+            `MeshStalledError`.
 
-    Example:
+    Example::
+
         async with TestMesh() as mesh:
             await mesh.serve(orders)
             shop = mesh.client("shop")
@@ -59,13 +66,13 @@ class TestMesh:
     """
 
     __test__ = False
-    """Otherwise pytest would take it for a class of tests."""
+    """Prevents pytest from collecting this class as a test."""
 
     def __init__(self, *, stall_timeout: float = 10.0) -> None:
         self._stall_timeout = stall_timeout
         self._virtual_time: VirtualTime | None = None
         self._shared: SharedInfrastructure | None = None
-        """None until the mesh was opened, which happens once."""
+        """None until the mesh is opened. It stays set after closing, to prevent reopening."""
         self._instances: list[RunningInstance] = []
         self._app_stack = AsyncExitStack()
         self._sidecar_stack = AsyncExitStack()
@@ -77,10 +84,14 @@ class TestMesh:
         )
 
     async def __aenter__(self) -> Self:
-        """Raises RuntimeError if it was opened before, or if the event loop is not asyncio's own or has a TestMesh
-        already."""
+        """Open the mesh, and take over the clock of the running event loop.
+
+        Raises:
+            RuntimeError: The mesh was opened before, the event loop already has a TestMesh, or the loop is not
+                asyncio's built-in one.
+        """
         if self._shared is not None:
-            raise RuntimeError("a TestMesh can be opened only once: make a new one for the next test")
+            raise RuntimeError("a TestMesh can be opened only once: create a new one for the next test")
         time = self._virtual_time = VirtualTime(self._stall_timeout, DOMAIN, self._connect)
         self._shared = SharedInfrastructure(time, self.keep_running)
         self._sidecar_stack.push_async_callback(self._shared.hub.close)
@@ -88,7 +99,11 @@ class TestMesh:
         return self
 
     async def __aexit__(self, exc_type: type[BaseException] | None, error: BaseException | None, _: object) -> None:
-        """Running handlers finish, as when a pod stops. Raises MeshStalledError."""
+        """Let running handlers finish, as when a pod stops, and close the mesh.
+
+        Raises:
+            MeshStalledError: The test or the shutdown stalled.
+        """
         time = self._time
         try:
             await time.run_with_auto_advance(self._close())
@@ -109,11 +124,21 @@ class TestMesh:
         context_module.time = types.SimpleNamespace(time=lambda: self.now)
 
     async def run_with_stall_detection(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Run `coroutine` in a task that did not open this mesh. Raises MeshStalledError there too."""
+        """Await `coroutine` with stall detection, in a task other than the one that opened this mesh.
+
+        Raises:
+            MeshStalledError: The coroutine is waiting for something that cannot happen unless time advances.
+        """
         return await self._time.run_with_stall_detection(coroutine)
 
     def keep_running(self, future: Future[Any]) -> None:
-        """Called by another thread that waits for `future`. Raises MeshStalledError if the mesh's event loop is blocked."""
+        """Check that the mesh's event loop is running. Called by another thread before it waits for `future`.
+
+        `SyncTestMesh` replaces this method with one that runs the loop until `future` is done.
+
+        Raises:
+            MeshStalledError: The event loop stayed blocked for the stall timeout.
+        """
         running = threading.Event()
         self._infrastructure.loop.call_soon_threadsafe(running.set)
         if not running.wait(self._stall_timeout):
@@ -144,14 +169,15 @@ class TestMesh:
     ) -> None:
         """Start a sidecar for an application, and serve the application until this mesh is closed.
 
-        Returns when every sidecar knows that it is ready. Another application of the same name is one more instance.
+        Returns when every sidecar sees the instance as ready. Serving another application under the same name adds an
+        instance to the service.
 
         Args:
-            app: A `Service`, or any ASGI or WSGI application. To connect the `Mesh` or `SyncMesh` with which a plain
-                application makes its own calls, pass it to `client`.
+            app: A `Service`, or any ASGI or WSGI application. If an application other than a `Service` makes calls,
+                pass its `Mesh` or `SyncMesh` to `client`.
             name: The service name. Required unless `app` is a `Service`.
             version: The service version. Default: that of the `Service`, otherwise 1.0.0.
-            settings: The sidecar's settings: `{"MESHQ_ORDERED": "1", "MESHQ_RETRY": "3:1s,5s"}`.
+            settings: The sidecar's settings, such as `{"MESHQ_ORDERED": "1", "MESHQ_RETRY": "3:1s,5s"}`.
 
         Raises:
             InvalidSettingsError: A setting is malformed, unknown, or has no effect in a TestMesh.
@@ -160,7 +186,9 @@ class TestMesh:
         """
         if isinstance(app, Service):
             if app in served_by_test:
-                raise ValueError(f"{app!r} is served already: for another instance make another Service of that name")
+                raise ValueError(
+                    f"{app!r} is already served: to add an instance, create another Service with that name"
+                )
             instance, mesh = self._add_instance(name or app.name, version or app.version, settings), app.mesh
             served_by_test.add(app)
             self._app_stack.callback(served_by_test.discard, app)
@@ -184,16 +212,20 @@ class TestMesh:
     def client(
         self, name: str, *, mesh: Mesh | SyncMesh | None = None, settings: Mapping[str, str] | None = None
     ) -> Mesh | SyncMesh:
-        """A Mesh that calls as the service `name`, whether or not that service is served. It is closed with this mesh.
+        """Return a client that makes calls as the given service. It is closed with this mesh.
 
         Args:
-            mesh: an existing Mesh of the code under test, which calls as that service while this mesh is open. Code
-                with a SyncMesh blocks, so run it with `await asyncio.to_thread(code)`.
-            settings: as for `serve`, if the service has no sidecar yet.
+            name: The name of the calling service. The service does not have to be served.
+            mesh: An existing `Mesh` or `SyncMesh` of the code under test, to connect to this mesh while it is open. A
+                `SyncMesh` blocks, so run code that uses one with `await asyncio.to_thread(...)`.
+            settings: The sidecar's settings, as for `serve`, if the service has no sidecar yet.
+
+        Returns:
+            `mesh` if it was given, otherwise a new `Mesh`.
 
         Raises:
-            ValueError: the name is malformed, or the service already has a sidecar with other settings.
-            InvalidSettingsError: as `serve`.
+            ValueError: The name is malformed, or the service already has a sidecar with different settings.
+            InvalidSettingsError: A setting is malformed, unknown, or has no effect in a TestMesh.
         """
         validate_service_name(name)
         instance = next((instance for instance in self._instances if instance.name == name), None)
@@ -223,30 +255,40 @@ class TestMesh:
         raise ConnectionRefusedError(f"there is no {host} in this mesh")
 
     async def _wait_until_synced(self) -> None:
-        """Return when every sidecar is up to date."""
-        while not all([await instance.is_up_to_date() for instance in self._instances]):  # noqa: ASYNC110 - by a clock that goes on by itself meanwhile
+        """Wait until every sidecar is up to date with the registry."""
+        # The callers run this with auto-advance, so the sleep costs no real time.
+        while not all([await instance.is_up_to_date() for instance in self._instances]):  # noqa: ASYNC110
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
 
     def _get_instances(self, service: str) -> list[RunningInstance]:
         instances = [instance for instance in self._instances if instance.name == service]
         if not instances:
-            known_names = ", ".join(sorted({instance.name for instance in self._instances})) or "nobody"
-            raise ValueError(f"there is no {service!r} in this mesh; there is {known_names}")
+            known_names = ", ".join(sorted({instance.name for instance in self._instances})) or "none"
+            raise ValueError(f"there is no service {service!r} in this mesh; known services: {known_names}")
         return instances
 
     @property
     def now(self) -> float:
-        """Unix seconds by the mesh's clock, which began with the real time."""
+        """The virtual time in Unix seconds. It starts at the real time when the mesh is opened."""
         return self._time.clock.mesh_ms() / 1000
 
     async def settle(self) -> None:
-        """Return when nothing is in flight or due now: every message was handled, or waits for the clock or for an
-        absent app. Handlers that wait for their own sockets are not waited for."""
+        """Wait until the mesh is idle, without advancing the clock.
+
+        Afterwards, every message has either been handled, or is waiting for a timer or for an unavailable app. This
+        does not wait for handlers that are blocked on their own sockets.
+        """
         await self._time.settle()
 
     async def advance(self, seconds: Seconds) -> None:
-        """Advance the clock by a number of seconds or a timedelta; everything happens when it is due, in order. Raises
-        ValueError for a negative duration."""
+        """Advance the virtual clock, running every timer that becomes due, in order.
+
+        Args:
+            seconds: A number of seconds, or a timedelta.
+
+        Raises:
+            ValueError: The duration is negative.
+        """
         await self._time.advance(to_seconds(seconds))
 
     def fail(
@@ -258,33 +300,59 @@ class TestMesh:
         status: int = 503,
         retry_after: Seconds | None = None,
     ) -> None:
-        """Make the service answer its next requests with an error, without running its handlers.
+        """Make a service respond to its next requests with an error, without running its handlers.
 
         Args:
-            operation: only `POST /create`, `GET /orders/{id}`, or the event `payments.settled`; None: any.
-            times: how many requests; None: until `heal`.
-            status: 400 to 999.
-            retry_after: the answer's Retry-After.
+            service: The service name.
+            operation: Affect only this operation (`POST /create`, `GET /orders/{id}`) or event (`payments.settled`).
+                Default: all requests.
+            times: The number of requests to affect. None affects all requests until `heal`.
+            status: The status of the response, from 400 to 999.
+            retry_after: The `Retry-After` of the response.
 
         Raises:
-            ValueError: there is no such service in this mesh, or the status or `retry_after` is invalid.
+            ValueError: The service is not in this mesh, or `status` or `retry_after` is invalid.
         """
-        problem = Problem("test-fault", "the test makes this request fail", status=status, retry_after=retry_after)
+        problem = Problem("test-fault", "failure injected by the test", status=status, retry_after=retry_after)
         self._get_injected_failures(service).append(InjectedFailure(operation, times, problem))
 
     def crash(self, service: str, operation: str | None = None, *, times: int | None = 1) -> None:
-        """Drop the app's connections at its next requests, as if its process were killed; the app is back at once.
-        Args, Raises: as `fail`."""
+        """Make a service drop its connections on its next requests, as if its process had been killed.
+
+        The app reconnects immediately.
+
+        Args:
+            service: The service name.
+            operation: Affect only this operation or event, as for `fail`. Default: all requests.
+            times: The number of requests to affect. None affects all requests until `heal`.
+
+        Raises:
+            ValueError: The service is not in this mesh.
+        """
         self._get_injected_failures(service).append(InjectedFailure(operation, times, crashes=True))
 
     def slow(self, service: str, operation: str | None = None, *, seconds: Seconds, times: int | None = 1) -> None:
-        """Delay the next handlers by `seconds` of the mesh's clock. Args, Raises: as `fail`."""
+        """Delay a service's next requests before they reach its handlers.
+
+        Args:
+            service: The service name.
+            operation: Affect only this operation or event, as for `fail`. Default: all requests.
+            seconds: The delay in virtual time: a number of seconds, or a timedelta.
+            times: The number of requests to affect. None affects all requests until `heal`.
+
+        Raises:
+            ValueError: The service is not in this mesh, or the delay is negative.
+        """
         self._get_injected_failures(service).append(
             InjectedFailure(operation, times, delay_seconds=to_seconds(seconds))
         )
 
     def heal(self, service: str) -> None:
-        """End `fail`, `crash` and `slow`."""
+        """Remove all faults that `fail`, `crash` and `slow` injected into a service.
+
+        Raises:
+            ValueError: The service is not in this mesh.
+        """
         self._get_injected_failures(service).clear()
 
     def _get_injected_failures(self, service: str) -> list[InjectedFailure]:
@@ -292,47 +360,70 @@ class TestMesh:
         return self._infrastructure.injected_failures[service]
 
     async def stop_service(self, service: str) -> None:
-        """Take all instances of the app away: running handlers break off, and new messages wait in the queues. Returns
-        when every sidecar knows. Raises ValueError: as `fail`."""
+        """Disconnect the apps of all instances of a service, until `start_service`.
+
+        Running handlers are interrupted, and new messages wait in the queues. Returns when the change has reached every
+        sidecar.
+
+        Raises:
+            ValueError: The service is not in this mesh.
+        """
         for instance in self._get_instances(service):
             instance.reachable = False
             instance.crash()
         await self._time.run_with_auto_advance(self._wait_until_synced())
 
     async def start_service(self, service: str) -> None:
-        """Bring the app back after `stop_service`. Returns when every sidecar knows. Raises ValueError: as `fail`."""
+        """Reconnect a service's apps after `stop_service`, and wait until the change has reached every sidecar.
+
+        Raises:
+            ValueError: The service is not in this mesh.
+        """
         for instance in self._get_instances(service):
             instance.reachable = True
         await self._time.run_with_auto_advance(self._wait_until_synced())
 
     async def disconnect_broker(self) -> None:
-        """Cut every sidecar off from the broker, until `reconnect_broker`."""
+        """Disconnect every sidecar from the broker, until `reconnect_broker`."""
         for instance in self._instances:
-            instance.broker.disconnect("the test took the broker away")
+            instance.broker.disconnect("the test disconnected the broker")
         await self.settle()
 
     async def reconnect_broker(self) -> None:
+        """Reconnect every sidecar to the broker after `disconnect_broker`, and wait until the mesh is idle."""
         for instance in self._instances:
             await instance.reconnect()
         await self.settle()
 
     def sent(self, service: str, operation: str | None = None) -> list[Message]:
-        """The waited and durable calls to the service that the broker accepted, in order. A retried call counts once.
+        """Return the request-reply and durable calls to a service that the broker accepted, in order.
+
+        A retried call is listed once.
 
         Args:
-            operation: `POST /create`; `GET /orders/{id}` matches any id; None: any.
+            service: The name of the called service.
+            operation: Return only calls of this operation, such as `POST /create`. A path parameter, as in `GET
+                /orders/{id}`, matches any value. Default: all calls.
 
         Raises:
-            ValueError: the operation is malformed.
+            ValueError: The operation is malformed.
         """
         return self._infrastructure.recorder.get_calls(service, operation)
 
     def published(self, event: str) -> list[Message]:
-        """Events of this name, `payments.settled`, or of one major version, `payments.settled@2`, in their order."""
+        """Return the published events with the given name, in order.
+
+        Args:
+            event: `payments.settled` for all major versions, or `payments.settled@2` for one.
+        """
         return self._infrastructure.recorder.get_events(event)
 
     def dead_letters(self, service: str) -> list[DeadLetter]:
-        """The dead letters of the service, the oldest first. Raises ValueError: as `fail`."""
+        """Return the dead letters of a service, by major version and then oldest first.
+
+        Raises:
+            ValueError: The service is not in this mesh.
+        """
         majors = sorted({major for item in self._get_instances(service) for major in item.majors})
         return [
             item for major in majors for item in self._read_dead_letters(dead_letter_queue(topic_name(service, major)))
@@ -353,16 +444,17 @@ class TestMesh:
         key: str | None = None,
         times: int | None = None,
     ) -> None:
-        """Assert that a call with this operation (None: any) and body was sent to the service.
+        """Assert that a matching call was sent to a service.
 
         Args:
-            operation: as for `sent`.
-            body: a model, a dataclass or the plain value; default: any.
-            key: the ordering key; None: any.
-            times: the exact number of such calls; None: at least one.
+            service: The name of the called service.
+            operation: The expected operation, as for `sent`. Default: any.
+            body: The expected body: a model, a dataclass or a plain value. Default: any.
+            key: The expected ordering key. Default: any.
+            times: The exact number of matching calls. Default: at least one.
 
         Raises:
-            AssertionError: no call matches, or not `times` calls; the message lists the calls to that service.
+            AssertionError: The number of matching calls is not as expected. The message lists all calls to the service.
         """
         description = f"{operation or 'anything'} to {service}"
         matching = [message for message in self.sent(service, operation) if _matches(message, body, key)]
@@ -377,7 +469,18 @@ class TestMesh:
     def assert_published(
         self, event: str, body: Any = ANY, *, key: str | None = None, times: int | None = None
     ) -> None:
-        """Like `assert_sent`, for an event."""
+        """Assert that a matching event was published.
+
+        Args:
+            event: The event name with an optional major version, as for `published`.
+            body: The expected data: a model, a dataclass or a plain value. Default: any.
+            key: The expected ordering key. Default: any.
+            times: The exact number of matching events. Default: at least one.
+
+        Raises:
+            AssertionError: The number of matching events is not as expected. The message lists all events with that
+                name.
+        """
         matching = [message for message in self.published(event) if _matches(message, body, key)]
         _assert_count(
             len(matching),
@@ -396,14 +499,19 @@ class TestMesh:
         reason: str | None = None,
         times: int | None = None,
     ) -> None:
-        """Assert that the service has such a dead letter.
+        """Assert that a service has a matching dead letter.
 
         Args:
-            what: the operation (`POST /create`) or the event's name; None: any.
-            reason: `attempts`, `rejected`, `deadline`, ...; None: any.
+            service: The name of the service that received the message.
+            operation: The expected operation (`POST /create`) or event name. Default: any.
+            body: The expected body: a model, a dataclass or a plain value. Default: any.
+            reason: The expected dead-letter reason, such as `attempts`, `rejected` or `deadline`. Default: any.
+            times: The exact number of matching dead letters. Default: at least one.
 
         Raises:
-            AssertionError: as `assert_sent`.
+            AssertionError: The number of matching dead letters is not as expected. The message lists all of the
+                service's dead letters.
+            ValueError: The service is not in this mesh.
         """
         dead_letters = self.dead_letters(service)
         matching = [
@@ -416,10 +524,14 @@ class TestMesh:
         description = (
             f"dead letter of {service}"
             + (f" for {operation}" if operation else "")
-            + (f" by {reason}" if reason else "")
+            + (f" with reason {reason}" if reason else "")
         )
         _assert_count(
-            len(matching), times, _describe_expectation(description, body, None), f"dead at {service}", dead_letters
+            len(matching),
+            times,
+            _describe_expectation(description, body, None),
+            f"dead letters of {service}",
+            dead_letters,
         )
 
 

@@ -1,5 +1,7 @@
-"""Sent messages and dead letters for assertions, decoded. Messages are recorded at the broker's interface, so that tests
-see exactly the messages that travel."""
+"""Records and decodes the sent messages and dead letters that tests make assertions about.
+
+Messages are recorded at the broker interface, so tests see exactly what was published.
+"""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -21,9 +23,11 @@ from meshq.sdk.operation import parse_operation
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """One call or event that the broker accepted.
+    """A call or event that the broker accepted. Returned by `TestMesh.sent` and `TestMesh.published`.
 
-    Compare its fields: `[each.body for each in mesh.sent("orders")] == [{"item": "tea"}]`.
+    Example::
+
+        assert [message.body for message in mesh.sent("orders")] == [{"item": "tea"}]
     """
 
     id: str
@@ -34,26 +38,32 @@ class Message:
     major: int
     """The major version of the service or the event."""
     operation: str
-    """`POST /create`; "" for an event."""
+    """The method and path, such as `POST /create`. Empty for an event."""
     body: Any
-    """Decoded by its content type: JSON and msgpack as values, text as str, else bytes; None without a body."""
+    """The body, decoded by content type: JSON and msgpack are parsed, text is str, and anything else is bytes. None if
+    there is no body.
+    """
     key: str
-    """The ordering key, "" without one."""
+    """The ordering key. Empty if there is none."""
     idempotency_key: str
-    """The sender's idempotency key; "" without one."""
+    """The sender's idempotency key. Empty if there is none."""
     durable: bool
-    """Whether it was sent with `send` or `publish`, so that nobody waits for its answer."""
+    """True for a durable call (`send`) or an event (`publish`), False for a request-reply call."""
     attempts: int
-    """How often a handler got the message. For an event: the maximum over its subscribers."""
+    """The number of delivery attempts so far. For an event, the maximum over its subscribers."""
     at: float
-    """Seconds of the mesh's clock since the mesh was opened."""
+    """When it was sent, in seconds of virtual time since the mesh was opened."""
     headers: Mapping[str, str] = field(repr=False)
-    """As the sender gave them, with names in lower case."""
+    """The sender's headers, with lower-case names."""
     content: bytes = field(repr=False)
-    """The body as it was sent."""
+    """The raw body."""
 
     def as_(self, expected_type: Any) -> Any:
-        """The body as a model, a dataclass, `list[Order]`. Raises Problem `invalid`."""
+        """Return the body decoded as `expected_type`: a model, a dataclass, or a generic such as `list[Order]`.
+
+        Raises:
+            Problem: The body does not match the type (`invalid`).
+        """
         return decode(self.content, self.headers.get("content-type", ""), expected_type)
 
     def __str__(self) -> str:
@@ -64,19 +74,21 @@ class Message:
 
 @dataclass(frozen=True, slots=True)
 class DeadLetter:
+    """A message in a service's dead-letter queue. Returned by `TestMesh.dead_letters`."""
+
     id: str
     reason: str
-    """`attempts`, `rejected`, `deadline`, ...: as `meshq dead list` shows it."""
+    """Why it was dead-lettered, as shown by `meshq dead list`: for example `attempts`, `rejected` or `deadline`."""
     detail: str
     status: int | None
-    """The status of the handler's last answer."""
+    """The status of the handler's last response, if there was one."""
     attempts: int | None
     operation: str
-    """"" for an event."""
+    """The method and path, such as `POST /create`. Empty for an event."""
     body: Any
-    """As in Message."""
+    """The body, decoded like `Message.body`."""
     event: str
-    """The event's topic, `payments.settled.v1`; "" for a call."""
+    """The event's topic, such as `payments.settled.v1`. Empty for a call."""
 
     def __str__(self) -> str:
         label = self.event or self.operation
@@ -130,7 +142,7 @@ def _decode_body(request: Request) -> Any:
 
 
 _ACCEPTED_OUTCOMES = (PublishOutcome.CONFIRMED, PublishOutcome.UNROUTABLE)
-"""UNROUTABLE: an event without subscribers, or a call to a queue that is gone."""
+"""The publish outcomes that count as sent. UNROUTABLE is an event without subscribers, or a call to a deleted queue."""
 
 
 class _SentRequest(NamedTuple):
@@ -140,12 +152,16 @@ class _SentRequest(NamedTuple):
 
 
 class MessageRecorder:
-    """`get_elapsed` gives the seconds since the mesh was opened."""
+    """Records the calls and events that sidecars publish, and their delivery attempts.
+
+    Args:
+        get_elapsed: Returns the seconds of virtual time since the mesh was opened.
+    """
 
     def __init__(self, get_elapsed: Callable[[], float]) -> None:
         self._get_elapsed = get_elapsed
         self._sent: dict[str, _SentRequest] = {}
-        """By id: a repeated attempt is the same message."""
+        """The requests by message ID, so that a retried message is recorded once."""
         self._attempts: dict[str, int] = {}
 
     def record(self, publication: Publication) -> None:
@@ -153,7 +169,7 @@ class MessageRecorder:
         event = delayed_event_topic(target)
         name = parse_queue_name(target)
         topic = event if event is not None else None if name is None else name.topic
-        if topic is None:  # an answer, or a dead letter
+        if topic is None:  # a reply or a dead letter
             return
         for message in decode_messages(publication.body):
             if isinstance(message, Request) and not message.mirrored:
@@ -165,7 +181,7 @@ class MessageRecorder:
         self._attempts[message_id] = max(attempt, self._attempts.get(message_id, 0))
 
     def get_calls(self, service: str, operation: str | None) -> list[Message]:
-        """In the order in which they were sent. Raises ValueError for a malformed operation."""
+        """Return the calls to a service in the order sent, optionally only those that match `operation`."""
         messages = [message for message in self._get_messages(events=False) if message.to == service]
         return (
             messages
@@ -188,6 +204,8 @@ class MessageRecorder:
 
 
 class RecordingBroker(EmbeddedBroker):
+    """An embedded broker connection that passes every accepted publication to a `MessageRecorder`."""
+
     def __init__(self, hub: EmbeddedHub, user: str, recorder: MessageRecorder) -> None:
         super().__init__(hub, user)
         self._recorder = recorder
@@ -208,8 +226,13 @@ class RecordingBroker(EmbeddedBroker):
 
 
 def matches_operation(request_line: str, operation: str) -> bool:
-    """Whether `request_line`, a method and a target, is the `operation`. That may have path parameters, `GET /orders/{id}`.
-    Without a query it matches any query."""
+    """Return whether a request matches an operation.
+
+    Args:
+        request_line: The method and target of the request.
+        operation: A method and path, which may have path parameters: `GET /orders/{id}`. Without a query string, it
+            matches any query string.
+    """
     method, _, target = request_line.partition(" ")
     expected = parse_operation(operation)
     path = target if "?" in expected.path else target.partition("?")[0]
@@ -217,6 +240,6 @@ def matches_operation(request_line: str, operation: str) -> bool:
 
 
 def matches_event(name: str, major: int, address: str) -> bool:
-    """`address`: `payments.settled@2`, or without a major version."""
+    """Return whether an event matches `address`: `payments.settled@2`, or `payments.settled` for any version."""
     expected_name, _, expected_major = address.partition("@")
     return name == expected_name and expected_major in ("", str(major))

@@ -1,11 +1,11 @@
-"""Fixtures for pytest: `mesh`, a TestMesh that is open around the body of an async test, and `sync_mesh`, an open
-SyncTestMesh.
+"""The pytest fixtures `mesh` (a `TestMesh`, for async tests) and `sync_mesh` (a `SyncTestMesh`).
 
-An async test with `mesh` runs on the project's own plugin for async tests (pytest-asyncio, anyio's plugin on asyncio),
-or without one on its own event loop. If a project has a fixture `mesh`, that one wins.
+An async test that uses `mesh` is run by the project's async plugin (pytest-asyncio, or anyio's plugin on asyncio).
+Without such a plugin, it runs on its own event loop. A project's own fixture named `mesh` takes precedence.
 
 pytest loads this file in every project where meshq is installed, so the mesh is imported only when a test uses a
-fixture."""
+fixture.
+"""
 
 import inspect
 from collections.abc import Callable, Iterator
@@ -18,13 +18,16 @@ if TYPE_CHECKING:
     from meshq.testing import SyncTestMesh, TestMesh
 
 _MESH_KEY: "pytest.StashKey[TestMesh]" = pytest.StashKey()
-"""Set for a test that uses this fixture `mesh`."""
+"""The stash key of a test's `TestMesh`. Set only for tests that use this plugin's `mesh` fixture."""
 
 
 @pytest.fixture
 def mesh(request: pytest.FixtureRequest) -> "TestMesh":
-    """A `meshq.testing.TestMesh`, open while the test runs; for async tests. In other fixtures it is not open yet. A
-    fixture that serves something opens its own mesh: `async with TestMesh() as mesh:`."""
+    """Provide a `meshq.testing.TestMesh` to an async test.
+
+    The mesh is open only while the test function runs, not in other fixtures. A fixture that serves an app must open
+    its own mesh with `async with TestMesh() as mesh:`.
+    """
     from meshq.testing import TestMesh
 
     if not inspect.iscoroutinefunction(getattr(request.node, "obj", None)):
@@ -37,7 +40,7 @@ def mesh(request: pytest.FixtureRequest) -> "TestMesh":
 
 @pytest.fixture
 def sync_mesh() -> "Iterator[SyncTestMesh]":
-    """An open `meshq.testing.SyncTestMesh`, for tests that are not async."""
+    """Provide an open `meshq.testing.SyncTestMesh` to a synchronous test."""
     from meshq.testing import SyncTestMesh
 
     with SyncTestMesh() as test_mesh:
@@ -46,14 +49,14 @@ def sync_mesh() -> "Iterator[SyncTestMesh]":
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_call(item: pytest.Item) -> None:
-    """Open the mesh around the test, before a plugin looks at the function."""
+    """Wrap the test function so that it opens the mesh, before an async plugin inspects the function."""
     test_mesh = item.stash.get(_MESH_KEY, None)
     if test_mesh is not None and isinstance(item, pytest.Function):
         item.obj = _wrap_in_mesh(test_mesh, item.obj)
 
 
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> "bool | None":
-    """Run an async test for which there is no plugin."""
+    """Run an async test that uses the `mesh` fixture, if no async plugin has taken it over."""
     if _MESH_KEY not in pyfuncitem.stash or not inspect.iscoroutinefunction(pyfuncitem.obj):
         return None
     from meshq.testing import run

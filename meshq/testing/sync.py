@@ -1,4 +1,7 @@
-"""`TestMesh` for tests that are not async. It starts no thread: the event loop runs only during a call to the mesh."""
+"""`SyncTestMesh`: `TestMesh` for synchronous tests.
+
+It starts no thread. The event loop runs only during a call to the mesh.
+"""
 
 import asyncio
 import threading
@@ -18,16 +21,21 @@ _in_mesh = ContextVar("meshq_in_test_mesh", default=False)
 
 
 class SyncTestMesh:
-    """Has the methods of TestMesh (`mesh`); the async ones block here.
+    """The blocking counterpart of `TestMesh`, with the same methods. The attribute `mesh` is the wrapped one.
 
-    Example:
+    Args:
+        stall_timeout: Seconds of real time without any activity after which a waiting test fails with
+            `MeshStalledError`.
+
+    Example::
+
         with SyncTestMesh() as mesh:
             mesh.serve(orders)
             receipt = mesh.client("shop").call("orders", "POST /create", Order(item="tea"), returns=Receipt)
     """
 
     __test__ = False
-    """Otherwise pytest would take it for a class of tests."""
+    """Prevents pytest from collecting this class as a test."""
 
     def __init__(self, *, stall_timeout: float = 10.0) -> None:
         self.mesh = TestMesh(stall_timeout=stall_timeout)
@@ -64,10 +72,15 @@ class SyncTestMesh:
                 cleanup()
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Run the coroutine on the mesh's event loop, from any thread. Raises MeshStalledError."""
+        """Run a coroutine on the mesh's event loop, and return its result. Can be called from any thread.
+
+        Raises:
+            MeshStalledError: The coroutine is waiting for something that cannot happen unless time advances.
+            RuntimeError: This was called on the mesh's own event loop, which would deadlock.
+        """
         if get_running_loop_or_none() is self._runner.get_loop():
             coroutine.close()
-            raise RuntimeError("this blocks, and was called on the mesh's own event loop: use a Mesh there, and await")
+            raise RuntimeError("a blocking method was called on the mesh's own event loop: await a Mesh instead")
         name = None if threading.current_thread() is self._thread else f"{THREAD_TASK_PREFIX}{threading.get_ident()}"
 
         async def in_mesh() -> T:
@@ -109,11 +122,11 @@ class SyncTestMesh:
 
     @property
     def now(self) -> float:
-        """As TestMesh.now."""
+        """The virtual time in Unix seconds. See `TestMesh.now`."""
         return self.mesh.now
 
     def client(self, name: str, *, mesh: SyncMesh | None = None, settings: Mapping[str, str] | None = None) -> SyncMesh:
-        """As TestMesh.client."""
+        """Return a blocking client that makes calls as the service `name`. See `TestMesh.client`."""
         if mesh is None:
             return SyncMesh.from_mesh(self.mesh.client(name, settings=settings), _TestLoopRunner(self))
         self._cleanups.append(mesh.use_loop(_TestLoopRunner(self)))
@@ -130,7 +143,7 @@ class SyncTestMesh:
 
 
 async def _wait_until_done(future: Future[Any]) -> None:
-    """Wait for the future, and leave its exception to whoever calls its `result`."""
+    """Wait for the future without raising its exception, which the caller retrieves with `result`."""
     done, loop = asyncio.Event(), asyncio.get_running_loop()
     future.add_done_callback(lambda _: loop.call_soon_threadsafe(done.set))
     await done.wait()

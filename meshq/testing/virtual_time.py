@@ -1,21 +1,21 @@
-"""The time of the running event loop, under the control of a test: it stands still until the test advances it.
+"""Virtual time for the running event loop: the clock stands still until the test advances it.
 
-Everything in the mesh waits by the loop (`call_later`, `asyncio.sleep`, `asyncio.timeout`) and reads a Clock. One
-ManualClock serves as both, so everything happens when the test says so. These parts of the loop are replaced until
-`restore`:
+All mesh code waits through the event loop (`call_later`, `asyncio.sleep`, `asyncio.timeout`) and reads the time from a
+`Clock`. A single `ManualClock` drives both. The following parts of the loop are patched until `VirtualTime.restore`:
 
-- `time`, and the selector's `select`. asyncio calls `select` with a timeout when nothing is left to do; at that moment
-  the clock may move on. While the clock stands still, `select` waits for as long as it takes, so that the test's own
-  threads and sockets work.
-- `run_in_executor`: while a thread works the clock stands still, because the thread needs real time; unless it waits
-  for the mesh itself. The threads are our own, so that they end with the test. FastAPI's threads are counted too, by
-  replacing `anyio.to_thread.run_sync`.
-- `create_connection`, for connections to sidecars of the test.
-- `call_at`, to recognise the sidecars' own upkeep: a renewal every 5 s, a probe, a look at the backlog. These timers
-  fire once when something else happens, however much time has passed. Otherwise ten days would be half a million
-  renewals.
+- `time`, and the selector's `select`. asyncio calls `select` with a timeout when the loop is idle, which is when the
+  clock may advance. While the clock stands still, `select` blocks in real time, so that the test's own threads and
+  sockets work.
+- `run_in_executor`. The clock does not advance while a thread is working, because the thread needs real time, unless
+  that thread is itself waiting for the mesh. The threads come from a dedicated executor, so that they end with the
+  test. FastAPI's threads are counted too, by patching `anyio.to_thread.run_sync`.
+- `create_connection`, to connect to the in-memory sidecars.
+- `call_at`, to identify the timers of the sidecars' periodic tasks, such as heartbeats (every 5 s), health probes and
+  backlog polls. However much time has passed, these timers fire only once, together with the next other event.
+  Otherwise, advancing by ten days would run hundreds of thousands of heartbeats.
 
-This uses `_scheduled` and `_selector`, which asyncio's own loops have had in every version. Other loops are refused.
+This relies on the private attributes `_scheduled` and `_selector`, which asyncio's built-in loops have had in every
+version. Other loops are rejected.
 """
 
 import asyncio
@@ -33,7 +33,7 @@ from meshq.sdk.transport.loop_thread import THREAD_TASK_PREFIX, get_running_loop
 P = ParamSpec("P")
 T = TypeVar("T")
 ConnectFunction = Callable[[str, Any], Coroutine[Any, Any, Any]]
-"""Makes the transport of a new connection from a host and a protocol. Raises OSError."""
+"""Opens an in-memory connection, given a host and a protocol, and returns its transport. May raise OSError."""
 
 PERIODIC_TASK_NAMES = frozenset(
     {
@@ -45,30 +45,39 @@ PERIODIC_TASK_NAMES = frozenset(
         "serve the app's links",
     }
 )
-"""Names of a sidecar's periodic tasks. Tasks whose names begin with COPYING count too."""
+"""The names of a sidecar's periodic tasks. They must match the names with which the sidecar creates these tasks."""
 REPLAY_TASK_PREFIX = "copy the log for "
+"""The name prefix of the tasks that replay an event log, which also count as periodic."""
 TIMER_MARGIN_SECONDS = 0.002
-"""Seconds. Timers that are due within this margin count as due: the broker's own timers are rounded to 1 ms."""
+"""Timers that are due within this margin count as due, because the embedded broker rounds its timers to 1 ms."""
 CLOCK_RESOLUTION_SECONDS = 1e-9
-"""Seconds. The loop itself runs timers that are due within this time."""
+"""asyncio's clock resolution: the loop runs timers that are due within this time."""
 MAX_AUTO_ADVANCE_SECONDS = 600.0
-"""The most seconds of the mesh's clock that one `run_with_auto_advance` may take."""
+"""Maximum virtual time that one `run_with_auto_advance` may take."""
 
 
 class MeshStalledError(Exception):
-    """The test waits for something that will not happen without more time."""
+    """The test is waiting for something that cannot happen unless the virtual clock advances."""
 
 
 class VirtualTime:
-    """The time of the running loop. `stall_timeout`: real seconds without any event after which a waiting test fails."""
+    """Replaces the clock of the running event loop with one that the test controls.
+
+    Args:
+        stall_timeout: Seconds of real time without any event after which a waiting test fails.
+        domain: The host name suffix of the in-memory sidecars.
+        connect: Opens the connections to hosts with that suffix.
+
+    Raises:
+        RuntimeError: The event loop is not asyncio's built-in one, or already has virtual time.
+    """
 
     def __init__(self, stall_timeout: float, domain: str, connect: ConnectFunction) -> None:
-        """`connect` makes the connections to hosts whose names end with `domain`. Raises RuntimeError."""
         loop: Any = asyncio.get_running_loop()
         if not isinstance(asyncio.get_running_loop(), asyncio.SelectorEventLoop):
-            raise RuntimeError(f"TestMesh needs the event loop of asyncio, not {loop!r}")  # noqa: TRY004
+            raise RuntimeError(f"TestMesh needs asyncio's built-in event loop, not {loop!r}")  # noqa: TRY004
         if "time" in vars(loop):
-            raise RuntimeError("there is a TestMesh on this event loop already; one mesh can have many services")
+            raise RuntimeError("this event loop already has a TestMesh; serve all services in that one")
         self.clock = ManualClock(loop.time(), SystemClock().mesh_ms())
         self.stall_error: MeshStalledError | None = None
         self._loop = loop
@@ -80,13 +89,13 @@ class VirtualTime:
         self.periodic_task_names = set(PERIODIC_TASK_NAMES)
         self._periodic_timers: WeakSet[asyncio.TimerHandle] = WeakSet()
         self._mesh_timers: WeakSet[asyncio.TimerHandle] = WeakSet()
-        """Timers of the mesh, not of the test."""
+        """The timers that meshq's code has set, as opposed to the test's."""
         self._executor = ThreadPoolExecutor(thread_name_prefix="TestMesh")
         self._active_threads = 0
         self._idle_waiters: list[asyncio.Future[None]] = []
-        """Resolved when nothing is left to do now."""
+        """Futures to resolve when the loop becomes idle."""
         self._pending_advance: tuple[float, asyncio.Future[None]] | None = None
-        """The time to which the clock goes next, and the future to resolve when nothing is left to do there."""
+        """The next time to advance the clock to, and the future to resolve when the loop is idle at that time."""
         self._auto_advance_deadlines: list[float] = []
         self._advance_lock = asyncio.Lock()
         self._domain = domain
@@ -101,8 +110,10 @@ class VirtualTime:
         vars(anyio.to_thread)["run_sync"] = self._run_in_anyio_thread
 
     def restore(self) -> None:
-        """Give the loop its own time back. A stopped sidecar's last timers must not fire afterwards, so the mesh's
-        timers are cancelled. Idempotent."""
+        """Restore the loop's real clock. Idempotent.
+
+        The mesh's timers are cancelled, so that a stopped sidecar's last timers do not fire afterwards.
+        """
         for timer in self._mesh_timers:
             timer.cancel()
         for name in ("time", "call_at", "run_in_executor", "create_connection"):
@@ -112,13 +123,21 @@ class VirtualTime:
         self._executor.shutdown()
 
     def absorb_cancellation(self, exc_type: type[BaseException] | None) -> bool:
-        """Returns whether to raise the fault: its cancellation came through, or was swallowed on the way."""
+        """Undo the cancellation with which a stall was signalled, and return whether to raise `stall_error`.
+
+        The result is True if the task ended with that cancellation or swallowed it, and False if it raised another
+        exception.
+        """
         if self._owner_task is not None and self._owner_task is asyncio.current_task():
             self._owner_task.uncancel()
         return exc_type is None or issubclass(exc_type, asyncio.CancelledError)
 
     async def run_with_stall_detection(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Run `coroutine` in a task that did not open the mesh. Raises MeshStalledError there too."""
+        """Await `coroutine` with stall detection, in a task other than the one that opened the mesh.
+
+        Raises:
+            MeshStalledError: The coroutine is waiting for something that cannot happen unless time advances.
+        """
         self._owner_task = asyncio.current_task()
         try:
             return await coroutine
@@ -136,13 +155,13 @@ class VirtualTime:
         return self.clock.monotonic() - self._started_at
 
     async def settle(self) -> None:
-        """Return when nothing is left to do now."""
+        """Wait until the event loop is idle, without advancing the clock."""
         waiter = self._loop.create_future()
         self._idle_waiters.append(waiter)
         await waiter
 
     async def advance(self, seconds: float) -> None:
-        """Let `seconds` pass; everything happens when it is due."""
+        """Advance the clock by `seconds`, running every timer that becomes due, in order."""
         async with self._advance_lock:
             until = self.clock.monotonic() + seconds
             await self.settle()
@@ -151,7 +170,7 @@ class VirtualTime:
             await self._advance_to(until)
 
     async def run_with_auto_advance(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Run `coroutine`. Whenever nothing is left to do, the clock goes on to the next timer."""
+        """Await `coroutine`, advancing the clock to the next timer whenever the event loop is idle."""
         until = self.clock.monotonic() + MAX_AUTO_ADVANCE_SECONDS
         self._auto_advance_deadlines.append(until)
         try:
@@ -160,17 +179,20 @@ class VirtualTime:
             self._auto_advance_deadlines.remove(until)
 
     async def _advance_to(self, when: float) -> None:
-        """The clock is turned in the selector, not here: asyncio's debug mode would report a slow callback."""
+        """Have the selector advance the clock to `when`, and wait until the loop is idle.
+
+        Advancing it in this task would make asyncio's debug mode report a slow callback.
+        """
         reached = self._loop.create_future()
         self._pending_advance = pending = when, reached
         try:
             await reached
         finally:
-            if self._pending_advance is pending:  # cancelled before the clock was turned
+            if self._pending_advance is pending:  # cancelled before the clock advanced
                 self._pending_advance = None
 
     def _get_next_due_time(self) -> float | None:
-        """When the next timer is due that is not upkeep."""
+        """Return the time at which the next non-periodic timer is due, or None if there is none."""
         timers = (
             timer for timer in self._loop._scheduled if not timer.cancelled() and timer not in self._periodic_timers
         )
@@ -179,7 +201,8 @@ class VirtualTime:
     def _patched_select(self, timeout: float | None = None) -> list[Any]:
         timers = self._loop._scheduled
         if timers and 0 < (remaining := timers[0].when() - self.clock.monotonic()) <= CLOCK_RESOLUTION_SECONDS:
-            # The loop runs this timer now. A task that waits until the clock has reached it would wait again and again.
+            # The loop is about to run this timer slightly early. Advance the clock to match, or a task that waits for
+            # that exact time would loop forever.
             self.clock.advance(remaining)
         if timeout is not None and timeout <= CLOCK_RESOLUTION_SECONDS:
             return self._original_select(0)
@@ -191,13 +214,13 @@ class VirtualTime:
         events = self._original_select(self._stall_timeout)
         if not events:
             self._fail_stalled(
-                f"the test waits, and nothing has happened for {self._stall_timeout:g} s. Time passes only in "
-                "`await mesh.advance(seconds)`: start a task for what has to happen meanwhile"
+                f"the test is waiting, but nothing has happened for {self._stall_timeout:g} s. Time passes only in "
+                "`await mesh.advance(seconds)`: start the awaited work as a task, then advance the clock"
             )
         return events
 
     def _count_waiting_threads(self) -> int:
-        """Threads that wait for the mesh."""
+        """Return the number of threads that are blocked on a call to the mesh."""
         if not self._active_threads:
             return 0
         names = {task.get_name() for task in asyncio.all_tasks(self._loop)}
@@ -216,18 +239,24 @@ class VirtualTime:
         else:
             now = self.clock.monotonic()
             if timeout is None or now + timeout > max(self._auto_advance_deadlines):
-                self._fail_stalled(f"a change of the mesh was not done in {MAX_AUTO_ADVANCE_SECONDS:g} s of its clock")
+                self._fail_stalled(
+                    f"a TestMesh operation did not finish within {MAX_AUTO_ADVANCE_SECONDS:g} s of virtual time"
+                )
             else:
                 self.clock.advance(timeout)
 
     def _fail_stalled(self, reason: str) -> None:
-        """Cancel the task that opened the mesh; it raises the fault when it leaves the mesh. Raises MeshStalledError if that
-        task has ended (as in fixtures of some plugins), or does not end."""
+        """Report a stall by cancelling the task that opened the mesh, which raises the error on exiting the mesh.
+
+        Raises:
+            MeshStalledError: That task has already finished (as with some plugins' fixtures), or stalled again after
+                the cancellation.
+        """
         due = self._get_next_due_time()
         next_timer_note = (
-            "nothing is due later" if due is None else f"the next is due in {due - self.clock.monotonic():.3f} s"
+            "no timer is pending" if due is None else f"the next timer is due in {due - self.clock.monotonic():.3f} s"
         )
-        error = MeshStalledError(f"{reason}. The clock stands at +{self.elapsed:.3f} s, and {next_timer_note}")
+        error = MeshStalledError(f"{reason}. The clock is at +{self.elapsed:.3f} s, and {next_timer_note}")
         if self._owner_task is None or self._owner_task.done() or self.stall_error is not None:
             raise error
         self.stall_error = error
@@ -240,7 +269,7 @@ class VirtualTime:
         module = getattr(callback, "__module__", None) or ""
         if module.partition(".")[0] in ("meshq", "meshq_sidecar"):
             self._mesh_timers.add(timer)
-        # Timers of asyncio's `sleep`, `timeout` and `wait_for` only wake the task that set them.
+        # The timers of asyncio's `sleep`, `timeout` and `wait_for` affect only the task that set them.
         if module.startswith("asyncio.") and self._is_periodic(asyncio.current_task()):
             self._periodic_timers.add(timer)
         return timer
@@ -278,13 +307,16 @@ class VirtualTime:
 
 
 def run(test: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T]:
-    """Decorates an async test function, which then runs on its own event loop.
+    """Decorate an async test function so that it runs on its own event loop, without a pytest plugin.
+
+    Returns:
+        A synchronous function with the same parameters.
 
     Example:
         >>> @run
-        ... async def test_that_one_and_one_make_two() -> int:
+        ... async def test_addition() -> int:
         ...     return 1 + 1
-        >>> test_that_one_and_one_make_two()
+        >>> test_addition()
         2
     """
 

@@ -38,15 +38,15 @@ async def test_concurrent_calls_time_out_together_when_sidecar_is_unreachable(ha
                 True,
                 True,
             )
-            assert problem.detail.startswith(f"no sidecar answers at {url} after 0.3 s (")
-            assert problem.detail.endswith("start it, or set MESHQ_URL to where it listens")
-        with pytest.raises(MeshError, match="no sidecar answers"):
+            assert problem.detail.startswith(f"no sidecar is reachable at {url} after 0.3 s (")
+            assert problem.detail.endswith("start it, or set MESHQ_URL to its address")
+        with pytest.raises(MeshError, match="no sidecar is reachable"):
             await mesh.ready()
 
 
 def test_call_timeout_limits_wait_for_unreachable_sidecar() -> None:
     mesh = SyncMesh(f"http://127.0.0.1:{free_port()}", health_timeout=3600)
-    with mesh, pytest.raises(MeshError, match="no sidecar answers"):
+    with mesh, pytest.raises(MeshError, match="no sidecar is reachable"):
         mesh.call("orders", "/", timeout=0.3)
 
 

@@ -1,1 +1,1 @@
-"""The SDK's connections to its sidecar: the link, or HTTP."""
+"""The SDK's connection to its sidecar, and the event loop thread that blocking code uses."""

@@ -1,4 +1,7 @@
-"""Requests to the sidecar over its link (link/frames.py): one connection for all of them, side by side."""
+"""The client side of the link: one connection that multiplexes all requests to the sidecar.
+
+The frame format is defined in `meshq.link.frames`.
+"""
 
 import asyncio
 from collections.abc import Callable
@@ -13,17 +16,23 @@ from meshq.sdk.errors import MeshError, mesh_error
 from meshq.sdk.transport.manager import RequestNotSentError, SidecarAddress, without_context
 
 CONNECT_TIMEOUT_SECONDS = 5.0
-"""Seconds for the connection and the 101."""
+"""Time allowed for the TCP connection, the 101 Switching Protocols response and the HELLO frame."""
 CLOSE_TIMEOUT_SECONDS = 1.0
-"""Seconds that a closing link waits for outstanding answers."""
+"""How long a closing link waits for outstanding responses."""
 MAX_HEAD_BYTES = 16 * 1024
 
 
 class LinkConnection(asyncio.Protocol):
-    """A ways.SidecarConnection. As a protocol it asks for the upgrade, and then hands the connection to a Link.
+    """A `SidecarConnection` over the link.
 
-    `handle` gets the sidecar's requests; without it they are refused. `on_end` is called when the link is gone. `port`:
-    requests that no handler takes go to the app's port."""
+    As an asyncio protocol, it performs the HTTP upgrade and then passes the socket to a `Link`.
+
+    Args:
+        address: The sidecar's address.
+        handle: Called with each request from the sidecar. If None, such requests are rejected.
+        on_end: Called when an established link closes.
+        has_port: Whether the sidecar should send requests that match no handler to the app port.
+    """
 
     def __init__(
         self,
@@ -43,7 +52,12 @@ class LinkConnection(asyncio.Protocol):
         self._link: Link | None = None
 
     async def open(self) -> None:
-        """Returns once the sidecar said HELLO. Raises OSError, MeshError."""
+        """Connect, and wait for the sidecar's HELLO frame.
+
+        Raises:
+            OSError: The connection failed, and another attempt may succeed.
+            MeshError: The server denied access, or is not a sidecar.
+        """
         loop = asyncio.get_running_loop()
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
@@ -54,12 +68,12 @@ class LinkConnection(asyncio.Protocol):
                     self._transport.abort()
                     raise
         except TimeoutError:
-            raise OSError(f"no answer within {CONNECT_TIMEOUT_SECONDS:g} s") from None
+            raise OSError(f"no response within {CONNECT_TIMEOUT_SECONDS:g} s") from None
         finally:
-            self._opened.cancel()  # if this was cancelled while connecting, nobody would retrieve a later failure
+            self._opened.cancel()  # avoids an unretrieved exception if this task was cancelled while connecting
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        transport = self._transport = cast(asyncio.Transport, transport)  # uvloop's is no subclass
+        transport = self._transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass
         token = f"Meshq-Token: {self._address.token}\r\n" if self._address.token else ""
         transport.write(
             f"GET {PATH.decode()} HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\n"
@@ -77,7 +91,7 @@ class LinkConnection(asyncio.Protocol):
         if status != b"101":
             self._fail_handshake(_build_upgrade_error(self._address.url, status.decode("latin-1")))
             return
-        if self._opened.done():  # `open` has given up
+        if self._opened.done():  # `open` has timed out or was cancelled
             return
         link = Link(
             self._handle or _reject_request,
@@ -92,10 +106,10 @@ class LinkConnection(asyncio.Protocol):
             link.data_received(rest)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._fail_handshake(OSError(f"the connection was closed: {exc or 'without a word'}"))
+        self._fail_handshake(OSError(f"the connection was closed: {exc or 'no response was received'}"))
 
     def _on_hello(self, link: Link) -> None:
-        if not self._opened.done():  # otherwise `open` has given up, and aborts the connection
+        if not self._opened.done():  # otherwise `open` has timed out or was cancelled, and aborts the connection
             self._link = link
             self._opened.set_result(None)
 
@@ -103,7 +117,7 @@ class LinkConnection(asyncio.Protocol):
         if link is self._link:
             self._on_end()
         else:
-            self._fail_handshake(OSError("the connection was closed before the sidecar said HELLO"))
+            self._fail_handshake(OSError("the connection was closed before the sidecar sent HELLO"))
 
     def _fail_handshake(self, error: Exception) -> None:
         if not self._opened.done():
@@ -111,7 +125,7 @@ class LinkConnection(asyncio.Protocol):
 
     @property
     def is_usable(self) -> bool:
-        """Stays True after `leave`, because handlers that are finishing may still make calls."""
+        """Whether new requests can be sent. Stays True after `stop_accepting`, so that running handlers can call."""
         return self._link is not None and not self._link.is_peer_draining
 
     async def request(self, request: HttpRequest, timeout: float) -> HttpResponse:
@@ -132,7 +146,7 @@ class LinkConnection(asyncio.Protocol):
         return [] if self._link is None else self._link.file_descriptors
 
     def stop_accepting(self) -> None:
-        """Take no more requests from the sidecar. The link closes when the open ones are done."""
+        """Stop accepting requests from the sidecar. The link closes when the requests in flight have completed."""
         if self._link is not None:
             self._link.send_goodbye()
 
@@ -149,7 +163,11 @@ class LinkConnection(asyncio.Protocol):
 
 
 def _build_upgrade_error(url: str, status: str) -> Exception:
-    """Return OSError, which is retried, if the sidecar is starting or overloaded; otherwise a permanent MeshError."""
+    """Return the error for a failed upgrade.
+
+    If the sidecar is starting or overloaded, this is an OSError, which is retried. Otherwise it is a permanent
+    MeshError.
+    """
     if status.startswith("5") or status == "429":
         return OSError(f"it responded with {status}")
     if status in ("401", "403"):
@@ -168,7 +186,7 @@ def _as_exception(request_failure: RequestFailure) -> RequestNotSentError | Mesh
         case FailureKind.CONNECTION_REFUSED:
             return RequestNotSentError(request_failure.detail)
         case FailureKind.TIMEOUT:
-            return mesh_error(Code.DEADLINE, f"the sidecar gave {request_failure.detail}")
+            return mesh_error(Code.DEADLINE, f"the request to the sidecar timed out: {request_failure.detail}")
     return mesh_error(Code.BAD_GATEWAY, f"{request_failure.detail}: the outcome of the request is unknown")
 
 

@@ -1,8 +1,11 @@
-"""An event loop in a thread of its own, for code that blocks.
+"""Runs an event loop in a background thread, so that blocking code can use the asyncio client.
 
-Three cases need care. A forked process inherits the objects but not the thread, so it starts another. At exit, Python
-freezes the thread before the last finalisers run, so they must not wait for it. And if gevent has replaced threads by
-greenlets, a loop in one would seem to run in all of them, so the loop gets a real thread.
+Three cases need care:
+
+- A forked process inherits the objects but not the thread, so it starts a new thread.
+- At exit, Python freezes the thread before the last finalisers run, so they must not wait for it.
+- If gevent has replaced threads with greenlets, a loop in one greenlet would appear to be running in all of them, so
+  the loop gets a native thread.
 """
 
 import asyncio
@@ -23,11 +26,11 @@ from meshq.sdk.errors import mesh_closed_error
 T = TypeVar("T")
 
 THREAD_TASK_PREFIX = "for thread "
-"""Followed by a thread's id, the name of a task that this thread waits for."""
+"""Name prefix of a task that a blocked thread is waiting for. The thread ID follows. `TestMesh` counts these tasks."""
 FOREVER_SECONDS = 10.0**6
-"""Seconds, in place of no timeout: gevent takes an endless wait for a deadlock if no other greenlet is left."""
+"""A substitute for an unlimited wait, which gevent reports as a deadlock if no other greenlet is left."""
 CANCEL_TIMEOUT_SECONDS = 5.0
-"""Seconds that an interrupted call has to clean up."""
+"""Time allowed for an interrupted call to clean up."""
 
 
 def get_running_loop_or_none() -> AbstractEventLoop | None:
@@ -38,7 +41,11 @@ def get_running_loop_or_none() -> AbstractEventLoop | None:
 
 
 class LoopThread:
-    """An event loop in a daemon thread that starts on first use; or the given `loop`, which is already running."""
+    """Runs coroutines on an event loop in another thread, and blocks for their results.
+
+    Args:
+        loop: An event loop that is already running. Default: a new loop in a daemon thread, started on first use.
+    """
 
     def __init__(self, loop: AbstractEventLoop | None = None) -> None:
         self._reset(loop)
@@ -46,24 +53,27 @@ class LoopThread:
 
     def _reset(self, loop: AbstractEventLoop | None) -> None:
         self._lock = threading.Lock()
-        """Held to submit work and to take the loop away, so that nothing is submitted to a stopped loop."""
+        """Held while submitting work and while detaching the loop, so that nothing is submitted to a stopped loop."""
         self._loop = loop
         self._thread_exited: threading.Event | None = None
 
     @property
     def is_running(self) -> bool:
+        """Whether this object has started its own thread and not stopped it yet."""
         return self._thread_exited is not None
 
     def run(self, coroutine_factory: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Run the coroutine and return its result. It gets the caller's context variables, so a call from inside a
-        handler inherits from the handler's message.
+        """Run a coroutine on the loop, and block until it returns its result.
+
+        The coroutine gets a copy of the caller's context variables, so a call from a handler inherits from the
+        handler's message.
 
         Raises:
-            RuntimeError: called on the loop itself, which would deadlock.
-            MeshError: `unavailable`: the loop was stopped meanwhile, or the process is exiting.
+            RuntimeError: This was called on the loop itself, which would deadlock.
+            MeshError: The loop was stopped during the call, or the process is exiting (`unavailable`).
         """
         if self._loop is not None and get_running_loop_or_none() is self._loop:
-            raise RuntimeError("this blocks, and was called on its own event loop: use a Mesh there, and await")
+            raise RuntimeError("a blocking SyncMesh method was called on its own event loop: await a Mesh instead")
         if _process.is_exiting:
             raise mesh_closed_error()
         context, name = copy_context(), f"{THREAD_TASK_PREFIX}{threading.get_ident()}"
@@ -88,7 +98,7 @@ class LoopThread:
             raise
 
     def stop(self) -> None:
-        """Calls that are still waiting get MeshError `unavailable`."""
+        """Stop the loop and its thread. Pending calls fail with `MeshError` (`unavailable`)."""
         with self._lock:
             if self._thread_exited is None:
                 return
@@ -101,14 +111,18 @@ class LoopThread:
     def _ensure_loop(self) -> AbstractEventLoop:
         if self._loop is None:
             self._thread_exited = threading.Event()
-            # The loop would keep the caller's context, which may hold this object and keep it from being collected.
+            # Use an empty context. The loop would retain the caller's, which may reference this object and prevent its
+            # garbage collection.
             self._loop = Context().run(_start_loop_thread, self._thread_exited)
             self._finalizer = finalize(self, _stop_loop, self._loop)  # for apps that never close their SyncMesh
             self._finalizer.atexit = False
         return self._loop
 
     def reset_after_fork(self) -> None:
-        """In a forked process: abandon the parent's loop and its tasks. A finalised task would run its cleanup code."""
+        """In a forked child process, abandon the parent's loop and tasks.
+
+        They are retained, because a garbage-collected task would run its cleanup code.
+        """
         if self._loop is not None:
             retain_inherited(self._loop, asyncio.all_tasks(self._loop))
         if self._thread_exited is not None:
@@ -117,7 +131,7 @@ class LoopThread:
 
 
 def _start_loop_thread(thread_exited: threading.Event) -> AbstractEventLoop:
-    """A new event loop, running in a daemon thread, which closes it and sets `ended`."""
+    """Start and return a new event loop in a daemon thread. The thread sets `thread_exited` when it exits."""
 
     def run() -> None:
         try:
@@ -137,11 +151,11 @@ def _start_loop_thread(thread_exited: threading.Event) -> AbstractEventLoop:
 
 
 CANCEL_INTERVAL_SECONDS = 1.0
-"""Seconds before a cancelled task that is still running is cancelled again."""
+"""Delay before a cancelled task that is still running is cancelled again."""
 
 
 async def cancel_and_wait(*tasks: "asyncio.Task[Any]") -> None:
-    """Cancel the tasks until they have ended."""
+    """Cancel the tasks repeatedly until all of them have finished."""
     all_done = asyncio.gather(*tasks, return_exceptions=True)
     while not all_done.done():
         for task in tasks:
@@ -166,14 +180,16 @@ _loop_threads: WeakSet[LoopThread] = WeakSet()
 
 
 def _reset_after_fork() -> None:
-    """Runs right after a fork, while no other thread can race with it."""
+    """Reset every `LoopThread` immediately after a fork, while no other thread can race with the reset."""
     for loop_thread in _loop_threads:
         loop_thread.reset_after_fork()
 
 
 os.register_at_fork(after_in_child=_reset_after_fork)
 _inherited_objects: list[object] = []
-"""Never finalised: their destructors would remove descriptors from an epoll that is shared with the parent."""
+"""Objects inherited from the parent process. They must never be finalised: their destructors would remove file
+descriptors from an epoll instance that is shared with the parent.
+"""
 
 
 def retain_inherited(*objects: object) -> None:

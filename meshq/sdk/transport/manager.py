@@ -1,8 +1,7 @@
-"""Keeps a link to the sidecar open.
+"""Opens and maintains the connection to the sidecar.
 
-A `Transport` belongs to one event loop. It opens when it is first used, waits for a sidecar that has not started yet,
-and opens again after the sidecar was restarted. MESHQ_URL, MESHQ_TOKEN and MESHQ_HEALTH_TIMEOUT say where the sidecar
-is.
+A `Transport` belongs to one event loop. It connects on first use, waits for a sidecar that has not started yet, and
+reconnects after a sidecar restart. It is configured by MESHQ_URL, MESHQ_TOKEN and MESHQ_HEALTH_TIMEOUT.
 """
 
 import asyncio
@@ -35,14 +34,14 @@ DEFAULT_HEALTH_TIMEOUT = "60s"
 
 @dataclass(frozen=True, slots=True)
 class SidecarAddress:
-    """One sidecar, from its app's side."""
+    """The settings with which an app connects to its sidecar."""
 
     host: str = "127.0.0.1"
     port: int = 3600
     token: str = ""
-    """Sent as Meshq-Token with every request."""
+    """The API token, sent in the `Meshq-Token` header of every request."""
     health_timeout: float = 60.0
-    """Seconds to wait for a sidecar that does not answer yet. A pod's containers start in any order."""
+    """Seconds to wait for the sidecar to become reachable. A pod's containers may start in any order."""
 
     @property
     def url(self) -> str:
@@ -55,7 +54,11 @@ def resolve_sidecar_address(
     token: str | None = None,
     health_timeout: Seconds | None = None,
 ) -> SidecarAddress:
-    """Arguments take precedence over the environment. Raises ValueError, which names the bad setting."""
+    """Return the connection settings. The arguments take precedence over the environment.
+
+    Raises:
+        ValueError: A setting is malformed. The message names it.
+    """
     parsed_url = urlsplit(url or environment.get("MESHQ_URL") or DEFAULT_URL)
     try:
         port = parsed_url.port or 80
@@ -63,7 +66,8 @@ def resolve_sidecar_address(
         raise ValueError(f"MESHQ_URL: {error}") from None
     if parsed_url.scheme != "http" or not parsed_url.hostname or parsed_url.path not in ("", "/"):
         raise ValueError(
-            f"MESHQ_URL: {parsed_url.geturl()!r} is not like {DEFAULT_URL}: the sidecar is on this machine and speaks HTTP"
+            f"MESHQ_URL: {parsed_url.geturl()!r} is not a valid sidecar URL: "
+            f"use plain HTTP and no path, as in {DEFAULT_URL}"
         )
     try:
         if health_timeout is None:
@@ -73,7 +77,7 @@ def resolve_sidecar_address(
         else:
             timeout_seconds = to_seconds(health_timeout)
         if not timeout_seconds:
-            raise ValueError("0 is not a number of seconds above 0")
+            raise ValueError("the timeout must be greater than 0 s")
     except ValueError as error:
         raise ValueError(f"MESHQ_HEALTH_TIMEOUT: {error}") from None
     return SidecarAddress(
@@ -82,46 +86,63 @@ def resolve_sidecar_address(
 
 
 INITIAL_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.05, 2.0
-"""Seconds between attempts to reach the sidecar; each pause is twice the previous one, +-50 %."""
+"""Bounds of the delay between connection attempts. The delay doubles after each attempt, with 50 % jitter."""
 
 MAX_CONCURRENT_POLLS = 100
-"""Long-running durable calls whose results are polled concurrently, each once per second."""
+"""Maximum number of long-running durable calls whose results are polled concurrently, each once per second."""
 
 CONNECT_WARNING_DELAY_SECONDS = 3.0
-"""Seconds before the wait for the sidecar is logged. Otherwise an app started by hand would be silent for a minute."""
+"""Delay before logging that the app is waiting for its sidecar. Otherwise a manually started app would hang silently
+for a minute.
+"""
 
 
 class RequestNotSentError(Exception):
-    """The request was not sent: the connection had no room, or was gone. In the second case `is_usable` is False, and the
-    request can safely be repeated on a new connection."""
+    """The request was not sent, because the connection was at capacity or closed.
+
+    If it was closed, `is_usable` is False and the request can safely be retried on a new connection.
+    """
 
 
 class SidecarConnection(Protocol):
     """A connection to the sidecar: the link, or in a TestMesh a relay to another event loop."""
 
     async def open(self) -> None:
-        """Raises OSError if another attempt may succeed, or MeshError if the sidecar rejects the link."""
+        """Establish the connection.
+
+        Raises:
+            OSError: The connection failed, and another attempt may succeed.
+            MeshError: The sidecar rejected the link.
+        """
 
     @property
     def is_usable(self) -> bool: ...
     async def request(self, request: HttpRequest, timeout: float) -> HttpResponse:
-        """Raises RequestNotSentError, MeshError."""
+        """Send a request, and wait up to `timeout` seconds for the response.
+
+        Raises:
+            RequestNotSentError: The request was not sent.
+            MeshError: The request timed out, or the connection was lost after it was sent.
+        """
 
     @property
     def descriptors(self) -> list[int]:
         """The file descriptors of its sockets."""
 
     async def close(self) -> None:
-        """Open requests get a moment for their answers."""
+        """Close the connection, after a short wait for outstanding responses."""
 
 
 @types.coroutine
 def without_context(coroutine: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
-    """Await `coroutine` without the caller's context variables. asyncio keeps the opener's variables until the connection
-    is closed, and with them all that they hold: a Flask request, for instance, and the SyncMesh in its `g`.
+    """Await `coroutine` without the caller's context variables.
 
-    A task would not do: if the caller were cancelled just after the task had opened the connection, the connection
-    would leak."""
+    asyncio retains the context in which a connection was opened until the connection closes. That would keep alive
+    everything that the variables reference, such as a Flask request and the SyncMesh in its `g`.
+
+    A separate task cannot be used instead: if the caller were cancelled just after the task had opened the connection,
+    the connection would leak.
+    """
     context = Context()
     resume: Callable[[], Any] = partial(coroutine.send, None)
     while True:
@@ -139,34 +160,41 @@ def without_context(coroutine: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]
 
 
 class Transport:
-    """`connection_factory` creates a connection that is not open yet."""
+    """Sends the requests of one event loop to the sidecar, connecting and reconnecting as needed.
+
+    Args:
+        address: The sidecar's address.
+        connection_factory: Creates a connection that is not open yet.
+    """
 
     def __init__(self, address: SidecarAddress, connection_factory: Callable[[], SidecarConnection]) -> None:
         self.ref_count = 0
         """The number of open `async with` blocks."""
         self.poll_slots = asyncio.Semaphore(MAX_CONCURRENT_POLLS)
-        """Keeps the sidecar's load constant, however many tickets wait."""
+        """Limits result polling, so that the sidecar's load is bounded however many tickets are awaited."""
         self._address = address
         self._connection_factory = connection_factory
         self._connection: SidecarConnection | None = None
         self._previous_connection: SidecarConnection | None = None
-        """The previous connection, to a sidecar that was leaving and may still answer open requests."""
+        """The previous connection. Its sidecar is draining, and may still respond to requests in flight."""
         self._connect_lock = asyncio.Lock()
         self._closing = asyncio.Event()
         self._loop_finalizer: AsyncGenerator[None, None] | None = None
         self._should_warn = True
-        """True until a sidecar was reached or the wait for one was logged."""
+        """Whether to log a long wait for the sidecar. False after the first connection or the first warning."""
         self._last_error = "still connecting"
         """Why the last attempt to connect failed."""
 
     @property
     def connection(self) -> SidecarConnection | None:
-        """The open connection; None before the first use and while the sidecar is away."""
+        """The open connection. None before the first use and while the sidecar is unavailable."""
         return self._connection if self._connection is not None and self._connection.is_usable else None
 
     def detach_after_fork(self) -> None:
-        """In a forked process: replace the sockets by /dev/null, so that the sidecar notices when the parent closes
-        them."""
+        """In a forked child process, replace the inherited sockets with /dev/null.
+
+        Otherwise the child would keep them open, and the sidecar would not notice when the parent closes them.
+        """
         for connection in (self._previous_connection, self._connection):
             for descriptor in () if connection is None else connection.descriptors:
                 null = os.open(os.devnull, os.O_RDWR)
@@ -174,9 +202,17 @@ class Transport:
                 os.close(null)
 
     async def request(self, request: HttpRequest, timeout: float) -> HttpResponse:
-        """`timeout` is in seconds, and includes the wait for a sidecar. Raises MeshError: `unavailable` if no sidecar
-        appears within `timeout` or MESHQ_HEALTH_TIMEOUT, `deadline` if no answer came in time, `bad-gateway` if the
-        connection broke before the answer, `overloaded` if too much is waiting for the sidecar."""
+        """Send a request to the sidecar and return its response, connecting first if necessary.
+
+        Args:
+            request: The request to send.
+            timeout: Time limit in seconds, including any wait for the sidecar to become reachable.
+
+        Raises:
+            MeshError: The code is `unavailable` if no sidecar was reachable within `timeout` or MESHQ_HEALTH_TIMEOUT,
+                `deadline` if no response arrived in time, `bad-gateway` if the connection was lost before the response,
+                and `overloaded` if the link is at capacity.
+        """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
         while True:
@@ -188,7 +224,12 @@ class Transport:
                     raise mesh_error(Code.OVERLOADED, str(error)) from error
 
     async def open(self, timeout: float = math.inf) -> SidecarConnection:
-        """Connect to the sidecar, trying for at most `timeout` seconds or MESHQ_HEALTH_TIMEOUT. Raises MeshError."""
+        """Return an open connection to the sidecar, connecting if necessary.
+
+        Raises:
+            MeshError: No sidecar was reachable within `timeout` seconds or MESHQ_HEALTH_TIMEOUT, whichever is shorter;
+                the sidecar rejected the link; or this transport was closed.
+        """
         effective_timeout = min(timeout, self._address.health_timeout)
         try:
             async with asyncio.timeout(effective_timeout), self._connect_lock:
@@ -220,7 +261,7 @@ class Transport:
             if self._should_warn and loop.time() - started_at >= CONNECT_WARNING_DELAY_SECONDS:
                 self._should_warn = False
                 logger.warning(
-                    "waiting for a sidecar at %s (%s): `meshq dev` starts one beside the app",
+                    "waiting for a sidecar at %s (%s): for local development, `meshq dev` starts one",
                     self._address.url,
                     self._last_error,
                 )
@@ -230,7 +271,7 @@ class Transport:
         raise mesh_closed_error()
 
     async def close(self) -> None:
-        """Calls that are still waiting for a sidecar get MeshError `unavailable`."""
+        """Close the connections. Calls that are waiting for a sidecar fail with `MeshError` (`unavailable`)."""
         self._closing.set()
         async with self._connect_lock:
             connections = (self._previous_connection, self._connection)
@@ -243,8 +284,11 @@ class Transport:
             await finalizer.aclose()
 
     async def _close_on_loop_shutdown(self) -> AsyncGenerator[None, None]:
-        """Closes the connection when the event loop ends, because asyncio.run then closes all open generators. So the
-        app need not close its Mesh, and can use it again in the next asyncio.run."""
+        """Close the connection when the event loop shuts down.
+
+        This is an async generator because `asyncio.run` finalises all open generators at shutdown. The app therefore
+        need not close its Mesh, and can use it again in the next `asyncio.run`.
+        """
         try:
             yield
         finally:

@@ -147,12 +147,12 @@ class Quote(BaseModel):
 def test_nan_and_infinity_raise_instead_of_becoming_null(price: float) -> None:
     assert encode(Quote(price=1.5)).body == b'{"price":1.5,"note":null}'
     for value in ({"price": price}, Quote(price=price), {"at": date(2026, 1, 2), "price": price}, [Quote(price=price)]):
-        with pytest.raises(TypeError, match="cannot be written as JSON"):
+        with pytest.raises(TypeError, match="cannot be encoded as JSON"):
             encode(value)
 
 
 def test_dict_cannot_be_encoded_as_image() -> None:
-    with pytest.raises(TypeError, match="a dict cannot be written as image/png: give bytes"):
+    with pytest.raises(TypeError, match="a dict cannot be encoded as image/png: give bytes"):
         encode({"a": 1}, "image/png")
 
 

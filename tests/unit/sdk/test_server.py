@@ -122,7 +122,7 @@ def test_run_without_a_sidecar_exits_with_an_explanation() -> None:
     assert process.returncode == 1
     waiting, end = process.stderr.splitlines()
     assert f"waiting for a sidecar at {url} " in waiting
-    assert end.startswith(f"orders is not served: no sidecar answers at {url} after 2 s")
+    assert end.startswith(f"cannot serve orders: no sidecar is reachable at {url} after 2 s")
 
 
 HUNG_THREAD = """
@@ -141,4 +141,4 @@ Service("orders").run()
 def test_run_exits_although_a_thread_hangs() -> None:
     process = run_python(HUNG_THREAD)
     assert process.returncode == 1
-    assert process.stderr == "ERROR meshq.sdk.server: exiting without a handler that did not finish in time\n"
+    assert process.stderr == "ERROR meshq.sdk.server: a handler thread did not finish in time; exiting without waiting for it\n"

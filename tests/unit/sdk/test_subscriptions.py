@@ -141,7 +141,7 @@ def test_invalid_declarations_are_rejected() -> None:
         orders.on("a.b", mode="sometimes")  # type: ignore[arg-type]
     with pytest.raises(ValueError, match="A b"):
         orders.on("A b")
-    with pytest.raises(ValueError, match="from a lower major to a higher one"):
+    with pytest.raises(ValueError, match="must go to a higher major version"):
         orders.upgrade("a.b", 2, 2)
     assert list(orders.subscriptions) == ["mine"]
 

@@ -264,7 +264,7 @@ def test_sidecar_address_comes_from_arguments_environment_or_defaults() -> None:
         ({"MESHQ_URL": "http://localhost:99999"}, "MESHQ_URL: "),
         ({"MESHQ_URL": "http://localhost/path"}, "MESHQ_URL"),
         ({"MESHQ_HEALTH_TIMEOUT": "soon"}, "MESHQ_HEALTH_TIMEOUT: "),
-        ({"MESHQ_HEALTH_TIMEOUT": "0s"}, "MESHQ_HEALTH_TIMEOUT: 0 is not a number of seconds above 0"),
+        ({"MESHQ_HEALTH_TIMEOUT": "0s"}, "MESHQ_HEALTH_TIMEOUT: the timeout must be greater than 0 s"),
         ({"MESHQ_TOKEN": "a\nb"}, "Meshq-Token: "),
     ],
 )
@@ -300,21 +300,21 @@ def test_quoted_address_is_single_path_segment(text: str) -> None:
 
 def test_non_string_header_or_relative_deadline_is_rejected_with_hint() -> None:
     for options in ({"headers": {"X-User": 7}}, {"key": 7}):
-        with pytest.raises(TypeError, match=r"7 is not text: write str"):
+        with pytest.raises(TypeError, match=r"7 is not a string: convert it with str"):
             build_headers_and_body(None, **options)  # type: ignore[arg-type]
     for deadline in (30, timedelta(seconds=30)):  # from now
-        with pytest.raises(ValueError, match=r"is no moment of today: write datetime.now"):
+        with pytest.raises(ValueError, match=r"is not an absolute time: use, for example, datetime.now"):
             build_headers_and_body(None, deadline=deadline)  # type: ignore[arg-type]
 
 
 def test_duration_body_and_header_limits_are_enforced() -> None:
     assert format_duration_header(0.0015) == b"2ms"
     for wrong in (-1, float("nan"), 1e9):
-        with pytest.raises(ValueError, match="is not a number of seconds"):
+        with pytest.raises(ValueError, match="is not a valid duration"):
             format_duration_header(wrong)
     with pytest.raises(Problem, match="too-large"):
         check_size_limits(HttpRequest(b"POST", b"/", [], bytes(16 * 2**20 + 1)))
-    with pytest.raises(ValueError, match="header fields"):
+    with pytest.raises(ValueError, match="the request has more than .* headers"):
         check_size_limits(HttpRequest(b"POST", b"/", [(b"a", bytes(70_000))], None))
 
 

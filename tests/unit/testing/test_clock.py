@@ -167,7 +167,7 @@ async def test_waiting_for_timer_without_advance_raises_stall_error() -> None:
 
 @run
 async def test_waiting_with_no_timer_due_raises_stall_error() -> None:
-    with pytest.raises(MeshStalledError, match="nothing is due later"):
+    with pytest.raises(MeshStalledError, match="no timer is pending"):
         async with TestMesh(stall_timeout=0.05):
             await asyncio.Event().wait()
 
@@ -187,7 +187,7 @@ def test_uvloop_is_rejected() -> None:
     import uvloop
 
     async def test() -> None:
-        with pytest.raises(RuntimeError, match="needs the event loop of asyncio, not <uvloop"):
+        with pytest.raises(RuntimeError, match="needs asyncio's built-in event loop, not <uvloop"):
             async with TestMesh():
                 pass
 

@@ -410,22 +410,22 @@ async def test_failed_assertion_lists_recorded_messages() -> None:
 @run
 async def test_misuse_raises_descriptive_errors() -> None:
     async with TestMesh() as mesh:
-        with pytest.raises(ValueError, match="there is no 'orders' in this mesh; there is nobody"):
+        with pytest.raises(ValueError, match="there is no service 'orders' in this mesh; known services: none"):
             mesh.fail("orders")
         mesh.client("web")
-        with pytest.raises(ValueError, match="200 is not the status of a problem"):
+        with pytest.raises(ValueError, match="200 is not an error status"):
             mesh.fail("web", status=200)
         with pytest.raises(ValueError, match="Not_A_Name"):
             mesh.client("Not_A_Name")
         with pytest.raises(InvalidSettingsError, match="MESHQ_RETRY"):
             mesh.client("till", settings={"MESHQ_RETRY": "often"})
-        with pytest.raises(ValueError, match="-1 is not a number of seconds"):
+        with pytest.raises(ValueError, match="-1 is not a valid duration"):
             await mesh.advance(-1)
         shop = Shop()
         await mesh.serve(shop.orders)
-        with pytest.raises(ValueError, match="is served already: for another instance make another Service"):
+        with pytest.raises(ValueError, match="is already served: to add an instance, create another Service"):
             await mesh.serve(shop.orders)
-        with pytest.raises(RuntimeError, match="there is a TestMesh on this event loop already"):
+        with pytest.raises(RuntimeError, match="this event loop already has a TestMesh"):
             await TestMesh().__aenter__()
     with pytest.raises(RuntimeError, match="this TestMesh is not open"):
         mesh.sent("orders")
