@@ -150,7 +150,7 @@ class AccessChanges:
         ]
         redis_rows = [(change, server, "user", user) for change, server, user in self._redis_changes]
         return [
-            {"change": change, "at": server, "what": kind, "name": name}
+            {"change": change, "server": server, "kind": kind, "name": name}
             for change, server, kind, name in broker_rows + redis_rows
         ]
 

@@ -18,7 +18,7 @@ from meshq.tasks import resolve_future
 
 CALL_TIMEOUT_SECONDS = 60.0
 PROGRESS_INTERVAL_SECONDS = 0.5
-NO_RESPONSE = "no answer"
+NO_RESPONSE = "no response"
 PERCENTILES = {"p50": 0.5, "p90": 0.9, "p99": 0.99, "max": 1.0}
 
 

@@ -86,7 +86,7 @@ def policies_table(body: list[dict[str, Any]]) -> Table:
     columns: Columns = {
         "SERVICE": "service",
         "WEIGHTS": lambda row: ", ".join(f"v{v} {weight}" for v, weight in row.get("weights", {}).items()) or None,
-        "ELSE": lambda row: ", ".join(
+        "OPTIONS": lambda row: ", ".join(
             _format_policy_option(*part) for part in row.items() if part[0] not in _POLICY_COLUMN_KEYS
         ),
     }
@@ -96,8 +96,8 @@ def policies_table(body: list[dict[str, Any]]) -> Table:
 def retire_blockers_table(body: dict[str, Any]) -> Table:
     columns: Columns = {
         "USED BY": "kind",
-        "HOW": lambda row: sanitize_line(row["detail"]),
-        "PASSED OVER WITH": lambda row: "--force" if row["forcible"] else "",
+        "DETAIL": lambda row: sanitize_line(row["detail"]),
+        "OVERRIDE": lambda row: "--force" if row["forcible"] else "",
     }
     return build_table(body["reasons"], "nothing uses it", columns)
 

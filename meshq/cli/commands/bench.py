@@ -86,6 +86,6 @@ def _results_table(body: dict[str, Any]) -> Table:
         ">FAILED": lambda row: f"{row['failed']:,}",
         ">RATE/S": lambda row: f"{row['rate']:,.1f}",
         **{f">{name.upper()} MS": name for name in body["latencyMs"]},
-        "ANSWERS": lambda row: ", ".join(f"{code} {count:,}" for code, count in row["codes"].items()),
+        "STATUS CODES": lambda row: ", ".join(f"{code} {count:,}" for code, count in row["codes"].items()),
     }
     return build_table([{**body, **body["latencyMs"]}], "", columns)

@@ -80,7 +80,7 @@ def check(
         typer.echo(f"Status check results are {(CheckStatus.BAD if has_errors else CheckStatus.GOOD).value}")
     else:
         rows = [
-            {"group": group, "health": finding.status.name.lower(), "what": finding.message, "hint": finding.hint}
+            {"group": group, "status": finding.status.name.lower(), "message": finding.message, "hint": finding.hint}
             for group, findings in findings_by_group.items()
             for finding in findings
         ]

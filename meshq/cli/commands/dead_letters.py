@@ -304,7 +304,7 @@ def _collect_errors(result: dict[str, Any], topic: str) -> list[str]:
     if result["skipped"] and not result["dryRun"]:
         errors.append(f"{result['skipped']:,} skipped: `detail` says why")
     if result["error"]:
-        errors.append(f"not all were looked at: {result['fault']}")
+        errors.append(f"not all were looked at: {result['error']}")
     return errors
 
 
@@ -320,7 +320,7 @@ def dead_letters_table(body: list[dict[str, Any]], now: datetime | None = None) 
         "TOPIC": "topic",
         "REASON": lambda row: sanitize_line(row["reason"]),
         ">STATUS": "status",
-        ">TRIES": "attempts",
+        ">ATTEMPTS": "attempts",
         ">AGE": lambda row: format_time_ago(row["at"], current_time).removesuffix(" ago"),
         ">SIZE": lambda row: _format_size(row["size"]),
         "PATH": lambda row: _format_path(row["path"]),
@@ -366,10 +366,10 @@ def _list_properties(body: dict[str, Any], now: datetime) -> list[tuple[str, str
         ("topic", body["topic"]),
         ("reason", reason),
         ("detail", body["detail"]),
-        ("answer", " ".join(body["excerpt"].split()) if body["excerpt"] else None),
-        ("died", dead_lettered_at),
+        ("response", " ".join(body["excerpt"].split()) if body["excerpt"] else None),
+        ("dead-lettered", dead_lettered_at),
         ("attempts", None if body["attempts"] is None else str(body["attempts"])),
-        ("given up by", body["servedBy"]),
+        ("instance", body["servedBy"]),
         ("queue", body["queue"]),
         ("external queue", get_field("externalQueue")),
         ("event" if get_field("event") else "request", get_field("event") or request or body["path"]),

@@ -178,8 +178,8 @@ def trace(
 def steps_table(body: dict[str, Any]) -> Table:
     columns: Columns = {
         "TIME": lambda step: format_local_time(step["at"]),
-        ">TOOK": lambda step: "" if step["seconds"] is None else format_latency(step["seconds"]),
-        "BY": lambda step: step["by"] or step.get("topic"),
-        "WHAT": lambda step: sanitize_line(step["text"]),
+        ">DURATION": lambda step: "" if step["seconds"] is None else format_latency(step["seconds"]),
+        "SOURCE": lambda step: step["by"] or step.get("topic"),
+        "EVENT": lambda step: sanitize_line(step["text"]),
     }
     return build_table(body["steps"], "no sidecar remembers it", columns)

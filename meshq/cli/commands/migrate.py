@@ -87,10 +87,10 @@ def _fetch_queue_details(queue: str) -> tuple[dict[str, Any], list[dict[str, Any
 
 def _shares_table(rows: list[dict[str, Any]]) -> Table:
     columns: Columns = {
-        "TAKEN BY": "by",
-        ">CONSUMERS": "consumers",
-        ">A SECOND": lambda row: format_rate(row["rate"]),
+        "CONSUMER": "by",
+        ">COUNT": "consumers",
+        ">RATE/S": lambda row: format_rate(row["rate"]),
         ">SHARE": lambda row: None if row["share"] is None else f"{row['share']:.0%}",
-        ">FAILED A SECOND": lambda row: format_rate(row["failedRate"]),
+        ">FAILED/S": lambda row: format_rate(row["failedRate"]),
     }
     return build_table(rows, "", columns)

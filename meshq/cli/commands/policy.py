@@ -157,5 +157,5 @@ def _load_policy(file: str) -> "tuple[AccessPolicy, PasswordDeriver]":
 
 
 def _changes_table(rows: list[dict[str, str]]) -> Table:
-    columns = {"CHANGE": "change", "AT": "at", "WHAT": "what", "NAME": "name"}
+    columns = {"CHANGE": "change", "SERVER": "server", "KIND": "kind", "NAME": "name"}
     return build_table(rows, "RabbitMQ and Redis match the file", columns)

@@ -118,7 +118,7 @@ def status_table(body: list[dict[str, Any]]) -> Table:
         ">WAITING": "ready",
         ">IN FLIGHT": "inFlight",
         ">IN/S": lambda row: format_rate(row["arrivalRate"]),
-        ">TAKES": lambda row: _format_service_time(row["serviceSeconds"]),
+        ">SERVICE TIME": lambda row: _format_service_time(row["serviceSeconds"]),
         ">OLDEST": lambda row: format_duration(row["oldestAgeSeconds"]),
         "REASON": lambda row: Cell(
             f"{'stale: ' if row['stale'] else ''}{sanitize_line(row['reason'])}", "red" if row["stale"] else ""
@@ -130,7 +130,7 @@ def status_table(body: list[dict[str, Any]]) -> Table:
 def terms_table(body: list[dict[str, Any]]) -> Table:
     """One line for each term of each topic."""
     return Table(
-        ("WHAT", "VALUE", "MEANING"), [line for row in body for line in _build_term_rows(row)], "", frozenset({1})
+        ("TERM", "VALUE", "DESCRIPTION"), [line for row in body for line in _build_term_rows(row)], "", frozenset({1})
     )
 
 

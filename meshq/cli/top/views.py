@@ -142,7 +142,7 @@ _TRAFFIC_COLUMNS = {
     "IN/S": number_column("inRate", format_rate),
     "OUT/S": number_column("outRate", format_rate),
     "OLDEST": number_column("oldestAgeSeconds", format_duration),
-    "BUSY": number_column("inFlight"),
+    "IN FLIGHT": number_column("inFlight"),
 }
 SERVICES = View(
     "services",
@@ -151,13 +151,13 @@ SERVICES = View(
         "SERVICE": text_column("of"),
         "VERSION": text_column("version"),
         "READY": number_column("ready"),
-        "OF": number_column("instances"),
+        "INSTANCES": number_column("instances"),
         "WAITING": number_column("waiting"),
         "CALLS/S": number_column("rate", format_rate),
         "FAILED": number_column(
             "failed", lambda ratio: Cell(tables.UNKNOWN if ratio is None else f"{ratio:.0%}", "red" if ratio else "")
         ),
-        "TIME": number_column(
+        "LATENCY": number_column(
             "seconds", lambda seconds: tables.UNKNOWN if seconds is None else tables.format_latency(seconds)
         ),
     },
@@ -169,7 +169,7 @@ TOPICS = View(
     {
         "TOPIC": text_column("key"),
         "WAITING": number_column("waiting"),
-        "LATELY": Column(lambda row: row["spark"], align_right=False),
+        "TREND": Column(lambda row: row["spark"], align_right=False),
         **_TRAFFIC_COLUMNS,
         "CONSUMERS": number_column("consumers"),
         "DEAD": number_column("dead", _error_count_cell),
@@ -198,9 +198,9 @@ INSTANCES = View(
             lambda state: Cell(format_value(state), tables.STATE_STYLES.get(state, "")),
             align_right=False,
         ),
-        "SEEN": Column(lambda row: _age_seconds(row["lastSeen"]), format_duration),
-        "BUSY": number_column("inFlight"),
-        "OF": number_column("capacity"),
+        "LAST SEEN": Column(lambda row: _age_seconds(row["lastSeen"]), format_duration),
+        "IN FLIGHT": number_column("inFlight"),
+        "CAPACITY": number_column("capacity"),
         "VERSION": text_column("version"),
         "SERVICE": text_column("service"),
     },
@@ -210,8 +210,8 @@ PROBLEMS = View(
     "problems",
     _problem_rows,
     {
-        "SINCE": Column(lambda row: _age_seconds(row["since"]), format_duration),
-        "WHAT": Column(
+        "AGE": Column(lambda row: _age_seconds(row["since"]), format_duration),
+        "MESSAGE": Column(
             lambda row: (not row["bad"], row["summary"]),
             lambda value: _severity_cell(
                 tables.sanitize_line(value[1]), CheckStatus.WARNING if value[0] else CheckStatus.BAD

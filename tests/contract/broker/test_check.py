@@ -30,7 +30,7 @@ def list_created_objects(cluster: Cluster, vhost: str) -> list[str]:
 def run_failing_check(environment: dict[str, str]) -> list[dict[str, str]]:
     result = CliRunner(env=environment).invoke(app, ["check", "--pre", "-o", "json"])
     assert result.exit_code == 1
-    return [row for row in json.loads(result.stdout) if row["health"] == "bad"]
+    return [row for row in json.loads(result.stdout) if row["status"] == "bad"]
 
 
 def test_preflight_check_covers_broker_and_redis(rabbitmq: Cluster, vhost: str, redis_url: str) -> None:
@@ -63,7 +63,7 @@ def test_missing_broker_permission_fails_the_check_and_leaves_nothing_behind(
     configure, write, read = ("^$" if name == denied else ".*" for name in ("configure", "write", "read"))
     rabbitmq.management.set_permissions(vhost, rabbitmq.user, (configure, write, read))
     (error,) = run_failing_check(build_environment(rabbitmq, vhost, redis_url))
-    assert error["what"].startswith("cannot declare")
+    assert error["message"].startswith("cannot declare")
     assert "set_permissions" in error["hint"]
     assert list_created_objects(rabbitmq, vhost) == []
 
@@ -75,7 +75,7 @@ def test_policy_that_hides_unroutable_messages_fails_the_check(rabbitmq: Cluster
     request("POST", f"bindings/{vhost}/e/amq.fanout/q/rest", {})
     policy = {"pattern": "^meshq", "apply-to": "exchanges", "definition": {"alternate-exchange": "amq.fanout"}}
     request("PUT", f"policies/{vhost}/rest", policy)
-    assert [error["what"] for error in run_failing_check(build_environment(rabbitmq, vhost, redis_url))] == [
+    assert [error["message"] for error in run_failing_check(build_environment(rabbitmq, vhost, redis_url))] == [
         "cannot detect unroutable messages"
     ]
 
@@ -95,7 +95,7 @@ def test_user_limit_below_the_needs_of_a_sidecar_fails_the_check(
         (error,) = run_failing_check(environment)
     finally:
         request("DELETE", f"users/{user}")
-    assert error["what"].startswith("cannot open the 2 connections and 7 channels")
+    assert error["message"].startswith("cannot open the 2 connections and 7 channels")
     assert list_created_objects(rabbitmq, vhost) == []
 
 

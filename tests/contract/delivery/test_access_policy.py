@@ -86,7 +86,7 @@ def policy_file(request: pytest.FixtureRequest, redis_url: str, tmp_path: Path) 
 
 
 def parse_changes(result: CliResult) -> set[tuple[str, str, str]]:
-    return {(row["change"], row["what"], row["name"].partition("-m-")[0]) for row in result.json()}
+    return {(row["change"], row["kind"], row["name"].partition("-m-")[0]) for row in result.json()}
 
 
 def test_diff_reports_no_changes_after_apply_and_detects_edits(policy_file: PolicyFile) -> None:

@@ -173,7 +173,7 @@ async def test_dead_list_prints_a_short_id_that_dead_drop_accepts(harness: Harne
     await run(harness, "call orders /missing --async")
 
     heading, row = (line.split() for line in (await run(harness, "dead list")).splitlines())
-    assert heading == ["ID", "TOPIC", "REASON", "STATUS", "TRIES", "AGE", "SIZE", "PATH"]
+    assert heading == ["ID", "TOPIC", "REASON", "STATUS", "ATTEMPTS", "AGE", "SIZE", "PATH"]
     assert row[1:5] == ["orders.v2", "rejected", "404", "1"]
     assert await run(harness, "dead drop orders.v2", row[0]) == "1 dropped\n"
 
@@ -193,7 +193,7 @@ async def test_trace_shows_the_steps_of_a_call(harness: Harness) -> None:
 
     title, _, heading, *_, last = (await run(harness, "trace", message_id)).splitlines()
     assert title.endswith("  POST /a to orders.v2")
-    assert heading.split() == ["TIME", "TOOK", "BY", "WHAT"]
+    assert heading.split() == ["TIME", "DURATION", "SOURCE", "EVENT"]
     assert last.startswith("done: orders/2.1.0/")
 
 
