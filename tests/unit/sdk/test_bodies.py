@@ -152,7 +152,7 @@ def test_nan_and_infinity_raise_instead_of_becoming_null(price: float) -> None:
 
 
 def test_dict_cannot_be_encoded_as_image() -> None:
-    with pytest.raises(TypeError, match="a dict cannot be encoded as image/png: give bytes"):
+    with pytest.raises(TypeError, match="a dict cannot be encoded as image/png: pass bytes instead"):
         encode({"a": 1}, "image/png")
 
 

@@ -38,7 +38,7 @@ def test_failure_after_startup_is_logged_immediately_and_raised_at_the_end(
     with pytest.raises(MeshError) as raised:
         asyncio.run(scenario())
     assert raised.value is rejected
-    assert caplog.messages == ["orders is no longer served: denied (403): no more subscriptions"]
+    assert caplog.messages == ["stopped serving orders: denied (403): no more subscriptions"]
 
 
 @pytest.mark.parametrize(("version", "warned"), [("2.0.0", True), ("1.0.0", False), (None, False)])
@@ -141,4 +141,7 @@ Service("orders").run()
 def test_run_exits_although_a_thread_hangs() -> None:
     process = run_python(HUNG_THREAD)
     assert process.returncode == 1
-    assert process.stderr == "ERROR meshq.sdk.server: a handler thread did not finish in time; exiting without waiting for it\n"
+    assert (
+        process.stderr
+        == "ERROR meshq.sdk.server: a handler thread did not finish in time; exiting without waiting for it\n"
+    )

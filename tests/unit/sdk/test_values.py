@@ -259,7 +259,7 @@ def test_sidecar_address_comes_from_arguments_environment_or_defaults() -> None:
 @pytest.mark.parametrize(
     ("environment", "expected"),
     [
-        ({"MESHQ_URL": "https://localhost"}, "MESHQ_URL: 'https://localhost' is not like"),
+        ({"MESHQ_URL": "https://localhost"}, "MESHQ_URL: 'https://localhost' is not a valid sidecar URL"),
         ({"MESHQ_URL": "localhost:3600"}, "MESHQ_URL"),
         ({"MESHQ_URL": "http://localhost:99999"}, "MESHQ_URL: "),
         ({"MESHQ_URL": "http://localhost/path"}, "MESHQ_URL"),
@@ -314,7 +314,7 @@ def test_duration_body_and_header_limits_are_enforced() -> None:
             format_duration_header(wrong)
     with pytest.raises(Problem, match="too-large"):
         check_size_limits(HttpRequest(b"POST", b"/", [], bytes(16 * 2**20 + 1)))
-    with pytest.raises(ValueError, match="the request has more than .* headers"):
+    with pytest.raises(ValueError, match=r"the request has more than .* headers"):
         check_size_limits(HttpRequest(b"POST", b"/", [(b"a", bytes(70_000))], None))
 
 

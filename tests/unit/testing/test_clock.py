@@ -160,7 +160,7 @@ async def test_waiting_for_timer_without_advance_raises_stall_error() -> None:
             await mesh.serve(waiting_service())
             await mesh.client("web").call("orders", "POST /wait?seconds=9")
 
-    with pytest.raises(MeshStalledError, match=r"stands at \+\d+\.\d+ s, and the next is due in \d+\.\d+ s"):
+    with pytest.raises(MeshStalledError, match=r"clock is at \+\d+\.\d+ s, and the next timer is due in \d+\.\d+ s"):
         await body()
     await asyncio.wait_for(asyncio.sleep(0), 1)  # the task of the test is not cancelled any more
 

@@ -401,7 +401,8 @@ async def test_failed_assertion_lists_recorded_messages() -> None:
         with pytest.raises(AssertionError, match=r"2 expected, 1 found: POST /fast to orders\n"):
             mesh.assert_sent("orders", "POST /fast", times=2)
         with pytest.raises(
-            AssertionError, match=r"found: dead letter of orders by deadline\ndead at orders:\n  nothing"
+            AssertionError,
+            match=r"found: dead letter of orders with reason deadline\ndead letters of orders:\n  nothing",
         ):
             mesh.assert_dead_lettered("orders", reason="deadline")
         mesh.assert_sent("orders", "POST /create", times=0)
